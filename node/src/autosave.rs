@@ -1,7 +1,8 @@
 //! Two tasks that save small files in the data folder while the node runs, so that a crash loses little.
 //!
-//! One keeps a copy of the member table outside the log. The other saves the running time and the daily usage
-//! figures, and renews this node's record when it is out of date.
+//! One keeps a copy of the member table outside the log. The other saves the daily usage figures and the *running
+//! time*, the total time for which the node has run, by which the trash expires. It also renews this node's member
+//! record when that is out of date.
 
 use std::io;
 use std::sync::Arc;
@@ -33,7 +34,7 @@ const TABLE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) async fn run_for_running_time(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
     let mut views = vaults.membership.watch();
     let mut next_tick = Instant::now() + RUNNING_TIME_INTERVAL;
-    // A declaration is contested only once in each tick, so that a failing disk causes no busy loop.
+    // The node contests being declared lost only once in each tick, so that a failing disk causes no busy loop.
     let mut has_contested = false;
     let mut saved_at = Instant::now();
     let mut saved_log_bytes = 0;

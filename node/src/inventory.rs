@@ -1,8 +1,10 @@
-//! The inventory: for each vault, the stripes whose put was acknowledged, and the nodes that hold their shards.
+//! The inventory: for each vault, the stripes whose upload ("put") was acknowledged, and the nodes that hold their
+//! shards.
 //!
 //! A vault's head replicas keep it, so that a stripe is missed even if all its holders are gone. A stripe is *listed*
-//! once its put is known to have been acknowledged. A vault is *counted* here if this node tracks its holders. The
-//! nodes that report their holdings are the *sources*. Repair and the verdict read the result.
+//! once its put is known to have been acknowledged. A vault is *counted* here if this node tracks its holders. For that
+//! it *polls* the nodes, its *sources*, for their *holdings*: the live shards that they store. Repair and the verdict
+//! read the result.
 //!
 //! Only `sync` uses the network. README.md in this folder explains the protocol.
 
@@ -89,6 +91,7 @@ impl EnrolledStripe {
 
 /// The inventory's entry for one stripe.
 pub(crate) struct InventoryEntry {
+    /// Whether the stripe is listed, only reported by holders, or pruned.
     pub(crate) need: ListState,
     pub(crate) scheme: Option<Scheme>,
     /// Enough nodes hold it that its put must have been acknowledged, if its writer was still running.
@@ -107,6 +110,7 @@ struct InventoryState {
     /// The vaults whose live set or sources have changed since `revise` last ran for them.
     unrevised: BTreeSet<VaultTag>,
     sources: Sources,
+    /// The evidence on whether the list is complete.
     assurance: Completeness,
     /// No holder knows an acknowledged stripe that is not listed here.
     is_whole: bool,
@@ -127,6 +131,7 @@ struct InventoryState {
 }
 
 impl InventoryState {
+    /// Returns how many stripes rest only on the claim of the source with this number, or for `None` have no holder.
     fn unproven(&self, witness: Option<u16>) -> usize {
         self.vaults.values().map(|vault| vault.stripes.unproven(witness)).sum()
     }
@@ -212,7 +217,7 @@ impl Inventory {
         is_new
     }
 
-    /// Takes the vaults for which `revise` is due.
+    /// Takes the vaults to which `revise` must apply a new live set, or the removal of a source.
     pub(crate) fn take_unrevised(&self) -> BTreeSet<VaultTag> {
         std::mem::take(&mut self.state.lock().unrevised)
     }
@@ -314,8 +319,8 @@ impl Inventory {
         while !is_settled(&view()) && progress.changed().await.is_ok() {}
     }
 
-    /// Returns the next ranges from `first` on, each with the checksum of what `node` is known to hold of these
-    /// `vaults`.
+    /// Splits the stripe ids from the prefix `first` on into ranges. Returns as many as fit into one call, each with
+    /// the checksum of what `node` is known to hold of these `vaults`.
     pub(crate) fn ranges(&self, node: &NodeId, vaults: &[VaultTag], first: Prefix) -> wire::Ranges {
         let state = self.state.lock();
         let span = u64::MAX / (state.len() / STRIPES_PER_RANGE).max(1) as u64;
@@ -325,6 +330,7 @@ impl Inventory {
         let vaults = vaults.iter().filter_map(|tag| Some((*tag, state.vaults.get(tag)?, state.sources.number(node)?)));
         for (tag, vault, node) in vaults {
             vault.stripes.held_by(node, (first, last), &mut |prefix, scheme, index| {
+                // A span of `u64::MAX` means that there is only one range.
                 let sum = &mut ranges.sums[span.checked_add(1).map_or(0, |width| (prefix - first) / width) as usize];
                 *sum = sum.wrapping_add(shard_checksum(tag, prefix, scheme, index));
             });
@@ -344,6 +350,7 @@ impl Inventory {
     ) -> Option<bool> {
         let state = &mut *self.state.lock();
         let node = state.sources.number(node)?;
+        // `u16::MAX` stands for "this node is no source".
         let me = state.sources.number(me).unwrap_or(u16::MAX);
         let reported: BTreeSet<_> =
             holdings.iter().filter(|_| !replaced.is_empty()).map(|it| (it.vault, it.prefix)).collect();

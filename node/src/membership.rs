@@ -3,7 +3,11 @@
 //! The *member table* holds signed entries (member records, vault certificates, votes and so on), and two tables merge
 //! without conflict. `exchange` spreads it between nodes. Which nodes are *up* is this node's own observation, made by
 //! the failure detector in `swim`. Every change to either publishes a new immutable `View`, which the rest of the node
-//! reads. A *rival* is another process that runs with this node's key.
+//! reads.
+//!
+//! A node is *vetted* once it has been a member for long enough to be trusted. It has *caught up* once it has fetched
+//! the changes that it missed while it was off. Its *life* is a number in its record (`start_count`) that rises with
+//! each restart. A *rival* is another process that runs with this node's key.
 
 pub(crate) mod absence;
 pub(crate) mod backoff;
@@ -352,7 +356,7 @@ impl Membership {
         self.change(|own| own.add_ending(ending))
     }
 
-    /// Adds a statement. Returns whether it is new.
+    /// Adds the cluster key's statement that a node is lost or evicted. Returns whether it is new.
     pub(crate) fn add_statement(&self, statement: RemovalStatement) -> bool {
         self.change(|own| own.add_statement(statement))
     }
@@ -376,6 +380,7 @@ impl Membership {
         })
     }
 
+    /// Signs and adds an advertisement with the next number, unless it equals the current one. Returns whether it did.
     fn sign_advertisement(&self, own: &mut MemberTable, said: Advertisement, capabilities: Capabilities) -> bool {
         let old = own.advertisement(&self.me);
         let number = old.map_or(1, |old| old.number.saturating_add(1));
@@ -383,7 +388,7 @@ impl Membership {
             && own.add_advertisement(said.sign_with(capabilities, own.cluster(), number, &self.key))
     }
 
-    /// Adds a vote. Returns whether it is new.
+    /// Adds a vote that a node is lost. Returns whether it is new.
     pub fn add_vote(&self, vote: LossVote) -> bool {
         self.change(|own| own.add_vote(vote))
     }
@@ -418,6 +423,7 @@ impl Membership {
         }
     }
 
+    /// Publishes a record that this process has signed.
     fn adopt(&self, record: SignedRecord) {
         self.change(|own| {
             *self.last_signed_record.lock() = Some(record.clone());

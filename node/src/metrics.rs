@@ -2,6 +2,8 @@
 //!
 //! Names begin with `potluck_` and end in their base unit (bytes, seconds). Tasks and calls write metrics, and the HTTP
 //! server reads them. No decision depends on one. Nothing here reads a clock: callers pass in the node's uptime.
+//!
+//! A *survey* is repair's scan of the local stripes, and *scrub* rereads the local shards to find damage.
 
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
@@ -113,7 +115,7 @@ pub struct Metrics {
     pub repaired_shards: IntCounter,
     /// Their bytes.
     pub repaired_bytes: IntCounter,
-    /// Bytes of other shards that were read for that.
+    /// Bytes of other shards that were read to rebuild those.
     pub repair_read_bytes: IntCounter,
     /// Seconds from finding a stripe incomplete to beginning its repair.
     pub repair_wait_seconds: Histogram,
@@ -121,7 +123,7 @@ pub struct Metrics {
     pub repair_seconds: Histogram,
     /// Whether there are too few zones to survive the loss of one, with the scheme suggested for the ring's size.
     pub(crate) few_zones: IntGauge,
-    /// Shards sent home.
+    /// Shards that were moved to their home nodes.
     pub rebalanced_shards: IntCounter,
     /// Shards that this node is sending home. More may follow.
     pub(crate) moving_shards: IntGauge,

@@ -319,7 +319,8 @@ impl Node {
 
 /// Saves the address at which the node listens, and publishes a new record.
 ///
-/// Both writes may fail, because a node with an unwritable disk can still serve reads. Only the first record is needed.
+/// Both writes may fail, because a node with an unwritable disk can still serve reads. The start fails only if the
+/// member table has no earlier record of this node.
 fn announce_start(subsystems: &Subsystems) -> Result<(), StartError> {
     let Subsystems { ctx, membership, record, .. } = subsystems;
     let address = ctx.endpoint.local_address();

@@ -59,7 +59,8 @@ pub(crate) struct Rpc {
     pub(crate) monitor: Arc<Monitor>,
 
     pub(crate) admission: Arc<Admission>,
-    /// The gate that admitted each caller. It is asked again after the node has caught up with the member table.
+    /// The check of certificates that admitted each caller. It is repeated after the node has caught up with the member
+    /// table.
     pub(crate) gate: MemberGate,
     /// The stripes that this node is spreading for devices, as a helper.
     pub(crate) helping: HelperBudget,
@@ -138,6 +139,7 @@ async fn answer(
         request,
         Kind::Members(_) | Kind::Redeem(_) | Kind::Claim(_) | Kind::FetchVault(_) | Kind::Status(_) | Kind::Admin(_)
     );
+    // `caught_up` waits for that, and returns whether it had to. The caller may then turn out to be revoked.
     if !may_use_stale_table && rpc.membership.caught_up().await {
         rpc.gate.still_admitted(caller)?;
     }
@@ -252,8 +254,8 @@ async fn exchange_heads(
     Ok(reply)
 }
 
-/// Fails unless the caller may enroll these stripes. A device needs the right to write, and may only name a live set
-/// that its vault has reached, because no prune would remove a stripe with a later one from the inventory.
+/// Fails unless the caller may add these stripes to the inventory. A device needs the right to write, and may only name
+/// a live set that its vault has reached, because no prune would remove a stripe with a later one from the inventory.
 async fn check_stripes(rpc: &Arc<Rpc>, caller: &Caller, stripes: &[wire::Enrolled]) -> Result<(), wire::Error> {
     let Some(newest) = stripes.iter().map(|stripe| stripe.live_set).max() else { return Ok(()) };
     match device_of(caller, Rights::WRITE)? {

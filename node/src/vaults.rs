@@ -48,11 +48,11 @@ pub struct Vaults {
     pub heads: Arc<HeadReplicas>,
     /// The newest live set of each vault.
     pub live_sets: LiveSets,
-    /// The countdowns of ended vaults.
+    /// The countdowns of *ended* vaults, which the holder of the cluster key has scheduled for deletion.
     pub endings: Endings,
-    /// The ranks that are reserved for the vaults' next policies.
+    /// The version numbers that devices have reserved for the vaults' next policies.
     pub(crate) promises: Promises,
-    /// The reserves of vaults that have reached their quota.
+    /// The extra space granted to vaults that have reached their quota, so that they can still delete files.
     pub(crate) quotas: Quotas,
     /// The space that each member contributes and uses.
     pub(crate) shares: ShareAccounts,
@@ -65,13 +65,14 @@ impl Subsystem for Vaults {
 }
 
 impl Vaults {
-    /// Returns the bytes of a vault's local shards that count towards its share or quota.
+    /// Returns the bytes of a vault's local shards that count towards its quota, or its member's share of the cluster.
     pub(crate) fn charged_bytes(&self, vault: &VaultId) -> u64 {
         let uncharged = self.shares.uncharged.lock().of(vault);
         self.store.vault_bytes(vault).saturating_sub(uncharged)
     }
 
     /// Returns whether a stripe is going to be deleted: its vault was ended, or only the grace period still keeps it.
+    /// `held` is the stripe's local shards.
     pub(crate) fn is_pending_deletion(&self, stripe: &StripeId, held: &[ShardInfo]) -> bool {
         self.endings.is_ending(held) || self.live_sets.is_in_grace_period(stripe, held)
     }

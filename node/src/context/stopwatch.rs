@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 pub(super) struct Stopwatch {
     started: Instant,
+    /// The simulated time of suspension, which `elapsed` subtracts.
     #[cfg(feature = "testing")]
     pub(super) suspended: potluck_proto::sync::Mutex<Duration>,
 }

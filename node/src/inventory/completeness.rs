@@ -1,4 +1,5 @@
-//! Tracks whether this node's list of acknowledged stripes is complete.
+//! Tracks whether this node's *list* is complete: its record of each vault's stripes whose upload was acknowledged.
+//! Each head replica keeps such a list, and they compare theirs.
 //!
 //! A list *lags* if it may lack stripes that were acknowledged while the node was off, suspended or leaving. It is not
 //! *whole* if even the other replicas may lack some, which only the holders know. In either case the verdict cannot
@@ -49,13 +50,13 @@ pub(crate) fn replicated(view: &View) -> Vec<VaultId> {
 }
 
 impl Completeness {
-    /// Records that the list was empty or damaged at the start.
+    /// Records that the list was empty or damaged when the node started.
     pub(super) fn note_gap(&mut self, now: Instant) {
         self.incomplete_since = Some(now);
     }
 
-    /// Records that this node has cancelled a departure or was rolled back. It shares no node with the quorums of the
-    /// time that it missed, so agreement with other nodes in the same situation proves nothing.
+    /// Records that this node has cancelled a departure, or that its data folder was rolled back. The quorums of the
+    /// time that it missed did not include it, so agreement with other nodes in the same situation proves nothing.
     pub(super) fn note_return(&mut self, now: Instant) {
         self.start_epoch();
         self.incomplete_since = Some(now);
@@ -74,6 +75,7 @@ impl Completeness {
         was_suspended
     }
 
+    /// Discards the agreement gathered so far, because the node may have missed commits since.
     fn start_epoch(&mut self) {
         let Self { epoch, incomplete_since, has_returned, start_ms, .. } = *self;
         *self = Self { epoch: epoch + 1, incomplete_since, has_returned, start_ms, ..Self::default() };
@@ -85,7 +87,7 @@ impl Completeness {
         is_whole && self.whole.insert((vault, node))
     }
 
-    /// Applies a new view. Returns whether the list contains every stripe that any holder knows.
+    /// Updates the state from the nodes that are up. Returns whether the list is whole.
     pub(super) fn follow(&mut self, view: &View, now: Instant) -> bool {
         if view.has_majority() && view.others_up().next().is_some() {
             self.vaults_at_start
@@ -113,7 +115,8 @@ impl Completeness {
         !vaults.is_empty() && vaults.iter().all(is_whole)
     }
 
-    /// Returns whether this node may lack stripes that were acknowledged without it. Most replicas list each of them.
+    /// Returns whether this node may lack stripes that were acknowledged without it. Most replicas list each such
+    /// stripe, so it lacks none once half of the replicas, counting itself, have had the same list.
     pub(super) fn lags(&self, view: &View) -> bool {
         let is_behind = |vault: &VaultId| {
             let list = view.head_replicas(vault);

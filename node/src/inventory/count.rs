@@ -2,6 +2,10 @@
 //!
 //! A count groups the stripes into *holder sets*: "so many bytes can be read if `needed` of these nodes are up". The
 //! weakest sets are reported individually, and the rest are merged pessimistically.
+//!
+//! A *source* is a node that reports its shards, and it is *counted* if it is up and its report is current. A *class*
+//! is a group of stripes with the same scheme and holders. A stripe is *listed* if its upload is known to have been
+//! acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,7 +41,9 @@ type Holders = SmallVec<[u32; 16]>;
 /// A holder set. Sets sort weakest first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct SortedSet {
+    /// How many more counted holders may fail. It is negative if the stripes cannot be read.
     spare: i64,
+    /// The stripes may never have been acknowledged.
     is_doubtful: bool,
     needed: u32,
     holders: Holders,
@@ -51,6 +57,7 @@ impl CountInputs {
             by_node.filter_map(|shards| Some((*self.nodes.get(&shards[0].node)?, shards))).collect();
         nodes.sort_by_key(|(node, shards)| (!node.is_counted, shards.len()));
         let mut holders = SmallVec::<[CountedNode; 16]>::new();
+        // Bit sets of shard indices: those that have been assigned a holder, and those on counted nodes.
         let mut taken = 0_u128;
         let mut reachable = 0_u128;
         for (node, shards) in nodes {
@@ -61,7 +68,7 @@ impl CountInputs {
                 holders.push(node);
             }
         }
-        // Fewer than k nodes can have k shards. Then none of them is spare.
+        // Fewer than k nodes may hold k shards between them. The stripe is then readable, but needs all of them.
         let k = class.scheme.map_or(1, |scheme| scheme.k());
         let counted_holders = holders.iter().filter(|it| it.is_counted).count();
         if counted_holders < k && reachable.count_ones() as usize >= k {
@@ -86,7 +93,9 @@ impl CountInputs {
     /// Counts one vault.
     pub(super) fn count(&self, vault: u64, stripes: &StripeTable) -> VaultCount {
         let mut sets = BTreeMap::<SortedSet, u64>::new();
+        // The zones with several holders of a stripe, whose failure would make it unreadable.
         let mut vital = BTreeSet::new();
+        // The smallest number of shards (k + m) of any stripe.
         let mut narrowest = None;
         for (class, _, bytes) in stripes.classes() {
             let Some(is_doubtful) = self.is_doubtful(class) else { continue };

@@ -1,4 +1,5 @@
-//! The inventory file: an append-only list of acknowledged stripes, as entries of fixed size ("lines").
+//! The inventory file: an append-only list of the stripes whose upload was acknowledged, as entries of fixed size
+//! ("lines").
 //!
 //! It lies outside the store, so it survives the loss of the store's disk. Appends are not synced, because peers have
 //! the same stripes and pass them on after a restart. Layout: FORMAT.md, "Inventory".

@@ -1,7 +1,11 @@
-//! Saves the inventory's holders to a file, and loads them after a restart. Layout: FORMAT.md, "Holders".
+//! Saves which nodes hold each stripe's shards to a file, and loads that after a restart. Layout: FORMAT.md, "Holders".
 //!
-//! The file spares peers from sending all their holdings again, and shows repair what lies on nodes that are down. It
-//! is only a cache: each node's holdings are compared again before they count. So it may be old, damaged or missing.
+//! The file spares peers from sending all their *holdings* (the shards that they store) again, and shows repair what
+//! lies on nodes that are down. It is only a cache: each node's holdings are compared again before they count. So it
+//! may be old, damaged or missing.
+//!
+//! Its first block lists the node ids. Each further block has rows of one vault, one for each stripe, which name a node
+//! by its position in that list.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
@@ -83,7 +87,8 @@ impl Inventory {
         Ok(())
     }
 
-    /// Loads one block. `numbers` maps each node of the file to its current source number.
+    /// Loads one block. `numbers` maps each node of the file to its present number in memory, or to `None` if it is no
+    /// longer a member.
     pub(super) fn decode_rows(&self, block: &[u8], numbers: &[Option<u16>]) -> Result<(), DecodeError> {
         let mut decoder = Decoder::new(block);
         let state = &mut *self.state.lock();
@@ -95,7 +100,7 @@ impl Inventory {
             let m = decoder.u8("m")?;
             let bytes = decoder.u32("bytes")?;
             let live_set = decoder.varint("sweep")? as u32;
-            // A commit may have listed it since the start.
+            // Keep an existing row: a commit may have added the stripe since the start.
             let mut stripe = vault.stripes.get(prefix).unwrap_or(StripeRow { bytes, live_set, ..StripeRow::default() });
             stripe.class.scheme = Scheme::new(k.into(), m.into()).ok();
             stripe.class.has_lost = decoder.u8("loss")? != 0;

@@ -1,6 +1,7 @@
 //! The wire format of a node's *holdings*, the live shards that it stores. Layout: FORMAT.md, "Holdings".
 //!
 //! To compare holdings cheaply, two nodes split the stripe ids into ranges, and exchange one checksum for each range.
+//! A stripe is identified by its *prefix*, the first eight bytes of its id.
 
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::stripe::Scheme;
@@ -34,7 +35,7 @@ pub(crate) struct HeldShards {
     pub(crate) indices: SmallVec<[u8; 8]>,
     /// Bytes of the stripe's data; 0 if that is not known.
     pub(crate) bytes: u32,
-    /// The newest live set that was named for them.
+    /// The newest live set under which a writer has stored or reused them.
     pub(crate) live_set: u32,
 }
 
@@ -49,7 +50,8 @@ impl HeldShards {
     }
 }
 
-/// Returns a shard's contribution to the checksum of its range.
+/// Returns a shard's contribution to the checksum of its range: a cheap hash that is not cryptographic. A range's
+/// checksum is the wrapping sum of these, so their order does not matter.
 pub(crate) fn shard_checksum(vault: VaultTag, prefix: Prefix, scheme: Scheme, index: u8) -> u64 {
     let shard = (scheme.k() as u64) << 16 | (scheme.m() as u64) << 8 | u64::from(index);
     (prefix ^ u64::from_le_bytes(vault.0))

@@ -1,4 +1,5 @@
-//! Adds acknowledged stripes to the list and removes pruned ones, keeping memory and the inventory file in step.
+//! Maintains the inventory's *list*: the stripes of each vault whose upload was acknowledged. It adds new stripes and
+//! removes pruned ones, keeping memory and the inventory file in step.
 //!
 //! An entry of the file is *outdated* once its stripe is pruned, or listed again under a newer live set. The file is
 //! rewritten when most entries are.
@@ -45,8 +46,8 @@ impl Inventory {
         state.is_loaded.then(|| state.vaults.get(&vault).map_or_else(|| vec![0; 256], |entry| entry.sums.clone()))
     }
 
-    /// Returns whether a replica other than this one is already sending a vault's list. If none is and `fills` is set,
-    /// this `replica` becomes the sender.
+    /// Returns whether some other replica is already sending a vault's list. If none is, and the call of this `replica`
+    /// has brought stripes (`fills`), it becomes the sender.
     pub(crate) fn is_filled_by_another(&self, vault: VaultTag, replica: NodeId, fills: bool) -> bool {
         let fillers = &mut self.state.lock().fillers;
         let is_taken = fillers.get(&vault).is_some_and(|(node, at)| *node != replica && at.elapsed() < FILL_LEASE);
@@ -77,6 +78,7 @@ impl Inventory {
             if before.class.need == ListState::Listed {
                 *outdated += 1;
             } else if before.class.scheme.is_none_or(|scheme| before.class.holders().count() < scheme.n()) {
+                // Some holders of the newly listed stripe are still unknown, so ask all nodes.
                 sources.poll_all();
             }
             if unwritten.len() < UNWRITTEN_LIMIT {
@@ -170,7 +172,7 @@ impl Inventory {
         self.progress.send_replace(());
     }
 
-    /// Applies a vault's live set to its stripes, and drops the holders that are no longer sources. Blocks on the disk.
+    /// Applies a vault's live set to its stripes, and drops the holders that are no longer members. Blocks on the disk.
     pub(crate) fn revise(&self, tag: VaultTag) -> io::Result<()> {
         let mut next = Some(0);
         let mut dropped = Vec::new();

@@ -1,7 +1,8 @@
 //! What this node tracks about its own shards, as a source for the inventories of the head replicas.
 //!
-//! The status reports its recent *losses*, so that a reader can tell whether a replica's count has missed one. A
-//! *nominee* is a local stripe that may have to be listed although no writer has named it.
+//! The store numbers its changes, and a *loss* is a change that removed a shard. The status reports the recent losses,
+//! so that a reader can tell whether a replica's summary of the inventory (its *count*) has missed one. A *nominee* is
+//! a local stripe that may have to be added to the inventory although no writer has named it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, OnceLock};
@@ -30,7 +31,7 @@ pub(crate) struct LocalSource {
     pub(crate) run: u64,
     /// Notified when the store's live shards change.
     pub(crate) changed: Arc<Notify>,
-    /// The vaults of the stripes whose records are too old to name one. It is set soon after the start.
+    /// The vaults of the stripes whose log records are too old to have a vault tag. It is set soon after the start.
     pub(crate) untagged: OnceLock<BTreeMap<StripeId, VaultTag>>,
     /// For each vault, the numbers and times of the store's last changes that removed a shard.
     losses: Mutex<BTreeMap<VaultTag, VecDeque<(u64, Instant)>>>,
@@ -63,6 +64,7 @@ impl LocalSource {
             Some((last, _)) => *last = change,
             None => losses.push_back((change, now)),
         }
+        // Of the losses that are older than the delay, keep only the newest.
         while losses.get(1).is_some_and(|(_, at)| now - *at >= LOSS_REPORT_DELAY) {
             losses.pop_front();
         }

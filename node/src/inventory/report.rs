@@ -1,4 +1,8 @@
 //! Turns the inventory into the `Count` and `Margin` of a node's status reply.
+//!
+//! A *count* summarizes each vault as *holder sets*: so many bytes can be read if enough of these nodes are up. It also
+//! describes its *sources*, the nodes that report their *holdings* (the shards that they store). A `Margin` is the
+//! older, coarser form of a count.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,6 +45,7 @@ impl InventoryState {
         }
     }
 
+    /// Describes each source, and how current its holdings are.
     fn sources(&self, view: &View) -> Vec<Source> {
         let reported = self.sources.current.iter().map(|(node, source)| {
             let cursor = source.answered.as_ref().map(|answered| answered.cursor).unwrap_or_default();
@@ -57,6 +62,7 @@ impl InventoryState {
         reported.collect()
     }
 
+    /// Returns what the counts depend on besides the stripes. `vaults` is the number of vaults to report.
     fn basis(&self, view: &View, excluded: &BTreeSet<NodeId>, vaults: usize) -> CountInputs {
         let mut basis = CountInputs::default();
         let mut zones = BTreeMap::new();
@@ -97,7 +103,7 @@ impl Inventory {
         Count {
             vaults: tags.into_iter().filter_map(count).collect(),
             sources: state.sources(view),
-            // No commit waits for a leaving node.
+            // A leaving node may lack new stripes, since no commit waits for it.
             lags: is_leaving || state.assurance.lags(view),
             is_whole: state.is_whole,
             complete_age_ms: state.complete.map(|at| at.elapsed().as_millis() as u64),
@@ -109,7 +115,8 @@ impl Inventory {
 /// Summarizes a count as the `Margin` that version 0.6 reads.
 ///
 /// A client of 0.6 takes a status without a margin to mean that nothing is lost, and would deduplicate against lost
-/// chunks. It needs `partial` and `unreadable` for that decision, and `narrowest` for the verdict.
+/// chunks. It needs `partial` (the count is incomplete) and `unreadable` for that decision, and `narrowest` (the fewest
+/// shards of any stripe) for the verdict.
 pub(crate) fn margin(count: &Count) -> Margin {
     let narrowest = count.vaults.iter().filter_map(|vault| vault.narrowest).min();
     if count.complete_age_ms.is_none() || count.sources.iter().any(|source| source.is_behind) {

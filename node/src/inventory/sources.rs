@@ -1,7 +1,9 @@
-//! The inventory's *sources*: the nodes that may hold shards, and how current their reported holdings are.
+//! The inventory's *sources*: the nodes that may hold shards, and how current their *holdings* (the shards that they
+//! have reported) are.
 //!
-//! This file decides which nodes are due for a *poll*, and `sync::poll` sends it. A node's holdings count only if it
-//! has answered in its current *session*, that is, since it last came up or restarted.
+//! This file decides which nodes are due for a *poll*, a request for their holdings, and `sync::poll` sends it. A
+//! node's holdings count only if it has answered in its current *session*, that is, since it last came up or restarted.
+//! A new *round* begins whenever all nodes must be polled again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,14 +24,14 @@ pub(crate) struct Cursor {
     pub(crate) next: u64,
 }
 
-/// Identifies one session of a node: the time when it came up, and the life in its record.
+/// Identifies one session of a node: the time when it came up, and the number of starts in its member record.
 type Session = (Instant, u64);
 
 /// The result of a successful poll.
 #[derive(Debug, Clone)]
 pub(crate) struct PollResult {
     pub(crate) cursor: Cursor,
-    /// The live sets that it follows, by vault. They name the vaults that it was asked about.
+    /// The number of the newest live set that the node has accepted, for each vault that it was asked about.
     pub(crate) live_sets: BTreeMap<VaultTag, u64>,
     /// When all its holdings were last compared.
     pub(crate) compared: Instant,
@@ -149,6 +151,7 @@ impl Sources {
         due.map(|(node, _)| *node).collect()
     }
 
+    /// Starts a poll. Returns `None` if the node is down or is no source.
     pub(super) fn begin(&mut self, view: &View, node: &NodeId, now: Instant) -> Option<Poll> {
         let source = self.current.get_mut(node)?;
         let session = session(view, node);
@@ -159,7 +162,7 @@ impl Sources {
         session.map(|_| Poll { last, session, round: self.round, began: now })
     }
 
-    /// Ends a poll. Returns the number of consecutive failures.
+    /// Ends a poll, with `None` if it has failed. Returns the number of consecutive failures.
     pub(super) fn end(&mut self, node: &NodeId, poll: &Poll, answered: Option<PollResult>) -> u32 {
         let Some(source) = self.current.get_mut(node) else { return 0 };
         if answered.is_some() {

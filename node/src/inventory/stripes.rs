@@ -1,7 +1,10 @@
 //! A compact table of one vault's stripes and their holders, with 28 bytes for each stripe.
 //!
 //! In a small cluster, nearly all stripes have one of a few sets of holders. So the holders are interned: a row only
-//! points to its *class*. A count then reads the classes, and not the rows.
+//! points to its *class*. A summary of the vault then reads the classes, and not the rows.
+//!
+//! Stripes with the same holders differ in which holder has which shard. So a class numbers its shards from 0 up, and
+//! each row packs the real indices. A stripe is *listed* if its upload is known to have been acknowledged.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
@@ -68,7 +71,7 @@ pub(crate) struct StripeRow {
     pub(crate) class: StripeClass,
     /// Bytes of its data; 0 if that is not known.
     pub(crate) bytes: u32,
-    /// It is needed until a later live set does not list it.
+    /// The stripe is needed until a live set with a higher number than this omits it.
     pub(crate) live_set: u32,
 }
 
@@ -126,7 +129,7 @@ impl StripeClass {
         self.shards.chunk_by(|one, other| one.node == other.node).map(|same| same[0].node)
     }
 
-    /// Returns whether enough nodes hold such a stripe that its put was acknowledged, if its writer was still running.
+    /// Returns whether such a stripe has enough holders for its writer to have considered the upload successful.
     pub(crate) fn is_placed(&self) -> bool {
         self.scheme.is_some_and(|scheme| self.holders().count() >= scheme.degraded_minimum())
     }
@@ -135,6 +138,7 @@ impl StripeClass {
     fn sole_claimant(&self) -> Option<Option<u16>> {
         let first = self.shards.first().map(|it| it.node);
         let last = self.shards.last().map(|it| it.node);
+        // Either no holder and listed, or exactly one holder and not listed.
         (first == last && first.is_none() == (self.need == ListState::Listed)).then_some(first)
     }
 }
@@ -281,6 +285,7 @@ fn renumber(class: &mut StripeClass) -> u64 {
     indices
 }
 
+/// Returns the real index of one of a class's shards in this row.
 fn index_in(row: &Row, class: &StripeClass, shard: Shard) -> u8 {
     if class.is_packed() { (row.indices >> (4 * shard.index)) as u8 % MAX_PACKED_SHARDS } else { shard.index }
 }

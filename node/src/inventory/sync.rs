@@ -3,6 +3,8 @@
 //! When a holder's shards change, it notifies the vault's head replicas (`notify`). They poll it for the changes
 //! (`poll`), and it answers from its store (`serve`). `replicate` passes the list of acknowledged stripes between
 //! replicas, and `maintenance` does the work on the disk.
+//!
+//! A node's *count* is its summary of the inventory, from which the verdict is computed.
 
 mod maintenance;
 mod notify;
@@ -92,7 +94,8 @@ pub(crate) async fn settle(sync: &InventorySync, max_wait: Duration) {
     let _ = timeout(max_wait, sync.inventory.settled(|| sync.membership.view())).await;
 }
 
-/// Returns the vaults that this node counts. A leaving node is no replica any more, but still reports what is missing.
+/// Returns the vaults whose holders this node tracks: those whose heads it replicates. A leaving node is no replica any
+/// more, but tracks all vaults so that it can still report what is missing.
 fn counted(sync: &InventorySync, view: &View) -> Vec<VaultId> {
     if sync.record.is_leaving() { view.table.vaults().map(|cert| cert.vault()).collect() } else { replicated(view) }
 }
@@ -117,6 +120,7 @@ fn detect_gaps(sync: &InventorySync) {
     sync.inventory.note_start(sync.ctx.now_ms().saturating_sub(sync.ctx.uptime().as_millis() as u64));
 }
 
+/// Calls `follow` whenever the membership changes or an update is requested, and periodically.
 async fn keep_following(sync: &InventorySync) {
     let mut views = sync.membership.watch();
     loop {
@@ -131,7 +135,8 @@ async fn keep_following(sync: &InventorySync) {
     }
 }
 
-/// Runs `work` for each node that `due` returns, whenever `wake` is notified. A slow node delays no other.
+/// Runs `work` for each node that `due` returns, whenever `wake` is notified. A slow node delays no other. `work`
+/// returns its node.
 async fn for_each_due<'a>(
     wake: &Notify,
     due: &mut (dyn FnMut() -> Vec<NodeId> + Send),

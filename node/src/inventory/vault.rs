@@ -1,4 +1,8 @@
 //! One vault's part of the inventory: the rules by which stripes are listed, change their holders, and are pruned.
+//!
+//! A stripe is *listed* once its upload is known to have been acknowledged, *unlisted* while only its holders have
+//! reported it, and *dropped* once a live set has pruned it. Stripes are identified by a *prefix* of their id, and
+//! nodes by small numbers.
 
 use std::sync::Arc;
 
@@ -12,7 +16,7 @@ pub(super) struct VaultInventory {
     pub(crate) stripes: StripeTable,
     /// The checksums of the listed stripes, by the first byte of their id: see `Enroll.sums` in the wire schema.
     pub(crate) sums: Vec<u64>,
-    /// The live set that this node follows.
+    /// The vault's newest live set that this node has accepted.
     pub(crate) live_set: Option<Arc<LiveSet>>,
     /// The number of the last live set that was applied to all stripes.
     pub(crate) applied_live_set: u64,
@@ -32,7 +36,7 @@ impl VaultInventory {
             .is_some_and(|live_set| live_set.is_unreferenced(&lowest(prefix), number.into(), number.into()))
     }
 
-    /// Lists a stripe. Returns its previous row, or `None` if nothing has changed.
+    /// Lists a stripe that is needed as of this `live_set`. Returns its previous row, or `None` if nothing has changed.
     pub(super) fn list(&mut self, id: &StripeId, live_set: u32, bytes: u32) -> Option<StripeRow> {
         let before = self.stripes.get(prefix(id)).unwrap_or_default();
         let is_listed = before.class.need == ListState::Listed;
@@ -53,7 +57,8 @@ impl VaultInventory {
         self.sums[usize::from(id[0])] ^= id[8..].first_chunk().copied().map_or(0, u64::from_le_bytes);
     }
 
-    /// Applies what `node` reports to hold of a stripe. Returns whether a needed stripe has lost a shard.
+    /// Applies what `node` reports to hold of a stripe; `me` is this node. Returns whether a needed stripe has lost a
+    /// shard.
     pub(super) fn apply_holding(
         &mut self,
         prefix: Prefix,
@@ -71,7 +76,8 @@ impl VaultInventory {
             }
             stripe.class.shards.extend(indices.iter().map(|index| Shard { node, index: *index }));
             stripe.class.shards.sort_unstable();
-            // A holder cannot keep a listed stripe from being pruned.
+            // Only an unlisted stripe takes the holder's live set number, so that no holder can keep a listed one from
+            // being pruned.
             if stripe.class.need != ListState::Listed {
                 stripe.live_set = stripe.live_set.max(*live_set);
             }

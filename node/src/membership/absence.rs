@@ -4,6 +4,8 @@
 //! vote, which only changes where shards belong, so the rules can be cautious. At most a tenth of the ring is declared
 //! lost per day. An absence is measured by the wall clock, because many witnesses are off for most of the day. A
 //! witness that was off, or did not reach a majority, first waits a while in case the node has returned.
+//!
+//! *Away* and *absent* both mean down. A record's *generation* rises whenever its node signs it anew.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -89,10 +91,12 @@ impl Absences {
 
     /// Adds the time since the last check that reached a majority.
     fn count(&mut self, seen: &Observation, passed: Duration, lost_after: Duration) {
+        // `watched` is the time in which this node observed the absences itself, and `gap` is the rest.
         let watched = if self.is_watching { passed } else { Duration::ZERO };
         let by_date = Duration::from_millis(self.checked_ms.map_or(0, |ms| seen.now_ms.saturating_sub(ms)));
         let gap = by_date.saturating_sub(watched).min(MAX_GAP);
         let has_gap = !self.is_watching || gap > INTERVAL;
+        // After a gap, cap each absence just below `lost_after`, so that this node must observe the rest itself.
         let most = if has_gap {
             lost_after - MAX_OWN_OBSERVATION.min(lost_after / OWN_OBSERVATION_DIVISOR)
         } else {
@@ -153,7 +157,8 @@ impl Absences {
     }
 }
 
-/// Repeats the other witnesses' votes. In a small cluster, a new witness would otherwise bring a lost node back.
+/// In a newly joined node, repeats the votes that most of a node's earlier witnesses have cast. In a small cluster the
+/// newcomer is a witness too, and without its vote a lost node would lose its majority and return to the ring.
 fn repeat_earlier_votes(ctx: &NodeContext, membership: &Membership) {
     let view = membership.view();
     let table = &view.table;

@@ -21,7 +21,8 @@ pub(crate) async fn run(membership: Arc<Membership>, key: Option<SecretKey>, mut
     }
 }
 
-/// A dismissal also shuts out everyone whom the delegate admitted and this node does not know, so it needs a majority.
+/// Returns whether a delegate has departed and this node reaches a majority. Without a majority, it may not know
+/// everyone whom the delegate has admitted, and the dismissal would shut those out.
 fn is_due(view: &View) -> bool {
     view.table.delegations().departed_delegates().next().is_some() && view.has_majority()
 }
@@ -32,7 +33,7 @@ async fn dismiss_departed(membership: &Membership, key: &SecretKey) {
         membership.caught_up().await;
         let view = membership.view();
         for node in view.table.delegations().departed_delegates().filter(|_| view.has_majority()) {
-            // The exchange saves the table, and spreads it.
+            // Merging suffices: the task in `exchange` then saves the member table and spreads it.
             membership.merge(&view.table.delegations().sign_dismissal(key, node));
             tracing::info!(node = %node.short(), "a delegate that is no member any more has lost the right to invite");
         }

@@ -3,6 +3,9 @@
 //! In an exchange, each side sends the entries that the other lacks, so both end with equal tables. Three tasks run:
 //! `run` exchanges after the start and after each change, and then at intervals that grow to a minute. `search` tries
 //! members that are down. `greet` contacts members that send gossip but are missing from the table.
+//!
+//! A node has *caught up* once it has exchanged with a few peers after being off or suspended. Most calls wait for
+//! that.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -142,6 +145,7 @@ pub(crate) async fn with_node(
         if sync.is_over(&view.table, view.digest, &answer)? {
             return Ok(());
         }
+        // A long table comes in pages. Fetch them from one member at a time, so that no page is fetched twice.
         if answer.more && turn.is_none() {
             turn = Some(membership.paging.lock().await);
         }

@@ -36,6 +36,7 @@ impl MemberGate {
         Self { cert: identity.cert.clone(), membership: membership.clone(), clock: clock.clone() }
     }
 
+    /// Checks a device's certificate and its vault's encoded certificate (`vault`), which it adds to the member table.
     fn admit_device(&self, key: PublicKey, cert: DeviceCert, vault: &[u8]) -> Result<PeerRole, wire::Error> {
         let vault = VaultCert::decode(vault)?;
         if vault.cluster() != self.cert.cluster() {
@@ -58,6 +59,7 @@ impl MemberGate {
         Ok(PeerRole::Device(cert))
     }
 
+    /// Fails if the device is revoked or expired, or its vault's inviter has lost the right to invite.
     fn check_device(&self, cert: &DeviceCert) -> Result<(), wire::Error> {
         if self.membership.view().table.delegations().void_vault(&cert.vault()).is_some() {
             return Err(void_vault_error(cert.vault()));

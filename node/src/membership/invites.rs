@@ -1,8 +1,8 @@
 //! The invites that this node has issued, and the rule that each can be redeemed by only one key.
 //!
 //! They are kept in a synced file (FORMAT.md, "Invites"), so a crash loses no token or certificate. The file holds only
-//! a hash of each token, its `InviteHash`. A token that admits both a node and a vault has two *parts*: two `Invite`s
-//! with the same mark.
+//! a hash of each token: an `InviteHash`, which the code calls its *mark*. A token that admits both a node and a vault
+//! has two *parts*: two `Invite`s with the same mark.
 //!
 //! A node's capacity decides how often it is a head replica, and nobody can verify that claim. So each node is admitted
 //! with a capacity limit, and any capacity beyond the limit does not count.
@@ -31,8 +31,9 @@ const MAX_INVITES: usize = 10_000;
 /// The key that is recorded as the redeemer of a cancelled invite.
 const NOBODY: PublicKey = PublicKey([0; 32]);
 
-/// The default limit, as a multiple of the median capacity. More would help little, as a node holds one shard per
-/// stripe. At this size, a dozen liars among a thousand nodes hardly ever exceed a head quorum's tolerance.
+/// The default capacity limit, as a multiple of the median capacity. More would help little, as a node holds one shard
+/// per stripe. With this factor, a dozen nodes in a thousand that overstate their capacity hardly ever become enough of
+/// a vault's head replicas to break its quorum.
 const DEFAULT_LIMIT_FACTOR: u64 = 4;
 
 /// The lowest default limit in bytes while every node replicates every vault's heads. Offering more then gains no
@@ -59,7 +60,8 @@ impl InviteHash {
         Self(Digest::of(secret))
     }
 
-    /// Returns the mark of a short token. Members that forward a claim see its name, so this differs from `of_secret`.
+    /// Returns the mark of a short token, from its `name`: the public key that is derived from the token. Members that
+    /// forward the request see that name, so the hash differs from `of_secret`.
     #[must_use]
     pub(crate) fn of_name(name: PublicKey) -> Self {
         Self(Digest(blake3::derive_key("potluck 2026 token 1 mark", &name.0)))
@@ -153,6 +155,7 @@ impl Invites {
         if is_known {
             return self.add_to(&mut invites, &[], now_s);
         }
+        // Add a vault part that `vault` has already redeemed. It records the owner, and admits no further vault.
         let mut used = Invite::new(node.mark, InviteKind::Vault, "", 0, node.expires_s);
         used.redeemed = Some((vault.vault().into(), vault.as_bytes().to_vec()));
         self.add_to(&mut invites, &[node, used], now_s)
@@ -268,6 +271,7 @@ fn encode(invites: &[Invite]) -> Vec<u8> {
     for invite in invites {
         encoder
             .raw(invite.mark.0.as_bytes())
+            // The kind: 0 is a node, 1 a vault, and 2 a node that replaces another, whose id follows.
             .u8(if invite.replaces.is_some() { 2 } else { u8::from(invite.kind == InviteKind::Vault) })
             .raw(invite.replaces.as_ref().map_or(&[], |node| &node.0))
             .bytes(invite.zone.as_bytes())

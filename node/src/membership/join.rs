@@ -98,7 +98,8 @@ pub async fn join(
 }
 
 /// Refreshes the member table of a stopped member whose peers may all have changed address. The node keeps its identity
-/// and data. It takes the new certificate if the invite raises its capacity limit, or the old one is void.
+/// and data. It takes the new certificate if the invite raises its capacity limit, or the old one is void because its
+/// issuer has lost the right to invite.
 pub async fn rejoin(folder: &Path, token: impl Into<Invitation>, bind: &Bind) -> Result<MemberCert, JoinError> {
     let token = &token.into();
     check_kind(token)?;

@@ -1,7 +1,8 @@
 //! Maintains this node's own signed record in the member table: its addresses, its capacity, and whether it is leaving.
 //!
-//! Each renewal raises the record's *generation*, and gossip then spreads it. The record also has a *life* number,
-//! which rises when the node restarts or loses shards. A new life makes peers ask again which shards the node holds.
+//! Each renewal raises the record's *generation*, and gossip then spreads it. The record also has a *life* number
+//! (`start_count`), which rises when the node restarts or loses shards. A new life makes peers ask again which shards
+//! the node holds. A *rival* is another process that runs with this node's key.
 
 mod capacity;
 pub(crate) mod farewell;
@@ -118,6 +119,7 @@ impl OwnRecord {
         self.sign(reason, || {})
     }
 
+    /// Does the work of `renew`. `on_return` runs if the new record cancels a departure.
     fn sign(&self, reason: Renewal, on_return: impl FnOnce()) -> io::Result<()> {
         let addresses = self.addresses();
         let capacity = self.capacity()?;
@@ -134,6 +136,7 @@ impl OwnRecord {
             }
             MemberRecord {
                 cert: self.ctx.identity.cert.clone(),
+                // `Membership::renew` sets the generation.
                 generation: 0,
                 start_count: old.map_or(0, |old| old.start_count) + u64::from(is_new_life),
                 addresses: (self.add_mapped_addresses)(addresses),
@@ -158,6 +161,7 @@ impl OwnRecord {
         renewed
     }
 
+    /// Returns whether the published record no longer matches the node's state.
     fn is_stale(&self) -> io::Result<bool> {
         let view = self.membership.view();
         let Some(record) = view.table.record(&view.me) else { return Ok(true) };
@@ -232,10 +236,10 @@ impl OwnRecord {
         Ok(next.bytes)
     }
 
-    /// Returns the fill level to publish, given the last one.
+    /// Returns the fill level to publish, in sixteenths of the capacity, given the last one.
     fn fill(&self, before: Option<u8>, capacity: u64) -> u8 {
-        // A full node earns its member a share only for what it holds. After a change of the ring, much of that is
-        // trash, which must stay for a week.
+        // A full node counts its trash too. Its member may store only as much as the node holds, and after a change of
+        // the ring much of that is trash, which must stay for a week.
         let usage = self.store.usage();
         let trash = if self.store.is_full() { usage.trash } else { 0 };
         capacity::fill(before, usage.live + trash, capacity)

@@ -85,14 +85,17 @@ fn with_last_router_address(mut seen: Vec<IpAddr>, before: &[SocketAddr]) -> Vec
 /// The local address is first, for peers on the LAN. But if the members meet only in a private network, such as
 /// Tailscale's, the address in that network is first, because tokens and recovery sheets use the first one.
 fn addresses_to_publish(own_ipv4: Option<IpAddr>, own_ipv6: Option<IpAddr>, mut seen: Vec<IpAddr>) -> Vec<IpAddr> {
+    // Keep only the reported addresses that add something to the machine's own.
     seen.retain(|seen| match (*seen, own_ipv6) {
-        // Peers see a temporary address that changes daily. Only a unique local address gets translated.
+        // Peers see a temporary IPv6 address that changes daily, so it is dropped. The exception is a unique local
+        // address, which a router translates into another network.
         (IpAddr::V6(seen), Some(IpAddr::V6(own))) => own.is_unique_local() && !same_network(seen, own),
         (IpAddr::V6(seen), _) => !seen.is_unicast_link_local(),
         (seen, _) => Some(seen) != own_ipv4,
     });
     let is_in_other_subnet = |seen: &IpAddr| match (seen, own_ipv4) {
-        // A router that loops a call back into its LAN replaces the sender's address by its own.
+        // Ignore addresses in the same /24: a router that loops a call back into its LAN replaces the sender's address
+        // by its own.
         (IpAddr::V4(seen), Some(IpAddr::V4(own))) => seen.octets()[..3] != own.octets()[..3],
         _ => false,
     };

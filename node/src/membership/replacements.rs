@@ -32,7 +32,7 @@ pub(crate) async fn run(membership: Arc<Membership>, key: Option<SecretKey>, mut
     }
 }
 
-/// Returns the nodes that were replaced or reported lost, each with the generation of its record.
+/// Returns the nodes that were replaced or reported lost, each with the generation (version) of its member record.
 fn abandoned_nodes(table: &MemberTable) -> impl Iterator<Item = (NodeId, u64)> {
     table
         .admin_records()
@@ -40,11 +40,13 @@ fn abandoned_nodes(table: &MemberTable) -> impl Iterator<Item = (NodeId, u64)> {
         .chain(table.losses().reported_lost().map(|report| (report.record.node(), report.record.generation)))
 }
 
+/// Declares each of those nodes lost, or votes for that, if it is down.
 fn declare_lost(membership: &Membership, key: Option<&SecretKey>) {
     let view = membership.view();
     let now_ms = (membership.clock)();
     let table = &view.table;
     for (node, generation) in abandoned_nodes(table).filter(|(node, _)| !view.is_up(node)) {
+        // Skip a node that has left or that the cluster key has already removed.
         if !table.members_ignoring_votes().any(|elector| elector == node) {
             continue;
         }

@@ -1,8 +1,9 @@
-//! Scores peers by this node's own observations: whether they prove their shards, and how often they are up.
+//! Scores peers by this node's own observations: whether they pass audits, and how often they are up. An *audit*
+//! challenges a peer to prove that it holds a shard.
 //!
-//! A few hours of absence cost nothing, but a failed proof costs a lot. An excluded peer gets no shards from this node,
-//! and no copy is dropped in favour of its own, though its shards are still read. It is audited more often, and
-//! recovers by passing. Other nodes' opinions do not count. FORMAT.md has the file's layout.
+//! A few hours of absence cost nothing, but a failed audit costs a lot. An *excluded* peer gets no shards from this
+//! node, and its copy of a shard never justifies deleting another, though its shards are still read. It is audited more
+//! often, and recovers by passing. Other nodes' opinions do not count. FORMAT.md has the file's layout.
 //!
 //! Audits feed a beta reputation with forgetting (Jøsang and Ismail, 2002).
 
@@ -97,7 +98,7 @@ struct PeerScore {
 /// How long a node has been away.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Absence {
-    /// The generation of its record throughout the absence. Each start raises it.
+    /// The generation (version) of its member record throughout the absence. Each start raises it.
     pub(crate) generation: u64,
     /// The length, up to the observer's last check.
     pub(crate) time: Duration,
@@ -132,6 +133,7 @@ impl PeerScore {
         (count(WindowState::Up), count(WindowState::Away))
     }
 
+    /// Estimates the fraction of the time that the peer is up. Without any history, it is a half.
     fn presence(&self) -> f64 {
         let (up_count, away) = self.uptime_windows();
         (up_count + 1) as f64 / (up_count + away + 2) as f64
@@ -163,7 +165,7 @@ impl PeerScores {
         self.count(node, f64::from(u8::from(passed)), f64::from(u8::from(!passed)));
     }
 
-    /// Records that a peer has lost its shards, as its new lineage shows.
+    /// Records that a peer has lost its shards, as when its disk was replaced.
     pub(crate) fn record_loss(&self, node: NodeId) {
         let mut peers = self.peers.lock();
         let history = &mut peers.entry(node).or_default().history;
@@ -224,12 +226,12 @@ impl PeerScores {
         ((sum + own.unwrap_or(1.0)) / (uptime_windows.len() + 1) as f64).max(MIN_USUAL_UPTIME)
     }
 
-    /// Returns the fraction of its capacity that a peer is credited with: its uptime relative to the `usual` one, times
-    /// the fraction of its audits that it has passed. The scheme's parity covers the downtime that is typical for the
-    /// cluster.
+    /// Returns the fraction of a peer's capacity that counts towards what its member may store: its uptime relative to
+    /// the `usual` one, times the fraction of its audits that it has passed. The scheme's parity covers the downtime
+    /// that is typical for the cluster.
     ///
-    /// A newcomer gets a week of credit in advance. If it `owes_proof` and is never found to hold a shard, that credit
-    /// ends after a month.
+    /// A newcomer gets a week of credit in advance. `owes_proof` means that the peer should hold enough shards to have
+    /// been audited. If it has not been after a month, it gets no credit.
     pub(crate) fn credited_fraction(&self, node: &NodeId, owes_proof: bool, usual: f64) -> f64 {
         let peers = self.peers.lock();
         let Some(peer) = peers.get(node) else { return INITIAL_CREDIT };

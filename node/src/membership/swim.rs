@@ -1,11 +1,12 @@
 //! The failure detector: the SWIM gossip protocol, as the crate foca implements it, over QUIC datagrams.
 //!
 //! Gossip identifies a node by a `Life`: its id and an incarnation number. A node that is wrongly declared down
-//! *refutes* that by switching to a higher incarnation.
+//! *refutes* that by switching to a higher incarnation. The upper bits of an incarnation are the number of starts in
+//! the node's member record (its "life" number), and the lower 20 bits count the refutations since.
 //!
 //! foca trusts every peer, so this file adds three checks. A datagram counts only if it names the sender that TLS has
 //! authenticated. A node that SWIM declares down is marked down only after a direct probe fails too. And a node that
-//! is reported up, but has long been silent, is probed as well.
+//! is reported up, but has long been *silent* (without direct contact), is probed as well.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -149,6 +150,7 @@ pub(crate) struct Swim {
     size: u32,
     /// When to refute that this node is down; `None` if there is no need.
     refute_at: Option<Instant>,
+    /// Spaces out repeated refutations.
     pace: Backoff,
     refutations: IntCounter,
     rng: StdRng,
@@ -329,6 +331,7 @@ impl Swim {
         self.input.close();
         let view = self.membership.view();
         let mut recipients: Vec<Peer> = view.others_up().filter_map(|node| view.peer(&node)).collect();
+        // Peers with an open connection, which have an MTU, come first.
         recipients.sort_by_key(|peer| self.endpoint.mtu(peer.key).is_none());
         recipients.truncate(MAX_GOODBYE_RECIPIENTS);
         let Some(goodbye) = write_goodbye(*self.foca.identity()) else { return };
@@ -400,11 +403,13 @@ impl Swim {
             nodes.into_iter().filter(is_news).filter_map(life).collect()
         };
         let members: Vec<_> = lives.iter().copied().map(Member::alive).collect();
+        // `false`: do not broadcast these updates.
         if let Err(error) = self.foca.apply_many(members.into_iter(), false, &mut self.effects) {
             tracing::debug!(%error, "an exchange was refused");
         }
-        // A record does not count a node's refutations, and messages to a past life are ignored. An announcement is the
-        // exception: the node answers it from its current life.
+        // Also announce this node to them. The member record does not count a node's refutations, so its incarnation
+        // may be outdated here, and foca ignores messages to an old one. An announcement is the exception: the node
+        // answers it with its current incarnation.
         for life in lives.into_iter().take(MAX_ANNOUNCEMENTS) {
             if let Err(error) = self.foca.announce(life, &mut self.effects) {
                 tracing::debug!(%error, "no announcement");
@@ -612,6 +617,7 @@ fn write_goodbye(life: Life) -> Option<Bytes> {
     let header = foca::Header { src: life, src_incarnation: 0, dst: life, message: foca::Message::Gossip };
     let mut data = Vec::new();
     PostcardCodec.encode_header(&header, &mut data).ok()?;
+    // The number of member updates that follow.
     data.put_u16(1);
     PostcardCodec.encode_member(&Member::down(life), &mut data).ok()?;
     Some(data.into())

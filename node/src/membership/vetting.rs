@@ -1,7 +1,7 @@
 //! The task that records when this node first saw each member, and publishes which members are vetted.
 //!
 //! A node is *new* for some time after it joins, and no shard may depend on new nodes alone. That limits the harm that
-//! a stolen right to invite can do. Afterwards the node is *vetted*.
+//! a stolen right to invite can do. Afterwards the node is *vetted*. The times of first sight are the *arrivals*.
 
 use std::io;
 use std::sync::Arc;
@@ -36,10 +36,10 @@ pub(crate) async fn run(ctx: Arc<NodeContext>, membership: Arc<Membership>, mut 
     loop {
         let view = membership.view();
         let now = membership.stamp(ctx.running_ms());
-        // A node that has just joined does not know the others yet.
+        // Record arrivals only with a current member table: a node that has just joined does not know the others yet.
         let is_informed = membership.is_caught_up();
         is_unsaved |= is_informed && arrivals.observe(&view.table, now);
-        // Keep the last confirmed time, so that a clock that is unconfirmed for a while makes no node new again.
+        // Use the last wall clock time that peers have confirmed, so that no node becomes new again while they cannot.
         confirmed_ms = now.wall_ms.or(confirmed_ms);
         membership.set_aged(arrivals.aged(DualTimestamp { wall_ms: confirmed_ms, ..now }));
         if is_unsaved {

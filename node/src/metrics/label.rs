@@ -89,7 +89,7 @@ labels! {
         Settled = "settled",
         /// It must still exchange heads with other replicas.
         Unsettled = "unsettled",
-        /// A quorum of an old list is gone: newer heads may have been lost.
+        /// Too many earlier replicas were lost at once, so newer heads may be missing.
         Behind = "behind",
     }
     /// The state of bytes in the store's segments.
@@ -120,7 +120,7 @@ labels! {
         Scrub = "scrub",
         /// Challenges peers.
         Audit = "audit",
-        /// Follows the vaults' live sets.
+        /// Collects garbage by the vaults' live sets.
         LiveSet = "sweep",
         /// Deletes expired shards from the trash.
         Trash = "trash",
@@ -133,7 +133,7 @@ labels! {
     }
     /// The calls of the wire.
     Call = "call" {
-        /// Introduction.
+        /// The first call on a connection, in which both sides show their certificates.
         Hello = "hello",
         /// An invite's redemption.
         Redeem = "redeem",
@@ -157,11 +157,11 @@ labels! {
         WriteHead = "write_head",
         /// Replicas exchange heads.
         ExchangeHeads = "exchange_heads",
-        /// Stripes are listed as acknowledged.
+        /// Stripes are added to the inventory.
         Enroll = "enroll",
-        /// A replica follows what a node holds.
+        /// A head replica asks which shards this node holds.
         Holdings = "holdings",
-        /// A device asks for help with a stripe.
+        /// A device asks this node to encode and distribute a stripe.
         Spread = "spread",
         /// A newer live set is announced.
         FollowLiveSet = "follow_sweep",

@@ -192,6 +192,7 @@ async fn status(
     Json(status)
 }
 
+/// Explains a refusal to the caller.
 fn why(refusal: AccessRefusal) -> &'static str {
     match refusal {
         AccessRefusal::Origin => "pages of other sites may not read this",

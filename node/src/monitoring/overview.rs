@@ -41,6 +41,7 @@ pub(crate) struct ClusterSnapshot {
     pub(crate) vaults_without_quorum: usize,
     /// The scheme in force, and the free space that is left with it.
     pub(crate) planned: (Scheme, FreeCapacity),
+    /// The space that each member contributes, uses, and may use.
     pub(crate) shares: Shares,
     /// The time of each vault's last backup, as its devices have reported it.
     pub(crate) backed_up_ms: BTreeMap<VaultId, u64>,
@@ -50,11 +51,12 @@ pub(crate) struct ClusterSnapshot {
     pub(crate) away_since_ms: BTreeMap<NodeId, u64>,
     /// The last known address of each member's HTTP server.
     pub(crate) pages: BTreeMap<NodeId, SocketAddr>,
-    /// The view and the time at the start of the round.
+    /// The membership state and the time when the asking began.
     pub(crate) view: Arc<View>,
     pub(crate) at: Instant,
 }
 
+/// A member's counters since its start.
 #[derive(Clone, Copy)]
 pub(crate) struct MemberWork {
     pub(crate) repaired_bytes: u64,

@@ -170,7 +170,7 @@ pub fn status_json(status: &wire::StatusReply) -> serde_json::Value {
     })
 }
 
-/// The short stripes, keyed by reason.
+/// Returns the totals of the stripes that lack shards, keyed by the reason.
 fn short_json(short: &[wire::Shortfall]) -> serde_json::Value {
     let parts = short.iter().map(|part| {
         let told = serde_json::json!({ "stripes": part.stripes, "bytes": part.bytes, "wait_ms": part.wait_ms });

@@ -46,7 +46,8 @@ pub struct VaultWatch {
 /// What this node has observed and reported about one vault.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct WatchState {
-    /// The newest commit of each writer. Neither a device's clock nor a replica that lags can fake progress here.
+    /// The commit counter of each writer, from the heads' version vectors. Neither a device's clock nor a replica that
+    /// lags can fake progress here.
     counters: BTreeMap<u64, u64>,
     /// When one of them last grew, by this node's clock.
     changed_ms: u64,
@@ -63,11 +64,14 @@ impl WatchState {
         now_ms: u64,
     ) -> (bool, Vec<NotificationChannel>) {
         let has_written = counters.iter().any(|(writer, count)| self.counters.get(writer) < Some(count));
+        // Restart the timer after a write, at the first check, and if the clock was set back.
         if has_written || !(1..=now_ms).contains(&self.changed_ms) {
             self.counters = counters;
             self.changed_ms = now_ms;
         }
         let is_good = now_ms - self.changed_ms < watch.after_ms;
+        // A channel that was notified of the silence gets the all-clear or a reminder. Any other gets the first alarm,
+        // and a ping is also sent after each write.
         let is_due = |channel: &NotificationChannel| match self.told_ms.get(channel) {
             Some(ms) => is_good || now_ms.abs_diff(*ms) >= REMINDER_MS,
             None => !is_good || (has_written && *channel == NotificationChannel::Ping),
@@ -125,6 +129,7 @@ async fn keep_watching(vaults: &Arc<Vaults>) {
     }
 }
 
+/// Reads a vault's heads, updates what has been `seen` of it, and sends the notifications that are due.
 async fn check_vault(vaults: &Arc<Vaults>, vault: VaultId, watch: &VaultWatch, seen: &mut WatchState) {
     let view = vaults.membership.view();
     let list = view.head_replicas(&vault);
@@ -138,7 +143,7 @@ async fn check_vault(vaults: &Arc<Vaults>, vault: VaultId, watch: &VaultWatch, s
             *newest = count.max(*newest);
         }
     }
-    // The absent replicas alone form a quorum, and could have accepted a commit.
+    // Conclude nothing if the absent replicas alone form a quorum, since they could have accepted a commit.
     if could_miss_one {
         return;
     }

@@ -2,6 +2,9 @@
 //!
 //! Peers combine these replies into the verdict, and `potluck node status` and the HTTP server show them. `status`
 //! returns the latest figures at once. `report` answers the `Status` call, and first waits briefly for current ones.
+//!
+//! The figures come from two places. The *count* is the inventory's summary of which nodes hold each vault's stripes. A
+//! *pass* (or *survey*) is repair's scan of the local stripes.
 
 use std::cmp::Reverse;
 use std::sync::atomic::Ordering;
@@ -44,8 +47,9 @@ const MAX_PASS_AGE: Duration = Duration::from_secs(300);
 impl Monitor {
     /// Answers a `Status` call, with new figures if the last are outdated.
     ///
-    /// A device learns what each vault uses only while shares are on. A device that asks for a brief status is about to
-    /// write, and gets the last figures at once.
+    /// `is_node` is false if the caller is a device. A device learns what each vault uses only if members are limited
+    /// to shares of the space. A device that asks for a brief status is about to write, and gets the last figures at
+    /// once.
     pub(crate) async fn report(&self, call: wire::Status, is_node: bool) -> wire::StatusReply {
         if call.brief && !is_node {
             return wire::StatusReply { up: Vec::new(), ..self.status() };
@@ -90,6 +94,7 @@ impl Monitor {
         }
     }
 
+    /// Returns whether the figures of repair's last pass may no longer be true.
     fn is_outdated(&self, last: &RepairProgress) -> bool {
         let is_changing = last.is_changing || self.repair.alerts.has_moves();
         last.is_interim
@@ -125,6 +130,7 @@ impl Monitor {
         all
     }
 
+    /// Returns the ids of the peers that have this reduced level of trust.
     fn doubted(&self, trust: Trust) -> Vec<Bytes> {
         let doubted = self.repair.scores.distrusted().into_iter().filter(|(_, found)| *found == trust);
         doubted.map(|(node, _)| Bytes::copy_from_slice(node.as_bytes())).collect()
@@ -141,6 +147,7 @@ impl Monitor {
                 let age = survey.ended.elapsed().as_millis() as u64;
                 (survey.counts, age, !survey.up.iter().eq(view.up.keys()))
             }
+            // There was no pass yet. An age of `u64::MAX` means "never".
             None => (StripeCounts { unknown: usage.shards, ..StripeCounts::default() }, u64::MAX, true),
         };
         let progress = self.repair.progress.borrow().clone();
@@ -223,7 +230,7 @@ impl Monitor {
     }
 }
 
-/// Returns the totals of the short stripes, for each reason that some stripe has.
+/// Returns the totals of the stripes that lack shards, for each reason that some stripe has.
 fn short_on_wire(counts: &StripeCounts, now: Instant) -> Vec<wire::Shortfall> {
     let parts = Reason::ALL.iter().zip(&counts.short).filter(|(_, short)| short.stripes > 0);
     let wait_ms = |until: Instant| until.saturating_duration_since(now).as_millis() as u64;

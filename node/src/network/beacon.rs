@@ -1,8 +1,9 @@
 //! Lets members on one LAN find each other by mDNS, even after their addresses have changed.
 //!
-//! Each node announces a *beacon*, which carries a rotating tag and never a key or a host name. Only members can
-//! recognize a tag, and a tag only makes an address worth trying: the certificate there decides. Nothing is sent unless
-//! `beacon` is on and the node listens on all addresses.
+//! Each node announces a *beacon*, an mDNS service whose name is a rotating *tag* derived from the cluster's id. It
+//! never carries a key or a host name. Only members can recognize a tag, and a tag only makes an address worth trying:
+//! the certificate there decides. Nothing is sent unless the setting `beacon` is on and the node listens on all
+//! addresses.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -67,6 +68,7 @@ impl Drop for Responder {
     }
 }
 
+/// Announces the tag for this `salt`, and contacts the members whose beacons arrive.
 async fn announce(beacon: &Beacon, salt: u64) -> Result<(), mdns_sd::Error> {
     let cluster = beacon.membership.view().table.cluster();
     let listening = beacon.endpoint.local_address();

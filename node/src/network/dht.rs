@@ -36,10 +36,11 @@ const CONSENT_FILE: &str = "dht";
 const FOLLOWS_FOUNDER: &str = "founder";
 const ASKS_OWNER: &str = "owner";
 
-/// Returns whether this node goes on publishing by the founder's choice, as it did under 0.5. Its cluster may depend on
-/// it.
+/// Returns whether this node may publish its address on the DHT because the cluster's founder chose so. Under version
+/// 0.5 the founder chose for all nodes, and the cluster may still depend on that. `chosen` is the owner's own setting.
 ///
-/// The first start under a later version decides. A new node is not yet known to be reachable, so it never does.
+/// The first start under a later version decides, and saves the result. A new node is not yet known to be publicly
+/// reachable, so the result is always false for it.
 pub(crate) fn follows_founder(data: &Path, chosen: Option<bool>, view: &View) -> bool {
     let file = data.join(CONSENT_FILE);
     match std::fs::read_to_string(&file) {
@@ -75,7 +76,7 @@ pub(crate) fn is_undecided(network: &Network, view: &View) -> bool {
 
 /// Returns whether this node publishes its address now.
 pub(crate) fn publishes(network: &Network, view: &View) -> bool {
-    // A node that nobody has tested yet may be hidden. Only its own owner's yes covers that.
+    // A node whose reachability is still untested may be behind NAT. It publishes only if its own owner has said yes.
     let is_chosen =
         network.ctx.config.dht.unwrap_or_else(|| network.dht_follows_founder && is_public_in_dht_cluster(view));
     is_chosen
@@ -106,7 +107,8 @@ async fn keep_announcing(network: &Network) {
         sleep(CHECK_INTERVAL).await;
         let view = network.membership.view();
         let Some(announcement) = Announcement::of(network, &view) else { continue };
-        // A node behind a router cannot see its address change. It only notices that no peer from outside is connected.
+        // A node behind a router cannot see its address change. It only notices that no peer from outside is connected,
+        // and then announces more often.
         let is_outside =
             |node: NodeId| network.ctx.endpoint.direct_address(node.into()).is_some_and(|at| is_global(at.ip()));
         let is_urgent = has_failed || !view.others_up().any(is_outside);
@@ -146,7 +148,7 @@ impl Announcement {
             return None;
         }
         let addresses = Vec::from_iter(view.peer(&view.me)?.addresses.into_iter().filter(|at| is_global_ipv4(at.ip())));
-        // A port that was chosen or mapped is the open one, whatever the node listens on.
+        // Prefer a configured or mapped port to the listening one, since that is the port which the router forwards.
         let listening = network.ctx.endpoint.local_address().port();
         let mut ports =
             network.ctx.config.names.iter().map(|(_, port)| *port).chain(addresses.iter().map(|at| at.port()));

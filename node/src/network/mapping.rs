@@ -43,12 +43,12 @@ impl Mapping {
         self.families.lock()[family as usize]
     }
 
-    /// Adds the mapped addresses to those of a record.
+    /// Adds the mapped addresses to those that the node publishes.
     pub(crate) fn added_to(&self, addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
         self.state_for(IpFamily::V4).added_to(self.state_for(IpFamily::V6).added_to(addresses))
     }
 
-    /// Returns whether the state changed.
+    /// Sets the state for one IP version. Returns whether it changed.
     pub(crate) fn set(&self, family: IpFamily, state: State) -> bool {
         let mut families = self.families.lock();
         std::mem::replace(&mut families[family as usize], state) != state

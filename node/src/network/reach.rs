@@ -2,7 +2,7 @@
 //!
 //! The node asks some members, the *witnesses*, to dial it from a fresh socket. `verdict` concludes from their reports
 //! whether it is publicly reachable or behind a router. A node behind a router stays connected to *rendezvous nodes*,
-//! which introduce callers to it.
+//! which introduce callers to it. The result goes into the node's *advertisement*, a signed entry of the member table.
 
 mod verdict;
 
@@ -38,7 +38,7 @@ const MAX_KEPT_CONNECTIONS: usize = 32;
 /// The number of members that are asked to dial this node.
 const WITNESSES: usize = 4;
 
-/// Gives the endpoint a way to look up the rendezvous nodes and relays of any member.
+/// Gives the endpoint a way to look up the host names and rendezvous nodes of any member.
 pub(crate) fn install_directions(network: &Network) {
     let views = network.membership.watch();
     network.ctx.endpoint.set_directions_source(move |key| {
@@ -57,7 +57,7 @@ pub(crate) async fn run(network: Arc<Network>, mut stop: watch::Receiver<bool>) 
     }
 }
 
-/// Holds the needed connections open, and republishes the advertisement when the view or the uptime changes.
+/// Holds the needed connections open, and republishes the advertisement when the membership or the uptime changes.
 async fn keep_connections(network: &Network) {
     let mut views = network.membership.watch();
     let mut kept = Vec::new();
@@ -83,16 +83,19 @@ async fn keep_connections(network: &Network) {
 
 /// Returns the peers to stay connected to: the rendezvous nodes, and direct peers if there are too few of those.
 fn peers_to_keep(network: &Network, view: &View) -> Vec<Peer> {
-    // Without a rendezvous node, a connection that ends may never be made again.
+    // Without a rendezvous node, a node behind NAT may be unable to remake a connection that ends, so it keeps them
+    // open.
     let lacks_rendezvous = view.table.routes().reachability(&view.me).is_behind_nat()
         && rendezvous_nodes(view).filter(|it| view.is_up(it)).count() < 2;
     let linked = view.others_up().filter(|node| lacks_rendezvous && !network.ctx.endpoint.is_relayed((*node).into()));
     rendezvous_nodes(view).chain(linked.take(MAX_KEPT_CONNECTIONS)).filter_map(|node| view.peer(&node)).collect()
 }
 
+/// Returns the rendezvous nodes to which this node should be connected.
 fn rendezvous_nodes(view: &View) -> impl Iterator<Item = NodeId> {
     let all = view.table.routes().rendezvous_nodes(&view.me, |node| view.is_up(node));
-    // With no rendezvous node up, a hidden node keeps trying those that are down. They cannot dial it when they return.
+    // With no rendezvous node up, a node behind NAT keeps trying those that are down. They cannot dial it when they
+    // return.
     let is_stranded =
         view.table.routes().reachability(&view.me).is_behind_nat() && !all.iter().any(|node| view.is_up(node));
     all.into_iter().filter(move |node| is_stranded || view.is_up(node)).take(RENDEZVOUS_NODES)
@@ -103,7 +106,7 @@ async fn test_periodically(network: &Arc<Network>) {
     let mut pause = MIN_TEST_INTERVAL;
     let mut next = Instant::now();
     loop {
-        // New addresses or more witnesses may change the verdict. A changed verdict is rechecked soon.
+        // Test again at once if anything has changed that may affect the result, or the result itself has.
         let view = network.membership.view();
         let outside = view
             .others_up()
@@ -177,7 +180,7 @@ fn publish_advertisement(network: &Network) {
     let names = network.ctx.config.names.clone();
     let has_nothing_to_say =
         is_loopback_only(network) && name.is_none() && names.is_empty() && view.table.advertisement(&view.me).is_none();
-    // Two processes with one key would supersede each other forever.
+    // Publish nothing while another process (a rival) uses this node's key: the two would supersede each other forever.
     if has_nothing_to_say || network.membership.rival().is_some() {
         return;
     }

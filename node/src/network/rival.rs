@@ -1,8 +1,9 @@
 //! The task that detects a *rival*: another process with this node's key, as after copying a data folder.
 //!
-//! The sign is a record of this node that this process did not sign. Two such processes would undo each other's gossip
-//! and records forever. So a process that has just started exits if the other is older. If it cannot reach the other,
-//! both log the conflict and renew their records at a limited rate. When one stops, peers then reach the other.
+//! The sign is a member record with this node's id that this process did not sign. Two such processes would undo each
+//! other's gossip and records forever. So a process that has just started exits if the other is older. If it cannot
+//! reach the other, both log the conflict and *supersede* the other's record with a newer one, at a limited rate. When
+//! one stops, peers then reach the other.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -51,12 +52,14 @@ pub(crate) async fn run(network: Arc<Network>, heads: Arc<HeadReplicas>, mut sto
             () = network.membership.outlived() => {}
         }
         let rival = network.membership.rival();
+        // Gossip may also report that peers know a later start of this node. A new record fixes that too.
         let outlived = network.membership.take_outlived();
         if rival.is_none() && !outlived {
             continue;
         }
         let wait = pace.wait(Instant::now(), rng.random());
         if rival.is_some() {
+            // The other process may have acknowledged heads that this one lacks.
             heads.mark_forgotten().await;
         }
         if let Some(rival) = rival
@@ -96,7 +99,8 @@ async fn is_older(network: &Network, rival: &SignedRecord) -> bool {
     }
 }
 
-/// Logs the conflict. Returns false if the record is only from this node's own past.
+/// Logs the conflict. Returns false if the record is only from this node's own past. `row` is the number of conflicts
+/// in a row, including this one.
 fn report(
     network: &Network,
     rival: &SignedRecord,
@@ -104,7 +108,8 @@ fn report(
     last_logged: &mut Option<(Vec<SocketAddr>, Instant)>,
 ) -> bool {
     let here = network.membership.last_signed_record().map(|made| made.addresses.clone()).unwrap_or_default();
-    // A restored node may meet its peers much later. A real rival with the same addresses will sign again.
+    // A first conflict is put down to a restored folder if it comes soon after the start or has this node's addresses.
+    // A real rival will sign again, and is reported then.
     if row == 1 && (network.ctx.uptime() < RESTORE_WINDOW || rival.addresses == here) {
         tracing::warn!(
             here = ?here, there = ?rival.addresses,

@@ -87,6 +87,7 @@ impl Subsystems {
         let empty_table = MemberTable::new(identity.cert.cluster());
         let membership = Arc::new(Membership::open(store.clone(), identity.key.clone(), empty_table, clock.clone())?);
         let gossip_seed = seeds.next_u64();
+        // The random amount by which the counter that detects a rolled-back data folder jumps at this start.
         let leap = (gossip_seed >> 32) as u32;
         let heads =
             Arc::new(HeadReplicas::open(store.clone(), executor.clone(), membership.clone(), clock.clone(), leap)?);
@@ -97,10 +98,11 @@ impl Subsystems {
         let dht_follows_founder = dht::follows_founder(&folder, config.dht, &membership.view());
         heads.load_history(&folder);
 
-        // The clock is mixed in because a simulation gives each run of a node the same seed.
+        // A unique id of this run. The clock is mixed in because a simulation gives each run of a node the same seed.
         let inventory_run = seeds.next_u64() ^ clock();
         let ran_before_ms = match running_ms(&folder)? {
-            // The trash's times are only a fallback, because older records may hold a time in the future.
+            // Without a saved running time, use that of the last move to the trash. It is only a fallback, because
+            // older records may hold a time in the future.
             0 => store.with_table(LogTable::last_trashed),
             saved_ms => saved_ms,
         };

@@ -144,7 +144,7 @@ fn stable_address(chosen: Ipv6Addr, addresses: &str) -> Ipv6Addr {
     stable_address.map(|(ip, _)| ip).min_by_key(|ip| (*ip != chosen, *ip)).unwrap_or(chosen)
 }
 
-/// The router of the default route with the lowest metric.
+/// Returns the router of the default route with the lowest metric, from the text of `/proc/net/route`.
 fn ipv4_router(routes: &str) -> Option<IpAddr> {
     let defaults = rows(routes).filter_map(|[_, _, router, _, _, _, metric, mask]| {
         (parse_hex(mask)? == 0).then_some((metric.parse::<u32>().ok()?, IpAddr::from(parse_hex(router)?.to_ne_bytes())))
@@ -152,7 +152,8 @@ fn ipv4_router(routes: &str) -> Option<IpAddr> {
     defaults.min().map(|(_, router)| router).filter(|router| !router.is_unspecified())
 }
 
-/// The default router on the interface that has the address `own`, and that interface's index.
+/// Returns the default router on the interface that has the address `own`, and that interface's index. The other
+/// arguments are the texts of `/proc/net/if_inet6` and `/proc/net/ipv6_route`.
 fn ipv6_router(own: Ipv6Addr, addresses: &str, routes: &str) -> Option<(IpAddr, u32)> {
     let [_, index, _, _, _, interface] = rows(addresses).find(|row: &[&str; 6]| parse_ipv6(row[0]) == Some(own))?;
     let defaults = rows(routes).filter_map(|[_, bits, _, _, router, metric, _, _, _, name]| {

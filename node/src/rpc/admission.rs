@@ -2,6 +2,9 @@
 //!
 //! An invite has a long token, whose secret is sent (`Redeem`), or a short one, which signs a *claim* (`TokenClaim`).
 //! Only the node that issued an invite redeems it, and other members forward the call to that node.
+//!
+//! An invite is stored under its *mark*, a hash of its token. Certificates are signed by the cluster key, or by a
+//! *delegate*: a member that this key has given the right to invite. A member's nodes share a *zone*.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -176,6 +179,7 @@ pub(super) async fn invite(
     Ok(wire::AdminReply { token, ..Default::default() })
 }
 
+/// Builds a short token, which names this node by a prefix of its id and has some members' addresses.
 fn short_token(view: &View, secret: [u8; SECRET_LEN]) -> ShortToken {
     let scope = TokenScope::Cluster { inviter: view.me.0.as_chunks::<INVITER_LEN>().0[0] };
     let addresses = view
@@ -206,6 +210,7 @@ pub(super) async fn invite_successor(
         })?;
     let zone = former.cert.zone();
     let nodes_in_zone = view.table.records().filter(|record| record.cert.zone() == zone).count() as u64;
+    // Derive the secret from the zone and its number of nodes, so that it stays the same until the successor joins.
     let mut hasher = blake3::Hasher::new_derive_key("potluck 2027 successor 1 secret");
     hasher.update(&admission.ctx.identity.key.seed()[..]).update(&nodes_in_zone.to_le_bytes()).update(zone.as_bytes());
     let token = short_token(&view, hasher.finalize().as_bytes().as_chunks().0[0]);
@@ -251,6 +256,8 @@ pub(super) async fn claim(
     if key != caller.key && !is_forwarded {
         return Err(wire::Error::new(Code::Forbidden, "the claim is for another key"));
     }
+    // `Return` is an existing vault that comes back. `Preview` only asks for the terms, and `VoidRest` cancels the
+    // unredeemed parts of the invite.
     let kind = match claimed {
         ClaimKind::Node => Some(InviteKind::Node),
         ClaimKind::Vault => Some(InviteKind::Vault),
@@ -265,6 +272,7 @@ pub(super) async fn claim(
         }
     };
     let view = admission.membership.view();
+    // Serve the claim if this node is the inviter. A forwarded claim has an empty prefix, which matches any node.
     if view.me.0.starts_with(&call.inviter) {
         let mark = InviteHash::of_name(token);
         if let Some(kind) = kind {
@@ -297,6 +305,7 @@ async fn admit(
         // A delegate that was off may have been dismissed meanwhile.
         admission.membership.caught_up().await;
     }
+    // The node that the invite replaces, or the old node of a returning vault. It is replaced only if it is down.
     let former = match kind {
         InviteKind::Node => {
             admission.blocking(move |admission| admission.invites.replaces(mark)).await.map_err(internal)?
@@ -367,13 +376,15 @@ async fn admit(
 }
 
 /// Returns the admin records that follow from the redeemed parts of an invite: who owns its vault, and whether its node
-/// replaces the `absent` one.
+/// replaces the `absent` one. `owned` is the invite's vault with the owner that the invite implies.
 fn rulings(
     view: &View,
     absent: Option<NodeId>,
     owned: Option<(VaultId, VaultOwner)>,
     is_returning: bool,
 ) -> Vec<RecordedDecision> {
+    // Assign the vault if it has no owner yet, if its owner gets a first node, or if a returning owner's absent node is
+    // being replaced.
     let belongs = owned.filter(|(vault, new)| match view.table.admin_records().owner(vault) {
         None => !is_returning || new.node.is_some(),
         Some(VaultOwner { node: None, .. }) => new.node.is_some(),
@@ -436,7 +447,8 @@ pub(super) async fn key_bundle(
     Ok(wire::KeyBundle::default())
 }
 
-/// Gives a stranger that connects with a vault's key the certificate and table that recovery needs.
+/// Gives a caller that has no certificate, but connects with a vault's key, the certificate and the member table that
+/// recovery needs.
 ///
 /// In a cluster of two, that key may also declare its own member's node lost.
 pub(super) async fn fetch_vault(

@@ -2,6 +2,8 @@
 //!
 //! Holding the node's key makes a caller the operator: the command line connects to the node as that same node.
 //! Commands that govern the cluster also need the cluster key, which the node holds or the call carries.
+//!
+//! A *delegate* is a member that may invite others. With *shares* on, each member may store as much as it contributes.
 
 mod leaving;
 
@@ -49,6 +51,7 @@ pub(super) async fn admin(rpc: &Arc<Rpc>, caller: &Caller, call: wire::Admin) ->
     if caller.key != rpc.ctx.identity.key.public() {
         return Err(wire::Error::new(Code::Forbidden, "only the node's own operator may do that"));
     }
+    // A key that comes with the call is "lent". It is ignored unless it is this cluster's.
     let lent = call.cluster_key[..].try_into().ok().map(SecretKey::from_seed);
     let lent = lent.filter(|key| rpc.ctx.identity.cert.cluster() == key.public().into());
     let authority = Authority(lent.as_ref().or(rpc.ctx.identity.usable_cluster_key()));
@@ -58,6 +61,7 @@ pub(super) async fn admin(rpc: &Arc<Rpc>, caller: &Caller, call: wire::Admin) ->
         Some(admin::Kind::Delegate(state)) => delegate(rpc, authority, wire::id("node", &state.node)?).await,
         Some(admin::Kind::Dismiss(state)) => dismiss(rpc, authority, wire::id("node", &state.node)?).await,
         Some(admin::Kind::Confirm(state)) => confirm(rpc, authority, wire::id("node", &state.node)?).await,
+        // Only preview a departure.
         Some(admin::Kind::Weigh(_)) => Ok(leaving::check_departure(rpc, true).await),
         Some(admin::Kind::Leave(_)) => leaving::leave(rpc).await,
         Some(admin::Kind::Stay(_)) => leaving::stay(rpc).await,
@@ -106,7 +110,7 @@ async fn meet(rpc: &Arc<Rpc>, call: &admin::Meet) -> Result<wire::AdminReply, wi
     Ok(wire::AdminReply { text, ..Default::default() })
 }
 
-/// Declares a node lost if `lost` is set, and otherwise evicts it.
+/// Declares a node lost if `lost` is set, which holds until it runs again. Otherwise it evicts the node for good.
 async fn declare(
     rpc: &Arc<Rpc>,
     authority: Authority<'_>,
@@ -129,7 +133,7 @@ async fn declare(
         if view.is_up(&node) {
             return Err(wire::Error::new(Code::BadRequest, "that node is up: it is not lost"));
         }
-        // A node that is lost by votes alone may still be declared lost for good.
+        // A node that is lost by votes alone may still be declared lost by the cluster key.
         if !view.table.members_ignoring_votes().any(|elector| elector == node) {
             return Err(wire::Error::new(
                 Code::BadRequest,
@@ -162,7 +166,7 @@ async fn delegate(rpc: &Arc<Rpc>, authority: Authority<'_>, node: NodeId) -> Res
     persist_table(rpc).await.map(|()| wire::AdminReply::default())
 }
 
-/// Marks a new member as vetted at once.
+/// Marks a new member as vetted (trusted with shards) at once, without the usual waiting period.
 async fn confirm(rpc: &Arc<Rpc>, authority: Authority<'_>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
     let key = authority.key()?;
     let view = rpc.membership.view();
@@ -175,7 +179,7 @@ async fn confirm(rpc: &Arc<Rpc>, authority: Authority<'_>, node: NodeId) -> Resu
     persist_table(rpc).await.map(|()| wire::AdminReply::default())
 }
 
-/// Revokes a delegate's right to invite. Those of its nodes and vaults that this node knows stay.
+/// Revokes a delegate's right to invite. The nodes and vaults that it has admitted stay, if this node knows them.
 async fn dismiss(rpc: &Arc<Rpc>, authority: Authority<'_>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
     rpc.membership.caught_up().await;
     let key = authority.key()?;
@@ -269,7 +273,7 @@ async fn assign(
     persist_table(rpc).await.map(|()| wire::AdminReply::default())
 }
 
-/// Ends a vault, or cancels its ending.
+/// Schedules a vault's deletion if `ends` is set, and otherwise cancels that.
 async fn state_end(
     rpc: &Arc<Rpc>,
     authority: Authority<'_>,

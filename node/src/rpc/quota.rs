@@ -1,6 +1,8 @@
-//! Applies a vault's quota or share to one put. The rules are in `vaults::quota`.
+//! Decides whether a vault may store one more shard on this node (a *put*). The rules are in `vaults::quota`.
 //!
-//! A put is admitted if it fits the quota, if it fits the vault's reserve, or if it repairs an existing stripe.
+//! A vault is limited by a fixed *quota*, or by its member's *share*: as much as that member contributes. A put is
+//! admitted if it fits that limit, if it repairs an existing stripe, or if it fits the *reserve*: some extra space that
+//! lets a full vault delete files. The reserve counts from a *baseline*, the vault's usage when it began to use it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -47,7 +49,8 @@ fn account(rpc: &Rpc, header: &SignedHeader) -> Option<QuotaAccount> {
     })
 }
 
-/// Returns the account of a vault with a share. It may use what it had here, and this node's part of what is left.
+/// Returns the account of a vault with a share. It may use what it has `here`, plus this node's part of what its member
+/// has left. If the member has `taken` more than is `allowed`, the allowance here shrinks in proportion.
 fn account_by_share(
     rpc: &Rpc,
     header: &SignedHeader,
@@ -66,7 +69,8 @@ fn account_by_share(
 pub(crate) fn check(rpc: &Rpc, header: &SignedHeader, index: usize, by_node: bool) -> Result<PutGrounds, wire::Error> {
     let has_share = rpc.membership.view().table.admin_records().has_share(&header.vault);
     if has_share && by_node {
-        // No other node could confirm the repair of a last copy, and exceeding a share is no abuse.
+        // A share never limits what a node sends. No other node could confirm the repair of a last copy, and exceeding
+        // a share is no abuse.
         return Ok(PutGrounds::Repair);
     }
     let balance = has_share.then(|| rpc.vaults.shares.balance(&header.vault)).flatten();
@@ -81,6 +85,7 @@ pub(crate) fn check(rpc: &Rpc, header: &SignedHeader, index: usize, by_node: boo
         return Ok(PutGrounds::Quota);
     }
     let held = rpc.store.shards_of(&header.id());
+    // A shard that is already here takes no more space.
     if held.iter().any(|held| held.index == index && held.state == ShardState::Live) {
         return Ok(PutGrounds::Quota);
     }
@@ -89,6 +94,7 @@ pub(crate) fn check(rpc: &Rpc, header: &SignedHeader, index: usize, by_node: boo
     }
     let epoch =
         rpc.membership.view().table.vault_states().vault_policy(&vault).map_or(0, |vault_policy| vault_policy.epoch);
+    // A stripe that was written for a later live set belongs to a prune, which gets a larger reserve.
     if account.fits_reserve(bytes, header.born > rpc.vaults.live_sets.number(&vault), epoch) {
         rpc.vaults.quotas.set_baseline(vault, Some(account.baseline()));
         return Ok(PutGrounds::Reserve);
@@ -102,7 +108,8 @@ pub(crate) fn check(rpc: &Rpc, header: &SignedHeader, index: usize, by_node: boo
     })
 }
 
-/// Accounts for a stored shard, so that a repair uses none of the reserve. Blocks on the disk.
+/// Raises the baseline after a repaired shard is stored, so that the repair uses none of the reserve. `room` is the
+/// result of `check`. Blocks on the disk.
 pub(crate) fn stored(rpc: &Rpc, header: &SignedHeader, room: PutGrounds) {
     let ground = rpc.vaults.quotas.baseline(&header.vault);
     if let (PutGrounds::Repair, Some(ground)) = (room, ground) {
@@ -137,7 +144,7 @@ pub(crate) async fn confirm_repair(rpc: &Arc<Rpc>, header: &SignedHeader, sender
         while !is_stored(k, &others) {
             let Some((_, _, answer)) = answers.next().await else { return Some(false) };
             let holding = answer.and_then(|answer| answer.holdings.into_iter().next()).unwrap_or_default();
-            // A condemned stripe needs no repair.
+            // Ignore a holder for which the stripe is garbage: it needs no repair.
             if !holding.condemned {
                 let indices = holding.live.iter().chain(&holding.trash).map(|index| *index as usize);
                 others.extend(indices.filter(|index| *index < header.scheme.n()));

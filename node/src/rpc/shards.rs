@@ -2,7 +2,10 @@
 //!
 //! A shard is verified before it is stored. A read returns it as it is on disk, because the reader verifies every byte
 //! anyway and reports damage. A damaged shard counts as missing in all calls but reads. A device sees only the stripes
-//! of its own vault, except through the calls for gifts.
+//! of its own vault, except through the calls for *gifts*, with which a member reads data that another has given to it.
+//!
+//! A stripe is *condemned* once it is garbage: its vault's live set omits it, and the grace period has passed. A *hold*
+//! is a writer's request to keep a stripe that it needs, which takes it out of the trash again.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -79,7 +82,8 @@ pub(super) async fn put(
     payload: Bytes,
 ) -> Result<wire::PutShardReply, wire::Error> {
     let device = device_of(caller, Rights::WRITE)?.map(|cert| cert.vault());
-    // A shard from a helper must pass every check that the device's own would, including its quota.
+    // `device` is the vault of a calling device. `writer` is also set if a helper node sends the shard for a device,
+    // because that shard must pass every check that the device's own would, including its quota.
     let writer = match (device, call.header.clone()) {
         (None, header) if call.helped => Some(work(rpc, move |rpc| read_header(rpc, header, None)).await?.vault),
         _ => device,
@@ -108,6 +112,7 @@ pub(super) async fn put(
     let extent = shard_extent(call.header.len(), payload.len());
     trash::wait_for_space(&rpc.storage, extent).await;
     let stored = work(rpc, move |rpc| {
+        // A precautionary repair, for a holder that is only away, may not use the last part of the disk.
         if call.is_precaution && !rpc.store.can_spare(extent) {
             return Err(wire::Error::new(Code::Full, "this node keeps the rest of its room for backups"));
         }
@@ -124,11 +129,13 @@ pub(super) async fn put(
         if root != *expected {
             return Err(wire::Error::new(Code::BadRequest, "the shard does not match its hash in the header"));
         }
-        // A device may be about to commit, and will first place a hold on the stripes that it needs.
+        // Refuse a condemned stripe only from a node. A device may be about to commit, and will first place a hold on
+        // the stripes that it needs.
         if device.is_none() && rpc.vaults.live_sets.condemns(&header, call.live_set) {
             return Err(condemned());
         }
-        // A shard that is sent again must not postpone repair again.
+        // Have repair wait for the rest of a large upload. Only a stripe's first shard here does that, so that a shard
+        // which is sent again does not postpone repair again.
         if call.enrolls && payload.len() >= LARGE_SHARD_BYTES && rpc.store.shards_of(&header.id()).is_empty() {
             rpc.repair.uploads.add(header.id(), payload.len() * header.scheme.n(), rpc.membership.view());
         }
@@ -137,6 +144,7 @@ pub(super) async fn put(
         if stored {
             quota::stored(rpc, &header, room);
         }
+        // If the put has named a newer live set, the stripe is no longer condemned.
         if !rpc.vaults.live_sets.condemns_held(&header) {
             rpc.vaults.live_sets.forget(&header.id());
         }
@@ -145,7 +153,8 @@ pub(super) async fn put(
     Ok(wire::PutShardReply { already: !stored.await? })
 }
 
-/// Answers whether `node` should rebuild a shard for this one.
+/// Answers whether `node` should rebuild a shard and send it to this node, which avoids two nodes rebuilding the same
+/// one.
 pub(super) fn rebuilding(
     rpc: &Rpc,
     node: NodeId,
@@ -162,8 +171,8 @@ pub(super) fn read_header(rpc: &Rpc, bytes: Bytes, writer: Option<VaultId>) -> R
     Ok(header)
 }
 
-/// A device may store its own vault's stripes, signed by any of its unrevoked devices. A node may pass on the stripes
-/// of any vault in the cluster.
+/// Fails unless the caller may store this stripe. A device (`writer` is its vault) may store its own vault's stripes,
+/// signed by any of its unrevoked devices. A node (`None`) may pass on the stripes of any vault in the cluster.
 fn check_owner(rpc: &Rpc, header: &SignedHeader, writer: Option<VaultId>) -> Result<(), wire::Error> {
     let view = rpc.membership.view();
     if view.table.vault(&header.vault).is_none() {
@@ -192,7 +201,7 @@ fn check_owner(rpc: &Rpc, header: &SignedHeader, writer: Option<VaultId>) -> Res
 /// stripe is reported as absent.
 fn is_hidden(rpc: &Rpc, stripe: &StripeId, caller_vault: Option<VaultId>) -> Result<bool, wire::Error> {
     let Some(vault) = caller_vault else { return Ok(false) };
-    // The header would cost a seek. Only the oldest records name no vault.
+    // Use the vault tag in memory, since reading the header costs a seek. Only the oldest records have no tag.
     if let Some(held) = rpc.store.shards_of(stripe).iter().find(|held| held.vault != VaultTag::default()) {
         return Ok(held.vault != VaultTag::from(&vault));
     }
@@ -213,7 +222,8 @@ pub(super) async fn get(rpc: &Arc<Rpc>, caller: &Caller, call: wire::GetShard) -
     read(rpc, reader, call).await
 }
 
-/// Fails unless the caller's member runs a node. That node may read all ciphertext, so gifts reveal nothing new.
+/// Fails unless the caller is a device whose member runs a node. That node may already read all ciphertext, so letting
+/// the device read other vaults' shards for a gift reveals nothing new.
 fn check_recipient(rpc: &Rpc, caller: &Caller) -> Result<(), wire::Error> {
     let vault = device_of(caller, Rights::READ)?.map(|cert| cert.vault());
     if vault.is_none_or(|vault| rpc.membership.view().table.admin_records().serving_zone(&vault).is_none()) {
@@ -276,6 +286,7 @@ async fn read(rpc: &Arc<Rpc>, reader: Option<VaultId>, call: wire::GetShard) -> 
     .await
 }
 
+/// Reads from a shard that is not known to be damaged.
 fn read_held(
     rpc: &Rpc,
     reader: Option<VaultId>,
@@ -334,6 +345,7 @@ fn visible_damaged(rpc: &Rpc, stripe: &StripeId, caller_vault: Option<VaultId>) 
     damaged
 }
 
+/// Returns the shard with the requested index. Without an index, it returns any, preferably a live one.
 fn wanted_shard<'a>(shards: &'a [ShardInfo], call: &wire::GetShard) -> Option<&'a ShardInfo> {
     match call.index {
         Some(index) => shards.iter().find(|held| held.index == index as usize),
@@ -341,6 +353,7 @@ fn wanted_shard<'a>(shards: &'a [ShardInfo], call: &wire::GetShard) -> Option<&'
     }
 }
 
+/// Returns the requested range. A length of 0 means "to the end".
 fn wanted_range(shard: &ShardInfo, call: &wire::GetShard) -> Range<u64> {
     match call.length {
         0 => call.offset..u64::from(shard.len),
@@ -369,6 +382,7 @@ pub(super) async fn have(
     holdings(rpc, device_of(caller, rights)?.map(|cert| cert.vault()), call).await
 }
 
+/// Does the work of `have`. `caller_vault` is `None` for a caller that may see all stripes.
 async fn holdings(
     rpc: &Arc<Rpc>,
     caller_vault: Option<VaultId>,
@@ -383,7 +397,7 @@ async fn holdings(
     }
     work(rpc, move |rpc| {
         let view = rpc.membership.view();
-        // Peers must not rely on shards that this node is about to hand on.
+        // A node that holds more than its capacity is about to hand shards on, so it does not report itself as a home.
         let keeps_its_shards = rpc.record.excess_bytes() == 0;
         let holding = |stripe: &StripeId| {
             let mut held = rpc.repair.local_shards(stripe);
@@ -421,6 +435,8 @@ async fn holdings(
             })
         };
         let holdings = stripes.iter().map(holding).collect::<Result<_, wire::Error>>()?;
+        // The lineage changes when this store may have lost shards, which tells the caller that earlier answers are
+        // void.
         Ok(wire::HaveShardsReply { holdings, lineage: rpc.store.lineage() })
     })
     .await

@@ -51,6 +51,7 @@ pub(super) async fn answer(
     let Some(job) = rpc.helping.begin(header.id(), bytes) else { return Ok(wire::SpreadReply { ready: false }) };
     let put = wire::PutShard {
         header: header.bytes().clone(),
+        // The index is set for each shard below.
         index: 0,
         live_set: header.born,
         enrolls: call.enrolls,
@@ -116,7 +117,8 @@ fn code(header: &SignedHeader, data: &[u8]) -> Result<Vec<Bytes>, wire::Error> {
     shards.collect::<Option<_>>().ok_or_else(wrong)
 }
 
-/// Returns once it is clear that `bytes` will not be sent within `time_limit`. The device is faster by itself then.
+/// Returns once it is clear that `bytes` will not be sent within `time_limit`. The helper then gives up, because the
+/// device is faster by itself.
 async fn falls_behind(rpc: &Rpc, bytes: u64, time_limit: Duration) {
     let began = Instant::now();
     let mut before = rpc.ctx.endpoint.delivered();
@@ -124,7 +126,7 @@ async fn falls_behind(rpc: &Rpc, bytes: u64, time_limit: Duration) {
     loop {
         sleep(PROGRESS_INTERVAL).await;
         let delivered = rpc.ctx.endpoint.delivered();
-        // The total drops when a connection closes, and then says nothing.
+        // The total drops when a connection closes. The progress is then unknown, so assume that all was sent.
         sent += delivered.checked_sub(before).unwrap_or(bytes);
         before = delivered;
         if (sent.min(bytes) as f64) < bytes as f64 * began.elapsed().div_duration_f64(time_limit) {

@@ -1,9 +1,9 @@
 //! The countdowns of *ended* vaults: vaults that the holder of the cluster key has scheduled for deletion.
 //!
-//! Each node counts 90 days of its own running time from when it received the statement, so a wrong clock deletes
-//! nothing. Until then the shards are repaired and served as usual. Then `task` moves them to the trash, as if the
-//! vault had pruned everything. A newer statement cancels the ending, and revives the shards that are still in the
-//! trash.
+//! The decision is a signed, numbered *statement* in the member table. Each node counts 90 days of its own running time
+//! from when it received the statement, so a wrong clock deletes nothing. Until then the shards are repaired and served
+//! as usual. Then `task` moves them to the trash, as if the vault had pruned everything. A newer statement cancels the
+//! ending, and revives the shards that are still in the trash.
 
 pub(crate) mod task;
 
@@ -44,7 +44,8 @@ impl Countdown {
     }
 }
 
-/// Returns the updated countdowns of the `ended_vaults` vaults, and the vaults whose time is up.
+/// Returns the updated countdowns, and the vaults whose time is up. `stated` has each ended vault with the number of
+/// its statement, and `counts` has the countdowns so far.
 ///
 /// A countdown starts when its statement is first seen, and lasts as long as the statement. A start in the future means
 /// that the running time was lost, so that countdown restarts now.
@@ -83,7 +84,7 @@ pub struct Endings {
 }
 
 impl Endings {
-    /// Reads the counts saved in `folder`. If the file is damaged, all counts restart.
+    /// Reads the countdowns saved in `folder`. If the file is damaged, they all restart.
     pub fn open(folder: &Path) -> io::Result<Self> {
         let file = folder.join(FILE);
         let counts = match durable::read(&file)?.map(|bytes| decode(&bytes)) {
@@ -110,7 +111,7 @@ impl Endings {
         held.first().is_some_and(|held| counts.keys().any(|vault| VaultTag::from(vault) == held.vault))
     }
 
-    /// Saves the counts. Blocks on the disk if they changed.
+    /// Replaces and saves the countdowns. Blocks on the disk if they changed.
     pub(crate) fn set(&self, next: BTreeMap<VaultId, Countdown>) -> io::Result<()> {
         let mut counts = self.countdowns.lock();
         if *counts != next {

@@ -1,7 +1,10 @@
 //! Both sides of the `ReadHeads` call: answering it, and sending it to all head replicas of a vault.
 //!
-//! The reply holds the heads from `heads`, and adds the vault policy, the progress of the deletion grace period, and on
-//! request the head history or a promise (see `promises`).
+//! The reply holds the vault's heads, its policy, and `delay_elapsed`: the number of the newest live set whose deletion
+//! grace period is over. On request, it has the vault's earlier heads instead.
+//!
+//! A policy's *rank* is its version number. A device that wants to change the policy attaches a *promise*, which
+//! reserves the next rank on this replica, as in Paxos.
 
 use std::io;
 use std::sync::Arc;
@@ -48,6 +51,7 @@ pub(crate) async fn read_heads(vaults: &Arc<Vaults>, call: &wire::ReadHeads) -> 
     };
     let vault_policy = view.table.vault_states().vault_policy(&vault);
     reply.vault_policy_rank = Some(vault_policy.map_or(0, VaultPolicy::rank));
+    // Send the policy itself only if the caller has named the rank of an older one.
     if let Some(newer) =
         vault_policy.filter(|vault_policy| call.vault_policy.is_some_and(|known| known < vault_policy.rank()))
     {
@@ -60,7 +64,8 @@ pub(crate) async fn read_heads(vaults: &Arc<Vaults>, call: &wire::ReadHeads) -> 
     Ok(reply)
 }
 
-/// Records a promise. Returns the highest earlier promise, and a view whose vault policy is on disk.
+/// Records a promise. Returns the highest earlier promise, and a snapshot of the member table (`View`) that is already
+/// saved, so that the vault policy in the reply survives a crash.
 async fn promise(
     vaults: &Arc<Vaults>,
     vault: VaultId,

@@ -1,11 +1,14 @@
 //! This node's replicas of the vaults' heads. A head is synced to disk before it is acknowledged.
 //!
-//! The ring gives each vault a *list* of head replicas. A replica is *settled*, and counts in quorums, once it has
-//! exchanged heads with enough nodes of its current and past lists. It must settle again after a restart or a change
-//! of the list. A replica that may have lost acknowledged heads has *forgotten*, and says so in its replies.
+//! The ring gives each vault a *replica list* ("list" below): the nodes that replicate its heads. A replica is
+//! *settled*, and counts in quorums, once it has exchanged heads with enough nodes of its current and past lists. It
+//! must settle again after a restart or a change of the list. A replica that may have lost acknowledged heads has
+//! *forgotten*, and says so in its replies. It is *behind* if it had to settle although too many replicas were lost at
+//! once.
 //!
 //! `potluck_proto::replica` holds those rules. This file stores the replicas, answers calls, and runs the exchanges.
-//! `steps` detects a data folder that was rolled back, and `digests` avoids exchanges that would change nothing.
+//! `steps` detects a data folder that was rolled back, by a *step counter* whose last value the peers remember.
+//! `digests` avoids exchanges that would change nothing.
 
 mod digests;
 mod stalls;
@@ -60,7 +63,7 @@ const EXCHANGES: usize = 32;
 /// Vaults whose heads are exchanged at once.
 const MAX_CONCURRENT_VAULTS: usize = 8;
 
-/// The maximum number of bytes of former heads in one reply.
+/// The maximum number of bytes of former heads in one reply. Those are guests' heads that have been superseded.
 const MAX_FORMER_HEADS_BYTES: usize = 512 << 10;
 
 /// The maximum number of nodes that a caller may name as its list.
@@ -92,7 +95,9 @@ pub struct HeadReplicas {
     steps: Mutex<StepCounters>,
     /// The nodes with which this node has tried to exchange heads since its start.
     met: Mutex<BTreeSet<NodeId>>,
+    /// The last comparison of digests with each peer.
     compared: Mutex<BTreeMap<NodeId, LastComparison>>,
+    /// The replicas that cannot settle until an absent node returns.
     stalls: Mutex<Stalls>,
     /// Set when a rollback is detected, and cleared by `take_rollback`.
     is_rolled_back: AtomicBool,
@@ -113,6 +118,7 @@ impl HeadReplicas {
         let mut slots = BTreeMap::new();
         let view = membership.view();
         let me = view.me;
+        // A *fact* is a keyed record in the log. The one under this node's own id holds the step counters.
         for vault in store.fact_keys(RecordKind::Head).into_iter().map(VaultId).filter(|key| key.0 != me.0) {
             let read = match store.read_fact(RecordKind::Head, vault.0) {
                 Ok(bytes) => Replica::decode(&bytes).map_err(|error| error.to_string()),
@@ -223,7 +229,8 @@ impl HeadReplicas {
         }
     }
 
-    /// Rewrites a replica whose record on disk is damaged.
+    /// Rewrites a replica whose record on disk is damaged. If `vault` is this node's id, the damaged record is that of
+    /// the step counters, which the next refresh saves.
     pub(crate) async fn rewrite(&self, vault: VaultId) -> Result<(), wire::Error> {
         if vault.0 == self.membership.view().me.0 {
             self.steps.lock().mark_unsaved();
@@ -242,6 +249,7 @@ impl HeadReplicas {
         replica.switch_list(&list, before.as_ref());
     }
 
+    /// Describes a replica to a caller. `accepted` says whether the head of a `WriteHead` call was accepted.
     fn build_reply(replica: &Replica, accepted: bool) -> wire::HeadsReply {
         let list_of = |list: &ReplicaList| wire::ReplicaList { members: list.members().map(id_bytes).collect() };
         wire::HeadsReply {
@@ -266,6 +274,7 @@ impl HeadReplicas {
         let mut replica = slot.lock().await;
         Self::follow(&view, &vault, &mut replica);
         check_list(&replica, &call.list)?;
+        // The caller is creating the vault, so no earlier list has a head to wait for.
         if call.is_new && !call.list.is_empty() {
             replica.begin();
             self.stalls.lock().end(&vault);
@@ -304,6 +313,7 @@ impl HeadReplicas {
                 self.steps.lock().note_new_heads();
                 Ok(Self::build_reply(&replica, true))
             }
+            // The replica has this head already.
             Ok(false) => Ok(Self::build_reply(&replica, true)),
             Err(RefusedHead::Dominated) => Ok(Self::build_reply(&replica, false)),
             Err(error @ RefusedHead::LiveSet) => Err(wire::Error::new(Code::StaleSweep, error.to_string())),
@@ -471,6 +481,7 @@ impl HeadReplicas {
     }
 
     /// Updates one vault's replica, if this node has one. Returns whether it is settled and whether it may be behind.
+    /// `agreed` has the peers that are known to have the same heads, with which a settled replica need not exchange.
     async fn update_replica(
         &self,
         endpoint: &Endpoint,
@@ -494,10 +505,10 @@ impl HeadReplicas {
         // rollback.
         let is_unasked = |node: NodeId| node != view.me && view.is_up(&node) && !self.met.lock().contains(&node);
         let is_due = refresh || list.members().any(is_unasked);
-        // Any request creates a replica, but only nodes on the list need to keep theirs fresh. So does a leaving node:
-        // its shards count as spare, and are worth nothing without a head.
+        // Any request creates a replica, but only nodes on the list need to keep theirs fresh. So does a leaving node,
+        // because its shards still count as redundancy, and are useless without a head.
         let is_leaving = view.table.record(&view.me).is_some_and(|record| record.leaving && !record.left);
-        // So does a former replica that nodes which are not yet vetted have pushed off the list.
+        // So does a former replica that was pushed off the list by nodes that are too new to be trusted (vetted).
         let is_displaced = || has_heads && view.has_vetted_nodes() && list.members().any(|node| !view.is_vetted(&node));
         let may_settle = !settled && (refresh || !self.stalls.lock().is_pausing(view, &vault));
         if may_settle || (is_due && (list.contains(&view.me) || is_leaving || is_displaced())) {
@@ -539,7 +550,8 @@ impl HeadReplicas {
                 }
                 answers.insert(node, heard);
             }
-            // A revoked key and one lying replica can supply a new head. An acknowledged head has more holders.
+            // Accept a revoked device's head only if enough nodes hold it that it may have been acknowledged. Otherwise
+            // a revoked key and one lying replica could supply a new head.
             let acknowledged =
                 |holders: &BTreeSet<NodeId>| lists.iter().any(|list| list.may_have_acknowledged(holders));
             learned.extend(revoked.values().filter(|(_, holders)| acknowledged(holders)).map(|(head, _)| head.clone()));
@@ -561,7 +573,7 @@ impl HeadReplicas {
             if before.settled() {
                 break;
             }
-            // If settling needs an answer from every node, ask all that are up.
+            // If settling succeeds only when no node is left unheard, widen the search to all nodes that are up.
             let judge = |unheard| before.settling(view.me, &answers, |node| view.is_gone(node), unheard);
             let missing = |verdict| matches!(verdict, SettleProgress::Missing { .. });
             if missing(judge(usize::MAX)) && !missing(judge(0)) {
@@ -573,7 +585,8 @@ impl HeadReplicas {
             return;
         }
         let unheard = view.others_up().filter(|node| !answers.contains_key(node)).count();
-        // A leaving node waits until its successors are settled, so they have its history by then.
+        // A new replica fetches the head history before it settles. A leaving node waits until its successors are
+        // settled, so the history is not lost with it.
         if before.past().iter().any(|list| !list.contains(&view.me))
             && !matches!(
                 before.settling(view.me, &answers, |node| view.is_gone(node), unheard),

@@ -2,8 +2,8 @@
 //!
 //! The device fetches its bundle with a short token. This node cannot open a bundle.
 //!
-//! A key bundle stays after it is fetched, because several machines may share a token that only reads. Layout:
-//! FORMAT.md, "Parcels".
+//! A key bundle stays after it is fetched, because several machines may share a token that only reads. The file and its
+//! error messages call bundles "parcels".
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -30,6 +30,7 @@ const MAX_BUNDLES: usize = 2048;
 #[derive(Clone)]
 struct KeyBundle {
     vault: VaultId,
+    /// The public key that is derived from the token, by which the device asks for the bundle.
     name: PublicKey,
     sealed: Bytes,
 }

@@ -29,7 +29,9 @@ const STATUS_TIMEOUT: Duration = Duration::from_millis(300);
 /// The contents of one vault's file. Times are milliseconds since 1970.
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 struct LastBackupFile {
+    /// When the last backup was made, or 0 if that is unknown.
     made_ms: u64,
+    /// The owner wants the other members to be notified when the backups stop.
     tells_club: bool,
     /// When this node received the last change.
     told_ms: u64,
@@ -40,6 +42,7 @@ fn read(folder: &Path, vault: &VaultId) -> Option<LastBackupFile> {
     serde_json::from_slice(&durable::read(&folder.join(vault.to_string())).ok()??).ok()
 }
 
+/// Updates a vault's file from a device's report. The time never goes back, unless it lies in the future.
 fn save(folder: &Path, vault: &VaultId, call: &wire::LastBackups, now_ms: u64) -> io::Result<()> {
     let old = read(folder, vault).unwrap_or_default();
     let made_ms = old.made_ms.max(call.made_ms).min(now_ms);

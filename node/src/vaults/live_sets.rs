@@ -1,13 +1,17 @@
 //! Garbage collection: each vault's newest live set, and which local stripes are garbage under it.
 //!
-//! A prune publishes a numbered *live set*, the list of the stripes that the vault still needs. A stripe is
-//! *condemned* (garbage) if the live set omits it and is newer than any live set that a writer has named for the
-//! stripe. Condemned shards go to the trash, after the vault's deletion grace period if it has one (`followed`). A
-//! writer revives them with a *hold*, which names a newer live set.
+//! A prune publishes a numbered *live set*, the list of the stripes that the vault still needs. A writer that stores or
+//! reuses a stripe names the newest live set that it knows, and the highest such number is kept as the shard's
+//! `touched` number. A stripe is *condemned* (garbage) if a live set with a higher number omits it, and the vault's
+//! deletion grace period, if any, has passed. Condemned shards go to the trash. A writer revives them with a *hold*, a
+//! call that raises their `touched` number.
 //!
-//! A node *follows* a live set only if a quorum of the vault's settled head replicas report it directly. They accepted
-//! it only with a head that includes all the heads that they held. So the live set lists everything that was
-//! acknowledged earlier, and every later writer knows it.
+//! A node *follows* (collects garbage by) a live set only if a quorum of the vault's head replicas report it directly,
+//! and those are *settled*: caught up with the other replicas. They accepted it only with a head that includes all the
+//! heads that they held. So the live set lists everything that was acknowledged earlier, and every later writer knows
+//! it.
+//!
+//! An *ended* vault is one that the holder of the cluster key has deleted. All its stripes are condemned.
 
 pub(crate) mod claims;
 pub(crate) mod followed;
@@ -55,7 +59,8 @@ impl GcState {
         self.fate(header, touched) == Liveness::Garbage
     }
 
-    /// Returns the live set and the stripe's `last_needed` number, if only the grace period still keeps the stripe.
+    /// If the followed live set omits a stripe and is still in its grace period, returns that live set and the number
+    /// of the last one that needed the stripe. `held` is the stripe's local shards.
     fn waiting(&self, stripe: &StripeId, held: &[ShardInfo]) -> Option<(&FollowedLiveSet, u64)> {
         let held = held.iter().max_by_key(|held| held.touched)?;
         let (_, own) =
@@ -67,6 +72,7 @@ impl GcState {
         }
     }
 
+    /// Returns whether a stripe is needed, in its grace period, or garbage.
     fn fate(&self, header: &SignedHeader, touched: u64) -> Liveness {
         match self.followed.get(&header.vault) {
             _ if self.ended.contains(&header.vault) => Liveness::Garbage,
@@ -108,14 +114,13 @@ impl LiveSets {
         self.state.lock().condemned.contains_key(stripe)
     }
 
-    /// Returns whether the followed live set condemns a stripe. `newest_named` is the newest live set named for the
-    /// stripe.
+    /// Returns whether the followed live set condemns a stripe. `touched` is the newest live set named for the stripe.
     #[must_use]
     pub(crate) fn condemns(&self, header: &SignedHeader, touched: u64) -> bool {
         self.state.lock().condemns(header, touched)
     }
 
-    /// Like `is_unreferenced`, with the live set that is recorded for the local shards.
+    /// Like `condemns`, with the `touched` number that is recorded for the local shards.
     #[must_use]
     pub(crate) fn condemns_held(&self, header: &SignedHeader) -> bool {
         self.condemns(header, self.newest_named(&header.id()))
@@ -300,7 +305,8 @@ impl LiveSets {
         Ok(sorted)
     }
 
-    /// Saves the `last_needed` number of a stripe in its grace period, and returns its live bytes. Blocks on the disk.
+    /// If a stripe is in its grace period, saves the last live set that needed it as its `touched` number, and returns
+    /// the bytes of its live shards. Blocks on the disk.
     fn save_last_needed(&self, header: &SignedHeader, held: &[ShardInfo]) -> Result<u64, StoreError> {
         let touched = self.newest_named(&header.id());
         let mut bytes = 0;
@@ -336,7 +342,8 @@ impl LiveSets {
         state.followed.get(vault).map(|followed| followed.live_set.clone())
     }
 
-    /// Returns the version of each vault's followed live set. With `only_pending`, it omits those that are applied.
+    /// Returns the version of each vault's followed live set, which changes whenever more stripes may be garbage. With
+    /// `only_pending`, it omits those that are already applied to all local stripes.
     pub(crate) fn versions(&self, only_pending: bool) -> BTreeMap<VaultId, (StripeId, u64)> {
         let state = self.state.lock();
         let some = state.followed.iter().filter(|(_, followed)| !only_pending || !followed.is_applied);
@@ -379,7 +386,7 @@ impl LiveSets {
         })
     }
 
-    /// Starts to follow a live set, if it is new.
+    /// Starts to follow a live set, if it is new. `list` is the stripe that contains it.
     pub(crate) fn follow(&self, vault: VaultId, list: StripeId, live_set: LiveSet, now: DualTimestamp) {
         let is_news = self.is_newer(&vault, (live_set.number(), list));
         let mut state = self.state.lock();

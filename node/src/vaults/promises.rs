@@ -1,7 +1,8 @@
 //! The *promises* that this head replica has made, which serialize concurrent changes of a vault policy.
 //!
-//! As in Paxos, a device first has a quorum of replicas promise a rank for the next policy. Each replica keeps the
-//! highest promise for each vault, with the device's signature, so that no replica can invent one.
+//! A policy's *rank* is its version number. As in Paxos, a device first has a quorum of replicas promise it a rank for
+//! the next policy. Each replica keeps the highest promise for each vault, with the device's signature, so that no
+//! replica can invent one.
 
 use std::collections::BTreeMap;
 use std::io;

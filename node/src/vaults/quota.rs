@@ -1,10 +1,11 @@
-//! The rules of quotas: how many bytes of a vault this node accepts, and from whom. `rpc::quota` applies them to a put.
+//! The rules of quotas: how many bytes of a vault this node accepts, and from whom. `rpc::quota` applies them to each
+//! shard that arrives.
 //!
 //! A quota limits devices, never repair. A node may send a shard beyond the quota if other nodes hold enough of its
 //! stripe. That shows that the stripe was stored before, so nobody can add new data this way.
 //!
-//! Deleting files writes some bytes too, so a full vault gets a *reserve*. The reserve counts from a *baseline*: the
-//! vault's usage when it began to use the reserve. Space that the vault frees refills the reserve.
+//! Deleting files writes some bytes too, so a full vault gets a *reserve* of extra space. The reserve counts from a
+//! *baseline*: the vault's usage when it began to use the reserve. Space that the vault frees refills the reserve.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -26,7 +27,8 @@ const RESERVE: u64 = 32 << 20;
 /// Extra bytes for stripes written for the next live set, so that a vault with no reserve left can still be pruned.
 const PRUNE_RESERVE: u64 = 16 << 20;
 
-/// Each new key epoch adds this much to a reserve, up to `MAX_EPOCHS` times. A thief may have used up both reserves.
+/// Each rotation of the vault's keys (a new *epoch*) adds this much to its reserve, up to `MAX_EPOCHS` times. The
+/// device that the rotation locks out may have used up both reserves.
 const EPOCH_RESERVE: u64 = PRUNE_RESERVE + (8 << 20);
 const MAX_EPOCHS: u16 = 16;
 
@@ -73,7 +75,7 @@ impl QuotaAccount {
     }
 
     /// Returns whether a device may store `bytes` more, counting the reserve. `prunes` is true for the stripes of a
-    /// prune.
+    /// prune. `epoch` is the vault's key epoch: each one after the first enlarges the reserve.
     pub(crate) fn fits_reserve(&self, bytes: u64, prunes: bool, epoch: u16) -> bool {
         let renewed = EPOCH_RESERVE * u64::from(epoch.saturating_sub(1).min(MAX_EPOCHS));
         let reserve = RESERVE + renewed + if prunes { PRUNE_RESERVE } else { 0 };
@@ -88,9 +90,9 @@ pub(crate) fn part_of(quota: u64, share: f64, scheme: Scheme) -> u64 {
     (quota as f64 * part) as u64
 }
 
-/// Returns whether a stripe was stored before, given the indices that nodes other than the sender claim. The sender's
-/// shard counts as one of the k that a repair needs. It never suffices alone, or anybody could make up a stripe with k
-/// = 1.
+/// Returns whether a stripe was stored before, given the shard indices that nodes other than the sender claim to hold.
+/// The sender's shard counts as one of the k that a repair needs. It never suffices alone, or anybody could make up a
+/// stripe with one data shard.
 pub(crate) fn is_stored(k: usize, others: &BTreeSet<usize>) -> bool {
     others.len() >= k.saturating_sub(1).max(1)
 }

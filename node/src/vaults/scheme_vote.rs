@@ -1,7 +1,10 @@
 //! The task that keeps this node's vote on the cluster's erasure scheme current. The rules are in `potluck-proto`.
 //!
 //! A scheme with more parity takes more space. So before it votes for a better scheme, the node reads the other nodes'
-//! usage reports, and checks that the members' data would still fit.
+//! usage reports ("books"), and checks that the members' data would still fit.
+//!
+//! A node is *vetted* once it has been a member for long enough to be trusted. While there are enough vetted nodes,
+//! only their votes count.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,18 +39,22 @@ pub(crate) async fn run(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
     }
 }
 
+/// Recomputes this node's vote whenever the member table or the set of nodes that are up changes.
 async fn keep_voting(vaults: &Vaults) {
     let mut views = vaults.membership.watch();
+    // The membership state in which the usage reports last ruled out a better scheme, and when that was.
     let mut refused: Option<(Arc<View>, Instant)> = None;
+    // Since when the cluster has been waiting for a lost node's successor.
     let mut replacing: Option<Instant> = None;
     // A vote must not count nodes as vetted before their ages have been read.
     vaults.membership.ages_are_known().await;
     loop {
+        // Unless this is the only node, first catch up with the changes of the member table.
         if vaults.membership.view().table.records().nth(1).is_some() {
             vaults.membership.caught_up().await;
         }
         let view = views.borrow_and_update().clone();
-        // The planner takes long for a large cluster, whose table changes all the time.
+        // With too many voters, withdraw the vote: planning takes long, and the member table changes all the time.
         if view.ring.nodes().iter().filter(|node| is_voter(&view, node)).count() > VOTERS_LIMIT {
             if vaults.membership.rival().is_none() {
                 vaults.membership.vote_on_scheme(None);
@@ -78,12 +85,14 @@ async fn keep_voting(vaults: &Vaults) {
             }
         }
         replacing = awaits_replacement(&view, vaults.ctx.now_ms()).then(|| replacing.unwrap_or_else(Instant::now));
-        // Two processes with one key would supersede each other forever.
+        // Do not vote while another process (a rival) uses this node's key: the two would supersede each other's votes
+        // forever.
         let may_vote =
             vaults.membership.rival().is_none() && replacing.is_none_or(|since| since.elapsed() >= MAX_CHECK_INTERVAL);
         if may_vote && vaults.membership.vote_on_scheme(club.vote(&view.table, view.me)) {
             tracing::debug!(scheme = %club.scheme(), "voted on the club's scheme");
         }
+        // The vote is published in this node's advertisement. Once that exists, limit the rate of checks.
         if view.table.advertisement(&view.me).is_some() {
             sleep(MIN_CHECK_INTERVAL).await;
         }
@@ -112,8 +121,8 @@ fn awaits_replacement(view: &View, now_ms: u64) -> bool {
     !zones.all(|zone| table.records().any(|record| record.cert.zone() == zone && !gone.contains(&record.node())))
 }
 
-/// Returns the cluster's layout with the nodes' usage, or `None` unless most nodes report it. Without shares, none is
-/// needed.
+/// Returns the cluster's capacity model with the nodes' usage added, or `None` unless most voters report their usage.
+/// If members are not limited to a share of the space, the model needs no usage.
 async fn with_books(vaults: &Vaults, view: &View) -> Option<CapacityModel> {
     if !view.table.admin_records().has_shares() {
         return Some(view.layout().clone());

@@ -40,7 +40,7 @@ pub(crate) struct ShareBalance {
 }
 
 impl ShareBalance {
-    /// Returns whether these figures are recent enough to refuse a put permanently.
+    /// Returns whether these figures are recent enough to refuse a shard for good, instead of asking for a retry.
     pub(crate) fn is_current(&self) -> bool {
         self.at.elapsed() < 2 * PAUSE
     }
@@ -70,11 +70,12 @@ impl ShareAccounts {
 }
 
 /// The local bytes that count towards no member's share: extra copies that nodes keep for their own reasons, such as
-/// vetting, and a founder's first backups without parity after they have been stored again with parity.
+/// distrust of a new node, and a founder's first backups without parity after they have been stored again with parity.
 #[derive(Debug, Default)]
 pub(crate) struct UnchargedBytes {
     by_vault: BTreeMap<VaultTag, u64>,
-    /// Any member could write data without parity and prune it. So such data is free only up to the unclaimed space.
+    /// How many more bytes without parity may go uncharged. Any member could write such data and prune it, so the total
+    /// is limited to the part of the disk that belongs to no share.
     left_for_parityless: u64,
 }
 
@@ -102,6 +103,7 @@ impl UnchargedBytes {
         self.add(shard.vault, bytes);
     }
 
+    /// Returns a vault's uncharged bytes.
     pub(crate) fn of(&self, vault: &VaultId) -> u64 {
         self.by_vault.get(&vault.into()).copied().unwrap_or(0)
     }

@@ -1,5 +1,9 @@
 //! `EndpointContext`: the state that all tasks of one endpoint share, namely its configuration, connection pool,
 //! budgets and lifecycle.
+//!
+//! A *link* is a connection whose peer the `Gate` has admitted, after both sides have shown their certificates in the
+//! *Hello*. A *stranger* is a peer without a certificate. A *knock* is a small packet that opens a NAT or tests a port,
+//! and a *circuit* is a connection through a relay.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -69,6 +73,7 @@ pub(crate) struct EndpointContext {
     pub(crate) answer_budget: Budget,
     /// Limits the outgoing connections.
     outgoing: Arc<Semaphore>,
+    /// Limits the dials at once.
     pub(crate) dials: Semaphore,
     /// Limits dials to peers behind NAT. They wait for dials to rendezvous nodes, so they must not take those dials'
     /// permits.
@@ -172,6 +177,7 @@ impl EndpointContext {
         link
     }
 
+    /// Returns the further routes to a peer: its host names and rendezvous nodes.
     pub(crate) fn directions(&self, key: PublicKey) -> RouteHints {
         self.directions_source.get().map(|source| source(key)).unwrap_or_default()
     }
@@ -219,6 +225,7 @@ impl EndpointContext {
         Ok(self.admit(greeted, Direction::Outgoing, Box::new(permits)))
     }
 
+    /// Returns how long to wait after this many failed dials in a row.
     pub(crate) fn backoff(&self, failures: u32) -> Duration {
         let jitter = self.rng.lock().random_range(0.0..1.0);
         backoff::wait(failures, self.limits.backoff, jitter)

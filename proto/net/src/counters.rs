@@ -11,7 +11,7 @@ pub struct EndpointStats {
     pub dial_failures: u64,
     /// Connections made by the other side.
     pub accepted: u64,
-    /// Incoming connections turned away: over a limit, bad handshake or Hello, or refused by the gate.
+    /// Incoming connections turned away: over a limit, after a bad handshake, or for their certificate.
     pub rejected: u64,
     /// Calls made.
     pub calls: u64,

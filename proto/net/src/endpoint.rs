@@ -1,5 +1,8 @@
 //! `Endpoint`, the transport's public handle: binds the socket, makes calls, reports on connections and shuts down.
 //! Creating one spawns the accept loop and the maintenance task.
+//!
+//! A peer is identified by its public key. The `Gate` checks its certificate, which it shows in the *Hello* at the
+//! start of each connection. A *link* is a connection that has passed that check.
 
 pub(crate) mod redeem;
 
@@ -83,8 +86,8 @@ impl Endpoint {
         Ok(Self { _close_on_drop: Arc::new(CloseOnDrop(context.clone())), context, address, server })
     }
 
-    /// Sets the function that sends knocks from a second port, for an endpoint on a custom socket. Only the first call
-    /// has an effect.
+    /// Sets the function that sends the probes of a reachability test ("knocks") from a second port, for an endpoint on
+    /// a custom socket. Only the first call has an effect.
     pub fn set_knock_sender(&self, send: impl Fn(SocketAddr, &[u8]) + Send + Sync + 'static) {
         let _ = self.context.knock_sender.set(Arc::new(send));
     }
@@ -333,6 +336,7 @@ impl Endpoint {
         self.context.quinn.close(close_code::STOPPING, b"");
     }
 
+    /// Marks the endpoint as closed, unless it has failed.
     fn end(&self) {
         self.context.state.send_if_modified(|state| {
             let running = !matches!(state, Lifecycle::Closed | Lifecycle::Failed);

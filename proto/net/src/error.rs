@@ -48,7 +48,7 @@ pub enum CallError {
     /// A typed error from the other side.
     #[error("refused: {}", .0.message)]
     Refused(wire::Error),
-    /// The other side does not pass this process's own gate.
+    /// This process has refused the other side, for its certificate or its version.
     #[error("the other side is not accepted: {}", .0.message)]
     Unaccepted(wire::Error),
     /// Someone else answers at the peer's addresses.

@@ -1,7 +1,7 @@
-//! Sends one request over a given link and reads the reply, on one QUIC stream.
+//! Sends one request over a given *link*, an established connection, and reads the reply, on one QUIC stream.
 //!
-//! While it waits, it watches the link for silence, to distinguish a slow peer from a dead one. It never dials and
-//! never retries: `rpc::call` does that.
+//! While it waits, it watches for *silence*, the time for which the peer has acknowledged no packet, to distinguish a
+//! slow peer from a dead one. It never dials and never retries: `rpc::call` does that.
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -2,7 +2,8 @@
 //! constants.
 //!
 //! A *stranger* is a peer without a certificate. A peer's *silence* is the time for which it has acknowledged no
-//! packet.
+//! packet. The *Hello* is a connection's first exchange, of certificates. A *frame* is one request or reply, and a
+//! *budget* limits the bytes of those in memory.
 
 use std::time::Duration;
 
@@ -117,8 +118,8 @@ impl Default for EndpointLimits {
 pub(crate) const EARLY_WINDOW: u32 = 256 << 10;
 
 /// Receive window of a connection, in bytes. It is part of the protocol: neither side has more than this in unanswered
-/// requests, except for a single larger one. So requests that wait for the budget never take the window from requests
-/// that hold budget.
+/// requests, except for a single larger one. Otherwise requests that wait for the budget could fill the window, and
+/// block those that already hold budget.
 pub(crate) const CONNECTION_WINDOW: u32 = 16 << 20;
 
 /// A frame up to this length does not wait behind longer ones.
@@ -183,7 +184,7 @@ pub(crate) const ATTEMPT_STAGGER: Duration = Duration::from_millis(200);
 /// Two connections made within this time count as a simultaneous dial. The one that the lower key dialled wins.
 pub(crate) const SIMULTANEOUS_DIAL_WINDOW: Duration = Duration::from_secs(5);
 
-/// How long a spare connection is kept: the peer may not have seen the preferred one yet.
+/// How long a second connection to the same peer is kept: the peer may not have seen the preferred one yet.
 pub(crate) const SPARE_LINK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Most connections to one peer; one more closes the worst.

@@ -1,4 +1,5 @@
-//! A *link* is a QUIC connection whose peer has been admitted by the Hello. Either side may make calls over it.
+//! A *link* is a QUIC connection whose peer has been admitted by the *Hello*, the first exchange, in which both sides
+//! show their certificates. Either side may make calls over it.
 //!
 //! Besides the connection, a link tracks whether the peer is alive and whether the link is in use, and sends the
 //! timestamps that the peer's congestion controller needs. The submodules hold the pool of links and each link's flow
@@ -47,7 +48,7 @@ pub(crate) struct Link {
     pub(crate) slot_shares: Shares,
     pub(crate) request_shares: Shares,
     pub(crate) answer_shares: Shares,
-    /// Whether the peer's congestion controller uses timestamps from this side.
+    /// Whether this side sends timestamps, for the peer's congestion controller.
     sends_timestamps: bool,
     /// When this side last sent a time stamp.
     last_timestamp_sent: Mutex<Option<Instant>>,
@@ -79,7 +80,8 @@ impl Link {
         [slot_shares, request_shares, answer_shares]: [Shares; 3],
         permits: ConnectionPermits,
     ) -> Self {
-        // Loopback has no uplink to protect, and a busy processor would look like queueing delay.
+        // Do not yield to other traffic on loopback: there is no uplink to protect, and a busy processor would look
+        // like queueing delay.
         let is_local = caller.address.ip().is_loopback() && !caller.is_relayed();
         if is_local {
             congestion::set_foreground(&connection);

@@ -77,7 +77,8 @@ impl QuicConfig {
 
         let idle = IdleTimeout::try_from(limits.idle_timeout).map_err(|error| unusable(&error))?;
         let congestion = Arc::new(CongestionFactory::default());
-        // Until the Hello is done: one stream for it on the accepting side, none on the dialling side.
+        // Until the peer's certificate is checked in the Hello, allow one stream for that on the accepting side, and
+        // none on the dialling side.
         let mut client = ClientConfig::new(tls.client);
         client.transport_config(Arc::new(transport_config(limits, idle, 0, congestion.clone())));
         let mut server = ServerConfig::with_crypto(tls.server);
@@ -125,7 +126,7 @@ pub(crate) fn raise_limits(connection: &quinn::Connection, streams: u32) {
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(streams));
 }
 
-/// Allows a stranger a few short requests at a time.
+/// Allows a peer without a certificate a few short requests at a time.
 pub(crate) fn raise_limits_for_stranger(connection: &quinn::Connection) {
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(MAX_STRANGER_REQUESTS));
 }

@@ -1,5 +1,5 @@
-//! Remote procedure calls over established links: making a call, serving one, and the calls for NAT traversal that the
-//! transport answers itself.
+//! Remote procedure calls over established connections: making a call, serving one, and the calls for NAT traversal
+//! that the transport answers itself.
 
 pub(crate) mod call;
 pub(crate) mod rendezvous;

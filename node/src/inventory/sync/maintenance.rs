@@ -1,7 +1,8 @@
 //! The inventory's work on the disk: loading it, saving it, applying live sets, and adopting stripes.
 //!
-//! To *adopt* a local stripe is to list it although no writer has named it, because enough nodes hold it or an audit
-//! has proved it. The candidates are the *nominees*.
+//! The inventory *lists* the stripes whose upload was acknowledged. To *adopt* a local stripe is to list it although no
+//! writer has named it, because enough nodes hold it or an audit has proved it. The candidates are the *nominees*:
+//! local stripes that have recently gained a shard.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -94,6 +95,7 @@ async fn adopt_nominees(sync: &Arc<InventorySync>) -> Duration {
         }
         return Duration::ZERO;
     }
+    // There is no set of nominees, as after a start, so check every local stripe.
     let mut after = None;
     let mut pause = Duration::ZERO;
     while !counted.is_empty() {
@@ -107,7 +109,8 @@ async fn adopt_nominees(sync: &Arc<InventorySync>) -> Duration {
     pause
 }
 
-/// Lists those of `stripes` that qualify, and returns those that may yet get enough holders. Blocks on the disk.
+/// Lists those of `stripes` that qualify, and returns those that may yet get enough holders. Only stripes of the
+/// `counted` vaults, whose inventory this node keeps, are considered. Blocks on the disk.
 fn adopt(sync: &InventorySync, counted: &[VaultTag], stripes: &[(StripeId, Vec<ShardInfo>)]) -> Vec<StripeId> {
     let mut new = BTreeMap::<VaultTag, Vec<EnrolledStripe>>::new();
     let mut undecided = Vec::new();

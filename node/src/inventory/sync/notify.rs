@@ -1,4 +1,5 @@
-//! Notifies a vault's head replicas when this node's shards of that vault have changed, so that they poll it.
+//! Notifies a vault's head replicas when this node's shards of that vault have changed, so that they *poll* it: ask for
+//! the changes, and update their inventory.
 //!
 //! Nothing depends on the notification: replicas also poll periodically.
 
@@ -20,6 +21,7 @@ use crate::store::VaultTag;
 /// How long changes are batched before a notification.
 const BATCH_DELAY: Duration = Duration::from_secs(1);
 
+/// Sends the notifications. It never returns.
 pub(crate) async fn run(sync: &Arc<InventorySync>) {
     let pending = &Mutex::new(BTreeSet::new());
     let mut next = 0;
@@ -47,7 +49,8 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
     for_each_due(&sync.inventory.own.changed, &mut due, &work).await;
 }
 
-/// Processes the store's changes from the number `next` on, and returns their vaults.
+/// Reads the store's numbered changes from `next` on, advances `next`, and returns the changes' vaults. It also records
+/// the removed shards for the status, and nominates the added stripes for the inventory.
 fn take_changes(sync: &InventorySync, next: &mut u64) -> BTreeSet<VaultTag> {
     let own = &sync.inventory.own;
     let now = Instant::now();
@@ -65,6 +68,7 @@ fn take_changes(sync: &InventorySync, next: &mut u64) -> BTreeSet<VaultTag> {
         }
         own.nominate(changes.iter().filter(|change| !change.is_loss).map(|change| change.stripe));
     } else {
+        // The store no longer remembers all the changes, so assume that every vault has lost a shard.
         let view = sync.membership.view();
         changed.extend(view.table.vaults().map(|cert| (VaultTag::from(&cert.vault()), next.checked_sub(1))));
         own.nominate_all();
@@ -77,7 +81,7 @@ fn take_changes(sync: &InventorySync, next: &mut u64) -> BTreeSet<VaultTag> {
     changed.into_keys().collect()
 }
 
-/// Returns the nodes that count these vaults: their head replicas, and the leaving nodes.
+/// Returns the nodes that keep an inventory of these vaults: their head replicas, and the leaving nodes.
 fn counting_nodes(view: &View, vaults: &BTreeSet<VaultTag>) -> BTreeSet<NodeId> {
     let vaults = view.table.vaults().map(|cert| cert.vault()).filter(|vault| vaults.contains(&vault.into()));
     let leaving = view.table.members().filter(|record| record.leaving).map(|record| record.node());

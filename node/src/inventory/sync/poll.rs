@@ -1,7 +1,9 @@
-//! Polls the nodes for their holdings of the vaults that are counted here.
+//! Polls the nodes for their *holdings*, the live shards that they store, of the vaults whose inventory this node
+//! keeps.
 //!
-//! A poll normally fetches the changes since the last one. After a restart, after too many changes, and once a day, it
-//! compares checksums of all ranges of stripe ids instead, and fetches the ranges that differ.
+//! A poll normally fetches the changes since the last one; a *cursor* marks that position in the node's numbered
+//! changes. After a restart, after too many changes, and once a day, it compares checksums of all ranges of stripe ids
+//! instead, and fetches the ranges that differ.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,6 +47,7 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
     for_each_due(&sync.inventory.poll_due, &mut due, &|node| ask(sync, node).map(move |()| node).boxed()).await;
 }
 
+/// Polls one node and records the result. After a failure, it also waits out the backoff.
 async fn ask(sync: &Arc<InventorySync>, node: NodeId) {
     let view = sync.membership.view();
     let Some(poll) = sync.inventory.begin_poll(&view, &node) else { return sleep(backoff(1)).await };
@@ -71,7 +74,10 @@ struct Poller<'a> {
 }
 
 impl Poller<'_> {
+    /// Fetches changes until none are left. Returns `None` if a call fails.
     async fn ask(&self, poll: &Poll) -> Option<PollResult> {
+        // Use the last cursor only if it covers the same vaults and no comparison is due. The node does not recognize
+        // the default cursor, which causes a comparison.
         let last = poll.last.as_ref().filter(|last| last.live_sets.keys().eq(&self.vaults));
         let current = last.filter(|last| last.compared.elapsed() < COMPARE_INTERVAL);
         let (mut cursor, mut compared) =
@@ -83,7 +89,8 @@ impl Poller<'_> {
             let reply = self.call(cursor, None).await.filter(|reply| reply.run != 0)?;
             cursor = Cursor { run: reply.run, next: reply.next };
             if reply.has_forgotten {
-                // What changes meanwhile comes after the cursor.
+                // The node lacks the changes since the old cursor, so compare everything. What changes meanwhile comes
+                // after the new cursor.
                 compared = Instant::now();
                 self.compare().await?;
                 continue;
@@ -113,18 +120,20 @@ impl Poller<'_> {
                 self.hear(&reply, differing.map(|(first, last)| (*first, reply.last.min(*last))).collect()).await?;
             let last = all.last()?.1;
             next = reply.last.min(last).checked_add(1);
-            // A reply ends early only when it is full.
+            // A reply may end early only when it is full. Otherwise pause, so that a faulty node causes no busy loop.
             if reply.last < last && reply.lines.len() < MAX_STRIPES_PER_REPLY {
                 sleep(RETRY_PAUSE).await;
             }
         }
+        // Start a repair pass.
         if has_lost {
             self.sync.alerts.pass_wanted.notify_one();
         }
         Some(())
     }
 
-    /// Applies a reply to the inventory. Returns whether a needed stripe has lost a shard.
+    /// Applies a reply to the inventory. Within the `replaced` ranges, the reply has all that the node holds. Returns
+    /// whether a needed stripe has lost a shard.
     async fn hear(&self, reply: &HoldingsReply, replaced: Vec<(Prefix, Prefix)>) -> Option<bool> {
         if reply.lines.is_empty() && replaced.is_empty() {
             return Some(false);
@@ -139,7 +148,7 @@ impl Poller<'_> {
         applied.await.ok()?
     }
 
-    /// Makes this node follow the live sets that the peer follows. Until it does, pruned stripes look lost.
+    /// Makes this node fetch and apply the live sets that the peer already has. Until then, pruned stripes look lost.
     fn catch_up_with(&self, live_sets: &BTreeMap<VaultTag, u64>) {
         for vault in self.view.table.vaults().map(|cert| cert.vault()) {
             let theirs = live_sets.get(&VaultTag::from(&vault)).copied().unwrap_or(0);

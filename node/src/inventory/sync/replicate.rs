@@ -1,7 +1,8 @@
-//! Adds stripes to the list of acknowledged stripes, and replicates that list between a vault's head replicas.
+//! Adds stripes to a vault's *list*, the inventory's record of stripes whose upload was acknowledged, and replicates
+//! that list between the vault's head replicas.
 //!
-//! A writer *enrolls* its stripes together with its head. Replicas then compare their lists by 256 checksums, one for
-//! each first byte of a stripe id, and send each other the parts that differ.
+//! A writer *enrolls* its stripes, adding them to the list, when it writes its head. Replicas then compare their lists
+//! by 256 checksums, one for each first byte of a stripe id, and send each other the parts that differ.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -58,6 +59,7 @@ pub(crate) async fn answer(
     }
     let tag = VaultTag::from(&vault);
     let has_listed_all = enroll(sync, vault, stripes.clone()).await?;
+    // The caller has found that these stripes lack shards. Have repair check the local ones.
     if call.lacking {
         let is_held = |stripe: &StripeId| sync.store.shards_of(stripe).iter().any(|held| held.vault == tag);
         for enrolled in &stripes {
@@ -67,10 +69,12 @@ pub(crate) async fn answer(
         }
         sync.inventory.poll_all();
     }
+    // If the caller has sent checksums, compare them with this node's, which must be loaded and complete.
     let own = if call.sums.is_empty() { Some(Vec::new()) } else { sync.inventory.sums(tag).filter(|_| has_listed_all) };
     let filling = || wire::Error::new(Code::Overloaded, "this node is still filling its inventory");
     let own = own.ok_or_else(filling)?;
     if let Some(replica) = replica.filter(|_| !own.is_empty() && own == call.sums) {
+        // `false`: the call does not say whether the caller's list is known to be complete.
         sync.inventory.agree(tag, replica, false);
     }
     let differing = (0..).zip(own.iter().zip(&call.sums)).filter(|(_, (own, theirs))| own != theirs);
@@ -97,8 +101,8 @@ pub(crate) async fn send_list_ahead(sync: &Arc<InventorySync>, node: NodeId, vau
 /// Compares a vault's list with another replica's whenever it has changed, or that replica has returned or restarted.
 pub(crate) async fn run(sync: &Arc<InventorySync>) {
     let mut views = sync.membership.watch();
-    // For each replica and vault, the state at the last successful comparison: the list's checksum and epoch, the time
-    // when the replica came up, and its life.
+    // For each replica and vault, the state at the last successful comparison: the list's checksum, how often this node
+    // may have missed commits (`epoch`), when the replica came up, and its number of starts.
     let mut compared: BTreeMap<(NodeId, VaultId), (u64, u64, Instant, u64)> = BTreeMap::new();
     loop {
         views.mark_unchanged();
@@ -106,7 +110,7 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
         let epoch = sync.inventory.epoch();
         let mut due = Vec::new();
         compared.retain(|(node, _), _| view.is_up(node));
-        // A leave can last for days, and the leaving nodes may be the only ones that are up.
+        // Include the leaving nodes: a departure can last for days, and they may be the only ones that are up.
         let leaving: Vec<NodeId> = view.table.members().filter(|it| it.leaving).map(|it| it.node()).collect();
         for vault in replicated(&view) {
             let Some(sums) = sync.inventory.sums(VaultTag::from(&vault)) else { break };

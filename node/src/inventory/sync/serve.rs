@@ -1,7 +1,8 @@
-//! Answers the `Holdings` call, with which a head replica polls this node.
+//! Answers the `Holdings` call, with which a head replica asks for this node's *holdings*: the live shards that it
+//! stores. The replica keeps them in its inventory.
 //!
-//! The reply has either the store's changes since the caller's last poll, or the full holdings in those ranges of
-//! stripe ids where the caller's checksums differ.
+//! The reply has either the store's changes since the caller's last call, or the full holdings in those ranges of
+//! stripe ids where the caller's checksums differ. A *prefix* is the first eight bytes of a stripe id.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -47,7 +48,8 @@ pub(crate) async fn holdings(sync: &Arc<InventorySync>, call: wire::Holdings) ->
     answer.await.map_err(|error| wire::Error::new(Code::Internal, error.to_string()))
 }
 
-/// Returns the holdings of the stripes that have changed since the caller's cursor.
+/// Returns the holdings of the stripes that have changed since the change number `call.since`. The reply says
+/// `has_forgotten` if that number is from another run of this node, or is too old.
 fn changes(sync: &InventorySync, vaults: &[VaultTag], call: &wire::Holdings) -> (Vec<Holding>, HoldingsReply) {
     let own = &sync.inventory.own;
     let (changes, end) = sync.store.with_table(|table| {
@@ -78,7 +80,8 @@ fn compare(sync: &InventorySync, vaults: &[VaultTag], ranges: &wire::Ranges) -> 
         let mut sum = 0_u64;
         while let Some(holding) = own.next_if(|holding| holding.prefix <= last) {
             if all.len() == MAX_STRIPES_PER_REPLY {
-                // A range that fills a reply by itself is sent in parts.
+                // The reply is full. Leave this range for the next call, unless it is the first: then send a part of
+                // it.
                 match before {
                     0 => (reply.differing, reply.last) = (vec![position], all[MAX_STRIPES_PER_REPLY - 1].prefix),
                     _ => all.truncate(before),

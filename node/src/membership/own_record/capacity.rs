@@ -81,8 +81,8 @@ pub(crate) struct OfferCap {
 }
 
 impl OfferCap {
-    /// Returns the capacity to announce. `before` is that of the node's last record, and `holds` what the disk can
-    /// hold.
+    /// Returns the capacity to announce. `before` is that of the node's last record, `offered` the configured one, and
+    /// `holds` what the disk can hold.
     pub(crate) fn next(&mut self, before: Option<u64>, offered: u64, holds: u64, running_ms: u64) -> u64 {
         let announced = before.unwrap_or(offered).min(offered);
         let real = holds.clamp(1, offered.max(1));

@@ -24,17 +24,20 @@ const MIN_CHANGE_PERCENT: u8 = 5;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct UptimeSamples {
-    /// The time of day and the running time at the last sample.
+    /// The wall clock time and the running time at the last sample. `at_ms` is 0 before the first.
     at_ms: u64,
     running_ms: u64,
     /// The time that the samples cover, and the part of it in which the node ran.
     seen_ms: u64,
     up_ms: u64,
+    /// The published uptime.
     percent: Option<u8>,
 }
 
 impl UptimeSamples {
+    /// Returns the state after a sample at this wall clock time and running time.
     fn next(self, at_ms: u64, running_ms: u64) -> Self {
+        // At the first sample, or if a clock has gone back, only set the starting point.
         if self.at_ms == 0 || at_ms < self.at_ms || running_ms < self.running_ms {
             return Self { at_ms, running_ms, ..self };
         }

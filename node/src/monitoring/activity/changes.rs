@@ -25,19 +25,23 @@ pub(super) struct NodeSnapshot {
     pub(crate) others: BTreeMap<NodeId, Presence>,
 }
 
+/// The state of a peer, as this node sees it.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Presence {
     /// This node has just started, and has had no contact with the peer yet.
     Awaited,
     Up,
+    /// It is a member, but down.
     Away,
+    /// It was declared lost.
     Lost,
     /// It has left, or was evicted.
     Gone,
 }
 
 impl NodeSnapshot {
-    /// The state at a node's start: it has no trouble yet, and awaits the members that it does not see.
+    /// Converts this to the state at a node's start: without trouble, and with the peers that are down marked as
+    /// awaited.
     pub(super) fn at_start(mut self) -> Self {
         for presence in self.others.values_mut() {
             if *presence == Presence::Away {
@@ -47,8 +51,8 @@ impl NodeSnapshot {
         Self { others: self.others, ..Self::default() }
     }
 
-    /// Returns the state that follows from what is `seen` now. A node that `is_starting` draws no conclusion from
-    /// silence.
+    /// Returns the state that follows from what is `seen` now. While this node `is_starting`, peers that have not
+    /// answered yet stay awaited.
     pub(super) fn next(&self, mut seen: Self, is_starting: bool) -> Self {
         let mut awaits = false;
         seen.others.retain(|node, presence| {
@@ -58,13 +62,14 @@ impl NodeSnapshot {
                 *presence = Presence::Awaited;
                 awaits = true;
             }
-            // A newcomer's record arrives before its first sign of life.
+            // Omit a new member until it is first up, because its record arrives before its first sign of life.
             before.is_some() || !is_silent || is_starting
         });
+        // While peers are awaited, keep the earlier values of the facts that depend on them.
         if awaits { Self { is_cut_off: self.is_cut_off, unreadable: self.unreadable, ..seen } } else { seen }
     }
 
-    /// Returns the events since `before`, causes first.
+    /// Returns the events since `before`, causes first. `labels` has the nodes' display names.
     pub(super) fn events(&self, before: &Self, labels: &BTreeMap<NodeId, String>) -> Vec<ActivityEvent> {
         let mut events = self.membership_events(before, labels);
         let mut add = |level, text: &str| events.push(ActivityEvent::new(level, text));

@@ -1,5 +1,5 @@
 //! The task that samples the node's state every few seconds, and writes the changes to the activity history and the
-//! log.
+//! log. The *activity history* is what the node's web page shows: figures for each hour, and events in plain words.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,6 +47,7 @@ pub(crate) async fn run(monitor: Arc<Monitor>, mut stop: watch::Receiver<bool>) 
         count(&monitor, &mut counted);
         if repair_logged_at.elapsed() >= REPAIR_LOG_INTERVAL {
             repair_logged_at = Instant::now();
+            // The history gets one summary after repair has been idle for a whole interval.
             if !repair.log(&monitor) {
                 repair.note(&monitor);
             }
@@ -82,7 +83,7 @@ fn sample(monitor: &Monitor) -> NodeSnapshot {
     }
 }
 
-/// Adds the work since the counters were last read to the present hour.
+/// Adds the work since the counters were last read to the present hour. `counted` holds that last reading.
 fn count(monitor: &Monitor, counted: &mut HourlyFigures) {
     let traffic = monitor.ctx.endpoint.stats();
     let results = [AuditResult::Passed, AuditResult::Failed, AuditResult::Unanswered];
@@ -97,6 +98,7 @@ fn count(monitor: &Monitor, counted: &mut HourlyFigures) {
     monitor.activity.history().count(std::mem::replace(counted, now), now);
 }
 
+/// Adds an event to the history, and logs it unless it is routine.
 fn note(monitor: &Monitor, event: ActivityEvent) {
     match event.level {
         _ if event.routine => {}
@@ -150,6 +152,7 @@ impl RepairTotals {
         }
     }
 
+    /// Returns how much repair's counters have grown since `last`, and updates `last`.
     fn increase(monitor: &Monitor, last: &mut [u64; 3]) -> [u64; 3] {
         let metrics = &monitor.ctx.metrics;
         let now = [metrics.repaired_shards.get(), metrics.repaired_bytes.get(), metrics.rebalanced_shards.get()];

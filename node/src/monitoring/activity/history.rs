@@ -1,4 +1,5 @@
-//! The data of the activity history: figures for the last hours, and the last events, within fixed bounds.
+//! The data of the activity history, which the node's web page shows: figures for the last hours, and the last events,
+//! within fixed bounds.
 //!
 //! The caller supplies all times. Layout of the file: FORMAT.md, "Activity".
 
@@ -90,12 +91,13 @@ impl ActivityHistory {
             used_bytes: now.used_bytes,
         };
         if self.hours.len() > HOURS {
-            // A clock that was set back leaves hours in the future. These go first.
+            // Drop the oldest hour. But if the clock was set back, drop the last one, which lies in the future.
             self.hours.remove(if place == HOURS { 0 } else { HOURS });
         }
     }
 
-    /// Adds an event. Routine events never push the others out of their half of the list.
+    /// Adds an event. When the list is full, the oldest routine event is dropped if those fill more than half of it,
+    /// and otherwise the oldest of all.
     pub(crate) fn note(&mut self, time_ms: u64, event: ActivityEvent) {
         self.events.push((time_ms, event));
         if self.events.len() > EVENTS {

@@ -1,4 +1,5 @@
-//! The task that builds the cluster overview on demand, by asking all members for their status.
+//! The task that builds the *overview*, the state of the whole cluster with its verdict, on demand. It asks all members
+//! for their status.
 //!
 //! One such *round* runs at a time, however many clients ask, and its result is cached for a few seconds.
 
@@ -59,8 +60,9 @@ const MAX_ROUND_GAP_MS: u64 = 120_000;
 /// What members have reported in earlier rounds, which still matters while they are down.
 #[derive(Default)]
 struct EarlierReports {
-    /// The smallest stripe width that each member has reported.
+    /// The smallest number of shards (k + m) of any stripe that each member has reported.
     narrowest: BTreeMap<NodeId, u32>,
+    /// The address of each member's HTTP server.
     pages: BTreeMap<NodeId, SocketAddr>,
     backed_up_ms: BTreeMap<VaultId, u64>,
     away_since_ms: BTreeMap<NodeId, u64>,
@@ -87,6 +89,8 @@ impl Monitor {
         let lasts = match (last.overview.verdict.answer, last.overview.verdict.may_fail) {
             // The overview says that nothing is stored, which is no longer true.
             (SafetyAnswer::Yes, None) if self.store.usage().shards > 0 => Duration::ZERO,
+            // Only a verdict that says how many nodes may fail lasts for `max_age`, and only while the same nodes are
+            // up.
             (_, Some(_)) if last.view.up == self.membership.view().up => max_age,
             _ => MIN_ROUND_INTERVAL,
         };
@@ -102,6 +106,7 @@ impl Monitor {
         let mut old = match last {
             Some(last) if last.at.elapsed() < EXPIRY_AGE => return last,
             Some(last) => Arc::unwrap_or_clone(last),
+            // There was no round yet, so build an overview without replies.
             None => EarlierReports::default().build_overview(
                 self.membership.view(),
                 &[],
@@ -148,7 +153,7 @@ impl EarlierReports {
     /// reported it.
     fn update_backups(&mut self, view: &View, replies: &[(NodeId, StatusReply)], now_ms: u64) {
         for last in replies.iter().flat_map(|(_, status)| &status.last_backups) {
-            // A time in the future would count as new in every round.
+            // Ignore a time in the future, which would hide all real ones.
             let vault = VaultId::from_slice(&last.vault).filter(|it| view.table.vault(it).is_some());
             if let Some(vault) = vault.filter(|_| last.made_ms <= now_ms) {
                 let known = self.backed_up_ms.entry(vault).or_default();
@@ -174,6 +179,7 @@ impl EarlierReports {
         let since_ms = |node: NodeId| {
             let mut lengths_ms = reported.remove(&node).unwrap_or_default();
             lengths_ms.sort_unstable_by_key(|ms| Reverse(*ms));
+            // Take the longest absence that more than half of the replies confirm.
             let reported_ms = now_ms.saturating_sub(lengths_ms.get(replies.len() / 2).copied().unwrap_or(0));
             let seen_ms = self.away_since_ms.get(&node).copied().filter(|_| is_unbroken);
             (node, seen_ms.map_or(reported_ms, |seen_ms| seen_ms.min(reported_ms)))
@@ -219,6 +225,7 @@ impl EarlierReports {
     }
 }
 
+/// Asks the members for their status, and returns the replies that arrive in time.
 async fn ask_all(monitor: &Monitor, view: &View) -> Vec<(NodeId, StatusReply)> {
     let mut nodes: Vec<NodeId> = view.table.members().map(|record| record.node()).collect();
     nodes.retain(|node| view.is_up(node) || monitor.ctx.uptime() < STARTUP_PERIOD);

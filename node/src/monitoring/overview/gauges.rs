@@ -1,4 +1,5 @@
-//! Formats the cluster overview as Prometheus metrics, for `/metrics/cluster`.
+//! Formats the *overview*, the state of the whole cluster as combined from all members' statuses, as Prometheus metrics
+//! for `/metrics/cluster`.
 //!
 //! One scrape of any node thus describes the whole cluster. All names begin with `potluck_cluster_`.
 
@@ -90,8 +91,8 @@ fn backups(last: &ClusterSnapshot) -> String {
     gauges.into_text()
 }
 
-/// Returns each vault's owner and each member's share. A share is labelled by its first vault, as names need not
-/// differ.
+/// Returns the metrics of each vault's owner and each member's *share*: the space that it contributes, uses and may
+/// use. A share is labelled by its first vault, as names need not differ.
 fn shares(table: &MemberTable, shares: &Shares) -> String {
     let mut gauges = Gauges::new("potluck_cluster_", label("cluster", &table.cluster().short()));
     let named = |vault: &VaultId, name: &str| label("vault", &vault.short()).and("member", &single_line(name));
@@ -114,6 +115,7 @@ pub(super) fn plain_name(member: &MemberSummary) -> String {
     member.name.clone().unwrap_or_else(|| member.id.short())
 }
 
+/// Returns the main metrics: the verdict, the stripes, and the space of each vault and member. `age` is the overview's.
 fn text(cluster: ClusterId, overview: &ClusterOverview, vaults_without_quorum: usize, age: Duration) -> String {
     let ClusterOverview { verdict, stripes, vaults, members, .. } = overview;
     let mut gauges = Gauges::new("potluck_cluster_", label("cluster", &cluster.short()));

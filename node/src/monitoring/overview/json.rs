@@ -1,4 +1,5 @@
-//! Formats the cluster overview as JSON: for the HTTP API, and as the list of targets for Prometheus' HTTP discovery.
+//! Formats the *overview*, the state of the whole cluster as combined from all members' statuses, as JSON: for the HTTP
+//! API, and as the list of targets for Prometheus' HTTP discovery.
 
 use std::net::{IpAddr, SocketAddr};
 

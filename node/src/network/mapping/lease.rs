@@ -45,8 +45,8 @@ impl Lease {
             for service in services {
                 match Self::request_from(mapping, service, mapping.port, error_cache).await {
                     Ok(lease) => return Ok(lease),
-                    // The router's external address is private. It may have a second uplink, which only UPnP can
-                    // select.
+                    // The router's external address is private, so no other protocol will help. UPnP goes on to its
+                    // next service, which may belong to a second uplink.
                     Err(why @ Failure::Shared(_)) if protocol != Protocol::Upnp => return Err(why),
                     Err(Failure::Silent) => {}
                     Err(why) => failure = why,
@@ -94,6 +94,7 @@ impl Lease {
     /// Asks the router to remove the mapping. A failure is only logged.
     pub(super) async fn release(self) {
         let closed = match &self.service {
+            // Zero for the port and the lifetime deletes the mapping.
             RouterService::Pcp => pcp::map(self.mapping, 0, 0, &mut PcpErrorCache::default()).await.map(drop),
             RouterService::NatPmp => pcp::map_by_nat_pmp(self.mapping, 0, 0).await.map(drop),
             RouterService::Upnp(service) => service.close(self.mapping.port, self.outside.port()).await,

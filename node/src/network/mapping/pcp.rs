@@ -52,7 +52,7 @@ struct CachedError {
     error: Failure,
 }
 
-/// Requests a mapping by PCP, preferring `external_port`. Passing 0 for both numbers deletes the mapping.
+/// Requests a mapping by PCP, preferring `external_port`. Passing 0 for that and for `seconds` deletes the mapping.
 pub(super) async fn map(
     mapping: MappingRequest,
     external_port: u16,
@@ -68,6 +68,7 @@ pub(super) async fn map(
     let request = map_request(mapping, external_port, seconds);
     let response = exchange(mapping, &request).await?;
     parse_grant(&request, &response).inspect_err(|why| {
+        // Bytes 4 to 7 of an error response say for how many seconds the error will last.
         if let (Failure::Refused(..) | Failure::Offline, Some(mut lifetime)) = (why, response.get(4..8)) {
             let lifetime = Duration::from_secs(lifetime.get_u32().min(MAX_ERROR_LIFETIME_S).into());
             error_cache.0 = Some(CachedError { request: mapping, until: Instant::now() + lifetime, error: *why });
@@ -122,6 +123,7 @@ fn map_request(mapping: MappingRequest, external_port: u16, seconds: u32) -> Vec
 /// internal port.
 fn parse_grant(request: &[u8], response: &[u8]) -> Result<Grant, Failure> {
     let response = check_response(request, response, request.len())?;
+    // Bytes 24 to 35 are the nonce, byte 36 is the protocol, and bytes 40 and 41 are the internal port.
     if response[24..37] != request[24..37] || response[40..42] != request[40..42] {
         return Err(Failure::Garbled(Protocol::Pcp));
     }

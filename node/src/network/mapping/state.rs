@@ -1,4 +1,5 @@
-//! The result of asking the router, and its wording for people. The wording never includes text from the router.
+//! The result of asking the router to forward a port to this node, and its wording for people. The wording never
+//! includes text from the router.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};

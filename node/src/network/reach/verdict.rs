@@ -1,7 +1,8 @@
 //! Concludes how this node is reached, and explains the result to its operator. This file does no I/O.
 //!
-//! The input comes from *witnesses*: members that have tried to dial this node, and report the address at which they
-//! see it. The result is a `Reachability`: direct, through a mapped port, by hole punching, or relayed.
+//! The input comes from *witnesses*: members that have tried to reach this node with an unsolicited packet (a *knock*),
+//! and report the address at which they see it. The result, the *way*, is a `Reachability`: direct, through a mapped
+//! port, by hole punching, or relayed.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -24,6 +25,7 @@ pub(super) struct ReachFacts {
     /// The addresses in its record, and whether the operator configured them.
     pub(super) addresses: Vec<SocketAddr>,
     pub(super) is_advertised: bool,
+    /// The operator has configured host names.
     pub(super) has_names: bool,
     /// The port mappings for IPv4 and IPv6.
     pub(super) mapping: [State; 2],
@@ -40,6 +42,7 @@ pub(super) struct ReachFacts {
 impl ReachFacts {
     /// Returns the witnesses that count: those outside the LAN if the node was ever seen from there, preferring IPv4.
     fn farthest(&self) -> Vec<&ReachabilityTest> {
+        // Smaller is farther: witnesses outside the LAN sort first, and then those that use IPv4.
         let nearness = |witness: &ReachabilityTest| {
             let is_same_lan = match (witness.tester_address.ip(), witness.external_address.ip()) {
                 (IpAddr::V6(there), IpAddr::V6(here)) => there.segments()[..4] == here.segments()[..4],
@@ -79,13 +82,15 @@ impl ReachFacts {
     pub(super) fn way(&self) -> Reachability {
         let farthest = self.farthest();
         let came_in = farthest.iter().filter(|witness| witness.knock_arrived && self.is_known(witness)).count();
-        // A tie counts as open, so that one witness of two cannot cost a small cluster its only rendezvous node.
+        // A tie counts as publicly reachable, so that one witness of two cannot cost a small cluster its only
+        // rendezvous node.
         let is_open = 2 * came_in >= farthest.len();
         match () {
             () if self.listening.ip().is_loopback() => Reachability::Unknown,
             () if farthest.is_empty() => self.before,
             () if is_open && farthest.iter().any(|witness| self.is_mapped(witness)) => Reachability::Mapped,
             () if is_open || self.is_untried() => Reachability::Direct,
+            // The router uses another port for each destination, which defeats hole punching.
             () if self.seen_at().len() > 1 => Reachability::Relayed,
             // A lone witness cannot compare ports. A router that changes this one probably changes them all.
             () if farthest.len() == 1 && farthest[0].external_address.port() != self.listening.port() => {
@@ -95,6 +100,7 @@ impl ReachFacts {
         }
     }
 
+    /// Returns the way and its explanation, for the node's status.
     pub(super) fn status(&self) -> wire::Reach {
         let seen_at: Vec<String> = self.seen_at().iter().map(ToString::to_string).collect();
         let open = self.how_to_open();
@@ -140,6 +146,7 @@ impl ReachFacts {
         }
     }
 
+    /// Returns advice on how to make this node publicly reachable.
     fn how_to_open(&self) -> String {
         let port = self.listening.port();
         match self.mapping[0] {

@@ -1,6 +1,7 @@
 //! The operator's calls about leaving the cluster: start it, cancel it, and check whether the node can become empty.
 //!
-//! Nothing here moves a shard: `repair/departure.rs` does that.
+//! A leaving node must become *empty* by handing all its shards to others. Nothing here moves a shard:
+//! `repair/departure.rs` does that. A stripe's *width* is its number of shards, each of which needs its own node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,7 +32,7 @@ const MAX_NAMED_VAULTS: usize = 12;
 /// The time for counting the free space on the other nodes. The operator's command waits ten seconds for the answer.
 const SPACE_CHECK_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// After a join, the copies that have moved can fill a disk for as long as they lie in its trash.
+/// Advice for when another node is full. After a join, the shards that have moved away can fill its trash.
 const WAIT_FOR_TRASH: &str =
     ". If a node is full only because of its trash, wait: by default that is emptied within a week";
 
@@ -61,7 +62,8 @@ pub(super) async fn stay(rpc: &Arc<Rpc>) -> Result<wire::AdminReply, wire::Error
 
 /// Returns a reply whose text names anything that would keep this node from becoming empty.
 ///
-/// With `now`, nodes that are down or full count as missing. Free space is always counted on the nodes that answer.
+/// With `now`, only nodes that are up and not full right now count as destinations; otherwise all nodes on the ring do.
+/// Free space is always counted on the nodes that answer.
 pub(super) async fn check_departure(rpc: &Arc<Rpc>, now: bool) -> wire::AdminReply {
     let unknown = |why: String| format!("cannot check whether all shards have somewhere to go: {why}");
     let text = match rpc.blocking(group_stripes).await {
@@ -105,13 +107,14 @@ fn group_stripes(rpc: &Rpc) -> Vec<StripeGroup> {
     groups.into_values().collect()
 }
 
-/// Returns a warning if some stripes need more nodes than would remain.
+/// Returns a warning if some stripes need more nodes than would remain. `now` is as in `check_departure`.
 fn width_warning(rpc: &Rpc, groups: &[StripeGroup], now: bool) -> Option<String> {
     let view = rpc.membership.view();
     let helps = |node: &&NodeId| **node != view.me && (!now || (view.is_up(node) && view.table.takes_shards(node)));
     let left = view.ring.nodes().iter().filter(helps).count();
     let how = if now { " up and with room" } else { "" };
     let ring = view.ring.nodes().iter().filter(|node| **node != view.me && view.table.takes_shards(node)).count();
+    // The number of other nodes that a group's stripes need before this node may give up its shards.
     let needed = |group: &StripeGroup| match holders_to_forgo(group.scheme, ring) {
         Some(holders) if holders > ring && is_left_behind(&view.table, group.vault) => 1,
         holders => holders.unwrap_or(group.scheme.n()),
@@ -137,7 +140,8 @@ fn advice_to_narrow(table: &MemberTable, tags: &BTreeSet<VaultTag>, ring: usize)
     let way = |vault| {
         let name = table.admin_records().owner_name(&vault);
         let name = name.map_or_else(|| format!("Vault {}", VaultId::short(&vault)), |name| format!("{name:?}"));
-        // Otherwise a locked vault's old stripes stay for a month, and take the space of its next backups.
+        // The advice includes `--now`, or the old stripes would stay for the grace period and take the space of the
+        // next backups.
         format!(
             ". {name} can follow a narrower scheme with 'potluck vault recode', and then 'potluck prune --now', which \
              frees its deleted data at once and for good"
@@ -150,6 +154,7 @@ fn advice_to_narrow(table: &MemberTable, tags: &BTreeSet<VaultTag>, ring: usize)
 async fn space_warning(rpc: &Rpc, groups: &[StripeGroup]) -> Option<String> {
     let view = rpc.membership.view();
     let sampled: u64 = groups.iter().map(|group| group.bytes).sum();
+    // The mean width of the stripes, weighted by their size.
     let width = groups.iter().map(|group| group.bytes * group.scheme.n() as u64).sum::<u64>().checked_div(sampled)?;
     let others = stream::iter(view.others_up().filter(|node| view.ring.contains(node)).collect::<Vec<_>>());
     let reports = others.map(|node| async move { Some((node, report::of(rpc, node).await.report?)) });
@@ -160,7 +165,7 @@ async fn space_warning(rpc: &Rpc, groups: &[StripeGroup]) -> Option<String> {
         Some(report.used.saturating_add(free_shard_space(view.table.record(node)?, Some(report))))
     };
     let on_all = shards_fit(reports.iter().filter_map(hold), width as usize, stored);
-    // A stripe does without the shards that only full nodes could take.
+    // Also try without the full nodes, since a stripe can do without the shards that only they could take.
     let taking = reports.iter().filter(|(node, _)| view.table.takes_shards(node));
     (!on_all && !shards_fit(taking.filter_map(hold), width as usize, stored)).then(|| {
         format!(

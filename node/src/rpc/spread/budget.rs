@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// With this many stripes a helper reports itself busy, because more would only share its uplink. It still accepts one
-/// that was already on its way.
+/// more, which may already have been on its way.
 const MAX_STRIPES: usize = 2;
 
 /// The LAN counts as uploading for this long after a device in it has sent a large shard.
@@ -73,6 +73,7 @@ impl HelperBudget {
     /// Charges a stripe to the budget. Returns `None` if it does not fit, or is being spread already.
     pub(crate) fn begin(&self, stripe: StripeId, bytes: u64) -> Option<SpreadPermit> {
         let begun = self.work.send_if_modified(|work| {
+            // The insertion fails if the stripe is being spread already.
             let day = work.with(bytes, self.budget).filter(|_| work.stripes.insert(stripe));
             work.day = day.or(work.day);
             day.is_some()

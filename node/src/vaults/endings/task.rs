@@ -1,4 +1,8 @@
 //! The task that advances the countdowns of ended vaults, and moves their shards to the trash when the time is up.
+//!
+//! A vault is *ended* when the holder of the cluster key schedules its deletion. Each node then counts down 90 days of
+//! its own running time. If the ending is cancelled after that, the task *revives* the shards: it takes them out of the
+//! trash again.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -80,6 +84,7 @@ fn revive(vaults: &Vaults, vault_ids: &BTreeSet<VaultId>, stripes: &[StripeId]) 
     let mut revived = 0;
     for stripe in stripes {
         match vaults.store.header(stripe) {
+            // A hold takes the stripe out of the trash. The 0 leaves its live set number unchanged.
             Ok(header) if vault_ids.contains(&header.vault) => vaults.live_sets.hold(stripe, 0)?,
             // A stripe with a damaged header is left to repair.
             Err(error) if !error.is_shard_lost() => return Err(error),
@@ -97,7 +102,7 @@ async fn for_each_batch(
     act: impl Fn(&Vaults, &[StripeId]) -> Result<u64, StoreError> + Clone + Send + 'static,
 ) -> Result<u64, StoreError> {
     let mut tags: Vec<VaultTag> = vault_ids.iter().map(VaultTag::from).collect();
-    // Shards stored by an older version have no tag. Only their header names the vault.
+    // Shards stored by an older version have an empty vault tag. Only their header names the vault.
     tags.push(VaultTag::default());
     let mut after = None;
     let mut done = 0;

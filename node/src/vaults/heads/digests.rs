@@ -1,8 +1,12 @@
-//! Avoids the periodic head exchanges between settled replicas that would change nothing.
+//! Avoids the periodic head exchanges between a vault's head replicas that would change nothing.
 //!
 //! Two nodes compare one digest over all vaults whose heads both replicate. If it differs, the reply carries a
 //! *fingerprint* of each vault's heads, and only the vaults that differ are exchanged. A node that lies here only
-//! withholds its heads, which it always could. Unsettled replicas skip nothing, so settling does not depend on this.
+//! withholds its heads, which it always could. A replica that is still catching up with the others (*unsettled*) skips
+//! no exchange.
+//!
+//! Each call also carries the caller's *step counter*, and the reply has the last value that the peer remembers. That
+//! is how `steps` detects a rolled-back data folder.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,19 +31,20 @@ pub(super) struct LastComparison {
     shared: Option<Bytes>,
 }
 
-/// Returns a hash of a replica's list and heads.
+/// Returns a hash of a replica's heads, and of the list of nodes that replicate them.
 pub(super) fn fingerprint(vault: &VaultId, replica: &Replica) -> u64 {
     let heads = BTreeSet::from_iter(replica.heads().iter().map(|head| head.id().0));
     let bytes = Vec::from_iter([vault.0, replica.list().id().0].into_iter().chain(heads).flatten());
     Digest::of(&bytes).0.first_chunk().copied().map_or(0, u64::from_le_bytes)
 }
 
+/// Returns one hash over the fingerprints (`marks`) of several vaults.
 fn digest(marks: &BTreeMap<VaultId, u64>) -> Bytes {
     Bytes::copy_from_slice(&Digest::of(&Vec::from_iter(marks.values().flat_map(|mark| mark.to_le_bytes()))).0[..16])
 }
 
 impl HeadReplicas {
-    /// Returns the fingerprints of the vaults whose list contains both nodes.
+    /// Returns the fingerprints of the vaults that both nodes replicate.
     async fn fingerprints(&self, both: [NodeId; 2]) -> BTreeMap<VaultId, u64> {
         let slots = self.slots.lock().clone();
         let mut marks = BTreeMap::new();
@@ -78,6 +83,7 @@ impl HeadReplicas {
         let marks = self.fingerprints([view.me, node]).await;
         let peer = view.peer(&node).filter(|_| !marks.is_empty())?;
         let sent_steps = self.steps.lock().own().to_wire();
+        // Skip the call if the peer has just sent an equal digest, and already knows this node's step counter.
         let shared = self
             .compared
             .lock()

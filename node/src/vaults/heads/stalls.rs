@@ -1,8 +1,9 @@
-//! Tracks *stalled* replicas: those that cannot settle until an absent node returns or is declared lost.
+//! Tracks *stalled* head replicas, which cannot settle until an absent node returns or is declared lost. To *settle* is
+//! to exchange heads with enough of the vault's other replicas to count in quorums again.
 //!
-//! A vault's replica list may change while too few of its former replicas are up. The newest head may then be only on
-//! the absent ones, so the others must wait, perhaps for days. They report whom they wait for, and retry less and less
-//! often.
+//! The nodes that replicate a vault's heads (its *replica list*) may change while too few of the former ones are up.
+//! The newest head may then be only on the absent ones, so the others must wait, perhaps for days. They report whom
+//! they wait for, and retry less and less often.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,16 +16,19 @@ use tokio::time::Instant;
 
 use crate::membership::View;
 
-/// The pause between two attempts is the stall's age divided by this. Every refresh makes an attempt too.
+/// The pause between two attempts is the stall's age divided by this. The periodic head exchange also makes one.
 const PAUSE_DIVISOR: u32 = 4;
 
 /// The maximum number of stalls in a status reply.
 const MAX_REPORTED: usize = 1024;
 
+/// One vault's stalled replica.
 struct Stall {
+    /// The member table and the nodes that were up at the last attempt.
     view: Arc<View>,
     since: Instant,
     retry_at: Instant,
+    /// For the status: the absent nodes, and how many more answers are needed.
     report: wire::Stall,
 }
 
@@ -45,7 +49,7 @@ impl Stalls {
         let earlier = self.0.remove(&vault).filter(|stall| stall.is_unchanged_in(view));
         let is_up = |node: &NodeId| *node == view.me || view.is_up(node);
         let awaited = Vec::from_iter(list.members().filter(|node| !is_up(node) && !view.is_gone(node)));
-        // A node that is up and has not answered may do so in a moment.
+        // It is no stall if no node is absent, or a node that is up has yet to answer.
         if awaited.is_empty() || answered < list.members().filter(is_up).count() {
             return;
         }
@@ -60,6 +64,7 @@ impl Stalls {
         self.0.insert(vault, Stall { view: view.clone(), since, retry_at, report });
     }
 
+    /// Removes a vault's stall.
     pub(super) fn end(&mut self, vault: &VaultId) {
         self.0.remove(vault);
     }

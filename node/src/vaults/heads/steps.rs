@@ -1,11 +1,12 @@
 //! Detects that a node's data folder was rolled back to an older copy.
 //!
-//! A replica that has lost acknowledged heads must say so, but cannot notice the loss alone. So a node counts *steps*:
-//! one for each round in which it accepted heads. It persists a step before announcing it, and peers persist the last
-//! step that they received. After a rollback, a peer reports a step that the node does not know: a *forgotten* step.
+//! A head replica that has lost acknowledged heads must say so, but cannot notice the loss alone. So a node keeps a
+//! counter, whose values are *steps*. Once a minute, it takes a step if it has accepted heads since the last one. It
+//! persists a step before announcing it, and peers persist the last step that they received. After a rollback, a peer
+//! reports a step that the node has no record of taking: a *forgotten* step.
 //!
-//! The log sequence or the member record's generation would not work, because the copy soon reaches the same values. So
-//! the counter *leaps* by a random amount at each start, and any skipped step must come from a forgotten run.
+//! The log's sequence number would not work, because the older copy soon reaches the same values again. So the counter
+//! *leaps* by a random amount at each start, and any skipped step must come from a forgotten run.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +28,7 @@ const MAX_STEPS_AHEAD: u64 = 1 << 48;
 /// The steps that a node knows to be its own.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Steps {
-    /// All steps up to this one, which was found on disk.
+    /// The last step that was found on disk. All steps up to it count as this node's own.
     found: u64,
     /// The steps of this run: `first..=now`.
     first: u64,
@@ -98,7 +99,8 @@ impl StepCounters {
         self.has_new_heads = true;
     }
 
-    /// Records a peer's steps, and returns the step that is remembered for it. That advances only if the peer knows it.
+    /// Records a peer's steps, and returns the step that is remembered for it. If the peer does not know the step that
+    /// was remembered so far, that step stays, so that the peer learns of its rollback.
     pub(super) fn record_peer(&mut self, node: NodeId, steps: &wire::Steps) -> u64 {
         let last = self.others.get(&node).copied().unwrap_or(0);
         if steps.now == last || !Steps::from_wire(steps).knows(last) {

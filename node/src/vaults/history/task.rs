@@ -1,4 +1,7 @@
 //! The task that expires old entries of each vault's head history, and saves the history to disk.
+//!
+//! The *head history* has a vault's earlier heads, from which its owner can get back what a device has deleted. An
+//! entry expires once the data that only it needs has passed both the deletion grace period and its time in the trash.
 
 use std::collections::BTreeSet;
 use std::io;

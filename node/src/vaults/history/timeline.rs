@@ -1,4 +1,5 @@
-//! The head history of one vault, limited to a byte budget. This file does no I/O. Layout: FORMAT.md, "History".
+//! The earlier heads of one vault (its *timeline*), from which the owner can get back deleted or overwritten data. It
+//! is limited to a byte budget. This file does no I/O. Layout: FORMAT.md, "History".
 //!
 //! Over the budget, the least valuable heads are dropped. Only this node's clock counts, and a head's value is the time
 //! between the previous and the next head of its device. So a device that floods the vault with commits only makes its
@@ -30,7 +31,9 @@ const VERSION: u16 = 1;
 struct TimelineEntry {
     head: Bytes,
     device: DeviceId,
+    /// The number of the live set that the head names.
     live_set: u64,
+    /// A guest has signed the head.
     is_guests: bool,
     /// When its device's previous head, this head, and its device's next head arrived, in milliseconds since 1970.
     previous_arrival_ms: u64,
@@ -84,6 +87,8 @@ impl Timeline {
     fn shrink(&mut self, now_ms: u64) {
         let mut is_kept = self.longest_lasting(now_ms);
         while self.bytes() > MAX_BYTES / 8 * 7 {
+            // Dropping a head leaves a gap, from the previous to the next head of its device. The head's worth is that
+            // gap, relative to the gap's age and the head's size.
             let mut last = BTreeMap::new();
             let mut next = BTreeMap::new();
             let from =
@@ -104,7 +109,7 @@ impl Timeline {
     fn longest_lasting(&self, now_ms: u64) -> Vec<bool> {
         let is_recent = |(_, entry): &(usize, &TimelineEntry)| now_ms.saturating_sub(entry.superseded_ms) < RECENT_MS;
         let mut recent: Vec<_> = self.0.iter().enumerate().filter(is_recent).collect();
-        // By powers of two, so that the older of two similar heads stays.
+        // Sort by the time per KiB, rounded to a power of two, so that the older of two similar heads stays.
         recent.sort_by_key(|(_, entry)| {
             let lasted = entry.superseded_ms.min(now_ms).saturating_sub(entry.previous_arrival_ms);
             Reverse((lasted / (1 + entry.head.len() as u64 / 1024)).checked_ilog2())

@@ -1,8 +1,9 @@
-//! Limits the live set numbers that devices *claim* when they store or hold a stripe.
+//! Limits the live set numbers that devices *claim* when they store or reuse a stripe.
 //!
-//! A stripe survives all live sets up to the one named for it. With a number far ahead, a device could store data that
-//! no prune removes, even after the device is revoked. So a high number is checked against the head replicas, and their
-//! answer is cached here. Nodes are trusted: they only pass numbers on, which saves stripes that have few shards left.
+//! Each prune publishes a live set with the next number. A stripe survives all live sets up to the number that was
+//! claimed for it. With a number far ahead, a device could store data that no prune removes, even after the device is
+//! revoked. So a high number is checked against the head replicas, and their answer is cached here. Numbers from nodes
+//! are not checked: nodes only pass them on, and a refusal could cost a stripe that has few shards left.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ const MAX_VAULTS: usize = 1024;
 #[derive(Debug, Default)]
 pub(crate) struct QuorumAnswer {
     pub(crate) at: Option<Instant>,
-    /// The newest live set; `None` if no settled quorum agreed on one.
+    /// The newest live set; `None` if no quorum of up-to-date replicas agreed on one.
     pub(crate) newest: Option<u64>,
 }
 
@@ -55,7 +56,7 @@ impl ClaimCache {
     pub(crate) fn entry(&self, vault: VaultId, now: Instant) -> Option<Arc<tokio::sync::Mutex<QuorumAnswer>>> {
         let mut answers = self.0.lock();
         if answers.len() >= MAX_VAULTS && !answers.contains_key(&vault) {
-            // A locked entry is being refreshed.
+            // Evict the expired answers. Keep the locked ones, which are being refreshed.
             answers.retain(|_, answer| !answer.try_lock().is_ok_and(|answer| !answer.is_fresh(now)));
         }
         let has_room = answers.len() < MAX_VAULTS || answers.contains_key(&vault);

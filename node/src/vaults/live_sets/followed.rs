@@ -1,8 +1,10 @@
-//! The live set that a node follows for one vault, and the deletion grace period. This file does no I/O.
+//! The live set by which a node collects one vault's garbage (it *follows* that live set), and the deletion grace
+//! period. This file does no I/O.
 //!
-//! Each stripe has a `last_needed` number: the newest live set under which the vault may have needed it, which is the
-//! greater of its `born` and `touched` numbers. The first live set that omits a stripe raises that to the number before
-//! its own. The stripe becomes garbage once this node has followed a later live set for the whole grace period.
+//! Each stripe has a `last_needed` number: the newest live set under which the vault may have needed it. It starts as
+//! the newest live set that a writer has named for the stripe. When live set N is the first to omit the stripe, the
+//! number is raised to N - 1. The stripe becomes garbage once this node has followed a live set later than
+//! `last_needed` for the whole grace period.
 //!
 //! The number travels with repaired shards. So a node needs one date for each live set, and none for each stripe.
 
@@ -30,13 +32,13 @@ pub(crate) struct FollowedLiveSet {
     /// The stripe that contains the live set.
     pub(crate) list: StripeId,
     pub(crate) live_set: Arc<LiveSet>,
-    /// All local shards that it condemns are in the trash.
+    /// All local shards that it makes garbage are in the trash.
     pub(crate) is_applied: bool,
     /// The bytes of shards that were in their grace period when it was last applied.
     pub(crate) bytes_in_grace_period: u64,
     /// The newest live set whose grace period is over.
     delay_elapsed: u64,
-    /// The same on most other nodes. They would refuse the shards that this live set makes garbage.
+    /// The value of `delay_elapsed` on most other nodes. They would refuse the shards that it makes garbage.
     pub(crate) delay_elapsed_elsewhere: u64,
     /// The live sets that are still in their grace period, and since when this node has followed each.
     dated: Vec<(u64, DualTimestamp)>,
@@ -62,11 +64,12 @@ pub(crate) enum Liveness {
 }
 
 impl FollowedLiveSet {
-    /// Begins to follow a live set after the `last` one.
+    /// Begins to follow a live set after the `last` one. `list` is the stripe that contains it.
     pub(crate) fn after(last: Option<&Self>, list: StripeId, live_set: LiveSet, now: DualTimestamp) -> Self {
         let applied =
             last.and_then(|last| last.pending_raise.as_ref().map_or(Some(&last.live_set), |it| it.applied.as_ref()));
-        // Another list under the same number must not profit from that number's age.
+        // A different live set with the same number must wait for a whole grace period of its own, so `last_needed` is
+        // at least the number of the last one.
         let last_needed = live_set.number().saturating_sub(1).max(last.map_or(0, |last| last.live_set.number()));
         let pending_raise = Some(PendingRaise { applied: applied.cloned(), last_needed });
         let (delay_elapsed, delay_elapsed_elsewhere, mut dated) = last
@@ -122,7 +125,7 @@ impl FollowedLiveSet {
         (self.list, self.delay_elapsed)
     }
 
-    /// Records that the live set is applied to all local stripes.
+    /// Records that the live set is applied to all local stripes, and that `waiting` bytes are in their grace period.
     pub(crate) fn mark_applied(&mut self, waiting: u64) {
         self.is_applied = true;
         self.pending_raise = None;
@@ -135,6 +138,7 @@ impl FollowedLiveSet {
         if !leaves_out(&self.live_set) {
             return Liveness::Needed;
         }
+        // Apply the raise that is not saved yet, unless the last applied live set omitted the stripe too.
         let raised = self.pending_raise.as_ref().filter(|it| !it.applied.as_deref().is_some_and(leaves_out));
         let last_needed = raised.map_or(last_needed, |it| it.last_needed);
         if last_needed < self.delay_elapsed { Liveness::Garbage } else { Liveness::InGracePeriod(last_needed) }

@@ -1,7 +1,10 @@
 //! The garbage collection task: it learns of new live sets from the head replicas, and moves garbage to the trash.
 //!
 //! It checks all vaults every few hours, and a single vault as soon as a device or a peer hints at a new live set.
-//! The handlers for those hints, and for the live set numbers that devices claim, are here too.
+//! The handlers for those hints, and for the live set numbers that devices claim for their stripes, are here too.
+//!
+//! To *follow* a live set is to accept it as the vault's newest. It is *pending* until it has been *applied*: checked
+//! against every local stripe. Only *settled* replicas, which have caught up with the others, decide which is newest.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -45,7 +48,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The number of stripes in a batch.
 const BATCH_SIZE: usize = 256;
 
-/// The same while clients are being served. Each stripe may take three seeks.
+/// The number of stripes in a batch while clients are being served. Each stripe may take three seeks.
 const BUSY_BATCH_SIZE: usize = 16;
 
 /// Nodes asked at once.
@@ -83,7 +86,7 @@ pub(crate) async fn run(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
         let mut is_unknown = false;
         for vault in vault_ids.into_iter().filter(|vault| is_full_check || hinted.contains(vault)) {
             let found = check_vault(&vaults, &view, vault).await;
-            // Retry if an announced live set cannot be confirmed.
+            // `left`: a hinted live set could not be confirmed, so retry soon. `is_unknown`: some vault's check failed.
             left |= found.is_none() && hinted.contains(&vault);
             is_unknown |= found.is_none();
         }
@@ -100,7 +103,8 @@ pub(crate) async fn run(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
         let pause = if left || has_pending(&vaults) {
             RETRY_INTERVAL
         } else if is_unknown {
-            // A node that starts before its peers would count pruned stripes as at risk until its next check.
+            // Retry with backoff. Otherwise a node that starts before its peers would count pruned stripes as at risk
+            // until its next full check.
             backoff
         } else {
             interval
@@ -192,6 +196,7 @@ pub(crate) async fn check_vault(vaults: &Arc<Vaults>, view: &View, vault: VaultI
         return Some(());
     }
     let table = vaults.membership.view().table.clone();
+    // `delay` is the grace period. The owner has waived it for the live sets up to `freed`.
     let (delay, freed) = table
         .vault_states()
         .vault_policy(&vault)
@@ -220,13 +225,14 @@ async fn query_replicas(vaults: &Arc<Vaults>, view: &View, vault: VaultId) -> Op
     // A node that reports no grace period has applied every live set at once.
     let mut delay_elapsed = Vec::from_iter(answers.iter().map(|answer| answer.delay_elapsed.unwrap_or(u64::MAX)));
     delay_elapsed.sort_unstable();
+    // Take the highest number that more than half of the replicas have reached.
     let delay_elapsed = delay_elapsed.iter().rev().nth(list.len() / 2).copied().unwrap_or(0);
     let named = answers.into_iter().filter(|answer| answer.settled).map(|answer| {
         let heads = answer.heads.into_iter().filter_map(|head| SignedHead::decode(head).ok());
         let genuine = heads.filter(|head| head.vault() == vault && head.cluster == view.table.cluster());
         let (guests, owners): (Vec<_>, Vec<_>) = genuine.partition(|head| head.is_from_guest());
         let newest = owners.iter().map(|head| head.live_set).max().unwrap_or(0);
-        // A guest's head counts only if it has yet to learn of the newest live set.
+        // A guest's head counts only if it names an older live set. It then keeps its replica from voting.
         let late = guests.iter().filter(|head| head.live_set < newest);
         owners.iter().chain(late).map(|head| (head.live_set, head.live_set_hash)).collect()
     });

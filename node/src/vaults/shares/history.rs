@@ -1,6 +1,8 @@
-//! A daily sample of this node's usage report. Layout: FORMAT.md.
+//! A daily sample of the space that each vault takes on this node (`taken`), and of the space that each member
+//! contributes to the cluster (`earned`).
 //!
-//! It keeps a member's allowance from falling suddenly when a node fails, and measures how fast each vault grows.
+//! A member may store as much as it contributes. The history keeps that allowance from falling suddenly when a node
+//! fails, by a *floor* that sinks slowly. It also measures how fast each vault grows.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -47,6 +49,7 @@ pub(crate) struct UsageHistory {
 }
 
 impl UsageHistory {
+    /// Returns whether a day has passed since the last sample.
     pub(crate) fn is_due(&self, now_ms: u64) -> bool {
         now_ms.abs_diff(self.at_ms) >= DAY_MS
     }

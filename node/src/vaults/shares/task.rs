@@ -1,6 +1,9 @@
 //! The task that collects the other nodes' usage reports, and computes each vault's balance from them.
 //!
-//! It runs only while devices store here, so an idle cluster sends nothing. No put waits for it.
+//! Each member may store as much as its nodes contribute. A *usage report* has the space that each vault takes on one
+//! node, and a *balance* compares a member's total usage with its allowance.
+//!
+//! The task runs only while devices store here, so an idle cluster sends nothing. No upload waits for it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,12 +44,13 @@ pub(crate) async fn run(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
 /// Returns this node's usage report, and those of the peers that answer.
 pub(crate) async fn collect_reports(vaults: &Vaults, view: &View) -> Vec<(NodeId, UsageReport)> {
     let own = vaults.usage_report().map(|books| (view.me, books));
-    // Each node asks those that follow it, which spreads the load.
+    // Each node asks those whose ids follow its own, which spreads the load.
     let others = view.others_up().filter(|node| *node > view.me).chain(view.others_up().filter(|node| *node < view.me));
     let answers = join_all(others.take(MAX_USAGE_REPORTS - 1).map(|node| fetch_report(vaults, view, node))).await;
     own.into_iter().chain(answers.into_iter().flatten()).collect()
 }
 
+/// Returns the balance of each vault whose member has a limited allowance.
 async fn compute_balances(vaults: &Vaults, view: &View) -> BTreeMap<VaultId, ShareBalance> {
     let at = Instant::now();
     let here = BTreeMap::from_iter(view.table.vaults().map(|cert| (cert.vault(), vaults.charged_bytes(&cert.vault()))));
@@ -63,6 +67,7 @@ async fn compute_balances(vaults: &Vaults, view: &View) -> BTreeMap<VaultId, Sha
 }
 
 async fn fetch_report(vaults: &Vaults, view: &View, node: NodeId) -> Option<(NodeId, UsageReport)> {
+    // Only the usage report in the reply matters, so the vault's id is a dummy.
     let call = request::Kind::VaultUse(wire::VaultUse { vault: vec![0; ID_LEN].into() });
     match vaults.ctx.endpoint.call(&view.peer(&node)?, call, Vec::new(), CALL_TIMEOUT).await {
         Ok((reply::Kind::VaultUse(reply), _)) => Some((node, reply.usage_report?)),

@@ -1,6 +1,8 @@
 //! Builds this node's usage report: the space that each vault takes here, and the space that each member contributes.
 //!
 //! A member's contribution is its nodes' usable capacity, reduced by their uptime and audit results as seen from here.
+//! It determines the member's *share*, the space that the member may use. In the code, usage is `taken` and
+//! contribution is `earned`.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -24,6 +26,7 @@ impl Vaults {
     pub(crate) fn usage_report(&self) -> Option<UsageReport> {
         let UsageSample { taken, mut earned } = self.sample(&self.membership.view())?;
         let history = self.shares.history.lock();
+        // The history lets a contribution fall only slowly. `raised` is the part that remains only for that reason.
         let present = earned.clone();
         history.raise(&mut earned);
         let taken = taken.into_iter().map(|(vault, bytes)| Taken { vault, bytes, daily: history.daily(vault) });
@@ -52,6 +55,7 @@ impl Vaults {
         Ok(())
     }
 
+    /// Measures the current usage and contributions. Returns `None` while shares are off.
     fn sample(&self, view: &View) -> Option<UsageSample> {
         let disks = view.table.admin_records().has_shares().then(|| view.layout().disks())?;
         let stripes_per_byte = self.store.usage().shards as f64 / disks.total().max(1) as f64;
@@ -64,7 +68,8 @@ impl Vaults {
                 usable as f64 * stripes_per_byte >= MIN_STRIPES_FOR_AUDIT,
                 usual,
             );
-            // A full node contributes what it holds, whatever it offers. Shares fill only four fifths of a disk.
+            // A full node contributes what it holds, whatever it offers. Its record rounds the used space down, so one
+            // unit is added. A further quarter is added because shares fill only four fifths of a disk.
             let held = record.used().saturating_add(record.weight() / FILL_PARTS);
             let real = if record.full { held.saturating_add(held / 4) } else { usable };
             let sum = earned.entry(member_hash(record.cert.zone())).or_default();
@@ -75,6 +80,7 @@ impl Vaults {
     }
 }
 
+/// Returns the `VAULTS_LIMIT` entries with the most bytes.
 fn largest<T>(mut entries: Vec<T>, bytes: fn(&T) -> u64) -> Vec<T> {
     entries.sort_by_key(|entry| Reverse(bytes(entry)));
     entries.truncate(VAULTS_LIMIT);

@@ -1,5 +1,6 @@
 //! The accept loop: takes incoming connections within the limits on handshakes, connections and connections per
-//! address, and runs the TLS handshake and the Hello for each.
+//! address, and runs the TLS handshake and the *Hello* for each. In the Hello, both sides show their certificates, and
+//! the endpoint's `Gate` decides whether to admit the peer.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -56,7 +57,8 @@ impl Acceptor {
             return incoming.refuse();
         }
 
-        // Under load, a peer that cannot prove its address costs one packet and no memory.
+        // Under load, make the peer prove its address first, with a QUIC Retry. A spoofed one then costs one packet and
+        // no memory.
         let is_under_load = self.handshakes.available_permits() < MAX_HANDSHAKES / 2;
         if is_under_load && !incoming.remote_address_validated() && incoming.may_retry() {
             if let Err(error) = incoming.retry() {
@@ -126,6 +128,7 @@ impl Drop for IpPermit {
     }
 }
 
+/// Runs one connection's handshake, and adds it to the pool. The connection then keeps the last two permits.
 async fn accept(
     context: Arc<EndpointContext>,
     incoming: quinn::Incoming,

@@ -1,5 +1,6 @@
 //! Connects to a peer. All routes to it are raced with staggered starts, as in Happy Eyeballs (RFC 8305): its
-//! addresses, its host names, hole punching and a relay. The first connection that passes the Hello wins.
+//! addresses, its host names, hole punching and a relay. The first connection that passes the *Hello*, in which both
+//! sides check each other's certificates, wins and becomes a *link* in the connection pool.
 //!
 //! A *dial* is the whole race, shared by all callers that wait for that peer. An *attempt* is one connection to one
 //! address. A *hidden* peer is behind NAT, and is reached through a rendezvous node.
@@ -37,7 +38,7 @@ enum Relaying {
 
 type AttemptResult = Result<AdmittedConnection, CallError>;
 
-/// Returns a link to `peer`, and whether it already existed.
+/// Returns a link to `peer`, and whether it already existed. Waits until `end` at most.
 pub(crate) async fn connect(
     context: &Arc<EndpointContext>,
     peer: &Peer,
@@ -87,8 +88,8 @@ pub(crate) fn start(context: &Arc<EndpointContext>, peer: Peer) {
     start_with(context.clone(), peer, directions);
 }
 
-/// Dials a rendezvous node if needed. That dial uses only rendezvous nodes that are already connected, which ends the
-/// recursion.
+/// Starts dialling a rendezvous node if needed. That dial uses only other rendezvous nodes that are already connected,
+/// so that dials cannot recurse forever.
 fn preconnect_rendezvous_node(context: &Arc<EndpointContext>, peer: &Peer) {
     let next = context.pool().decide(peer, Instant::now());
     if matches!(next, PoolDecision::Dial(_)) {
@@ -195,6 +196,7 @@ async fn race(
         }
         None
     };
+    // Ask other connected nodes for help too, unless the peer is on this machine.
     let is_remote = peer.key != context.key && directions.addresses.iter().any(|at| !at.ip().is_loopback());
     let neighbours = traversal::through_neighbours(context, peer.key, directions, relaying);
     let first_success = async {
@@ -217,7 +219,7 @@ async fn race(
     }
 }
 
-/// Connects to any peer at `address` that the gate admits, whatever its key.
+/// Connects to whichever peer answers at `address`, if its certificate is accepted.
 pub(crate) async fn connect_to_address(
     context: &Arc<EndpointContext>,
     address: SocketAddr,

@@ -30,6 +30,7 @@ const MAX_SOFTWARE_CHARS: usize = 64;
 /// one.
 const OUTDATED_WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
+/// Combines a connection with what the peer's Hello has established.
 fn greeted(connection: &Connection, key: PublicKey, role: PeerRole, hello: &wire::Hello) -> AdmittedConnection {
     let caller = Caller { key, role, address: address_of(connection) };
     AdmittedConnection { connection: connection.clone(), caller, reads_timestamps: hello.reads_stamps }

@@ -1,5 +1,6 @@
-//! Announces a port to the few DHT nodes that are nearest to a topic, and remembers those *holders* so that renewals
-//! need no search.
+//! Announces this node's port on BitTorrent's DHT, under a *topic*: an info hash derived from a cluster's or vault's id
+//! and the day. The few DHT nodes that are nearest to the topic store the announcement. This file remembers those
+//! *holders*, so that renewals need no search.
 //!
 //! The `mainline` crate searches anew for each announcement, which costs ten times as much traffic. This file
 //! implements only the two queries of BEP 5 that a renewal needs.
@@ -91,6 +92,7 @@ async fn announce_to(nodes: &[SocketAddrV4], topic: Id, port: u16) -> Vec<Socket
     join_all(each).await.into_iter().flatten().collect()
 }
 
+/// Gets a write token from one node with `get_peers`, and sends it `announce_peer`.
 async fn announce_to_node(node: SocketAddrV4, topic: Id, port: u16) -> Option<()> {
     // A connected socket receives only from that node, so answers need not be matched by transaction id.
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await.ok()?;
@@ -111,12 +113,15 @@ async fn announce_to_node(node: SocketAddrV4, topic: Id, port: u16) -> Option<()
 /// Sends one KRPC query and returns the response, or `None` after a timeout or an error. `ro` marks this client as
 /// read-only (BEP 43).
 async fn send_query(socket: &UdpSocket, query: &[u8], arguments: &[u8]) -> Option<Vec<u8>> {
+    // A bencoded dictionary: the arguments (a), the query's name (q), ro, a transaction id (t), and the type "query"
+    // (y).
     let parts: [&[u8]; 7] =
         [b"d1:ad", arguments, b"e1:q", &bencode(query), b"2:roi1e1:t", &bencode(&query[..2]), b"1:y1:qe"];
     socket.send(&parts.concat()).await.ok()?;
     let mut answer = vec![0; 2048];
     let length = timeout(QUERY_TIMEOUT, socket.recv(&mut answer)).await.ok()?.ok()?;
     answer.truncate(length);
+    // The type "r" is a response, as opposed to an error.
     after(&answer, b"1:y1:r").is_some().then_some(answer)
 }
 

@@ -21,7 +21,8 @@ fn unreachable(reason: String) -> CallError {
 }
 
 impl Endpoint {
-    /// Redeems a token for this endpoint's key. A node may ask for a `zone`. The call is idempotent.
+    /// Redeems a token for this endpoint's key. `claimed` says what the caller wants, such as a node's or a vault's
+    /// certificate. A node may ask for a `zone`. The call is idempotent.
     pub fn redeem<'a>(
         &'a self,
         token: &'a Invitation,
@@ -31,6 +32,7 @@ impl Endpoint {
     ) -> BoxFuture<'a, Result<reply::Kind, CallError>> {
         Box::pin(async move {
             match token {
+                // A long token names its inviter's key. A short one has only some members' addresses.
                 Invitation::Single(token) => {
                     let inviter = Peer { key: token.inviter.into(), addresses: token.addresses.clone() };
                     let call = wire::Redeem {
@@ -52,8 +54,9 @@ impl Endpoint {
         })
     }
 
-    /// Sends a request to all `doors` at once, and returns the first reply. The peers' keys are unknown, so only the
-    /// gate checks them. If all fail, a refusal is reported in preference to a network error.
+    /// Sends a request to all the addresses in `doors` at once, and returns the first reply. The peers' keys are
+    /// unknown, so only their certificates are checked. If all fail, a refusal is reported in preference to a network
+    /// error.
     async fn call_first_available(
         &self,
         doors: &[Address],

@@ -1,5 +1,7 @@
 //! The connection pool: tracks each peer's links, running dial and back-off, and decides which link a call uses or
 //! whether to dial. It is synchronous and does no I/O.
+//!
+//! A *link* is an established connection to an admitted peer, and a *dial* is the attempt to make one.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -236,6 +238,7 @@ impl Pool {
                     link.connection.close(close_code::UNUSED, b"unused");
                 }
             }
+            // Keep the count of failures for a while after the back-off has ended, so that the next one is longer.
             let failed_recently =
                 entry.backoff.as_ref().is_some_and(|backoff| now < backoff.until + limits.backoff.1 * 4);
             !entry.links.is_empty() || entry.dial.is_some() || failed_recently

@@ -1,4 +1,4 @@
-//! Prevents head-of-line blocking on a connection: short frames are sent ahead of long ones.
+//! Prevents head-of-line blocking on a connection: short *frames* (requests or replies) are sent ahead of long ones.
 //!
 //! On a home uplink, the megabytes queued in a connection take half a minute to send. A short request behind them would
 //! miss its deadline, and the peer would be considered offline.
@@ -38,7 +38,8 @@ impl FrameScheduler {
         }
     }
 
-    /// Waits until a request of `bytes` may be sent. One that is longer than the window takes all of it.
+    /// Waits until a request of `bytes` may be sent, and returns its part of the window, to be held until the reply
+    /// arrives. One that is longer than the window takes all of it.
     pub(crate) async fn admit(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         // The peer reads these at once, so they occupy no window.
         if bytes <= SMALL_REQUEST {
@@ -59,6 +60,7 @@ impl FrameScheduler {
         let bytes: usize = frame.iter().map(Bytes::len).sum();
         if bytes > SHORT_FRAME {
             self.write_with_low_priority(send, &mut Vec::from_iter(frame.iter().flat_map(slices))).await?;
+            // Writing nothing more ends the stream.
             return frame::write(send, Vec::new()).await;
         }
         if bytes <= SMALL_REQUEST {

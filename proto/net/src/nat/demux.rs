@@ -1,9 +1,9 @@
 //! Demultiplexes the UDP socket below QUIC. Besides QUIC's own packets, the socket carries relayed packets and
 //! *knocks*, which punch a hole in a NAT or test a port.
 //!
-//! Those packets begin with a header: a tag byte whose two highest bits are zero, then a circuit number or token
-//! (FORMAT.md, "Ways through routers"). The socket moves packets in batches, in which all but the last are `stride`
-//! bytes long.
+//! Those packets begin with a header: a tag byte whose two highest bits are zero, then a knock's token or the number of
+//! a *circuit*, which is one relayed connection (FORMAT.md, "Ways through routers"). QUIC sees each circuit as a
+//! made-up *virtual address*. The socket moves packets in batches, in which all but the last are `stride` bytes long.
 //!
 //! Undeliverable packets are dropped silently, because quinn spins on `WouldBlock` from a writable socket and ends the
 //! connection on any other error. No lock here is held while quinn is called.
@@ -96,8 +96,8 @@ impl Demux {
         if !self.is_ipv6 && to.address.is_ipv6() {
             return;
         }
-        // An oversized MTU probe must fail alone. Batched with a shorter packet, it would make quinn disable
-        // segmentation offload for the whole socket.
+        // Send a shorter last packet separately. An oversized MTU probe must fail alone: batched with a shorter packet,
+        // it would make quinn disable segmentation offload for the whole socket.
         let (full, short) = packets.split_at(packets.len() / stride * stride);
         let batch_len = socket.max_transmit_segments().clamp(1, MAX_SEGMENTS) * stride;
         for contents in full.chunks(batch_len).chain(short.chunks(stride)) {
@@ -241,13 +241,15 @@ impl AsyncUdpSocket for DemuxSocket {
         let count = ready!(self.socket.poll_recv(cx, buffers, metas))?;
         for (buffer, meta) in buffers.iter_mut().zip(metas).take(count) {
             let from = canonical(meta.addr);
+            // Drop real packets that claim to come from a virtual address.
             meta.len =
                 if is_virtual(from) { 0 } else { self.demultiplex(&mut buffer[..meta.len], from, meta.stride.max(1)) };
         }
         Poll::Ready(Ok(count))
     }
 
-    /// quinn sizes its buffers for this many of its largest packets, and a relayed packet is longer by its header.
+    /// Returns at least 2: quinn sizes its buffers for this many of its largest packets, and a relayed packet is longer
+    /// by its header.
     fn max_receive_segments(&self) -> usize {
         self.socket.max_receive_segments().max(2)
     }

@@ -144,6 +144,7 @@ impl Relay {
     ) -> Option<Hop> {
         let budget = self.budget.as_ref()?;
         let circuit = self.circuits.get_mut(&number)?;
+        // The lane towards the end that has not sent the packets.
         let side = 1 - circuit.lanes.iter().position(|lane| lane.hop.address == from)?;
         let lane = &mut circuit.lanes[side];
         circuit.last_used = now;

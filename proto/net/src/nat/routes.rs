@@ -1,5 +1,5 @@
-//! Maps relayed circuits to *virtual addresses*, so that QUIC can treat a relayed peer like any other. Also validates
-//! the addresses that peers report.
+//! Gives each *circuit*, a connection through a relay, a made-up *virtual address*, so that QUIC can treat a relayed
+//! peer like any other. Also validates the addresses that peers report.
 //!
 //! A virtual address belongs to the circuit, not to the peer. A relay cannot prove whose packets it carries, and could
 //! otherwise hijack another relay's connection. A connection that loses its relay is dialled again.
@@ -74,7 +74,7 @@ impl Routes {
             return None;
         }
         self.assigned += 1;
-        // Neither the address nor the port may be all zeros.
+        // Spread the counter over the address and the port. One bit is set in each, because neither may be all zeros.
         let [.., a, b, c, d, e] = self.assigned.to_be_bytes();
         let address = SocketAddr::from((Ipv4Addr::new(0, a | 0x80, d, e), u16::from_be_bytes([b | 0x80, c])));
         self.by_circuit.insert((relay.address, circuit), address);

@@ -1,7 +1,8 @@
 //! TLS 1.3 with raw Ed25519 public keys on both sides (RFC 7250), and what QUIC needs besides.
 //!
-//! There are no certificates, names or authorities here: a peer is its key. A dialler passes the expected key to its
-//! own TLS stack as the `ServerName`, which is never sent. If it knows only an address, it passes [`ANY_KEY_NAME`].
+//! There are no certificates, names or authorities here: a peer is its key. The `Gate` checks its membership
+//! afterwards. A dialler passes the expected key to its own TLS stack as the `ServerName`, which is never sent. If it
+//! knows only an address, it passes [`ANY_KEY_NAME`].
 
 use std::sync::Arc;
 

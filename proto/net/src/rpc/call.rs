@@ -35,7 +35,8 @@ pub(crate) async fn call(
     let (head, frame) = frame::encode(&message, payload).map_err(CallError::BadRequest)?;
     let exchange = |link: Arc<Link>| exchange(context, link, head, frame.clone(), limit, end);
 
-    // A pooled connection may be long dead, or the peer may have closed it while it was idle.
+    // Retry if a pooled connection turns out to be closed: it may be long dead, or the peer may have closed it while it
+    // was idle.
     for _ in 0..MAX_LINKS_PER_PEER {
         let (link, was_pooled) = connect(context, peer, end).await?;
         match exchange(link).await {

@@ -83,7 +83,8 @@ fn authorize(context: &EndpointContext, link: &Link, cost: usize, allowed: Allow
     }
 }
 
-/// Serves `Introduce`: opens a relay circuit if possible, summons the target node, and returns its external address.
+/// Serves `Introduce`: opens a relayed connection (a *circuit*) if possible, as a fallback. Then it summons the target
+/// node, and returns that node's external address.
 pub(crate) async fn introduce(
     context: &Arc<EndpointContext>,
     link: &Link,

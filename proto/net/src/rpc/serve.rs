@@ -1,5 +1,8 @@
-//! The serving side of a link: reads each incoming request in its own task, applies admission control, calls the
+//! The serving side of a *link*, an established connection: reads each incoming request in its own task, calls the
 //! `Service` and sends its response. Datagrams are passed to the service too.
+//!
+//! Each request needs a *slot*, which limits their number, and large requests and responses also take from a *budget*
+//! of bytes. Before each request, the `Gate` checks that the caller has not been revoked.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -139,7 +142,8 @@ async fn answer(
     let sent = async {
         if link.scheduler.write(&mut send, frame).await.is_ok() {
             context.stats.lock().bytes_out += head.frame_len() as u64;
-            // The answer stays in memory until it is acknowledged, and closing would lose it.
+            // Wait until the answer is acknowledged: it stays in memory until then, and closing the endpoint would lose
+            // it.
             tokio::select! {
                 biased;
                 _ = send.stopped() => {}

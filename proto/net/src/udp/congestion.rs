@@ -154,6 +154,7 @@ impl Controller for CompoundController {
             let queue = self.delay_window.on_ack(now, newest, ack, load);
             self.is_paused =
                 !app_limited && self.uplink_handle.is_paused(now, self.delay_window.unloaded_rtt() + queue);
+            // A long queue, or the end of slow start, counts as a loss for CUBIC.
             if queue >= LONG_QUEUE || was_slow_start != self.delay_window.in_slow_start() {
                 self.cubic.on_congestion_event(now, newest, false, 0);
             }

@@ -79,6 +79,7 @@ pub fn canonical(path: &Path) -> io::Result<PathBuf> {
     Ok(with_prefix(&path.canonicalize()?, "", r"\\"))
 }
 
+/// Rewrites a path's prefix: `of_drive` goes before a drive letter, and `of_share` before a server's name.
 fn with_prefix(path: &Path, of_drive: &str, of_share: &str) -> PathBuf {
     let mut parts = path.components();
     let Some(Component::Prefix(prefix)) = parts.next() else { return path.into() };
@@ -194,6 +195,7 @@ pub fn running_time() -> Instant {
 /// processes are frozen.
 const LONGEST_STEP: Duration = Duration::from_secs(3);
 
+/// The time that `running_time` last returned, and the system's time awake at that moment.
 struct Clock {
     shown: Instant,
     awake: Duration,

@@ -10,13 +10,15 @@ use potluck_proto::wire::Work;
 use super::plain_name;
 use crate::monitoring::overview::ClusterSnapshot;
 
-/// Returns a member's labels. Graphs group by `machine`, so that gets the id added if several members share the name.
+/// Returns a member's labels. Graphs group by `machine`, so that gets the id added if several members (`namesakes`)
+/// share the name.
 fn labels(member: &MemberSummary, namesakes: usize) -> Labels {
     let name = plain_name(member).replace(char::is_control, " ");
     let id = member.id.short();
     label("id", &id).and("machine", &if namesakes > 1 { format!("{name} ({id})") } else { name })
 }
 
+/// Formats the metrics from the `last` overview of the cluster.
 pub(super) fn text(last: &ClusterSnapshot) -> String {
     let mut gauges = Gauges::new("potluck_cluster_member_", label("cluster", &last.view.table.cluster().short()));
     let members = || last.overview.members.iter();

@@ -21,7 +21,10 @@ pub(super) fn text(cluster: ClusterId, overview: &ClusterOverview) -> String {
     gauges.into_text()
 }
 
-/// Returns the stage and its text. `stripes.short` is sorted: reasons that need an operator first, then absent nodes.
+/// Returns the stage and its text. `is_known` is false while the verdict is unknown.
+///
+/// `stripes.shortfalls` has the reasons why stripes lack shards, worst first: those that need an operator, then absent
+/// nodes.
 fn outlook(stripes: &StripeTotals, is_known: bool) -> (RepairStage, String) {
     let Some(worst) = stripes.shortfalls.first() else {
         // For some seconds after a node has gone down, the counts are from before that.

@@ -80,6 +80,7 @@ impl UpnpService {
     async fn write(&mut self, port: u16, preferred_port: u16) -> Result<u16, Failure> {
         let mut external_port = preferred_port;
         let mut seconds = LEASE_S;
+        // The port whose old entry was already deleted once.
         let mut cleared = None;
         for _ in 0..MAX_ATTEMPTS {
             let arguments = [
@@ -96,6 +97,7 @@ impl UpnpService {
                     self.created = Some(CreatedMapping { at: Instant::now(), seconds, is_own: true });
                     return Ok(external_port);
                 }
+                // The router may support only permanent mappings, which have a lifetime of 0.
                 Err(Failure::Refused(_, ONLY_PERMANENT | INVALID_ARGUMENTS)) if seconds > 0 => seconds = 0,
                 Err(Failure::Refused(_, NOT_AUTHORIZED)) if external_port < LOW_PORTS => external_port = NODE_PORT,
                 // Some routers report a conflict with the very entry that is being renewed.
@@ -133,6 +135,7 @@ impl UpnpService {
         self.call("DeletePortMapping", &[mapping_key(external_port)]).await.map(drop)
     }
 
+    /// Reads the router's entry for `external_port`, and classifies it for a node that listens on `port`.
     async fn entry(&self, port: u16, external_port: u16) -> Result<RouterEntry, Failure> {
         let entry = match self.call("GetSpecificPortMappingEntry", &[mapping_key(external_port)]).await {
             Err(Failure::Refused(_, NO_SUCH_ENTRY)) => return Ok(RouterEntry::NotOurs),

@@ -1,7 +1,9 @@
-//! The indirect routes of a dial: host names, and NAT traversal through a rendezvous node.
+//! The indirect routes by which a *dial* tries to connect to a peer: host names, and NAT traversal through a rendezvous
+//! node. `dial.rs` races them against the peer's addresses.
 //!
 //! The rendezvous node reports each side's external address to the other. The peer then sends a *knock*, a small packet
-//! that opens its NAT for the dialler. If hole punching fails, the rendezvous node relays the connection.
+//! that opens its NAT for the dialler. If hole punching fails, the rendezvous node relays the connection over a
+//! numbered *circuit*. A *link* is an established connection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -132,6 +134,7 @@ async fn through(
     }));
 
     let relayed = async {
+        // Circuit 0 means that the rendezvous node offers no relay.
         if relaying == Relaying::Forbidden || introduced.circuit == 0 {
             // Give hole punching time, but report the reason before the dial times out.
             sleep(dial_timeout / 2).await;

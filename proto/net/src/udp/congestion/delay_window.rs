@@ -83,7 +83,7 @@ impl DelayWindow {
         self.window = self.window.max(self.minimum);
     }
 
-    /// Handles an acknowledgement and returns the queueing delay.
+    /// Handles an acknowledgement whose newest packet was sent at `newest`. Returns the queueing delay.
     pub(crate) fn on_ack(&mut self, now: Instant, newest: Instant, ack: Ack, load: ConnectionLoad) -> Duration {
         let round_ended = self.path.on_ack(now, newest, ack);
         let queue = self.path.queue();
@@ -103,7 +103,7 @@ impl DelayWindow {
         } else if self.in_slow_start {
             self.grow(ack.bytes);
         } else if round_ended {
-            // CUBIC's window was in flight too, and caused no queue.
+            // Start from CUBIC's window if that is larger: it was in flight too, and caused no queue.
             self.window = self.window.max(load.competing_window);
             self.grow((self.window as f64 * GROWTH * (1.0 - queue_ratio)) as u64);
         }

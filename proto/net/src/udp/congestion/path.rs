@@ -129,8 +129,8 @@ impl PathEstimator {
             self.round_start = Some(now);
         }
 
-        // The peer acknowledges every second packet at once, but delays a single one by up to 25 ms, even with no
-        // queue.
+        // Sample only acknowledgements of several packets. The peer acknowledges every second packet at once, but
+        // delays a single one by up to 25 ms, even with no queue.
         if ack.packets > 1 {
             self.round_rtt = self.round_rtt.min(rtt);
             self.round_samples += 1;

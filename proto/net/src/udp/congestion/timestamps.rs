@@ -54,6 +54,7 @@ pub(crate) struct Timestamps {
 }
 
 impl Timestamps {
+    /// Records that the peer's timestamp `stamp` has arrived at `now`.
     pub(crate) fn add(&mut self, now: Instant, stamp: Duration) {
         let first = self.arrivals.map_or(now, |arrivals| arrivals.first);
         let delay = now.saturating_duration_since(first).as_secs_f64() - stamp.as_secs_f64();

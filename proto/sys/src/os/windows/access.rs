@@ -22,9 +22,12 @@ const BROAD_GROUPS: [&str; 8] = ["WD", "BU", "AU", "IU", "NU", "AN", "BG", "DU"]
 
 /// Returns a list that grants a file, or a folder with its contents, only to the system, administrators and `users`.
 fn only_for(users: &[&str]) -> String {
+    // `SY` is the system and `BA` the administrators. `D:P` inherits nothing, and `A;OICI;FA` allows full access, also
+    // to a folder's contents.
     ["SY", "BA"].iter().chain(users).fold("D:P".into(), |list, user| format!("{list}(A;OICI;FA;;;{user})"))
 }
 
+/// Returns whether a list admits one of `BROAD_GROUPS`. A missing list admits everyone.
 fn admits_broad_group(list: &str) -> bool {
     let admits = |entry: &str| {
         entry.starts_with("A;") && BROAD_GROUPS.iter().any(|group| entry.ends_with(&format!(";{group})")))
@@ -59,6 +62,7 @@ pub fn make_private_folder(folder: &Path) -> io::Result<()> {
 
 /// Lets every user read a file, if its file system has access lists.
 pub fn make_public(_: &File, path: &Path) {
+    // Allow authenticated users (`AU`) to read the file (`FR`).
     let list = user().map(|user| only_for(&[&user]) + "(A;;FR;;;AU)");
     let _ = list.and_then(|list| calls::set_access(verbatim(path)?.as_os_str(), SE_FILE_OBJECT, &list));
 }
@@ -86,6 +90,7 @@ pub(super) fn lend_event(name: &str) -> io::Result<()> {
 
 /// Lets a user start and stop the node's service. Everyone may query it, and only administrators may change it.
 pub fn grant_service_control(user: &str) -> io::Result<()> {
+    // SDDL's two-letter codes of service rights. `RP` is start, and `WP` is stop.
     let query = "CCLCSWLORC";
     let manage = "DCRPWPDTCRSDWDWO";
     let list = format!("D:P(A;;{query}{manage};;;SY)(A;;{query}{manage};;;BA)(A;;{query};;;AU)(A;;RPWP;;;{user})");

@@ -143,6 +143,7 @@ pub(super) fn volume(file: &File) -> io::Result<Volume> {
     Ok(Volume { serial, has_access_lists: flags & FILE_PERSISTENT_ACLS != 0 })
 }
 
+/// Returns the time since boot, without the time in which the machine was suspended.
 pub(super) fn time_awake() -> Duration {
     let mut ticks = 0;
     // SAFETY: it writes one number, and fails only for null.
@@ -150,6 +151,7 @@ pub(super) fn time_awake() -> Duration {
     Duration::from_micros(ticks / 10)
 }
 
+/// Enables a boolean socket option.
 pub(super) fn switch_on(socket: &UdpSocket, level: i32, option: i32) -> io::Result<()> {
     // SAFETY: the socket is open, and the value has four bytes.
     let failure =
