@@ -12,14 +12,16 @@ use std::path::{Path, PathBuf};
 use potluck_sys::os::windows::is_among;
 use windows_sys::Win32::Foundation as codes;
 
-pub use self::doctor::{release, test_reachability};
+pub use self::doctor::{examine, release};
 pub use self::files as unbuffered;
 
+/// Who may access the data folder. Windows uses access lists instead of owners.
 pub mod owner {
     use std::path::Path;
 
     use potluck_sys::os::windows::access;
 
+    /// Does nothing, as new files inherit the access list of their folder.
     pub fn hand_over(_: &Path) {}
 
     /// Grants the node's service access to a data directory on another disk. If that fails, the service's next start
@@ -28,17 +30,20 @@ pub mod owner {
         let _ = access::user().and_then(|user| access::reserve_folder(data_directory, &[access::ACCOUNT, &user]));
     }
 
+    /// Returns what to do after access to the data folder was denied.
     pub fn advice(_: &Path) -> Option<String> {
         Some("Run this as the user who has set the node up, or as an administrator".into())
     }
 }
 
+/// Returns `None`: a file's owner does not matter here.
 pub fn other_owner(_: &Metadata) -> Option<u32> {
     None
 }
 
 pub(crate) fn inherit(_: &Path, _: &Metadata) {}
 
+/// Returns the system's text for a denied access.
 pub fn permission_denied_text() -> String {
     io::Error::from_raw_os_error(codes::ERROR_ACCESS_DENIED.cast_signed()).to_string()
 }
@@ -69,6 +74,7 @@ pub(crate) fn disk_error() -> io::Error {
     io::Error::from_raw_os_error(codes::ERROR_IO_DEVICE.cast_signed())
 }
 
+/// Returns whether this process may write the file.
 pub fn may_write(path: &Path) -> bool {
     File::options().write(true).open(path).is_ok()
 }

@@ -156,7 +156,7 @@ fn install(user: &str, disks: &[&str]) -> Result<(), SystemError> {
     }
     register(&program).map_err(step("cannot register the service"))?;
     access::grant_service_control(user).map_err(step("cannot let you start the service"))?;
-    // This fails write_error the first installation, when there is no rule.
+    // This fails at the first installation, when there is no rule.
     let _ = firewall("delete", "");
     // TCP is for the gateway. Without that rule Windows would ask, and a "Cancel" there blocks the node's UDP too.
     for protocol in ["UDP", "TCP"] {

@@ -18,6 +18,7 @@ const RULES: &str = r"SYSTEM\CurrentControlSet\Services\SharedAccess\Parameters\
 const VERSION: &str = r"SOFTWARE\Microsoft\Windows NT\CurrentVersion";
 const CODE_POLICY: &str = r"SYSTEM\CurrentControlSet\Control\CI\Policy";
 
+/// Runs the checks of `potluck doctor` that are specific to Windows.
 pub fn examine(data: &Path) -> Vec<DoctorCheck> {
     let rules = rules().map_err(|why| format!("The firewall's rules cannot be read: {why}"));
     let firewall = rules.and_then(|rules| check_firewall_rules(rules.into_iter()));

@@ -22,6 +22,7 @@ pub struct Disk {
 }
 
 impl Disk {
+    /// Prepares unbuffered writes to a folder.
     pub fn new(_: &Path) -> io::Result<Self> {
         Ok(Self { syncs: true, pool: BufferPool::for_disk(POOL_LIMIT) })
     }

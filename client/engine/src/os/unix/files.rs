@@ -219,6 +219,6 @@ pub(crate) fn make_special(path: &Path, kind: EntryKind, device: u64) -> io::Res
 }
 
 #[cfg(not(target_os = "linux"))]
-pub(crate) fn make_special(_: &Path, _: Kind, _: u64) -> io::Result<()> {
+pub(crate) fn make_special(_: &Path, _: EntryKind, _: u64) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }

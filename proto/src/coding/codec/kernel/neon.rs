@@ -3,7 +3,7 @@
 
 use std::arch::aarch64::{uint8x16_t, vandq_u8, vdupq_n_u8, veorq_u8, vld1q_u8, vqtbl1q_u8, vshrq_n_u8, vst1q_u8};
 
-use super::Rows;
+use super::CodingMatrix;
 use super::factors::HALVES;
 use super::fused::{self, Vectors};
 
@@ -20,15 +20,15 @@ impl Neon {
         std::arch::is_aarch64_feature_detected!("neon").then_some(Self(()))
     }
 
-    /// See [`Rows::combine`].
-    pub(super) fn combine(self, rows: &Rows, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
+    /// See [`CodingMatrix::combine`].
+    pub(super) fn combine(self, rows: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
         // SAFETY: `self` proves that the CPU has the instructions.
         unsafe { combine(self, rows, inputs, outputs) }
     }
 }
 
 #[target_feature(enable = "neon")]
-fn combine(vectors: Neon, rows: &Rows, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
+fn combine(vectors: Neon, rows: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
     fused::combine::<Neon, OUTPUTS, LANES, LANES>(vectors, rows, inputs, outputs);
 }
 
