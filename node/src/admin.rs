@@ -48,7 +48,7 @@ pub enum Reply {
     Resized {
         is_live: bool,
     },
-    /// The label of the member that was found.
+    /// The display name of the member that was found.
     Met(String),
     Examined(ReachabilityReport),
     #[serde(rename = "Foreseen")]
@@ -60,6 +60,7 @@ pub enum Reply {
     Invites(Vec<OpenInvite>),
     /// The 24 words of the cluster key, numbered.
     Key(String),
+    /// Why the node could not leave, or `None` if it could.
     Obstacle(Option<String>),
 }
 
@@ -69,7 +70,7 @@ pub fn find_node(table: &MemberTable, typed: &str) -> Result<NodeId, String> {
     which.full_id().map_or_else(|| which.find(table).map_err(|why| why.to_string()), Ok)
 }
 
-/// Executes a request on the node whose data folder is `data`.
+/// Executes a request on the node whose data folder is `data`. `parse` validates the settings in the request.
 #[must_use]
 pub fn handle(data: &Path, request: Request, parse: SettingsParser) -> LocalBoxFuture<'_, Result<Reply, RequestError>> {
     Box::pin(async move { execute(data, request, parse).await.map_err(|error| RequestError::from(&error)) })
@@ -149,14 +150,16 @@ async fn execute(data: &Path, request: Request, parse: SettingsParser) -> Result
 /// How a new node gets its member certificate.
 enum NodeOrigin {
     NewCluster,
-    /// The inviter is also looked for at `extra_addresses`.
+    /// It redeems an invite. The inviter is also looked for at `extra_addresses`.
     Invite {
         token: String,
         extra_addresses: Vec<Address>,
     },
+    /// It signs its own certificate with the key of an existing cluster.
     ClusterKey(Readmission),
 }
 
+/// Creates a node in `data`, and saves its settings. Those are checked first, so that a mistake uses up no invite.
 async fn create_node(data: &Path, update: &ConfigUpdate, origin: NodeOrigin) -> Result<Reply, AdminError> {
     let config = update.sources.load()?;
     let edit = config_file::ConfigFileEdit::plan(&config, &update.sources, |flag| update.is_explicit(flag))?;
@@ -180,6 +183,7 @@ async fn create_node(data: &Path, update: &ConfigUpdate, origin: NodeOrigin) -> 
     Ok(Reply::Done)
 }
 
+/// Applies the decisions in order. `key` is the seed of the cluster key, for a node that does not have it on its disk.
 async fn decide(node: &AdminClient, decisions: &[ClusterDecision], key: Option<[u8; 32]>) -> Result<Reply, AdminError> {
     if let Some(seed) = key {
         node.set_cluster_key(seed)?;

@@ -1,8 +1,8 @@
 //! The queue through which the rest of the node asks repair to check a stripe ahead of its schedule.
 //!
-//! Scrub, the inventory and the RPC handlers add alerts, and repair's survey takes them. A *loss* alert says that a
-//! shard is gone. A *move* alert says that some nodes hold other shards of a stripe than before. Alerts are only hints:
-//! if the queue is full they are dropped, and the survey finds the change in a later pass.
+//! Scrub, the inventory and the RPC handlers add alerts, and the repair task takes them. A *loss* alert says that a
+//! shard is gone. A *move* alert says that some nodes have gained or dropped shards of a stripe. Alerts are only hints:
+//! if the queue is full they are dropped, and repair finds the change in one of its periodic passes over all stripes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,7 +54,7 @@ impl Alerts {
         self.loss_reported.notified().await;
     }
 
-    /// Reports that `nodes` hold other shards of a stripe than before.
+    /// Reports that `nodes` have gained or dropped shards of a stripe.
     pub(crate) fn add_move(&self, stripe: StripeId, nodes: BTreeSet<NodeId>) {
         let mut moves = self.moves.lock();
         if moves.len() < MAX_STRIPES || moves.contains_key(&stripe) {

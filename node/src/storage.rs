@@ -37,11 +37,12 @@ pub(crate) struct Storage {
     pub(crate) alerts: Arc<Alerts>,
     pub(crate) vaults: Arc<Vaults>,
 
-    /// Notified when a put lacks space that emptying the trash could free.
+    /// Notified when an incoming shard lacks space that emptying the trash could free.
     pub(crate) space_wanted: Notify,
     /// The position in the log that scrub reads next.
     pub(crate) scrub_cursor: Mutex<ScrubCursor>,
-    /// The number of deleted segments that survive only as open files, because the disk has no space for copies.
+    /// The number of log files (segments) that were deleted under the running node, and are still served from open
+    /// handles because the disk has no space for copies.
     pub(crate) deleted_segments: AtomicU64,
 }
 

@@ -35,7 +35,7 @@ pub struct NodeInfo {
     /// Whether the cluster key is on the node's disk.
     #[serde(rename = "governs")]
     pub has_cluster_key: bool,
-    /// Whether the cluster key was removed from the disk, and now exists only as a recovery phrase.
+    /// Whether the cluster key was *locked*: removed from the disk, so that it exists only as a recovery phrase.
     #[serde(default)]
     pub(crate) key_locked: bool,
     /// The configured capacity in bytes, if there is one.
@@ -75,6 +75,7 @@ impl NodeInfo {
     }
 }
 
+/// Fetches the running node's status and member table. Returns `None` if it does not answer.
 async fn query_node(data: &Path) -> Option<(StatusReply, MemberTable)> {
     let operator = AdminClient::connect(data).ok()?;
     let answers = async { Some((operator.status().await.ok()?, operator.members().await.ok()?)) }.await;
@@ -112,7 +113,8 @@ pub(crate) async fn node_facts(data: &Path, wait: bool) -> Result<Option<NodeFac
         table.record(&cert.node()).is_some_and(|record| record.left || (record.leaving && is_running))
     };
 
-    // With `wait` the lock is not tried, as that could disturb a node that is starting.
+    // A running node holds the folder's lock, so query it only if the lock is taken. With `wait` the lock is not tried,
+    // as that could disturb a node that is starting.
     while wait || matches!(Identity::open(data), Err(IdentityError::Locked(_))) {
         if let Some((status, current)) = query_node(data).await {
             let is_up = |node: &NodeId| status.up.iter().any(|up| **up == node.0);
@@ -124,7 +126,8 @@ pub(crate) async fn node_facts(data: &Path, wait: bool) -> Result<Option<NodeFac
             (members, table) = (Some((status.members_up, status.members)), current);
         }
         let is_ready = members.is_some_and(|(up, all)| up >= all.min(2) || has_left_or_is_leaving(&table, true));
-        // Until a replaced node is voted lost, a new vault would wait for it as a head replica.
+        // Also wait until the members have voted that a node which this one replaces is lost. Until then, a new vault
+        // would wait for it as a head replica.
         let awaits_votes =
             table.admin_records().replaced_nodes().any(|(node, _)| table.status(&node) == Some(MemberStatus::Member));
         if !wait || (is_ready && !asks_router && !awaits_votes) || Instant::now() >= deadline {

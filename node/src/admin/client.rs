@@ -1,4 +1,7 @@
 //! The client through which administrative commands call the running node on this machine.
+//!
+//! Some calls need the *cluster key*, which governs membership. If the node does not have it, the user types its
+//! recovery phrase, and the key's 32-byte *seed* is sent with the call.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -52,7 +55,8 @@ impl AdminClient {
             .trim()
             .parse()
             .map_err(|source| AdminError::BadListeningFile { path, source })?;
-        // `[::]` serves IPv4 too, and `::1` disappears if IPv6 is switched off while the node runs.
+        // For a wildcard address use 127.0.0.1: `[::]` serves IPv4 too, and `::1` disappears if IPv6 is switched off
+        // while the node runs.
         let ip = if address.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { address.ip() };
         let local: IpAddr = if ip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
 
@@ -135,7 +139,8 @@ pub fn check_key(cluster: ClusterId, seed: [u8; 32]) -> Result<[u8; 32], AdminEr
     if is_right { Ok(seed) } else { Err(AdminError::WrongKey) }
 }
 
-/// Returns whether a call needs the cluster key itself. For the other calls, a delegation is enough.
+/// Returns whether a call needs the cluster key itself. For the other calls it is enough that the key has made the node
+/// a delegate, which may invite.
 fn needs_key(call: &admin::Kind) -> bool {
     use admin::Kind::{Assign, Confirm, Delegate, Dismiss, End, Evict, Keep, Lost, Quota, Scheme, Shares};
     matches!(

@@ -17,13 +17,17 @@ use crate::os;
 /// A pending edit of `node.toml`. It is planned before the node is created, so that a refusal uses up no invite.
 pub struct ConfigFileEdit {
     path: PathBuf,
+    /// The file's new contents.
     text: String,
+    /// The existing file's metadata, if there is one.
     old: Option<Metadata>,
+    /// The flags that change, for error messages.
     flags: String,
 }
 
 impl ConfigFileEdit {
-    /// Plans the edit, or returns `None` if the file already has these settings.
+    /// Plans the edit, or returns `None` if the file already has these settings. `config` is the result of loading
+    /// `args`.
     ///
     /// A new file gets all given settings. An existing file changes only for flags for which `is_explicit` is true.
     pub fn plan(
@@ -38,7 +42,8 @@ impl ConfigFileEdit {
         let mut given = Table::try_from(Settings { advertise, ..args.settings.clone() })?;
         let old = path.symlink_metadata().ok().filter(|_| path.exists());
 
-        // A container's image sets variables that its user never chose. These do not change a file.
+        // Only explicit flags change an existing file, because a container's image sets environment variables that its
+        // user never chose.
         given.retain(|key, _| old.is_none() || is_explicit(&flag(key)));
         if given.is_empty() {
             return Ok(None);
@@ -81,6 +86,7 @@ impl ConfigFileEdit {
     }
 }
 
+/// Returns the flag for a key of `node.toml`.
 fn flag(key: &str) -> String {
     format!("--{}", key.replace('_', "-"))
 }

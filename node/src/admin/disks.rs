@@ -1,6 +1,7 @@
 //! Adds disks to a node's store, and optionally schedules the move of all shards to them.
 //!
-//! Each additional disk gets a *data directory* for segments. The node uses the new disks from its next start.
+//! The store's log consists of files called *segments*. Each additional disk gets a *data directory* for them. The node
+//! uses the new disks from its next start.
 
 use std::path::{Path, PathBuf};
 
@@ -20,7 +21,7 @@ pub struct AddOptions {
     pub dry_run: bool,
 }
 
-/// Adds the disks that `folders` are on, and returns all additional data directories.
+/// Adds the disks that `folders` are on to the node whose data folder is `data`. Returns all its data directories.
 pub fn add_disks(data: &Path, folders: &[PathBuf], options: AddOptions) -> Result<Vec<PathBuf>, AdminError> {
     let store = data.join(STORE_FOLDER);
     let mut data_dirs = data_dirs::listed(&store)?;
@@ -61,7 +62,7 @@ struct PlannedMove {
 }
 
 impl PlannedMove {
-    /// Fails unless all segments of the `store` fit on these disks.
+    /// Plans to move all segments of the `store` to these disks. Fails unless they fit.
     fn to(disks: &[PathBuf], store: &Path) -> Result<Self, AdminError> {
         let canonical = |disk: &PathBuf| {
             os::canonical(disk).map_err(|source| AdminError::NoSuchDisk { folder: disk.clone(), source })

@@ -1,4 +1,6 @@
 //! Runs the node's reachability test for `potluck node doctor`, and derives advice from the result.
+//!
+//! The advice may suggest a *delegate*: a second node that the cluster key allows to invite.
 
 use std::net::SocketAddr;
 

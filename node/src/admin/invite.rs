@@ -1,4 +1,8 @@
 //! Creates, lists and cancels the running node's invites, and warns if a new token is unlikely to work.
+//!
+//! An invite admits a node, a vault or both. Its *token* is the text that the invitee gets, and includes *bootstrap
+//! addresses* (`doors`) at which to reach the cluster. An invite for both has a *short* token. The invitee's name
+//! becomes the zone of their node.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -40,7 +44,9 @@ pub struct OpenInvite {
     pub name: String,
     /// The seconds until it expires.
     pub left_s: u64,
+    /// Whether it still admits a node.
     node: bool,
+    /// Whether it still admits a vault.
     vault: bool,
 }
 
@@ -63,6 +69,7 @@ impl OpenInvite {
             (false, _) => "a vault",
         };
         let whom = if name.is_empty() { "anybody".into() } else { format!("{name:?}") };
+        // Round up to hours, or to minutes in the last hour.
         let left = Span(Duration::from_secs(left_s.next_multiple_of(if *left_s > 3600 { 3600 } else { 60 })));
         format!("{id}  for {whom}: {what}; {}", if was_cancelled { "cancelled".into() } else { format!("{left} left") })
     }
@@ -97,6 +104,7 @@ pub async fn create(operator: &AdminClient, terms: &InviteTerms) -> Result<Creat
         replaces: terms.replaces.map(|AsText(node)| node.0.to_vec()).unwrap_or_default().into(),
     };
     let token = operator.admin(admin::Kind::Invite(invite)).await?.token;
+    // An older node ignores `both`, and returns the wrong kind of token.
     let is_short = token.parse::<ShortToken>().is_ok();
     if is_short != (terms.scope == InviteScope::Both) {
         return Err(AdminError::OutdatedNode);
@@ -165,7 +173,8 @@ fn vault_of(table: &MemberTable, node: NodeId) -> Option<VaultId> {
         .find(|vault| table.admin_records().owner(vault).is_some_and(|owner| owner.node == Some(node)))
 }
 
-/// Returns why a token with these bootstrap addresses may not work from outside the LAN.
+/// Returns why a token with these bootstrap addresses may not work from outside the LAN. `reach` is what the node has
+/// found out about its own reachability.
 fn address_warning(doors: &[Address], reach: &wire::Reach) -> Option<String> {
     let public: Vec<&Address> = doors.iter().filter(|door| !door.is_lan_only()).collect();
     let seen = reach.seen_at.iter().filter_map(|at| at.parse::<SocketAddr>().ok()).find(|at| is_global_ipv4(at.ip()));

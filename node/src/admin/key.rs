@@ -1,6 +1,7 @@
 //! Shows, locks and restores the cluster key.
 //!
-//! To *lock* the key is to delete it from the node's disk, so that it exists only as the founder's recovery phrase.
+//! The cluster key governs membership, and is derived from a 32-byte *seed*. To *lock* the key is to delete it from the
+//! node's disk, so that it exists only as the founder's recovery phrase.
 
 use std::path::Path;
 
@@ -51,9 +52,11 @@ pub async fn lock(folder: &Path, seed: [u8; 32]) -> Result<(), AdminError> {
 
 /// Saves the key on a stopped node, and returns that node's certificate.
 ///
-/// A running node instead ends up as if the key had been restored and locked again. Then the result is `None`.
+/// A running node does not get the key. It is made a delegate and its key is marked as locked, and the result is
+/// `None`.
 pub async fn restore(folder: &Path, seed: [u8; 32]) -> Result<Option<MemberCert>, AdminError> {
     match identity::restore_cluster_key(folder, &seed) {
+        // Here `Locked` means that a running node holds the folder's lock.
         Err(IdentityError::Locked(_)) if !identity::has_cluster_key(folder) => {
             let operator = AdminClient::connect(folder)?;
             operator.set_cluster_key(seed)?;

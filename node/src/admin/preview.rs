@@ -61,6 +61,7 @@ pub async fn collect_statuses(operator: &AdminClient) -> Result<(MemberTable, St
     Ok((table, replies.into_iter().flatten().collect()))
 }
 
+/// Fetches one member's status through the local node. Returns `None` if that member does not answer.
 async fn report(operator: &AdminClient, node: NodeId) -> Result<Option<(NodeId, StatusReply)>, AdminError> {
     if node == NodeId::from(operator.peer.key) {
         return Ok(Some((node, operator.status().await?)));
@@ -74,7 +75,8 @@ async fn report(operator: &AdminClient, node: NodeId) -> Result<Option<(NodeId, 
 pub async fn cluster_model(operator: &AdminClient) -> Result<(MemberTable, CapacityModel), AdminError> {
     let (table, replies) = collect_statuses(operator).await?;
     let reports = replies.iter().map(|(node, report)| (*node, report));
-    // If the file is unreadable, no node counts as vetted by its age. The running node does the same.
+    // The file says since when each node is a member, and so which are old enough to be trusted (vetted). If it is
+    // unreadable, none is. The running node does the same.
     let aged = identity::read_arrivals(&operator.data).unwrap_or_default().aged_at(system_clock()());
     let cluster = CapacityModel::of(&table, &aged).with_status_replies(&table, reports);
     Ok((table, cluster))
@@ -105,6 +107,7 @@ pub async fn preview_join(
     let capacity = cluster.usual_capacity();
     let join = ClusterChange::Join { zone: zone.into(), capacity };
     let consequences = cluster.preview(&Vec::from_iter([join].into_iter().chain(replaced.map(ClusterChange::Retire))));
+    // `losses_before` and `losses` are the node failures that the cluster tolerates without and with the new node.
     let hint = match consequences.losses_before {
         0 => Some("  Each byte needs a copy on that machine, so a smaller disk leaves you both less room.".into()),
         before if before == consequences.losses => cluster.disks_for_more_parity().map(|disks| disks.to_string()),

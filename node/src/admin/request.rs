@@ -1,7 +1,7 @@
 //! The requests that the setup wizard and the web UI send to the local node, as JSON.
 //!
-//! The privileged helper process accepts only these. A running agent of the previous release may send them too, so the
-//! serialized names must not change.
+//! The process that handles them may run as root, and accepts only these. A running agent of the previous release may
+//! send them too, so the serialized names must not change.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -34,14 +34,15 @@ pub enum Request {
     Resize { bytes: u64 },
     /// Adds disks, and with `moves` moves all shards to them. A `dry_run` only runs the checks.
     AddDisks { disks: Vec<PathBuf>, moves: bool, dry_run: bool },
-    /// Looks for a member at these addresses. Returns `Met`.
+    /// Makes the running node look for a member at the addresses `doors`. Returns `Met`.
     Meet { doors: Vec<String> },
     /// Tests the node's reachability. Returns `Examined`.
     Examine,
     /// Previews a change of the node's capacity, or its departure if `bytes` is 0. Returns `Preview`.
     #[serde(rename = "ForeseeGiving")]
     PreviewCapacity { bytes: u64 },
-    /// Previews the arrival of a typical node. Returns `JoinPreview`.
+    /// Previews the arrival of a typical node of the member `name`, which optionally `replaces` one. Returns
+    /// `JoinPreview`.
     #[serde(rename = "ForeseeJoin")]
     PreviewJoin { name: String, replaces: Option<AsText<NodeId>> },
     /// Previews these decisions. Returns `Preview`.
@@ -53,13 +54,14 @@ pub enum Request {
     Decide { decisions: Vec<ClusterDecision>, key: Option<[u8; 32]> },
     /// Creates an invite. Returns `Invited`.
     Invite(InviteTerms),
-    /// Returns `Invites`: the open invites, or with `cancel` those that were cancelled.
+    /// Returns `Invites`: the open invites. If `cancel` is a name or an id, cancels the matching ones and returns
+    /// those.
     Invites { cancel: Option<String> },
     /// Returns `Key`, the cluster key's recovery phrase.
     ShowKey,
-    /// Deletes the cluster key from the disk.
+    /// Deletes the cluster key from the disk. `key` proves that the user has its recovery phrase.
     LockKey { key: [u8; 32] },
-    /// Gives the node the founder's role.
+    /// Gives the node the founder's role, by restoring the cluster key there.
     TakeOver { key: [u8; 32] },
     /// Checks whether the node could leave. Returns `Obstacle`.
     #[serde(rename = "WeighLeave")]
@@ -82,7 +84,7 @@ impl Request {
     }
 }
 
-/// What a node needs to admit itself to a cluster.
+/// What a node needs to admit itself to a cluster with the cluster key, without an invite.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Readmission {
     /// The seed of the cluster's key.
@@ -135,7 +137,7 @@ impl Setting {
 /// A decision that needs the cluster key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClusterDecision {
-    /// Treats this new node as vetted immediately.
+    /// Treats this new node as vetted (trusted with the only copy of a shard) without the usual waiting time.
     Confirm(#[serde(with = "as_text")] NodeId),
     /// Lets this node invite.
     Delegate(#[serde(with = "as_text")] NodeId),
@@ -200,7 +202,7 @@ pub struct InviteTerms {
     pub name: String,
     /// The largest capacity that the node may offer. The default depends on the other nodes' capacities.
     pub capacity: Option<u64>,
-    /// The vault's quota. The default is its member's share.
+    /// The vault's quota. The default is its member's share of the cluster's space.
     pub quota: Option<u64>,
     /// How long the invite can be redeemed.
     pub valid_for: Duration,

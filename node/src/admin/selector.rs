@@ -32,7 +32,7 @@ pub enum NodeSelectorError {
         "no node of this cluster has the name, or an id that begins with {0}: 'potluck cluster status' lists them all"
     )]
     Unknown(NodeSelector),
-    /// The name is that of a member, whose nodes are listed.
+    /// The name is that of a person, not of a node. The second field lists that member's nodes.
     #[error("{0} is a member, and this needs one of its machines: {1}")]
     Member(NodeSelector, String),
     /// Several nodes match.
@@ -75,6 +75,7 @@ impl NodeSelector {
 
     /// Explains why nothing matched. A member's name never selects a node, because any node may give itself that name.
     fn unknown(&self, table: &MemberTable) -> NodeSelectorError {
+        // A member's name is the zone of their nodes.
         let own = table.members().filter(|record| zone::is_same(record.cert.zone(), &self.0));
         let labels = table.names().labels();
         let own = Vec::from_iter(

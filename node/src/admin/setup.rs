@@ -71,6 +71,7 @@ pub fn enable_shares(data: &Path, key: &SecretKey) -> Result<(), AdminError> {
     write_shares(data, key).map_err(AdminError::SharesOff)
 }
 
+/// Writes a member table with only the decision to enable shares. The node imports it at its first start.
 fn write_shares(data: &Path, cluster: &SecretKey) -> io::Result<()> {
     let table = MemberTable::new(cluster.public().into())
         .admin_records()
@@ -78,7 +79,8 @@ fn write_shares(data: &Path, cluster: &SecretKey) -> io::Result<()> {
     durable::replace(&data.join(TABLE_FILE), &table.encode_to_vec())
 }
 
-/// Creates a node and signs its certificate with the cluster key. That key is not saved.
+/// Creates a node for an existing member without an invite, by signing its certificate with the cluster key. That key
+/// is not saved.
 pub(crate) fn rejoin(data: &Path, readmission: &Readmission) -> Result<(), AdminError> {
     let key = SecretKey::from_seed(&readmission.key);
     // Merging accepts only entries that belong to this key's cluster.
@@ -93,7 +95,8 @@ pub(crate) fn rejoin(data: &Path, readmission: &Readmission) -> Result<(), Admin
     Ok(identity::save_certificate(data, &cert)?)
 }
 
-/// Adds bootstrap addresses to a token.
+/// Adds bootstrap addresses, at which the inviter is looked for, to a token. A short token takes host names as they
+/// are. For the other kind they are resolved now, and put first.
 pub async fn add_bootstrap_addresses(token: &mut Invitation, hosts: &[Address]) -> Result<(), AdminError> {
     match token {
         Invitation::Short(token) => token.addresses.extend_from_slice(hosts),
@@ -154,7 +157,7 @@ async fn resolve(hosts: &[Address]) -> Result<Vec<SocketAddr>, AdminError> {
     }
 }
 
-/// Makes the running node look for a member at these addresses. Returns the label of the member that it found.
+/// Makes the running node look for a member at these addresses. Returns the display name of the member that it found.
 pub async fn meet(data: &Path, hosts: &[Address]) -> Result<String, AdminError> {
     let addresses = resolve(hosts).await?.iter().map(ToString::to_string).collect();
     let operator = AdminClient::connect(data)?;

@@ -97,7 +97,7 @@ pub(crate) async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
                 }
                 if new.contains(&stripe) {
                     let first = census.live.keys().next() == Some(&view.me);
-                    // No put with fewer shards is acknowledged.
+                    // No upload with fewer shards is acknowledged.
                     let is_enough = census.live.len() >= census.scheme.degraded_minimum();
                     // A stripe also counts as complete if the inventory lists it. That is no proof, so the first holder
                     // still asks for one.

@@ -2,6 +2,10 @@
 //! stripes.
 //!
 //! Times are seconds since the start. Nodes, stripes and files are identified by their index in the world's vectors.
+//!
+//! A node that is *away* (or absent) returns with its shards. One that *dies* does not, but looks the same to repair,
+//! which waits for a *grace period* in both cases. An *assessment* plans a stripe's repair, and queues it on the
+//! stripe's *leader*, its first reachable holder. Each node runs one repair (*job*) at a time.
 
 mod isolated;
 mod silent_loss;
@@ -28,7 +32,7 @@ use crate::repair::policy::plan::{
 
 const DAY: u64 = 86_400;
 
-/// The default survey interval, in seconds.
+/// The default time between two of a node's checks of its stripes, in seconds.
 const SURVEY_INTERVAL: u64 = 60;
 
 /// Total virtual points: enough for an even ring, and few enough to rebuild it often.
@@ -38,7 +42,7 @@ const RING_POINTS: u64 = 1 << 17;
 const RING_CHANGE_RATIO: usize = 200;
 const RING_DAYS: u64 = 7;
 
-/// A plan sees three nodes of the preference list per shard, plus this many. No repair goes further.
+/// A plan considers the first three nodes per shard of the preference list, plus this many. No repair goes further.
 const EXTRA_CANDIDATES: usize = 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,7 +57,7 @@ enum Event {
     SilentLoss(usize),
     /// Audits expose that loss.
     LossDetected(usize),
-    /// The survey assesses a stripe.
+    /// A stripe is assessed.
     Assess(usize),
     /// A node finishes its job.
     Done(usize),
@@ -86,12 +90,13 @@ struct SimNode {
     /// The stripes of which it holds a shard.
     held: Vec<usize>,
     job: Option<RunningRepair>,
-    /// Its pending repairs as reachable shards and stripe, so that the weakest comes first.
+    /// Its pending repairs, each as the number of reachable shards and the stripe, so that the weakest comes first.
     queue: BTreeSet<(usize, usize)>,
     /// The number of its finished sessions in the trace.
     sessions: usize,
 }
 
+/// One copy of a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Shard {
     node: usize,
@@ -114,6 +119,7 @@ struct Stripe {
     next_assessment: Option<u64>,
     /// Whether a node has queued or begun its repair.
     taken: bool,
+    /// Whether more than m of its shards are lost for good.
     lost: bool,
 }
 
@@ -139,7 +145,9 @@ pub(super) struct World<'a> {
     ring: Arc<Ring>,
     /// The ring's nodes that are up.
     present: PresentNodes,
+    /// The nodes on the ring, in order.
     on_ring: Vec<usize>,
+    /// When the ring was last rebuilt.
     ring_made: u64,
     stripes: Vec<Stripe>,
     files: Vec<File>,
@@ -196,6 +204,7 @@ impl<'a> World<'a> {
         self.on_ring.len()
     }
 
+    /// Runs the whole simulation.
     pub(super) fn run(mut self) -> SimulationReport {
         self.begin();
         while self.step() {}
@@ -239,9 +248,11 @@ impl<'a> World<'a> {
         (average * -self.rng.random_range(f64::MIN_POSITIVE..1.0).ln()).max(1.0) as u64
     }
 
+    /// Adds a node, and schedules its first absence and its death.
     fn join(&mut self) {
         let number = self.nodes.len();
         let mut id = *blake3::hash(&[self.model.seed.to_le_bytes(), (number as u64).to_le_bytes()].concat()).as_bytes();
+        // Embed the node's number in its id, for `number_of`.
         id[24..].copy_from_slice(&(number as u64).to_le_bytes());
         let mut node = SimNode {
             id: NodeId(id),
@@ -285,6 +296,7 @@ impl<'a> World<'a> {
         self.schedule(gone, Event::Death(number));
     }
 
+    /// Schedules when a node next goes away or comes back.
     fn schedule_toggle(&mut self, number: usize) {
         let up = self.nodes[number].up;
         let sessions = self.nodes[number].sessions;
@@ -303,6 +315,7 @@ impl<'a> World<'a> {
         self.schedule(next, Event::Toggle(number));
     }
 
+    /// Makes a node go away if it is up, and come back otherwise.
     fn toggle(&mut self, number: usize) {
         let node = &mut self.nodes[number];
         if node.died_at.is_some() {
@@ -341,7 +354,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Kills a node with its shards. If that is `known`, repair does not wait for it.
+    /// Kills a node with its shards. If its death is `known` to the others, repair does not wait for it.
     fn kill(&mut self, number: usize, known: bool) {
         let node = &mut self.nodes[number];
         if node.died_at.is_some() {
@@ -349,6 +362,7 @@ impl<'a> World<'a> {
         }
         node.died_at = Some(self.now);
         if known {
+            // Backdate its absence, so that the grace period is already over.
             node.since = self.now.saturating_sub(self.model.repair_lazy_after.as_secs());
         } else if node.up {
             node.since = self.now;
@@ -408,7 +422,9 @@ impl<'a> World<'a> {
             return;
         }
 
-        // Bit sets, since a scheme has at most 128 shards. Repair goes by the nodes' claims.
+        // Bit sets of shard indices, since a scheme has at most 128 shards: `there` are readable, `claimed` also
+        // includes the silently lost ones, `asleep` are on absent nodes within their grace period, and `anywhere` still
+        // exist. Repair goes by the claims.
         let mut there = 0_u128;
         let mut claimed = 0_u128;
         let mut asleep = 0_u128;
@@ -469,7 +485,8 @@ impl<'a> World<'a> {
             stripe.lacking_since = None;
             let grace_end =
                 if condition.needs_no_repair() { grace_end } else { Some(now + grace::MAX_RECHECK_INTERVAL.as_secs()) };
-            // One early assessment is cheaper than rescheduling for each absence.
+            // Assess it when the grace period would end, even if the holder returns before. That is cheaper than
+            // rescheduling for each absence.
             if let Some(grace_end) = grace_end {
                 self.schedule_assessment(number, grace_end);
             }
@@ -505,6 +522,7 @@ impl<'a> World<'a> {
         }
     }
 
+    /// Plans a stripe's repair if it is due, and queues it on the leader. Does nothing if the event was superseded.
     fn assess(&mut self, number: usize) {
         let stripe = &mut self.stripes[number];
         if stripe.next_assessment != Some(self.now) {
@@ -520,7 +538,7 @@ impl<'a> World<'a> {
         }
         let plan = self.plan(number);
         let Some(leader) = plan.leaders.first().map(number_of).filter(|_| !plan.steps.is_empty()) else {
-            // Skip the next passes: nothing changes until a node comes or goes.
+            // Nothing can be done until a node comes or goes, so assess the stripe again only much later.
             self.stripes[number].next_assessment = None;
             self.schedule_assessment(number, self.now + grace::MAX_RECHECK_INTERVAL.as_secs());
             return;
@@ -538,7 +556,7 @@ impl<'a> World<'a> {
             let known = planned.take().filter(|(known, _)| *known == stripe);
             let steps = known.map_or_else(|| self.plan(stripe).steps, |(_, steps)| steps);
             let rebuilt = steps.iter().filter(|step| matches!(step, RepairStep::Rebuild { .. })).count();
-            // Nothing can be rebuilt from shards that are only claimed.
+            // A rebuild fails if the stripe is really unreadable, because claimed shards were silently lost.
             if steps.is_empty() || (rebuilt > 0 && self.stripes[stripe].unreadable_since.is_some()) {
                 self.stripes[stripe].taken = false;
                 self.update_stripe(stripe);
@@ -565,6 +583,7 @@ impl<'a> World<'a> {
         self.model.shard_len() as f64 * self.scale
     }
 
+    /// Places the shards of a node's finished repair, and starts its next one.
     fn finish_job(&mut self, leader: usize) {
         let now = self.now;
         let Some(job) = self.nodes[leader].job.take_if(|job| job.until == now) else { return };
@@ -602,7 +621,7 @@ impl<'a> World<'a> {
         shards.push(Shard { node, index, trash: None });
     }
 
-    /// Deletes a stripe's expired trash.
+    /// Deletes a stripe's expired trash, and its shards on dead nodes whose grace period is over.
     fn empty_trash(&mut self, stripe: usize) {
         let now = self.now;
         let shards = &mut self.stripes[stripe].shards;
@@ -790,6 +809,7 @@ impl<'a> World<'a> {
         self.nodes[node].died_at
     }
 
+    /// Closes the open intervals, and turns the report's sums into averages.
     pub(super) fn finish(mut self) -> SimulationReport {
         for stripe in self.stripes.iter().filter(|stripe| !stripe.lost) {
             self.report.stripe_seconds += self.end as f64;

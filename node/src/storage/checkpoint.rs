@@ -1,6 +1,7 @@
 //! The task that verifies the store's checkpoint after a start, and then keeps it up to date.
 //!
-//! The *checkpoint* holds the record lists of the older segments, so that a start need not open each of them.
+//! The store's log consists of files called *segments*. The *checkpoint* lists the records of the older ones, so that a
+//! start need not open each of them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,6 +31,8 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
         if !storage.store.needs_checkpoint() {
             continue;
         }
+        // Verify first, and write only once nothing is left to verify. Both return the number of files that they have
+        // accessed.
         let step = |storage: &Storage| match storage.store.verify_checkpoint(SEGMENTS_PER_STEP)? {
             0 => storage.store.checkpoint_step(),
             compared => Ok(compared),

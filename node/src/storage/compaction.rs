@@ -1,6 +1,8 @@
 //! The task that reclaims the space of dead records in the log, and keeps the store's index up to date.
 //!
-//! Each step copies live records out of a mostly dead segment, which is deleted once it is empty.
+//! The log consists of files called *segments*, and a record is *dead* once it is deleted or superseded. Each step
+//! copies live records out of a mostly dead segment, which is deleted once it is empty. The *index* caches each
+//! segment's list of records, to speed up the next start.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,9 +40,9 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
                 Ok(Ok(CompactionStep::Idle)) => break,
                 Ok(Ok(CompactionStep::Copied(bytes))) => {
                     storage.ctx.metrics.compaction_copied_bytes.inc_by(bytes);
-                    // Refusing puts for lack of space is worse than a busy disk.
+                    // Ignore the rate limit if space is urgently needed: refusing puts is worse than a busy disk.
                     if storage.store.space_pressure() < SpacePressure::Urgent {
-                        // Read, written, and read back.
+                        // Each byte is read, written, and read back.
                         storage.throttle.pace(3 * bytes as usize).await;
                     }
                 }

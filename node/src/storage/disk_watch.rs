@@ -1,7 +1,9 @@
-//! The task that notices losses that cause no failed read: a removed disk, which stops the node, and deleted segments.
+//! The task that notices losses that cause no failed read: a removed disk, which stops the node, and deleted segments
+//! (the files of the store's log).
 //!
 //! The store's *lineage* is an id that changes whenever shards may be gone. Peers remember which shards a node holds,
-//! and ask again only when its record shows a new life. So a new lineage is published as a new life.
+//! and ask again only when its member record shows a restart. So a new lineage is published as if the node had
+//! restarted (`Renewal::NewLife`).
 
 pub(crate) mod folders;
 
@@ -63,7 +65,8 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
     }
 }
 
-/// Copies what is still readable of deleted segments. Each is logged once, although a failing disk makes it recur.
+/// Copies what is still readable of deleted segments. `reported` has those that were logged already, since a failing
+/// disk makes the same segment appear again.
 async fn salvage(
     storage: &Arc<Storage>,
     folder: &mut FolderWatch,
@@ -85,6 +88,7 @@ async fn salvage(
                  the rest. To free space, lower this node's capacity"
             );
         }
+        // Store the lost heads, member records and live sets again, from memory.
         for (kind, key) in salvaged.facts {
             rewrite(storage, kind, key).await;
         }

@@ -2,6 +2,9 @@
 //!
 //! A damaged shard is reported to repair. A damaged head, member record or live set is written again from memory. The
 //! position in the log is saved, so that a restart does not begin the pass again.
+//!
+//! If the log is small enough, scrub reads only in the *disk hours*, the one hour in five that is for routine disk
+//! work.
 
 pub(crate) mod schedule;
 
@@ -22,7 +25,8 @@ use crate::store::segments::format::RecordKind;
 use crate::store::segments::scrub::{ScrubCursor, ScrubResult};
 use crate::throttle::disk_hours;
 
-/// For this long after a start, scrub runs at any hour. The disk is spinning anyway, and may have been handled.
+/// For this long after a start, scrub runs at any hour. The disk is spinning anyway, and may have been moved or
+/// dropped.
 const STARTUP_SCRUB_TIME: Duration = Duration::from_secs(600);
 
 /// The cursor's file in the data folder.
@@ -65,8 +69,8 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
                 (Some(cursor), 0)
             }
         };
-        // Pause in proportion to the part of the log that was read. If none was, the pass is over or the disk is
-        // failing.
+        // Pause in proportion to the part of the log that was read. If nothing was, the end of the log is reached or
+        // the disk is failing, so take the longest pause.
         let share = scrub_time.mul_f64(f64::min(bytes as f64 / stored.max(1) as f64, 1.0)).min(schedule::MAX_PAUSE);
         pause = if bytes == 0 && next.is_none_or(|next| next == cursor) {
             schedule::MAX_PAUSE
@@ -100,7 +104,8 @@ async fn handle_findings(storage: &Arc<Storage>, found: ScrubResult) {
     }
 }
 
-/// Stores a head, member record or live set again, from memory.
+/// Stores a vault's heads or live set again from memory, with the vault's id as `key`. For any other `kind`, it stores
+/// the member table.
 pub(crate) async fn rewrite(storage: &Arc<Storage>, kind: RecordKind, key: [u8; 32]) {
     let written = match kind {
         RecordKind::Head => storage.vaults.heads.rewrite(VaultId(key)).await.map_err(|error| error.message),

@@ -1,9 +1,12 @@
 //! The task that empties the trash. Shards are deleted after `trash_time`, and garbage earlier if space is short.
 //!
-//! The trash holds two kinds of shards. *Garbage*, which a live set has condemned, always stays for a day of running
-//! time, long enough to notice that the wrong snapshot was forgotten. After that its space is *reclaimable*, and a node
+//! The trash holds two kinds of shards. *Garbage* is *condemned*: its vault's live set omits it. It always stays for a
+//! day, long enough to notice that the wrong snapshot was forgotten. After that its space is *reclaimable*, and a node
 //! with such space accepts new shards. A *surplus* copy, whose shard has moved to another node, stays for the whole
 //! trash time, and is deleted only after another node proves that it holds the shard.
+//!
+//! All times are *running time*, which advances only while the node runs. Each *round* of the task deletes one batch of
+//! expired shards, and then garbage as needed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,7 +29,7 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(60);
 /// The delay of the first round. By then the node mostly knows which stripes are condemned and which peers are up.
 const STARTUP_DELAY: Duration = Duration::from_secs(30);
 
-/// The minimum time between two rounds while puts wait for space.
+/// The minimum time between two rounds while puts (writes of incoming shards) wait for space.
 const MIN_ROUND_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long a put waits for reclaimable space. Deletion and compaction take seconds, and clients wait for 30.
@@ -57,7 +60,7 @@ fn trashed_before(running_ms: u64, time: Duration) -> Option<u64> {
 struct Reclaimable {
     /// Their total size.
     bytes: u64,
-    /// The oldest ones by the time when they were trashed, with their bytes.
+    /// The oldest shards, keyed by the time when they were trashed, with their bytes.
     oldest: BTreeMap<(u64, ShardKey), u64>,
 }
 
@@ -70,7 +73,7 @@ impl Reclaimable {
         }
     }
 
-    /// Returns the shards to delete in order to free `trash_to_free` bytes, oldest first.
+    /// Returns the shards to delete in order to free `lacking` bytes, oldest first, each with its size.
     fn first(&self, lacking: u64) -> impl Iterator<Item = (ShardKey, u64)> {
         let found = self.oldest.iter().scan(0, move |freed, ((_, key), bytes)| {
             let goes = (*freed < lacking).then_some((*key, *bytes));
@@ -102,6 +105,7 @@ pub(crate) async fn run(storage: Arc<Storage>, repair: Arc<Repair>, mut stop: wa
         earliest = began + MIN_ROUND_INTERVAL;
         next = began + ROUND_INTERVAL;
         if let Ok(readable_again) = storage.blocking(move |storage| storage.store.retry_unreadable()).await {
+            // An alert also makes repair count a shard that is back.
             for key in readable_again {
                 storage.alerts.add_loss(key.stripe);
             }
@@ -159,6 +163,7 @@ async fn delete_expired(
     let stripes: BTreeSet<StripeId> = needed.collect();
     let at = repair.situation();
     let stripes = Vec::from_iter(stripes);
+    // Ask the nearby nodes for other copies, and then all nodes about the shards for which none was found.
     let mut answers = poll::ask(repair, &at.view, &stripes, |stripe, scheme| at.nearby(stripe, scheme)).await;
     let is_last = |key: &&ShardKey| {
         answers

@@ -1,7 +1,8 @@
 //! Finds one vault's shards and heads in the folder of a stopped node, for restoring without a cluster.
 //!
-//! It takes no lock and writes nothing. The caller verifies everything that it uses, so tombstones are ignored, and a
-//! damaged segment yields whatever records it still has.
+//! The store's log consists of files called *segments*, in the store's folder and in *data directories* on further
+//! disks. This module takes no lock and writes nothing. The caller verifies everything that it uses, so deleted shards
+//! are reported too, and a damaged segment yields whatever records it still has.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -30,7 +31,7 @@ pub type ShardCallback<'a> = &'a mut dyn FnMut((StripeId, u8), &Arc<Path>, Range
 /// What a node's store holds besides shards.
 #[derive(Debug, Default)]
 pub struct StoredMetadata {
-    /// The vault's heads, with the guests' former ones.
+    /// The vault's heads, including the superseded heads of its guests.
     pub heads: Vec<SignedHead>,
     /// The node's member table.
     pub table: wire::Table,
@@ -71,7 +72,9 @@ impl ReadOnlySegment {
         File::open(path).ok().map(Mutex::new).map(Self)
     }
 
+    /// Returns the record headers of this segment, whose file name gives `number`, including those of damaged shards.
     fn records(&self, number: u64) -> Option<Vec<RecordHeader>> {
+        // Reading needs the store's id. If the segment's header is damaged, take it from the first record.
         let front = self.read_at(0..2 * BLOCK as u64).ok()?;
         let by_record = || Some(RecordHeader::decode(front.get(BLOCK..)?).ok()?.store);
         let store = SegmentHeader::decode(&front).ok().map(|header| header.store).or_else(by_record)?;
@@ -80,6 +83,7 @@ impl ReadOnlySegment {
     }
 }
 
+/// Returns the number and path of each segment in a folder.
 fn segments_in(folder: &Path) -> impl Iterator<Item = (u64, Arc<Path>)> + use<> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     entries.filter_map(|entry| Some((segment_number(entry.file_name().to_str()?)?, entry.path().into())))
@@ -127,6 +131,7 @@ pub fn read(path: &Path, vault: VaultId, on_shard: ShardCallback<'_>) -> StoredM
         };
         for record in records {
             match record.kind {
+                // An old record has a tag of zeros, and may belong to any vault.
                 RecordKind::Shard if [VaultTag::default(), VaultTag::from(&vault)].contains(&record.vault) => {
                     let header = record.offset + RECORD_LEN as u64;
                     let header = header..header + u64::from(record.header_len);

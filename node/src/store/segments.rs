@@ -5,8 +5,12 @@
 //! reclaims the space of dead records. Besides shards, the log holds *facts*: heads, member records and live sets, of
 //! which only the newest for each key counts.
 //!
-//! A damaged shard gets a tombstone and counts as missing. An unreadable shard also counts as missing, and is retried.
-//! Both stay on disk until they are replaced, and their intact blocks can still be read (`damaged`).
+//! The *active* segment is being written. A full one is *sealed* with a footer that lists its records. The *checkpoint*
+//! (for older segments) and the *index* (for the others) cache those lists, to speed up the start.
+//!
+//! A *damaged* shard fails verification, gets a *tombstone* (a deletion record), and counts as missing. An *unreadable*
+//! one, for which the disk returns an error, also counts as missing, and is retried. Both stay on disk until they are
+//! replaced, and their intact blocks can still be read (`damaged`).
 
 mod changes;
 pub mod check;
@@ -68,7 +72,8 @@ pub(crate) fn segment_bytes(capacity: u64) -> u64 {
 /// The length of a store's lineage, in bytes. See `SegmentStore::lineage`.
 pub(crate) const LINEAGE_LEN: usize = 16;
 
-/// The most stripes that are queued for repair after a loss. The regular repair survey finds any others.
+/// The most stripes that are queued for repair after a loss. Repair finds any others by itself, because the lineage
+/// changes after this many losses.
 const MAX_LOST_STRIPES: usize = 4096;
 
 /// Unreadable shards retried in one round.
@@ -123,7 +128,9 @@ pub struct SegmentStore {
     id: StoreId,
     table: Arc<Mutex<LogTable>>,
     log: Arc<Log>,
+    /// The open segment files.
     files: FileCache,
+    /// The verified headers and hash trees of recently read shards.
     fronts: FrontCache,
     locks: KeyLocks,
     /// The segment that compaction is working on.
@@ -151,7 +158,7 @@ pub struct SegmentStore {
     lost_count: AtomicU64,
     /// The stripes of those shards, until `take_lost` collects them.
     lost_stripes: Mutex<BTreeSet<StripeId>>,
-    /// See [`SegmentStore::renew_lineage`].
+    /// The sum of the values passed to [`SegmentStore::renew_lineage`].
     renewals: AtomicU64,
 }
 
@@ -254,8 +261,8 @@ impl SegmentStore {
         lineage.into()
     }
 
-    /// Changes the lineage, because shards may be gone. `loss` must not be 0, and should differ from earlier runs'
-    /// values.
+    /// Changes the lineage, because shards may be gone. `loss` is any number but 0. It should differ from the numbers
+    /// used before a restart, or an earlier lineage could recur.
     pub(crate) fn renew_lineage(&self, loss: u64) {
         self.renewals.fetch_add(loss, Ordering::Relaxed);
     }
@@ -350,7 +357,8 @@ impl SegmentStore {
         lock(&self.table).entry(key).filter(|entry| !entry.unreadable)
     }
 
-    /// Marks a shard as damaged. This is durable only if the tombstone can be written.
+    /// Marks a shard as damaged, unless it has moved since its entry was `seen`. This is durable only if the tombstone
+    /// can be written.
     fn mark_damaged(&self, key: ShardKey, seen: &ShardEntry) {
         let _claim = self.locks.lock(lock_key(key));
         self.mark_damaged_locked(key, seen);
@@ -360,8 +368,8 @@ impl SegmentStore {
     fn mark_damaged_locked(&self, key: ShardKey, seen: &ShardEntry) {
         let Some(entry) = self.entry(&key).filter(|now| now.location == seen.location) else { return };
         self.count_lost(key);
-        // If the segment differs from its checkpoint entry, a tombstone could cover an intact copy that the table
-        // lacks.
+        // If the segment differs from its checkpoint entry, only forget the shard. A tombstone could also delete an
+        // intact copy that the table lacks.
         if !self.matches_list(seen.location.segment).unwrap_or(false) {
             return lock(&self.table).forget(key, seen.location);
         }
@@ -374,7 +382,7 @@ impl SegmentStore {
         }
     }
 
-    /// Records a shard's new state. The caller holds the key's lock.
+    /// Appends a record of this `kind` with a shard's new state, `held`. The caller holds the key's lock.
     fn record_state(
         &self,
         key: ShardKey,
@@ -399,6 +407,7 @@ impl SegmentStore {
     /// Records the state by rewriting the whole shard, because a failed write may have left a conflicting record.
     fn record_state_by_copy(&self, key: ShardKey, held: ShardInfo) -> Result<(), StoreError> {
         let (front, data) = self.read_whole_locked(key)?;
+        // Generation 0 makes the writer assign a new one, which overrides all earlier records of the shard.
         let header = RecordHeader { generation: 0, ..state_header(front.header, &held) };
         let job = PendingRecord::new(&*self.disk, header, front.stripe.bytes(), front.tree.as_bytes(), &data);
         self.log.append(job).map_err(|error| self.append_failed(error))?;
@@ -490,6 +499,8 @@ fn state_header(header: RecordHeader, held: &ShardInfo) -> RecordHeader {
 impl SegmentStore {
     /// Stores a shard that the caller has verified; durable on return. Returns false if it was already here, and
     /// revives it if it was trashed. A block-aligned buffer is written without copying.
+    ///
+    /// `touched` is the number of the newest live set that the writer has seen. Only a later one can trash the shard.
     pub fn put(
         &self,
         header: &SignedHeader,
@@ -642,7 +653,7 @@ impl SegmentStore {
             return Ok(false);
         }
         self.check_space_for_small_record(RecordKind::Delete)?;
-        // The tombstone covers all earlier generations, including any copy that a failed write left behind.
+        // The tombstone deletes all earlier records of the shard, including any that a failed write left behind.
         let header = RecordHeader::bare(RecordKind::Delete, key.stripe.0, key.index as u8);
         self.log
             .append(PendingRecord::new(&*self.disk, header, &[], &[], &[]))
@@ -672,6 +683,7 @@ impl SegmentStore {
 
     /// Reads a shard whole and verifies it, without reviving it. Returns its length.
     pub fn verify(&self, key: ShardKey) -> Result<u64, StoreError> {
+        // `0..0` is the whole shard, and `false` bypasses the cache of headers.
         self.read_range(key, 0..0, VerifyBy::Store, false).map(|read| read.data.len() as u64)
     }
 

@@ -1,4 +1,4 @@
-//! Computes what background transfers cost, in bytes of the node's `background_budget`.
+//! Computes what background transfers cost, in bytes of the *budget*: the node's rate limit `background_budget`.
 //!
 //! Repair yields to clients by a higher price: while the node has recently served one, the same bytes cost more.
 
@@ -7,9 +7,9 @@ use std::time::Duration;
 /// For this long after serving a client, a node expects more requests.
 const CLIENT_ACTIVE_WINDOW: Duration = Duration::from_secs(1);
 
-/// Factors by which normal and urgent background work slow down while clients are served. With 4 for both, repair
-/// doubled the 99th percentile latency of puts and gets. With 10 it did not raise it. Measured with ten nodes and a
-/// client on two cores and one disk (`tests/bench repair`).
+/// Factors by which normal and urgent background work slow down while clients are served. Urgent work is for a stripe
+/// at risk or a leaving node. With 4 for both, repair doubled the 99th percentile latency of puts and gets. With 10 it
+/// did not raise it. Measured with ten nodes and a client on two cores and one disk (`tests/bench repair`).
 const SLOWDOWN: usize = 10;
 const URGENT_SLOWDOWN: usize = 4;
 

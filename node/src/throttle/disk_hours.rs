@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use potluck_proto::time_units::HOUR_MS;
 
-/// The length of the cycle in hours. The first is a disk hour. A day is no multiple of it, so every time of day gets
-/// its turn.
+/// The length of the cycle in hours. Its first hour is the disk hour. The length does not divide 24, so the disk hours
+/// fall on every time of day in turn.
 pub(crate) const CYCLE_HOURS: u32 = 5;
 
 /// The time between two saves of routine state during a disk hour.

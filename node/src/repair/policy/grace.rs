@@ -28,7 +28,7 @@ const TAKEOVER_MIN: Duration = Duration::from_secs(15);
 /// find all peers after a start.
 pub(crate) const UNRESPONSIVE_GRACE: Duration = Duration::from_secs(30);
 
-/// The least time that repair waits for a possible upload. An assessment during a put sees only some of the shards.
+/// The least time that repair waits for a possible upload. An assessment during one sees only some of the shards.
 pub(crate) const UPLOAD_GRACE: Duration = Duration::from_secs(10);
 
 /// `repair_lazy_after` is divided by this for a stripe that is close to being lost.

@@ -445,7 +445,7 @@ impl RepairLedger {
         if let Some(shortage) = self.shortages.get(stripe) {
             let arrived = context.view.up.iter().filter(|(_, since)| **since > shortage.asked).map(|(node, _)| node);
             nodes.extend(arrived.chain(&self.arrivals));
-            // A put may have reached a node late, or the notification of a repair may have been lost.
+            // An upload may have reached a node late, or the notification of a repair may have been lost.
             nodes.extend(
                 context.likely_holders(stripe, scheme).into_iter().filter(|node| !self.locations.holds(node, stripe)),
             );

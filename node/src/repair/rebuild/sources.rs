@@ -71,7 +71,7 @@ impl StripeRepair<'_> {
         let shard_len = u64::from(header.shard_len);
         let now = Instant::now();
         let delivers_in = |node: &NodeId| self.links.lock().delivers_in(node, shard_len, now);
-        // Sources sort by: has timed out, is relayed, expected delivery time.
+        // Prefer sources that have not timed out, then direct ones, then those that will deliver first.
         // A relayed shard also takes the bandwidth of a second member.
         let cost = |node: &NodeId| {
             (self.slow.contains(node), repair.ctx.endpoint.is_relayed((*node).into()), delivers_in(node))

@@ -1,7 +1,7 @@
 //! Generates a synthetic trace of desktop computers. Most of their absences are short, and a few are very long.
 //!
-//! The times follow Weibull distributions, as the Failure Trace Archive fits them to Microsoft's office PCs (Kondo,
-//! Javadi, Iosup and Epema, CCGrid 2010).
+//! A trace lists each node's *sessions*, the intervals in which it was up. The times follow Weibull distributions, as
+//! the Failure Trace Archive fits them to Microsoft's office PCs (Kondo, Javadi, Iosup and Epema, CCGrid 2010).
 
 use std::time::Duration;
 
@@ -22,6 +22,7 @@ impl Trace {
     #[must_use]
     pub fn of_desktops(nodes: usize, time: Duration, lifetime: Option<Duration>, seed: u64) -> Self {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+        // Draws Weibull-distributed seconds by inverting the distribution function. Shape 1 is exponential.
         let mut draw = |(shape, scale): (f64, f64)| {
             (scale * (-rng.random_range(f64::MIN_POSITIVE..1.0).ln()).powf(1.0 / shape)).max(1.0) as u64
         };

@@ -1,4 +1,5 @@
-//! Isolates one stripe of a simulated cluster, so that the rare-loss estimate can draw many continuations for it.
+//! Isolates one stripe of a simulated cluster (`World`), so that the estimate of rare losses can cheaply simulate many
+//! random futures for it. In the isolated world, that stripe has the number 0.
 
 use std::collections::{BTreeSet, BinaryHeap};
 
@@ -7,7 +8,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 
 use super::{Churn, DAY, Event, File, Reverse, SimNode, SimulationReport, Stripe, World, number_of};
 
-/// The smallest fraction of the budget left for an isolated stripe, however busy the nodes are.
+/// The smallest fraction of the nodes' repair bandwidth (*budget*) that is left for an isolated stripe.
 const MIN_BUDGET_FRACTION: f64 = 0.01;
 
 impl World<'_> {
@@ -32,6 +33,7 @@ impl World<'_> {
             on_ring: if is_small { self.on_ring.clone() } else { Vec::new() },
             stripes: Vec::new(),
             files: vec![File::default()],
+            // A smaller budget is modelled as more bytes per shard.
             scale: self.scale / (1.0 - busy).max(MIN_BUDGET_FRACTION),
             report: SimulationReport::default(),
             first_losses: Vec::new(),

@@ -31,8 +31,8 @@ impl World<'_> {
         }
     }
 
-    /// Draws the time until a node's peers exclude it. One peer represents all, since each audits on its own at the
-    /// same rate.
+    /// Draws the time until a node has failed so many audits that its peers no longer count its shards. One peer
+    /// represents all, since each audits on its own at the same rate.
     fn until_excluded(&mut self, number: usize) -> Duration {
         let scores = PeerScores::default();
         let node = self.nodes[number].id;
@@ -47,6 +47,7 @@ impl World<'_> {
         };
         let mut time = 0;
         loop {
+            // The mean seconds between two audits by one peer. A suspect node is audited far more often.
             let pause = match scores.trust(&node) {
                 Trust::Full => CYCLE.as_secs_f64() * peers as f64 / shards as f64,
                 Trust::Suspect => INTERVAL.as_secs_f64() / SUSPECT_AUDITS_PER_ROUND as f64,

@@ -11,7 +11,7 @@ use crate::store::segments::disk::data_dirs::DATA_DIR_NAME;
 use crate::store::segments::disk::{STORE_FOLDER, data_dirs};
 use crate::{identity, os};
 
-/// A folder of the store, with the device that it was on at the start.
+/// A folder of the store, with the block device that it was on at the start.
 struct Folder {
     path: PathBuf,
     device: Option<PathBuf>,
@@ -22,8 +22,8 @@ impl Folder {
         Self { device: os::device_entry(&path), path }
     }
 
-    /// The files alone do not show this: Linux goes on listing a folder that was written just before its disk was
-    /// pulled.
+    /// Returns whether that device has disappeared. The files alone do not show this: Linux goes on listing a folder
+    /// that was written just before its disk was pulled.
     fn has_lost_device(&self) -> bool {
         self.device.as_ref().is_some_and(|device| matches!(device.try_exists(), Ok(false)))
     }
@@ -31,12 +31,15 @@ impl Folder {
 
 /// The folders that the node has opened. A further disk that is added later is not used before the next start.
 pub(crate) struct OpenFolders {
+    /// The node's data folder.
     data: PathBuf,
     store: Folder,
+    /// The folders on further disks. Each contains a marker file named `DATA_DIR_NAME`.
     shelves: Vec<Folder>,
 }
 
 impl OpenFolders {
+    /// Lists the folders of the node whose data folder is `data`.
     pub(crate) fn of(data: &Path) -> Self {
         let store = data.join(STORE_FOLDER);
         // The store has just read the same list.
@@ -50,7 +53,8 @@ impl OpenFolders {
     /// Returns the first folder that is gone. The system answers from its cache, so no disk spins up.
     pub(crate) fn missing(&self) -> Option<PathBuf> {
         let Self { data, store, shelves } = self;
-        // The store's own folder has no marker file. A working file system answers "not found", and a dead one fails.
+        // Look for a file that never exists in the store's own folder. A working file system answers "not found", and a
+        // dead one fails.
         let is_dead = store
             .path
             .join(DATA_DIR_NAME)
@@ -64,7 +68,8 @@ impl OpenFolders {
         }
         let is_gone =
             |shelf: &&Folder| shelf.has_lost_device() || fs::metadata(shelf.path.join(DATA_DIR_NAME)).is_err();
-        // A further disk that was emptied leaves the list before it loses its marker file.
+        // Ignore a further disk that is no longer listed: one that was emptied on purpose leaves the list before it
+        // loses its marker file.
         let is_listed = |shelf: &PathBuf| data_dirs::listed(&store.path).is_ok_and(|listed| listed.contains(shelf));
         shelves.iter().filter(is_gone).map(|shelf| shelf.path.clone()).find(is_listed)
     }

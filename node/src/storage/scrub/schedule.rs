@@ -1,7 +1,7 @@
-//! Decides how fast scrub reads the log.
+//! Decides how fast scrub reads the log, which it verifies once in each *period*.
 //!
 //! Scrub reads in small steps with pauses between them. If the log is small enough, it reads only in the *disk hours*,
-//! the part of the day in which all background work runs, so that the disk can spin down for the rest.
+//! the one hour in five that is for routine disk work, so that the disk can spin down for the rest.
 
 use std::time::Duration;
 
@@ -26,7 +26,8 @@ const SUSTAINABLE_RATE: u64 = 1_500_000;
 /// With a shorter period than this, scrub cannot wait for the next disk hours.
 const MIN_PERIOD_FOR_DISK_HOURS: Duration = Duration::from_secs(2 * 86_400);
 
-/// Returns the time in which a log of this size is read once. A configured time below the default is never stretched.
+/// Returns the period for a log of this size: the configured time, stretched so that the rate is sustainable. A
+/// configured time below the default is never stretched.
 pub(crate) fn period(config: &Config, bytes: u64) -> Duration {
     if config.scrub_time < SCRUB_TIME {
         return config.scrub_time;
@@ -34,7 +35,7 @@ pub(crate) fn period(config: &Config, bytes: u64) -> Duration {
     config.scrub_time.max(Duration::from_secs(bytes / SUSTAINABLE_RATE))
 }
 
-/// Returns whether the disk hours suffice to read `bytes` in one period, with half of the background budget.
+/// Returns whether the disk hours suffice to read `bytes` in one period, at half of the rate limit for background work.
 pub(crate) fn fits_in_disk_hours(config: &Config, bytes: u64) -> bool {
     let time = period(config, bytes);
     let rate = config.background_budget.min(MAX_RATE) / 2;

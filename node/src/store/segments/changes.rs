@@ -1,6 +1,7 @@
 //! A bounded, numbered feed of the stripes that have recently gained or lost a live shard.
 //!
-//! The table appends to it, and the inventory sends it to peers, which then need not ask about every stripe.
+//! The store appends to it, and the inventory sends it to peers, which then need not ask about every stripe. A shard is
+//! *live* if it is readable and not in the trash.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,15 +14,17 @@ use crate::store::VaultTag;
 /// The most changes that are kept. A peer that is further behind compares the full lists instead.
 const MAX_CHANGES: usize = 16_384;
 
-/// A stripe has gained or lost a live shard, or one of its shards was touched by a newer live set.
+/// A stripe has gained or lost a live shard, or one of its shards is now protected from a newer live set.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ShardChange {
     pub(crate) stripe: StripeId,
     pub(crate) vault: VaultTag,
+    /// Whether the shard is no longer live.
     pub(crate) is_loss: bool,
 }
 
-/// The recent changes. Nothing is recorded until there is a watcher. The feed is ignored when tables are compared.
+/// The recent changes. Nothing is recorded until there is a watcher. All feeds compare as equal, so that they do not
+/// affect the comparison of the log tables that contain them.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct ChangeFeed {
     recent: VecDeque<ShardChange>,
@@ -43,6 +46,7 @@ impl ChangeFeed {
         Self { watcher: Some(watcher), ..Self::default() }
     }
 
+    /// Appends a change and notifies the watcher. Drops the oldest change if the feed is full.
     pub(super) fn push(&mut self, change: ShardChange) {
         let Some(watcher) = &self.watcher else { return };
         if self.recent.len() == MAX_CHANGES {

@@ -1,8 +1,12 @@
 //! Finds damage in a stopped node's store without writing to it, for `potluck node fsck` and `store stats`.
 //!
-//! `check_store` replays the log as recovery does, but truncates, removes and creates nothing. A full check also
-//! verifies every record that recovery knows only from a footer, and says whether each damaged one matters. It needs
-//! memory for the table, one record, and one entry per damaged part. `repair` then fixes what needs no other node.
+//! The store's log consists of files called *segments*. A finished one is *sealed*: it ends with a *footer* that
+//! repeats its records' headers, and a *seal* block that points to the footer. At startup, *recovery* replays the
+//! records into the *log table*, which says which record is current for each key.
+//!
+//! `check_store` does the same, but truncates, removes and creates nothing. A full check also verifies every record
+//! that recovery knows only from a footer, and says whether each damaged one matters. It needs memory for the log
+//! table, one record, and one entry per damaged part. `repair` then fixes what needs no other node.
 
 mod repair;
 mod segment;
@@ -43,7 +47,7 @@ pub enum PartKind {
         key: [u8; 32],
         /// Which of the stripe's shards.
         index: u8,
-        /// The put that it belongs to.
+        /// The sequence number of the put that stored the shard.
         generation: u64,
         /// Its sequence number.
         sequence: u64,
@@ -227,6 +231,7 @@ pub fn check_store(
     }
 
     let Checker { mut segments, mut table, kinds, superseded, last_incomplete_segment, .. } = checker;
+    // As in recovery: a lost record may have taken a shard out of the trash.
     if let Some(segment) = last_incomplete_segment {
         table.revive_trash_up_to(segment);
     }
@@ -241,7 +246,8 @@ pub fn reserve(space: StoreSpace) -> u64 {
     space::reserve(space.total, segment_bytes(space.total))
 }
 
-/// Returns the store id as recovery would find it, and the state of the file that should hold it.
+/// Returns the store id as recovery would find it, and the state of the file that should hold it. `numbers` are the
+/// segments' numbers.
 fn find_store_id(disk: &dyn Disk, numbers: &[u64]) -> Result<(StoreId, StoreFileState), CheckError> {
     let file = match recovery::read_id_file(disk) {
         Ok(Ok(store)) => return Ok((store, StoreFileState::Sound)),

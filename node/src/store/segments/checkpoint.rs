@@ -1,8 +1,12 @@
-//! The checkpoint's files, which hold the record lists of a large store's older segments.
+//! The files of the *checkpoint*, which speeds up the start of a large store.
 //!
-//! Recovery replays these lists without opening their segments, which would take two seeks each. `checkpointing`
-//! compares them with the segments afterwards, while the node serves. The log remains authoritative: the list of a
-//! missing segment is skipped, and a segment without a valid list is read. Layout: FORMAT.md, "Checkpoint".
+//! The store's log consists of numbered files called *segments*. For each older one, the checkpoint has a *list* of its
+//! records, encoded as compact *rows*, and a *fingerprint* (length, record count and hash) that the segment must match.
+//!
+//! Recovery replays these lists at startup without opening their segments, which would take two seeks each.
+//! `checkpointing` compares them with the segments afterwards, while the node serves. The log remains authoritative:
+//! the list of a missing segment is skipped, and a segment without a valid list is read. Layout: FORMAT.md,
+//! "Checkpoint".
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -23,7 +27,7 @@ const SUFFIX: &str = ".checkpoint";
 /// How many consecutive segment numbers share a file. With full segments of typical shards, that file has about 14 MB.
 const SEGMENTS_PER_FILE: u64 = 1024;
 
-/// The most bytes of rows in a file. Further segments stay in the index.
+/// The most bytes of rows in a file. Further segments stay in the index, the other cache of record lists.
 pub(super) const ROWS_LIMIT: usize = 32 << 20;
 
 /// The longest valid file, in bytes. Each list has less than 64 bytes before its rows.
@@ -37,6 +41,7 @@ pub(super) type RecordLists = BTreeMap<u64, (SegmentFingerprint, Bytes)>;
 pub(super) struct CheckpointFile(u64);
 
 impl CheckpointFile {
+    /// Returns the file that covers a segment.
     pub(super) fn of(segment: u64) -> Self {
         Self(segment / SEGMENTS_PER_FILE * SEGMENTS_PER_FILE)
     }
@@ -157,7 +162,7 @@ impl<'a> CheckpointLoader<'a> {
         Ok(Self { disk, store, loaded: None, lists: RecordLists::new(), checkpoint })
     }
 
-    /// Returns the rows of a segment, if the checkpoint has them.
+    /// Returns the rows of a segment, if the checkpoint has them, and notes the segment as listed but unverified.
     pub(super) fn take(&mut self, segment: u64) -> Option<Rows> {
         let file = CheckpointFile::of(segment);
         let count = self.checkpoint.files.get_mut(&file)?;

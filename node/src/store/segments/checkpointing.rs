@@ -1,6 +1,11 @@
 //! Keeps the checkpoint up to date, and verifies it against the segments after startup.
 //!
-//! One background task calls both steps; they must not run concurrently. `checkpoint` has the file format.
+//! The store's log consists of numbered files called *segments*. For each older one, the *checkpoint* has a *list* of
+//! its records (encoded as *rows*) and a *fingerprint* of the file, so that recovery need not open it at startup. Each
+//! checkpoint file covers a fixed range of segment numbers.
+//!
+//! One background task calls `verify_checkpoint` and `checkpoint_step`; they must not run concurrently. `checkpoint`
+//! has the file format.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -22,7 +27,8 @@ const UNLISTED_SEGMENTS: usize = 64;
 /// How many segments are added to a file at a time.
 const SEGMENTS_PER_STEP: usize = 64;
 
-/// Returns the next file to write, and the segments to add to it. Only the first `older` segments of `all` qualify.
+/// Returns the next file to write, and up to `batch_size` segments to add to it. Only the first `older` segments of
+/// `all` qualify.
 ///
 /// A file is due if it has enough new segments, if half of its lists are of removed segments, or if a list is outdated.
 fn next_file_to_write(
@@ -43,6 +49,7 @@ fn next_file_to_write(
         let mut unlisted = within(older, part);
         unlisted.retain(|segment| !checkpoint.listed.contains(segment) && !checkpoint.unlistable.contains(segment));
         unlisted.truncate(batch_size);
+        // No further segments will fall into this file's range, so do not wait for a full batch.
         let is_finished = older.last().is_some_and(|last| CheckpointFile::of(*last) > part);
         let grows = unlisted.len() == batch_size || (is_finished && !unlisted.is_empty());
         let alive = within(all, part).iter().filter(|segment| checkpoint.listed.contains(segment)).count();
@@ -70,6 +77,7 @@ impl SegmentStore {
         Ok(())
     }
 
+    /// Like `checkpoint_step`, but leaves out this many `newest` segments, and adds up to `batch_size`.
     pub(super) fn checkpoint_step_with(&self, newest: usize, batch_size: usize) -> io::Result<usize> {
         let mut all: Vec<u64> = lock(&self.table).segments().keys().copied().collect();
         all.retain(|segment| self.log.active() != Some(*segment));
@@ -84,7 +92,7 @@ impl SegmentStore {
             (part, unlisted, checkpoint.files.contains_key(&part), BTreeSet::from_iter(kept.copied()))
         };
 
-        // The last space is for deletions and compaction.
+        // Do not grow the checkpoint on a nearly full disk. The last space is for deletions and compaction.
         if !unlisted.is_empty() && self.disk.space()?.free < 2 * self.segment_bytes + ROWS_LIMIT as u64 {
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -112,6 +120,7 @@ impl SegmentStore {
                 checkpoint.files.insert(part, lists.len());
             }
         }
+        // The index, the other cache of record lists, no longer needs the added segments.
         if let Some(index) = &self.index {
             for segment in added {
                 if index.covers(segment) {
@@ -123,7 +132,8 @@ impl SegmentStore {
         Ok(unlisted.len() + 1)
     }
 
-    /// Returns a segment's fingerprint and rows, if it is sealed and its footer is intact.
+    /// Returns a segment's fingerprint and rows, if it is sealed (finished with a footer that lists its records) and
+    /// that footer is intact.
     fn list_of(&self, segment: u64) -> io::Result<Option<(SegmentFingerprint, Vec<u8>)>> {
         let file = match self.disk.open(&segment_name(segment)) {
             Err(error) if is_transient(&error) => return Err(error),
@@ -157,9 +167,9 @@ impl SegmentStore {
         }
     }
 
-    /// Returns whether the segment matches the list from which the table was built. Nothing may be deleted because of
-    /// an unverified list, so compaction and tombstones check this first. A segment that differs is left untouched
-    /// until the next startup has read it.
+    /// Returns whether the segment matches the list that recovery has trusted, or true if there is no such list.
+    /// Nothing may be deleted because of an unverified list, so compaction and the marking of damaged shards check this
+    /// first. A segment that differs is left untouched until the next startup has read it.
     pub(super) fn matches_list(&self, segment: u64) -> io::Result<bool> {
         let fingerprint = match &*lock(&self.checkpoint) {
             checkpoint if checkpoint.changed.contains(&segment) => return Ok(false),
@@ -178,6 +188,7 @@ impl SegmentStore {
             _ => tracing::error!(segment, "a segment has changed while the node was stopped: checking its shards"),
         }
 
+        // `true` excludes the segment from compaction.
         lock(&self.table).mark_damaged_segment(segment, true);
         let mut checkpoint = lock(&self.checkpoint);
         checkpoint.changed.insert(segment);

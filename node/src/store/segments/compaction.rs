@@ -1,8 +1,12 @@
 //! Reclaims space: copies the live records of a mostly dead segment, verifies the copies and removes the segment.
 //!
+//! A *segment* is one file of the store's log. The in-memory *table* says which record is current (*live*) for each
+//! key; all others are *dead*. Besides shards there are *state records*, which change a shard's flags, *tombstones*,
+//! which delete its earlier records, and *facts*: heads, member records and live sets.
+//!
 //! A crash at any point leaves at least one copy of every live record. The table switches to a copy once it is
 //! verified, recovery prefers it because it is newer, and the segment is removed last. A tombstone is copied as long as
-//! another segment may hold a shard that it covers. A damaged shard is copied as it is.
+//! another segment may hold a record that it deletes. A damaged shard is copied as it is.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -101,6 +105,7 @@ impl SegmentStore {
                     .or_else(|| self.overallocated_segment(available));
                 let chosen = if chosen.is_some() { chosen } else { self.next_to_move()? };
                 let Some(segment) = chosen else { return Ok(CompactionStep::Idle) };
+                // The table may be wrong about a segment that differs from the checkpoint's list of its records.
                 if !self.matches_list(segment)? {
                     return Ok(CompactionStep::Idle);
                 }
@@ -108,6 +113,7 @@ impl SegmentStore {
             }
         };
 
+        // If the segment is damaged, its own list may have lacked some live records. Find them in the table.
         let segment = emptying.segment;
         if emptying.record_keys.is_empty() && !emptying.table_searched {
             emptying.table_searched = true;
@@ -235,7 +241,8 @@ impl SegmentStore {
         };
         if let Some(entry) = entry {
             let has_state_here = entry.state_record.is_some_and(|state| state.segment == segment);
-            // After a failed write, only a full copy with a new generation overrides what that write may have left.
+            // If a failed write may have left a conflicting record (`uncertain`), copy the whole shard with a new
+            // generation number, which overrides that record. The writer replaces generation 0 with a new one.
             if entry.location.segment == segment || (has_state_here && uncertain) {
                 if entry.unreadable {
                     return Err(self.keep_segment(segment, &"a shard in it cannot be read"));
@@ -343,6 +350,7 @@ impl SegmentStore {
         Err(CompactError::Append(AppendError::Disk(io::ErrorKind::Other, "copies failed verification".into())))
     }
 
+    /// Returns whether the record that was just written with this header can be read and verified.
     fn reads_back(&self, header: &RecordHeader) -> bool {
         let range = header.offset..header.offset + header.extent();
         let read = self.read_file(header.segment, range);
@@ -362,6 +370,7 @@ impl SegmentStore {
 /// A record that compaction copies.
 struct RecordCopy {
     header: RecordHeader,
+    /// A shard's stripe header. Like `tree`, its hash tree, this is empty for other records.
     stripe: Bytes,
     tree: Bytes,
     payload: Bytes,

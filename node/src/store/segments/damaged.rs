@@ -3,6 +3,9 @@
 //! One bad sector corrupts one block of 64 KiB. The shard counts as missing, but its other blocks may be the only way
 //! to decode those offsets of the stripe. No payload is verified here: the reader checks each block against the
 //! stripe's header. *Impaired* means damaged or unreadable.
+//!
+//! A *damaged* shard has failed verification, and an *unreadable* one causes disk errors. A shard's record in the log
+//! has a *front* (record header, stripe header, and the *tree* of its blocks' hashes) before its payload.
 
 use std::io;
 use std::ops::Range;
@@ -20,14 +23,14 @@ use super::table::ShardEntry;
 use super::{SegmentStore, lock_key, state_header};
 use crate::store::{ShardInfo, ShardKey, ShardRead, ShardState, StoreError};
 
-/// Returns the tombstone that marks a shard as damaged and records its state.
+/// Returns the tombstone (deletion record) that marks a shard as damaged and records its state, `held`.
 pub(super) fn tombstone(key: ShardKey, held: &ShardInfo) -> RecordHeader {
     let header =
         RecordHeader { damaged: true, ..RecordHeader::bare(RecordKind::Delete, key.stripe.0, key.index as u8) };
     state_header(header, held)
 }
 
-/// The byte ranges of a shard record's parts in its segment, according to the table.
+/// The byte ranges of a shard record's parts in its segment (log file), according to the in-memory table.
 pub(super) struct RecordRanges {
     pub(super) stripe_and_tree: Range<u64>,
     pub(super) payload: Range<u64>,
@@ -106,12 +109,14 @@ impl SegmentStore {
         self.append_for_damaged(key, |_| RecordHeader::bare(RecordKind::Delete, key.stripe.0, key.index as u8))
     }
 
+    /// Appends the tombstone that `record` builds from a damaged shard's state. Returns false if there is no such
+    /// shard.
     fn append_for_damaged(
         &self,
         key: ShardKey,
         record: impl FnOnce(ShardInfo) -> RecordHeader,
     ) -> Result<bool, StoreError> {
-        // The lock excludes a concurrent put, whose new shard the tombstone would cover.
+        // The lock excludes a concurrent put, whose new shard the tombstone would delete.
         let _claim = self.locks.lock(lock_key(key));
         let Some(entry) = lock(&self.table).damaged_entry(&key) else { return Ok(false) };
         self.check_space_for_small_record(RecordKind::Delete)?;
@@ -124,6 +129,7 @@ impl SegmentStore {
         lock(&self.table).impaired(&key.stripe).into_iter().find(|entry| entry.info.index == key.index)
     }
 
+    /// Reads a block-aligned range of the payload, with the stripe header and the hash tree.
     fn read_impaired(&self, key: ShardKey, entry: &ShardEntry, range: Range<u64>) -> io::Result<ShardRead> {
         let segment = entry.location.segment;
         let payload = RecordRanges::of(entry).payload;
@@ -134,7 +140,7 @@ impl SegmentStore {
             let data = self.read_blocks(segment, payload.start + range.start..payload.start + range.end);
             return Ok(ShardRead { header, tree, offset, data });
         }
-        // The damage is before the payload, so the payload is probably intact. Recompute the chaining values from it.
+        // The front is damaged, so the payload is probably intact. Recompute the hash tree from it.
         let whole = self.read_padded(segment, payload)?;
         let data = whole.slice(range.start as usize..range.end as usize);
         Ok(ShardRead { header, tree: block_tree::chaining_values(&whole), offset, data })

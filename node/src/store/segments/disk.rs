@@ -1,7 +1,9 @@
 //! The store's interface to a disk: files in one folder, written in whole blocks and synced.
 //!
-//! `FolderDisk` is the real implementation, which can spread the segments over several disks (`data_dirs`). Tests use
-//! `faults`, an in-memory disk that separates written from synced bytes and injects failures.
+//! `FolderDisk` is the real implementation. It can spread the *segments*, the files of the store's log, over *data
+//! directories* on further disks (`data_dirs`). A directory is *draining* while its segments move to the others, and is
+//! *retired* once it is empty. Tests use `faults`, an in-memory disk that separates written from synced bytes and
+//! injects failures.
 
 pub mod data_dirs;
 #[cfg(any(test, feature = "testing"))]
@@ -67,7 +69,8 @@ pub trait Disk: Send + Sync + 'static {
     fn truncation_frees_nothing(&self) -> bool {
         false
     }
-    /// Returns the segments that must move to another disk. Retires each disk that has none left.
+    /// Returns the names of the segments that must move to another disk. Stops using each draining directory that has
+    /// none left.
     fn segments_to_move(&self) -> io::Result<Vec<String>> {
         Ok(Vec::new())
     }
@@ -106,6 +109,7 @@ pub struct FolderDisk {
     disk: Arc<unbuffered::Disk>,
     /// The data directories on additional disks.
     shelves: Vec<(PathBuf, Arc<unbuffered::Disk>)>,
+    /// The folders that were draining when the disk was opened.
     draining: Vec<DrainingFolder>,
     /// Closing the file releases the lock.
     _lock: Option<File>,
@@ -114,6 +118,7 @@ pub struct FolderDisk {
 /// A data directory, or the store's own folder, whose segments are moving to the other data directories.
 struct DrainingFolder {
     path: PathBuf,
+    /// Whether all its segments have moved.
     is_retired: AtomicBool,
 }
 
@@ -137,7 +142,7 @@ impl FolderDisk {
 
         let mut marked = data_dirs::listed(folder)?;
         marked.push(folder.into());
-        // The target disk may have been dropped since the move was requested.
+        // Drain nothing if no target is left: its disk may have been removed since the move was requested.
         let has_target = !data_dirs::in_use(folder)?.is_empty();
         marked.retain(|path| has_target && data_dirs::is_draining(path));
         let draining = marked.into_iter().map(|path| DrainingFolder { path, is_retired: false.into() }).collect();
@@ -155,6 +160,7 @@ impl FolderDisk {
         if let Some(lock) = &lock {
             acquire_lock(folder, || lock.try_lock_shared())?;
         }
+        // An existing file shows whether direct I/O works.
         let mut files = fs::read_dir(folder)?.filter_map(|entry| Some(entry.ok()?.path()));
         let sample = files.find(|path| path.is_file() && path.file_name().is_some_and(|name| name != LOCK));
         let disk = unbuffered::Disk::to_read(sample.as_deref());
@@ -168,6 +174,7 @@ impl FolderDisk {
         self.shelves.iter().filter(move |(dir, _)| retired().all(|folder| folder.path != *dir))
     }
 
+    /// Returns the data directories that are not draining.
     fn writable_data_dirs(&self) -> impl Iterator<Item = &(PathBuf, Arc<unbuffered::Disk>)> {
         self.shelves.iter().filter(|(dir, _)| self.draining.iter().all(|folder| folder.path != *dir))
     }
@@ -218,6 +225,7 @@ fn acquire_lock(folder: &Path, mut lock: impl FnMut() -> Result<(), TryLockError
 impl Disk for FolderDisk {
     fn create(&self, name: &str, len: u64) -> io::Result<Arc<dyn DiskFile>> {
         let (mut path, mut disk) = self.find(name)?;
+        // A new segment goes to the data directory with the most free space.
         if data_dirs::belongs_in_data_dir(name) && !path.exists() {
             let free = |dir: &Path| potluck_sys::os::disk_space(dir).map_or(0, |disk| disk.free);
             if let Some((dir, its_disk)) = self.writable_data_dirs().max_by_key(|(dir, _)| free(dir)) {

@@ -1,4 +1,9 @@
-//! Encodes and decodes segments: header, records, footer and seal. See FORMAT.md, "Segments".
+//! Encodes and decodes *segments*, the files of the store's log. See FORMAT.md, "Segments".
+//!
+//! A segment has a header block, and then records. A finished one is *sealed*: it ends with a *footer*, a record that
+//! repeats all record headers, and a *seal* block that points to the footer. A shard's record has a *front* (record
+//! header, stripe header, and the BLAKE3 *chaining values* that verify each 64 KiB) before its payload. A record's
+//! *extent* is its total length.
 //!
 //! Everything here is pure. Every header has a checksum and names its store, segment and offset, which exposes
 //! misdirected writes and stale data. No input makes a decoder panic, and every length is checked against its limit.
@@ -10,7 +15,7 @@ use potluck_proto::stripe::{DATA_LIMIT, SHARDS_LIMIT, Scheme, SignedHeader};
 
 use crate::store::VaultTag;
 
-/// The disk block size in bytes. Batches are aligned to it.
+/// The disk block size in bytes. Each batch of records that are written together is aligned to it.
 pub const BLOCK: usize = 4096;
 
 /// Payloads of at least this many bytes are block-aligned, so that they can be written without copying. For shorter
@@ -94,7 +99,7 @@ pub enum RecordKind {
     Member = 3,
     /// A vault's live set.
     LiveSet = 4,
-    /// A tombstone: deletes a shard up to this generation.
+    /// A tombstone: deletes a shard's records up to this `generation`.
     Delete = 5,
     /// A shard went to the trash.
     Trash = 6,
@@ -151,6 +156,7 @@ impl SegmentHeader {
 
     /// Reads the block.
     pub fn decode(block: &[u8]) -> Result<Self, FormatError> {
+        // The length is that of the magic, the version and the fields.
         let mut decoder = open_block(block, SEGMENT_MAGIC, "segment", 8 + 2 + 16 + 8 + 8)?;
         Ok(Self {
             store: StoreId(decoder.array("store")?),
@@ -242,8 +248,8 @@ fn open_block<'a>(block: &'a [u8], magic: [u8; 8], what: &'static str, len: usiz
     Ok(decoder)
 }
 
-/// Marks the trash field as a start time. Programs that predate the flag read it as an expiry that never comes, and
-/// keep the shard.
+/// Marks the trash field as the time of trashing rather than of expiry. Programs that predate the flag read it as an
+/// expiry that never comes, and keep the shard.
 const SINCE_FLAG: u64 = 1 << 63;
 
 /// A shard's trash timestamp, in milliseconds of the node's running time.
@@ -271,8 +277,8 @@ impl TrashTime {
         if field & SINCE_FLAG != 0 { Self::Since(field & !SINCE_FLAG) } else { Self::Until(field) }
     }
 
-    /// Returns when the shard was trashed. An expiry is converted with the trash time `trash_ms`, so that it still
-    /// holds.
+    /// Returns when the shard was trashed. For an expiry, that is `trash_ms` earlier, so that the shard still expires
+    /// on time.
     #[must_use]
     pub(crate) fn since_ms(self, trash_ms: u64) -> u64 {
         match self {
@@ -304,8 +310,9 @@ pub struct RecordHeader {
     pub trashed: Option<TrashTime>,
     /// The newest live set number that a writer has sent with this shard. Only a later live set can trash it.
     pub touched: u64,
-    /// The sequence of the put that stored this shard; copies and state records keep it. A tombstone has its own
-    /// sequence here and covers all earlier generations, even failed writes. The writer replaces 0 with the sequence.
+    /// Identifies one put of the shard, by that put's sequence number; copies and state records keep it. A tombstone
+    /// has its own sequence here, and deletes all earlier generations, even failed writes. The writer replaces 0 with
+    /// the record's sequence.
     pub generation: u64,
     /// Increases with every record. The upper 32 bits are the segment number.
     pub sequence: u64,

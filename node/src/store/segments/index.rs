@@ -1,8 +1,10 @@
-//! A cache of the record lists of the finished segments that the checkpoint lacks, kept in sled to speed up recovery.
+//! The *index*: a cache of each finished segment's list of records, kept in the embedded database sled to speed up the
+//! store's start. A *segment* is one file of the log. The older ones are cached in the checkpoint instead.
 //!
-//! The index may be missing, damaged, stale or foreign. An entry is used only if its count, hash and length match the
-//! segment and its rows match their own hash. Otherwise the segment is read. sled panics on some damage and flushes
-//! nothing by itself. No call here fails: a fault only makes the index less useful.
+//! The index may be missing, damaged, stale or of another store. An entry is used only if its *fingerprint* (record
+//! count, hash and length) matches the segment, and its *rows* (the encoded records) match their own hash. Otherwise
+//! the segment is read. sled panics on some damage and flushes nothing by itself. No call here fails: a fault only
+//! makes the index less useful.
 
 use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
@@ -25,7 +27,7 @@ use crate::os::memory;
 /// Size of sled's page cache in bytes. The index is read only once, at startup.
 const SLED_CACHE_BYTES: u64 = 1 << 20;
 
-/// Timeout and polling interval for the threads of a closed sled.
+/// The timeout and the polling interval of the wait for a closed sled's threads to release its folder.
 const CLOSING: Duration = Duration::from_secs(10);
 const CLOSING_LOOK: Duration = Duration::from_millis(2);
 
@@ -35,7 +37,7 @@ const PIECE_BYTES: usize = 16 << 10;
 /// The version of an entry's format.
 const VERSION: u16 = 2;
 
-/// sled stays open only while it is needed, to leave its memory to the table.
+/// The state of sled. It stays open only while it is needed, to leave its memory to the rest of the store.
 enum Db {
     Open(sled::Db),
     Closed,
@@ -165,6 +167,7 @@ impl SegmentIndex {
     pub(crate) fn retain(&self, segments: &BTreeSet<u64>) {
         let known = self.with(|db| {
             let mut known = BTreeSet::new();
+            // Skip from one segment's first key to the next segment's. Keys that are too short are removed.
             let mut at = 0;
             while let Some(next) = db.range(key(at, 0)..).keys().next() {
                 let next = next?;
@@ -226,7 +229,7 @@ fn wait_until_closed(folder: &Path, mut pause: impl FnMut()) -> io::Result<()> {
     }
 }
 
-/// A killed process may leave a partial snapshot, which stops sled from opening.
+/// Deletes sled's unfinished snapshot files. A killed process may leave one, which stops sled from opening.
 fn forget_unfinished_snapshots(folder: &Path) -> io::Result<()> {
     let entries = match std::fs::read_dir(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -261,6 +264,7 @@ fn key(segment: u64, part: u16) -> [u8; 10] {
     key
 }
 
+/// Encodes part 0 of an entry. It ends with the 32-byte hash of the rows.
 fn encode_head(store: StoreId, segment: u64, fingerprint: SegmentFingerprint, rows: Digest) -> Vec<u8> {
     let mut encoder = Encoder::new();
     encoder

@@ -1,4 +1,5 @@
-//! Per-key locks: each shard or fact has one writer at a time, and different keys do not block each other.
+//! Per-key locks: each shard, head, member record or live set has one writer at a time, and different keys do not block
+//! each other.
 //!
 //! The store holds a key's lock from looking the key up until its new record is durable.
 
@@ -37,6 +38,7 @@ pub(super) struct KeyGuard<'a> {
 }
 
 impl KeyLocks {
+    /// Picks a bucket by the first byte of the id, which is random.
     fn bucket(&self, key: &LockKey) -> &Bucket {
         &self.0[usize::from(key.1[0]) % BUCKETS]
     }

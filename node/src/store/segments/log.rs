@@ -1,5 +1,8 @@
 //! The store's single writer, with group commit.
 //!
+//! The log consists of numbered, preallocated files called *segments*. The *active* one is being written, and a full
+//! one is *sealed* with a footer that lists its records. The *table* is the in-memory map from keys to records.
+//!
 //! Records wait in batches, in a queue that is bounded in bytes. Callers copy short records into the batch themselves.
 //! The writer takes the first batch without delay, fills in the headers, writes and syncs once, updates the table and
 //! wakes the callers. The next batch fills during the sync, so a busier disk gets larger batches.
@@ -44,7 +47,8 @@ mod sync {
 /// Returns the milliseconds since 1970.
 pub type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
 
-/// A spare segment is created only if the disk has space for this many. The last space is for writes and compaction.
+/// The next segment is created in advance (a *spare*) only if the disk has space for this many. The last space is for
+/// writes and compaction.
 const SPARE_SEGMENTS: u64 = 4;
 
 /// A temporary file that probes whether the disk accepts new files.
@@ -99,6 +103,7 @@ struct ActiveSegment {
     segment: u64,
     /// Bytes preallocated.
     allocated: u64,
+    /// Bytes written.
     position: u64,
     /// The concatenated record headers, for the footer.
     footer: Vec<u8>,
@@ -110,6 +115,7 @@ impl ActiveSegment {
     }
 }
 
+/// The state that only the current writer may access.
 struct Writer {
     active: Option<ActiveSegment>,
     next_segment: u64,
@@ -124,6 +130,7 @@ pub(crate) struct Log {
     clock: Clock,
     queue: Queue<Writer>,
     background: BackgroundWork,
+    /// The number of segments that were abandoned after a failed write or sync.
     failures: AtomicU64,
     /// The active segment, or 0.
     active: AtomicU64,
@@ -211,7 +218,8 @@ impl Log {
         }
     }
 
-    /// Notes that a segment of `allocated` bytes can be created.
+    /// Clears the failure to create a segment, if the one just created, of `allocated` bytes, is at least as long as
+    /// the refused one.
     fn note_creation_works(&self, allocated: u64) {
         let refused = self.refused.load(Ordering::Acquire);
         if refused > 0 && allocated >= refused {
@@ -335,6 +343,7 @@ impl Log {
         let time_ms = (self.clock)();
         let mut at = active.position;
         let written = batch.place(padding, |header, bytes| {
+            // The segment's number, and then the record's position in the segment.
             header.sequence = (active.segment << 32) | active.count() as u64;
             if header.generation == 0 {
                 header.generation = header.sequence;
@@ -371,6 +380,7 @@ impl Log {
 
         active.position += bytes;
         self.publish_active(Some(&active));
+        // Prepare the next segment once this one is half full.
         if active.position * 2 > active.allocated {
             self.background.request_spare(&mut writer.next_segment, || self.has_space_for_spare());
         }

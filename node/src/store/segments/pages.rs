@@ -1,5 +1,5 @@
-//! An ordered set of small rows, stored in sorted pages. The table uses it for its millions of shards, because its
-//! memory overhead is about a tenth, against a third for a plain `BTreeMap`.
+//! An ordered set of small rows, stored in sorted pages. The store's in-memory table uses it for its millions of
+//! shards, because its memory overhead is about a tenth, against a third for a plain `BTreeMap`.
 //!
 //! Each row contains its key. A `BTreeMap` maps each page's lowest key to the page.
 
@@ -89,7 +89,7 @@ impl<R: Row> Pages<R> {
         Some(row)
     }
 
-    /// Merges a small page into the previous one, if both fit into half a page.
+    /// Merges the small page with the key `first` and `len` rows into the previous one, if both fit into half a page.
     fn merge_into_previous(&mut self, first: R::Key, len: usize) {
         let Some((_, before)) = self.pages.range(..first).next_back() else { return };
         if before.len() + len > PAGE_ROWS / 2 {
@@ -124,7 +124,7 @@ impl<R: Row> Pages<R> {
     }
 }
 
-/// Grows in small steps, because doubling would waste up to half the memory.
+/// Makes space for one more row. The page grows in small steps, because doubling would waste up to half the memory.
 fn reserve_row<R>(page: &mut Vec<R>) {
     if page.len() == page.capacity() {
         page.reserve_exact(SPARE_ROWS);

@@ -1,6 +1,8 @@
-//! Reads shards: first the *front* (record header, stripe header and chaining values), then ranges of the payload.
+//! Reads shards from *segments*, the files of the store's log. It first reads a record's *front* (record header, stripe
+//! header, and the hash tree of its blocks), and then ranges of the payload.
 //!
-//! A damaged shard gets a tombstone. An unreadable one is retried. Both count as missing here.
+//! A *damaged* shard fails verification, and gets a deletion record. An *unreadable* one causes a disk error, and is
+//! retried later. Both count as missing here.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -84,15 +86,17 @@ impl FileCache {
     }
 }
 
-/// The newest file stays open, because it may be a deleted segment that is being salvaged.
+/// Closes the less recently used half. The newest file stays open, because it may be a deleted segment whose records
+/// are being copied out.
 fn close_older_half<T>(files: &mut Vec<T>) {
     files.drain(..files.len() / 2);
 }
 
 /// Why a record could not be read.
 pub(super) enum ReadError {
+    /// The bytes fail verification.
     Damaged(FormatError),
-    /// Includes an unknown record version, which another version of the program can read.
+    /// The disk failed, or the record has an unknown version, which another version of the program can read.
     Disk(io::Error),
 }
 
@@ -208,7 +212,8 @@ impl SegmentStore {
         Ok((front, data))
     }
 
-    /// Looks up a shard and runs `work` on it. A damaged or unreadable shard counts as missing from then on.
+    /// Looks up a shard and runs `work` on it, again if the shard has moved meanwhile. If `work` finds the shard
+    /// damaged or unreadable, it counts as missing from then on.
     pub(super) fn with_shard<T>(
         &self,
         key: ShardKey,
@@ -266,7 +271,8 @@ impl SegmentStore {
         }
     }
 
-    /// Reads a range, widened to whole blocks. Without `use_cache`, the front is read and verified again.
+    /// Reads a range, widened to whole blocks; an empty range is the whole shard. Without `use_cache`, the front is
+    /// read and verified again.
     pub(super) fn read_range(
         &self,
         key: ShardKey,

@@ -1,11 +1,14 @@
-//! Rebuilds the table at startup: replays every segment, keeps intact records and reports gaps.
+//! Rebuilds the in-memory *table* of current records at startup, by replaying every *segment* (file) of the log. It
+//! keeps intact records and reports gaps.
 //!
-//! A segment's record list comes from the checkpoint, from a valid index entry, or failing both from its footer. An
-//! unsealed segment is scanned and fully verified, because a crash may have torn its last write. No existing segment is
-//! appended to.
+//! A finished segment is *sealed*: it ends with a *footer* that lists its records, and a *seal* block that points to
+//! the footer. The *checkpoint* and the *index* cache those lists. A segment's list comes from the checkpoint, from a
+//! valid index entry, or failing both from its footer. An unsealed segment is scanned and fully verified, because a
+//! crash may have torn its last write. No existing segment is appended to.
 //!
-//! A lost record may have revived a shard, so after a loss trashed shards count as live. It may also be a deleted
-//! shard, so tombstones are kept.
+//! If records are lost, recovery errs on the safe side. One of them may have taken a shard out of the trash, so shards
+//! that were trashed before count as live. One may also be a deleted shard that becomes readable again, so all deletion
+//! records (*tombstones*) are kept.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -164,6 +167,7 @@ impl RecoveryReport {
         for gap in self.gaps.iter().filter(|gap| self.lacking.contains(&gap.segment)) {
             hasher.update(&gap.offset.to_le_bytes()).update(&gap.len.to_le_bytes());
         }
+        // Set the lowest bit, so that the result is never 0.
         hasher.finalize().as_bytes().first_chunk().map_or(1, |bytes| u64::from_le_bytes(*bytes) | 1)
     }
 }
@@ -207,7 +211,7 @@ pub fn read_segment(file: &dyn DiskFile, store: StoreId, segment: u64) -> Result
     read_with(file, store, segment, None)
 }
 
-/// Returns the fingerprint that a finished segment's index entry must match.
+/// Returns a finished segment's fingerprint (length, record count and hash), which its cached list must match.
 pub(crate) fn read_fingerprint(file: &dyn DiskFile, store: StoreId, segment: u64) -> io::Result<SegmentFingerprint> {
     let len = file.len()?;
     Ok(seal(file, store, segment, len)
@@ -292,9 +296,11 @@ fn scan(file: &dyn DiskFile, store: StoreId, segment: u64, len: u64) -> SegmentC
     let mut skipped: Option<(u64, String)> = None;
     // Zeros are a gap only if something follows them.
     let mut zeros_from: Option<u64> = None;
+    // The next expected sequence number. Its upper 32 bits are the segment's number.
     let mut next = segment << 32;
     while at < len {
         let read = read_record(&mut window, store, segment, at, len);
+        // The arms that do not continue give the length of the bad record (0 if unknown) and what is wrong with it.
         let (extent, why) = match read {
             Ok(ScanItem::Record(header)) if header.sequence >= next => {
                 let lost = header.sequence > next;
@@ -366,6 +372,7 @@ enum ScanItem {
     UnreadableShard(RecordHeader, io::Error),
 }
 
+/// Reads and verifies whatever is at offset `at` of a segment of `len` bytes.
 fn read_record(
     window: &mut ReadAheadBuffer<'_>,
     store: StoreId,
@@ -419,7 +426,8 @@ pub(super) fn id_from_segments(disk: &dyn Disk, numbers: &[u64]) -> Option<Store
     })
 }
 
-/// Returns the store's id from its file or, if that is lost, from the segments. Uses `fresh` if there are none.
+/// Returns the store's id from its file or, if that is lost, from the segments with these `numbers`. Uses `fresh` if
+/// there are none. Rewrites a lost file.
 fn store_id(disk: &dyn Disk, numbers: &[u64], fresh: StoreId) -> io::Result<StoreId> {
     let mut damaged = false;
     match read_id_file(disk) {
@@ -451,7 +459,7 @@ fn store_id(disk: &dyn Disk, numbers: &[u64], fresh: StoreId) -> io::Result<Stor
 }
 
 /// Reads segments in order and passes each to `take`. With an `index` folder, a separate thread reads one ahead. That
-/// keeps the table busy, and keeps sled's allocations from fragmenting the table's memory.
+/// overlaps reading with replaying, and keeps the index's allocations from fragmenting the table's memory.
 fn read_all(
     disk: &dyn Disk,
     store: StoreId,
@@ -529,8 +537,9 @@ pub struct RecoveredLog {
     pub(crate) index: Option<SegmentIndex>,
 }
 
-/// Returns the placeholder segment numbers that stand for dropped disks. Such a disk may have held a newer version of
-/// any record, so one that was just dropped gets the number after `last`.
+/// Returns the placeholder segment numbers that stand for *dropped* disks, which the operator has given up with their
+/// segments. Such a disk may have held a newer version of any record, so one that was just dropped gets the number
+/// after `last`. Its marker file is renamed to record that number.
 fn dropped_disk_segments(disk: &dyn Disk, names: &[String], last: Option<&u64>) -> io::Result<BTreeSet<u64>> {
     let mut all: BTreeSet<u64> =
         names.iter().filter_map(|name| segment_number(name.strip_suffix(DROPPED_MARKER)?)).collect();

@@ -1,6 +1,9 @@
-//! A segment's record list in compact form, as the index and the checkpoint store it.
+//! The list of a *segment's* (log file's) records in compact form. The index and the checkpoint cache it, to speed up
+//! the store's start.
 //!
-//! A *row* is a record header without the fields that recovery does not need or can derive. Layout: FORMAT.md, "Index".
+//! A *row* is a record header without the fields that the start does not need or can derive. Layout: FORMAT.md,
+//! "Index". A segment is *sealed* if it was finished with a footer, whose count and hash are in its last block, the
+//! `Seal`.
 
 use bytes::Bytes;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
@@ -34,9 +37,11 @@ impl SegmentFingerprint {
     }
 }
 
+/// Encodes all record headers of one segment, in order.
 pub(super) fn encode_rows(records: &[RecordHeader]) -> Vec<u8> {
     let mut encoder = Encoder::new();
     for header in records {
+        // Only the lower half of the sequence number is stored. The upper half is the segment's number.
         encoder.u8(header.kind as u8).u32(header.sequence as u32).u32(header.payload_len);
         if header.kind == RecordKind::Padding {
             continue;
@@ -93,6 +98,7 @@ impl Rows {
     }
 }
 
+/// Decodes the next row, whose record is at `offset` of this segment.
 fn decode_row(
     decoder: &mut Decoder<'_>,
     store: StoreId,

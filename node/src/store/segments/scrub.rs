@@ -1,8 +1,9 @@
 //! Scrubbing rereads the log in small steps, to find bit rot while other nodes can still repair it.
 //!
-//! A pass visits the segments in order and verifies every live record, bypassing the page cache. A damaged shard is
-//! marked and reported for repair. A damaged state record or tombstone is rewritten from the table. Damaged heads,
-//! member records and live sets are reported to the caller, which has them in memory.
+//! A pass visits the *segments* (the log's files) in order, bypassing the page cache. It verifies every *live* record,
+//! which is one that the in-memory *table* still refers to. A damaged shard is marked and reported for repair. A
+//! damaged record of a shard's state or deletion is rewritten from the table. Damaged heads, member records and live
+//! sets (*facts*) are reported to the caller, which has them in memory.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -47,8 +48,8 @@ pub(super) struct ScrubListing {
 }
 
 impl SegmentStore {
-    /// Verifies about `max_bytes` of live records, starting at `from`. In the active segment it checks only shards. An
-    /// error means that a result could not be recorded; the step can be retried.
+    /// Verifies about `max_bytes` of live records, starting at `from`. In the segment that is being written it checks
+    /// only shards. An error means that a result could not be recorded; the step can be retried.
     pub(crate) fn scrub(&self, from: ScrubCursor, max_bytes: u64) -> Result<ScrubResult, StoreError> {
         let mut result = ScrubResult::default();
         let segment = {
@@ -86,6 +87,7 @@ impl SegmentStore {
             let contents = file.and_then(|file| recovery::read_segment(&*file, self.id, segment).ok());
             let sealed = contents.as_ref().is_some_and(|contents| contents.sealed);
             let mut records = contents.map(|contents| contents.records).unwrap_or_default();
+            // Without a footer, a scan may have missed damaged shards. Add the shards that the table has there.
             if !sealed {
                 let table = lock(&self.table);
                 let names = table.keys_in(segment).into_iter().filter(|(kind, ..)| *kind == RecordKind::Shard);
@@ -108,6 +110,7 @@ impl SegmentStore {
         records[records.partition_point(|header| header.offset < offset)..].to_vec()
     }
 
+    /// Verifies one record if it is live, and adds the outcome to `result`.
     fn scrub_record(&self, header: &RecordHeader, result: &mut ScrubResult) -> Result<(), StoreError> {
         let key = ShardKey { stripe: StripeId(header.key), index: header.index.into() };
         if header.kind == RecordKind::Shard {

@@ -1,5 +1,8 @@
 //! Space policy: limits puts so that deletions and compaction always have space, and picks the segment to compact.
 //!
+//! The log consists of files called *segments*. *Compaction* copies the live records out of one and deletes it, which
+//! frees its *dead* (deleted or superseded) records.
+//!
 //! *Headroom* is what puts may still use, within both the configured capacity and the disk. The *reserve* is the free
 //! disk space that they must leave.
 
@@ -25,7 +28,8 @@ const PUTS_PER_SPACE_QUERY: u32 = 64;
 /// With less headroom than this, in bytes, every put queries the free space.
 const MIN_CACHED_HEADROOM: u64 = 1 << 30;
 
-/// A resize is applied live only if the segment length is within this factor of the ideal. Above 4.3 GB it always is.
+/// The capacity of an open store can change only if its segment length is within this factor of the ideal for the new
+/// capacity. Above 4.3 GB it always is.
 const MAX_SEGMENT_MISMATCH: u64 = 4;
 
 /// The target headroom for puts is the capacity divided by this. Below it, freeing trash and dead records pays off.
@@ -34,7 +38,7 @@ const HEADROOM_DIVISOR: u64 = 20;
 /// Segment overhead, as a divisor. Headers and padding take a tenth of a small segment, and compaction cannot free it.
 const OVERHEAD_DIVISOR: u64 = 10;
 
-/// The space needed in the active segment for a burst of state records, tombstones and heads.
+/// The space needed in the segment being written for a burst of small records: state changes, deletions and heads.
 const SMALL_RECORD_BYTES: u64 = 64 << 10;
 
 /// A cached estimate of the headroom.
@@ -80,7 +84,7 @@ impl Bounds {
         self.offered.saturating_sub(self.used).min(self.free.saturating_sub(self.reserve))
     }
 
-    /// Returns how many bytes must be freed before puts have `target_headroom` bytes.
+    /// Returns how many bytes must be freed before puts have `wanted` bytes of headroom.
     fn lacking(self, wanted: u64) -> u64 {
         let over_capacity = self.used.saturating_add(wanted).saturating_sub(self.offered);
         over_capacity.max(self.reserve.saturating_add(wanted).saturating_sub(self.free))
@@ -92,8 +96,9 @@ pub(super) fn reserve(total: u64, segment_bytes: u64) -> u64 {
     RESERVE_BYTES.min(total / 20).max(3 * segment_bytes)
 }
 
-/// Returns the headroom below which a store of `capacity` bytes reports itself full. A node that reported free space
-/// and then refused would be sent the same shard again and again.
+/// Returns the headroom below which a store of `capacity` bytes reports itself full: the longest shard with its
+/// overhead, or a twentieth of a small store. A node that reported free space and then refused would be sent the same
+/// shard again and again.
 fn full_below(capacity: u64) -> u64 {
     let longest = DATA_LIMIT as u64 + DATA_LIMIT as u64 / 16;
     longest.min(capacity / 20)
@@ -108,8 +113,8 @@ fn dead_percent(need: SpacePressure) -> u64 {
     }
 }
 
-/// Returns the segments worth compacting. Excludes the active one, those that must be kept, and those whose live
-/// records do not fit into `headroom` bytes.
+/// Returns the segments worth compacting. Excludes the `active` one, which is being written, those that must be kept
+/// because parts are unreadable, and those whose live records do not fit into `room` bytes.
 fn candidates(
     segments: &BTreeMap<u64, SegmentStats>,
     active: Option<u64>,
@@ -131,14 +136,14 @@ fn choose(segments: &BTreeMap<u64, SegmentStats>, active: Option<u64>, need: Spa
 }
 
 impl SegmentStore {
-    /// Returns the next segment to compact, given `headroom` bytes for copies.
+    /// Returns the next segment to compact, given `room` bytes for copies.
     pub(super) fn best_to_compact(&self, need: SpacePressure, room: u64) -> Option<u64> {
         choose(lock(&self.table).segments(), self.log.active(), need, room)
     }
 
-    /// Returns the shortest segment of an earlier run, if it may waste a quarter of a segment or more. Versions up to
-    /// 0.2.0 preallocated even on file systems where truncation frees nothing, so only removing such a file frees its
-    /// space.
+    /// Returns the shortest segment from before this start, if it may waste a quarter of a segment or more, and its
+    /// live records fit into `room` bytes. Versions up to 0.2.0 preallocated even on file systems where truncation
+    /// frees nothing, so only removing such a file frees its space.
     pub(super) fn overallocated_segment(&self, room: u64) -> Option<u64> {
         if !self.disk.truncation_frees_nothing() {
             return None;
@@ -212,6 +217,7 @@ impl SegmentStore {
         Ok(bounds.used.saturating_add(bounds.free.saturating_sub(bounds.reserve)))
     }
 
+    /// Returns the current limits on puts.
     fn bounds(&self, space: &StoreSpace) -> Bounds {
         Bounds {
             // Up to two segments are preallocated.
@@ -222,6 +228,7 @@ impl SegmentStore {
         }
     }
 
+    /// Returns the limits that would apply after compacting every segment that is worth it under moderate pressure.
     fn bounds_after_compaction(&self, space: &StoreSpace) -> Bounds {
         let room = space.free + self.log.bytes_left();
         let freed = {
@@ -232,8 +239,9 @@ impl SegmentStore {
         self.bounds(space).after_freeing(freed)
     }
 
-    /// Refuses small records while compaction needs the last free space. If compaction can free nothing, only deletions
-    /// help, so they pass. Member records always pass: they are few, and a node needs its own to start.
+    /// Fails if the disk is nearly full and compaction needs the last free space. If compaction can free nothing, only
+    /// deletions help, so small records are allowed. Member records always are: they are few, and a node needs its own
+    /// to start.
     pub(super) fn check_space_for_small_record(&self, kind: RecordKind) -> Result<(), StoreError> {
         let left = self.log.bytes_left();
         let free = self.disk.space()?.free;

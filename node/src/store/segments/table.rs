@@ -1,10 +1,15 @@
-//! The in-memory view of the log: each shard's current record and each segment's live bytes.
+//! The in-memory view of the store's log: each shard's current record, and the live bytes of each *segment* (log file).
 //!
 //! The writer applies each record after syncing it. Recovery applies the same records in the same order with the same
 //! code, so it rebuilds an equal table.
 //!
-//! A shard's *generation* is the sequence number of the put that stored it. State records and tombstones name the
-//! generation that they apply to. A tombstone stays live as long as any segment may hold a record that it covers.
+//! - A record is *live* while it is needed, and *dead* once it is superseded or deleted. A live *shard* is one that is
+//!   not in the trash.
+//! - A shard's *generation* is the sequence number of the put that stored it.
+//! - A *state record* changes the flags of one generation, such as whether it is in the trash.
+//! - A *tombstone* deletes (*covers*) all generations up to its own. It stays live as long as any segment may hold a
+//!   record that it covers.
+//! - A *fact* is a head, member record or live set. Only the newest for each key counts.
 
 mod damaged;
 mod shards;
@@ -100,6 +105,7 @@ impl ShardEntry {
         self.lengths().payload_at()
     }
 
+    /// Returns a record header with only this shard's lengths, for computing its layout.
     fn lengths(&self) -> RecordHeader {
         let bare = RecordHeader::bare(RecordKind::Shard, [0; 32], 0);
         RecordHeader { header_len: self.header_len, tree_len: self.tree_len, payload_len: self.info.len, ..bare }
@@ -142,12 +148,13 @@ impl PackedShard {
         self.flags & UNREADABLE == 0
     }
 
-    /// Returns the shard's `touched` number if it is live and readable. The change feed reports changes of this value.
+    /// Returns the shard's `touched`, the number of the newest live set that cannot trash it, if it is live and
+    /// readable. The change feed reports changes of this value.
     fn live_since(&self) -> Option<u32> {
         (self.flags & (TRASHED | UNREADABLE) == 0).then_some(self.touched)
     }
 
-    /// `since_ms` looks up when the shard was trashed.
+    /// Expands the fields. `since_ms` looks up when the shard was trashed.
     fn unpack(&self, since_ms: impl FnOnce(&ShardKey) -> u64) -> Option<ShardEntry> {
         let state = if self.flags & TRASHED == 0 {
             ShardState::Live
@@ -259,8 +266,8 @@ pub struct LogTable {
     /// Shards for which a failed write may have left a record. Their next state change is written as a full copy with a
     /// new generation, which overrides that record.
     uncertain: BTreeSet<ShardKey>,
-    /// Shards treated as live because their restore record may be lost. Their next state change is written even if it
-    /// looks redundant.
+    /// Shards treated as live because the record that took them out of the trash may be lost. Their next state change
+    /// is written even if it looks redundant.
     presumed_live: BTreeSet<ShardKey>,
     /// Segments that may hold unread records.
     unread_segments: BTreeSet<u64>,
@@ -295,6 +302,7 @@ impl LogTable {
         self.bytes += BLOCK as u64;
     }
 
+    /// Adds a record to the sizes of its segment and of the log.
     fn add_record(&mut self, header: &RecordHeader) {
         let facts = self.segments.entry(header.segment).or_default();
         facts.bytes += header.extent();
@@ -404,6 +412,7 @@ impl LogTable {
         self.record_failed_write(std::slice::from_ref(header));
     }
 
+    /// Makes `entry` the shard's current record. An earlier record becomes dead.
     fn insert(&mut self, key: ShardKey, entry: ShardEntry) {
         self.remove_damaged(&key);
         if let Some(older) = self.entry(&key) {
@@ -529,8 +538,8 @@ impl LogTable {
         !self.uncertain.is_empty() || !self.presumed_live.is_empty()
     }
 
-    /// Revives every shard trashed in or before `segment`, which may have lost restore records. Keeping too much is
-    /// safer than keeping too little.
+    /// Takes every shard out of the trash that was trashed in or before `segment`, which may have lost a record that
+    /// revived it. Keeping too much is safer than keeping too little.
     pub(crate) fn revive_trash_up_to(&mut self, segment: u64) {
         let trashed: Vec<ShardKey> = self.trash.keys().copied().collect();
         for key in trashed {
@@ -544,7 +553,7 @@ impl LogTable {
         }
     }
 
-    /// Marks the shard at `location` as unreadable or readable. Returns false if it has moved.
+    /// Marks the shard at `place` as unreadable or readable. Returns false if it has moved.
     pub(crate) fn set_unreadable(&mut self, key: ShardKey, place: RecordLocation, unreadable: bool) -> bool {
         let Some(mut entry) = self.entry(&key).filter(|entry| entry.location == place) else { return false };
         self.uncount(&key, &entry);
@@ -553,7 +562,7 @@ impl LogTable {
         true
     }
 
-    /// Drops a shard without a tombstone. It reappears at the next startup.
+    /// Drops the shard at `place` without a tombstone. It reappears at the next startup.
     pub(crate) fn forget(&mut self, key: ShardKey, place: RecordLocation) {
         if let Some(entry) = self.entry(&key).filter(|entry| entry.location == place) {
             self.uncount(&key, &entry);
@@ -770,7 +779,8 @@ impl LogTable {
         self.bytes
     }
 
-    /// Returns the size that all segment files have once they are sealed.
+    /// Returns the size that all segment files have once they are finished. Each then has a footer that repeats its
+    /// record headers, and about two more blocks.
     #[must_use]
     pub(crate) fn file_bytes(&self) -> u64 {
         self.bytes + self.records * RECORD_LEN as u64 + self.segments.len() as u64 * 2 * BLOCK as u64

@@ -1,4 +1,5 @@
-//! Handles segment files that were deleted while the store was open, for example by somebody who wanted to free space.
+//! Handles *segments*, the files of the store's log, that were deleted while the store was open, for example by
+//! somebody who wanted to free space. They have *vanished*: the in-memory *table* still refers to them.
 //!
 //! A deleted file stays readable while it is open, so the store would go on serving it until the next start. Its
 //! records are copied to a new segment instead. The shards of a file that was not open are lost.
@@ -23,13 +24,16 @@ use crate::store::ShardKey;
 /// How many stripes or records are processed together.
 const BATCH_SIZE: usize = 1024;
 
-/// While the folder's modification time is unchanged, one listing is skipped for every so many segments.
+/// While the folder's modification time is unchanged, each listing is followed by one skipped check for every so many
+/// segments.
 const SEGMENTS_A_SKIP: usize = 1000;
 
 /// Lets a large store skip most checks for vanished segments. Listing 30,000 files takes 30 ms.
 #[derive(Debug, Default)]
 pub(crate) struct FolderWatch {
+    /// The folders' modification times at the last check, or `None` to force a listing.
     changed: Option<Vec<SystemTime>>,
+    /// The number of checks that were skipped in a row.
     skipped: usize,
 }
 
@@ -70,7 +74,8 @@ impl SegmentStore {
     /// Returns the segments that are in the table but no longer in the folder. If the folder itself is gone, their
     /// shards are marked unreadable, and none is returned.
     pub fn vanished(&self) -> io::Result<Vec<u64>> {
-        // Compaction unlinks a segment before the table forgets it. The log creates one before the table lists it.
+        // Lock out compaction, which unlinks a segment before the table forgets it. New segments cause no such race,
+        // since they are created before the table lists them.
         let _compacting = lock(&self.compacting);
         let mut segments: Vec<u64> = lock(&self.table).segments().keys().copied().collect();
         let names = match self.disk.list() {
@@ -80,12 +85,13 @@ impl SegmentStore {
         let listed: BTreeSet<u64> = names.iter().filter_map(|name| segment_number(name)).collect();
         segments.retain(|segment| !listed.contains(segment));
 
-        // Copies must not go into a deleted segment.
+        // Stop writing to a deleted segment, or the copies would go there too. Keep its handle for reading.
         if let Some(active) = self.log.active().filter(|active| segments.contains(active))
             && let Some(file) = self.log.abandon(active)
         {
             self.files.keep(active, file);
         }
+        // Without the file that holds the store's id, the whole folder is gone.
         if !segments.is_empty() && !names.iter().any(|name| name == STORE_NAME) {
             self.mark_unreadable(&std::mem::take(&mut segments));
         }
@@ -115,17 +121,19 @@ impl SegmentStore {
         }
         if self.lost_count() > before {
             tracing::error!("the store's folder is gone or empty: its shards count as missing until it is back");
+            // Make peers ask again which shards this node holds.
             self.renew_lineage(self.lost_count());
         }
     }
 
-    /// Copies what can still be read of a vanished segment, and drops the other shards. The
-    /// segment counts as vanished until all its other records have been stored again.
+    /// Copies what can still be read of a vanished segment, and forgets the shards that cannot. The segment counts as
+    /// vanished until all its other records have been stored again.
     pub(crate) fn salvage(&self, segment: u64) -> Salvaged {
         let mut compacting = lock(&self.compacting);
         compacting.take_if(|emptying| emptying.segment == segment);
         let names = || lock(&self.table).keys_in(segment);
         let mut salvaged = Salvaged::default();
+        // Do nothing unless the file is really gone.
         if !self.disk.open(&segment_name(segment)).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
             return salvaged;
         }
@@ -151,7 +159,7 @@ impl SegmentStore {
                 states.push_back(name);
             }
         }
-        // State records and tombstones can be rewritten from the table.
+        // The remaining records only change a shard's state or delete it. They can be rewritten from the table.
         self.move_all(segment, states, &mut salvaged);
         if salvaged.lost > 0 {
             self.renew_lineage(self.lost_count());

@@ -272,7 +272,7 @@ impl RepairLedger {
         let unresponsive =
             self.locations.nodes_to_recheck(stripe).into_iter().flatten().filter(|node| view.is_up(node)).count();
 
-        // A put may have used the homes and the first few fallback nodes.
+        // An upload may have used the homes and the first few fallback nodes.
         let walk = view.ring.stripe_preference_list(stripe, scheme);
         let candidates = walk.iter().filter(|node| view.table.takes_shards(node) || !view.is_up(node));
         let absent = candidates.take(scheme.n() + scheme.m() / 2).filter(|node| !view.is_up(node)).count();

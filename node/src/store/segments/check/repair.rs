@@ -1,7 +1,8 @@
 //! The repairs of `fsck --repair`, which need no other node.
 //!
-//! Damaged shards get a tombstone, so that peers rebuild them, and the file with the store's id is rewritten. Nothing
-//! readable is removed: the node continues to serve a damaged shard's intact blocks.
+//! Damaged shards get a *tombstone*, a log record that makes them count as missing, so that peers rebuild them. The
+//! file with the store's id is rewritten if necessary. Nothing readable is removed: the node continues to serve a
+//! damaged shard's intact blocks.
 
 use std::sync::Arc;
 
@@ -12,7 +13,8 @@ use crate::store::segments::table::RecordLocation;
 use crate::store::segments::{SegmentStore, StoreOptions};
 use crate::store::{ShardKey, StoreError};
 
-/// Segment length during a repair, in bytes. It fits many tombstones and preallocates little on a full disk.
+/// The length of a new log file (segment) during a repair, in bytes. It fits many tombstones and preallocates little on
+/// a full disk.
 const SEGMENT_BYTES: u64 = 8 << 20;
 
 /// The result of a repair.

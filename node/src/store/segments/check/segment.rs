@@ -1,4 +1,10 @@
-//! Checks one segment: applies its records to the table as recovery does, and identifies its damaged parts.
+//! Checks one *segment*, a file of the store's log, for fsck. It applies the records to the in-memory log table as a
+//! start would, and identifies the damaged parts.
+//!
+//! A *sealed* segment ends with a *footer* that repeats its records' headers, and a *seal* block that points to the
+//! footer. Any other segment is scanned, and a *gap* is a region in which no valid record was found. A *state record*
+//! changes a shard's flags, such as whether it is in the trash. A shard's *generation* identifies the put that stored
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,9 +30,11 @@ pub(super) struct Checker {
     depth: CheckDepth,
     pub(super) segments: Vec<SegmentReport>,
     pub(super) table: LogTable,
+    /// The number of records of each kind.
     pub(super) kinds: BTreeMap<RecordKind, u64>,
     /// Damaged records by subject, to detect when a newer record supersedes one.
     damaged: BTreeMap<RecordKey, Vec<DamagedRecord>>,
+    /// The damaged records that a newer record has superseded.
     pub(super) superseded: BTreeSet<RecordLocation>,
     /// The newest segment in which records may have been lost.
     pub(super) last_incomplete_segment: Option<u64>,
@@ -69,6 +77,7 @@ impl Checker {
         }
     }
 
+    /// Applies a record to the table, and notes which damaged records it supersedes.
     fn apply(&mut self, header: &RecordHeader) {
         *self.kinds.entry(header.kind).or_default() += 1;
         self.table.apply(header);
@@ -76,7 +85,7 @@ impl Checker {
         self.superseded.extend(damaged.iter().filter(|older| older.is_superseded_by(header)).map(|older| older.place));
     }
 
-    /// Notes a damaged part. Call it before applying the records that follow the part.
+    /// Notes a damaged part, and sets its field `older`. Call it before applying the records that follow the part.
     fn note_damage(&mut self, segment: u64, part: &mut DamagedPart) {
         let PartKind::Record { kind, key, index, generation, sequence } = part.kind else { return };
         part.older = match kind {
@@ -124,6 +133,7 @@ pub(super) fn check_segment(checker: &mut Checker, disk: &dyn Disk, segment: u64
 fn find_damage(checker: &Checker, file: &dyn DiskFile, contents: &SegmentContents, report: &mut SegmentReport) {
     let mut window = ReadAheadBuffer::new(file);
     let first = window.get(0, BLOCK as u64).map(SegmentHeader::decode);
+    // What is wrong with the segment's header, and whether it is unreadable.
     let header_damage = match first {
         Ok(Ok(_)) => None,
         Ok(Err(error)) => Some((error.to_string(), false)),
@@ -142,7 +152,7 @@ fn find_damage(checker: &Checker, file: &dyn DiskFile, contents: &SegmentContent
     }
 }
 
-/// Compares a record with its footer entry.
+/// Verifies a record against `header`, its entry in the footer. Returns `None` if it is intact.
 fn check_listed(window: &mut ReadAheadBuffer<'_>, store: StoreId, header: &RecordHeader) -> Option<DamagedPart> {
     let (why, unreadable) = match window.get(header.offset, header.extent()) {
         Ok(bytes) => match Record::decode(bytes, store, header.segment, header.offset) {
@@ -182,6 +192,7 @@ fn read_failure(error: &io::Error) -> String {
     format!("the disk does not give it: {error}")
 }
 
+/// Creates a damaged part whose impact is not known yet.
 fn part(offset: u64, len: u64, kind: PartKind, why: String) -> DamagedPart {
     DamagedPart { offset, len, kind, why, unreadable: false, impact: DamageImpact::Unknown, older: None }
 }
@@ -210,6 +221,7 @@ impl GapScanner<'_> {
         let block = BLOCK as u64;
         let last = contents.records.last();
         let records_end = last.map_or(block, |header| header.offset + header.extent());
+        // The gaps after the last valid record.
         let tails: Vec<&LogGap> =
             contents.gaps.iter().filter(|gap| last.is_none_or(|header| gap.offset > header.offset)).collect();
 
@@ -248,7 +260,8 @@ impl GapScanner<'_> {
         header.expect_at(self.store, segment, at).is_ok().then_some(header)
     }
 
-    /// Splits a gap into the records whose headers survive.
+    /// Splits a gap into the records whose headers survive and the unknown regions between them, and adds those to
+    /// `parts`.
     fn split(&mut self, gap: &LogGap, file_len: u64, parts: &mut Vec<DamagedPart>) {
         // A gap is rounded up to whole blocks.
         let end = (gap.offset + gap.len).min(file_len);

@@ -1,8 +1,12 @@
-//! Spreads a store over several disks. Each additional disk has a *data directory* with some of the segments.
+//! Spreads a store over several disks. Each additional disk has a *data directory* with some of the *segments*, the
+//! files of the store's log.
 //!
 //! The store's own folder lists the data directories, and keeps all other files. A segment is looked up in all of them,
 //! so an operator may move one while the node is stopped. The store refuses to open while a data directory is absent,
 //! since it could not distinguish that from data loss.
+//!
+//! A directory is *draining* while its segments move to the others. It is *dropped* if the operator gives it up, with
+//! whatever segments it still has.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -26,7 +30,8 @@ pub(super) const DRAINING_MARKER: &str = "emptying";
 /// The longest segment, in bytes. This much space may stay unused on each disk.
 const MAX_SEGMENT_BYTES: u64 = 256 << 20;
 
-/// Returns whether a file of this name belongs in a data directory: a segment, or the probe that imitates one.
+/// Returns whether a file of this name belongs in a data directory: a segment, or `trial`, the temporary file with
+/// which the log tests whether it can create one.
 pub(super) fn belongs_in_data_dir(name: &str) -> bool {
     name.ends_with(".segment") || name == "trial"
 }
@@ -58,7 +63,8 @@ pub(crate) fn segments_in(folder: &Path) -> io::Result<Vec<(String, u64)>> {
     Ok(entries.iter().filter_map(segment).collect())
 }
 
-/// Marks `folders`, so that their segments move to the `targets` once the store is opened again.
+/// Marks `folders` as draining, so that their segments move to the `targets` once the store is opened again. Removes
+/// that mark from the targets.
 pub(crate) fn begin_draining(folders: &[PathBuf], targets: &[PathBuf]) -> io::Result<()> {
     for marker in targets.iter().filter(|target| is_draining(target)).map(|target| target.join(DRAINING_MARKER)) {
         fs::remove_file(&marker).and_then(|()| durable::sync_name(&marker))?;
@@ -96,7 +102,8 @@ pub fn file_names(dir: &Path) -> io::Result<Vec<String>> {
 pub fn space(store: &Path, dirs: &[PathBuf]) -> io::Result<StoreSpace> {
     let folders = if dirs.is_empty() { vec![store] } else { dirs.iter().map(PathBuf::as_path).collect() };
     let disks: Vec<_> = folders.into_iter().map(os::disk_space).collect::<io::Result<_>>()?;
-    // A segment cannot span disks, so the last bytes count on only one of them.
+    // A segment cannot span disks, so up to a segment's length may stay unused on each. Count that remainder on only
+    // one disk.
     let tail = disks.iter().map(|disk| disk.free.min(MAX_SEGMENT_BYTES)).max().unwrap_or(0);
     let free = tail + disks.iter().map(|disk| disk.free.saturating_sub(MAX_SEGMENT_BYTES)).sum::<u64>();
     Ok(StoreSpace { free, total: disks.iter().map(|disk| disk.total).sum() })

@@ -52,18 +52,22 @@ struct State {
     capacity: u64,
     /// Most handles that may be open.
     handles: Option<u32>,
+    /// The files by their number, which is like an inode.
     files: BTreeMap<u64, Contents>,
     next_file: u64,
     /// The visible names, and the durable ones.
     names: BTreeMap<String, u64>,
     synced_names: BTreeMap<String, u64>,
+    /// The changes of names since the last sync of the folder.
     changes: Vec<Change>,
     /// Counts crashes. A crash invalidates all open handles.
     life: u64,
+    /// Whether the power is off.
     dead: bool,
     /// Syncs of files and folders since the beginning.
     syncs: u64,
     reads: u64,
+    /// The number of the sync at which the power fails.
     crash_at: Option<u64>,
     /// Whether bytes were changed by an injected fault.
     corrupted: bool,
@@ -73,8 +77,11 @@ struct State {
 struct Contents {
     /// Open handles.
     open: u32,
+    /// What reads return.
     live: Vec<u8>,
+    /// What is certain to survive a crash.
     durable: Vec<u8>,
+    /// The changes since the last sync.
     pending: Vec<Pending>,
     /// Offsets of unreadable bytes.
     bad: BTreeSet<u64>,
@@ -123,6 +130,7 @@ fn put(bytes: &mut Vec<u8>, offset: usize, new: &[u8]) {
 }
 
 impl Contents {
+    /// Makes a pending change durable.
     fn keep(&mut self, pending: &Pending) {
         match pending {
             Pending::Write { offset, bytes } => put(&mut self.durable, *offset, bytes),
@@ -376,6 +384,7 @@ impl State {
         chance > 0.0 && self.rng.random_bool(chance)
     }
 
+    /// Begins a call that changes names, and fails it if a fault strikes.
     fn name_call(&mut self) -> io::Result<()> {
         self.alive()?;
         if self.strikes(self.faults.names) { Err(failed()) } else { Ok(()) }
@@ -387,6 +396,7 @@ impl State {
         if is_refused { Err(crate::os::out_of_files()) } else { Ok(()) }
     }
 
+    /// Returns the bytes of all files that have a name or are open.
     fn used(&self) -> u64 {
         let named: BTreeSet<u64> = self.names.values().copied().collect();
         let taken = self.files.iter().filter(|(number, contents)| contents.open > 0 || named.contains(number));
@@ -522,6 +532,7 @@ impl DiskFile for FaultyFile {
         self.with(|state, contents| {
             let mut offset = offset as usize;
             let grows = (offset + bytes.len()).saturating_sub(contents.live.len()) as u64;
+            // `with` has taken this file out of `state`, so `used` omits it.
             let lacks = grows > 0 && state.used() + contents.live.len() as u64 + grows > state.capacity;
             let breaks = state.strikes(state.faults.write);
             if lacks || breaks {

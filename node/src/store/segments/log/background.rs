@@ -1,6 +1,7 @@
-//! Background work for the writer: seals full segments and creates the next one in advance.
+//! Background work for the writer of the store's log, which consists of files called *segments*. A thread *seals* each
+//! full segment, by appending a footer that lists its records, and creates the next one, the *spare*, in advance.
 //!
-//! Puts do not wait for this work or see its errors. Recovery scans a segment that was not sealed, and the writer
+//! Puts do not wait for this work or see its errors. The next start scans a segment that was not sealed, and the writer
 //! creates a missing spare on demand. An unused spare is empty and is removed.
 
 use std::collections::VecDeque;
@@ -16,13 +17,14 @@ const MAX_PENDING_SEALS: usize = 4;
 enum Spare {
     #[default]
     None,
-    /// Requested, or being created.
+    /// The segment with this number was requested, or is being created.
     Requested(u64),
     Ready(ActiveSegment),
 }
 
 #[derive(Default)]
 struct PendingWork {
+    /// The segments that wait to be sealed.
     full: VecDeque<ActiveSegment>,
     spare: Spare,
     /// Whether the background thread is running.
@@ -50,7 +52,8 @@ impl BackgroundWork {
         None
     }
 
-    /// Requests a spare segment, if the thread is running, there is no spare yet and `has_space` returns true.
+    /// Requests a spare segment and takes its number from `next_segment`, if the thread is running, there is no spare
+    /// yet and `has_space` returns true.
     pub(super) fn request_spare(&self, next_segment: &mut u64, has_space: impl FnOnce() -> bool) {
         let mut work = lock(&self.work);
         if work.is_running && matches!(work.spare, Spare::None) && has_space() {

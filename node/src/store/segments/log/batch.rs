@@ -2,6 +2,9 @@
 //!
 //! *Short* records are copied back to back into one buffer, which is padded to a block boundary. *Long* records are
 //! block-aligned, so that their payload can be written from the caller's buffer without a copy.
+//!
+//! A record is a header, followed for a shard by the `stripe` header and the hash `tree`, and then the payload. Once it
+//! is durable, it is *applied* to the store's in-memory table of current records.
 
 use bytes::Bytes;
 use potluck_proto::id::Digest;
@@ -17,10 +20,12 @@ pub(super) struct BatchLimits {
     pub(super) bytes: usize,
     /// Bytes of short records, which share one buffer.
     pub(super) gathered: usize,
+    /// The number of records.
     pub(super) records: usize,
 }
 
-/// A record to append. The writer fills in its sequence, location and time, and its generation if that is 0.
+/// A record to append. The writer fills in its sequence number, location and time. A `generation` of 0, which stands
+/// for a new put, becomes the sequence number.
 pub(crate) struct PendingRecord<'a> {
     header: RecordHeader,
     body: Body<'a>,
@@ -88,6 +93,7 @@ impl<'a> PendingRecord<'a> {
         Self::from_parts(disk, header, stripe, tree, shared, rest)
     }
 
+    /// Creates a record whose payload is `shared`, which is not copied, followed by `rest`.
     fn from_parts(
         disk: &dyn Disk,
         header: RecordHeader,
@@ -142,6 +148,7 @@ pub(super) enum BatchSlot {
 pub(super) struct WrittenBatch {
     /// Short records first, then any padding, then long records.
     pub(super) headers: Vec<RecordHeader>,
+    /// The index of the first long record in `headers`.
     longs_from: usize,
 }
 
@@ -164,6 +171,7 @@ pub(super) struct Batch {
     filled: usize,
     /// Each record's header, and whether the writer applies it to the table.
     shorts: Vec<(RecordHeader, bool)>,
+    /// The same for long records, with their bytes.
     longs: Vec<(RecordHeader, bool, Long)>,
     long_bytes: usize,
 }
@@ -187,6 +195,7 @@ impl Batch {
         self.filled + self.long_bytes
     }
 
+    /// Returns whether the record can be added within the limits.
     pub(super) fn fits(&self, job: &PendingRecord<'_>, limits: &BatchLimits) -> bool {
         let short = matches!(job.body, Body::Short { .. });
         self.count() < limits.records
@@ -194,6 +203,7 @@ impl Batch {
             && (!short || self.filled + job.len() <= limits.gathered)
     }
 
+    /// Adds a record. A short one is copied now, leaving space for its header.
     pub(super) fn add(&mut self, job: PendingRecord<'_>, pool: &BufferPool, limits: &BatchLimits) -> BatchSlot {
         match job.body {
             Body::Short { stripe, tree, payload } => {
@@ -212,7 +222,8 @@ impl Batch {
         }
     }
 
-    /// Calls `fill` for each record in disk order, to complete its header and encode it into the buffer.
+    /// Calls `fill` for each record in disk order, to complete its header and encode it into the buffer. After the
+    /// short records comes a record of `padding` bytes, unless that is 0.
     pub(super) fn place(&mut self, padding: u64, mut fill: impl FnMut(&mut RecordHeader, &mut [u8])) -> WrittenBatch {
         let mut headers = Vec::with_capacity(self.count());
         let mut at = 0;
@@ -253,6 +264,7 @@ impl Batch {
     /// Returns the headers that the writer applies to the table, including padding.
     pub(super) fn headers_to_apply<'a>(&'a self, written: &'a WrittenBatch) -> impl Iterator<Item = &'a RecordHeader> {
         let (shorts, longs) = written.headers.split_at(written.longs_from);
+        // The padding comes after the last entry of `self.shorts`.
         let applied_shorts = shorts
             .iter()
             .enumerate()

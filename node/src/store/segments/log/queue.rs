@@ -1,4 +1,4 @@
-//! The queue between callers and the writer.
+//! The queue between callers and the writer of the store's log. It groups records into *batches* that share one sync.
 //!
 //! It is bounded in bytes, and callers block while it is full. Every record gets exactly one outcome, even if the queue
 //! closes or the writer panics. A refused record is never written. If no thread serves the queue, the first waiting
@@ -212,7 +212,8 @@ impl<W> Queue<W> {
         self.served.load(Ordering::Acquire)
     }
 
-    /// Queues a record, blocking while the queue is full.
+    /// Queues a record, blocking while the queue is full. Without a writer thread, the caller makes space by calling
+    /// `write` itself.
     pub(super) fn enqueue(
         &self,
         job: PendingRecord<'_>,
@@ -246,7 +247,8 @@ impl<W> Queue<W> {
         Ok(ticket)
     }
 
-    /// Waits for a record's outcome.
+    /// Waits for a record's outcome. Without a writer thread, the caller writes batches with `write` until its own is
+    /// done.
     pub(super) fn wait(&self, ticket: &Ticket, write: &impl Fn(&mut W, &mut Batch) -> BatchResult) -> AppendResult {
         while !self.is_served() {
             let mut writer = lock(&self.writer);

@@ -1,7 +1,10 @@
-//! The damaged shards whose records the table keeps for their intact blocks.
+//! The damaged shards whose records the store keeps for their intact blocks. This is part of `LogTable`, the in-memory
+//! view of the log.
 //!
-//! Such a shard counts as missing, and its record is listed as dead, so its tombstone stays. But the record's bytes
-//! count as live, so compaction copies them. A new put of the shard ends this state, and so does an ordinary tombstone.
+//! A *tombstone* is a record that deletes a shard up to some *generation*, which identifies a put. A damaged shard has
+//! a tombstone with the flag `damaged`, and counts as missing. Its record is listed as dead, so that the tombstone is
+//! kept. But the record's bytes count as live, so compaction copies them out of their *segment* (log file). A new put
+//! of the shard ends this state, and so does an ordinary tombstone.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -26,7 +29,7 @@ impl LogTable {
         self.damaged.entries.get(key).copied()
     }
 
-    /// Returns the damaged and the unreadable shards of a stripe.
+    /// Returns a stripe's damaged shards, and those that the disk cannot read.
     pub(in crate::store) fn impaired(&self, stripe: &StripeId) -> Vec<ShardEntry> {
         if self.usage().damaged == 0 {
             return Vec::new();
@@ -43,6 +46,7 @@ impl LogTable {
         self.damaged.entries.keys().copied().chain(self.unreadable())
     }
 
+    /// Returns the damaged shards whose records are in a segment.
     pub(super) fn damaged_in(&self, segment: u64) -> impl Iterator<Item = ShardKey> {
         self.damaged.entries.iter().filter(move |(_, entry)| entry.location.segment == segment).map(|(key, _)| *key)
     }
@@ -101,7 +105,8 @@ impl LogTable {
         let covered = self.damaged.entries.get_mut(&key).filter(|entry| entry.generation <= header.generation);
         match covered {
             Some(entry) if header.damaged => {
-                // Both values only increase, and the tombstones of version 0.6 contain neither.
+                // Keep the greater of the old and new values: both only increase, and the tombstones of version 0.6
+                // contain neither.
                 let complete = header.complete || entry.info.complete;
                 let touched = header.touched.max(entry.info.touched);
                 entry.set_state(&RecordHeader { complete, touched, ..*header }, self.trash_ms);

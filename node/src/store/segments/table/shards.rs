@@ -1,4 +1,4 @@
-//! The table's ordered map of shards, packed into 64 bytes each because there may be millions.
+//! The store's in-memory ordered map of shards, packed into 64 bytes each because there may be millions.
 //!
 //! Attributes that many shards share, such as their vault and scheme, are interned: a row holds only an index to them.
 
@@ -10,34 +10,42 @@ use potluck_proto::id::{ID_LEN, StripeId};
 use crate::store::segments::pages::{self, Pages};
 use crate::store::{ShardKey, VaultTag};
 
-/// The table's fields for one shard, in narrow integer types.
+/// The fields for one shard, in narrow integer types. The map takes and returns these, and stores them as `Row`s.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct PackedShard {
     pub(crate) stripe: StripeId,
     pub(crate) vault: VaultTag,
+    /// The sequence number of the put that stored it.
     pub(crate) generation: u64,
-    /// Live sets are numbered from 1, so 32 bits are enough.
+    /// The number of the newest live set that cannot trash it. Live sets are numbered from 1, so 32 bits are enough.
     pub(crate) touched: u32,
+    /// The number of the log file with its record, and the offset there.
     pub(crate) segment: u32,
     pub(crate) offset: u32,
-    /// Segment and offset of the state record; segment 0 if there is none.
+    /// Segment and offset of the newest record that has changed its flags; segment 0 if there is none.
     pub(crate) state_record: (u32, u32),
+    /// Bytes of the shard.
     pub(crate) len: u32,
+    /// Bytes of its stripe's header.
     pub(crate) header_len: u32,
     pub(crate) index: u8,
     pub(crate) scheme: (u8, u8),
+    /// Whether it is complete, in the trash or unreadable. `table.rs` defines the bits.
     pub(crate) flags: u8,
 }
 
 /// A stripe's id as big-endian words, and an index. It sorts as a [`ShardKey`] does, and compares faster.
 type Key = (u64, u64, u64, u64, usize);
 
+/// A `PackedShard` as it is stored.
 #[derive(Clone, Copy)]
 struct Row {
+    /// The stripe's id, as big-endian words.
     id: [u64; 4],
     generation: u64,
     segment: u32,
     offset: u32,
+    /// `PackedShard::state_record`.
     said: (u32, u32),
     /// The lower three bytes of its length.
     len: [u8; 3],
@@ -60,9 +68,11 @@ struct SharedAttributes {
     len: u8,
 }
 
+/// The shards, ordered by stripe and index.
 #[derive(Clone, Default)]
 pub(super) struct ShardMap {
     rows: Pages<Row>,
+    /// Each combination of attributes that has ever occurred.
     attributes: Vec<SharedAttributes>,
     /// The index of each element of `attributes`.
     indexes: BTreeMap<SharedAttributes, u32>,
@@ -146,6 +156,7 @@ impl ShardMap {
         self.attributes.iter().any(|shared| shared.vault == u64::from_le_bytes(vault.0))
     }
 
+    /// Combines a row with its interned attributes.
     fn expand(&self, &Row { id, generation, segment, offset, said, len, index, shared }: &Row) -> PackedShard {
         let SharedAttributes { vault, touched, header_len, scheme, flags, len: high } =
             self.attributes[shared as usize];
