@@ -1,8 +1,18 @@
-//! A member's life under an oracle: the real nodes and the real commands, for weeks of virtual time, from a seed.
+//! Randomized whole-system simulation: real nodes and real commands run for weeks of virtual time.
 //!
-//! A `script` says what happens. `machines` suffer it, `members` do their `acts` in `processes`, and an `audit` asks
-//! what people would ask. The `oracle` reads the disks and objects. `tests/README.md` states its five checks, and what
-//! a life leaves out.
+//! Terms used in this module and its submodules:
+//!
+//! - A *life* is one simulation run. Its seed determines everything in it, so a failure can be replayed and shrunk.
+//! - A *member* is a simulated user with one vault and several devices. A *machine* is a host that runs a node.
+//! - An *act* is something that a member does, such as a backup. A *blow* is a failure or an operator action that is
+//!   injected on a machine. A *morning* restarts stopped machines and ends temporary failures.
+//! - The *oracle* is an independent checker that reads the nodes' disks. A *fault* is a violation that it has found.
+//! - The cluster is *calm* when all machines have been up, with free space, for a minute.
+//!
+//! This file runs the main kind of life. `script` generates the events, `machines` and `acts` apply them, and `audit`
+//! compares the output of commands with the oracle. `tests/README.md` states the five checks that comments refer to by
+//! number, and what a life does not cover. `club`, `copies`, `household`, `sequences`, `stopping` and `year` are other
+//! kinds of life. They are built on `desk` and have their own checks.
 
 mod acts;
 mod audit;
@@ -50,37 +60,37 @@ pub use self::shrink::shrink;
 use crate::sim::{self, NetConfig, Network};
 use crate::turn::FixedFolder;
 
-/// The time without an event after which answers must be exact.
+/// How long after the last change to a machine verdicts must be exact.
 const CALM: Duration = Duration::from_secs(60);
 
-/// How long a script waits for commands. A person then ends them: a backup would wait for a quarter of an hour.
+/// How long a script waits for commands before it kills them, as a user would. A backup would wait for 15 minutes.
 const PATIENCE: Duration = Duration::from_secs(150);
 
-/// How often services and operators look at their nodes.
+/// How often the simulated service managers and operators check their nodes.
 const TENDING: Duration = Duration::from_secs(5);
 
-/// A member whose nightly backup has not run for so long hears no Yes.
+/// `status` must not answer Yes to a member whose nightly backup has not run for this long.
 const OVERDUE: Duration = Duration::from_secs(3 * 86_400);
 
-/// No life takes longer, in virtual time.
+/// The limit on a life's virtual time.
 const LONGEST: Duration = Duration::from_secs(365 * 86_400);
 
-/// Bytes of a life's stack. Unoptimised commands need more than a test's thread has.
+/// The stack size of a life's thread, in bytes. Unoptimised commands need more than a test thread has.
 const STACK: usize = 64 << 20;
 
 thread_local! {
     static PANICS: Cell<usize> = const { Cell::new(0) };
 }
 
-/// Words that blame absent machines.
+/// Phrases with which a message blames absent machines. None may appear while the cluster is calm.
 const BLAME: [&str; 7] =
     ["are down", "is down", "are away", "to come back", "too few nodes answer", "Bring machines back", "do not answer"];
 
-/// Why a process runs.
+/// Why a simulated process was started, which decides how its result is checked.
 enum Purpose {
     Deed(Deed),
     Ask(Asker),
-    /// Its caller waits for it.
+    /// The caller waits for the process and checks the result itself.
     Awaited,
 }
 
@@ -90,6 +100,7 @@ impl Purpose {
     }
 }
 
+/// The state of one run of a script.
 struct Life {
     /// The folder of the members' local files.
     files: PathBuf,
@@ -99,11 +110,11 @@ struct Life {
     /// The results of processes that ended during this step.
     exits: BTreeMap<Id, Exit>,
     oracle: Oracle,
-    /// The last change to a machine.
+    /// When a machine last changed state.
     stirred: Instant,
 }
 
-/// Lives a script. The same script gives the same report.
+/// Runs a script. The same script always produces the same report.
 ///
 /// # Errors
 ///
@@ -114,7 +125,8 @@ pub fn live(script: &Script) -> std::io::Result<Report> {
     Ok(lived.unwrap_or_else(|| Report { faults: vec![panic], ..Report::default() }))
 }
 
-/// Runs a life of some `kind`, and gives it a folder for its files. `None` if any of its tasks has panicked.
+/// Runs `live` on its own thread, with a new network and a folder named after `kind` and `seed`. Returns `None` if any
+/// task has panicked.
 fn simulate<T: Send, F: Future<Output = T>>(
     kind: &str,
     seed: u64,
@@ -130,7 +142,7 @@ fn simulate<T: Send, F: Future<Output = T>>(
     Ok(lived.ok().flatten())
 }
 
-/// The runtime swallows the panics of tasks that nobody joins.
+/// Installs a hook that counts panics, because the runtime swallows those of tasks that are never joined.
 fn count_panics() {
     static HOOKED: Once = Once::new();
     HOOKED.call_once(|| {
@@ -161,6 +173,7 @@ impl Life {
         Report { faults: oracle.faults, tally: oracle.tally, trace: network.trace() }
     }
 
+    /// Runs the script's steps, and then the final audit.
     async fn follow(&mut self, script: &Script) -> anyhow::Result<()> {
         let rng = |number| LifeSeed::whole(script.seed).rng(number);
         for step in &script.steps {
@@ -177,6 +190,7 @@ impl Life {
         self.end(&mut rng(1000)).await
     }
 
+    /// Applies one event, or skips it if it makes no sense in the current state.
     async fn happen(&mut self, event: Event, rng: &mut StdRng) -> anyhow::Result<()> {
         match event {
             Event::Join(newcomer) if self.machines.can_invite() => {
@@ -222,6 +236,7 @@ impl Life {
         }
     }
 
+    /// Injects `blow` on the machines that `whom` selects.
     async fn strike(&mut self, whom: Whom, blow: Blow, rng: &mut StdRng) -> anyhow::Result<()> {
         self.oracle.look(&self.machines);
         let (mut victims, count) = match whom {
@@ -254,12 +269,13 @@ impl Life {
         Ok(())
     }
 
+    /// Records that a machine has changed state, which restarts the wait for calm.
     fn stir(&mut self) {
         self.stirred = Instant::now();
         self.oracle.look(&self.machines);
     }
 
-    /// Whether all machines have been up, with room, for a minute.
+    /// Returns whether all machines have been up, with free space, for a minute.
     fn is_calm(&self) -> bool {
         self.was_calm_at(Instant::now())
     }
@@ -289,6 +305,7 @@ impl Life {
         Ok(())
     }
 
+    /// Checks the result of a process that has exited.
     fn ended(&mut self, began: Instant, purpose: Purpose, exit: &Exit) {
         self.oracle.look(&self.machines);
 
@@ -315,7 +332,7 @@ impl Life {
             }
             Purpose::Awaited => {}
         }
-        // Check 5. A command that began before the calm may rightly have warned then.
+        // Check 5. A command that started before the cluster became calm may have had a reason to warn.
         if self.was_calm_at(began) && BLAME.iter().any(|words| said.contains(words)) {
             self.oracle.fault("absent machines are blamed", said);
         }
@@ -353,7 +370,7 @@ impl Life {
         self.exits.remove(&process).context("a process has no result")
     }
 
-    /// Runs a command to its end.
+    /// Runs a command to completion.
     async fn run(&mut self, device: &Device, words: &[&str]) -> anyhow::Result<Exit> {
         let process = self.processes.command(&self.machines.cluster, device, words, Purpose::Awaited);
         self.until_ended(process).await

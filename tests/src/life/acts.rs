@@ -1,4 +1,7 @@
-//! What members do, and what each result obliges the vault to.
+//! Runs a member's acts (backup, put, rename, prune and so on), and records each result in the oracle's model.
+//!
+//! An `Act` is the script's instruction, and a `Deed` is an act whose process is running. Data whose write has been
+//! acknowledged is *owed*: the vault must be able to return it.
 
 use std::fs;
 use std::path::Path;
@@ -24,23 +27,23 @@ use super::processes::{field, objects};
 use super::script::{Act, Role};
 use super::{Life, Purpose};
 
-/// Most files in a folder that is backed up.
+/// The maximum number of files in a folder that is backed up.
 const FOLDER_FILES: usize = 4;
 
-/// An act that has begun.
+/// An act whose process is running.
 pub(super) struct Deed {
     pub(super) member: usize,
     pub(super) role: Role,
-    /// When it began, also by the time of day.
+    /// The start time, as an instant and as wall-clock milliseconds.
     began: (Instant, u64),
-    /// The machines on the ring at that time.
+    /// The number of machines on the ring at the start.
     ring: usize,
     pub(super) what: What,
 }
 
-/// What the oracle must know when an act ends. Files are named by their place in the member's list.
+/// The details that the oracle needs when an act ends. `file` is an index into the member's list of files.
 pub(super) enum What {
-    /// The attempt with this number.
+    /// Holds an index into the vault's `attempts`.
     Backup(usize),
     Put {
         name: String,
@@ -63,7 +66,7 @@ pub(super) enum What {
     },
     Flush,
     Revoke(Role),
-    /// It changes nothing that is owed.
+    /// An act that does not affect what the vault owes.
     Other,
 }
 
@@ -80,7 +83,7 @@ fn exit_of(who: &str, result: anyhow::Result<serde_json::Value>) -> Exit {
     }
 }
 
-/// At some steps, deletes or spoils the catalog of the owner and its nightly device, or puts an earlier one back.
+/// Depending on `step`, deletes, corrupts, saves or rolls back the catalog of the owner and its nightly device.
 fn harm_catalog(home: &Path, step: usize) -> std::io::Result<()> {
     let folder = home.join("default/catalog");
     let image = home.join("default/catalog-image");
@@ -99,7 +102,7 @@ fn harm_catalog(home: &Path, step: usize) -> std::io::Result<()> {
     }
 }
 
-/// Stores a file as a gateway does for a client that takes its time.
+/// Stores a file as a gateway does for a slow client, with a pause between the upload and the commit.
 async fn upload(environment: Environment, home: Home, name: String, bytes: Vec<u8>) -> anyhow::Result<()> {
     let objects = ObjectStore::new(Session::open(&environment, home.vault("default")?, None).await?);
     let stored = async {
@@ -115,7 +118,8 @@ async fn upload(environment: Environment, home: Home, name: String, bytes: Vec<u
 }
 
 impl Life {
-    /// Begins an act, unless its device is missing or busy. Returns its process.
+    /// Starts an act and returns its process. Returns `None` if the act needs no process, or if its device is missing
+    /// or busy.
     pub(super) async fn act(&mut self, member: usize, act: Act, rng: &mut StdRng) -> anyhow::Result<Option<Id>> {
         let role = match act {
             Act::Backup(role, _) => role,
@@ -152,13 +156,13 @@ impl Life {
             let work = async { exit_of("the gateway", work.await.map(|()| json!({}))) };
             return Ok(Some(self.processes.spawn_with(&device.host, sockets, work, Purpose::Deed(deed))));
         }
-        // The night's profile lies in the owner's folder, and names the nightly device's.
+        // The nightly profile is in the owner's folder, and refers to the nightly device's folder.
         let device = if role == Role::Nightly { &self.members[member].devices[&Role::Owner] } else { &device };
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
         Ok(Some(self.processes.command(&self.machines.cluster, device, &words, Purpose::Deed(deed))))
     }
 
-    /// Does an act's local part. Returns its command, if it has one.
+    /// Performs the local part of an act. Returns the command line to run, if there is one.
     async fn prepare(
         &mut self,
         member: usize,
@@ -241,12 +245,12 @@ impl Life {
         }
     }
 
-    /// Whether this is the refusal of a scheme with more shards than the ring has machines, and the ring is that small.
+    /// Returns whether `error` rejects a scheme as too wide for the ring, and the ring really is that small.
     fn is_truly_too_small(&self, error: &anyhow::Error) -> bool {
         matches!(error.downcast_ref(), Some(SessionError::TooSmall(refusal)) if refusal.scheme.n() > self.ring())
     }
 
-    /// The number of machines on the ring. Votes take one off after days of absence.
+    /// Returns the number of machines on the ring. The other nodes vote a machine off after days of absence.
     fn ring(&self) -> usize {
         let members = self.machines.those(|_, machine| matches!(machine.fate, Fate::Member | Fate::Dead));
         members.into_iter().filter(|number| !self.machines.is_lost(*number)).count()
@@ -278,7 +282,7 @@ impl Life {
         Ok((What::Backup(attempts.len() - 1), words))
     }
 
-    /// Edits or flushes the laptop's volume, and mounts it first if need be.
+    /// Edits or flushes the laptop's volume, mounting it first if necessary.
     fn use_mount(&mut self, deed: Deed, name: String) -> Id {
         let member = &mut self.members[deed.member];
         let device = member.devices[&Role::Laptop].clone();
@@ -311,7 +315,7 @@ impl Life {
         self.processes.spawn("laptop", work, Purpose::Deed(deed))
     }
 
-    /// Enters an act's result into the model.
+    /// Records the result of an act in the model.
     pub(super) fn conclude(&mut self, deed: Deed, exit: &Exit) {
         let member = &mut self.members[deed.member];
         let vault = &mut self.oracle.vaults[deed.member];
@@ -355,15 +359,15 @@ impl Life {
         self.oracle.weigh(deed.member);
     }
 
-    /// Check 2: what a command says of its new data is true, and that data follows the vault's scheme.
+    /// Check 2: the redundancy that a command reports for its new data is real, and the data uses the vault's scheme.
     fn acknowledged(&mut self, deed: &Deed, item: Item, exit: &Exit) {
         let (chosen, recorded) = self.members[deed.member].scheme;
-        // A loss beyond the promise may have taken the record.
+        // A loss beyond the guaranteed redundancy may have destroyed the record of the chosen scheme.
         let is_kept = !self.oracle.vaults[deed.member].is_scarred;
         let chosen = chosen.filter(|_| is_kept && recorded.is_some_and(|at| at < deed.began.0));
         // A device keeps its former scheme while the ring is too small for the chosen one.
         let chosen = chosen.filter(|chosen| chosen.n() <= self.ring().min(deed.ring));
-        // A night's later recode or prune writes the stripes anew. The backup has said nothing of those.
+        // A recode or prune later in the nightly run rewrites the stripes. The backup's report does not cover those.
         let is_rewritten = !field(exit, "moved_chunks").is_null() || !field(exit, "weak").is_null();
         let said = field(exit, "losses_survived").as_i64().filter(|_| !is_rewritten).unwrap_or(0);
         for (scheme, spare) in self.oracle.written(deed.member, &item, deed.began) {
@@ -379,7 +383,7 @@ impl Life {
         self.oracle.vaults[deed.member].acknowledge(item);
     }
 
-    /// Check 2: a rule forgets only snapshots that have enough newer ones.
+    /// Check 2: `--keep-last` forgets only snapshots that have at least `keep` newer ones.
     fn forgotten(&mut self, member: usize, keep: usize, exit: &Exit) {
         let vault = &mut self.oracle.vaults[member];
         let rows = objects(exit);
@@ -403,7 +407,7 @@ impl Life {
         wrong.into_iter().for_each(|text| self.oracle.fault("the wrong snapshot is forgotten", text));
     }
 
-    /// The mount has appended `bytes` to the version whose size is `former`.
+    /// Records that the mount has appended `bytes` to the file version whose size is `former`.
     fn staged(&mut self, member: usize, former: u64, bytes: &[u8]) {
         let files = &mut self.members[member].files;
         let vault = &mut self.oracle.vaults[member];
@@ -419,7 +423,7 @@ impl Life {
         files[at].staged = Some(size);
     }
 
-    /// The vault has all that the mount has staged, apart from changes to files that were removed.
+    /// Records the mount's staged changes as acknowledged, except for changes to files that were removed.
     pub(super) fn uploaded(&mut self, member: usize) {
         for file in self.members[member].files.iter_mut().filter(|file| !file.is_removed) {
             if let Some(size) = file.staged.take() {

@@ -1,4 +1,7 @@
-//! Asks what a member would ask, and holds the results against the model: after a calm minute, and at a life's end.
+//! Runs the commands with which a member inspects a vault, and compares their output with the oracle's model.
+//!
+//! `calm` does so after a minute without changes to machines, and `end` is the final audit of a life. An *answer* is a
+//! verdict from `potluck status` or a node's web UI. It is *exact* if it reports all the redundancy that exists.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -23,7 +26,7 @@ use super::{CALM, Life, Purpose};
 const HEALING: Duration = Duration::from_secs(20 * 60);
 
 impl Life {
-    /// Somebody runs `potluck status`, and somebody looks at a node's page.
+    /// Starts `potluck status` for a random member, and requests the verdict in a random node's web UI.
     pub(super) fn ask(&mut self, rng: &mut StdRng) -> Vec<(Asker, Id)> {
         let mut asked = Vec::new();
         if let Some(&member) = Vec::from_iter(0..self.members.len()).choose(rng) {
@@ -45,7 +48,7 @@ impl Life {
         asked
     }
 
-    /// Waits for a calm minute, and then asks. Returns the answers that are not exact.
+    /// Waits for a minute without changes, and then requests verdicts. Returns a description of each inexact one.
     async fn sample(&mut self, rng: &mut StdRng, is_tallied: bool) -> anyhow::Result<Vec<String>> {
         self.until_calm().await?;
         self.oracle.look(&self.machines);
@@ -54,11 +57,11 @@ impl Life {
         for (asker, process) in self.ask(rng) {
             let exit = self.until_ended(process).await?;
             let Some(answer) = Answer::of(&exit) else { continue };
-            // A vault that has lost its newest state can only say so.
+            // A vault that has lost its newest state can only report that loss.
             if matches!(asker, Asker::Member(member) if self.oracle.vaults[member].is_scarred) {
                 continue;
             }
-            // Nobody can be asked from outside while every open machine is off.
+            // A device cannot reach the cluster while every publicly reachable machine is off.
             if matches!(asker, Asker::Member(_)) && answer.is_unknown() && !self.machines.has_entrance() {
                 self.oracle.tally.shut_out += u64::from(is_tallied);
                 continue;
@@ -72,6 +75,7 @@ impl Life {
         Ok(inexact)
     }
 
+    /// Checks the verdicts and every member's listings after a minute without changes.
     pub(super) async fn calm(&mut self, rng: &mut StdRng) -> anyhow::Result<()> {
         self.sample(rng, true).await?;
         for member in 0..self.members.len() {
@@ -84,7 +88,8 @@ impl Life {
         Ok(())
     }
 
-    /// A command had to work, unless the vault has lost more than it was promised to survive.
+    /// Returns whether a command succeeded. A failure is a fault if the cluster is calm and the vault has not lost more
+    /// than it was guaranteed to survive.
     fn must_work(&mut self, member: usize, what: &str, exit: &Exit) -> bool {
         if exit.code != 0 && self.is_calm() && !self.oracle.vaults[member].is_scarred {
             let text = format!("{what} ends with {} while all machines are up: {}", exit.code, exit.err);
@@ -93,7 +98,8 @@ impl Life {
         exit.code == 0
     }
 
-    /// Checks 1 and 2: a list without a warning has all that is owed, in order, and nothing that was removed.
+    /// Checks 1 and 2: a listing without a warning contains everything that is owed, in order, and nothing that was
+    /// removed.
     async fn list(&mut self, member: usize, device: &Device) -> anyhow::Result<()> {
         let snapshots = self.run(device, &["snapshots"]).await?;
         let files = self.run(device, &["ls", "-R"]).await?;
@@ -132,7 +138,8 @@ impl Life {
         Ok(())
     }
 
-    /// Checks 1, 4 and 5: all machines come back. Then everything heals, works, and returns from the sheet alone.
+    /// Checks 1, 4 and 5: once all machines are back, data is repaired, commands work, and the recovery sheet alone
+    /// restores everything.
     pub(super) async fn end(&mut self, rng: &mut StdRng) -> anyhow::Result<()> {
         for _ in 0..3 {
             self.until_idle().await?;
@@ -157,6 +164,7 @@ impl Life {
         Ok(())
     }
 
+    /// Waits until the verdicts are exact and all stripes are repaired. Reports faults if that exceeds `HEALING`.
     async fn heal(&mut self, rng: &mut StdRng) -> anyhow::Result<()> {
         let deadline = Instant::now() + HEALING;
         let mut is_first = true;
@@ -174,7 +182,7 @@ impl Life {
         }
     }
 
-    /// Check 5: a revocation that has stopped halfway blocks all writing, and repeating it ends that.
+    /// Check 5: an interrupted revocation blocks all writes, and repeating the command unblocks them.
     async fn finish_revoking(&mut self, member: usize) -> anyhow::Result<()> {
         let owner = self.members[member].devices[&Role::Owner].clone();
         let sheet = text(&self.members[member].sheet);
@@ -186,7 +194,7 @@ impl Life {
         Ok(())
     }
 
-    /// Check 5: an owner who does what the messages say can prune and back up again.
+    /// Check 5: after data loss, an owner who follows the advice in the messages can prune and back up again.
     async fn accept_loss(&mut self, member: usize) -> anyhow::Result<()> {
         let owner = self.members[member].devices[&Role::Owner].clone();
         let vault = &mut self.oracle.vaults[member];
@@ -198,10 +206,10 @@ impl Life {
         let mut said = String::new();
         for _ in 0..4 {
             let exit = self.run(&owner, &["prune", "--accept-loss", &accepted]).await?;
-            // A prune that has swept still ends with 5 while a file that it keeps lacks chunks.
+            // A prune that has completed still exits with 5 while a file that it keeps lacks chunks.
             if exit.code == 0 || field(&exit, "done") == true {
                 self.run(&owner, &["vault", "accept-rollback", "--yes"]).await?;
-                // Nobody knows of rot before a read.
+                // Corruption is detected only when the data is read.
                 self.run(&owner, &["check", "--read-data"]).await?;
                 self.until(Instant::now() + CALM).await?;
                 self.members[member].has_accepted = true;
@@ -215,7 +223,7 @@ impl Life {
         Ok(())
     }
 
-    /// A member's commands all work again.
+    /// Checks that a member's usual commands all work again.
     async fn work(&mut self, member: usize, rng: &mut StdRng) -> anyhow::Result<()> {
         self.oracle.step += 1;
         if self.members[member].revoked.contains(&Role::Laptop) {
@@ -231,11 +239,11 @@ impl Life {
             let is_stored = exit.code == 0 || field(&exit, "complete") == true;
             match act {
                 Act::Flush if it.revoked.contains(&Role::Laptop) => {}
-                // One file never holds back the others.
+                // A removed file that cannot be uploaded must not block the other files.
                 Act::Flush if it.files.iter().any(|file| file.is_removed && file.staged.is_some()) => {
                     self.uploaded(member)
                 }
-                // Lost replicas may have had commits, although all data has survived.
+                // The lost head replicas may have held commits, even though all data has survived.
                 Act::Prune if exit.err.contains("too many nodes were lost at once") && self.oracle.has_lost_disks() => {
                     let owner = it.devices[&Role::Owner].clone();
                     let exit = self.run(&owner, &["prune", "--accept-loss"]).await?;
@@ -244,7 +252,7 @@ impl Life {
                 Act::Put | Act::Backup(..) if it.has_accepted && !is_stored && self.is_calm() => {
                     self.oracle.fault("a vault stays unusable after a loss", format!("{act:?}: {}", exit.err));
                 }
-                // What is backed up after a loss is owed again.
+                // Data that is backed up after an accepted loss is owed again.
                 Act::Backup(..) if it.has_accepted && is_stored && self.is_calm() => {
                     let id = field(&exit, "snapshot").as_str().unwrap_or_default().into();
                     self.oracle.vaults[member].set(&Item::Snapshot(id), State::Owed);
@@ -255,7 +263,7 @@ impl Life {
         Ok(())
     }
 
-    /// Checks 1 and 2: everything that is owed comes back whole, and `latest` is the night's newest snapshot.
+    /// Checks 1 and 2: everything that is owed is restored intact, and `latest` selects the newest snapshot.
     async fn read_back(&mut self, member: usize, device: &Device) -> anyhow::Result<()> {
         self.list(member, device).await?;
         let vault = &self.oracle.vaults[member];
@@ -294,7 +302,7 @@ impl Life {
         Ok(())
     }
 
-    /// The sizes of a folder's files, by name. Each must have the one content of that size.
+    /// Returns the sizes of a folder's files, by name. Each file must match the model's unique content of that size.
     fn sizes(&mut self, member: usize, folder: &Path) -> anyhow::Result<BTreeMap<String, u64>> {
         let mut sizes = BTreeMap::new();
         for file in fs::read_dir(folder).into_iter().flatten() {

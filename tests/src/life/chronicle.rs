@@ -1,4 +1,6 @@
-//! What the lives on a desk share, so that each can be repeated and shrunk: numbered events, and their record.
+//! The input (`LifeSeed`) and the log (`Chronicle`) of the `club`, `household` and `sequences` simulations.
+//!
+//! Events are numbered, so that a failing run (a *life*) can be replayed with only some of them.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +10,7 @@ use rand::rngs::StdRng;
 
 use crate::sim::seed_of;
 
-/// All that decides a life.
+/// Everything that determines a life.
 #[derive(Debug, Clone)]
 pub struct LifeSeed {
     /// Seeds the network, the keys and the events.
@@ -18,7 +20,7 @@ pub struct LifeSeed {
 }
 
 impl LifeSeed {
-    /// The life with all its events.
+    /// Returns the life of `seed` with all its events.
     #[must_use]
     pub fn whole(seed: u64) -> Self {
         Self { seed, steps: None }
@@ -28,16 +30,16 @@ impl LifeSeed {
         self.steps.as_ref().is_none_or(|steps| steps.contains(&step))
     }
 
-    /// Each step draws for itself, so that leaving one out does not change the others.
+    /// Returns a separate generator for each step, so that omitting one step does not change the others.
     pub(super) fn rng(&self, step: usize) -> StdRng {
         StdRng::from_seed(seed_of(self.seed, 4_000_000 + step as u64))
     }
 }
 
-/// What has happened in a life.
+/// The events and faults of one life.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Chronicle {
-    /// By their numbers.
+    /// A description of each event, by step number.
     pub events: BTreeMap<usize, String>,
     /// Each kind of fault, with its count and the first example.
     pub faults: BTreeMap<&'static str, (u32, String)>,

@@ -1,18 +1,23 @@
-//! A cluster's life: from one member to eight and back to three, with locked members whose shares are half full.
+//! Simulates membership changes: a cluster (*club* in the code) grows from one member to eight and shrinks to three.
 //!
-//! `changes` has what the members decide, `accidents` what befalls their machines, and `members` what each does at
-//! night and about its problems. Vaults run the real commands, and nodes get the calls that their commands send. The
-//! oracle has these rules:
+//! Each member (a `Friend`) has one machine that runs a node, and a locked vault that fills half of the member's share.
+//! A member's *room* is the number of file bytes that the share can hold. A *remedy* is the action that `status`
+//! proposes for a problem. `changes` contains the members' decisions, `accidents` the failures of their machines,
+//! `members` their backups and remedies, and `forecast` the check of previews. Vaults run the real commands, and nodes
+//! receive the admin requests that their commands would send. These rules are checked:
 //!
-//! 1. A join stops nobody's backups, and leaves everybody a third of their room.
-//! 2. A holiday changes neither the scheme nor the others' room. After months away, a machine brings the scheme back.
-//! 3. An exit stops a backup only if its preview or a notice has said so.
-//! 4. After any change, all backups go on within a day if the members do what their problems say. A member whose
-//!    machine stays off for months is told that the share runs out.
-//! 5. A preview names the right scheme, and the room of each member who has served well within a twentieth.
-//! 6. A filled disk counts as smaller after hours, and its owner is told. It counts again once it is freed.
-//! 7. The words retire a dead machine and bring its successor. A stolen one is shown to those who can evict it.
-//! 8. Nothing is lost.
+//! 1. A join stops no backups, and leaves every member at least a third of their room.
+//! 2. A holiday changes neither the scheme nor the others' room. When a machine returns after months, so does the
+//!    scheme.
+//! 3. A departure stops a backup only if its preview or a notification has warned of that.
+//! 4. After any change, all backups resume within a day if the members apply the remedies. A member whose machine stays
+//!    off for months is notified that the share is running out.
+//! 5. A preview predicts the scheme, and the room of each member with a reliable machine to within 5 %.
+//! 6. A disk that other files fill counts as smaller after some hours, and its owner is notified. Once freed, it counts
+//!    in full again.
+//! 7. The recovery phrase can retire a dead machine and admit its replacement. A stolen machine is reported to those
+//!    who can evict it.
+//! 8. No data is lost.
 
 mod accidents;
 mod changes;
@@ -32,27 +37,27 @@ use super::{Chronicle, LifeSeed};
 
 const MB: u64 = 1_000_000;
 
-/// The ring weighs each disk as if it were so many times as large.
+/// The ring weights each disk as if it were this many times larger.
 const SCALE: u64 = 20_000;
 
-/// Longer than vetting, than the vaults' delay, and than an absence that counts as a loss.
+/// In days. This exceeds the vetting period, the deletion grace period, and the absence after which a node is lost.
 const MONTH: u32 = 31;
 
-/// No life takes more days.
+/// The limit on a run's length, in days.
 const DAYS: u32 = 3000;
 
-/// What a cluster's life has shown.
+/// The results of a run.
 #[derive(Debug, Default)]
 pub struct ClubReport {
-    /// Each change, with the scheme after it.
+    /// Each change, with the resulting scheme, and the faults.
     pub chronicle: Chronicle,
     /// The remedies that were carried out.
     pub remedies: BTreeSet<String>,
-    /// How many members' rooms were compared with a forecast.
+    /// How often a member's room was compared with a preview.
     pub rooms_compared: u32,
     /// How many files were compared after a restore.
     pub files_compared: u32,
-    /// The bytes that the founder has uploaded again while the cluster grew, for each byte of its files.
+    /// The bytes that the founder uploaded again while the cluster grew, per byte of its files.
     pub founder_recodes: f64,
 }
 
@@ -60,9 +65,9 @@ struct ClubLife {
     desk: Desk,
     /// The founder comes first, until it leaves.
     friends: Vec<Friend>,
-    /// All disks are equal, the founder adds hardly anything, and no machine dies while the cluster grows.
+    /// If set, all disks are equal, the founder adds hardly any data, and no accident happens while the cluster grows.
     is_plain: bool,
-    /// What a person has last chosen.
+    /// The scheme that a member has last chosen explicitly.
     chosen: Option<Scheme>,
     seed: LifeSeed,
     step: usize,
@@ -70,7 +75,7 @@ struct ClubLife {
     report: ClubReport,
 }
 
-/// Lives a cluster that grows to `most` members. That of each tenth seed has equal disks.
+/// Simulates a cluster that grows to `most` members and shrinks again. With every tenth seed, all disks are equal.
 pub fn live(seed: &LifeSeed, most: usize) -> anyhow::Result<ClubReport> {
     desk::simulate("club", seed.seed, DAYS, async |network, top| {
         potluck_proto::placement::ring::MODEL_SCALE.set(SCALE);
@@ -133,6 +138,7 @@ impl ClubLife {
         Ok(())
     }
 
+    /// Advances to the next step, and returns whether the seed includes it.
     fn takes_next_step(&mut self) -> bool {
         self.step += 1;
         self.rng = self.seed.rng(self.step);
@@ -154,7 +160,7 @@ impl ClubLife {
         }
     }
 
-    /// Disks differ sixfold.
+    /// Picks a disk size. Sizes differ by up to a factor of six.
     fn draw_disk(&mut self) -> u64 {
         if self.is_plain { 16 * MB } else { [6, 12, 16, 16, 20, 24, 36][self.rng.random_range(0..7)] * MB }
     }
@@ -178,7 +184,7 @@ impl ClubLife {
 
     async fn pass_days(&mut self, days: u32) {
         self.desk.sleep(DAY * days).await;
-        // The slowest loops of a node take a minute.
+        // A node's slowest background loops run once a minute.
         tokio::time::sleep(Duration::from_secs(if days > 1 { 65 } else { 0 })).await;
         self.settle().await;
     }

@@ -1,7 +1,8 @@
-//! Seeded weeks of a vault and its copy: backups, prunes, updates that are cut short, and a disk in a drawer.
+//! Simulates weeks of a vault and its copy on an external disk, with backups, prunes, interrupted updates of the copy,
+//! and days on which the disk is unplugged.
 //!
-//! The oracle has two rules. The copy alone restores the files of its last complete update. And it still has each state
-//! that it had within the vault's delay.
+//! It checks two rules. The copy alone restores the files of its last complete update. The copy also retains every
+//! state that it had within the vault's deletion grace period.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,16 +23,16 @@ const DELAY_DAYS: u32 = 8;
 
 type Files = BTreeMap<String, Vec<u8>>;
 
-/// What the weeks have seen.
+/// Coverage counters of a run.
 #[derive(Debug, Default)]
 pub struct Seen {
     /// Updates that ended without a new state.
     pub cut_short: u32,
-    /// Blocks that have left the copy.
+    /// Stripes that were deleted from the copy.
     pub deleted: u64,
 }
 
-/// Lives so many days.
+/// Simulates `days` days. A violated rule is returned as an error.
 pub fn live(seed: u64, days: u32) -> anyhow::Result<Seen> {
     desk::simulate("copies", seed, days, |network, top| weeks(network, top, seed, days))
 }
@@ -41,7 +42,7 @@ fn files_in(folder: &Path) -> std::io::Result<Files> {
     fs::read_dir(folder)?.map(|entry| file(entry?)).collect()
 }
 
-/// The latest backup that the copy alone gives.
+/// Restores from the copy alone, with the additional arguments `more`, and returns the files.
 async fn restored(desk: &mut Desk, more: &[&str]) -> anyhow::Result<Files> {
     let [copy, sheet, target] = ["copy", "sheet", "restored"].map(|name| text(&desk.top.join(name)));
     desk.run(&[&["restore", "--flat", "--from", &copy, "--words", &sheet, "--target", &target], more].concat()).await?;
@@ -54,7 +55,7 @@ async fn weeks(network: Network, top: PathBuf, seed: u64, days: u32) -> anyhow::
     let mut rng = StdRng::seed_from_u64(seed);
     let [home, copy, drawer] = ["home", "copy", "drawer"].map(|name| desk.top.join(name));
     fs::create_dir(&home)?;
-    // Each state of the copy: its day, a time at which it was the last, and its files.
+    // `states` has an entry for each state of the copy: its day, a time at which it was the newest, and its files.
     let mut seen = Seen::default();
     let mut states = Vec::<(u32, u64, Files)>::new();
     for day in 0..days {

@@ -1,4 +1,7 @@
-//! A locked machine with an agent, in a simulated cluster. It runs the agent's own commands when they are due.
+//! The fixture for simulations that follow a user's computer: a simulated cluster, a locked vault and its agent.
+//!
+//! The *desk* holds the one computer on which commands currently run. A simulation with several computers swaps them
+//! on and off the desk. No agent loop runs: `Desk::wake` calls the agent's real commands when they are due.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,16 +25,17 @@ use crate::sim::Network;
 
 pub(super) const DAY: Duration = Duration::from_secs(86_400);
 
-/// The webhook is no address, so each notice stays in the outbox.
+/// The agent's settings. The webhook is not a valid address, so every notification stays in the outbox.
 const SETTINGS: &str = "thin = true\n[notify]\nwebhook = 'nowhere'";
 
-/// A computer of the same member that is not on the desk now.
+/// A computer that can be swapped onto the desk.
 #[derive(Clone)]
 pub(super) struct Computer {
     pub(super) device: Device,
     vault: VaultFolder,
 }
 
+/// A simulated cluster, and the computer on which commands currently run.
 pub(super) struct Desk {
     pub(super) cluster: SimCluster,
     pub(super) processes: Processes<()>,
@@ -41,7 +45,7 @@ pub(super) struct Desk {
     pub(super) top: PathBuf,
 }
 
-/// Runs a life of so many days, and gives it the folder for its files.
+/// Runs a simulation of about `days` days, and passes it a folder for its files.
 pub(super) fn simulate<T: Send, F: Future<Output = anyhow::Result<T>>>(
     kind: &str,
     seed: u64,
@@ -51,21 +55,22 @@ pub(super) fn simulate<T: Send, F: Future<Output = anyhow::Result<T>>>(
     super::simulate(kind, seed, DAY * (days + days / 30 + 1), live)?.context("the life has panicked")?
 }
 
-/// Writes a file with a time in `seconds` since 1970. The real time would differ from run to run.
+/// Writes a file with a modification time of `seconds` since 1970. The real time would differ from run to run.
 pub(super) fn write_dated(path: &Path, bytes: &[u8], seconds: u64) -> std::io::Result<()> {
     path.parent().map(fs::create_dir_all).transpose()?;
     fs::write(path, bytes)?;
     set_date(path, seconds)
 }
 
-/// It does not open the file, as closing it would release a database's locks.
+/// Sets a file's times without opening it, because closing it would release a database's locks.
 pub(super) fn set_date(path: &Path, seconds: u64) -> std::io::Result<()> {
     let time = Timespec { tv_sec: seconds.cast_signed(), tv_nsec: 0 };
     let times = Timestamps { last_access: time, last_modification: time };
     Ok(rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
 }
 
-/// Backups record this path, so it is the same in each run. It leads into `TMPDIR`, where a sync may cost less.
+/// Creates a computer's Potluck folder, and returns a symbolic link to it. Backups record the path, so it must be the
+/// same in every run. The link points into `TMPDIR`, where a sync may be cheaper.
 fn folder_for_keys(cluster: &SimCluster, top: &Path, host: &str) -> anyhow::Result<PathBuf> {
     let link = top.join(format!("keys-{host}"));
     std::os::unix::fs::symlink(cluster.new_folder()?, &link)?;
@@ -73,7 +78,7 @@ fn folder_for_keys(cluster: &SimCluster, top: &Path, host: &str) -> anyhow::Resu
 }
 
 impl Desk {
-    /// Founds a cluster of so many machines, and a vault whose nodes wait for `delay` before they delete.
+    /// Creates a cluster of `machines` nodes, and a vault whose deletion grace period is `delay`.
     pub(super) async fn set_up(
         network: Network,
         top: PathBuf,
@@ -108,35 +113,35 @@ impl Desk {
         fs::write(self.vault.path().join("agent.toml"), SETTINGS)
     }
 
-    /// Begins to recover the computer called `lost`. The agent's next run fetches the files.
+    /// Starts recovering the computer named `lost`. The agent's next run fetches the files.
     pub(super) async fn recover(&mut self, lost: &str, target: &Path, flags: &[&str]) -> anyhow::Result<()> {
         let recover = ["recover", "--yes", "--no-service", "--sheet", &self.sheet(), "--target", &text(target)];
         let exit = self.attempt(&[&recover[..], &["--computer", lost], flags].concat()).await?;
-        // The command ends where it would watch the agent, whose part the desk plays.
+        // The command exits where it would start to watch the agent, because the desk runs no agent process.
         ensure!(exit.err.contains("the agent has stopped"), "{exit:?}");
         Ok(())
     }
 
-    /// The computer on the desk.
+    /// Returns the computer on the desk.
     pub(super) fn computer(&self) -> Computer {
         Computer { device: self.device.clone(), vault: self.vault.clone() }
     }
 
-    /// The file with the recovery sheet.
+    /// Returns the path of the recovery sheet.
     pub(super) fn sheet(&self) -> String {
         text(&self.top.join("sheet"))
     }
 
-    /// A computer on which nothing is set up yet.
+    /// Creates a computer on which nothing is set up yet.
     pub(super) fn buy(&mut self, host: &str) -> anyhow::Result<Computer> {
         let home = folder_for_keys(&self.cluster, &self.top, host)?;
-        // This marks a container. A set-up starts no agent there, which would be a real process.
+        // This file marks a container. There the setup does not start an agent, which would be a real process.
         fs::write(home.join(".node.kept"), "")?;
         let vault = Home::at(home.clone()).vault("default")?;
         Ok(Computer { device: Device { host: host.into(), ip: self.cluster.new_ip(), home }, vault })
     }
 
-    /// Lets the `other` computer and the one on the desk change places.
+    /// Exchanges the computer on the desk with `other`.
     pub(super) fn swap(&mut self, other: &mut Computer) {
         std::mem::swap(&mut self.device, &mut other.device);
         std::mem::swap(&mut self.vault, &mut other.vault);
@@ -148,6 +153,7 @@ impl Desk {
         Ok(self.processes.ended().await.context("no process")?.3)
     }
 
+    /// Runs a command that must succeed.
     pub(super) async fn run(&mut self, words: &[&str]) -> anyhow::Result<Exit> {
         let exit = self.attempt(words).await?;
         ensure!(exit.code == 0, "{words:?}: {exit:?}");
@@ -167,7 +173,7 @@ impl Desk {
         result
     }
 
-    /// Does what the agent's loop does. Returns the new notices.
+    /// Runs one iteration of the agent's loop. Returns the new notifications.
     pub(super) async fn wake(&mut self) -> anyhow::Result<Vec<Notification>> {
         let vault = self.vault.clone();
         let clock = self.processes.clock(&self.cluster);
@@ -187,7 +193,7 @@ impl Desk {
         Ok(notices)
     }
 
-    /// Skips so much time, counted from the last full hour.
+    /// Advances the clock to `time` after the last full hour, and drops the packets in flight.
     pub(super) async fn sleep(&mut self, time: Duration) {
         self.cluster.network.lose_all();
         tokio::time::advance(time - Duration::from_millis(self.cluster.clock()() % 3_600_000)).await;

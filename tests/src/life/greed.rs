@@ -1,4 +1,5 @@
-//! Members that take all they can: one that gives nothing, and the others up to their shares.
+//! Events that test storage shares: a member who contributes no disk stores as much as possible, and the other members
+//! must still be able to use their own shares.
 
 use std::fs;
 
@@ -13,14 +14,14 @@ use super::processes::field;
 use super::script::{Act, Role};
 use crate::sim;
 
-/// The words of a refusal for want of a share.
+/// The phrase in the error for a write that exceeds a share.
 pub(super) const REFUSED: &str = "share or quota";
 
-/// The part of a share that one file fills. The rest is for padding, and for the later commands of the life.
+/// The fraction of a share that one file fills. The rest is left for padding and for later commands.
 const FILLED: f64 = 0.75;
 
 impl Life {
-    /// A member comes without a machine, and backs up until not even a small file is taken.
+    /// Adds a member without a machine, who backs up until even a small file is rejected.
     pub(super) async fn devour(&mut self, rng: &mut StdRng) -> anyhow::Result<()> {
         let invite = admin::Invite { both: true, valid_for_s: 600, ..Default::default() };
         let token = self.machines.cluster.operate(admin::Kind::Invite(invite)).await?.token;
@@ -44,7 +45,7 @@ impl Life {
         Ok(())
     }
 
-    /// A member's next night has as many new bytes as `status` says that its share has left.
+    /// Checks that one nightly backup can fill the share that `status` reports, up to `FILLED`.
     pub(super) async fn use_share(&mut self, member: usize, rng: &mut StdRng) -> anyhow::Result<()> {
         let owner = self.members[member].devices[&Role::Owner].clone();
         let share = field(&self.run(&owner, &["status"]).await?, "share");

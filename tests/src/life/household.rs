@@ -1,8 +1,9 @@
-//! A seeded year of one home folder under the agent, with an oracle that judges files.
+//! Simulates a *household*: a year in which the agent backs up one user's home folder, with everyday mishaps.
 //!
-//! `folder` has the files and what happens to them, and `computers` the member's changing computers. `judge` has the
-//! rules for files, `problems` those for what the member is told, and `history` those for the lists of the web UI. The
-//! oracle sees only what a member sees: the notices, the disks, those lists, and the results of commands.
+//! The user is called the *member*. `folder` models the files, and `computers` the changes of computer. A *trouble* is
+//! a condition that keeps files out of backups for some days. The checks (the *oracle*) are in `judge` for files,
+//! `problems` for notifications and remedies, and `history` for the web UI's lists. They use only what the member can
+//! see: notifications, local disks, those lists, and the output of commands.
 
 mod computers;
 mod databases;
@@ -28,47 +29,48 @@ use self::problems::Inbox;
 use super::desk::{self, DAY, Desk};
 use super::{Chronicle, LifeSeed};
 
-/// With two others, a device can tell that its own clock is wrong.
+/// The number of nodes. A device needs two other clocks to detect that its own is wrong.
 const MACHINES: usize = 3;
 
-/// Bytes of files that the vault's quota has room for.
+/// The bytes of files that fit into the vault's quota.
 const ROOM: u64 = 24 << 20;
 
 const DAY_MS: i64 = DAY.as_millis() as i64;
 
-/// What a year has shown.
+/// The results of a run.
 #[derive(Debug, Default)]
 pub struct Household {
-    /// An event has the number of its day.
+    /// The events and faults. An event's number is its day.
     pub chronicle: Chronicle,
-    /// The day and the cause of each notice.
+    /// The day and the cause of each notification.
     pub notices: Vec<(u32, String)>,
-    /// How many files were compared after a restore, and how many vanished ones were looked for.
+    /// How many files were compared after a restore, and how many vanished files were searched for.
     pub judged: (u64, u64),
-    /// The most days in a row on which small files had no room, although no films came.
+    /// The longest run of days on which small files did not fit into the quota, although no films were being added.
     pub crowded_days: u32,
-    /// How many files were compared after they had come over to a new computer.
+    /// How many files were compared after being recovered on a new computer.
     pub moved: u64,
-    /// How many files the lists of deleted files had.
+    /// The total number of entries in the lists of deleted files.
     pub deletions_listed: u64,
     /// The kinds of problems whose remedy was carried out.
     pub remedied: BTreeSet<String>,
-    /// Those whose remedy needs a real machine.
+    /// The kinds of problems whose remedy was skipped because it needs real processes.
     pub untried: BTreeSet<String>,
 }
 
-/// The member, in the course of the year.
+/// The simulated user's state.
 struct Member {
     desk: Desk,
     folder: Folder,
     judge: Judge,
-    /// That of the computer on the desk.
+    /// The inbox of the computer on the desk.
     inbox: Inbox,
     laptop: Option<Laptop>,
     rng: StdRng,
     day: u32,
 }
 
+/// A random event of one day.
 #[derive(Debug)]
 enum Mishap {
     Begins(Trouble),
@@ -84,7 +86,7 @@ enum Mishap {
 }
 
 impl Mishap {
-    /// About every fourth day has one.
+    /// Picks the day's mishap. About one day in four has one.
     fn draw(rng: &mut StdRng) -> Option<Self> {
         Some(match rng.random_range(0..150) {
             0 | 1 => Self::Begins(Trouble::Link),
@@ -108,7 +110,8 @@ impl Mishap {
     }
 }
 
-/// Lives so many days. Without `has_trouble` the member only changes a few files, and sometimes the selection.
+/// Simulates `days` days. Without `has_trouble`, the member only changes a few files and sometimes the backup
+/// selection.
 pub fn live(life: &LifeSeed, days: u32, has_trouble: bool) -> anyhow::Result<Household> {
     desk::simulate("year", life.seed, days, async |network, top| {
         year(Desk::set_up(network, top, life.seed, MACHINES, "30d").await?, life, days, has_trouble).await
@@ -186,7 +189,7 @@ async fn year(mut desk: Desk, life: &LifeSeed, days: u32, has_trouble: bool) -> 
 }
 
 impl Member {
-    /// Erases a folder from all snapshots. The judge goes on expecting all else in them, and no notice.
+    /// Erases a folder from all snapshots. The judge still expects all other files in them, and no notification.
     async fn erase_modules(&mut self) -> anyhow::Result<()> {
         let path = self.desk.top.join(habits::MODULES);
         let exit = self.desk.attempt(&["forget", "--erase", &path.to_string_lossy()]).await?;
@@ -201,7 +204,7 @@ impl Member {
         Ok(())
     }
 
-    /// Lets the agent on the desk do what is due, and judges that.
+    /// Runs the agent's due work on the desk's computer, and checks the result.
     async fn night(&mut self, closes_after_ms: Option<u64>) -> anyhow::Result<()> {
         let Self { desk, folder, judge, inbox, .. } = self;
         let before = folder.expected();
@@ -229,7 +232,7 @@ impl Member {
     }
 }
 
-/// When the last run began whose backup was not cut short.
+/// Returns the start time of the last run that was not postponed.
 fn last_run_ms(desk: &Desk) -> Option<u64> {
     AgentJournal::read(&desk.vault)
         .runs
@@ -238,7 +241,7 @@ fn last_run_ms(desk: &Desk) -> Option<u64> {
         .map(|run| run.begun_ms)
 }
 
-/// The lid closes so many milliseconds after a backup has begun. The agent goes on later that day.
+/// Interrupts a backup after `after_ms`, as closing the lid does. The agent resumes later that day.
 async fn shut_down_early(desk: &mut Desk, after_ms: u64) {
     desk.processes.command(&desk.cluster, &desk.device, &["agent", "work"], ());
     tokio::time::sleep(Duration::from_millis(after_ms)).await;

@@ -1,4 +1,7 @@
-//! The machines of a life, and what can happen to them.
+//! The hosts that run the nodes of a simulation, and the failures and operator actions (*blows*) applied to them.
+//!
+//! Machines are identified by their numbers in `SimCluster`. An *open* machine is publicly reachable, and an *image* is
+//! a copy of a machine's folder and disk to which it can be reverted.
 
 use futures_util::FutureExt;
 use potluck_net::EndpointLimits;
@@ -13,20 +16,20 @@ use super::script::{Blow, Newcomer, Script};
 use crate::cluster::{Copied, SimCluster};
 use crate::sim::{NetConfig, Network, Ports};
 
-/// The founder's machine. It has an open port and the cluster's key, and it stays.
+/// The founder's machine. It is publicly reachable, holds the cluster's key, and never leaves or dies.
 pub(super) const FOUNDER: usize = 0;
 
-/// Bytes of a disk that is not full.
+/// The size in bytes of a disk that is not full.
 const DISK: u64 = 1 << 40;
 
-/// What has become of a machine, apart from whether it runs.
+/// A machine's membership status, regardless of whether it is running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fate {
     Member,
     Leaving,
-    /// It is gone, and the founder has not said so yet.
+    /// The machine is permanently off, and the founder has not yet declared it lost.
     Dead,
-    /// It has left, or was declared lost.
+    /// The machine has left, or was declared lost.
     Gone,
 }
 
@@ -36,7 +39,7 @@ pub(super) struct Machine {
     pub(super) fate: Fate,
     pub(super) is_full: bool,
     pub(super) is_paused: bool,
-    /// A thief has stolen it, or has invited it.
+    /// Whether a thief has stolen or invited this machine.
     pub(super) is_thiefs: bool,
     image: Option<Copied>,
 }
@@ -81,29 +84,30 @@ impl Machines {
         self.runs(FOUNDER) && !self.all[FOUNDER].is_full
     }
 
-    /// Whether a machine with an open port runs.
+    /// Returns whether any publicly reachable machine is running.
     pub(super) fn has_entrance(&self) -> bool {
         !self.those(|number, machine| machine.is_open && self.runs(number)).is_empty()
     }
 
-    /// The numbers of the machines that `fit`.
+    /// Returns the numbers of the machines for which `fit` is true.
     pub(super) fn those(&self, fit: impl Fn(usize, &Machine) -> bool) -> Vec<usize> {
         (0..self.all.len()).filter(|number| fit(*number, &self.all[*number])).collect()
     }
 
-    /// Whether every machine runs that the cluster counts on.
+    /// Returns whether every machine that the cluster still expects is running.
     pub(super) fn are_all_up(&self) -> bool {
         let is_awaited = |number, machine: &Machine| machine.fate != Fate::Gone || self.is_end_forgotten(number);
         self.those(|number, machine| !self.runs(number) && is_awaited(number, machine)).is_empty()
     }
 
-    /// Whether a running node takes that machine for lost.
+    /// Returns whether any running node considers this machine lost.
     pub(super) fn is_lost(&self, number: usize) -> bool {
         let mut views = self.cluster.running().map(|node| node.membership().view());
         views.any(|view| view.table.status(&self.cluster.id(number)) == Some(MemberStatus::Lost))
     }
 
-    /// Whether all nodes that knew of a machine's end have gone back to older images.
+    /// Returns whether the running nodes still list this machine as a member. For a machine that is gone, this means
+    /// that all nodes that had recorded its departure were reverted to older images.
     fn is_end_forgotten(&self, number: usize) -> bool {
         let nodes = (0..self.all.len()).filter_map(|other| self.cluster.node(other));
         let known: Vec<_> =
@@ -122,7 +126,7 @@ impl Machines {
         self.cluster.start(number).await
     }
 
-    /// Adds a large machine by a delegate's invite.
+    /// Adds a large machine of the thief's, with an invite from a delegate.
     pub(super) async fn smuggle_in(&mut self, delegate: usize) -> anyhow::Result<()> {
         let number = self.cluster.admit_by(delegate, self.all.len()).await?;
         self.all.push(Machine { is_thiefs: true, ..Machine::new(number, true) });
@@ -130,7 +134,8 @@ impl Machines {
         self.cluster.start(number).await
     }
 
-    /// Lets a blow hit a running machine. Returns whether it did. The oracle causes rot, as it must know the shard.
+    /// Applies a blow to a running machine, and returns whether it took effect. `Blow::Rot` is left to the oracle,
+    /// which must know the corrupted shard.
     pub(super) async fn hit(&mut self, number: usize, blow: Blow) -> anyhow::Result<bool> {
         let cluster = &mut self.cluster;
         let machine = &mut self.all[number];
@@ -178,14 +183,13 @@ impl Machines {
         Ok(true)
     }
 
-    /// Starts a machine that has stopped. A node whose files have gone under it ends by itself, and its service starts
-    /// it again.
+    /// Starts a stopped machine, and frees its disk. Does nothing if the machine is running, dead or gone.
     pub(super) async fn start(&mut self, number: usize) -> anyhow::Result<()> {
         if self.all[number].exists() && !self.runs(number) {
             self.cluster.disk(number).resize(DISK);
             self.all[number].is_full = false;
             self.cluster.start(number).await?;
-            // An image from the time of a leave takes that up again.
+            // An image that was taken during a leave resumes that leave.
             if self.cluster.node(number).is_some_and(|node| node.is_leaving()) {
                 self.all[number].fate = Fate::Leaving;
             }
@@ -193,7 +197,7 @@ impl Machines {
         Ok(())
     }
 
-    /// Wakes all machines, makes room on their disks, and declares the dead ones lost.
+    /// Starts all stopped machines, frees their disks and ends pauses. Dead machines are replaced or declared lost.
     pub(super) async fn morning(&mut self) -> anyhow::Result<()> {
         for number in 0..self.all.len() {
             self.cluster.disk(number).resize(DISK);
@@ -206,7 +210,7 @@ impl Machines {
         }
         let is_counted = |number, machine: &Machine| machine.fate == Fate::Dead || self.is_end_forgotten(number);
         for number in self.those(|number, machine| !machine.exists() && is_counted(number, machine)) {
-            // The founder refuses while it still takes the node for up. After an older image it may not know the node.
+            // The founder refuses while it still considers the node up. After a revert it may not know the node at all.
             let declared = self.cluster.declare_lost(number).await;
             let id = self.cluster.id(number);
             let founder = self.cluster.node(FOUNDER).map(|node| node.membership().view());
@@ -217,7 +221,7 @@ impl Machines {
         Ok(())
     }
 
-    /// A new machine joins in place of a dead one, unless the founder still takes that for up or does not know it.
+    /// Replaces a dead machine with a new one, unless the founder still considers the dead one up or does not know it.
     async fn replace(&mut self, former: usize) -> anyhow::Result<()> {
         let Machine { zone, is_open, .. } = self.all[former];
         let Ok(number) = self.cluster.replace(former, (!is_open).then_some(Ports::Kept)).await else { return Ok(()) };
@@ -227,8 +231,8 @@ impl Machines {
         self.cluster.start(number).await
     }
 
-    /// Does what services and operators do: restarts nodes that have ended, and switches off those that have left.
-    /// Returns whether there was any.
+    /// Acts as service manager and operator: restarts nodes that have exited, for example because their files were
+    /// deleted, and switches off nodes that have left. Returns whether anything changed.
     pub(super) async fn tend(&mut self) -> anyhow::Result<bool> {
         let mut changed = false;
         for number in 0..self.all.len() {

@@ -1,4 +1,7 @@
-//! A member's devices and local files, set up as `potluck join` and the manual do it.
+//! The simulated users (*members*) of a life: their devices, their local files, and the steps that set them up.
+//!
+//! The setup follows `potluck join` and the manual. Every file content of a member has a unique size, so the model
+//! identifies contents by size.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,33 +33,34 @@ use super::processes::{Device, Sockets, field};
 use super::script::Role;
 use crate::sim::{self, Ports};
 
-/// No life changes a vault's keys more often.
+/// An upper bound on the number of key changes of a vault in one life.
 const EPOCHS: u16 = 64;
 
 /// How long a guest's access lasts, in days.
 const GUEST_DAYS: i64 = 6;
 
+/// A user with one vault.
 pub(super) struct Member {
     pub(super) devices: BTreeMap<Role, Device>,
-    /// Devices that were, or may have been, shut out.
+    /// Devices that were, or may have been, revoked.
     pub(super) revoked: BTreeSet<Role>,
-    /// Those of them whose revocation was not acknowledged.
+    /// The revoked devices whose revocation was not acknowledged.
     pub(super) half_revoked: BTreeSet<Role>,
     pub(super) sheet: PathBuf,
     /// When the nightly backup was set up, or last began.
     pub(super) last_night: Instant,
     /// The sizes of the files in each device's folder, by name.
     pub(super) folders: BTreeMap<Role, BTreeMap<String, u64>>,
-    /// The present files, with all their versions.
+    /// The live files, with all their versions.
     pub(super) files: Vec<Present>,
-    /// The owner's choice, and since when the vault has it on record.
+    /// The scheme that the owner has chosen, and the time since which the vault has recorded that choice.
     pub(super) scheme: (Option<Scheme>, Option<Instant>),
     pub(super) mount: Mount,
-    /// The owner has given up what was lost beyond the promise.
+    /// Whether the owner has accepted a loss that exceeded the guaranteed redundancy.
     pub(super) has_accepted: bool,
 }
 
-/// A present file.
+/// A live file.
 #[derive(Default)]
 pub(super) struct Present {
     /// The name by which the owner knows it, if that is certain.
@@ -77,7 +81,7 @@ pub(super) struct Mount {
 }
 
 impl Mount {
-    /// Ends it without an upload.
+    /// Unmounts without uploading the staged changes.
     pub(super) fn end(&mut self) {
         self.volume.take();
         self.sockets.take().iter().for_each(Sockets::close);
@@ -95,7 +99,7 @@ impl Life {
         Ok(Device { host, ip, home })
     }
 
-    /// Makes a vault, its nightly device and the profile for the night.
+    /// Adds a member, with a vault, a nightly device and a nightly profile.
     pub(super) async fn enrol(&mut self) -> anyhow::Result<()> {
         let member = self.members.len();
         let token = self.machines.cluster.invite(true).await?.to_string();
@@ -138,7 +142,7 @@ impl Life {
         Ok(())
     }
 
-    /// Gives a machine a nightly device, and retires the one that it has: `join` does so after `--no-folders`.
+    /// Gives a computer a new nightly device and retires the old one, as `join` does after `--no-folders`.
     pub(super) async fn renew_nightly(&mut self, owner: &Device) -> anyhow::Result<()> {
         let vault = Home::at(owner.home.clone()).vault("default")?;
         if vault.is_locked_without_passphrase()? {
@@ -168,7 +172,7 @@ impl Life {
         renewed
     }
 
-    /// A laptop that was shut out gets a new token for its folder, with all that is staged there.
+    /// Rejoins a revoked laptop with a new token. The laptop keeps its folder, including all staged changes.
     pub(super) async fn take_over(&mut self, member: usize) -> anyhow::Result<Exit> {
         let laptop = self.members[member].devices[&Role::Laptop].clone();
         self.members[member].mount.end();
@@ -180,7 +184,7 @@ impl Life {
         self.run(&laptop, &["vault", "join", token, "--no-passphrase"]).await
     }
 
-    /// Lets the laptop or the guest in, if the cluster allows it now.
+    /// Adds the laptop or the guest to the vault, if the cluster's current state allows it.
     pub(super) async fn add_device(&mut self, member: usize, role: Role) -> anyhow::Result<()> {
         let name = format!("{role:?}-{member}");
         let ends = jiff::Timestamp::from_second(self.now_ms() as i64 / 1000 + GUEST_DAYS * 86_400)?;
@@ -196,8 +200,8 @@ impl Life {
         Ok(())
     }
 
-    /// A new machine that has only the recovery sheet. If the open machines that this names have all gone since, it is
-    /// also told the founder's address, as the command then advises.
+    /// Recovers the vault on a new computer that has only the recovery sheet. If all publicly reachable machines on the
+    /// sheet are gone, the founder's address is passed too, as the command advises in that case.
     pub(super) async fn recover(&mut self, member: usize) -> anyhow::Result<Result<Device, String>> {
         let device = self.new_device("new".into())?;
         let sheet = text(&self.members[member].sheet);
@@ -218,7 +222,8 @@ impl Life {
         self.files.join(format!("{role:?}-{member}"))
     }
 
-    /// Random bytes, so many that no content has the size that they give any other by being appended to it.
+    /// Returns random bytes of a length that keeps content sizes unique, whether the bytes form a new file or are
+    /// appended to an existing one.
     pub(super) fn fresh_bytes(&self, member: usize, rng: &mut StdRng) -> Bytes {
         let contents = &self.oracle.vaults[member].contents;
         let is_new = |len: &u64| contents.keys().chain([&0]).all(|old| !contents.contains_key(&(old + len)));
@@ -233,7 +238,7 @@ impl Life {
         bytes.into()
     }
 
-    /// Writes a file with a new content, and returns its size.
+    /// Writes a file with new content, and returns its size.
     pub(super) fn write_file(&mut self, member: usize, path: &Path, rng: &mut StdRng) -> anyhow::Result<u64> {
         self.write_bytes(member, path, self.fresh_bytes(member, rng))
     }
@@ -247,7 +252,8 @@ impl Life {
         Ok(size)
     }
 
-    /// Gives a file and its folder the simulated time, and modes that no umask changes.
+    /// Sets the simulated time and fixed permissions on a file and its folder, so that the clock and umask do not
+    /// matter.
     pub(super) fn settle(&self, path: &Path) -> std::io::Result<()> {
         path.ancestors().take(2).try_for_each(|path| {
             fs::set_permissions(path, Permissions::from_mode(0o700))?;

@@ -1,7 +1,8 @@
-//! The oracle knows the truth of a life: what lies on each disk, and what each device was told.
+//! The oracle is the independent checker of a simulation. It tracks what each disk holds (`disks`) and which writes
+//! were acknowledged (`model`), and records a *fault* whenever the product contradicts them.
 //!
-//! It reads the nodes' stores directly, and decodes vaults with the formats' own code. It shares no code with the
-//! verdict or with repair, and never asks a node anything.
+//! It reads the nodes' stores directly, and decodes vaults with the product's format code. It shares no code with the
+//! verdict or with repair, and never sends a request to a node. A *look* is one scan of all disks.
 
 mod disks;
 mod model;
@@ -26,28 +27,28 @@ use super::machines::{Fate, Machines};
 use super::report::{Fault, Tally};
 use super::script::Blow;
 
-/// A stripe is recent if it is among so many newest ones.
+/// How many of the newest stripes count as recent.
 const RECENT: usize = 3;
 
 pub(super) struct Oracle {
     disks: Disks,
-    /// By member.
+    /// The model of each vault, by member number.
     pub(super) vaults: Vec<Vault>,
     /// The first fault of each kind.
     pub(super) faults: Vec<Fault>,
     pub(super) tally: Tally,
-    /// The number of the step that runs.
+    /// The number of the current step.
     pub(super) step: usize,
-    /// By machine, the last blow that can take a shard away.
+    /// For each machine, the last blow that can make a shard unavailable.
     last_blows: BTreeMap<usize, Blow>,
     /// When segments were last deleted.
     deleted: Option<Instant>,
-    /// When each machine's image was taken, and the time that its last return to an image has undone.
+    /// When each machine's image was taken, and the period that its last revert has undone.
     images: BTreeMap<usize, Instant>,
     undone: BTreeMap<usize, Range<Instant>>,
-    /// The last look at which a node with an open port ran.
+    /// The last scan at which a publicly reachable node was running.
     open_seen: Instant,
-    /// The others have given a machine up, although it may only have slept.
+    /// Whether the nodes have ever considered a machine lost, even one that was only asleep.
     has_given_up: bool,
 }
 
@@ -67,7 +68,7 @@ impl Oracle {
         }
     }
 
-    /// Reads all disks. Call it before and after everything that changes a machine.
+    /// Scans all disks. Call this before and after every change to a machine.
     pub(super) fn look(&mut self, machines: &Machines) {
         self.disks.look(machines);
         self.disks.forgotten_by_running = self.undone_by_all(&machines.those(|number, _| machines.runs(number)));
@@ -78,17 +79,18 @@ impl Oracle {
         self.has_given_up = self.has_given_up || (0..machines.all.len()).any(|number| machines.is_lost(number));
     }
 
-    /// Call when a member's command has ended, in whatever way.
+    /// Updates the number of failures that a member's vault must survive. Call this whenever a command of that member
+    /// exits.
     pub(super) fn weigh(&mut self, member: usize) {
         self.vaults[member].weigh(&self.disks);
     }
 
-    /// Call when all machines have been up for a calm minute.
+    /// Resets each vault's count of failures. Call this when all machines have been up for a minute.
     pub(super) fn heal(&mut self) {
         self.vaults.iter_mut().for_each(|vault| vault.heal(&self.disks));
     }
 
-    /// Notes a blow that has hit a machine.
+    /// Records a blow that has hit a machine. For `Blow::Rot`, this also corrupts the shard.
     pub(super) fn suffer(&mut self, machines: &Machines, number: usize, blow: Blow, rng: &mut StdRng) {
         if blow == Blow::Rot && self.rot(machines, number, rng).is_none() {
             return;
@@ -109,7 +111,7 @@ impl Oracle {
         self.look(machines);
     }
 
-    /// Finds the time that all members have forgotten, if this one is the last to go back to an image.
+    /// Records the period that a revert has undone, and the part of it that all nodes have now forgotten.
     fn note_revert(&mut self, machines: &Machines, number: usize) {
         self.undone.extend(self.images.get(&number).map(|taken| (number, *taken..Instant::now())));
         let members = machines.those(|_, machine| machine.fate == Fate::Member);
@@ -121,7 +123,7 @@ impl Oracle {
         all.into_iter().reduce(|one, other| one.start.max(other.start)..one.end.min(other.end))
     }
 
-    /// Faults if a stripe that can be read needs a thief's machine for that.
+    /// Reports a fault if any readable stripe would be unreadable without the thief's machines.
     pub(super) fn do_without_the_thief(&mut self, machines: &Machines) {
         self.look(machines);
         let readable = Vec::from_iter(self.disks.stripes.values().filter(|stripe| stripe.spare(Count::Kept) >= 0));
@@ -137,11 +139,12 @@ impl Oracle {
         }
     }
 
-    /// Whether any machine has lost all that it had, or was taken to have.
+    /// Returns whether any machine was wiped or reverted, has died, or was considered lost.
     pub(super) fn has_lost_disks(&self) -> bool {
         self.has_given_up || self.tally.blows.keys().any(|blow| matches!(blow, Blow::Wipe | Blow::Revert | Blow::Die))
     }
 
+    /// Corrupts a random intact shard on a machine. Returns `None` if it has none.
     fn rot(&mut self, machines: &Machines, number: usize, rng: &mut StdRng) -> Option<()> {
         let sound = self.disks.stripes.iter().flat_map(|(id, stripe)| {
             let here =
@@ -154,7 +157,7 @@ impl Oracle {
         machines.cluster.damage_one_byte(number, key).then_some(())
     }
 
-    /// The machines that hold one of the newest stripes.
+    /// Returns the machines that hold a random one of the newest stripes.
     pub(super) fn recent_holders(&self, rng: &mut StdRng) -> Vec<usize> {
         let mut stripes: Vec<_> = self.disks.stripes.values().collect();
         stripes.sort_by_key(|stripe| std::cmp::Reverse(stripe.header.created_ms));
@@ -162,11 +165,11 @@ impl Oracle {
         stripes.choose(rng).map_or_else(Vec::new, |stripe| stripe.holders(Count::Kept).into_keys().collect())
     }
 
-    /// The scheme and the spare machines of each stripe that an item needs, and that was made since `since_ms`.
-    /// A machine counts if it has held its shard at any time since `since`.
+    /// Returns the scheme and the number of tolerated failures of each stripe that `item` needs and that was created
+    /// since `since_ms`. A machine counts if it has held its shard at any time since `since`.
     pub(super) fn written(&self, member: usize, item: &Item, (since, since_ms): (Instant, u64)) -> Vec<(Scheme, i64)> {
         let ways = self.vaults[member].ways(&self.disks, item, since);
-        // A node stores into a deleted segment until it notices.
+        // A node keeps writing to a deleted segment until it detects the deletion.
         let is_unseen = self.deleted.is_some_and(|at| at + UNSEEN > since);
         let (&[way], false) = (&ways[..], is_unseen) else { return Vec::new() };
         let new =

@@ -1,4 +1,5 @@
-//! The programs that run on the members' devices. Each is the real command, with sockets of its own.
+//! Simulated processes on the members' devices. Each is a local task, usually the real `potluck` command, with its own
+//! sockets on the simulated network, so that it can be interrupted or killed separately.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -52,7 +53,7 @@ struct Process<T> {
     is_interrupted: bool,
 }
 
-/// The running processes, each with its purpose.
+/// The running processes. Each carries a caller-defined *purpose* of type `T`, which is returned when it exits.
 pub(super) struct Processes<T> {
     seed: u64,
     /// Counts sessions and sockets. Each needs its own seed and port.
@@ -75,7 +76,7 @@ impl<T: 'static> Processes<T> {
         Arc::new(move || clock().saturating_add_signed(ahead_ms))
     }
 
-    /// Makes the environments of one process on a device.
+    /// Returns a factory for the session environments of one process at `ip`, and the sockets that they will open.
     pub(super) fn environments(
         &self,
         cluster: &SimCluster,
@@ -111,7 +112,7 @@ impl<T: 'static> Processes<T> {
         (environment, sockets)
     }
 
-    /// Starts `potluck WORDS` on a device, with its results as JSON.
+    /// Starts `potluck --json WORDS` on a device.
     pub(super) fn command(&mut self, cluster: &SimCluster, device: &Device, words: &[&str], purpose: T) -> Id {
         tracing::info!(device.host, "potluck {}", words.join(" "));
         let (environments, sockets) = self.environments(cluster, device.ip);
@@ -124,7 +125,7 @@ impl<T: 'static> Processes<T> {
         id
     }
 
-    /// Starts work whose sockets close if it is killed.
+    /// Starts a task whose sockets are closed when it exits or is killed.
     pub(super) fn spawn_with(
         &mut self,
         host: &str,
@@ -137,7 +138,7 @@ impl<T: 'static> Processes<T> {
         id
     }
 
-    /// Starts work that is no command.
+    /// Starts a task as a process on `host`.
     pub(super) fn spawn(&mut self, host: &str, work: impl Future<Output = Exit> + 'static, purpose: T) -> Id {
         let abort = self.tasks.spawn_local(simulated::on(host.into(), work));
         let id = abort.id();
@@ -170,7 +171,8 @@ impl<T: 'static> Processes<T> {
         }
     }
 
-    /// Waits for a process to end, and tells when it began; `None` if there is none. Cancel safe.
+    /// Waits for a process to exit. Returns its id, start time, purpose and result, or `None` if none runs. Cancel
+    /// safe.
     pub(super) async fn ended(&mut self) -> Option<(Id, Instant, T, Exit)> {
         let (id, exit) =
             self.tasks.join_next_with_id().await?.unwrap_or_else(|error| {
@@ -184,12 +186,12 @@ impl<T: 'static> Processes<T> {
     }
 }
 
-/// The objects that a command has printed.
+/// Returns the JSON objects that a command has printed.
 pub(super) fn objects(exit: &Exit) -> Vec<Value> {
     exit.out.lines().flat_map(serde_json::from_str).collect()
 }
 
-/// The first object with this field, or null.
+/// Returns the field `name` of the first printed object that has it, or null.
 pub(super) fn field(exit: &Exit, name: &str) -> Value {
     objects(exit).into_iter().find_map(|mut object| object.get_mut(name).map(Value::take)).unwrap_or_default()
 }

@@ -1,4 +1,5 @@
-//! What the oracle has found in a life, and the figures of many lives.
+//! The result of a simulation run (a *life*): the faults that the oracle found, and counters that can be summed over
+//! runs.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,35 +9,35 @@ use potluck_proto::id::Digest;
 
 use super::script::Blow;
 
-/// A broken promise.
+/// A violated guarantee.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
-    /// The same for all faults of one kind.
+    /// A fixed label that identifies the kind of violation.
     pub kind: &'static str,
-    /// The number of the step in which it showed.
+    /// The number of the step in which the fault was detected.
     pub step: usize,
-    /// What was said, and what is true.
+    /// What the product reported, and what was true.
     pub text: String,
 }
 
-/// What has happened. A check proves little unless these show that it had work to do.
+/// Coverage counters. A run without faults proves little unless these show that the checks were exercised.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tally {
     /// Snapshots and files that were acknowledged.
     pub acknowledged: u64,
-    /// Those that were read back and compared.
+    /// Snapshots and files that were read back and compared.
     pub compared: u64,
-    /// Verdicts that were held against the truth.
+    /// Verdicts that were checked against the disks.
     pub answers: u64,
-    /// Those that came after a calm minute, and the exact ones among them.
+    /// Verdicts that were requested after a minute without changes.
     pub calm: u64,
-    /// See `calm`.
+    /// The exact verdicts among `calm`.
     pub exact: u64,
-    /// Further questions after a calm minute, from a device that could reach no machine.
+    /// Requests after such a minute that `calm` excludes, because the device could reach no machine.
     pub shut_out: u64,
-    /// Machines that were hit.
+    /// How often each kind of failure was injected.
     pub blows: BTreeMap<Blow, u64>,
-    /// By cause, the longest time after which an answer was too good, within its allowance.
+    /// For each cause, the longest time for which a verdict still overstated redundancy, within the permitted delay.
     pub too_good: BTreeMap<String, Duration>,
 }
 
@@ -45,14 +46,14 @@ pub struct Tally {
 pub struct Report {
     /// The first fault of each kind.
     pub faults: Vec<Fault>,
-    /// What has happened.
+    /// The coverage counters.
     pub tally: Tally,
     /// The hash of every packet's time, path and length.
     pub trace: Digest,
 }
 
 impl Tally {
-    /// Adds another life's figures.
+    /// Adds the counters of another life.
     pub fn add(&mut self, other: &Self) {
         self.acknowledged += other.acknowledged;
         self.compared += other.compared;

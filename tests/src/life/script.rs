@@ -1,7 +1,8 @@
-//! What happens in one life, drawn from a seed before it begins.
+//! Generates the events of one simulation run (a *life*) from a seed, before the run starts.
 //!
-//! An event names machines and files by numbers that fit any state, and is skipped where it makes no sense. So every
-//! part of a script is a script, and a failure can be shrunk.
+//! The main events are *acts*, which a user performs, and *blows*, which are failures or operator actions on machines.
+//! Events select their targets in a way that is valid in any state, and are skipped where they make no sense. Every
+//! subset of a script is therefore a valid script, which allows a failure to be shrunk.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use crate::sim::{Ports, seed_of};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// One life.
+/// The parameters and events of one life.
 #[derive(Debug, Clone)]
 pub struct Script {
     /// Seeds the network, the keys and the contents of files.
@@ -28,7 +29,7 @@ pub struct Script {
 /// An event, and when it happens.
 #[derive(Debug, Clone)]
 pub struct Step {
-    /// Its place in the script as that was drawn. It seeds the event's own choices.
+    /// The step's position in the script before any shrinking. It seeds the event's random choices.
     pub number: usize,
     /// The event waits until no command runs.
     pub when_idle: bool,
@@ -38,7 +39,7 @@ pub struct Step {
     pub event: Event,
 }
 
-/// Something that happens.
+/// An event in a life.
 #[derive(Debug, Clone, Copy)]
 pub enum Event {
     /// A machine joins.
@@ -47,55 +48,55 @@ pub enum Event {
     Enrol,
     /// The member with this number, modulo their count, does something.
     Member(usize, Act),
-    /// Something happens to machines.
+    /// A blow hits the selected machines.
     Machines(Whom, Blow),
-    /// A member joins that gives nothing and takes all.
+    /// A member joins without contributing a disk, and stores as much as possible.
     Glutton,
     /// The member with this number fills its share in one night.
     UseShare(usize),
-    /// The member with this number locks its machine, and sets a delay of some days.
+    /// The member with this number locks the vault, and sets a deletion grace period of some days.
     Lock(usize),
-    /// That member's laptop does all the harm that it may. Days later the owner locks it out.
+    /// A thief uses this member's laptop to do as much damage as its rights allow. Days later the owner revokes it.
     Theft(usize),
     /// The machine with this number is stolen while it may invite, and admits a majority of large machines.
     Overrun(usize),
-    /// The thief's machines stop for ever. The others must have enough of every stripe.
+    /// The thief's machines stop permanently. The others must hold enough shards of every stripe.
     Abandon,
     /// A minority of the nodes' clocks goes two days back.
     SlowClocks,
-    /// Sleeping machines wake, and full disks get room.
+    /// Stopped machines start, full disks are freed, pauses end, and dead machines are replaced or declared lost.
     Morning,
-    /// Somebody asks whether the data is safe.
+    /// A member and a node's web UI are asked for their verdicts.
     Ask,
-    /// Nothing happens for a minute. Then the answers must be exact, and the vaults' lists right.
+    /// Nothing happens for a minute. Then verdicts must be exact, and the vaults' listings correct.
     Calm,
     /// Time passes without being simulated, as if all machines were paused. Connections time out, and timers fire.
     Leap(Duration),
-    /// The same, but the machines count no running time, as in a sleep of Windows.
+    /// Like `Leap`, but the nodes do not count the period as running time, as when Windows sleeps.
     Standby(Duration),
 }
 
 /// A machine that joins.
 #[derive(Debug, Clone, Copy)]
 pub struct Newcomer {
-    /// Bytes that it offers.
+    /// The capacity that the machine offers, in bytes.
     pub capacity: u64,
-    /// It stands in the founder's house.
+    /// Whether the machine is in the founder's zone and LAN.
     pub shares_zone: bool,
-    /// Its router, if it has no open port.
+    /// The machine's router, or `None` if it is publicly reachable.
     pub router: Option<Ports>,
 }
 
-/// A member's devices.
+/// The role of one of a member's devices.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// It holds the vault's secret.
+    /// Holds the vault's secret.
     Owner,
-    /// It runs the profile that `join` writes.
+    /// Runs the profile that `join` writes.
     Nightly,
-    /// It may do everything, and mounts the vault.
+    /// Has all rights, and mounts the vault.
     Laptop,
-    /// It may only back up, and runs out after some days.
+    /// May only back up, and expires after some days.
     Guest,
 }
 
@@ -106,35 +107,35 @@ pub enum Act {
     Backup(Role, bool),
     /// Stores a new file.
     Put,
-    /// Stores one through a gateway, without its HTTP.
+    /// Stores a new file through the gateway's object store, bypassing HTTP.
     Upload,
     /// Renames a file.
     Rename,
     /// Removes a file.
     Remove,
-    /// Keeps the last so many snapshots of each device. `true` also prunes.
+    /// Keeps this many of each device's newest snapshots. `true` also prunes.
     Forget(usize, bool),
     /// Prunes.
     Prune,
-    /// Stores weak data again.
+    /// Re-encodes data whose scheme is too weak.
     Recode,
     /// Checks the vault.
     Check,
     /// Chooses a scheme, or lets the cluster's size decide.
     Choose(Option<Scheme>),
-    /// Lets another device in.
+    /// Adds a device.
     Add(Role),
-    /// Shuts a device out.
+    /// Revokes a device.
     Revoke(Role),
     /// Replaces the nightly device, if all machines are up.
     RenewNightly,
-    /// Leaves the recovery sheet in the folder that the night backs up.
+    /// Copies the recovery sheet into the folder of the nightly backup.
     LeaveSheet,
     /// Appends to a file in the mount, or creates one. The change stays staged.
     Edit,
     /// Uploads the mount's changes.
     Flush,
-    /// Ends the mount without an upload.
+    /// Unmounts without uploading.
     CloseLid,
     /// Sends Ctrl-C to the running commands.
     Interrupt,
@@ -145,17 +146,17 @@ pub enum Act {
 /// The machines that an event hits.
 #[derive(Debug, Clone, Copy)]
 pub enum Whom {
-    /// Any so many.
+    /// This many random running machines.
     Any(usize),
-    /// So many holders of a stripe that was written lately.
+    /// This many holders of a recently written stripe.
     Holders(usize),
-    /// The founder's house.
+    /// All machines in the founder's zone.
     Zone,
-    /// Those that a thief has stolen or invited.
+    /// The machines that a thief has stolen or invited.
     Thiefs,
 }
 
-/// What happens to a machine.
+/// A failure or operator action on a machine. "The morning" is the next `Event::Morning`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Blow {
     /// It shuts down, until the morning.
@@ -166,41 +167,41 @@ pub enum Blow {
     Reboot,
     /// It starts again with an empty disk.
     Wipe,
-    /// Somebody takes an image of it.
+    /// An image of its folder and disk is taken.
     Image,
-    /// It starts again from that image.
+    /// It restarts from that image.
     Revert,
-    /// Somebody deletes its segment files while it runs.
+    /// Its segment files are deleted while it runs.
     DeleteSegments,
-    /// A shard rots on its disk.
+    /// One shard on its disk is silently corrupted.
     Rot,
     /// Another program fills its disk, until the morning.
     Fill,
     /// Its user pauses it, until the morning.
     Pause,
-    /// Its operator lets it leave.
+    /// Its operator starts a graceful leave.
     Leave,
-    /// Its operator calls the leave off, if it is still under way.
+    /// Its operator cancels the leave, if that is still in progress.
     Stay,
-    /// It never returns. The founder declares it lost some morning, or invites another in its place.
+    /// It never returns. On a later morning the founder declares it lost or invites a replacement.
     Die,
 }
 
-/// The kinds of trouble that one life has. A life with few kinds has each often enough for them to meet.
+/// The generator of a script. Each life enables only some blows and acts, so that those occur often enough to interact.
 struct Draw {
     rng: StdRng,
     steps: Vec<Step>,
     blows: Vec<Blow>,
     acts: Vec<Act>,
-    /// Most machines that one event hits.
+    /// The maximum number of machines that one event hits.
     reach: usize,
-    /// The chances that a newcomer is behind a router, and in the founder's house.
+    /// The probabilities that a new machine is behind a router, and that it is in the founder's zone.
     routers: f64,
     neighbours: f64,
 }
 
 impl Script {
-    /// A life of two to three weeks.
+    /// Generates a random life of two to three weeks.
     #[must_use]
     pub fn draw(seed: u64) -> Self {
         let mut draw = Draw::new(seed);
@@ -236,7 +237,8 @@ impl Script {
         Self { seed, slow_repair, steps: draw.steps }
     }
 
-    /// Some nights of a locked vault, a theft, and time enough for the thief's prunes to ripen.
+    /// Generates some nights of a locked vault, a theft, and enough time for the grace period of the thief's prunes to
+    /// end.
     #[must_use]
     pub fn robbed(seed: u64) -> Self {
         let mut draw = Draw::new(seed);
@@ -264,7 +266,7 @@ impl Script {
         Self { seed, slow_repair: false, steps: draw.steps }
     }
 
-    /// Some nights before and after a stolen `inviter` has admitted a majority, which then vanishes.
+    /// Generates some nights before and after a stolen `inviter` admits a majority of machines, which later vanish.
     #[must_use]
     pub fn overrun(seed: u64, inviter: usize) -> Self {
         let mut draw = Draw::new(seed);
@@ -274,7 +276,7 @@ impl Script {
         let [backup, put, prune] =
             [Act::Backup(Role::Nightly, false), Act::Put, Act::Prune].map(|act| Event::Member(0, act));
         let day = [backup, put, Event::Leap(DAY), Event::Calm];
-        // Without vetting, the older machines have dropped their copies by then.
+        // Without vetting, the older machines would have dropped their copies by the end of these weeks.
         let weeks = [Event::Leap(DAY), Event::Calm, Event::Leap(8 * DAY), Event::Calm, prune];
         let before = [Event::Calm, Event::Overrun(inviter), Event::Calm];
         let after = [Event::Abandon, Event::Calm];
@@ -285,12 +287,12 @@ impl Script {
         Self { seed, slow_repair: false, steps: draw.steps }
     }
 
-    /// A few days of four members on small disks, and a fifth that gives nothing and takes all.
+    /// Generates a few days of four members on small disks, and a fifth who has no disk and stores as much as possible.
     #[must_use]
     pub fn greedy(seed: u64) -> Self {
         let mut draw = Draw::new(seed);
         for _ in 1..4 {
-            // Near equals get 2+2. With 1+2, each stripe would need the founder's disk, which may sleep.
+            // Nearly equal disks get 2+2. With 1+2, each stripe would need the founder's disk, which may be asleep.
             let capacity = draw.rng.random_range(24_000_000..26_000_000);
             draw.idle(2.0, Event::Join(Newcomer { capacity, shares_zone: false, router: None }));
         }
@@ -339,6 +341,7 @@ impl Draw {
         self.steps.push(Step { number: self.steps.len(), when_idle, pause, event });
     }
 
+    /// Like `within`, but the event first waits until no command runs.
     fn idle(&mut self, seconds: f64, event: Event) {
         self.within(seconds, true, event);
     }

@@ -1,15 +1,15 @@
-//! Shrinks a life that fails to few events that fail in the same way.
+//! Reduces a failing simulation run to a small set of steps that still fails in the same way.
 //!
-//! It leaves out ever smaller runs of steps (Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing
-//! Input", 2002). No single step of the result can go, unless the tries ran out first.
+//! This is delta debugging: it removes ever shorter ranges of steps (Zeller and Hildebrandt, "Simplifying and Isolating
+//! Failure-Inducing Input", 2002). No single step can be removed from the result, unless the tries ran out first.
 
-/// The fewest `steps` found in at most `tries` runs with which a life still `fails`.
+/// Returns the smallest subset of `steps` that it finds for which `fails` is true, in at most `tries` calls.
 pub fn shrink(mut steps: Vec<usize>, mut tries: usize, mut fails: impl FnMut(&[usize]) -> bool) -> Vec<usize> {
     let mut run = steps.len().div_ceil(2);
     while run > 0 {
         let before = steps.len();
         let mut end = before;
-        // Later steps go first: leaving them out changes nothing before them.
+        // Try later steps first, because removing them does not affect earlier ones.
         while end > 0 && tries > 0 {
             let start = end.saturating_sub(run);
             let shorter = [&steps[..start], &steps[end..]].concat();

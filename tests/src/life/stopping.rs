@@ -10,11 +10,11 @@ use super::desk::{self, Desk, write_dated};
 use super::members::text;
 use crate::vaults::noise;
 
-/// In bytes per second. The file below then takes over half a minute.
+/// The uplink's rate in bytes per second. At this rate, uploading the file takes over half a minute.
 const UPLINK: u64 = 125_000;
 const FILE_BYTES: usize = 4 << 20;
 
-/// Each command's name, with the time from the signal to its end.
+/// Interrupts `backup`, `run` and `put`. Returns each command's name and the time from the signal to its exit.
 pub fn on_a_slow_uplink(seed: u64) -> anyhow::Result<Vec<(String, Duration)>> {
     desk::simulate("stopping", seed, 1, |network, top| async move {
         let mut desk = Desk::set_up(network, top, seed, 2, "3d").await?;

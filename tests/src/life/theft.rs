@@ -1,4 +1,5 @@
-//! Locked vaults, a device that uses every right that it has against its own, and a stolen machine that invites.
+//! Events that simulate theft: a stolen laptop abuses its rights against a locked vault, or a stolen node invites a
+//! majority of the thief's machines. In both cases the data that was stored before must survive.
 
 use std::fs;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use super::processes::{field, objects};
 use super::script::{Blow, Event, Role, Whom};
 use crate::sim;
 
-/// Short enough for prunes to ripen within a life.
+/// The deletion grace period. It is short enough for prunes to take effect within a life.
 const DELAY: &str = "10d";
 
 /// How long the thief goes unnoticed: longer than the trash would keep anything.
@@ -25,7 +26,8 @@ const UNNOTICED_DAYS: usize = 9;
 const INVITED: usize = 5;
 
 impl Life {
-    /// A thief has a machine that may invite, but not the cluster's words.
+    /// Lets a thief invite machines through the stolen delegate `inviter`. The thief lacks the cluster's recovery
+    /// phrase.
     pub(super) async fn overrun(&mut self, inviter: usize) -> anyhow::Result<()> {
         self.machines.cluster.delegate(inviter).await?;
         self.machines.all[inviter].is_thiefs = true;
@@ -36,7 +38,8 @@ impl Life {
         Ok(())
     }
 
-    /// The thief's machines go with all that they hold. A life needs its founder, which only does not count.
+    /// Checks that no stripe depends on the thief's machines, and then kills them. A stolen founder is excluded from
+    /// the check too, but keeps running, because a life needs it.
     pub(super) async fn abandon(&mut self, rng: &mut StdRng) -> anyhow::Result<()> {
         self.oracle.do_without_the_thief(&self.machines);
         self.machines.all[FOUNDER].is_thiefs = false;
@@ -49,14 +52,15 @@ impl Life {
         (count / 2 + 1..count).for_each(|number| self.machines.cluster.set_clock(number, -2 * 86_400_000));
     }
 
-    /// Runs a command on the owner's machine, with the sheet at hand.
+    /// Runs a command on the owner's computer, and passes it the recovery sheet.
     pub(super) async fn run_with_words(&mut self, member: usize, words: &[&str]) -> anyhow::Result<Exit> {
         let owner = self.members[member].devices[&Role::Owner].clone();
         let sheet = text(&self.members[member].sheet);
         self.run(&owner, &[words, &["--words", &sheet]].concat()).await
     }
 
-    /// While machines are away it may stop at any step, and the life goes on from there.
+    /// Locks the vault and sets its grace period. While machines are down, either step may fail, and the life
+    /// continues.
     pub(super) async fn lock(&mut self, member: usize) -> anyhow::Result<()> {
         if self.run_with_words(member, &["vault", "lock"]).await?.code == 0 {
             self.run_with_words(member, &["vault", "delay", DELAY]).await?;
@@ -65,7 +69,8 @@ impl Life {
         Ok(())
     }
 
-    /// The oracle hears nothing of this, so all that was owed before stays owed.
+    /// Lets a thief delete everything and fill the quota from the member's laptop. The owner recovers days later. The
+    /// oracle's model is not updated, so everything that was acknowledged before must still be restorable.
     pub(super) async fn rob(&mut self, member: usize, rng: &mut StdRng) -> anyhow::Result<()> {
         let thief = self.members[member].devices.get(&Role::Laptop).context("no laptop")?.clone();
         let vault = Home::at(thief.home.clone()).vault("default")?.profile()?.vault;

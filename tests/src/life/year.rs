@@ -1,6 +1,8 @@
-//! A locked machine that nobody looks at: the agent's own commands, twice a day, among friends who sleep.
+//! Simulates months of an unattended computer with a locked vault. Its agent wakes twice a day, and the nodes take
+//! turns being off.
 //!
-//! Each month its disk is absent for a day, and all machines are off for four. The user rewrites one file each day.
+//! Each month the backed-up folder is absent for a day, and all nodes are off for four. One file is rewritten every
+//! day.
 
 use std::fs;
 use std::path::PathBuf;
@@ -17,16 +19,16 @@ pub const DAILY_BYTES: u64 = 100_000;
 
 const MACHINES: usize = 4;
 
-/// What has come of it.
+/// The results of a run.
 #[derive(Debug, Default)]
 pub struct Year {
-    /// The day and the cause of each notice.
+    /// The day and the cause of each notification.
     pub notices: Vec<(u32, String)>,
-    /// The snapshots, and the bytes on all nodes, at the end of each 30 days.
+    /// The number of snapshots, and the bytes on all nodes, at the end of each month.
     pub months: Vec<(usize, u64)>,
 }
 
-/// Lives so many months of 30 days. The vault's delay is 3 days.
+/// Simulates `months` months of 30 days. The vault's deletion grace period is 3 days.
 pub fn unattended(seed: u64, months: u32) -> anyhow::Result<Year> {
     desk::simulate("unattended", seed, 30 * months, |network, top| live(network, top, seed, 30 * months))
 }

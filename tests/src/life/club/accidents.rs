@@ -1,4 +1,7 @@
-//! What befalls a member's machine: it is away, its disk fills, it dies, or it is stolen.
+//! Failures of a member's machine in the cluster simulation: it is switched off, its disk fills, it dies, or it is
+//! stolen.
+//!
+//! Each method injects one failure and checks the rules in `club.rs`. `at` is an index into `friends`.
 
 use std::time::Duration;
 
@@ -16,7 +19,7 @@ use super::{ClubLife, MONTH};
 const HOUR: Duration = Duration::from_secs(3600);
 
 impl ClubLife {
-    /// A member's machine is off for a holiday, or for months.
+    /// Switches a member's machine off for a holiday of 3 to 21 days, or for two months.
     pub(super) async fn go_away(&mut self, at: usize) -> anyhow::Result<()> {
         let is_holiday = self.rng.random_ratio(2, 3);
         let days = if is_holiday { self.rng.random_range(3..=21) } else { 2 * MONTH };
@@ -36,7 +39,7 @@ impl ClubLife {
             if meanwhile.m() < scheme.m() {
                 self.fault("a holiday weakens the scheme", format!("{scheme} has become {meanwhile}"));
             }
-            // Only those who invite are asked, and the founder does so for certain on its first machine.
+            // Only members who can invite are asked about an absence. The founder certainly can, on its first machine.
             if at > 0 && self.friends[0].machine == 0 && days != 7 {
                 let is_asked = self.problem(0, &["absent"]).await?.is_some();
                 if is_asked != (days > 7) {
@@ -60,7 +63,7 @@ impl ClubLife {
         self.night().await.map(drop)
     }
 
-    /// Other files take a part of a member's disk for some days. That may leave the node not a single byte.
+    /// Lets other files occupy part of a member's disk for some days. The node may be left with no free space at all.
     pub(super) async fn fill_disk(&mut self, at: usize) -> anyhow::Result<()> {
         let machine = self.friends[at].machine;
         let offered = self.friends[at].capacity;
@@ -73,7 +76,7 @@ impl ClubLife {
         if self.announced_after(HOUR, machine).await? != offered {
             self.fault("a disk that was full for an hour moves shards", String::new());
         }
-        // What the node holds already counts, so a disk may be large enough all the same.
+        // The node's existing shards count as usable space, so the disk may still be large enough.
         let shortage = |life: &Self| life.desk.cluster.node(machine).and_then(|node| node.status().disk_holds);
         let was_short = shortage(self).is_some();
         let announced = self.announced_after(4 * HOUR, machine).await?;
@@ -96,7 +99,7 @@ impl ClubLife {
         self.night().await.map(drop)
     }
 
-    /// The capacity in a machine's record after so much time.
+    /// Waits for `time`, and returns the capacity in the machine's member record.
     async fn announced_after(&mut self, time: Duration, machine: usize) -> anyhow::Result<u64> {
         self.desk.sleep(time).await;
         tokio::time::sleep(Duration::from_secs(65)).await;
@@ -138,7 +141,8 @@ impl ClubLife {
         self.look_after_club().await
     }
 
-    /// A thief has a member's machine, and keeps it running.
+    /// Lets a thief keep a member's machine running, and checks that the theft is reported until the machine is
+    /// evicted.
     pub(super) async fn steal(&mut self, at: usize) -> anyhow::Result<()> {
         let stolen = self.friends[at].machine;
         let capacity = self.friends[at].capacity;
@@ -175,7 +179,7 @@ impl ClubLife {
         self.look_after_club().await
     }
 
-    /// A member whose machine runs, may invite, and is not stolen.
+    /// Returns a member whose machine is running, may invite, and is not stolen.
     fn inviter(&self) -> anyhow::Result<Option<usize>> {
         let cluster = &self.desk.cluster;
         let table = self.table()?;
@@ -187,7 +191,8 @@ impl ClubLife {
         }))
     }
 
-    /// Does for the member's machine what a recovery does. Returns whether it has a successor.
+    /// Reports the member's machine as lost or stolen and replaces it, as a recovery does. Returns whether it was
+    /// replaced.
     async fn succeed(&mut self, at: usize, fate: LossKind) -> anyhow::Result<bool> {
         let former = self.desk.cluster.id(self.friends[at].machine);
         let sheet: RecoverySheet = std::fs::read_to_string(&self.friends[at].sheet)?.parse()?;

@@ -1,4 +1,6 @@
-//! What a cluster's members decide: they join, give more or less, and go.
+//! Membership changes in the cluster simulation: members join, resize their offers, leave, or vanish without notice.
+//!
+//! Each change is compared with its preview. `at` is an index into `friends`, and `machine` is a node's number.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,22 +21,22 @@ impl ClubLife {
         admin::State { node: self.desk.cluster.id(machine).0.to_vec().into() }
     }
 
-    /// The oldest member whose machine runs.
+    /// Returns the oldest member whose machine is running.
     pub(super) fn host(&self) -> usize {
         self.friends.iter().position(|friend| self.desk.cluster.node(friend.machine).is_some()).unwrap_or(0)
     }
 
-    /// A call with the words of the cluster's key.
+    /// Sends an admin request that is authorized with the cluster's key.
     pub(super) async fn govern(&mut self, kind: admin::Kind) -> anyhow::Result<AdminReply> {
         self.desk.cluster.operate_with_paper(self.friends[self.host()].machine, 0, kind).await
     }
 
-    /// As `potluck node restore-key` does.
+    /// Makes the host's machine a delegate, as `potluck node restore-key` does.
     pub(super) async fn take_over(&mut self) -> anyhow::Result<()> {
         self.govern(admin::Kind::Delegate(self.state_of(self.friends[self.host()].machine))).await.map(drop)
     }
 
-    /// Returns the new machine, and the token that also admits a vault.
+    /// Invites and starts a machine. Returns its number and the token, which also admits a vault.
     pub(super) async fn bring_machine(
         &mut self,
         invite: admin::Invite,
@@ -59,7 +61,7 @@ impl ClubLife {
         Ok(machine)
     }
 
-    /// As `potluck join --space` does.
+    /// Changes the capacity that a member offers, as `potluck join --space` does.
     pub(super) async fn give(&mut self, at: usize, capacity: u64) -> anyhow::Result<()> {
         let machine = self.friends[at].machine;
         self.friends[at].capacity = capacity;
@@ -72,13 +74,14 @@ impl ClubLife {
         Ok(())
     }
 
-    /// The member with the smallest running machine gives twice as much, unless it is the one that is `leaving`.
+    /// Doubles the capacity of the smallest running machine, not counting that of the `leaving` member.
     pub(super) async fn double_smallest_disk(&mut self, leaving: Option<usize>) -> anyhow::Result<()> {
         let runs = |at: &usize| Some(*at) != leaving && self.desk.cluster.node(self.friends[*at].machine).is_some();
         let at = (0..self.friends.len()).filter(runs).min_by_key(|at| self.friends[*at].capacity).unwrap_or(0);
         self.give(at, 2 * self.friends[at].capacity).await
     }
 
+    /// Records the current step's event in the chronicle.
     pub(super) fn tell(&mut self, what: String) {
         self.report.chronicle.event(self.step, what);
     }
@@ -105,7 +108,7 @@ impl ClubLife {
         }
         let rooms = self.check_forecast(forecast).await?;
         for (name, before) in self.of_present_members(rooms_before) {
-            // The founder alone has counted on friends with equal disks.
+            // While the founder was alone, its room was estimated for future members with equal disks.
             if self.friends.len() > 2 && rooms[&name] < before / 3 {
                 self.fault(
                     "a join takes over two thirds of a room",
@@ -139,7 +142,7 @@ impl ClubLife {
         self.night().await.map(drop)
     }
 
-    /// A member switches its machine off for good, and tells nobody.
+    /// Removes a member's machine permanently, without announcing it.
     pub(super) async fn vanish(&mut self, at: usize) -> anyhow::Result<()> {
         self.compare_files(at).await?;
         let friend = self.friends.remove(at);
@@ -154,7 +157,7 @@ impl ClubLife {
         self.after_departure(&forecast).await
     }
 
-    /// A member hands its machine's data over, and leaves its own backups behind.
+    /// Lets a member leave gracefully. The machine hands its shards over, and the member's vault stays in the cluster.
     pub(super) async fn leave(&mut self, at: usize) -> anyhow::Result<()> {
         self.compare_files(at).await?;
         let machine = self.friends[at].machine;
@@ -187,7 +190,7 @@ impl ClubLife {
             self.desk.cluster.until("the machine has left", Duration::from_secs(1800), has_left).await
         {
             let why = self.desk.cluster.operate_at(machine, admin::Kind::Weigh(admin::Leave {})).await?.text;
-            // The member does what it is told, once.
+            // The member follows the advice to wait, but only once.
             if has_waited || !why.contains("emptied within a week") {
                 bail!("{error}; it says {why:?}{}", self.leftovers(machine));
             }
@@ -201,7 +204,7 @@ impl ClubLife {
         self.after_departure(&forecast).await
     }
 
-    /// How full the nodes are, and where the shards of some stripes of this `machine` lie.
+    /// Describes, for error messages, how full the nodes are and where the shards of some of `machine`'s stripes are.
     pub(super) fn leftovers(&self, machine: usize) -> String {
         let cluster = &self.desk.cluster;
         let own = cluster.store(machine);
@@ -221,7 +224,7 @@ impl ClubLife {
         cluster.running().map(line).collect()
     }
 
-    /// Returns whether all have succeeded.
+    /// Recodes and prunes the vault of each member whom `advice` names. Returns whether all recodes succeeded.
     async fn recode_those_named_in(&mut self, advice: &str) -> anyhow::Result<bool> {
         let mut have_succeeded = true;
         for at in 0..self.friends.len() {
@@ -235,6 +238,7 @@ impl ClubLife {
         Ok(have_succeeded)
     }
 
+    /// Checks rule 3: after a departure, only members who were warned have their backups stopped.
     async fn after_departure(&mut self, forecast: &ChangePreview) -> anyhow::Result<()> {
         let mut unwarned = Vec::new();
         for at in 0..self.friends.len() {
@@ -249,7 +253,7 @@ impl ClubLife {
         self.settle().await;
         let months = self.rng.random_range(1..=4);
         self.pass_days(months * MONTH).await;
-        // In an overfull cluster, the smaller shares may bite only once repair has put all pieces in their places.
+        // In an overfull cluster, the smaller shares may take effect only after repair has placed all shards.
         stopped.extend(self.night().await?);
         for why in stopped.into_iter().filter(|why| unwarned.iter().any(|name| why.starts_with(name))) {
             self.fault("an exit stops a backup without a warning", why);

@@ -1,4 +1,6 @@
-//! Holds what the commands foresee against what `status` shows afterwards.
+//! Compares the preview of a membership change (a *forecast*) with what `status` reports after the change.
+//!
+//! The scheme is compared, and each member's *room*: the number of file bytes that the member's share can hold.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +29,7 @@ impl ClubLife {
         Ok(arrivals.aged_at(node.context().now_ms()))
     }
 
-    /// Whether some node does not rely on all the others yet. A forecast is for the time after that.
+    /// Returns whether any node is still vetting another. A preview describes the state after vetting.
     fn is_vetting(&self) -> anyhow::Result<bool> {
         let table = self.table()?;
         let all: anyhow::Result<Vec<AgedNodes>> =
@@ -41,7 +43,7 @@ impl ClubLife {
         Ok(shown.as_str().context("no scheme")?.parse()?)
     }
 
-    /// The bytes of files that each member's share holds.
+    /// Returns each member's room, by name.
     pub(super) async fn rooms(&mut self) -> anyhow::Result<BTreeMap<String, u64>> {
         let accounts = field(&self.status(self.host()).await?, "shares");
         let scheme = self.scheme().await?;
@@ -80,13 +82,13 @@ impl ClubLife {
         Ok(club)
     }
 
-    /// Returns the rooms as they are.
+    /// Checks a preview against the current state, and returns the actual rooms.
     pub(super) async fn check_forecast(&mut self, forecast: ChangePreview) -> anyhow::Result<BTreeMap<String, u64>> {
         if self.scheme().await?.to_string() != forecast.scheme {
             if self.is_vetting()? {
                 self.pass_days(MONTH).await;
             }
-            // The nodes read the books once an hour.
+            // The nodes read the usage reports once an hour.
             self.desk.sleep(Duration::from_secs(2 * 3600)).await;
             tokio::time::sleep(Duration::from_secs(120)).await;
         }
@@ -99,7 +101,7 @@ impl ClubLife {
             .into_iter()
             .for_each(|change| *change += &format!(": {scheme}"));
         if [&forecast.later_scheme, &forecast.fuller_scheme].contains(&&Some(scheme.to_string())) {
-            // The preview has no rooms for that one.
+            // The preview has no figures for that scheme.
             return Ok(rooms);
         }
         if scheme.to_string() != forecast.scheme {
@@ -111,7 +113,7 @@ impl ClubLife {
             let room = rooms.get(&member.name).copied().unwrap_or(0);
             self.report.rooms_compared += 1;
             let is_steady = self.friends.iter().any(|friend| friend.name == member.name && !friend.has_failed_club);
-            // The share of any other moves from the one figure to the other day by day.
+            // The share of a member with an unreliable machine moves from one figure to the other day by day.
             let at_first = if is_steady { member.room } else { member.room_at_first };
             let foreseen = room.clamp(member.room.min(at_first), member.room.max(at_first));
             if room.abs_diff(foreseen) > room / if is_steady { 20 } else { 10 } {

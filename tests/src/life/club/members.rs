@@ -1,4 +1,5 @@
-//! What the members of a cluster do: they add files, back up, and follow the remedies of their problems.
+//! The routine of each member (a `Friend`) in the cluster simulation: adding files, backing up, and applying the
+//! *remedies* that `status` proposes for problems. `at` is an index into `friends`.
 
 use std::fs;
 use std::path::PathBuf;
@@ -17,13 +18,15 @@ use crate::life::members::text;
 use crate::life::processes::{field, objects};
 use crate::vaults::noise;
 
-/// The bytes of a day's new file, and the most that one backup adds. A real stripe is a tiny part of a disk.
+/// The size of a day's new file, and roughly the most that one backup adds, in bytes. Backups are kept small because
+/// a real stripe is a tiny fraction of a disk.
 const NOTE: u64 = 3000;
 const ALBUM: u64 = 600_000;
 
-/// So many remedies fit into a day.
+/// The number of remedies that a member can apply in one day.
 const REMEDIES: usize = 4;
 
+/// A member of the cluster, with one node and one computer.
 pub(super) struct Friend {
     pub(super) name: String,
     pub(super) machine: usize,
@@ -31,15 +34,15 @@ pub(super) struct Friend {
     computer: Computer,
     pub(super) sheet: String,
     files: PathBuf,
-    /// Bytes of files: those that it has, and those that it has uploaded again.
+    /// The total size of the member's files. `recoded` counts the file bytes that were uploaded again.
     pub(super) bytes: u64,
     pub(super) recoded: u64,
-    /// Its machine has been away or full, so its share may be on its way to another figure.
+    /// Whether the member's machine has been off or full, so that the share may still be changing.
     pub(super) has_failed_club: bool,
 }
 
 impl ClubLife {
-    /// Makes the computer on the desk a member's.
+    /// Registers the computer on the desk as that of a new member.
     pub(super) fn enrol(&mut self, name: &str, machine: usize, capacity: u64, sheet: String) -> anyhow::Result<()> {
         let files = self.desk.top.join(name);
         fs::create_dir(&files)?;
@@ -53,6 +56,7 @@ impl ClubLife {
         Ok(())
     }
 
+    /// Puts a member's computer on the desk, so that commands run on it.
     pub(super) fn seat(&mut self, at: usize) {
         self.desk.swap(&mut self.friends[at].computer.clone());
     }
@@ -73,13 +77,13 @@ impl ClubLife {
         Ok(status)
     }
 
-    /// A member's first problem of one of these kinds.
+    /// Returns the first problem in a member's status that has one of these kinds.
     pub(super) async fn problem(&mut self, at: usize, kinds: &[&str]) -> anyhow::Result<Option<Value>> {
         let problems = field(&self.status(at).await?, "problems");
         Ok(problems.as_array().into_iter().flatten().find(|it| kinds.iter().any(|kind| it["kind"] == *kind)).cloned())
     }
 
-    /// Whether `status` says that a machine may fail.
+    /// Returns whether `status` reports that the cluster tolerates a failure.
     pub(super) async fn bears_a_loss(&mut self) -> anyhow::Result<bool> {
         Ok(field(&self.status(self.host()).await?, "safety")["may_fail"].as_u64() >= Some(1))
     }
@@ -107,7 +111,7 @@ impl ClubLife {
         Ok(())
     }
 
-    /// Runs a member's agent. Returns why it has not backed up all files.
+    /// Runs a member's agent. Returns the reason if the backup did not complete.
     async fn back_up(&mut self, at: usize) -> anyhow::Result<Option<String>> {
         self.seat(at);
         let exit = self.desk.run(&["agent", "work"]).await?;
@@ -121,7 +125,7 @@ impl ClubLife {
         Ok((outcome != RunOutcome::Done).then(|| format!("{}: {outcome:?}: {}", self.friends[at].name, exit.err)))
     }
 
-    /// Each member adds a file and backs up, with remedies if need be. Returns why some have needed those.
+    /// Lets each member add a file and back up, applying remedies if necessary. Returns why first attempts failed.
     pub(super) async fn night(&mut self) -> anyhow::Result<Vec<String>> {
         let mut stopped = Vec::new();
         for at in 0..self.friends.len() {
@@ -131,7 +135,7 @@ impl ClubLife {
                 if remedies == 0 {
                     tracing::info!(self.step, why);
                     stopped.push(why.clone());
-                    // The log then has the books that the refusal went by.
+                    // This logs the usage reports on which the refusal was based.
                     self.survey().await?;
                 }
                 let problems = field(&self.status(at).await?, "problems");
@@ -144,14 +148,14 @@ impl ClubLife {
                     self.fault("a backup does not go on within a day", format!("{why} {problems}"));
                     break;
                 }
-                // Retiring a machine outdates the advice on room.
+                // Retiring a machine invalidates the advice about capacity.
                 self.follow(at, &problems, &[if has("quorum") { "quorum" } else { "room" }]).await?;
             }
         }
         Ok(stopped)
     }
 
-    /// The oldest member acts on the problems of the whole cluster. It takes every other offer of a safer scheme.
+    /// Lets the oldest member fix cluster-wide problems. An offer of a safer scheme is accepted half of the time.
     pub(super) async fn look_after_club(&mut self) -> anyhow::Result<()> {
         let at = self.host();
         let problems = field(&self.status(at).await?, "problems");
@@ -167,6 +171,7 @@ impl ClubLife {
         Ok(())
     }
 
+    /// Applies the remedies of those `problems` that have one of these kinds.
     async fn follow(&mut self, at: usize, problems: &Value, kinds: &[&str]) -> anyhow::Result<()> {
         for problem in
             problems.as_array().into_iter().flatten().filter(|it| kinds.iter().any(|kind| it["kind"] == *kind))

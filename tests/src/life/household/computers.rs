@@ -1,6 +1,7 @@
-//! The member's computers: a laptop comes and stops, and the one on the desk is first replaced and later lost.
+//! Changes of computer in the household simulation: a laptop is used for a while, and the main computer is first
+//! replaced and later lost.
 //!
-//! All share one real file system. So a computer's folders are moved away while another one uses their paths.
+//! All computers share one real file system, so one computer's folders are moved aside while another uses their paths.
 
 use std::fs;
 use std::ops::Range;
@@ -16,15 +17,15 @@ use crate::life::members::text;
 use crate::life::processes::objects;
 use crate::vaults::noise;
 
-/// The second computer, with files of its own. Its agent keeps house too.
+/// The second computer, with its own files. Its agent also runs maintenance.
 pub(super) struct Laptop {
     computer: Computer,
     inbox: Inbox,
 }
 
 impl Member {
-    /// The laptop joins on the first of these days, and backs up on the others.
-    /// Only a member without trouble thinks of retiring it afterwards.
+    /// Joins the laptop on the first of these days, and backs it up on the others. It is revoked afterwards only in a
+    /// run without troubles.
     pub(super) async fn use_laptop(&mut self, days: &Range<u32>, has_trouble: bool) -> anyhow::Result<()> {
         let Self { desk, judge, day, .. } = self;
         let sheet = desk.sheet();
@@ -57,7 +58,7 @@ impl Member {
         Ok(())
     }
 
-    /// The old computer has a file that no backup has yet.
+    /// Hands over to a new computer while the old one still has a file that is in no backup.
     pub(super) async fn replace_computer(&mut self) -> anyhow::Result<()> {
         self.folder.add("home/Letters", 300)?;
         let mut other = self.recover_on("successor", &["--replace"]).await?;
@@ -65,7 +66,7 @@ impl Member {
         self.swap(&mut other)?;
         let before = self.folder.expected();
         self.desk.run(&["agent", "work"]).await?;
-        // A backup with a gap is not the last, so the member makes room first.
+        // A backup with a gap does not count as the final one, so the member frees space first.
         if AgentJournal::read(&self.desk.vault).runs.last().is_some_and(|run| run.outcome == RunOutcome::OutOfSpace) {
             self.desk.run(&["prune", "--now", "--words", &self.desk.sheet()]).await?;
             self.desk.run(&["agent", "work"]).await?;
@@ -121,7 +122,7 @@ impl Member {
         Ok(())
     }
 
-    /// Checks that the new computer has all files, and that the `old` one is shut out.
+    /// Checks that the new computer has all files, and that the `old` one is revoked.
     async fn move_in(&mut self, mut old: Computer) -> anyhow::Result<()> {
         let Self { desk, judge, .. } = self;
         judge.year.moved += judge.stored.len() as u64;
@@ -135,7 +136,7 @@ impl Member {
             judge.fault("the old computer is not shut out", desk.device.host.clone());
         }
         desk.swap(&mut old);
-        // The year goes on with the originals, as the mail program has its databases open.
+        // The simulation continues with the original files, because the mail program still has its databases open.
         self.swap_disks()?;
         fs::remove_dir_all(self.desk.top.join("away"))?;
         self.inbox = Inbox::default();

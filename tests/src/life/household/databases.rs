@@ -1,4 +1,5 @@
-//! Two SQLite databases that a program keeps open, one in each journal mode.
+//! Two SQLite databases, in WAL and rollback-journal mode, that a simulated mail program writes to during backups. The
+//! household simulation checks that their restored copies are consistent.
 
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
@@ -8,13 +9,13 @@ use rusqlite::{Connection, ffi};
 
 use crate::life::desk::set_date;
 
-/// The program keeps so many rows.
+/// The number of recent rows that the program keeps.
 const ROWS: i64 = 60;
 
 pub(super) struct Database {
     pub(super) path: PathBuf,
     connection: Connection,
-    /// The newest committed row. A query would give the log's index the real time.
+    /// The newest committed row. It is cached, because a query would give the WAL index the real modification time.
     pub(super) committed: Cell<i64>,
 }
 
@@ -45,7 +46,7 @@ impl Database {
         for ending in ["sqlite", "sqlite-wal", "sqlite-shm", "sqlite-journal"] {
             let file = self.path.with_extension(ending);
             let Ok(modified) = file.metadata().and_then(|it| it.modified()) else { continue };
-            // An unwritten file keeps its date. The index is mapped, so the system dates only some of its writes.
+            // An unchanged file keeps its time. The index is memory-mapped, so only some writes to it update its time.
             if ending == "sqlite-shm" || modified > UNIX_EPOCH + Duration::from_secs(row.cast_unsigned()) {
                 set_date(&file, row.cast_unsigned())?;
             }
@@ -54,7 +55,8 @@ impl Database {
     }
 }
 
-/// A log has random salts. SQLite has one generator for the process, so a year repeats only if it runs alone there.
+/// Seeds the WAL's random salts. SQLite has one generator per process, so a run is reproducible only if it is the only
+/// one in its process.
 #[expect(unsafe_code, reason = "rusqlite has no call for it")]
 fn seed_salts(row: i64) {
     // SAFETY: this operation takes an int and a connection, which may be null. It only reseeds the generator.
@@ -67,7 +69,7 @@ fn newest(connection: &Connection) -> rusqlite::Result<i64> {
     connection.query_row("SELECT coalesce(max(id), 0) FROM mail", [], |row| row.get(0))
 }
 
-/// Whether a restored database is sound, and has the rows up to `committed`.
+/// Returns whether a restored database passes the integrity check and has the rows up to `committed`.
 pub(super) fn is_sound(path: &Path, committed: i64) -> bool {
     let check = || -> rusqlite::Result<bool> {
         let connection = Connection::open(path)?;

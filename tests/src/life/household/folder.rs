@@ -1,4 +1,5 @@
-//! The member's files, and all that happens to them.
+//! The user's files in the household simulation. `Folder` makes daily edits and mishaps on the real file system, and
+//! keeps a model of which version each path should have.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,29 +21,29 @@ use crate::vaults::noise;
 /// The pause between two writes of a running program.
 const WRITE_INTERVAL: Duration = Duration::from_millis(150);
 
-/// A reason for a gap. Each lasts for some days.
+/// A condition that causes a gap in backups. Each lasts for some days.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Trouble {
-    /// A folder of the home folder is a link to a disk that is not kept.
+    /// A subfolder of the home folder is a symbolic link to a disk that is not backed up.
     Link,
-    /// The kept disk lies in a drawer.
+    /// An external disk that is backed up is unplugged.
     AbsentDisk,
-    /// One file is larger than the whole room.
+    /// One file is larger than the whole quota.
     Download,
-    /// A film arrives each day, and the oldest is deleted, until the room is used up.
+    /// A film arrives each day, and the oldest is deleted, until the quota is used up.
     Films,
     /// A program rewrites a large file all the time.
     RestlessFile,
     /// A database server runs in the home folder.
     Server,
-    /// A photo has other bytes, but its old size and time.
+    /// A photo is silently corrupted: its bytes change, but its size and time do not.
     Rot,
 }
 
-/// One version of a file. Its bytes follow from these numbers.
+/// One version of a file. Its bytes are derived from `number` and `size`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Version {
-    /// Unique, and also its modification time in seconds.
+    /// A unique number, which is also the modification time in seconds.
     pub(super) number: u64,
     pub(super) size: u64,
     pub(super) day: u32,
@@ -62,7 +63,7 @@ pub(super) struct Expected {
 }
 
 impl Expected {
-    /// Whether a version has vanished. One that has only moved has not.
+    /// Returns whether `version` is at none of the expected paths. A file that has only moved is still present.
     pub(super) fn lacks(&self, version: &Version) -> bool {
         self.files.values().all(|other| other.number != version.number)
     }
@@ -73,12 +74,12 @@ pub(super) struct Folder {
     rng: StdRng,
     day: u32,
     versions: u64,
-    /// By the path under which the member knows each.
+    /// The current version of each file, by the path that the member uses.
     files: BTreeMap<PathBuf, Version>,
     databases: Rc<[Database; 2]>,
     keeps_music: bool,
     excludes_photos: bool,
-    /// The first and the last day of each.
+    /// The active troubles, each with its first and last day.
     pub(super) troubles: BTreeMap<Trouble, (u32, u32)>,
 }
 
@@ -127,7 +128,7 @@ impl Folder {
         self.files.keys().filter(|path| path.starts_with(self.top.join(place))).cloned().collect()
     }
 
-    /// The path under which a trouble keeps files from the backup.
+    /// Returns the path that a trouble affects.
     pub(super) fn place_of(&self, trouble: Trouble) -> PathBuf {
         self.top.join(match trouble {
             Trouble::Link => "home/Pictures",
@@ -140,7 +141,7 @@ impl Folder {
         })
     }
 
-    /// Ends the troubles whose time is over, and does an ordinary day's work.
+    /// Ends the troubles that have expired, and makes an ordinary day's edits.
     pub(super) fn begin_day(&mut self, day: u32, seed: u64) -> anyhow::Result<()> {
         self.rng = StdRng::seed_from_u64(seed);
         self.day = day;
@@ -188,7 +189,7 @@ impl Folder {
         }
     }
 
-    /// Ends these troubles before their time.
+    /// Ends the selected troubles early.
     pub(super) fn end_troubles(&mut self, ends: impl Fn(Trouble) -> bool) -> std::io::Result<()> {
         let ended = Vec::from_iter(self.troubles.extract_if(.., |trouble, _| ends(*trouble)));
         ended.into_iter().try_for_each(|(trouble, _)| self.end(trouble))
@@ -252,12 +253,12 @@ impl Folder {
         self.excludes_photos.then(|| self.top.join("home/Photos"))
     }
 
-    /// Whether a file exists, selected or not.
+    /// Returns whether a file exists, whether or not it is selected for backup.
     pub(super) fn has(&self, path: &Path) -> bool {
         self.files.contains_key(path)
     }
 
-    /// Whether a version is gone from the disks, selected or not.
+    /// Returns whether a version is gone from all disks, including folders that are not selected for backup.
     pub(super) fn has_lost(&self, version: &Version) -> bool {
         self.files.values().all(|other| other.number != version.number)
     }
@@ -279,7 +280,7 @@ impl Folder {
         Expected { files, databases: databases.collect() }
     }
 
-    /// The programs that write while a backup runs.
+    /// Starts the programs that write while a backup runs.
     pub(super) fn start_writers(&self) -> JoinHandle<anyhow::Result<()>> {
         let databases = self.databases.clone();
         let image = self.place_of(Trouble::RestlessFile).join("image");

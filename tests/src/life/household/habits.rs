@@ -1,4 +1,4 @@
-//! What programs do beside the member's files. None of it is worth a notice, apart from rot.
+//! Changes that programs make in the background in the household simulation. Only bit rot may cause a notification.
 
 use std::fs::{self, File};
 use std::io;
@@ -9,7 +9,7 @@ use crate::vaults::noise;
 
 pub(super) const MODULES: &str = "home/Site/node_modules";
 
-/// Packages are installed and removed, and now and then all pictures on the disk get new tags.
+/// Depending on the day, installs or removes packages, or rewrites the tags of all pictures on the external disk.
 pub(super) fn leave_traces(top: &Path, day: u32) -> io::Result<()> {
     let write = |path: &Path, bytes: &[u8]| write_dated(path, bytes, day.into());
     let modules = top.join(MODULES);
@@ -28,7 +28,7 @@ pub(super) fn leave_traces(top: &Path, day: u32) -> io::Result<()> {
     }
 }
 
-/// The file keeps its size and its time.
+/// Flips one bit in a file, and preserves its size and modification time.
 pub(super) fn flip_a_bit(path: &Path) -> io::Result<()> {
     let modified = path.metadata()?.modified()?;
     let mut bytes = fs::read(path)?;

@@ -1,7 +1,8 @@
-//! The oracle for what the web UI shows of a computer's history. It has two rules:
+//! Checks the web UI's view of a computer's backup history in the household simulation. The rules are numbered after
+//! those in `judge` and `problems`:
 //!
 //! 6. A computer has one history, through all changes of its folders, its name and its hardware.
-//! 7. The list of deleted files has each file that a backup has missed, once, and none that still exists.
+//! 7. The list of deleted files contains each file that has vanished from the backups once, and none that still exists.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -15,9 +16,9 @@ use potluck_engine::tasks::storage::computers;
 use super::Member;
 use crate::life::members::text;
 
-/// What the computer on the desk shows.
+/// What the web UI shows on the current computer.
 struct ShownHistory {
-    /// The computers under "Storage".
+    /// The number of computers under "Storage".
     computers: usize,
     deleted: Vec<PathBuf>,
 }
@@ -36,7 +37,7 @@ async fn read(session: &Session) -> anyhow::Result<ShownHistory> {
 }
 
 impl Member {
-    /// Call it after a backup.
+    /// Checks rules 6 and 7. Call this after a backup.
     pub(super) async fn check_history(&mut self) -> anyhow::Result<()> {
         let Self { desk, folder, judge, laptop, .. } = self;
         let ShownHistory { computers, deleted } = desk

@@ -1,9 +1,10 @@
-//! The oracle for files. It has three rules:
+//! Checks backups and notifications against the user's real files in the household simulation. The rules are:
 //!
-//! 1. After a backup each file comes back as it was, or the member has had a notice and `status` is not Yes.
-//! 2. A version that vanished less than 90 days ago can be found and restored, unless a notice has said otherwise.
-//! 3. Each notice has a cause, and a member without trouble gets at most two. There is no alarm without a real loss: a
-//!    file that is only no longer selected is not lost.
+//! 1. After a backup, each file is restored unchanged, or else the member was notified and `status` is not Yes.
+//! 2. A version that vanished less than 90 days ago can be found and restored, unless a notification has said
+//!    otherwise.
+//! 3. Each notification has a real cause, and a member without troubles gets at most two. There is no alarm without a
+//!    real loss: a file that was merely deselected is not lost.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,20 +25,22 @@ use crate::life::processes::{field, objects};
 
 const KEPT_DAYS: u32 = 90;
 
-/// The manual calls ten files many. Two of those may be a link and a database's log, which have no version here.
+/// The manual's threshold for a large loss is ten files. Two may be a link and a database's log, which are not
+/// modelled.
 const MANY: usize = 8;
 
-/// The agent takes the growth from its last week of runs, and the machine may be off for another.
+/// The agent estimates growth from its last week of runs, and the computer may be off for another week.
 const GROWTH_DAYS: u32 = 16;
 
-/// The agent reminds the member each week while vanished files go early.
+/// The agent sends a weekly reminder while it drops vanished files early.
 const REMINDER_DAYS: u32 = 7;
 
+/// The checker's memory of earlier days.
 #[derive(Default)]
 pub(super) struct Judge {
     pub(super) day: u32,
     pub(super) year: Household,
-    /// The versions that the last backup has brought back.
+    /// The versions that were restored from the last backup.
     pub(super) stored: BTreeMap<PathBuf, Version>,
     /// Versions that were stored and are gone, each with the day on which a backup first lacked it.
     vanished: Vec<(PathBuf, Version, u32)>,
@@ -50,10 +53,11 @@ pub(super) struct Judge {
     wrong_clock_on: Option<u32>,
     /// The last day on which many files of the last backup were gone.
     loss_seen_on: Option<u32>,
-    /// The last notice of a gap, and the last warning that vanished files go early.
+    /// The days of the last notification of a gap, and of the last warning that vanished files are dropped early.
     told_on: Option<u32>,
     warned_on: Option<u32>,
-    /// The first day of the present row of backups that had no room for small files, although no films came.
+    /// The first day of the current run of backups in which small files did not fit, although no films were being
+    /// added.
     crowded_since: Option<u32>,
     /// The day of the laptop's last backup, until it is retired.
     pub(super) laptop_on: Option<u32>,
@@ -63,7 +67,7 @@ fn restored(target: &Path, path: &Path) -> PathBuf {
     target.join(path.strip_prefix("/").unwrap_or(path))
 }
 
-/// The bytes of a restored file. A restored link would lead to the original, and does not count.
+/// Reads a restored file. Returns `None` for a path that leads through a symbolic link to the original.
 fn read_restored(target: &Path, path: &Path) -> Option<Vec<u8>> {
     let real = restored(target, path).canonicalize().ok()?;
     real.starts_with(target.canonicalize().ok()?).then(|| fs::read(real).ok())?
@@ -78,7 +82,7 @@ impl Judge {
         self.laptop_on.is_some_and(|on| self.day >= on + 2)
     }
 
-    /// Whether a recovery may name a large loss. It names those of the last 30 days.
+    /// Returns whether a recovery may mention a large loss. It mentions those of the last 30 days.
     pub(super) fn has_had_loss_lately(&self) -> bool {
         self.loss_seen_on.is_some_and(|on| self.day <= on + 31)
     }
@@ -89,7 +93,7 @@ impl Judge {
         self.vanished.iter().filter(move |(.., on)| is_kept(*on)).map(|(path, ..)| path.as_path())
     }
 
-    /// `room` is what the nodes' disks show to be left of the quota.
+    /// Checks that each notification has a cause. `room` is the remaining quota according to the nodes' disks.
     pub(super) fn hear(&mut self, folder: &Folder, (room, is_clock_wrong): (u64, bool), notices: Vec<Notification>) {
         let day = self.day;
         self.troubled.extend(folder.troubles.keys().map(|trouble| (*trouble, day)));
@@ -174,9 +178,9 @@ impl Judge {
         Ok(target.exists().then(|| fs::remove_dir_all(target)).transpose().map(drop)?)
     }
 
-    /// `lacking` has the files that did not come back.
+    /// Checks that the files in `lacking`, which were not restored, were reported by a notification and by `status`.
     fn judge_gaps(&mut self, folder: &Folder, lacking: &[PathBuf], answer: &Value, gaps: &Value) {
-        // A link is one gap for as long as the backups meet it, whatever lies behind it.
+        // A link counts as one gap for as long as backups encounter it, whichever files are behind it.
         let link = folder.place_of(Trouble::Link);
         let gap = |path: &PathBuf| if path.starts_with(&link) { link.clone() } else { path.clone() };
         let first_day = |gap: PathBuf| (gap.clone(), self.lacking_since.get(&gap).copied().unwrap_or(self.day));
@@ -203,7 +207,7 @@ impl Judge {
             }
             None if lacking.is_empty() == (answer["answer"] == "yes") => {}
             None if self.has_laptop_stopped() && answer["answer"] == "careful" => {}
-            // These are in doubt even if the backup happens to have them whole.
+            // These troubles justify a warning even if the backup happens to be complete.
             None if in_doubt.iter().any(|it| folder.troubles.contains_key(it)) && answer["answer"] == "careful" => {}
             None => self.fault("the answer does not fit the files", answer.to_string()),
         }
@@ -218,7 +222,7 @@ impl Judge {
         self.year.crowded_days = self.year.crowded_days.max(self.crowded_since.map_or(0, |first| self.day + 1 - first));
     }
 
-    /// Looks for all that has vanished lately, and restores one of them.
+    /// Searches for all recently vanished versions, and restores a random one.
     pub(super) async fn look_for_vanished(&mut self, desk: &mut Desk, rng: &mut StdRng) -> anyhow::Result<()> {
         let day = self.day;
         self.vanished.retain(|(.., on)| day < on + KEPT_DAYS);

@@ -1,7 +1,10 @@
-//! The oracle for what the member is told. It has two rules:
+//! Checks the problems that `status` lists, their notifications and their remedies in the household simulation.
 //!
-//! 4. `status` and the notices agree. A problem is told once its wait is over, and a notice names a problem that holds.
-//! 5. A remedy, when carried out, ends its problem.
+//! A problem's *wait* is how long it must last before a notification is sent. A *look* is one check by the agent, and a
+//! *remedy* is the command that `status` proposes. The rules are numbered after those in `judge`:
+//!
+//! 4. `status` and the notifications agree. A problem is notified once its wait is over, and only while it exists.
+//! 5. Applying a remedy resolves its problem.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +21,7 @@ use super::{DAY_MS, Member};
 use crate::life::desk::Desk;
 use crate::life::processes::field;
 
-/// The manual counts at most so much of a wait between two looks.
+/// According to the manual, at most this much of the time between two checks counts towards a problem's wait.
 const COUNTED_MS: u64 = DAY_MS as u64 / 2;
 
 /// One of the `problems` of a status.
@@ -40,7 +43,8 @@ impl ShownProblem {
         self.object["cause"].as_str().unwrap_or_default()
     }
 
-    /// The manual lets these come and go between two reminders.
+    /// Returns whether the manual allows this problem to disappear and return between two reminders without a
+    /// notification.
     fn is_lesser(&self) -> bool {
         self.object["effect"] == "none"
             || ["full", "left-out", "stopped", "replaced"].contains(&self.kind.policy().name)
@@ -53,18 +57,18 @@ struct Sighting {
     lasted_ms: u64,
 }
 
-/// What one computer has shown and told.
+/// The problems that one computer has shown, and the notifications that it has sent.
 #[derive(Default)]
 pub(super) struct Inbox {
     shown: Vec<ShownProblem>,
     looked_on: u32,
     sightings: BTreeMap<ProblemKind, Sighting>,
-    /// The day of the last notice with each cause.
+    /// The day of the last notification for each cause.
     pub(super) told_on: BTreeMap<String, u32>,
 }
 
 impl Inbox {
-    /// Holds the notices of a look against the status right after it, which it returns.
+    /// Compares the notifications of one check with the status directly after it, and returns that status.
     pub(super) async fn compare(
         &mut self,
         desk: &mut Desk,
@@ -103,7 +107,7 @@ impl Inbox {
 }
 
 impl Member {
-    /// Acts on one of today's notices: always on the first of a kind, and then on every other.
+    /// Applies the remedy for one of today's notifications: always the first time for a kind, then half of the time.
     pub(super) async fn try_a_remedy(&mut self) -> anyhow::Result<()> {
         let is_news = |problem: &ShownProblem| self.inbox.told_on.get(problem.cause()) == Some(&self.day);
         let offers = self.inbox.shown.iter().filter(|it| is_news(it) && it.object["remedy"]["ends"] == true);
@@ -128,12 +132,12 @@ impl Member {
         Ok(())
     }
 
-    /// `None` for a remedy that starts or stops real processes.
+    /// Runs a remedy. Returns `None` for one that would start or stop real processes.
     async fn carry_out(&mut self, remedy: &Value) -> anyhow::Result<Option<Exit>> {
         let sheet = self.desk.sheet();
         let mut words = Vec::from_iter(remedy["command"].as_array().into_iter().flatten().filter_map(Value::as_str));
         match words[..] {
-            // The advice is to correct the cause first. The clock is right again already.
+            // The advice is to fix the cause first. The clock has already been corrected.
             ["run", ..] => self.folder.end_troubles(|trouble| trouble == Trouble::AbsentDisk)?,
             ["agent", "now"] => words[1] = "work",
             ["join" | "leave" | "recover" | "agent", ..] => return Ok(None),

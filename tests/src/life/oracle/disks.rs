@@ -1,4 +1,8 @@
-//! What lies on the nodes' disks, read directly from their stores. Looking changes nothing there.
+//! The oracle's record of the shards and heads on the nodes' disks, read directly from the stores without changing
+//! them.
+//!
+//! A *look* is one scan of all disks. A *holding* is one shard on one machine, and is *served* while that machine runs.
+//! A stripe's *spare* is the number of machine failures that it tolerates.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,13 +26,13 @@ use crate::life::machines::{Fate, Machines};
 /// One shard on one machine.
 #[derive(Debug)]
 pub(super) struct Holding {
-    /// Since when it is served without a break, and when that ended.
+    /// The start of the latest uninterrupted period in which the shard was served. `until` is its end, if it has ended.
     pub(super) since: Instant,
     pub(super) until: Option<Instant>,
-    /// It is on the disk of a machine that exists, even if that sleeps.
+    /// Whether the shard is on the disk of an existing machine, running or not.
     pub(super) is_kept: bool,
     pub(super) is_trash: bool,
-    /// Where it lay when it rotted. Its node has not noticed yet.
+    /// The shard's location when it was corrupted. This is set until its node detects the corruption.
     pub(super) rotten: Option<RecordLocation>,
 }
 
@@ -36,7 +40,7 @@ pub(super) struct Stripe {
     pub(super) header: SignedHeader,
     /// By machine and index.
     pub(super) holdings: BTreeMap<(usize, usize), Holding>,
-    /// Its data, from when k shards were first seen. It outlasts the shards.
+    /// The decoded data, available once k shards have been seen. It is kept after the shards are gone.
     pub(super) data: Option<Bytes>,
     shards: BTreeMap<usize, Bytes>,
 }
@@ -44,21 +48,22 @@ pub(super) struct Stripe {
 /// A head that some replica has held.
 pub(super) struct Head {
     pub(super) signed: SignedHead,
-    /// The first and the last look at which one did.
+    /// The first and the last scan at which a replica held the head.
     pub(super) born: Instant,
     pub(super) seen: Instant,
-    /// A running replica did at the last look.
+    /// Whether a running replica held the head at the last scan.
     pub(super) is_served: bool,
 }
 
-/// Which holdings count.
+/// Selects the holdings that count towards a stripe's redundancy.
 #[derive(Clone, Copy)]
 pub(super) enum Count<'a> {
-    /// All that were served at any time since then. Rot counts until its node notices it.
+    /// Shards that were served at any time since this instant. A corrupt shard counts until its node detects the
+    /// damage.
     AtBest(Instant),
-    /// The sound, live ones that members have served ever since then.
+    /// Intact, live shards that have been served continuously since this instant, by machines that are not leaving.
     AtWorst(Instant, &'a Machines),
-    /// The sound, live ones, also on sleeping machines.
+    /// Intact, live shards, including those on stopped machines.
     Kept,
 }
 
@@ -66,11 +71,11 @@ pub(super) enum Count<'a> {
 pub(super) struct Disks {
     pub(super) stripes: BTreeMap<StripeId, Stripe>,
     pub(super) heads: BTreeMap<HeadId, Head>,
-    /// The times that all members have forgotten, by going back to images.
+    /// The periods that all nodes have forgotten, because they were reverted to images.
     pub(super) forgotten: Vec<Range<Instant>>,
-    /// The time that all running machines have forgotten. Only sleepers may know it.
+    /// The period that all running nodes have forgotten. Only stopped nodes may still have its data.
     pub(super) forgotten_by_running: Option<Range<Instant>>,
-    /// Each machine's replica of a vault at the last look, and its heads.
+    /// Each machine's encoded head replica of each vault at the last scan, and the heads in it.
     replicas: BTreeMap<(usize, VaultId), (Bytes, Vec<HeadId>)>,
 }
 
@@ -129,7 +134,7 @@ impl Disks {
             let Ok(bytes) = store.read_fact(RecordKind::Head, vault) else { continue };
             let (known, ids) = self.replicas.entry((number, VaultId(vault))).or_default();
             if *known != bytes {
-                // A node keeps one record of this kind that is no replica.
+                // A node also keeps one record of this kind that is not a replica.
                 let replica = Replica::decode(&bytes).unwrap_or_default();
                 (*known, *ids) = (bytes, replica.heads().iter().map(SignedHead::id).collect());
                 for signed in replica.heads().iter() {
@@ -174,6 +179,7 @@ impl Holding {
 }
 
 impl Stripe {
+    /// Collects a shard's bytes, and decodes the stripe once k shards are known.
     fn learn(&mut self, store: &SegmentStore, key: ShardKey) {
         if self.data.is_some() || self.shards.contains_key(&key.index) {
             return;
@@ -188,7 +194,7 @@ impl Stripe {
         }
     }
 
-    /// The indices that each machine holds, as bits.
+    /// Returns the shard indices that each machine holds, as a bit set.
     pub(super) fn holders(&self, count: Count<'_>) -> BTreeMap<usize, u128> {
         let mut holders = BTreeMap::new();
         for ((machine, index), _) in self.holdings.iter().filter(|(at, holding)| holding.counts(at.0, count)) {
@@ -197,13 +203,14 @@ impl Stripe {
         holders
     }
 
-    /// How many machines may fail, whichever they are. -1 if the stripe cannot be read.
+    /// Returns how many arbitrary machine failures the stripe tolerates, or -1 if it is unreadable.
     pub(super) fn spare(&self, count: Count<'_>) -> i64 {
         spare(&Vec::from_iter(self.holders(count).into_values()), self.header.scheme.k())
     }
 }
 
-/// Tries every set of survivors: the largest that lacks k indices gives the fewest failures that are too many.
+/// Returns how many of the `holders` may fail, or -1 if they lack k distinct indices already. It tries every set of
+/// survivors: the largest set with fewer than k indices gives the smallest number of failures that loses the stripe.
 pub(super) fn spare(holders: &[u128], k: usize) -> i64 {
     fn most_in_vain(holders: &[u128], have: u128, k: usize) -> i64 {
         let Some((first, rest)) = holders.split_first() else { return 0 };

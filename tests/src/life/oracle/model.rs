@@ -1,4 +1,7 @@
-//! What a vault's devices were told, and what the vault therefore owes them.
+//! The oracle's model of one vault: which snapshots and files (*items*) were acknowledged, and must therefore survive.
+//!
+//! The guarantee holds while no more machines lose data than the vault's weakest stripe tolerates. A vault that has
+//! exceeded this limit is *scarred*, and its items may be lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,16 +15,17 @@ use super::disks::{Count, Disks, Head};
 use super::needs::{self, Item, Needs};
 use crate::life::script::Role;
 
+/// What the vault guarantees for an item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::life) enum State {
-    /// It was acknowledged, and must come back.
+    /// The item was acknowledged, and must be restorable.
     Owed,
-    /// It was acknowledged, and then more machines lost data than it was promised to survive. It may be gone, but no
-    /// verdict may hide that.
+    /// The item was acknowledged, but the vault has since lost more machines than it tolerates. The item may be gone,
+    /// but no verdict may hide that.
     Forfeit,
-    /// A command that may have removed it did not say whether it has.
+    /// The item may or may not exist, for example because a command that removes it has failed.
     Doubtful,
-    /// Its removal was acknowledged.
+    /// The item's removal was acknowledged.
     Removed,
 }
 
@@ -40,11 +44,12 @@ pub(in crate::life) struct Vault {
     pub(in crate::life) attempts: Vec<Attempt>,
     /// All contents, by their size.
     pub(in crate::life) contents: BTreeMap<u64, Bytes>,
-    /// Running commands that may remove items.
+    /// The number of running commands that may remove items.
     pub(in crate::life) removing: usize,
-    /// It has lost more than it was promised to survive, and has not come back whole since.
+    /// Whether more machines have lost data than the vault was guaranteed to survive.
     pub(in crate::life) is_scarred: bool,
-    /// The losses that all items survive, and the machines that have lost data since the vault was last healed.
+    /// The number of machine losses that every item survives. `struck` holds the machines that have lost data since the
+    /// last call of `heal`.
     bears: usize,
     struck: BTreeSet<usize>,
     needs: BTreeMap<HeadId, Needs>,
@@ -84,7 +89,7 @@ impl Vault {
         self.items.iter().filter(|(_, (has, _))| *has == state).map(|(item, _)| item.clone()).collect()
     }
 
-    /// Walks the heads that are new.
+    /// Computes the stripes that each new head needs.
     pub(super) fn follow(&mut self, disks: &Disks) {
         for (id, head) in disks.heads.iter().filter(|(_, head)| head.signed.vault() == self.keys.vault()) {
             if !self.needs.contains_key(id) {
@@ -93,16 +98,18 @@ impl Vault {
         }
     }
 
-    /// Each way to read an item: the stripes that it needs by each head that a replica has held since `from`.
+    /// Returns the alternative sets of stripes from which `item` can be read: one for each head that contains it and
+    /// that a replica has held since `from`.
     pub(super) fn ways<'a>(&'a self, disks: &Disks, item: &Item, from: Instant) -> Vec<&'a BTreeSet<StripeId>> {
         let held = self.needs.iter().filter(|(id, _)| disks.heads.get(id).is_some_and(|head| head.seen >= from));
         held.filter_map(|(_, needs)| needs.get(item)).collect()
     }
 
-    /// The items that a verdict answers for, if they were acknowledged by then. A loss beyond the promise, or older
-    /// images of all that run, may have erased an item from every running machine. Then none of them can miss it.
+    /// Returns the items acknowledged up to `by` that a verdict must cover. An item is left out if an excessive loss,
+    /// or a revert of all running machines, has erased every trace of it from them, because no node can then detect its
+    /// absence.
     pub(super) fn wanted<'a>(&'a self, disks: &'a Disks, by: Instant) -> impl Iterator<Item = &'a Item> {
-        // A head may come back from a leaving node, or pass between two returns to images, without the list of its
+        // A head can return from a leaving node, or survive by moving between two reverts, without the list of its
         // stripes.
         let is_undone = |at| self.is_scarred && disks.forgotten.iter().any(|time| time.contains(at));
         let is_served =
@@ -117,12 +124,12 @@ impl Vault {
         items.filter(is_known).map(|(item, _)| item)
     }
 
-    /// Every stripe that any head has ever needed.
+    /// Returns every stripe that any head has ever needed.
     pub(super) fn ever_needed(&self) -> impl Iterator<Item = &StripeId> {
         self.needs.values().flat_map(BTreeMap::values).flatten()
     }
 
-    /// The spare machines of the weakest item that is kept, by the worst of the present heads.
+    /// Returns the failures that the weakest stripe of any item that is not removed tolerates, over all current heads.
     fn weakest(&self, disks: &Disks) -> Option<i64> {
         let kept = self.items.iter().filter(|(_, (state, _))| *state != State::Removed);
         let stripes: BTreeSet<_> =
@@ -130,32 +137,36 @@ impl Vault {
         stripes.into_iter().map(|id| disks.stripes.get(id).map_or(-1, |stripe| stripe.spare(Count::Kept))).min()
     }
 
-    /// Call after each command: its commit may be weaker than all before it.
+    /// Lowers the guarantee to that of the weakest item. Call this after each command, whose commit may be the new
+    /// weakest.
     pub(super) fn weigh(&mut self, disks: &Disks) {
         self.bears = self.bears.min(self.weakest(disks).unwrap_or(0).max(0) as usize);
         self.excuse();
     }
 
-    /// Call when all machines have been up for a while, so that replicas and repair have heard of all losses.
+    /// Resets the count of failures and recomputes the guarantee. Call this when all machines have been up long enough
+    /// for the head replicas and repair to detect every loss.
     pub(super) fn heal(&mut self, disks: &Disks) {
         self.struck.clear();
         let weakest = self.weakest(disks).or_else(|| self.weakest_commit(disks));
         self.bears = weakest.map_or(usize::MAX, |spare| spare.max(0) as usize);
     }
 
-    /// The spare machines of the present heads' weakest commit. A vault without items needs that too.
+    /// Returns the failures that the weakest commit of the current heads tolerates. Even an empty vault needs its
+    /// commit.
     fn weakest_commit(&self, disks: &Disks) -> Option<i64> {
         let heads = self.needs.keys().filter_map(|id| disks.heads.get(id)).filter(|head| head.seen >= Instant::now());
         let roots = heads.filter_map(|head| RootPointer::open(&self.keys, &head.signed.root).ok());
         roots.filter_map(|root| Some(disks.stripes.get(&root.pointer.stripe)?.spare(Count::Kept))).min()
     }
 
-    /// A machine has lost some data for good.
+    /// Records that a machine has permanently lost some data.
     pub(super) fn strike(&mut self, machine: usize) {
         self.struck.insert(machine);
         self.excuse();
     }
 
+    /// Withdraws the guarantee from all items if more machines have lost data than the vault tolerates.
     fn excuse(&mut self) {
         if self.struck.len() > self.bears {
             self.is_scarred = true;

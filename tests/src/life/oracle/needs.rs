@@ -1,4 +1,5 @@
-//! The stripes that each snapshot and file of a head needs, found by walking the vault in the oracle's own copy.
+//! Computes which stripes each snapshot and live file of a head depends on, by walking the vault's trees in the
+//! oracle's own decoded copy of the stripes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,19 +20,20 @@ use potluck_proto::sync::Mutex;
 
 use super::disks::Disks;
 
-/// Something that a vault keeps.
+/// A unit of data whose survival the oracle checks.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::life) enum Item {
-    /// By its id.
+    /// A snapshot, identified by its id.
     Snapshot(String),
-    /// One version of a present file, by its size. No two contents in a life have the same size, so an item stays the
-    /// same under any name.
+    /// One version of a live file, identified by its size. No two contents have the same size, so a rename does not
+    /// change the item.
     File(u64),
 }
 
+/// The stripes that are required to read each item.
 pub(super) type Needs = BTreeMap<Item, BTreeSet<StripeId>>;
 
-/// Reads a vault from the stripes that the oracle has seen, and notes which it touches.
+/// Reads a vault from the stripes that the oracle has decoded, and records which stripes it accesses.
 struct Reader<'a> {
     disks: &'a Disks,
     keys: &'a VaultKeys,
@@ -39,7 +41,7 @@ struct Reader<'a> {
     touched: Mutex<BTreeSet<StripeId>>,
 }
 
-/// What a head's snapshots and files need. `None` if the oracle has never seen some of its stripes whole.
+/// Returns the stripes that each item of `head` needs, or `None` if the oracle could not decode the head's metadata.
 pub(super) fn of(disks: &Disks, keys: &VaultKeys, head: &SignedHead) -> Option<Needs> {
     let reader = Reader { disks, keys, opener: Mutex::new(Opener::new(keys).ok()?), touched: Mutex::default() };
     reader.needs(head).now_or_never()?.ok()

@@ -1,4 +1,7 @@
-//! Holds each answer to "is the data safe?" against the disks.
+//! Checks each verdict (the *answer* to "is the data safe?") against what the disks really hold.
+//!
+//! An answer must never claim more redundancy than exists (check 3), and must be exact once the cluster has been stable
+//! for a minute (check 4). Redundancy is counted as *spare* machines: the number of failures that the data tolerates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -16,19 +19,19 @@ use crate::life::processes::field;
 /// How long an answer may still count a shard that has gone. `proto/src/verdict/README.md` states this and `CACHED`.
 pub(super) const UNSEEN: Duration = Duration::from_secs(15 + 7);
 
-/// How long a node's page may show an answer from before a put.
+/// How long a node's web UI may show an answer that predates a put.
 const CACHED: Duration = Duration::from_secs(7);
 
-/// Who has asked.
+/// The origin of a request for a verdict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::life) enum Asker {
     /// `potluck status` of the member with this number.
     Member(usize),
-    /// The page of the node with this number.
+    /// The web UI of the node with this number.
     Page(usize),
 }
 
-/// A verdict, as its JSON gives it.
+/// A verdict, parsed from JSON.
 pub(in crate::life) struct Answer {
     word: String,
     may_fail: Option<i64>,
@@ -36,7 +39,8 @@ pub(in crate::life) struct Answer {
 }
 
 impl Answer {
-    /// A concern about a computer's own files hides a Yes about the stripes, which this oracle must still judge.
+    /// Parses the output of `status`. If a concern about the computer's own files masks a Yes about the stripes, the
+    /// answer counts as Yes, so that the oracle still checks it.
     pub(in crate::life) fn of(status: &Exit) -> Option<Self> {
         let verdict = field(status, "safety");
         let concerns = field(status, "concerns");
@@ -55,7 +59,7 @@ impl Answer {
         self.word == "unknown"
     }
 
-    /// The fewest spare machines that it claims; -1 if it claims nothing.
+    /// Returns the number of failures that the answer claims to tolerate, or -1 if it makes no claim.
     fn claim(&self) -> i64 {
         match &self.word[..] {
             "yes" => self.may_fail.unwrap_or(i64::MAX).max(1),
@@ -66,7 +70,8 @@ impl Answer {
 }
 
 impl Oracle {
-    /// The weakest item that was acknowledged `by` then, each by its best way to be read, with a stripe of that.
+    /// Returns the score and the id of the weakest stripe among the items acknowledged up to `by`. `weigh` scores a
+    /// stripe, and each item is rated by the best of its alternative sets of stripes.
     fn at_best(&self, by: Instant, from: Instant, weigh: impl Fn(&Stripe) -> i64) -> Option<(i64, StripeId)> {
         let mut known = BTreeMap::new();
         let mut of =
@@ -78,7 +83,7 @@ impl Oracle {
         ways.filter_map(|ways| ways.into_iter().filter_map(|way| way.iter().map(&mut of).min()).max()).min()
     }
 
-    /// Check 3: an answer that was asked for at `asked` is not better than the truth.
+    /// Check 3: an answer that was requested at `asked` claims no more redundancy than exists.
     pub(in crate::life) fn hear(&mut self, machines: &Machines, asker: Asker, asked: Instant, answer: &Answer) {
         self.look(machines);
         self.tally.answers += 1;
@@ -105,8 +110,8 @@ impl Oracle {
         }
     }
 
-    /// What first took a shard of this stripe within `time`, and when. If nothing did, a commit has replaced a head
-    /// whose stripes were stronger.
+    /// Returns the cause and the time of this stripe's first shard loss within `time`. If there was none, the cause is
+    /// a commit that replaced a head with stronger stripes.
     fn weakened(&self, id: &StripeId, time: Range<Instant>) -> (String, Instant) {
         let holdings = self.disks.stripes.get(id).into_iter().flat_map(|stripe| &stripe.holdings);
         let ends = holdings.filter_map(|((machine, _), holding)| Some((holding.until?, machine)));
@@ -117,6 +122,7 @@ impl Oracle {
         ("a commit".into(), replaced.max().unwrap_or(time.start))
     }
 
+    /// Checks that a Yes comes only while the cluster is reachable, and that it warns if losing zone 0 would lose data.
     fn hear_yes(&mut self, machines: &Machines, (by, from): (Instant, Instant), answer: &Answer, said: &str) {
         let is_behind_router = |number: usize| !machines.all[number].is_open;
         if self.open_seen < from
@@ -140,8 +146,8 @@ impl Oracle {
         }
     }
 
-    /// Check 4: whether an answer after a calm minute is as good as the truth. A verdict may count stripes that nobody
-    /// needs any more, but not what a refused put has left.
+    /// Check 4: an answer from a stable cluster reports all the redundancy that exists. A verdict may count stripes
+    /// that are no longer referenced, but not the remains of a rejected put.
     pub(in crate::life) fn is_exact(&self, machines: &Machines, asked: Instant, answer: &Answer) -> Result<(), String> {
         let needed: BTreeSet<&StripeId> = self.vaults.iter().flat_map(|vault| vault.ever_needed()).collect();
         let counts = |(id, stripe): &(&StripeId, &Stripe)| {
@@ -156,7 +162,7 @@ impl Oracle {
         let Some((truth, id)) = held.into_iter().chain(self.at_best(asked, asked, worst)).min() else { return Ok(()) };
         tracing::debug!(stripes = ?Vec::from_iter(self.disks.stripes.keys().map(|id| self.describe(id))));
         match &answer.word[..] {
-            // A loss beyond the promise is reported until the vault's owner accepts it.
+            // A loss beyond the guarantee is reported until the vault's owner accepts it.
             "no" if truth < 0 || self.vaults.iter().any(|vault| vault.is_scarred) => Ok(()),
             "yes" | "careful" if answer.claim() >= truth => Ok(()),
             _ => Err(format!(
@@ -168,7 +174,7 @@ impl Oracle {
         }
     }
 
-    /// A stripe that can be read, and has fewer holders than the cluster could give it.
+    /// Describes a readable stripe that has less redundancy than a cluster of `members` nodes could give it, if any.
     pub(in crate::life) fn unhealed(&self, members: usize) -> Option<String> {
         let now = Instant::now();
         let lacking = |stripe: &Stripe| {
