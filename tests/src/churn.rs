@@ -1,10 +1,11 @@
-//! A cluster under churn. Nodes nap, sleep overnight, stay away, lose their disks and die; new ones join; clients put
-//! and read throughout. Some disks are slow. Now and then a *blow* strikes: a zone or a third of all nodes fails,
-//! packets are lost or pass one way only, a partition flaps, or a disk corrupts a shard.
+//! Simulates a cluster under churn. Nodes go down for short or long periods, lose their disks and die, and new ones
+//! join, while clients write and read. Some disks are slow. Occasionally a larger failure (a *blow*) is injected: a
+//! zone or a third of all nodes fails, packets are lost or pass one way only, a partition flaps, or a disk corrupts a
+//! shard.
 //!
-//! The checks look at the disks, not at the nodes' reports. A stripe with k shards on running nodes must read back
-//! correctly. Once all living nodes are back, every stripe must become whole, its damaged shards must be deleted,
-//! and the vault must have every acknowledged file.
+//! The checks read the disks, not the nodes' reports. A stripe with k shards on running nodes must read back correctly.
+//! Once all surviving nodes are back, every stripe must be fully repaired, its damaged shards must be deleted, and the
+//! vault must have every acknowledged file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -96,17 +97,18 @@ pub struct Report {
     pub files_refused: u64,
     /// Reads of those files that returned the right bytes.
     pub files_read: u64,
-    /// Shards rebuilt. `lost + asleep` had to be; others are rebuilt when a stripe has too few shards to wait.
+    /// Shards rebuilt. `lost + asleep` of them were unavoidable; others belong to stripes that were too degraded to
+    /// wait.
     pub rebuilt: u64,
     /// Shards on disks that are gone.
     pub lost: u64,
     /// Shards on nodes that were away for longer than repair waits.
     pub asleep: u64,
-    /// Shards sent home.
+    /// Shards that were moved to their home nodes.
     pub moved: u64,
-    /// Shards that had to be sent home, because their home was away during the put or the ring changed.
+    /// Shards that had to move, because their home node was down during the put or the ring changed.
     pub misplaced: u64,
-    /// Blows struck. The first [`BLOWS`] are all of different kinds.
+    /// Blows injected. The first [`BLOWS`] are all of different kinds.
     pub blows: u64,
     /// The share of node-hours spent away, in thousandths.
     pub away: u64,
@@ -139,13 +141,13 @@ enum Away {
     ForEver,
 }
 
-/// Kinds of blows.
+/// The number of kinds of blows.
 pub const BLOWS: u64 = 6;
 
 /// How long a blow lasts.
 const BLOW: Duration = Duration::from_secs(60);
 
-/// How long packets take between two nodes, in milliseconds: neighbours, and the ends of the earth.
+/// The range of latencies between two nodes in milliseconds, from neighbouring to intercontinental.
 const LATENCIES: Range<u64> = 5..150;
 
 /// Packet loss during a blow.
@@ -154,7 +156,7 @@ const BAD_DAY: f64 = 0.05;
 /// A slow disk's delay in milliseconds. One restart in eight gets a slow disk.
 const SLOW: Range<u64> = 50..500;
 
-/// The client also uses the vault in one of this many turns.
+/// On average, the client also uses the vault once in this many turns.
 const VAULT_TURNS: u32 = 4;
 
 /// How long a read that must succeed may be retried. Membership changes spread within seconds.
@@ -311,7 +313,7 @@ impl Run {
         Ok(())
     }
 
-    /// A node goes, or comes back.
+    /// Takes a running node down, restarts a stopped one, or replaces a dead one.
     async fn change(&mut self, number: usize) -> anyhow::Result<()> {
         if self.gone.contains(&number) {
             return self.replace(number).await;
@@ -360,7 +362,7 @@ impl Run {
         Ok(())
     }
 
-    /// A node comes back.
+    /// Restarts a stopped node.
     async fn wake(&mut self, number: usize) -> anyhow::Result<()> {
         let waits = self.time(LAZY);
         if self.since.remove(&number).is_some_and(|since| since.elapsed() > waits) {
@@ -467,7 +469,7 @@ impl Run {
         }
     }
 
-    /// Corrupts one shard of a stripe that has shards to spare.
+    /// Corrupts one shard of a stripe that has more than k + 1 reachable shards.
     fn spoil(&mut self, running: &[usize]) {
         let stripes: Vec<StripeId> = self.writer.put.keys().copied().collect();
         let held =
@@ -508,7 +510,7 @@ impl Run {
         Ok(())
     }
 
-    /// The client puts something, and reads something.
+    /// Runs one turn of the client: it puts a stripe, reads a random one, and sometimes uses the vault.
     async fn client(&mut self) -> anyhow::Result<()> {
         let len = self.rng.random_range(1..100_000);
         self.follow_ring();

@@ -1,4 +1,7 @@
 //! A whole cluster in one process on the simulated network: real node code, virtual time, shards in memory.
+//!
+//! Most simulation tests start from `SimCluster`. Nodes are identified by number, in the order in which they were
+//! added. Node 0 is the *founder*: it creates the cluster, and admin requests go to it by default.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -43,7 +46,7 @@ const PORT: u16 = 4701;
 /// The wall-clock time at which simulations start. No decision depends on it.
 const EPOCH_MS: u64 = 1_700_000_000_000;
 
-/// Stands for the words of a founder that has locked its key away.
+/// The file to which a founder's cluster key moves when it is locked. It represents the recovery phrase on paper.
 const PAPER: &str = "paper";
 
 /// Polling interval, in virtual time.
@@ -57,7 +60,7 @@ struct Slot {
     folder: PathBuf,
     ip: IpAddr,
     disk: FaultyDisk,
-    /// Bytes that it offers.
+    /// The capacity that the node offers, in bytes.
     capacity: u64,
     /// Stays open while the node is stopped.
     store: Option<Arc<SegmentStore>>,
@@ -192,7 +195,7 @@ impl SimCluster {
         self.admit_with(Invitation::Single(token), zone, router).await
     }
 
-    /// As [`Self::admit`], in place of the absent node `former`.
+    /// Like [`Self::admit`], but the new node replaces the absent node `former`.
     pub async fn replace(&mut self, former: usize, router: Option<Ports>) -> anyhow::Result<usize> {
         let invite =
             admin::Invite { valid_for_s: 60, replaces: self.id(former).0.to_vec().into(), ..Default::default() };
@@ -200,7 +203,7 @@ impl SimCluster {
         self.admit_with(token, former, router).await
     }
 
-    /// Switches shares on, and lets a vault count in the share of the member with this node.
+    /// Enables shares, and charges a vault to the share of the member who owns this node.
     pub async fn give_share(&mut self, vault: VaultId, number: usize) -> anyhow::Result<()> {
         let call = admin::Assign { vault: vault.0.to_vec().into(), node: self.id(number).0.to_vec().into() };
         self.operate(admin::Kind::Assign(call)).await?;
@@ -236,7 +239,7 @@ impl SimCluster {
         self.slots[number].ip = self.new_ip();
     }
 
-    /// Tells a stopped node the others' current addresses, through an invite.
+    /// Gives a stopped node the others' current addresses, through an invite.
     pub async fn tell_where_all_are(&mut self, number: usize) -> anyhow::Result<()> {
         let token = self.invite(false).await?;
         let slot = &self.slots[number];
@@ -261,7 +264,7 @@ impl SimCluster {
         Ok(())
     }
 
-    /// Starts a stopped node on a store and with an executor of the caller's.
+    /// Starts a stopped node with the given store and executor.
     pub async fn start_on(&mut self, number: usize, store: SegmentStore, executor: Executor) -> anyhow::Result<()> {
         let slot = &mut self.slots[number];
         let store = Arc::new(store);
@@ -299,7 +302,7 @@ impl SimCluster {
         self.crash(number);
     }
 
-    /// Has a running node offer so many bytes. Returns false if it is stopped, or needs a start for that.
+    /// Changes a running node's capacity. Returns false if the node is stopped, or needs a restart for the change.
     pub(crate) async fn offer_while_running(&mut self, number: usize, bytes: u64) -> bool {
         let runs = self.slots[number].node.is_some();
         let is_taken = runs && self.operate_at(number, admin::Kind::Offer(admin::Offer { bytes })).await.is_ok();
@@ -314,7 +317,7 @@ impl SimCluster {
         self.slots[number].disk.fill();
     }
 
-    /// Lets other files leave a node so many bytes of its disk. With `None` they go again.
+    /// Simulates other files that leave the node only `left` bytes of its disk. `None` restores the full size.
     pub(crate) fn crowd_disk(&self, number: usize, left: Option<u64>) {
         self.slots[number].disk.resize(left.unwrap_or(2 * CAPACITY));
     }
@@ -452,19 +455,20 @@ impl SimCluster {
         &self.slots[number].disk
     }
 
-    /// Spoils every block of a shard on a node's disk, so that nothing of it can be salvaged. False if it is not there.
+    /// Corrupts every block of a shard on a node's disk, so that nothing can be salvaged. Returns false if it is
+    /// missing.
     pub fn damage(&self, number: usize, key: ShardKey) -> bool {
         let entry = self.store(number).with_table(|table| table.entry(&key));
         entry.is_some_and(|entry| (0..block_count(entry.info.len.into())).all(|row| self.damage_row(number, key, row)))
     }
 
-    /// Spoils a shard's block in one row. False if the shard is not there.
+    /// Corrupts a shard's block in one row. Returns false if the shard is missing.
     pub fn damage_row(&self, number: usize, key: ShardKey, row: u64) -> bool {
         self.flip_byte(number, key, |entry| entry.payload_at() + row * BLOCK_LEN as u64)
     }
 
-    /// Changes the byte in the middle of a shard's record, which is in the headers of a short one. False if the shard
-    /// is not there.
+    /// Corrupts the middle byte of a shard's record. For a short shard, that byte is in the headers. Returns false if
+    /// the shard is missing.
     pub fn damage_one_byte(&self, number: usize, key: ShardKey) -> bool {
         self.flip_byte(number, key, |entry| entry.extent() / 2)
     }
@@ -521,7 +525,8 @@ impl SimCluster {
         self.operate(admin::Kind::Lost(admin::State { node })).await.map(|_| ())
     }
 
-    /// Lets a node invite without the cluster's words. The founder locks its key away for that.
+    /// Makes a node a delegate, which can invite without the cluster's recovery phrase. If the node is the founder, its
+    /// cluster key is also locked away.
     pub async fn delegate(&mut self, number: usize) -> anyhow::Result<()> {
         self.operate(admin::Kind::Delegate(admin::State { node: self.id(number).0.to_vec().into() })).await?;
         if number == 0 {
@@ -540,7 +545,7 @@ impl SimCluster {
         self.admit_with(token, zone, None).await
     }
 
-    /// One call of the founder's operator, who has the cluster's words.
+    /// Sends an admin request to the founder, as an operator who has the cluster's recovery phrase.
     pub async fn operate(&mut self, kind: admin::Kind) -> anyhow::Result<wire::AdminReply> {
         self.operate_at(0, kind).await
     }
@@ -549,7 +554,8 @@ impl SimCluster {
         self.operate_with_paper(number, number, kind).await
     }
 
-    /// One call at a node, with the paper of the node `holder`. Only the founder has one.
+    /// Sends an admin request to a node, with the locked-away cluster key of the node `holder`. Only the founder has
+    /// one.
     pub(crate) async fn operate_with_paper(
         &mut self,
         number: usize,
@@ -561,7 +567,7 @@ impl SimCluster {
         let (key, cert) = identity::read_credentials(&founder.folder)?;
         let peer = Peer { key: cert.node().into(), addresses: vec![SocketAddr::new(founder.ip, PORT)] };
         let ip = self.new_ip();
-        // An operator sits at the node's machine.
+        // The operator works on the node's own host, so the path is lossless.
         self.network.set_way(ip, self.slots[number].ip, NetConfig::perfect());
         let endpoint = (self.bind(ip))(&key, Arc::new(OperatorGate { cert }), EndpointLimits::client())?;
         let call = request::Kind::Admin(wire::Admin { kind: Some(kind), cluster_key });

@@ -1,4 +1,4 @@
-//! Made-up members for a long member table. Each has all the entries that `potluck join` leads to.
+//! Generates synthetic members for tests of large member tables. Each has all the entries that `potluck join` creates.
 
 use std::ops::Range;
 
@@ -11,7 +11,8 @@ use potluck_proto::wire;
 
 use crate::sim::seed_of;
 
-/// The entries of the members with these numbers, in their run with the number `life`. Each offers 100 GB.
+/// Returns the table entries of the members with these numbers, at their start number `start_count`. Each offers 100
+/// GB.
 #[must_use]
 pub fn crowd(cluster: &SecretKey, numbers: Range<u64>, start_count: u64, left: bool) -> wire::Table {
     let mut all = wire::Table::default();

@@ -34,7 +34,7 @@ pub fn dashboard() -> Result<Vec<Query>> {
     let mut queries = Vec::new();
     for panel in page["panels"].as_array().context("it has panels")? {
         let title = panel["title"].as_str().context("a panel has a title")?;
-        // No node has the metrics of the last two rows. agent.sh and gateway.sh of tests/cases check those.
+        // The last two rows show metrics that nodes do not export. agent.sh and gateway.sh in tests/cases check those.
         if title.starts_with("Agents:") {
             break;
         }
@@ -66,7 +66,7 @@ pub fn rule_file() -> Result<String> {
     Ok(std::fs::read_to_string(deploy().join("prometheus/potluck-alerts.yml"))?)
 }
 
-/// Reads the rules by their indentation. An expression stands on one line, or in a folded block.
+/// Parses the rules by their indentation. An expression is either on one line or in a folded block.
 fn rules(kind: &str) -> Result<Vec<Query>> {
     let query = |rule: &str| {
         let title = rule.lines().next().unwrap_or_default();
@@ -109,7 +109,7 @@ pub fn cluster_gauges(page: &str) -> Result<Vec<Description>> {
     Ok(served.chain(records()?.iter().map(|record| gauge(&record.title, labels(page)))).collect())
 }
 
-/// `expr` as Grafana sends it with this cluster and every node chosen.
+/// Expands the variables in `expr` as Grafana does when this cluster and all nodes are selected.
 pub fn expand(expr: &str, cluster: &str) -> String {
     let timed = expr.replace("$__rate_interval", "10s").replace("$__interval", "5s");
     timed.replace("$cluster", cluster).replace("$node", ".*")

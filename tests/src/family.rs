@@ -1,8 +1,9 @@
-//! A family's vault at its real size, among five homes with slow lines and spinning disks, in virtual time.
+//! Measures the cost of jobs on a vault of realistic size (a *family's* photo archive), in virtual time.
 //!
-//! The nodes and the client are the real ones, and all that they read or send is paid for in full. The laptop has a
-//! line of its own, so no node is in its house. As after `join`, a nightly device backs up, and a locked owner's key
-//! does the rest. The nodes' own background work is held back.
+//! Five nodes run in five homes, with slow uplinks and spinning disks. The nodes and the client are the real code, and
+//! every read and transfer takes its full simulated time, but the existing data is synthetic (see `archive` and
+//! `hollow`). The laptop has its own connection, and shares a LAN with no node. As after `join`, a nightly device backs
+//! up, and the owner's locked key does everything else. The nodes' surveys and scrubs are effectively disabled.
 
 #![allow(clippy::unwrap_used, reason = "a test harness")]
 
@@ -55,24 +56,24 @@ use crate::turn::FixedFolder;
 /// Files in the vault at its full size.
 pub const FILES: u64 = 2_000_000;
 
-/// Five uplinks of 20 Mbit/s are the laptop's 100 down.
+/// Five uplinks of 20 Mbit/s add up to the laptop's downlink of 100 Mbit/s.
 const HOMES: usize = 5;
 const SNAPSHOTS: usize = 30;
 const CAPACITY: u64 = 8_000_000_000_000;
 const SHARDS_IN_SEGMENT: usize = 80;
 
-/// Bytes of shards that the week's sample takes.
+/// The bytes of shards that the weekly sample reads.
 const SAMPLE_BYTES: f64 = 200e6;
 
 const HOST: &str = "laptop";
 const DAY_MS: u64 = 86_400_000;
 
-/// What a job has cost.
+/// The measured cost of a job.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Cost {
     /// The laptop's calls to nodes, of any kind.
     pub requests: u64,
-    /// Those of them that read a shard or its header.
+    /// The calls among `requests` that read a shard or its header.
     pub reads: u64,
     /// Bytes of the calls and their answers.
     pub bytes: u64,
@@ -80,25 +81,25 @@ pub struct Cost {
     pub seeks: u64,
     /// The heap's greatest growth in bytes, the nodes' included; 0 without [`heap::Counting`].
     pub memory: u64,
-    /// Virtual time, in which the processor and the laptop's disk take none.
+    /// Virtual time, which excludes the CPU and the laptop's disk.
     pub time: Duration,
     /// Real time of the whole simulation: an upper bound of what the laptop's processor and disk would add.
     pub real_time: Duration,
 }
 
-/// The homes and the laptop.
+/// The cluster, the laptop and the vault under test.
 pub struct Family {
     cluster: SimCluster,
     heads: Vec<Arc<Head>>,
     laptop: Laptop,
-    /// Those that the nodes had at first.
+    /// The synthetic stripes with which the nodes were loaded.
     stripes: Vec<Arc<Stripe>>,
     /// The folder that the nightly device backs up.
     pictures: PathBuf,
     _home: FixedFolder,
-    /// A snapshot's tree with as many files, which restore without a request.
+    /// A snapshot tree with the same number of files. They are empty, so restoring them reads no data.
     notes: Root,
-    /// When the week's housekeeping is to begin, which also picks its sample.
+    /// The start time of the weekly maintenance, which also seeds its sample.
     week_ms: u64,
 }
 
@@ -106,7 +107,7 @@ struct Laptop {
     environment: Environment,
     line: IpAddr,
     owner: VaultFolder,
-    /// Those of all sessions since the last measurement.
+    /// The endpoints of all sessions since the last measurement.
     endpoints: Arc<Mutex<Vec<Endpoint>>>,
     sessions: AtomicU64,
 }
@@ -138,7 +139,7 @@ impl Laptop {
 }
 
 impl Family {
-    /// A vault with so many files, a multiple of 1,000. The laptop has never read or written any of it.
+    /// Builds a vault with `files` files, a multiple of 1,000. The laptop has never read or written any of it.
     pub async fn new(network: Network, seed: u64, files: u64, lists: Lists) -> Result<Self> {
         network.limit_packets(1472);
         let quiet = Settings { http: Some(HttpAddress::Off), ..Settings::default() };
@@ -201,12 +202,12 @@ impl Family {
         Ok(writer.commit().await.map(drop)?)
     }
 
-    /// Bytes of the laptop's own folder for the vault.
+    /// Returns the size of the laptop's local folder for the vault, in bytes.
     pub fn local_bytes(&self) -> Result<u64> {
         bytes_in(self.laptop.owner.path())
     }
 
-    /// The reads of shards that all nodes have answered so far.
+    /// Returns the number of shard reads that all nodes have served so far.
     fn reads(&self) -> u64 {
         let pages = self.cluster.running().map(|node| node.metrics().text(Duration::ZERO, Duration::ZERO));
         let all = pages.collect::<String>();
@@ -251,7 +252,7 @@ async fn load(cluster: &mut SimCluster, stripes: &[Arc<Stripe>]) -> Result<Vec<A
         cluster.stop(number).await;
     }
     for number in 0..HOMES {
-        // The cluster's own disks keep each byte twice in memory.
+        // Use a real folder, because the cluster's simulated disks keep each byte in memory twice.
         let before = cluster.disk(number).clone();
         let written = FolderDisk::open(&cluster.new_folder()?)?;
         let head = Head::new();

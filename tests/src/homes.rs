@@ -1,4 +1,5 @@
-//! Friends' homes on the simulated network: a node and a line in each, and a device with a default vault in the first.
+//! A simulated cluster for throughput measurements between households. Each *home* is a LAN with one node and a
+//! rate-limited uplink. The first home also has a device with a vault that uses the default scheme.
 
 pub mod laptop;
 pub mod reading;
@@ -25,27 +26,27 @@ pub const UPLINK: u64 = 2_500_000;
 /// Bytes per second in one Mbit/s.
 pub const MBIT: f64 = 125_000.0;
 
-/// The part of a line's bytes that is left after headers, acknowledgements and padding.
+/// The fraction of an uplink's bytes that is left for payload after headers, acknowledgements and padding.
 pub const USEFUL: f64 = 0.93;
 
-/// The way between two homes: a round trip of 40 ms.
+/// Returns the network path between two homes, with a round trip of 40 ms.
 #[must_use]
 pub fn between() -> NetConfig {
     NetConfig { latency: Duration::from_millis(20), ..NetConfig::perfect() }
 }
 
-/// The homes.
+/// A cluster with one node in each home.
 pub struct Homes {
-    /// Their nodes.
+    /// The nodes.
     pub cluster: SimCluster,
-    /// The device in the first one.
+    /// The session of the device in the first home.
     pub session: Session,
 }
 
-/// What a transfer has cost.
+/// The measured cost of a transfer.
 #[derive(Debug, Clone, Copy)]
 pub struct Cost {
-    /// Its time.
+    /// The duration, in virtual time.
     pub seconds: f64,
     /// Bytes on the first home's uplink, with all headers, for each byte of the file.
     pub own: f64,
@@ -54,12 +55,12 @@ pub struct Cost {
 }
 
 impl Homes {
-    /// So many homes, whose nodes have the defaults but for `settings`.
+    /// Creates `count` homes, whose nodes use `settings` and have no web UI.
     pub async fn new(network: Network, seed: u64, count: usize, settings: Settings) -> Result<Self> {
         Self::behind(|_| None, network, seed, count, settings).await
     }
 
-    /// The same behind the `routers` of these numbers. The first home has none.
+    /// Like `new`, but `routers` selects each home's router by its number. The first home has none.
     pub async fn behind(
         routers: fn(usize) -> Option<Ports>,
         network: Network,
@@ -131,7 +132,7 @@ impl Homes {
     }
 }
 
-/// A device with a new vault in the home with this number.
+/// Creates a device with a new vault in the home with this number.
 async fn device_in(cluster: &mut SimCluster, home: usize) -> Result<Session> {
     let token = cluster.invite(true).await?;
     let Device { environment, folder, ips } = cluster.device(1_000 + home as u64)?;

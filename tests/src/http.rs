@@ -1,4 +1,4 @@
-//! A small HTTP client. It speaks HTTP/1.0, so that an answer ends with its connection and is not chunked.
+//! A minimal HTTP client for tests. It uses HTTP/1.0, so that a response ends with its connection and is not chunked.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -6,24 +6,24 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-/// Longest wait for one answer.
+/// The timeout for connecting, and for each read and write.
 const ANSWER_TIME: Duration = Duration::from_secs(60);
 
-/// Longest answer, in bytes.
+/// The maximum size of a response, in bytes.
 const ANSWER_LIMIT: u64 = 64 << 20;
 
-/// A GET: status and body.
+/// Sends a GET request, and returns the response's status and body.
 ///
 /// # Errors
-/// No HTTP answer comes in time.
+/// No HTTP response arrives in time.
 pub fn get(address: SocketAddr, path: &str) -> Result<(u16, String)> {
     request(address, "GET", path, &[], "")
 }
 
-/// Any request, with `headers` such as `depth: 1`. Returns the answer's status and body.
+/// Sends a request with `headers` such as `depth: 1`, and returns the response's status and body.
 ///
 /// # Errors
-/// No HTTP answer comes in time, or it is no text.
+/// No HTTP response arrives in time, or it is not UTF-8.
 pub fn request(address: SocketAddr, method: &str, path: &str, headers: &[&str], body: &str) -> Result<(u16, String)> {
     let mut stream = TcpStream::connect_timeout(&address, ANSWER_TIME)?;
     stream.set_read_timeout(Some(ANSWER_TIME))?;

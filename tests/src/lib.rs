@@ -1,4 +1,9 @@
 //! Harnesses for Potluck's whole-system tests and benchmarks.
+//!
+//! There are three ways to run a cluster: `cluster` on the simulated network in virtual time, `local` in one process on
+//! loopback, and `process` as real processes. Four scenarios build on the simulated one: `churn` (constant failures),
+//! `life` (random user activity, checked by an independent oracle), `homes` (throughput between home connections) and
+//! `family` (the cost of jobs on a very large vault). The other modules are fixtures and helpers.
 
 pub mod churn;
 pub mod cluster;

@@ -1,5 +1,5 @@
 //! An in-process cluster on loopback, with real sockets, time and files. It serves tests that need something the
-//! simulation lacks, such as the HTTP page.
+//! simulation lacks, such as the web UI.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -30,7 +30,7 @@ pub struct LocalCluster {
     rng: StdRng,
 }
 
-/// Settings under which seconds are enough.
+/// Returns settings with short intervals, so that tests finish in seconds.
 #[must_use]
 pub fn quick() -> Settings {
     let any = SocketAddr::from(([127, 0, 0, 1], 0));

@@ -116,7 +116,7 @@ impl Activity {
 /// There is no space for it, or no `mkfs.ext4`.
 pub fn make_ext4(image: &Path, megabytes: u64) -> Result<()> {
     std::fs::File::create_new(image)?.set_len(megabytes << 20)?;
-    // Nothing is left for the kernel to do behind a test's back.
+    // Disable lazy initialization, so that the kernel does not write in the background during a test.
     let options = ["-q", "-F", "-E", "lazy_itable_init=0,lazy_journal_init=0"].map(OsStr::new);
     run("mkfs.ext4", &[&options[..], &[image.as_ref()]].concat())?;
     Ok(())

@@ -1,4 +1,5 @@
-//! Transport peers without storage: a gate that admits everyone, and a service that takes and returns bytes.
+//! Stub peers for transport tests and benchmarks: a gate that admits everyone, and a service that accepts and returns
+//! bytes without storing them.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -17,9 +18,9 @@ pub fn key(number: u8) -> SecretKey {
     SecretKey::from_seed(&[number; 32])
 }
 
-/// Everyone is a member.
+/// A gate that admits every peer as a node.
 pub struct Open(
-    /// Its own key.
+    /// The public key of the gate's own endpoint.
     pub PublicKey,
 );
 

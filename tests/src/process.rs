@@ -54,7 +54,7 @@ pub struct Processes {
     program: PathBuf,
     settings: Settings,
     slots: Vec<Slot>,
-    /// Keeps the nodes' ports from other tests.
+    /// Reservations that keep other tests from using the nodes' ports.
     ports: Vec<Turn>,
     /// Timeout for a node's start and its stop.
     patience: Duration,
@@ -348,7 +348,7 @@ impl Processes {
         Ok(whole)
     }
 
-    /// A client of this cluster with a home of its own, called `name`.
+    /// Returns a client with its own home folder, named `name`.
     #[must_use]
     pub fn client(&self, name: &str) -> Client {
         Client::new(self.program.clone(), self.path(name))
@@ -449,7 +449,7 @@ pub fn clean(program: &Path) -> Command {
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"POTLUCK_")) {
         command.env_remove(name);
     }
-    // No test names a public node of the DHT.
+    // Tests must not contact the public DHT.
     command.env("POTLUCK_DHT_BOOTSTRAP", "");
     command
 }

@@ -1,4 +1,5 @@
-//! A vault without its upper half: coded stripes of random bytes, and a device that puts and reads them.
+//! A minimal client for simulation tests: it puts and reads erasure-coded stripes of random bytes, without trees or
+//! commits.
 //!
 //! For tests below the vault's tree. Reads are compared byte by byte, and an independent checker counts the shards that
 //! are really on disk.

@@ -1,4 +1,5 @@
-//! Writers on a segment store, in a separate process that a test kills or whose power it cuts.
+//! A workload for crash tests of the segment store. It runs in a separate process, which a test kills or whose power
+//! failure it simulates.
 //!
 //! Each thread owns some shards and heads and does one operation at a time. It prints an unbuffered line before and
 //! after each, so the output survives a kill. From these [`lines`] the [`ledger`] knows which operations were
@@ -127,7 +128,7 @@ pub fn open_store(disk: Arc<dyn Disk>, segment_bytes: u64, index: Option<PathBuf
     SegmentStore::open(disk, options)
 }
 
-/// Where lines go.
+/// The file to which the writers log their operations.
 #[derive(Clone, Copy)]
 pub struct Told<'a>(pub &'a File);
 

@@ -1,4 +1,4 @@
-//! Lets tests take turns with what a machine has only once, such as a fixed port or path.
+//! Machine-wide named locks (*turns*), with which concurrent tests share a resource such as a fixed port or path.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -14,7 +14,7 @@ const PATIENCE: Duration = Duration::from_secs(30 * 60);
 
 const POLL: Duration = Duration::from_millis(50);
 
-/// Ports below those that Linux hands out by itself, which begin at 32768.
+/// Ports below Linux's ephemeral range, which begins at 32768.
 const LASTING_PORTS: Range<u16> = 20_000..32_000;
 
 /// A lock that holds among all threads, processes and users, until it is dropped or its process ends.
@@ -34,8 +34,8 @@ impl Turn {
         Self::take_within(name, PATIENCE)
     }
 
-    /// Reserves a UDP port for a node, which finds it free again after a stop. A port that the system has chosen may
-    /// go to another program as soon as the node closes it.
+    /// Reserves a UDP port, so that a node can bind it again after a restart. An ephemeral port could be given to
+    /// another program as soon as the node closes it.
     pub(crate) fn take_port() -> io::Result<(u16, Self)> {
         for port in LASTING_PORTS {
             if let Ok(turn) = Self::take_within(&format!("udp-{port}"), Duration::ZERO)
@@ -62,7 +62,7 @@ impl Turn {
 }
 
 /// An empty folder whose path is the same in every run and for every user. Snapshots record that path, so a random one
-/// would keep a seed from repeating. The folder is removed when this is dropped.
+/// would make seeded runs irreproducible. The folder is removed when this is dropped.
 #[derive(Debug)]
 pub(crate) struct FixedFolder {
     path: PathBuf,

@@ -31,7 +31,7 @@ pub fn noise(seed: u64, len: usize) -> Vec<u8> {
     bytes
 }
 
-/// `count` nodes in `zones` zones, and a 5+3 vault.
+/// Creates `count` nodes in `zones` zones, and a 5+3 vault.
 ///
 /// # Panics
 ///
@@ -58,7 +58,7 @@ pub async fn create(cluster: &mut SimCluster, scheme: Scheme) -> anyhow::Result<
     create_numbered(cluster, scheme, 0).await
 }
 
-/// The same for one of several vaults. Its number seeds its keys.
+/// Like `create`, for one of several vaults. `number` seeds the vault's keys.
 ///
 /// # Errors
 /// The invite or the creation fails.
@@ -163,7 +163,7 @@ pub async fn prune(session: &Session) -> u64 {
     pruned.live_set
 }
 
-/// Waits until `nodes` nodes have trashed everything that the live set condemns.
+/// Waits until `nodes` nodes have moved every shard that the live set does not reference to the trash.
 pub async fn swept(session: &Session, live_set: u64, nodes: usize) {
     for _ in 0..600 {
         let replies = session.liveness().follow_live_set(live_set).await;

@@ -1,4 +1,7 @@
-//! The network itself: its hosts, the packets in flight, and the fate of each packet.
+//! The simulated network: its hosts, the packets in flight, and the decision to deliver, delay or drop each packet.
+//!
+//! A *way* is the path from one host to another. A *house* is a LAN whose hosts share one uplink. The *trace* is a hash
+//! of all events, with which tests verify that a seed reproduces the same run.
 
 mod household;
 mod socket;
@@ -44,7 +47,7 @@ pub struct Network {
     sooner: Arc<Notify>,
 }
 
-/// What became of the packets so far.
+/// Packet counts by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NetStats {
     /// Given to the network.
@@ -61,7 +64,7 @@ pub struct NetStats {
     pub duplicated: u64,
 }
 
-/// A packet on its way or at its host.
+/// A packet in flight or in a host's receive buffer.
 #[derive(Debug)]
 struct Packet {
     from: SocketAddr,
@@ -100,7 +103,7 @@ pub struct Passed {
 }
 
 impl Uplink {
-    /// The time until a packet has passed; `None` if the queue is full.
+    /// Queues a packet, and returns the time until it has been transmitted; `None` if the queue is full.
     fn take(&mut self, len: usize) -> Option<Duration> {
         let now = Instant::now();
         let wire = (len + HEADERS) as f64 / self.rate as f64;
@@ -125,7 +128,7 @@ struct State {
     cut: BTreeSet<(IpAddr, IpAddr)>,
     hosts: BTreeMap<SocketAddr, Host>,
     uplinks: BTreeMap<IpAddr, Uplink>,
-    /// For each host that shares another's house and uplink, that other.
+    /// Maps each host that shares another host's LAN and uplink to that other host.
     houses: BTreeMap<IpAddr, IpAddr>,
     /// Longest packet that passes, in bytes.
     mtu: usize,
@@ -134,7 +137,7 @@ struct State {
     routers: BTreeMap<IpAddr, Router>,
     /// The number of public addresses given to routers.
     leased: u16,
-    /// By the time they are due, then by the order in which they were sent.
+    /// Packets in flight, ordered by delivery time and then by the order in which they were sent.
     under_way: BTreeMap<(Instant, u64), (SocketAddr, Packet)>,
     number: u64,
     stats: NetStats,
@@ -250,7 +253,7 @@ impl Network {
         self.state().cut.extend(from.iter().flat_map(|from| to.iter().map(|to| (*from, *to))));
     }
 
-    /// Loses every packet that is on its way, or waits at its host.
+    /// Discards every packet that is in flight or in a receive buffer.
     pub fn lose_all(&self) {
         let mut state = self.state();
         state.under_way.clear();
@@ -278,7 +281,7 @@ impl Network {
         self.state().uplinks.insert(host, Uplink { rate, queue, free: Instant::now(), passed: Passed::default() });
     }
 
-    /// Puts `guest` into the house of `host`. They reach each other at once, and others over the host's uplink.
+    /// Puts `guest` into the LAN of `host`. The path between them is lossless, and they share the host's uplink.
     pub fn move_in(&self, guest: IpAddr, host: IpAddr) {
         self.set_way(guest, host, NetConfig::perfect());
         self.state().houses.insert(guest, host);
@@ -295,7 +298,7 @@ impl Network {
         self.state().mtu = mtu;
     }
 
-    /// Gives `host` a new, unused public address without telling it. Packets to the old address are lost.
+    /// Gives `host` a new, unused public address without notifying it. Packets to the old address are lost.
     pub fn readdress(&self, host: IpAddr, outside: IpAddr) {
         self.state().outside.insert(host, outside);
     }
@@ -318,7 +321,7 @@ impl Network {
         move |to, packet| network.send(from, 0, to, packet)
     }
 
-    /// What became of the packets so far.
+    /// Returns the packet counts so far.
     #[must_use]
     pub fn stats(&self) -> NetStats {
         self.state().stats
@@ -332,8 +335,8 @@ impl Network {
         state.trace.write(|| format!("{now} {what}\n"));
     }
 
-    /// The hash of all events: each packet's time, path, length and fate, and everything recorded. Packet contents are
-    /// left out, because TLS draws its keys from the system.
+    /// Returns the hash of all events: each packet's time, path, length and outcome, and everything passed to `record`.
+    /// Packet contents are left out, because TLS draws its keys from the system.
     #[must_use]
     pub fn trace(&self) -> Digest {
         self.state().trace.digest()
@@ -458,7 +461,7 @@ impl State {
         self.put_under_way(time, to, Packet { from, data });
     }
 
-    /// The host that is reached at an address; `None` if it has another one now.
+    /// Translates a public address to the host behind it. Returns `None` if that host now has another public address.
     fn inside(&self, to: SocketAddr) -> Option<SocketAddr> {
         match self.outside.iter().find(|(_, outside)| **outside == to.ip()) {
             Some((host, _)) => Some(SocketAddr::new(*host, to.port())),

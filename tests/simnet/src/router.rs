@@ -1,4 +1,4 @@
-//! A home router: it lets in only replies, and expires idle mappings.
+//! A simulated NAT router. It admits only packets from addresses that its host has sent to, and expires idle mappings.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,9 +9,9 @@ use tokio::time::Instant;
 /// How a router maps its host's ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ports {
-    /// They are the same outside.
+    /// The outer port equals the inner port.
     Kept,
-    /// Each destination sees a different port.
+    /// Each destination sees a different outer port (symmetric NAT).
     Changed,
 }
 

@@ -1,7 +1,8 @@
-//! Makes a family's files and their snapshots, without the bytes of the files.
+//! Generates a large photo archive and its snapshots for `Family`, without generating the files' contents.
 //!
-//! Trees and chunk lists are real. Chunks have their true number and length, but made-up ids, and their stripes hold
-//! zeros. Only the stripes that the week's sample will pick hold chunks that open. The local files are sparse.
+//! Trees and chunk lists are real. Chunks have realistic counts and lengths but random ids, and their stripes hold
+//! zeros. Only the stripes that the weekly sample will pick hold chunks that decrypt. The local files are sparse. The
+//! *spine* is the vault's metadata, which has its own stripes.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -35,15 +36,15 @@ const CHUNKS_IN_STRIPE: u32 = 22;
 
 const STORED_CHUNK: u32 = CHUNK as u32 + OVERHEAD as u32;
 
-/// Where a stripe's chunks end, and a chunk list may lie.
+/// The offset at which a stripe's chunks end, and a chunk list may follow.
 const LIST_AT: u32 = (CHUNKS_IN_STRIPE * STORED_CHUNK).next_multiple_of(64);
 
 const FILES_IN_FOLDER: u64 = 500;
 
-/// The tree is written after so many files, as by the checkpoint of a backup.
+/// The tree is written after this many files, as a backup's checkpoint would do.
 const FILES_IN_CHECKPOINT: u64 = 1000;
 
-/// The least length of a stripe with tree nodes. A hollow shard must be long enough to be aligned.
+/// The minimum length of a metadata stripe. A shard in a synthetic segment must be long enough to be aligned.
 const SPINE_LEAST: usize = 512 << 10;
 
 const MODIFIED: Duration = Duration::from_secs(1_600_000_000);
@@ -57,7 +58,7 @@ pub enum Lists {
     Scattered,
 }
 
-/// The stripes that a sample takes for certain, and those that it may take.
+/// The stripes that a sample is certain to pick, and those that it may pick.
 type Sampled = [StripeSample; 2];
 
 /// A stripe that is being filled.
@@ -66,7 +67,7 @@ struct Open {
     bytes: Vec<u8>,
 }
 
-/// A file whose chunks have their places. Its list may be stored already.
+/// A file whose chunks have been assigned to stripes. Its chunk list may already be stored.
 enum Packed {
     Listed(Entry),
     Unlisted(ContentBuilder),
@@ -80,26 +81,26 @@ pub(super) struct Archive {
     lists: Lists,
     sampled: Sampled,
     shape: (Scheme, Arc<Shape>),
-    /// The data stripe: its chunks so far, and whether they are real.
+    /// The open data stripe, its number of chunks so far, and whether they are real.
     data: (Open, u32, bool),
     spine: Open,
-    /// By sequence number; `None` while the stripe is open.
+    /// Stripe ids by sequence number; `None` while the stripe is open.
     ids: Vec<Option<StripeId>>,
     nodes: HashMap<Digest, Bytes>,
     is_storing_list: bool,
-    /// The share of stripes with real chunks.
+    /// The fraction of stripes that hold real chunks.
     share: f64,
     pub(super) stripes: Vec<Arc<Stripe>>,
 }
 
-/// Bytes of data in the stripes of so many files.
+/// Returns the bytes of data in the stripes of an archive with `files` files.
 pub(super) fn bytes_of(files: u64) -> u64 {
     let chunks = files / 10 * (9 + CHUNKS_OF_LARGE);
     chunks / u64::from(CHUNKS_IN_STRIPE) * padded_len(LIST_AT as usize) as u64
 }
 
 impl Archive {
-    /// A sample with this seed is to take about this `share` of the stripes.
+    /// `sample` is the approximate fraction of stripes that the weekly sample will pick, and that sample's seed.
     pub(super) fn new(
         keys: VaultKeys,
         writer: pack::StripeSigner,
@@ -127,7 +128,7 @@ impl Archive {
         }
     }
 
-    /// Makes the files in `folder`, and returns the trees of so many nights. Each changes a file in 20,000.
+    /// Creates the files in `folder`, and returns one tree for each of `nights`. Each night changes one file in 20,000.
     pub(super) async fn write(&mut self, folder: &Path, files: u64, nights: usize) -> Result<Vec<Root>> {
         let mut root = None;
         let keys = self.keys.clone();
@@ -161,7 +162,7 @@ impl Archive {
         Ok(roots)
     }
 
-    /// A tree of so many empty files, below the folder `notes`.
+    /// Returns a tree of `files` empty files below the folder `notes`.
     pub(super) async fn notes(&mut self, files: u64) -> Result<Root> {
         let note = |number: u64| {
             let entry = Entry { mode: 0o644, ..Entry::inline(EntryKind::File, Bytes::new()) };
@@ -286,7 +287,7 @@ impl Archive {
     }
 }
 
-/// The stripe with this sequence number, as the place of an object.
+/// Encodes an object for the stripe with this sequence number, given the ids of the sealed stripes.
 struct Within<'a>(u64, &'a [Option<StripeId>]);
 
 impl EncodingTarget for Within<'_> {
@@ -327,7 +328,7 @@ fn modified(entry: Entry) -> Entry {
     Entry { mode: 0o644, mtime_ns: MODIFIED.as_nanos() as i64, ..entry }
 }
 
-/// Makes a sparse file. After the last of a folder, returns that folder's entry.
+/// Creates a sparse file. For the last file of a folder, returns that folder's tree entry.
 fn make_file(folder: &Path, number: u64) -> Result<Option<TreeChange>> {
     let name = name(number);
     let time = SystemTime::UNIX_EPOCH + MODIFIED;

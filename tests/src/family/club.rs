@@ -1,4 +1,5 @@
-//! Fills the stores of a whole cluster with signed stripes, each on its homes. Only the shards are tiny.
+//! Fills the stores of a cluster of real processes with many signed stripes, for tests at scale. It writes segment
+//! files directly, and places each shard on its home node. The counts are realistic, but the shards are tiny.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -26,7 +27,7 @@ use potluck_proto::stripe::{SHARD_ALIGN, Scheme, SignedHeader, StripeHeader};
 use super::generated::{SHARDS_IN_SEGMENT, Segment, next_in};
 use crate::process::Processes;
 
-/// Every shard. The parity of zeros is zeros, so repair can rebuild them.
+/// The contents of every shard. The parity of zeros is zeros, so repair can rebuild them.
 const SHARD: [u8; SHARD_ALIGN] = [0; SHARD_ALIGN];
 
 /// The vaults of a cluster, and its members.
@@ -41,12 +42,12 @@ struct Filled {
     store: PathBuf,
     segment: Segment,
     shards: u64,
-    /// Its list of acknowledged stripes.
+    /// The node's inventory file, which lists the acknowledged stripes.
     list: BufWriter<File>,
 }
 
 impl Club {
-    /// Admits so many vaults to a running cluster.
+    /// Admits `vaults` new vaults to a running cluster.
     pub fn admit(cluster: &Processes, vaults: u8) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let vaults = Vec::from_iter((1..=vaults).map(|seed| SecretKey::from_seed(&[seed; 32])));
@@ -66,8 +67,8 @@ impl Club {
         Ok(Self { vaults, table: table.context("a club needs a vault")? })
     }
 
-    /// Adds so many `stripes` to the stopped `nodes`, which are given with their data folders. Returns the number of
-    /// shards that each has got.
+    /// Adds `stripes` stripes to the stopped `nodes`, which are given with their data folders. Returns the number of
+    /// shards that each node received.
     pub fn fill(&self, nodes: &[(NodeId, PathBuf)], scheme: Scheme, stripes: u64) -> Result<Vec<u64>> {
         let mut nodes = nodes.iter().map(Filled::open).collect::<Result<Vec<_>>>()?;
         let ring = self.table.ring();
@@ -128,7 +129,7 @@ impl Club {
     }
 }
 
-/// Layout: node/FORMAT.md, "Inventory".
+/// Encodes a stripe's inventory entry. The layout is in node/FORMAT.md, "Inventory".
 fn line(header: &SignedHeader) -> Vec<u8> {
     let fields = [&header.vault.0[..8], &header.id().0, &[0; 8], &header.data_len.to_le_bytes()].concat();
     [&fields[..], &blake3::hash(&fields).as_bytes()[..4]].concat()

@@ -1,4 +1,5 @@
-//! What a family does with its copy on a disk. The copy's files are as hollow as the nodes' are.
+//! Measures jobs that use a copy of the large vault on an external disk. The copy's stripes are sparse files, with the
+//! same synthetic contents as those on the nodes.
 
 use std::fs;
 use std::path::PathBuf;
@@ -17,7 +18,7 @@ use super::{Cost, Family};
 const NIGHTS: u64 = 30;
 
 impl Family {
-    /// A complete copy that the laptop looks after. Its hollow stripes have not crossed the line.
+    /// Creates a complete copy and registers it on the laptop. Its stripes are written directly, without a download.
     pub async fn begin_copy(&self) -> Result<CopyFolder> {
         let owner = &self.laptop.owner;
         let copy = CopyFolder::open_or_create(&self.cluster.new_folder()?, owner.profile()?.vault)?;
@@ -27,7 +28,7 @@ impl Family {
         Ok(copy)
     }
 
-    /// Brings it up to date.
+    /// Updates the copy, and measures that.
     pub async fn update_copy(&self, copy: &CopyFolder) -> Result<(Cost, CopyUpdateReport)> {
         let update = async |session: &Session| {
             Ok(session.copies().update_copy(copy, Default::default(), &Progress::default()).await?)
@@ -37,8 +38,8 @@ impl Family {
         Ok((cost, updated))
     }
 
-    /// Backs a folder up for a month while the copy is in a drawer, and restores it with the copy and without a
-    /// catalog. Each night brings so many documents. Also returns the bytes that are newer than the copy.
+    /// Backs a folder up for a month while the copy is unplugged, adding `documents` files each night. Then it measures
+    /// a restore with the outdated copy and without a catalog. Also returns the bytes that are newer than the copy.
     pub async fn restore_with_old_copy(&self, copy: &CopyFolder, documents: u64) -> Result<(Cost, u64)> {
         let folder = self.pictures.with_extension("month");
         let drawer = copy.path().with_extension("drawer");

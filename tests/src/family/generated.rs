@@ -1,4 +1,5 @@
-//! A real store with the counts of a large node: its segments, shards and state records. Only the shards are tiny.
+//! Generates a real segment store with as many segments, shards and state records as a large node has, and measures how
+//! long it takes to open. The shards are tiny.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -24,10 +25,10 @@ use potluck_proto::stripe::{SHARD_ALIGN, Scheme, StripeHeader};
 use super::CAPACITY;
 use super::spinning::{Head, Spinning};
 
-/// Shards of 3 MB that fill a segment.
+/// The number of 3 MB shards that fill a segment.
 pub(super) const SHARDS_IN_SEGMENT: u64 = 90;
 
-/// An audit marks a shard as complete about so many shards after its put.
+/// An audit marks a shard as complete about this many puts after its own.
 const MARKED_AFTER: usize = 10_000;
 
 /// A segment that is being written.
@@ -124,13 +125,13 @@ impl Shards {
     }
 }
 
-/// The id of the store in this folder, and the number of its next segment.
+/// Returns the id of the store in this folder, and the number of its next segment.
 pub(super) fn next_in(folder: &Path) -> Result<(StoreId, u64)> {
     let last = FolderDisk::open(folder)?.list()?.iter().filter_map(|name| segment_number(name)).max();
     Ok((SegmentHeader::decode(&std::fs::read(folder.join(STORE_NAME))?)?.store, last.unwrap_or(0) + 1))
 }
 
-/// Adds so many segments to the store in this folder, which is not open.
+/// Adds `segments` segments to the store in this folder. The store must not be open.
 pub fn generate(folder: &Path, segments: u64) -> Result<()> {
     let (store, next) = next_in(folder)?;
     let mut shards = Shards::new(SHARD_ALIGN)?;
@@ -149,7 +150,7 @@ pub fn generate(folder: &Path, segments: u64) -> Result<()> {
     Ok(())
 }
 
-/// Adds a segment of full length without a seal, as a crash leaves it at the worst moment.
+/// Adds an unsealed segment of full length, which is the worst case that a crash can leave.
 pub fn crash(folder: &Path) -> Result<()> {
     let len = (SEGMENT_BYTES / SHARDS_IN_SEGMENT) as usize / BLOCK * BLOCK;
     let (store, next) = next_in(folder)?;
@@ -159,12 +160,12 @@ pub fn crash(folder: &Path) -> Result<()> {
     Ok(std::fs::write(folder.join(segment_name(next)), segment.bytes)?)
 }
 
-/// What it takes to open a store.
+/// The cost of opening a store.
 #[derive(Debug, Clone, Copy)]
 pub struct Start {
     /// Seeks, without those for the folder, the inodes and the index.
     pub seeks: u64,
-    /// The time that a spinning disk takes for them and for the bytes.
+    /// The time that a spinning disk needs for the seeks and the transfers.
     pub disk: Duration,
     /// Real time on this machine's processor and disk.
     pub real_time: Duration,

@@ -10,7 +10,7 @@ static IS_ON: AtomicBool = AtomicBool::new(false);
 static GROWN: AtomicIsize = AtomicIsize::new(0);
 static PEAK: AtomicIsize = AtomicIsize::new(0);
 
-/// The system's allocator, with a count.
+/// A wrapper around the system allocator that counts allocated bytes.
 pub struct Counting;
 
 fn count(bytes: isize) {
@@ -52,13 +52,13 @@ pub(super) fn begin() {
     IS_ON.store(true, Relaxed);
 }
 
-/// The greatest growth since [`begin`], in bytes.
+/// Stops counting, and returns the peak growth since [`begin`], in bytes.
 pub(super) fn end() -> u64 {
     IS_ON.store(false, Relaxed);
     PEAK.load(Relaxed) as u64
 }
 
-/// Leaves out what `work` allocates, such as the bytes on a simulated disk.
+/// Runs `work` without counting its allocations, such as the bytes on a simulated disk.
 pub(super) fn uncounted<T>(work: impl FnOnce() -> T) -> T {
     let was_on = IS_ON.swap(false, Relaxed);
     let result = work();

@@ -1,6 +1,8 @@
-//! Stripes of full length that take little memory, because only their bytes other than zero are kept.
+//! Sparse (*hollow*) stripes, which let a simulation hold terabytes: they have their full length, but only their
+//! non-zero range is kept in memory.
 //!
-//! Their headers, hashes and parity are true. A node finds them in sealed segments, which are made up as it reads them.
+//! Their headers, hashes and parity are valid. A node reads them from sealed segments whose bytes are generated on
+//! demand.
 
 use std::fs::{self, File};
 use std::io;
@@ -23,7 +25,7 @@ use potluck_proto::coding::codec::Codec;
 use potluck_proto::id::{Digest, StripeId};
 use potluck_proto::stripe::{SHARD_ALIGN, Scheme, SignedHeader, StripeHeader, shard_len};
 
-/// The shape that many stripes share.
+/// The scheme and lengths that many stripes share.
 pub(super) struct Shape {
     scheme: Scheme,
     data_len: usize,
@@ -56,7 +58,7 @@ impl Shape {
     }
 }
 
-/// Copies the part of `bytes`, which lie at `offset`, that falls into a `window` beginning at `start`.
+/// Copies the overlapping part of `bytes`, which start at `offset`, into `window`, which starts at `start`.
 fn overlay(window: &mut [u8], start: u64, offset: u64, bytes: &[u8]) {
     let from = start.max(offset);
     let to = (start + window.len() as u64).min(offset + bytes.len() as u64);
@@ -66,18 +68,19 @@ fn overlay(window: &mut [u8], start: u64, offset: u64, bytes: &[u8]) {
     }
 }
 
-/// A stripe. All its shards have their bytes other than zero in one column.
+/// A sparse stripe. In all its shards, the non-zero bytes are in the same range, which starts at the offset `column`.
 pub(super) struct Stripe {
     pub(super) id: StripeId,
     header: Bytes,
     shape: Arc<Shape>,
     column: usize,
-    /// That column of each shard; empty if it has only zeros.
+    /// That range of each shard; empty if it has only zeros.
     shards: Vec<Bytes>,
 }
 
 impl Stripe {
-    /// Codes a stripe that has `data` at `offset`. Data that spans shards must begin at 0. The id is one that `fits`.
+    /// Encodes a stripe that has `data` at `offset`. Data that spans shards must begin at 0. The creation time is
+    /// varied until `fits` accepts the stripe's id.
     pub(super) fn code(
         shape: &Arc<Shape>,
         (offset, data): (usize, &[u8]),
@@ -129,7 +132,7 @@ impl Stripe {
         self.shape.scheme
     }
 
-    /// Writes it into a copy, as a sparse file.
+    /// Writes the stripe into a copy's folder, as a sparse file.
     pub(super) fn write_into(&self, copy: &Path) -> io::Result<()> {
         let folder = copy.join(format!("blocks/{:02x}", self.id.0[0]));
         let k = self.scheme().k();
@@ -144,7 +147,7 @@ impl Stripe {
         file.set_len(start_of(k))
     }
 
-    /// The header of a shard's record, without its place and hash.
+    /// Returns the header of a shard's record, without its location and hash.
     fn record(&self, index: usize) -> RecordHeader {
         RecordHeader {
             scheme: (self.scheme().k() as u8, self.scheme().m() as u8),
@@ -157,7 +160,7 @@ impl Stripe {
     }
 }
 
-/// A sealed segment, as a file that cannot be written.
+/// A sealed segment, as a read-only file whose bytes are generated on demand.
 pub(super) struct Segment {
     store: StoreId,
     number: u64,

@@ -1,4 +1,8 @@
-//! What a family does with its vault. Each job opens its own session, as a process would, and checks its result.
+//! The jobs that are measured on the large vault: nightly backup, weekly maintenance, prune, recode and resumed
+//! restore.
+//!
+//! Each job opens its own session, as a process would, and checks its result. A *look* is a status check that searches
+//! for large deletions.
 
 use std::fs;
 use std::path::Path;
@@ -23,13 +27,13 @@ use tokio::time::{sleep, timeout};
 use super::{Cost, Family};
 use crate::vaults::noise;
 
-/// Bytes of a new photo. It has a chunk list.
+/// The size of a new photo, in bytes. It is large enough to need a chunk list.
 const PHOTO: u64 = 6_000_000;
 
-/// Bytes of a file that is stored to be moved.
+/// The size of a file that a prune or recode will later move, in bytes.
 pub(super) const DOCUMENT: u64 = 1_000_000;
 
-/// A job that is killed more often than this does not end.
+/// A job that has not finished after this many runs is considered stuck.
 const KILLS: usize = 100;
 
 pub(super) fn write_files(folder: &Path, seed: u64, count: u64, len: u64) -> Result<()> {
@@ -45,7 +49,7 @@ impl Family {
         result
     }
 
-    /// Runs a job, kills it after `every`, and runs it again until it ends.
+    /// Runs a job, killing it after `every` and restarting it, until it finishes.
     async fn killed<T>(&self, every: Duration, job: impl AsyncFn() -> Result<T>) -> Result<T> {
         for _ in 0..KILLS {
             if let Ok(result) = timeout(every, Box::pin(job())).await {
@@ -68,7 +72,7 @@ impl Family {
         .await
     }
 
-    /// A night's backup with so many new photos. Also returns their bytes.
+    /// Measures a nightly backup with `photos` new photos. Also returns their size.
     pub async fn night(&self, photos: u64) -> Result<(Cost, u64)> {
         if photos > 0 {
             let number = fs::read_dir(&self.pictures)?.count() as u64;
@@ -79,7 +83,7 @@ impl Family {
         Ok((cost, read))
     }
 
-    /// The plan of a prune.
+    /// Measures the planning of a prune.
     pub async fn plan(&self) -> Result<Cost> {
         let plan = self.with(self.laptop.owner.clone(), async |session| {
             Ok(PruneOptions::default().plan(session, &session.state().await?, &Unobserved).await?)
@@ -89,7 +93,7 @@ impl Family {
         Ok(cost)
     }
 
-    /// A week's sample and plan of a prune, and a look for deletions.
+    /// Measures the weekly maintenance (a sample and a prune plan), and a search for large deletions.
     pub async fn week(&self) -> Result<Cost> {
         let week = self.with(self.laptop.owner.clone(), async |session| {
             let retention = Some(RetentionPeriods::default());
@@ -106,7 +110,7 @@ impl Family {
         Ok(cost)
     }
 
-    /// Forgets most snapshots and prunes. Returns the cost of the first look, which must find that.
+    /// Forgets most snapshots and prunes. Returns the cost of the next status check, which must detect the deletion.
     pub async fn look_after_deletion(&self) -> Result<Cost> {
         self.with(self.laptop.owner.clone(), async |session| {
             let mut writer = session.writer().await?;
@@ -122,7 +126,8 @@ impl Family {
         Ok(cost)
     }
 
-    /// After a deletion and a prune, a look without a catalog and with little time keeps what it has found.
+    /// Checks that, after a deletion and a prune, a search without a catalog keeps its findings when it runs out of
+    /// time.
     pub async fn hasty_look_without_catalog(&self) -> Result<()> {
         fs::remove_dir_all(self.laptop.owner.path().join("catalog"))?;
         self.with(self.laptop.owner.clone(), async |session| {
@@ -136,7 +141,7 @@ impl Family {
         .await
     }
 
-    /// The owner backs up so many new bytes with this scheme, and is killed after `every`.
+    /// Measures a backup of `bytes` new bytes with `scheme`, which is killed and restarted at intervals of `every`.
     pub async fn store(&self, name: &str, bytes: u64, scheme: Scheme, every: Duration) -> Result<Cost> {
         let folder = self.pictures.with_extension(name);
         let owner = || self.laptop.owner.clone();
@@ -170,7 +175,7 @@ impl Family {
         Ok((self.measure(self.killed(every, async || self.with(owner(), prune).await)).await?.0, moves))
     }
 
-    /// Stores the weak data again, and is killed after `every`.
+    /// Measures a recode that is killed and restarted at intervals of `every`.
     pub async fn recode(&self, every: Duration) -> Result<Cost> {
         let recode = async |session: &Session| {
             let mut recode = Recode::plan(session, &session.state().await?, &Unobserved).await?;
@@ -183,7 +188,8 @@ impl Family {
 
     /// Kills a restore after three quarters of the files, and resumes it until it writes a new one.
     ///
-    /// These files are empty. So it also returns how many of them were read again, for the caller to charge.
+    /// The files are empty, so rereading them takes no time. The number reread is returned, for the caller to account
+    /// for.
     pub async fn resumed_restore(&self) -> Result<(Cost, u64)> {
         let target = self.cluster.new_folder()?;
         let files = self.notes.as_ref().context("no files")?.count;
@@ -198,7 +204,7 @@ impl Family {
         Ok((cost, read - read_before))
     }
 
-    /// Restores until so many files are dealt with. If it `rests`, two minutes pass shortly before that.
+    /// Restores until `files` files are processed, and then aborts. With `rests`, two minutes pass shortly before that.
     async fn restore_until(&self, target: &Path, files: u64, rests: bool) -> Result<()> {
         let session = self.laptop.open(self.laptop.owner.clone()).await?;
         let snapshot = Snapshot { files: self.notes.clone(), ..Snapshot::default() };
@@ -246,7 +252,7 @@ fn count_files(target: &Path) -> Result<u64> {
     count(target, |_| true)
 }
 
-/// A restored file has the access time of its writing, or an earlier one, until it is read.
+/// Counts the restored files that have been read. Until then, a file's access time is no later than its change time.
 fn count_read(target: &Path) -> Result<u64> {
     use std::os::unix::fs::MetadataExt;
     count(target, |file| (file.atime(), file.atime_nsec()) > (file.ctime(), file.ctime_nsec()))

@@ -1,4 +1,6 @@
-//! A node's spinning disk in virtual time: one head, 100 seeks a second. It adds made-up segments to a real folder.
+//! Simulates the timing of a node's spinning disk in virtual time: one head, 100 seeks per second and 150 MB/s.
+//!
+//! The disk presents the files of a real folder, together with the synthetic segments from `hollow`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,12 +21,12 @@ use super::heap::uncounted;
 const SEEK: Duration = Duration::from_millis(10);
 const BYTES_PER_SECOND: f64 = 150e6;
 
-/// The head passes over so many bytes without a seek.
+/// The head can skip forward by fewer than this many bytes without a seek.
 const TRACK: u64 = 1 << 20;
 
-/// The disk's head.
+/// The disk's read/write head, which accounts for the time of each access.
 pub(super) struct Head {
-    /// The file and the offset at which it is, and when it will have done all that was asked of it.
+    /// The current file and offset, and the time at which all queued accesses will be complete.
     state: Mutex<(Arc<str>, u64, Instant)>,
     pub(super) seeks: AtomicU64,
     busy_us: AtomicU64,
@@ -54,7 +56,7 @@ impl Head {
         Duration::from_micros(self.busy_us.load(Ordering::Relaxed))
     }
 
-    /// Forgets the work of a node's start.
+    /// Discards the queued time of the accesses made while the store was opened.
     pub(super) fn rest(&self) {
         self.state.lock().2 = Instant::now();
         self.owed_ms.store(0, Ordering::Relaxed);
@@ -136,7 +138,7 @@ impl DiskFile for File {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        // The file system's journal lies elsewhere. The power never fails here, so only the time counts.
+        // A sync seeks to the file system's journal. The power never fails here, so only the time matters.
         self.head.pass(&"".into(), 0..0);
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! What it costs a family to notice, keep and find the files that vanish, and to back up beside a file without room.
+//! Measures, on the large vault, the cost of detecting, retaining and finding deleted files, and of backing up when one
+//! file does not fit into the quota.
 
 use std::fs;
 
@@ -19,12 +20,12 @@ use super::{Cost, Family, SNAPSHOTS};
 const ALBUM: &str = "album-0001";
 const PHOTO: &str = "IMG_0000502.jpg";
 
-/// Bytes on the nodes that a full quota has left.
+/// The bytes on the nodes that remain free in the nearly full quota.
 const LEFT: u64 = 20_000_000;
 
 impl Family {
-    /// Deletes an album and backs up. Returns the cost of the housekeeping after that, without the weekly chores. It
-    /// must notice the loss, and keep each snapshot, as each has the last version of some file.
+    /// Deletes an album and backs up. Returns the cost of the following maintenance, without the weekly tasks.
+    /// Maintenance must detect the loss and keep every snapshot, because each has the last version of some file.
     pub async fn lose_album(&self) -> Result<Cost> {
         let mut chores = MaintenanceState::default();
         chores.sampled_ms = self.cluster.clock()();
@@ -59,7 +60,7 @@ impl Family {
         Ok(cost)
     }
 
-    /// A night with a new document, and a download for which the quota has no room.
+    /// Measures a nightly backup with a new document, and a download that does not fit into the quota.
     pub async fn night_without_room(&mut self) -> Result<Cost> {
         let vault = self.laptop.owner.profile()?.vault;
         let used = self
@@ -79,7 +80,7 @@ impl Family {
         Ok(cost)
     }
 
-    /// The status after that night, which must name the download.
+    /// Measures the status check after that backup, which must report the download as a gap.
     pub async fn status_with_gap(&self) -> Result<Cost> {
         let job = async |session: &Session| {
             let mut status = HealthStatus::default();

@@ -1,4 +1,4 @@
-//! A laptop that mounts a vault, away from the homes that keep it. It calls the volume as the kernel would.
+//! A simulated laptop that mounts a vault from outside the nodes' LANs. It calls the volume as the kernel would.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ const TOP: u64 = 1;
 /// The size of the kernel's requests.
 const REQUEST: usize = 128 << 10;
 
-/// A new computer of the homes' member.
+/// A new computer with access to the vault of `Homes`.
 pub struct Laptop {
     /// Its session.
     pub session: Session,
@@ -29,7 +29,7 @@ pub struct Laptop {
     pub ips: Vec<IpAddr>,
 }
 
-/// A running mount. Dropping it ends that.
+/// A running mount. Dropping it stops the mount.
 pub struct LaptopMount {
     /// Its volume.
     pub volume: Arc<Volume>,
@@ -37,14 +37,14 @@ pub struct LaptopMount {
 }
 
 impl Laptop {
-    /// Each has another `number`.
+    /// Recovers the vault on a new laptop. Each laptop needs a distinct `number`.
     pub async fn new(homes: &mut Homes, number: u64) -> Result<Self> {
         let Device { environment, folder, ips } = homes.cluster.device(3_000 + number)?;
         let sheet = homes.session.access().recovery_sheet()?;
         Ok(Self { session: Session::recover(&environment, folder, &sheet, Protection::Bare).await?.0, ips })
     }
 
-    /// Mounts the newest state. Only a session with a cache on disk keeps anything for later.
+    /// Mounts the newest state. Data stays available for later mounts only if the session has a cache on disk.
     pub async fn mount(&self, refresh: Duration) -> Result<LaptopMount> {
         let staging = Staging::open(&self.session.folder().path().join("staged"))?;
         let settings = VolumeSettings { refresh, owner: (0, 0), ..VolumeSettings::default() };
@@ -98,7 +98,7 @@ impl LaptopMount {
         Ok(stat.ino)
     }
 
-    /// Writes into a file at the top, which is made if need be.
+    /// Writes to a file in the top folder, creating it if necessary.
     pub async fn write(&self, name: &str, offset: usize, bytes: &[u8]) -> Result<()> {
         ensure!(!name.contains('/'), "{name} is not at the top");
         let new = NewEntry {

@@ -1,4 +1,5 @@
-//! Reads a backup onto a new computer, which has no node of its own, from friends with unequal uplinks.
+//! Measures read throughput: a new computer without a node of its own reads a backup from nodes (*friends*) with
+//! unequal uplinks. The result is compared with the best rate that those uplinks allow.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,13 +23,13 @@ use crate::cluster::Device;
 use crate::sim::{Household, Network, Ports};
 use crate::vaults::{have_settled, noise};
 
-/// The greatest rate that the uplinks allow, if each stripe lies in `n` homes by chance and `k` of them must send.
+/// Returns the highest rate that the uplinks allow, if each stripe is on `n` random nodes and `k` of them must send.
 #[must_use]
 pub fn attainable(uplinks: &[f64], k: usize, n: usize) -> f64 {
     let mut falling = uplinks.to_vec();
     falling.sort_by(|one, other| other.total_cmp(one));
     let placements = Vec::from_iter((0..1_u32 << falling.len()).filter(|holders| holders.count_ones() as usize == n));
-    // If the fastest few give all that they hold, the others must give the rest.
+    // Even if the `fastest` nodes send every shard that they hold, the others must send the remainder.
     let beside = |fastest: usize| {
         let lacking = |holders: &u32| k.saturating_sub((holders % (1 << fastest)).count_ones() as usize);
         let rest = placements.iter().map(lacking).sum::<usize>() as f64 / (k * placements.len()) as f64;
@@ -44,14 +45,14 @@ pub enum ReadJob {
     Restore,
     /// It checks all data.
     Check,
-    /// It reads up to so many bytes of each file in turn, as a program does through the mount.
+    /// It reads up to this many bytes of each file in turn, as a program does through the mount.
     Mount(u64),
 }
 
-/// What a [`ReadJob`] has reached.
+/// The measurements of a [`ReadJob`].
 #[derive(Debug, Clone, Copy)]
 pub struct ReadResult {
-    /// The files' bytes by the job's time, in Mbit/s.
+    /// The files' bytes divided by the job's time, in Mbit/s.
     pub rate: f64,
     /// The [`attainable`] rate with the uplinks at the start, in Mbit/s.
     pub attainable: f64,
@@ -59,22 +60,23 @@ pub struct ReadResult {
     pub fetched: f64,
 }
 
-/// Friends who hold the backups of one folder.
+/// A cluster that holds the backups of one folder.
 pub struct Friends {
     homes: Homes,
     folder: PathBuf,
-    /// In Mbit/s; 0 for a node that is off.
+    /// Each node's uplink in Mbit/s; 0 for a node that is off.
     uplinks: Vec<f64>,
     devices: u64,
 }
 
 impl Friends {
-    /// So many friends, whose lines are fast until [`Self::set_uplinks`].
+    /// Creates `count` nodes, whose uplinks are fast until [`Self::set_uplinks`] is called.
     pub async fn new(network: Network, seed: u64, count: usize) -> Result<Self> {
         Self::behind(|_| None, network, seed, count).await
     }
 
-    /// The same where only the first friend can be reached. Its disk is full, so all that it sends is relayed.
+    /// Like `new`, but only the first node is publicly reachable. Its disk is full, so all data that it sends is
+    /// relayed.
     pub async fn behind_relay(network: Network, seed: u64, count: usize) -> Result<Self> {
         let friends = Self::behind(|_| Some(Ports::Changed), network, seed, count).await?;
         friends.homes.cluster.fill(0);
@@ -132,7 +134,7 @@ impl Friends {
         Ok(())
     }
 
-    /// Lets a friend's household upload.
+    /// Starts a competing TCP upload on a friend's uplink.
     #[must_use]
     pub fn household(&self, friend: usize) -> Household {
         self.homes.cluster.network.household(self.homes.cluster.ip(friend))
@@ -143,7 +145,7 @@ impl Friends {
         self.read_beside(job, async |_| {}).await
     }
 
-    /// Restores, while a friend's uplink changes `after` some time. With 0 Mbit/s its cable is pulled.
+    /// Restores, and changes a friend's uplink `after` some time. A rate of 0 Mbit/s disconnects it without warning.
     pub async fn restore_with_change(&mut self, after: Duration, friend: usize, uplink: f64) -> Result<ReadResult> {
         let change = async |homes: &Homes| {
             sleep(after).await;

@@ -1,4 +1,5 @@
-//! The repair of a lost machine among homes with unequal uplinks, beside the time that the lines allow.
+//! Measures the repair of a lost node among homes with unequal uplinks, and computes the shortest time that those
+//! allow.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,26 +17,27 @@ use crate::vaults::{have_settled, noise, try_store};
 
 const LIMIT: Duration = Duration::from_secs(86_400);
 
-/// What a repair has reached.
+/// The measurements of a repair.
 #[derive(Debug, Clone, Copy)]
 pub struct RepairResult {
     /// From the moment at which the machine is declared lost, until every stripe is whole.
     pub seconds: f64,
-    /// The least time for that, with the best choice among each stripe's holders.
+    /// The lower bound for `seconds`, with the best choice among each stripe's holders.
     pub limit: f64,
-    /// Bytes on all uplinks, for each that must cross one.
+    /// Bytes on all uplinks, per byte that repair must transfer.
     pub sent: f64,
 }
 
-/// A stripe that has lost a shard. Any k of its holders must each send one: k - 1 to the last, and that the new one.
+/// A stripe that has lost a shard. Any k holders must each send one shard: k - 1 send theirs to the last, which sends
+/// the rebuilt one.
 struct Short {
     holders: Vec<usize>,
     k: usize,
     shard: f64,
 }
 
-/// Each set of lines must carry what the holders outside it cannot. By the max-flow min-cut theorem, the worst set
-/// gives the time of the best assignment.
+/// Returns the shortest possible repair time. Each set of uplinks must carry the shards that holders outside the set
+/// cannot supply. By the max-flow min-cut theorem, the slowest set gives the time of the best assignment.
 fn least_seconds(stripes: &[Short], uplinks: &[f64]) -> f64 {
     let seconds = |set: usize| {
         let is_in = |home: &usize| set >> home & 1 == 1;
@@ -47,7 +49,7 @@ fn least_seconds(stripes: &[Short], uplinks: &[f64]) -> f64 {
     (1..1 << uplinks.len()).map(seconds).fold(0.0, f64::max)
 }
 
-/// Stores so many `bytes` with the default scheme, and loses one machine. The others have these `uplinks`, in Mbit/s.
+/// Stores `bytes` bytes with the default scheme, and destroys one node. The others have these `uplinks`, in Mbit/s.
 pub fn repair(seed: u64, uplinks: &[f64], bytes: usize) -> Result<RepairResult> {
     sim::run(seed, between(), LIMIT, |network| async move {
         let lost = uplinks.len();

@@ -1,4 +1,4 @@
-//! First backups from homes with unequal uplinks, beside the rate that the lines allow.
+//! Measures a first backup among homes with unequal uplinks, and computes the highest rate that those allow.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,24 +18,24 @@ use crate::vaults::{have_settled, noise, try_store};
 /// A backup in a cluster with the default scheme.
 #[derive(Debug, Clone, Copy)]
 pub struct WriteCase<'a> {
-    /// In Mbit/s. The first is the owner's.
+    /// Each home's uplink, in Mbit/s. The first is the vault owner's.
     pub uplinks: &'a [f64],
-    /// Between two homes.
+    /// The round-trip time between two homes.
     pub round_trip: Duration,
-    /// Of files, for each writer.
+    /// The bytes of files that each writer stores.
     pub bytes: usize,
-    /// The nodes help, as by default.
+    /// Whether nodes act as helpers, which is the default.
     pub helps: bool,
     /// All members back up at once.
     pub is_together: bool,
-    /// The homes whose households fill their uplinks meanwhile. They pause until then.
+    /// The homes in which a competing TCP upload saturates the uplink during the backup.
     pub households: &'a [usize],
 }
 
-/// What a [`WriteCase`] has reached.
+/// The measurements of a [`WriteCase`].
 #[derive(Debug, Clone, Copy)]
 pub struct WriteResult {
-    /// The files' bytes of one writer by the mean time of all, in Mbit/s.
+    /// One writer's bytes divided by the mean time of all writers, in Mbit/s.
     pub rate: f64,
     /// The [`limit`] for the first writer alone.
     pub limit: f64,
@@ -43,14 +43,15 @@ pub struct WriteResult {
     pub sent: f64,
     /// Shards that repair has rebuilt, although no machine was lost.
     pub rebuilt: u64,
-    /// The least part of its line that a household has got; 1 if there is none.
+    /// The smallest fraction of its uplink that a competing upload achieved; 1 if there is none.
     pub household: f64,
 }
 
-/// The greatest rate of files in a scheme with this `k`, if `far` shards of a stripe leave the first of the `uplinks`.
+/// Returns the highest backup rate for a scheme with this `k`, if `far` shards of each stripe must leave the first
+/// home.
 ///
-/// A byte that goes through a helper takes the own uplink once, and the helpers' (far - 1) / k times. One that goes
-/// directly takes the own far / k times.
+/// A byte that goes through a helper crosses the writer's uplink once, and the helpers' uplinks (far - 1) / k times. A
+/// byte that is sent directly crosses the writer's uplink far / k times.
 #[must_use]
 pub fn limit(uplinks: &[f64], k: f64, far: f64) -> f64 {
     let helped = uplinks[0].min(uplinks[1..].iter().sum::<f64>() * k / (far - 1.0));
@@ -58,14 +59,14 @@ pub fn limit(uplinks: &[f64], k: f64, far: f64) -> f64 {
 }
 
 impl<'a> WriteCase<'a> {
-    /// One writer on quiet lines, at 40 ms.
+    /// Returns a case with one writer, otherwise idle uplinks and a round trip of 40 ms.
     #[must_use]
     pub fn new(uplinks: &'a [f64], bytes: usize) -> Self {
         let round_trip = Duration::from_millis(40);
         Self { uplinks, round_trip, bytes, helps: true, is_together: false, households: &[] }
     }
 
-    /// Runs it in virtual time, and checks that all stripes are whole.
+    /// Runs the backup in virtual time, and checks that all stripes have all their shards.
     pub fn run(self, seed: u64) -> Result<WriteResult> {
         let way = NetConfig { latency: self.round_trip / 2, ..NetConfig::perfect() };
         sim::run(seed, way, Duration::from_secs(86_400), |network| async move {
@@ -102,7 +103,7 @@ impl<'a> WriteCase<'a> {
         let count = self.uplinks.len() as f64;
         Ok(WriteResult {
             rate: self.bytes as f64 / MBIT / seconds,
-            // The own node holds its even part of the shards.
+            // The writer's own node holds an equal share of the shards.
             limit: limit(self.uplinks, scheme.k() as f64, scheme.n() as f64 * (count - 1.0) / count),
             sent,
             rebuilt: cluster.running().map(|node| node.metrics().repaired_shards.get()).sum(),

@@ -1,22 +1,27 @@
-//! Seeded sequences of what one member with two computers does and suffers, followed by nights of thinning.
+//! Tests how features interact: one user with two computers goes through a random *sequence* of events, followed by
+//! months of nightly backups that apply retention.
 //!
-//! `script` draws the events. `events` carries them out with the real commands, on the `computers` and their `files`.
-//! The `model` says what the vault owes, and `checks` hold the vault to that:
+//! `script` generates the events, and `events` runs them with the real commands on the `computers` and their `files`.
+//! Commands run on the computer that is currently *on the desk*. The `model` tracks which file versions are *owed*,
+//! that is, must be restorable. `checks` compares the vault with the model:
 //!
-//! 1. Each owed version comes back, from the cluster or by way of the copy.
-//! 2. The latest backup has the computer's files, and those of its absent disk. It has rot only if the member is told.
-//! 3. An erased file is in no backup, until the erasure is undone or a computer stores it again.
-//! 4. The answer is no Yes while a disk is absent, another computer has erased this one's files, or owed data is lost.
+//! 1. Each owed version can be restored, from the cluster or with the help of the copy.
+//! 2. The latest backup has the computer's files, including those of an absent disk. It contains a corrupted file only
+//!    if the user was notified.
+//! 3. An erased file is in no backup, until the erase is undone or a computer stores the file again.
+//! 4. The verdict is not Yes while a disk is absent, another computer has erased this one's files, or owed data is
+//!    lost.
 //! 5. No folder counts as absent without a cause.
 //!
-//! Between those events lies daily `work`: `programs` change the `contents` of the disks and of both computers'
-//! `mounts`. The `invariants` compare all of that before and after each event:
+//! Daily `work` happens between those events: `programs` change the `contents` of the disks and of both computers'
+//! `mounts`. A *file group* is a set of files that is only consistent as a whole, such as a database and its log.
+//! `invariants` compares all contents before and after each event:
 //!
-//! 6. Contents that were on a disk or readable in the vault still are, unless the member has meant to delete them.
+//! 6. Contents that were on a disk or readable in the vault still exist, unless the user deleted them deliberately.
 //! 7. Every file group is in a state that one computer really had. Reading a group does not change it.
-//! 8. An undelete brings deleted files back. It reverts others only after a mass rewrite, or with `--revert`. A
+//! 8. An undelete restores deleted files. It reverts other files only after a mass rewrite, or with `--revert`. A
 //!    recovery from theft undoes the thief's changes.
-//! 9. An edit follows another computer's rename, or is a conflict.
+//! 9. An edit follows another computer's rename, or is reported as a conflict.
 
 mod checks;
 mod computers;
@@ -48,17 +53,18 @@ use super::{Chronicle, LifeSeed};
 
 const MACHINES: usize = 4;
 
-/// The scheme of new data, and that of a recode. With both, the lists of files are plain copies.
+/// The schemes for new data and for a recode. With both, metadata is stored as plain replicas.
 const WEAK_SCHEME: &str = "2+1";
 const STRONG_SCHEME: &str = "2+2";
 
-/// The days before each of the last nights. They outlast the vault's delay, and then the 90 days of a deleted file.
+/// The days before each of the final nights. In sum they exceed the deletion grace period, and then the 90 days for
+/// which a deleted file is retained.
 const LAST_PAUSES: [u32; 8] = [31, 1, 1, 70, 1, 1, 1, 40];
 
-/// No sequence takes more days.
+/// The limit on a sequence's length, in days.
 const DAYS: u32 = 1000;
 
-/// What a sequence has shown.
+/// The results of a sequence.
 #[derive(Debug, Default)]
 pub struct SequenceReport {
     /// Its events and faults.
@@ -67,9 +73,9 @@ pub struct SequenceReport {
     pub pairs: BTreeSet<[SequenceEvent; 2]>,
     /// How many files were compared after a restore.
     pub compared: usize,
-    /// How many backups were thinned out.
+    /// How many backups were removed by retention.
     pub thinned: usize,
-    /// How often the answer was Yes.
+    /// How often the verdict was Yes.
     pub yeses: usize,
 }
 
@@ -78,7 +84,7 @@ struct SequenceLife {
     /// The computer on the desk, and the member's other one.
     here: OwnComputer,
     other: OwnComputer,
-    /// The computer of the member who gets the gifts.
+    /// The computer of the member who receives the gifts.
     friend: Computer,
     gift: Option<OpenGift>,
     offline: Option<OfflinePeriod>,
@@ -88,13 +94,13 @@ struct SequenceLife {
     report: SequenceReport,
 }
 
-/// Lives the sequence that a seed draws.
+/// Generates a sequence from the seed, and runs it.
 pub fn live(seed: &LifeSeed) -> anyhow::Result<SequenceReport> {
     let steps = script::draw(seed).into_iter().enumerate().filter(|(step, _)| seed.has(*step));
     live_steps(seed.seed, &Vec::from_iter(steps))
 }
 
-/// Lives these events. The seed and each event's step number decide its details.
+/// Runs the given events. The seed and each event's step number determine its details.
 pub fn live_steps(seed: u64, steps: &[(usize, SequenceEvent)]) -> anyhow::Result<SequenceReport> {
     let seed = &LifeSeed::whole(seed);
     desk::simulate("sequence", seed.seed, DAYS, async |network, top| {
@@ -170,7 +176,7 @@ impl SequenceLife {
         self.count_thinned().await
     }
 
-    /// So many days pass, and then the agents run. A computer may stay offline over one night, and has no backup then.
+    /// Skips `days` days, and runs both agents. A computer may stay offline for one night, and then makes no backup.
     async fn night(&mut self, days: u32) -> anyhow::Result<()> {
         if self.offline.is_some() && (days > 1 || self.rng.random()) {
             self.reconnect().await?;

@@ -1,4 +1,4 @@
-//! `potluck` as a user runs it, with a home folder and a passphrase of its own.
+//! Runs the real `potluck` client as a user would, with its own home folder and passphrase.
 
 use std::ffi::OsStr;
 use std::io::PipeWriter;

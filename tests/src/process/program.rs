@@ -54,7 +54,7 @@ fn build(cargo: &OsStr, folder: &Path) -> Result<()> {
             command.env_remove(name);
         }
     }
-    // So would they for the variables of .cargo/config.toml, unless cargo finds that file again.
+    // The same applies to the variables in .cargo/config.toml, so run cargo where it finds that file.
     command.current_dir(env!("CARGO_MANIFEST_DIR"));
     let status = command.arg("--quiet").stdin(Stdio::null()).status().context("cargo cannot be started")?;
     ensure!(status.success(), "cargo could not build the program: see its messages above");

@@ -1,6 +1,6 @@
 //! A disk that never syncs. Acknowledged writes stay in the page cache, and a power cut loses them.
 //!
-//! It shows that a test of power cuts can fail.
+//! It is a negative control, which shows that the power-failure tests can detect lost writes.
 
 use std::fs::{File, OpenOptions};
 use std::io;

@@ -1,6 +1,7 @@
-//! The expected state of a store: for each item, the last acknowledged operation or any begun since.
+//! The checker of the store's crash tests. After a crash, each shard and head must reflect either the last acknowledged
+//! operation or one that was started since.
 //!
-//! It knows nothing of how a store works: it reads the writers' lines, and asks the store as a node does.
+//! It does not depend on the store's internals: it reads the writers' log, and queries the store as a node does.
 
 use std::collections::{BTreeMap, BTreeSet};
 

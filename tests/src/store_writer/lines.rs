@@ -1,4 +1,5 @@
-//! A writer's log: one human-readable line before each operation and one after it.
+//! The log format of the store's crash tests. A writer prints one line before each operation and one after it, and the
+//! `ledger` parses them after the crash.
 
 use std::fmt;
 use std::str::{FromStr, SplitWhitespace};
@@ -28,15 +29,15 @@ pub struct HeadName {
 /// A change of what is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
-    /// It is put, or taken out of the trash.
+    /// The shard is put, which also takes it out of the trash.
     Put(ShardName),
-    /// It goes to the trash at a time, in milliseconds.
+    /// The shard is moved to the trash at this time, in milliseconds.
     Trash(ShardName, u64),
-    /// It is taken out of the trash.
+    /// The shard is taken out of the trash.
     Revive(ShardName),
-    /// It is marked as having enough siblings.
+    /// The shard is marked as belonging to a complete stripe.
     Complete(ShardName),
-    /// It is deleted.
+    /// The shard is deleted.
     Delete(ShardName),
     /// A head gets a value.
     Keep(HeadName, u32),

@@ -1,4 +1,7 @@
-//! A household's own upload: one endless TCP flow with CUBIC's window (RFC 9438), to a place outside the network.
+//! Competing traffic on an uplink (a *household's* own upload), for measuring how much bandwidth Potluck leaves to
+//! others.
+//!
+//! It models one endless TCP flow with CUBIC congestion control (RFC 9438), to a destination outside the network.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -14,11 +17,11 @@ use super::{HEADERS, Network};
 const PACKET: usize = 1472;
 const ROUND_TRIP: Duration = Duration::from_millis(40);
 
-/// CUBIC's constants: the part of the window that a loss leaves, and the speed of its growth.
+/// CUBIC's constants: the factor by which a loss shrinks the window, and the scale of the window's growth.
 const BETA: f64 = 0.7;
 const C: f64 = 0.4;
 
-/// The flow runs until this is dropped.
+/// A running TCP flow. Dropping it stops the flow.
 #[derive(Debug)]
 pub struct Household {
     task: JoinHandle<()>,
@@ -26,7 +29,7 @@ pub struct Household {
 }
 
 impl Household {
-    /// The bytes that it has got through its uplink, with all headers.
+    /// Returns the bytes that the flow has sent through its uplink, including all headers.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
@@ -48,7 +51,7 @@ impl Network {
     }
 
     async fn flow(self, host: IpAddr, bytes: Arc<AtomicU64>) {
-        // Each packet in flight: when it was sent, when its fate is known, and whether it was lost.
+        // Each packet in flight: when it was sent, when the sender learns its outcome, and whether it was lost.
         let mut flying = VecDeque::<(Instant, Instant, bool)>::new();
         let mut window = 10.0;
         let mut last_loss = None::<(Instant, f64)>;

@@ -1,4 +1,4 @@
-//! quinn's socket and runtime traits for a simulated host.
+//! Implements quinn's socket and runtime traits on the simulated network, so that real QUIC endpoints can run on it.
 
 use std::future::Future;
 use std::io::{self, IoSliceMut};
@@ -78,7 +78,7 @@ impl UdpPoller for AlwaysWritable {
     }
 }
 
-/// tokio's timers and tasks, and so its virtual time; no real sockets.
+/// A quinn runtime that uses tokio's timers and tasks, and therefore its virtual time. It opens no real sockets.
 #[derive(Debug)]
 pub(super) struct SimRuntime;
 

@@ -1,4 +1,5 @@
-//! Holds the vault against the model. It sees only what a member sees: the results of commands, and restored files.
+//! Compares the vault with the model, for rules 1 to 5 in `sequences.rs`. The checks use only what a user can see: the
+//! output of commands, and restored files. A version is *owed* if the model requires it to be restorable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -16,7 +17,8 @@ use crate::life::members::text;
 use crate::life::processes::{field, objects};
 
 impl SequenceLife {
-    /// The time and the id of the newest backup of the computer on the desk. After an undo, it is the fuller version.
+    /// Returns the time and the id of the current computer's newest backup. After an undo, two backups may have the
+    /// same time, and the one with more entries is chosen.
     pub(super) async fn newest_backup(&mut self) -> anyhow::Result<Option<(u64, String)>> {
         let listed = objects(&self.desk.run(&["snapshots"]).await?);
         let own = listed.iter().filter(|it| it["host"] == self.here.host() && it["paths"][0] != "(present files)");
@@ -24,7 +26,7 @@ impl SequenceLife {
         Ok(newest.and_then(|it| Some((it["time_ms"].as_u64()?, it["id"].as_str()?.into()))))
     }
 
-    /// Runs the agent of the computer on the desk.
+    /// Runs the current computer's agent, records the backup in the model, and checks it.
     pub(super) async fn back_up(&mut self) -> anyhow::Result<()> {
         let begun_ms = self.now_ms();
         let exit = self.desk.run(&["agent", "work"]).await?;
@@ -47,7 +49,8 @@ impl SequenceLife {
         self.check_answer().await
     }
 
-    /// An undo may choose a folder again that a new computer has never had.
+    /// Checks rule 5. An absent folder is allowed after a loss, or after an undo, which may reselect a folder that a
+    /// new computer has never had.
     fn check_folders(&mut self) -> anyhow::Result<()> {
         let may_be_absent = self.model.has_undone_erasure || self.model.has_had_loss;
         for folder in Profile::nightly(&self.desk.vault)?.paths("paths")? {
@@ -70,7 +73,7 @@ impl SequenceLife {
         Ok(files)
     }
 
-    /// The `found` files must include those of a computer's last backup.
+    /// Checks that `found` includes the files of a computer's last backup.
     pub(super) fn check_tree(&mut self, kind: &'static str, computer: &OwnComputer, found: &FileTree) {
         for (path, version) in self.model.latest_tree(computer.host()) {
             match found.get(&path).filter(|found| found.number == version.number) {
@@ -104,7 +107,7 @@ impl SequenceLife {
         Ok(())
     }
 
-    /// Checks which versions the backups list. Returns the ids of the backups with each, the oldest first.
+    /// Checks which versions the backups list. Returns, for each version, the ids of the backups with it, oldest first.
     pub(super) async fn check_lists(&mut self) -> anyhow::Result<BTreeMap<u64, Vec<String>>> {
         let mut listed = BTreeMap::<u64, Vec<String>>::new();
         for found in objects(&self.desk.run(&["find", "file-*"]).await?).iter().filter(|it| it["forgotten"] != true) {
@@ -122,7 +125,7 @@ impl SequenceLife {
         Ok(listed)
     }
 
-    /// Restores backups until each owed version has come back.
+    /// Restores backups until each owed version has been found.
     pub(super) async fn check_contents(&mut self) -> anyhow::Result<()> {
         let listed = self.check_lists().await?;
         let is_yes = self.says_yes().await?;

@@ -1,6 +1,7 @@
-//! The member's two computers, their disks, and their successors.
+//! The user's two computers in a sequence, their external disks, and their replacement after loss, theft or handover.
 //!
-//! All have their own files at the same paths. So only the folders of the computer on the desk are in place.
+//! All computers use the same paths for their own files. Only the folders of the current computer, which is *on the
+//! desk*, are at those paths. To *seat* a computer is to make it the current one. An *heir* is a replacement computer.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -36,13 +37,13 @@ pub(super) struct FolderChoice {
 pub(super) struct OwnComputer {
     computer: Computer,
     pub(super) is_first: bool,
-    /// The disk that is mounted. The computer's own disk has the computer's name.
+    /// The name of the mounted external disk, if any. The computer's own disk is named after the computer.
     mounted: Option<String>,
     pub(super) choice: FolderChoice,
-    /// As they were at its last backup.
+    /// The values of `choice` and `has_disk` at the computer's last backup.
     pub(super) stored_choice: FolderChoice,
     pub(super) had_disk: bool,
-    /// The causes of its notices.
+    /// The causes of the notifications that it has sent.
     pub(super) told: BTreeSet<String>,
 }
 
@@ -95,7 +96,8 @@ impl SequenceLife {
         Ok(files)
     }
 
-    /// A backup ends the exclusion of each erased folder that it finds gone. A chosen folder stays off the list.
+    /// Ends the exclusion of each erased folder that no longer exists, as a backup does. A top-level folder stays
+    /// deselected.
     pub(super) fn end_exclusions(&mut self) {
         let home = self.home();
         let has_disk = self.here.has_disk();
@@ -139,6 +141,7 @@ impl SequenceLife {
         Ok(())
     }
 
+    /// Unplugs the computer's external disk, possibly mounting a blank or borrowed one instead, or plugs it back in.
     pub(super) fn exchange_disk(&mut self) -> std::io::Result<()> {
         let point = self.home().join(DISK);
         let drawer = self.desk.top.join(format!("disk-of-{}", self.here.host()));
@@ -175,7 +178,7 @@ impl SequenceLife {
         Ok(profile.save()?)
     }
 
-    /// A new computer with a new disk takes the place of the one on the desk, which is returned.
+    /// Replaces the current computer with a new one that has a new disk. Returns the old computer.
     fn seat_heir(&mut self) -> anyhow::Result<OwnComputer> {
         let computer = self.desk.buy(&format!("heir-{}", self.report.chronicle.events.len()))?;
         let mut heir = OwnComputer::new(computer, self.here.is_first);
@@ -183,7 +186,7 @@ impl SequenceLife {
         Ok(self.seat(heir)?)
     }
 
-    /// What only these disks had is gone, and no command is to blame.
+    /// Deletes an old computer's disks. Contents that existed only there do not count as lost by a command.
     fn discard_disks(&mut self, old: &OwnComputer) -> anyhow::Result<()> {
         fs::remove_dir_all(self.desk.top.join(format!("files-of-{}", old.host())))?;
         if !old.has_disk() {
@@ -205,7 +208,8 @@ impl SequenceLife {
         self.recover(&old, flags).await
     }
 
-    /// The old computer is used once more after the new one has fetched its files.
+    /// Replaces the computer with `recover --replace`. The old one is used once more after the new one has fetched its
+    /// files.
     pub(super) async fn hand_over(&mut self) -> anyhow::Result<()> {
         // After a large loss or a new exclusion, the manual lets the new computer keep all that it has, and put
         // newer versions aside.
@@ -247,9 +251,10 @@ impl SequenceLife {
         self.discard_disks(&old)
     }
 
-    /// The model hears nothing of the thief, so all that was owed stays owed.
+    /// Simulates a theft and the recovery. The model does not record the thief's actions, so everything owed stays
+    /// owed.
     pub(super) async fn suffer_theft(&mut self) -> anyhow::Result<()> {
-        // Without a time, a recovery would also undo the member's own erasures.
+        // Without `--since`, a recovery would also restore the paths that the member has erased.
         let is_harmless = self.ledger.live.is_some() && !self.model.has_erased_files() && self.rng.random_ratio(1, 3);
         if is_harmless {
             self.lock_out_without_a_time().await?;
@@ -269,7 +274,7 @@ impl SequenceLife {
         Ok(())
     }
 
-    /// The other computer revokes the one on the desk, whose thief has changed nothing.
+    /// Lets the other computer revoke the current one, without `--since`. The thief has changed nothing.
     async fn lock_out_without_a_time(&mut self) -> anyhow::Result<()> {
         self.reconnect().await?;
         let before = self.live_files().readable;

@@ -1,5 +1,7 @@
-//! Sets of files with their bytes, and the file groups among them. It is written from the manual, and uses none of the
-//! engine.
+//! In-memory sets of files, the changes that programs make to them, and the file groups in them.
+//!
+//! A *file group* is a Git repository, or a database with its side files. A *trace* is a file without user data, such
+//! as a lock file. The rules follow the manual, and share no code with the engine.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,8 +12,8 @@ use bytes::Bytes;
 /// Regular files by their relative paths.
 pub(super) type FileSet = BTreeMap<String, Bytes>;
 
-/// A group's members by what follows the group's root in their paths, without the traces of readers. So a group keeps
-/// its state if it is renamed or set aside as a whole.
+/// A group's files, without traces, keyed by the part of the path after the group's root. A group therefore keeps its
+/// state if it is renamed or moved aside as a whole.
 pub(super) type GroupState = BTreeMap<String, Bytes>;
 
 /// One step of a program.
@@ -87,7 +89,8 @@ pub(super) fn read_folder(top: &Path) -> anyhow::Result<FileSet> {
     Ok(files)
 }
 
-/// The path of the `.git` folder or of the database that a file belongs to. Marks such as ` (newer)` do not matter.
+/// Returns the path of the `.git` folder or the database that a file belongs to. Names may have suffixes like `
+/// (newer)`.
 pub(super) fn group_root(path: &str) -> Option<&str> {
     if let Some(start) = path.find("/.git") {
         return path[start + 1..].find('/').map(|length| &path[..start + 1 + length]);
@@ -96,7 +99,7 @@ pub(super) fn group_root(path: &str) -> Option<&str> {
     root.ends_with(".db").then_some(root)
 }
 
-/// Whether a file holds nobody's work: it is empty, or only a reader of a group has left it.
+/// Returns whether a file holds no user data: it is empty, or is a by-product of reading a group.
 pub(super) fn is_trace(path: &str, bytes: &[u8]) -> bool {
     bytes.is_empty() || ["-shm", "/FETCH_HEAD", ".lock"].iter().any(|suffix| path.ends_with(suffix))
 }
@@ -112,7 +115,7 @@ pub(super) fn groups(files: &FileSet) -> BTreeMap<&str, GroupState> {
     groups
 }
 
-/// The same files, with each group as one file at its root.
+/// Returns the same files, with each group packed into a single file at its root.
 pub(super) fn with_groups_packed(files: &FileSet) -> FileSet {
     let mut packed = files.clone();
     packed.retain(|path, _| group_root(path).is_none());

@@ -1,4 +1,4 @@
-//! Carries out a sequence's events, and tells the model what the member has meant by each.
+//! Runs each event of a sequence with the real commands, and records its intended effect in the model.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,12 +17,13 @@ use super::{MACHINES, STRONG_SCHEME, SequenceEvent, SequenceLife, WEAK_SCHEME};
 use crate::life::members::text;
 use crate::life::processes::{field, objects};
 
-/// A part of a kept folder, a whole one, and a part of the disk.
+/// The paths that may be erased: part of a backed-up folder, a whole one, and part of the external disk.
 const ERASABLE: [&str; 3] = ["Papers/Scans", "Photos", "disk/Slides"];
 
-/// How far an undo reaches back. That is within the vault's delay.
+/// How far back an undelete reaches. This is within the vault's deletion grace period.
 const UNDONE_MS: u64 = 25 * DAY_MS + DAY_MS / 2;
 
+/// A gift that the friend has not yet received.
 pub(super) struct OpenGift {
     code: String,
     until_ms: u64,
@@ -30,7 +31,7 @@ pub(super) struct OpenGift {
 }
 
 impl SequenceLife {
-    /// Returns false if the event cannot happen now.
+    /// Runs an event. Returns false if it is impossible in the current state.
     pub(super) async fn happen(&mut self, event: SequenceEvent) -> anyhow::Result<bool> {
         // After a loss in the cluster, a new computer waits for its files before its first backup.
         if self.model.last(self.here.host()).is_none() && ![SequenceEvent::Copy, SequenceEvent::Month].contains(&event)
@@ -125,7 +126,8 @@ impl SequenceLife {
         Ok(())
     }
 
-    /// Returns the file's former path. Its folder gets a new file, as an emptied one would count as absent.
+    /// Moves a random file, and returns its former path. Its folder gets a new file, because an empty one would count
+    /// as absent.
     pub(super) fn move_file(&mut self, from: &str, to: &str) -> anyhow::Result<Option<PathBuf>> {
         let Some(path) = self.any_file(from)? else { return Ok(None) };
         let folder = self.home().join(to);
@@ -189,7 +191,7 @@ impl SequenceLife {
     pub(super) async fn run_erasure(&mut self, folder: &str, flags: &[&str]) -> anyhow::Result<Exit> {
         let path = text(&self.home().join(folder));
         let exit = self.run_if_whole(&[&["forget", "--erase", &path], flags].concat()).await?;
-        // An erasure may end a gift, if it says so.
+        // Erasing a path may cancel a gift, but the command must report that.
         self.gift.take_if(|_| exit.err.contains("gift"));
         Ok(exit)
     }
@@ -202,7 +204,8 @@ impl SequenceLife {
         Ok(())
     }
 
-    /// The `wanted` files must come back. Only those in damaged stripes may be left out, if the exit code says so.
+    /// Runs `undelete`, and checks that the `wanted` files are back. Files in damaged stripes may be missing, but only
+    /// if the exit code reports a failure.
     pub(super) async fn run_undelete(
         &mut self,
         since_ms: u64,
@@ -238,7 +241,7 @@ impl SequenceLife {
         Ok(())
     }
 
-    /// The friend waits as long as possible.
+    /// Receives the open gift if it expires within `days`, so that every gift is received as late as possible.
     pub(super) async fn receive_gift_that_ends_within(&mut self, days: u32) -> anyhow::Result<()> {
         let then_ms = self.now_ms() + u64::from(days) * DAY_MS;
         let Some(gift) = self.gift.take_if(|gift| gift.until_ms < then_ms) else { return Ok(()) };
@@ -268,6 +271,7 @@ impl SequenceLife {
         if self.model.has_had_loss { self.check_contents().await } else { Ok(()) }
     }
 
+    /// Corrupts all but the first shard of every data stripe. The replicated metadata survives.
     async fn lose_data(&mut self) -> anyhow::Result<()> {
         let cluster = &self.desk.cluster;
         for machine in 0..MACHINES {

@@ -1,4 +1,5 @@
-//! The member's files. A file's time names its contents, so any folder can be read back into the model's terms.
+//! The user's ordinary files in a sequence. A file's modification time seeds its contents, so the versions in any
+//! folder, including a restored one, can be identified and compared with the model.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,10 +14,10 @@ use crate::vaults::noise;
 /// The mount point of each computer's second disk.
 pub(super) const DISK: &str = "disk";
 
-/// The nightly backup has this folder only at times.
+/// A folder that is added to and removed from the nightly backup.
 pub(super) const MUSIC: &str = "Music";
 
-/// Each folder with the ending of its files.
+/// Each folder, with the extension of its files.
 pub(super) const FOLDERS: [(&str, &str); 6] = [
     ("Papers/Letters", "txt"),
     ("Papers/Scans", "pdf"),
@@ -26,17 +27,18 @@ pub(super) const FOLDERS: [(&str, &str); 6] = [
     ("disk/Slides", "jpg"),
 ];
 
-/// With so many bytes each, a first backup's files get a block of their own, which the cluster can lose.
+/// The size of each file. It is large enough for a first backup's data to get its own stripe, which the cluster can
+/// lose.
 const SIZE: usize = 20_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct FileVersion {
-    /// It seeds the bytes, and is the file's time in seconds.
+    /// Seeds the bytes, and is the file's modification time in seconds.
     pub(super) number: u64,
     pub(super) is_rotten: bool,
 }
 
-/// By their paths below a computer's top folder.
+/// File versions, by their paths relative to a computer's top folder.
 pub(super) type FileTree = BTreeMap<PathBuf, FileVersion>;
 
 impl FileVersion {

@@ -1,5 +1,7 @@
-//! Checks the rules about contents and file groups. It compares bytes on the disks and in the vault before and after
-//! each event, and knows nothing of how a command works.
+//! Checks rules 6 to 9 in `sequences.rs`: commands destroy no contents, and never mix the states of a file group.
+//!
+//! An *audit* reads all bytes on the disks and in the vault, and compares them with the previous audit. It does not
+//! depend on how any command works.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -10,7 +12,7 @@ use super::SequenceLife;
 use super::contents::{FileSet, GroupState, group_root, groups, is_trace, is_within, read_folder, with_groups_packed};
 use super::mounts::{self, VaultFiles};
 
-/// The beginnings of the names of the folders that stand for the member's disks.
+/// The name prefixes of the folders that represent the member's disks.
 const DISK_FOLDERS: [&str; 4] = ["computer", "files-of-", "disk-of-", STICK];
 
 /// A disk that no backup reads.
@@ -28,7 +30,7 @@ fn contents(files: &FileSet) -> Contents {
 #[derive(Default)]
 pub(super) struct ContentLedger {
     on_disks: Contents,
-    /// In a readable live file, or written to a mount.
+    /// Contents that were in a readable live file, or were written to a mount.
     in_vault: Contents,
     /// What the member has deleted or overwritten in a mount. An offline mount's deletions take effect later.
     deleted: BTreeSet<Bytes>,
@@ -57,7 +59,7 @@ impl ContentLedger {
         self.in_damaged_stripes.extend(std::mem::take(&mut self.in_vault).into_keys());
     }
 
-    /// Removes the files that lie in damaged stripes, each with its whole group.
+    /// Removes the files that are in damaged stripes, each with its whole group.
     pub(super) fn remove_damaged(&self, files: &mut FileSet) {
         let unit = |path: &str| group_root(path).unwrap_or(path).to_owned();
         let damaged = files.iter().filter(|(_, bytes)| self.in_damaged_stripes.contains(*bytes));
@@ -87,7 +89,8 @@ impl SequenceLife {
         Ok(files)
     }
 
-    /// The member or a mishap has changed the disks, and no command has run since the last audit.
+    /// Takes the disks' current contents as the new baseline. Call this only if no command has run since the last
+    /// audit.
     pub(super) fn accept_local_changes(&mut self) -> anyhow::Result<()> {
         self.ledger.on_disks = contents(&self.read_disks()?);
         Ok(())
@@ -134,7 +137,7 @@ impl SequenceLife {
         Ok(())
     }
 
-    /// After a loss in the cluster, a group may lack members. Those that it has must still be of one moment.
+    /// Checks rule 7. After a loss in the cluster, a group may lack files, but the rest must still be from one state.
     pub(super) fn check_groups(&mut self, kind: &'static str, files: &FileSet) {
         for (root, state) in groups(files) {
             let is_part_of = |whole: &GroupState| state.iter().all(|(name, bytes)| whole.get(name) == Some(bytes));
@@ -142,7 +145,7 @@ impl SequenceLife {
             let is_real = known.contains(&state) || (self.model.has_had_loss && known.iter().any(is_part_of));
             if !is_real {
                 self.fault(kind, format!("{root} with {:?}", state.keys()));
-                // One fault is enough.
+                // Report each state only once.
                 self.ledger.group_states.insert(state);
             }
         }
@@ -152,7 +155,7 @@ impl SequenceLife {
         self.ledger.live.clone().unwrap_or_default()
     }
 
-    /// The last audit must have found these files under their names.
+    /// Checks that the last audit found the `expected` files at their paths.
     pub(super) fn check_live_files(&mut self, kind: &'static str, expected: &FileSet) {
         let live = self.live_files().readable;
         for (path, bytes) in expected {
@@ -170,7 +173,7 @@ impl SequenceLife {
             for path in edits_left_behind(merge, one, other, &merged) {
                 self.fault("an edit neither follows a rename nor is a conflict", path);
             }
-            // A side that cannot be read whole looks changed.
+            // A side with unreadable files would appear to have changed.
             if !self.model.has_had_loss {
                 for root in groups_disturbed(merge.base, one, other, &merged.readable) {
                     self.fault("a group that only one computer has changed is not as it was left", root);
@@ -180,8 +183,8 @@ impl SequenceLife {
     }
 }
 
-/// The files and groups that one side has only renamed and the other has edited, and whose new names silently lack the
-/// edit.
+/// Returns the files and groups that one side renamed and the other edited, where the new name lacks the edit and no
+/// conflict was reported.
 fn edits_left_behind(
     merge: &ObservedMerge<'_>,
     renaming: &FileSet,
@@ -210,7 +213,7 @@ fn edits_left_behind(
     left
 }
 
-/// The groups that one side has at most read, and that the merge has not left as the other side has them.
+/// Returns the groups that the `reading` side did not change, but whose merged state differs from the `writing` side's.
 fn groups_disturbed(base: &FileSet, reading: &FileSet, writing: &FileSet, merged: &FileSet) -> Vec<String> {
     let [base, reading, writing, merged] = [base, reading, writing, merged].map(groups);
     let only_read = base.iter().filter(|(root, state)| reading.get(*root) == Some(state)).map(|(root, _)| *root);

@@ -1,4 +1,8 @@
-//! What a vault owes its member, as the manual says it. It knows no blocks and no ids, and uses none of the engine.
+//! A reference model of which file versions a vault must be able to restore (the *owed* versions), following the
+//! manual.
+//!
+//! It covers retention, tags, erased paths, bit rot and the copy. It has no stripes or ids, and shares no code with the
+//! engine.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -17,13 +21,14 @@ const MONTHLY_MS: u64 = 330 * DAY_MS;
 #[derive(Debug, Clone)]
 pub(super) struct StoredFile {
     pub(super) path: PathBuf,
-    /// It is rotten only if the backup had no sound version to compare it with.
+    /// This is the corrupted version only if the backup had no intact one to compare it with.
     pub(super) version: FileVersion,
     erased_ms: Option<u64>,
     is_tagged: bool,
-    /// An undo has said that it left some damaged backups out. So this file may be back or not.
+    /// Whether an undo reported that it skipped damaged backups, so that this file may or may not be restored.
     is_in_doubt: bool,
-    /// The erasure may have spared it, as the model cannot tell whether the erasing computer still had its contents.
+    /// Whether the erase may have skipped this file. The model cannot tell if the erasing computer still had its
+    /// contents.
     may_be_spared: bool,
 }
 
@@ -56,12 +61,12 @@ impl ModelBackup {
 
 #[derive(Default)]
 pub(super) struct VaultModel {
-    /// All that were ever made, in order.
+    /// Every backup that was ever made, in order.
     pub(super) backups: Vec<ModelBackup>,
-    /// The sound versions whose bytes each place is sure to have.
+    /// The intact versions whose bytes are certain to be in the cluster, and in the copy.
     in_club: BTreeSet<u64>,
     in_copy: BTreeSet<u64>,
-    /// The versions that a backup has already met in their rotten form.
+    /// The versions that a backup has already read in their corrupted form.
     met_rotten: BTreeSet<u64>,
     pub(super) has_had_loss: bool,
     pub(super) has_undone_erasure: bool,
@@ -81,7 +86,8 @@ impl VaultModel {
         self.last(host).map(ModelBackup::tree).unwrap_or_default()
     }
 
-    /// Neither rot nor an absent disk takes a file from the next backup, even if the rotten file has moved.
+    /// Records a backup. It keeps the previous version of a corrupted file, even a moved one, and of files on an absent
+    /// disk.
     pub(super) fn back_up(&mut self, host: &str, time_ms: u64, mut files: FileTree, has_disk: bool) {
         self.in_club.extend(files.values().filter(|it| !it.is_rotten).map(|it| it.number));
         let latest = self.latest_tree(host);
@@ -126,14 +132,15 @@ impl VaultModel {
         }
     }
 
-    /// The same without naming a computer. The others lose the contents that `host` has in that folder too.
+    /// Erases a folder without `--host`. Other computers' backups also lose the contents that `host` has in that
+    /// folder.
     pub(super) fn erase(&mut self, host: &str, folder: &Path, now_ms: u64) {
         let mut surely_had = BTreeSet::new();
         let mut maybe_had = BTreeSet::new();
         for (at, backup) in self.backups.iter().enumerate().filter(|(_, backup)| backup.host == host) {
             for file in backup.files.iter().filter(|file| file.path.starts_with(folder) && !file.is_gone()) {
                 maybe_had.insert(file.version.number);
-                // After a loss, a backup may hold rot in place of the sound version.
+                // After a loss, a backup may hold the corrupted version instead of the intact one.
                 if self.is_owed(at, file, now_ms) && !self.has_had_loss {
                     surely_had.insert(file.version.number);
                 }
@@ -166,7 +173,7 @@ impl VaultModel {
         self.has_had_loss = true;
     }
 
-    /// The cluster and the copy give each other all that is owed.
+    /// Records an update of the copy, in which the cluster and the copy supply each other with every owed version.
     pub(super) fn update_copy(&mut self, now_ms: u64) {
         let owed = self.owed(now_ms).into_iter().map(|file| file.version.number);
         self.in_copy = owed.filter(|number| self.in_club.contains(number) || self.in_copy.contains(number)).collect();
@@ -177,7 +184,7 @@ impl VaultModel {
         self.has_had_loss && (version.is_rotten || !self.in_club.contains(&version.number))
     }
 
-    /// The sound versions that some backup must have, at any path.
+    /// Returns the intact versions that some backup must contain, at any path.
     pub(super) fn owed(&self, now_ms: u64) -> Vec<StoredFile> {
         let mut owed = Vec::new();
         for (at, backup) in self.backups.iter().enumerate() {
@@ -186,7 +193,7 @@ impl VaultModel {
         owed
     }
 
-    /// The same for one file of the backup with the index `at`.
+    /// Returns whether a file of the backup with the index `at` is owed.
     fn is_owed(&self, at: usize, file: &StoredFile, now_ms: u64) -> bool {
         let backup = &self.backups[at];
         let next = self.backups[at + 1..].iter().find(|next| next.host == backup.host);
@@ -197,7 +204,7 @@ impl VaultModel {
         file.is_there() && !file.version.is_rotten && (file.is_tagged || next.is_none_or(stays))
     }
 
-    /// Whether no backup may have this version at this path.
+    /// Returns whether this version was erased at this path, so that no backup may contain it.
     pub(super) fn is_erased(&self, path: &Path, number: u64) -> bool {
         let all = self.backups.iter().flat_map(|backup| &backup.files);
         let mut stored = all.filter(|file| file.version.number == number && file.path == path).peekable();

@@ -1,4 +1,5 @@
-//! Changes the vault's live files through a mount's volume, as the kernel would, and reads the vault back.
+//! Changes the vault's live files by calling a mount's volume as the kernel would, without a real FUSE mount. It also
+//! reads the vault back for the checks of a sequence.
 
 use std::collections::BTreeSet;
 
@@ -20,10 +21,10 @@ const TOP: u64 = 1;
 /// The size of the kernel's requests.
 const REQUEST_SIZE: usize = 128 << 10;
 
-/// A mount repeats an upload that has failed, for example because another one has come first.
+/// A mount retries a failed upload, for example after another computer has committed first.
 const UPLOAD_ATTEMPTS: usize = 3;
 
-/// More than a mount reports in one sitting.
+/// The capacity of the event channel. It exceeds what one mount reports.
 const EVENTS_LIMIT: usize = 1000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,7 +40,7 @@ pub(super) struct VaultFiles {
     pub(super) lost: BTreeSet<String>,
 }
 
-/// Mounts, makes the changes, and unmounts. Online, that uploads them with all that earlier mounts have left.
+/// Mounts, makes the changes, and unmounts. An online mount uploads them, together with any that earlier mounts staged.
 /// Returns both names of each conflict that the mount has reported.
 pub(super) async fn mount(
     desk: &Desk,
@@ -146,7 +147,7 @@ async fn find_or_create(volume: &Volume, parent: u64, name: &[u8], kind: EntryKi
     Ok(stat?.ino)
 }
 
-/// Reads every live file from the nodes, past any mount's cache.
+/// Reads every live file from the nodes, bypassing the mounts' caches.
 pub(super) async fn read_live_files(desk: &Desk, device: &Device) -> anyhow::Result<VaultFiles> {
     desk.as_process(device, async |environment, folder| {
         let session = Session::open(&environment, folder, None).await?;
@@ -157,7 +158,7 @@ pub(super) async fn read_live_files(desk: &Desk, device: &Device) -> anyhow::Res
     .await
 }
 
-/// Those of the `wanted` contents that cannot be read from any kept snapshot.
+/// Returns those of the `wanted` contents that cannot be read from any retained snapshot.
 pub(super) async fn missing_from_snapshots(
     desk: &Desk,
     device: &Device,

@@ -1,7 +1,7 @@
 //! The programs that the member runs in a work folder: an editor, a file manager, SQLite and Git.
 //!
-//! Each looks at a set of files and returns its changes, so it works alike on a disk and in a mount, also offline.
-//! The database is SQLite's own work. The repository has only Git's layout, as the tests must not need Git.
+//! Each takes a set of files and returns changes, so it works the same on a disk and in a mount, even an offline one.
+//! The database is written by real SQLite. The repository only imitates Git's layout, as the tests must not need Git.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -35,11 +35,11 @@ pub(super) enum Program {
 }
 
 impl Program {
-    /// They fill an empty work folder.
+    /// The programs that fill an empty work folder.
     pub(super) const FIRST: [Self; 6] =
         [Self::WriteDatabase, Self::Commit, Self::SaveNote, Self::SaveNote, Self::SaveNote, Self::SaveNote];
 
-    /// The programs of one sitting.
+    /// Picks the programs for one work session.
     pub(super) fn draw(rng: &mut StdRng) -> Vec<Self> {
         let weights = [
             (Self::SaveNote, 5),
@@ -92,7 +92,7 @@ fn new_bytes(length: usize, rng: &mut StdRng) -> Vec<u8> {
     noise(rng.random(), length)
 }
 
-/// The root of a group that has its usual name.
+/// Returns the root of a random group whose path ends with `name`.
 fn find_group<'f>(files: &'f FileSet, name: &str, rng: &mut StdRng) -> Option<&'f str> {
     let is_main_file = |path: &&String| path.ends_with(".db") || path.ends_with("/HEAD");
     let roots = files.keys().filter(is_main_file).filter_map(|path| group_root(path));
@@ -107,7 +107,7 @@ fn remove_all(files: &FileSet, is_chosen: impl Fn(&str) -> bool) -> Vec<FileChan
     files.keys().filter(|path| is_chosen(path)).map(|path| FileChange::Remove { path: path.clone() }).collect()
 }
 
-/// New notes have few names, so that two computers choose the same at times.
+/// Writes a note. New notes draw from few names, so that two computers sometimes choose the same one.
 fn save_note(files: &FileSet, existing: Option<String>, rng: &mut StdRng) -> Vec<FileChange> {
     let path = match existing {
         Some(path) if notes(files).count() >= 3 => path,
@@ -116,7 +116,7 @@ fn save_note(files: &FileSet, existing: Option<String>, rng: &mut StdRng) -> Vec
             format!("{WORK}/{folder}/note-{}.txt", rng.random_range(0..4))
         }
     };
-    // The tree itself holds the bytes of a very small file.
+    // A very small file is stored inline in the tree.
     let bytes = new_bytes(if rng.random() { 100 } else { 2000 }, rng);
     if rng.random() {
         return vec![FileChange::write(path, bytes)];
@@ -167,7 +167,7 @@ fn add_rows(connection: &Connection, rng: &mut StdRng) -> rusqlite::Result<()> {
     connection.execute_batch("COMMIT")
 }
 
-/// Replaces a log's random salt, which would keep a seed from repeating. SQLite has one generator for all threads, so
+/// Replaces a log's random salt, which would make runs irreproducible. SQLite has one generator for all threads, so
 /// seeding it would not help. See sqlite.org/fileformat.html, "The Write-Ahead Log".
 fn with_salt(mut log: Vec<u8>, salt: &[u8]) -> Vec<u8> {
     let mut sums = [0_u32; 2];
@@ -191,7 +191,7 @@ fn with_salt(mut log: Vec<u8>, salt: &[u8]) -> Vec<u8> {
     log
 }
 
-/// A query that is still open has the log's index, and an empty journal if there was none.
+/// Returns the files that an open query leaves: the WAL index, and an empty journal if there was none.
 fn read_database(files: &FileSet, path: &str, rng: &mut StdRng) -> Vec<FileChange> {
     let mut changes = vec![FileChange::write(format!("{path}-shm"), new_bytes(PAGE_SIZE, rng))];
     let journal = format!("{path}{}", if rng.random() { "-wal" } else { "-journal" });

@@ -1,18 +1,19 @@
-//! Draws a sequence's events from its seed. Each event draws its own details when it happens.
+//! Generates a sequence's events from its seed. Consecutive seeds together cover every ordered pair of the main events.
+//! Each event picks its own details when it runs.
 
 use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 
 use crate::life::LifeSeed;
 
-/// Each script takes so many of all ordered pairs in turn, and so many by chance.
+/// The number of ordered pairs that each script takes in rotation, and the number that it picks at random.
 const PAIRS: usize = 5;
 const RANDOM_PAIRS: usize = 2;
 
-/// It has no common divisor with the number of pairs, so each pair gets its turn.
+/// The step of the rotation. It is coprime to the number of pairs, so every pair is reached.
 const STRIDE: usize = 101;
 
-/// What the member does or suffers.
+/// An action of the user, or a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SequenceEvent {
     /// Files are added, rewritten and deleted.
@@ -21,7 +22,7 @@ pub enum SequenceEvent {
     Move,
     /// A bit flips, and the file keeps its size and time. At times it is also renamed.
     Rot,
-    /// The disk goes, gives way to a blank or a borrowed one, or returns.
+    /// The external disk is unplugged, is swapped for a blank or borrowed one, or returns.
     Disk,
     /// The nightly backup gains or loses a folder.
     Folders,
@@ -33,13 +34,13 @@ pub enum SequenceEvent {
     Undelete,
     /// `potluck give`.
     Gift,
-    /// `potluck copy`, with a disk that otherwise lies in a drawer.
+    /// `potluck copy`, to a disk that is otherwise unplugged.
     Copy,
     /// `potluck vault recode`.
     Recode,
     /// `potluck prune`.
     Prune,
-    /// The cluster loses all blocks of data, and keeps the lists of files.
+    /// The cluster loses all data stripes, but keeps the metadata.
     Loss,
     /// A thief erases, forgets or scrambles, and `potluck recover --stolen` follows.
     Theft,
@@ -53,7 +54,7 @@ pub enum SequenceEvent {
     Night,
     /// Programs change notes, folders, a database and a repository on the computer's disk.
     LocalWork,
-    /// They do that in its mount.
+    /// The same programs run in the computer's mount.
     MountWork,
     /// The computer loses its network, until it next needs the cluster. Both mounts are used meanwhile.
     Offline,
@@ -68,7 +69,7 @@ pub enum SequenceEvent {
 }
 
 impl SequenceEvent {
-    /// All but the night and the daily work, which may come between any two.
+    /// The main events: all except the night and the daily work, which may come between any two of them.
     pub const PAIRED: [Self; 17] = [
         Self::Edit,
         Self::Move,
@@ -89,7 +90,7 @@ impl SequenceEvent {
         Self::Month,
     ];
 
-    /// The daily work. What has more cases is listed more often.
+    /// The daily work. An event with more cases is listed more often.
     const DAILY: [Self; 13] = [
         Self::LocalWork,
         Self::LocalWork,
@@ -126,7 +127,7 @@ pub(super) fn draw(seed: &LifeSeed) -> Vec<SequenceEvent> {
     let mut pairs = Vec::from_iter((first..first + PAIRS).map(|turn| pair(turn * STRIDE)));
     pairs.extend((0..RANDOM_PAIRS).map(|_| pair(rng.random_range(0..all))));
     pairs.shuffle(&mut rng);
-    // A damaged vault refuses much, so most losses come late.
+    // A damaged vault rejects many commands, so most losses are moved to the end.
     if rng.random_ratio(2, 3) {
         pairs.sort_by_key(|pair| pair.contains(&SequenceEvent::Loss));
     }

@@ -1,4 +1,5 @@
-//! Carries out the member's daily work: programs on a disk and in the mounts, offline periods, and restores in place.
+//! The user's daily work in a sequence: programs that run on a disk and in the mounts, offline periods, undeletes, and
+//! restores over existing files. Each step records its intended effect in the ledger that `invariants` checks.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -26,13 +27,13 @@ const LOCAL_PARENT: &str = "Papers";
 const FILM_SIZE: usize = 1 << 20;
 const FILM_NOISE: usize = 20_000;
 
-/// Fewer rewritten files are no mass rewrite. Git's objects do not count.
+/// The minimum number of rewritten files that counts as a mass rewrite. Git's objects are not counted.
 const MASS_REWRITE_FILES: usize = 10;
 
 /// The time in which one computer has no network. Its mount keeps its changes in the staging.
 pub(super) struct OfflinePeriod {
     device: Device,
-    /// The live files when it began.
+    /// The live files at the start of the period.
     pub(super) base: VaultFiles,
     /// What its mount shows now.
     pub(super) view: VaultFiles,
@@ -62,7 +63,7 @@ impl SequenceLife {
         if self.is_offline() { self.other.device().clone() } else { self.here.device().clone() }
     }
 
-    /// Runs programs on a mount's `view`, and notes what they mean to keep and to delete.
+    /// Runs programs on a mount's `view`, records what they write and delete in the ledger, and returns their changes.
     fn plan(&mut self, view: &mut VaultFiles, programs: &[Program]) -> anyhow::Result<Vec<FileChange>> {
         let mut planned = Vec::new();
         for program in programs {
@@ -128,7 +129,7 @@ impl SequenceLife {
         Ok(())
     }
 
-    /// The computer on the desk loses its network and works on. Mostly, the other one works meanwhile.
+    /// Disconnects the current computer, which keeps working in its mount. Usually the other computer works too.
     pub(super) async fn go_offline(&mut self) -> anyhow::Result<()> {
         self.reconnect().await?;
         self.ensure_live_files().await?;
@@ -191,7 +192,7 @@ impl SequenceLife {
         self.home().join(LOCAL_PARENT).join(WORK).exists()
     }
 
-    /// A time in whole seconds, with some distance to the commits before and after it.
+    /// Returns a time, in milliseconds rounded to a second, that is clearly separated from earlier and later commits.
     pub(super) async fn mark_time(&self) -> u64 {
         tokio::time::sleep(Duration::from_secs(2)).await;
         let time_ms = self.now_ms() / 1000 * 1000;
@@ -208,7 +209,7 @@ impl SequenceLife {
         for programs in programs {
             self.run_online(&self.online_device(), &programs).await?;
         }
-        // A name that is in use again keeps its new file, and a group gets no single members back.
+        // A name that was reused keeps its new file, and single files are not restored into an existing group.
         let live = self.live_files().readable;
         let existing = groups(&live);
         deleted.retain(|path, _| !live.contains_key(path));
@@ -218,7 +219,8 @@ impl SequenceLife {
         self.undelete(since_ms, deleted).await
     }
 
-    /// A mass rewrite is reverted without a flag, and a smaller change only with one.
+    /// Changes live files and reverts them. A mass rewrite is reverted by default, a smaller change only with
+    /// `--revert`.
     pub(super) async fn change_and_revert(&mut self) -> anyhow::Result<()> {
         self.ensure_live_files().await?;
         let before = self.live_files();
@@ -269,7 +271,7 @@ impl SequenceLife {
         Ok(change)
     }
 
-    /// The member moves the stick's film into the vault, which has had it before, and then records another.
+    /// Moves the stick's film into the vault, which has stored the same contents before, and then records another film.
     pub(super) async fn move_film_in(&mut self) -> anyhow::Result<()> {
         self.ensure_live_files().await?;
         let device = self.online_device();
@@ -288,7 +290,7 @@ impl SequenceLife {
         self.upload(&device, &[film]).await
     }
 
-    /// Mostly after some edits that are in no backup, `restore`, `dump` or `get` write over the computer's own files.
+    /// Overwrites the computer's own files with `restore`, `dump` or `get`, usually after edits that are in no backup.
     pub(super) async fn restore_in_place(&mut self) -> anyhow::Result<()> {
         if self.rng.random_ratio(2, 3) {
             self.edit()?;
@@ -306,7 +308,7 @@ impl SequenceLife {
         if command == 1 {
             fs::create_dir_all(file.parent().context("no folder")?)?;
             if self.run_if_whole(&["dump", &id, &text(&file), "--target", &text(&file)]).await?.code == 0 {
-                // A dump has the real time, which would differ from run to run.
+                // A dumped file gets the real time, which would differ from run to run.
                 set_date(&file, seconds)?;
             }
         } else {
@@ -318,7 +320,7 @@ impl SequenceLife {
         Ok(())
     }
 
-    /// A file that is in no group, mostly from one of this computer's snapshots.
+    /// Picks a stored file that is in no group, usually from one of this computer's snapshots.
     async fn any_stored_file(&mut self) -> anyhow::Result<Option<FoundFile>> {
         let host = if self.rng.random_ratio(3, 4) { self.here.host() } else { self.other.host() }.to_owned();
         let pattern = if self.has_work_on_disk() && self.rng.random_ratio(2, 3) { "note-*" } else { "file-*" };
