@@ -1,8 +1,9 @@
 //! A `Session` is one device's open connection to a vault. It ties the pure logic in `vault` to the cluster, the clock
 //! and the device's local folder (`crate::local`).
 //!
-//! A session reads the newest state through a `Reader` and commits changes through a `Writer`. Placement and quorums
-//! belong to `cluster`. A session never prints or prompts: front ends do that.
+//! A session reads the newest *state* (the vault's files and snapshots at one moment) through a `Reader`, and commits
+//! changes through a `Writer`. Placement and quorums belong to `cluster`. A session never prints or prompts: front ends
+//! do that.
 //!
 //! `Session` itself only opens, reads and writes. Everything else is reached through handles, which borrow the session
 //! and are free to create:
@@ -13,7 +14,7 @@
 //! | `snapshot_list()` | `write` | listing snapshots |
 //! | `scheme_choice()` | `write` | the erasure coding scheme for new data |
 //! | `maintenance()` | `maintenance` | check, prune, recode and undo |
-//! | `liveness()` | `liveness` | which stripes a state needs; live sets and holds |
+//! | `liveness()` | `liveness` | which stripes a state needs; protecting them from garbage collection |
 //! | `capacity()` | `capacity` | free space and quota |
 //! | `devices()` | `access` | adding, listing and revoking devices |
 //! | `access()` | `access` | the recovery phrase, the key file and the vault policy |
@@ -146,16 +147,19 @@ struct SessionState {
     cert: DeviceCert,
     fetcher: Arc<Fetcher>,
     readers: Arc<read::ReaderContext>,
+    /// The cached heads of guests that newer heads have replaced, but whose snapshots may not be merged yet.
     former_heads: potluck_proto::sync::Mutex<Option<history::merging::FormerHeads>>,
     outage: Arc<OutagePolicy>,
+    /// Fetches the metadata that a mount needs in order to work offline.
     names: offline::NameFetcher,
     /// The temporary directory that holds `folder`, in a session that reads only from copies.
     scratch: potluck_proto::sync::Mutex<Option<tempfile::TempDir>>,
     /// The warning to show if such a session reads an earlier state than the newest.
     fallback_warning: OnceLock<String>,
     host: String,
-    /// The ids that nightly devices can have, derived on first use.
+    /// The ids that nightly devices (the guests that run scheduled backups) can have, derived on first use.
     nightly_ids: OnceLock<Vec<DeviceId>>,
+    /// The vault's local settings, as in `profile.toml`.
     profile: Mutex<home::VaultSettings>,
     rng: Mutex<StdRng>,
 }
@@ -300,7 +304,7 @@ impl Session {
         self.inner.keyring.secret.get().ok_or(SessionError::NotOwner)
     }
 
-    /// Completes the offline state after a commit, saves the member table and closes all connections.
+    /// Fetches the metadata of the last commit for offline mounts, saves the member table and closes all connections.
     pub async fn close(self) {
         self.offline().finish_names().await;
         self.connection().save_members();
@@ -314,8 +318,9 @@ impl Session {
 
 /// Creating and opening sessions.
 impl Session {
-    /// Creates a vault: redeems the invite, sets up this device and commits an empty state. An interrupted call resumes
-    /// if repeated with the same protection. Show the sheet to the user: nothing else can recover the vault.
+    /// Creates a vault: redeems the invite, sets up this device and commits an empty state. `protection` says whether a
+    /// passphrase encrypts the key file. An interrupted call resumes if repeated with the same protection. Show the
+    /// returned recovery sheet to the user: nothing else can recover the vault.
     ///
     /// The cluster reveals its size only after the invite is redeemed, so a scheme that is too wide is refused only
     /// then ([`SessionError::SchemeRefused`]). The keys stay in the folder and the invite stays valid for them, so the
@@ -330,8 +335,8 @@ impl Session {
         setup::create(env, folder, token, protection, scheme)
     }
 
-    /// Sets this computer up as a new device from the recovery sheet alone. Asks every member for the vault's heads,
-    /// not only the current replicas.
+    /// Sets this computer up as a new device from the recovery sheet alone, which has the recovery phrase and some node
+    /// addresses. Asks every member for the vault's heads, not only the current replicas.
     ///
     /// New data uses the vault's last chosen scheme, unless the cluster is now too small for it. If only older programs
     /// have written, it uses the newest commit's scheme, unless that is the default for this or a smaller cluster.
@@ -417,8 +422,8 @@ impl Session {
         write::snapshots::snapshots(self, state).await
     }
 
-    /// Opens a writer: takes a writer's seat and reads the newest state from a quorum, waiting some seconds for each.
-    /// Fails at once if too many nodes are known to be down.
+    /// Opens a writer: locks one of this device's writer slots and reads the newest state from a quorum, waiting some
+    /// seconds for each. Fails at once if too many nodes are known to be down.
     pub async fn writer(&self) -> Result<Writer, SessionError> {
         writer::writer(self).await
     }

@@ -1,4 +1,7 @@
-//! The errors of reading or updating a copy, with their messages and exit codes.
+//! The errors of reading or updating a *copy* (an encrypted replica of a vault in a local folder), with their messages
+//! and exit codes.
+//!
+//! Each update saves a *state*, which is the vault's heads at that time. The messages call a stripe a block.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -33,7 +36,9 @@ pub enum CopyError {
     )]
     Full(PathBuf),
     #[error("{}. {NOTHING_LOST}. Forget and prune old backups, or begin a new copy on a larger disk", self.cause())]
+    // The number is how many more bytes the disk would need.
     TooSmall(PathBuf, u64),
+    // An update has failed for this reason, after `--free` had deleted stripes.
     #[error("{0}. The copy was freed, and may be incomplete until an update ends: run this again")]
     Freed(String),
     #[error("{}: {}", human::path(.0), .1)]
@@ -56,6 +61,7 @@ pub enum CopyError {
          'potluck restore --from {0} --words FILE'. Then 'potluck copy {0} --accept-loss' lets it follow again"
     )]
     LossAccepted(String),
+    // The copy has a newer state than the cluster.  "They" are the folders that are read.
     #[error("the cluster lacks a state that they have")]
     Behind,
     #[error("{}. {NOTHING_LOST}", self.cause())]

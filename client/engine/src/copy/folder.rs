@@ -1,8 +1,12 @@
-//! The on-disk layout of a copy, with blocking functions to read, write and expire its files.
+//! The on-disk layout of a *copy* (an encrypted replica of a vault in a local folder), with blocking functions to read,
+//! write and expire its files.
 //!
 //! A copy has a *marker* file that names its vault, one file per stripe in `blocks/` (the header and the data shards,
-//! without parity), and one file per update in `states/`. Missing parent folders are never created, so nothing is
-//! written to the mount point of an unplugged disk.
+//! without parity), and one file per update in `states/`. A *state* has the vault's heads at that time, and lists the
+//! *leftovers*: stripes in the copy that it does not need. A stripe is *partial* if the cluster had lost some of its 64
+//! KiB blocks before it was copied.
+//!
+//! Missing parent folders are never created, so nothing is written to the mount point of an unplugged disk.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
@@ -98,6 +102,7 @@ impl CopyFolder {
     /// Opens the copy at `path`. The vault id comes from its last state, which has a checksum, or else from the marker.
     pub fn open(path: &Path) -> Result<Self, CopyError> {
         let marked = read_marker(path)?;
+        // Reading a state needs no vault id, so use a placeholder. `u64::MAX` selects the newest state.
         let any = Self { path: path.into(), vault: VaultId([0; 32]) };
         let vault = any.last_state(u64::MAX)?.and_then(|state| state.vault()).or(marked);
         Ok(Self { vault: vault.ok_or_else(|| CopyError::Unknown(path.join(MARKER_FILE)))?, ..any })
@@ -169,7 +174,8 @@ impl CopyFolder {
         let lock = open.map_err(CopyError::at(&self.path))?;
         match lock.try_lock() {
             Err(TryLockError::WouldBlock) => return Err(CopyError::Busy(self.path.clone())),
-            // Concurrent updates are safe: they only add files, and delete what neither has needed for a week.
+            // Continue without a lock. Concurrent updates are safe: they only add files, and delete what neither has
+            // needed for a week.
             Err(TryLockError::Error(error)) => tracing::debug!(%error, "the copy's disk has no locks"),
             Ok(()) => {}
         }
@@ -198,6 +204,7 @@ impl CopyFolder {
         Ok(())
     }
 
+    /// Returns the subfolders of `blocks/`, which are named by the first byte of their stripes' ids.
     fn block_folders(&self) -> Result<Vec<PathBuf>, CopyError> {
         let blocks = self.path.join(BLOCKS);
         let is_ours = |name: &String| name.len() == 2 && u8::from_str_radix(name, 16).is_ok();
@@ -222,6 +229,7 @@ impl CopyFolder {
         self.list(Self::partial_marker_path)
     }
 
+    /// Returns the stripes for which the file at `path_of` exists.
     fn list(&self, path_of: fn(&Self, &StripeId) -> PathBuf) -> Result<BTreeSet<StripeId>, CopyError> {
         let mut all = BTreeSet::new();
         for folder in self.block_folders()? {
@@ -261,6 +269,7 @@ impl CopyFolder {
         self.write(header, &[data.into()])
     }
 
+    /// Writes a stripe's file: the header's length as a `u32`, the header, and the data shards.
     fn write(&self, header: &SignedHeader, parts: &[Bytes]) -> Result<(), CopyError> {
         let file = self.stripe_path(&header.id());
         let length = (header.bytes().len() as u32).to_le_bytes();
@@ -348,7 +357,8 @@ impl CopyFolder {
     }
 
     /// Deletes the states that had been superseded by `time_ms`, and then the `unneeded` stripes that only those states
-    /// refer to. Returns the deleted stripes. An incomplete state supersedes no other.
+    /// refer to. Returns the deleted stripes. A state that lacks lost stripes supersedes no other, since an earlier one
+    /// may have their data.
     pub(crate) fn expire(&self, time_ms: u64, unneeded: &BTreeSet<StripeId>) -> Result<Vec<StripeId>, CopyError> {
         let (Some(first), Some(last)) = (self.last_state(time_ms)?, self.last_state(u64::MAX)?) else {
             return Ok(Vec::new());

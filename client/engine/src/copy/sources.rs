@@ -1,4 +1,6 @@
-//! Reads stripes from local folders instead of the cluster: from copies, and from the segment files of stopped nodes.
+//! Reads stripes from local folders instead of the cluster: from *copies* (replicas of a vault, which have only data
+//! shards), and from the *segments* (log files) of stopped nodes. A copy has one *state* for each update, with the
+//! vault's heads at that time.
 //!
 //! A missing or damaged shard is rebuilt from any k others. If no k shards are wholly intact, this is done for each
 //! *row*: the blocks at the same offset in all shards of a stripe. All calls that touch a stripe do blocking I/O.
@@ -68,6 +70,8 @@ impl StoredShard {
         read(&self.file, self.start + range.start..self.start + range.end)
     }
 
+    /// Returns the rows in which this shard is damaged. Without valid block hashes, a damaged shard is damaged in all
+    /// rows.
     fn find_damaged_rows(&self, header: &SignedHeader) -> BTreeSet<u64> {
         let len = u64::from(header.shard_len);
         let root = header.shards[self.index];
@@ -100,7 +104,9 @@ pub struct FolderSources {
     node_heads: Vec<Vec<SignedHead>>,
     /// The heads of each copy, from the state that is read.
     copy_heads: Mutex<Vec<Vec<SignedHead>>>,
+    /// The member table's entries for this vault: its certificate, policy and revocations.
     table: wire::Table,
+    /// The stripes that were located recently.
     known: Mutex<Lru<StripeId, Arc<LocalStripe>>>,
 }
 
@@ -145,6 +151,7 @@ impl LocalStripe {
         Some(parts)
     }
 
+    /// Rebuilds a range of shard `index` from the same range of k other shards.
     fn rebuild_range(&self, index: usize, range: &Range<u64>, trust: BlockTrust) -> Option<Bytes> {
         let scheme = self.header.scheme;
         let others = (0..self.header.scheme.n()).filter(|other| *other != index);
@@ -304,7 +311,7 @@ impl FolderSources {
         while at < range.end {
             let (index, offset) = stripe.header.locate(at);
             let part = offset..u64::from(stripe.header.shard_len).min(offset + range.end - at);
-            // Unverified blocks are the last resort, so each row has to try without them first.
+            // With `Any`, go row by row, so that each row tries verified blocks before it falls back to others.
             let whole = if trust == BlockTrust::Any { None } else { stripe.read_or_rebuild(index, &part, trust) };
             match whole {
                 Some(bytes) => parts.push(bytes),

@@ -1,4 +1,5 @@
-//! The state files of a copy. Each update writes one, with the vault's heads at that time.
+//! The state files of a *copy* (an encrypted replica of a vault in a local folder). Each update of the copy writes one
+//! *state*, with the vault's heads at that time. It is *incomplete* if it needs stripes that were lost.
 //!
 //! A state also lists its *leftovers*: stripes that are in the copy but that the state does not need, each with the
 //! time since which it has been unneeded. A stripe is deleted only after all states from before that time are gone.
@@ -33,7 +34,7 @@ fn prefix(StripeId(id): &StripeId) -> StripeIdPrefix {
 pub struct CopyState {
     /// When it was written, in milliseconds since 1970. It is later than that of the state before.
     pub(crate) time_ms: u64,
-    /// The heads that no other head supersedes, and the former heads of guests.
+    /// The heads that no other head supersedes, and guests' replaced heads whose snapshots no owner has merged yet.
     pub(crate) heads: Vec<SignedHead>,
     /// The vault's certificate, its vault policy and its revocations.
     pub(crate) table: wire::Table,
@@ -70,7 +71,9 @@ impl CopyState {
     ) -> Option<Self> {
         heads.sort_by_key(SignedHead::id);
         heads.dedup();
+        // Times name the state files, so they must increase even if the clock was set back.
         let time_ms = now_ms.max(self.time_ms.saturating_add(1));
+        // A stripe that was already a leftover keeps its time.
         let since_ms = |stripe: StripeIdPrefix| {
             if !is_complete {
                 return NEVER;
@@ -83,7 +86,7 @@ impl CopyState {
         has_changed.then_some(Self { time_ms, heads, table, leftovers })
     }
 
-    /// Returns whether this state lacks lost data that earlier states may have, so that nothing may expire.
+    /// Returns whether this state is incomplete and has leftovers. Those may hold its lost data, so nothing may expire.
     pub(super) fn blocks_expiry(&self) -> bool {
         self.leftovers.values().any(|ms| *ms == NEVER)
     }

@@ -33,7 +33,10 @@ use crate::vault::keys::VaultKeys;
 const FILE: &str = "1.db";
 
 /// The schema. A stripe is keyed by the first eight bytes of its id, as in a live set. `role` distinguishes the
-/// computer's devices, and `sweep` is the stored name for a live set.
+/// computer's devices, `sweep` is the stored name for a live set, and a `name` is a keyed hash.
+///
+/// `stripes.rs` and `objects.rs` use the first four tables, `journal.rs` the last two, and the deduplication index in
+/// `chunks.rs` the others.
 const TABLES: &str = "
     CREATE TABLE IF NOT EXISTS stripes (stripe INTEGER PRIMARY KEY, id BLOB, sweep INTEGER, facts BLOB);
     CREATE TABLE IF NOT EXISTS sweep (one INTEGER PRIMARY KEY, number INTEGER, list BLOB);
@@ -64,8 +67,11 @@ const MIN_FREE_BYTES: u64 = 128 << 20;
 pub(crate) struct Catalog {
     folder: PathBuf,
     sealing: RecordCipher,
+    /// Holds `None` if the catalog is disabled or could not be opened.
     open: OnceLock<Option<Database>>,
+    /// The first failure to use the catalog, which is reported to the user.
     first_fault: OnceLock<CatalogFault>,
+    /// Whether this session has emptied the database after corruption. It does so only once.
     was_reset: AtomicBool,
     is_file_synced: AtomicBool,
 }
@@ -244,6 +250,7 @@ impl Database {
 fn prepare(connection: &Connection) -> rusqlite::Result<()> {
     connection.set_prepared_statement_cache_capacity(32);
     connection.execute_batch(SETTINGS)?;
+    // `TABLES` sets the version to 1. A new database has 0.
     if connection.query_row("PRAGMA user_version", [], |row| row.get::<_, i64>(0))? == 1 {
         return Ok(());
     }

@@ -14,18 +14,20 @@ use super::home::VaultFolder;
 use super::state_file::StateFile;
 use crate::vault::gaps::{Gap, GapKind, Gaps, is_within};
 
-/// The most erased paths that go into the record of a computer's setup, whose size is limited.
+/// The most erased paths that go into the backed-up record of a computer's setup, whose size is limited.
 const MAX_ERASED_IN_SETUP: usize = 16;
 
-/// A member's choices for one vault on this computer. Its nightly device shares them.
+/// A member's choices for one vault on this computer. The device that runs its scheduled (*nightly*) backups shares
+/// them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UserChoices {
-    /// Gaps of this kind at or below this path are accepted permanently.
+    /// Gaps (files that backups lack) of this kind at or below this path are accepted permanently.
     pub accepted: BTreeSet<(GapKind, String)>,
     /// This computer only restores or mounts, and needs no backup.
     pub restores_only: bool,
-    /// The folders of the live files in which a program rotates its own backups. Each ends in a slash.
+    /// The folders of the live files in which a program rotates its own backups, so that deletions there are normal.
+    /// Each ends in a slash.
     pub rotating: BTreeSet<String>,
     /// Whether the other members are notified when this vault's backups stop. `None` if that was not chosen here.
     #[serde(rename = "tells_club")]
@@ -37,7 +39,8 @@ pub struct UserChoices {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "awaits_friend")]
     pub awaits_second_node: bool,
-    /// The erasures that have changed the nightly profile.
+    /// The paths that were erased from all backups, if that has changed the profile (the settings) of the nightly
+    /// backups.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub erased: Vec<ErasedPath>,
 }
@@ -47,7 +50,8 @@ pub struct UserChoices {
 pub struct ErasedPath {
     /// The path that was erased.
     pub path: String,
-    /// The lineage of the newest backup that contained it; `None` until that backup has been rewritten.
+    /// Identifies the newest backup that contained it, by an id that survives rewriting; `None` until that backup has
+    /// been rewritten.
     pub(crate) backup: Option<String>,
     /// The folders that were removed from the profile's `paths`.
     pub dropped: Vec<PathBuf>,
@@ -111,7 +115,7 @@ impl UserChoices {
         gaps.all().iter().map(|gap| self.apply_to_gap(gap.clone())).collect()
     }
 
-    /// Returns whether a key of the live files lies in a rotating folder.
+    /// Returns whether a path of the live files lies in one of the `rotating` folders.
     pub(crate) fn is_in_rotating_folder(&self, key: &[u8]) -> bool {
         self.rotating.iter().any(|folder| !folder.is_empty() && key.starts_with(folder.as_bytes()))
     }

@@ -1,5 +1,6 @@
-//! `copies.json`: the copies of the vault that are registered on this computer, and the outcome of their last updates.
-//! The agent uses it to decide when to update each. See FORMAT.md, "Copy", for the layout.
+//! `copies.json`: the *copies* of the vault (encrypted replicas in a folder, usually on an external disk) that are
+//! registered on this computer, and the outcome of their last updates. The agent uses it to decide when to update each.
+//! See FORMAT.md, "Copy", for the layout.
 //!
 //! Several removable disks may take turns at one path. Each has its own status.
 
@@ -45,8 +46,8 @@ impl CopyStatus {
     /// The age at which the user is reminded to plug the disk in.
     pub const OLD_MS: u64 = 30 * DAY_MS;
 
-    /// Returns whether the copy should be updated once its disk is available: after a new backup, or after a day, since
-    /// other devices write too. A failed update is retried after an hour.
+    /// Returns whether the copy should be updated once its disk is available: after a new backup (the last was at
+    /// `backup_ms`), or after a day, since other devices write too. A failed update is retried after an hour.
     #[must_use]
     pub fn is_due(&self, backup_ms: Option<u64>, now_ms: u64) -> bool {
         let is_outdated =
@@ -82,7 +83,7 @@ impl CopyStatus {
     }
 }
 
-/// A vault's copies, by their absolute paths. Its nightly device shares them.
+/// A vault's copies, by their absolute paths. All of this computer's devices share them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct RegisteredCopies {
@@ -114,9 +115,10 @@ impl RegisteredCopies {
         })
     }
 
-    /// Registers a copy of this computer's predecessor, which was last updated at `updated_ms`.
+    /// Registers a copy that belonged to the computer that this one replaces, and was last updated at `updated_ms`.
     pub fn inherit(vault: &VaultFolder, path: &Path, updated_ms: Option<u64>, now_ms: u64) -> io::Result<()> {
-        // The same disk may already be registered here, mounted below another user's name.
+        // Skip a copy that is already registered here, but mounted below another user's name. The last two components
+        // of its path are then the same.
         let is_alike = |own: &PathBuf| own.iter().rev().take(2).eq(path.iter().rev().take(2));
         Self::change(vault, |all| {
             if !all.keys().any(|own| own == path || (is_alike(own) && own.exists() && !path.exists())) {

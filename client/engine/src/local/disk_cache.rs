@@ -1,9 +1,11 @@
 //! The disk cache: keeps chunks that were read on the local disk, encrypted, for this session and for others. Mounts
 //! use it to read faster and to work offline.
 //!
-//! Each cached *plaintext* is encrypted in pages, so that a range can be read alone. The cache never fails a read: an
-//! absent, damaged or unreadable page is a miss. Writes are queued for a background thread, so a read never waits for
-//! them. If the disk is slow, a read races it against the cluster.
+//! A *plaintext* is one cached item: a chunk, or a range of a stripe. It is encrypted in *pages*, so that a range can
+//! be read alone. Its `PageCipher` has its key, and the label under which it is found.
+//!
+//! The cache never fails a read: an absent, damaged or unreadable page is a miss. Writes are queued for a background
+//! thread, so a read never waits for them. If the disk is slow, a read races it against the cluster.
 
 mod eviction;
 mod files;
@@ -69,7 +71,7 @@ enum CacheWrite {
     All(Vec<(PageCipher, Bytes)>, WriteMode),
     /// Write only the plaintexts that are not cached yet.
     IfAbsent(Vec<(PageCipher, Bytes)>, WriteMode),
-    /// Run a write to another cache on the same disk.
+    /// Run a write to another cache on the same disk, such as the catalog.
     Other(Box<dyn FnOnce() + Send>),
 }
 
@@ -95,7 +97,7 @@ impl DiskCache {
         Ok(Self { files, readers: Executor::threads(MAX_READER_THREADS), stuck: Arc::default(), queue, queue_capacity })
     }
 
-    /// Queues verified plaintexts, unless the disk is too far behind.
+    /// Queues verified plaintexts for writing. Drops them if the queue is full.
     pub(crate) fn keep(&self, plains: impl IntoIterator<Item = (PageCipher, Bytes)>, route: WriteMode) {
         self.queue_batches(plains, |batch| CacheWrite::All(batch, route));
     }
@@ -146,6 +148,7 @@ impl DiskCache {
     /// Returns whether the plaintext is probably cached, by reading its first page, which is the first to be
     /// overwritten. If that page is not in memory, asks the kernel to load all pages.
     pub(crate) async fn prefetch(&self, pages: PageCipher) -> bool {
+        // The fallback yields empty bytes, which stand for a miss.
         let found = self.read_waiting(pages, 0..1, WaitMode::AndPrefetch, async { Ok::<_, ()>(Bytes::new()) }).await;
         found.is_ok_and(|bytes| !bytes.is_empty())
     }
@@ -161,6 +164,8 @@ impl DiskCache {
         self.read_waiting(pages, range, WaitMode::Yes, fetch).await
     }
 
+    /// Reads without blocking if the kernel has the pages in memory, and otherwise on a thread that may wait as `wait`
+    /// says.
     async fn read_waiting<E>(
         &self,
         pages: PageCipher,

@@ -13,12 +13,14 @@ impl StateFile for KnownDisks {
     const IS_DECISION: bool = false;
 }
 
+/// Loads the file from the vault's `folder`. A missing or damaged one yields no disks.
 pub(crate) fn known_disks(folder: &VaultFolder) -> KnownDisks {
     folder.read_state().unwrap_or_default()
 }
 
-/// Returns the paths in or around `folders` whose files cannot be judged now: folders whose disk is unplugged or
-/// swapped, and mounts that hang. Blocks for a minute for each newly hanging mount.
+/// Returns the paths in or around the backed-up `folders` whose files cannot be examined now: folders whose disk is
+/// unplugged or swapped, and mounts that hang. `folder` is the vault's own. Blocks for a minute for each newly hanging
+/// mount.
 #[must_use]
 pub fn unavailable_paths(folder: &VaultFolder, folders: &[PathBuf]) -> Vec<PathBuf> {
     let mounted = MountedDisks::now();

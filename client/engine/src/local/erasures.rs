@@ -12,7 +12,7 @@ use super::home::VaultFolder;
 use super::state_file::StateFile;
 use crate::vault::snapshot::SnapshotIdentity;
 
-/// How long a replaced snapshot is remembered. No alarm looks further back.
+/// How long a rewritten snapshot is remembered. The warning about vanished snapshots looks no further back.
 const REMEMBERED_MS: u64 = 400 * DAY_MS;
 
 /// The contents of `erasures.json`.
@@ -22,8 +22,8 @@ pub(crate) struct Erasures {
     /// The stripes that still hold erased contents or names. Each prune on this computer repacks them, as far as free
     /// space allows.
     pub(crate) stripes: BTreeSet<String>,
-    /// When each snapshot was rewritten, keyed by a hash of its identity. The disappearance of such a snapshot does not
-    /// indicate a theft.
+    /// When each snapshot was replaced by a version without the erased paths, keyed by a hash of its time, host and
+    /// tree. The disappearance of such a snapshot does not indicate a theft.
     replaced_ms: BTreeMap<String, u64>,
 }
 
@@ -45,6 +45,7 @@ impl Erasures {
         vault.change_state(change)
     }
 
+    /// Records that an erase has replaced these snapshots, and drops the expired records.
     pub(crate) fn add_replaced(&mut self, snapshots: impl Iterator<Item = SnapshotIdentity>, now_ms: u64) {
         self.replaced_ms.retain(|_, ms| now_ms.abs_diff(*ms) < REMEMBERED_MS);
         self.replaced_ms.extend(snapshots.map(|identity| (identity_hash(&identity), now_ms)));

@@ -4,6 +4,10 @@
 //! This module only handles files, and never contacts the cluster. Every file is replaced atomically, so a crash leaves
 //! the old or the new contents. `profile.toml` is written last: a folder without it is an interrupted setup, which can
 //! be resumed.
+//!
+//! A computer may have a second device for a vault: the *nightly device*, which runs the scheduled backups. Its folder
+//! is inside the owner's, and they share the caches. A *seat* is a locked slot that gives each concurrent writer its
+//! own version vector counter.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -56,8 +60,8 @@ const WIDEST: &str = "widest.json";
 /// The folder of the catalog.
 pub(crate) const CATALOG: &str = "catalog";
 
-/// The magic number of the file `CHUNKS`, which holds the chunk index's generation. Up to version 0.3, that file was
-/// the index itself.
+/// The magic number of the file `CHUNKS`. That file holds the *generation* of the deduplication index: a random value
+/// from which its keys are derived. Up to version 0.3, it was the index itself.
 const GENERATION_MAGIC: &[u8; 8] = b"potgener";
 
 /// The folder of the changes that mounts have not uploaded yet.
@@ -139,6 +143,7 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
 fn root_owned_advice(path: &Path, error: &io::Error) -> String {
     let folder = path.parent().unwrap_or(path);
     let user = crate::os::process::user();
+    // The advice applies if root (0) owns the file and this user owns its folder.
     let owner_folder = [path, folder].map(|path| fs::metadata(path).ok()?.owner().map(|(user, _)| user));
     if error.kind() != io::ErrorKind::PermissionDenied || user == 0 || owner_folder != [Some(0), Some(user)] {
         return String::new();
@@ -226,6 +231,7 @@ impl Home {
             (_, []) => Err(HomeError::NoVault(self.0.clone())),
             (Some(name), _) if available.iter().any(|vault| vault == name) => self.vault(name),
             (Some(name), _) => {
+                // Without an exact match, accept a single name that differs only in case, blanks or Unicode form.
                 match available.iter().filter(|vault| same_name(vault, bare(name))).collect::<Vec<_>>()[..] {
                     [only] => self.vault(only),
                     _ => Err(HomeError::Unknown { name: excerpt(name), there: available }),
@@ -611,6 +617,7 @@ impl VaultFolder {
         durable::open(&self.path.join(LIVE_SET_LOCK)).ok().filter(|file| file.lock_shared().is_ok())
     }
 
+    /// Returns whether a prune on this computer holds the lock of `claim_live_set`.
     pub(crate) fn is_live_set_claimed(&self) -> bool {
         File::open(self.path.join(LIVE_SET_LOCK))
             .is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
@@ -646,6 +653,7 @@ impl VaultFolder {
     ) -> Result<IndexOwner, HomeError> {
         let _lock = self.lock_seen()?;
         let path = self.path.join(CHUNKS);
+        // The file has 8 bytes of magic, and then 32 of the generation.
         let mut saved = [[0; 8]; 5];
         let read = File::open(&path).and_then(|file| file.read_exact_at(saved.as_flattened_mut(), 0));
         let mut generation = [0; 32];
@@ -659,14 +667,14 @@ impl VaultFolder {
         Ok(IndexOwner { device, is_nightly: owner_folder(self).is_some(), generation })
     }
 
-    /// Makes this device's chunk index unreadable, and deletes those of older versions. A writer that has the index
-    /// open keeps using it.
+    /// Makes this device's chunk index unreadable by deleting its generation, and deletes the indexes of older
+    /// versions. A writer that has the index open keeps using it.
     pub(crate) fn reset_chunk_index(&self) -> Result<(), HomeError> {
         for path in (0..MAX_WRITER_SEATS).map(|number| self.path.join(seat_file_name(CHUNKS, number))) {
             match fs::remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_at(&path)(error)),
                 Err(_) => {}
-                // An index that came back after a power cut would name chunks that are gone.
+                // Sync the deletion. An index that came back after a power cut would name chunks that are gone.
                 Ok(()) => durable::sync_name(&path).map_err(io_at(&path))?,
             }
         }

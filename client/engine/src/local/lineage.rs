@@ -27,7 +27,7 @@ pub(crate) struct Twin {
     pub(crate) last_ms: u64,
 }
 
-/// Records that another computer has replaced this one, and that this one has made its last backup.
+/// Records that another computer has replaced this one, and that this one has made its last backup, so it is *retired*.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retirement {
     /// The other computer's name.
@@ -36,10 +36,13 @@ pub struct Retirement {
     pub(crate) since_ms: u64,
 }
 
-/// This computer's relation to others that have had its key or its files. Its nightly device shares the file.
+/// This computer's *lineage*: its relation to others that have had its key or its files. All its devices share the
+/// file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ComputerLineage {
+    /// The times of the scheduled backups that this computer has made. A backup with its key at another time is a
+    /// twin's.
     pub(crate) trail: BackupTimes,
     pub(crate) twin: Option<Twin>,
     /// The nightly run does nothing while this is set.
@@ -70,7 +73,7 @@ impl ComputerLineage {
 
     /// Forgets the twin and the successor. Call this when the computer stops backing up with its former key.
     pub fn reset_for_new_key(vault: &VaultFolder) -> io::Result<()> {
-        // The trail stays, because it shows a former twin that this computer has continued with another key.
+        // `trail` stays, because it shows a former twin that this computer has continued with another key.
         vault.change_state(|saved: &mut Self| {
             saved.twin = None;
             saved.retired = None;

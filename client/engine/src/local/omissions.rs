@@ -1,5 +1,5 @@
-//! `omitted.json`: the folders that the last nightly backup skipped automatically, because of their kind or a
-//! `CACHEDIR.TAG`.
+//! `omitted.json`: the folders that the last scheduled backup left out automatically, because they are of a known kind
+//! that need not be backed up, or have a `CACHEDIR.TAG`.
 
 use std::collections::BTreeMap;
 

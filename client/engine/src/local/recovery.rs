@@ -14,8 +14,11 @@ use crate::vault::gaps::Gaps;
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct RecoveryStatus {
+    /// When the recovery ended, in milliseconds since 1970; `None` while it is unfinished.
     pub(crate) ended_ms: Option<u64>,
+    /// When the plan was made, if a newer backup of the old computer may still appear.
     pub(crate) provisional_ms: Option<u64>,
+    /// The files that it could not restore.
     pub(crate) gaps: Gaps,
     /// Set while the recovery waits for the last backup of the computer that this one replaces.
     pub(crate) handover: Option<serde::de::IgnoredAny>,
@@ -28,7 +31,9 @@ pub(crate) struct RecoveryStatus {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct RecoveryPlanStatus {
+    /// The host name of the computer that is being recovered.
     pub(crate) host: String,
+    /// The ids of that computer's devices.
     devices: Vec<String>,
     is_stolen: bool,
     pub(crate) unasked_loss: Option<UnaskedLoss>,
@@ -46,6 +51,7 @@ pub(crate) fn recovery_file(folder: &VaultFolder) -> PathBuf {
     folder.shared_dir().join("recovery.json")
 }
 
+/// Returns the path of the file that exists while the lost computer's devices have yet to be revoked.
 pub(crate) fn shut_out_file(folder: &VaultFolder) -> PathBuf {
     folder.shared_dir().join("recovery.shut-out")
 }

@@ -25,12 +25,13 @@ pub(crate) fn shortcuts(folder: &VaultFolder) -> Result<Vec<NodeAddress>, HomeEr
     Ok(String::from_utf8_lossy(&bytes).lines().filter_map(|line| line.parse().ok()).take(MAX_SHORTCUTS).collect())
 }
 
-/// Returns the node that runs on this computer, if setup has recorded one.
+/// Returns the node that runs on this computer, which is the shortcut with a loopback address, if setup has recorded
+/// one.
 pub(crate) fn local_node(folder: &VaultFolder) -> Option<NodeId> {
     shortcuts(folder).ok()?.into_iter().find(is_loopback_address)?.key
 }
 
-/// Saves a node's address, which must include its key, for this device and its nightly device.
+/// Saves a node's address, which must include its key, for this device and for the one that runs its scheduled backups.
 pub fn save_shortcut(folder: &VaultFolder, new: &NodeAddress) -> Result<(), HomeError> {
     let old = shortcuts(folder)?;
     let mut all: Vec<_> = [new].into_iter().chain(old.iter().filter(|old| old.places() != new.places())).collect();

@@ -25,7 +25,8 @@ pub(crate) trait StateFile: Default + Clone + PartialEq + Serialize + Deserializ
     /// The file's name.
     const NAME: &str;
 
-    /// Whether the file holds decisions of the user. Everything else can be rebuilt automatically.
+    /// Whether the file holds decisions of the user. A damaged file of that kind is saved as `NAME.damaged` before it
+    /// is replaced. Everything else can be rebuilt automatically.
     const IS_DECISION: bool;
 
     /// Returns the value to use if the file is damaged.
@@ -46,7 +47,7 @@ impl VaultFolder {
     }
 
     /// Applies `change` under the lock, and writes the file only if the value has changed. So a damaged file of
-    /// decisions keeps being reported until the user makes a new one.
+    /// decisions stays, and keeps being reported, until the user makes a new decision.
     pub(crate) fn change_state<T: StateFile, R>(&self, change: impl FnOnce(&mut T) -> R) -> io::Result<R> {
         // Locking fails on a read-only disk, which matters only if there is something to write.
         let lock = lock_states(self);

@@ -1,7 +1,9 @@
 //! Computes how much more a vault can store, given its quota and the nodes' free space, and how much of that a backup,
-//! a prune or a recode may use.
+//! a prune or a *recode* (rewriting old data with the current scheme) may use.
 //!
-//! Quotas and disks count *shard bytes*, which include parity. Most results here are *file bytes*, which do not.
+//! Quotas and disks count *shard bytes*, which include parity. Most results here are *file bytes*, which do not. A
+//! vault's quota is either fixed in its certificate, or is its member's *share*: the space that the member earns by
+//! offering space to the others.
 
 use potluck_proto::capacity::cluster::CapacityModel;
 use potluck_proto::capacity::planner::{SchemePlanner, capacity_for_stripes, free_shard_space};
@@ -22,7 +24,7 @@ const PRUNE_QUOTA_EXCESS: u64 = 8 << 20;
 /// A nightly recode leaves 1/N of the quota and of the cluster's capacity free.
 const RECODE_HEADROOM_DIVISOR: u64 = 3;
 
-/// A recode that is urgent, or that frees as much as it takes, leaves only 1/N free.
+/// A recode of data without parity, or one that frees as much as it takes, leaves only 1/N free.
 const MIN_HEADROOM_DIVISOR: u64 = 10;
 
 /// Padding and the nodes' logs take 1/N of the disk space.
@@ -62,9 +64,10 @@ impl Quota {
     fn movable_during_grace_period(self, scheme: Scheme, growth: u64) -> u64 {
         let room = self.free_bytes(scheme);
         if room == 0 {
-            // No backup fits anyway.
+            // No backup fits anyway, so use the excess that the nodes allow.
             return PRUNE_QUOTA_EXCESS * scheme.k() as u64;
         }
+        // Keep the expected growth free, but at least half of the free space and a tenth of the quota.
         let kept_free = growth.max(room / 2).max(5 * self.reserve(scheme));
         // Always move a little, so that stripes with hardly any live data are freed.
         room.saturating_sub(kept_free).max(room / 10)
@@ -76,7 +79,7 @@ impl Quota {
     fn recode_budget(self, old: Scheme, new: Scheme, growth: u64) -> u64 {
         let grows = new.n() * old.k() > old.n() * new.k();
         let kept = self.limit / if grows && old.m() > 0 { RECODE_HEADROOM_DIVISOR } else { MIN_HEADROOM_DIVISOR };
-        // A first backup that took many nights looks like fast growth.
+        // Cap the growth, because a first backup that took many nights looks like fast growth.
         let growth = growth.min(Self { used: 0, ..self }.free_bytes(new) / RECODE_HEADROOM_DIVISOR);
         Self { limit: self.limit - kept, ..self }.free_bytes(new).min(self.free_bytes(new).saturating_sub(growth))
     }
@@ -92,6 +95,7 @@ async fn quota_of(cluster: &Cluster, vault: VaultId) -> Option<Quota> {
     Some(Quota { limit: limit_of(cluster, vault)?, used: cluster.reports().used_bytes(vault).await? })
 }
 
+/// Returns the quota in the vault's certificate, in which 0 means unlimited.
 fn limit_of(cluster: &Cluster, vault: VaultId) -> Option<u64> {
     cluster.members().view().table.vault(&vault).map(VaultCert::quota).filter(|limit| *limit > 0)
 }
@@ -120,7 +124,8 @@ impl Capacity<'_> {
         quota_of(self.session.cluster(), self.session.vault_id()).await
     }
 
-    /// File bytes that the nodes take before they refuse a put. Without `nodes`, the members' records decide.
+    /// Returns the file bytes that the nodes can store before they refuse an upload, judging by the status replies in
+    /// `nodes`, or else by the member table.
     pub(crate) fn free_for_puts(self, nodes: Option<&[NodeStatus]>) -> u64 {
         room_for_puts(nodes.map_or_else(|| self.free_per_member(), free_per_node), self.session.scheme())
     }
@@ -138,7 +143,8 @@ impl Capacity<'_> {
     }
 
     /// Returns the file bytes that may be recoded automatically. A wider scheme takes more space, so a part stays free
-    /// for backups. Data with parity is not recoded while new nodes are being vetted.
+    /// for backups, which are expected to add `growth` bytes. Data with parity is not recoded while some nodes are too
+    /// new to be trusted (*unvetted*) and the others suffice.
     pub(crate) async fn recode_budget(self, growth: u64) -> u64 {
         let old = self.session.scheme_choice().weakest_known();
         if old.m() > 0 && self.session.cluster().members().has_vetted_nodes() {
@@ -147,14 +153,16 @@ impl Capacity<'_> {
         let scheme = self.session.scheme();
         let table = self.session.cluster().members().view().table;
         let (quota, nodes) = tokio::join!(self.quota(), self.session.inner.cluster.reports().status());
-        // The old stripes are charged for another month. By then a loan may have ended, and a share may have shrunk.
+        // The old stripes count against the share for another month. So use only the part of the share that lasts,
+        // without space that is borrowed from other members.
         let is_charged_twice = old.m() > 0 && table.admin_records().has_share(&self.session.vault_id());
         let lasting = if is_charged_twice {
             self.cluster_from_reports(&nodes).lasting_share(&self.session.vault_id())
         } else {
             u64::MAX
         };
-        // Stripes from a cluster of two allow for a third copy, which repair adds once a third node has joined.
+        // Stripes from a cluster of two get a third copy from repair once a third node has joined. Leave a third of the
+        // quota free for it.
         let has_newcomer = table.members().any(|record| !self.session.cluster().members().is_vetted(&record.node()));
         let keeps_third =
             has_newcomer && scheme.n() == 2 && table.members().count() > 2 && table.admin_records().has_shares();
@@ -167,7 +175,7 @@ impl Capacity<'_> {
         on_nodes.min(by_quota.unwrap_or(u64::MAX))
     }
 
-    /// The cluster as these nodes report it.
+    /// Returns the cluster's capacity model, updated with these nodes' status replies.
     #[must_use]
     pub(crate) fn cluster_from_reports(self, nodes: &[NodeStatus]) -> CapacityModel {
         let members = self.session.cluster().members();
@@ -179,6 +187,7 @@ impl Capacity<'_> {
     /// clearly fit.
     pub(crate) async fn free_if_tight(self, new: u64) -> Option<u64> {
         let scheme = self.session.scheme_choice().effective();
+        // The member table gives each node's usage only in steps of 1/`FILL_PARTS`, so allow for an error of two steps.
         let uncertainty =
             SchemePlanner::of(&self.session.cluster().members().table()).capacity(scheme) / FILL_PARTS * 2;
         let after_waste = |free| room_for_puts(free, scheme) / OVERHEAD_DIVISOR * (OVERHEAD_DIVISOR - 1);
@@ -213,7 +222,7 @@ impl Capacity<'_> {
     }
 }
 
-/// A mostly dead stripe.
+/// A stripe of which little is still referenced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SparseStripe {
     pub(crate) stripe: StripeId,
@@ -223,8 +232,9 @@ pub(crate) struct SparseStripe {
     pub(crate) dead: u64,
 }
 
-/// Picks the stripes that free the most per byte moved, moving at most `capacity` bytes in total.
+/// Picks the stripes that free the most per byte moved, moving at most `room` bytes in total.
 pub(crate) fn worth_moving(mut stripes: Vec<SparseStripe>, mut room: u64) -> impl Iterator<Item = SparseStripe> {
+    // The key is the ratio of live to dead bytes, as a fixed-point number.
     stripes.sort_by_key(|stripe| stripe.live.saturating_mul(1 << 20) / stripe.dead.max(1));
     stripes.into_iter().filter(move |stripe| {
         let fits = stripe.live <= room;
@@ -247,7 +257,8 @@ fn free_per_node(nodes: &[NodeStatus]) -> Vec<u64> {
     staying.map(|node| free_shard_space(&node.record, node.reply())).collect()
 }
 
-/// Returns the file bytes that puts can store. Once the small nodes are full, puts continue with less parity.
+/// Returns the file bytes that uploads can store in the nodes' `free` space. Once the small nodes are full, uploads
+/// continue with less parity.
 fn room_for_puts(free: Vec<u64>, scheme: Scheme) -> u64 {
     let whole = fit_with_full_parity(free.clone(), scheme);
     let left = free.into_iter().map(|free| free.saturating_sub(whole / scheme.k() as u64));
@@ -262,6 +273,7 @@ fn fit_with_full_parity(free: Vec<u64>, scheme: Scheme) -> u64 {
 /// File bytes that fit into half of the nodes' `free` space. Each shard of a stripe needs its own node.
 fn fit_in_half(mut free: Vec<u64>, scheme: Scheme) -> u64 {
     free.sort_unstable();
+    // Divide the nodes into groups that can each hold a stripe, the largest first. A group's smallest node limits it.
     let least = free.rchunks_exact(scheme.degraded_minimum()).map(|nodes| nodes[0] / 2);
     least.fold(0, u64::saturating_add).saturating_mul(scheme.k() as u64)
 }
@@ -278,7 +290,7 @@ pub(crate) enum QuotaAllowance {
 }
 
 impl QuotaAllowance {
-    /// Asks the cluster for the quota, and subtracts the `open` bytes that are not sent yet.
+    /// Asks the cluster for the quota, and subtracts `open`, the file bytes that are buffered but not sent yet.
     pub(crate) async fn ask(cluster: &Cluster, vault: VaultId, scheme: Scheme, open: usize) -> Self {
         match quota_of(cluster, vault).await {
             Some(quota) => Self::Left(quota.free_bytes(scheme).saturating_sub(open as u64), quota),

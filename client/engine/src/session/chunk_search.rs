@@ -1,5 +1,8 @@
 //! Searches a vault's trees for the new locations of chunks that a prune has moved. The mount needs this for files that
-//! it opened or staged before the prune. It reads trees and chunk lists, but no file data.
+//! it opened or edited before the prune.
+//!
+//! A small file's entry references its chunks directly. A large file's entry references a *chunk list*, which is stored
+//! separately. The search reads trees and chunk lists, but no file data.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -14,8 +17,8 @@ use crate::vault::content::ContentRefs;
 use crate::vault::entry::{ChunkRef, Content, Entry};
 use crate::vault::tree::{Root, TreeItem, Walk};
 
-/// Most files whose lists are searched for single chunks. Each list takes a fetch, and a vault may have millions. The
-/// newest files are chosen, because a changed version of the wanted file is newer than that.
+/// Most files whose chunk lists are searched. Each list takes a fetch, and a vault may have millions. The newest files
+/// are chosen, because the chunks are most likely in a later version of the wanted file.
 const MAX_SEARCHED_LISTS: usize = 256;
 
 impl ChunkLocations {
@@ -30,6 +33,7 @@ impl ChunkLocations {
 /// A search in progress.
 struct ChunkSearch<'a> {
     reader: &'a Reader,
+    /// The result so far. Its `live_set` is cleared if a part cannot be read, which marks it as incomplete.
     found: ChunkLocations,
     missing: HashSet<ChunkId>,
     /// The tree nodes that were searched. Snapshots share most of theirs.
@@ -39,7 +43,8 @@ struct ChunkSearch<'a> {
 }
 
 impl SnapshotList<'_> {
-    /// Looks for the content of older entries in a state's files, and then in the snapshots that this device trusts.
+    /// Finds the current locations of the chunks of `entries`, which come from an older state. Searches the files of
+    /// `state`, and then the snapshots that this device trusts.
     pub(crate) async fn find_chunks(self, state: &State, entries: &[&Entry]) -> Result<ChunkLocations, SessionError> {
         let sought: HashSet<ChunkId> =
             entries.iter().flat_map(|entry| top_level_refs(entry)).map(|item| item.id).collect();
@@ -47,11 +52,12 @@ impl SnapshotList<'_> {
         let missing = sought.clone();
         let found = ChunkLocations { live_set: state.live_set, sought, by_id: HashMap::new() };
         let mut search = ChunkSearch { reader, found, missing, visited: HashSet::new(), listed: Vec::new() };
+        // Files that a mount is still writing are not among the live files yet.
         for record in UnpublishedUpload::all(self.session, state).await? {
             search.record_found(top_level_refs(&record.entry));
         }
-        // Search the live files first. The old lists of a file that is found whole are not needed, and may be slow to
-        // fail.
+        // Search the live files for the entries' direct references. Read an entry's old chunk lists only if that fails,
+        // because they may be deleted, and such a read is slow to fail.
         search.tree(&state.root).await?;
         for entry in entries {
             if search.found.entry(entry).is_none() {
@@ -87,6 +93,7 @@ impl ChunkSearch<'_> {
         let mut walk = Walk::new(&reader.shared.keys, root);
         while !self.missing.is_empty() {
             let next = walk.next_new(reader, |node| !self.visited.insert(node.id)).await;
+            // The outer `None` is a lost subtree, and the inner one is the end of the tree.
             match unless_lost(next.map_err(SessionError::from))? {
                 Some(None) => break,
                 Some(Some(TreeItem::Subtree(..))) => {}

@@ -1,5 +1,7 @@
 //! Reads and updates *copies*: complete, encrypted replicas of a vault in a local folder. The data directories of
 //! stopped nodes can be read in the same way. The format is in `crate::copy`.
+//!
+//! Each update of a copy saves a *state*, which is the vault's heads at that time. Earlier states stay for a while.
 
 pub mod open;
 pub mod update;
@@ -60,8 +62,8 @@ impl<'a> VaultCopies<'a> {
         self.session.inner.cluster.add_local_sources(sources);
     }
 
-    /// Like `add_local_sources`, and returns how fresh the cluster's state is. Fails if that state is unreadable or
-    /// older than the one in the folders.
+    /// Like `read_from`, and returns how fresh the cluster's state is. Fails if that state is unreadable or older than
+    /// the one in the folders.
     pub fn read_beside(self, sources: FolderSources) -> BoxFuture<'a, Result<Freshness, CopyUpdateError>> {
         Box::pin(update::reading::read_beside(self.session, sources))
     }

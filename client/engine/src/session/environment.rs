@@ -17,7 +17,7 @@ use super::error::SessionError;
 use crate::cluster::WallClock;
 use crate::cluster::address::NodeAddress;
 
-/// Makes an endpoint for a key: a UDP socket, or a simulated one.
+/// Makes a QUIC endpoint for a key, on a UDP socket or a simulated one. The `Gate` decides which peers it accepts.
 pub type BindEndpoint =
     Arc<dyn Fn(&SecretKey, Arc<dyn Gate>, EndpointLimits) -> Result<Endpoint, BindError> + Send + Sync>;
 

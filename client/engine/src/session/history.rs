@@ -1,4 +1,4 @@
-//! Turns the heads on the replicas into one state of the vault.
+//! Turns the heads on the replicas into one *state* of the vault: its files and snapshots at one moment.
 //!
 //! `state` reads the heads and detects rollbacks, `merging` merges concurrent ones, `ancestry` finds the base for such
 //! a merge, and `lost_state` recovers from a head whose commit is lost.

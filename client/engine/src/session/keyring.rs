@@ -1,7 +1,8 @@
 //! Keeps a session's encryption keys up to date with the vault policy.
 //!
-//! Each key change starts a new *epoch*. The policy contains the *roster*: the device list, with the epoch's key seed
-//! sealed for each device. A device with the recovery phrase can also derive every epoch's keys itself.
+//! Each change of the keys starts a new, numbered *epoch*. The policy contains the *roster*: the device list, with the
+//! seed of the epoch's keys encrypted for each device. A device with the recovery phrase can also derive every epoch's
+//! keys itself.
 
 use std::sync::{Arc, OnceLock};
 
@@ -58,8 +59,8 @@ impl Keyring {
         for head in heads {
             let epoch =
                 RootPointer::epoch(&head.root).filter(|it| *it > self.keys.newest_epoch().epoch && *it <= LAST_EPOCH);
-            // Accept the epoch only if the head really opens with its keys. A thief may name any epoch, and no other
-            // device could read what was then sealed in it.
+            // Accept the epoch only if the head really decrypts with its keys. A thief may name any epoch, and no other
+            // device could read what this one then encrypted in it.
             if let Some((words, epoch)) = self.secret.get().zip(epoch)
                 && RootPointer::open(&words.keys_until(epoch), &head.root).is_ok()
             {

@@ -1,7 +1,8 @@
 //! Determines which stripes a state references, for prunes and checks, and loads the live sets that list them.
 //!
-//! The local catalog has nearly all of that information, including each stripe's *facts* (a summary of its header). The
-//! nodes are only asked whether they still have the stripes.
+//! A *survey* of some trees computes their *footprint*: the byte ranges that they reference in each stripe. The local
+//! catalog has nearly all of that information, and each stripe's *facts* (a summary of its header). The nodes are only
+//! asked whether they still have the stripes.
 
 pub mod footprints;
 
@@ -52,12 +53,13 @@ impl Session {
 
 /// The stripes that some trees reference, and which of them are missing.
 pub(crate) struct NeededStripes {
+    /// The referenced byte ranges of each stripe.
     pub(in crate::session) footprint: Footprint,
-    /// The parts that cannot be read from the cluster now.
+    /// The tree nodes and chunk lists that cannot be read from the cluster now.
     pub(crate) broken: Vec<UnreadablePart>,
     /// The referenced stripes that no node has, among those that were checked.
     vanished: HashSet<StripeId>,
-    /// Some part cannot be read, or some stripe has too few shards on the nodes that answer.
+    /// Some of the metadata cannot be read, or some stripe has too few shards on the nodes that answer.
     pub(crate) lacks_data: bool,
 }
 
@@ -91,7 +93,8 @@ impl<'a> Liveness<'a> {
             let missing =
                 self.session.cluster().auditor().find_missing_on_reachable(&Vec::from_iter(asked)).await.stripes;
 
-            // The catalog may have hidden lost metadata. If so, survey again without it.
+            // The catalog may have supplied metadata that the cluster has lost. If so, survey again, bypassing the
+            // catalog for those stripes.
             let hidden =
                 survey.footprint.iter().filter(|(stripe, used)| used.has_objects && missing.contains_key(stripe));
             if self.session.inner.fetcher.mark_suspect(hidden.map(|(stripe, _)| *stripe)) {
@@ -139,7 +142,8 @@ impl<'a> Liveness<'a> {
         self,
         mut stripes: Vec<StripeId>,
     ) -> BoxStream<'a, (StripeId, Result<SignedHeader, ReadError>)> {
-        // Stripes with neighbouring ids have the same first home, whose disk would do all the work.
+        // Sort by the id's tail to spread the load. Stripes with neighbouring ids have the same first home, whose disk
+        // would do all the work.
         stripes.sort_unstable_by(|left, right| left.0[16..].cmp(&right.0[16..]));
         let cluster = &self.session.inner.cluster;
         let headers =
@@ -150,11 +154,13 @@ impl<'a> Liveness<'a> {
     /// Returns the `needed` stripes that a live set may let nodes delete: those that it does not list, and that are not
     /// known to be newer.
     pub(crate) fn unlisted_stripes(self, live_set: &LiveSet, needed: impl Iterator<Item = StripeId>) -> Vec<StripeId> {
+        // `born` is the number of the newest live set when the stripe was written. Only later live sets can free it.
         let born = |stripe: &StripeId| self.session.inner.fetcher.catalog().facts(stripe).map_or(0, |facts| facts.born);
         needed.filter(|stripe| !live_set.contains(stripe) && born(stripe) < live_set.number()).collect()
     }
 
-    /// Returns the live set that a head names. The catalog follows that live set from now on.
+    /// Returns the live set that a head names by its number and hash. If it is new to the catalog, the catalog drops
+    /// the stripes that it omits.
     pub(crate) async fn live_set_of(self, (_, list): (u64, Digest)) -> Result<LiveSet, SessionError> {
         match self.session.inner.fetcher.catalog().live_set(&list) {
             Some(live_set) => Ok(live_set),
@@ -162,7 +168,8 @@ impl<'a> Liveness<'a> {
         }
     }
 
-    /// Drops from the catalog what this live set does not list, except for what the offline state needs.
+    /// Saves a live set, whose hash is `list`, in the catalog. Drops from the catalog what it omits, except for the
+    /// metadata that offline mounts need.
     pub(crate) async fn follow_in_catalog(self, list: Digest, live_set: LiveSet) -> Result<LiveSet, SessionError> {
         let catalog = self.session.inner.fetcher.catalog().clone();
         let spared = self.session.offline().stripes_needed_offline().await;
@@ -173,6 +180,7 @@ impl<'a> Liveness<'a> {
         Ok(self.session.inner.executor.run(follow).await?)
     }
 
+    /// Fetches a live set from the cluster. Its hash, `list`, is the id of the stripe that holds it.
     pub(crate) async fn fetch_live_set(self, list: Digest) -> Result<LiveSet, SessionError> {
         let list = StripeId(list.0);
         let header = self.session.inner.cluster.reader().header(list).await?;

@@ -1,4 +1,5 @@
-//! Jobs that work on a whole vault: check, repair after a loss, prune, recode and undo.
+//! Jobs that work on a whole vault: check, repair after a loss, prune, recode (rewrite old data with the current
+//! scheme) and undo.
 //!
 //! The `Maintenance` handle has the operations that read a state or plan a job. Most operations that change the vault
 //! are functions that take a `Writer`. Their callers are the commands in `tasks`.

@@ -5,6 +5,9 @@
 //! even when a live set drops their stripes. A commit does not sync the saved heads, so a second file records the last
 //! state that is complete and survives a power cut.
 //!
+//! A mount's *staging* is the local folder with its uncommitted changes. Their *base* is the state on which they were
+//! made.
+//!
 //! All of this is a cache: losing it loses no data. See LOCAL-STATE.md, "Disk cache", for the layout.
 
 mod names;
@@ -216,6 +219,7 @@ impl Offline<'_> {
             if !self.is_behind(NEWEST_HEADS_FILE, heads) {
                 return Ok(());
             }
+            // A staging of version 0.6 uses the offline state as its base, so record that base before replacing it.
             self.pin_unrecorded_bases();
             // A sync would slow each commit. Heads are signed, so damage shows.
             replace_unsynced(&self.cache_file(NEWEST_HEADS_FILE), &encode_heads(heads))

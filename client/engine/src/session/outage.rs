@@ -77,10 +77,13 @@ impl OutagePolicy {
         self.are_too_few(self.cluster.count_reachable())
     }
 
+    /// Returns whether `reached` nodes are too few for the operation.
     fn are_too_few(&self, reached: usize) -> bool {
         let Some(needed) = self.settings.lock().needed else { return reached == 0 };
         let all = self.cluster.members().ring().len();
         let replicas = head_replicas(all);
+        // Assume that the same fraction of the head replicas is reachable as of all nodes, and compare that with a
+        // quorum.
         reached < needed || reached * replicas < head_quorum(replicas) * all
     }
 
@@ -93,7 +96,8 @@ impl OutagePolicy {
         if !self.is_ongoing() {
             let has_just_ended =
                 self.settings.lock().last_outage.is_some_and(|last_outage| last_outage.elapsed() < RECONNECT_PERIOD);
-            // Timing out on many nodes can take so long that the first of them no longer counts as unreachable.
+            // Timing out on many nodes can take so long that the first of them no longer counts as unreachable. So also
+            // count only the nodes that are responsive.
             let may_be_ongoing = self.are_too_few(self.cluster.count_responsive());
             if has_just_ended || may_be_ongoing {
                 self.pause().await;

@@ -1,5 +1,5 @@
 //! Reads a vault's earlier states from the old heads that its replicas keep, for undo and for recovery after a theft.
-//! The nodes timestamp these heads, so no device can backdate one.
+//! The nodes timestamp these heads, so no device can backdate one. A *moment* is one such head with its time.
 
 use std::collections::BTreeSet;
 
@@ -54,9 +54,11 @@ impl VaultHistory<'_> {
 }
 
 pub(crate) async fn past(session: &Session) -> CommitLog {
+    // `delay_elapsed` is the number of the newest live set whose grace period has elapsed.
     let (heads, delay_elapsed) = session.cluster().heads().history(session.vault_id()).await;
     let mut next_ms = 0;
     let moments = heads.into_iter().map(|(time_ms, head)| {
+        // Make the times unique, so that each identifies one commit.
         let time_ms = time_ms.max(next_ms);
         next_ms = time_ms.saturating_add(1);
         PastCommit { time_ms, is_pruned: head.live_set < delay_elapsed, head }
@@ -117,7 +119,7 @@ impl CommitLog {
     async fn state_of(&self, heads: Vec<SignedHead>, committed_ms: u64) -> Result<State, SessionError> {
         self.session.inner.keyring.load_roster()?;
         self.session.inner.keyring.derive_keys_for(&heads);
-        // Only the nodes can show whether a pruned state is still in their trash.
+        // Bypass the catalog for a pruned state. Only the nodes can show whether it is still in their trash.
         let is_swept = self.moments.iter().any(|it| it.time_ms == committed_ms && it.is_pruned);
         let source = if is_swept { MetadataSource::Cluster } else { self.source.clone() };
         let state = self.session.offline().state_from_heads(heads, source).await?;

@@ -25,6 +25,7 @@ impl PreviewSlot {
     #[must_use]
     pub fn of(session: &Session, entry: &Entry) -> Self {
         let keys = &session.inner.keys;
+        // The slot and the key derive from a secret of the vault, so the cache does not reveal which contents it has.
         let secret = Zeroizing::new([&keys.chunking_seed()[..], entry.content_id(keys).as_bytes()].concat());
         let [low, high, ..] = blake3::derive_key("potluck 2026 vault 1 preview slot", &secret);
         let path = session.folder().path().join(format!("previews/{}", u16::from_le_bytes([low, high]) % SLOTS));

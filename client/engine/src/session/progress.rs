@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub struct Progress {
     /// Files done.
     pub files: AtomicU64,
-    /// Bytes of plaintext that were read, and then packed or found to be stored already.
+    /// Bytes of plaintext that were read, and then added to a stripe or found to be stored already.
     pub bytes_read: AtomicU64,
     /// Bytes of plaintext that deduplication did not find in the vault.
     pub bytes_new: AtomicU64,
@@ -15,7 +15,7 @@ pub struct Progress {
     pub bytes_stored: AtomicU64,
     /// Bytes of shards that nodes have on disk.
     pub bytes_sent: AtomicU64,
-    /// Shard bytes of data that is packed but not stored yet.
+    /// Shard bytes of data that has been added to a stripe, but is not on the nodes yet.
     pub bytes_waiting: AtomicU64,
     /// Total bytes to read; 0 if the caller does not know.
     pub total: AtomicU64,

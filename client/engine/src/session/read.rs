@@ -1,5 +1,5 @@
-//! The read path: lookups, listings and file contents of one state of a vault. Every byte is verified before it is
-//! returned.
+//! The read path: lookups, listings and file contents of one *state* of a vault (its files and snapshots at one
+//! moment). Every byte is verified before it is returned.
 //!
 //! Start at `reader` (names and trees), `file` (contents) and `fetch` (chunks from the cluster or a cache). `traversal`
 //! and `survey` visit whole trees for prunes and checks.
@@ -23,7 +23,8 @@ use potluck_sys::executor::Executor;
 use self::fetch::Fetcher;
 use crate::vault::keys::VaultKeys;
 
-/// The bytes that a long job keeps in flight. It is large enough for the read schedule to see the whole next stripe.
+/// The bytes that a long job keeps in flight. It is large enough for the cluster client to plan the reads of the whole
+/// next stripe together.
 pub(super) const READ_WINDOW: u64 = 48 << 20;
 
 /// Returns how much of a read-ahead window a read of `bytes` occupies. Nodes send whole blocks.

@@ -1,8 +1,11 @@
-//! Starts a session: creates a vault, opens one, recovers one from its sheet, or joins one with a device token.
+//! Starts a session: creates a vault, opens one, recovers one from its *recovery sheet* (the recovery phrase with some
+//! node addresses), or joins one with a *device token* (a guest's keys, issued by the owner). A *short token* is a
+//! short code with which an invite or a device token is fetched from a node.
 //!
 //! Setup can be interrupted and run again. The key file is written first and reused. Redeeming an invite again with the
-//! same key returns the same certificate. The profile, which completes the folder, is written last. Keys from a sheet
-//! or a token are written only once the cluster knows them, so that wrong ones do not stand in the way of the right.
+//! same key returns the same certificate. The *profile* (the vault's local settings) is written last, and marks the
+//! folder as complete. Keys from a sheet or a token are written only once the cluster has accepted them, so that wrong
+//! ones do not block a second attempt.
 
 pub mod device_replacement;
 pub mod own_node;
@@ -116,6 +119,7 @@ impl VaultFolder {
     }
 }
 
+/// Implements `Session::create`.
 pub(super) fn create<'a>(
     env: &'a Environment,
     folder: VaultFolder,
@@ -126,6 +130,7 @@ pub(super) fn create<'a>(
     Box::pin(create_vault(env, folder, token.into(), protection, scheme))
 }
 
+/// Implements `Session::recover`.
 pub(super) async fn recover(
     env: &Environment,
     folder: VaultFolder,
@@ -136,6 +141,7 @@ pub(super) async fn recover(
     finish_setup(session, heads).await
 }
 
+/// Implements `Session::recover_at`.
 pub(super) async fn recover_at(
     env: &Environment,
     folder: VaultFolder,
@@ -151,6 +157,7 @@ pub(super) async fn recover_at(
     endpoint.close(CLOSE_TIMEOUT).await;
     let sheet = RecoverySheet { secret, nodes: nodes?, cluster: gate.cluster().ok_or(JoinError::Unconfirmed)? };
     let (session, heads) = find_vault(env, folder, &sheet, protection).await?;
+    // Only a head that an owner's device has signed for this cluster proves that the node named the right one.
     if heads.heads.iter().all(|head| head.is_from_guest()) {
         session.close().await;
         return Err(JoinError::Unconfirmed.into());
@@ -158,7 +165,7 @@ pub(super) async fn recover_at(
     finish_setup(session, heads).await
 }
 
-/// Fetches and unseals the device token that a short token refers to.
+/// Fetches and decrypts the device token that a short token refers to.
 pub async fn fetch_device_token(env: &Environment, short: ShortToken) -> Result<DeviceToken, SessionError> {
     let endpoint = anonymous_endpoint(env, short.cluster)?;
     let short = with_named_bootstrap(env, short).await;
@@ -168,7 +175,8 @@ pub async fn fetch_device_token(env: &Environment, short: ShortToken) -> Result<
     Ok(unsealed.ok_or_else(|| JoinError::BadAnswer("the keys that it keeps are not this token's".into()))?)
 }
 
-/// Voids the unredeemed half of an invite, so that nobody else can redeem it.
+/// Cancels the unredeemed half of an invite, so that nobody else can redeem it. An invite admits both a node and a
+/// vault.
 pub async fn void_invite(env: &Environment, invite: ShortToken) -> Result<(), SessionError> {
     let endpoint = anonymous_endpoint(env, invite.cluster)?;
     let invite = with_named_bootstrap(env, invite).await;
@@ -177,7 +185,7 @@ pub async fn void_invite(env: &Environment, invite: ShortToken) -> Result<(), Se
     Ok(used?)
 }
 
-/// The members and the terms of an invite, which stays unused.
+/// Returns the member table and the terms of an invite, without redeeming it.
 pub async fn preview(env: &Environment, invite: ShortToken) -> Result<wire::Redeemed, SessionError> {
     let endpoint = anonymous_endpoint(env, invite.cluster)?;
     let invite = with_named_bootstrap(env, invite).await;
@@ -212,6 +220,7 @@ impl OwnNode<'_> {
     }
 }
 
+/// Implements `Session::join_vault`.
 pub(super) async fn join_vault(
     env: &Environment,
     folder: VaultFolder,
@@ -225,7 +234,7 @@ pub(super) async fn join_vault(
     let secrets = prepare(env, &folder, protection, is_same, |_| secrets).await?;
     let session = connect_new_device(env, folder, secrets, certs, &table, None).await?;
     let heads = session.history().read_heads().await?;
-    // A backup token can be claimed by only one computer. The first write under its guest number claims it.
+    // A backup token can be used by only one computer. The first commit under its version vector entry claims it.
     let used = session.inner.cert.guest_number().filter(|_| session.rights().contains(Rights::WRITE));
     if let Some(number) = used
         && !session.inner.folder.has_written()
@@ -239,6 +248,7 @@ pub(super) async fn join_vault(
     finish_setup(session, heads).await
 }
 
+/// Implements `Session::open`.
 pub(super) async fn open(
     env: &Environment,
     folder: VaultFolder,
@@ -248,6 +258,7 @@ pub(super) async fn open(
     connect_error.map_or(Ok(session), Err)
 }
 
+/// Implements `Session::open_allowing_offline`.
 pub(super) async fn open_allowing_offline(
     env: &Environment,
     folder: VaultFolder,
@@ -267,6 +278,7 @@ pub(super) async fn open_allowing_offline(
     } else if session.inner.folder.has_members_newer_than(CACHED_ADDRESS_LIFETIME) {
         session.inner.cluster.heads().dial_replicas(session.vault_id());
     }
+    // If the known addresses fail, try the DHT, unless this device was refused as revoked.
     if let Err(error) = session.inner.cluster.connect().await
         && (error.revoked || Box::pin(session.connection().connect_by_dht(env)).await.is_none())
     {
@@ -288,6 +300,7 @@ impl VaultAccess<'_> {
     }
 }
 
+/// Redeems the invite, connects as the vault's first device, and commits the empty state.
 async fn create_vault(
     env: &Environment,
     folder: VaultFolder,
@@ -346,7 +359,8 @@ async fn finish_setup(session: Session, heads: Heads) -> Result<(Session, Recove
         session.scheme_choice().adopt_scheme(&heads.heads, &state).await.map(|()| state)
     };
     let state = match adopted.await {
-        // An unreadable head left by a thief must not lock the owner out.
+        // Fall back to the last readable state, so that an unreadable head left by a thief cannot lock the owner out.
+        // An epoch above 0 means that the vault's keys have been changed.
         Err(why) if session.is_owner() && session.access().lock_status().epoch > 0 => {
             session.history().past().await.last_readable().await.ok_or(why)?
         }
@@ -390,6 +404,7 @@ impl SchemeChoice<'_> {
     /// Adopts the scheme recorded in the vault or, if only older programs have written, that of the newest commit.
     pub(super) async fn adopt_scheme(self, heads: &[SignedHead], state: &State) -> Result<(), SessionError> {
         let nodes = self.session.inner.cluster.members().ring().len();
+        // The outer `None` is a lost record, the next one no record, and `chosen` is `None` for an automatic scheme.
         match unless_lost(self.recorded_choice(state).await)? {
             Some(Some(chosen)) => {
                 self.adopt_choice(chosen.filter(|chosen| availability::check_cluster_size(*chosen, nodes).is_ok()))?
@@ -398,8 +413,8 @@ impl SchemeChoice<'_> {
             // The record is lost, but the files matter more. Let the cluster's size decide.
             None => {}
         }
-        // Data from when the cluster was smaller may be weaker. Leave that unknown if the vault is too large or nodes
-        // are offline, so that recovery is not delayed.
+        // Record the weakest scheme of the existing data, which may be from when the cluster was smaller. Leave it
+        // unknown if the vault is too large or nodes are offline, so that recovery is not delayed.
         let weakest = tokio::time::timeout(OPTIONAL_WORK_TIMEOUT, self.weakest(state)).await;
         let present = self.session.scheme();
         let coded = weakest.ok().and_then(Result::ok).map(|weakest| {
@@ -416,7 +431,7 @@ impl SchemeChoice<'_> {
         let Some(newest) = owners.max_by_key(|head| (head.created_ms, head.id())) else { return Ok(()) };
         let root = RootPointer::open(&self.session.inner.keys, &newest.root)?;
         let used = self.session.inner.cluster.reader().header(root.pointer.stripe).await?.scheme;
-        // The default of a smaller cluster was not the user's choice.
+        // Do not adopt a scheme that was merely the default for this or a smaller cluster.
         let suggested = (1..=nodes.min(availability::COMPUTED_FROM))
             .any(|nodes| used == availability::default_scheme(nodes, ASSUMED_UPTIME));
         let was_chosen = !suggested && availability::check_cluster_size(used, nodes).is_ok();
@@ -496,7 +511,8 @@ async fn prepare_owner(
     Ok((secrets, vault))
 }
 
-/// Creates the folder and this device's keys. Reuses the keys of an earlier attempt if they pass `is_same`.
+/// Creates the folder, and this device's keys with `make`. Reuses the keys of an earlier attempt if they pass
+/// `is_same`, and fails if they do not.
 async fn prepare(
     env: &Environment,
     folder: &VaultFolder,
@@ -566,8 +582,8 @@ async fn initial_contacts(
     }
 }
 
-/// Adds the node address that the user gave to an invite. An invite that sends its secret accepts only an address that
-/// may be the inviter's.
+/// Adds the node address that the user gave to an invite. A `Single` invite sends its secret to that address, so it
+/// gets none that has a key other than the inviter's.
 async fn with_named_address(env: &Environment, token: Invitation) -> Invitation {
     match token {
         Invitation::Short(token) => Invitation::Short(with_named_bootstrap(env, token).await),

@@ -1,5 +1,5 @@
-//! Records when this device first saw each node of the cluster. A node counts as vetted only once it has been known for
-//! a while. See [`Arrivals`].
+//! Records when this device first saw each node of the cluster (its *arrival*). A node counts as *vetted*, and so as
+//! unlikely to be a thief's fake, once it has been known for a while. See [`Arrivals`].
 
 use potluck_proto::clocks::DualTimestamp;
 use potluck_proto::member::Arrivals;
@@ -17,7 +17,8 @@ impl Connection<'_> {
 
     /// Records the nodes that are known now, and updates the member table with those that are no longer new.
     pub(crate) fn vet_members(self) {
-        // Most nodes may be the very ones being vetted, so their clocks may only lengthen the wait, never shorten it.
+        // If the local clock is behind the nodes' clocks, date arrivals by theirs. Most nodes may be the very ones
+        // being vetted, so their clocks may only lengthen the wait, never shorten it.
         let own_ms = self.session.inner.clock.local_ms();
         let behind_ms = self.session.cluster().clock_ahead_ms(own_ms).unwrap_or(0).min(0).unsigned_abs();
         let seen = DualTimestamp { wall_ms: Some(own_ms.saturating_add(behind_ms)), running_ms: 0 };

@@ -1,7 +1,8 @@
 //! The write path: uploads files to the cluster and commits them to the vault.
 //!
 //! Start at `writer` (the interface), `upload` (chunks to stripes to nodes) and `commit` (publishing a new head).
-//! `snapshots` serves backups, `splice` serves the mount, and `objects` serves the gateways.
+//! `snapshots` serves backups, `splice` serves the mount's edits of files, and `objects` serves the gateways (S3,
+//! WebDAV and restic).
 
 pub mod chunk_reader;
 pub mod chunks;

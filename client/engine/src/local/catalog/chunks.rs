@@ -1,9 +1,12 @@
 //! The chunk index, which writers use for deduplication. It maps chunk ids to their locations in the vault, so that
 //! data which was renamed, copied or sent before a crash is not uploaded again.
 //!
-//! A *pack* is an encrypted record of some chunks of one stripe. The *lookup table* (`chunks`) maps a keyed hash of
-//! each chunk's id to its packs. Each pack records under which live set its stripe was alive, and every lookup checks
-//! that against the writer's live set. So a record that should have been deleted is never used.
+//! A *pack* is an encrypted record of some chunks of one stripe. The *lookup table* (`chunks`) maps each chunk's
+//! *name*, a keyed hash of its id, to its packs. Each pack records under which live set its stripe was alive, and every
+//! lookup checks that against the newest live set that the writer knows (that it *follows*). So a record that should
+//! have been deleted is never used.
+//!
+//! An index is reset by starting a new *generation*: a random value from which its encryption keys are derived.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -50,6 +53,7 @@ pub(crate) enum LivenessBasis {
 /// Identifies a device's index. The devices of one computer trust different snapshots, so each has its own.
 pub(crate) struct IndexOwner {
     pub(crate) device: DeviceId,
+    /// Whether this is the device that runs the computer's scheduled backups.
     pub(crate) is_nightly: bool,
     /// Changing this makes all earlier records unreadable.
     pub(crate) generation: [u8; 32],
@@ -63,6 +67,7 @@ impl FollowedLiveSet {
     fn keeps(&self, stripe: &StripeId, basis: LivenessBasis) -> bool {
         let Self((number, list), live_set) = self;
         let is_younger = matches!(basis, LivenessBasis::Born(born) if born >= *number);
+        // Number 0 means that the vault has never been pruned.
         *number == 0
             || is_younger
             || basis == LivenessBasis::Needed(*list)
@@ -74,13 +79,15 @@ impl FollowedLiveSet {
 pub(crate) struct ChunkIndex {
     catalog: Arc<Catalog>,
     sealing: RecordCipher,
+    /// Selects this device's rows: 1 for the device that runs scheduled backups, and otherwise 0.
     role: i64,
     generation: i64,
     followed: FollowedLiveSet,
     /// Maps the names of chunks that may not be in the lookup table yet to their packs.
     recent: Mutex<HashMap<i64, i64>>,
     is_table_empty: AtomicBool,
-    /// The uncommitted stripes that this writer may use: it has stored them, or the nodes have proved them.
+    /// The uncommitted stripes that this writer may use: it has stored them, or the nodes have proved that they hold
+    /// them.
     own: Mutex<HashSet<StripeId>>,
 }
 
@@ -209,6 +216,7 @@ impl ChunkIndex {
         self.find_in(pack, id, wanted)
     }
 
+    /// Looks for a chunk in one pack, and returns it if its stripe is usable and `wanted`.
     fn find_in(&self, pack: i64, id: &ChunkId, wanted: &dyn Fn(&StripeId) -> bool) -> Option<ChunkRef> {
         let (sealed, is_uncommitted): (Vec<u8>, bool) = self.catalog.read(|connection| {
             let sql = "SELECT sealed, stripe IN (SELECT stripe FROM uncommitted) FROM packs WHERE pack = ?";
@@ -266,14 +274,15 @@ impl ChunkIndex {
 
 /// Updates.
 impl ChunkIndex {
-    /// Indexes chunks that the vault has, and marks the `covered` objects as completely indexed. Returns whether that
-    /// succeeded.
+    /// Indexes chunks that the vault has, and marks the `covered` tree nodes and chunk lists as completely indexed.
+    /// Returns whether that succeeded.
     pub(crate) fn add(&self, basis: LivenessBasis, chunks: &mut [(ChunkRef, Pointer)], covered: &[Pointer]) -> bool {
         chunks.sort_unstable_by_key(|(_, at)| (at.stripe, at.offset));
         self.catalog.add(|connection| self.insert(connection, basis, chunks, covered)).is_some()
     }
 
-    /// Like `add`, for a stripe that this writer has just stored. The stripe is marked as uncommitted.
+    /// Like `add`, for a stripe that this writer has just stored under the live set number `born`. The stripe is marked
+    /// as uncommitted.
     pub(crate) fn add_own(&self, born: u64, chunks: &[(ChunkRef, Pointer)], covered: &[Pointer]) {
         let stripe = chunks.first().map(|(_, at)| at.stripe);
         let packs = self.catalog.add(|connection| {
@@ -400,6 +409,7 @@ impl ChunkIndex {
         self.flush_lookup_table();
     }
 
+    /// Runs each statement for each stripe. Returns `None` if that fails or there are no stripes.
     fn delete(&self, stripes: &[StripeId], statements: &[&str]) -> Option<()> {
         if stripes.is_empty() {
             return None;
@@ -423,6 +433,7 @@ impl Catalog {
         });
         let Some(mut live) = live else { return };
         live.sort_unstable();
+        // Divide the range of `i64` names into sixteen equal parts.
         for from in (-8..8).map(|part: i64| part << 60) {
             self.write(|connection| {
                 let mut query =

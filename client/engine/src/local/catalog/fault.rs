@@ -1,4 +1,5 @@
-//! Describes why the catalog cannot be used, for `status` and for warnings at the end of a job.
+//! Describes why the catalog (the local SQLite cache of the vault's metadata) cannot be used, for `status` and for
+//! warnings at the end of a job.
 
 use std::fmt;
 use std::path::PathBuf;

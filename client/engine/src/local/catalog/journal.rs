@@ -29,12 +29,14 @@ const EXPIRY_MS: u64 = 14 * DAY_MS;
 pub(crate) struct JobJournal {
     catalog: Arc<Catalog>,
     sealing: RecordCipher,
+    /// The job's key in the tables, a keyed hash of what identifies it.
     job: i64,
     clock: WallClock,
     state: Mutex<JournalState>,
 }
 
 struct JournalState {
+    /// The unsaved notes, by name.
     notes: HashMap<i64, Box<[u8]>>,
     last_save: Instant,
     /// Whether the catalog has notes of this job.
@@ -125,6 +127,7 @@ impl JobJournal {
         }
     }
 
+    /// Writes the unsaved notes to the catalog. If that fails they are dropped, and `has_failed` becomes true.
     pub(crate) fn save(&self) {
         let mut state = self.state.lock();
         let mut notes = Vec::from_iter(state.notes.drain());

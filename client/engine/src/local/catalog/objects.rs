@@ -1,4 +1,5 @@
-//! The catalog's *objects* (tree nodes, chunk lists and commits) and *footprints* (the stripes that a subtree uses).
+//! The catalog's *objects* (tree nodes, chunk lists and commits) and *footprints* (the stripe ranges that a subtree
+//! references). A footprint is found by the subtree's *fingerprint*, a hash of the reference to it.
 //!
 //! An object is stored exactly as it is in its stripe, so its reader decrypts and verifies it like one from the
 //! cluster.
@@ -27,6 +28,7 @@ fn insert(connection: &Connection, objects: &[(Pointer, Bytes)]) -> rusqlite::Re
 }
 
 impl Catalog {
+    /// Records an uploaded stripe's header fields and objects.
     pub(crate) fn store_written(&self, written: &WrittenStripe) {
         self.add(|connection| {
             self.upsert_with_facts(connection, &written.stripe, &written.facts)?;
@@ -55,6 +57,7 @@ impl Catalog {
         let kept = self.add(|connection| {
             for same_stripe in objects.chunk_by(|(left, _), (right, _)| left.stripe == right.stripe) {
                 let (at, _) = &same_stripe[0];
+                // Make sure that the stripe has a row, without a live set number or header fields of its own.
                 upsert_stripe(connection, &at.stripe, 0, None)?;
             }
             insert(connection, objects)
@@ -62,8 +65,8 @@ impl Catalog {
         kept.is_some()
     }
 
-    /// Returns up to `limit` stripes of which objects are cached, in the order of their keys from `start`, wrapping
-    /// around.
+    /// Returns up to `limit` stripes of which objects are cached, in the order of their database keys from `start`,
+    /// wrapping around. A random `start` gives a random sample.
     pub(crate) fn stripes_with_objects(&self, start: i64, limit: usize) -> Vec<StripeId> {
         let found = self.read(|connection| {
             let mut query = connection.prepare(

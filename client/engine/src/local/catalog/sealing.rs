@@ -6,10 +6,12 @@ use zeroize::Zeroizing;
 use crate::vault::cipher::{self, NONCE_LEN};
 use crate::vault::keys::{KEY_LEN, Key};
 
-/// The keys of one family of records.
+/// The keys of one *family* of records, such as one job's journal or one device's chunk index.
 #[derive(Clone)]
 pub(crate) struct RecordCipher {
+    /// The key for hashing names and nonces.
     names: Key,
+    /// The key for encryption.
     cipher: Key,
 }
 
@@ -52,6 +54,7 @@ impl RecordCipher {
         sealed
     }
 
+    /// Decrypts a record. Returns `None` if it is damaged or was sealed for another subject.
     pub(crate) fn open(&self, subject: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
         let (nonce, rest) = sealed.split_first_chunk()?;
         cipher::decrypt(&self.cipher, *nonce, subject, rest).ok()

@@ -1,5 +1,7 @@
-//! The catalog's table of stripes. Every other record belongs to a stripe, and is deleted when the catalog *follows* a
-//! live set that omits that stripe.
+//! The catalog's table of stripes. The cached metadata and chunk locations each belong to a stripe.
+//!
+//! After a prune, the catalog *follows* the new live set: it saves it, and deletes the records of the stripes that it
+//! omits. In the SQL, `sweep` is the stored name for a live set.
 
 use std::collections::BTreeSet;
 
@@ -51,7 +53,7 @@ impl StripeFacts {
     }
 }
 
-/// Returns a stripe's key in the tables.
+/// Returns a stripe's key in the tables: the first eight bytes of its id.
 pub(crate) fn stripe_key(stripe: &StripeId) -> i64 {
     i64::from_be_bytes(stripe.0.as_chunks().0[0])
 }
@@ -72,6 +74,7 @@ pub(crate) fn upsert_stripe(
 }
 
 impl Catalog {
+    /// Returns the cached header fields of a stripe.
     pub(crate) fn facts(&self, stripe: &StripeId) -> Option<StripeFacts> {
         let sealed: Option<Vec<u8>> = self.read(|connection| {
             let mut query = connection.prepare_cached("SELECT facts FROM stripes WHERE stripe = ?")?;
@@ -102,8 +105,9 @@ impl Catalog {
         LiveSet::decode(&self.sealing.within(&[b"sweep"]).open(&list.0, &sealed)?).ok()
     }
 
-    /// Stores a live set that a head names, and deletes the records of the stripes that it omits. The objects of the
-    /// `spared` stripes stay. They do not imply that the cluster has those stripes: only the table of stripes does.
+    /// Stores a live set, whose hash is `list`, and deletes the records of the stripes that it omits. The tree nodes in
+    /// the `spared` stripes stay, for offline mounts. They do not imply that the cluster has those stripes: only the
+    /// table of stripes does.
     pub(crate) fn follow_live_set(&self, list: &Digest, live_set: &LiveSet, spared: &BTreeSet<StripeId>) {
         let number = live_set.number().cast_signed();
         let sealed = self.sealing.within(&[b"sweep"]).seal(&list.0, &live_set.encode());
@@ -128,6 +132,7 @@ impl Catalog {
                 insert.execute([stripe_key(stripe)])?;
             }
             connection.execute_batch(REMOVE_ORPHANS)?;
+            // This counts the rows of the last statement, which deletes the chunk index's records.
             Ok(connection.changes())
         });
         if deleted_packs > Some(0) {

@@ -1,8 +1,9 @@
-//! Overwrites everything in the disk cache except the plaintexts that the caller names. Used after files have been
-//! erased from the vault.
+//! Overwrites everything in the disk cache except the chunks that the caller names. Used after files have been erased
+//! from the vault.
 //!
-//! The index cannot find everything that belongs to an erased file: its older versions, the surrounding ranges of its
-//! stripes, and pages whose index slots have been reused. So the caller lists what stays instead.
+//! The cache is a ring buffer of encrypted pages, with a hash table as its *index*. That index cannot find everything
+//! that belongs to an erased file: its older versions, the surrounding ranges of its stripes, and pages whose index
+//! slots have been reused. So the caller lists what stays instead.
 
 use std::io;
 use std::ops::Range;
@@ -15,6 +16,7 @@ use crate::vault::pages::PageCipher;
 /// An eviction in progress. It locks out all writers of the cache, and all its methods block.
 pub(crate) struct Eviction {
     files: CacheFiles,
+    /// The ranges of the data file that stay.
     kept: Vec<Range<u64>>,
 }
 
@@ -24,10 +26,10 @@ impl Eviction {
         Ok(CacheFiles::lock_existing(folder)?.map(|files| Self { files, kept: Vec::new() }))
     }
 
-    /// Keeps this plaintext, if the cache has it.
+    /// Keeps the chunk that `pages` identifies, if the cache has it.
     pub(crate) fn keep(&mut self, pages: &PageCipher) {
-        // The index still lists plaintexts that have been overwritten. Reading the first page detects that, because it
-        // is overwritten first.
+        // The index still lists chunks that have been overwritten. Reading the first page detects that, because it is
+        // overwritten first.
         if let Ok(Some((offset, len))) = self.files.find(pages.label, WaitMode::Yes)
             && let Ok(Some(_)) = read(&self.files, pages, &(0..1), WaitMode::Yes)
         {

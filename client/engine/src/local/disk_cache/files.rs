@@ -1,5 +1,7 @@
-//! The two files of the disk cache: `data` is a ring buffer, and `index` is a hash table of offsets in it, keyed by
-//! each plaintext's *label*.
+//! The two files of the disk cache: `data` is a ring buffer, and `index` is a hash table of offsets in it. A
+//! *plaintext* is one cached item, such as a chunk. It is stored as encrypted *pages*, and found by its 64-bit *label*.
+//!
+//! The first bucket of `index` is a header, with the ring buffer's write position and the size limit.
 //!
 //! Nothing here is trusted, synced or kept in memory. Any range may be overwritten or torn at any time, which the
 //! reader detects because its pages fail to decrypt. So only writers take a lock. See LOCAL-STATE.md, "Disk cache", for
@@ -146,7 +148,8 @@ impl CacheFiles {
         durable::sync_data(&self.data)
     }
 
-    /// Returns the offset of a label's bucket, and the tag that identifies its slot.
+    /// Returns the offset of a label's bucket, which its upper half selects, and the tag that identifies its slot,
+    /// which is its lower half.
     fn bucket_of(&self, label: u64) -> (u64, [u8; 4]) {
         ((1 + (label >> 32) % self.buckets) * BUCKET_LEN as u64, (label as u32).to_le_bytes())
     }
@@ -157,6 +160,7 @@ impl CacheFiles {
         let mut bucket = [0; BUCKET_LEN];
         read(&self.index, &mut bucket, at, wait)?;
         let slot = bucket.as_chunks::<SLOT_LEN>().0.iter().find(|slot| slot.starts_with(&tag));
+        // Bits 64 to 127 of the slot are the offset, and bits 32 to 63 the length.
         Ok(slot.map(|slot| u128::from_le_bytes(*slot)).map(|slot| ((slot >> 64) as u64, (slot >> 32) as u32 as usize)))
     }
 
@@ -235,7 +239,7 @@ pub(crate) fn last_limit(folder: &Path) -> Option<u64> {
     Some(filled.max((index_len / BUCKET_LEN as u64).saturating_sub(1) * BYTES_PER_BUCKET))
 }
 
-/// Writes a `CACHEDIR.CACHEDIR_TAG`, which makes backup programs skip the folder. Returns that file.
+/// Writes a `CACHEDIR.TAG`, which makes backup programs skip the folder. Returns that file.
 pub(crate) fn mark_as_cache(folder: &Path) -> io::Result<File> {
     let tag = folder.join("CACHEDIR.TAG");
     if !fs::read(&tag).is_ok_and(|found| found == CACHEDIR_TAG.as_bytes()) {

@@ -1,11 +1,15 @@
 //! Adds, lists and revokes the guest devices of a vault, such as an append-only laptop or a read-only friend.
 //!
-//! The snapshot tree has one entry per device, which holds its certificate. Once the vault has a vault policy, the
-//! policy's device list (the *roster*) is authoritative instead. A device's key is derived from the vault's secret and
-//! the device's name, so the owner can show a token again.
+//! The *snapshot tree* (the tree of snapshots and other records that each commit has) holds one entry per device, with
+//! its certificate. Once the vault has a vault policy, the policy's device list (the *roster*) is authoritative
+//! instead. A *token* is the text with a device's keys that sets it up on another computer. The device's key is derived
+//! from the vault's secret and the device's name, so the owner can show a token again.
 //!
 //! A *nightly device* is a guest that runs the scheduled backups on one of the owner's computers. It needs no
-//! passphrase and cannot delete.
+//! passphrase and cannot delete. A *locked computer* is an owner's computer whose key file no longer has the vault's
+//! secret.
+//!
+//! *Revoking* a device shuts it out and distrusts its snapshots. *Retiring* it shuts it out, but keeps trusting them.
 
 use std::time::Duration;
 
@@ -34,7 +38,7 @@ const NIGHTLY_PREFIX: &str = "nightly:";
 /// Most nightly devices that a vault can ever have.
 const MAX_NIGHTLY_DEVICES: usize = 256;
 
-/// How long a node may take to store a key bundle.
+/// How long a node may take to store a key bundle, which is an encrypted token.
 const KEY_BUNDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout for merging a device's last writes before revoking it.
@@ -178,8 +182,8 @@ impl<'a> Devices<'a> {
         self.admit_device(&nightly_name(number), Rights::READ.union(Rights::WRITE), 0).await
     }
 
-    /// Stores a sealed token on up to two nodes, and returns the short token that fetches it. Returns `None` if no node
-    /// accepts it.
+    /// Stores an encrypted token on up to two nodes, and returns the short token that fetches and decrypts it. Returns
+    /// `None` if no node accepts it.
     pub async fn create_short_token(self, token: &DeviceToken) -> Option<ShortToken> {
         let view = self.session.inner.cluster.members().view();
         let sealed = token.seal(self.session.inner.with_rng(|rng| rng.random()))?.into();
@@ -196,7 +200,7 @@ impl<'a> Devices<'a> {
         (!doors.is_empty()).then(|| token.short(doors))
     }
 
-    /// Revokes a device that is no longer needed. Unlike those of a stolen device, its snapshots can still count as the
+    /// Retires a device that is no longer needed. Nodes then refuse it, but its snapshots can still count as the
     /// latest.
     ///
     /// Returns false, and revokes nothing, if the device's last writes cannot be merged now.
@@ -209,10 +213,12 @@ impl<'a> Devices<'a> {
         Ok(Revocation::retire(&self.session.secret()?.signing(), device))
     }
 
-    /// Returns false, and retires nothing, if the device's last writes cannot be merged now.
+    /// Merges the device's last writes, and publishes its retirement. Returns false, and retires nothing, if they
+    /// cannot be merged now.
     pub(crate) async fn publish_retirement(self, retirement: Revocation) -> Result<bool, SessionError> {
         self.session.writer().await?.force_commit().await?;
         let heads = self.session.history().read_heads().await?.heads;
+        // Our new head supersedes every head that it has merged, so a remaining head of the device is unmerged.
         if heads.iter().any(|head| head.device.device() == retirement.device()) {
             return Ok(false);
         }
@@ -309,8 +315,9 @@ impl<'a> Devices<'a> {
 }
 
 impl SnapshotList<'_> {
-    /// Returns whether a snapshot counts as the user's own when `latest` is chosen. That is the case if it is trusted,
-    /// or if it was made by a nightly device that is not revoked. A device that is merely retired still counts.
+    /// Returns whether a snapshot counts as the user's own when the latest one is chosen. That is the case if this
+    /// device may build on it (see `trusts`), or if it was made by a nightly device that is not revoked. A device that
+    /// is merely retired still counts.
     #[must_use]
     pub fn owns(self, kept: &ListedSnapshot) -> bool {
         let is_revoked = |by| {
@@ -329,9 +336,10 @@ impl SnapshotList<'_> {
     }
 }
 
+/// Revokes the devices with these names, and changes the vault's keys if `rekey` requires it.
 async fn revoke(session: &Session, names: &[&str], rekey: Rekey) -> Result<(), SessionError> {
     let secret = session.secret()?;
-    // Merge the device's writes into our head first, because a revoked device's heads need more witnesses.
+    // Merge the devices' writes into our head first. Afterwards, their heads count only if several replicas have them.
     let committed = async { session.writer().await?.force_commit().await };
     // The merge has a timeout, because a thief can use the device until it is revoked.
     match tokio::time::timeout(LAST_MERGE_TIMEOUT, committed).await {

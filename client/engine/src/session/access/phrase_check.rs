@@ -5,7 +5,7 @@ use crate::local::home::VaultFolder;
 use crate::session::SessionError;
 use crate::vault::keys::VaultSecret;
 
-/// Holds a time in milliseconds since 1970, as text.
+/// The file with the time of the last check, in milliseconds since 1970, as text.
 const FILE: &str = "words.checked";
 
 /// Fails unless `words` is the vault's recovery phrase. On success, records the time. Contacts no node.

@@ -1,5 +1,8 @@
-//! Picks the bootstrap nodes that are listed on a recovery sheet or in a device token, and detects when the nodes on a
-//! printed sheet are out of date.
+//! Picks the *bootstrap nodes*, which a new computer contacts first, and detects when a printed list of them is out of
+//! date.
+//!
+//! They are listed in device tokens and on the *recovery sheet*: the page with the recovery phrase that the user prints
+//! in order to recover the vault on another computer.
 
 use std::collections::BTreeSet;
 
@@ -43,8 +46,9 @@ impl VaultAccess<'_> {
             records.swap(0, named);
         }
         let mut zones = BTreeSet::new();
-        // Hidden nodes come last, because a new computer has no rendezvous node yet. Publicly reachable nodes are
-        // preferred to those that have just joined and whose reachability is still unknown.
+        // Nodes behind NAT come last, because a new computer has no rendezvous node yet. Then prefer nodes that are up,
+        // nodes that are known to be publicly reachable, and the first node of each zone, for which `insert` returns
+        // true.
         records.sort_by_cached_key(|record| {
             (
                 view.table.routes().reachability(&record.node()).is_behind_nat(),
@@ -55,7 +59,8 @@ impl VaultAccess<'_> {
         });
 
         let nodes = records.iter().take(NODES_LIMIT).map(|record| {
-            // If all addresses are private, the second is the one that other nodes see.
+            // List the first address, and another one that differs in being public or private. If all addresses are
+            // private, list the second, which is the one that other nodes see.
             let is_first_global = is_global(record.addresses[0].ip());
             let other = record.addresses.iter().skip(1).find(|address| is_global(address.ip()) != is_first_global);
             let other = other.or(record.addresses.get(1).filter(|_| !is_first_global));
@@ -94,7 +99,8 @@ pub(crate) fn outdated_sheet(session: &Session) -> Option<String> {
     let current: Vec<&SheetNode> = in_ring.iter().copied().filter(has_printed_address).collect();
     let found = current.len();
 
-    // From another LAN, only a publicly reachable node is of any use.
+    // From another LAN, only a publicly reachable node is of any use, so the sheet must list two of those if the
+    // cluster has them. If it has none, any nodes count.
     let is_public = |node: &_| table.routes().reachability(node).is_public();
     let is_outdated = match table.members().filter(|record| is_public(&record.node())).count() {
         0 => in_ring.len() < NODES_LIMIT.min(ring.len()) || found < 2.min(ring.len()),

@@ -1,7 +1,12 @@
 //! Issues vault policies: the records, signed with the recovery phrase, that protect a vault against its own devices.
 //!
-//! A policy lists the devices that get the keys (the *roster*), numbers the current keys (the *epoch*) and sets the
-//! deletion grace period. *Locking* a computer adds it to the roster and removes the vault's secret from its key file.
+//! A policy lists the devices that get the encryption keys (the *roster*), numbers the current keys (the *epoch*, which
+//! each key change increments) and sets the deletion grace period. *Locking* a computer adds it to the roster and
+//! removes the vault's secret from its key file.
+//!
+//! Policies are ordered by *rank*: the epoch in the upper 32 bits, and a serial number in the lower. As in Paxos, an
+//! issuer first has a quorum of head replicas promise a rank to it, and then publishes the policy. It is *outbid* if
+//! another issuer has been promised as much or more.
 
 use std::time::Duration;
 
@@ -71,7 +76,7 @@ impl VaultFolder {
     }
 
     /// Returns whether this device runs scheduled backups itself: it can write without a passphrase, and lacks the
-    /// recovery phrase that it would need to add a nightly device.
+    /// recovery phrase that it would need to add a separate device for them.
     pub fn backs_up_itself(&self) -> Result<bool, SessionError> {
         Ok(unattended_cert(self)?.is_some_and(|cert| cert.rights().contains(Rights::WRITE)))
     }
@@ -112,8 +117,8 @@ impl VaultAccess<'_> {
         Box::pin(set_delay(self.session, delay)).await
     }
 
-    /// Ends the grace period of all live sets up to `live_set`. If the vault has a grace period, this needs the
-    /// recovery phrase.
+    /// Ends the grace period of all live sets up to number `live_set`, so that the nodes free the pruned data now. If
+    /// the vault has a grace period, this needs the recovery phrase.
     pub async fn end_grace_period(self, live_set: u64) -> Result<(), SessionError> {
         Box::pin(free(self.session, live_set)).await
     }
@@ -161,6 +166,7 @@ impl VaultAccess<'_> {
         let vault = self.session.vault_id();
         self.vote(PolicyRound::Share).await?;
 
+        // The highest rank that an attempt of ours or of another issuer is known to have asked for.
         let mut promised = 0;
         for attempt in 0..MAX_ATTEMPTS {
             let jitter = self.session.inner.with_rng(|rng| rng.random::<f64>());
@@ -171,7 +177,8 @@ impl VaultAccess<'_> {
                 None => Box::pin(self.first_vault_policy()).await?,
             };
             change(&mut terms, &mut roster);
-            // Heads can name a later epoch whose vault policy is lost. It is then unknown who has that epoch's keys.
+            // Heads can name a later epoch whose vault policy is lost. It is then unknown who has that epoch's keys, so
+            // start a new one. A vault's first policy also starts one.
             let known = self.session.inner.keys.newest_epoch().epoch;
             let is_new_epoch = terms.epoch < known.max(1)
                 || !revocations.is_empty()
@@ -183,15 +190,18 @@ impl VaultAccess<'_> {
             }
 
             let promise = terms.promise(&words.signing());
-            // A new epoch is reserved as a whole, so that two attempts never hand out the same new keys.
+            // Replicas refuse if they have promised `taken` or more. For a new epoch, that is the epoch's lowest rank,
+            // so that two attempts never hand out the same new keys.
             let taken = if is_new_epoch { u64::from(terms.epoch) << 32 } else { promise.rank };
             let outbid = self.vote(PolicyRound::Reserve(&promise, taken)).await?;
             promised = promise.rank.max(outbid.unwrap_or(0));
+            // The vote may have brought a new revocation or a newer policy. If so, start again.
             let is_leaked = !is_new_epoch && self.session.inner.keyring.revoked_key_holder(&roster).is_some();
             if outbid.is_some() || is_leaked || members.table().vault_states().vault_policy(&vault) != base.as_ref() {
                 continue;
             }
 
+            // Encrypt the keys for the devices that are still valid, and publish the policy.
             let signed = revocations.iter().map(|revocation| revocation.as_bytes().clone()).collect();
             members.merge(&wire::Table { revocations: signed, ..Default::default() });
             let table = members.table();
@@ -270,6 +280,7 @@ impl VaultAccess<'_> {
     }
 }
 
+/// Implements `VaultAccess::lock`.
 async fn lock(session: &Session, protection: Protection<'_>) -> Result<(), SessionError> {
     let words = session.secret()?;
     let inner = &session.inner;
@@ -296,11 +307,13 @@ async fn lock(session: &Session, protection: Protection<'_>) -> Result<(), Sessi
     session.access().protect(protection).await
 }
 
+/// Implements `VaultAccess::set_grace_period`.
 async fn set_delay(session: &Session, delay: Duration) -> Result<(), SessionError> {
     session.access().amend_policy(&[], |terms, _| terms.delay = delay).await?;
     session.access().lock_out_older_programs().await
 }
 
+/// Implements `VaultAccess::end_grace_period`.
 async fn free(session: &Session, live_set: u64) -> Result<(), SessionError> {
     if session.access().lock_status().grace_period.is_zero() {
         return Ok(());

@@ -1,5 +1,5 @@
-//! Opens a vault from local folders alone: copies, and the data directories of stopped nodes. It contacts no node and
-//! changes nothing in those folders.
+//! Opens a vault from local folders alone: *copies* (encrypted replicas of a vault, usually on an external disk), and
+//! the data directories of stopped nodes. It contacts no node and changes nothing in those folders.
 
 mod fallback;
 
@@ -33,6 +33,7 @@ pub(crate) async fn open(
 ) -> Result<Session, CopyUpdateError> {
     let (secrets, cert) = match opener {
         FolderCredentials::Phrase(words) => {
+            // Make up a device for this session. Its certificate never expires (0).
             let device = SecretKey::generate(&mut env.rng()?);
             let cert = DeviceCert::issue(&words.signing(), device.public().into(), Rights::ALL, (env.clock)(), 0);
             (DeviceSecrets { device, vault: KeyAccess::Owner(words) }, cert)

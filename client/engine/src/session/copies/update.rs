@@ -1,8 +1,9 @@
-//! Brings a copy up to date with the cluster, repairs it, and restores to the cluster what only the copy still has.
+//! Brings a *copy* (a replica of a vault in a local folder) up to date with the cluster, repairs it, and restores to
+//! the cluster what only the copy still has.
 //!
-//! The new state is written last, and a stripe is deleted only after all states that need it. So every state in a copy
-//! can be restored, wherever an update was interrupted. The one exception is an explicit request to free space on a
-//! full disk, which may break the last state.
+//! Each update saves a *state*, which is the vault's heads at that time. The new state is written last, and a stripe is
+//! deleted only after all states that need it. So every state in a copy can be restored, wherever an update was
+//! interrupted. The one exception is an explicit request to free space on a full disk, which may break the last state.
 //!
 //! Stripes that only earlier states need are *leftovers*. They are not deleted while the vault is missing data, since
 //! they may contain it.
@@ -120,7 +121,9 @@ struct UpdateTarget {
     heads: Vec<SignedHead>,
     /// The heads that only the copy has.
     lost_heads: Vec<SignedHead>,
+    /// The byte ranges in each stripe that the state's trees reference.
     footprint: Footprint,
+    /// All stripes that the copy needs, including those of the commits and the live set.
     stripes: BTreeSet<StripeId>,
 }
 
@@ -202,13 +205,16 @@ async fn update_once(update: &CopyUpdate<'_>, options: CopyUpdateOptions) -> Res
     }
 
     report.blocks = stripes.len() as u64;
+    // `kept` are the needed stripes that the copy has. Of a `partial` one it has only some blocks, because the cluster
+    // had lost the others.
     let kept = &present & &stripes;
     let partial = &update.on_disk(PASS_TIMEOUT, CopyFolder::partial_stripes).await? & &kept;
     let damaged = &update.find_damaged(&(&kept - &partial), verify_all, &footprint, &mut report).await? | &partial;
     let wanted = &(&stripes - &kept) | &damaged;
     let unneeded = &present - &stripes;
 
-    // Delete first, because that may free the space for the new stripes.
+    // Delete expired leftovers first, because that may free the space for the new stripes. Do so only if the cluster
+    // has everything that the copy lacks.
     if lost_heads.is_empty() && has_nodes && (unneeded.is_empty() || update.can_fetch(&wanted).await) {
         let until_ms = session
             .now_ms()
@@ -234,7 +240,8 @@ async fn update_once(update: &CopyUpdate<'_>, options: CopyUpdateOptions) -> Res
     report.lost = lost.len() as u64;
     report.repaired = damaged.difference(&lost).count() as u64;
 
-    // A damaged stripe file that cannot be replaced stays, because most of its chunks may be intact.
+    // Leave the lost stripes out of the new state, unless the copy has a damaged file of them. Most chunks in such a
+    // file may be intact.
     stripes.retain(|stripe| present.contains(stripe) || !lost.contains(stripe));
     let table = vault_entries(&session.cluster().members().table().to_wire(), vault);
     report.leftovers = present.difference(&stripes).count() as u64;
@@ -242,7 +249,8 @@ async fn update_once(update: &CopyUpdate<'_>, options: CopyUpdateOptions) -> Res
     update
         .on_disk(PASS_TIMEOUT, move |copy| {
             copy.write_help_files()?;
-            // The disk may have been swapped, or someone may have deleted files in the meantime.
+            // Check that all stripes are still there. The disk may have been swapped, or someone may have deleted
+            // files.
             match stripes.difference(&CopyFolder::open_for(copy.path(), vault)?.stripes()?).count() {
                 0 => next.map_or(Ok(()), |next| copy.commit(&next)),
                 lacking => Err(CopyError::StripesUnavailable(lacking as u64)),
@@ -301,7 +309,7 @@ impl CopyUpdate<'_> {
         let reader = session.reader(&state).with_catalog();
         let keys = &session.inner.keys;
         let mut trees = all_trees(&state.root, &state.snapshots);
-        // With concurrent heads, a reader that cannot merge them needs the files of each.
+        // With concurrent heads, also include the files of each, for a reader that cannot merge them.
         let owners = Vec::from_iter(heads.heads.iter().filter(|head| !head.is_from_guest()));
         let newest = owners.iter().map(|head| head.live_set).max();
         for head in owners.iter().filter(|head| owners.len() > 1 && Some(head.live_set) == newest) {
@@ -323,7 +331,7 @@ impl CopyUpdate<'_> {
         Ok(UpdateTarget { heads: origin.heads, lost_heads, footprint: survey.footprint, stripes })
     }
 
-    /// Returns the damaged stripes among `kept`. Reads a sample back, and all of them if `verify_all` is set or the
+    /// Returns the damaged stripes among `kept`. Reads a sample back, and all of them if `verifies_all` is set or the
     /// sample shows damage.
     async fn find_damaged(
         &self,
@@ -412,6 +420,7 @@ impl CopyUpdate<'_> {
             return true;
         }
         let missing = cluster.auditor().find_missing_on_reachable(&[stripe]).await;
+        // The stripe is lost if it lacks more shards than there are nodes that did not answer.
         missing.stripes.get(&stripe).is_some_and(|lacking| lacking.unwrap_or(1) > missing.silent.len())
     }
 

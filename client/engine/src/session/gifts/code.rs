@@ -1,5 +1,8 @@
-//! The gift code: the text that a giver sends to the recipient. It contains the stripe of the gift's list, the list's
-//! key and the expiry time, encoded as Bech32m.
+//! The code of a *gift*, which is a file or folder that one member shares with another.
+//!
+//! The gift's *list* (its paths, and the location and key of each chunk) is stored encrypted in one stripe. The *code*
+//! is the text that the giver sends to the recipient. It contains that stripe's id, the list's key and the expiry time,
+//! encoded as Bech32m.
 
 use std::fmt;
 use std::str::FromStr;
@@ -35,6 +38,7 @@ pub struct GiftCode {
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct ListKey {
     secret: Zeroizing<[u8; 16]>,
+    /// The expiry time, in minutes since 1970.
     until_minute: u32,
 }
 
@@ -57,6 +61,7 @@ impl ListKey {
         Ok([&(list.len() as u32).to_le_bytes(), &list[..]].concat())
     }
 
+    /// Decrypts the list from the data of its stripe.
     pub(super) fn open(&self, stripe: &[u8]) -> Result<Zeroizing<Vec<u8>>, GiftError> {
         let mut decoder = Decoder::new(stripe);
         let len = decoder.u32("length")?;

@@ -1,4 +1,7 @@
-//! The errors of giving and receiving gifts, and their exit codes.
+//! The errors of giving and receiving *gifts* (files that one member shares with another), and their exit codes.
+//!
+//! A gift's *list* is a stripe with its paths and chunk keys. Its *code* is the text with which the recipient finds and
+//! decrypts that list. A gift is *open* until it expires or the giver ends it.
 
 use potluck_proto::encoding::DecodeError;
 

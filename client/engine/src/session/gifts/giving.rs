@@ -1,5 +1,8 @@
-//! Creates a gift: builds its list, stores it in a stripe, and commits its record. This reads trees and chunk lists,
-//! but no file contents.
+//! Creates a *gift*: a file or folder that another member may read from the stripes in which it is already stored.
+//!
+//! This builds the gift's *list* (its paths, and the location and key of each chunk), and stores it encrypted in a
+//! stripe. It then commits a *record*, which makes prunes keep the gift's stripes. The result is the *code*: the text
+//! with which the recipient finds and decrypts the list. No file contents are read.
 
 use std::collections::BTreeMap;
 
@@ -23,6 +26,7 @@ use crate::vault::{VaultError, path};
 pub struct Recipient {
     /// The member's name.
     pub name: String,
+    /// The zone of the member's nodes, which identifies the member.
     zone: String,
 }
 
@@ -61,14 +65,15 @@ pub struct CreatedGift {
     pub files: u64,
     /// Their total size.
     pub bytes: u64,
-    /// The number of entries that were skipped: links, special files, and keys that are not plain paths.
+    /// The number of entries that were skipped: links, special files, and paths that are not plain relative paths.
     pub left_out: u64,
     /// The size of its list, before coding.
     pub list_bytes: u64,
 }
 
-/// Gives a file or folder, as [`Reader::lookup`] returned it, and commits. The reader must be for this writer's base
-/// state or one of its snapshots; otherwise a prune may have freed the data.
+/// Gives a file or folder to the member `to`, and commits. `key` and `entry` are its path and entry as
+/// [`Reader::lookup`] returned them. The reader must be for this writer's base state or one of its snapshots; otherwise
+/// a prune may have freed the data.
 pub async fn give(
     mut writer: Writer,
     reader: &Reader,
@@ -118,11 +123,13 @@ struct ListBuilder<'a> {
     now_ns: i64,
     left_out: u64,
     chunks: usize,
-    /// The total bytes of the keys and the inline files.
+    /// The total bytes of the paths and of the files that are stored inline.
     other_bytes: usize,
 }
 
 impl ListBuilder<'_> {
+    /// Adds an entry under the path `key`, which is relative to the parent of what is given, and ends in a slash for a
+    /// folder.
     async fn add(&mut self, key: &[u8], entry: &Entry) -> Result<(), GiftError> {
         let kind_of_key = if key.ends_with(b"/") { EntryKind::Dir } else { EntryKind::File };
         if entry.kind != kind_of_key || !is_plain(key) {

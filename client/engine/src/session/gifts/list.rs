@@ -1,4 +1,5 @@
-//! The encoding of a gift's list: its paths, and the location and key of each chunk.
+//! The encoding of the *list* of a gift (a file or folder that one member shares with another): its paths, and the
+//! location and decryption key of each chunk. An item's `key` is its path.
 //!
 //! A list is untrusted input for the recipient, so the format cannot express anything dangerous. It has no links,
 //! owners or modes, and the decoder accepts only paths below the first one.
@@ -31,7 +32,7 @@ pub(super) const CHUNK_LIMIT: usize = 300_000;
 /// The decrypted contents of a gift's stripe.
 #[derive(Clone, PartialEq, Eq)]
 pub struct GiftList {
-    /// The recipient's zone.
+    /// The zone of the recipient's nodes, which identifies that member.
     pub(super) to: String,
     /// Sorted by key. The first is the file or folder that was given.
     pub(super) items: Vec<GiftItem>,
@@ -108,6 +109,7 @@ impl GiftList {
                 let known = numbers.len() as u64;
                 let number = *numbers.entry(stripe).or_insert(known);
                 encoder.varint(number);
+                // The next unused number introduces a new stripe, whose id follows.
                 if number == known {
                     encoder.raw(stripe.as_bytes());
                 }
@@ -153,6 +155,7 @@ impl GiftList {
         ensure(is_plain(&item.key), "path", "not a plain relative path")?;
         let parent = path::parent(&item.key);
         // Every folder is listed, so the limit on items also bounds the folders that are created.
+        // The first item has no parent. Every other item follows in sorted order, inside a listed folder.
         let fits = self.items.last().map_or(parent.is_empty(), |last| last.key < item.key && self.has(parent));
         ensure(fits, "path", "out of order, or not in a folder of the gift")
     }
@@ -163,6 +166,7 @@ pub(super) fn is_plain(key: &[u8]) -> bool {
     path::file(key).is_ok_and(|normal| normal == key.strip_suffix(b"/").unwrap_or(key))
 }
 
+/// Decodes one chunk. `stripes` has the stripe ids so far, by their numbers, and a new one is appended.
 fn decode_chunk(decoder: &mut Decoder<'_>, stripes: &mut Vec<StripeId>) -> Result<GiftChunk, DecodeError> {
     let number = decoder.varint("stripe number")?;
     ensure(number <= stripes.len() as u64, "stripe number", "not known yet")?;

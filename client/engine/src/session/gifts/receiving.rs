@@ -1,5 +1,7 @@
-//! Opens a gift for its recipient. The gift's list is turned into a tree in memory, from which an ordinary restore
-//! reads the files.
+//! Opens a *gift* (a file or folder that another member has shared) for its recipient.
+//!
+//! The gift's *code* finds and decrypts its *list*, which has its paths and the location and key of each chunk. The
+//! list is turned into a tree in memory, from which an ordinary restore reads the files.
 
 use std::collections::HashMap;
 
@@ -50,6 +52,7 @@ impl ReceivedGift {
             }
             list => list?,
         };
+        // The list names its recipient by the zone of that member's nodes.
         if list.to != own {
             let vault = table
                 .vaults()
@@ -94,6 +97,7 @@ struct MemoryTree {
 }
 
 impl MemoryTree {
+    /// Builds the tree of a gift's items, and returns a reader for it.
     async fn reader(session: &Session, items: Vec<GiftItem>) -> Result<Reader, SessionError> {
         let keys = &session.inner.keys;
         let mut store = Self { keys: keys.clone(), objects: HashMap::new(), chunk_keys: HashMap::new() };
@@ -105,12 +109,14 @@ impl MemoryTree {
         session.gift_reader(root, store.objects, store.chunk_keys)
     }
 
+    /// Converts an item into a tree entry, and records the keys of its chunks.
     async fn entry(&mut self, item: GiftItem) -> Result<Entry, VaultError> {
         let kind = if item.is_folder() { EntryKind::Dir } else { EntryKind::File };
         let mut entry = Entry { mtime_ns: item.mtime_ns, ..Entry::inline(kind, item.inline) };
         let mut content = ContentBuilder::new();
         for GiftChunk { stripe, offset, len, key } in item.chunks {
-            // The giver cannot choose this hash, so a gift's chunk cannot be mistaken for one of the recipient's own.
+            // Derive the chunk's id from its key. The giver cannot choose this hash, so a gift's chunk cannot be
+            // mistaken for one of the recipient's own.
             let hash = Digest::of(&[&key.key[..], &key.nonce, &key.size.to_le_bytes()].concat());
             let pointer = PendingPointer { stripe: StripeRef::Sealed(stripe), offset, len, hash };
             content.push_ref(self, ChunkRef { id: ChunkId(hash.0), size: key.size.into(), pointer }).await?;

@@ -1,5 +1,8 @@
-//! The giver's records of gifts. Each is an entry in the snapshot tree, under a prefix that no guest can write to. A
-//! prune keeps the stripes of all *open* gifts, meaning those that have not expired or been ended.
+//! The giver's records of *gifts*: files that another member may read from the giver's stripes.
+//!
+//! A gift's *list* is a stripe with its paths and chunk locations, and its *code* finds and decrypts that list. Each
+//! record is an entry in the vault's tree of snapshots, under a prefix that no guest can write to. A prune keeps the
+//! stripes of all *open* gifts, meaning those that have not expired or been ended.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +27,7 @@ const GIFT_PREFIX: &str = "gift/";
 /// The giver's record of one gift.
 pub(crate) struct GiftRecord {
     pub(crate) code: GiftCode,
-    /// The key of what was given, in the giver's tree.
+    /// The path of what was given, in the giver's tree.
     pub(super) given: Bytes,
     /// The recipient's name.
     pub(super) to: String,
@@ -39,6 +42,7 @@ impl GiftRecord {
         self.key() == other.key()
     }
 
+    /// Returns the change that adds this record to the snapshot tree.
     pub(super) fn to_change(&self) -> TreeChange {
         let mut encoder = self.code.encode();
         encoder.bytes(self.to.as_bytes());
@@ -61,7 +65,8 @@ impl GiftRecord {
             match scan.next(store).await {
                 Ok(Some((key, entry))) => records.extend(Self::decode(&key, &entry)),
                 Ok(None) => return Ok(records),
-                // A prune or an erase hits the same loss elsewhere, and continues only if the user accepts it.
+                // Skip the unreadable subtree. A prune or an erase finds the same loss, and continues only if the user
+                // accepts it.
                 Err(error) => _ = scan.skip().ok_or(error)?,
             }
         }
@@ -154,7 +159,8 @@ pub(in crate::session) async fn prune_gifts(writer: &mut Writer) -> Result<Pinne
         }
     }
 
-    // The nodes would report a lost stripe for as long as a live set lists it, even after the vault has been repaired.
+    // Stop keeping lost stripes. The nodes would report one for as long as a live set lists it, even after the vault
+    // has been repaired.
     let missing = writer.session.cluster().auditor().find_missing_on_reachable(&Vec::from_iter(pinned.stripes())).await;
     for lost in missing.lost(writer.upload.scheme().k()) {
         for (_, stripes) in &mut pinned.readable {

@@ -1,7 +1,8 @@
-//! Finds the common ancestor of two concurrent states, as the base for their three-way merge.
+//! Finds the common ancestor of two concurrent states of a vault, as the *base* for their three-way merge. Version
+//! vectors show which commits a state includes.
 //!
 //! Devices that commit at the same moment twice in a row have several newest common ancestors. The base is then their
-//! merge, which has a base of its own.
+//! merge, which has a base of its own, as in Git's recursive merge.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,6 +38,7 @@ pub(super) async fn merge_bases<S: NodeStore>(
     bases_within(RECURSION_BUDGET, store, keys, ours, theirs).await
 }
 
+/// Like `merge_bases`. Each level of recursion divides `budget` by its number of ancestors, and there is no base at 0.
 fn bases_within<'a, S: NodeStore>(
     budget: usize,
     store: &'a S,
@@ -61,12 +63,13 @@ fn bases_within<'a, S: NodeStore>(
     })
 }
 
+/// Returns whether the state with this version vector includes `commit`.
 fn includes(vector: &VersionVector, commit: &Commit) -> bool {
     matches!(commit.vector.compare(vector), Causality::Before | Causality::Equal)
 }
 
-/// Returns the newest common ancestors: the ancestors of `theirs` that our state includes, and no other such commit
-/// does.
+/// Returns the newest common ancestors: the ancestors of `theirs` that our state includes, except for those that are
+/// themselves ancestors of another such commit.
 async fn newest_common<S: NodeStore>(
     store: &S,
     keys: &VaultKeys,
@@ -87,6 +90,7 @@ async fn newest_common<S: NodeStore>(
             if visited.len() < MAX_ANCESTORS && visited.insert(parent.commit.id) {
                 match Commit::load(store, keys, &parent.commit).await.map_err(SessionError::from) {
                     Ok(commit) => _ = queue.insert((weight(&commit.vector), parent.commit.id), commit),
+                    // An unreadable commit is ignored once a common ancestor has been found.
                     Err(error) if is_loss(&error) && !common.is_empty() => {}
                     Err(error) => return Err(error),
                 }

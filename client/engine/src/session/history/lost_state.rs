@@ -1,8 +1,9 @@
-//! Lets a vault continue after the commit of an owner's head is lost, or a part of a tree that its merge needs.
+//! Lets a vault continue after the commit that an owner's head points to is lost, or a part of a tree that is needed to
+//! merge concurrent heads. The user must accept the loss, and the next commit then supersedes those heads.
 //!
 //! Only that commit references the files and snapshots of its state, so they are lost with it. Concurrent states are
-//! kept, and so are the snapshots that guests still offer. If states cannot be merged, all their readable parts are
-//! kept.
+//! kept, and so are the snapshots that guests' heads still reference. If states cannot be merged, all their readable
+//! parts are kept.
 
 use std::collections::HashMap;
 
@@ -22,6 +23,7 @@ pub struct LostState {
     pub committed_ms: u64,
     /// The number of nodes that may have the data: those that do not answer, and those that were declared lost.
     pub absent_nodes: usize,
+    /// The heads whose commits are lost.
     heads: Vec<SignedHead>,
     /// A loss keeps the other heads from being merged.
     blocks_merge: bool,
@@ -38,13 +40,15 @@ impl VaultHistory<'_> {
         }
         let store = self.merge_store();
         let mut heads = Vec::new();
+        // The locations of the lost commits, for `probe_lost_objects`. The value `true` means unreachable, not damaged.
         let mut commits = HashMap::new();
         let mut others = Vec::new();
         for head in read.heads.into_iter().filter(|head| !head.is_from_guest()) {
             let root = RootPointer::open(keys, &head.root)?;
             match Commit::load(&store, keys, &root).await.map_err(SessionError::from) {
                 Err(SessionError::Read(ReadError::NotFound { .. } | ReadError::Unreadable { .. })) => {
-                    // If all replicas were restored from older images, no inventory lists this stripe.
+                    // Report the stripe to the nodes as needed. If all replicas were restored from older images, no
+                    // inventory lists it.
                     self.session
                         .cluster()
                         .writer()
@@ -103,6 +107,7 @@ impl LostState {
             joined.skipped_heads.insert(head.id());
             joined.live_set = joined.live_set.max((head.live_set, head.live_set_hash));
         }
+        // Make the commit protect its stripes, because the last live set may not list them.
         joined.has_mixed_live_sets = true;
         joined.drops_unreadable = false;
     }

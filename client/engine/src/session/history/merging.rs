@@ -1,9 +1,12 @@
 //! Turns heads into one state: loads their commits and merges concurrent ones in a deterministic order.
 //!
-//! The store decides where the result goes: into memory for a reader, into stripes for a writer.
+//! The `store` argument decides where the result goes: into memory for a reader, into stripes for a writer.
 //!
-//! Every head names the live set of the last prune that its writer knew. A head is *late* if a newer prune had already
-//! made the replicas refuse it. It was then never acknowledged, and its data may have been deleted.
+//! Every head names the live set of the last prune that its writer knew, by its number and the id of the stripe that
+//! holds it. The head's state *follows* that live set. A node follows the live set by which it collects garbage.
+//!
+//! A head is *late* if a newer prune had already made the replicas refuse it. It was then never acknowledged, and its
+//! data may have been deleted. Other heads are *timely*.
 
 mod guests;
 mod offer;
@@ -46,6 +49,7 @@ pub(in crate::session) struct MergedState {
     pub(in crate::session) vector: VersionVector,
     /// The merged commits, each with its vector.
     pub(in crate::session) parents: Vec<(CommitParent, VersionVector)>,
+    /// The time and the host of the newest merged commit.
     pub(in crate::session) time_ms: u64,
     pub(in crate::session) host: String,
     /// The number of the live set that this state follows, and the id of the stripe that holds its list.
@@ -54,7 +58,8 @@ pub(in crate::session) struct MergedState {
     pub(in crate::session) has_mixed_live_sets: bool,
     /// Whether a writer will commit on top of this state. A reader's merge tolerates more failures.
     pub(in crate::session) is_for_writer: bool,
-    /// Heads that were skipped because too little of their data is left.
+    /// Late heads that were skipped because too little of their data is left, and heads whose loss the user has
+    /// accepted.
     pub(in crate::session) skipped_heads: BTreeSet<HeadId>,
     /// Why a reader could not merge the head of an owner's device.
     pub(in crate::session) owner_merge_error: Option<String>,
@@ -75,8 +80,9 @@ pub(in crate::session) fn tree_ids(files: &Root, snapshots: &Root) -> TreeIds {
 }
 
 impl<'a> VaultHistory<'a> {
-    /// Merges these heads into `joined`: first those that follow the newest live set, and guests' additions last.
-    /// Returns the trees of the last owner's head.
+    /// Merges these heads into `joined`: first those that follow the newest live set, and guests' snapshots last.
+    /// Returns the tree ids of the owner's head that was merged last, so that a writer can see whether it adds anything
+    /// to them.
     pub(in crate::session) fn merge<S: NodeStore + Send>(
         self,
         store: &'a mut S,
@@ -192,7 +198,8 @@ impl<'a> VaultHistory<'a> {
         let before = joined.clone();
         let included = async {
             if joined.is_for_writer {
-                // The next commit must not reference deleted stripes.
+                // Have the nodes keep the commit's stripes that the newest live set omits. This fails if they are
+                // already deleted.
                 let commit = Commit::load(store, keys, &RootPointer::open(keys, &head.root)?).await?;
                 let reader = self.session.catalog_reader();
                 let mut needed =
@@ -210,8 +217,9 @@ impl<'a> VaultHistory<'a> {
         };
         match included.await {
             Ok(trees) => Ok(Some(trees)),
-            // A head that merged two prunes of one number before nodes followed either also looks late. Its data still
-            // exists, so the error is temporary.
+            // Fail instead of skipping a recent head with the newest live set number. It may only look late, because it
+            // merged two concurrent prunes before the nodes had chosen between them. Its data then still exists, and
+            // the error is temporary.
             Err(error)
                 if head.live_set == newest.0
                     && self.session.now_ms() < head.created_ms.saturating_add(PRUNED_READABLE_MS) =>
@@ -265,9 +273,12 @@ impl<'a> LiveSetPosition<'a> {
         Self { live_set: (head.live_set, head.live_set_hash), vector: &head.vector }
     }
 
-    /// Whether a state was never acknowledged. Most nodes follow a live set only after a quorum of replicas agrees on
-    /// it. That quorum then refuses heads with an older live set. It accepts another live set of the same number only
-    /// in a head that includes all heads with the agreed one.
+    /// Returns whether this state is late, given the `others` that are being merged. It is if most nodes follow a live
+    /// set with a higher number. It also is if most follow another state's live set of the same number, and this state
+    /// does not include that one.
+    ///
+    /// Most nodes follow a live set only after a quorum of replicas agrees on it, and that quorum refuses all such
+    /// heads.
     fn is_late(&self, others: &[LiveSetPosition<'_>], followed: &FollowedLiveSets) -> bool {
         let (number, list) = self.live_set;
         others.iter().any(|other| match other.live_set.0.cmp(&number) {
@@ -313,7 +324,7 @@ impl MergedState {
         if self.skipped_heads.contains(&head.id()) || self.parents.iter().any(|(parent, _)| parent.head == head.id()) {
             return true;
         }
-        // A different head with a parent's vector comes from another machine with the same number: it is concurrent.
+        // A different head with the same vector as a parent comes from a clone of that device, and is concurrent.
         let twin = self.parents.iter().any(|(_, vector)| *vector == head.vector);
         !twin
             && !self.parents.is_empty()
@@ -352,6 +363,7 @@ impl MergedState {
                 unless_pruned(ancestry::merge_bases(&*store, keys, &self.vector, &commit).await, was_pruned)?
             };
             let [files, snapshots] = bases.unwrap_or(ancestry::NO_BASES);
+            // The merge searches the earlier commits for the host that wrote a conflicting file.
             let tips = self.parents.iter().map(|(parent, _)| parent.commit).chain([root]).collect();
             let history = merge::CommitHistory { tips, uncommitted_host: self.is_for_writer.then(|| session.host()) };
             let conflicts = Some((&history, &mut self.conflicts));
@@ -369,6 +381,7 @@ impl MergedState {
             let theirs = (&commit.snapshots, &*commit.host, commit.time_ms);
             // Snapshot keys are unique. If two collide, both are kept and no conflict is reported.
             let merged = three_way_merge(store, keys, (snapshots, was_pruned), ours, theirs, None).await?;
+            // Remove guests' snapshots that one side has forgotten while the other has added them.
             self.snapshots = tombstones::enforce(store, keys, [ours.0, theirs.0], &merged).await?;
         }
         self.vector.join(&commit.vector);
@@ -384,7 +397,7 @@ impl MergedState {
     }
 }
 
-/// Returns a tree without its lost nodes.
+/// Returns a tree without its lost tree nodes and the entries below them.
 async fn without_lost_nodes<S: NodeStore + Send>(
     store: &mut S,
     keys: &VaultKeys,
@@ -404,7 +417,8 @@ async fn without_lost_nodes<S: NodeStore + Send>(
 /// One side of a merge: its tree, and the host and time of its commit.
 type MergeInput<'a> = (&'a Root, &'a str, u64);
 
-/// Merges two trees. If their base turns out to have been pruned, merges them without one.
+/// Merges two trees. If their base turns out to have been pruned, merges them without one. Conflicts are reported only
+/// if `conflicts` is given.
 async fn three_way_merge<S: NodeStore + Send>(
     store: &mut S,
     keys: &VaultKeys,

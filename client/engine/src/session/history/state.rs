@@ -1,7 +1,8 @@
-//! Reads a vault's newest `State`, and reports how certain it is.
+//! Reads a vault's newest `State` (its files and snapshots), and reports how certain it is.
 //!
 //! Each device saves the version vector of the newest state that it has *seen*. If a quorum later returns less than
-//! that, the cluster has been *rolled back*. A quorum is *settled* if its replicas agree.
+//! that, the cluster has been *rolled back*. A quorum is *settled* if its replicas have caught up since nodes last
+//! joined or left. Only a settled quorum is certain to have every acknowledged head.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -59,14 +60,14 @@ pub struct State {
     pub bytes: u64,
     /// If set, the cluster hides or has lost a newer state. Warn the user.
     pub rollback: Option<Rollback>,
-    /// A quorum of an earlier replica list is gone: acknowledged commits may be lost for good.
+    /// Too many former head replicas were lost at once, so acknowledged commits may be lost for good.
     pub behind: bool,
     /// Heads merged into this state. More than 1 means concurrent writes, which the next commit joins.
     pub heads: usize,
     /// Paths that two devices changed, and where the other version was saved.
     pub conflicts: Vec<Conflict>,
-    /// The live set that all its parts follow, if there is one. A later state with the same live set may use its
-    /// chunks.
+    /// The hash of the live set that all its merged heads name, or `None` if they differ. A later state with the same
+    /// live set may use its chunks, since no prune came between.
     pub(crate) live_set: Option<Digest>,
     pub(in crate::session) vector: VersionVector,
     /// The head of an owner's device could not be merged.
@@ -77,7 +78,8 @@ pub struct State {
     pub(in crate::session) overlay: Arc<HashMap<Digest, Bytes>>,
     /// Where its readers get tree nodes.
     pub(in crate::session) source: MetadataSource,
-    /// Whether the state was loaded from this device's offline record instead of the replicas.
+    /// Whether the state was built from heads that this computer saved for offline use, instead of those on the
+    /// replicas.
     pub(in crate::session) is_recalled: bool,
     /// The heads that the cluster returned for it. A state from the past, or one that was rolled back, has none.
     pub(in crate::session) newest_heads: Arc<[SignedHead]>,
@@ -88,6 +90,7 @@ pub struct State {
 /// Identifies a commit by its entry in version vectors. A device never uses one twice.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CommitStamp {
+    /// The number that identifies the writer.
     pub(crate) number: u64,
     pub(crate) counter: u64,
 }
@@ -121,6 +124,7 @@ pub(in crate::session) struct Heads {
     pub(in crate::session) heads: Vec<SignedHead>,
     /// Why the heads may be out of date, or `None` if a settled quorum returned them.
     pub(in crate::session) stale: Option<StaleReason>,
+    /// See `State::behind`.
     pub(in crate::session) behind: bool,
     pub(in crate::session) rollback: Option<Rollback>,
     /// Whether merges may drop the parts that they cannot read.
@@ -146,7 +150,7 @@ pub(in crate::session) struct MergeStore {
 
 /// The heads and stripes from which a state was built.
 pub(in crate::session) struct StateOrigin {
-    /// The heads, including the guests' former ones.
+    /// The heads, including guests' replaced heads whose snapshots no owner has merged yet.
     pub(in crate::session) heads: Vec<SignedHead>,
     /// The stripes that hold their commits, and those that their merge has read.
     pub(in crate::session) stripes: BTreeSet<StripeId>,
@@ -155,8 +159,8 @@ pub(in crate::session) struct StateOrigin {
 /// A placeholder stripe number. In-memory objects are found by hash alone.
 const IN_MEMORY_STRIPE: u64 = u64::MAX;
 
-/// The encoding target of all in-memory objects. They refer to each other as "own stripe" rather than by a made-up id,
-/// which a traversal would request from nodes.
+/// Encodes the pointers in objects that exist only in memory. Pointers between them are written as "own stripe" rather
+/// than with a made-up stripe id, which a traversal would request from nodes.
 struct InMemory;
 
 impl EncodingTarget for InMemory {
@@ -184,7 +188,7 @@ impl NodeStore for MergeStore {
     }
 }
 
-/// Adds an object to a reader's overlay.
+/// Adds an object to an `overlay`, which holds a reader's in-memory tree nodes by their hashes.
 pub(in crate::session) fn store_in_memory(
     overlay: &mut HashMap<Digest, Bytes>,
     keys: &VaultKeys,
@@ -291,6 +295,7 @@ impl<'a> VaultHistory<'a> {
         Ok(())
     }
 
+    /// Drops heads of other vaults and clusters, and sets `rollback` if the rest lack a commit of the `seen` state.
     fn check_against_seen(self, read: HeadsRead, seen: &SeenState) -> Heads {
         let HeadsRead { mut heads, stale, behind } = read;
         let cluster = self.session.cluster_id();
@@ -299,7 +304,7 @@ impl<'a> VaultHistory<'a> {
         Heads { rollback: heads.lacks(seen).then_some(Rollback { seen_ms: seen.committed_ms }), ..heads }
     }
 
-    /// Merges these heads in memory, with the guests' former heads.
+    /// Merges these heads in memory, together with guests' replaced heads whose snapshots no owner has merged yet.
     pub(in crate::session) fn state_of(self, heads: &'a Heads) -> BoxFuture<'a, Result<State, SessionError>> {
         Box::pin(async move { Ok(self.state_and_origin(heads, MetadataSource::Cluster).await?.0) })
     }
@@ -323,7 +328,8 @@ impl<'a> VaultHistory<'a> {
     ) -> Result<(State, StateOrigin), SessionError> {
         let mut scratch = MergeStore { source, ..self.merge_store() };
         let mut joined = MergedState { drops_unreadable: heads.drops_unreadable, ..MergedState::default() };
-        // Without a quorum the state is possibly stale anyway, and a second request would wait as long as the first.
+        // Without a quorum, do not ask for the guests' replaced heads. The state is possibly stale anyway, and a second
+        // request would wait as long as the first.
         let is_answered = !matches!(heads.stale, Some(StaleReason::TooFew { .. }));
         let former = if is_answered { self.cached_former_heads(&heads.heads).await } else { Vec::new() };
         let all = [&former[..], &heads.heads].concat();
@@ -374,6 +380,7 @@ impl<'a> VaultHistory<'a> {
     ) -> Result<(), SessionError> {
         let is_newer =
             |seen: &SeenState| matches!(vector.compare(&seen.vector), Causality::After | Causality::Concurrent);
+        // Check without the lock first, since the state is usually not new.
         if !is_newer(&self.session.inner.folder.seen()?) {
             return Ok(());
         }
@@ -394,6 +401,7 @@ impl<'a> VaultHistory<'a> {
     }
 }
 
+/// Replaces the record of the newest seen state with an older one.
 fn reset_seen(folder: &VaultFolder, vector: &VersionVector, committed_ms: u64) -> Result<(), SessionError> {
     // The data of the newer state may be lost with it, so no later upload may deduplicate against it.
     folder.reset_chunk_index()?;

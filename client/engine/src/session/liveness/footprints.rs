@@ -38,8 +38,9 @@ impl Liveness<'_> {
     }
 }
 
-/// Returns the stripes that the next commit references, and that may also hold bytes or names which it has dropped from
-/// the base. Any stripe with tree nodes counts, since it may have an obsolete node with such a name.
+/// Returns the stripes that must be repacked after an erase: those that the writer's next commit references, and that
+/// may also hold contents or file names which the writer has removed. Any stripe with tree nodes counts, since it may
+/// have an obsolete node with such a name.
 pub(crate) async fn stripes_with_dropped_data(writer: &mut Writer) -> Result<Vec<StripeId>, SessionError> {
     let base = writer.session.reader(&writer.base).with_catalog();
     let before = complete_footprint(&base, all_trees(&writer.base.root, &writer.base.snapshots)).await?;

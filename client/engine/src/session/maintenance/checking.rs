@@ -1,5 +1,6 @@
-//! The integrity check of a vault. It walks every tree and has the nodes prove that they hold the shards of every
-//! stripe. On request, it also reads and verifies a portion of the file contents.
+//! The integrity check of a vault. It walks every tree and has the nodes *prove* that they hold the shards of every
+//! stripe, by answering an audit challenge. On request, it also reads and verifies the file contents in a *portion* (a
+//! sample) of the stripes.
 //!
 //! A check fetches the trees from the cluster even if the catalog has them. It records everything that it has verified
 //! in a journal, so nothing is read twice, even after an interruption. If a concurrent prune deletes stripes of the
@@ -30,9 +31,9 @@ use crate::session::{Progress, Reader, Session, SessionError, State, UnreadableP
 /// The chunk reads that are in flight.
 #[derive(Default)]
 struct PendingReads {
-    /// The fingerprints of the chunks in flight, and of the chunks that could not be read.
+    /// The fingerprints (hashes of the references) of the chunks in flight, and of the chunks that could not be read.
     fingerprints: HashSet<u128>,
-    /// How much of the read window they occupy.
+    /// Their size, which `READ_WINDOW` limits.
     bytes: u64,
 }
 
@@ -53,7 +54,7 @@ pub struct CheckReport {
     pub bytes_read: u64,
     /// Nodes that did not answer and may hold the missing shards.
     pub unavailable_nodes: usize,
-    /// Unreadable parts, in the order found.
+    /// The tree nodes, chunk lists and chunks that cannot be read, in the order found.
     pub broken: Vec<UnreadablePart>,
     /// The entries that snapshots and the live files have lost below unreadable parts.
     pub losses: VaultLosses,
@@ -79,8 +80,8 @@ impl DegradedStripe {
 }
 
 impl Maintenance<'_> {
-    /// Checks a state and all its snapshots, continuing past any damage. `bytes_read` selects the stripes whose file
-    /// contents are read as well.
+    /// Checks a state and all its snapshots, continuing past any damage. `read` selects the stripes whose file contents
+    /// are read as well.
     ///
     /// An interrupted check resumes where it stopped. If a prune has deleted stripes of `state` in the meantime, the
     /// result describes the newest state.
@@ -91,6 +92,7 @@ impl Maintenance<'_> {
         progress: &Progress,
     ) -> Result<CheckReport, SessionError> {
         let StripeSample { seed, from, to } = read.unwrap_or(StripeSample::random(0.0, 0));
+        // Each kind of portion has its own journal. The seed is 0 unless the portion is random.
         let journal =
             Arc::new(self.session.journal(&[b"check", &from.to_le_bytes(), &to.to_le_bytes(), &[(seed == 0).into()]]));
         // An interrupted check of a random portion resumes with the same portion.
@@ -116,8 +118,8 @@ impl Maintenance<'_> {
             .await
     }
 
-    /// Adds the files that need an unreadable stripe to the report. Stripes in the `bytes_read` portion are skipped,
-    /// because reading them has already reported their files.
+    /// Adds the files that need an unreadable stripe to the report. Stripes in the `read` portion are skipped, because
+    /// reading them has already reported their files.
     async fn add_unreadable_files(self, state: &State, read: Option<StripeSample>, checked: &mut CheckReport) {
         let unreadable: BTreeMap<_, _> = checked
             .degraded
@@ -143,6 +145,7 @@ impl Maintenance<'_> {
             }
             seen_chunks.add(&at, false);
 
+            // `near` is the file's path. Report each file only once.
             let is_reported = checked.broken.last().is_some_and(|last| last.near == near);
             if is_reported {
                 continue;
@@ -166,7 +169,8 @@ impl Maintenance<'_> {
         if lacking.is_empty() {
             return;
         }
-        // If the state's live set is unknown, nodes accept only stripes that no live set has marked as unreferenced.
+        // The report names the number of the state's live set, or 0 if that is unknown. With 0, nodes accept only
+        // stripes that no live set has marked as unreferenced.
         let heads = self.session.history().read_heads().await.map(|heads| heads.heads).unwrap_or_default();
         let live_set =
             heads.iter().find(|head| Some(head.live_set_hash) == state.live_set).map_or(0, |head| head.live_set);
@@ -183,6 +187,7 @@ impl Maintenance<'_> {
 struct CheckRun<'a> {
     session: &'a Session,
     journal: Arc<JobJournal>,
+    /// The stripes whose file contents are read.
     read: Option<StripeSample>,
     /// The only stripes to check, if this run is a sample.
     sampled: Option<StripeSample>,
@@ -258,6 +263,7 @@ impl<'a> CheckRun<'a> {
     ) -> BTreeSet<StripeId> {
         let mut stripes = BTreeSet::new();
         let mut reads = FuturesUnordered::new();
+        // Continue the totals of an interrupted run: the bytes read, as plaintext and as stored.
         let journaled = |key: &[u8]| self.journal.number(self.journal.name(&[key])).unwrap_or(0);
         checked.bytes_read = journaled(b"read");
         Progress::add(&self.progress.bytes_read, journaled(b"stored"));

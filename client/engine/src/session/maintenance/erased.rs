@@ -1,5 +1,6 @@
-//! Removes erased files from this computer's caches after `--erase`: the previews, the disk cache and the catalog.
-//! Everything else stays cached, so that it remains usable offline.
+//! Removes erased files from this computer's caches after `--erase`, which deletes a path from all backups. The caches
+//! are the web UI's thumbnails (*previews*), the disk cache of file contents, and the catalog. Everything else stays
+//! cached, so that it remains usable offline.
 
 use std::io;
 
@@ -15,6 +16,8 @@ const EVICTION_BATCH: usize = 4096;
 impl Maintenance<'_> {
     /// Deletes the previews, and evicts every chunk from the disk cache that no file or snapshot of `state` uses.
     pub(crate) async fn evict_erased_contents(self, state: &State) -> io::Result<()> {
+        // If this device runs the scheduled backups, the owner's device has a separate folder. Otherwise both are the
+        // same.
         let owners = self.session.folder().shared_folder();
         for folder in [&owners, self.session.folder()] {
             match std::fs::remove_dir_all(folder.path().join("previews")) {
@@ -23,6 +26,7 @@ impl Maintenance<'_> {
             }
         }
         let cache = owners.path().join("cache");
+        // An eviction overwrites everything in the cache except for the chunks that are passed to `keep`.
         let Some(mut eviction) = self.run_blocking_io(move || Eviction::begin(&cache)).await? else { return Ok(()) };
         let reader = self.session.reader(state).with_catalog();
         let mut traversal = Traversal::of(reader.keys(), state.root.clone(), state.snapshots.clone());
@@ -56,7 +60,8 @@ impl Maintenance<'_> {
         self.session.blocking(job).await.map_err(io::Error::other)?
     }
 
-    /// Makes `state` the offline state, and removes the tree nodes that the catalog kept only for the previous one.
+    /// Makes `state` the one that mounts show while offline, and removes the tree nodes that the catalog kept only for
+    /// the previous one. They contain the erased file names.
     pub(crate) async fn evict_erased_names(self, state: &State) -> Result<(), SessionError> {
         self.session.offline().fetch_names(state).await?;
         let Some(list) = state.live_set else { return Ok(()) };

@@ -21,6 +21,8 @@ impl Maintenance<'_> {
             .await;
     }
 
+    /// Builds a report of this vault's last backup at `made_ms`, or 0 if unknown. It includes whether the other members
+    /// may be notified when the backups stop.
     fn last_backups_request(self, made_ms: Option<u64>) -> request::Kind {
         let vault = Bytes::copy_from_slice(self.session.vault_id().as_bytes());
         let tells_club = UserChoices::of(self.session.folder()).notifies_members;

@@ -1,9 +1,13 @@
-//! Works out which snapshots and files are affected by unreadable tree parts, and drops those parts on request.
+//! Works out which snapshots and files are affected by unreadable *parts* (tree nodes and chunk lists), and drops those
+//! parts on request.
 //!
 //! A lost tree node hides everything below it, even if the data survives. Readers continue with the rest. A prune must
 //! not: its live set would omit the hidden stripes, and nodes would delete them. So it first drops the lost parts, and
 //! only with the owner's consent. Even an answer from every node does not prove a loss: a disk may be unplugged, or a
 //! newer program may have written a format that this one cannot read.
+//!
+//! A part is *unreachable* if too few of its shards can be fetched, and *damaged* if its bytes are invalid. Both count
+//! as a *loss*. A node is *unavailable* if it does not answer or was declared lost.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -101,7 +105,7 @@ pub enum UnavailableNodes {
 }
 
 impl UnavailableNodes {
-    /// Classifies the `unavailable_nodes` nodes that a check has counted.
+    /// Classifies the `away` nodes that a check has counted as unavailable.
     #[must_use]
     pub fn of(session: &Session, away: usize) -> Self {
         if away == 0 {
@@ -190,7 +194,7 @@ impl Maintenance<'_> {
         self.with_lost_nodes(BTreeSet::new()).len()
     }
 
-    /// Adds the nodes that were declared lost, since they may come back.
+    /// Adds the nodes that were declared lost to the `silent` ones, which did not answer. They too may come back.
     pub(in crate::session) fn with_lost_nodes(self, mut silent: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let table = self.session.inner.cluster.members().view().table;
         let records = table.records().map(|record| record.node());
@@ -199,8 +203,8 @@ impl Maintenance<'_> {
     }
 }
 
-/// Returns a private copy of a snapshot without its unreadable parts, as a base for the next one, and the number of
-/// entries dropped.
+/// Returns an uncommitted copy of a snapshot without its unreadable parts, as a base for the next one, and the number
+/// of entries dropped.
 pub(crate) async fn without_unreadable_parts(
     writer: &mut Writer,
     snapshot: &Snapshot,
@@ -233,6 +237,7 @@ pub(crate) async fn drop_lost_parts(writer: &mut Writer, losses: &VaultLosses) -
             (TreeLabel::Files, _) => {
                 writer.working.files = without_lost(&mut writer.upload, &keys, &writer.working.files, missing).await?;
             }
+            // The loss is in the tree of snapshots itself.
             (_, None) => {
                 writer.working.snapshots =
                     without_lost(&mut writer.upload, &keys, &writer.working.snapshots, missing).await?;

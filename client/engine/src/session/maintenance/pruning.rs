@@ -1,12 +1,15 @@
 //! Pruning frees the space that no file or snapshot needs. Forgotten snapshots can be restored until it is freed.
 //!
-//! A prune first repacks stripes that are mostly dead, meaning that little of their data is still referenced. It then
-//! writes a live set, which lists the stripes to keep, and a head that names the live set. The nodes delete all other
-//! stripes (see `potluck_proto::live_set`).
+//! A prune first *repacks* stripes that are mostly dead, meaning that little of their data is still referenced: it
+//! moves that data into new stripes. It then writes a live set, which lists the stripes to keep, and a head that names
+//! the live set. The nodes delete all other stripes (see `potluck_proto::live_set`), except for those that are newer
+//! than the live set.
 //!
 //! Concurrent writers are not blocked. A writer that finds a newer live set places a *hold* on the stripes that it
 //! needs and that the live set omits, so that the nodes keep them. It does so before it commits
 //! (`Writer::protect_from_prune`).
+//!
+//! A prune also keeps the stripes of *gifts*, which are files that the user has shared with another member.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::atomic::Ordering;
@@ -98,12 +101,14 @@ pub struct PruneReport {
 /// How far back to search for forgotten snapshots.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SearchDepth {
+    /// Only commits from within the trash period.
     Recent,
+    /// Older commits too. See `MAX_SEARCHED_COMMITS`.
     Thorough,
 }
 impl Maintenance<'_> {
-    /// Counts the parts of a state that nodes will delete when the running grace period ends, although the state still
-    /// needs them.
+    /// Counts the stripes of a state that nodes will delete when the running grace period ends, although the state
+    /// still needs them. Invalid tree nodes count too.
     ///
     /// Only a tampered client prunes that way. If the vault was pruned after `state`, the newest state is examined
     /// instead.
@@ -138,6 +143,7 @@ impl Maintenance<'_> {
         let mut plan = PrunePlan { losses: self.losses(state, &needed.broken).await?, ..PrunePlan::default() };
         let mut sparse = Vec::new();
         plan.lacks_data = needed.lacks_data;
+        // Stripes that still hold erased files are repacked, however little of them is dead.
         let erased: HashSet<StripeId> =
             Erasures::of(self.session.folder()).stripes.iter().flat_map(|id| id.parse()).collect();
         // Repacking a stripe that a gift needs would free nothing.
@@ -188,7 +194,8 @@ impl Maintenance<'_> {
     /// Walks the commit history breadth first, and collects the snapshots that `state` no longer lists.
     async fn search_forgotten(self, state: &State, depth: SearchDepth) -> Result<Vec<ListedSnapshot>, SessionError> {
         let is_thorough = depth == SearchDepth::Thorough;
-        // Each commit costs a round trip, and a gateway makes many.
+        // The quick search reads through the catalog. Each commit would otherwise cost a round trip, and a gateway
+        // makes many.
         let reader = if is_thorough { self.session.reader(state) } else { self.session.catalog_reader() };
         let keys = &self.session.inner.keys;
         let same = ListedSnapshot::identity;
@@ -241,7 +248,8 @@ impl Maintenance<'_> {
 }
 
 impl Liveness<'_> {
-    /// Announces a live set to all reachable nodes and returns their progress.
+    /// Announces the live set with this number to all reachable nodes. Each replies with the live set that it applies,
+    /// and its progress.
     pub async fn follow_live_set(self, live_set: u64) -> Vec<wire::FollowLiveSetReply> {
         self.session.inner.cluster.auditor().follow_live_set(self.session.vault_id(), live_set).await
     }
@@ -269,6 +277,7 @@ impl Liveness<'_> {
         let mut headers = self.headers(stripes.collect());
         while let Some((stripe, header)) = headers.next().await {
             match header {
+                // A stripe that was written under this live set or a later one survives it without a hold.
                 Ok(header) if header.born >= live_set => {}
                 Ok(header) => _ = required_shards.insert(stripe, header.scheme.degraded_minimum()),
                 Err(ReadError::NotFound { .. }) => _ = lost.stripes.insert(stripe),
@@ -298,6 +307,7 @@ impl Liveness<'_> {
     }
 }
 
+/// Implements `Maintenance::endangered_parts`.
 async fn count_endangered_parts(session: &Session, state: &State) -> Result<u64, SessionError> {
     if session.access().lock_status().grace_period.is_zero() {
         return Ok(0);
@@ -315,8 +325,9 @@ async fn count_endangered_parts(session: &Session, state: &State) -> Result<u64,
     }
 }
 
-/// Counts the parts of a state that are unreferenced according to the live sets that the nodes currently follow.
+/// Counts the stripes of a state that the nodes' current live sets omit, plus its invalid tree nodes.
 async fn count_unreferenced_parts(session: &Session, state: &State) -> u64 {
+    // Live set 0 announces nothing, and only queries the nodes.
     let waiting = session.liveness().follow_live_set(0).await.into_iter().filter(|reply| reply.delay_elapsed.is_some());
     let lists = BTreeSet::from_iter(waiting.map(|reply| Digest::from_slice(&reply.list).unwrap_or_default()));
     if lists.is_empty() {
@@ -324,8 +335,8 @@ async fn count_unreferenced_parts(session: &Session, state: &State) -> u64 {
     }
     let survey = session.reader(state).with_catalog().survey(all_trees(&state.root, &state.snapshots)).await;
     let invalid_parts = survey.broken.iter().filter(|part| matches!(part.error, SessionError::Vault(_))).count() as u64;
-    // Only a stripe that one of those live sets omits can be awaiting deletion. The catalog does not follow the live
-    // set of a suspect device.
+    // Only a stripe that one of those live sets omits can be awaiting deletion. A thief may have written them, so they
+    // are not saved in the catalog.
     let mut suspects = BTreeSet::new();
     for list in lists {
         let live_set = match session.inner.fetcher.catalog().live_set(&list) {
@@ -363,6 +374,7 @@ impl Writer {
             self.upload.set_live_set(number);
             let live_set = self.session.liveness().live_set_of(self.working.live_set).await?;
             let unlisted = self.session.liveness().unlisted_stripes(&live_set, needed.stripes());
+            // A writer that accepts losses may ignore failed holds, provided that all nodes answer.
             if self.allows_lost_data && self.session.cluster().auditor().find_missing(&unlisted).await.silent.is_empty()
             {
                 self.session.liveness().hold_remaining(unlisted.into_iter(), number).await?;
@@ -377,6 +389,7 @@ impl Writer {
                 self.session.liveness().hold_remaining(pinned.into_iter(), number).await?;
             }
         }
+        // If the job still holds references to older chunks, its next commit needs protection again.
         self.working.has_mixed_live_sets = self.references_old_chunks;
         Ok(())
     }
@@ -412,6 +425,7 @@ pub(crate) async fn prune_and_list_gifts(
     refuse_newer(&writer.working.unmerged_guests, "a backup of another device")?;
     if writer.working.unmerged_guests.iter().any(|unheard| unheard.cause == UnmergedCause::Blocked) {
         // The lost part of the snapshot list that blocked their merge may have been dropped since, so try again.
+        // Forgetting when the heads were read makes the checkpoint read and merge them again.
         writer.heads_read_at = None;
         writer.allows_lost_data = true;
         writer.checkpoint(progress).await?;
@@ -445,11 +459,13 @@ pub(crate) async fn prune_and_list_gifts(
     writer.working.live_set = (number, Digest(list.0));
     writer.dirty = true;
     writer.has_moved_data = true;
+    // This lock pauses the commits of gateways on this computer, which could otherwise win every race against ours.
     let claim = writer.session.inner.folder.claim_live_set();
     writer.checkpoint(progress).await?;
     drop(claim);
     let live_set = writer.working.live_set.0;
     let session = writer.session.clone();
+    // The commit may have merged a concurrent prune, whose live set then replaces ours.
     let is_followed = writer.working.live_set.1 == Digest(list.0);
     let committed = writer.commit().await?;
     if is_followed {
@@ -464,6 +480,7 @@ pub async fn restore_forgotten(
     writer: &mut Writer,
     forgotten: &ListedSnapshot,
 ) -> Result<ListedSnapshot, SessionError> {
+    // Make the commit place holds, because the last live set may omit the snapshot's stripes.
     writer.working.has_mixed_live_sets = true;
     writer.insert_snapshot(forgotten.by, None, forgotten.snapshot.clone().clipped()).await
 }
@@ -515,8 +532,8 @@ pub async fn check_restorable(writer: &Writer, forgotten: &ListedSnapshot) -> Re
     Err(too_late(bytes, example, lost.silent.len()))
 }
 
-/// Places a hold on whatever is left of the next commit's stripes. A state that replaces a lost state cannot determine
-/// which of them the last live set has moved to the trash.
+/// Places a hold on whatever is left of the next commit's stripes. This is for a commit that replaces a lost state,
+/// when it is unknown which of them the last live set has moved to the trash.
 pub(crate) async fn hold_all(writer: &mut Writer) -> Result<(), SessionError> {
     let needed = needed_footprint(writer, &Progress::default()).await?;
     writer.session.liveness().hold_remaining(needed.stripes(), writer.working.live_set.0).await.map(drop)
@@ -535,7 +552,7 @@ async fn needed_footprint(writer: &mut Writer, progress: &Progress) -> Result<Fo
 /// trees, and verifies each tree node and chunk list against the hash in its parent.
 pub(crate) async fn live_stripes(writer: &mut Writer, progress: &Progress) -> Result<BTreeSet<StripeId>, SessionError> {
     let (reader, trees) = writer.stored_trees(progress).await?;
-    // The survey fetches in batches what the catalog lacks.
+    // Survey the trees first, only because that fetches in batches what the catalog lacks.
     drop(reader.survey(trees.clone()).await);
     let mut traversal = Traversal::over(reader.keys(), trees);
     let mut alive = BTreeSet::new();
@@ -566,5 +583,6 @@ async fn fail_unless_tolerated(writer: &Writer, broken: Vec<UnreadablePart>) -> 
     }
     let Some(why) = why else { return Ok(()) };
     let (away, passing) = writer.session.maintenance().probe_lost_objects(&lost).await;
+    // The loss is not certain if an object is available again, or a node that was not declared lost does not answer.
     if passing || away > writer.session.maintenance().lost_node_count() { Err(why) } else { Ok(()) }
 }

@@ -1,7 +1,8 @@
 //! Recodes old data with the vault's current scheme.
 //!
 //! A stripe keeps the scheme that it was written with, so data stored while the cluster was small tolerates few
-//! failures, however much the cluster has grown since. Such stripes are called *weak*. Recoding repacks them.
+//! failures, however much the cluster has grown since. Such stripes are called *weak*. *Recoding* moves their live data
+//! into new stripes. A *wide* scheme has a large k, and becomes weak when the cluster shrinks.
 
 use std::collections::HashSet;
 use std::sync::atomic::Ordering;
@@ -24,7 +25,7 @@ pub struct WeakStripes {
     stripes: HashSet<StripeId>,
     /// Live bytes in the weak stripes, compressed and deduplicated.
     pub bytes: u64,
-    /// The number of unreadable tree parts. The data below them may be weak too.
+    /// The number of unreadable tree nodes and chunk lists. The data below them may be weak too.
     pub unreadable_parts: u64,
     /// The weakest scheme that remains after recoding these stripes: that of a skipped stripe, or that of new data.
     pub(crate) weakest_remaining: Option<Scheme>,
@@ -63,6 +64,7 @@ async fn find_weak_stripes(session: &Session, state: &State, budget: Option<u64>
             weakest = goal;
         }
         widest = widest.into_iter().chain(scheme).max_by_key(|scheme| scheme.k());
+        // A stripe with more shards than there are nodes is recoded too, even if it still tolerates enough failures.
         let is_too_wide =
             scheme.is_some_and(|it| it.k() > 1 && it.n() > nodes) && tolerated_failures(scheme) == Some(goal.m());
         if is_too_wide || tolerated_failures(scheme) < Some(goal.m()) {
@@ -73,6 +75,7 @@ async fn find_weak_stripes(session: &Session, state: &State, budget: Option<u64>
 
     let mut weak = WeakStripes { unreadable_parts: needed.broken.len() as u64, widest, ..WeakStripes::default() };
     drop(needed);
+    // Select the weakest first. Without a budget, select all. With one, select those that are worth it and fit.
     found.sort_unstable_by_key(|(scheme, stripe, _)| (tolerated_failures(*scheme), *stripe));
     for (scheme, stripe, live) in found {
         let bytes = weak.bytes + live;
@@ -126,7 +129,8 @@ impl SchemeChoice<'_> {
         self.session.change_profile(|profile| home::VaultSettings { coded: Some(scheme), ..profile })
     }
 
-    /// Records the weakest scheme that remains after a recode, also in the settings of this computer's nightly device.
+    /// Records the weakest scheme that remains after a recode, also in the settings of the device that runs this
+    /// computer's scheduled backups.
     pub(crate) fn set_recoded(self, left: &WeakStripes) -> Result<(), SessionError> {
         let scheme = left.weakest_remaining.unwrap_or(self.session.scheme());
         self.session.folder().set_widest_coded(left.widest.unwrap_or(scheme))?;
@@ -208,8 +212,8 @@ pub(crate) async fn recode_until(
     let moved =
         repack::repack_stripes(writer, RepackJob { stripes: &weak.stripes, lost: &HashSet::new(), until_ms }, progress)
             .await?;
-    // The chunk index also points into the weak stripes of forgotten snapshots. No backup may deduplicate against
-    // those.
+    // Reset the deduplication index. It also points into the weak stripes of forgotten snapshots, and no backup may
+    // reuse those.
     if let Err(error) = writer.session.folder().reset_chunk_index() {
         tracing::warn!(%error, "the index of chunks cannot be removed");
     }

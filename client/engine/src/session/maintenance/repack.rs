@@ -1,9 +1,12 @@
 //! Moves the live contents of selected stripes into new stripes with the current scheme. Prune, recode and repair use
 //! it.
 //!
-//! One traversal *copies* the chunks. Every few minutes the trees are *linked* to the copies and committed, which reads
-//! only the subtrees that contain such a chunk. After an interruption, the copies that were not committed are found
-//! through the chunk index. Files, snapshots, their times and all ids stay the same.
+//! One traversal *copies* the chunks: it fetches them, *seals* (compresses and encrypts) them again, and *packs* them
+//! into a new stripe. Every few minutes a *checkpoint* *links* the trees to the copies, by rewriting their pointers,
+//! and commits. That reads only the subtrees that contain such a chunk. After an interruption, the copies that were not
+//! committed are found through the deduplication index. Files, snapshots, their times and all ids stay the same.
+//!
+//! A *fingerprint* is a hash of a reference to a chunk or a subtree, including its location.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -71,6 +74,7 @@ struct ChunkCopier {
     locations: HashMap<u128, PendingPointer>,
     /// The stripes that chunks were copied out of since the last checkpoint.
     touched: HashSet<StripeId>,
+    /// The totals so far.
     moved: RepackReport,
 }
 
@@ -140,7 +144,7 @@ struct TreeLinker<'a> {
     /// The fingerprints of the subtrees that are unaffected and can be skipped.
     others: HashSet<u128>,
     unreadable: UnreadableParts,
-    /// When the next checkpoint is due, provided that an object has been stored.
+    /// When linking pauses for a checkpoint, provided that an object has been stored.
     until: Instant,
     has_stored: bool,
 }
@@ -161,6 +165,7 @@ impl NodeStore for TreeLinker<'_> {
 }
 
 impl Relocate for TreeLinker<'_> {
+    // Whether the pointer leads into a stripe that is being emptied.
     fn leaves(&self, pointer: &PendingPointer) -> bool {
         matches!(&pointer.stripe, StripeRef::Sealed(stripe) if self.job.stripes.contains(stripe))
     }
@@ -169,14 +174,17 @@ impl Relocate for TreeLinker<'_> {
         self.leaves(pointer) || matches!(&pointer.stripe, StripeRef::Sealed(stripe) if self.job.lost.contains(stripe))
     }
 
+    // Whether the subtree can be skipped.
     fn stays(&self, subtree: &Subtree) -> bool {
         self.others.contains(&node_fingerprint(subtree))
     }
 
+    // Whether to pause for a checkpoint.
     fn is_enough(&self) -> bool {
         self.has_stored && Instant::now() >= self.until
     }
 
+    // Counts an unreadable object, which stays where it is.
     fn leave(&mut self, why: VaultError) -> Result<(), VaultError> {
         let why = SessionError::from(why);
         if !is_loss(&why) {
@@ -211,6 +219,7 @@ pub(super) fn repack_stripes<'a>(
         }
         let scheme = writer.upload.scheme();
         let mut copier = ChunkCopier::default();
+        // Opening the index returns the stripes of interrupted uploads, with the shards that the nodes have proved.
         for (stripe, proved) in dedup::open_index(writer).await? {
             let is_healthy = proved.scheme == Some(scheme) && proved.shards.len() >= scheme.degraded_minimum();
             if is_healthy && !job.stripes.contains(&stripe) {
@@ -219,6 +228,7 @@ pub(super) fn repack_stripes<'a>(
         }
 
         let is_complete = copy_all(writer, &job, &mut copier, progress).await?;
+        // Link the remaining copies. After a complete run, also move all tree nodes and chunk lists out of the stripes.
         let wanted = |stripe: &StripeId| {
             if is_complete {
                 job.stripes.contains(stripe) || job.lost.contains(stripe)
@@ -270,7 +280,8 @@ async fn copy_all(
     Ok(is_complete)
 }
 
-/// Rewrites the subtrees that refer to a `wanted` stripe, so that they point to the new locations.
+/// Rewrites the subtrees that refer to a `wanted` stripe, so that they point to the new locations. A long run makes
+/// checkpoints, and starts each further round from the rewritten trees.
 pub(super) async fn link(
     writer: &mut Writer,
     job: &RepackJob<'_>,

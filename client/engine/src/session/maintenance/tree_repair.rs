@@ -4,6 +4,9 @@
 //! those trees to the duplicates, and stores lost tree nodes and chunk lists again from the catalog. Like a repack, it
 //! changes only locations, so all ids, authors and times stay the same. It never drops data: a chunk without a
 //! duplicate keeps its pointer, because the disk that held it may come back.
+//!
+//! A *duplicate* is a chunk with the same id in an intact stripe. A *survey* computes the *footprint* of trees: the
+//! byte ranges that they reference in each stripe.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::atomic::Ordering;
@@ -67,7 +70,7 @@ struct DuplicateSearch {
     wanted: HashSet<u64>,
     /// The candidates to read next.
     unverified: Vec<ChunkRef>,
-    /// How much of the read window those candidates need.
+    /// The size of those candidates. They are read once it reaches `READ_WINDOW`.
     unverified_bytes: u64,
     /// The locations of the duplicates that were verified since the last checkpoint.
     locations: HashMap<ChunkId, PendingPointer>,
@@ -117,7 +120,8 @@ impl DuplicateSearch {
     }
 }
 
-/// The data in a copy (a vault kept in a folder): the trees of its states, and its stripes.
+/// The data in a copy (a replica of the vault in a local folder): the trees of the states that it has saved, and its
+/// stripes.
 #[derive(Default)]
 pub(crate) struct CopiedData {
     pub(crate) trees: LabeledRoots,
@@ -145,6 +149,7 @@ pub(crate) fn repair_from_copy<'a>(
         writer.session.may_remove()?;
         writer.upload.write_to_catalog();
         let (mut reader, trees) = writer.stored_trees(progress).await?;
+        // Read tree nodes from the catalog even if the cluster has lost them.
         reader.source = MetadataSource::Salvage;
         let TreeSurvey { footprint: before, broken, .. } = reader.survey(trees.clone()).await;
         let mut stripes = Vec::from_iter(before.stripes());
@@ -213,8 +218,8 @@ async fn link_to_duplicates(
     }
 }
 
-/// Uploads the `wanted` chunks from a copy. They are packed into new stripes, because the nodes would not keep the
-/// copy's stripes as they are.
+/// Uploads the chunks with the `wanted` id prefixes from a copy. They are packed into new stripes, because the nodes
+/// would not keep the copy's stripes as they are.
 async fn upload_from_copy(
     writer: &mut Writer,
     mut wanted: HashSet<u64>,

@@ -1,11 +1,14 @@
 //! Undo: restores the snapshots and files that a vault had at an earlier time, and keeps everything that is newer.
 //!
 //! A file that has changed stays as it is, unless the undo *reverts*. The file then gets its old contents back, and the
-//! newer version is kept next to it under another name. A file group is treated as one file.
+//! newer version is kept next to it under another name. A *file group* (a SQLite database with its journals, or a Git
+//! repository) is treated as one file.
 //!
 //! Normally the old entries are added to the newest state. After a theft the undo is *rebased*: the new entries are
-//! added to the old state instead. The reason is that ids do not cover where data is stored, so a thief's tree may look
-//! unchanged while its pointers lead nowhere.
+//! added to the old state instead. The reason is that a tree's id does not cover where its data is stored, so a thief's
+//! tree may look unchanged while its pointers lead nowhere.
+//!
+//! Throughout, `then` is the state at the chosen time, and `now` is the newest state.
 
 mod availability;
 mod groups;
@@ -109,6 +112,7 @@ async fn run_undo(session: &Session, past: &CommitLog, options: &UndoOptions) ->
     let since_ms = options.since_ms.max(first_ms);
     let then = past.at(since_ms).await?;
     let mut report = UndoReport::default();
+    // Rebasing is possible only if the old state's data has not been pruned.
     let is_rebased = options.distrust
         && past.moments().iter().any(|moment| moment.time_ms == then.committed_ms && !moment.is_pruned);
     let (writer, now) = if is_rebased {
@@ -130,7 +134,8 @@ async fn run_undo(session: &Session, past: &CommitLog, options: &UndoOptions) ->
         report,
     };
 
-    // The state that was current at a given time was committed before that time, so it is added separately.
+    // Collect the states since `deleted_since_ms`. The one that was current then was committed earlier, so it is added
+    // separately.
     let deleted_since_ms = options.deleted_since_ms.unwrap_or(since_ms).clamp(first_ms, since_ms);
     let later = past.moments().iter().filter(|moment| moment.time_ms > deleted_since_ms);
     let mut states = Vec::from_iter(past.at(deleted_since_ms).await);
@@ -151,6 +156,8 @@ async fn rebased_writer(
     let heads = writer::read_quorum_heads(session, QUORUM_TIMEOUT).await?;
     let coded = session.inner.profile().coded;
     let now = session.history().state_of(&heads).await.ok();
+    // Treating all heads as lost gives an empty writer. If it has a head nevertheless, another device has just
+    // committed.
     let mut writer = writer::writer_abandoning(session, &LostState::of(heads.heads)).await?;
     if writer.base.heads > 0 {
         return Err(SessionError::Contended { attempts: 1 });
@@ -161,6 +168,7 @@ async fn rebased_writer(
     session.history().merge(&mut writer.upload, &mut old, &past.heads_at(time_ms)?).await?;
     writer.working.files = old.files;
     writer.working.snapshots = old.snapshots;
+    // Remove the old state's records of gifts (files shared with other members) that the newest state no longer has.
     let open = match &now {
         Some(now) => GiftRecord::list_open(session, now).await.unwrap_or_default(),
         None => Vec::new(),
@@ -178,7 +186,7 @@ impl UndoRun<'_> {
         Ok(listed)
     }
 
-    /// Takes over, as the owner's own, the snapshots that a nightly device made before it was stolen.
+    /// Takes over, as the owner's own, the snapshots that a device for scheduled backups made before it was stolen.
     async fn adopt_snapshots(&mut self, before_theft: Vec<ListedSnapshot>) -> Result<(), SessionError> {
         for listed in before_theft {
             if listed.by.is_some_and(|by| self.session.devices().is_nightly(by))
@@ -204,10 +212,12 @@ impl UndoRun<'_> {
         if self.is_rebased {
             self.adopt_snapshots(before).await?;
         }
+        // `kept` has the snapshots that the next commit lists so far.
         let mut kept = if self.is_rebased { old.clone() } else { present.clone() };
         let table = self.session.cluster().members().table();
         let mut unavailable = BTreeSet::new();
         let mut restored = Vec::<ListedSnapshot>::new();
+        // The tags that each restored snapshot has in later states.
         let mut later_tags = BTreeMap::<SnapshotIdentity, BTreeSet<String>>::new();
         for state in states.iter().chain([now]) {
             let moment =
@@ -224,7 +234,7 @@ impl UndoRun<'_> {
                 {
                     tags.extend(listed.snapshot.tags.iter().cloned());
                 }
-                // A backup replaces its own incomplete snapshots.
+                // Do not restore intermediate incomplete snapshots: the backup itself has replaced them.
                 let is_wanted = listed.snapshot.complete || old.contains(&identity) || present.contains(&identity);
                 if !is_wanted || kept.contains(&identity) || unavailable.contains(&identity) {
                     continue;
@@ -252,7 +262,8 @@ impl UndoRun<'_> {
             pruning::restore_forgotten(&mut self.writer, &listed).await?;
         }
 
-        // The nodes may have dropped a short-lived state from their history, but later commits still lead to it.
+        // Also search the commits' parents. The nodes may have dropped a short-lived state from their history, but
+        // later commits still lead to it.
         for listed in self.session.maintenance().forgotten(now).await.unwrap_or_default() {
             let is_wanted =
                 listed.snapshot.complete && states.first().is_some_and(|it| listed.snapshot.time_ms > it.committed_ms);
@@ -286,6 +297,8 @@ impl UndoRun<'_> {
             }
             let Difference { key, left, right } = difference;
             let is_file = !key.ends_with(b"/");
+            // A rebased writer starts with the old entries, so it adds the new ones. Any other writer adds the old
+            // ones, which `add` does in the second guard.
             match (left, right) {
                 (None, Some(new)) if self.is_rebased => _ = self.add(&newer, &key, new).await?,
                 (Some(old), None) if self.is_rebased || self.add(&older, &key, old.clone()).await? => {
@@ -391,6 +404,7 @@ impl UndoRun<'_> {
         Ok(false)
     }
 
+    /// Commits the restored entries, and makes sure that no earlier prune deletes their data.
     async fn commit(mut self) -> Result<UndoReport, SessionError> {
         self.writer.working.has_mixed_live_sets = true;
         if self.session.access().lock_status().grace_period.is_zero()
@@ -399,7 +413,8 @@ impl UndoRun<'_> {
         {
             self.writer.commit().await?;
         } else {
-            // The last live set may omit even stripes that were never deleted, or have no list at all. Replace it.
+            // The last live set may omit even stripes that were never deleted, or be unreadable. So have the nodes keep
+            // all needed stripes, and publish a new live set with an empty prune.
             pruning::hold_all(&mut self.writer).await?;
             pruning::prune(self.writer, &PrunePlan::default(), &Progress::default()).await?;
         }

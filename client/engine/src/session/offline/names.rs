@@ -1,5 +1,7 @@
-//! Completes the offline state: fetches the *names* (tree nodes and chunk lists) of all live files into the catalog,
-//! and then makes that state durable.
+//! Completes the *offline state*, which is the state that a mount shows while the cluster is unreachable. This fetches
+//! the *names* (tree nodes and chunk lists) of all live files into the catalog, and then makes that state durable.
+//!
+//! A tree is fetched in *parts*: subtrees of about a thousand files, each identified by a hash (its *fingerprint*).
 //!
 //! A mount does this for every state that it reads. Any other session does it after its own commits, in the background
 //! and when it closes. The cost is proportional to what has changed.
@@ -90,6 +92,7 @@ impl<'a> Offline<'a> {
         }
     }
 
+    /// Fetches the names of the last commit after a pause, and repeats that for as long as further commits arrive.
     async fn fetch_names_in_background(self) {
         loop {
             tokio::time::sleep(FETCH_INTERVAL).await;
@@ -120,6 +123,7 @@ impl<'a> Offline<'a> {
         }
     }
 
+    /// Fetches the names of the state with these heads, and makes it the durable offline state.
     fn fetch_names_of(self, heads: &'a [SignedHead]) -> BoxFuture<'a, Result<(), SessionError>> {
         Box::pin(async move {
             let mut fetched = self.session.inner.names.fetched.lock().await;
@@ -148,7 +152,8 @@ impl<'a> Offline<'a> {
         fetched.retain(|fingerprint| fingerprints.contains(fingerprint));
         parts.retain(|(_, part)| !fetched.contains(&node_fingerprint(part)));
 
-        // The catalog gets a part's footprint only after its objects, so a later session need not walk that part again.
+        // Surveying a part fetches it. The catalog caches the result only after the part's objects, so a later session
+        // need not walk that part again.
         let surveys = Vec::from_iter(parts.into_iter().map(|part| reader.survey_part(part)));
         let mut surveys = stream::iter(surveys).buffer_unordered(CONCURRENT_PARTS);
         let mut result = Ok(());
@@ -166,8 +171,8 @@ impl<'a> Offline<'a> {
         if is_loss(&why) && self.session.cluster().unresponsive_nodes().is_empty() { Ok(()) } else { Err(why) }
     }
 
-    /// Returns the stripes whose objects must stay in the catalog when it follows a live set: those of the offline
-    /// state and of the stagings' bases, as far as the catalog has them.
+    /// Returns the stripes whose metadata must stay in the catalog even after a prune has dropped them: those of the
+    /// offline state, and of the states on which mounts have uncommitted changes, as far as the catalog has them.
     pub(crate) fn stripes_needed_offline(self) -> BoxFuture<'a, BTreeSet<StripeId>> {
         Box::pin(async move {
             let mut stripes = BTreeSet::new();

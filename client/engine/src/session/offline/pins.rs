@@ -1,9 +1,11 @@
-//! Keeps the *base* of a mount's staged changes (the state on which they were made) readable after the offline state
-//! has advanced beyond it.
+//! Keeps the base of a mount's uncommitted changes readable. A *staging* is the local folder with those changes, and
+//! its *base* is the state of the vault on which they were made.
 //!
-//! Each staging folder has a file with the heads of its pinned bases, the oldest first. A process that cleans up the
-//! catalog after a prune reads that file, and need not open the staging itself. See LOCAL-STATE.md, "Staging", for the
-//! layout.
+//! After a prune, the catalog normally keeps old metadata only for the *offline state*, the newest state that a mount
+//! can show without the cluster. To *pin* a base is to keep its metadata too.
+//!
+//! Each staging has a file with the heads of its pinned bases, the oldest first. A process that cleans up the catalog
+//! reads that file, and need not open the staging itself. See LOCAL-STATE.md, "Staging", for the layout.
 
 use std::fs::{self, File};
 use std::io;
@@ -37,6 +39,7 @@ fn pinned_bases(staging: &Path) -> io::Result<Vec<Bytes>> {
     Ok(bases.collect())
 }
 
+/// Returns whether a running mount holds the staging's lock.
 fn is_in_use(staging: &Path) -> bool {
     File::open(staging.join("lock")).is_ok_and(|lock| lock.try_lock_shared().is_err())
 }
@@ -66,7 +69,8 @@ impl Offline<'_> {
         }
     }
 
-    /// Returns the base of a staging that has recorded none, as encoded heads.
+    /// Returns the base of a staging whose own records name none, as encoded heads: its oldest pin or, without a pin
+    /// file, the offline state.
     pub(crate) fn unrecorded_base(self, staging: &Path) -> Option<Bytes> {
         let heads = match pinned_bases(staging) {
             Ok(bases) => bases.into_iter().next(),

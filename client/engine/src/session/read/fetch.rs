@@ -3,6 +3,9 @@
 //!
 //! A bounded cache holds opened chunks under the keyed hash from their pointers: equal hashes mean equal plaintexts,
 //! wherever they are stored. Decryption and verification run on the executor. A session may add a cache on disk.
+//!
+//! A *lead* is the number of bytes that the caller consumes before it needs the result of a read. Reads with less lead
+//! go first.
 
 mod cataloged;
 mod coalescing;
@@ -69,9 +72,12 @@ pub(in crate::session) struct Fetcher {
     openers: Arc<OpenerPool>,
     /// Plaintexts by hash.
     kept: Mutex<Lru<Digest, Plaintext>>,
+    /// Lets concurrent readers of a chunk share one fetch.
     slots: ChunkSlots,
     disk: OnceLock<Arc<DiskCache>>,
+    /// Joins small reads into large ones. Set together with `disk`.
     coalescer: OnceLock<Arc<ReadCoalescer>>,
+    /// The id of the all-zero chunk, of which holes in sparse files consist.
     zeros: ZerosId,
     /// When a read of each stripe last failed despite a search for holders.
     failed: potluck_proto::sync::Mutex<Lru<StripeId, Instant>>,
@@ -84,11 +90,11 @@ pub(in crate::session) struct Fetcher {
     overflowed: potluck_proto::sync::Mutex<Lru<StripeId, ()>>,
 }
 
-/// A pool of idle openers. Each thread needs its own.
+/// A pool of idle openers, which hold the state for decryption and decompression. Each thread needs its own.
 struct OpenerPool {
     keys: VaultKeys,
     idle: Mutex<Vec<Opener>>,
-    /// The keys of a gift's chunks, by the hashes in their pointers.
+    /// The keys of the chunks of a gift (files that another member has shared), by the hashes in their pointers.
     given: OnceLock<HashMap<Digest, ChunkKey>>,
 }
 
@@ -230,7 +236,8 @@ impl Fetcher {
             }
             let (stored, plain) = self.read_object(&at).await?;
             if let Some(disk) = disk {
-                // A copy, so that the queue does not pin a whole block.
+                // Queue the object for the catalog. Copy its bytes, so that the queue does not keep a whole block in
+                // memory.
                 let catalog = self.catalog.clone();
                 let objects = [(at, Bytes::copy_from_slice(&stored))];
                 disk.keep_other(stored.len(), move || _ = catalog.store_objects(&objects));
@@ -254,10 +261,8 @@ impl Fetcher {
             && !self.cluster.auditor().find_missing_on_reachable(stripes).await.stripes.is_empty()
     }
 
-    /// Reads from the cluster, retrying after an outage.
-    ///
-    /// Here and below, `lead` is the number of bytes that the caller consumes before it needs these. It sets the
-    /// priority.
+    /// Reads a range of a stripe from the cluster, retrying after an outage. With a disk cache, nearby reads are
+    /// coalesced. `proof` says whether the bytes must be verified against the stripe's hashes at once.
     async fn read(
         &self,
         stripe: StripeId,
@@ -307,6 +312,7 @@ impl Fetcher {
             Ok(plain) => return Ok((stored, plain)),
             Err(error) => error,
         };
+        // The bytes may have been decoded from bad parity, so try again without parity.
         let stored =
             Box::pin(self.cluster.reader().read_without_parity(at.stripe, at.range())).await.ok_or(error)?.join();
         Ok((stored.clone(), self.open(at.hash, stored).await?))
@@ -360,7 +366,8 @@ impl Fetcher {
         }
     }
 
-    /// Reports that a program has started reading a file of `size` bytes, whose first chunk is `first`.
+    /// Reports that a program has started reading a file of `size` bytes, whose first chunk is `first`. Uncached small
+    /// files make the coalescer prefetch their neighbours.
     pub(super) async fn report_file_start(&self, size: u64, first: &ChunkRef) {
         if let Some(neighbours) = self.coalescer.get()
             && size <= coalescing::SMALL_READ_LEN

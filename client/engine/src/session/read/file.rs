@@ -1,7 +1,8 @@
 //! Reads a file's contents: by range (`FileReader`), or sequentially with read-ahead (`FileStream`).
 //!
-//! A stream fetches adjacent chunks of a stripe in one read. It delivers results in file order, including failures: it
-//! returns all bytes before an unreadable chunk, and can continue after it.
+//! A stream fetches a *group* (adjacent chunks of a stripe) in one read, and then *opens* (decrypts and verifies) it.
+//! The *window* is the memory that its read-ahead occupies. A stream delivers results in file order, including
+//! failures: it returns all bytes before an unreadable chunk, and can continue after it.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fs::File;
@@ -29,7 +30,7 @@ use crate::vault::entry::{ChunkRef, Content, Entry};
 use crate::vault::pointer::Pointer;
 use crate::vault::{VaultError, seal};
 
-/// Most bytes that are read and opened at once. The read schedule joins the reads of a stripe.
+/// Most bytes that are read and opened at once. The cluster client joins such reads of one stripe.
 pub(super) const GROUP_LIMIT: u64 = 4 << 20;
 
 /// This many reads are decrypted ahead of the caller. Later ones wait in their receive buffers: those stay in a pool
@@ -171,6 +172,8 @@ struct ChunkSlice {
 
 impl ChunkGroup {
     /// Reads the chunks together. If that fails, reads them individually, as the damage may affect only some.
+    ///
+    /// The caller needs them after `lead` other bytes. They are opened once `turn` has resolved.
     async fn read(&self, shared: &ReaderContext, lead: u64, turn: impl Future<Output = ()>) -> Vec<StreamItem> {
         let wanted = self.chunks.iter().map(|slice| (slice.chunk.id, slice.pointer)).collect();
         let opened =
@@ -224,6 +227,7 @@ impl Drop for FetchTask {
 /// A file's bytes in order.
 pub struct FileStream {
     reader: Reader,
+    /// Yields the chunk references of the current file.
     file_parts: FileParts,
     /// The bytes of the current file that `file_parts` has yet to return.
     unplanned: u64,
@@ -232,7 +236,9 @@ pub struct FileStream {
     /// A local version of the stream's only file, and the offset of the next part.
     older: Option<(Arc<File>, u64)>,
     zeros: ZerosId,
+    /// The part that did not fit into the last group.
     peeked: Option<Result<FilePart, Box<UnreadableRange>>>,
+    /// Whether all parts of all files have been queued.
     ended: bool,
     /// Maximum stored bytes in the next read. Starts at 0, so that the first chunk arrives alone and sooner.
     max_group_len: u64,
@@ -242,6 +248,7 @@ pub struct FileStream {
     /// Bytes of memory that `queue` and `ready` occupy.
     window: usize,
     window_limit: usize,
+    /// Items that have arrived, and that the caller has not taken yet.
     ready: VecDeque<StreamItem>,
 }
 
@@ -249,6 +256,7 @@ impl FileStream {
     fn new(reader: &Reader) -> Self {
         Self {
             reader: reader.clone(),
+            // A directory has no contents, so this yields no parts.
             file_parts: FileParts::whole(&Entry::dir()),
             unplanned: 0,
             files: VecDeque::new(),
@@ -298,6 +306,7 @@ impl FileStream {
     /// Returns the next bytes or the next unreadable range, after which the stream continues. Returns `None` at the
     /// end.
     pub(crate) async fn next_part(&mut self) -> Result<Option<StreamItem>, SessionError> {
+        // At the start, fetch only the first chunk and wait briefly for it, so that the first bytes arrive sooner.
         if self.max_group_len == 0 && self.window == 0 && self.may_read_ahead() {
             self.fetch_next().await;
             if let Ok(arrived) = tokio::time::timeout(FIRST_CHUNK_HEAD_START, self.await_oldest()).await {
@@ -320,7 +329,8 @@ impl FileStream {
         }
     }
 
-    /// Read-ahead pauses at a failure. The caller may stop there, and in an outage each further list would fail slowly.
+    /// Returns whether to start another fetch. Read-ahead pauses at a failure: the caller may stop there, and in an
+    /// outage each further chunk list would fail slowly.
     fn may_read_ahead(&self) -> bool {
         let has_failed =
             matches!(self.queue.back(), Some(QueuedRead::Unlocatable(_))) || matches!(self.ready.front(), Some(Err(_)));
@@ -405,6 +415,7 @@ impl FileStream {
                     Ok(file_part)
                 }
                 Err(why) => {
+                    // Report the rest of this file as unreadable, and continue with the next file.
                     self.file_parts = FileParts::whole(&Entry::dir());
                     Err(Box::new(UnreadableRange { len: std::mem::take(&mut self.unplanned), error: why }))
                 }
@@ -460,6 +471,8 @@ impl FileStream {
         group
     }
 
+    /// Starts fetching a group. Unless it is small, it is opened only once it is among the first `OPENED_AHEAD` items
+    /// of the queue.
     fn spawn_fetch(&self, group: ChunkGroup) -> FetchTask {
         let shared = self.reader.shared.clone();
         let lead = self.window as u64;

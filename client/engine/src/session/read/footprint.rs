@@ -43,6 +43,7 @@ fn range(at: &Pointer) -> (u32, u32) {
 }
 
 impl Footprint {
+    /// Adds the range that `at` points to. `is_object` says that it holds a tree node or a chunk list, not file data.
     pub(in crate::session) fn add(&mut self, at: &Pointer, is_object: bool) {
         let used = self.0.entry(at.stripe).or_default();
         used.add(range(at));
@@ -59,6 +60,7 @@ impl Footprint {
         }
     }
 
+    /// Returns whether the whole range that `at` points to is in the footprint.
     pub(in crate::session) fn covers(&self, at: &Pointer) -> bool {
         let (start, end) = range(at);
         let ranges = self.0.get(&at.stripe).map_or(&[][..], |used| &used.ranges);

@@ -1,4 +1,4 @@
-//! Sparse files: long runs of zeros are not read, hashed or fetched.
+//! Sparse files: *holes* (long runs of zeros) are not read, hashed or fetched.
 //!
 //! The vault format has no holes. Zeros are cut into identical chunks of maximum length, so a file has the same entry
 //! whether its zeros were read or skipped.

@@ -32,7 +32,8 @@ impl Default for ChunkListCache {
 }
 
 impl ChunkListCache {
-    /// Returns the chunk that holds the byte at `offset`, which must lie within the content.
+    /// Returns the chunk that holds the byte at `offset`, and the offset at which that chunk starts. `offset` must lie
+    /// within the content.
     pub(in crate::session) async fn chunk_at(
         &self,
         store: &impl NodeStore,
@@ -41,6 +42,7 @@ impl ChunkListCache {
         offset: u64,
     ) -> Result<OffsetRef, VaultError> {
         let ((mut start, mut item), depth) = match content {
+            // Inline content has no chunks, so this fails.
             Content::Inline(_) => return item_at(&[], offset),
             Content::Chunks(chunks) => return item_at(&with_offsets(chunks), offset),
             Content::List { list, depth } => ((0, list.clone()), *depth),
@@ -53,6 +55,7 @@ impl ChunkListCache {
                 Some(items) => items,
                 None => {
                     let items = with_offsets(&Box::pin(list_items(store, keys, &item, depth)).await?);
+                    // The cost is counted in references, with two more for the entry itself.
                     lists().insert(key, items.clone(), items.len() + 2);
                     items
                 }

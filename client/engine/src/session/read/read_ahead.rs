@@ -1,7 +1,7 @@
 //! Adaptive read-ahead for a file that is read at arbitrary offsets, as through the mount.
 //!
-//! Consecutive reads form a *run*. Once a run is long enough, it gets a *prefetcher* task that fetches ahead of it.
-//! Other reads fetch only their own chunks. A read never waits for the prefetchers' memory budget.
+//! Consecutive reads form a *run*. Once a run is long enough, it gets a *prefetcher* task that fetches a *window* of
+//! bytes ahead of it. Other reads fetch only their own chunks. A read never waits for the prefetchers' memory budget.
 
 mod prefetcher;
 mod run;
@@ -80,6 +80,7 @@ impl ReadAhead {
             if wakes {
                 prefetcher.woken_at = run.end;
             }
+            // Always update the position, but wake the task only if `wakes` is set.
             prefetcher.run.send_if_modified(|known| {
                 *known = run;
                 wakes

@@ -1,4 +1,5 @@
-//! The `Reader`: lookups, listings and diffs of one state of a vault.
+//! The `Reader`: lookups, listings and diffs of one *state* of a vault (its files at one moment). A *key* is an entry's
+//! path in the tree, without a leading slash.
 //!
 //! Entries of kind `HALF_SENT`, which hold the beginning of a file that an interrupted backup was uploading, are
 //! hidden.
@@ -43,7 +44,8 @@ impl Session {
         }
     }
 
-    /// Returns a reader for a gift: a tree whose `objects` are in memory, and whose chunks belong to another vault.
+    /// Returns a reader for a gift (files that another member has shared). Its tree nodes are the `objects` in memory.
+    /// Its chunks belong to another vault, and `keys` decrypts them.
     pub(in crate::session) fn gift_reader(
         &self,
         root: Root,
@@ -111,8 +113,8 @@ impl Reader {
         Ok(tree::size_below(self, &self.shared.keys, &self.root, prefix).await?)
     }
 
-    /// Finds the first entry at or after `key` without I/O, or returns the tree node that must be loaded first. The
-    /// `root` is this state's, or that of one of its snapshots.
+    /// Finds the first entry at or after `key` without I/O, or returns the tree node that must be loaded first.
+    /// `loaded` has the nodes loaded so far. The `root` is this state's, or that of one of its snapshots.
     pub(crate) fn seek(
         &self,
         loaded: &mut PinnedNodes,
@@ -123,6 +125,7 @@ impl Reader {
         let cache = self.shared.fetcher.node_cache();
         let mut found = loaded.seek(cache, root, key, detail)?;
         while let Some((hidden, _)) = found.take_if(|(_, entry)| is_hidden(entry)) {
+            // Appending a zero byte gives the next possible key.
             found = loaded.seek(cache, root, &[&hidden[..], b"\0"].concat(), detail)?;
         }
         Ok(found)
@@ -157,7 +160,7 @@ impl Reader {
         EntryScan { reader: self, scan: tree::Scan::new(&self.shared.keys, &self.root, prefix) }
     }
 
-    /// See [`tree::EntryScan::whole`].
+    /// Like `scan`, for a caller that will read all those entries. It prefetches further ahead.
     pub(crate) fn scan_whole(&self, prefix: Bytes) -> EntryScan<'_> {
         EntryScan { reader: self, scan: tree::Scan::whole(&self.shared.keys, &self.root, prefix) }
     }
@@ -255,7 +258,7 @@ pub struct Differences<'r> {
 }
 
 impl Differences<'_> {
-    /// See [`tree::Diff::has_moved`].
+    /// Returns whether any data that was skipped as equal is stored in different places.
     pub(crate) fn has_moved(&self) -> bool {
         self.diff.has_moved()
     }

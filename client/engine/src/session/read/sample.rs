@@ -5,7 +5,9 @@ use potluck_proto::id::StripeId;
 /// The share of stripes to read, as a range of hashes of their ids.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct StripeSample {
+    /// Is hashed together with each id, which gives each stripe a position from 0 to 1.
     pub(crate) seed: u64,
+    /// The selected positions are `from..to`.
     pub(crate) from: f64,
     pub(crate) to: f64,
 }

@@ -1,9 +1,9 @@
-//! Computes the footprint of whole trees (the stripe ranges that they reference), at a cost proportional to what has
-//! changed.
+//! A *survey* computes the *footprint* of whole trees (the stripe ranges that they reference), at a cost proportional
+//! to what has changed.
 //!
 //! A tree is divided into *parts*: the subtrees of height 1, with about a thousand files each. A part is immutable, so
-//! its footprint is computed once and cached in the catalog. Parts that the catalog lacks are fetched several at a
-//! time.
+//! its footprint is computed once and cached in the catalog, under a hash of its reference (its *fingerprint*). Parts
+//! that the catalog lacks are fetched several at a time.
 
 use std::collections::HashSet;
 
@@ -72,6 +72,7 @@ impl Reader {
                     survey.unwanted_parts.insert(fingerprint);
                 }
                 survey.footprint.merge(&footprint);
+                // Several parts may share an unreadable chunk list, so report each location once.
                 survey.broken.extend(broken.into_iter().filter(|it| it.object.is_none_or(|at| reported.insert(at))));
             }
             survey
@@ -89,7 +90,8 @@ impl Reader {
             let fingerprint = node_fingerprint(&part);
             let place = part.pointer.sealed().ok();
             let cached = place.and_then(|_| Footprint::decode(&fetcher.catalog().footprint(fingerprint)?).ok());
-            // Ignore a cached footprint with metadata in a suspect stripe, so that the caller learns of the loss.
+            // Ignore a cached footprint with metadata in a stripe that may be lost, so that the caller learns of the
+            // loss.
             let cached =
                 cached.filter(|it| !it.iter().any(|(stripe, used)| used.has_objects && fetcher.is_suspect(stripe)));
             if cached.is_none() || matches!(self.source, MetadataSource::Recheck(_)) {

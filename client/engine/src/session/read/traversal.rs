@@ -1,7 +1,10 @@
-//! Traverses whole trees of a vault, for prunes, checks and the chunk index.
+//! Traverses whole trees of a vault, for prunes, checks and the deduplication index.
 //!
 //! Each reachable tree node and chunk list is visited once, however many trees and snapshots share it. A chunk is
 //! visited once for each leaf or list that references it. Unreadable parts are reported and skipped.
+//!
+//! A *chunk list* holds a large file's chunk references outside its entry. A *fingerprint* is a hash of a reference, by
+//! which visited items are recognized. A *key* is an entry's path.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -77,7 +80,7 @@ impl fmt::Display for TreeLabel {
 pub struct UnreadablePart {
     /// The tree in which it was found. Other trees may share it.
     pub tree: TreeLabel,
-    /// The file that it belongs to, or the last one before it.
+    /// The path of the file that it belongs to, or of the last one before it.
     pub near: Bytes,
     /// The tree node, or the file's topmost list of chunks; `None` if something else is wrong.
     pub(in crate::session) object: Option<PendingPointer>,
@@ -119,6 +122,7 @@ impl Visit {
 
 /// The fingerprint of a reference to a tree node.
 pub(in crate::session) fn node_fingerprint(node: &Subtree) -> u128 {
+    // The high bit keeps tree heights apart from the depths of chunk lists.
     fingerprint(0x80 | node.height, &node.id, 0, &node.pointer)
 }
 
@@ -185,8 +189,8 @@ impl<'k> Traversal<'k> {
         Self { skips: Box::new(skips), ..self }
     }
 
-    /// Collects the low subtrees ("parts", see `survey.rs`) of file trees for `into_parts`, instead of descending into
-    /// them.
+    /// Collects the file trees' subtrees of height 1 or less for `into_parts`, instead of descending into them. The
+    /// caller can then process them concurrently.
     pub(in crate::session) fn collecting_parts(self) -> Self {
         Self { parts: Some(Vec::new()), ..self }
     }
@@ -195,6 +199,7 @@ impl<'k> Traversal<'k> {
         self.parts.unwrap_or_default()
     }
 
+    /// Adds a snapshot's tree to those to be traversed.
     pub(in crate::session) fn add(&mut self, snapshot: &Snapshot) {
         self.roots.push((TreeLabel::Snapshot(snapshot.id(self.keys).into()), snapshot.files.clone()));
     }
@@ -211,6 +216,8 @@ impl<'k> Traversal<'k> {
         loop {
             // Finish the references of the current file first.
             if let Some((key, references, list)) = &mut self.file {
+                // Depth 0 is a chunk, and is never skipped. Anything else is a chunk list, which `insert` marks as
+                // visited.
                 let should_skip = |it: &ChunkRef, depth| {
                     depth > 0 && (!visited.insert(chunk_fingerprint(it, depth)) || skips(&it.pointer))
                 };

@@ -1,7 +1,8 @@
 //! Replaces the device in a vault's local folder, when the old one was revoked, has expired or was copied. Everything
 //! else in the folder stays.
 //!
-//! The new device is first set up in a temporary folder, so a token that turns out to be unusable changes nothing.
+//! The new device comes from a *device token* (a guest's keys, issued by the owner) or from the recovery phrase. It is
+//! first set up in a temporary folder, so a token that turns out to be unusable changes nothing.
 
 use super::{OwnedProtection, connect_new_device, fetch_members_with_token, owner_cert, prepare_owner};
 use crate::local::home::{Home, HomeError, VaultFolder};
@@ -11,7 +12,8 @@ use crate::vault::keyfile::Protection;
 use crate::vault::keys::VaultSecret;
 use crate::vault::token::DeviceToken;
 
-/// Implements `Session::replace_device`.
+/// Replaces the folder's device by the one in `token`. Fails with `AlreadyExists` if the token is for another vault or
+/// cluster, or if the old device is still valid.
 pub(crate) async fn replace_device(
     env: &Environment,
     folder: VaultFolder,
@@ -34,7 +36,7 @@ pub(crate) async fn replace_device(
         Protection::Bare => None,
     };
     let new = Home::at(folder.path().into()).vault(&format!("successor-{}", token.cert.device().short()))?;
-    // An earlier attempt may have got this far, and a backup token cannot be claimed twice.
+    // Reuse the result of an earlier attempt, because a backup token can be used only once.
     if !new.is_set_up() {
         Session::join_vault(env, new.clone(), token, protection).await?.0.close().await;
     }
@@ -59,6 +61,8 @@ pub async fn renew_device(
         let (secrets, _) = prepare_owner(env, &new, wrap.borrow(), Some(&words)).await?;
         let certs = (owner_cert(env, &new, &secrets, &words), folder.certs()?.1);
         let session = connect_new_device(env, new.clone(), secrets, certs, &folder.all_members()?, None).await?;
+        // In a vault whose computers keep no copy of its secret (a locked vault), remove the secret from the new key
+        // file too.
         let locked =
             if session.access().lock_status().was_locked { session.access().lock(protection).await } else { Ok(()) };
         let table = session.cluster().members().table().to_wire();

@@ -1,5 +1,7 @@
 //! Reports to the cluster that this member's storage node is lost or stolen, and obtains the invite for its
 //! replacement. Used when a lost computer is recovered.
+//!
+//! A node's *witnesses* are the members that vote on whether it is lost. The vote removes it from the ring.
 
 pub mod two_nodes;
 
@@ -38,7 +40,8 @@ impl Session {
 }
 
 impl OwnNode<'_> {
-    /// Returns which node ran on the given computer. See [`potluck_proto::member::MemberTable::node_of_computer`].
+    /// Returns which node ran on the computer `host`, whose last backup was at `last_ms`. See
+    /// [`potluck_proto::member::MemberTable::node_of_computer`].
     #[must_use]
     pub fn node_of_computer(self, host: &str, last_ms: u64, has_node: bool) -> NodeOfComputer {
         self.session.cluster().members().table().losses().node_of_computer(
@@ -67,6 +70,7 @@ impl OwnNode<'_> {
         let report = LossReport::sign(&self.session.secret()?.signing(), record, fate, self.session.now_ms());
         self.session.devices().publish(&[report]).await?;
 
+        // If most witnesses answer, wait for their vote, so that the next write finds a quorum without the node.
         let witnesses = witnesses(&node, table.members().map(SignedRecord::node));
         let can_vote = 2 * witnesses.iter().filter(|witness| answers(witness)).count() > witnesses.len();
         if !answers(&node) && can_vote {
@@ -106,6 +110,7 @@ impl OwnNode<'_> {
         let mut failure = JoinError::Refused("no machine that can invite is on".into());
         for status in self.session.cluster().reports().status_for_verdict().await {
             let node = status.node;
+            // A node can invite if it has the cluster's key, or a delegation from it.
             let can_invite =
                 status.reply().is_some_and(|reply| reply.governs || table.delegations().delegation(&node).is_some());
             if !can_invite || table.losses().is_stolen(&node) {

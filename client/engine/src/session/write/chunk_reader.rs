@@ -1,8 +1,8 @@
 //! The first stage of an upload: reads a file, cuts it into chunks, and hashes each chunk while it is still in the CPU
 //! cache.
 //!
-//! Chunks are slices of the read buffers. Only two things are copied: the bytes after a buffer's last cut, and chunks
-//! that fill less than half a buffer but would pin all of it.
+//! A *cut* is a content-defined chunk boundary. Chunks are slices of the read buffers. Only two things are copied: the
+//! bytes after a buffer's last cut, and chunks that fill less than half a buffer but would keep all of it in memory.
 
 use std::io::{self, Read};
 use std::ops::Range;
@@ -26,7 +26,8 @@ const READ_STEP: usize = 1 << 20;
 /// Most bytes of idle buffers kept for reuse.
 const POOL_LIMIT: usize = 4 * BUFFER_LEN;
 
-/// Maximum chunks of a sparse file's hole per batch. Each one is compressed until the first has been packed.
+/// Maximum all-zero chunks of a sparse file's hole per batch. The limit saves work, because deduplication recognizes
+/// them only once the first has been added to a stripe.
 const MAX_HOLE_CHUNKS: usize = 32;
 
 static POOL: LazyLock<BufferPool> = LazyLock::new(|| BufferPool::new(POOL_LIMIT));
@@ -58,7 +59,8 @@ pub(crate) struct ChunkReader<R> {
     filled: usize,
     /// Bytes read by `begin` that no batch has reported yet.
     uncounted: usize,
-    /// Skips whole blocks of zeros in the source. It skips nothing unless `skip_holes` was called.
+    /// Skips whole blocks of zeros in the source, like `SparseRead::skip_zeros`. It skips nothing unless `skip_holes`
+    /// was called.
     skip_zeros: fn(&mut R, usize, usize) -> io::Result<usize>,
     zeros: ZerosId,
 }
@@ -121,7 +123,8 @@ impl<R: Read> ChunkReader<R> {
 
     /// Reads until the buffer is full or the source ends. All batches after the last one are empty.
     pub(super) fn next(&mut self) -> io::Result<ChunkBatch> {
-        // If the held bytes are all zeros, the zeros that follow can be returned before them.
+        // Skip a hole without reading it. This is possible if the buffered bytes are all zeros too, since the order of
+        // zeros does not matter.
         if matches!(&self.buffered, Buffered::Buffer(buffer) if is_zeros(&buffer[..self.filled]))
             && let count @ 1.. = (self.skip_zeros)(&mut self.source, CHUNK_MAX, MAX_HOLE_CHUNKS)?
         {
@@ -145,6 +148,7 @@ impl<R: Read> ChunkReader<R> {
         let mut from = 0;
         let mut bytes_read = std::mem::take(&mut self.uncounted);
         let mut is_last = false;
+        // The first chunk has a fixed, short length, so that a file's first bytes are cheap to fetch.
         if is_first {
             cuts.push((seal::chunk_id(&self.keys, &buffer[..CHUNK_FIRST]), 0..CHUNK_FIRST));
             from = CHUNK_FIRST;

@@ -1,5 +1,5 @@
-//! The chunks of a file that is being uploaded. Their ids can be saved in the job's journal, so that a later run
-//! resumes the file instead of reading it again.
+//! The chunks of a file that is being uploaded. Their ids can be saved in the job's *journal* (its progress records in
+//! the catalog, each under a 64-bit *name*), so that a later run resumes the file instead of reading it again.
 
 use potluck_proto::id::ChunkId;
 
@@ -27,6 +27,7 @@ impl FileChunks {
         self.content.size()
     }
 
+    /// Appends a chunk. `store` receives the chunk lists that fill up.
     pub(super) async fn push(&mut self, store: &mut impl NodeStore, chunk: ChunkRef) -> Result<(), SessionError> {
         if let Some(ids) = &mut self.ids {
             ids.push(chunk.id);
@@ -34,7 +35,7 @@ impl FileChunks {
         Ok(self.content.push_ref(store, chunk).await?)
     }
 
-    /// Saves the unsaved chunk ids for the file with this journal `name`. Call it after a checkpoint.
+    /// Saves the unsaved chunk ids for the file with this journal `name`. Call it after a commit.
     pub(crate) fn save(&mut self, journal: &JobJournal, name: i64) {
         let Some(ids) = self.ids.as_mut().filter(|ids| !ids.is_empty()) else { return };
         journal.set(journal_key(journal, name, self.saved_offset), &Vec::from_iter(ids.drain(..).flat_map(|id| id.0)));

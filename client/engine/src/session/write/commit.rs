@@ -5,6 +5,10 @@
 //!
 //! Each head carries a version vector. A writer owns one entry of it, identified by a random *number*, and increments
 //! that entry's *counter* with each commit. A *checkpoint* is a commit after which the writer stays open.
+//!
+//! The saved counter is *clean* if every head sent under its number was acknowledged. Otherwise the next writer picks a
+//! new number. A writer's `base` is the state that it last read or committed, and `working` is the one that it will
+//! commit.
 
 use std::time::Duration;
 
@@ -58,8 +62,8 @@ impl Writer {
 
     /// Checkpoints a long-running job. Errors after which a later commit may still succeed are only logged.
     pub(crate) async fn try_checkpoint(&mut self, progress: &Progress) -> Result<(), SessionError> {
-        // The job references chunks that are in no tree yet, so protecting this commit from a prune does not cover
-        // them.
+        // Make each commit protect its stripes from concurrent prunes. The job references old chunks that are in no
+        // tree yet, so protecting one commit does not cover them.
         self.references_old_chunks = true;
         match self.checkpoint_if_due(Duration::ZERO, progress).await {
             Err(error) if !error.may_commit_later() => return Err(error),
@@ -73,6 +77,7 @@ impl Writer {
     /// stop warning about it until a new loss occurs.
     pub fn accept_loss(&mut self) {
         if std::mem::take(&mut self.base.behind) {
+            // The count of accepted losses is kept in a reserved entry of the version vector.
             let accepted = self.working.vector.get(ACCEPTED_LOSSES_SLOT);
             self.working.vector.set(ACCEPTED_LOSSES_SLOT, accepted.saturating_add(1));
             self.dirty = true;
@@ -104,13 +109,14 @@ impl Writer {
             return Ok(());
         }
         if !session.is_guest() && new_heads.iter().any(|head| head.is_from_guest()) {
-            // Once our head includes a guest's current head, replicas drop its former ones.
+            // Merge the guests' replaced heads too. Once our head includes a guest's current head, replicas drop those.
             let mut former = session.history().former_heads(&newest.heads).await;
             former.retain(|head| !self.working.includes(head));
             new_heads.splice(..0, former);
         }
         self.upload.set_index_complete(false);
         let theirs = session.history().merge(&mut self.upload, &mut self.working, &new_heads).await?;
+        // The merge may have changed any directory, so forget the one that was last checked.
         self.open_dir = bytes::Bytes::new();
         // If we add nothing to their state, there is nothing to commit, provided that a quorum has it. It may be our
         // own head, which too few replicas accepted.
@@ -190,7 +196,8 @@ async fn flush_and_commit(writer: &mut Writer, progress: &Progress) -> Result<Co
             writer.merge_heads(newest).await?;
         }
         if !writer.dirty {
-            // If a head was unacknowledged, it has reached a quorum since, so the vault did change.
+            // There is nothing to write. If an earlier attempt went unacknowledged, its head has reached a quorum
+            // since, so the vault did change.
             let unchanged = !std::mem::take(&mut writer.unacknowledged);
             if !unchanged {
                 writer.unsaved_seen = Some((writer.working.vector.clone(), writer.working.time_ms));
@@ -201,7 +208,8 @@ async fn flush_and_commit(writer: &mut Writer, progress: &Progress) -> Result<Co
         if let Some(newest) = &newest {
             include_refused(writer, newest);
         }
-        // The flag stays set until the data is protected from the prune, because a failed checkpoint may be retried.
+        // Protect stripes that the newest live set may omit. The flag stays set until that has succeeded, because a
+        // failed checkpoint may be retried.
         writer.working.has_mixed_live_sets |= writer.upload.take_reused_after_prune();
         if writer.working.has_mixed_live_sets {
             writer.protect_from_prune(progress).await?;
@@ -245,8 +253,8 @@ async fn back_off_and_read_heads(
     Ok(heads)
 }
 
-/// Merges the snapshots of another machine that wrote with this guest's key at the same instant. Given two heads
-/// with equal vectors, replicas keep one as current and the other as former. Returns whether to commit again.
+/// Merges the snapshots of another computer that wrote with this guest's key at the same instant. Given two such *twin*
+/// heads with equal vectors, replicas keep one as current and the other as replaced. Returns whether to commit again.
 async fn merge_twin_heads(writer: &mut Writer) -> bool {
     let Some((own, vector)) = writer.working.parents.first().filter(|_| writer.session.is_guest()).cloned() else {
         return false;
@@ -278,8 +286,8 @@ fn belongs_to_vault(writer: &Writer, head: &SignedHead) -> bool {
     head.vault() == vault && head.cluster == writer.session.cluster_id()
 }
 
-/// Starts a guest's tree anew once an owner's head includes its last head. The owner may have forgotten and pruned
-/// those snapshots since.
+/// Resets a guest's snapshot tree to its uncommitted changes, once an owner's head includes its last head. The owner
+/// has then copied the earlier snapshots, and may have forgotten and pruned them since.
 async fn drop_adopted(writer: &mut Writer, newest: &Heads) -> Result<(), SessionError> {
     let own = &writer.working.vector;
     let includes = |head: &SignedHead| !head.is_from_guest() && head.vector.compare(own) == Causality::After;
@@ -291,8 +299,10 @@ async fn drop_adopted(writer: &mut Writer, newest: &Heads) -> Result<(), Session
     Ok(())
 }
 
-/// Makes the next head supersede one of ours that most replicas refused, since a replica unaware of the prune may
-/// hold it. If another machine shares our number, its acknowledged heads are merged by now and take precedence.
+/// Adds to the version vector a head of ours that most replicas refused because of a prune. The next head then
+/// supersedes it, on any replica that had missed the prune and accepted it.
+///
+/// If another computer shares our number, its acknowledged heads are merged by now and take precedence.
 fn include_refused(writer: &mut Writer, newest: &Heads) {
     let refused = writer.refused.take().filter(|_| newest.stale.is_none());
     if let Some(WriterCounter { number, counter, .. }) = refused
@@ -352,8 +362,8 @@ async fn try_commit(writer: &mut Writer, progress: &Progress) -> Result<Attempt,
     SignedHead::decode(head.bytes().clone()).map_err(unwritable("the new state"))?;
     RootPointer::open(&inner.keys, &head.root)?;
 
-    // The counter is now spent, whatever happens. After a checkpoint the counter file is already marked unclean. A
-    // guest never changes its number, though, so it must save every count.
+    // Save the counter as used and not clean before the head is sent. After a checkpoint, the file is not clean anyway,
+    // which is enough. A guest never changes its number, though, so it must save every count.
     if writer.acknowledged.take().is_none() || writer.session.is_guest() {
         writer.seat.set_counter(&WriterCounter { clean: false, ..counter })?;
     }
@@ -364,7 +374,8 @@ async fn try_commit(writer: &mut Writer, progress: &Progress) -> Result<Attempt,
     // Write the head to a quorum.
     let mut written = inner.cluster.heads().write_head(&head).await;
     for _ in 0..MAX_ATTEMPTS {
-        // Another writer merged our head before it was acknowledged. Ours counts once a quorum has theirs.
+        // If another writer has merged our head before it was acknowledged, write theirs. Ours counts once a quorum has
+        // it.
         let Err(WriteHeadError::Dominated(theirs)) = &written else { break };
         let Some(merged) = head_including(theirs, counter) else { break };
         written = inner.cluster.heads().write_head(merged).await;
@@ -391,7 +402,7 @@ async fn try_commit(writer: &mut Writer, progress: &Progress) -> Result<Attempt,
     {
         tracing::debug!(%error, "cannot sync the catalog");
     }
-    // Another process on this computer may have committed at the same moment.
+    // Include heads that another process on this computer has committed at the same moment.
     let local = concurrent.iter().filter(|other| other.device.device() == writer.session.device());
     advance_offline_state(writer, local.chain([&head]).cloned().collect());
     adopt_as_base(writer, &head, root, vector, commit)?;
@@ -485,7 +496,8 @@ fn adopt_as_base(
     Ok(())
 }
 
-/// Builds the caller's report of a commit, and resets the upload's totals.
+/// Builds the caller's report of a commit, and resets the upload's totals. `concurrent` is the number of concurrent
+/// heads, and `unchanged` says that nothing was written.
 fn result(writer: &mut Writer, concurrent: usize, unchanged: bool) -> CommitResult {
     let totals = writer.upload.take_totals();
     let scheme = writer.upload.scheme();

@@ -36,7 +36,8 @@ impl StreamedFile {
     }
 }
 
-/// Uploads more of `file`, whose bytes are the next in `stream`. Returns `None` if a checkpoint is due first.
+/// Uploads more of `file`, whose bytes are the next in `stream`; `copying` has the progress so far. Returns `None` if a
+/// periodic commit is due before the file's end. The caller then commits and calls this again.
 pub(crate) async fn upload_streamed(
     writer: &mut Writer,
     (file, copying): (&Entry, &mut StreamedFile),
@@ -52,6 +53,7 @@ pub(crate) async fn upload_streamed(
         return Ok(Some(PackedFile::Whole(writer.upload_prepared(source, None, progress).await?.0)));
     }
     let chunker = Chunker::new(writer.session.inner.keys.chunking_seed());
+    // As in a backup, the first chunk has a fixed length, and the others are content-defined.
     let cut = |it: &StreamedFile| {
         if it.chunks.size() == 0 { Some(CHUNK_FIRST) } else { chunker.cut(&it.buffer, it.remaining == 0) }
     };

@@ -2,6 +2,9 @@
 //!
 //! The *chunk index*, a part of the local catalog, maps chunk ids to their locations. This module fills it from the
 //! vault's trees, and finds lost stripes so that their chunks are uploaded again rather than referenced.
+//!
+//! In an *audit*, the nodes prove that they hold a stripe's shards. The index *covers* a tree node once it has all
+//! chunks below that node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -66,6 +69,7 @@ impl Writer {
     }
 }
 
+/// Stops deduplicating against these stripes, and stops reading their metadata from the catalog.
 fn mark_lost(writer: &Writer, stripes: Vec<StripeId>) {
     writer.session.inner.fetcher.mark_suspect(stripes.iter().copied());
     writer.upload.lost().extend(stripes);
@@ -181,6 +185,8 @@ fn index_all_trees(writer: &mut Writer) -> BoxFuture<'_, Result<(), SessionError
         let session = &writer.session;
         let (listed, _) = session.snapshot_list().readable(base).await?;
         let table = session.cluster().members().table();
+        // Index only trusted snapshots: this device's, the owner's if it is an owner's device, and those of computers
+        // that it has replaced. A thief's snapshot could map a chunk id to wrong bytes.
         let mut predecessors = recovery::predecessors(session.folder());
         predecessors.retain(|device| !table.vault_states().distrusts(session.vault_id(), *device));
         let trusted = listed.iter().filter(|it| {
@@ -198,8 +204,8 @@ fn index_all_trees(writer: &mut Writer) -> BoxFuture<'_, Result<(), SessionError
     })
 }
 
-/// Audits the stripes of interrupted uploads, which no verdict covers. Returns those that are readable, and can be
-/// reused.
+/// Audits the stripes of interrupted uploads, whose loss no node would report because they were never committed.
+/// Returns those that are readable, and can be reused.
 async fn adopt_uncommitted(session: &Session, index: &ChunkIndex) -> BTreeMap<StripeId, StripeAudit> {
     let mut adopted = BTreeMap::new();
     for batch in Vec::from_iter(index.uncommitted()).chunks(MAX_STRIPES_PER_REQUEST) {
@@ -216,10 +222,11 @@ async fn adopt_uncommitted(session: &Session, index: &ChunkIndex) -> BTreeMap<St
                     .filter(|it| has_enough_shards(&it.1)),
             );
             open.retain(|stripe| !adopted.contains_key(stripe));
+            // If all nodes have answered, the stripes that are still unproved are gone.
             if silent.is_empty() {
                 index.erase(&open);
             }
-            // The stripes of absent nodes stay in the index for a later writer.
+            // Stop if retrying cannot help. The stripes of nodes that are offline stay in the index for a later writer.
             if open.is_empty() || silent.iter().all(|node| session.cluster().is_away(node)) {
                 break;
             }
@@ -235,12 +242,14 @@ struct TreeIndexer<'a> {
     session: &'a Session,
     reader: Reader,
     index: Arc<ChunkIndex>,
+    /// Why these trees' stripes are known to be alive. It is saved with their chunks.
     basis: LivenessBasis,
 }
 
 impl TreeIndexer<'_> {
     /// Returns whether the index covers these trees now.
     async fn index_trees(&self, trees: LabeledRoots) -> Result<bool, SessionError> {
+        // Read the upper tree levels first, and then the subtrees below them (the *parts*) concurrently.
         let mut upper = self.traversal(trees).collecting_parts();
         let (mut is_complete, objects) = self.index_chunks(&mut upper).await?;
         let mut parts =

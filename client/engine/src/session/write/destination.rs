@@ -22,7 +22,7 @@ pub(super) struct UploadDestination {
     pub(super) fetcher: Arc<Fetcher>,
     pub(super) executor: Executor,
     pub(super) clock: Arc<SessionClock>,
-    /// Whether the device keeps an offline state, which needs the uploaded tree nodes in the catalog.
+    /// Whether this computer can mount the vault offline, which needs the uploaded tree nodes in the catalog.
     pub(super) has_offline_state: bool,
     outage: Arc<OutagePolicy>,
     keyring: Arc<Keyring>,
@@ -43,7 +43,8 @@ impl UploadDestination {
         }
     }
 
-    /// Stores a stripe on its nodes. Retries during an outage, so that a router's restart does not end a long backup.
+    /// Stores a stripe on its nodes, and in the vault's local copies. Retries during an outage, so that a router's
+    /// restart does not end a long backup. `live_set` is the number of the newest known live set.
     pub(super) async fn put(
         &self,
         header: &SignedHeader,
@@ -53,8 +54,11 @@ impl UploadDestination {
     ) -> Result<StripePlacement, SessionError> {
         let mut until = RetryDeadline::default();
         loop {
+            // Stop if a revoked device has the current keys.
             self.keyring.may_seal()?;
+            // `true` means that the next commit adds the stripe to the vault's inventory.
             match self.cluster.writer().put(header, shards.to_vec(), live_set, true, flow).await {
+                // Retry only if the nodes that do not answer (`away`) would make up the difference.
                 Err(error @ PutError::TooFew { needed, reachable, away, .. })
                     if reachable + away >= needed && self.outage.has_time(&mut until) =>
                 {

@@ -1,4 +1,5 @@
-//! Searches the commits before a writer's base for information that the base no longer has.
+//! Searches the commits before a writer's *base* (the state that it builds on) for information that the base no longer
+//! has. A `key` is a path in the tree of live files.
 
 use super::writer::Writer;
 use crate::vault::entry::Entry;

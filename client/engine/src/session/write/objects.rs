@@ -36,7 +36,7 @@ const QUOTA_CHECK_THRESHOLD: u64 = 1 << 20;
 /// How often members and quotas are refreshed. A server runs for weeks, during which both change.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The result of the latest read of the heads.
+/// The result of the latest read of the heads. Each caller of `view` draws a *ticket* from a counter on arrival.
 struct CachedView {
     /// Callers with a lower ticket arrived before this read began, so they may use its result.
     ticket: u64,
@@ -98,7 +98,7 @@ impl ObjectStore {
         if state.has_unmerged_owner { Err(ObjectError::Incomplete) } else { Ok(self.session.reader(&state)) }
     }
 
-    /// Begins to upload a file. It has no name until a [`ObjectTransaction`] puts it.
+    /// Begins to upload a file. It has no name until an [`ObjectTransaction`] puts it at a path.
     #[must_use]
     pub fn upload(&self) -> ObjectUpload {
         self.refresh_members_if_due();
@@ -137,6 +137,7 @@ impl ObjectStore {
     /// Begins a change of the newest files. All other writing waits for [`ObjectTransaction::end`], so upload first.
     pub fn begin_transaction(&self) -> BoxFuture<'_, Result<ObjectTransaction, ObjectError>> {
         self.refresh_members_if_due();
+        // `true` first merges what other devices have committed, because a transaction reads files.
         Box::pin(async { Ok(ObjectTransaction::new(self.shared_writer.lock(true).await?)) })
     }
 

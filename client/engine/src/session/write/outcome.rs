@@ -31,7 +31,7 @@ pub struct CommitResult {
     pub bytes_stored: u64,
     /// Node losses that the written data survives: the minimum over all stripes.
     pub losses_survived: usize,
-    /// A warning if that is less than the scheme promises until repair catches up.
+    /// A warning if the data tolerates fewer losses than the vault's scheme should.
     pub degraded: Option<String>,
     /// Files, directories and links in the vault now.
     pub files: u64,

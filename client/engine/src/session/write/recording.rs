@@ -28,12 +28,14 @@ pub(super) enum CatalogRecording {
     Off,
     /// Records chunks and objects.
     On,
-    /// Also records that all chunks below the new objects are indexed.
+    /// Also marks the new objects as *covered*: the deduplication index has all chunks below them, so indexing can skip
+    /// them.
     Covering,
 }
 
 impl CatalogRecording {
-    /// Records a stripe that the nodes have acknowledged.
+    /// Records a stripe that the nodes have acknowledged. Its chunks go into the deduplication `index`, if there is
+    /// one.
     pub(super) async fn record(
         self,
         destination: &UploadDestination,
@@ -47,6 +49,7 @@ impl CatalogRecording {
         let catalog = destination.fetcher.catalog().clone();
         let stripe = header.id();
         let record = move || {
+            // The stripe had no id yet when these pointers were made, so fill it in.
             let placed = |it: &PendingPointer| Pointer { stripe, offset: it.offset, len: it.len, hash: it.hash };
             let objects = Vec::from_iter(contents.objects.iter().map(placed));
             let stored = objects.iter().map(|at| (*at, bytes_at(&header, &shards, at))).collect();

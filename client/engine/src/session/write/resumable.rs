@@ -1,7 +1,9 @@
-//! Resumable file uploads. An upload can pause for a checkpoint, and a later run can continue from there.
+//! Resumable file uploads. An upload can pause for a *checkpoint* (a periodic commit), and a later run can continue
+//! from there. A chunk is *packed* once it has been added to a stripe.
 //!
-//! The position in a large file is saved as the list of its chunk ids so far. A later run looks them up in the chunk
-//! index, which shows whether they are still stored, and reads the file only from the first one that is not.
+//! The position in a large file is saved in the job's journal, as the list of its chunk ids so far. A later run looks
+//! them up in the deduplication index, which shows whether they are still stored, and reads the file only from the
+//! first one that is not.
 
 use std::io::{self, Read};
 
@@ -58,7 +60,8 @@ pub(crate) async fn begin_file<R: Read + Send + 'static>(
     Ok(ResumableUpload { rest: Some(source), chunks: FileChunks::default() })
 }
 
-/// Restores the position that an earlier run has saved, and calls `seek` to move the source there.
+/// Restores the position that an earlier run has saved in `journal` under `name`, and calls `seek` to move the source
+/// there.
 pub(crate) async fn resume_file<R: Read>(
     writer: &mut Writer,
     file: &mut ResumableUpload<R>,
@@ -84,6 +87,7 @@ pub(crate) async fn saved_chunks(
     let mut chunks = FileChunks { ids: Some(Vec::new()), ..FileChunks::default() };
     while let Some(note) = journal.note(journal_key(journal, name, chunks.saved_offset)).filter(|note| !note.is_empty())
     {
+        // Each record lists the ids of the chunks from one offset on. Use it only if the vault has them all.
         let known = note.as_chunks::<ID_LEN>().0.iter().map(|id| writer.upload.reuse(&ChunkId(*id)));
         let Some(known) = known.collect::<Option<Vec<_>>>() else { break };
         for chunk in known {

@@ -24,14 +24,15 @@ use crate::vault::entry::ChunkRef;
 pub(super) type PlacedStripes<'a> = &'a (dyn Fn(u64) -> Option<StripeId> + Sync);
 
 impl SealerPool {
-    /// Whether a known chunk can be read. If not, the upload no longer deduplicates against its stripe.
+    /// Returns whether a chunk that is already stored can be read. If not, the upload no longer deduplicates against
+    /// its stripe.
     pub(super) async fn confirm_readable(
         &self,
         cluster: &Cluster,
         chunk: &ChunkRef,
         placed: PlacedStripes<'_>,
     ) -> bool {
-        // A stripe that is still on its way either arrives or fails the upload.
+        // A stripe of this upload that is still on its way needs no check: it either arrives or fails the upload.
         let Ok(pointer) = chunk.pointer.resolve(placed) else { return true };
         if !self.lost.contains(&pointer.stripe) {
             if self.confirmed.contains(&pointer.stripe) {
@@ -52,8 +53,8 @@ impl SealerPool {
         false
     }
 
-    /// Returns `stripe` and the unconfirmed ones that fit in the same request: first those of the files' previous
-    /// versions, then those that the index has after it.
+    /// Returns `stripe` and as many unconfirmed ones as fit in the same request: first those of the files' previous
+    /// versions, then those that were indexed after it.
     fn with_likely_successors(&self, stripe: StripeId) -> Vec<StripeId> {
         let remembered: BTreeSet<StripeId> =
             self.known.lock().values().filter_map(|(pointer, _)| Some(pointer.sealed().ok()?.stripe)).collect();
@@ -67,7 +68,8 @@ impl SealerPool {
         Vec::from_iter(asked)
     }
 
-    /// Replaces a duplicate that cannot be read by another copy, or seals its bytes as a new chunk.
+    /// Checks a chunk that was found to be a duplicate. If the stored chunk cannot be read, returns another readable
+    /// duplicate, or else compresses and encrypts (*seals*) the bytes as a new chunk.
     pub(super) async fn verify(
         self: &Arc<Self>,
         destination: &UploadDestination,

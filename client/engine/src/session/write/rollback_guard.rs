@@ -2,6 +2,9 @@
 //!
 //! Replicas that are restored from older disk images lose a state together with its data and its inventory. A commit
 //! on top of that state would bring back only the head, and no node would notice that the data is missing.
+//!
+//! A quorum is *settled* if its replicas have caught up since nodes last joined or left, which `Heads::stale` shows by
+//! being `None`. Only a settled quorum is certain to have every acknowledged head.
 
 use std::time::Duration;
 

@@ -1,11 +1,15 @@
 //! Chooses the erasure coding scheme, and records the choice in the vault so that every device uses it.
 //!
-//! The record is a name in the snapshot tree, which older programs ignore. They adopt the scheme of the newest commit's
-//! stripe instead, which has as many shards but more parity and takes more space. A newer program on the same device
-//! undoes that. Layout: FORMAT.md, "Scheme".
+//! A *choice* is an `Option<Scheme>`, in which `None` lets the *planner* pick a scheme for the cluster's size. The
+//! vault's *record* of it is the name of an empty entry in the snapshot tree, such as `scheme/4+4`. Layout: FORMAT.md,
+//! "Scheme".
 //!
-//! A *choice* is an `Option<Scheme>`, in which `None` lets the cluster's planner decide. The device's profile holds its
-//! own choice, and in `noted` the name that it last saw recorded, which is empty after the user has made a new choice.
+//! The device's *profile* (its local settings) holds its own choice. Its field `noted` has the name that the device
+//! last saw recorded. That is empty after the user has made a new choice, and `None` if only older programs have run
+//! here.
+//!
+//! Older programs ignore the record. They adopt the scheme of the newest commit's stripe instead, which has as many
+//! shards but more parity and takes more space. A newer program on the same device undoes that.
 
 use bytes::Bytes;
 use potluck_proto::capacity::planner::{SchemePlanner, failures_tolerated, narrow_scheme};
@@ -118,7 +122,7 @@ impl SchemeChoice<'_> {
     }
 
     /// Returns the scheme for a writer that opens now. The planner's scheme gets less parity while too few nodes are up
-    /// and have free space. An explicit choice drops the shards of nodes that have left, down to its degraded minimum.
+    /// and have free space. An explicit choice loses parity shards if the cluster has shrunk, but at most half of them.
     #[must_use]
     pub fn effective(self) -> Scheme {
         let cluster = self.session.cluster();
@@ -136,8 +140,9 @@ impl SchemeChoice<'_> {
         self.session.writer().await?.force_commit().await.map(drop)
     }
 
-    /// Returns the scheme to sign in the headers of stripes that are stored with `scheme`. It may allow for a third
-    /// copy that is added later, unless the vault has a quota, which reserves no space for that copy.
+    /// Returns the scheme to write into the headers of stripes that are stored with `scheme`. In a cluster of two, it
+    /// may allow for a third copy that repair adds later, unless the vault has a quota, which reserves no space for
+    /// that copy.
     pub(crate) fn signed_as(self, scheme: Scheme) -> Scheme {
         let members = self.session.cluster().members();
         let has_quota = members.table().vault(&self.session.vault_id()).is_some_and(|cert| cert.quota() > 0);
@@ -199,6 +204,7 @@ pub(super) async fn stage_choice(writer: &mut Writer) -> Result<(), SessionError
     let recorded = recorded_keys.iter().find_map(|key| chosen(key));
     let nodes = session.inner.cluster.members().ring().len();
     let is_adopted = |own: &Scheme| recorded.is_some_and(|recorded| is_from_a_commit(*own, recorded, nodes));
+    // Discard a scheme that an older program merely adopted from a commit's stripe.
     let own = profile.scheme.filter(|own| profile.noted.is_some() || !is_adopted(own));
     // If the user never chose on this device, the choice of other devices stands.
     if recorded.is_none() || own.is_some() || profile.noted.is_some() {

@@ -1,5 +1,8 @@
 //! The second stage of an upload: seals (compresses and encrypts) chunks on many threads, and skips those that the
 //! vault already has.
+//!
+//! Duplicates are found in two places: among the chunks that this upload *remembers* in memory, and in the chunk
+//! *index* of the local catalog. A chunk is *known* if either has it.
 
 use std::collections::{HashMap, HashSet};
 use std::io::Read;
@@ -168,6 +171,7 @@ impl SealerPool {
         self.with_sealer(|sealer| chunks.into_iter().map(|chunk| self.seal_one(sealer, chunk)).collect())
     }
 
+    /// Seals a chunk, unless it is known.
     pub(super) fn seal_one(
         &self,
         sealer: &mut Sealer,
@@ -179,6 +183,7 @@ impl SealerPool {
         }
     }
 
+    /// Runs `work` with a sealer from the pool, or with a new one.
     pub(super) fn with_sealer<T>(
         &self,
         work: impl FnOnce(&mut Sealer) -> Result<T, SealError>,

@@ -10,8 +10,8 @@ use crate::session::SessionError;
 /// A running total of the compressed size of new chunks.
 pub(crate) struct SizeEstimate<'a> {
     pub(crate) bytes: u64,
-    /// Records the chunks already counted, so that each counts once. If the journal fails, all further chunks count as
-    /// duplicates. Without a journal, none does.
+    /// A record in the catalog of the chunks already counted, so that each counts once. If the journal fails, all
+    /// further chunks count as duplicates. Without a journal, a chunk counts each time that it occurs.
     journal: Option<&'a JobJournal>,
 }
 
@@ -20,6 +20,7 @@ impl<'a> SizeEstimate<'a> {
         Self { bytes: 0, journal }
     }
 
+    /// Counts a chunk, unless the vault has it or it was counted before.
     fn add(&mut self, chunk: &SealOutcome) {
         let SealOutcome::New(new) = chunk else { return };
         let is_first = self.journal.is_none_or(|journal| {
@@ -35,10 +36,10 @@ impl<'a> SizeEstimate<'a> {
     }
 }
 
-/// Adds a file to the `estimate`, and stops once that exceeds `limit` bytes.
+/// Chunks and compresses a file, and adds its new chunks to the `estimate`. Stops once that exceeds `limit` bytes.
 ///
-/// An estimate with a journal is a lower bound. It stays unchanged if there is no chunk index, since any chunk might
-/// then be in the vault already.
+/// An estimate with a journal is a lower bound. It stays unchanged if there is no deduplication index, since any chunk
+/// might then be in the vault already.
 pub(crate) async fn estimate_file<R: Read + Send + 'static>(
     writer: &Writer,
     source: PendingSource<R>,

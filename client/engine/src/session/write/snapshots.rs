@@ -1,7 +1,9 @@
 //! Lists, creates and forgets snapshots. They are entries of the *snapshot tree*, which each commit has beside the tree
 //! of live files.
 //!
-//! A new snapshot starts as a *draft* of the previous one's tree, so unchanged files are not read or stored again.
+//! A new snapshot starts as a *draft*: an editable copy of the previous snapshot's tree. So unchanged files are not
+//! read or stored again. A *key* is an entry's name in a tree: a file's path, or the name of a snapshot. A guest's
+//! snapshots have keys below a folder of its own.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -72,6 +74,7 @@ pub fn latest(
     is_trusted: impl Fn(&ListedSnapshot) -> bool,
     now_ms: u64,
 ) -> Option<&ListedSnapshot> {
+    // Among equals, `max_by_key` returns the last, and `listed` is sorted by time.
     listed.iter().max_by_key(|listed| {
         (
             !listed.snapshot.is_of_live_files(),
@@ -141,6 +144,8 @@ impl SnapshotList<'_> {
         entry.content_id(&self.session.inner.keys)
     }
 
+    /// Lists the snapshots, oldest first. With `skip`, unreadable parts of the tree are counted instead of causing an
+    /// error.
     async fn list_snapshots(
         self,
         state: &State,
@@ -151,7 +156,8 @@ impl SnapshotList<'_> {
         // Key order is not time order: guests have their own folders, and a clock may have been set back.
         let now_ms = self.session.now_ms();
         listed.sort_by_key(|listed| listed.snapshot.made_ms(now_ms));
-        // The fullest version of a backup counts as its newest.
+        // After an undone erase, a backup is listed in several versions with the same time. Among those, the one with
+        // the most entries counts as the newest.
         for versions in
             listed.chunk_by_mut(|one, other| one.snapshot.time_ms == other.snapshot.time_ms && one.by == other.by)
         {
@@ -186,7 +192,7 @@ impl SnapshotList<'_> {
     }
 
     /// Decodes the snapshot tree's entries under `prefix` with `read`. Skips the entries that it rejects and, with
-    /// `skip_lost`, unreadable parts of the tree.
+    /// `skip`, unreadable parts of the tree.
     pub(crate) async fn list_records<T>(
         self,
         state: &State,
@@ -200,6 +206,7 @@ impl SnapshotList<'_> {
         let mut unlisted = UnreadableRecords::default();
         loop {
             match scan.next(&reader).await.map_err(SessionError::from) {
+                // Jump over the markers of guests' forgotten snapshots, of which there may be thousands.
                 Ok(Some((key, _))) if tombstones::is_tombstone(&key) => scan.seek(tombstones::END_KEY.into()),
                 Ok(Some((key, entry))) => match read(&key, &entry) {
                     Ok(record) => records.extend(record),
@@ -314,7 +321,7 @@ impl Writer {
         if is_full { flush_draft(self, draft).await } else { Ok(()) }
     }
 
-    /// Adds `entry` to a draft, with the content of `upload_file`.
+    /// Adds `entry` to a draft, with the content of `file`.
     ///
     /// A chunk list needs the ids of its chunks' stripes, so storing it closes the open stripe. Lists are therefore
     /// deferred until the tree is written.
@@ -358,7 +365,9 @@ impl Writer {
         Ok(())
     }
 
-    /// Saves a draft as a snapshot in the next commit, replacing `former` if given. The draft remains usable.
+    /// Saves a draft as a snapshot in the next commit. `description` supplies all fields but the files, and `former` is
+    /// the key of a snapshot to replace. The draft remains usable.
+    ///
     /// The result may point into a stripe that has no id yet: to read its files, list the snapshots after the commit.
     pub async fn save_snapshot(
         &mut self,
@@ -378,6 +387,7 @@ impl Writer {
         former: Option<Bytes>,
     ) -> Result<ListedSnapshot, SessionError> {
         flush_draft(self, draft).await?;
+        // The draft stays in use, so each later commit must protect its old stripes from a concurrent prune.
         self.references_old_chunks = true;
         self.insert_snapshot(by, former, Snapshot { files: draft.files.clone(), ..description }).await
     }
@@ -414,7 +424,8 @@ impl Writer {
         self.change_snapshots(snapshots.into_iter().map(|key| (key, None)).collect()).await
     }
 
-    /// Applies changes to the snapshot tree, together with the tombstones that they require.
+    /// Applies changes to the snapshot tree. Removing a guest's snapshot also adds a *tombstone*, which keeps it from
+    /// being merged in again.
     pub(crate) async fn change_snapshots(&mut self, mut changes: Vec<TreeChange>) -> Result<(), SessionError> {
         let keys = self.session.inner.keys.clone();
         let is_guest = self.session.is_guest();

@@ -2,6 +2,9 @@
 //! edits.
 //!
 //! Chunks and chunk lists that did not change are referenced again, unread. A chunk that changed in part is fetched.
+//!
+//! The new content is given as a sequence of *spans*. A stored chunk is *alive* if no prune has dropped it. *Salvaging*
+//! handles the others: it uses their new locations, or zeros if the user accepts the loss.
 
 use std::collections::VecDeque;
 use std::io;
@@ -88,7 +91,9 @@ impl SparseRead for PendingBytes {
 /// A file that is being built.
 struct Splice<'a, 'b> {
     writer: &'a mut Writer,
+    /// The references to the new file's chunks so far.
     file: ContentBuilder,
+    /// The bytes that follow those chunks, and are not uploaded yet.
     run: PendingBytes,
     progress: &'a Progress,
     salvage: &'a mut SalvageOptions<'b>,
@@ -96,8 +101,8 @@ struct Splice<'a, 'b> {
     last_checked: Option<(StripeId, bool)>,
 }
 
-/// Uploads the spans as one file and returns its size and content, for [`Writer::put_entry`]. A file that is
-/// written from scratch is deduplicated against the entry that it `replaces`.
+/// Uploads the spans as one file and returns its size and content, for [`Writer::put_entry`]. `Stored` spans refer to
+/// `former`. A file that is written from scratch is deduplicated against the entry that it `replaces`.
 pub(crate) async fn splice<R: Read + Send + 'static>(
     writer: &mut Writer,
     former: StoredVersion<'_>,
@@ -158,6 +163,7 @@ pub(super) async fn concatenate(
     };
     for (entry, range) in parts {
         match &entry.content {
+            // Reference a whole file's chunk list as it is, if there is depth left for the lists above it.
             Content::List { list, depth } if *range == (0..entry.size) && *depth < LIST_DEPTH_LIMIT - 2 => {
                 splice.reuse(list.clone(), *depth).await?;
             }
@@ -214,6 +220,7 @@ impl Splice<'_, '_> {
     }
 
     /// Appends a part of one chunk: by reference if the whole chunk can be reused, and otherwise by fetching its bytes.
+    /// `is_last` says that the part ends its span.
     async fn append_part(&mut self, piece: FilePart, is_alive: bool, is_last: bool) -> Result<(), SessionError> {
         let (chunk, from, to) = match piece {
             FilePart::Chunk { chunk, from, to } => (chunk, from, to),
@@ -226,6 +233,7 @@ impl Splice<'_, '_> {
         let is_alive = is_alive || moved.is_some();
         let chunk = moved.unwrap_or(chunk);
         let inner = self.writer.session.inner.clone();
+        // A short last chunk is not reused, so that it merges with the following bytes. See `SHORT_CHUNK_LEN`.
         let grows = is_last && chunk.size < SHORT_CHUNK_LEN && inner.fetcher.kept(&chunk.pointer.hash).is_some();
         if is_alive && (to - from) as u64 == chunk.size && !grows && !self.is_accepted_loss(&chunk).await {
             return self.reuse(chunk, 0).await;
@@ -256,6 +264,7 @@ impl Splice<'_, '_> {
 
     /// Substitutes zeros for unreadable bytes, if they are lost for good and the user accepts that. Fails otherwise.
     fn zero_fill_lost(&mut self, error: SessionError, is_alive: bool, len: u64) -> Result<(), SessionError> {
+        // Data is lost for good if a complete search of the vault did not find it, or if all nodes answer.
         let is_dropped = !is_alive && self.salvage.locations.is_some_and(ChunkLocations::is_complete);
         let may_return = !is_dropped && !self.writer.session.cluster().unresponsive_nodes().is_empty();
         if !self.salvage.accepts_loss || !is_loss(&error) || may_return {
@@ -266,6 +275,7 @@ impl Splice<'_, '_> {
         Ok(())
     }
 
+    /// Appends a reference to a stored chunk (`depth` 0) or chunk list, after uploading the pending bytes.
     async fn reuse(&mut self, item: ChunkRef, depth: u8) -> Result<(), SessionError> {
         self.upload_pending().await?;
         Ok(self.file.push_at(&mut self.writer.upload, item, depth).await?)
@@ -282,6 +292,7 @@ impl Splice<'_, '_> {
                 let read = inner.executor.run(move || run.read_to_end(&mut plain).map(|_| Bytes::from(plain)));
                 let plain = read.await?.map_err(SessionError::Source)?;
                 let chunk = self.writer.upload.upload_chunk(plain.clone(), self.progress).await?;
+                // Keep the short chunk in memory, so that the next commit can extend it without a fetch.
                 inner.fetcher.cache(chunk.pointer.hash, plain);
                 Ok(self.file.push_ref(&mut self.writer.upload, chunk).await?)
             }

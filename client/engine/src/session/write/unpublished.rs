@@ -1,7 +1,10 @@
 //! Unpublished uploads: the data of files that a mount is still writing.
 //!
-//! Such a file is uploaded early, but others must not see it yet. Its record is stored in the snapshot tree, where no
-//! reader lists it and every prune keeps its chunks. Layout: FORMAT.md, "Unpublished uploads".
+//! Such a file is uploaded early, but others must not see it yet. So its entry (the *record*) is stored in the tree of
+//! snapshots, where no reader lists it and every prune keeps its chunks. Layout: FORMAT.md, "Unpublished uploads".
+//!
+//! If the mount never finishes, the record is *published* as a *conflict copy*: a live file next to the original path,
+//! with a label in its name.
 
 use bytes::Bytes;
 use potluck_proto::time_units::DAY_MS;
@@ -38,11 +41,12 @@ impl UnpublishedUpload {
         Self { key: key.into(), entry }
     }
 
-    /// Returns the file's key among the live files. A very long key is truncated.
+    /// Returns the file's path among the live files. A very long path is truncated.
     pub(crate) fn path(&self) -> &[u8] {
         self.key.get(KEY_HEADER_LEN..).unwrap_or_default()
     }
 
+    /// Returns the time in the record's key, which is its first 16 hexadecimal digits.
     fn uploaded_ms(&self) -> Option<u64> {
         u64::from_str_radix(str::from_utf8(self.key.get(KEY_PREFIX.len()..KEY_PREFIX.len() + 16)?).ok()?, 16).ok()
     }
@@ -71,8 +75,8 @@ impl UnpublishedUpload {
     }
 }
 
-/// Turns the data of all files that mounts are still writing into conflict copies, so that a copy of the vault's
-/// files has it. Returns whether the `state` had any.
+/// Turns the data of all files that mounts are still writing into conflict copies, so that copying the vault's live
+/// files includes it. Returns whether the `state` had any.
 pub async fn publish_unfinished_files(session: &Session, state: &State) -> Result<bool, SessionError> {
     if UnpublishedUpload::all(session, state).await?.is_empty() {
         return Ok(false);
@@ -103,6 +107,7 @@ pub(in crate::session) async fn publish_abandoned_uploads(writer: &mut Writer) -
     publish_uploads(writer, |record| record.uploaded_ms().is_some_and(|ms| ms < oldest_ms)).await
 }
 
+/// Replaces the records that `is_due` selects by conflict copies.
 async fn publish_uploads(writer: &mut Writer, is_due: impl Fn(&UnpublishedUpload) -> bool) -> Result<(), SessionError> {
     let mut records = UnpublishedUpload::in_tree(&writer.session, &writer.upload, &writer.working.snapshots).await?;
     records.retain(is_due);
@@ -113,6 +118,7 @@ async fn publish_uploads(writer: &mut Writer, is_due: impl Fn(&UnpublishedUpload
     writer.apply_changes().await
 }
 
+/// Adds a record's file to the live files, under the first conflict name that is free.
 async fn put_conflict_copy(writer: &mut Writer, record: &UnpublishedUpload, now_ms: u64) -> Result<(), SessionError> {
     let side = MergeSide { files: None, device: UNFINISHED_LABEL.into(), time_ms: now_ms };
     let mut original = record.path().strip_suffix(b"/").unwrap_or(record.path());

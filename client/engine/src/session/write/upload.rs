@@ -1,10 +1,11 @@
 //! The upload pipeline: cuts, seals, packs, codes and places data concurrently.
 //!
-//! Each `StripeSigner` has one `Upload`. To *seal* a chunk is to compress and encrypt it, to *pack* it is to append it
-//! to an open stripe, and to *place* a stripe is to store its shards on nodes.
+//! Each `Writer` has one `Upload`. To *seal* a chunk is to compress and encrypt it, to *pack* it is to append it to an
+//! open stripe, and to *place* a stripe is to store its shards on nodes. A stripe gets its id when it is closed and
+//! coded. Until then, a *sequence* number identifies it.
 //!
-//! Data and metadata go into separate stripes, because metadata has more parity. Small amounts of data share the
-//! metadata's stripe.
+//! Data and metadata go into separate stripes, in two *lanes*, because metadata has more parity. Small amounts of data
+//! share the metadata's stripe.
 //!
 //! Chunks are sealed in parallel and packed in order. Every stage applies backpressure, so memory is bounded for any
 //! file size and network speed. Nothing here makes data visible.
@@ -231,17 +232,18 @@ impl Upload {
         let _ = self.sealers.index.set(index);
     }
 
-    /// Records all further stripes and their objects in the catalog. Short commands skip this.
+    /// Records all further stripes and their tree nodes in the catalog. Short commands skip this.
     pub(in crate::session) fn write_to_catalog(&mut self) {
         self.recording = self.recording.max(CatalogRecording::On);
     }
 
-    /// Sets whether the index has the chunks of all trees on which this upload builds.
+    /// Sets whether the chunk index has the chunks of all trees on which this upload builds. If so, its new tree nodes
+    /// are marked as completely indexed.
     pub(super) fn set_index_complete(&mut self, all: bool) {
         self.recording = if all { CatalogRecording::Covering } else { self.recording.min(CatalogRecording::On) };
     }
 
-    /// See [`MetadataSource::Catalog`].
+    /// Makes the upload read tree nodes through the catalog.
     pub(in crate::session) fn read_through_catalog(&mut self) {
         self.source = MetadataSource::Catalog;
     }
@@ -369,7 +371,7 @@ impl Upload {
         }
     }
 
-    /// Remembers the chunks of an older version.
+    /// Loads the chunk references of a file's older version, for deduplication.
     async fn remember_chunks_of(&mut self, old: &Entry) {
         if matches!(old.content, Content::Inline(_)) {
             return;
@@ -580,7 +582,7 @@ impl Upload {
     /// helpers.
     async fn close(&mut self, kept: LaneKind, has_more_stripes: bool) -> Result<(), SessionError> {
         let len = self.lane(kept).packer.open_len();
-        // Stop here if a stripe has failed, rather than wait for budget.
+        // Stop here if a stripe has failed, rather than wait for permits.
         self.tracker.wait(|_| Some(())).await?;
         let ended = |_| SessionError::Internal("the upload has ended".into());
         let uplink_permit = Mutex::new(Some(self.uplink_permits.clone().acquire_owned().await.map_err(ended)?));
@@ -643,6 +645,7 @@ impl Upload {
                 self.close(kept, false).await?;
             }
         }
+        // Wake up whenever a stripe has been placed, in order to report progress.
         let mut left = usize::MAX;
         loop {
             left = self.tracker.wait(|status| (status.pending < left).then_some(status.pending)).await?;
@@ -654,7 +657,7 @@ impl Upload {
         }
     }
 
-    /// Stamps all further stripes with this live set.
+    /// Writes this live set number into all further stripes, which makes them survive all live sets up to it.
     pub(in crate::session) fn set_live_set(&mut self, live_set: u64) {
         self.was_pruned |= self.signer.born != live_set;
         self.signer.born = live_set;
@@ -671,7 +674,8 @@ impl Upload {
         std::mem::take(&mut self.reused_after_prune)
     }
 
-    /// Puts an unencrypted stripe, which nodes can read.
+    /// Stores `data` as a stripe of its own, without encrypting it. A live set is stored this way, so that nodes can
+    /// read it.
     pub(in crate::session) async fn put_plain(&self, data: Vec<u8>) -> Result<StripeId, SessionError> {
         if data.len() > DATA_LIMIT {
             return Err(SessionError::TooManyStripes);
@@ -719,11 +723,12 @@ impl Upload {
 /// Data bytes at which a stripe is closed. Schemes with much parity close early to bound memory.
 pub(super) fn stripe_data_limit(scheme: Scheme) -> usize {
     let most = (CODED_LIMIT / scheme.n() * scheme.k()).clamp(1 << 18, stripe_target());
-    // A length that needs no padding.
+    // Round down to a length that needs no padding.
     most - most % (most.next_power_of_two() / 16)
 }
 
-/// Codes a stripe and puts it on the ring. It counts as sent once it is recorded too.
+/// Codes a closed stripe with `len` bytes of data, stores it on the nodes, and calls `record` with it. Only then does
+/// it count as sent.
 async fn place<F: Future<Output = Result<(), SessionError>>>(
     destination: &UploadDestination,
     signer: pack::StripeSigner,
@@ -757,6 +762,7 @@ async fn place<F: Future<Output = Result<(), SessionError>>>(
 }
 
 impl NodeStore for Upload {
+    // An object may be cached, in an open stripe, in a stripe that is in flight, or on the nodes.
     async fn load(&self, pointer: &PendingPointer) -> Result<Bytes, VaultError> {
         let fetcher = &self.destination.fetcher;
         if let Some(plain) = fetcher.kept(&pointer.hash) {
@@ -810,7 +816,8 @@ impl NodeStore for Upload {
                 }
                 Packed::Full => self.close_stripe(kept).await?,
                 Packed::NeedsStripeId(Unsealed(sequence)) => {
-                    // A stripe gets its id when closed. This adds no round trip, since both are sent concurrently.
+                    // The object points into another stripe that has no id yet, so close that one and wait until it is
+                    // coded. This adds no round trip, since both are sent concurrently.
                     for other in [LaneKind::Data, LaneKind::Metadata] {
                         if self.lane(other).packer.sequence() == sequence {
                             self.close(other, false).await?;

@@ -1,10 +1,11 @@
-//! The `StripeSigner`, through which all changes to a vault are made. It uploads files as they come, and its commit
-//! makes them visible atomically.
+//! The `Writer`, through which all changes to a vault are made. It uploads files as they come, and its commit makes
+//! them visible atomically. A *checkpoint* is a commit after which the writer stays open.
 //!
 //! A writer dropped before that leaves the vault unchanged, apart from unreferenced stripes.
 //!
-//! This file opens a writer and edits the live files; `commit.rs` commits. Each writer locks a *seat* in the device's
-//! folder, which holds its version vector counter, so several writers can run on one device.
+//! This file opens a writer and edits the live files, by *key* (a path in the tree; a directory's ends in `/`).
+//! `commit.rs` commits. Each writer locks a *seat*: a slot in the device's folder that holds its version vector
+//! counter. So several writers can run on one device.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -38,7 +39,8 @@ use crate::vault::{pack, path};
 /// Most changes buffered before they are applied to the tree.
 pub(super) const MAX_BUFFERED_CHANGES: usize = 10_000;
 
-/// How long a writer waits for any seat, and for the first seat. Each seat adds an entry to the version vector.
+/// How long a writer waits for any seat, and how long it first insists on seat 0. Each further seat that is used adds
+/// an entry to the version vector.
 const SEAT_TIMEOUT: Duration = Duration::from_secs(5);
 const FIRST_SEAT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -51,7 +53,7 @@ pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(600);
 /// Polling interval for a seat or a quorum.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A file that is being read: see [`StripeSigner::prepare`].
+/// A file that is being read: see [`Writer::prepare`].
 pub struct PendingSource<R>(StartedWork<Result<PreparedSource<R>, SessionError>>);
 
 impl<R> PendingSource<R> {
@@ -83,9 +85,11 @@ pub struct Writer {
     pub(in crate::session) dirty: bool,
     /// A head was sent, but too few replicas acknowledged it.
     pub(super) unacknowledged: bool,
-    /// Data has moved to other stripes since the last commit, which ids do not show.
+    /// Data has moved to other stripes since the last commit. Tree ids do not show that, as they do not cover
+    /// locations.
     pub(in crate::session) has_moved_data: bool,
-    /// A draft or a long job references older chunks, so any commit may reference old stripes.
+    /// An unfinished snapshot or a long job references older chunks, so each commit must protect its stripes from
+    /// concurrent prunes.
     pub(in crate::session) references_old_chunks: bool,
     /// The next commit may reference data that is lost for good, so that a later prune can report that loss.
     pub(in crate::session) allows_lost_data: bool,
@@ -93,7 +97,8 @@ pub struct Writer {
     pub(in crate::session) changes: BTreeMap<Bytes, Option<Entry>>,
     /// A guest's changes to its snapshots since its last commit.
     pub(super) uncommitted: BTreeMap<Bytes, Option<Entry>>,
-    /// The directory of the last put. Neither it nor any ancestor is a file.
+    /// The directory of the last added entry. Neither it nor any ancestor is a file, so `check_put` need not look them
+    /// up again.
     pub(super) open_dir: Bytes,
     /// The totals of the checkpoints so far.
     pub(super) checkpoint_totals: Option<CommitResult>,
@@ -125,7 +130,7 @@ pub(in crate::session) async fn writer(session: &Session) -> Result<Writer, Sess
 }
 
 /// Opens a writer whose commit abandons a lost state, and any newer one that only this device remembers. Warn the user
-/// first. Continue with `hold_all` and `prune`, because the list of the last live set may be lost too.
+/// first. Continue with `hold_all` and `prune`, because the last live set may be lost too.
 pub(crate) fn writer_abandoning<'a>(
     session: &'a Session,
     lost: &'a LostState,
@@ -144,7 +149,8 @@ pub(in crate::session) fn writer_with_timeout(
     Box::pin(open_writer(session, quorum_timeout, None))
 }
 
-/// Takes a seat, reads and merges the heads, and chooses the scheme.
+/// Takes a seat, reads and merges the heads, and chooses the scheme. `lost` names heads to abandon instead of merging
+/// them.
 async fn open_writer(
     session: &Session,
     quorum_timeout: Duration,
@@ -171,11 +177,12 @@ async fn open_writer(
     // Choose the scheme, and fail early if the cluster cannot store it.
     session.ensure_writable()?;
     if session.scheme_choice().chosen().is_none() && session.scheme().m() > 2 {
-        // The scheme depends on how many nodes are up.
+        // Find out how many nodes are up, because the automatic scheme depends on that.
         session.cluster().probe_nodes(session.scheme().degraded_minimum()).await;
     }
     ensure_storable_as_recorded(session, &heads).await?;
-    // A guest supersedes only its own head, so only its readers need the former ones.
+    // An owner's device also merges guests' heads that newer ones have replaced. A guest merges only its own current
+    // head.
     let former = if session.is_guest() { Vec::new() } else { session.history().former_heads(&heads.heads).await };
     let mut base = session.history().state_of(&heads).await?;
     session.scheme_choice().follow(&base).await?;
@@ -194,18 +201,19 @@ async fn open_writer(
     own.splice(..0, former);
     let mut working =
         MergedState { is_for_writer: true, drops_unreadable: heads.drops_unreadable, ..MergedState::default() };
+    // With no head or several, there is something to commit even without changes: the first state, or the merge.
     let dirty = !session.is_guest() && own.len() != 1;
     session.history().merge(&mut upload, &mut working, &own).await?;
     if session.is_guest() {
         session.history().follow_owners(&mut working, &heads.heads).await;
-        // Earlier backups are already protected under their live set. They only need to be read again under a newer
-        // one.
+        // A guest's earlier backups are already protected under their live set. The commit needs to protect them again
+        // only if there has been a prune since.
         working.has_mixed_live_sets = base.live_set != Some(working.live_set.1)
             || own.iter().any(|head| (head.live_set, head.live_set_hash) != working.live_set);
         if working.snapshots.as_ref().is_some_and(|root| root.count >= GUEST_LIMIT) {
             return Err(SessionError::TooManySnapshots);
         }
-        // The chunks of the last backup may be gone with its commit.
+        // If the guest's last commit is unreadable, its chunks may be gone too, so stop deduplicating against them.
         if own.iter().any(|head| working.unmerged_guests.iter().any(|unheard| unheard.link == CommitLink::to(head))) {
             seat.reset_chunk_index()?;
         }
@@ -305,8 +313,8 @@ async fn seat(session: &Session) -> Result<WriterSeat, SessionError> {
     }
 }
 
-/// Reads heads from a quorum. An unsettled quorum will do if it is not behind the state that this device has seen.
-/// Any heads that it misses are merged later.
+/// Reads heads from a quorum. Replicas that are still catching up after a change of the ring (an *unsettled* quorum)
+/// will do, if they are not behind the state that this device has seen. Any heads that they miss are merged later.
 pub(in crate::session) async fn read_quorum_heads(
     session: &Session,
     quorum_timeout: Duration,
@@ -366,9 +374,9 @@ impl Writer {
         }
     }
 
-    /// Uploads a file to `key` ([`crate::vault::path::upload_file`]), reading it on the executor. Skips chunks that
-    /// this upload or the file's previous version has. Fails with [`SessionError::WrongKind`] before reading if `key`
-    /// is a directory or one of its ancestors is a file.
+    /// Uploads a file to `key` (see `vault::path::file`), reading it on the executor. Skips chunks that this
+    /// upload or the file's previous version has. Fails with [`SessionError::WrongKind`] before reading if `key` is a
+    /// directory or one of its ancestors is a file.
     pub async fn put_file(
         &mut self,
         key: Bytes,
@@ -381,13 +389,13 @@ impl Writer {
         put_at(self, key, meta, old, source, progress).await
     }
 
-    /// Starts reading a file on the executor, for [`StripeSigner::put_prepared`]. A few dozen files may be prepared at
-    /// once; each holds up to 256 KiB.
+    /// Starts reading a file on the executor, for `put_prepared`. A few dozen files may be prepared at once; each holds
+    /// up to 256 KiB.
     pub fn prepare<R: Read + Send + 'static>(&self, source: R) -> PendingSource<R> {
         self.preparer().begin(source)
     }
 
-    /// Like [`StripeSigner::prepare`], but skips the file's holes.
+    /// Like `prepare`, but skips the file's holes.
     pub(crate) fn prepare_sparse<R: SparseRead + Send + 'static>(&self, source: R) -> PendingSource<R> {
         let SourcePreparer { executor, sealers } = self.preparer();
         PendingSource(executor.start(move || {
@@ -403,7 +411,7 @@ impl Writer {
         self.upload.preparer()
     }
 
-    /// Like [`StripeSigner::put_file`], for a prepared file.
+    /// Like `put_file`, for a prepared file.
     pub(crate) async fn put_prepared<R: Read + Send + 'static>(
         &mut self,
         key: Bytes,
@@ -416,15 +424,14 @@ impl Writer {
         put_at(self, key, meta, old, source, progress).await
     }
 
-    /// Puts an entry at `key`, which ends in `/` for a directory. Checks kinds like [`StripeSigner::put_file`].
+    /// Puts an entry at `key`, which ends in `/` for a directory. Checks kinds like `put_file`.
     pub async fn put_entry(&mut self, key: Bytes, entry: Entry) -> Result<(), SessionError> {
         path::check_key(&key)?;
         self.check_put(&key).await?;
         self.change(key, Some(entry)).await
     }
 
-    /// Like [`StripeSigner::put_entry`], for a caller that makes sure itself that no name is both a file and a
-    /// directory.
+    /// Like `put_entry`, for a caller that makes sure itself that no name is both a file and a directory.
     pub(crate) async fn put_entry_unchecked(&mut self, key: Bytes, entry: Entry) -> Result<(), SessionError> {
         self.change(key, Some(entry)).await?;
         self.open_dir = Bytes::new();
@@ -441,7 +448,7 @@ impl Writer {
         self.change(key, None).await
     }
 
-    /// Like [`StripeSigner::check_put`], but rejects a directory's key.
+    /// Like `check_put`, but rejects a directory's key.
     async fn check_file_key(&self, key: &Bytes) -> Result<Option<Entry>, SessionError> {
         path::check_key(key)?;
         if key.ends_with(b"/") {
@@ -459,6 +466,7 @@ impl Writer {
         if !key.ends_with(b"/") && self.has_below(&path::dir_of(key)).await? {
             return Err(SessionError::WrongKind { path: lossy(key), is: "a directory: a file cannot take its place" });
         }
+        // Check that no ancestor is a file, skipping those that `open_dir` vouches for.
         let known = if key.starts_with(&self.open_dir) { self.open_dir.len() } else { 0 };
         let slashes = key.iter().enumerate().skip(known).filter(|(_, byte)| **byte == b'/').map(|(slash, _)| slash);
         for above in slashes.map(|slash| &key[..slash]) {
@@ -485,8 +493,8 @@ impl Writer {
         Ok(false)
     }
 
-    /// Runs [`StripeSigner::checkpoint`] if `interval` has passed since the last attempt; otherwise returns `None`. The
-    /// first is due after half the interval, so that short runs also save progress.
+    /// Runs `checkpoint` if `interval` has passed since the last attempt; otherwise returns `None`. The first is due
+    /// after half the interval, so that short runs also save progress.
     ///
     /// Call it with [`CHECKPOINT_INTERVAL`] after each file of a long upload.
     pub async fn checkpoint_if_due(
@@ -503,7 +511,7 @@ impl Writer {
         committed.map(Some)
     }
 
-    /// Whether it is time for [`StripeSigner::checkpoint_if_due`].
+    /// Whether it is time for `checkpoint_if_due`.
     #[must_use]
     pub(crate) fn is_checkpoint_due(&self, interval: Duration) -> bool {
         self.last_checkpoint_at.elapsed() >= self.until_checkpoint(interval)
@@ -518,6 +526,7 @@ impl Writer {
         self.last_checkpoint_at + self.until_checkpoint(CHECKPOINT_INTERVAL)
     }
 
+    /// Buffers a change of the live files. `None` removes the entry.
     async fn change(&mut self, key: Bytes, entry: Option<Entry>) -> Result<(), SessionError> {
         self.session.may_change()?;
         self.open_dir = if entry.is_some() { key.slice(..path::parent(&key).len()) } else { Bytes::new() };
@@ -623,6 +632,7 @@ async fn entries_below(writer: &Writer, dir: &Bytes) -> Result<BTreeMap<Bytes, E
     Ok(entries)
 }
 
+/// Moves or copies a file, or a directory with its contents. Returns the number of entries.
 async fn transfer(writer: &mut Writer, from: &[u8], to: &[u8], mode: Transfer) -> Result<u64, SessionError> {
     let wrong = |path: &[u8], is| Err(SessionError::WrongKind { path: lossy(path), is });
     let resolved = resolve_path(writer, from).await?;

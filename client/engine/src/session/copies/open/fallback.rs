@@ -1,5 +1,6 @@
-//! Chooses which state of a copy to read. A sync program may have transferred the newest state but not yet its stripes,
-//! and then an earlier state is more useful.
+//! Chooses which state of a *copy* (a replica of a vault in a local folder) to read. Each update of the copy saves one
+//! *state*: the vault's heads at that time. A sync program may have transferred the newest state but not yet its
+//! stripes, and then an earlier state is more useful.
 //!
 //! An earlier state is chosen only if less of it is missing. The search ends at a state that is missing the same data,
 //! so a lost old stripe never hides the newer files. No file contents are read. The rule is specified in FORMAT.md,
@@ -40,6 +41,7 @@ struct MissingData {
 }
 
 impl MissingData {
+    /// Counts the entries below an unreadable tree node as missing.
     fn add(&mut self, broken: &UnreadablePart) {
         // An unknown format is not a loss, and no reason to read older files.
         if is_loss(&broken.error) {
@@ -52,7 +54,8 @@ impl MissingData {
         *self == Self::default()
     }
 
-    /// Returns a key that orders shortfalls. Each kind of loss may hide any number of losses of the next kind.
+    /// Returns a sort key that is greater for a worse loss. Each kind of loss may hide any number of losses of the next
+    /// kind.
     fn severity(&self) -> impl Ord {
         (self.heads.len(), self.snapshots, self.files, self.stripes.len())
     }
@@ -64,10 +67,11 @@ impl MissingData {
     }
 }
 
-/// A state whose trees have been read down to their [parts](crate::session::read::survey).
+/// A state of which only the upper tree levels have been read.
 struct StateOutline {
     time_ms: u64,
     state: State,
+    /// The unread subtrees below those levels, each with about a thousand files.
     parts: Vec<(TreeLabel, Subtree)>,
     /// What is missing above the parts.
     shortfall: MissingData,
@@ -113,7 +117,8 @@ pub(super) async fn choose_state(
         human::date(chosen_ms)
     );
     if is_newest_readable {
-        // The history gives each head of a state a millisecond of its own.
+        // Find a time for `--at` that includes all heads of the newest state. The history gives each of them a
+        // millisecond of its own.
         let after_ms = session.history().past().await.moments().last().map_or(newest_ms, |moment| moment.time_ms);
         warning += &format!(". 'potluck restore' with --at {} gets what is there of those", dates::exact(after_ms));
     }
@@ -166,6 +171,7 @@ impl StateSearch<'_> {
         Ok(None)
     }
 
+    /// Reads the upper levels of a state's trees, and records what is missing there.
     async fn outline(&self, time_ms: u64, state: State) -> StateOutline {
         let is_unmerged = |head: &&SignedHead| {
             state.lacks_commits()
@@ -205,6 +211,7 @@ impl StateSearch<'_> {
         Ok(shortfall)
     }
 
+    /// Runs a blocking query of the folders, with a timeout in case a disk hangs.
     async fn on_disk<T: Send + 'static>(
         &self,
         ask: impl FnOnce(&FolderSources) -> Result<T, CopyError> + Send + 'static,

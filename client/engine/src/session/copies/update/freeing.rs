@@ -1,4 +1,7 @@
-//! Frees space on a copy's full disk during an update. This runs only when the user asks for it.
+//! Frees space on the full disk of a *copy* (a replica of a vault in a local folder) during an update. This runs only
+//! when the user asks for it.
+//!
+//! A copy keeps one *state* for each update, together with the stripes that these states need.
 
 use std::collections::BTreeSet;
 
@@ -14,8 +17,12 @@ use crate::session::SessionError;
 const STRIPE_FILE_OVERHEAD: u64 = 132 << 10;
 
 impl CopyUpdate<'_> {
-    /// Deletes the earlier states and, if the `wanted` stripes still do not fit, also the `unneeded` stripes of the
-    /// last state. Returns the deleted stripes. Deletes nothing if even that would not free enough space.
+    /// Makes space for the `wanted` stripes, which the new state needs and the copy lacks. `unneeded` are the copy's
+    /// stripes that the new state does not need.
+    ///
+    /// Deletes all states but the last, with their stripes. If that is not enough, deletes the other `unneeded` stripes
+    /// too, which leaves the last state incomplete. Returns the deleted stripes. Deletes nothing if even that would not
+    /// free enough space.
     pub(super) async fn free_space(
         &self,
         wanted: BTreeSet<StripeId>,
@@ -31,6 +38,7 @@ impl CopyUpdate<'_> {
             if let lacking @ 1.. = copy.shortfall_without(bytes, unneeded.iter())? {
                 return Err(CopyError::TooSmall(copy.path().into(), lacking));
             }
+            // `u64::MAX` expires all superseded states, however recent they are.
             let mut deleted = copy.expire(u64::MAX, &unneeded)?;
             if copy.shortfall_without(bytes, [].iter())? > 0 {
                 RegisteredCopies::record_incomplete(&vault, copy.path())

@@ -1,5 +1,8 @@
-//! Repairs a vault with the chunks in a copy's stripes. This covers stripes that cannot simply be uploaded again: those
-//! from before a prune or recode, and those that the nodes reject.
+//! Repairs a vault with the chunks in a *copy* (a replica of the vault in a local folder), by packing them into new
+//! stripes.
+//!
+//! This covers the copy's stripes that cannot simply be uploaded again: those from before a prune or a change of the
+//! scheme, and those that the nodes reject.
 
 use super::{CopyUpdate, CopyUpdateError, PASS_TIMEOUT};
 use crate::session::Progress;
@@ -9,7 +12,8 @@ use crate::session::read::fetch::MetadataSource;
 use crate::session::read::traversal::all_trees;
 
 impl CopyUpdate<'_> {
-    /// Searches all states of the copy for the vault's lost chunks. Returns the stored bytes that were repaired.
+    /// Searches all states of the copy (it saves one for each update) for the vault's lost chunks. Returns the stored
+    /// bytes that were repaired.
     pub(super) async fn repair_vault(&self) -> Result<u64, CopyUpdateError> {
         let session = self.session;
         let (mut states, stripes) = self.on_disk(PASS_TIMEOUT, |copy| Ok((copy.states(), copy.stripes()?))).await?;

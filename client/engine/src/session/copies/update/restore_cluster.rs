@@ -1,4 +1,8 @@
-//! Restores to the cluster the stripes and heads that it has lost and that a copy still has.
+//! Restores to the cluster the stripes and heads that it has lost and that a *copy* (a replica of the vault in a local
+//! folder) still has.
+//!
+//! A copy's *last state* has the vault's heads as of its last update. *Leftovers* are stripes in the copy that this
+//! state does not need.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +19,8 @@ use crate::session::{Progress, Session};
 /// Up to this many stripes are always checked on the nodes. More are checked only if the nodes report missing data.
 const ALWAYS_CHECKED_STRIPES: usize = 1024;
 
-/// Returns the maximal heads of the cluster and a copy together, and those of them that only the copy has.
+/// Unites the heads of the cluster and a copy. Returns those that no other head supersedes, and the ones among them
+/// that only the copy has.
 pub(super) fn merge_heads(
     session: &Session,
     of_cluster: &[SignedHead],
@@ -26,6 +31,7 @@ pub(super) fn merge_heads(
     for head in of_cluster {
         all.offer(head.clone());
     }
+    // `offer` adds the head to `all`. A later head may supersede it there, so `retain` checks again.
     let is_new =
         |head: &&SignedHead| (head.vault(), head.cluster) == own && all.offer((*head).clone()) == OfferOutcome::New;
     let mut lost = Vec::from_iter(of_copy.iter().filter(is_new).cloned());
@@ -33,13 +39,13 @@ pub(super) fn merge_heads(
     (all, lost)
 }
 
-/// Implements `VaultCopies::restore_cluster_from`.
+/// Restores what the cluster has lost of a copy's last state. Returns whether that included heads.
 pub(crate) async fn restore_cluster_from(session: &Session, copy: &CopyFolder) -> Result<bool, CopyUpdateError> {
     let update = CopyUpdate { session, copy, progress: &Progress::default() };
     let last = update.on_disk(STRIPE_TIMEOUT, |copy| copy.last_state(u64::MAX)).await?.unwrap_or_default();
     let heads = session.history().read_heads().await?.heads;
     let lost_heads = update.merge_copy_heads(&heads, &last)?.1;
-    // A newer state may have pruned much of what the copy has.
+    // Do nothing if the cluster has a newer state, which may have pruned much of what the copy has.
     if lost_heads.is_empty() && heads.iter().any(|head| !last.heads.contains(head)) {
         return Ok(false);
     }
@@ -76,7 +82,7 @@ impl CopyUpdate<'_> {
     }
 
     /// Uploads the stripes among `kept` that the cluster has lost, even counting what offline nodes may hold. Then
-    /// writes the lost `heads`.
+    /// writes the lost `heads`, unless a stripe was rejected. `live_set` is the number of the newest live set.
     pub(super) async fn restore_to_cluster(
         &self,
         kept: BTreeSet<StripeId>,
@@ -93,6 +99,8 @@ impl CopyUpdate<'_> {
 
         let missing = cluster.auditor().find_missing_on_reachable(&Vec::from_iter(kept)).await;
         let unavailable_nodes = missing.silent.len();
+        // `lacking` is the number of shards that a stripe is short of being readable, or `None` if no node knows the
+        // stripe. Such a stripe lacks k shards, which only its header in the copy shows.
         for (stripe, lacking) in
             missing.stripes.into_iter().filter(|(_, lacking)| lacking.is_none_or(|it| it > unavailable_nodes))
         {

@@ -1,10 +1,12 @@
-//! Adopts the snapshots that guests offer. A guest may only add snapshots or replace its own incomplete ones.
+//! Merges the heads of guests. A guest's commit *offers* snapshots, and the merge *adopts* them by copying their
+//! entries into the vault's snapshot tree. A guest may only add snapshots or replace its own incomplete ones.
 //!
 //! Adopting a snapshot twice changes nothing, and a forgotten one is never adopted again (see `tombstones.rs`). So a
 //! state adopts everything readable, but includes a guest's head in its version vector only once nothing that the head
 //! references is missing. Until then replicas keep the head, and refuse every prune. Layout: FORMAT.md, "Guests".
 //!
-//! A *former head* is a guest's head that a newer one has replaced before any owner's head included it.
+//! A *former head* is a guest's head that a newer one has replaced before any owner's head included it. A *link* is a
+//! reference from a guest's commit to an earlier one that the guest could not read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,7 +27,7 @@ use crate::vault::snapshot::{NEVER, Snapshot};
 use crate::vault::tree::{Root, TreeChange};
 use crate::vault::{NodeStore, tree, unreadable};
 
-/// Key prefix of the records that say since when a guest's snapshots have been missing.
+/// Key prefix of the *waiting records*, which say since when a guest's snapshots have been unreadable.
 const WAITING_PREFIX: &str = "waiting/";
 
 /// How long a reader keeps the guests' former heads while no head changes. A mount reads the state every few seconds.
@@ -47,6 +49,7 @@ fn waiting_key(device: &DeviceId) -> Bytes {
     format!("{WAITING_PREFIX}{device}").into()
 }
 
+/// Returns a waiting record, whose time is stored as its modification time.
 fn waiting_since(time_ms: u64) -> Entry {
     let mtime_ns = i64::try_from(time_ms.saturating_mul(NS_PER_MS)).unwrap_or(i64::MAX);
     Entry { mtime_ns, ..Entry::inline(EntryKind::File, Bytes::new()) }
@@ -62,6 +65,7 @@ impl VaultHistory<'_> {
     ) -> Result<(), SessionError> {
         let (keys, Some(newest)) = (&self.session.inner.keys, heads.last()) else { return Ok(()) };
         let device = newest.device.device();
+        // `is_own` means that this guest is merging its own heads for its next commit, so it adopts nothing.
         let is_own = joined.is_for_writer && self.session.is_guest();
         let included_counter =
             newest.device.guest_number().filter(|_| !is_own).map_or(0, |number| joined.vector.get(number));
@@ -69,7 +73,8 @@ impl VaultHistory<'_> {
         if is_own {
             joined.snapshots = next_guest_tree(store, keys, &joined.snapshots, device, &offer).await?;
         } else {
-            // A thief can claim a format that no upgrade reads. Revoking the device lets the owner give that up.
+            // Treat a revoked device's unknown format as damage, which the owner can abandon. A thief could otherwise
+            // block all prunes by claiming a format that no upgrade reads.
             if self.session.inner.cluster.members().view().table.vault_states().is_revoked(&newest.device) {
                 for unheard in &mut offer.unmerged {
                     if let UnmergedCause::Newer(why) = &unheard.cause {
@@ -87,8 +92,8 @@ impl VaultHistory<'_> {
                 Err(error) => return Err(error),
             }
         }
-        // Replicas would treat a later head as including the missing one, so stop before it. The guest's own next head
-        // links to it instead.
+        // Add the heads to the version vector, but only those before the first unreadable commit. Replicas would treat
+        // a later head as including that commit. The guest itself adds them all, and links to that commit instead.
         let missing = offer.unmerged.iter().map(|unheard| unheard.link.counter).min().filter(|_| !is_own);
         for head in heads {
             if missing.is_none_or(|missing| CommitLink::to(head).counter < missing) {
@@ -111,7 +116,8 @@ impl VaultHistory<'_> {
         let keys = &self.session.inner.keys;
         let root = &joined.snapshots;
         let waiting = tree::get(&*store, keys, root, &waiting_key(&device)).await?;
-        // A commit that could not read the guest's snapshots says nothing about when they were made.
+        // The guest's clock is not trusted, so its new snapshots count as made after the owner's last commit. If that
+        // commit could not read them, the time in the waiting record applies instead.
         let after_ms = waiting.as_ref().map_or(joined.time_ms, |entry| entry.mtime_ns.unsigned_abs() / NS_PER_MS);
         // A clock that is behind the last commit is wrong.
         let now_ms = joined.time_ms.max(self.session.now_ms());
@@ -225,9 +231,11 @@ impl MergedState {
         given_up.iter().map(|gone| (waiting_key(&gone.device), None)).collect()
     }
 
-    /// Returns the changes that accompany dropping a lost part of the snapshot list. It is unknown how long that part
-    /// has blocked guests, so their snapshots keep their own times. With the last commit's time, retention would treat
-    /// them all as snapshots of one day.
+    /// Returns the changes that reset the waiting records of guests whose snapshots could not be adopted because a part
+    /// of the snapshot tree is lost. Call it when that part is dropped.
+    ///
+    /// It is unknown how long they have waited, so the time 0 lets their snapshots keep their own times. With the last
+    /// commit's time, retention would treat them all as snapshots of one day.
     pub(in crate::session) fn unblock(&self) -> Vec<TreeChange> {
         let blocked = self.unmerged_guests.iter().filter(|unheard| unheard.cause == UnmergedCause::Blocked);
         blocked.map(|unheard| (waiting_key(&unheard.device), Some(waiting_since(0)))).collect()

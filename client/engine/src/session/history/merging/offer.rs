@@ -1,5 +1,5 @@
-//! Reads the snapshots that a guest's heads offer for adoption, and reports the commits that cannot be read. It changes
-//! nothing.
+//! Reads a guest's *offer*: the snapshots in its commits, which the owner's devices then copy into the vault's snapshot
+//! tree. It also reports the commits that cannot be read, and changes nothing.
 //!
 //! A guest's new head replaces its last one. If the guest cannot read that head's commit, its new commit carries a
 //! *link* to it, and readers follow the link. Layout: FORMAT.md, "Guests".
@@ -41,9 +41,9 @@ const LINK_PREFIX: &str = "earlier/";
 /// A reference to one of a guest's commits.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::session) struct CommitLink {
-    /// The guest's counter in the head that named the commit.
+    /// The guest's version vector counter in the head that named the commit.
     pub(super) counter: u64,
-    /// That head's root.
+    /// That head's encrypted pointer to the commit.
     root: Bytes,
 }
 
@@ -53,6 +53,7 @@ impl CommitLink {
         Self { counter, root: Bytes::copy_from_slice(&head.root) }
     }
 
+    /// Parses a link from a tree entry, whose key has the counter as 16 hexadecimal digits after the prefix.
     fn of(key: &[u8], entry: &Entry) -> Option<Self> {
         let digits = std::str::from_utf8(key.strip_prefix(LINK_PREFIX.as_bytes())?.get(..16)?).ok()?;
         let Content::Inline(root) = &entry.content else { return None };
@@ -97,11 +98,11 @@ impl UnmergedCommit {
 pub(in crate::session) enum UnmergedCause {
     /// Too few shards of this object can be reached.
     Unreachable(PendingPointer, String),
-    /// The bytes can be read, but are invalid.
+    /// The bytes can be fetched, but are invalid.
     Damaged(String),
     /// A newer program wrote them.
     Newer(DecodeError),
-    /// They can be read, but the part of the owner's list where they belong cannot.
+    /// They can be read, but the part of the owner's snapshot tree where they belong cannot.
     Blocked,
 }
 
@@ -139,7 +140,7 @@ pub(super) struct OfferedSnapshot {
 /// Everything that one guest's heads reference.
 #[derive(Default)]
 pub(super) struct GuestOffer {
-    /// The tree of snapshots of the only head, if all of it can be read.
+    /// The guest's snapshot tree, if it has only one head and all of that tree can be read.
     pub(super) tree: Root,
     pub(super) snapshots: BTreeMap<Bytes, OfferedSnapshot>,
     /// The links that were followed.
@@ -151,15 +152,17 @@ pub(super) struct GuestOffer {
 #[derive(Default)]
 struct CommitContents {
     tree: Root,
+    /// The ids of the tree nodes that were read.
     nodes: HashSet<ChunkId>,
     snapshots: Vec<(Bytes, OfferedSnapshot)>,
     links: Vec<CommitLink>,
-    /// The entries that are missing, and the cause that matters most.
+    /// The number of missing entries, and the first cause. A newer format overrides other causes.
     missing: Option<(u64, UnmergedCause)>,
 }
 
 impl GuestOffer {
-    /// Reads a guest's heads, given oldest first. Ignores links to commits with counters up to `included_counter`.
+    /// Reads a guest's heads, given oldest first. Ignores links to commits with counters up to `included_counter`,
+    /// which the owner has merged already.
     ///
     /// If the guest's key was stolen, the thief's commits come after the genuine ones. So the first entry for a key
     /// wins, and the limits are used up in order.
@@ -176,6 +179,7 @@ impl GuestOffer {
             }
         }
         let mut offer = Self::default();
+        // `known` has the tree nodes of completely read commits, and `done` the commits that were visited.
         let mut known = HashSet::new();
         let mut done = BTreeSet::new();
         for head in heads {
@@ -222,7 +226,7 @@ impl GuestOffer {
         }
     }
 
-    /// Drops the incomplete snapshots that a later one of the same host and paths continues.
+    /// Drops each incomplete snapshot for which there is a later snapshot of the same host and paths.
     fn drop_replaced(&mut self) {
         let rank = |of: &Snapshot| (of.time_ms.max(of.after_ms), of.complete, of.took_ms);
         let source = |of: &Snapshot| (of.host.clone(), of.paths.clone());
@@ -255,7 +259,7 @@ fn too_many() -> UnmergedCause {
 }
 
 impl CommitContents {
-    /// Reads a commit's entries, apart from those below the `known` nodes.
+    /// Reads a commit's entries, apart from those below the `known` tree nodes.
     async fn read<S: NodeStore>(
         store: &S,
         keys: &VaultKeys,
@@ -301,6 +305,7 @@ impl CommitContents {
         contents
     }
 
+    /// Adds an entry if it is a snapshot.
     fn take(&mut self, key: Bytes, entry: Entry) {
         if entry.kind != EntryKind::Snapshot {
             return;

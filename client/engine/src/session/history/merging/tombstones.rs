@@ -1,7 +1,9 @@
 //! Remembers which snapshots of guests the owner has removed.
 //!
-//! A snapshot can be offered again after it was forgotten: by a guest whose backup was running meanwhile, or by another
-//! device of the owner that adopted it at the same time. Its *tombstone* keeps it out. Layout: FORMAT.md, "Guests".
+//! A guest's commit lists its snapshots, and the owner's devices copy them into the vault's snapshot tree. So a
+//! forgotten snapshot could come back: from a guest whose backup was running meanwhile, or from another device of the
+//! owner that copied it at the same time. A *tombstone*, an empty entry in that tree, keeps it out. Layout: FORMAT.md,
+//! "Guests".
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -18,7 +20,7 @@ use crate::vault::{NodeStore, VaultError};
 /// Key prefix of tombstones in the snapshot tree.
 const KEY_PREFIX: &str = "gone/";
 
-/// The first key after all tombstones.
+/// The first key after all tombstones, since `0` follows `/` in ASCII.
 pub(in crate::session) const END_KEY: &str = "gone0";
 
 fn key_of(snapshot: &[u8]) -> Bytes {
@@ -51,6 +53,7 @@ pub(in crate::session) async fn changes_for<S: NodeStore>(
     let mut following = Vec::new();
     let mut guests = BTreeSet::new();
     for (key, entry) in changes {
+        // Removing a guest's snapshot adds its tombstone, and restoring the snapshot removes it.
         if let Some(guest) = guest_of(key).filter(|_| check_key(&key_of(key)).is_ok()) {
             following.push((key_of(key), entry.is_none().then(|| Entry::inline(EntryKind::File, Bytes::new()))));
             guests.insert(guest);
@@ -73,7 +76,8 @@ pub(in crate::session) async fn changes_for<S: NodeStore>(
     Ok(following)
 }
 
-/// Removes from the merge of two trees the snapshots that one side has adopted while the other has forgotten them.
+/// Removes from `merged`, the merge of two trees, the snapshots that one side has added while the other has forgotten
+/// them.
 ///
 /// A tombstone that both sides have removes nothing: version 0.2.0 leaves it when it brings a snapshot back.
 pub(super) async fn enforce<S: NodeStore + Send>(

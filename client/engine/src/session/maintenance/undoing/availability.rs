@@ -1,4 +1,5 @@
-//! Checks for an undo whether the nodes still have all data of an earlier snapshot or file.
+//! Checks whether the nodes still have all data of an earlier snapshot or file, before an undo restores it. Data in the
+//! nodes' trash counts as available.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,15 +22,18 @@ impl<'a> AvailabilityCache<'a> {
         Self { session, is_available: BTreeMap::new() }
     }
 
+    /// Returns whether a tree can be read completely, and all stripes that it references are available.
     pub(super) async fn has_tree(&mut self, reader: &Reader, files: &Root) -> bool {
         let survey = reader.clone().with_catalog().survey(vec![(TreeLabel::Files, files.clone())]).await;
         survey.broken.is_empty() && self.has_all(survey.footprint.stripes().collect()).await
     }
 
+    /// Returns whether a file's chunk lists can be read, and the stripes of all its chunks are available.
     pub(super) async fn has_file(&mut self, reader: &Reader, file: &Entry) -> bool {
         let mut references = ContentRefs::of(file);
         let mut stripes = BTreeSet::new();
         loop {
+            // The closure selects the references to skip: none.
             match references.next_new(reader, &self.session.inner.keys, |_, _| false).await {
                 Ok(Some((chunk, _))) => stripes.extend(chunk.pointer.sealed().map(|at| at.stripe)),
                 Ok(None) => return self.has_all(stripes).await,

@@ -1,6 +1,10 @@
 //! The part of an undo that restores file groups: SQLite databases and Git repositories, whose files (*members*) are
 //! valid only together. See `crate::file_group`.
 //!
+//! A group's *state* is its members at one time, by their keys (paths). A member is *significant* if changing it
+//! changes the group. Folders, Git's index and *reader traces* (files that merely reading creates, such as lock files)
+//! are not.
+//!
 //! A missing member is normal: SQLite deletes its journals, and Git packs its objects. So single members are never
 //! restored into a group that still exists, unless that makes a repository exactly what it was. If an old state cannot
 //! be read completely, its readable members are restored under another name.
@@ -27,13 +31,15 @@ pub(super) enum IfChanged {
 }
 
 impl UndoRun<'_> {
-    /// Returns the group that a differing key belongs to, or `None` for an ordinary file or folder.
+    /// Returns the group that a differing key belongs to, or `None` for an ordinary file or folder. `sides` are the
+    /// older and the newer state of the vault.
     pub(super) async fn group_of(&mut self, difference: &Difference, sides: [&Reader; 2]) -> Option<FileGroup> {
         let Difference { key, left, right } = difference;
         let group = FileGroup::of(key)?;
         if matches!(group, FileGroup::Repository(_)) {
             return Some(group);
         }
+        // A name that is not a journal's may be a database, but only if the file's size allows that.
         if !group.is_implied_by(key) && !left.iter().chain(right).any(|root| group.allows_root_size(root.size)) {
             return None;
         }
@@ -91,7 +97,8 @@ impl UndoRun<'_> {
         Ok(())
     }
 
-    /// Completes a group whose significant members are unchanged. Git needs its index, and even an empty `refs/`.
+    /// Adds the missing insignificant members of a group that is otherwise unchanged. Git needs its index, and even an
+    /// empty `refs/`.
     async fn add_insignificant_members(
         &mut self,
         older: &Reader,
@@ -107,7 +114,8 @@ impl UndoRun<'_> {
         Ok(())
     }
 
-    /// Adds a group's state in `newer` during a rebased undo, whose writer started from the old state.
+    /// Adds a group's state in `newer` during an undo whose writer started from the old state, as after a theft. If the
+    /// old state has the group too, the newer one goes next to it.
     pub(super) async fn add_newer_group(&mut self, group: &FileGroup, newer: &Reader) -> Result<(), SessionError> {
         let (Ok(new), Ok(old)) = (newer.group_state(group).await, file_groups::group_state(&self.writer, group).await)
         else {
@@ -131,6 +139,7 @@ impl UndoRun<'_> {
         self.put_copy_beside(&new, "newer").await.map(drop)
     }
 
+    /// Returns a state with only those members whose data is available.
     async fn readable_part(&mut self, reader: &Reader, state: &GroupState) -> GroupState {
         let mut members = BTreeMap::new();
         for (key, entry) in &state.members {
@@ -212,7 +221,8 @@ impl UndoRun<'_> {
         Ok(Placement::NoName)
     }
 
-    /// Returns false, and puts nothing, if a file or a folder is in the way.
+    /// Adds a group's members under the name `root`. Returns false, and adds nothing, if a file or a folder is in the
+    /// way.
     async fn put_group(&mut self, state: &GroupState, root: &Bytes) -> Result<bool, SessionError> {
         let members = state.copied_to(root);
         for key in members.keys() {

@@ -1,4 +1,4 @@
-//! Reads tree nodes and chunk lists through the catalog, and fills it in batches.
+//! Reads *objects* (tree nodes, chunk lists and commits) through the catalog, and fills it in batches.
 //!
 //! The catalog is a local cache, so it can hide that the cluster has lost an object. That is harmless for a search. Any
 //! other job asks the nodes itself, and marks missing stripes as *suspect*. Their objects are then read from the
@@ -35,7 +35,8 @@ pub(in crate::session) enum MetadataSource {
     Cluster,
     /// From the catalog. Objects that it lacks are fetched and added.
     Catalog,
-    /// Like `Catalog`, but each object in the sample is fetched from the cluster once, which the journal records.
+    /// Like `Catalog`, but each object in the sampled stripes is fetched from the cluster once, which the journal
+    /// records. An integrity check uses this.
     Recheck(Arc<(StripeSample, Arc<JobJournal>)>),
     /// From the catalog even if their stripe is suspect, for a job that stores lost objects again.
     Salvage,
@@ -84,6 +85,8 @@ impl Fetcher {
         self.suspect_stripes.lock().contains(stripe)
     }
 
+    /// Returns whether the catalog may supply an object. It may not if the stripe is suspect, or if a recheck has yet
+    /// to fetch the object.
     fn may_use_catalog(&self, at: &Pointer, source: &MetadataSource) -> bool {
         let is_trusted =
             matches!(source, MetadataSource::Salvage | MetadataSource::CatalogOnly) || !self.is_suspect(&at.stripe);
@@ -164,11 +167,13 @@ impl Fetcher {
         })
     }
 
+    /// Fetches a *run* (nearby objects of one stripe, sorted by offset) in one read, and saves the valid ones.
     async fn fetch_run(&self, source: &MetadataSource, run: Vec<Pointer>) -> Option<()> {
         let stripe = run.first()?.stripe;
         let start = run.first()?.range().start;
         let end = run.iter().map(|at| at.range().end).max()?;
-        // A read that has to find the header would also fetch a block that is of no use here.
+        // Fetch the stripe's header separately. A read that has to find the header would also fetch the first block,
+        // which is of no use here.
         if start >= BLOCK_LEN as u64 && !self.has_just_failed(&stripe) {
             self.cluster.reader().header(stripe).await.ok()?;
         }

@@ -89,7 +89,8 @@ impl AreaPolicy {
         self.uses.get(&key).copied().unwrap_or_default()
     }
 
-    /// Registers the fetch of an area that is not on disk, if it `is_wanted` or the credit pays for it.
+    /// Registers the fetch of an area that is not on disk, if it `is_wanted` or the credit pays for it. Returns `None`
+    /// otherwise, and if much of the area has been read directly.
     fn begin(&mut self, key: AreaKey, is_wanted: bool) -> Option<AreaFetch> {
         if self.use_of(key).fetched_directly > DIRECT_READ_LIMIT {
             return None;
@@ -127,8 +128,11 @@ impl AreaPolicy {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ReadKind {
+    /// At most `SMALL_READ_LEN` bytes.
     Small,
+    /// More than that.
     Large,
+    /// Part of a long file's read-ahead. It never causes an area to be fetched.
     Streamed,
 }
 
@@ -186,6 +190,7 @@ impl ReadCoalescer {
         let mut areas = self.areas.lock();
         // Prefetched bytes that were used earn twice their size, so the link stays busy.
         areas.earn(2 * served);
+        // If there is credit for an area, start a task that spends it, unless one is running.
         if areas.credit >= AREA_LEN && !std::mem::replace(&mut areas.is_spending, true) {
             let this = self.clone();
             let last = range.end / AREA_LEN;
@@ -213,6 +218,7 @@ impl ReadCoalescer {
         }
     }
 
+    /// Returns the cipher that identifies and encrypts an area in the disk cache.
     fn pages(&self, (stripe, number): AreaKey) -> PageCipher {
         PageCipher::of_area(&self.keys, &stripe, number)
     }
@@ -240,6 +246,7 @@ impl ReadCoalescer {
         Some(())
     }
 
+    /// Returns an area's bytes. The first caller fetches them and queues them for the disk cache.
     async fn load(&self, key @ (stripe, number): AreaKey, area: &AreaFetch, lead: u64) -> Option<Bytes> {
         let fetch = || async {
             let len = u64::from(self.cluster.reader().header(stripe).await.ok()?.data_len);

@@ -1,7 +1,9 @@
-//! The task that fetches chunks ahead of one sequential run of reads, and holds them until the reader has passed them.
+//! The task that fetches a *window* of chunks ahead of one *run* of sequential reads, and holds them until the reader
+//! has passed them.
 //!
-//! Chunks reach the reader through the fetcher's slots. The task reports no errors: a reader that finds an empty slot
-//! fetches the chunk itself.
+//! Chunks reach the reader through *slots*: shared cells, one for each chunk, that stay locked during a fetch. To
+//! *claim* a chunk is to lock its empty slot. The task reports no errors: a reader that finds an empty slot fetches the
+//! chunk itself.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -92,7 +94,8 @@ impl Prefetcher {
     /// Releases the chunks that the reader has passed, and fetches up to the end of the window.
     async fn advance(&mut self, run: SequentialRun) {
         while self.fetches.try_join_next().is_some() {}
-        // Half of a prefetcher's share is for chunks behind the reader and for the group that crosses the window's end.
+        // All prefetchers share the budget equally; the reference count also includes the budget's own. Half of a share
+        // is for chunks behind the reader and for the read that crosses the window's end.
         let window = run.window().min(BUDGET_BYTES / 2 / (Arc::strong_count(&self.prefetchers) as u64 - 1));
         self.held.retain(|(end, ..)| end.saturating_add(MAX_READ_DISTANCE.min(window)) > run.end);
         self.next = self.next.max(run.end);
@@ -107,8 +110,8 @@ impl Prefetcher {
         }
     }
 
-    /// Claims the next chunks that are adjacent in one stripe. Returns `None` if the budget is spent or a chunk list is
-    /// unreadable.
+    /// Claims the next chunks that are adjacent in one stripe, and adds them to `group`. Returns `None` if the budget
+    /// is spent or a chunk list is unreadable.
     async fn claim(&mut self, group: &mut Vec<ClaimedChunk>, window: u64) -> Option<()> {
         let shared = self.file.shared();
         let first = self.next;
@@ -139,6 +142,8 @@ impl Prefetcher {
         Some(())
     }
 
+    /// Starts fetching claimed chunks into their slots and the disk cache. The reader needs them after `lead` other
+    /// bytes.
     fn fetch(&mut self, group: Vec<ClaimedChunk>, lead: u64, route: WriteMode) {
         let (Some(first), Some(last)) = (group.first(), group.last()) else { return };
         let stripe = first.pointer.stripe;

@@ -1,7 +1,7 @@
 //! The new locations of chunks that a prune has moved, as found by `session/chunk_search.rs`.
 //!
-//! A prune updates only the entries that are in the vault. A mount's open and staged files still point to the old
-//! locations, and are translated through this table by chunk id.
+//! A prune updates only the entries that are in the vault. A mount's open and uncommitted files still point to the old
+//! locations, and are translated through `ChunkLocations` by chunk id.
 
 use std::collections::{HashMap, HashSet};
 
@@ -15,14 +15,15 @@ use crate::vault::entry::{ChunkRef, Content, Entry};
 /// The locations of some chunks and chunk lists in one state.
 #[derive(Debug, Default)]
 pub(crate) struct ChunkLocations {
-    /// The locations are valid in all states with this live set. `None` if a part of the vault could not be searched.
+    /// The hash of the newest live set at the time of the search. The locations are valid until a prune replaces it.
+    /// `None` if a part of the vault could not be searched.
     pub(crate) live_set: Option<Digest>,
     /// The ids that were searched for.
     pub(crate) sought: HashSet<ChunkId>,
     pub(crate) by_id: HashMap<ChunkId, ChunkRef>,
 }
 
-/// How a splice handles stored chunks that have been moved or lost.
+/// How to handle moved or lost chunks when a file's new version is built from ranges of its stored one.
 #[derive(Default)]
 pub(crate) struct SalvageOptions<'a> {
     /// The new locations of moved chunks.
@@ -50,6 +51,7 @@ impl ChunkLocations {
         self.live_set.is_some()
     }
 
+    /// Returns the new reference to a chunk, if it was found.
     pub(crate) fn chunk(&self, old: &ChunkRef) -> Option<&ChunkRef> {
         self.by_id.get(&old.id).filter(|found| found.size == old.size)
     }

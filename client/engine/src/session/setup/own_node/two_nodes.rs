@@ -1,5 +1,6 @@
-//! Handles the loss of a node in a cluster of two. The surviving node is not a quorum by itself until the lost one is
-//! retired, so no vote can do that. The owner of the lost node retires it with the recovery phrase.
+//! Handles the loss of a node in a cluster of two. The surviving node is not a quorum by itself, so no vote can remove
+//! the lost one from the ring. Instead, the lost node's owner *retires* it: asks the survivor to remove it,
+//! authenticated by the recovery phrase.
 
 use super::OwnNode;
 use crate::cluster::join;
@@ -19,6 +20,7 @@ impl OwnNode<'_> {
         };
         let nodes = self.session.cluster().reports().status_for_verdict().await;
         let is_silent = |id| nodes.iter().any(|node| node.node == id && node.reply().is_none());
+        // A member's nodes are those in the member's zone.
         let Some(lost) = table.members().find(|it| it.cert.zone() == owner.zone && is_silent(it.node())) else {
             return Ok(None);
         };

@@ -1,7 +1,11 @@
-//! Uploads the object store's large files in stripes that are separate from the shared writer's.
+//! Uploads the large files of the gateways' object store. They go into stripes that are separate from those of the
+//! `Writer` that all requests share.
 //!
 //! No commit waits for these stripes. In return, a chunk may be passed to the writer only once its stripe is *placed*,
 //! that is, stored on the nodes.
+//!
+//! Files take turns to *pack* their chunks, that is, to append them to the one *open* stripe. That stripe is then
+//! *closed*, coded and sent. Until it has an id, a *sequence* number identifies it.
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -34,8 +38,9 @@ const UPLINK_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How often a waiting upload checks the queue, whose order also changes with time.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The open stripe, the queue of files, and the counts of stripes on their way.
 struct BulkState {
-    /// Is given each stripe's id once that stripe is placed.
+    /// Fills the open stripe, and is given each stripe's id once that stripe is placed.
     packer: Packer,
     signer: pack::StripeSigner,
     queue: UploadQueue,
@@ -45,6 +50,7 @@ struct BulkState {
     on_uplink: usize,
     /// Of those, the stripes that helper nodes are distributing.
     with_helpers: usize,
+    /// Whether the last stripe left the uplink at `FAST_UPLINK_RATE` or more.
     is_fast: bool,
 }
 
@@ -89,14 +95,15 @@ impl BulkUploader {
         })
     }
 
-    /// Stamps all further stripes with a newer live set, and stops deduplicating against older chunks.
+    /// After a prune, writes the new live set's number into all further stripes, and stops deduplicating against older
+    /// chunks.
     pub(super) fn follow_live_set(&self, live_set: u64) {
         let mut state = self.state.lock();
         state.signer.born = live_set;
         self.preparer.sealers.known.lock().clear();
     }
 
-    /// See [`SealerPool::verify`].
+    /// Checks that the stored duplicates among `chunks` are still readable. Those that are not become new chunks.
     pub(super) async fn verify(&self, chunks: Vec<SealOutcome>) -> Result<Vec<SealOutcome>, SessionError> {
         let placed = |sequence| self.state.lock().packer.resolve(sequence);
         let mut verified = Vec::with_capacity(chunks.len());
@@ -142,6 +149,7 @@ impl BulkUploader {
     /// idle uplink, and keeps filling meanwhile.
     fn close(self: &Arc<Self>, state: &mut BulkState, is_full: bool) -> Option<()> {
         let max_in_flight = MAX_STRIPES_IN_FLIGHT.min(MAX_SENDING_STRIPES + state.with_helpers);
+        // Stripes share the uplink only if it is fast and this one is full.
         if state.in_flight >= max_in_flight || (state.on_uplink > 0 && !(is_full && state.is_fast)) {
             return None;
         }
@@ -156,6 +164,7 @@ impl BulkUploader {
         tokio::spawn(async move {
             let began = Instant::now();
             let departed = OnceLock::new();
+            // Called when the data has left this computer, for a helper or for the holders. Only the first call counts.
             let left = |departure| {
                 if departed.set(departure).is_ok() {
                     let is_fast = len as f64 >= FAST_UPLINK_RATE * began.elapsed().as_secs_f64();
@@ -181,6 +190,7 @@ impl BulkUploader {
         Some(())
     }
 
+    /// Codes and signs a closed stripe, stores it on the nodes, and returns its id.
     async fn place(
         &self,
         open: ClosedStripe,
@@ -199,6 +209,7 @@ impl BulkUploader {
 /// The upload of one large file.
 pub(super) struct LargeUpload {
     bulk: Arc<BulkUploader>,
+    /// Identifies the file in the queue.
     ticket: u64,
     /// The packed chunks that `take_placed` has not returned yet, in file order.
     packed: VecDeque<ChunkRef>,
@@ -271,6 +282,7 @@ impl LargeUpload {
     pub(super) async fn finish(&self) -> Result<(), ObjectError> {
         self.bulk.change(|state| state.queue.leave(self.ticket));
         let is_placed = |state: &mut BulkState| {
+            // Find the last stripe that the file still waits for, and try to close it if it is the open one.
             let unplaced = |it: &ChunkRef| it.pointer.resolve(|sequence| state.packer.resolve(sequence)).err();
             let last = self.packed.iter().filter_map(unplaced).map(|unsealed| unsealed.0).max();
             if last == Some(state.packer.sequence()) {

@@ -1,4 +1,5 @@
-//! The errors of the object store, which gateways translate into their protocols' status codes.
+//! The errors of the *object store* (a vault's live files, as the S3, WebDAV and restic gateways see them). Gateways
+//! translate them into their protocols' status codes.
 
 use std::sync::Arc;
 
@@ -13,7 +14,7 @@ pub enum ObjectError {
     /// The session has failed, perhaps for many callers.
     #[error(transparent)]
     Session(Arc<SessionError>),
-    /// The state lacks an acknowledged commit.
+    /// Another device's acknowledged commit cannot be read, so the newest files are unknown.
     #[error("another device's last change cannot be read now: try again when more nodes are up")]
     Incomplete,
     /// The writer that had this upload's first bytes has failed.

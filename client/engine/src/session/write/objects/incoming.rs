@@ -1,5 +1,9 @@
 //! Uploads a file whose bytes a gateway pushes as they arrive. It is chunked exactly like a file that is read from
 //! disk, so the two deduplicate against each other.
+//!
+//! Chunks are *sealed* (compressed and encrypted), *packed* into a stripe, and *placed* on the nodes with it. A small
+//! file is a single chunk, which goes through the `Writer` that all requests share, and is sent with its commit. A
+//! *large* file's chunks go through the bulk uploader, which has stripes of its own.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,14 +32,18 @@ const PERMIT_TIMEOUT: Duration = Duration::from_secs(3600);
 /// A file that is being uploaded. After an error, drop it.
 pub struct ObjectUpload {
     shared_writer: Arc<SharedWriter>,
+    /// Limits the number of concurrent large uploads.
     large: Arc<Semaphore>,
-    /// A slot among the large uploads. Only a large file has this and `large_upload`.
+    /// A permit from `large`. Only a large file has this and `large_upload`.
     permit: Option<OwnedSemaphorePermit>,
     large_upload: Option<LargeUpload>,
+    /// Ties the upload to one writer, from its first chunk on.
     binding: Option<Arc<UploadBinding>>,
     /// Whether the file may exceed the quota slightly.
     has_grace: bool,
+    /// The bytes that have not been cut into chunks yet.
     uncut: Vec<u8>,
+    /// The references to the chunks that are placed.
     file: ContentBuilder,
 }
 
@@ -64,6 +72,7 @@ impl ObjectUpload {
                 self.permit = Some(permit.ok().and_then(Result::ok).ok_or(ObjectError::Busy)?);
                 self.uncut.reserve_exact(BUFFER_LEN - self.uncut.len());
             }
+            // Fill the buffer and send it, for as long as enough bytes remain.
             while let Some(part) = bytes.split_off(..BUFFER_LEN - self.uncut.len()) {
                 self.uncut.extend_from_slice(part);
                 let chunks = self.seal(false).await?;
@@ -86,6 +95,7 @@ impl ObjectUpload {
         })
     }
 
+    /// Returns the entry if the file is short enough to be stored in it, without chunks.
     fn inline(&self) -> Option<Entry> {
         if self.binding.is_some() {
             return None;
@@ -96,6 +106,7 @@ impl ObjectUpload {
     /// Cuts the buffered bytes into chunks and seals them. Unless `is_last`, the bytes after the last cut stay
     /// buffered.
     async fn seal(&mut self, is_last: bool) -> Result<Vec<SealOutcome>, ObjectError> {
+        // A large file's first chunk has a fixed length.
         let mut first = (self.binding.is_none() && self.uncut.len() > CHUNK_MIN).then_some(CHUNK_FIRST);
         let lease = match &self.binding {
             Some(lease) => lease,
@@ -130,7 +141,8 @@ impl ObjectUpload {
             chunks.iter().map(|chunk| if let SealOutcome::New(new) = chunk { new.stored_len() as u64 } else { 0 });
         let new = new.sum();
         loop {
-            // A stripe in flight is counted both here and, in part, by the nodes. So retry once it is placed.
+            // If the quota seems full, retry once the stripes in flight are placed. Until then they are counted both
+            // here and, in part, by the nodes.
             let was_sending = bulk.is_sending();
             match self.charge(new).await {
                 Err(ObjectError::Session(_)) if was_sending || bulk.is_sending() => bulk.wait_until_placed().await?,
@@ -142,6 +154,7 @@ impl ObjectUpload {
         Ok(large_upload)
     }
 
+    /// Locks the writer, and charges `bytes` to the quota.
     async fn charge(&mut self, bytes: u64) -> Result<(), ObjectError> {
         let shift = &mut self.shared_writer.lock(false).await?.lease;
         self.catch_up(shift).await?;
@@ -178,8 +191,8 @@ impl UploadedObject {
             let counted = shift.writer.upload.upload_file(source, None, &Progress::default()).await;
             return Ok(shift.check(counted)?.0);
         }
-        // A prune has not listed the file's first stripes, since no tree referenced them. The commit must then protect
-        // them.
+        // A prune during the upload has not listed the file's first stripes, since no tree referenced them. The flag
+        // makes the commit protect them.
         let was_pruned = Box::pin(upload.catch_up(shift)).await?;
         shift.writer.working.has_mixed_live_sets |= was_pruned;
         for chunk in last {

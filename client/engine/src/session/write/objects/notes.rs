@@ -9,6 +9,7 @@ use potluck_proto::id::Digest;
 use super::ObjectStore;
 use crate::vault::entry::{ENTRY_LIMIT, Entry};
 
+/// The tag of the optional field of a tree entry that holds the notes.
 const TAG_NOTES: u64 = 21;
 
 /// The notes begin with this many bytes of the content id, which ties them to one version of the file.

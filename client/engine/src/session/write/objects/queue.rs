@@ -1,4 +1,5 @@
-//! Decides which of the object store's large uploads packs its next chunks. This module does no I/O.
+//! Decides which of a gateway's concurrent large uploads may append its next chunks to the open stripe, which is called
+//! *packing*. One such batch is a *turn*, and a *ticket* identifies each upload. This module does no I/O.
 //!
 //! The oldest upload goes first, so that on a slow uplink one finishes soon, instead of all of them timing out.
 
@@ -7,8 +8,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How long an upload keeps its position while it receives and seals its next chunks. This bounds the delay that a slow
-/// client causes.
+/// How long an upload keeps its position while it receives and encrypts its next chunks. This bounds the delay that a
+/// slow client causes.
 const REFILL_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 /// An upload that has waited this long gets priority. Many clients give up after five minutes without progress.
@@ -21,6 +22,7 @@ const PRIORITY_TURNS: u8 = 7;
 struct QueueEntry {
     /// Whether the upload has chunks to pack. Otherwise it is receiving its next ones.
     is_waiting: bool,
+    /// When `is_waiting` was last set.
     since: Instant,
     /// The remaining turns for which it has priority.
     priority_turns: u8,
@@ -63,10 +65,12 @@ impl UploadQueue {
         self.uploads.remove(&ticket);
     }
 
-    /// Returns the ticket whose turn it is. A fast uplink does not wait for an upload that is still receiving.
+    /// Returns the ticket whose turn it is. If the uplink `is_fast`, it does not wait for an upload that is still
+    /// receiving.
     pub(super) fn first(&self, now: Instant, is_fast: bool) -> Option<u64> {
         let rank = |(&ticket, entry): (&u64, &QueueEntry)| {
             let is_eligible = entry.is_waiting || (!is_fast && now < entry.since + REFILL_GRACE_PERIOD);
+            // `false` sorts first, so uploads with priority and overdue ones win, and then the oldest.
             is_eligible.then_some((entry.priority_turns == 0 && !entry.is_overdue(now), ticket))
         };
         self.uploads.iter().filter_map(rank).min().map(|(_, ticket)| ticket)

@@ -1,7 +1,11 @@
-//! Shares one `Writer` among the object store's callers, and replaces it after a failure or when it is idle.
+//! Shares one `Writer` among the concurrent requests of a gateway, and replaces it after a failure or when it is idle.
 //!
 //! Callers use the writer one at a time. A commit queues behind those that are already waiting, and so includes their
 //! changes. Work that must not be cancelled halfway runs in spawned tasks, since a caller may disconnect at any time.
+//!
+//! A *lease* is the open writer with the callers that wait for its commit. A *binding* ties a file upload to one
+//! writer, and keeps that writer open. Each writer has a *bulk* uploader for large files, which also records the
+//! failure that ends both.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -73,7 +77,8 @@ pub(super) struct WriterGuard {
     pub(super) lease: OwnedMappedMutexGuard<Option<WriterLease>, WriterLease>,
 }
 
-/// Reads the heads, and retries until the replicas agree or `SETTLE_TIMEOUT` has passed.
+/// Reads the heads, and retries until the replicas agree or `SETTLE_TIMEOUT` has passed. Fails if they were rolled
+/// back. `footing` is the writer's check for that, if there is a writer.
 pub(super) async fn settled_heads(
     session: &Session,
     mut footing: Option<&mut RollbackGuard>,
@@ -121,7 +126,9 @@ impl SharedWriter {
         let desk = self.clone();
         let slot = timeout(LOCK_TIMEOUT, self.current.clone().lock_owned()).await;
         let mut slot = slot.map_err(|_| ObjectError::Busy)?;
+        // Drop a writer that has failed.
         slot.take_if(|lease| lease.binding.bulk.failure.get().is_some());
+        // Open a writer if there is none. Refresh it for a reader, unless changes are waiting: then it is recent.
         if slot.as_ref().is_none_or(|lease| reads && lease.waiting.is_empty()) {
             if let Some((_, error)) = self.last_failure.lock().as_ref().filter(|(at, _)| *at > requested_at) {
                 return Err(error.clone());
@@ -142,6 +149,7 @@ impl SharedWriter {
 
     /// Opens a writer if `slot` has none, and brings the writer up to date with the newest heads.
     async fn prepare_writer(self: &Arc<Self>, slot: &mut Option<WriterLease>) -> Result<(), ObjectError> {
+        // Let a prune on this computer commit first. It might otherwise lose every race against our commits.
         let deadline = Instant::now() + PRUNE_TIMEOUT;
         while self.session.inner.folder.is_live_set_claimed() && Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;
@@ -169,7 +177,8 @@ impl SharedWriter {
         };
         let own = &shift.writer.working.vector;
         if heads.heads.iter().any(|head| !head.is_from_guest() && head.vector.compare(own) == Causality::After) {
-            // Nothing waits to be committed. A merge would keep our pointers, and so undo a repack or a recode.
+            // A newer head includes all that we have, and nothing waits to be committed, so start from that head alone.
+            // A merge would keep our old pointers, and so undo a prune's or a recode's moves.
             shift.writer.working = MergedState { is_for_writer: true, ..MergedState::default() };
         }
         let taken = shift.writer.merge_heads(&heads).await;
@@ -219,6 +228,7 @@ impl SharedWriter {
     /// Returns whether the writer can be closed. If so, no further binding to it is handed out.
     fn try_release(&self, shift: &WriterLease) -> bool {
         let mut newest = self.binding.lock();
+        // Any further reference belongs to an upload or a stripe in progress.
         let is_leased = Arc::strong_count(&shift.binding) > 1 || Arc::strong_count(&shift.binding.bulk) > 1;
         let is_free = shift.binding.bulk.failure.get().is_some() || (!is_leased && shift.waiting.is_empty());
         if is_free {
@@ -276,6 +286,7 @@ impl WriterGuard {
             Some(error) => _ = sender.send(Err(error.clone())),
             None => self.lease.waiting.push(sender),
         }
+        // The first waiting caller starts the commit. Later ones join it.
         if self.lease.waiting.len() == 1 {
             tokio::spawn(self.shared_writer.clone().commit());
         }

@@ -1,4 +1,8 @@
-//! A transaction on the object store: one caller reads the newest files and changes them atomically.
+//! A transaction on the gateways' object store: one caller reads the newest live files and changes them atomically. A
+//! *key* is a path in the vault's tree.
+//!
+//! All callers share one `Writer`. A transaction adds to that writer's buffered changes, and `end` waits for the commit
+//! that includes them.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -18,7 +22,8 @@ type ObjectFuture<'a, T> = BoxFuture<'a, Result<T, ObjectError>>;
 
 /// A transaction on the live files. It has exclusive use of the shared writer, and dropping it rolls it back.
 ///
-/// Only put contents that this transaction has returned. Contents from an earlier view may have been pruned since.
+/// Only put contents that this transaction has returned. Contents from an earlier `ObjectStore::view` may have been
+/// pruned since.
 pub struct ObjectTransaction {
     guard: WriterGuard,
     /// For each changed key, what the writer had buffered before: nothing, a removal or an entry.
@@ -34,6 +39,7 @@ impl ObjectTransaction {
         ObjectError::LimitExceeded("that is too many files at once: do it folder by folder");
 
     pub(super) fn new(mut guard: WriterGuard) -> Self {
+        // Clear the writer's cache of the last checked directory, which `set` does not maintain.
         guard.lease.writer.open_dir = Bytes::new();
         Self { guard, undo: BTreeMap::new() }
     }
