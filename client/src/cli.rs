@@ -193,8 +193,8 @@ struct CommandProperties {
     on_signal: SignalHandling,
     threads: ThreadProfile,
     logging: Logging,
-    /// Whether the command takes `--from`. Commands that write do not, because a copy would hide from them what the
-    /// cluster has lost.
+    /// Whether the command takes `--from`, which reads the vault from local folders. Commands that write do not,
+    /// because those folders would hide from them what the cluster has lost.
     accepts_from: bool,
     /// Whether the command can take hours and then ends by itself. The computer is kept awake meanwhile.
     is_long_job: bool,
@@ -402,6 +402,7 @@ fn parse_and_run() -> std::process::ExitCode {
     // Do not wait for threads that are blocked on a disk or a terminal.
     runtime.shutdown_background();
     drop(awake);
+    // Re-raise a caught signal, unless it was the regular way to stop a service.
     die_if_caught(match code {
         _ if properties.on_signal != SignalHandling::Service => CommandEnd::Job,
         ExitCode::Interrupted => CommandEnd::Job,

@@ -2,7 +2,8 @@
 //! After repair it kills more nodes and compares again.
 //!
 //! Nothing is simulated: identities, disks, QUIC and the client are the real ones, with shorter intervals. The demo
-//! succeeds only if every byte compares equal.
+//! succeeds only if every byte compares equal. A stripe is *whole* if each of its shards is on a different live node.
+//! The *recovery sheet* has the vault's recovery phrase and three nodes' addresses.
 
 mod check;
 mod narrator;

@@ -104,7 +104,7 @@ pub(super) fn message(error: &anyhow::Error) -> Message {
     message
 }
 
-/// Returns a [`UsageError`] error whose text is also suitable for the web UI.
+/// Returns a `UsageError` whose text is also suitable for the web UI.
 pub(super) fn plain_usage_error(text: &str) -> anyhow::Error {
     anyhow::Error::new(UsageError(text.into())).context(Message::plain(text))
 }

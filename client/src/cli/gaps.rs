@@ -2,6 +2,9 @@
 //!
 //! A *gap* is a path that a backup lacks or may hold incorrectly. It is *open* until it is fixed or the user *accepts*
 //! it. The choices are saved in the vault's local folder, so they apply to this computer only.
+//!
+//! A *rotating* folder is one in which another program keeps and deletes its own backups. It gets no daily snapshots,
+//! and mass deletions in it raise no alarm.
 
 use std::path::{Path, PathBuf};
 
@@ -220,6 +223,7 @@ fn print_gaps(screen: &Screen, computer: &ComputerBackups, choices: &UserChoices
         return computer.gaps.all().iter().try_for_each(|gap| screen.object(&json!(gap)));
     }
     let open = Vec::from_iter(computer.gaps.open());
+    // Also show the gaps that a backup has accepted by itself, until the user accepts them too.
     let remarks = choices.apply(&computer.gaps.auto_accepted());
     let shown = Vec::from_iter(computer.gaps.open().chain(remarks.open()));
     for group in shown.chunk_by(|one, other| one.kind == other.kind) {

@@ -41,7 +41,7 @@ const COMMAND_GROUPS: [(&str, &str); 8] = [
     ("Other", "node demo completions"),
 ];
 
-/// The heading of the options that [`super::options::Options`] gives to every command.
+/// The heading of the options that `CommonOptions` gives to every command.
 pub(super) const COMMON_HEADING: &str = "Options of all commands";
 
 const SEE_COMMON: &str = "'potluck --help all' lists the options that all commands take.";

@@ -1,7 +1,8 @@
 //! `potluck node`: the commands for a node's operator.
 //!
 //! This file lists the commands and holds what they share. The submodules only parse options, prompt and print; the
-//! work is done by `potluck_node::admin`.
+//! work is done by `potluck_node::admin`. The *cluster key* signs administrative decisions. The founding node has it on
+//! disk unless it was *locked* (removed), after which commands ask for its 24 words.
 
 /// Prints a line to standard output.
 macro_rules! say {
@@ -191,7 +192,8 @@ async fn dispatch(command: NodeCommand) -> anyhow::Result<u8> {
 /// Connects to the running node. The client prompts for the cluster key's recovery phrase if a call needs it.
 fn connect(data: &Path) -> anyhow::Result<AdminClient> {
     let mut operator = AdminClient::connect(data)?;
-    // Any node accepts the phrase. On a node that never had the key, a script's input is left alone: the node refuses.
+    // Prompt if the key was locked. Any other node accepts the phrase too, but there only a terminal is asked, so that
+    // a script's input is not consumed.
     let prompts = identity::is_key_locked(data) || (!identity::has_cluster_key(data) && io::stdin().is_terminal());
     if prompts {
         operator.key_prompt = Some(|cluster| Ok(key::ask(cluster)?));

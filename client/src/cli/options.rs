@@ -1,7 +1,7 @@
 //! The options that all vault commands share, and those that select which state of the vault a command reads.
 //!
-//! The common options may stand before or after the command's name, or in a profile. `CommonOptions::with_defaults`
-//! merges them.
+//! The common options may stand before or after the command's name, or in a profile (the TOML file of `potluck run`).
+//! `CommonOptions::with_defaults` merges them.
 
 use std::path::PathBuf;
 

@@ -106,6 +106,7 @@ impl ServeArgs {
         let mut settings = GatewaySettings::default();
         for (protocol, index) in self.protocols.iter().zip(0u16..) {
             let (ip, port) = match self.listen[..] {
+                // A single port is incremented for each further protocol. Port 0 lets the system choose each.
                 [(ip, port)] => (ip, port.map(|port| if port == 0 { 0 } else { port.saturating_add(index) })),
                 _ if self.listen.len() == self.protocols.len() => self.listen[usize::from(index)],
                 _ => return Err(UsageError("give --listen once, or once for each protocol".into()).into()),

@@ -64,7 +64,8 @@ pub(crate) fn quiz_word(screen: &Screen, secret: &VaultSecret) -> anyhow::Result
     Ok(false)
 }
 
-/// Asks for the recovery phrase even if this computer has it, to prove that the user does before the vault is locked.
+/// Asks for the recovery phrase even if this computer has it. That proves that the user has a copy, before locking the
+/// vault removes the phrase from this computer.
 pub(crate) fn require_phrase(context: &CommandContext<'_>) -> anyhow::Result<VaultSecret> {
     if context.options.words.is_none() && !std::io::stdin().is_terminal() {
         let why = "locking leaves the words on your paper alone, so show them with --words FILE. Nothing was changed";

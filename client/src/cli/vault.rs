@@ -1,7 +1,8 @@
 //! `potluck vault` and its subcommands, which set a vault up on this computer and manage its keys and its scheme.
 //!
 //! A computer gets a vault in one of three ways: `create` makes a new one from an invite, `join` uses a device token
-//! from the vault's owner, and `recover` uses the recovery sheet. The larger subcommands have their own modules.
+//! from the vault's owner, and `recover` uses the recovery sheet (the paper with the recovery phrase and some nodes'
+//! addresses). The larger subcommands have their own modules. A *state* is the vault's contents at one commit.
 
 mod contents;
 pub(super) mod delete;
@@ -326,6 +327,7 @@ enum GivenToken {
     /// The device's keys have to be fetched from a node.
     Short(ShortToken),
 }
+/// Runs `vault join`: sets this computer up as the device that the token describes.
 async fn join(context: &CommandContext<'_>, join: VaultJoinArgs) -> anyhow::Result<ExitCode> {
     let folder = named_folder(context, &join.keeping)?;
     let text = join.token.text()?;
@@ -345,6 +347,7 @@ async fn join(context: &CommandContext<'_>, join: VaultJoinArgs) -> anyhow::Resu
             waiting(context.screen, "the device's keys", setup::fetch_device_token(&context.environment, short)).await?
         }
     };
+    // A guest device cannot change live files, so it could never upload the pending changes of a mount here.
     let is_guest = token.cert.guest_number().is_some();
     if is_guest && folder.is_set_up() && !super::mount::staged::waits(context.screen, &folder).await.is_empty() {
         let why = "changes of a mount wait in this vault's folder, and this token may not upload them: ask for one with \
@@ -363,6 +366,7 @@ async fn join(context: &CommandContext<'_>, join: VaultJoinArgs) -> anyhow::Resu
         }
     };
     let (session, joined) = waiting(context.screen, "a node to show the vault", found).await?;
+    // Warn about, or upload, the changes that mounts have left on this computer.
     super::mount::staged::tell_of_inherited(context.screen, session.folder()).await;
     super::mount::staged::rescue_stranded(context, &session).await;
     print_vault_summary(context, &session, &joined.state).await?;
@@ -455,6 +459,7 @@ async fn open(context: &CommandContext<'_>) -> anyhow::Result<ExitCode> {
 async fn status(context: &CommandContext<'_>) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = waiting(context.screen, "the vault's newest state", session.state()).await?;
+    // Adopt a scheme that another device has chosen.
     session.scheme_choice().follow(&state).await?;
     let screen = context.screen;
     let scheme = session.scheme();

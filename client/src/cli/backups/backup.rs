@@ -1,7 +1,7 @@
-//! `potluck backup`: turns the options into a call of the engine's `archive::BackupArgs`, and stops it cleanly at a
-//! signal.
+//! `potluck backup`: turns the options into a call of the engine's `archive::Backup`, and stops it cleanly at a signal.
 //!
-//! The backup step of a profile, and so the nightly backup, runs the same code.
+//! The backup step of a *profile* (a TOML file with the options of commands to run), and so the nightly backup, runs
+//! the same code.
 
 mod lists;
 mod summary;
@@ -143,12 +143,13 @@ struct ExcludeFlags {
 }
 
 impl ExcludeFlags {
+    /// Adds these exclusions to `source`.
     fn apply(self, source: Source<'_>) -> anyhow::Result<Source<'_>> {
         let mut patterns = Pattern::arguments(&self.exclude);
         for file in &self.exclude_file {
             patterns.extend(pattern_files::patterns_in(file)?);
         }
-        // These come last, so that no exception brings them back.
+        // Add the paths last, so that no negated pattern includes them again.
         for path in self.exclude_path {
             let path = std::path::absolute(expanded(path))?;
             let not_text =
@@ -298,7 +299,8 @@ pub(crate) async fn backup(
         }
     };
     tokio::select! {
-        // Ctrl-C also ends a program that feeds the backup. The end of its output must not count as a whole file.
+        // Poll `abort` first: Ctrl-C also ends a program that feeds the backup, and the end of its output must not
+        // count as a whole file.
         biased;
         () = abort => {}
         ended = Box::pin(run_backup(context, args, &handle)) => return ended,
@@ -353,8 +355,8 @@ async fn run_backup(
             });
         }
         Event::Patterns(mut warnings) if is_nightly => {
-            // Do not warn about an excluded file that is gone: often it was meant to be deleted, like a recovery sheet.
-            // A missing folder may have been renamed.
+            // Do not warn about an excluded file (a path with an extension) that is gone: often it was meant to be
+            // deleted, like a recovery sheet. Do warn about a missing folder, which may have been renamed.
             warnings.unmatched.retain(|it| !it.is_path || Path::new(&it.text).extension().is_none());
             console.report(Event::Patterns(warnings));
         }
@@ -362,7 +364,8 @@ async fn run_backup(
     };
     let done = backup.run(&started, context.writer(&session).await?, &reporter).await?;
     drop(console);
-    // A backup with an explicit time, such as an import, is no evidence that regular backups are running.
+    // Report the backup to the nodes, unless it has an explicit time, as an import does: that is no evidence that
+    // regular backups are running.
     if done.complete && args.time.is_none() {
         session.maintenance().report_backup().await;
     }

@@ -1,7 +1,8 @@
 //! `potluck drill`: a restore test. It restores random files of the latest snapshot into a temporary folder, compares
 //! them with their originals, and estimates how long a full restore would take.
 //!
-//! With `--sheet`, it first recovers the vault from the recovery sheet alone, as a new computer would.
+//! With `--sheet`, it first recovers the vault from the recovery sheet alone (the paper with the recovery phrase and
+//! some nodes' addresses), as a new computer would.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};

@@ -102,6 +102,8 @@ pub(crate) async fn dump(context: &CommandContext<'_>, mut dump: DumpArgs) -> an
         session.close().await;
         return Ok(report_omissions(&stats, context.screen));
     }
+    // Stream into a temporary file that replaces the target at the end, or else into the pipe, device or standard
+    // output.
     let temporary = match dump.target.as_ref().filter(|target_path| !is_special(target_path)) {
         Some(target_path) => Some((TempFile::new(target_path).with_context(|| write_error(target_path))?, target_path)),
         None => None,

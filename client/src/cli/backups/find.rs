@@ -76,6 +76,7 @@ pub(crate) async fn find(context: &CommandContext<'_>, find: FindArgs) -> anyhow
     Ok(code)
 }
 
+/// Prints one row for each version: its newest snapshot, and as `+N` how many older snapshots have it too.
 fn print_matches(context: &CommandContext<'_>, found: &[FindMatch]) -> anyhow::Result<()> {
     let screen = context.screen;
     if screen.json {

@@ -1,7 +1,8 @@
 //! `potluck give` and `potluck receive`. The web UI uses the same functions.
 //!
 //! A *gift* lets another member read some stored files, without a new upload. The giver sends that member a *code*,
-//! which opens a list of the files' locations and keys.
+//! which opens a list of the files' locations and keys. The *live files* are those that `put` or a mount has stored, as
+//! opposed to snapshots.
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
@@ -95,6 +96,7 @@ struct ReceivedObject<'a> {
 /// The file or folder to give, and the state of the vault in which it was found.
 struct GiftSource {
     reader: Reader,
+    /// Its path in the tree, and its entry.
     found: (Bytes, Entry),
     /// Describes that state for the user, such as "the present files".
     origin: String,
@@ -161,7 +163,8 @@ async fn warn_of_changes(context: &CommandContext<'_>, reader: &Reader, given: &
     Ok(())
 }
 
-/// Creates a gift. Returns it with the sentences to show to the giver.
+/// Creates a gift of `path` for the member `to`. `source` is as for `find_source`. Returns the gift with the sentences
+/// to show to the giver.
 pub(crate) async fn create_gift(
     context: &CommandContext<'_>,
     session: &Session,
@@ -172,6 +175,7 @@ pub(crate) async fn create_gift(
     session.may_remove().map_err(|_| GiftError::NoRight)?;
     let writer = context.writer(session).await?;
     let GiftSource { reader, found, origin } = find_source(context, session, writer.base(), source, path).await?;
+    // Refuse an SQLite database whose journal is beside it, as it would be incomplete alone.
     ensure!(!has_log(&reader, &found.0, &found.1).await?, GiftError::HasLog);
     let what = human::name(&found.0);
     let given =

@@ -1,5 +1,8 @@
 //! `potluck restore`: selects a snapshot and paths in it, has the engine restore them, and reports the result and
 //! whatever the snapshot lacked.
+//!
+//! A *key* is a path as a snapshot's tree stores it: without a leading slash, and with a trailing one for a folder. A
+//! *forgotten* snapshot is deleted, but still readable for some time.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -120,7 +123,7 @@ async fn candidates(
 }
 
 fn pattern_arguments(include: Vec<String>, exclude: Vec<String>) -> Vec<Pattern> {
-    // The root has no entry that a pattern could match.
+    // The root has no entry that a pattern could match, so `/` becomes `/*`.
     let rooted = |pattern: String| if pattern == "/" { "/*".into() } else { pattern };
     Pattern::arguments(&Vec::from_iter(include.into_iter().chain(exclude).map(rooted)))
 }
@@ -133,7 +136,8 @@ pub(crate) async fn restore(context: &CommandContext<'_>, mut args: RestoreArgs)
     narrow_latest_to_paths(&mut all, &args.snapshot, &args.paths);
     let reader = session.reader(&state.at(&chosen.snapshot));
 
-    // Look the paths up. `prefix` is the leading part of their keys that is left out below the target.
+    // Look the paths up. `prefix` is the leading part of their keys that is left out below the target. `paths` is empty
+    // only for `--flat` without a path, which restores the contents of the backed-up folder.
     let root = [OsString::new()];
     let paths = if args.paths.is_empty() && !args.flat { &root[..] } else { &args.paths };
     let mut found = Vec::new();

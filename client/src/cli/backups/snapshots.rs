@@ -1,4 +1,4 @@
-//! `potluck snapshots`, `forget`, `tag` and `diff`: list and manage snapshots.
+//! `potluck snapshots`, `tag` and `diff`: list, tag and compare snapshots. `forget` is in a submodule.
 
 pub(in crate::cli) mod erase;
 mod forget;
@@ -96,6 +96,7 @@ pub(crate) async fn snapshots(context: &CommandContext<'_>, snapshots: Snapshots
     } else {
         let mut table = Table::new(0, &[3]);
         table.header(&["ID", "TIME", "HOST", "SIZE", "TAGS", "PATHS", ""]);
+        // `by` is set for a snapshot of a guest device, whose name is then shown.
         let guests = if listed.iter().any(|listed| listed.by.is_some()) {
             session.devices().list(&state).await?
         } else {

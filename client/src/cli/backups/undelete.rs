@@ -1,5 +1,5 @@
-//! `potluck undelete`: lists or restores forgotten snapshots. With `--since`, it undoes all deletions after a given
-//! time.
+//! `potluck undelete`: lists or restores *forgotten* snapshots, which are deleted but whose data the nodes still have.
+//! With `--since`, it undoes all deletions after a given time.
 
 use clap::Args;
 use owo_colors::Style;
@@ -89,8 +89,8 @@ async fn since(screen: &Screen, session: Session, since_ms: u64, revert: Revert)
     print_undo_result(screen, &undone)
 }
 
-/// Lets the nightly backup include paths again whose erase has been undone. After a failure, the next nightly run tries
-/// again.
+/// An *erase* removes a path from all backups, and excludes it from the nightly one. This ends that exclusion for each
+/// erase that has been undone. After a failure, the next nightly run tries again.
 pub(crate) async fn resume_backup_of_unerased_paths(screen: &Screen, session: &Session) {
     match Box::pin(exclusions::end_undone(session)).await {
         Ok(sentences) => {

@@ -54,6 +54,7 @@ fn configure(context: &CommandContext<'_>, data: Option<PathBuf>) -> anyhow::Res
         if page.ip().is_unspecified() {
             page.set_ip(if page.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
         }
+        // A node requires its token unless it is scraped over loopback.
         let token = (!page.ip().is_loopback()).then_some(std::path::absolute(node.data().join("http.token"))?);
         ScrapeConfig { page, token, interval: SCRAPE_INTERVAL }.write(&context.home.path().join(".dashboard"))
     });

@@ -1,4 +1,7 @@
 //! `cluster status --json`: an object for each node, and one for the cluster. Scripts rely on every field and value.
+//!
+//! A *short* stripe lacks shards. A stripe's *spare* shards are those that it can still lose. A *silent* node has not
+//! replied, and an *unsurveyed* one has not yet counted its stripes.
 
 use potluck_engine::cluster::NodeStatus;
 use potluck_engine::health::NodeReports;
@@ -61,6 +64,7 @@ fn state(node: &NodeStatus) -> &'static str {
     }
 }
 
+/// Describes one node. `doubts` counts the other nodes that distrust it.
 fn node_object(reports: &NodeReports, node: &NodeStatus, doubts: Distrust) -> Value {
     let member = reports.member(node.node);
     let mut value = json!({
@@ -83,6 +87,7 @@ fn node_object(reports: &NodeReports, node: &NodeStatus, doubts: Distrust) -> Va
             value["capacity_bytes"] = status.capacity.into();
             value["shards"] = status.shards.into();
             value["excess_bytes"] = status.excess.into();
+            // The excess is what the node holds beyond its capacity. `u64::MAX` means that no other node takes it over.
             value["excess_left_ms"] = Some(status.excess_left_ms).filter(|left| *left != u64::MAX).into();
             value["software"] = status.software.clone().into();
             value["uptime_ms"] = status.uptime_ms.into();
@@ -91,6 +96,7 @@ fn node_object(reports: &NodeReports, node: &NodeStatus, doubts: Distrust) -> Va
             value["clock_ahead_ms"] = status.clock_ahead_ms.into();
         }
         no_reply => {
+            // Without a reply, use the approximate figures in its member record.
             value["about_used_bytes"] = node.record.used().into();
             value["capacity_bytes"] = node.record.weight().into();
             value["software"] = node.record.software.clone().into();

@@ -1,6 +1,7 @@
 //! `potluck cluster plan`: lists the erasure-coding schemes with which a whole file reaches a required availability.
 //!
-//! It contacts the cluster only if it has to count the nodes.
+//! A *scheme* k+m has k data and m parity shards. Availability (`readable`) is the probability that enough nodes are up
+//! to read every stripe of the file. The command contacts the cluster only if it has to count the nodes.
 
 use clap::Args;
 use owo_colors::Style;

@@ -1,4 +1,4 @@
-//! The warnings of `cluster status`: distrusted nodes, copied keys, wrong clocks and too few zones.
+//! The warnings of `cluster status`: distrusted nodes, copied keys, wrong clocks and too few zones (failure domains).
 
 use std::collections::BTreeMap;
 

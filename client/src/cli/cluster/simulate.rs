@@ -113,6 +113,7 @@ fn loss(text: &str) -> Result<f64, String> {
 
 /// Returns the mean lifetime at this monthly loss rate, or `None` if nothing is ever lost.
 fn mean_lifetime(monthly_loss: f64) -> Option<Duration> {
+    // Lifetimes are exponential, so the rate per month is -ln(1 - monthly_loss).
     (monthly_loss > 0.0).then(|| Duration::from_secs_f64(MONTH / -(-monthly_loss).ln_1p()))
 }
 
@@ -122,6 +123,7 @@ fn years(text: &str) -> Result<f64, String> {
     years.ok_or_else(|| format!("{text:?} is no number of years up to {YEARS_LIMIT}"))
 }
 
+/// Reads a churn trace, which lists when each node was online.
 fn read_trace(path: &Path) -> anyhow::Result<Trace> {
     let failed = || format!("cannot read {}", path.display());
     let text = match Text::read(File::open(path).with_context(failed)?, potluck_node::simulate::TRACE_LIMIT) {
@@ -162,6 +164,7 @@ impl SimulateArgs {
                 (churn, self.nodes as usize, Duration::from_secs_f64(self.years * YEAR))
             }
         };
+        // `founders` is the number of nodes at the start. With their uptime, it determines the default scheme.
         let (founders, uptime) = match &churn {
             Churn::Trace(trace) => (trace.founders().min(nodes), 1.0 - trace.away()),
             Churn::Random { .. } => (nodes, self.online),

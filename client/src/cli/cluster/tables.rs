@@ -1,4 +1,7 @@
 //! The two tables of `cluster status`: the nodes, and the figures behind the verdict.
+//!
+//! A stripe's *spare* shards are those that it can still lose. A *lost* node was given up after a long absence and may
+//! return; an *evicted* one was removed permanently.
 
 use std::time::Duration;
 
@@ -31,6 +34,7 @@ pub(super) fn nodes(reports: &NodeReports) -> Table {
     table
 }
 
+/// Returns the cell with a node's state. An evicted node has no `member`.
 fn state(member: Option<&MemberSummary>) -> Cell {
     let Some(MemberSummary { state, .. }) = member else {
         return Cell::styled("evicted", Style::new().dimmed());

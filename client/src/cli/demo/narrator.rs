@@ -35,10 +35,13 @@ pub(super) struct DemoSummary {
     pub(super) scheme: Scheme,
     pub(super) files: u64,
     pub(super) bytes: u64,
+    /// The size of all shards after the upload.
     pub(super) shard_bytes: u64,
     pub(super) put_time: Duration,
+    /// The reads after the first and after the second group of nodes was killed.
     pub(super) reads: [ReadBackStats; 2],
     pub(super) repair_time: Duration,
+    /// The bytes of shards that were rebuilt.
     pub(super) repaired: u64,
     pub(super) killed: usize,
     pub(super) whole_time: Duration,

@@ -107,7 +107,8 @@ impl DemoNode {
     }
 }
 
-/// Removes a node's store, and the files that show that it had one. With those, it would wait for its old disk.
+/// Removes a node's store, and the files that show that it had one. If those stayed, the node would wait for its old
+/// disk instead of creating a new store.
 async fn wipe_disk(data: &Path) -> anyhow::Result<()> {
     let store = data.join(STORE_FOLDER);
     let deadline = Instant::now() + WIPE_TIMEOUT;
@@ -254,7 +255,8 @@ impl DemoCluster {
         name.map_or_else(|| node.short(), NodeName::quoted)
     }
 
-    /// Returns the verdict as soon as every running node has finished a new survey, or at a timeout from older ones.
+    /// Returns the verdict on the data's safety, once every running node has finished a new survey of its stripes.
+    /// After `SURVEY_TIMEOUT`, it uses older surveys.
     ///
     /// Holders learn of rebuilt shards with a delay, so this also waits until the verdict tolerates `spare` failures.
     pub(super) async fn verdict(&self, spare: usize) -> anyhow::Result<Verdict> {
@@ -311,7 +313,7 @@ impl DemoCluster {
         for member in self.members.iter_mut().filter(|member| member.node.is_none()) {
             let parts = Parts { bind: bind_again(member.config.listen), ..Parts::real(&member.config) };
             let node = Node::start(member.config.clone(), parts).await?;
-            // The node has lost its member table, and the others would not find it at a new port.
+            // Give the node the member table: it has lost its own, and the others would not find it at a new port.
             node.membership().merge(&table);
             member.config.listen = node.endpoint().local_address();
             member.node = Some(node);
@@ -330,7 +332,7 @@ impl DemoCluster {
                 node.stop().await;
                 store.close();
             }
-            // A last task of the node may have its store open for a moment.
+            // Retry, because a last task of the node may have its store open for a moment.
             let deadline = Instant::now() + WIPE_TIMEOUT;
             while let Err(error) = self.revive().await {
                 if Instant::now() >= deadline {

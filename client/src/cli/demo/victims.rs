@@ -1,7 +1,8 @@
 //! Chooses the nodes that the demo kills.
 //!
 //! The demo kills two groups: one before repair, and one after it. The second is chosen so that reads need shards that
-//! repair has rebuilt. `keep` lists the nodes on the recovery sheet, of which a new client must reach one.
+//! repair has rebuilt. `keep` lists the nodes whose addresses a new client knows from the recovery sheet; it must reach
+//! one of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 

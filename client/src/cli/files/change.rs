@@ -1,4 +1,6 @@
-//! `potluck cp`, `mv` and `rm`: change the vault's live files. Each makes one commit, and transfers no file contents.
+//! `potluck cp`, `mv` and `rm`: change the vault's live files (those outside snapshots). Each makes one commit, and
+//! transfers no file contents. A *key* is a path in the vault's tree; a folder's ends in a slash, and the root's is
+//! empty.
 
 use std::ffi::{OsStr, OsString};
 

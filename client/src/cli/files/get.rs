@@ -1,4 +1,4 @@
-//! `potluck get` and `potluck cat`: fetch files from the vault.
+//! `potluck get` and `potluck cat`: fetch files from the vault's live files or from a snapshot.
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
@@ -80,7 +80,7 @@ async fn write_to_stdout(reader: &Reader, path: &OsStr) -> anyhow::Result<()> {
     while !output::is_closed()
         && let Some(bytes) = stream.next().await
     {
-        // A pipe's reader may be slow. The network keeps running on other threads meanwhile.
+        // Write in `block_in_place`, so that a slow reader of the pipe does not stall the network tasks.
         let bytes = bytes.with_context(|| format!("cannot read all of {}", human::name(path.as_bytes())))?;
         tokio::task::block_in_place(|| output::write(|out| out.write_all(&bytes)))?;
     }

@@ -1,5 +1,5 @@
 //! `potluck ls` and `potluck stat`: list the files of the vault or of a snapshot, and show a path's details, including
-//! the nodes that hold its shards.
+//! the nodes that hold its shards. A *key* is a full path in the vault's tree.
 
 use std::ffi::OsString;
 use std::fmt::{Display, Write};
@@ -107,6 +107,7 @@ struct ListingPrinter<'a> {
 }
 
 impl ListingPrinter<'_> {
+    /// Adds the rows for all paths. Unreadable parts of the tree are skipped, and counted in `unreadable`.
     async fn add_all(&mut self, ls: &LsArgs, reader: &Reader) -> anyhow::Result<()> {
         let root = [OsString::new()];
         let paths = if ls.paths.is_empty() { &root[..] } else { &ls.paths };

@@ -1,5 +1,5 @@
 //! `potluck put`: stores files, folders or standard input among the vault's live files. Unlike `backup`, it makes no
-//! snapshot.
+//! snapshot. A *key* is a path in the vault's tree; a folder's ends in a slash, and the root's is empty.
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
@@ -93,6 +93,7 @@ pub(crate) async fn put(context: &CommandContext<'_>, put: PutArgs) -> anyhow::R
     let open = || put.piped.open();
     let inputs = inputs(&put, &reader, &open).await?;
     let job = archive::Put { inputs, exclude: &put.exclude, reread: put.reread, progress: Arc::default() };
+    // `allocated` is the size without the holes of sparse files.
     let (total, allocated) =
         if context.screen.shows_progress() || session.capacity().has_quota() { job.size() } else { (0, 0) };
     check_quota(&session, allocated, context.screen).await;

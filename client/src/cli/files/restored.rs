@@ -32,7 +32,8 @@ impl From<&DisplacedFiles> for MovedAside {
     }
 }
 
-/// Prints the summary's line on the files that were moved aside, if there are any. With `--quiet` it is a warning.
+/// Prints the summary's line on the *displaced* files, if there are any: local files that were moved aside before being
+/// replaced, because no backup has them. With `--quiet` or `--json` it is a warning.
 pub(crate) fn report_displaced(displaced: &DisplacedFiles, verb: &str, screen: &Screen) -> std::io::Result<()> {
     if displaced.files == 0 {
         return Ok(());

@@ -1,7 +1,8 @@
 //! `potluck check`: verifies that the vault's data is present and intact, and prints the engine's findings.
 //!
 //! Nodes prove that they hold each shard; file contents are read only on request. In a vault with a deletion grace
-//! period, the check also searches the history for signs of theft.
+//! period, the check also searches the history for signs of theft. With `--from`, it checks local folders instead, such
+//! as a *copy* (a replica of the vault). In the output, a "block" is a stripe and a "piece" a shard.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -180,7 +181,8 @@ pub(crate) async fn check(context: &CommandContext<'_>, check: CheckArgs) -> any
 
 /// Names the files that have unreadable parts, each once. Returns how many there are.
 fn warn_of_damaged_files(screen: &Screen, faults: &[UnreadablePart]) -> usize {
-    // For each path, its first fault and the number of its faults.
+    // For each path, its first fault and the number of its faults. Lost tree nodes are skipped, as `warn_of_losses`
+    // names them.
     let mut files: BTreeMap<&Bytes, (&UnreadablePart, u64)> = BTreeMap::new();
     for fault in faults.iter().filter(|fault| !fault.is_node()) {
         let (_, count) = files.entry(&fault.near).or_insert((fault, 0));

@@ -1,6 +1,7 @@
 //! `potluck copy`: creates or updates a *copy*, which is the whole encrypted vault in a local folder.
 //!
-//! The computer remembers its copies, and the agent updates each whenever its disk is connected.
+//! The computer remembers its copies, and the agent updates each whenever its disk is connected. An update also uploads
+//! the stripes that the cluster has lost and the copy has. In the output, a "block" is a stripe.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -104,6 +105,7 @@ pub(crate) async fn copy(context: &CommandContext<'_>, args: CopyArgs) -> anyhow
     if updated.salvaged_bytes > 0 {
         screen.remark(format!("Mended {} of lost data.", human::size(updated.salvaged_bytes)))?;
     }
+    // `lost` counts the stripes that neither side has, and `rejected` those that the cluster did not take back.
     Ok(match (updated.lost, rejected) {
         (0, 0) => ExitCode::Success,
         (0, _) => ExitCode::Unavailable,
@@ -111,7 +113,8 @@ pub(crate) async fn copy(context: &CommandContext<'_>, args: CopyArgs) -> anyhow
     })
 }
 
-/// Refuses a path that is probably a mistake, because a new copy downloads the whole vault.
+/// Refuses to create a copy at a path that is probably a mistake, because a new copy downloads the whole vault.
+/// `must_exist` is set if a flag only makes sense for an existing copy.
 fn refuse_wrong_place(path: &Path, must_exist: bool) -> anyhow::Result<()> {
     anyhow::ensure!(!path.is_file(), UsageError(format!("{} is a file: name a folder", human::path(path))));
     let above = path.ancestors().find(|above| CopyFolder::open(above).is_ok()).map(PathBuf::from);

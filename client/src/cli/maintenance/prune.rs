@@ -1,5 +1,8 @@
 //! `potluck prune` frees the space that no file or snapshot needs. `potluck stats` shows the usage, which it takes from
 //! the plan of a prune.
+//!
+//! A *loss* is a part of the vault's trees or commits that cannot be read. It blocks a prune, which could otherwise
+//! delete data that only that part refers to, until the user *accepts* the loss.
 
 use std::sync::Arc;
 
@@ -59,7 +62,8 @@ impl PruneArgs {
     }
 }
 
-/// Reads `accept-loss` from a profile. Like the flag, it needs no list of ids: it may be `true`.
+/// Reads `accept-loss` from a profile (the TOML file of `potluck run`). The value `true` means the same as the flag
+/// without ids.
 pub(crate) fn accepted_losses(section: &ProfileSection<'_>) -> Result<Vec<String>, ProfileError> {
     if matches!(section.switch("accept-loss"), Ok(true)) {
         return Ok(vec![COMMITS.into()]);
@@ -149,6 +153,7 @@ pub(crate) async fn run(
     let prune = task::Prune::plan(session, options, screen).await?;
     warn_of_losses(screen, &prune.planned().losses);
     let prune = match prune.accept().await {
+        // All nodes answer, so the loss is permanent: warn, and end without pruning.
         Err(why @ TaskError::Losses { absent: UnavailableNodes::AllAvailable, .. }) => {
             let code = why.exit();
             screen.warn(failure::text(&why.into()));

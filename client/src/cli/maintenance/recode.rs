@@ -1,7 +1,8 @@
 //! `potluck vault recode`: stores data again whose scheme tolerates fewer failures than the current one, usually
 //! because the cluster was smaller then.
 //!
-//! The nightly run does the same for a limited part of the data each night.
+//! The nightly run does the same for a limited part of the data each night. Stripes with such a scheme are called
+//! *weak*.
 
 use std::sync::Arc;
 
@@ -74,6 +75,7 @@ pub(crate) async fn recode(context: &CommandContext<'_>, recode: RecodeArgs) -> 
     } else {
         code = run_plan(context, &session, &mut planned).await?;
     }
+    // `behind` means that so many nodes were lost that the state may lack commits.
     if recode.is_nightly && state.behind {
         context.screen.remark("Nothing is pruned while commits may be missing")?;
         session.close().await;
@@ -130,6 +132,7 @@ async fn run_plan(
             }
         }
         notice => {
+            // Remove the progress bar before any other notice is printed.
             *meter.lock() = None;
             screen.notice(notice);
         }

@@ -9,7 +9,8 @@ use potluck_node::identity;
 /// Timeout of the prompt. A container may have an unattended terminal.
 const PROMPT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Loads the configuration for `init` or `join`. A yes is stored in `args`, as if the flag had been given.
+/// Loads the configuration for `init` or `join`, and asks about port mapping if the node is new and nothing has decided
+/// that. A yes is stored in `args`, as if the flag had been given.
 pub(super) async fn load(args: &mut ConfigSources) -> anyhow::Result<Config> {
     let config = args.load()?;
     let is_decided = args.settings.port_mapping.is_some()

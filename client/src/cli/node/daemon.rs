@@ -30,7 +30,7 @@ pub(super) async fn run(sources: ConfigSources) -> anyhow::Result<u8> {
 /// Adds advice to a permission error caused by a root-owned file in the data folder.
 fn with_advice(error: anyhow::Error, data: Option<&Path>) -> anyhow::Error {
     let text = error_line(&*error);
-    // The index reports the system's error only as text.
+    // Match on the text, because the store's index reports the system's error only as text.
     if text.contains(&os::permission_denied_text())
         && let Some(advice) = data.and_then(owner::advice)
     {
@@ -55,6 +55,7 @@ pub(super) async fn run_node(mut config: Config) -> anyhow::Result<u8> {
 
     let store = config.data.join(STORE_FOLDER);
     let node = Node::start(config, parts).await;
+    // If this runs as root, give the store's new files to the owner of the data folder, now and after the stop.
     owner::hand_over(&store);
     let ended = run_until_stopped(node?, log_format).await;
     owner::hand_over(&store);
@@ -80,7 +81,7 @@ async fn run_until_stopped(node: Node, log_format: LogFormat) -> anyhow::Result<
     if ended.is_ok() && log_format == LogFormat::Text && io::stderr().is_terminal() {
         tracing::info!("stopping; press Ctrl-C again to exit at once");
     }
-    // A supervisor may repeat its request, which must not cut the shutdown short.
+    // Only a second Ctrl-C cuts the shutdown short. A service manager may repeat its SIGTERM, which must not.
     let ctrl_c = async { while !signals.next().await.is_interrupt() {} };
     tokio::select! {
         () = node.stop() => {}

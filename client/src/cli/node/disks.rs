@@ -1,4 +1,5 @@
-//! `potluck node disks`: lists, adds and drops the disks on which a node keeps its shards.
+//! `potluck node disks`: lists, adds and drops the disks on which a node keeps its shards. A *segment* is one file of
+//! the node's log. A *draining* disk is one whose segments are being moved to the others.
 
 use std::path::{Path, PathBuf};
 
@@ -37,6 +38,7 @@ pub(crate) struct DisksArgs {
 
 pub(super) fn run(DisksArgs { own: DataDirArgs { data }, add, moves, drop, dry_run }: DisksArgs) -> anyhow::Result<u8> {
     if !dry_run {
+        // Fail unless `data` holds a node.
         identity::read_credentials(&data)?;
     }
     let store = data.join(STORE_FOLDER);
@@ -82,6 +84,7 @@ fn drop_disk(data: &Path, folder: &Path) -> anyhow::Result<()> {
     );
 
     data_dirs::remove(&store, &dir)?;
+    // If this runs as root, give the changed files back to the owner of the data folder.
     owner::hand_over(&store);
     Ok(())
 }

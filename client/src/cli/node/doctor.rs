@@ -1,4 +1,5 @@
-//! `potluck node doctor`: asks the running node to test its reachability, and prints the findings.
+//! `potluck node doctor`: checks the operating system's settings, asks the running node to test its reachability, and
+//! prints the findings.
 
 use std::env::consts::{ARCH, OS};
 use std::time::Duration;
@@ -19,7 +20,8 @@ const MAX_FINDINGS_AGE: Duration = Duration::from_secs(1);
 /// The exit code if the node is unreachable.
 const EXIT_UNREACHABLE: u8 = 5;
 
-/// Returns a line for bug reports. It is made of fixed words and numbers, and so has no key, name, path or address.
+/// Returns a line for bug reports, with the `node`'s summary appended. It is made of fixed words and numbers, and so
+/// has no key, name, path or address.
 fn report(checks: &[DoctorCheck], node: &str) -> String {
     let release = potluck_node::os::release().unwrap_or_default();
     let release = release.split(|sign: char| !sign.is_ascii_digit() && sign != '.').next().unwrap_or_default();
@@ -48,6 +50,7 @@ pub(super) async fn doctor(args: StatusArgs) -> anyhow::Result<u8> {
     examined
 }
 
+/// Has other members dial the node, and prints the findings and the suggested steps. Returns the exit code.
 async fn examine(args: &StatusArgs, checks: &[DoctorCheck]) -> anyhow::Result<u8> {
     let operator = super::connect(&args.own.data)?;
     let doctor::Diagnosis { reach: found, status, report: examination } = doctor::test_reachability(&operator).await?;

@@ -154,7 +154,7 @@ pub(crate) fn parse_settings(words: &[String]) -> Result<ConfigSources, String> 
     }
 }
 
-/// Returns `name` unless that environment variable is empty, so that `${ZONE:-}` sets no zone.
+/// Returns `name` for clap's `env`, or `None` if that variable is empty, so that `POTLUCK_ZONE=` counts as unset.
 pub(super) fn variable(name: &'static str) -> Option<&'static str> {
     let is_empty = std::env::var(name).is_ok_and(|value| bare(&value).is_empty());
     if is_empty { None } else { Some(name) }

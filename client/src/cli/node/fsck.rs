@@ -1,5 +1,6 @@
 //! `potluck node fsck`: reads the whole store of a stopped node and explains any damage. On request it makes the
-//! repairs that need no other node.
+//! repairs that need no other node. The *store* is the node's append-only log of shards, in files called *segments*.
+//! Its *index* is a cache that the node can rebuild.
 
 mod new_store;
 mod output;
@@ -98,6 +99,7 @@ struct FsckRepair {
     index_removed: bool,
 }
 
+/// Removes the index, and marks the damaged shards as missing, so that the other nodes rebuild them.
 fn repair_store(disk: &Arc<dyn Disk>, folder: &Path, report: &StoreCheckReport) -> anyhow::Result<FsckRepair> {
     // Remove the index first, or a store that opens would trust it.
     let index = folder.join(INDEX_FOLDER);
@@ -111,7 +113,7 @@ fn repair_store(disk: &Arc<dyn Disk>, folder: &Path, report: &StoreCheckReport) 
     Ok(FsckRepair { summary, index_removed })
 }
 
-/// Requires the folder's owner, because the node could not use files that another user creates.
+/// Fails unless this user owns the folder, because the node could not use files that another user creates.
 fn require_owner(folder: &Path) -> anyhow::Result<()> {
     let found = std::fs::metadata(folder).with_context(|| format!("cannot look into {}", folder.display()))?;
     if let Some(owner) = potluck_node::os::other_owner(&found) {

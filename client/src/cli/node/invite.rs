@@ -1,4 +1,6 @@
 //! `potluck node invite` and `delegate`: create invite tokens, and let another node create them too.
+//!
+//! A node with that right is a *delegate*. `operator` is the admin connection to the local node.
 
 use std::io::{self, IsTerminal};
 
@@ -123,6 +125,7 @@ async fn list(operator: AdminClient, args: &InviteArgs) -> anyhow::Result<u8> {
     Ok(EXIT_OK)
 }
 
+/// Gives a node the right to invite, or takes it back with `--revoke`.
 pub(super) async fn delegate(args: DelegateArgs) -> anyhow::Result<u8> {
     let operator = super::connect(&args.member.own.data)?;
     let node = super::find_node(&operator, &args.member.node).await?;

@@ -1,7 +1,7 @@
 //! Prints and reads the cluster key's recovery phrase of 24 BIP-39 words.
 //!
-//! `init` and `show-key` print it, and `restore-key` reads it. After `lock-key`, each command that needs the key reads
-//! it too.
+//! The cluster key signs administrative decisions. `init` and `show-key` print its phrase, and `restore-key` reads it.
+//! `lock-key` removes the key from the node's disk; after that, each command that needs the key reads the phrase too.
 
 use std::io::{self, BufRead, IsTerminal, Read};
 use std::path::Path;
@@ -52,7 +52,8 @@ pub(super) fn ask(cluster: ClusterId) -> anyhow::Result<[u8; 32]> {
     Ok(check_key(cluster, seed)?)
 }
 
-/// Checks the words, lets the running node invite by a delegation, and removes the key.
+/// Runs `lock-key`: checks the words, gives the running node a signed right to invite, and removes the key from its
+/// disk.
 pub(super) async fn lock(folder: &Path) -> anyhow::Result<u8> {
     if !identity::is_key_locked(folder) {
         key::lock(folder, ask(identity::cluster_key(folder)?.public().into())?).await?;
@@ -63,7 +64,7 @@ pub(super) async fn lock(folder: &Path) -> anyhow::Result<u8> {
     Ok(EXIT_OK)
 }
 
-/// Reads the words and gives the node the key.
+/// Runs `restore-key`: reads the words. A running node only gets the right to invite; a stopped one stores the key.
 pub(super) async fn restore(folder: &Path) -> anyhow::Result<u8> {
     let Some(cert) = key::restore(folder, read()?).await? else {
         say!("This node has the founder's role: it can invite. The key is not on its disk, so keep the words.");

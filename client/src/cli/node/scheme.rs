@@ -1,4 +1,5 @@
-//! `potluck node scheme`, and the preview that other commands print before they change the cluster.
+//! `potluck node scheme`, which lists or sets the cluster's erasure-coding scheme, and the preview that other commands
+//! print before they change the cluster. `club` is the model of the cluster's capacity.
 
 use std::io::{self, IsTerminal};
 
@@ -65,6 +66,7 @@ fn list(table: &MemberTable, club: &CapacityModel) -> anyhow::Result<u8> {
         say!("It follows the machines, as {why}.");
         return Ok(EXIT_OK);
     }
+    // With two nodes, new stripes name a third copy, which repair can add later.
     if club.signed_scheme() != club.scheme() {
         say!("It keeps room for a third copy. Choosing 1+1 below frees that room for your files.");
     }

@@ -39,6 +39,7 @@ pub(crate) struct JoinArgs {
     start: NodeSetupArgs,
 }
 
+/// Founds a cluster with this node, and shows the cluster key, which signs administrative decisions.
 pub(super) async fn init(start: NodeSetupArgs) -> anyhow::Result<u8> {
     let mut sources = ConfigSources::from(start.config);
     let config = consent::load(&mut sources).await?;
@@ -56,6 +57,7 @@ pub(super) async fn init(start: NodeSetupArgs) -> anyhow::Result<u8> {
     say!("\nThis node is {} in zone {:?}.", cert.node().short(), cert.zone());
     saved?;
 
+    // In a new cluster, each member may store only in proportion to the space that they offer.
     setup::enable_shares(&config.data, &cluster_key)?;
     if start.run {
         return run_node(config).await;
@@ -64,6 +66,7 @@ pub(super) async fn init(start: NodeSetupArgs) -> anyhow::Result<u8> {
     Ok(EXIT_OK)
 }
 
+/// Redeems an invite for this node. A member can join again, to find the others at the token's addresses (`doors`).
 pub(super) async fn join(args: JoinArgs) -> anyhow::Result<u8> {
     // A token that is wrapped or written in groups arrives as several words.
     let mut token: Invitation = match args.token.join(" ").as_str() {
@@ -79,6 +82,7 @@ pub(super) async fn join(args: JoinArgs) -> anyhow::Result<u8> {
     let is_member = identity::read_certificate(&config.data)?.is_some_and(|cert| cert.cluster() == token.cluster());
     let needs_only_addresses = is_member && !args.start.run && edit.is_none();
     let cert = match setup::join(&config, token).await {
+        // The data folder is locked because the node is running, so pass the addresses to that process.
         Err(AdminError::Join(JoinError::Identity(IdentityError::Locked(_)))) if needs_only_addresses => {
             eprintln!("note: the node is running, so it takes only the token's addresses, and no new certificate");
             return meet::meet(&config.data, &doors).await;

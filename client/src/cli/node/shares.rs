@@ -1,4 +1,5 @@
-//! `potluck node shares`: shows or sets whether each member's storage is limited to the space that it contributes.
+//! `potluck node shares`: shows or sets whether each member's storage is limited to a *share*, which follows from the
+//! space that the member contributes. A *quota* is a fixed limit for one vault.
 
 use clap::Args;
 use potluck_node::config::Switch;

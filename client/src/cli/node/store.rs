@@ -1,4 +1,8 @@
 //! `potluck node store stats`: read-only statistics of a stopped node's store.
+//!
+//! The *store* is a log of *records* in files called *segments*. A *sealed* segment is complete. A record is *live*
+//! while it is needed, and *dead* once it is superseded or deleted. A *fact* is the current record of a vault's heads,
+//! of a member or of a live set (in the output, a "sweep").
 
 use std::fmt::Write as _;
 use std::io;
@@ -38,7 +42,7 @@ pub(crate) struct StatsArgs {
 
 /// Finds the store folder. `path` is that folder or the node's data folder.
 pub(super) fn find_store_folder(path: &Path) -> anyhow::Result<PathBuf> {
-    // Inside the store folder, this name is a plain file.
+    // Test for a folder, because the store folder itself contains a plain file of the same name.
     let inside = path.join(STORE_FOLDER);
     if inside.is_dir() {
         return Ok(inside);
@@ -132,10 +136,12 @@ impl Stats {
         dead
     }
 
+    /// Returns the number of records of this kind, including superseded ones.
     fn records(&self, kind: RecordKind) -> u64 {
         self.report.kinds.get(&kind).copied().unwrap_or(0)
     }
 
+    /// Returns the number of current records of this kind.
     fn facts(&self, kind: RecordKind) -> usize {
         self.report.table.fact_keys(kind).len()
     }
@@ -222,7 +228,7 @@ impl Stats {
     }
 }
 
-/// Records that are identified by their key alone.
+/// The kinds of records that are facts.
 const FACTS: [(&str, RecordKind); 3] =
     [("heads", RecordKind::Head), ("members", RecordKind::Member), ("sweeps", RecordKind::LiveSet)];
 

@@ -1,4 +1,7 @@
 //! `potluck node confirm`, `evict` and `lost`: vouch for a new node, remove a node permanently, or declare it lost.
+//!
+//! A *confirmed* node is relied on before its probation ends. A *lost* node counts again if it returns, but an
+//! *evicted* one never does. A *delegate* is a node with the right to invite.
 
 use std::io::{self, IsTerminal};
 use std::path::Path;
@@ -47,7 +50,7 @@ pub(super) async fn confirm(args: ConfirmArgs) -> anyhow::Result<u8> {
 /// Returns the nodes that `inviter` has admitted, the newest first, each with a line that describes it.
 async fn admitted_nodes(operator: &AdminClient, data: &Path, inviter: NodeId) -> anyhow::Result<Vec<(NodeId, String)>> {
     let table = operator.members().await?;
-    // Without the file, only the dates are missing.
+    // Ignore an unreadable file of join times: only the dates are then missing.
     let arrivals = identity::read_arrivals(data).unwrap_or_default();
     let labels = table.names().labels();
     let me = NodeId::from(operator.peer.key);
@@ -76,6 +79,7 @@ fn vaults(table: &MemberTable, inviter: NodeId) -> Vec<String> {
     certs.into_iter().map(|cert| line(cert.vault())).collect()
 }
 
+/// Evicts a node. If it was a delegate, offers to evict the nodes that it has admitted, which may be a thief's.
 pub(super) async fn evict(args: TargetNodeArgs) -> anyhow::Result<u8> {
     let operator = super::connect(&args.own.data)?;
     let data = &args.own.data;
@@ -92,7 +96,8 @@ pub(super) async fn evict(args: TargetNodeArgs) -> anyhow::Result<u8> {
     let chosen = Vec::from_iter(
         admitted.iter().filter(|(_, line)| is_interactive && confirm_on_terminal(&format!("Evict {line} too?"))),
     );
-    // Evict these first, because a delegate can be dismissed only while most members answer.
+    // Evict the admitted nodes before their inviter, whose eviction can fail: a delegate can be dismissed only while
+    // most members answer.
     for (admitted_node, _) in chosen {
         operator.admin(ClusterDecision::Evict(*admitted_node).to_call()).await?;
         say!("{} is evicted.", admitted_node.short());

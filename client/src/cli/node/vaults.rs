@@ -1,4 +1,7 @@
 //! `potluck node vaults` and `quota`: list the cluster's vaults, change their quotas and end them.
+//!
+//! An *ended* vault is read-only, and each node deletes it after 90 days of its own running time. A *quota* is a fixed
+//! limit in bytes, where 0 means none; a vault without one may be limited by its member's *share* of the cluster.
 
 use std::path::{Path, PathBuf};
 
@@ -100,7 +103,7 @@ async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
     let endings = Endings::open(data)?;
     let running_ms = running_ms(data)?;
     let days_left = |vault: &VaultId| {
-        // The countdown for a vault that was just ended starts within a minute.
+        // A vault that was just ended has no countdown yet (it starts within a minute), so the full time is left.
         let left = || endings.of(vault).map_or(ENDED_VAULT_RETENTION, |count| count.remaining(running_ms));
         table.vault_states().has_ended(vault).then(|| left().as_secs().div_ceil(86_400))
     };
@@ -117,6 +120,7 @@ async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
             _ => bail!("the node sent an unexpected reply"),
         }
     }
+    // A vault's certificate is void if the node that admitted it has lost its right to invite.
     for cert in table.delegations().void_vaults() {
         eprintln!("warning: vault {} is shut out with its inviter: a new quota lets it in again", cert.vault().short());
     }

@@ -35,6 +35,7 @@ pub(crate) struct WatchArgs {
     targets: TargetFlags,
 }
 
+/// Adds, changes or removes the watch on one vault if it is named, and then lists all watches.
 pub(super) async fn run(args: WatchArgs) -> anyhow::Result<u8> {
     let table = super::connect(&args.own.data)?.members().await?;
     let path = args.own.data.join(WATCHES);

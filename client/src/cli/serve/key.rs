@@ -1,6 +1,7 @@
 //! `potluck serve key`: manages the access keys with which programs authenticate to the gateway.
 //!
-//! A key is an id and a secret, with rights and a folder. It has nothing to do with the vault's encryption keys.
+//! A key is an id and a secret, with rights and a folder. It has nothing to do with the vault's encryption keys. A
+//! folder *rotates* if its program deletes its own old backups there, which must not raise the mass-deletion alarm.
 
 use std::io::{IsTerminal, stderr, stdin};
 

@@ -38,7 +38,8 @@ pub(crate) async fn delete_all(
 ) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     VaultDeletion::check_is_owner(&session)?;
-    // Take over the mounts' staging before counting, because a mount that has ended may still be uploading.
+    // Lock the changes that mounts have not uploaded before counting, because a mount that has ended may still be
+    // uploading. They are discarded after the deletion.
     let staged = Doomed::take(screen, &session).await?;
     let deletion = VaultDeletion::plan(&session, &context.state(&session, false).await?).await?;
     let VaultDeletion { name, devices, .. } = &deletion;

@@ -1,7 +1,7 @@
 //! `potluck device`: grants and revokes access to the vault for other computers and people.
 //!
 //! A *device* is a key that the vault's owner has certified, with rights and an optional expiry. It is handed over as a
-//! token. Revoking a device can also change the vault's keys, which starts a new key *epoch*.
+//! token. Revoking a device can also change the vault's keys; the *epoch* counts those changes, from 0.
 
 use clap::{Args, Subcommand, ValueEnum};
 use owo_colors::Style;
@@ -120,6 +120,7 @@ pub(crate) async fn run(context: &CommandContext<'_>, command: DeviceCommand) ->
 
 async fn add(context: &CommandContext<'_>, add: AddDeviceArgs) -> anyhow::Result<ExitCode> {
     let session = context.open_as_owner().await?;
+    // An expiry of 0 means never.
     let token = session.devices().add(&add.name, add.may.rights(), add.until.unwrap_or(0)).await?;
     let screen = context.screen;
     let wants_short = add.short || (screen.is_interactive() && !add.long);
@@ -151,8 +152,8 @@ async fn add(context: &CommandContext<'_>, add: AddDeviceArgs) -> anyhow::Result
     Ok(ExitCode::Success)
 }
 
-/// Returns the state from which to list the devices. After the first key change, the list is no longer part of the
-/// vault's state, which a thief may have made unreadable, so an empty state is used.
+/// Returns the state from which to list the devices. After the first key change, the list is kept outside the vault's
+/// state. An empty state is then returned, so that listing works even if a thief has made the real one unreadable.
 async fn list_state(context: &CommandContext<'_>, session: &Session) -> anyhow::Result<State> {
     if session.access().lock_status().epoch > 0 {
         Ok(session.offline().blank_state().await?)

@@ -1,7 +1,8 @@
 //! `potluck vault lock` and `vault delay`, the two protections against theft and ransomware.
 //!
 //! *Locking* removes the recovery phrase from this computer and leaves it a device key that can be revoked. The *delay*
-//! is the deletion grace period: how long nodes keep the data that a device has deleted.
+//! is the deletion grace period: how long nodes keep the data that a device has deleted. The *epoch* counts the changes
+//! of the vault's keys; the first lock or delay makes it 1.
 
 use std::time::Duration;
 
@@ -62,7 +63,7 @@ pub(super) async fn lock(context: &CommandContext<'_>, args: LockArgs) -> anyhow
     let passphrase = context.passphrase()?;
     let session = context.open_with(passphrase.clone()).await?;
     session.access().unlock(require_phrase(context)?)?;
-    // The nightly backup cannot type a passphrase, so a key that it shares gets none.
+    // Drop the passphrase if the nightly backup has had a separate key without one, because it will now share this key.
     let has_nightly_device = session.folder().nightly_home().path().exists();
     let new_passphrase = if args.keep_passphrase || !has_nightly_device { passphrase.clone() } else { None };
     waiting(screen, "nodes to list this machine", session.access().lock(protection(&new_passphrase))).await?;
@@ -113,6 +114,7 @@ async fn search_for_phrase(context: &CommandContext<'_>, session: &Session) -> P
     warn_of_exposed_phrase(context.screen, found)
 }
 
+/// Prints whether the computer is locked, and the delay. `exposure` lists the backed-up files that contain the phrase.
 fn print_protection(
     context: &CommandContext<'_>,
     session: &Session,

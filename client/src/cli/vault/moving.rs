@@ -53,6 +53,7 @@ pub(in crate::cli) async fn move_into(context: &CommandContext<'_>, name: &str) 
         .await
 }
 
+/// Runs `vault move`. The old vault is deleted only if its newest state was copied from the cluster, without `--keep`.
 pub(super) async fn run(context: &CommandContext<'_>, args: MoveArgs) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let deletes_old = !args.keep && args.at.is_none() && context.options.sources.is_empty();
@@ -131,6 +132,7 @@ pub(super) async fn run(context: &CommandContext<'_>, args: MoveArgs) -> anyhow:
     agent::move_to_vault(&old, &new, from.now_ms())?;
     let code = delete_all(context, from, true).await?;
     if code == ExitCode::Success {
+        // This marker keeps the old vault from being selected by default.
         durable::replace(&old.path().join(MOVED), b"")?;
         screen.remark(format!("From now on, commands and the agent use vault {} only if you name it.", old.name()))?;
     }

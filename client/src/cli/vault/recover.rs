@@ -1,7 +1,10 @@
-//! `potluck vault recover`: sets a vault up on this computer from its recovery sheet.
+//! `potluck vault recover`: sets a vault up on this computer from its recovery sheet, the paper with the recovery
+//! phrase ("the words") and some nodes' addresses.
 //!
 //! After a theft it also *locks the thief out*: it revokes the stolen devices, changes the keys, and undoes recent
 //! deletions. `potluck recover`, which restores a whole computer, shares the advice that is printed afterwards.
+//!
+//! To *lock* this computer is something else: it removes the phrase from it, and leaves a revocable device key.
 
 use std::io::IsTerminal;
 use std::path::PathBuf;
@@ -66,6 +69,7 @@ pub(super) async fn recover(context: &CommandContext<'_>, args: VaultRecoverArgs
     }
     let folder = named_folder(context, &args.keeping)?;
     let file = args.sheet.as_deref().or(context.options.words.as_deref());
+    // After a theft, a vault that is already set up here is only unlocked. Otherwise set it up from the sheet.
     let (session, passphrase, found) = if args.stolen && folder.is_set_up() {
         let own = CommandContext { vault: Some(folder.name().into()), ..context.via_node(None) };
         let passphrase = own.passphrase()?;
@@ -92,10 +96,11 @@ pub(super) async fn recover(context: &CommandContext<'_>, args: VaultRecoverArgs
     };
     let is_stolen =
         args.stolen || (is_interactive && prompt::ask_yes_no("Was the old machine stolen, or infected?", false)?);
+    // Lock this computer after a theft, or if the vault's other computers were locked.
     if is_stolen || session.access().lock_status().was_locked {
         match waiting(screen, "nodes to list this machine", session.access().lock(protection(&passphrase))).await {
             Ok(()) => screen.remark("This machine is locked: it does not keep the words.")?,
-            // Without a quorum, the nodes that are up can still accept the revocations.
+            // Go on without a quorum, because the nodes that are up can still accept the revocations.
             Err(SessionError::NoQuorum(_)) if is_stolen && session.access().lock_status().was_locked => {
                 screen.warn("this machine has the words until this command succeeds")
             }

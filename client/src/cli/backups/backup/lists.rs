@@ -1,6 +1,7 @@
 //! Reads the lists of paths for `backup --files-from` and `--files-from-raw`.
 //!
-//! The first kind may be written by hand, so it allows comments, quotes and `~`. The second is taken literally.
+//! The first kind may be written by hand, so it allows comments, quotes and `~`. The second is taken literally. `disks`
+//! is used to avoid touching paths on mounts that hang.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -52,7 +53,8 @@ fn path(bytes: &[u8]) -> PathBuf {
 /// Returns the path on a line, or `None` for a comment. An existing path is taken literally, even if it begins with `#`
 /// or ends in a space.
 fn parse_line(line: Line<'_>, disks: &MountedDisks) -> Option<PathBuf> {
-    // The names of macOS folder icons end in a carriage return, which was stripped with the line ending.
+    // Also try the line with a carriage return: macOS folder icons have such names, and it was stripped with the line
+    // ending.
     let literal = [path(line.raw), path(&[line.raw, b"\r"].concat())];
     if let Some(existing) = literal.into_iter().find(|path| disks.hung_target(path).is_some() || exists(path)) {
         return Some(existing);

@@ -83,7 +83,8 @@ pub(super) fn print_summary(
         ));
         return Ok(());
     }
-    // Only `check` knows how many failures the older data tolerates.
+    // If some data was deduplicated, state the failure tolerance only for the new data. Only `check` knows it for the
+    // rest.
     let which = if done.new_bytes < done.bytes { "the new data" } else { "it" };
     screen.remark(format!(
         "snapshot {id}: {}; {} read ({} new) in {}; {which} {}",

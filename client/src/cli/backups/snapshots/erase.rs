@@ -43,7 +43,8 @@ fn other_computers_advice(operation: &EraseOperation<'_>) -> Option<String> {
     })
 }
 
-/// Runs `forget --erase` for the path that the user has typed.
+/// Runs `forget --erase` for the path that the user has typed. `host` limits it to one computer's backups, and `now`
+/// skips the deletion grace period.
 pub(super) async fn erase(
     context: &CommandContext<'_>,
     typed: &Path,
@@ -71,6 +72,7 @@ pub(super) async fn erase(
     }
     let name = human::name(&operation.path);
     let advice = other_computers_advice(&operation);
+    // If no backup has the path, fail, unless an interrupted erase remains to be finished.
     if operation.preview.is_empty() {
         let text = match &advice {
             Some(advice) => format!("nothing was erased, as no backup of this computer has {name}, and {advice}"),

@@ -106,7 +106,7 @@ pub(crate) struct ForgetArgs {
 }
 
 impl ForgetArgs {
-    /// Reads the options from a section of a profile.
+    /// Reads the options from a section of a profile, the TOML file of `potluck run`. Its key `paths` holds the ids.
     pub(crate) fn read(section: &ProfileSection<'_>) -> Result<Self, ProfileError> {
         section.refuse_together("paths", &["host", "tag", "path"])?;
         section.refuse_together("prune", &["dry-run"])?;
@@ -147,6 +147,7 @@ impl ForgetArgs {
     fn task(&self) -> Result<ForgetOptions, UsageError> {
         let mut task = ForgetOptions::default();
         let policy = &mut task.policy;
+        // This destructuring assignment copies each flag into `policy`.
         RetentionFlags {
             keep_last: policy.keep_last,
             keep_hourly: policy.keep_hourly,
@@ -195,7 +196,7 @@ pub(crate) async fn forget(context: &CommandContext<'_>, args: ForgetArgs) -> an
     let screen = context.screen;
     let options = args.task()?;
     let session = context.open().await?;
-    // The prune that follows warns about a stale state itself.
+    // Drop the notice about a stale state (`BuildsOn`) if a prune follows, which repeats it.
     let observer = NoticeHandler::new(screen, |notice| match notice {
         Notice::BuildsOn(_) if args.prune => {}
         notice => screen.notice(notice),

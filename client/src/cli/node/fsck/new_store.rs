@@ -28,6 +28,7 @@ pub(super) fn begin(data: &Path) -> anyhow::Result<()> {
         );
     }
     let disk: Arc<dyn Disk> = Arc::new(FolderDisk::open(&folder)?);
+    // Opening an empty disk with a fresh store id creates the store.
     recovery::open(&disk, fresh_store()?, None, LogTable::default(), &ReplayProgress::default())
         .with_context(|| format!("cannot create a store in {}", folder.display()))?;
     say!("{} holds a new, empty store. Start the node: the others rebuild what it held.", folder.display());

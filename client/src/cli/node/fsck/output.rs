@@ -1,4 +1,7 @@
 //! Formats the findings and repairs of `fsck` as text and as JSON.
+//!
+//! The store is a log of *records* in files called *segments*. A damaged *part* is a range of one segment: a record,
+//! the segment's first or last block, or unidentifiable bytes. In the output, a "sweep" is a live set.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -18,7 +21,8 @@ use super::FsckRepair;
 /// The most damaged parts that are listed individually.
 const MAX_LISTED_PARTS: usize = 40;
 
-/// The numbers of damaged parts, by category.
+/// The numbers of damaged parts, by category. The fields up to `state_records` count current records, whose contents
+/// this node has lost.
 #[derive(Default)]
 struct DamageCounts {
     shards: u64,
@@ -27,11 +31,15 @@ struct DamageCounts {
     heads: u64,
     members: u64,
     live_sets: u64,
-    /// State records and tombstones.
+    /// The records that change a shard's state, such as its deletion or its move to the trash.
     state_records: u64,
+    /// Parts whose contents cannot be identified.
     unknown: u64,
+    /// Harmless: their contents are also stored elsewhere.
     repeated: u64,
+    /// Harmless: a newer record supersedes them.
     dead: u64,
+    /// The ends of segments, as a crash during a write leaves them.
     torn: u64,
     /// The damaged current records that have an intact older version.
     older: u64,
@@ -100,6 +108,7 @@ pub(super) fn findings(report: &StoreCheckReport, took: Duration) -> String {
     lines.join("\n")
 }
 
+/// Returns one line for each problem of the store's id file and of its segments.
 fn damage_lines(report: &StoreCheckReport) -> Vec<String> {
     let mut lines = Vec::new();
     match &report.store_file {
@@ -155,6 +164,7 @@ fn subject(part: &DamagedPart) -> String {
     }
 }
 
+/// Returns a suffix that says how much a damaged part matters.
 fn standing(part: &DamagedPart) -> String {
     match (part.impact, part.older) {
         (DamageImpact::Current | DamageImpact::Unknown, None) => String::new(),
@@ -172,6 +182,7 @@ fn explanations(report: &StoreCheckReport) -> Vec<String> {
     let counts = DamageCounts::of(report);
     let segments =
         |is: fn(&SegmentState) -> bool| report.segments.iter().filter(|segment| is(&segment.state)).count() as u64;
+    // Builds "COUNT NOUN REST" with the singular or the plural noun, or `None` for a count of zero.
     let line = |count, (one, more), rest| (count > 0).then(|| format!("{} {rest}", pluralize(count, one, more)));
     let lines = [
         line(
