@@ -4,7 +4,9 @@
 //! Programs see the *view*: the *base*, a committed state of the vault, with local changes laid over it. The *staging*
 //! is the journal on the local disk that keeps those changes until they are committed. The volume runs the view's
 //! operations, fetches the tree nodes that they need, uploads staged changes, and follows other devices' commits.
-//! A *key* is a path in the vault's tree. The key of a folder ends in `/`.
+//!
+//! A *key* is a path in the vault's tree; the key of a folder ends in `/`. A *tree node* is a page of that tree. A
+//! *state* is the vault as of one commit. A *conflict copy* is a renamed version of a file that two devices changed.
 
 mod closing;
 mod commit;
@@ -70,7 +72,9 @@ pub struct Volume {
     connectivity: connectivity::Connectivity,
     /// The newest state of the vault that has been read from the cluster.
     newest: watch::Sender<State>,
+    /// The states whose trees the local cache must keep, because staged changes are based on them.
     pinned: Mutex<PinnedBases>,
+    /// The estimated free space in the vault's quota and on the nodes.
     space: Mutex<SpaceEstimate>,
     shortage: shortage::ShortageAdvisor,
     uploads: Mutex<UploadStatus>,
@@ -201,7 +205,7 @@ impl Volume {
             return Ok(base);
         }
 
-        // The blank state has no files, so every old conflict copy would look new.
+        // The blank state (no head has been read yet) has no files, so every old conflict copy would look new.
         if before.state.heads > 0 {
             let mut new = new_conflicts(&before.reader, &base.reader).await;
             // A copy that is staged here was made by a rename or a copy in this mount.
@@ -217,7 +221,8 @@ impl Volume {
         Ok(base)
     }
 
-    /// Runs an operation once, without waiting. If it is interrupted, returns the cause and the base that it ran on.
+    /// Runs an operation once, without waiting. `nodes` has the tree nodes that were already fetched for it. If the
+    /// operation is interrupted, returns the cause and the base that it ran on.
     pub fn try_with_view<T>(
         &self,
         nodes: &mut TreeNodes,
@@ -279,6 +284,7 @@ impl Volume {
             Interruption::NeedsVersions => return Box::pin(self.load_versions(base, nodes)).await,
         };
         let Err(error) = loaded else { return Ok(()) };
+        // During an outage, wait for the cluster, or else switch to the last state that is cached. Then start over.
         if may_be_outage(&error) && (self.connectivity.wait_for_retry().await || self.fall_back_to_cached_state().await)
         {
             *nodes = TreeNodes::default();
@@ -290,7 +296,7 @@ impl Volume {
         if is_lost { Ok(()) } else { Err(refusal) }
     }
 
-    /// Loads the list for `.snapshots/history`. If the cluster is unreachable, an earlier list stays in use.
+    /// Loads the list of earlier versions for `.snapshots/history`. If that fails, a list loaded before stays in use.
     async fn load_versions(&self, base: &BaseState, nodes: &mut TreeNodes) -> Result<(), VolumeError> {
         let loaded = if self.connectivity.is_offline() {
             Err(SessionError::NoHistory(None))

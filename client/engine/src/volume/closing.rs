@@ -1,6 +1,7 @@
 //! Handles unfinished files that get no `close` call, because the mount has ended or the process has crashed.
 //!
-//! An *unfinished* file is a new or truncated file that is still open for writing. Commits do not publish it yet.
+//! An *unfinished* file is a new or truncated file that is still open for writing. Commits do not *publish* it yet, so
+//! other devices do not see its new content. To *finish* a file lifts that restriction.
 
 use std::time::Duration;
 

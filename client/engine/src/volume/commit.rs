@@ -1,16 +1,22 @@
-//! Turns frozen staged changes into operations on a vault `Writer`, without losing other devices' concurrent changes.
-//! Each upload calls `PreparedCommit::prepare` and then commits the writer.
+//! Turns a mount's staged changes into operations on a vault `Writer`, without losing other devices' concurrent
+//! changes. Each upload *freezes* (copies) the changes, calls `PreparedCommit::prepare`, and then commits the writer.
 //!
-//! If the vault has a different version than the one that a change was based on, the vault's version becomes a
-//! conflict copy. The mount's version keeps the name, since a program may still be writing to it. Another device's edit
-//! wins over a removal and over a change of metadata only. If a file collides with a folder, the file becomes the
+//! A change applies to a *key*, a path in the vault. It either removes the key or *puts* a *draft* there: the file as
+//! the mount shows it, made of a stored entry (its *origin*) and the ranges written over that. A *version* is a hash of
+//! a file's content. A *file group* is a set of files that are only valid together, like a database and its journals.
+//!
+//! If the vault has a different version than the one that a change was based on, the vault's version is renamed to a
+//! *conflict copy*. The mount's version keeps the name, since a program may still be writing to it. Another device's
+//! edit wins over a removal and over a change of metadata only. If a file collides with a folder, the file becomes the
 //! conflict copy. For a file group, these rules apply to all members at once.
 //!
 //! A change that cannot be stored is *held*: it stays staged, and the rest is committed without it. Changes that depend
 //! on it are held too: the removal of its old name after a rename (or the vault would have neither name), any put that
-//! needs that name, and the other members of its file group. A group with an unfinished member is also held.
+//! needs that name, and the other members of its file group. A group is also held while a member is *unfinished*: new
+//! or truncated, and still open for writing.
 //!
-//! Folder moves are never held. All keys in this file are the keys after the moves.
+//! Folder renames (*moves*) are never held. Keys are those after the moves, except for an origin's key and
+//! `stored_key`.
 
 mod error;
 mod groups;
@@ -55,7 +61,7 @@ pub(super) struct PreparedCommit {
     pub(super) held: BTreeSet<Bytes>,
     /// The keys that are held because they failed or are outside the upload's scope, and not just as dependents.
     pub(super) failed: BTreeSet<Bytes>,
-    /// The drafts that are uploaded but not published.
+    /// The drafts whose data is uploaded but not yet visible to other devices (see `unpublished`).
     uploaded: Vec<UploadedDraft>,
     /// The keys of all unpublished uploads that the staging has after the commit.
     unpublished: BTreeSet<Bytes>,
@@ -100,7 +106,8 @@ struct CommitBuilder<'a> {
 }
 
 impl PreparedCommit {
-    /// Uploads the data of the `frozen` changes and applies them to `writer`. The caller then commits the writer.
+    /// Uploads the data of the `frozen` changes in `scope` and applies them to `writer`. The caller then commits the
+    /// writer. `search` locates the chunks that a prune has moved to other stripes.
     pub(super) async fn prepare(
         session: &Session,
         search: &ChunkSearch,
@@ -172,7 +179,7 @@ fn clashing_puts<'f>(frozen: &'f FrozenChanges, key: &Bytes) -> Vec<&'f Bytes> {
 }
 
 impl CommitBuilder<'_> {
-    /// Whether `upload_content` was written by another device after `change` began.
+    /// Whether `entry`, the vault's file at `key`, was written by another device after `change` began.
     fn is_foreign(&self, key: &Bytes, change: &StagedChange, entry: &Entry) -> bool {
         let version = ContentVersion::of(entry);
         entry.kind != EntryKind::Dir && Some(version) != change.base_version && !self.frozen.has_sent(key, version)
@@ -227,6 +234,8 @@ impl CommitBuilder<'_> {
             if !self.commit.held.insert(key.clone()) {
                 continue;
             }
+            // Also hold the puts that need this name, the rest of the file group, and the change at a renamed file's
+            // old name.
             pending.extend(clashing_puts(frozen, key));
             if let Some(group) = FileGroup::of(key).filter(|group| self.groups.contains_key(group))
                 && held_groups.insert(group.clone())
@@ -264,6 +273,7 @@ impl CommitBuilder<'_> {
             Some(draft) => matches!(self.live_entry(key, &draft.origin).await, Ok(None)),
             None => false,
         };
+        // A complete search of the vault has not found the chunks.
         let is_nowhere = self.found.is_complete() && matches!(source, SessionError::Read(ReadError::NotFound { .. }));
         match (human::name(key), source) {
             (path, SessionError::Source(source)) => UploadError::Damaged { path, source },
@@ -282,6 +292,7 @@ impl CommitBuilder<'_> {
         }
         let old = self.before.get(key).await?;
         let was = old.as_ref().map(ContentVersion::of);
+        // Conflicts in a file group (`outcome` is set) are handled for the whole group, and not here.
         let foreign = old.clone().filter(|old| outcome.is_none() && self.is_foreign(key, change, old)).map(Box::new);
         let Some(draft) = &change.draft else {
             return Ok(Some(if old.is_some() && foreign.is_none() {
@@ -290,6 +301,7 @@ impl CommitBuilder<'_> {
                 CommitStep::KeepTheirs
             }));
         };
+        // The mount has changed only the metadata, so the other device's edit wins.
         if foreign.is_some()
             && draft.is_unwritten()
             && change.base_version == Some(ContentVersion::of(&draft.origin.entry))
@@ -297,6 +309,7 @@ impl CommitBuilder<'_> {
             return Ok(Some(CommitStep::KeepTheirs));
         }
         let entry = match old {
+            // An earlier attempt has already committed this content.
             Some(old) if self.frozen.has_sent_all(key, change, ContentVersion::of(&old)) => Some(old),
             _ => self.upload_content(key, draft, old.as_ref()).await?,
         };
@@ -306,7 +319,8 @@ impl CommitBuilder<'_> {
         }))
     }
 
-    /// Uploads a draft's new bytes and returns an entry with its content, or `None` if the scope excludes data.
+    /// Uploads a draft's new bytes and returns an entry with its content, or `None` if the scope excludes data. `old`
+    /// is the entry that the vault currently has at `key`.
     async fn upload_content(
         &mut self,
         key: &Bytes,
@@ -342,6 +356,7 @@ impl CommitBuilder<'_> {
         let frozen = self.frozen;
         for (key, step) in steps.iter().rev().filter(|(key, _)| frozen.changes[*key].draft.is_none()) {
             let is_folder = key.ends_with(b"/");
+            // A folder's removal is held while any change inside the folder is held.
             if is_folder && self.commit.held.range(key.clone()..).next().is_some_and(|held| held.starts_with(key)) {
                 self.commit.held.insert(key.clone());
                 continue;
@@ -349,6 +364,7 @@ impl CommitBuilder<'_> {
             if matches!(step, CommitStep::Remove) && (!is_folder || self.becomes_empty(key, &removed).await?) {
                 self.writer.remove_entry(storable_key(key)).await?;
                 removed.insert(key.clone());
+                // For a member of a file group, a retry must be able to recognize the removal as this mount's own.
                 if self.outcome_of(key).is_some() {
                     self.commit.new_versions.push((key.clone(), ContentVersion::ABSENT));
                 }
@@ -358,6 +374,7 @@ impl CommitBuilder<'_> {
         Ok(())
     }
 
+    /// Writes the new entries to the writer, along with any missing parent folders and conflict copies.
     async fn apply_puts(&mut self, steps: BTreeMap<Bytes, CommitStep>) -> Result<(), SessionError> {
         let mut folders = HashSet::new();
         for (key, step) in steps {
@@ -384,7 +401,7 @@ impl CommitBuilder<'_> {
         Ok(())
     }
 
-    /// Whether all of a folder's contents have been removed. If not, the folder keeps its entry and thus its mode.
+    /// Whether all of a folder's contents are in `removed`. If not, the folder keeps its entry and thus its mode.
     async fn becomes_empty(&self, folder: &Bytes, removed: &HashSet<Bytes>) -> Result<bool, SessionError> {
         let mut below = self.before.scan(folder);
         loop {
@@ -396,7 +413,8 @@ impl CommitBuilder<'_> {
         }
     }
 
-    /// Recreates the parent folders of `key` that another device has removed, with their former metadata.
+    /// Recreates the parent folders of `key` that another device has removed, with their former metadata. `seen` has
+    /// the folders that have been checked already.
     async fn recreate_parents(&mut self, key: &Bytes, seen: &mut HashSet<Bytes>) -> Result<(), SessionError> {
         for folder in (1..key.len()).filter(|end| key[end - 1] == b'/').map(|end| key.slice(..end)) {
             if !self.frozen.changes.contains_key(&folder)
@@ -410,6 +428,7 @@ impl CommitBuilder<'_> {
         Ok(())
     }
 
+    /// Writes one entry. If a file and a folder collide, the file becomes a conflict copy.
     async fn put(&mut self, key: &Bytes, entry: Entry) -> Result<(), SessionError> {
         let key = storable_key(key);
         match self.writer.put_entry(key.clone(), entry.clone()).await {
@@ -423,7 +442,8 @@ impl CommitBuilder<'_> {
         history_lookup::last_writing_host(self.writer, &self.before.stored_key(key).unwrap_or_default(), entry).await
     }
 
-    /// Returns an entry with the origin's content whose chunks are all in the live set, if there is one.
+    /// Returns an entry with the origin's content whose chunks are all in the live set, so that a commit may refer to
+    /// them. Returns `None` if a prune may have dropped them, and no search has found them elsewhere.
     async fn live_entry(&self, key: &Bytes, origin: &DraftOrigin) -> Result<Option<Entry>, SessionError> {
         if matches!(origin.entry.content, Content::Inline(_)) {
             return Ok(Some(origin.entry.clone()));
@@ -461,7 +481,7 @@ impl CommitBuilder<'_> {
         Ok(false)
     }
 
-    /// Stores `upload_content`, which `device` wrote, as a conflict copy of `path`.
+    /// Stores `entry`, which `device` wrote, as a conflict copy of `path`.
     async fn put_conflict_copy(&mut self, path: &Bytes, entry: Entry, device: String) -> Result<(), SessionError> {
         let side = MergeSide { files: None, device, time_ms: self.session.now_ms() };
         let mut number = 0;

@@ -1,5 +1,7 @@
 //! Detects the conflict copies that other devices have made, so that both writers of a file are notified. The latest
 //! conflicts are also saved in `conflicts.json` for `potluck status`, because nobody reads a mount's log.
+//!
+//! When two devices change the same file, one version keeps the name, and the other is renamed to a *conflict copy*.
 
 use std::collections::HashSet;
 
@@ -52,8 +54,9 @@ pub(crate) struct SavedConflict {
     /// The names of the file and of its conflict copy, safe to print.
     pub(crate) path: String,
     pub(crate) copy: String,
-    /// The copy's key.
+    /// The copy's exact path in the vault.
     pub(crate) key: Vec<u8>,
+    /// When the conflict was detected, in milliseconds since 1970.
     pub(crate) found_ms: u64,
 }
 

@@ -3,6 +3,7 @@
 //! A router restart must not fail a copy, but an offline laptop must not hang. Operations therefore wait until two
 //! minutes after the last contact, and fail immediately from then on. *Contact* means an answer from a quorum of head
 //! replicas, because a node on this computer also answers when the network is down.
+//! A *probe* reads the vault's heads, only to test for contact.
 
 use std::time::Duration;
 
@@ -50,6 +51,7 @@ pub(super) struct Connectivity {
 }
 
 impl Connectivity {
+    /// Creates the tracker. `is_up` says whether the cluster was reachable when the mount started.
     pub(super) fn new(session: Session, is_up: bool) -> Self {
         let now = Instant::now();
         let contact = ContactHistory { last: is_up.then_some(now), is_up, reconnected: None, last_probe: now };
@@ -114,6 +116,7 @@ impl Connectivity {
             let contact = self.contact();
             match contact.deadline() {
                 Some(deadline) => _ = timeout_at(deadline, self.probe()).await,
+                // The last contact succeeded but is old, so its result says nothing about the present.
                 None if contact.is_up => self.probe().await,
                 None => return false,
             }

@@ -1,5 +1,8 @@
 //! Removes a path from a running volume after it has been erased from the vault (`--erase`). Otherwise its staged
 //! changes or open files would upload it again, and its bytes would stay in the journal.
+//!
+//! A *volume* is the file system behind a mount. Its *staged* changes wait for their upload in the *journal*, a log on
+//! the local disk that consists of *segment* files.
 
 use bytes::Bytes;
 use tokio::sync::MutexGuard;
@@ -66,6 +69,8 @@ impl Volume {
         self.view().revoke_open_files(path);
 
         let eraser = Eraser { volume: self };
+        // Walk down the path one name at a time. Each name also matches its conflict copies, so a level may have
+        // several folders. `folders_above` keeps their inodes referenced until the walk ends.
         let mut names = path.names().peekable();
         let mut folders = vec![ROOT];
         let mut folders_above = Vec::new();
@@ -83,6 +88,7 @@ impl Volume {
                 }
             }
         }
+        // Later writes go to a new segment, so that they do not keep the erased bytes on the disk.
         if let Some(staging) = &mut self.view().overlay.staging {
             staging.end_segment();
         }

@@ -1,4 +1,5 @@
-//! The events that a volume sends to its front end, which turns them into log lines and desktop notifications.
+//! The events that a volume (the file system behind a mount) sends to its FUSE front end, which turns them into log
+//! lines and desktop notifications.
 
 use std::io;
 
@@ -39,7 +40,7 @@ pub enum VolumeEvent {
 pub(super) struct EventNotifier {
     session: Session,
     events: mpsc::Sender<VolumeEvent>,
-    /// The keys of the conflict copies that have been reported.
+    /// The paths of the conflict copies that have been reported.
     reported: Mutex<Lru<Bytes, ()>>,
     /// The reported conflicts that have not been saved yet.
     unsaved: Mutex<Vec<Conflict>>,

@@ -1,5 +1,9 @@
-//! Keeps a volume usable offline. It caches the vault's tree (the *names* of all live files) on this computer, so that
-//! any folder can be listed. It also *pins* the bases of the staged changes, so that the cache keeps their trees.
+//! Keeps a mount usable offline. It caches the vault's tree (the *names* of all live files) on this computer, so that
+//! any folder can be listed.
+//!
+//! A *state* is the vault as of one commit, and is identified by its encoded heads. The *base* is the state that the
+//! mount shows below its uncommitted changes, which are *staged* in a *journal* on the local disk. This module also
+//! *pins* the bases of the staged changes: it lists them in a file, so that the cache does not evict their trees.
 
 use std::time::Duration;
 
@@ -39,10 +43,10 @@ impl Volume {
         let Some(staging) = &view.overlay.staging else { return };
         let mut heads = Vec::new();
         if pinned.heads.is_empty() {
-            // An empty value means that the base is unknown.
+            // On the first call, pin the base of the changes that an earlier mount left. Empty bytes mean "unknown".
             heads.push(staging.resumed_base(&self.session).unwrap_or_default());
         } else if !staging.changes().is_empty() && staging.position() == pinned.position {
-            // The journal records a newer base only with its next frame.
+            // Nothing was staged since the last call, so the journal still refers to the oldest pinned base.
             heads.push(pinned.heads[0].clone());
         }
         heads.extend([view.overlay.base.state.encoded_heads(), next.encoded_heads()]);

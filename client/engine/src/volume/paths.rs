@@ -1,4 +1,5 @@
-//! File operations by path, for callers that use a volume without FUSE. They make the same calls as the kernel would.
+//! File operations by path, for callers that use a volume (a mount's file system) without FUSE. They make the same
+//! calls as the kernel would.
 
 use std::io;
 
@@ -8,7 +9,7 @@ use crate::vault::entry::{Entry, EntryKind};
 
 impl Volume {
     /// Appends bytes to a file, which is created if necessary. Returns the file's previous length.
-    /// The bytes are staged: [`Volume::flush`] commits them.
+    /// The bytes are only kept on the local disk until [`Volume::flush`] commits them.
     pub async fn append(&self, path: &str, bytes: &[u8]) -> io::Result<u64> {
         let appended = async {
             let mut parent = ROOT;

@@ -1,5 +1,8 @@
-//! Reads files from a volume. Ranges that were written locally come from the journal. All others are fetched from the
-//! file's *origin*, the stored entry that it was based on.
+//! Reads files from a mount. Ranges that were written locally come from the *journal*, the log of uncommitted changes
+//! on the local disk. All others are fetched from the file's *origin*, the vault entry that it was based on.
+//!
+//! The origin may be old, and a prune may have repacked its chunks into other stripes. A read then looks for them
+//! there.
 
 use std::io::Read;
 use std::ops::Range;
@@ -22,6 +25,7 @@ pub(super) struct HandleReader {
 
 impl Volume {
     /// Reads a range of a file or of a symlink's target. The result is shorter if the range extends past the end.
+    /// Reads through the same open `handle` share their read-ahead.
     pub async fn read(&self, ino: u64, handle: Option<u64>, range: Range<u64>) -> Result<Bytes, VolumeError> {
         let (spans, origin) = self.with_view(|view| view.spans(ino, range.clone())).await?;
         let stored = OriginReader { volume: self, handle, origin: &origin };
@@ -94,8 +98,10 @@ impl OriginReader<'_> {
             .ok()
             .flatten()
             .map(|current| current.entry);
+        // Prefer the current entry at the same path, if its content is the same. Otherwise search the vault's trees.
         let entry = match current.filter(|current| ContentVersion::of(current) == ContentVersion::of(&origin.entry)) {
             Some(entry) => entry,
+            // The live set is unchanged, so no prune has run.
             None if origin.live_set.is_some() && origin.live_set == base.state.live_set => return None,
             None => {
                 let search = self.volume.view().read_search.clone();

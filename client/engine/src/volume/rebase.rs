@@ -1,12 +1,16 @@
-//! Moves a mount's staged changes onto a newer base, without mixing two devices' work in one file group (such as a
-//! SQLite database and its journals). It runs after each refresh, around each upload, and when a mount is resumed.
+//! Moves a mount's *staged* (uncommitted) changes onto a newer *base*, the committed state of the vault that they are
+//! laid over. It runs after each poll of the vault, around each upload, and when a mount is resumed.
 //!
-//! The staging holds only the changed members of a group, and the others come from the base. Before a new base replaces
-//! those other members, they are *pinned*: staged exactly as the mount has shown them. The group then stays as this
-//! computer had it, and the commit detects the other device's changes as a conflict. Pins are only needed if another
-//! device has changed the same group. For a database that is open but unchanged, they are *retained* in memory instead.
+//! A rebase must not mix two devices' work in one *file group*, a set of files (*members*) that are only valid
+//! together, such as a SQLite database and its journals. Only the changed members are staged, and the others come from
+//! the base. Before a new base replaces those other members, they are *pinned*: staged exactly as the mount has shown
+//! them. The group then stays as this computer had it, and the commit detects the other device's changes as a conflict.
+//! Pins are only needed if another device has changed the same group. For a database that is open but unchanged, they
+//! are *retained* instead: kept in memory, and not committed.
 //!
 //! The same comparison detects that another device has renamed a file which was edited here.
+//!
+//! A *position* is an offset in the log of staged changes, and serves as a logical clock.
 
 mod comparison;
 mod moves;
@@ -38,8 +42,8 @@ pub(super) enum OldBase<'a> {
 /// What to do about a tree that cannot be read right now.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum IfUnreadable {
-    Fail,
     /// Return the error.
+    Fail,
     /// Assume that another device has changed the groups in the unreadable part. This keeps both versions.
     AssumeConflict,
 }
@@ -56,8 +60,8 @@ impl Volume {
 }
 
 impl Rebaser<'_> {
-    /// Compares `old` and `new` in the groups that are open, or that have changed here since journal position `since`.
-    /// The caller must hold `rebase_lock`.
+    /// Compares `old` and `new` in the groups that are open, or that have changed here since position `since` (0 for
+    /// all), and returns what must be pinned. The caller must hold `rebase_lock`.
     pub(super) async fn plan_rebase(
         &self,
         old: OldBase<'_>,
@@ -97,6 +101,7 @@ impl Rebaser<'_> {
                 break;
             }
             compared.extend(groups.iter().cloned());
+            // Skip the groups that are equal in both bases, if a diff of the trees finds that out cheaply.
             if let Some(differing) = comparison.differing_groups(groups.len()).await {
                 groups.retain(|group| differing.contains(group));
             }
@@ -119,7 +124,7 @@ impl Rebaser<'_> {
         Ok(comparison.plan)
     }
 
-    /// Returns the groups to compare, and updates the plan's keys to the same journal position.
+    /// Returns the groups to compare. Also updates the plan's paths for the folder renames that were staged meanwhile.
     fn groups_in_use(&self, since: u64, plan: &mut RebasePlan) -> BTreeSet<FileGroup> {
         let view = self.volume.view();
         let Some(staging) = &view.overlay.staging else { return BTreeSet::new() };
@@ -175,7 +180,7 @@ impl Rebaser<'_> {
             return Ok(());
         }
         let plan = self.plan_rebase(OldBase::Known(&before.state), &base.state, 0, if_unreadable).await?;
-        // A running upload has frozen its changes without these pins. It switches to the newest state when it ends.
+        // A running upload has copied its changes without these pins, so do nothing. It switches bases when it ends.
         if !plan.is_empty() && self.volume.committed.try_lock().is_err() {
             return Ok(());
         }
@@ -185,7 +190,8 @@ impl Rebaser<'_> {
         Ok(())
     }
 
-    /// Switches to the base that follows a commit, and drops the committed changes.
+    /// Switches to the `base` that follows a commit, and drops the committed changes. `frozen` has the changes that the
+    /// commit was made from, `landed` is its result, and `plan` comes from comparing the shown base with the new one.
     ///
     /// A group is *contested* if another device's version now has its name. If any member of such a group stays
     /// staged, all members do. Otherwise the group is retained in memory if it is an open database.
@@ -210,6 +216,7 @@ impl Rebaser<'_> {
             members.iter().any(|(key, change)| landed.held.contains(*key) || change.outlasts(&frozen))
         };
         contested.extend(plan.pins.keys().chain(&plan.uncertain).cloned());
+        // `changed` are the contested groups that stay staged, and `open` are those that are retained.
         let (changed, mut open): (BTreeSet<_>, _) = contested.into_iter().partition(|group| stays_staged(&view, group));
         open.retain(|group| view.is_open_group(group));
         plan.uncertain.retain(|group| changed.contains(group));
@@ -225,6 +232,7 @@ impl Rebaser<'_> {
         landed.held.extend(staged_members(&changed));
         landed.retained.extend(staged_members(&open));
         view.settle(frozen, &landed, base);
+        // Pins are only retained for groups without staged changes, so this must follow `settle`.
         RebasePlan { pins: open_pins, position, ..RebasePlan::default() }.apply(&mut view, self.volume.session.now_ms())
     }
 }

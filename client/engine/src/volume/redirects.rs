@@ -1,4 +1,5 @@
-//! Presents a stored tree as if the staged folder moves had been applied to it. The view, rebases and commits use this.
+//! Presents the vault's tree as if a mount's uncommitted folder *moves* (renames) had been applied to it. The mount's
+//! lookups, rebases and commits use this.
 //!
 //! The vault is keyed by path, so committing a move rewrites every entry in the folder. Until then, a *redirect* maps
 //! the folder's *shown* key (its path in the mount) to its *stored* key (its path in the vault). Every stored entry is
@@ -24,8 +25,9 @@ pub(super) struct Redirects(BTreeMap<Bytes, Option<Bytes>>);
 pub(super) struct KeyRegion {
     /// The shown key of the folder that contains the region.
     folder: Bytes,
-    /// The stored key of that folder.
+    /// The stored key of that folder; `None` if the folder was moved away, so that the region is empty.
     source: Option<Bytes>,
+    /// The shown key at which the region starts.
     start: Bytes,
     /// The first key after the region; `None` at the end of the tree.
     pub(super) end: Option<Bytes>,
@@ -45,6 +47,7 @@ impl KeyRegion {
     }
 }
 
+/// Replaces the first `len` bytes of `key` by `prefix`.
 fn replace_prefix(key: &Bytes, len: usize, prefix: &[u8]) -> Bytes {
     if key[..len] == *prefix { key.clone() } else { [prefix, &key[len..]].concat().into() }
 }
@@ -61,7 +64,7 @@ fn innermost_folder<'m, V>(map: &'m BTreeMap<Bytes, V>, key: &[u8]) -> Option<(&
 pub(super) enum ProbeResult {
     Key(Bytes),
     End,
-    /// The tree node at that position is lost.
+    /// The page of the tree at that position cannot be read, so the answer is unknown.
     Lost,
 }
 
@@ -91,6 +94,7 @@ impl Redirects {
     }
 
     /// Whether any entry is shown in a folder. Returns `None` if a lost tree node makes that impossible to tell.
+    /// `probe` returns the first stored key at or after its argument.
     pub(super) fn has_entries<E>(
         &self,
         folder: &Bytes,
@@ -143,7 +147,7 @@ impl Redirects {
     }
 }
 
-/// A state's files with the staged moves applied. Unlike the view, it fetches tree nodes asynchronously.
+/// The vault's files with the moves applied. It fetches tree nodes (pages of the tree) as it needs them.
 pub(super) struct MovedTree {
     /// The files as they are stored.
     pub(super) stored: Reader,
@@ -162,6 +166,7 @@ impl MovedTree {
         for folder_move in moves {
             let mut loaded = PinnedNodes::default();
             let mut lost: Vec<UnloadedNode> = Vec::new();
+            // Each failure names a tree node that is not loaded yet. Fetch it, or record it as lost, and try again.
             while let Err(node) =
                 self.redirects.apply(folder_move, &mut |key| probe(&self.stored, &mut loaded, &lost, key))
             {
@@ -233,6 +238,7 @@ impl MovedTree {
         scan
     }
 
+    /// Returns the entries of a file group: a Git repository, or a database with its journals.
     pub(super) async fn group_state(&self, group: &FileGroup) -> Result<GroupState, SessionError> {
         let mut members = BTreeMap::new();
         if matches!(group, FileGroup::Repository(_)) {
@@ -249,6 +255,7 @@ impl MovedTree {
     }
 }
 
+/// Seeks the first stored key at or after `key`. The error is a tree node that must be loaded first.
 fn probe(
     reader: &Reader,
     loaded: &mut PinnedNodes,

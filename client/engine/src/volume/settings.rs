@@ -1,4 +1,4 @@
-//! The settings of a volume, which `potluck mount` takes from its options.
+//! The settings of a volume (the file system behind a mount), which `potluck mount` takes from its options.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::os::process;
 pub enum VolumeContent {
     /// The vault's live files.
     Files,
-    /// The files of the snapshot whose state was given.
+    /// The files of one backup snapshot.
     Snapshot,
     /// The folders of all snapshots.
     Snapshots,
@@ -24,7 +24,8 @@ pub struct VolumeSettings {
     pub sync_cluster: bool,
     /// Changes of other devices appear within this time.
     pub refresh: Duration,
-    /// The maximum size of the staging in bytes. The read cache may use the same amount again.
+    /// The maximum size in bytes of the staging, the local log of uncommitted changes. The read cache may use as much
+    /// again.
     pub staging_limit: u64,
     /// The user and group IDs for files in snapshots, and for entries without a stored owner.
     pub owner: (u32, u32),

@@ -1,5 +1,8 @@
 //! Admission control for writes. The front end calls `wait_for_space` before each write, which checks that the data
 //! fits into the quota, the nodes and the staging, and slows the writer down to the speed of the upload.
+//!
+//! The *staging* is the log on the local disk that holds a mount's writes until an upload commits them. It has a size
+//! limit, and each upload frees the part that it has committed.
 
 use std::time::Duration;
 
@@ -83,6 +86,7 @@ impl SpaceEstimate {
     pub(super) async fn after_upload(self, session: &Session, stored: u64) -> Self {
         let scheme = session.scheme();
         let taken = stored / scheme.n() as u64 * scheme.k() as u64;
+        // Convert bytes of shards to bytes of files, by leaving out the parity.
         let quota = match session.capacity().quota().await {
             Some(quota) => Some(QuotaSpace {
                 total: Quota { used: 0, ..quota }.free_bytes(scheme),
@@ -117,6 +121,7 @@ impl SpaceEstimate {
     }
 }
 
+/// Adds the worst-case overhead of padding and encryption.
 fn padded(bytes: u64) -> u64 {
     bytes + bytes / OVERHEAD_DIVISOR
 }
@@ -167,6 +172,7 @@ impl Volume {
                     self.fail(Box::pin(self.shortage.explain(self, cause)).await);
                     return Err(VolumeError::NoSpace);
                 }
+                // No upload will free space, but deleting the log's unused files does.
                 Admission::StagingFull if is_stuck && self.has_garbage() => {
                     self.checkpoint().await.map_err(|error| self.notifier.disk_failed(&error))?;
                 }
@@ -225,6 +231,7 @@ impl SpaceMonitor<'_> {
         }
     }
 
+    /// Asks the nodes for their free space and for the quota, and stores the result.
     async fn query_space(&self) {
         if self.volume.session.cluster().members().disconnection().is_some() {
             self.volume.space.lock().estimated = None;
@@ -252,6 +259,7 @@ impl SpaceMonitor<'_> {
         }
     }
 
+    /// Decides whether `len` bytes can be staged now. Also requests an upload once the staging is more than half full.
     fn admit(&self, len: u64) -> Result<Admission, VolumeError> {
         let usage = self.volume.view().overlay.staging.as_ref().ok_or(VolumeError::ReadOnly)?.usage();
         let (used, limit) = usage.map_err(|error| self.volume.notifier.disk_failed(&error))?;
@@ -283,11 +291,12 @@ impl SpaceMonitor<'_> {
     fn is_stuck(&self) -> bool {
         let is_empty = self.volume.unhandled_position().is_none();
         let uploads = self.volume.uploads.lock();
-        // A failure that only concerns held changes does not stop the upload of the others.
+        // If the last upload left out only some changes (`held`), later uploads still commit the others.
         let has_failed_long = uploads.held.is_none()
             && uploads.failure.as_ref().is_some_and(|failure| failure.since.elapsed() >= UPLOAD_FAILURE_GRACE_PERIOD);
         let is_failing = has_failed_long && !self.volume.connectivity.is_in_grace_period();
         match uploads.bytes_read() {
+            // An upload is running. It counts as stuck only if it is a retry that has not read anything yet.
             Some(bytes_read) => is_failing && bytes_read == 0,
             None => is_failing || is_empty,
         }

@@ -1,11 +1,19 @@
 //! The *staging* keeps a mount's changes on the local disk until they are committed to the cluster.
 //!
 //! It is a write-ahead log. Every operation is one *frame* of the *journal*, so after a crash the staging shows a
-//! consistent point in time. A *position* is a byte offset in the journal, and also serves as a logical clock. A
-//! *checkpoint* writes the pending changes to the file `decode_state`, and frees the rest of the journal. An upload
-//! *freezes* a copy of the changes, commits them, and then *settles* the staging, which drops what was committed.
+//! consistent point in time. The journal consists of *segment* files. A *position* is a byte offset in the journal, and
+//! also serves as a logical clock. A *checkpoint* writes the pending changes to the file `state`, and deletes the
+//! segments that no change refers to.
 //!
-//! Nothing here needs a key or the network. Slow disk work is returned as a closure, to run outside the view's lock.
+//! A change applies to a *key*, a path in the vault. It removes the key or *puts* a *draft* there: a stored entry plus
+//! the ranges written over it. The *base* is the vault's committed state that the changes were made on. An *unfinished*
+//! file is new or truncated and still open for writing, and commits do not publish it yet.
+//!
+//! An upload *freezes* a copy of the changes, commits them, and then *settles* the staging, which drops what was
+//! committed. A change that the commit has left out is *held*, and stays staged.
+//!
+//! Nothing here needs a secret key or the network. Slow disk work is returned as a closure (a *job*), so that the
+//! caller can run it without holding the file system's lock.
 
 mod changes;
 mod disk;
@@ -43,10 +51,12 @@ use crate::human;
 use crate::local::home::is_full;
 use crate::vault::path;
 
+/// The file with the last checkpoint.
 const STATE: &str = "state";
+/// The file with the content versions that commits have sent while their outcome is not yet recorded.
 const SENT: &str = "sent";
 
-/// An empty file `POSITION.done` replaces a `decode_state` without changes, if the disk is too full to write one.
+/// An empty file `POSITION.done` replaces a `state` file without changes, if the disk is too full to write one.
 const DONE_SUFFIX: &str = ".done";
 
 /// The number of segments in a full staging. Each is an open file, and space is freed one segment at a time.
@@ -245,6 +255,7 @@ pub struct Staging {
     small_save: Option<SmallSave>,
     /// The maximum size in bytes.
     limit: u64,
+    /// The bytes at the journal's end that recovery could not replay.
     torn: u64,
     checkpoints: Arc<Checkpoints>,
     /// The journal has a gap before this position, at which a replay would stop. No frame may be written until a
@@ -273,6 +284,7 @@ impl Staging {
         let mut journal = Journal::open(disk.clone(), u64::MAX).map_err(failed)?;
         let state = disk.read(STATE).map_err(failed)?;
         let state_position = state.as_deref().map(format::position_of_state).transpose().map_err(damaged)?;
+        // A `.done` file overrides the `state` file unless it is older.
         let done =
             done_files(&*disk).map_err(failed)?.into_keys().next_back().filter(|done| Some(*done) >= state_position);
         let (mut position, mut changes) = match (done, state) {
@@ -292,10 +304,11 @@ impl Staging {
         let move_attempts = MoveAttempts::read(&*disk).map_err(failed)?;
         let torn = journal.end.saturating_sub(position);
         journal.preserve_tail(position).map_err(failed)?;
+        // Continue after every position that a commit has seen, so that no position is used twice.
         let frozen_positions = sent.values().flatten().map(|(_, frozen)| *frozen).chain(move_attempts.last_position());
         journal.resume_after(frozen_positions.fold(position, u64::max));
-        // If damage has truncated the journal, later sent versions are newer than the staging and must not be
-        // overwritten.
+        // If damage has truncated the journal, forget the versions that were sent after its new end. They are newer
+        // than the staged changes, so the next commit must treat them as another device's and not overwrite them.
         sent.retain(|_, versions| {
             versions.retain(|(_, frozen)| *frozen <= position);
             !versions.is_empty()
@@ -392,8 +405,8 @@ impl Staging {
     pub(super) fn usage(&self) -> io::Result<(u64, u64)> {
         let used = self.journal.bytes;
         let on_disk = self.journal.disk.free()?.saturating_add(used).saturating_sub(DISK_RESERVE);
-        // Changes without data take no disk space after a checkpoint. Count their memory, so that the limit bounds
-        // them.
+        // Changes without data take no disk space after a checkpoint. To bound them too, their memory above
+        // `MEMORY_LIMIT` counts against the limit.
         let for_changes = self.changes.memory.saturating_sub(MEMORY_LIMIT) as u64;
         Ok((used, self.limit.saturating_sub(for_changes).min(on_disk)))
     }
@@ -452,10 +465,12 @@ impl Staging {
         self.append_regardless(self.records_for_puts(puts, now_ms))
     }
 
-    /// Edits `previous_version`, the draft that the mount shows at `key`. Stages the draft first if necessary.
+    /// Edits `shown`, the draft that the mount shows at `key`. Stages the draft first if necessary.
     pub(super) fn edit(&mut self, key: Bytes, shown: Arc<Draft>, edit: DraftEdit<'_>, now_ms: u64) -> io::Result<()> {
         let mut puts = Vec::new();
         if matches!(edit, DraftEdit::Replace(_)) && !self.unfinished().contains(&key) {
+            // Keep the old content as the draft that commits publish, and edit a copy. ID 0 makes the copy get a new
+            // ID.
             let unfinished = Some(Arc::new(Draft { id: 0, ..Draft::clone(&shown) }));
             puts.push(StagedPut {
                 key: key.clone(),
@@ -470,6 +485,7 @@ impl Staging {
             puts.push(StagedPut::new(key.clone(), Some(shown.version), Some(shown)));
         }
         let (record, bytes) = edit.split();
+        // This write takes the staged bytes past `SMALL_SAVE_MAX_BYTES`.
         if (self.bytes()..self.bytes() + bytes.len() as u64).contains(&SMALL_SAVE_MAX_BYTES) {
             self.record_small_save(&key);
         }
@@ -565,6 +581,7 @@ impl Staging {
         self.sync_without(&[])
     }
 
+    /// Like `sync`, but skips the segments that begin at the positions `starts`.
     fn sync_without(&self, starts: &[u64]) -> impl FnOnce() -> io::Result<()> + use<> {
         let disk = self.journal.disk.clone();
         let segments = self.journal.segments_without(starts);
@@ -577,7 +594,7 @@ impl Staging {
         growing.is_some_and(|change| change.bytes() >= bytes)
     }
 
-    /// Freezes the small save, or all changes if there is none.
+    /// Freezes only the changes of the `SmallSave`, or all changes if there is none.
     pub(super) fn freeze_small_save(&mut self, time_ms: u64) -> FrozenChanges {
         match self.small_save.take() {
             Some(SmallSave { changes, position, .. }) => self.frozen(changes, position, time_ms),
@@ -598,7 +615,8 @@ impl Staging {
         FrozenChanges { changes, moves: self.changes.moves.clone(), position, time_ms, sent: self.sent.clone() }
     }
 
-    /// Drops the committed changes, and bases later changes on the commit. Returns the dropped changes.
+    /// Drops the changes that were committed from `frozen`, and bases the remaining ones on the commit's result
+    /// `landed`. Returns the dropped changes.
     pub(super) fn settle(&mut self, frozen: FrozenChanges, landed: &CommitOutcome) -> Vec<(Bytes, StagedChange)> {
         self.small_save = None;
         self.has_unsettled_commit = false;
@@ -656,7 +674,8 @@ impl Staging {
             }
             sync()?;
             if was_truncated && recorded == 0 {
-                // The file `decode_sent` may list versions that the truncated journal has lost.
+                // The file `sent` may list versions that the truncated journal has lost, so rewrite it on the first
+                // checkpoint.
                 if is_settled {
                     disk.remove(SENT)?;
                     disk.sync()?;
@@ -686,7 +705,7 @@ impl Staging {
         }
     }
 
-    /// Forgets deleted segments. Dropping the result closes their files, which can be slow.
+    /// Forgets the segments that a checkpoint has deleted. Dropping the result closes their files, which can be slow.
     pub(super) fn release(&mut self, freed: Vec<u64>) -> impl Sized + use<> {
         freed.into_iter().map(|start| self.journal.take(start)).collect::<Vec<_>>()
     }

@@ -1,10 +1,14 @@
-//! Commits changes that were staged for one vault to a new vault, after the user has moved the files there (a
-//! *takeover*). `mount/leftovers.rs` in the client calls this for stagings that the old vault's mounts left behind.
+//! Commits a mount's leftover changes to a new vault, after the user has moved the files there from an old one (a
+//! *takeover*). `mount/leftovers.rs` in the client calls this for each *staging*, a local journal of uncommitted
+//! changes.
 //!
 //! The old vault is unreachable and the new one has different keys, so versions and chunks cannot be compared. Instead,
 //! the mount's view is compared with its base, and the differences are applied to the new vault, one file group at a
 //! time. Moving a vault preserves sizes, times and attributes, so a file counts as unchanged if those match. If a group
 //! has changed in the new vault, that version stays, and the mount's becomes a conflict copy.
+//!
+//! The *view* is what the mount showed, and the *base* is the committed state below its changes. A *key* is a path, and
+//! a *draft* is a file in the view. A *file group* is one file, or several that are only valid together.
 
 mod contents;
 
@@ -73,6 +77,7 @@ fn is_copy(left: &Entry, right: &Entry) -> bool {
     !has_other_bytes && *left == Entry { content: left.content.clone(), ..right.clone() }
 }
 
+/// Whether two states of a group have the same files, ignoring those that mere reading creates.
 fn is_same_group(left: &GroupState, right: &GroupState) -> bool {
     left.significant().count() == right.significant().count()
         && left.significant().all(|(key, entry)| right.significant_at(key).is_some_and(|other| is_copy(entry, other)))
@@ -121,10 +126,11 @@ impl Takeover {
         let reader = self.volume.session.reader(base);
         let mut scan = reader.scan(Bytes::new());
         let mut stored = scan.next().await.ok()?;
-        // Only the folder of snapshots has a lower key.
+        // Start after the virtual folder of snapshots, whose key begins with a zero byte.
         let mut from = Bytes::from_static(b"\x01");
         loop {
             let shown = self.volume.with_view(|view| view.overlay.first_draft(b"", from.clone())).await.ok()?;
+            // Entries of the base that come before the view's next key have been removed.
             let is_passed = |(key, _): &mut (Bytes, Entry)| shown.as_ref().is_none_or(|(shown, _)| *key < *shown);
             while let Some((key, entry)) = stored.take_if(is_passed) {
                 self.differences.insert(key.clone(), None);
@@ -132,6 +138,7 @@ impl Takeover {
                 stored = scan.next().await.ok()?;
             }
             let Some((key, draft)) = shown else { return Some(()) };
+            // Appending a zero byte gives the next possible key.
             from = [&key[..], b"\0"].concat().into();
             if let Some((_, entry)) = stored.take_if(|(stored, _)| *stored == key) {
                 stored = scan.next().await.ok()?;
@@ -144,7 +151,8 @@ impl Takeover {
         }
     }
 
-    /// Commits all changes to the `new` vault atomically. It is idempotent. Returns events for the user.
+    /// Commits all changes to the `new` vault atomically. It is idempotent. Returns events for the user. With
+    /// `UploadScope::AcceptLoss`, parts of files that only the old vault had become zeros.
     pub async fn commit(&self, new: &Session, scope: UploadScope) -> Result<Vec<VolumeEvent>, TakeoverError> {
         let mut writer = new.writer().await?;
         let theirs = new.reader(writer.base());
@@ -152,6 +160,7 @@ impl Takeover {
         for group in BTreeSet::from_iter(self.differences.keys().filter_map(FileGroup::of)) {
             plan.add_group(&group).await?;
         }
+        // Folders outside Git repositories belong to no group.
         for (key, draft) in self.differences.iter().filter(|(key, _)| FileGroup::of(key).is_none()) {
             plan.steps.insert(key.clone(), draft.clone());
         }
@@ -204,6 +213,7 @@ impl TakeoverPlan<'_> {
             return Ok(());
         }
 
+        // The versions differ. Assemble the mount's whole group: the base's members, with the changes applied.
         let mut drafts = BTreeMap::new();
         for (key, entry) in &base.members {
             let origin = DraftOrigin { key: key.clone(), live_set: None, entry: entry.clone() };

@@ -1,4 +1,6 @@
-//! Uploads staged changes: `flush`, `fsync`, and the status of the last upload.
+//! Uploads a mount's changes: `flush`, `fsync`, and the status of the last upload. Until they are committed, changes
+//! are *staged* in a *journal* on the local disk. A *position* is an offset in that journal, and grows with every
+//! change.
 //!
 //! `scheduler` decides when to upload in the background, and `attempt` runs one upload. A change that an upload cannot
 //! store is *held*: it stays staged and is retried later, while the other changes are committed.
@@ -120,7 +122,8 @@ impl Volume {
         run_blocking(job).await
     }
 
-    /// Makes all changes so far durable, and lets the next commit publish this file even if it is still open.
+    /// Makes all changes so far durable, and lets the next commit include this file even if it is still open. With
+    /// `sync_cluster`, it also waits for that commit.
     pub async fn fsync(&self, ino: u64) -> Result<(), VolumeError> {
         let finished = self.view().finish(ino);
         finished.map_err(|error| self.notifier.disk_failed(&error))?;
@@ -140,7 +143,7 @@ impl Volume {
         }
     }
 
-    /// Whether an upload that has held some changes has stored those of this file, or of everything in this folder.
+    /// Whether the last upload, which has held some changes, has stored the file `ino`, or everything in that folder.
     fn has_stored(&self, ino: u64) -> bool {
         let Some(key) = self.view().key(ino) else { return false };
         let is_within =
@@ -158,6 +161,7 @@ impl Volume {
 
     /// Like `flush`, for the changes in `scope`.
     pub async fn flush_scope(&self, scope: UploadScope) -> Result<(), UploadError> {
+        // Another upload may commit these changes while this call waits for the lock.
         let Some(wanted) = self.staged_position() else { return Ok(()) };
         let mut committed = self.committed.lock().await;
         let Some(position) = self.staged_position() else { return Ok(()) };
@@ -194,7 +198,7 @@ impl Volume {
         self.view().overlay.staging.as_ref().is_some_and(Staging::has_garbage)
     }
 
-    /// Writes a checkpoint of the staging, and deletes the journal's unused segments.
+    /// Saves the list of staged changes (a checkpoint), and deletes the journal's files that no change refers to.
     pub(super) async fn checkpoint(&self) -> io::Result<()> {
         // The job owns the guard, because it keeps running if this future is dropped.
         let guard = self.state_file_lock.clone().lock_owned().await;

@@ -1,10 +1,13 @@
 //! The *view* is the file system that programs see through a mount, addressed by inode number as in FUSE.
 //!
-//! The `overlay` merges the staged changes with the base (a committed state) by key. The view adds inodes, open files
-//! and directory handles. Each file is represented by a *draft*: a stored entry plus the ranges written over it.
+//! The `overlay` merges the *staged* (uncommitted) changes with the *base*, a committed state of the vault, by *key* (a
+//! path in the vault). The view adds inodes, open files and directory handles. Each file is represented by a *draft*: a
+//! stored entry plus the ranges written over it. An inode belongs to one *version* (content hash) of its file, so
+//! another device's edit gets a new inode.
 //!
-//! Every operation runs under one lock and never waits for the network. If it needs a tree node that is not loaded, it
-//! returns an `Interruption` before changing anything. The volume then fetches the node and runs the operation again.
+//! Every operation runs under one lock and never waits for the network. If it needs a tree node (a page of the vault's
+//! tree) that is not loaded, it returns an `Interruption` before changing anything. `Volume::with_view` then fetches
+//! the node and runs the operation again.
 
 mod base;
 mod contents;
@@ -69,7 +72,7 @@ pub struct View {
     pub(super) overlay: Overlay,
     /// The conflict copies that the running operation has made.
     pub(super) conflicts: Vec<Conflict>,
-    /// The last searches for moved chunks. Reads and uploads look for different files.
+    /// The last searches for chunks that a prune has moved. Reads and uploads look for different files.
     pub(super) read_search: Arc<ChunkSearch>,
     pub(super) upload_search: Arc<ChunkSearch>,
     settings: VolumeSettings,
@@ -116,6 +119,7 @@ impl View {
         let version = self.inodes.get(ino).ok_or(VolumeError::Stale)?.version;
         let held = self.open_files.get(&ino).and_then(|held| held.draft.clone());
         if let Some(key) = key {
+            // An open file keeps its content whatever the base has now, unless a change is staged at its key.
             let is_kept = held.is_some() && !self.overlay.changes().contains_key(&key);
             match if is_kept { held.clone() } else { self.overlay.draft_at(&key)? } {
                 Some(draft) if draft.version == version => return Ok((Some(key), draft)),
@@ -132,6 +136,7 @@ impl View {
         let folder = self.key(parent).ok_or(VolumeError::NotFound)?;
         let missing = if name.len() > NAME_MAX { VolumeError::NameTooLong } else { VolumeError::NotFound };
         let found = self.overlay.find(&folder, name)?.ok_or(missing)?;
+        // A program is looking up files, so it will probably want the attributes in the next listings too.
         if found.1.version != ContentVersion::FOLDER {
             self.full_stat_folders = FULL_STAT_FOLDERS;
         }
@@ -142,6 +147,7 @@ impl View {
     fn register_lookup(&mut self, parent: u64, (key, draft): KeyedDraft) -> Stat {
         let ino = self.inodes.remember(parent, path::name(&key), draft.version);
         let stat = self.stat_of(ino, Some(&key), &draft);
+        // ID 0 means that the draft is not staged, so it comes from the base.
         if let Some(held) = self.open_files.get_mut(&ino).filter(|_| draft.id == 0) {
             // The content is the same, but its metadata or its place on the nodes may be newer.
             held.draft = Some(draft);
@@ -156,8 +162,9 @@ impl View {
         }
     }
 
-    /// Switches to the base that a commit has produced. The inodes of committed files, and their cached pages, stay
-    /// valid.
+    /// Switches to the `base` that a commit has produced, and drops the committed changes. `frozen` has the changes
+    /// that the commit was made from, and `landed` is its result. The inodes of committed files, and their cached
+    /// pages, stay valid.
     pub(super) fn settle(&mut self, frozen: FrozenChanges, landed: &CommitOutcome, base: BaseState) {
         self.overlay.set_base(base);
         self.overlay.reset_caches();
@@ -173,6 +180,7 @@ impl View {
             match &stored {
                 Some(stored) => inode.version = stored.version,
                 None if draft.version == ContentVersion::FOLDER => {}
+                // The vault has another device's version under this name.
                 None => self.inodes.detach_name(ino, NameStatus::Superseded),
             }
             self.open_files.entry(ino).and_modify(|held| held.draft = stored.or(Some(draft)));

@@ -1,4 +1,5 @@
-//! The error of an upload of staged changes, with the advice that the user gets.
+//! The error of a mount's upload, with the advice that the user gets. Changes are *staged* (kept on the local disk)
+//! until an upload commits them. Only the written ranges of a file are staged; the rest comes from its stored version.
 
 use std::io;
 

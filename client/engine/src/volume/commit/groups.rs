@@ -1,7 +1,9 @@
 //! The part of commit preparation that handles file groups: files that are only valid together, such as a SQLite
 //! database and its journals. A committed group is either the mount's version or another device's, never a mix.
 //!
-//! A member is *significant* unless merely reading the group creates or changes it (see `file_group`).
+//! The group's files are its *members*, and its *root* is the database file or the repository's folder. A member is
+//! *significant* unless merely reading the group creates or changes it (see `file_group`). The *frozen* changes are the
+//! mount's changes that this commit uploads, by path (`key`). `self.before` is the vault's tree without them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +19,7 @@ use crate::volume::staging::{ContentVersion, StagedChange};
 /// Whose version of a group keeps the original name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum GroupOutcome {
-    /// No other device has changed the group. The staged members replace any files that their readers left.
+    /// No other device has changed the group. The staged members replace any files left there by mere reading.
     Ours,
     /// Another device has changed the group, and the mount has only read or deleted it.
     Theirs,
@@ -31,14 +33,16 @@ impl CommitBuilder<'_> {
         self.groups.get(&FileGroup::of(key)?).copied()
     }
 
-    /// Decides the outcome of every group that has a frozen change.
+    /// Decides the outcome of every group that has a frozen change. Ordinary files get no outcome.
     pub(super) async fn decide_groups(&mut self) -> Result<(), SessionError> {
+        // A name such as `db-wal` implies a group, whereas `db` alone does not.
         let implied = |key: &Bytes| FileGroup::of(key).filter(|group| group.is_implied_by(key));
         for group in BTreeSet::from_iter(self.frozen.changes.keys().filter_map(implied)) {
             match self.decide_group(&group).await {
                 Ok(Some(outcome)) => _ = self.groups.insert(group, outcome),
                 Ok(None) => {}
-                // Planning the member's step fails with the same error, which then holds the whole group.
+                // `plan_step` will get the same error for this member, and the whole group then stays out of the
+                // commit.
                 Err(error) if is_loss(&error) => _ = self.groups.insert(group, GroupOutcome::Conflict),
                 Err(error) => return Err(error),
             }
@@ -48,7 +52,7 @@ impl CommitBuilder<'_> {
         Ok(())
     }
 
-    /// Returns `None` if the files are only named like a group.
+    /// Decides whose version of a group wins. Returns `None` if the files are only named like a group.
     async fn decide_group(&self, group: &FileGroup) -> Result<Option<GroupOutcome>, SessionError> {
         if !self.has_plausible_root(group).await? {
             return Ok(None);
@@ -81,7 +85,8 @@ impl CommitBuilder<'_> {
         Ok(self.before.get(database).await?.is_some_and(|stored| group.allows_root_size(stored.size)))
     }
 
-    /// Whether another device has created, changed or deleted a significant member.
+    /// Whether another device has created, changed or deleted a significant member. `stored` is the vault's entry at
+    /// `key`. A version that an earlier attempt of this mount has sent does not count.
     fn is_foreign_member(&self, group: &FileGroup, key: &Bytes, change: &StagedChange, stored: Option<&Entry>) -> bool {
         let stored = stored.map(ContentVersion::of);
         let significant =
@@ -106,8 +111,10 @@ impl CommitBuilder<'_> {
         Ok(())
     }
 
+    /// Copies the vault's version of a group to the first free conflict name, and records the conflict.
     async fn copy_group(&mut self, group: &FileGroup) -> Result<(), SessionError> {
         let theirs = self.before.group_state(group).await?;
+        // The copy is named after the device that wrote a changed member, or else the newest member.
         let is_theirs = |(key, entry): &(&Bytes, &Entry)| {
             self.frozen.changes.get(*key).is_some_and(|change| change.base_version != Some(ContentVersion::of(entry)))
         };

@@ -1,4 +1,5 @@
-//! The part of commit preparation that applies folder moves, by rewriting the key of every entry in the folder.
+//! The part of a mount's commit that applies folder *moves* (renames). The vault's tree is keyed by path, so a move
+//! rewrites the *key* (path) of every entry in the folder, from its `stored_key` to its new `key`.
 //!
 //! The entries are streamed, so memory use does not depend on the size of the folder.
 
@@ -26,16 +27,20 @@ pub(super) fn storable_key(key: &Bytes) -> Bytes {
 /// One pass over all moved entries. A folder may replace another, so all entries are removed before any is put.
 #[derive(Clone, Copy)]
 enum Pass {
+    /// Writes nothing, and only collects the moved folders that contain a lost tree node.
     FindLosses,
+    /// Removes the entries at their old keys.
     Remove,
+    /// Inserts the entries at their new keys.
     Put,
 }
 
 impl CommitBuilder<'_> {
-    /// Applies the frozen folder moves to the writer.
+    /// Applies the folder moves of this commit to the writer.
     ///
-    /// The tree cannot be edited next to a lost tree node. A folder that contains one therefore stays at its old path,
-    /// and its readable entries are copied to the new path.
+    /// The tree cannot be edited next to a *lost* tree node, a page of the tree that cannot be read although all
+    /// storage nodes respond. A folder that contains one therefore stays at its old path, and its readable entries are
+    /// copied to the new path.
     pub(super) async fn move_entries(&mut self) -> Result<(), SessionError> {
         let mut damaged = BTreeSet::new();
         let mut is_reported = false;
@@ -72,8 +77,8 @@ impl CommitBuilder<'_> {
         Ok(())
     }
 
-    /// Creates the parents of each moved folder that is not empty, replacing files that are in the way. Reports the
-    /// folders that have become conflict copies.
+    /// Creates the missing parents of each moved folder that is not empty. A file that is in the way becomes a conflict
+    /// copy. Also reports the folders that were moved to a conflict copy's name because their path was taken.
     pub(super) async fn place_moved_folders(&mut self) -> Result<(), SessionError> {
         let mut revived = HashSet::new();
         for (source, target) in self.before.moved_folders().clone() {

@@ -3,6 +3,10 @@
 //!
 //! If the mount has only renamed the file, the edit moves to the new name. Otherwise the edit stays under the old name,
 //! and a conflict with both names is reported. A move into a desktop trash folder counts as a deletion, not a rename.
+//!
+//! A rename is staged as a removal at the old *key* (path) and a *draft* at the new one. A draft is the file as the
+//! mount shows it, and its *origin* is the stored entry that it came from. `steps` says what the commit does at each
+//! key.
 
 use std::collections::BTreeMap;
 
@@ -28,6 +32,8 @@ impl CommitBuilder<'_> {
             let Some(draft) = change.draft.as_ref().filter(|draft| draft.kind() != EntryKind::Dir) else { continue };
             let source = &self.before.shown_key(&draft.origin.key);
             let original_version = ContentVersion::of(&draft.origin.entry);
+            // The content is unchanged here, nothing conflicts at the new name, neither name is in a file group (such
+            // as a database with its journals), and the renamed version is the one that the other device has edited.
             let is_plain_rename = draft.is_unwritten()
                 && !is_in_trash(key)
                 && matches!(steps.get(key), Some(CommitStep::Put { foreign: None, .. }))
@@ -41,6 +47,7 @@ impl CommitBuilder<'_> {
                 rename_candidates.push((key, original_version));
             }
         }
+        // Pair the remaining edits with their new names by content, and report each pair as a conflict.
         let mut search = RenameSearch::new(edited.into_iter().map(|(key, (based, _))| (key, based)).collect());
         for (key, version) in rename_candidates {
             search.offer(key, version);

@@ -3,6 +3,10 @@
 //!
 //! An *unpublished upload* is a record in the vault that keeps such data alive without showing it to other devices.
 //! It lets a file grow larger than the staging, and makes publishing it later instantaneous.
+//!
+//! To *publish* a file is to commit it under its path (its *key*). A *draft* is the file as the mount shows it, and its
+//! *origin* is the stored entry that it builds on. A *held* change is one that this commit leaves out. A *file group*
+//! is a set of files that are only valid together, such as a database and its journals.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -16,6 +20,7 @@ use crate::volume::staging::{ContentVersion, Draft, unpublished_key};
 
 /// A draft whose contents are in an unpublished upload.
 pub(super) struct UploadedDraft {
+    /// The draft's ID in the staging.
     pub(super) id: u64,
     /// The file's original key. If the file has been renamed, the vault keeps the old name until it is published.
     pub(super) source: Bytes,
@@ -46,6 +51,7 @@ impl CommitBuilder<'_> {
                 let record = if is_due { self.upload_draft(key, draft).await? } else { None };
                 match record {
                     Some(record) => added.push(record),
+                    // Nothing was uploaded, so the draft may still build on an earlier unpublished upload.
                     None => _ = still_needed.insert(ContentVersion::of(&draft.origin.entry)),
                 }
             }
@@ -61,7 +67,7 @@ impl CommitBuilder<'_> {
         Ok(unpublished::change_unpublished(self.writer, added, removed).await?)
     }
 
-    /// Returns the new record, or `None` if the data cannot be uploaded and stays in the staging.
+    /// Uploads one draft. Returns its new record, or `None` if the data cannot be uploaded and stays in the staging.
     async fn upload_draft(&mut self, key: &Bytes, draft: &Draft) -> Result<Option<UnpublishedUpload>, UploadError> {
         let previous = self.before.get(key).await.ok().flatten();
         let entry = match self.upload_content(key, draft, previous.as_ref()).await {

@@ -1,6 +1,9 @@
-//! Builds a `RebasePlan` by comparing a mount's old and new base, in the file groups that the mount is using.
+//! Builds a `RebasePlan` by comparing a mount's old and new *base*, the committed state of the vault below its *staged*
+//! (uncommitted) changes. Only the file groups that the mount is using are compared.
 //!
-//! To *pin* a file means to stage it unchanged, so that the new base does not replace it.
+//! A *file group* is a set of files (*members*) that are only valid together, such as a SQLite database (the group's
+//! *root*) and its journals. Any other file is a group of one. To *pin* a file means to stage it unchanged, so that the
+//! new base does not replace it. A *key* is a path in the vault, and a *put* stages a file or a removal at a key.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -47,6 +50,7 @@ pub(super) struct Comparison<'a> {
 
 /// How this mount uses a group that another device has changed.
 struct GroupUsage {
+    /// This mount has changed the content of a member.
     is_edited: bool,
     need: PinNeed,
 }
@@ -60,7 +64,7 @@ enum PinNeed {
 }
 
 impl Comparison<'_> {
-    /// Returns the groups in which the bases differ, or `None` if that takes more than `limit` steps or fails.
+    /// Returns the groups in which the bases differ. Returns `None` if the diff fails or has `limit` or more entries.
     pub(super) async fn differing_groups(&self, limit: usize) -> Option<BTreeSet<FileGroup>> {
         let old = &self.old.as_ref()?.tree;
         let mut differences = old.stored.differences(&self.new.tree.stored);
@@ -99,12 +103,14 @@ impl Comparison<'_> {
         Ok(())
     }
 
+    /// Decides whether a group needs pins, from its state in the `old` and the `new` base.
     fn usage_of(&self, old: &GroupState, new: &GroupState) -> GroupUsage {
         let group = &old.group;
         let view = self.volume.view();
         let is_open = view.is_open_group(group);
         let version =
             |state: &GroupState, key: &Bytes| state.members.get(key).map_or(ContentVersion::ABSENT, ContentVersion::of);
+        // A version is foreign unless this mount's own commit has sent it.
         let is_foreign = |key: &Bytes| {
             view.overlay.staging.as_ref().is_some_and(|staging| !staging.has_sent(key, version(new, key)))
         };
@@ -116,6 +122,7 @@ impl Comparison<'_> {
         }
         let changes = group.members_in(view.overlay.changes());
         let is_edited = changes.iter().any(|(key, change)| change.draft.is_some() && change.alters(group, key));
+        // The files really form a group if the root has a database's size, and a member is named like a journal.
         let staged_root = view.overlay.changes().get(group.root()).and_then(StagedChange::visible_draft);
         let has_plausible_root = staged_root.is_some_and(|root| group.allows_root_size(root.size))
             || old.has_plausible_root()
@@ -149,7 +156,8 @@ impl Comparison<'_> {
             return;
         }
         self.plan.uncertain.insert(group.clone());
-        // The vault's journals may belong to another version than the database that was written here.
+        // The vault's journals may belong to another version than the database that was written here, so stage their
+        // removal.
         let is_written = |root: &StagedChange| root.draft.is_some() && root.alters(group, group.root());
         if let Some(new) = new
             && self.volume.view().overlay.changes().get(group.root()).is_some_and(is_written)
@@ -159,7 +167,8 @@ impl Comparison<'_> {
         }
     }
 
-    /// Reports the edited files that another device has renamed. Unreadable parts of the trees are skipped.
+    /// Reports the files that were edited here and that another device has renamed, as conflicts. Unreadable parts of
+    /// the trees are skipped.
     pub(super) async fn report_renames(&mut self) {
         let Some(old) = &self.old else { return };
         if self.vanished.is_empty() {

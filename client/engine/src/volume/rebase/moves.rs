@@ -1,8 +1,13 @@
-//! The part of a rebase that carries staged folder moves over to the new base.
+//! The part of a rebase that carries a mount's uncommitted folder *moves* (renames) over to a new *base*, the committed
+//! state of the vault below the mount's changes.
 //!
 //! Another device's changes in a moved folder follow the move, with two exceptions that prevent data loss. If that
 //! device has removed all files in the folder, they are kept, because a move counts as a change. If the folder was
 //! moved into a desktop trash folder, the other device's edits also stay under their old names.
+//!
+//! Both are done by *pinning*: the file is staged unchanged, so that the next commit stores it again. A *position* is
+//! an offset in the log of staged changes. A *stored* key is a path before the moves, and a *shown* key the path after
+//! them.
 
 use std::collections::BTreeSet;
 
@@ -19,6 +24,7 @@ use crate::volume::redirects::MovedTree;
 use crate::volume::staging::{FolderMove, StagedPut};
 
 impl<'a> ComparedBase<'a> {
+    /// Wraps `state` for a comparison. Moves that a commit in `state` already contains will not be applied again.
     pub(super) fn new(volume: &Volume, state: &'a State) -> Self {
         let moved_until =
             volume.view().overlay.staging.as_ref().map_or(0, |staging| staging.first_move_missing_in(state));
@@ -44,6 +50,7 @@ impl Comparison<'_> {
         for (source, target) in old.tree.moved_folders() {
             let mut pins = Vec::new();
             let mut scan = old.tree.scan(target);
+            // Collect the entries that the new base lacks. If any file remains there, the folder needs no rescue.
             let is_gone = loop {
                 let found = match scan.next().await {
                     Ok(Some(found)) if found.stored_key.starts_with(source) => found,
@@ -85,6 +92,7 @@ impl Comparison<'_> {
         for group in groups {
             for (key, entry) in new.stored.group_state(&group).await?.members {
                 let pin = self.new.pin(new.shown_key(&key), entry);
+                // Stage the entry at its old path, in addition to the copy that follows the move.
                 self.plan.rescued.push(StagedPut::new(key, None, pin.draft));
             }
             self.volume

@@ -1,5 +1,9 @@
-//! The result of comparing two bases: the entries that a mount must stage, or keep in memory, before it switches to
-//! the new base.
+//! The result of comparing two *bases*, the committed states of the vault below a mount's uncommitted changes. It lists
+//! the entries that the mount must preserve before it switches to the new base.
+//!
+//! A *file group* is a set of files that are only valid together, such as a database and its journals. A *pin*
+//! preserves one of them as the mount has shown it. It is either *staged*, and so goes into the next commit, or only
+//! *retained* in memory. A *key* is a path in the vault.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -8,13 +12,14 @@ use crate::file_group::FileGroup;
 use crate::volume::staging::{FolderMove, StagedPut, Staging};
 use crate::volume::view::View;
 
+/// What a mount must preserve when it switches bases.
 #[derive(Default)]
 pub(in crate::volume) struct RebasePlan {
-    /// The groups that another device has changed, each with the puts that preserve this mount's version.
+    /// The groups that another device has changed, each with the pins that preserve this mount's version.
     pub(super) pins: BTreeMap<FileGroup, Vec<StagedPut>>,
     /// The groups that could not be compared. The commit treats them as conflicts.
     pub(super) uncertain: BTreeSet<FileGroup>,
-    /// Entries that a staged move would lose on the new base.
+    /// Entries in a renamed folder that would be lost on the new base. They are always staged.
     pub(super) rescued: Vec<StagedPut>,
     /// The keys in this plan reflect all folder moves before this journal position.
     pub(super) position: u64,
@@ -59,6 +64,7 @@ impl RebasePlan {
             }
         }
         staged.extend(self.rescued.into_iter().map(|put| (put.key.clone(), put)));
+        // A pin must not overwrite a change that is staged already.
         staged.retain(|key, _| !view.overlay.changes().contains_key(key));
         view.overlay.pin(staged.into_values().collect(), now_ms)?;
         let Some(staging) = &mut view.overlay.staging else { return Ok(()) };

@@ -1,4 +1,9 @@
-//! The in-memory state of the staging: one `StagedChange` for each changed key, and the journal records that modify it.
+//! The in-memory state of the *staging*, a mount's uncommitted changes: one `StagedChange` for each changed *key* (a
+//! path in the vault), and the records that modify it.
+//!
+//! Each operation appends one *frame* of records to the *journal*, the write-ahead log. A *position* is an offset in
+//! that log. A *draft* is a file as the mount shows it: a stored entry plus the ranges written over it. The *base* is
+//! the vault's committed state that the changes were made on.
 //!
 //! Live operations and the replay of the journal both go through [`ChangeSet::apply`], so they cannot diverge.
 
@@ -43,11 +48,13 @@ impl StagedChange {
         self.draft.iter().chain(&self.unfinished)
     }
 
+    /// Returns how many bytes of file content this change has in the journal.
     pub(in crate::volume) fn bytes(&self) -> u64 {
         self.drafts().map(|draft| draft.staged_bytes).sum()
     }
 
-    /// Whether part of this change stays staged after a commit of `frozen`.
+    /// Whether part of this change stays staged after a commit of `frozen`, the copy of the changes that an upload
+    /// took.
     pub(in crate::volume) fn outlasts(&self, frozen: &FrozenChanges) -> bool {
         self.frame_position >= frozen.position || self.unfinished.is_some()
     }
@@ -57,7 +64,8 @@ impl StagedChange {
         self.draft.as_ref().is_some_and(|draft| draft.size > 0)
     }
 
-    /// Whether this change modifies its file group. Pins, new metadata and files that readers create do not.
+    /// Whether this change at `key` modifies the contents of `group` (such as a database with its journals). Staging a
+    /// file unchanged does not, and neither do new metadata and the files that mere reading creates.
     pub(in crate::volume) fn alters(&self, group: &FileGroup, key: &[u8]) -> bool {
         match &self.draft {
             Some(draft) if group.is_significant(key, draft.size) => {
@@ -81,6 +89,7 @@ pub(super) enum JournalRecord {
     SetMetadata(DraftMetadata),
     /// Writes the frame's data to the draft.
     Write(RangeUpdate),
+    /// Zeroes a range of the draft, or changes its size.
     Zero(RangeUpdate),
     /// Sets the heads of the base for all further changes. The key is empty.
     Base(Bytes),
@@ -91,6 +100,7 @@ pub(super) enum JournalRecord {
 }
 
 impl JournalRecord {
+    /// Applies a record that edits a draft. Other records are ignored.
     pub(super) fn edit(self, draft: &mut Draft, frame_position: u64, data: &JournalData) {
         match self {
             Self::Set(_) | Self::Base(_) | Self::Finish | Self::Move(_) => {}
@@ -113,6 +123,7 @@ pub(super) struct ChangeSet {
     pub(super) moves: Vec<FolderMove>,
     /// The staged bytes of file content.
     pub(super) bytes: u64,
+    /// The estimated memory that the changes use, in bytes.
     pub(super) memory: usize,
     /// When the oldest change was staged, in milliseconds since 1970.
     pub(super) since_ms: Option<u64>,

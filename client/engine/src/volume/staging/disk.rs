@@ -1,4 +1,5 @@
-//! The file operations that the staging needs, as traits, so that tests can simulate power failures and full disks.
+//! The file operations of the *staging*, the folder in which a mount keeps its journal of uncommitted changes. They are
+//! traits, so that tests can simulate power failures and full disks.
 
 use std::fs::{self, File, TryLockError};
 use std::io;

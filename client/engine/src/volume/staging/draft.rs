@@ -1,7 +1,8 @@
 //! A *draft* is a file, folder or symlink as the mount shows it. It consists of an *origin*, the stored entry that it
 //! is based on, and *extents*, the ranges that have been written over the origin since.
 //!
-//! A draft only records where its bytes are. This module does no I/O.
+//! A draft only records where its bytes are: in the vault, or in the *journal*, the local log of uncommitted (*staged*)
+//! changes. Each write is one *frame* of that log, and a *position* is an offset in it. This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -24,13 +25,14 @@ impl ContentVersion {
     /// All folders have the same version, as their entries have no content.
     pub(in crate::volume) const FOLDER: Self = Self(0);
 
-    /// Represents a removal in the list of sent versions.
+    /// Stands for a removal in the list of the versions that commits have sent.
     pub(in crate::volume) const ABSENT: Self = Self(u64::MAX);
 
-    /// A base version that matches nothing, so that the change conflicts with whatever the vault has.
+    /// A version that matches no content. A change that is based on it conflicts with whatever the vault has.
     pub(super) const UNKNOWN: Self = Self(u64::MAX - 1);
 
     /// Calls [`FileGroup::is_significant`], which only needs to know whether the file is empty.
+    /// It passes 0 or 1 as the size.
     pub(in crate::volume) fn is_significant_in(self, group: &FileGroup, member: &[u8]) -> bool {
         static EMPTY: LazyLock<ContentVersion> =
             LazyLock::new(|| ContentVersion::of(&Entry::inline(EntryKind::File, "")));
@@ -52,9 +54,10 @@ impl ContentVersion {
 
 /// The stored entry that a draft is based on.
 pub(in crate::volume) struct DraftOrigin {
-    /// The entry's key in the vault. After a prune has moved the chunks, the entry at this key has their new location.
+    /// The entry's path in the vault. After a prune has moved the chunks, the entry at this path has their new
+    /// location.
     pub(in crate::volume) key: Bytes,
-    /// The live set of the state that the entry was read from.
+    /// The vault's live set when the entry was read. If it is still the same, no prune has moved the chunks.
     pub(in crate::volume) live_set: Option<Digest>,
     pub(in crate::volume) entry: Entry,
 }
@@ -157,7 +160,7 @@ impl Draft {
         self.spans(0..self.size).iter().any(|span| matches!(span, FileSpan::Stored(_)))
     }
 
-    /// Applies an update from the frame at `frame_position`.
+    /// Applies an update from the frame at `frame_position`. Without `data`, the range is zeroed.
     pub(super) fn apply_update(&mut self, fill: &RangeUpdate, frame_position: u64, data: Option<JournalData>) {
         self.insert_extent(fill.range.start, Extent { end: fill.range.end, frame_position, data });
         self.size = fill.size;
@@ -189,7 +192,8 @@ impl Draft {
         }
     }
 
-    /// Switches to a new origin, which has this draft's content as of journal position `frozen`.
+    /// Switches to a newly committed origin, which has this draft's content as of journal position `frozen`. Only the
+    /// extents written since then remain.
     pub(super) fn rebase(&mut self, origin: Arc<DraftOrigin>, frozen: u64) {
         self.origin = origin;
         self.extents.retain(|_, extent| extent.frame_position >= frozen);
@@ -222,6 +226,7 @@ impl Draft {
     }
 }
 
+/// Returns how many bytes the extent that begins at `start` has in the journal.
 fn staged(start: u64, extent: &Extent) -> u64 {
     if extent.data.is_some() { extent.end - start } else { 0 }
 }

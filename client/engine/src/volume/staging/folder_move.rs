@@ -1,4 +1,5 @@
-//! The staged record of a folder's rename, and the functions that translate keys from the old path to the new one.
+//! The record of a folder's rename in a mount's journal of uncommitted changes, and the functions that translate *keys*
+//! (paths in the vault) from the old folder to the new one. A folder's key ends in `/`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,11 +15,12 @@ use crate::vault::path;
 pub(in crate::volume) struct FolderMove {
     pub(in crate::volume) source: Bytes,
     pub(in crate::volume) target: Bytes,
-    /// False if the folder has only ever existed in the staging. Another device's folder of that name then stays put.
+    /// Whether the vault's entries below `source` move too. False if the folder has only ever existed in this mount, so
+    /// that another device's folder of that name stays where it is.
     pub(in crate::volume) moves_stored: bool,
     /// In milliseconds since 1970.
     pub(in crate::volume) time_ms: u64,
-    /// The position of its frame.
+    /// The offset of this record in the journal, which orders it among the other changes.
     pub(in crate::volume) position: u64,
 }
 
@@ -31,10 +33,12 @@ impl FolderMove {
         }
     }
 
+    /// Returns a file group (such as a database with its journals) at its path after the move.
     pub(in crate::volume) fn moved_group(&self, group: &FileGroup) -> FileGroup {
         group.at(self.moved_key(group.root().clone()))
     }
 
+    /// Moves the entries of `map` that are in the source folder to their new keys.
     pub(in crate::volume) fn rekey<V>(&self, map: &mut BTreeMap<Bytes, V>) {
         let moved = Vec::from_iter(map.extract_if(path::range_of(&self.source), |_, _| true));
         map.extend(moved.into_iter().map(|(key, value)| (self.moved_key(key), value)));
@@ -45,7 +49,7 @@ impl FolderMove {
         set.extend(moved.into_iter().map(|key| self.moved_key(key)));
     }
 
-    /// Returns a conflict copy's name for a folder that another device has created at the target.
+    /// Returns the `number`th candidate name for setting aside a folder that another device has created at the target.
     pub(in crate::volume) fn conflict_name(&self, number: u64) -> Bytes {
         let side = MergeSide { files: None, device: UNKNOWN_WRITER.into(), time_ms: self.time_ms };
         copy_name(&self.target, &Entry::dir(), &side, number)

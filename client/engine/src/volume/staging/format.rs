@@ -1,5 +1,11 @@
-//! Encodes and decodes the staging's files: the journal's records, the checkpoint `decode_state`, and the list
-//! `decode_sent`. LOCAL-STATE.md, "Staging", specifies the layout.
+//! Encodes and decodes the files of the *staging*, in which a mount keeps its uncommitted changes. LOCAL-STATE.md,
+//! "Staging", specifies the layout.
+//!
+//! - The *journal* is a write-ahead log, with one *frame* of records per operation. A *position* is an offset in it.
+//! - The file `state` is a *checkpoint*: all changes up to one position.
+//! - The file `sent` lists the content versions that commits have sent, so that a retry recognizes them.
+//!
+//! A *key* is a path in the vault. A *draft* is a changed file: a stored entry (its *origin*) plus written ranges.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +33,7 @@ const SET_UNFINISHED: u8 = 6;
 const FINISH: u8 = 7;
 const MOVE: u8 = 8;
 
-/// The versions that commits have sent, by key, each with the journal position at which it was frozen.
+/// The versions that commits have sent, by key, each with the journal position up to which that commit went.
 pub(super) type SentVersions = BTreeMap<Bytes, Vec<(ContentVersion, u64)>>;
 
 type Decoded<T> = Result<T, DecodeError>;
@@ -42,6 +48,7 @@ pub(super) fn encode_records(records: &[(Bytes, JournalRecord)]) -> Vec<u8> {
         out.bytes(key);
         match record {
             JournalRecord::Set(change) => encode_change(&mut out, change),
+            // Metadata is encoded as an otherwise empty folder entry.
             JournalRecord::SetMetadata(metadata) => encode_entry(out.u8(DESCRIBE), &metadata.apply_to(Entry::dir())),
             JournalRecord::Write(fill) => encode_fill(out.u8(WRITE), fill),
             JournalRecord::Zero(fill) => encode_fill(out.u8(ZERO), fill),
@@ -64,6 +71,7 @@ pub(super) fn replay(frame: &Frame, frame_position: u64, journal: &Journal, chan
             MOVE => JournalRecord::Move(decode_move(key.clone(), frame_position, input)?),
             DESCRIBE => JournalRecord::SetMetadata(DraftMetadata::of(&entry(input)?)),
             WRITE => match fill(input)? {
+                // The written range must be exactly as long as the frame's data.
                 fill if fill.range.end.checked_sub(fill.range.start) == Some(frame.end - frame.data.at) => {
                     JournalRecord::Write(fill)
                 }
@@ -78,6 +86,7 @@ pub(super) fn replay(frame: &Frame, frame_position: u64, journal: &Journal, chan
     Ok(())
 }
 
+/// Encodes a checkpoint of the `changes` before `position`.
 pub(super) fn encode_state(position: u64, changes: &ChangeSet) -> Vec<u8> {
     with_checksum(|out| {
         out.varint(position);
@@ -111,6 +120,7 @@ pub(super) fn decode_state(bytes: &[u8], journal: &Journal) -> Decoded<(u64, Cha
     Ok((position, changes))
 }
 
+/// Decodes only the position of a checkpoint.
 pub(super) fn position_of_state(bytes: &[u8]) -> Decoded<u64> {
     let (_, input) = &mut open_checked(bytes)?;
     position(input)
@@ -227,7 +237,7 @@ fn fill(input: &mut Decoder<'_>) -> Decoded<RangeUpdate> {
 }
 
 fn encode_entry(out: &mut Encoder, entry: &Entry) {
-    // Cannot fail: `PlaceholderTarget` names every stripe.
+    // This cannot fail, because `PlaceholderTarget` resolves every stripe reference.
     out.bytes(&entry.encode(&PlaceholderTarget).unwrap_or_default());
 }
 

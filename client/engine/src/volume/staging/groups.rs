@@ -1,4 +1,7 @@
-//! The staging's operations on file groups: files that are only valid together, such as a database and its journals.
+//! Operations on file groups in the *staging*, a mount's uncommitted changes. A *file group* is a set of files that are
+//! only valid together, such as a database (the group's *root*) and its journals. Any other file is a group of one.
+//!
+//! An *unfinished* file is new or truncated and still open for writing. Commits leave out its whole group meanwhile.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -10,7 +13,7 @@ use super::{ContentVersion, PATHS_SHOWN, StagedChange, StagedPut, Staging};
 use crate::file_group::FileGroup;
 
 impl Staging {
-    /// Returns the groups with an unfinished file, or with a change at or after `position`. Most are single files.
+    /// Returns the groups with an unfinished file, or with a change at or after the journal offset `position`.
     pub(in crate::volume) fn groups_changed_since(&self, position: u64) -> BTreeSet<FileGroup> {
         let changed = self
             .changes()
@@ -19,7 +22,8 @@ impl Staging {
         changed.filter_map(|(key, _)| FileGroup::of(key)).collect()
     }
 
-    /// Returns the first unfinished files to show to the user, and the roots of the groups that they hold back.
+    /// Returns the paths of the first unfinished files, to show to the user, and the roots of their groups. Files that
+    /// SQLite or Git create merely to read are left out.
     pub(super) fn held_back(&self) -> BTreeSet<Bytes> {
         let mut keys = BTreeSet::new();
         for key in self.unfinished().iter().take(PATHS_SHOWN) {
@@ -31,12 +35,12 @@ impl Staging {
         keys
     }
 
-    /// Stages members of a group unchanged, so that a new base does not replace them.
+    /// Stages members of a group unchanged, so that another device's commit does not replace them in this mount.
     pub(in crate::volume) fn pin(&mut self, pins: Vec<StagedPut>, now_ms: u64) -> io::Result<()> {
         if pins.is_empty() {
             return Ok(());
         }
-        // The small save lacks the pins, so it must not be committed.
+        // `small_save`, an earlier copy of the changes, lacks the pins, so it must not be committed on its own.
         self.small_save = None;
         self.put(pins, now_ms)
     }
@@ -47,6 +51,7 @@ impl Staging {
         let Some((key, change)) = members.into_iter().find(|(key, change)| change.alters(group, key)) else {
             return Ok(());
         };
+        // No stored version equals `UNKNOWN`, so the commit sees a conflict.
         let record = (
             key.clone(),
             JournalRecord::Set(StagedChange { base_version: Some(ContentVersion::UNKNOWN), ..change.clone() }),

@@ -1,4 +1,5 @@
-//! The staging's write-ahead log: an append-only sequence of *frames*, each with one operation's records and data.
+//! The write-ahead log of a mount's uncommitted changes: an append-only sequence of *frames*, each with one operation's
+//! records and written data.
 //!
 //! A *position* is a byte offset since the journal was created. Positions are never reused, so they also order events.
 //! The journal is split into *segment* files, each named by its first position. Layout: LOCAL-STATE.md, "Staging".
@@ -21,7 +22,7 @@ const WRITE_LIMIT: u64 = 1 << 20;
 /// No journal reaches this position, so sums of positions and lengths cannot overflow.
 pub(super) const POSITION_LIMIT: u64 = 1 << 62;
 
-/// The name of a scratch file between its creation and its unlinking.
+/// The name of a scratch file (see `Journal::scratch`) between its creation and its unlinking.
 const SCRATCH: &str = "scratch";
 
 /// The maximum size of a scratch file. Each takes a file descriptor, and is freed only as a whole.
@@ -56,6 +57,7 @@ impl Segment {
         let mut synced = self.synced.lock();
         let before = synced.ok_or_else(|| io::Error::other("an earlier write was not stored: mount again"))?;
         if before < len {
+            // On the first sync, the file's name must become durable too.
             if before == 0 {
                 disk.sync()?;
             }
@@ -148,8 +150,9 @@ impl Journal {
         Ok((rest.at + lengths(&header).iter().sum::<u64>() <= rest.segment.end()).then_some((header, rest)))
     }
 
-    /// Preserves the segments after `at`, where the replay ended, unless they only hold the partial frame of a killed
-    /// process. Disk corruption looks like a power failure, and the data after it may be someone's only copy.
+    /// Keeps the segments with data after `at`, where the replay ended, under a second name for manual recovery. Disk
+    /// corruption looks like a power failure, and the data after it may be someone's only copy. A tail that is just one
+    /// partial frame, as a killed process leaves it, is not kept.
     pub(super) fn preserve_tail(&self, at: u64) -> io::Result<()> {
         if self.end <= at + WRITE_LIMIT && self.header(at)?.is_none() {
             return Ok(());
@@ -206,7 +209,7 @@ impl Journal {
         }
     }
 
-    /// Returns the starts of the segments whose data no draft and no reader uses.
+    /// Returns the starts of the segments that no `JournalData` refers to, so that no file needs their data.
     pub(super) fn unused(&self) -> impl Iterator<Item = u64> {
         let written = self.segments.range(..self.end);
         written.filter(|(_, segment)| Arc::strong_count(segment) == 1).map(|(start, _)| *start)
@@ -225,11 +228,13 @@ impl Journal {
         self.segments.values().filter(|segment| !starts.contains(&segment.start)).cloned().collect()
     }
 
+    /// Removes a deleted segment from the journal, and returns it.
     pub(super) fn take(&mut self, start: u64) -> Option<Arc<Segment>> {
         self.segments.remove(&start).inspect(|segment| self.bytes -= segment.len())
     }
 }
 
+/// Returns the lengths of a frame's records and of its data.
 fn lengths(header: &[u8; HEADER_LEN]) -> [u64; 2] {
     [0, 1].map(|field| u32::from_le_bytes(header.as_chunks().0[field]).into())
 }

@@ -1,8 +1,9 @@
-//! Stages folder moves. Each is one record, however many entries the folder has.
+//! Stages a mount's folder *moves* (renames): appends them to the local journal of uncommitted changes. Each is one
+//! record, however many entries the folder has. A *position* is an offset in that journal.
 //!
 //! Unlike other changes, a move must not be committed twice: after `mv a b; mkdir a`, that would move the new folder
-//! too. So each commit with moves is recorded as an *attempt* before it is sent. After a crash or a timeout, a state
-//! that includes an attempt's commit is known to contain its moves.
+//! too. So each commit with moves is recorded as an *attempt* before it is sent. After a crash or a timeout, a state of
+//! the vault that includes an attempt's commit is known to contain its moves.
 
 use std::io;
 use std::sync::Arc;
@@ -66,7 +67,7 @@ impl Staging {
         &moves[moves.partition_point(|folder_move| folder_move.position < position)..]
     }
 
-    /// Returns the journal position from which on the staged moves are missing in `state`.
+    /// Returns the position of the first staged move that `state` may lack. It contains all moves before that position.
     pub(in crate::volume) fn first_move_missing_in(&self, state: &State) -> u64 {
         let attempts = self.move_attempts.0.lock();
         attempts
@@ -88,7 +89,7 @@ impl Staging {
         self.has_unsettled_commit
     }
 
-    /// Stages the puts and then the moves, atomically.
+    /// Stages the `puts` (files and removals) and then the `moves`, atomically.
     pub(in crate::volume) fn put_and_move(
         &mut self,
         puts: Vec<StagedPut>,
@@ -102,13 +103,14 @@ impl Staging {
         self.append(records, &[])?;
         for folder_move in &moves {
             folder_move.rekey(&mut self.sent);
-            // The small save has the keys from before the move.
+            // `small_save`, an earlier copy of the changes, has the paths from before the move.
             self.small_save = None;
         }
         Ok(())
     }
 
-    /// Returns a job that records an attempt to commit the frozen moves. It must succeed before the commit is sent.
+    /// Returns a function that records an attempt to commit the moves in `frozen`, the copy of the changes that an
+    /// upload has taken. It must succeed before the commit is sent.
     pub(in crate::volume) fn record_move_attempt(
         &self,
         frozen: &FrozenChanges,

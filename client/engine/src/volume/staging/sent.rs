@@ -1,7 +1,12 @@
-//! Remembers which versions this staging's commits have sent, until the outcome of each commit is recorded.
+//! Remembers which *versions* (content hashes) a mount's commits have sent for each *key* (path), until the outcome of
+//! each commit is recorded in the *staging*, the mount's journal of uncommitted changes.
 //!
 //! After a crash or a timeout, the vault may or may not have those versions. If it has them, the next attempt must not
 //! mistake them for another device's work and make conflict copies. The list is kept in the file `sent`.
+//!
+//! The list also names this mount's *unpublished uploads*: records in the vault that keep the data of a file that is
+//! still being written, without showing it to other devices. `FrozenChanges` is the copy of the changes that one commit
+//! uploads, and a *position* is an offset in the journal.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -20,6 +25,7 @@ pub(in crate::volume) fn unpublished_key(record: &[u8]) -> Bytes {
     [UNPUBLISHED_PREFIX, record].concat().into()
 }
 
+/// Returns the position up to which the commit that sent this version went, if any has sent it.
 fn position_of(sent: &SentVersions, key: &[u8], version: ContentVersion) -> Option<u64> {
     sent.get(key)?.iter().find(|(other, _)| *other == version).map(|(_, position)| *position)
 }
@@ -77,7 +83,8 @@ impl Staging {
         self.sent = sent;
     }
 
-    /// Forgets all but the versions of the `held` keys, and the unpublished uploads that the vault still has.
+    /// Called after a commit. Forgets all versions except those of the `held` keys, which the commit has left out, and
+    /// the `unpublished` uploads that the vault still has.
     pub(super) fn settle_sent(&mut self, held: &BTreeSet<Bytes>, unpublished: &BTreeSet<Bytes>) {
         self.sent.retain(|key, _| match key.strip_prefix(UNPUBLISHED_PREFIX) {
             Some(record) => unpublished.contains(record),

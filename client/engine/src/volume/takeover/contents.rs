@@ -1,5 +1,9 @@
-//! Uploads the content of a staged file to the new vault during a takeover. The file's unchanged parts come from the
-//! new vault's copy of it, or else from this computer's read cache.
+//! Uploads the content of a changed file during a *takeover*, which commits a mount's leftover changes to a new vault
+//! after the old vault has become unreachable.
+//!
+//! The file is a *draft*: an entry of the old vault (its *origin*) plus the ranges written over it. The written ranges
+//! are on the local disk. The others come from the new vault's copy of the origin, or else from this computer's read
+//! cache. A *span* is one such range, a *key* is a path, and the *base* is the old vault's state that the mount showed.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -77,6 +81,7 @@ impl<'a> ContentUploader<'a> {
                     }
                     self.zeroed.push(VolumeEvent::Zeroed(human::name(key), spooled.lost));
                 }
+                // No span refers to a stored entry any more, so this argument is a dummy.
                 let unused = StoredVersion { entry: &Entry::dir(), is_alive: true };
                 splice::splice(writer, unused, spooled.spans, None, progress).await?
             }
@@ -84,6 +89,7 @@ impl<'a> ContentUploader<'a> {
         Ok(Some(draft.metadata.apply_to(Entry { size, content, ..draft.origin.entry.clone() })))
     }
 
+    /// Whether `key` is an ordinary file, and not part of a changed database with journals or of a Git repository.
     fn is_single_file(&self, key: &Bytes) -> bool {
         let differences = &self.takeover.differences;
         FileGroup::of(key).is_some_and(|group| group.root() == key && group.members_in(differences).len() == 1)
@@ -98,7 +104,7 @@ impl<'a> ContentUploader<'a> {
         let version = ContentVersion::of(&origin.entry);
         let base = self.takeover.volume.base();
         for key in self.sources.get(&version).into_iter().flatten().copied().chain([&origin.key]) {
-            // A staged origin has lost its metadata, so the base's entry is compared.
+            // The origin no longer has its original metadata, so compare the base's entry with the new vault's.
             if let Some(stored) = base.reader.get(key).await?.filter(|stored| ContentVersion::of(stored) == version)
                 && let Some(copy) = self.theirs.get(key).await?.filter(|copy| is_copy(&stored, copy))
             {
@@ -108,6 +114,7 @@ impl<'a> ContentUploader<'a> {
         Ok(None)
     }
 
+    /// Returns a draft's spans, with the ranges of its origin copied from the read cache into a temporary file.
     async fn spool(&self, draft: &Draft) -> Result<SpooledFile, TakeoverError> {
         let file = Arc::new(tempfile::tempfile_in(self.takeover.volume.session.folder().path())?);
         let mut spooled = SpooledFile { spans: Vec::new(), file, lost: 0 };
@@ -122,6 +129,7 @@ impl<'a> ContentUploader<'a> {
         Ok(spooled)
     }
 
+    /// Appends one range of `entry` to `spooled`, chunk by chunk. A chunk that is not cached becomes zeros.
     async fn spool_range(
         &self,
         entry: &Entry,

@@ -1,8 +1,11 @@
-//! One attempt to upload and commit a volume's staged changes.
+//! One attempt to upload and commit a mount's *staged* changes, which wait in a *journal* on the local disk.
 //!
-//! The steps are: freeze the changes, upload their data and sync the journal, record the versions that are about to be
-//! sent, commit, switch to the new base, and write a checkpoint. After a failure or a crash at any point, the changes
-//! are still staged, and the next attempt recognizes the versions that this one has sent.
+//! The steps are: *freeze* (copy) the changes, upload their data and sync the journal, record the content versions that
+//! are about to be sent, commit, make the new commit the *base* that the mount shows below its changes, and write a
+//! checkpoint that shortens the journal. After a failure or a crash at any point, the changes are still staged, and the
+//! next attempt recognizes the versions that this one has sent.
+//!
+//! A change is *held* if the commit leaves it out and it stays staged.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -23,7 +26,7 @@ use crate::volume::{Volume, VolumeEvent, run_blocking};
 /// How long a failed upload waits to learn whether the nodes have revoked this device.
 const REVOCATION_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// From this many staged bytes on, an upload uses the chunk index, so that a retry does not send them again.
+/// From this many staged bytes on, an upload loads the index of stored chunks, so that it does not send them again.
 const MIN_BYTES_FOR_CHUNK_INDEX: u64 = 1 << 20;
 
 /// The outcome of an upload.
@@ -47,7 +50,7 @@ impl UploadAttempt<'_> {
         let failed = |error| UploadOutcome { held: BTreeSet::new(), error: Some(error) };
         match self.upload_in_order(scope).await {
             Ok(outcome) => outcome,
-            // Only removals can free space.
+            // Commit the changes without data anyway, because they include the removals that can free space.
             Err(error) if error.is_out_of_space() => match self.upload(UploadScope::NoData, Staging::freeze).await {
                 Ok(outcome) if outcome.held.is_empty() => UploadOutcome::default(),
                 Ok(outcome) => UploadOutcome { held: outcome.held, error: Some(error) },
@@ -55,6 +58,7 @@ impl UploadAttempt<'_> {
             },
             Err(UploadError::Session(error)) => {
                 let cluster = self.volume.session.cluster();
+                // A revoked device looks like an outage at first. Connecting again reveals the difference.
                 if error.exit_code() == UNAVAILABLE_EXIT_CODE && cluster.members().disconnection().is_none() {
                     let _ = tokio::time::timeout(REVOCATION_CHECK_TIMEOUT, cluster.connect()).await;
                 }
@@ -93,8 +97,9 @@ impl UploadAttempt<'_> {
         uploads.is_out_of_space = error.is_some_and(UploadError::is_out_of_space);
     }
 
-    /// Commits a small save that preceded a large copy on its own, and then the rest. A later save cannot go first:
-    /// each commit shows one point in time, and the save may depend on the copy, as a Git branch does on its pack.
+    /// If a few small changes preceded a large copy, commits them on their own first, and then the rest. Later changes
+    /// cannot go first: each commit shows one point in time, and they may depend on the copy, as a Git branch on its
+    /// pack.
     async fn upload_in_order(&self, scope: UploadScope) -> Result<UploadOutcome, UploadError> {
         if self
             .volume
@@ -109,7 +114,9 @@ impl UploadAttempt<'_> {
         self.upload(scope, Staging::freeze).await
     }
 
-    /// Freezes the changes for a commit onto `base`, after pinning the file groups that have changed there.
+    /// Freezes the changes for a commit onto `base`, by calling `freeze`. If another device has changed a file group
+    /// there (such as a database with its journals), this mount's version of the whole group is staged first. Returns
+    /// `None` for a read-only mount.
     async fn freeze_for(
         &self,
         base: &State,
@@ -123,6 +130,7 @@ impl UploadAttempt<'_> {
         plan.apply(&mut view, self.volume.session.now_ms())?;
         let Some(staging) = &mut view.overlay.staging else { return Ok(None) };
         let mut frozen = freeze(staging, self.volume.session.now_ms());
+        // Leave out the folder renames that an earlier attempt has already committed.
         let first_missing = staging.first_move_missing_in(base);
         frozen.moves.retain(|step| step.position >= first_missing);
         Ok(Some(frozen))
@@ -191,14 +199,15 @@ impl UploadAttempt<'_> {
             let space = space.after_upload(session, committed.bytes_stored).await;
             let base = volume.fetch_next_base(&volume.base()).await?;
             let error = commit.first_error.take();
-            // Changes that only wait for an unfinished file do not count as a failure.
+            // Changes that only wait for a file to be closed do not count as a failure.
             let mut held = std::mem::take(&mut commit.failed);
             if !held.is_empty() {
                 held.extend(commit.held.iter().cloned());
             }
             let landed = commit.into_outcome(session, &frozen, &base).await?;
 
-            // Switch to the new base. It only needs a comparison if it also has another device's commit.
+            // Switch to the new base. It only has to be compared with the shown one if it also has another device's
+            // commit.
             let rebaser = volume.rebaser();
             let guard = volume.rebase_lock.lock().await;
             let plan = if is_on_shown_base && base.state.files_id() == own_files {

@@ -1,7 +1,9 @@
-//! The background tasks that decide when a volume uploads its staged changes, and when it syncs the journal.
+//! The background tasks that decide when a mount uploads its changes, and when it syncs its *journal*, the log on the
+//! local disk in which they are *staged* until then.
 //!
 //! An upload is due after a short quiet period, when the oldest change has waited too long, when much data is staged,
 //! or when writers are running out of space.
+//! A change that an upload has left out is *held*, and has its own time for a retry.
 
 use std::time::Duration;
 
@@ -35,12 +37,13 @@ impl Volume {
 }
 
 impl UploadScheduler<'_> {
-    /// Whether enough data is staged to start an upload immediately.
+    /// Whether enough data is staged to start an upload immediately. Held changes do not count.
     fn has_large_backlog(&self) -> bool {
         let held = self.volume.uploads.lock().held.as_ref().map_or(0, |held| held.bytes);
         self.volume.view().overlay.staging.as_ref().is_some_and(|staging| staging.bytes() >= held + LARGE_BACKLOG_BYTES)
     }
 
+    /// Lets commits include the new files that have been open for a long time, such as logs.
     fn finish_overdue(&self) {
         let finished = self.volume.view().overlay.finish_overdue(self.volume.session.now_ms());
         if let Err(error) = finished {
@@ -73,6 +76,7 @@ impl UploadScheduler<'_> {
         let mut retry_delay = QUIET_PERIOD;
         loop {
             self.until_due().await;
+            // Retry only if the whole upload has failed. `until_due` schedules the retry of held changes.
             while self.volume.flush().await.is_err() && self.volume.uploads.lock().held.is_none() {
                 self.collect_garbage().await;
                 tokio::time::sleep(retry_delay.mul_f64(rand::random_range(0.5..1.0))).await;

@@ -1,7 +1,10 @@
 //! The *base* is the committed state below a mount's changes: the vault's files, plus a virtual folder for each
 //! snapshot and for each earlier version of the live files.
 //!
-//! Searches never wait. One that needs a tree node returns an `Interruption`, and [`BaseState::load`] fetches the node.
+//! All of these share one space of *keys* (paths). The virtual folders have keys below `SNAPSHOTS`.
+//!
+//! Searches never wait. One that needs a *tree node*, a page of the vault's tree, returns an `Interruption`, and
+//! [`BaseState::load`] fetches the node. A tree node is *lost* if too few of its shards can be read.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,7 +22,7 @@ use crate::vault::tree::{EntryDetail, PinnedNodes, Root, UnloadedNode};
 use crate::volume::VolumeError;
 use crate::volume::staging::DraftOrigin;
 
-/// The key of the folder of snapshots. No file can have it.
+/// The key of the folder of snapshots. No file can have it, because it begins with a zero byte.
 pub(super) const SNAPSHOTS: &[u8] = b"\0/";
 
 /// The key of the folder that holds earlier versions of the live files.
@@ -71,7 +74,7 @@ pub struct BaseState {
     pub(in crate::volume) reader: Reader,
     /// Each snapshot's files and time in milliseconds, by the key of its folder.
     snapshots: Arc<BTreeMap<Bytes, (Root, u64)>>,
-    /// The tree that `snapshots` was read from.
+    /// The tree of snapshots that `snapshots` was read from; `None` if a part of it was unreadable.
     listed: Root,
     /// The earlier versions of the live files; `None` until a program has asked for them.
     versions: Option<Arc<FileHistory>>,
@@ -121,7 +124,8 @@ impl BaseState {
         }
     }
 
-    /// Keeps showing the snapshot that `before` shows, at its tree's current location (a prune may have moved it).
+    /// For a mount of one snapshot: keeps showing the snapshot that `before` shows, at its tree's current location (a
+    /// prune may have moved it).
     pub(in crate::volume) fn keep_files_of(&mut self, before: &Self) {
         let id = |root: &Root| root.as_ref().map(|root| root.id);
         let listed_snapshots = self.snapshots.iter().filter(|(folder, _)| !folder.starts_with(HISTORY));
@@ -154,6 +158,7 @@ impl BaseState {
             entry,
         };
         let around = || self.snapshots.range::<[u8], _>((Unbounded, Included(from))).next_back();
+        // Choose the tree to search, and the prefix of its keys: the live files, one snapshot, or the list of folders.
         let (folder, root) = match from.starts_with(SNAPSHOTS).then(around) {
             None => (&b""[..], &self.state.root),
             Some(Some((folder, (root, _)))) if from.starts_with(folder) && from != folder && folder != HISTORY => {
@@ -186,7 +191,7 @@ impl BaseState {
 }
 
 /// Adds a folder `history/DATE/` for each version, with milliseconds if a second has several. `history/` itself exists
-/// even before the versions are loaded.
+/// even before the versions are loaded, and has the time `changed_ms`.
 fn show_history(folders: &mut BTreeMap<Bytes, (Root, u64)>, versions: Option<&FileHistory>, changed_ms: u64) {
     folders.retain(|folder, _| !folder.starts_with(HISTORY));
     folders.insert(HISTORY.into(), (None, changed_ms));
@@ -215,6 +220,7 @@ pub fn snapshot_folders(
     top: &[u8],
 ) -> BTreeMap<Bytes, Snapshot> {
     let mut folders = BTreeMap::new();
+    // Adds the snapshot under the first of `names` that is free.
     let mut add = |listed_snapshots: &ListedSnapshot, names: &[String]| {
         let mut keys = names.iter().map(|name| Bytes::from([top, name.as_bytes(), b"/"].concat()));
         if let Some(free) = keys.find(|key| !folders.contains_key(key)) {
@@ -223,6 +229,7 @@ pub fn snapshot_folders(
     };
     for listed_snapshots in listed_snapshots {
         let host = listed_snapshots.snapshot.host.replace(|letter: char| letter == '/' || letter.is_control(), "-");
+        // A host's name must not collide with the other folders.
         let prefix = if matches!(&*host, "" | "." | ".." | "history" | "ids" | "latest") { "_" } else { "" };
         let dated = format!("{prefix}{host}/{}", dates::as_name(listed_snapshots.snapshot.time_ms));
         let short = &listed_snapshots.id[..ID_DIGITS];

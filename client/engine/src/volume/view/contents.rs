@@ -1,4 +1,8 @@
-//! The view's operations on file contents: open, close, write, truncate, allocate, and locating the bytes for a read.
+//! A mount's operations on file contents: open, close, write, truncate, allocate, and locating the bytes for a read.
+//!
+//! A file is a *draft*: a stored entry (its *origin*) plus the ranges written over it. An edit is *staged*: appended to
+//! the local journal of uncommitted changes, under the file's *key* (its path). A draft has the ID 0 until it is
+//! staged.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -125,11 +129,13 @@ impl View {
         }
         let Some(edit) = make(self, &draft)? else { return Ok(()) };
         let is_content = !matches!(edit, DraftEdit::SetMetadata(_));
+        // If the file belongs to an open database that is kept only in memory, stage the database's files first.
         if let Some(named) = &key
             && self.overlay.stage_retained(named)?
         {
             (key, draft) = self.resolve(ino)?;
         }
+        // Another device has replaced or removed this open file. Give it a name again, so that the write is not lost.
         if key.is_none() && is_content && self.inodes.get(ino).is_some_and(|inode| inode.link != NameStatus::Removed) {
             key = Some(self.restore_name(ino, draft.clone())?);
         }
@@ -142,6 +148,7 @@ impl View {
                 self.open_files.entry(ino).and_modify(|held| held.draft = None);
             }
             (None, edit) => {
+                // The file has no name, so only its open handles see the edit.
                 drop(draft);
                 let held =
                     self.open_files.get_mut(&ino).and_then(|held| held.draft.as_mut()).ok_or(VolumeError::Stale)?;
@@ -160,6 +167,8 @@ impl View {
         })
     }
 
+    /// Sets a file's size. Shrinking a file that is open for writing begins a new version, which other devices see only
+    /// after it has been closed or synced.
     pub(super) fn truncate(&mut self, ino: u64, size: u64) -> Result<(), Interruption> {
         let size = range(0, size)?.end;
         let now_ns = self.overlay.now_ns;

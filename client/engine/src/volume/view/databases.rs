@@ -1,9 +1,10 @@
-//! Keeps an open SQLite database consistent with its journals while another computer changes them.
+//! Keeps a SQLite database that is open in a mount consistent with its journals while another computer changes them.
 //!
 //! SQLite keeps the database open, but creates, opens and deletes its journals by name. If those names led to the other
 //! computer's files, SQLite would delete that computer's log, or write a log beside a different database. So while the
-//! database is open, the view *retains* all members of its file group: it keeps showing their old versions, from
-//! memory. They are staged as soon as a program changes one of them, and the commit then treats them like any group.
+//! database is open, the mount *retains* all *members* of its *file group*, the database and its journals: it keeps
+//! showing their old versions, from memory. As soon as a program changes one of them, all are *staged* (recorded for
+//! the next commit). A *key* is a path in the vault, and a *draft* is a file as the mount shows it.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -25,12 +26,13 @@ impl View {
         keys.filter_map(|key| FileGroup::of(&key).filter(|group| *group == FileGroup::Database(key))).collect()
     }
 
+    /// Whether `group` is a possible database that is open for writing.
     pub(in crate::volume) fn is_open_group(&self, group: &FileGroup) -> bool {
         let FileGroup::Database(database) = group else { return false };
         self.inodes.at(database).and_then(|ino| self.open_files.get(&ino)).is_some_and(|held| held.writers > 0)
     }
 
-    /// Keeps showing a staged member that a commit has dropped in favour of another computer's.
+    /// Retains a member whose staged change a commit has dropped in favour of another computer's version.
     pub(super) fn retain_again(&mut self, key: Bytes, change: StagedChange) {
         self.overlay.retain(StagedPut::new(key.clone(), change.base_version, change.visible_draft().cloned()));
         if let Some(held) = self.inodes.at(&key).and_then(|ino| self.open_files.get_mut(&ino)) {
@@ -53,6 +55,7 @@ impl View {
         if self.overlay.retained.is_empty() {
             return;
         }
+        // The vault's files may appear in ranges of keys that were cached as empty.
         self.overlay.empty_ranges = EmptyRanges::default();
         let mut retained = std::mem::take(&mut self.overlay.retained);
         retained.retain(|key, _| FileGroup::of(key).is_some_and(|group| self.is_open_group(&group)));
@@ -68,6 +71,7 @@ impl Overlay {
     /// Keeps showing a member of an open database, unless it is retained already.
     pub(in crate::volume) fn retain(&mut self, mut member: StagedPut) {
         if let Some(draft) = &mut member.draft {
+            // ID 0 marks a draft as not staged.
             Arc::make_mut(draft).id = 0;
         }
         self.retained.entry(member.key.clone()).or_insert(member);

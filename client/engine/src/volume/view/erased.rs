@@ -1,6 +1,7 @@
-//! Revokes the open handles of files that have been erased from the vault (`--erase`). Calls on them get `ESTALE`.
+//! Revokes a mount's open handles on files that have been erased from the vault (`--erase`). Calls on them get
+//! `ESTALE`.
 //!
-//! Otherwise an open file would keep its bytes in the journal, and a write to it would bring it back into the vault.
+//! Otherwise an open file would keep its bytes on the local disk, and a write to it would bring it back into the vault.
 
 use std::collections::BTreeSet;
 
@@ -11,13 +12,15 @@ use crate::erase::LivePath;
 use crate::file_group::FileGroup;
 
 impl View {
+    /// Drops the content that is kept for an open or removed inode.
     pub(in crate::volume) fn revoke(&mut self, ino: u64) {
         self.open_files.remove(&ino);
     }
 
     /// Revokes the open files that are at `path`, or were there until they were removed or replaced.
     pub(in crate::volume) fn revoke_open_files(&mut self, path: &LivePath) {
-        // The journals of an open database are retained with it.
+        // `retained` has the in-memory versions of open databases and their journals. Erase the journals with the
+        // database.
         let is_erased =
             |key: &Bytes| path.covers(key) || FileGroup::of(key).is_some_and(|group| path.covers(group.root()));
         let retained: BTreeSet<Bytes> = self.overlay.retained.keys().filter(|key| is_erased(key)).cloned().collect();

@@ -2,6 +2,8 @@
 //!
 //! An inode number is a hash of the parent and the name, so it is the same in every mount and needs no index by name.
 //! Only *displaced* inodes, which were renamed or whose hash collided, are indexed by name.
+//!
+//! A *key* is a whole path in the vault. The key of a folder ends in `/`.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -18,6 +20,7 @@ pub(in crate::volume) const ROOT: u64 = 1;
 /// Whether an inode's name still leads to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NameStatus {
+    /// The name leads to this inode.
     Named,
     /// It was removed through this mount.
     Removed,
@@ -69,7 +72,9 @@ pub(super) struct Inode {
 
 #[derive(Default)]
 pub(super) struct Inodes {
+    /// All inodes, including those that have lost their names.
     by_number: BTreeMap<u64, Inode>,
+    /// The numbers of the displaced inodes, by parent and name.
     displaced: BTreeMap<(u64, Box<[u8]>), u64>,
 }
 
@@ -77,7 +82,7 @@ pub(super) struct Inodes {
 pub(super) fn usual_number(parent: u64, name: &[u8]) -> u64 {
     let mut hasher = DefaultHasher::new();
     (parent, name).hash(&mut hasher);
-    // Some programs keep inode numbers in floating point.
+    // Keep 52 bits, because some programs store inode numbers in floating point. The sum skips 0 and `ROOT`.
     (hasher.finish() >> 12) + ROOT + 1
 }
 
@@ -109,6 +114,7 @@ impl Inodes {
         let mut parts: Vec<&[u8]> = Vec::new();
         while number != ROOT {
             let inode = self.by_number.get(&number)?;
+            // The limit ends the loop even if the parents form a cycle.
             if inode.link != NameStatus::Named || parts.len() > 2 * PATH_LIMIT {
                 return None;
             }
@@ -146,6 +152,7 @@ impl Inodes {
         while self.by_number.contains_key(&number) {
             number += 1;
         }
+        // Insert the inode without a name. `rename` sets the name and updates the index.
         let none = Name::Short(0, [0; MAX_INLINE_NAME]);
         let inode = Inode { parent, name: none, version, link: NameStatus::Removed, was_used: false, lookups: 1 };
         self.by_number.insert(number, inode);
@@ -167,6 +174,7 @@ impl Inodes {
         }
     }
 
+    /// Records that an inode's name no longer leads to it.
     pub(super) fn detach_name(&mut self, number: u64, why: NameStatus) {
         if let Some(inode) = self.by_number.get_mut(&number).filter(|inode| inode.link == NameStatus::Named) {
             inode.link = why;

@@ -1,6 +1,7 @@
 //! Lists folders, for the FUSE requests `readdir` and `readdirplus`.
 //!
-//! A listing resumes from a key and not from an index, so concurrent changes neither repeat nor hide other names.
+//! A listing resumes from a *key* (a path in the vault's ordered tree) and not from an index, so concurrent changes
+//! neither repeat nor hide other names. The kernel's *offsets* only count the names; `ListCursor` maps them to keys.
 
 use bytes::Bytes;
 
@@ -24,7 +25,7 @@ const MAX_NAMES_PER_REPLY: u64 = 1024;
 /// reply is cut to this many names, unless programs have recently looked up the files that they list.
 const SHORT_REPLY_NAMES: u64 = 32;
 
-/// After a program has looked up a file, this many folders are listed without that cut.
+/// After a program has looked up a file, this many folders are listed without the `SHORT_REPLY_NAMES` limit.
 pub(super) const FULL_STAT_FOLDERS: u8 = 64;
 
 /// The longest name that the kernel accepts, in bytes. A longer one would fail its whole folder's listing.
@@ -74,8 +75,9 @@ pub struct DirEntry<'a> {
 }
 
 impl View {
-    /// Passes names to `add` until it returns `true` (the reply is full). After an interruption, `listing` resumes.
-    /// If part of the folder is lost, the other names are followed by an error, so the listing does not look complete.
+    /// Passes names to `add` until it returns `true` (the reply is full). If it stops to fetch a part of the tree, a
+    /// further call with the same `listing` continues. If part of the folder cannot be read, the other names are
+    /// followed by an error, so that the listing does not look complete.
     pub(in crate::volume) fn list(
         &mut self,
         listing: &mut ListRequest,
@@ -95,6 +97,8 @@ impl View {
 
         let mut cursor = self.cursors.remove(&handle).filter(|_| offset > 0).unwrap_or_default();
         cursor.is_incomplete |= self.overlay.base.lacks_names_in(&folder);
+        // Resume at the last known point up to the offset. Otherwise start at `\x01`, which skips the folder's own
+        // entry and the hidden folder of snapshots.
         let resumed = cursor.resume_points.iter().rfind(|(at, _)| *at <= offset);
         let (mut at, mut from) =
             resumed.map_or((OFFSET_AFTER_DOTS, Bytes::from_static(b"\x01")), |(at, from)| (*at, from.clone()));
@@ -131,6 +135,7 @@ impl View {
                 Stat { ino: number, kind: visible_kind(item.kind()).unwrap_or(EntryKind::File), ..blank }
             };
             if at - start > limit || add(DirEntry { offset: at, name, stat }) {
+                // The name was not returned, so undo the lookup that a `readdirplus` has counted for it.
                 self.forget(stat.ino, with_attributes.into());
                 break Ok(());
             }
@@ -148,6 +153,7 @@ impl View {
 
 impl Overlay {
     /// Returns the next visible child of `folder` at or after the relative key `from`, and advances `from` past it.
+    /// Sets `is_incomplete` if it skips an unreadable part.
     fn child(
         &mut self,
         folder: &[u8],
@@ -166,6 +172,8 @@ impl Overlay {
                 }
                 ended => return ended,
             };
+            // A key deeper in the tree stands for the subfolder that contains it, which need not have an entry of its
+            // own.
             let slash = key[folder.len()..].iter().position(|byte| *byte == b'/');
             let child = slash.map_or(key.clone(), |slash| key.slice(..=folder.len() + slash));
             let item = if child == key { item } else { ScanItem::Staged(implied_folder()) };
@@ -179,7 +187,7 @@ impl Overlay {
         }
     }
 
-    /// Whether another device has made a file where this mount has staged a folder, or the reverse.
+    /// Whether another device has made a file at `key` where this mount has an uncommitted folder, or the reverse.
     fn is_hidden(&self, key: &Bytes) -> bool {
         if self.changes().is_empty() {
             return false;

@@ -1,7 +1,10 @@
-//! The view's operations on directory entries: create, remove and rename.
+//! A mount's operations on directory entries: create, remove and rename. The kernel has already checked the
+//! permissions.
 //!
-//! Each operation is one atomic frame of the journal, which includes the new times of the parent folders. The kernel
-//! has already checked the permissions.
+//! Each operation is *staged*: appended atomically to the local journal of uncommitted changes, along with the new
+//! times of the parent folders. It consists of *puts*, each of which sets or removes the *draft* (the file as the mount
+//! shows it) at one *key* (a path; a folder's ends in `/`). An *unfinished* file is new or truncated and still open for
+//! writing, and commits do not publish it yet.
 
 use std::sync::Arc;
 
@@ -57,6 +60,7 @@ impl View {
     ) -> Result<(), Interruption> {
         let top = self.touch_folders(&mut puts, folders);
         for put in &puts {
+            // An open database that is kept only in memory must be staged as a whole before one of its files changes.
             self.overlay.stage_retained(&put.key)?;
             if !self.overlay.empty_ranges.is_empty() && (put.draft.is_some() || put.unfinished.is_some()) {
                 self.overlay.empty_ranges.remove(put.key.clone()..next_key(&put.key));
@@ -88,6 +92,7 @@ impl View {
     }
 
     /// Creates a file and [opens](View::open) it. If the handle can write, the file is unfinished.
+    /// Also returns whether the kernel should bypass its page cache for the handle.
     pub fn create_open(&mut self, new: &NewEntry, access: OpenMode) -> Result<(Stat, bool), Interruption> {
         let stat = match access {
             OpenMode::Read => self.create(new)?,
@@ -101,6 +106,7 @@ impl View {
         Ok((stat, self.open(stat.ino, access)?))
     }
 
+    /// Creates an entry. `put` builds the change that is staged for its key and draft.
     fn create_with(&mut self, new: &NewEntry, put: fn(Bytes, Arc<Draft>) -> StagedPut) -> Result<Stat, Interruption> {
         let (folder, folder_draft) = self.parent(new.parent)?;
         let key = key_for(&folder, &new.name, new.entry.kind)?;
@@ -109,6 +115,7 @@ impl View {
             return Err(VolumeError::Stale.into());
         }
         let mut draft = Draft::new(new.entry.clone());
+        // In a setgid folder, new entries get the folder's group, and new folders get the setgid bit.
         let inherited = permissions(&folder_draft) & SETGID;
         let group = if inherited == 0 { new.caller.gid } else { self.owner(&folder_draft).1 };
         draft.metadata.mode =
@@ -166,6 +173,7 @@ impl View {
         }
 
         let folders = [(old_folder, old_folder_draft), (new_folder, new_folder_draft)];
+        // Within one folder, update that folder's times only once.
         let folders = folders.into_iter().skip(usize::from(old_parent == new_parent));
         if is_folder {
             let mut puts = Vec::new();
@@ -202,6 +210,7 @@ impl View {
             number += 1;
             key = copy_name(&path, &draft.origin.entry, &ours, number);
         }
+        // ID 0 makes the staging treat it as a new draft.
         Arc::make_mut(&mut draft).id = 0;
         self.stage(vec![StagedPut::new(key.clone(), None, Some(draft))], [])?;
         self.inodes.rename(ino, parent, path::name(&key));

@@ -1,8 +1,11 @@
-//! The *overlay* merges a mount's local changes with the committed base into one ordered map from keys to drafts.
+//! The *overlay* merges a mount's *staged* (uncommitted) changes with the *base*, a committed state of the vault, into
+//! one ordered map. It maps *keys* (paths; a folder's ends in `/`) to *drafts* (files as the mount shows them).
 //!
 //! At each key, a staged change hides the base's entry. So does a *retained* file, the old version of an open database
-//! (see `databases`). Staged folder moves change the keys at which the base's entries appear. The overlay has no
-//! inodes; the `View` adds those.
+//! that is kept in memory (see `databases`). Staged folder renames (*moves*) change the keys at which the base's
+//! entries appear. The overlay has no inodes; the `View` adds those.
+//!
+//! An operation returns an `Interruption` if it needs a *tree node* (a page of the base) that is not loaded or is lost.
 
 mod empty_ranges;
 mod moves;
@@ -65,6 +68,7 @@ pub(in crate::volume) struct Overlay {
     pub(in crate::volume) now_ns: i64,
     /// The members of open databases that hide the base. No member of these groups is staged.
     pub(super) retained: BTreeMap<Bytes, StagedPut>,
+    /// A cache of the key ranges in which nothing is visible.
     pub(super) empty_ranges: EmptyRanges,
     moves: AppliedMoves,
 }
@@ -145,6 +149,7 @@ impl Overlay {
                 Some((key, _)) if key == from => SeekResult::Nothing,
                 _ => self.seek_stored(from, detail)?,
             };
+            // Take whichever comes first. At equal keys, the local change wins. `met` is `None` for a removal.
             let (key, met) = match (stored, staged) {
                 (SeekResult::At(key, _) | SeekResult::NothingBefore(key), Some(staged)) if staged.0 <= key => staged,
                 (SeekResult::At(key, origin), _) => (key, Some(ScanItem::Stored(origin))),
@@ -183,6 +188,8 @@ impl Overlay {
                 Ok(Some((found, draft))) if found == key && draft.version == ContentVersion::FOLDER => {
                     return Ok(Some(draft));
                 }
+                // Nothing readable was found after skipping a lost tree node, so it is unknown whether the folder
+                // exists.
                 Ok(None) if from != key => return Err(Interruption::LostTreeNode(None)),
                 Ok(None) if key != SNAPSHOTS => return Ok(None),
                 Ok(_) => return Ok(Some(implied_folder())),
@@ -200,6 +207,7 @@ impl Overlay {
     /// Looks up a name in a folder. The result is a file or a subfolder.
     pub(super) fn find(&mut self, folder: &[u8], name: &[u8]) -> Result<Option<KeyedDraft>, Interruption> {
         let file = Bytes::from([folder, name].concat());
+        // Try the file first, unless this mount has staged a folder of that name.
         let mut keys = [path::dir_of(&file), file];
         if !self.has_staged(&keys[0]) {
             keys.reverse();
@@ -219,7 +227,7 @@ impl Overlay {
         lost.map_or(Ok(None), Err)
     }
 
-    /// Stages entries that a new base would hide.
+    /// Stages entries unchanged, so that a new base does not replace them.
     pub(in crate::volume) fn pin(&mut self, pins: Vec<StagedPut>, now_ms: u64) -> io::Result<()> {
         if !pins.is_empty() {
             self.empty_ranges = EmptyRanges::default();
@@ -227,7 +235,7 @@ impl Overlay {
         self.staging.as_mut().map_or(Ok(()), |staging| staging.pin(pins, now_ms))
     }
 
-    /// Replaces the base. The file groups with staged changes must have been pinned.
+    /// Replaces the base. The caller must first have passed the entries that the new base must not replace to `pin`.
     pub(in crate::volume) fn set_base(&mut self, base: BaseState) {
         let mut first_move = 0;
         if let Some(staging) = &mut self.staging {

@@ -1,4 +1,5 @@
-//! The view's operations on metadata: reading and changing modes, owners, times and extended attributes.
+//! A mount's operations on metadata: reading and changing modes, owners, times and extended attributes. A *draft* is a
+//! file as the mount shows it, including its uncommitted changes.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -19,7 +20,8 @@ const GROUP_EXECUTE: u32 = 0o010;
 /// The stored form of mode 000, since an entry's mode 0 means "unknown".
 const NO_PERMISSIONS: u32 = 0o10000;
 
-/// The maximum size of a file's extended attributes. The rest of its entry is for the content and the other fields.
+/// The maximum size of a file's extended attributes. The rest of its entry is for a symlink's target, and 288 bytes for
+/// the other fields.
 const XATTRS_LIMIT: usize = ENTRY_LIMIT - TARGET_LIMIT - 288;
 
 /// The maximum size of the two length fields of an extended attribute.
@@ -100,6 +102,7 @@ pub(super) fn visible_kind(kind: EntryKind) -> Option<EntryKind> {
         .then_some(kind)
 }
 
+/// Returns the permission bits to show, with the usual defaults if the entry's mode is unknown (0).
 pub(super) fn permissions(draft: &Draft) -> u32 {
     match (draft.kind(), draft.metadata.mode) {
         (EntryKind::Symlink, _) => 0o777,
@@ -109,6 +112,7 @@ pub(super) fn permissions(draft: &Draft) -> u32 {
     }
 }
 
+/// Converts permission bits to the form that an entry stores.
 pub(super) fn stored_mode(mode: u32) -> u32 {
     if mode & PERMISSIONS == 0 { NO_PERMISSIONS } else { mode & PERMISSIONS }
 }
@@ -138,10 +142,12 @@ impl View {
         ((uid, gid) != self.settings.owner).then_some((uid, gid))
     }
 
+    /// Builds the attributes that programs see. `key` is the file's path, or `None` if it has lost its name.
     pub(super) fn stat_of(&self, ino: u64, key: Option<&[u8]>, draft: &Draft) -> Stat {
         let DraftMetadata { mtime_ns, attributes, .. } = &draft.metadata;
         let mut mode = permissions(draft);
         let mut owner = self.owner(draft);
+        // Files in snapshots belong to the mounting user, and have no setuid, setgid or sticky bit.
         if self.settings.content == VolumeContent::Snapshot || self.is_in_snapshot(ino, key) {
             mode &= 0o777;
             owner = self.settings.owner;
@@ -214,6 +220,7 @@ impl View {
     pub fn drop_privileges(&mut self, ino: u64) -> Result<(), Interruption> {
         self.edit(ino, |_, draft| {
             let mode = permissions(draft);
+            // Without group execute permission, the setgid bit grants nothing, and stays.
             let bits = mode & if mode & GROUP_EXECUTE == 0 { SETUID } else { SETUID | SETGID };
             let without =
                 || DraftEdit::SetMetadata(DraftMetadata { mode: stored_mode(mode & !bits), ..draft.metadata.clone() });

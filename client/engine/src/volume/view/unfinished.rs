@@ -1,7 +1,11 @@
-//! Decides when other computers may see a file that is being written.
+//! Decides when other computers may see a file that is being written in a mount.
 //!
 //! A new or truncated file is *unfinished* until its last writer closes it or calls `fsync`. Until then, commits
 //! publish its previous version, so that no other computer sees a partial file.
+//! To *finish* a file lets the next commit publish its current content.
+//!
+//! The *staging* holds the mount's uncommitted changes by *key* (path). For an unfinished file, a change has both the
+//! previous version (`draft`) and the new one (`unfinished`).
 
 use std::io;
 
@@ -23,7 +27,8 @@ const PUBLISHED_AFTER_MS: u64 = 50 * 60_000;
 impl View {
     /// Whether truncating a file begins a new version, which a program has yet to complete.
     ///
-    /// SQLite also shrinks its files, and need not sync them afterwards. They are valid at every moment.
+    /// It does not for SQLite's files. SQLite need not sync them after shrinking them, and they are valid at every
+    /// moment.
     pub(super) fn is_being_replaced(&self, ino: u64) -> bool {
         self.open_files.get(&ino).is_some_and(|held| held.writers > 0 && !held.is_database)
     }
@@ -45,6 +50,7 @@ impl View {
         while let Some(key) = self.overlay.staging.as_ref().and_then(|staging| staging.unfinished().first().cloned()) {
             let change = self.overlay.changes()[&key].clone();
             let Some(unfinished) = &change.unfinished else { break };
+            // A file that SQLite or Git creates merely to read is not worth a conflict copy.
             let is_trace = FileGroup::of(&key).is_some_and(|group| group.is_reader_trace(&key, unfinished.size));
             let copy = if change.has_previous_version() && !is_trace { Some(self.free_copy_name(&key)?) } else { None };
             let now_ms = self.overlay.now_ms();
@@ -54,6 +60,7 @@ impl View {
                 let _ = staging.finish(key);
                 continue;
             };
+            // The previous version keeps the name, and the unfinished one gets the copy's name.
             let puts = vec![
                 StagedPut::new(key.clone(), None, change.draft),
                 StagedPut::new(copy.clone(), None, change.unfinished),
@@ -68,6 +75,7 @@ impl View {
         Ok(())
     }
 
+    /// Returns an unused name for the conflict copy of the unfinished file at `key`.
     fn free_copy_name(&mut self, key: &Bytes) -> Result<Bytes, Interruption> {
         let ours = MergeSide {
             files: None,

@@ -28,7 +28,7 @@ pub(in crate::volume) struct FileHistory {
 }
 
 impl FileHistory {
-    /// Fetches the versions before `state`.
+    /// Fetches the versions before `state`, the commit that the mount shows.
     pub(in crate::volume) async fn load(session: &Session, state: &State) -> Result<Self, SessionError> {
         // Check for a quorum first, since unreachable nodes would look like an empty history.
         session.history().confirmed_state().await?;

@@ -1,5 +1,5 @@
-//! A cache of key ranges in which the mount shows nothing. Without it, `rm -r` would take quadratic time, because each
-//! scan of the folder would step over all staged removals again.
+//! A cache of ranges of *keys* (paths, in sorted order) in which a mount shows nothing. Without it, `rm -r` would take
+//! quadratic time, because each scan of the folder would step over all uncommitted removals again.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Included, Unbounded};
@@ -27,10 +27,12 @@ impl EmptyRanges {
 
     /// Forgets that `range` is empty, because an entry may appear in it.
     pub(in crate::volume::view) fn remove(&mut self, range: Range<Bytes>) {
+        // Keep the part of a cached range that extends beyond `range`.
         if let Some(end) = self.end_of(&range.end).cloned() {
             self.0.insert(range.end.clone(), end);
         }
         self.0.extract_if(range.clone(), |_, _| true).for_each(drop);
+        // Shorten a cached range that begins before `range`.
         for (_, end) in self.0.range_mut(..range.end).rev().take(1) {
             *end = end.clone().min(range.start.clone());
         }

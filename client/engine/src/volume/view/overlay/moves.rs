@@ -1,5 +1,8 @@
-//! Folder renames in the overlay. It stages a rename as one record, and translates between the keys that the mount
-//! shows and the keys under which the base still stores the folder's entries.
+//! Folder renames (*moves*) in a mount. A move is *staged* as one record in the local journal of uncommitted changes.
+//!
+//! Until it is committed, the *base* (the vault's committed state) still stores the folder's entries under their old
+//! *keys* (paths). *Redirects* translate between those stored keys and the keys that the mount shows. A *draft* is a
+//! file or folder as the mount shows it, and a *put* stages a draft or a removal.
 
 use std::sync::Arc;
 
@@ -25,6 +28,7 @@ pub(super) enum SeekResult {
     At(Bytes, DraftOrigin),
     /// There is no entry before this key, and the search must continue from it.
     NothingBefore(Bytes),
+    /// There is no further entry.
     Nothing,
 }
 
@@ -44,6 +48,7 @@ impl AppliedMoves {
     }
 }
 
+/// Converts the result of a seek in the base to the form that `Redirects` needs.
 fn probe(found: Result<Option<DraftOrigin>, Interruption>) -> Result<ProbeResult, Interruption> {
     match found {
         Ok(found) => Ok(found.map_or(ProbeResult::End, |origin| ProbeResult::Key(origin.key))),
@@ -53,7 +58,7 @@ fn probe(found: Result<Option<DraftOrigin>, Interruption>) -> Result<ProbeResult
 }
 
 impl Overlay {
-    /// Brings the redirects up to date. Progress is kept across an interruption.
+    /// Brings the redirects up to date. If it stops to fetch a part of the tree, the next call continues from there.
     fn apply_moves(&mut self) -> Result<(), Interruption> {
         let Some(staging) = &self.staging else { return Ok(()) };
         for staged_move in &staging.moves_since(self.moves.first)[self.moves.count..] {
@@ -90,6 +95,7 @@ impl Overlay {
     }
 
     /// Stages the move of a folder to a `target` that is absent, or that is the empty folder `replaced`.
+    /// `puts` are staged atomically with it.
     pub(in crate::volume::view) fn move_folder(
         &mut self,
         (source, mut draft): KeyedDraft,
@@ -117,14 +123,17 @@ impl Overlay {
         Ok(self.staging.as_mut().ok_or(VolumeError::ReadOnly)?.put_and_move(puts, moves, now_ms)?)
     }
 
+    /// Builds the record of a move. The journal fills in its position.
     fn folder_move(&mut self, source: Bytes, target: Bytes) -> Result<FolderMove, Interruption> {
         self.apply_moves()?;
         let mut seek = |key: &[u8]| probe(self.base.seek(&mut self.nodes, key, EntryDetail::Kind));
         let is_stored = self.moves.redirects.has_entries(&source, &mut seek)? != Some(false);
+        // A commit with an unknown outcome may have stored the folder, although the base lacks it.
         let moves_stored = is_stored || self.staging.as_ref().is_some_and(|staging| staging.may_be_committed());
         Ok(FolderMove { source, target, moves_stored, time_ms: self.now_ms(), position: 0 })
     }
 
+    /// Returns an unused conflict copy's name for the move's target.
     fn free_conflict_name(&mut self, staged_move: &FolderMove) -> Result<Bytes, Interruption> {
         let mut number = 1;
         loop {
@@ -139,6 +148,7 @@ impl Overlay {
         }
     }
 
+    /// Fails if the move would make the path of one of the folder's first entries too long.
     fn check_path_lengths(&mut self, source: &Bytes, target: &Bytes) -> Result<(), Interruption> {
         let mut from = next_key(source);
         for _ in 0..CHECKED_ENTRIES {
