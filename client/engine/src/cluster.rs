@@ -1,8 +1,12 @@
 //! The client side of the cluster protocol: tracks the members, and transfers stripes and heads.
 //!
-//! A session owns one `Cluster` and does its network I/O through it. Decisions (which node to ask next, when a put is
-//! done, which replies form a quorum) are pure code in their own files, and the async code only makes the calls. This
-//! module never sees vault keys or plaintext. It moves shards and signed heads, and verifies every byte it receives.
+//! A session owns one `Cluster` and does its network I/O through it. Decisions (which node to ask next, when a *put*,
+//! the upload of a stripe, is done, which replies form a quorum) are pure code in their own files, and the async code
+//! only makes the calls. This module never sees vault keys or plaintext. It moves shards and signed heads, and verifies
+//! every byte it receives.
+//!
+//! A node is *down* if the other nodes report that they cannot reach it. It is *silent* while it leaves this client's
+//! packets unacknowledged. It is *away* if it is down, is silent, or takes too long to connect.
 
 pub mod address;
 mod audit;
@@ -68,7 +72,7 @@ const CONNECTION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The arguments of [`Cluster::new`].
 pub struct ClusterOptions {
-    /// Makes the calls; its gate is a [`gate::ClientGate`].
+    /// Makes the calls. Its handshake policy is a [`gate::ClientGate`].
     pub endpoint: Endpoint,
     /// Runs hashing and decoding.
     pub executor: Executor,
@@ -91,9 +95,13 @@ pub struct Cluster {
     calls: Arc<NodeCalls>,
     executor: Executor,
     cache: Arc<StripeCache>,
+    /// The headers and holders of recently used stripes.
     scheduler: Arc<fetch::ReadScheduler>,
+    /// Decides which node is asked for which bytes, for all reads together.
     pending_enrollments: Arc<PendingEnrollments>,
+    /// Decides the order of large uploads, and which of them go through a helper node.
     helpers: Arc<helpers::SharedWriteSchedule>,
+    /// Local folders that are read instead of the nodes, and copies that get new stripes.
     local_sources: Arc<local_sources::LocalSources>,
     /// The first zone found whose failure alone would make an uploaded stripe unreadable.
     vital_zone: Arc<OnceLock<String>>,
@@ -223,13 +231,14 @@ impl Cluster {
         self.calls.call_unless_silent(node, request, deadline).await.map(|(reply, _)| reply)
     }
 
-    /// Makes all later shard requests as the recipient of a gift, who may read the shards of other vaults.
+    /// Makes all later shard requests as the recipient of a gift (files that another vault has shared), who may read
+    /// that vault's shards.
     pub(crate) fn enable_gift_reads(&self) {
         self.calls.reads_gifts.store(true, Ordering::Relaxed);
     }
 
-    /// While `spares` is set, a read asks no node that is known to be down and makes no second attempt, so it fails at
-    /// once when offline. The caller must detect the nodes' return itself.
+    /// While `spares` is true, a read skips the nodes that are known to be down and makes no second attempt, so it
+    /// fails at once when offline. The caller must detect the nodes' return itself.
     pub(crate) fn skip_down_nodes(&self, spares: bool) {
         self.calls.skips_down_nodes.store(spares, Ordering::Relaxed);
     }
@@ -239,7 +248,7 @@ impl Cluster {
         self.calls.finish_background_calls().await;
     }
 
-    /// Reports a stall, and sleeps for roughly `about`. Call it before retrying an operation that lacked nodes.
+    /// Wakes `wait_for_stall`, and sleeps for roughly `about`. Call it before retrying an operation that lacked nodes.
     pub async fn back_off(&self, about: Duration) {
         self.calls.stalled.notify_waiters();
         tokio::time::sleep(self.calls.jitter(about)).await;
@@ -285,8 +294,8 @@ impl Cluster {
                 return;
             }
             if others.is_empty() {
-                // Silence is measured against the slowest round trip, so a dead node may seem alive a moment later.
-                // Record the failures now.
+                // All remaining nodes are connected. Record a failure for each of the others now: silence is measured
+                // against the slowest round trip, so a dead node could otherwise seem alive again a moment later.
                 for node in self.members().view().up {
                     if self.calls.seems_unreachable(&node) {
                         self.members().record_failure(node);

@@ -14,7 +14,7 @@ use crate::vault::sheet::{NodeError, node_key};
 /// A node's address: `photos.example.org`, `192.0.2.7:4701`, or a recovery sheet's line, which includes the key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeAddress {
-    /// The key that the node must prove; `None` accepts any member of the cluster.
+    /// The public key that the node must have; `None` accepts any member of the cluster.
     pub(crate) key: Option<NodeId>,
     /// Names or addresses, each with its port.
     places: Vec<Address>,

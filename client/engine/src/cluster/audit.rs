@@ -1,6 +1,7 @@
 //! Audits stripes for checks and prunes: asks the nodes which shards they hold, and has them prove it.
 //!
 //! A node *proves* a shard by sending a random KiB of it, with the hashes that link it to the stripe's header.
+//! The client picks the offset (the *challenge*). A node is *silent* if it does not answer.
 
 mod locating;
 
@@ -42,7 +43,8 @@ impl StripeAuditor<'_> {
         self.prove_held(stripes, None, silent).await
     }
 
-    /// Like [`Self::prove`]. Given a live set, counts only shards that nodes now protect from it.
+    /// Like [`Self::prove`]. If `outlives` is the number of a live set, each node also protects its shards from being
+    /// deleted by that live set, and only the protected shards count.
     pub(crate) async fn prove_held(
         self,
         stripes: &[StripeId],

@@ -1,4 +1,5 @@
-//! A bounded cache of what reads and puts have learned about stripes: headers, holders, and damaged shards.
+//! A bounded cache of what reads and uploads have learned about stripes: their headers, the nodes that hold each shard
+//! (*holders*), and damaged shards.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -65,8 +66,8 @@ impl StripeCache {
         stripes.insert(*stripe, known, 1);
     }
 
-    /// Returns the lock to hold while looking up the stripe's header. The last byte picks it, as stripes often come
-    /// sorted.
+    /// Returns the lock to hold while looking up the stripe's header. The ID's last byte picks the lock, because
+    /// stripes are often read in sorted order and would then share their first byte.
     pub(super) fn lookup_lock(&self, StripeId([.., last]): &StripeId) -> &tokio::sync::Mutex<()> {
         &self.lookup_locks[usize::from(*last) % LOOKUP_LOCKS]
     }

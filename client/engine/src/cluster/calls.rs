@@ -1,8 +1,11 @@
 //! Makes single RPCs to nodes. Every request of the `cluster` module goes through here.
 //!
 //! Each call gets a per-node concurrency limit and a deadline, and its outcome updates the node's liveness and latency.
-//! A node's *silence* is how long it has left packets unacknowledged beyond its round trip. To *hedge* is to send the
-//! request to a second node because the first is late.
+//!
+//! - A node's *silence* is how long it has left packets unacknowledged beyond its round trip.
+//! - A node is *down* if the other nodes report that they cannot reach it.
+//! - To *hedge* is to send the request to a second node because the first is late.
+//! - A *put* is the upload of a stripe.
 
 mod latency;
 
@@ -36,7 +39,7 @@ const MAX_CALLS_PER_NODE: usize = 32;
 /// Shard bytes of all puts in flight. Further puts wait.
 const MAX_PUT_BYTES: usize = 160 << 20;
 
-/// Most bad-shard reports in flight. Further reports are dropped.
+/// Most reports of damaged shards in flight. Further reports are dropped.
 const MAX_REPORTS: usize = 8;
 
 /// Most head writes that continue in the background after their quorum. Beyond that, the writer waits briefly.
@@ -48,11 +51,11 @@ pub(super) const DOWN_NODE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Budgets are counted in units of this many bytes.
 const BUDGET_UNIT: usize = 1 << 10;
 
-/// A node counts as away while a connection attempt's age is in this range. After that it is tried again.
+/// A node seems unreachable while a connection attempt's age is in this range. After that it is tried again.
 const SLOW_DIAL: Range<Duration> = Duration::from_secs(1)..Duration::from_secs(10);
 
-/// After this much silence beyond the round trip, a node is probably away, although only the end of the connection
-/// attempt confirms it. A lost packet is retransmitted after 300 ms.
+/// After this much silence beyond the round trip, a node seems unreachable, although only the end of the connection
+/// attempt confirms it. This allows for one lost packet, which is retransmitted after 300 ms.
 pub(super) const SUSPECT_AFTER: Duration = Duration::from_millis(400);
 
 /// After this much silence, calls to a node are given up. It is long enough for a node that is merely busy.
@@ -131,11 +134,12 @@ pub(super) struct NodeCalls {
     pub(super) uplink: Uplink,
     /// Notified when an operation must be retried for lack of nodes.
     pub(super) stalled: Notify,
+    /// Permits for `send_in_background`.
     reports: Arc<Semaphore>,
     background_writes: Arc<Semaphore>,
     /// Notified when a call ends.
     ended: Notify,
-    /// Shard requests are made as the recipient of a gift.
+    /// Shard requests are made as the recipient of a gift: files that another vault has shared with this one.
     pub(super) reads_gifts: AtomicBool,
     /// Reads fail at once for nodes that are known to be down.
     pub(super) skips_down_nodes: AtomicBool,
@@ -222,6 +226,7 @@ impl NodeCalls {
         self.endpoint.is_on_lan((*node).into())
     }
 
+    /// Classifies the network path to a node. Without a connection, only the member table can show that it is relayed.
     pub(super) fn distance(&self, node: &NodeId) -> Distance {
         if self.is_connected(node) {
             if self.is_relayed(node) {
@@ -270,8 +275,8 @@ impl NodeCalls {
         if self.members.is_down(node) { deadline.min(DOWN_NODE_TIMEOUT) } else { deadline }
     }
 
-    /// Like [`NodeCalls::call`], for requests to all nodes that can do without some. Gives up on a silent node, and
-    /// does so sooner if others report it down.
+    /// Like [`NodeCalls::call`], for a request that goes to many nodes and can do without some replies. Gives up on a
+    /// silent node, and does so sooner if it is down.
     pub(super) async fn call_unless_silent(
         &self,
         node: NodeId,
@@ -325,6 +330,7 @@ impl NodeCalls {
         let begun = Instant::now();
         if !self.is_connected(&node) {
             let mut dialling_since = node_state.dialling_since.lock();
+            // Keep the start time of a connection attempt that is still running, and otherwise record a new one.
             *dialling_since = dialling_since.filter(|since| since.elapsed() < SLOW_DIAL.end).or(Some(begun));
         }
 
@@ -368,7 +374,7 @@ impl NodeCalls {
         self.background_writes.clone().try_acquire_owned().ok()
     }
 
-    /// Waits briefly for calls in flight, giving each node its usual latency. Ignores silent nodes.
+    /// Waits briefly for the calls in flight, giving each node its usual latency. It does not wait for silent nodes.
     pub(super) async fn finish_background_calls(&self) {
         let begun = Instant::now();
         loop {
@@ -384,7 +390,7 @@ impl NodeCalls {
             if now >= until {
                 return tracing::debug!("a node is slow: it will catch up from the others");
             }
-            // Check again on either outcome.
+            // Check again when a call ends or the interval has passed.
             let _ = timeout_at(until.min(now + POLL_INTERVAL), ended).await;
         }
     }

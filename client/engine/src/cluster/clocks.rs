@@ -20,6 +20,7 @@ impl NodeClocks {
     /// Records a node's time, received `round_trip` after the request. A time of 0 means none, and is ignored.
     pub(super) fn record(&self, from: NodeId, time_ms: u64, round_trip: Duration) {
         if time_ms != 0 {
+            // The node read its clock about half a round trip ago.
             let halfway = time_ms.saturating_add(round_trip.as_millis() as u64 / 2);
             self.0.lock().insert(from, (halfway, Instant::now()));
         }
@@ -29,9 +30,11 @@ impl NodeClocks {
     fn offsets(&self, now_ms: u64, is_included: impl Fn(&NodeId) -> bool) -> Vec<i64> {
         let times = self.0.lock();
         let included = times.iter().filter(|(node, _)| is_included(node));
+        // `ahead_of` adds half of its last argument to the node's time, so the age is doubled.
         included.map(|(_, (time_ms, at))| ahead_of(now_ms, *time_ms, 2 * at.elapsed())).collect()
     }
 
+    /// Returns the median offset over all nodes.
     fn ahead_ms(&self, now_ms: u64) -> Option<i64> {
         median_skew(self.offsets(now_ms, |_| true))
     }
@@ -45,7 +48,8 @@ impl Cluster {
         self.members().clocks.ahead_ms(now_ms)
     }
 
-    /// Returns how many milliseconds `now_ms` is ahead of each trusted node's clock.
+    /// Returns how many milliseconds `now_ms` is ahead of each node that is up. New members are left out if the
+    /// long-standing ones are enough.
     pub(crate) fn clock_offsets(&self, now_ms: u64) -> Vec<i64> {
         let relied_on = self.members().trusted_up_nodes();
         self.members().clocks.offsets(now_ms, |node| relied_on.contains(node))

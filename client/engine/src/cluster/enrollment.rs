@@ -1,8 +1,9 @@
-//! Enrolls stripes in the inventory that a vault's head replicas keep, so that a loss is noticed even if all holders of
-//! a stripe are gone.
+//! *Enrolls* (registers) stripes in the inventory that a vault's head replicas keep, so that a loss is noticed even if
+//! all holders of a stripe are gone.
 //!
-//! A writer sends its acknowledged puts along with its next head, which costs no extra call. A check enrolls the
-//! stripes that it found short of shards.
+//! After a *put*, the upload of a stripe, the writer sends the enrollment along with its next head, which costs no
+//! extra call. A check of the vault enrolls the stripes that it found short of shards. Each enrollment names the number
+//! of a live set at which the stripe was needed, so that older live sets do not remove it from the inventory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -41,9 +42,10 @@ impl PendingEnrollments {
 }
 
 impl StripeWriter<'_> {
-    /// Queues an acknowledged put for enrollment. It has placed `spare` shards beyond k.
+    /// Queues an acknowledged put for enrollment. `spare` is the number of shards beyond k that it has stored.
     pub(super) async fn queue_enrollment(self, header: &SignedHeader, live_set: u64, spare: usize) {
         let stripe = Bytes::copy_from_slice(header.id().as_bytes());
+        // `born` is the newest live set that the writer knew when it made the stripe.
         let live_set = live_set.max(header.born);
         let enrolled = wire::Enrolled { stripe, live_set, bytes: header.data_len, spare: Some(spare as u32) };
         let full = {
@@ -72,7 +74,8 @@ impl StripeWriter<'_> {
         }
     }
 
-    /// Enrolls stripes that outlive `live_set` again, since that live set has removed them from the inventory.
+    /// Enrolls stripes again that the nodes now protect from `live_set`, which may have removed them from the
+    /// inventory.
     pub(crate) async fn enroll_held(self, vault: VaultId, stripes: &[StripeId], live_set: u64) {
         for batch in stripes.chunks(wire::ENROLL_LIMIT) {
             let replicas = self.cluster.members().view().head_list(&vault).members().collect();
@@ -80,7 +83,8 @@ impl StripeWriter<'_> {
         }
     }
 
-    /// Sends the stripes to those `nodes` that are not known to be down. Failures are only logged.
+    /// Sends the stripes to those `nodes` that are not known to be down. `lacking` says that the stripes are short of
+    /// shards. Failures are only logged.
     async fn enroll(self, vault: VaultId, nodes: BTreeSet<NodeId>, stripes: Vec<wire::Enrolled>, lacking: bool) {
         let vault = Bytes::copy_from_slice(vault.as_bytes());
         let call = request::Kind::Enroll(wire::Enroll { vault, stripes, sums: Vec::new(), lacking });
@@ -95,6 +99,7 @@ impl StripeWriter<'_> {
     }
 }
 
+/// Builds enrollments that only say that the stripes were needed at `live_set`, without sizes or shard counts.
 fn needed_at(stripes: &[StripeId], live_set: u64) -> Vec<wire::Enrolled> {
     let ids = stripes.iter().map(|stripe| Bytes::copy_from_slice(stripe.as_bytes()));
     ids.map(|stripe| wire::Enrolled { stripe, live_set, bytes: 0, spare: None }).collect()

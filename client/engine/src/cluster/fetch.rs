@@ -2,6 +2,9 @@
 //!
 //! A node's bytes are verified against the stripe's header, and the header against the stripe's id. `schedule` decides
 //! what to request, `driver` and `shards` make the calls, and this file decodes the data from the shards received.
+//!
+//! Shards are verified and decoded in *blocks* of 64 KiB. A *row* is the blocks at the same offset in all shards, and
+//! any k of them give the row's data. A *holder* is a node that has a shard.
 
 mod driver;
 mod shards;
@@ -33,7 +36,8 @@ const POOL_LIMIT: usize = 8 << 20;
 
 static POOL: LazyLock<BufferPool> = LazyLock::new(|| BufferPool::new(POOL_LIMIT));
 
-/// When bytes from a folder, and rebuilt bytes, are verified. Bytes from a node always are, since reads share them.
+/// When to verify bytes that come from a local folder or were rebuilt from parity. Bytes from a node are always
+/// verified at once, since reads share them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum VerifyWhen {
     /// Before they are returned.
@@ -55,6 +59,7 @@ enum ReadAttempt {
 }
 
 impl<'c> StripeReader<'c> {
+    /// Whether a failed read gets a second attempt. It does not while the client is offline.
     pub(super) fn retries_reads(self) -> bool {
         !self.cluster.calls.skips_down_nodes.load(Ordering::Relaxed)
     }
@@ -117,6 +122,7 @@ impl<'c> StripeReader<'c> {
         Some((header, join_all(reads).await.into_iter().flatten().collect()))
     }
 
+    /// Implements all reads. `proof` says when to verify, and `lead` is as in `read_ahead`.
     fn read_range(
         self,
         stripe: StripeId,
@@ -134,7 +140,7 @@ impl<'c> StripeReader<'c> {
                 return Ok(StripeBytes(parts));
             }
 
-            // Only in a small stripe is the first block of any shard likely to help.
+            // A small stripe can be decoded from the first blocks of its shards, so fetch one along with the header.
             let wanted = if range.end <= SHORT_READ_BYTES { ProbeKind::FirstBlock } else { ProbeKind::Header };
             let header = match attempt {
                 ReadAttempt::KnownHolders => {

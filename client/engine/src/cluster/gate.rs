@@ -1,7 +1,7 @@
 //! The client's side of the connection handshake.
 //!
-//! The endpoint asks its *gate* what to send in the Hello, and whether to admit a peer. A client presents its
-//! certificates, and admits only nodes of its own cluster.
+//! The RPC endpoint asks its *gate*, a policy object, what to send in the first message (`Hello`), and whether to admit
+//! a peer. A client presents its certificates, and admits only nodes of its own cluster.
 
 use std::sync::OnceLock;
 
@@ -14,7 +14,7 @@ use potluck_proto::wire::{self, Code};
 /// The handshake policy of a client.
 #[derive(Debug, Clone)]
 pub struct ClientGate {
-    /// If it starts out empty, the first node that answers sets it.
+    /// The cluster whose nodes are admitted. If it starts out empty, the first node that answers sets it.
     cluster: OnceLock<ClusterId>,
     certs: Option<(DeviceCert, VaultCert)>,
 }

@@ -1,7 +1,7 @@
 //! Looks up a stripe's header, which every read needs first, and asks nodes which shards they hold.
 //!
-//! Every holder has the header. A *probe* asks one node for it, and more nodes are probed when a probe fails or is
-//! late.
+//! Every node that holds a shard has the header. A *probe* asks one node for it, and more nodes are probed when a probe
+//! fails or is late. A node's *holding* lists its shards of one stripe. A *block* is 64 KiB of a shard.
 
 use std::time::Duration;
 
@@ -22,10 +22,10 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a node's list of its shards.
 pub(super) const HAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Extra time for each stripe in such a list: one seek, behind those of three other calls.
+/// Extra time for each stripe in such a list. It allows for one disk seek, queued behind those of three other calls.
 const HAVE_TIME_PER_STRIPE: Duration = Duration::from_millis(40);
 
-/// Timeout for a hold, which writes a record per stripe to the node's disk.
+/// Timeout for a request with `hold` (see `holdings_of`), which writes a record per stripe to the node's disk.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Most nodes that are asked for a header at once.
@@ -37,7 +37,8 @@ const DEFAULT_HOMES: usize = 4;
 /// Most nodes asked for their holdings at once.
 pub(super) const MAX_CONCURRENT_SEARCHES: usize = 32;
 
-/// A node that needs longer than this for a block is probed last. A finer order would send all probes to one disk.
+/// A node that needs longer than this for a block is probed last. Sorting by the exact time would send all probes to
+/// the fastest node.
 const SLOW_BLOCK: Duration = Duration::from_millis(500);
 
 /// Pause before the retry when no node had the header.
@@ -88,7 +89,7 @@ impl StripeReader<'_> {
 
     /// Asks nodes for any shard of the stripe, likeliest first. Each failed or slow probe starts more.
     ///
-    /// Absent nodes cost time, so they are asked only with `includes_absent`.
+    /// Nodes that are not believed to be up cost time, so they are asked only with `includes_absent`.
     async fn probe_all(self, stripe: StripeId, wanted: ProbeKind, includes_absent: bool) -> Option<SignedHeader> {
         let view = self.cluster.members().view();
         let walk: Vec<NodeId> = match self.cluster.cache.scheme() {
@@ -136,6 +137,7 @@ impl StripeReader<'_> {
     async fn probe(self, node: NodeId, stripe: StripeId, wanted: ProbeKind) -> Result<SignedHeader, CallError> {
         let id = Bytes::copy_from_slice(stripe.as_bytes());
         let header_only = wanted == ProbeKind::Header;
+        // `index: None` means any shard. The node rounds the length of 1 up to a block.
         let call = wire::GetShard { stripe: id, index: None, offset: 0, length: 1, header_only };
         let deadline = self.cluster.calls.timeout_for(&node, PROBE_TIMEOUT);
         let answer = self.cluster.calls.call(node, request::Kind::GetShard(call), Bytes::new(), deadline).await?;
@@ -169,8 +171,8 @@ impl StripeReader<'_> {
         self.holdings_of(node, &[stripe], None).await?.into_iter().next()
     }
 
-    /// Asks a node for its shards of up to `wire::HAVE_LIMIT` stripes. Returns `None` if it does not answer. With
-    /// `hold`, the node also protects the shards from being deleted by that live set.
+    /// Asks a node for its shards of up to `wire::HAVE_LIMIT` stripes. Returns `None` if it does not answer. If `hold`
+    /// is the number of a live set, the node also protects the shards from being deleted by that live set.
     pub(super) async fn holdings_of(
         self,
         node: NodeId,

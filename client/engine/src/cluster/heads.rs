@@ -1,8 +1,13 @@
 //! Reads and writes a vault's heads. All head replicas are asked, and a quorum decides.
 //!
-//! `quorum` evaluates the replies. This file makes the calls, exchanges member tables with replicas whose replica list
-//! differs, writes back heads that too few hold, and retries until a deadline. Without a quorum, a read is marked as
-//! possibly stale and a write fails. A replica is *settled* once it has caught up after a change of the replica list.
+//! `quorum` evaluates the replies. This file makes the calls, and retries until a deadline. Without a quorum, a read is
+//! marked as possibly stale and a write fails.
+//!
+//! - The *replica list* is the set of nodes that keep the vault's heads. It follows from the member table, so the
+//!   client exchanges member tables with a replica whose list differs.
+//! - A replica is *settled* once it has caught up after a change of the replica list.
+//! - A head is *maximal* if no other head includes it.
+//! - A *write-back* sends a head that a read has found on too few replicas to a quorum.
 
 mod history;
 pub(crate) mod vault_policies;
@@ -54,12 +59,13 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// The result of reading a vault's heads.
 #[derive(Debug, Clone)]
 pub struct HeadsRead {
-    /// The maximal heads. Several mean concurrent writers. None means that the vault is new, or that no replica
+    /// The maximal heads. There are several after concurrent writes, and none if the vault is new or no replica
     /// answered.
     pub heads: Vec<SignedHead>,
     /// Why the answer may lack an acknowledged head; `None` if a settled quorum answered and holds these heads.
     pub(crate) stale: Option<StaleReason>,
-    /// Too many replicas were lost at once, so acknowledged heads may be gone. No head accepts the loss yet.
+    /// Too many replicas were lost at once, so acknowledged heads may be gone, and no head records yet that the owner
+    /// has accepted this.
     pub(crate) behind: bool,
 }
 
@@ -115,7 +121,8 @@ impl StaleReason {
 pub struct HeadWritten {
     /// Replicas that have it on disk.
     pub replicas: usize,
-    /// Whether they include a quorum of settled replicas. If not, a quorum of every relevant list has the head.
+    /// Whether they include a quorum of settled replicas. If not, the head is also on a quorum of each earlier replica
+    /// list that they still have to catch up with.
     pub settled: bool,
     /// Heads of concurrent writers, to be merged.
     pub(crate) concurrent: Vec<SignedHead>,
@@ -157,8 +164,8 @@ impl HeadClient<'_> {
         }
     }
 
-    /// Notifies the replicas that the vault is being created. Each would otherwise wait for a quorum of the replica
-    /// list from before it joined, and so for more nodes than a write needs.
+    /// Notifies the replicas that the vault is being created. Each would otherwise try to catch up from a quorum of the
+    /// replica list as it was before that node joined, which can need more nodes than a write does.
     pub(crate) async fn announce_new_vault(self, vault: VaultId) {
         let list = self.cluster.members().view().head_list(&vault);
         let vault = Bytes::copy_from_slice(vault.as_bytes());
@@ -192,7 +199,8 @@ impl HeadClient<'_> {
             tally.heads_into(&mut heads);
             let (stale, hopeless) = if tally.has_quorum() {
                 let unwritten = self.write_back(&tally, &mut heads, until).await.err();
-                // A head that predates a live set is refused for good. Retry once, in case its successor is in flight.
+                // A head that is older than the newest live set is always refused. Retry once, in case a newer head is
+                // in flight.
                 let was_outdated =
                     std::mem::replace(&mut is_outdated, matches!(unwritten, Some(WriteHeadError::StaleLiveSet(_))));
                 (unwritten.map(|_| StaleReason::NotWrittenBack), was_outdated && is_outdated)
@@ -221,8 +229,8 @@ impl HeadClient<'_> {
         }
     }
 
-    /// Returns guests' former heads that no owner's head includes yet, oldest first. Waits for a quorum plus a grace
-    /// period.
+    /// Returns the earlier heads of guests (devices that only add snapshots) that no owner's head includes yet, oldest
+    /// first. Waits for a quorum plus `QUORUM_GRACE_PERIOD`.
     pub(crate) async fn former_heads(self, vault: VaultId) -> Vec<SignedHead> {
         if let Some((_, former)) = self.cluster.local_heads() {
             return former;
@@ -267,7 +275,7 @@ impl HeadClient<'_> {
             heads.offer(head.clone());
         }
         let until = Instant::now() + ASK_ALL_TIMEOUT;
-        // Send no list: these nodes are not asked as replicas.
+        // Send no replica list, because these nodes are not asked as replicas.
         let replies = stream::iter(others)
             .map(|node| call_replica(self.cluster.clone(), vault, node, HeadRequest::Read.request(vault, None)));
         let mut replies = std::pin::pin!(replies.buffer_unordered(MAX_CONCURRENT_CALLS));
@@ -290,7 +298,8 @@ impl HeadClient<'_> {
         read
     }
 
-    /// Writes back every maximal head that less than a quorum holds. Newer heads found on the way replace them.
+    /// Writes back every maximal head that less than a quorum holds. If a replica has a newer head, adds it to `heads`
+    /// and fails.
     async fn write_back(self, tally: &QuorumTally, heads: &mut HeadSet, until: Instant) -> Result<(), WriteHeadError> {
         let below_quorum: Vec<SignedHead> =
             heads.iter().filter(|head| !tally.quorum_holds(&head.id())).cloned().collect();
@@ -313,7 +322,8 @@ impl HeadClient<'_> {
         Ok(())
     }
 
-    /// Writes a head to a quorum, with the stripes that were put since the last one. Waits and retries up to a minute.
+    /// Writes a head to a quorum, and registers the stripes uploaded since the last head in the inventory. Retries for
+    /// up to a minute.
     pub async fn write_head(self, head: &SignedHead) -> Result<HeadWritten, WriteHeadError> {
         let stripes = self.cluster.pending_enrollments.all();
         let written = self.send_to_quorum(head, &stripes, Instant::now() + WRITE_TIMEOUT).await?;
@@ -363,7 +373,8 @@ impl HeadClient<'_> {
         }
     }
 
-    /// Asks all replicas, and the nodes that their answers name, until the result is decided or no node is left.
+    /// Runs one round: asks all replicas, and records their replies in `tally` until the result is decided or no node
+    /// is left. A write also goes to the earlier replica lists that unsettled replicas name.
     async fn poll(self, vault: VaultId, tally: &mut QuorumTally, head_request: HeadRequest<'_>, until: Instant) {
         let request = head_request.request(vault, Some(tally.list().id()));
         let ask = |node| call_replica(self.cluster.clone(), vault, node, request.clone());
@@ -371,6 +382,7 @@ impl HeadClient<'_> {
         let mut deadline = until;
         let down_until = until.min(Instant::now() + DOWN_NODE_TIMEOUT);
         loop {
+            // If all outstanding replicas are reported down, wait only briefly.
             let only_down =
                 !tally.list().members().any(|node| tally.is_awaited(&node) && !self.cluster.members().is_down(&node));
             let wait = if only_down { deadline.min(down_until) } else { deadline };
@@ -407,7 +419,7 @@ impl HeadClient<'_> {
                 });
                 break;
             }
-            // More answers may save a write-back.
+            // Wait briefly for the other replicas, since their answers may make a write-back unnecessary.
             deadline = deadline.min(Instant::now() + QUORUM_GRACE_PERIOD);
         }
     }
@@ -417,7 +429,8 @@ impl HeadClient<'_> {
         self.cluster.members().is_up(node) && !self.cluster.calls.seems_unreachable(node)
     }
 
-    /// Parses a replica's reply, keeping only genuine heads.
+    /// Parses a replica's reply, keeping only validly signed heads. Also merges any vault policy in it into the member
+    /// table.
     fn parse_reply(self, vault: VaultId, reply: &wire::HeadsReply) -> ReplicaReply {
         let Some(heard) = ReplicaAnswer::read(reply) else { return ReplicaReply::Unreachable };
         self.merge_vault_policy(reply);
@@ -459,7 +472,7 @@ impl HeadClient<'_> {
         StaleReason::TooFew { answered, needed, replicas, down }
     }
 
-    /// Exchanges members, preferably with a replica whose list differs, and pauses.
+    /// Exchanges member tables, preferably with a replica whose replica list differs, and then pauses.
     async fn prepare_retry(self, tally: &QuorumTally, until: Instant) {
         let exchanged = match tally.other_list() {
             Some(node) => self.cluster.exchange_members(node).await.map(|_| ()).map_err(|error| error.to_string()),
@@ -481,6 +494,7 @@ async fn call_replica(
     mut request: request::Kind,
 ) -> (NodeId, ReplicaReply) {
     if let request::Kind::ReadHeads(read) = &mut request {
+        // Name the version of the vault policy that this client has, so that the replica sends a newer one.
         read.vault_policy = Some(cluster.heads().vault_policy_rank(vault));
     }
     let answer = match cluster.calls.call(node, request, Bytes::new(), REPLICA_TIMEOUT).await {
@@ -499,11 +513,12 @@ async fn call_replica(
 #[derive(Debug, Clone, Copy)]
 enum HeadRequest<'a> {
     Read,
+    /// A head, and the stripes to register in the inventory.
     Write(&'a SignedHead, &'a [wire::Enrolled]),
 }
 
 impl HeadRequest<'_> {
-    /// Builds the request. Given a list, a node refuses if its own list differs.
+    /// Builds the request. Given the ID of a replica list, a node refuses if its own list differs.
     fn request(self, vault: VaultId, list: Option<Digest>) -> request::Kind {
         let vault = Bytes::copy_from_slice(vault.as_bytes());
         let list = list.map_or_else(Bytes::new, |list| Bytes::copy_from_slice(list.as_bytes()));

@@ -1,8 +1,10 @@
 //! Uploads a stripe through a *helper*: a node outside the LAN that computes the parity and forwards the shards. The
 //! data then crosses this device's uplink only once.
 //!
-//! A helper is not trusted. A shard counts as stored only when its holder has proved it. The put sends the rest itself:
-//! the shards for nodes on the LAN, and all that the helper has not delivered in time.
+//! A helper is not trusted. A shard counts as stored only when its holder has *proved* it, by sending a random piece
+//! with its hashes. The *put* (this device's upload of the stripe) sends the rest itself: the shards for nodes on the
+//! LAN, and all that the helper has not delivered in time. The *write schedule* decides when each stripe may use the
+//! uplink.
 
 mod schedule;
 
@@ -66,7 +68,8 @@ pub(super) struct ScheduledUpload<'a> {
 }
 
 impl ScheduledUpload<'_> {
-    /// Frees the uplink once most shards have arrived. The rest may be limited by their holders' own links.
+    /// Lets the next stripe use the uplink once most remote shards have arrived. The rest may be limited by their
+    /// holders' own links.
     pub(super) fn update_progress(&self, placement: &Placement) {
         if 2 * self.missing(placement) < self.remote_shards.len() {
             self.schedule.lock().on_uploaded(self.ticket, Instant::now());
@@ -102,7 +105,8 @@ impl<'c> StripeWriter<'c> {
         let k = header.scheme.k();
         let mut remote_shards = placement.first_choice(Instant::now());
         remote_shards.retain(|(_, node)| view.up.contains(node) && !self.cluster.calls.is_on_lan(node));
-        // Nothing proves which live set a helper has named, so it gets only stripes whose header says that.
+        // A holder's proof does not show which live set the helper has sent with the shard. So use no helper if
+        // `live_set` is newer than the one in the signed header (`born`).
         if header.data_len < MIN_HELPED_BYTES || remote_shards.len() <= k || live_set > header.born {
             return None;
         }
@@ -132,6 +136,7 @@ impl<'c> StripeWriter<'c> {
         if self.spread(helper, &call, Bytes::from(shards[..k].concat()).slice(..data), frame_timeout(data)).await {
             schedule.lock().on_uploaded(ticket, Instant::now());
             (flow.on_sent)(SentTo::Helper);
+            // Wait until the helper has finished, or until sending the shards directly would be faster.
             let recalled = async {
                 while !schedule.lock().should_recall(ticket, Instant::now()) {
                     sleep(POLL_INTERVAL).await;
@@ -160,8 +165,8 @@ impl<'c> StripeWriter<'c> {
         Some(passage)
     }
 
-    /// Lists the connected nodes outside the LAN that offer help. One that is itself a holder has one shard less to
-    /// send.
+    /// Lists the directly connected nodes outside the LAN that offer to be helpers. `far` has the shards for nodes
+    /// outside the LAN. A helper that is itself a holder has one shard less to send.
     fn offers(self, view: &ClusterView, far: &[(usize, NodeId)]) -> Vec<HelperOffer> {
         let helps = |node: &&NodeId| view.table.advertisement(node).is_some_and(|signed| signed.capabilities.helps);
         let offer = |node: &NodeId| {
@@ -185,7 +190,9 @@ impl<'c> StripeWriter<'c> {
         None
     }
 
-    /// Calls a helper, and returns whether it replied in time that it is ready. A late helper is not marked as away.
+    /// Sends a `Spread` request to a helper, and returns whether it replied in time that it is ready. Each stripe takes
+    /// three such calls: without `data` to ask, with `data` to hand it over, and without again to wait for the end. The
+    /// RPC gets twice the time limit, so that a late helper is not recorded as unreachable.
     async fn spread(self, helper: NodeId, call: &wire::Spread, data: Bytes, time_limit: Duration) -> bool {
         let call = self.cluster.calls.call(helper, request::Kind::Spread(call.clone()), data, 2 * time_limit);
         let answer = timeout(time_limit, self.cluster.calls.unless_silent(helper, call)).await;

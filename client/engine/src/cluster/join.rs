@@ -1,8 +1,12 @@
 //! First contact with a cluster: fetches the member table from a few addresses, before a `Cluster` exists.
 //!
-//! A client without a certificate may redeem a vault's invite, or prove a vault's key to recover it. Both need an
-//! endpoint that is bound to the *vault* key, with the gate `ClientGate::anonymous`. A device that has a certificate
-//! uses `fetch_members`. A *short token* is an invite that holds only a secret and some bootstrap addresses.
+//! A client without a certificate may redeem a vault's invite, or recover a vault with its recovery phrase. Both need
+//! an endpoint that authenticates with the vault's secret key instead of a device's, and that has the handshake policy
+//! `ClientGate::anonymous`. A device that has a certificate uses `fetch_members`.
+//!
+//! A *short token* is an invite that holds only a secret and some bootstrap addresses. It admits either one more
+//! device, or a node and a vault, which redeem it separately. A *contact* is a node that the printed recovery sheet
+//! lists.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -26,7 +30,7 @@ use crate::vault::sheet::SheetNode;
 /// Timeout for one call. The node may first have to ask another node.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// After the first answer, wait twice as long as it took for the others, and at least this long.
+/// After the first answer, the other nodes get twice the time that it took, and at least this long.
 const MIN_WAIT_FOR_OTHERS: Duration = Duration::from_millis(500);
 
 /// Most nodes that are tried, all at once.
@@ -150,7 +154,7 @@ pub(crate) async fn fetch_key_bundle(endpoint: &Endpoint, token: &ShortToken) ->
 }
 
 /// Fetches the members and the certificate of the vault whose key `endpoint` proves. Asks all contacts at once and
-/// merges the prompt answers, since a single node could list only its accomplices.
+/// merges the answers that arrive soon, since a single malicious node could list only its accomplices.
 pub(crate) async fn fetch_vault(
     endpoint: &Endpoint,
     cluster: ClusterId,
@@ -159,7 +163,8 @@ pub(crate) async fn fetch_vault(
     fetch_vault_without(endpoint, cluster, contacts, None).await
 }
 
-/// Like `fetch_vault`, but first has each contact vote that the node `lost`, of the vault's owner, is lost.
+/// Like `fetch_vault`, but first asks each contact to vote that the node `lost`, which belongs to the vault's owner, is
+/// gone for good.
 pub(crate) async fn fetch_vault_without(
     endpoint: &Endpoint,
     cluster: ClusterId,
@@ -183,8 +188,8 @@ pub(crate) async fn fetch_vault_without(
     Ok((cert, merge_tables(cluster, &tables)))
 }
 
-/// Fetches the members as a certified device, merging the prompt answers of these nodes. Of a long table it gets
-/// only enough to fetch the rest.
+/// Fetches the members as a certified device, merging the answers that arrive soon. Of a long member table it gets only
+/// the first page, which is enough to connect and fetch the rest.
 pub(crate) async fn fetch_members(
     endpoint: &Endpoint,
     cluster: ClusterId,
@@ -228,7 +233,7 @@ fn merge_tables(cluster: ClusterId, tables: &[wire::Table]) -> wire::Table {
     members.to_wire()
 }
 
-/// Asks all these nodes at once. Returns the first usable answer and those that follow soon after.
+/// Asks all these nodes at once. Returns the first answer that `read` accepts, and those that follow soon after.
 async fn ask_all<T>(
     endpoint: &Endpoint,
     contacts: &[SheetNode],
@@ -256,7 +261,7 @@ async fn ask_all<T>(
                     let found = look_up(&name).await;
                     call_at(found.map_err(|reason| CallError::Unreachable { peer: node.into(), reason })?).await
                 };
-                // A slow name server does not hold up the addresses.
+                // Try the known addresses and the host name in parallel, so that a slow name server delays nothing.
                 match select(pin!(call_at(addresses)), pin!(named)).await {
                     Either::Left((Err(error), named)) if error.is_unreachable() => named.await,
                     Either::Right((Err(error), known)) if error.is_unreachable() => known.await,
@@ -307,7 +312,7 @@ fn verify_admission(
     Ok((cert, verify_members(cluster, table)?))
 }
 
-/// Keeps a table's genuine records. Fails if no member is left.
+/// Keeps a member table's validly signed records. Fails if no member is left.
 fn verify_members(cluster: ClusterId, table: wire::Table) -> Result<wire::Table, JoinError> {
     let mut members = MemberTable::new(cluster);
     members.merge(&table);

@@ -1,7 +1,7 @@
 //! Announces a vault's live sets to the nodes after a prune, and asks how the deletion is going.
 //!
-//! A *live set* is a numbered list of the stripes that the vault still needs. The nodes delete the others, in a locked
-//! vault only after its grace period.
+//! A *live set* is a numbered list of the stripes that the vault still needs. The nodes delete the others. If the vault
+//! policy sets a deletion grace period, they wait for that long first.
 
 use std::time::Duration;
 
@@ -22,6 +22,7 @@ impl StripeAuditor<'_> {
         for batch in stripes.chunks(MAX_STRIPES_PER_REQUEST) {
             let stripes = batch.iter().map(|stripe| Bytes::copy_from_slice(stripe.as_bytes())).collect();
             let call = wire::HaveShards { stripes, hold: None };
+            // For each stripe: the holders that keep it only for the grace period, and all holders.
             let mut votes = vec![(0, 0); batch.len()];
             for (_, reply) in self.cluster.ask_holders(request::Kind::HaveShards(call), CALL_TIMEOUT).await {
                 let reply::Kind::HaveShards(reply) = reply else { continue };

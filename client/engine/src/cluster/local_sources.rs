@@ -1,7 +1,8 @@
 //! Reads stripes from local folders instead of the nodes, and writes new stripes to local copies.
 //!
-//! A *source* is a copy or a node's data directory, as given with `--from`. Sources are tried before the nodes. If
-//! there are no nodes, they replace the cluster entirely, and supply the heads too.
+//! A *copy* is a folder, usually on an external disk, with a vault's encrypted stripes. A *source* is a copy or a
+//! node's data directory, as given with `--from`. Sources are tried before the nodes. If there are no nodes, the
+//! sources replace the cluster entirely, and supply the heads too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -57,7 +58,7 @@ impl Cluster {
         self.local_sources.exclusive.get().is_some()
     }
 
-    /// Sets the copies that get each large stripe that is put, while their disks are present.
+    /// Sets the copies to which each large stripe is written after its upload, while their disks are present.
     pub(crate) fn set_copies(&self, copies: Vec<PathBuf>) {
         if let Ok(mut copy_paths) = self.local_sources.copy_paths.try_lock() {
             *copy_paths = copies;
@@ -93,8 +94,9 @@ impl Cluster {
         self.require_if_offline(stripe, self.ask_sources(move |sources| sources.header(&stripe)).await)
     }
 
-    /// Reads a range of a stripe from the sources. Without nodes, a damaged shard is better than none: each chunk has
-    /// its own tag, and most chunks are intact.
+    /// Reads a range of a stripe from the sources. With `verifies`, checks the bytes against the stripe's hashes. If
+    /// there are no nodes, it falls back to damaged shards: each chunk has its own authentication tag, and most are
+    /// intact.
     pub(super) async fn read_local(
         &self,
         stripe: StripeId,
@@ -109,7 +111,8 @@ impl Cluster {
         self.require_if_offline(stripe, self.ask_sources(read).await)
     }
 
-    /// Returns the maximal heads and the guests' former heads, if local folders replace the cluster.
+    /// If local folders replace the cluster, returns the heads that no other head includes, and the guests' earlier
+    /// heads.
     pub(super) fn local_heads(&self) -> Option<(Vec<SignedHead>, Vec<SignedHead>)> {
         let mut all = self.local_sources.exclusive.get()?.heads(&self.members().table());
         let mut maximal = HeadSet::default();
@@ -128,7 +131,8 @@ impl Cluster {
         Some(self.ask_sources(|sources| Some(sources.history())).await.unwrap_or_default())
     }
 
-    /// Audits stripes in the sources. Nothing repairs a folder, so a stripe that can be read there counts as whole.
+    /// Audits stripes in the sources. Nothing repairs a folder, so a stripe that can be read there counts as having all
+    /// its shards.
     pub(super) async fn audit_local(&self, stripes: &[StripeId]) -> BTreeMap<StripeId, StripeAudit> {
         let mut all = BTreeMap::new();
         for &stripe in stripes {
@@ -155,6 +159,7 @@ impl Cluster {
             let data = shards[..header.scheme.k()].to_vec();
             let store = move || CopyFolder::open_by_marker(&at, header.vault)?.store(&header, &data);
             match tokio::time::timeout(COPY_TIMEOUT, self.executor.with_own_threads(1).run(store)).await {
+                // Stored, or the disk is unplugged, or the process is stopping.
                 Ok(Ok(Ok(()) | Err(CopyError::Absent(_))) | Err(_)) => {}
                 Ok(Ok(Err(error))) => tracing::debug!(%error, "a copy has not taken a stripe"),
                 Err(_) => {

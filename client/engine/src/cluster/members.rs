@@ -1,8 +1,12 @@
-//! Tracks the cluster's members and which of them are up. `exchange` keeps that current.
+//! Tracks the cluster's members and which of them are up. An *exchange* of member tables with a node keeps that
+//! current.
 //!
 //! The member table is signed, so its source need not be trusted. Liveness is less certain. A node is *down* if other
 //! nodes report that they cannot reach it, and *away* for some seconds after a call from this client has failed. A node
 //! that answers this client is up, whatever the others report.
+//!
+//! A node is *vetted* once it has been known for 30 days, or the cluster key has confirmed it. New nodes are trusted
+//! less, since one inviter could add many at once.
 
 mod exchange;
 
@@ -67,7 +71,7 @@ impl Disconnected {
     }
 }
 
-/// A snapshot of the member table, the ring and the members' liveness.
+/// The member table, the ring and the members' liveness at one moment.
 #[derive(Debug, Clone)]
 pub struct ClusterView {
     /// All signed records.
@@ -103,7 +107,8 @@ struct MembershipState {
     plan: Option<CachedPlan>,
     /// Decides which nodes have been members long enough to count as vetted.
     aged: AgedNodes,
-    /// Nodes reported up; empty until a node has reported.
+    /// The nodes that other nodes have reported up. Empty until the first report, and all members count as up
+    /// meanwhile.
     reported_up: BTreeSet<NodeId>,
     /// When each failed node stops counting as away.
     away: BTreeMap<NodeId, Instant>,
@@ -120,10 +125,10 @@ struct MembershipState {
 /// The cluster's planned scheme and capacity.
 #[derive(Debug)]
 struct CachedPlan {
-    /// The plan that the nodes have voted for.
+    /// The plan (the scheme and the members' shares) that the nodes have voted for.
     voted: Arc<CapacityModel>,
-    /// The plan after the scheme changes that suit even full shares. The nodes vote for those within seconds, unless
-    /// one of them is off.
+    /// The plan after those scheme changes that are safe even if every member fills their share. The nodes vote for
+    /// such changes within seconds, unless one of the voters is off.
     moved: Arc<CapacityModel>,
 }
 
@@ -132,12 +137,13 @@ struct CachedPlan {
 pub struct Members {
     state: Arc<Mutex<MembershipState>>,
     pub(super) clocks: NodeClocks,
-    /// Held while pages of a long table are fetched, so that each comes from one member only.
+    /// Held while the pages of a long member table are fetched, so that concurrent exchanges do not fetch the same
+    /// pages.
     paging: tokio::sync::Mutex<()>,
 }
 
 impl Members {
-    /// Starts from the genuine records in `table`.
+    /// Starts from the validly signed records in `table`.
     #[must_use]
     pub(super) fn new(cluster: ClusterId, table: &wire::Table) -> Self {
         let mut own = MemberTable::new(cluster);
@@ -232,8 +238,8 @@ impl Members {
         if voted.has_seen_all_voters(|node| reported_up.contains(node)) { moved.clone() } else { voted.clone() }
     }
 
-    /// Returns the scheme for new data. While some members are unvetted, a stripe must be readable from the vetted
-    /// ones, even without the node that invited the others.
+    /// Returns the scheme for new data. While some members are unvetted, k is reduced so that a stripe can be read from
+    /// the vetted nodes alone, even without the one that invited the others.
     #[must_use]
     pub fn planned_scheme(&self) -> Scheme {
         let club = self.cluster_plan();
@@ -243,6 +249,7 @@ impl Members {
             .unwrap_or(best)
     }
 
+    /// Sets which nodes have been members long enough to be vetted.
     pub(crate) fn set_aged(&self, aged: AgedNodes) {
         let mut state = self.state.lock();
         if state.aged != aged {
@@ -308,7 +315,7 @@ impl Members {
         wire::Table::decode(bytes).ok()
     }
 
-    /// Merges a table's genuine records.
+    /// Merges a member table's validly signed records.
     pub fn merge(&self, table: &wire::Table) {
         let mut state = self.state.lock();
         let mut own = (*state.table).clone();

@@ -1,6 +1,10 @@
 //! Finds out cheaply whether a vault has lost stripes, and which ones. Deduplication and prune depend on the answer.
 //!
-//! The nodes' replies are taken on trust. To have shards proved, use `audit`.
+//! Each node keeps a *count* for the vaults whose heads it replicates: how many stripes have their shards on which set
+//! of nodes (*holders*). `has_lost_data` reads these counts, and `find_missing` asks about single stripes. A node is
+//! *silent* if it does not answer.
+//!
+//! The nodes' replies are taken on trust. To have the shards' bytes checked, use `audit`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,7 +27,7 @@ pub(crate) const MAX_STRIPES_PER_REQUEST: usize = 128;
 const COUNT_TIMEOUT: Duration = Duration::from_secs(3);
 const COUNT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What one node's count says about a vault's data. Among several nodes, the greatest value decides.
+/// What one node's count says about a vault's data. Among several nodes, the variant that is declared last decides.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum LossSign {
     /// The node reports no loss, but may not know all stripes.
@@ -39,6 +43,7 @@ enum LossSign {
 impl LossSign {
     /// Reads a node's shard count, which lists each vault's stripes by their sets of holders.
     fn of(count: &wire::Count, vault: &VaultId) -> Self {
+        // A set names its holders by their index in `sources`. Only those whose report is in the count are present.
         let is_counted = |place: &&u32| count.sources.get(**place as usize).is_some_and(|source| source.is_counted);
         // A doubtful set may be the remains of an interrupted upload, which no commit needs.
         let is_unreadable = |set: &wire::HolderSet| {
@@ -52,8 +57,8 @@ impl LossSign {
             return if own.is_some_and(|own| has_unreadable(&own)) { Self::Suspected } else { Self::Unknown };
         }
 
-        // In doubt, assume a loss: a short id prefix is enough for a match, and a loss in very many vaults counts for
-        // all.
+        // Err on the side of a loss: it is enough that a damaged vault has the same first bytes of its ID, or that very
+        // many vaults are damaged.
         let damaged = Vec::from_iter(count.vaults.iter().filter(has_unreadable).map(|counted| counted.vault as u32));
         if damaged.contains(&short_id_prefix(&vault.0)) || damaged.len() >= VAULTS_LIMIT {
             Self::Reported
@@ -75,8 +80,8 @@ pub(crate) struct MissingStripes {
 }
 
 impl MissingStripes {
-    /// Returns the stripes that stay unreadable even if each silent node has a shard. An unknown stripe is assumed to
-    /// lack `k`.
+    /// Returns the stripes that stay unreadable even if each silent node has a shard. A stripe that no node knows is
+    /// assumed to lack `k` shards.
     pub(crate) fn lost(&self, k: usize) -> Vec<StripeId> {
         let lost = self.stripes.iter().filter(|(_, lacking)| lacking.unwrap_or(k) > self.silent.len());
         lost.map(|(stripe, _)| *stripe).collect()
@@ -114,12 +119,13 @@ impl StripeAuditor<'_> {
         signs.max().unwrap_or(LossSign::Unknown)
     }
 
-    /// Asks all members which of these stripes are unreadable. Unlike a hold, this takes nothing out of the trash.
+    /// Asks all members which of these stripes are unreadable. Shards in a node's trash count as present, and stay
+    /// there.
     pub(crate) async fn find_missing(self, stripes: &[StripeId]) -> MissingStripes {
         self.missing_without(stripes, BTreeSet::new()).await
     }
 
-    /// Like `find_missing`, but does not wait for nodes that are known to be away. They count as silent.
+    /// Like `find_missing`, but does not ask nodes that are reported down or seem unreachable. They count as silent.
     pub(crate) async fn find_missing_on_reachable(self, stripes: &[StripeId]) -> MissingStripes {
         let away = self.cluster.members().view().holders().into_iter().filter(|node| self.cluster.is_away(node));
         self.missing_without(stripes, away.collect()).await
@@ -145,6 +151,7 @@ impl StripeAuditor<'_> {
     async fn missing_without(self, stripes: &[StripeId], silent: BTreeSet<NodeId>) -> MissingStripes {
         let mut missing = MissingStripes { silent, ..Default::default() };
         for batch in stripes.chunks(MAX_STRIPES_PER_REQUEST) {
+            // For each stripe: the shards found, and k, which stays 0 if no node knows the stripe.
             let mut found = vec![(BTreeSet::new(), 0); batch.len()];
             for (_, holdings) in self.holdings_of_members(batch, &mut missing.silent).await {
                 for ((shards, needed), holding) in found.iter_mut().zip(holdings) {

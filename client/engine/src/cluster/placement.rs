@@ -1,9 +1,10 @@
-//! Decides which node gets which shard of a stripe as nodes accept, refuse, lag or fail. Sends nothing.
+//! Decides which node gets which shard during a *put*, the upload of a stripe, as nodes accept, refuse, lag or fail.
+//! Sends nothing.
 //!
-//! Shard i goes to the i-th node of the stripe's preference list, its home. A home that is down, fails, refuses, is
-//! slow or stays silent is replaced by a *spare*: the next node after the n-th. Each node gets one shard, so n stored
-//! shards are on n distinct nodes. With no spare left, the put waits for slow nodes but not for those that have long
-//! been silent.
+//! Shard i goes to the i-th node of the stripe's preference list, its home. A home that is down, fails, refuses or is
+//! slow is replaced by a *spare*: the next node after the n-th (n = k + m). Each node gets one shard, so n stored
+//! shards are on n distinct nodes. With no spare left, the put waits for slow nodes, but not for those that have long
+//! been *silent*: they acknowledge no packets at all.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -43,6 +44,9 @@ pub(super) enum PutOutcome {
 }
 
 /// What a put has done with one node. `index` is the shard's, and `gone` means that the node has long been silent.
+///
+/// A `Waiting` node has failed, and may be asked again from `until` on. An `Excluded` one has refused for good, or has
+/// used up its attempts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum CandidateState {
     Untried,
@@ -80,8 +84,9 @@ pub(super) struct Placement {
     longest: Duration,
 }
 
-/// Swaps ready `vetted` nodes in for other homes, until k + 1 shards go to vetted nodes. The stripe is then readable
-/// without the unvetted nodes and their inviter. A displaced home becomes a spare, and gets its shard later.
+/// Swaps ready `vetted` nodes (long-standing members) in for other homes, until k + 1 shards go to vetted nodes. The
+/// stripe is then readable without the new nodes and the one that invited them. A displaced home becomes a spare, and
+/// gets its shard later from repair. Each node's flag says whether it is ready.
 pub(super) fn prefer_vetted(
     scheme: Scheme,
     preference_list: &mut Vec<(NodeId, bool)>,
@@ -89,6 +94,7 @@ pub(super) fn prefer_vetted(
 ) {
     let mut vetted = BTreeSet::from_iter(vetted);
     let n = scheme.n().min(preference_list.len());
+    // The unvetted homes to replace: those that are not ready first, and only as many as needed.
     let mut positions = Vec::from_iter((0..n).filter(|at| !vetted.contains(&preference_list[*at].0)));
     positions.sort_by_key(|at| preference_list[*at].1);
     positions.truncate((scheme.k() + 1).saturating_sub(n - positions.len()));
@@ -115,7 +121,7 @@ impl Placement {
     pub(super) fn next(&mut self, now: Instant) -> Option<(usize, NodeId)> {
         let n = self.scheme.n();
         let found = (0..n).find_map(|index| Some((index, self.candidate_for(index, now)?)));
-        // Whether the last resort is needed shows only once all other shards are in flight.
+        // Turn to failed or absent nodes only if the shards that are stored or in flight cannot make the put succeed.
         let found = found.or_else(|| {
             if !self.has_too_few() {
                 return None;
@@ -150,7 +156,8 @@ impl Placement {
     fn candidate_for(&self, index: usize, now: Instant) -> Option<usize> {
         let n = self.scheme.n();
         let progress = self.progress(index);
-        // If most nodes are slow, our own uplink is the cause, and sending more would make it worse.
+        // Do not resend a slow shard while most shards are still unstored. This device's uplink is then the cause, and
+        // sending more would make it worse.
         if progress == ShardProgress::OnTrack || (progress == ShardProgress::Slow && 2 * self.stored_shards().len() < n)
         {
             return None;
@@ -179,7 +186,8 @@ impl Placement {
         self.retry(index, now, |_| true).or_else(|| self.candidates.iter().position(fresh))
     }
 
-    /// A node to retry with shard `index`. Prefers the one tried with it before, which may already have it.
+    /// Returns a failed node whose retry is due, and whose failure `which` accepts. Prefers the one tried with shard
+    /// `index` before, which may already have it.
     fn retry(&self, index: usize, now: Instant, which: impl Fn(PutFailure) -> bool) -> Option<usize> {
         let waiting = |candidate: &Candidate| match candidate.state {
             CandidateState::Waiting { index, until, failure } if until <= now && which(failure) => Some(index),
@@ -214,7 +222,7 @@ impl Placement {
         }
     }
 
-    /// Records that a node has proved a shard that a helper delivered.
+    /// Records that a node has shown that it holds a shard which a helper node delivered.
     pub(super) fn on_proved(&mut self, index: usize, node: NodeId) {
         if let Some(candidate) = self.find(node) {
             candidate.state = CandidateState::Stored { index };
@@ -227,8 +235,9 @@ impl Placement {
         std::iter::from_fn(|| copy.next(now)).collect()
     }
 
-    /// Marks pending nodes as slow, which allows a hedge. A node is slow if it is silent, or takes longer than both
-    /// `usual` and the others. `silence` is [`Endpoint::silence`](potluck_net::Endpoint::silence).
+    /// Marks pending nodes as slow, so that their shards may be sent to spares too. A node is slow if it is silent, or
+    /// takes longer than both `usual` and the others. `silence` is
+    /// [`Endpoint::silence`](potluck_net::Endpoint::silence).
     pub(super) fn mark_slow_nodes(&mut self, now: Instant, usual: Duration, silence: impl Fn(&NodeId) -> Duration) {
         let usual = usual.max(self.longest * SLOW_FACTOR);
         for candidate in &mut self.candidates {
@@ -261,8 +270,8 @@ impl Placement {
         self.candidates.iter().find(|candidate| candidate.node == node).map_or(0, |candidate| candidate.tries)
     }
 
-    /// Returns when the next retry becomes due. A retry that is due by `now` has no shard to take until a reply
-    /// arrives.
+    /// Returns when the next retry becomes due. Retries that are due already are ignored: `next` has found no shard for
+    /// them, and that can only change with a reply.
     pub(super) fn next_retry(&self, now: Instant) -> Option<Instant> {
         self.retries().filter(|due| *due > now).min()
     }
@@ -275,7 +284,8 @@ impl Placement {
         })
     }
 
-    /// The stored shards and their nodes, by index. If two nodes stored a shard, names the first in the walk.
+    /// The stored shards and their nodes, by index. If two nodes stored a shard, names the first in the preference
+    /// list.
     pub(super) fn stored_shards(&self) -> Vec<(usize, NodeId)> {
         let mut taken = std::collections::BTreeMap::new();
         for candidate in &self.candidates {

@@ -1,7 +1,12 @@
 //! Decides which replies of head replicas form a quorum, and which heads win. This file sends nothing.
 //!
-//! A reply counts on its own only if the replica has the caller's replica list and is *settled*: it has caught up since
-//! that list last changed. Heads count from any sender. They are signed, so a liar can withhold one but not forge one.
+//! The *replica list* (`list`) is the set of nodes that keep a vault's heads. It changes as nodes join and leave. A
+//! reply counts towards a read's quorum only if the replica has the caller's list and is *settled*: it has caught up
+//! since that list last changed. An unsettled replica names the earlier lists that it still has to catch up with, and a
+//! write that relies on it needs a quorum of those too.
+//!
+//! Heads count from any sender. They are signed, so a liar can withhold one but not forge one. A head is *maximal* if
+//! no other head includes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,8 +25,8 @@ pub(super) enum ReplicaReply {
         heard: ReplicaAnswer,
         /// The genuine heads that it holds.
         heads: Vec<SignedHead>,
-        /// Heads of revoked devices. They count only if enough replicas hold them to have acknowledged them. Otherwise
-        /// a thief could sign one today and have a single replica present it.
+        /// Heads of revoked devices. One counts only if so many replicas hold it that it may have been acknowledged
+        /// before the revocation. Otherwise a thief could sign one today and have a single replica present it.
         revoked: Vec<SignedHead>,
         /// For a write: the head is on its disk.
         accepted: bool,
@@ -48,7 +53,7 @@ pub(super) struct QuorumTally {
 /// The result of a write.
 #[derive(Debug, Clone)]
 pub(super) enum WriteOutcome {
-    /// A quorum of every relevant list has the head.
+    /// A quorum has the head, and so does a quorum of each earlier list that is still needed.
     Acknowledged {
         /// Replicas of the list that have it.
         replicas: usize,
@@ -132,7 +137,8 @@ impl QuorumTally {
         self.settled() >= self.list.quorum()
     }
 
-    /// Whether more replicas than could be lying report a loss that none of `heads` accepts.
+    /// Whether the vault may have lost acknowledged heads, because too many replicas were lost at once. That needs
+    /// reports from more replicas than could be lying, of a loss that none of `heads` records as accepted by the owner.
     pub(super) fn is_behind(&self, heads: &HeadSet) -> bool {
         let accepted = heads.losses();
         let reports_loss =
@@ -166,7 +172,7 @@ impl QuorumTally {
         holders.count() >= self.list.quorum()
     }
 
-    /// Whether a quorum holds each maximal head, so that no write-back is needed.
+    /// Whether a quorum holds each maximal head, so that a read need not write any of them back.
     pub(super) fn is_agreed(&self) -> bool {
         let mut heads = HeadSet::default();
         self.heads_into(&mut heads);
@@ -184,7 +190,7 @@ impl QuorumTally {
         self.reports().filter(|report| report.accepted && report.status.list == id).map(|report| report.node).collect()
     }
 
-    /// Earlier lists that also need a quorum, because an accepting replica has not caught up with them yet.
+    /// Returns the earlier lists that also need a quorum, because an accepting replica has not caught up with them yet.
     fn past_lists(&self) -> BTreeSet<RequiredList<'_>> {
         let unsettled = self.reports().filter(|report| report.accepted && !report.status.settled);
         unsettled.flat_map(|report| RequiredList::all(&report.status.past)).collect()
@@ -228,7 +234,7 @@ impl QuorumTally {
     }
 }
 
-/// Whether a retry is pointless.
+/// Whether a refusal with this code is permanent, so that a retry is pointless.
 fn is_final(code: Code) -> bool {
     match code {
         Code::StaleList | Code::Overloaded | Code::Stopping | Code::Internal | Code::NotFound => false,

@@ -5,6 +5,8 @@
 //! event, `planning` makes a new plan, and a node gets a request only when its link is about to fall idle.
 //!
 //! A damaged block rules its holder out for that row only, so a read fails only if one of its rows has too few blocks.
+//! A *holder* is a node that may have a shard, and a *search* asks nodes which shards they hold. The *driver*
+//! (`fetch/driver.rs`) makes the calls and reports their results. All times are durations since the schedule began.
 
 mod choice;
 mod holders;
@@ -105,6 +107,7 @@ pub(super) struct ShardReply {
 /// A read has no node left to ask.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct TooFewShards {
+    /// The number of shards that were found.
     pub(super) reachable: usize,
 }
 
@@ -207,12 +210,13 @@ pub(super) struct ReadSchedule {
     links: BTreeMap<NodeId, LinkEstimate>,
     /// Rows that no read waits for, by stripe and row number.
     row_cache: Lru<(StripeId, u64), Row>,
-    /// Most bytes fetched per second, and the time up to which that allowance is spent.
+    /// Most bytes fetched per second.
     download_limit: Option<u64>,
+    /// The time up to which the download limit's allowance is spent.
     spent_until: Duration,
     /// The bytes of all finished reads.
     delivered: u64,
-    /// Numbers tickets, calls and plans.
+    /// The source of the numbers for tickets, calls and plans.
     counter: u64,
     actions: Vec<ReadAction>,
 }
@@ -297,7 +301,7 @@ impl ReadSchedule {
         }
     }
 
-    /// Forgets which holders of a stripe have failed, and lets its search reach absent nodes too.
+    /// Forgets which holders of a stripe have failed, and lets its search also reach nodes that seem to be down.
     pub(super) fn start_over(&mut self, stripe: &StripeId) {
         if let Some(stripe) = self.stripes.get_mut(stripe) {
             stripe.holders.start_over();
@@ -349,6 +353,7 @@ impl ReadSchedule {
         }
     }
 
+    /// Removes a request, and updates its link's estimate. `has_delivered` is false after a failure or a cancellation.
     fn end_request(&mut self, call: CallId, has_delivered: bool, now: Duration) -> Option<ShardRequest> {
         let SentRequest { request, late_at } = self.requests.remove(&call)?;
         let link = self.links.entry(request.node).or_default();
@@ -357,6 +362,7 @@ impl ReadSchedule {
         } else {
             link.on_abandoned(request.bytes(), now);
         }
+        // A late request's blocks were already written off when it became late.
         if late_at.is_some()
             && let Some(stripe) = self.stripes.get_mut(&request.stripe)
         {
@@ -365,6 +371,7 @@ impl ReadSchedule {
         Some(request)
     }
 
+    /// Finishes the reads of a stripe whose rows have all arrived.
     fn finish_reads(&mut self, id: StripeId) {
         let stripe = &self.stripes[&id];
         let complete = self.reads.extract_if(.., |_, read| read.stripe == id && stripe.can_serve(read));
@@ -374,7 +381,8 @@ impl ReadSchedule {
         }
     }
 
-    /// Releases a read's rows. Those that a later read may need move to the cache.
+    /// Releases a read's rows. Those that a later read may need move to the cache. `was_served` is false for a
+    /// withdrawn read.
     fn release(&mut self, read: &PendingRead, was_served: bool) {
         let Some(stripe) = self.stripes.get_mut(&read.stripe) else { return };
         let bytes: u64 = read.parts.iter().map(|(_, part)| part.end - part.start).sum();

@@ -1,4 +1,7 @@
 //! Collects each node's status and a vault's space usage, for `status`, the web UI and the health checks.
+//!
+//! A node is *silent* if it leaves this client's packets unanswered, and *down* if the other nodes cannot reach it
+//! either.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -120,8 +123,8 @@ impl StatusClient<'_> {
         (!answers.is_empty()).then(|| self.disks().estimate_total(&answers))
     }
 
-    /// Returns the account that a vault is charged to. Returns `None` if shares are off, or if no node sends a usage
-    /// report.
+    /// Returns the member's account that a vault is charged to. Returns `None` if the cluster does not divide its space
+    /// into shares, or if no node sends a usage report.
     pub(crate) async fn account(self, vault: VaultId) -> Option<MemberAccount> {
         let answers = self.ask_usage(vault).await;
         let books = answers.iter().filter_map(|(node, reply)| Some((*node, reply.usage_report.as_ref()?)));
@@ -146,6 +149,7 @@ impl StatusClient<'_> {
         uses.collect()
     }
 
+    /// Returns the usable space of each node, which weights the estimates.
     fn disks(self) -> UsableSpace {
         self.cluster.members().cluster_plan().disks()
     }

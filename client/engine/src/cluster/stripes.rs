@@ -1,8 +1,8 @@
 //! Uploads a stripe. This *put* succeeds once enough shards are on the disks of distinct nodes.
 //!
 //! `placement` decides which node gets which shard. This file makes the calls, with deadlines that grow with the
-//! shard's size, and watches for slow or silent nodes. A put is *degraded* if it stores fewer than n shards; repair
-//! adds the rest.
+//! shard's size, and watches for nodes that are slow or *silent* (acknowledging no packets). A put is *degraded* if it
+//! stores fewer than all n = k + m shards; repair adds the rest.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -37,7 +37,7 @@ const PUT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Average backoff for a failed node. It grows with each attempt.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// If a home is away and the liveness reports are this old, they are refreshed in the background.
+/// If a home is not up and the liveness reports are this old, they are refreshed in the background.
 const MAX_LIVENESS_AGE: Duration = Duration::from_secs(30);
 
 /// Below this rate in bytes per second a node counts as slow, unless most others are slow too.
@@ -138,8 +138,8 @@ impl<'c> StripeWriter<'c> {
         self.put(header, shards, live_set, false, UploadContext::SINGLE).await
     }
 
-    /// Like `put_stripe`. Set `enrolls` if the writer commits through this client: the nodes then need not count the
-    /// stripe until the next head enrolls it.
+    /// Like `put_stripe`. Set `enrolls` if the writer commits through this client. Its next head then registers the
+    /// stripe in the vault's inventory, so the holders need not. `flow` links the put to the writer's other stripes.
     pub(crate) async fn put(
         self,
         header: &SignedHeader,
@@ -153,6 +153,7 @@ impl<'c> StripeWriter<'c> {
         let bytes: usize = shards.iter().map(Bytes::len).sum();
         let _reservation = self.cluster.calls.put_budget.reserve(bytes).await;
         let mut view = self.cluster.members().view();
+        // In a cluster of two nodes, `scheme` may name a third copy for repair to add later. `placed` omits it.
         let placed = self.cluster.members().cluster_plan().placed_as(scheme);
         if ready(&view).count() < placed.n() {
             // The cluster may have grown, or nodes may have returned, since the last exchange.
@@ -262,7 +263,7 @@ impl<'c> StripeWriter<'c> {
         });
     }
 
-    /// Refreshes old liveness reports in the background if a home is away. It may be back, or known to be down.
+    /// Refreshes old liveness reports in the background if a home is not up. It may be back, or be confirmed as down.
     fn refresh_if_home_is_away(self, view: &ClusterView, header: &SignedHeader) {
         let homes = view.ring.stripe_preference_list(&header.id(), header.scheme).take(header.scheme.n());
         if self.cluster.members().exchanged_within(MAX_LIVENESS_AGE)
@@ -316,8 +317,8 @@ impl<'c> StripeWriter<'c> {
     }
 }
 
-/// Finds a zone with more of these holders than their stripe can lose. With no `spare` shard there is none, since any
-/// single node is then the greater risk.
+/// Finds a zone that has more of these holders than the `spare` shards that their stripe can lose. Returns `None` if
+/// `spare` is 0, since the failure of any single node is then the greater risk.
 fn vital_zone<'a>(view: &'a ClusterView, nodes: &[(usize, NodeId)], spare: usize) -> Option<&'a str> {
     let zones = || nodes.iter().filter_map(|(_, node)| view.table.record(node)).map(|record| record.cert.zone());
     zones().find(|zone| spare > 0 && !zone.is_empty() && zones().filter(|other| other == zone).count() > spare)

@@ -108,7 +108,7 @@ pub(super) struct Uplink {
 }
 
 impl Uplink {
-    /// Waits until a shard of `bytes` may be sent, calling `on_wait` periodically.
+    /// Waits until a shard of `bytes` may be sent, calling `on_wait` periodically. The slot is freed on drop.
     pub(super) async fn acquire(&self, bytes: u64, mut on_wait: impl FnMut()) -> UplinkSlot<'_> {
         let mut queue_head = std::pin::pin!(self.queue_head[usize::from(bytes > SMALL_SHARD)].lock());
         let _queue_head = loop {
@@ -142,7 +142,8 @@ pub(super) struct UplinkSlot<'a> {
 }
 
 impl UplinkSlot<'_> {
-    /// Returns once this shard should be cancelled. `delivered` returns the total of bytes delivered so far.
+    /// Returns once this shard should be cancelled and queued again, because it would arrive too late. `delivered`
+    /// returns the total of bytes delivered so far.
     pub(super) async fn wait_until_overloaded(&self, delivered: impl Fn() -> u64) {
         loop {
             sleep(POLL_INTERVAL).await;

@@ -1,6 +1,7 @@
 //! Verifies shard bytes from a node against the hashes in the stripe's header. Nodes serve shards unchecked.
 //!
-//! Each 64 KiB block is verified by itself, so a damaged block does not spoil the rest of a reply.
+//! Each 64 KiB block is verified by itself, so a damaged block does not spoil the rest of a reply. A block's *row* is
+//! its number within the shard.
 
 use std::ops::Range;
 

@@ -24,7 +24,7 @@ pub(crate) struct ShardLocations {
 struct StripeHolders {
     /// Each holder's shards, by their indices.
     indices: Vec<BTreeSet<u32>>,
-    /// The shards that a read needs; 0 if no node knows the stripe.
+    /// The number of shards that a read needs (k); 0 if no node knows the stripe.
     needed: usize,
 }
 
@@ -51,7 +51,8 @@ impl StripeHolders {
 }
 
 impl StripeAuditor<'_> {
-    /// Asks all members that are not known to be away for their shards of these stripes.
+    /// Asks the members for their shards of these stripes. Members that seem unreachable are not asked, and count as
+    /// `silent`.
     pub(crate) async fn locate(self, stripes: &[StripeId]) -> ShardLocations {
         let members = self.cluster.members().view().holders();
         let silent = members.iter().copied().filter(|node| self.cluster.is_away(node)).collect();
@@ -67,7 +68,7 @@ impl StripeAuditor<'_> {
                     stripe.needed = stripe.needed.max(holding.needed as usize);
                 }
             }
-            // `None` is less than any number.
+            // Keep the minimum over all stripes. An unreadable stripe wins, because `None` is less than any number.
             found.failures_tolerated =
                 holders.iter().map(StripeHolders::failures_tolerated).fold(found.failures_tolerated, Option::min);
         }

@@ -1,7 +1,10 @@
-//! Runs the read schedule: sends the requests that it plans, and feeds the replies back into it.
+//! Runs the *read schedule*, the pure state machine that decides which node is asked for which bytes of which shard.
+//! This file sends the requests that it plans, and feeds the replies back into it.
 //!
 //! One background task, the *driver*, does this for as long as any read waits. So a caller that stops polling does not
 //! hold up the other reads.
+//! A *ticket* identifies a read and gives its position in the queue. A *holder* is a node that may have a shard, and a
+//! *search* asks nodes which shards they hold.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -27,7 +30,7 @@ use crate::cluster::{Cluster, ReadError, StripeReader};
 pub(in crate::cluster) struct ReadScheduler {
     state: Mutex<SchedulerState>,
     changed: Notify,
-    /// The schedule's times count from here.
+    /// The instant from which the schedule's times count.
     origin: Instant,
 }
 
@@ -115,6 +118,7 @@ impl StripeReader<'_> {
             state.schedule.add_holders(&stripe, holders);
             state.schedule.add_damaged_holders(&stripe, self.reachable(self.cluster.cache.damaged(&stripe)));
             state.waiting.insert(ticket, WaitingRead { header: header.clone(), result });
+            // The first waiting read starts the driver.
             !std::mem::replace(&mut state.has_driver, true)
         };
         let _withdraw = WithdrawOnDrop(&self.cluster.scheduler, ticket);
@@ -134,12 +138,14 @@ impl StripeReader<'_> {
     }
 }
 
+/// Fetches one shard range, and passes the reply to the schedule.
 async fn run_request(cluster: Cluster, call: CallId, header: SignedHeader, request: ShardRequest) -> CallId {
     let answer = cluster.reader().fetch_shard(&header, &request).await;
     cluster.scheduler.update(|schedule, now| schedule.on_reply(call, answer, now));
     call
 }
 
+/// Searches the nodes in the scope `circle`, and passes each holder to the schedule as soon as it is found.
 async fn run_search(cluster: Cluster, call: CallId, header: SignedHeader, circle: SearchScope) -> CallId {
     let mut answers = cluster.reader().search_holders(&header, circle);
     while let Some(holders) = answers.next().await {

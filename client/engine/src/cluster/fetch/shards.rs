@@ -1,6 +1,7 @@
 //! The calls behind a read: finds the holders of a stripe's shards, and fetches a verified range from one of them.
 //!
-//! A *holder* is a pair of a shard's index and a node that has, or probably has, that shard.
+//! A *holder* is a pair of a shard's index and a node that has, or probably has, that shard. Shards are verified in
+//! *blocks* of 64 KiB; `damaged_rows` lists the numbers of the blocks that fail.
 
 use std::time::Duration;
 
@@ -30,21 +31,22 @@ const MAX_TRANSFER_TIME: Duration = Duration::from_secs(60);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl<'c> StripeReader<'c> {
-    /// Returns the known holders and the homes of a stripe. Omits nodes that are unreachable or have sent the shard
-    /// damaged.
+    /// Returns the known holders and the homes of a stripe. Omits nodes that are unreachable or have sent a damaged
+    /// copy of the shard.
     pub(super) fn likely_holders(self, header: &SignedHeader) -> Vec<(usize, NodeId)> {
         let known = self.cluster.cache.get(&header.id());
         let view = self.cluster.members().view();
         let seen = known.holders.iter().flat_map(|(index, nodes)| nodes.iter().map(|node| (*index, *node)));
         let homes = view.ring.stripe_preference_list(&header.id(), header.scheme).take(header.scheme.n());
-        // After the ring has changed, a home often has another shard than its position suggests.
+        // Guess that the i-th home has shard i, unless it is known to have another one, as is common after the ring has
+        // changed.
         let is_unseen = |node: &NodeId| !known.holders.values().any(|nodes| nodes.contains(node));
         let guessed = homes.into_iter().enumerate().filter(|(_, node)| is_unseen(node));
         let is_reachable = |node: &NodeId| view.up.contains(node) && !self.cluster.calls.seems_unreachable(node);
         seen.chain(guessed).filter(|holder| is_reachable(&holder.1) && !known.damaged.contains(holder)).collect()
     }
 
-    /// Keeps the `holders` that are connected, or not known to be away.
+    /// Keeps the `holders` that are connected, or that are neither reported down nor seem unreachable.
     pub(super) fn reachable(self, holders: impl IntoIterator<Item = (usize, NodeId)>) -> Vec<(usize, NodeId)> {
         holders
             .into_iter()
@@ -58,7 +60,8 @@ impl<'c> StripeReader<'c> {
         self.reachable(holders.flat_map(|(index, nodes)| nodes.into_iter().map(move |node| (index, node))))
     }
 
-    /// Dials holders whose distance is unknown. The schedule would otherwise use only the connected ones.
+    /// Connects to the holders that have no connection yet. The read schedule would otherwise use only the connected
+    /// ones.
     pub(super) fn dial_holders(self, holders: &[(usize, NodeId)]) {
         for (_, node) in holders.iter().filter(|(_, node)| self.cluster.calls.distance(node) == Distance::Unknown) {
             if let Some(peer) = self.cluster.members().peer(node) {
@@ -85,6 +88,7 @@ impl<'c> StripeReader<'c> {
                         known.damaged.insert((index, node));
                     } else if holding.live.contains(&number) {
                         known.holders.entry(index).or_default().insert(node);
+                    // A shard in the node's trash can still be read, but is not cached as a known holder.
                     } else if !holding.trash.contains(&number) {
                         continue;
                     }
@@ -129,6 +133,7 @@ impl<'c> StripeReader<'c> {
                 if !matches!(error, CallError::Refused(_) | CallError::BadReply(_) | CallError::BadRequest(_)) {
                     return Err(FetchFailure::Away);
                 }
+                // The node has answered without the shard, so it is no holder.
                 self.cluster.cache.update(&stripe, |known| {
                     known.holders.entry(index).or_default().remove(&node);
                     known.damaged.remove(&(index, node));

@@ -1,6 +1,7 @@
 //! Collects a vault's earlier heads from its current and former replicas, so that an owner can go back to them.
 //!
-//! A thief may run one of the nodes, so no single node's claim is trusted while others answer.
+//! Someone who has stolen a device may also run one of the nodes, so no single node's claim is trusted while others
+//! answer. *Vetted* nodes, those that have been members for a while, are preferred over new ones.
 
 use std::time::Duration;
 
@@ -20,14 +21,14 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many nodes of the vault's preference list are asked. New nodes push a former replica only a little way down it.
 const NODES_ASKED: usize = 24;
 
-/// Returns the second value, which two nodes vouch for, or the first if there is only one.
+/// Returns the second value, or the first if there is only one. In a sorted list, that ignores a single lying node.
 fn second_or_only<T>(ordered: impl IntoIterator<Item = T>) -> Option<T> {
     ordered.into_iter().take(2).last()
 }
 
 impl HeadClient<'_> {
-    /// Returns the earlier heads, oldest first, each with the time by which it had reached the nodes. Also returns the
-    /// newest live set whose grace period has elapsed.
+    /// Returns the earlier heads, oldest first, each with the time in milliseconds by which it had reached the nodes.
+    /// Also returns the number of the newest live set whose deletion grace period has elapsed, or 0.
     pub(crate) async fn history(self, vault: VaultId) -> (Vec<(u64, SignedHead)>, u64) {
         if let Some(history) = self.cluster.local_history().await {
             return (history, 0);

@@ -1,7 +1,8 @@
 //! Gets a vault policy accepted by a quorum of the vault's head replicas. Every later read of the heads then finds it.
 //!
-//! A policy has a *rank*, and the highest wins. As in Paxos, an issuer first reserves a rank, for which the replicas
-//! store a *promise*, and then publishes the policy with that rank.
+//! A policy has a *rank*, a version number, and the highest wins. As in Paxos, an *issuer* (a device that has the
+//! recovery phrase) first reserves a rank, for which the replicas store a signed *promise*, and then publishes the
+//! policy with that rank. Each step is one *round* of calls to all replicas.
 
 use std::time::Duration;
 
@@ -21,7 +22,8 @@ const REPLICA_TIMEOUT: Duration = Duration::from_secs(8);
 pub(crate) enum PolicyVote {
     /// A quorum agrees.
     Carried,
-    /// Some replicas have promised this rank to another issuer, or have another policy.
+    /// Too many replicas have promised a rank to another issuer, or have another policy. The value is the highest such
+    /// promise.
     Outbid(u64),
 }
 
@@ -30,7 +32,8 @@ pub(crate) enum PolicyVote {
 pub(crate) enum PolicyRound<'a> {
     /// Exchanges member tables until a quorum has the policy that this client knows, or a newer one.
     Share,
-    /// Asks a quorum to reserve the promise's rank. A replica refuses if it has promised the second value or more.
+    /// Asks a quorum to reserve the promise's rank. A replica disagrees if its stored promise has at least the rank in
+    /// the second field.
     Reserve(&'a RankPromise, u64),
     /// Sends a quorum the policy of the promised rank. A replica refuses if it has promised a greater rank.
     Publish(&'a RankPromise),
@@ -83,7 +86,8 @@ impl HeadClient<'_> {
         while let Some(answer) = answers.next().await {
             let Ok((reply::Kind::Heads(reply), _)) = answer else { continue };
             self.merge_vault_policy(&reply);
-            // A replica may lie. So only what the words have signed counts, and only a quorum can say no.
+            // A replica may lie. So only promises signed by the recovery phrase count, and `Outbid` needs replies from
+            // a quorum.
             let promised =
                 RankPromise::decode(&reply.promised).ok().filter(|it| it.vault == vault).map_or(0, |it| it.rank);
             let Some(theirs) = reply.vault_policy_rank else { continue };

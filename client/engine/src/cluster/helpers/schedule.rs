@@ -1,9 +1,10 @@
-//! Decides when a large stripe may use the uplink, whether it goes through a helper, and how long to wait for that
-//! helper.
+//! Decides when a large stripe may use this device's uplink, whether it goes through a helper, and how long to wait for
+//! that helper. This file sends nothing and reads no clock.
 //!
-//! Stripes use the uplink one after another. Each goes to the helper that will finish forwarding it first, if that is
-//! soon enough to keep the uplink busy, and directly to its holders otherwise. This file sends nothing and reads no
-//! clock.
+//! A *helper* is a node that receives a stripe's data once, computes the parity, and forwards the shards to their
+//! *holders*. Stripes use the uplink one after another. Each goes to the helper that will finish forwarding it first,
+//! if that is soon enough to keep the uplink busy, and directly to its holders otherwise. To *recall* a stripe is to
+//! stop waiting for its helper, and to send the missing shards directly.
 
 #[cfg(test)]
 mod tests;
@@ -14,7 +15,7 @@ use std::time::Duration;
 use potluck_proto::id::NodeId;
 use tokio::time::Instant;
 
-/// Most stripes that are at helpers at once. An upload's window holds two more, so the uplink never waits for a helper.
+/// Most stripes that are at helpers at once. A writer keeps two more in flight, so the uplink never waits for a helper.
 const MAX_STRIPES_AT_HELPERS: usize = 4;
 
 /// A helper may take this many times as long as sending directly. Slower helpers would block the faster ones' slots.
@@ -80,7 +81,7 @@ pub(super) struct HelperOffer {
 struct RateMeter {
     bytes: f64,
     seconds: f64,
-    /// The time since the last stripe ended.
+    /// The time that the link has been busy since the last stripe ended.
     running: Duration,
 }
 
@@ -100,11 +101,13 @@ impl RateMeter {
     }
 }
 
+/// The measured forwarding rate of one helper, and its failures.
 #[derive(Debug, Default)]
 struct HelperStats {
     meter: RateMeter,
     /// When the helper should be done with its stripes.
     due: Option<Instant>,
+    /// The helper is skipped until this time.
     backoff_until: Option<Instant>,
     failures: u32,
 }
@@ -155,6 +158,7 @@ pub(super) type UploadTicket = u64;
 #[derive(Debug, Default)]
 pub(super) struct WriteSchedule {
     stripes: BTreeMap<UploadTicket, ScheduledStripe>,
+    /// The last ticket that was issued.
     tickets: UploadTicket,
     /// The newest stripe that has finished using the uplink.
     newest_uploaded: UploadTicket,
@@ -176,7 +180,8 @@ impl WriteSchedule {
         self.tickets
     }
 
-    /// Whether a stripe may start now. A stripe that no helper could speed up never waits.
+    /// Whether a stripe may start now: it is first in the queue, and the uplink is free or nearly so. A stripe that no
+    /// helper could speed up never waits.
     pub(super) fn may_start(&self, ticket: UploadTicket, offers: &[HelperOffer], now: Instant) -> bool {
         let Some(ScheduledStripe { load, .. }) = self.stripes.get(&ticket) else { return true };
         let is_first = self.stripes.range(..ticket).all(|(_, it)| it.stage != UploadStage::Waiting);
@@ -197,6 +202,7 @@ impl WriteSchedule {
         let (due, HelperOffer { node, shards, .. }) = self.best_offer(ticket, offers, now)?;
         self.set_stage(ticket, UploadStage::Uploading(Some((node, shards))), now);
         let helper = self.helpers.entry(node).or_default();
+        // Discard a rate that was measured long ago.
         if helper.due.is_some_and(|due| due + FAILURE_BACKOFF < now) {
             helper.meter = RateMeter::default();
         }
@@ -218,8 +224,9 @@ impl WriteSchedule {
             return;
         };
         self.set_stage(ticket, helper.map_or(UploadStage::Done, UploadStage::AtHelper), now);
-        // A helper's downlink may be slower than this uplink. But all stripes are slow while they share the uplink, or
-        // if its rate was overestimated. So the limit is strict only if a later stripe has overtaken this one.
+        // Skip a helper for a while if its downlink is slower than this uplink. But all stripes are slow while they
+        // share the uplink, or if its rate was overestimated. So the strict factor applies only if a later stripe has
+        // overtaken this one.
         self.newest_uploaded = self.newest_uploaded.max(ticket);
         let allowed = if ticket < self.newest_uploaded { 1.5 } else { MAX_HELPER_SLOWDOWN.into() };
         let is_slow =
@@ -246,6 +253,7 @@ impl WriteSchedule {
         let remains = due.saturating_duration_since(now).max(now.saturating_duration_since(due));
         let recalls =
             self.is_idle(now) && self.uplink.time_for(load.direct_bytes()).is_some_and(|direct| remains > direct);
+        // `Recalled` marks a helper that was not late yet, so that it does not count as having failed.
         if recalls && now < due {
             self.set_stage(ticket, UploadStage::Recalled(offered), now);
         }
@@ -319,7 +327,7 @@ impl WriteSchedule {
         useful.filter_map(end).filter(|(end, _)| *end <= latest).min_by_key(|(end, _)| *end)
     }
 
-    /// Whether a helper could save time on such a stripe, once it is free. On a fast uplink, none can.
+    /// Whether a helper could save time on such a stripe, once it is free. On a fast uplink, no helper can.
     fn is_useful(&self, offer: &HelperOffer, load: &StripeLoad, now: Instant) -> bool {
         let is_backing_off =
             self.helpers.get(&offer.node).and_then(|it| it.backoff_until).is_some_and(|until| now < until);
@@ -332,6 +340,7 @@ impl WriteSchedule {
         !is_backing_off && pays_for_detour && is_fast_enough
     }
 
+    /// Estimates how long a helper needs to forward `bytes`. Returns `None` without a recent measurement.
     fn measured_time(&self, node: NodeId, bytes: usize, now: Instant) -> Option<Duration> {
         self.helpers
             .get(&node)
@@ -340,10 +349,12 @@ impl WriteSchedule {
             .time_for(bytes)
     }
 
+    /// Counts the stripes that are at a helper or on their way to it.
     fn stripes_of(&self, node: NodeId) -> usize {
         self.stripes.values().filter(|it| it.stage.helper() == Some(node)).count()
     }
 
+    /// Skips a helper for a time that doubles with each failure.
     fn back_off(&mut self, node: NodeId, now: Instant) {
         let helper = self.helpers.entry(node).or_default();
         helper.backoff_until = Some(now + FAILURE_BACKOFF * (1 << helper.failures));

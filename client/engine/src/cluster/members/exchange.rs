@@ -2,6 +2,7 @@
 //!
 //! In an *exchange*, the client and a node send each other the records that the other lacks, and the node reports which
 //! members it can reach. A session does this when it opens, and whenever its view may be outdated.
+//! A node that was *voted lost* has been removed from the ring by the other nodes, after a long absence.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -34,14 +35,14 @@ const START_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long an exchange may take.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// After the first answer, wait as long again for the others, but at least this long.
+/// After the first answer, the other nodes get the time that it took once more, and at least this long.
 const MIN_WAIT_FOR_OTHERS: Duration = Duration::from_millis(50);
 
 /// The upper bound of that wait.
 const MAX_WAIT_FOR_OTHERS: Duration = Duration::from_secs(1);
 
 impl Cluster {
-    /// Exchanges members with up to three nodes. Call it at the start, and when the view may be outdated.
+    /// Exchanges member tables with up to three nodes. Call it at the start, and when the view may be outdated.
     pub fn connect(&self) -> BoxFuture<'_, Result<ClusterView, Disconnected>> {
         Box::pin(self.exchange_with_some())
     }
@@ -84,7 +85,8 @@ impl Cluster {
         let begun = Instant::now();
         let stop = begun + START_TIMEOUT;
         loop {
-            // A node that was voted lost may be back, and may be the only one that is publicly reachable.
+            // Once all members have been tried, also try those voted lost. One may be back, and be the only publicly
+            // reachable node.
             if answers.is_empty()
                 && !revoked
                 && tried >= known
@@ -96,6 +98,7 @@ impl Cluster {
             let next = match tokio::time::timeout_at(until, exchanges.next()).await {
                 Ok(next) => next,
                 Err(_) if wait_until.is_some() => None,
+                // No node has answered for `HEDGE_INTERVAL`: double the number of exchanges.
                 Err(_) => {
                     hedge = Instant::now() + HEDGE_INTERVAL;
                     let free_slots = MAX_CONCURRENT_EXCHANGES.saturating_sub(exchanges.len()).min(exchanges.len());
@@ -115,7 +118,7 @@ impl Cluster {
                         Instant::now() + begun.elapsed().clamp(MIN_WAIT_FOR_OTHERS, MAX_WAIT_FOR_OTHERS)
                     });
                 }
-                // An absent node's error must not replace a refusal, which is recorded at once below.
+                // Keep a revocation as the error, even if other nodes fail later for other reasons.
                 Err(_) if revoked => {}
                 Err(error) => {
                     last = error.to_string();
@@ -131,7 +134,8 @@ impl Cluster {
                 ask(MAX_CONCURRENT_EXCHANGES.saturating_sub(exchanges.len()), &mut exchanges, &mut pending);
             } else if !answers.is_empty() {
                 ask(NODES_ASKED.saturating_sub(answers.len() + exchanges.len()), &mut exchanges, &mut pending);
-                // Do not wait for nodes that the others report down, unless those may be the ones that are cut off.
+                // Stop waiting for nodes that are reported down, but only if a reporter reaches a majority and so is
+                // not cut off itself.
                 let sees_most = answers.iter().any(|(_, up)| 2 * up.len() > known);
                 let is_up = |node: &NodeId| answers.iter().any(|(_, up)| up.iter().any(|up| up[..] == node.0));
                 if answers.len() >= NODES_ASKED || (sees_most && !pending.iter().any(is_up)) {
@@ -148,6 +152,7 @@ impl Cluster {
             state.disconnection = Some(why.clone());
             return Err(why);
         }
+        // The first report replaces the old ones, and the others add to it.
         for (number, (node, up)) in answers.iter().enumerate() {
             self.members().record_report(up, *node, number == 0);
         }

@@ -1,7 +1,9 @@
-//! Chooses the shards to fetch for one *column*: the same range of all shards of a stripe. Sends nothing.
+//! Chooses the shards to fetch for one *column*: the same byte range of all shards of a stripe. The read schedule calls
+//! this with an *offer* for each shard, the node that would deliver it soonest. Sends nothing.
 //!
-//! Either the wanted data shards will do, or any k shards. If all k data shards are wanted, both ways cost the same
-//! bytes, and the k that will be there first are chosen.
+//! There are two ways to get the data: fetch the wanted data shards directly, or fetch any k shards and decode. If all
+//! k data shards are wanted, both cost the same bytes, and the k that will arrive first are chosen. Otherwise decoding
+//! costs *extra bytes*.
 
 use std::time::Duration;
 
@@ -85,9 +87,11 @@ impl ColumnNeed {
     pub(super) fn choose(self, mut offers: Vec<ShardOffer>, awaits_search: bool) -> Vec<ShardOffer> {
         offers.sort_by_key(ShardOffer::rank);
         let direct = Vec::from_iter(offers.iter().copied().filter(|offer| self.missing() >> offer.index & 1 == 1));
+        // With too few offers to decode, only the direct way can succeed.
         let Some(fastest) = offers.get(..self.lacking()) else {
             return if self.is_met_by(&direct) { direct } else { offers };
         };
+        // A wanted shard has no known holder, so it must be decoded.
         if direct.len() < self.missing().count_ones() as usize {
             let costs_extra = fastest.len() > self.missing().count_ones() as usize;
             return if awaits_search && costs_extra { direct } else { fastest.to_vec() };
@@ -101,6 +105,7 @@ impl ColumnNeed {
         let delay = |offers: &[ShardOffer]| offers.iter().map(|offer| offer.delay).max().unwrap_or_default();
         let costs_no_more = remote_count(&direct) > 0 && remote_count(fastest) <= remote_count(&direct);
         let is_much_sooner = delay(&direct) > 2 * delay(fastest) + MIN_SAVING_FOR_EXTRA_BYTES;
+        // Decode if that needs fewer shards, no more remote ones, or much less time.
         if fastest.len() < direct.len() || costs_no_more || is_much_sooner { fastest.to_vec() } else { direct }
     }
 }

@@ -1,4 +1,5 @@
-//! Tracks the nodes that may hold a stripe's shards during a read, and widens the search for more of them step by step.
+//! Tracks the *holders*, the nodes that may have a stripe's shards, during a read. If they are too few, a *search* asks
+//! more nodes which shards they have, and is widened step by step.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ pub(in crate::cluster) enum SearchScope {
     Preferred,
     /// All nodes that are up.
     Up,
-    /// All members, including those that seem to be away.
+    /// All members, including those that seem to be down.
     All,
 }
 
@@ -35,7 +36,7 @@ pub(super) struct HolderSearch {
     searched: Option<SearchScope>,
     /// When the running search began.
     searching_since: Option<Duration>,
-    /// Absent nodes cost time, so only a second attempt asks them.
+    /// A search may also ask nodes that seem to be down. They cost time, so only a read's second attempt does.
     asks_absent: bool,
     /// A node lacked the shard that it was expected to have.
     guessed_wrong: bool,
@@ -91,7 +92,8 @@ impl HolderSearch {
         self.guessed_wrong && self.searched.is_none()
     }
 
-    /// Begins the next wider search, if there is one. Absent nodes are asked only if no request `may_succeed`.
+    /// Begins the next wider search, if there is one. `may_succeed` says that a pending request could still complete
+    /// the read, in which case nodes that seem to be down are not asked.
     pub(super) fn widen(&mut self, may_succeed: bool, now: Duration) -> Option<SearchScope> {
         let scope = match self.searched {
             _ if self.is_searching() => return None,

@@ -1,9 +1,12 @@
-//! Plans the requests of all waiting reads: assigns each *column*, a run of rows, to the holders that will deliver
-//! first.
+//! Plans the requests of all waiting reads: assigns each column to the holders that will deliver it first.
+//!
+//! A *row* is the 64 KiB blocks at one offset in all shards of a stripe, and any k of them give its data. A *column* is
+//! a run of adjacent rows that need the same shards. A *holder* is a node that may have a shard, and a *link* is the
+//! connection to one node. A row's need is *met* once enough of its blocks have arrived or are in flight.
 //!
 //! The plan covers all waiting reads in their order, but only its first requests on each link are sent. So a slow link
 //! gets a column that is not needed until that link can deliver it, and near the end it gets none. A second holder is
-//! asked only for a request that is far later than predicted.
+//! asked only for a request that is *late*: it takes far longer than predicted.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -57,13 +60,14 @@ struct PlannedLink {
     facts: ConnectionInfo,
     estimate: LinkEstimate,
     requests: usize,
-    /// The node is silent, or one of its requests is late.
+    /// The node leaves packets unanswered, or one of its requests is late.
     is_stalled: bool,
     /// The bytes that this plan has assigned to the link without sending their requests.
     queued: u64,
 }
 
 impl PlannedLink {
+    /// Returns when `bytes` more would arrive, counted from `now`, plus any penalty.
     fn delay(&self, bytes: u64, now: Duration) -> Duration {
         let penalty = match self.facts.distance {
             _ if self.is_stalled => STALLED_PENALTY,
@@ -73,6 +77,7 @@ impl PlannedLink {
         self.estimate.delivery_time(self.queued + bytes, now) + penalty
     }
 
+    /// Whether the link is about to fall idle, and so should get another request now.
     fn has_capacity(&self, now: Duration) -> bool {
         let lead = LINK_QUEUE_TIME + self.facts.round_trip.unwrap_or_default();
         self.requests < MAX_REQUESTS_PER_NODE && self.estimate.backlog(now) < lead
@@ -93,6 +98,7 @@ struct Planner<'a> {
     schedule: &'a mut ReadSchedule,
     facts: &'a dyn Fn(&NodeId) -> ConnectionInfo,
     now: Duration,
+    /// This plan's number. A row whose `planned` equals it has been dealt with.
     number: u64,
     links: BTreeMap<NodeId, PlannedLink>,
     late: Vec<ShardRequest>,
@@ -104,7 +110,8 @@ impl ReadSchedule {
     /// The longest time between two plans while reads wait. Links drain and requests become late without any event.
     pub(in crate::cluster) const INTERVAL: Duration = Duration::from_millis(50);
 
-    /// Makes a new plan, and returns the actions that are due now.
+    /// Makes a new plan, and returns the actions that are due now. `facts` returns the state of the connection to a
+    /// node.
     pub(in crate::cluster) fn plan(
         &mut self,
         now: Duration,
@@ -178,6 +185,7 @@ impl Planner<'_> {
         let mut requests = std::mem::take(&mut self.schedule.requests);
         for SentRequest { request, late_at } in requests.values_mut() {
             let link = self.link(request.node);
+            // `late_at` is `None` for a request that is late.
             let turns_late = late_at.take_if(|at| *at <= now || link.facts.is_silent).is_some();
             link.requests += 1;
             link.is_stalled |= late_at.is_none();
@@ -191,6 +199,7 @@ impl Planner<'_> {
         self.schedule.requests = requests;
     }
 
+    /// Plans all rows of one read. Fails if a row has no holder left to ask.
     fn plan_read(&mut self, ticket: ReadTicket) -> Result<(), TooFewShards> {
         let read = &self.schedule.reads[&ticket];
         let stripe = read.stripe;
@@ -312,7 +321,7 @@ impl Planner<'_> {
         for (_, row) in stripe.rows.range_mut(column.rows.clone()) {
             row.in_flight |= sent;
             may_succeed |= row.in_flight != 0;
-            // Each read has to find out for itself that a row has no holder left to ask.
+            // Leave a row without holders unmarked (0), so that every read that needs it gets here and fails.
             row.planned = if may_succeed { self.number } else { 0 };
         }
 
@@ -348,7 +357,8 @@ impl Planner<'_> {
         true
     }
 
-    /// Widens the search for a stripe's holders if it can. Returns whether a search is running.
+    /// Widens the search for a stripe's holders if it can. `may_succeed` says that pending requests could still
+    /// complete the read. Returns whether a search is running.
     fn search(&mut self, ticket: ReadTicket, id: StripeId, may_succeed: bool) -> bool {
         let call = self.schedule.next_number();
         let Some(stripe) = self.schedule.stripes.get_mut(&id) else { return false };

@@ -1,7 +1,7 @@
-//! Holds the fetched bytes of a stripe for the read schedule, by *row*: the blocks at the same offset in all its
-//! shards.
+//! Holds the fetched bytes of a stripe while reads wait for them, by *row*: the 64 KiB *blocks* at the same offset in
+//! all its shards. Any k blocks of a row give all its data, whichever read has fetched them.
 //!
-//! Any k blocks of a row give all its data, whichever read has fetched them.
+//! A `ShardSet` is a bit mask with one bit for each shard index.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -107,11 +107,12 @@ pub(super) struct Row {
     pub(super) wanted: Vec<usize>,
     /// The bytes of data that reads have taken.
     pub(super) served: u64,
-    /// The number of the last plan that has dealt with the row.
+    /// The number of the last planning pass that has dealt with the row, so that each pass does so only once.
     pub(super) planned: u64,
 }
 
 impl Row {
+    /// Returns which shards reads want, and which have arrived or are in flight.
     pub(super) fn need(&self, k: usize) -> ColumnNeed {
         let wanted = self.wanted.iter().fold(0, |set, index| set | 1 << index);
         ColumnNeed { k, wanted, covered: self.received | self.in_flight }
@@ -147,7 +148,8 @@ impl Row {
         (DataSegment::Coded { index, siblings }, end)
     }
 
-    /// Copies the row's bytes out of the larger replies that hold them, so that those can be freed. Returns their size.
+    /// Copies the row's bytes, `span` of each shard, out of the larger replies that hold them, so that those can be
+    /// freed. Returns their size.
     pub(super) fn detach(&mut self, span: &Range<u64>) -> usize {
         for slice in self.slices.iter_mut().filter(|slice| !slice.is_detached) {
             let bytes = Bytes::copy_from_slice(&slice.slice(span));
