@@ -1,8 +1,9 @@
 //! *File groups* are sets of files that are only valid together, as they were at one point in time.
 //!
 //! There are two kinds: a SQLite database with its journals, and a Git repository (`.git` or a bare `NAME.git`). Mixing
-//! members from different times corrupts both, so merging, undoing and restoring treat a group as one unit. This module
-//! is their only definition. It works on keys (paths in the vault's tree), and reads no contents.
+//! *members* (a group's files) from different times corrupts both, so merging, undoing and restoring treat a group as
+//! one unit. This module is their only definition. It works on *keys* (paths in the vault's tree; a folder's ends in
+//! `/`), and reads no contents. A group's *root* is the database file or the repository's folder.
 //!
 //! A *reader trace* is a file that merely reading the group creates, such as a lock file. An ordinary folder may also
 //! be named `NAME.git`. Treating it as a unit is harmless unless one of its files is mistaken for a reader trace, so in
@@ -150,6 +151,7 @@ impl FileGroup {
     pub(crate) fn is_reader_trace(&self, member: &[u8], size: u64) -> bool {
         let rest = member.strip_prefix(&self.root()[..]).unwrap_or_default();
         match self {
+            // `rest` is the suffix. The log's index and empty journals are traces.
             Self::Database(_) => rest == WAL_INDEX_SUFFIX.as_bytes() || (!rest.is_empty() && size == 0),
             Self::Repository(_) if self.is_bare() => rest == b"FETCH_HEAD" || is_lock_of_bare_repository(rest),
             Self::Repository(_) => rest == b"FETCH_HEAD" || rest.ends_with(b"/FETCH_HEAD") || rest.ends_with(b".lock"),

@@ -4,6 +4,9 @@
 //! into stripes (`pack`). Chunks form files (`entry`, `content`), files form a `tree`, and trees form a `commit` or a
 //! `snapshot`. `merge` combines concurrent commits. Secrets come from `keys`, and are kept in a `keyfile`, on a paper
 //! `sheet` or in a `token`. This module does no I/O and reads no clock: all storage goes through [`NodeStore`].
+//!
+//! A *pointer* locates a chunk in a stripe. A stripe is *open* while it is being filled, and has no id until it is
+//! coded.
 
 pub mod attributes;
 pub mod chunker;
@@ -72,7 +75,7 @@ pub enum VaultError {
         /// What is wrong with it.
         source: DecodeError,
     },
-    /// An object failed its read-back check and was not written.
+    /// An object could not be decoded from its own encoding, and was not written.
     #[error("{what} cannot be stored, because it could not be read back: {source}. Nothing of it was committed")]
     Unwritable {
         /// The kind of object.
@@ -98,8 +101,8 @@ pub trait StoredObject: Sync {
     /// Computes the object's id.
     fn id(&self, keys: &VaultKeys) -> ChunkId;
 
-    /// Encodes the object for `place`. Fails with [`Unsealed`] if it points into another stripe that has no id yet:
-    /// wait for that stripe and retry.
+    /// Encodes the object for the stripe `place`. Fails with [`Unsealed`] if it points into another stripe that has no
+    /// id yet: wait for that stripe and retry.
     fn encode(&self, place: &dyn EncodingTarget) -> Result<Vec<u8>, Unsealed>;
 
     /// Checks that the output of [`StoredObject::encode`] decodes in the stripe `container`.
@@ -138,7 +141,7 @@ pub trait NodeStore: Sync {
 
 /// A store that moves the contents of some stripes to others, as a prune does. `tree::relocate` drives it.
 pub(crate) trait Relocate: NodeStore {
-    /// Whether the data chunk at `pointer` must move.
+    /// Whether the data chunk at `pointer` must move out of its stripe.
     fn leaves(&self, pointer: &PendingPointer) -> bool;
 
     /// Whether the tree node or chunk list that was read from `pointer` must move.
@@ -151,7 +154,7 @@ pub(crate) trait Relocate: NodeStore {
         false
     }
 
-    /// Whether this round has moved enough, so that everything else should stay in place for now.
+    /// Whether enough has been moved for one commit (a *round*), so that everything else should stay in place for now.
     fn is_enough(&self) -> bool;
 
     /// Reports an unreadable tree node or chunk list, which stays in place with everything below it. Returning an error

@@ -1,8 +1,8 @@
 //! Optional file metadata that a backup stores besides permissions and modification time: owner, inode, xattrs and
 //! more.
 //!
-//! Each value is a tagged attribute in `Entry::other`. The types here decode and encode groups of them. Layout:
-//! FORMAT.md, "Entry".
+//! An *entry* is a file's record in the vault's tree. Each value here is a tagged attribute in `Entry::other`, and the
+//! types decode and encode groups of them. Layout: FORMAT.md, "Entry".
 
 mod excluded;
 
@@ -34,7 +34,7 @@ const XATTR_NAME_LIMIT: usize = 255;
 /// What a backup has found out about a path, and passes on to the next backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Provenance {
-    /// The file's modification time when its bytes changed in a way that may be damage.
+    /// Set if the file's bytes have changed in a way that may be damage: its modification time at that point.
     pub(crate) altered_ns: Option<i64>,
     /// For a mount point, a hash of the identity of the disk whose files were backed up there.
     pub(crate) disk: Option<Bytes>,
@@ -88,7 +88,7 @@ pub struct Attributes {
     pub(crate) sparse: bool,
     /// The file had further extended attributes, which were too long or could not be read.
     pub(crate) lacks_xattrs: bool,
-    /// The folder is only an ancestor of the backed-up paths.
+    /// The folder was not selected for the backup, and is stored only as an ancestor of the paths that were.
     pub(crate) is_ancestor_only: bool,
     /// The access time in nanoseconds since 1970, if a program has set one through a mount.
     pub(crate) atime_ns: Option<i64>,
@@ -147,13 +147,13 @@ impl Attributes {
         entry.other.iter().find(|(tag, _)| *tag == TAG_CHANGED_WHILE_READ).map(|(_, value)| value.first() == Some(&1))
     }
 
-    /// Marks a finished entry as changed while it was read.
+    /// Marks a finished entry as changed while it was read. `has_stable_version` is the value of `changed_while_read`.
     pub(crate) fn mark_changed_while_read(entry: &mut Entry, has_stable_version: bool) {
         entry.other.push((TAG_CHANGED_WHILE_READ, vec![has_stable_version.into()].into()));
         entry.other.sort_by_key(|(tag, _)| *tag);
     }
 
-    /// Replaces an entry's attributes with these.
+    /// Replaces the attributes that this type has fields for. An entry's other attributes stay.
     pub(crate) fn write_to(&self, entry: &mut Entry) {
         entry.other.retain(|(tag, _)| !matches!(*tag, TAG_OWNER..=TAG_LACKS_XATTRS | TAG_ANCESTOR | TAG_ATIME));
         let mut put = |tag: u64, write: &dyn Fn(&mut Encoder)| {

@@ -1,13 +1,13 @@
 //! Content-defined chunking: decides where a file is cut into chunks, so that an edit changes only nearby chunks.
 //!
-//! Uses FastCDC (Xia et al. 2020, from the crate `fastcdc`). The gear table derives from the vault's seed, so chunk
-//! lengths do not reveal known files. Cuts depend only on seed and content, never on read sizes. Parameters: FORMAT.md,
-//! "Cuts".
+//! Uses FastCDC (Xia et al. 2020, from the crate `fastcdc`). Its *gear table*, the random values of the rolling hash,
+//! derives from a secret seed of the vault, so chunk lengths do not reveal known files. Cuts depend only on seed and
+//! content, never on read sizes. Parameters: FORMAT.md, "Cuts".
 
 use fastcdc::v2020::{Normalization, cut_gear, select_masks};
 
 /// Length of the first chunk of a source longer than [`CHUNK_MIN`]: 64 KiB. A file's first bytes identify its type, so
-/// they should be cheap to fetch.
+/// they should be cheap to fetch. The caller makes this cut, not `Chunker`.
 pub const CHUNK_FIRST: usize = 64 << 10;
 
 /// Shortest chunk other than the first and the last, in bytes: 256 KiB.
@@ -25,6 +25,7 @@ const GEAR_LEN: usize = 256;
 pub struct Chunker {
     gear: Box<[u64; GEAR_LEN]>,
     gear_shifted: Box<[u64; GEAR_LEN]>,
+    /// The hash bits that must be zero for a cut, before and after `CHUNK_AVG` bytes.
     mask_small: u64,
     mask_large: u64,
 }

@@ -3,6 +3,9 @@
 //! A commit holds the roots of two trees, the live files and the snapshots, and its parents. It is stored as a chunk
 //! like everything else, and the head carries only an encrypted pointer to it. Layout: FORMAT.md, "Commit" and "Root
 //! pointer".
+//!
+//! An *epoch* is a generation of the vault's keys. Revoking a device starts a new one, and epoch 0 has the original
+//! keys.
 
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::head::VersionVector;
@@ -47,7 +50,7 @@ pub struct Commit {
     pub files: Root,
     /// The snapshots, a tree of their own.
     pub snapshots: Root,
-    /// None for the first commit, several after a merge, and at most [`PARENTS_LIMIT`].
+    /// Empty for the first commit, several after a merge, and at most [`PARENTS_LIMIT`].
     pub(crate) parents: Vec<CommitParent>,
     /// The version vector, equal to the head's.
     pub(crate) vector: VersionVector,
@@ -85,7 +88,7 @@ fn read_root(decoder: &mut Decoder<'_>, container: StripeRef) -> Result<Root, De
 }
 
 impl Commit {
-    /// Decodes a commit stored in `container`.
+    /// Decodes a commit that is stored in the stripe `container`.
     pub fn decode(bytes: &[u8], container: StripeRef) -> Result<Self, DecodeError> {
         let mut decoder = Decoder::new(bytes);
         decoder.version("commit", COMMIT_VERSION)?;
@@ -181,6 +184,7 @@ impl RootPointer {
             .raw(self.pointer.hash.as_bytes());
         let mut plain = plain.into_bytes();
 
+        // The nonce is a keyed hash of the plaintext, so different pointers never share one.
         let hash = blake3::keyed_hash(&keys.root_pointer, &[&b"nonce"[..], &plain].concat());
         let mut nonce = [0; NONCE_LEN];
         nonce.copy_from_slice(&hash.as_bytes()[..NONCE_LEN]);

@@ -1,8 +1,11 @@
-//! A file's sequence of chunks: collects them into an entry for writing, and finds those of a byte range for reading.
+//! A file's sequence of chunks: collects them into an *entry* (the file's record in the tree) for writing, and finds
+//! those of a byte range for reading.
 //!
 //! A file with more than a few chunks refers to them through nested *chunk lists*, each stored as a chunk. Memory stays
 //! bounded for any file size, and finding a range takes one step per level. Only references pass through here, never
 //! file data. Layout: FORMAT.md, "Chunk list".
+//!
+//! A list's *depth* is 1 if it refers to chunks, and otherwise one more than that of its lists. A chunk has depth 0.
 
 use std::ops::Range;
 
@@ -154,6 +157,7 @@ impl ContentBuilder {
         }
         let mut depth = 0;
         loop {
+            // Store each level as a list, from the bottom up, until a single list remains at the top.
             let top = depth + 1 == self.levels.len();
             match self.levels[depth].len() {
                 1 if top && depth > 0 => break,
@@ -195,7 +199,7 @@ pub(crate) fn inline_file(bytes: &[u8]) -> Option<Entry> {
 pub(crate) enum FilePart {
     /// Bytes that are stored in the entry.
     Inline(Bytes),
-    /// A range of a chunk's plaintext. The reader must fetch and open the chunk.
+    /// A range of a chunk's plaintext. The reader must fetch and decrypt the chunk.
     Chunk {
         /// The chunk.
         chunk: ChunkRef,
@@ -302,7 +306,8 @@ impl FileParts {
         Ok(None)
     }
 
-    /// Pushes the references that overlap the range, the first on top.
+    /// Pushes the references that overlap the range, the first on top. `start` is the file offset of the first of
+    /// `refs`.
     fn push_all(&mut self, refs: &[ChunkRef], depth: u8, mut start: u64) {
         let begin = self.stack.len();
         for item in refs {
@@ -363,7 +368,8 @@ impl ContentRefs {
     }
 }
 
-/// Relocates the chunks that must move. Returns whether any moved.
+/// During a prune, copies the chunks that must leave their stripes, and updates their references. Returns whether any
+/// moved.
 pub(super) async fn relocate_chunks<S: Relocate + Send>(
     store: &mut S,
     chunks: &mut [&mut ChunkRef],
@@ -381,7 +387,7 @@ pub(super) async fn relocate_chunks<S: Relocate + Send>(
     Ok(has_moved)
 }
 
-/// Relocates a list and its contents as needed. Returns whether anything moved.
+/// Like `relocate_chunks`, for a list and everything below it. The list is stored again if it or anything in it moves.
 pub(super) fn relocate_list<'a, S: Relocate + Send>(
     store: &'a mut S,
     keys: &'a VaultKeys,

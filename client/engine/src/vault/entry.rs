@@ -1,4 +1,5 @@
-//! Entries, the values of a tree. An entry describes one file, folder or link: its kind, size, mode, time and content.
+//! Entries, the values of a vault's tree, whose *keys* are paths. An entry describes one file, folder or link: its
+//! kind, size, mode, time and content.
 //!
 //! It is encoded as a sequence of attributes, sorted by tag, and rewriting it preserves attributes from newer versions.
 //! Its *identity* is its encoding without storage locations, so moving chunks changes no id. Layout: FORMAT.md,
@@ -14,7 +15,7 @@ use super::pointer::{EncodingTarget, PendingPointer, PlaceholderTarget, StripeRe
 /// Longest encoded entry, in bytes.
 pub(crate) const ENTRY_LIMIT: usize = 16 << 10;
 
-/// The prefix of the keys of partly uploaded files.
+/// The name prefix of the entries of kind `HALF_SENT`.
 pub(crate) const HALF_SENT_PREFIX: &str = ".potluck-half-sent-";
 
 /// Files up to this many bytes live in their entry.
@@ -156,12 +157,12 @@ impl ChunkRef {
         }
     }
 
-    /// Encodes the reference for an object stored at `place`.
+    /// Encodes the reference for an object that is stored in the stripe `place`.
     pub(crate) fn encode(&self, encoder: &mut Encoder, place: &dyn EncodingTarget) -> Result<(), Unsealed> {
         self.write(encoder, RefEncoding::Located(place))
     }
 
-    /// Decodes a reference from an object stored in `container`.
+    /// Decodes a reference from an object that is stored in the stripe `container`.
     pub(crate) fn decode(decoder: &mut Decoder<'_>, container: StripeRef) -> Result<Self, DecodeError> {
         Ok(Self {
             id: decoder.id("chunk id")?,
@@ -302,6 +303,7 @@ impl Entry {
 
     /// Decodes an entry from a tree node stored in `container`.
     pub fn decode(bytes: &[u8], container: StripeRef) -> Result<Self, DecodeError> {
+        // `Other(0)` is no valid kind, and stands for "not seen yet".
         let mut entry = Self::inline(EntryKind::Other(0), Bytes::new());
         let mut decoder = Decoder::new(bytes);
         let mut last_tag = 0;

@@ -2,6 +2,9 @@
 //!
 //! The epochs' seeds form a hash chain that runs backwards from the vault's secret. So the secret gives every seed, and
 //! a seed gives only the earlier ones. Epoch 0 uses the vault's original keys. Derivation: FORMAT.md, "Epochs".
+//!
+//! Each chunk is encrypted with the keys of one epoch. The *pointer* that locates the chunk says which one, in the last
+//! bytes of its hash field.
 
 use std::sync::PoisonError;
 
@@ -10,7 +13,7 @@ use zeroize::Zeroizing;
 
 use super::keys::{EpochKeys, Key, VaultKeys, VaultSecret};
 
-/// The last epoch. A vault cannot revoke that many devices.
+/// The last epoch. It far exceeds the number of devices that a vault will ever revoke.
 pub(crate) const LAST_EPOCH: u16 = 4095;
 
 /// After epoch 0, this marker and the epoch's number replace the end of the hash in each pointer.
@@ -42,10 +45,11 @@ impl VaultSecret {
 }
 
 impl VaultKeys {
-    /// Adds the keys of an epoch and of all before it. New data is sealed in the newest known epoch.
+    /// Adds the keys of an epoch and of all before it. New data is encrypted in the newest known epoch.
     pub(crate) fn add_epoch(&self, epoch: u16, seed: &Key) {
         let seeds = std::iter::successors(Some(seed.clone()), |seed| Some(previous_seed(seed)));
         let mut later = self.later_epochs.write().unwrap_or_else(PoisonError::into_inner);
+        // Derive the missing epochs from the newest down, as the chain runs, and append them in ascending order.
         let new = (1..=epoch).skip(later.len()).rev().zip(seeds).map(|(epoch, seed)| EpochKeys {
             epoch,
             content: derive("potluck 2026 vault 1 epoch content key", &seed),

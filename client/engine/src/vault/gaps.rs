@@ -1,8 +1,9 @@
 //! A snapshot's *gaps*: the paths that a backup lacks, or has stored in a doubtful state, each with the cause.
 //!
 //! Exit codes, `status`, notifications and `restore` all read this one record. A gap is *open* until the user accepts
-//! it. The record is an attribute of the snapshot's first folder, so it must be small: when it grows too long, a folder
-//! replaces the paths in it. The counts stay exact. Layout: FORMAT.md, "Gaps".
+//! it. The record is an attribute of the snapshot's first folder, so it must be small: when it grows too long, gaps in
+//! the same folder are merged into one gap for that folder. The counts stay exact. Only gaps of one *class* are merged:
+//! they have the same kind, and are both open or both accepted. Layout: FORMAT.md, "Gaps".
 
 use std::collections::BTreeMap;
 
@@ -49,7 +50,7 @@ pub enum GapKind {
     /// A cloud drive or a decrypted view is mounted here, and the user has not selected it. Such a gap is always
     /// accepted.
     Mount,
-    /// The file's bytes have changed on disk, although nobody seems to have edited it.
+    /// The file's bytes have changed on disk, although nobody seems to have edited it. They are not stored.
     Damaged,
     /// The file's bytes have changed in a way that may be damage. They are stored, and the earlier version is kept too.
     Altered,
@@ -259,6 +260,7 @@ impl Gaps {
 
     /// Whether a folder's entry has a record that names this path or one below it, even an earlier snapshot's record.
     pub(crate) fn mentions(entry: &Entry, path: &str) -> bool {
+        // The first 8 bytes are the snapshot's time.
         let record = entry.other.iter().find(|(tag, _)| *tag == TAG_GAPS).and_then(|(_, value)| value.get(8..));
         record.and_then(|it| Self::decode(it).ok()).is_some_and(|it| it.0.iter().any(|gap| is_within(&gap.path, path)))
     }

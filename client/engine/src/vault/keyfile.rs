@@ -21,7 +21,7 @@ pub(crate) const MAGIC: [u8; 8] = *b"potluckK";
 /// Newest format version of a key file.
 pub(crate) const KEYFILE_VERSION: u16 = 2;
 
-/// Format version of an owner's key file.
+/// Format version of a key file with the vault's secret. A file with only the content keys has `KEYFILE_VERSION`.
 const OWNER_VERSION: u16 = 1;
 
 /// Longest key file, in bytes.
@@ -170,7 +170,7 @@ impl KeyfileHeader {
         Ok(Self { version, cost, salt: decoder.array("salt")?, nonce: decoder.array("nonce")? })
     }
 
-    /// Derives the cipher key from a passphrase.
+    /// Derives the cipher key from a passphrase. An unprotected file's key derives from its salt alone.
     fn key(&self, passphrase: &str) -> Result<Zeroizing<[u8; KEY_LEN]>, KeyfileError> {
         let Some(cost) = self.cost else {
             return Ok(Zeroizing::new(blake3::derive_key(BARE_CONTEXT, &self.salt)));

@@ -2,6 +2,9 @@
 //!
 //! Secrets are zeroed on drop and never printed. The owner keeps the secret in a `keyfile` or on a `sheet`. Guests get
 //! only the derived keys, which read and write but cannot sign for the vault. Derivation: FORMAT.md, "Keys".
+//!
+//! An *epoch* is a generation of the encryption keys. Revoking a device starts a new one, and epoch 0 has the original
+//! keys. A *pointer* locates a chunk in a stripe, and a *root pointer* leads from a head to its commit.
 
 use std::fmt;
 use std::sync::{Arc, RwLock};

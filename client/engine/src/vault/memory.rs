@@ -1,4 +1,5 @@
-//! An in-memory store for tests. It seals and packs for real, but neither codes nor sends stripes.
+//! An in-memory store for tests. It really encrypts chunks and packs them into stripes, but neither codes nor sends
+//! those.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

@@ -1,9 +1,12 @@
 //! Three-way merge of two devices' concurrent changes, path by path.
 //!
+//! The two states are the *sides*, ours and theirs, and the *base* is their common ancestor. A *key* is a path; a
+//! directory's ends in `/`. `keys` are the vault's secret keys.
+//!
 //! A change on one side applies, and a change beats a deletion. If both sides changed a path, the later version stays
-//! and the other becomes a conflict copy. Without a common ancestor, everything counts as changed. If a file collides
-//! with a directory, the file becomes a conflict copy. A removed directory stays, with its mode, if the other side has
-//! changed something in it. Nothing that either side wrote is lost.
+//! and the other is renamed to a *conflict copy*. Without a common ancestor, everything counts as changed. If a file
+//! collides with a directory, the file becomes a conflict copy. A removed directory stays, with its mode, if the other
+//! side has changed something in it. Nothing that either side wrote is lost.
 //!
 //! A file group, such as a SQLite database with its journals, comes from one side as a whole. An edit of a file that
 //! the other side has renamed stays under the old name, and is reported as a conflict with the new one.
@@ -189,6 +192,7 @@ pub(crate) async fn merge_with_history<S: NodeStore>(
     // Directories above the current key that one side has removed, each with the side that still has it.
     let mut removed_dirs: Vec<ResultEntry<'_>> = Vec::new();
     let mut groups = GroupMerger::new(store, keys, &base, [ours, theirs]);
+    // Files that one side has edited and the other no longer has. They may have been renamed there.
     let mut orphaned_edits = Vec::new();
     let mut diff = Diff::new(keys, &ours.files, &theirs.files);
     while let Some(difference) = diff.next(store).await? {
@@ -220,6 +224,7 @@ pub(crate) async fn merge_with_history<S: NodeStore>(
 
         // This entry stays, so the removed directories above it must stay too.
         for dir in removed_dirs.extract_if(.., |dir| std::ptr::eq(dir.side, kept_side)) {
+            // Undo the planned removal, or restore the directory if it is our side that has removed it.
             match changes.iter().rposition(|(key, _)| *key == dir.key) {
                 Some(removal) => _ = changes.remove(removal),
                 None => changes.push((dir.key, Some(dir.entry))),
@@ -273,7 +278,7 @@ pub(crate) async fn merge_with_history<S: NodeStore>(
 enum Winner {
     Ours,
     Theirs,
-    /// The sides conflict. The first keeps the path, and the other becomes a conflict copy.
+    /// The sides conflict. Ours keeps the path if `ours_first`, and the loser becomes a conflict copy.
     Both {
         ours_first: bool,
     },
@@ -285,7 +290,7 @@ impl Winner {
     }
 }
 
-/// Chooses between two differing entries for a path, each with the time of its commit.
+/// Chooses between two differing entries for a path, each with the time of its commit. `old` is the base's entry.
 fn decide(
     keys: &VaultKeys,
     old: Option<&Entry>,
@@ -339,7 +344,7 @@ async fn free_name<S: NodeStore>(
     }
 }
 
-/// Whether a tree has no file and no directory of this name, and no journal that would belong to such a file.
+/// Whether a tree has no file and no directory of this name, and no SQLite journal that would belong to such a file.
 pub(crate) async fn is_free<S: NodeStore>(
     store: &S,
     keys: &VaultKeys,

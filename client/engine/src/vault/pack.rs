@@ -1,4 +1,5 @@
-//! Packs sealed chunks into stripes, and erasure-codes and signs the full stripes.
+//! Packs chunks into stripes, and erasure-codes and signs the full stripes. An *object* is a chunk of metadata, such as
+//! a tree node, that has pointers to other chunks.
 //!
 //! A stripe is *open* while it takes chunks, *closed* once it is full, and *sealed* when it is coded and has an id.
 //! Until then it has only a sequence number. The packer never waits: its results say when to close a stripe or to wait
@@ -40,6 +41,7 @@ pub(crate) struct Packer {
     step: u64,
     chunks: PackedChunks,
     buffers: BufferPool,
+    /// The ids of the sealed stripes, by sequence number.
     record_id: BTreeMap<u64, StripeId>,
 }
 
@@ -101,7 +103,7 @@ impl Packer {
         Some(PendingPointer { stripe: StripeRef::Open(self.sequence), offset, len, hash: chunk.hash })
     }
 
-    /// Encodes an object, checks that it decodes, seals it and appends it to the open stripe.
+    /// Encodes an object, checks that it decodes, compresses it with `sealer`, and appends it to the open stripe.
     pub(crate) fn place(
         &mut self,
         sealer: &mut Sealer,

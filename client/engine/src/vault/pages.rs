@@ -32,7 +32,7 @@ impl PageCipher {
         Self::derive(keys, b"cached chunk", id.as_bytes())
     }
 
-    /// Derives the key for the stored bytes of a stripe's mebibyte with this number.
+    /// Derives the key for an *area*: the `number`th mebibyte of a stripe's data, as the nodes store it.
     pub(crate) fn of_area(keys: &VaultKeys, stripe: &StripeId, number: u64) -> Self {
         Self::derive(keys, b"cached area", &[&stripe.as_bytes()[..], &number.to_le_bytes()].concat())
     }

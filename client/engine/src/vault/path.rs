@@ -1,4 +1,4 @@
-//! Converts paths into the keys of a tree, and takes keys apart.
+//! Converts paths into the *keys* of a vault's tree (an ordered map), and takes keys apart.
 //!
 //! A key is a byte string without a leading slash. A directory's key ends in `/`, so it sorts just before its contents
 //! and prefix listings are in S3 order. The tree accepts any key. Paths from users and file systems go through

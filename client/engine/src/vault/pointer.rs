@@ -1,8 +1,9 @@
 //! Pointers, which locate a chunk: its stripe, offset and length, and the hash of its bytes before encryption.
 //!
-//! A stripe that is still being filled has no id, only a sequence number, so pointers into it are *pending*. A stripe's
-//! id depends on its contents and cannot appear in them, so a stored pointer may also say "the stripe that contains
-//! me". Layout: FORMAT.md, "Pointer".
+//! A stripe that is still being filled is *open*: it has no id, only a sequence number, so pointers into it are
+//! *pending*. Once it is coded and has an id, it is *sealed*. An *object* is a chunk that contains pointers, such as a
+//! tree node. A stripe's id depends on its contents and cannot appear in them, so a stored pointer may also say "the
+//! stripe that contains me". Layout: FORMAT.md, "Pointer".
 
 use std::ops::Range;
 

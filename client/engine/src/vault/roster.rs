@@ -1,6 +1,9 @@
 //! The roster: the encrypted part of a vault policy. It lists the vault's devices, and gives the current epoch's seed
 //! to each that still has access.
 //!
+//! An *epoch* is a generation of the vault's encryption keys, which derive from its *seed*. Revoking a device starts a
+//! new epoch, whose seed that device does not get.
+//!
 //! To *mask* is to XOR with a keyed stream. The seed is masked with a secret that derives from the device's key. That
 //! secret is also held in *escrow*, masked with the vault's secret, so that the owner can give an offline device the
 //! next seed. The policy's signature protects all of it against changes. Layout: FORMAT.md, "Roster".
@@ -62,7 +65,7 @@ fn list_key(seed: &Key) -> Key {
 }
 
 impl Roster {
-    /// Lists a device, and gives it access.
+    /// Lists a device under `name`, and gives it access. `key` is the device's key.
     pub fn admit(&mut self, vault_secret: &VaultSecret, name: &str, key: &SecretKey, cert: DeviceCert) {
         self.holders.insert(cert.device(), *mask_escrow(vault_secret, &cert.device(), *device_secret(key)));
         self.devices.insert(name.into(), cert);
@@ -76,6 +79,7 @@ impl Roster {
         let mut list = Encoder::new();
         encoder.u16(VERSION).varint(self.holders.len() as u64);
         for (device, escrow) in &self.holders {
+            // Unmask the device's secret from its escrow, and mask the seed with it.
             let masked = mask(&mask_escrow(vault_secret, device, *escrow), &epoch.to_le_bytes(), seed.clone());
             encoder.raw(device.as_bytes()).raw(escrow).raw(&*masked);
         }

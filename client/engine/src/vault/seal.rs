@@ -6,6 +6,9 @@
 //!
 //! An incompressible data chunk is hashed only once: its hash covers its id, which is already a keyed hash of every
 //! byte. Chunks are not copied, but encrypted straight into their destination.
+//!
+//! A *data chunk* is a part of a file, and an *object* is metadata, such as a tree node. The chunk's *pointer* stores
+//! the hash. It also names the *epoch*, the generation of the vault's keys that encrypted the chunk.
 
 use std::sync::LazyLock;
 
@@ -144,7 +147,8 @@ fn key_and_nonce(keys: &EpochKeys, hash: &Digest) -> (Zeroizing<[u8; KEY_LEN]>, 
     (key, nonce)
 }
 
-/// The key to a single data chunk. It lets a gift's recipient open that chunk without the vault's keys.
+/// The key to a single data chunk. It lets the recipient of a gift (files shared with another vault) open that chunk
+/// without this vault's keys.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct ChunkKey {
     pub(crate) key: Zeroizing<[u8; KEY_LEN]>,

@@ -13,7 +13,7 @@ use super::entry::{ENTRY_LIMIT, Entry};
 
 const TAG_SETUP: u64 = 25;
 
-/// Longest record, in bytes. The snapshot's gaps need the rest of the entry.
+/// Longest record, in bytes. The snapshot's list of missing files needs the rest of the folder's entry.
 const RECORD_LIMIT: usize = 10 << 10;
 
 /// Bytes of an entry that its own fields and the attribute's frame may take.
@@ -40,7 +40,7 @@ impl BackupTimes {
 
     /// Appends a backup's start time, and drops the oldest times beyond the limit.
     pub(crate) fn push(&mut self, time_ms: u64) {
-        // After a clock was set back, two clones must still get different numbers.
+        // If the clock was set back, continue after the last time. The milliseconds keep two clones' numbers different.
         let after_last = self.0.last().filter(|last| **last >= time_ms).map(|it| it.saturating_add(1 + time_ms % 1000));
         self.0.push(after_last.unwrap_or(time_ms));
         self.0.drain(..self.0.len().saturating_sub(Self::LIMIT));
@@ -92,7 +92,8 @@ pub struct ComputerSetup {
     pub(crate) home: String,
     /// The ids of the computer's devices.
     pub(crate) devices: Vec<String>,
-    /// The id of the paths and tags that the schedule has backed up. A backup with others has inherited the record.
+    /// The `selection_id` of the paths and tags that the schedule has backed up. If the snapshot has other paths or
+    /// tags, it has only inherited this record from an earlier one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) selection: Option<String>,
     /// Whether the computer may prune without a passphrase.
@@ -116,8 +117,9 @@ pub struct ComputerSetup {
     /// When the computer's last nightly backups began.
     #[serde(skip_serializing_if = "BackupTimes::is_empty")]
     pub(crate) trail: BackupTimes,
-    /// The computer knows that it has been replaced, and stops backing up if this backup is complete and has no open
-    /// gap. A run sets this for its final backup, and that backup clears it unless it finds a successor.
+    /// This is the final backup of a computer that has been replaced. The computer stops backing up if this backup is
+    /// complete and has no gap that the user has not accepted. The run sets the flag in advance, and the backup clears
+    /// it if it finds no successor.
     #[serde(rename = "last", skip_serializing_if = "std::ops::Not::not")]
     pub is_last: bool,
 }
@@ -132,7 +134,8 @@ pub(crate) struct FolderOnDisk {
     pub(crate) ids: Vec<String>,
     /// The disk is not built into the computer, so it has probably survived the computer's loss.
     pub(crate) is_external: bool,
-    /// A snapshot of the previous computer that has the folder. It counts until the disk has been connected here.
+    /// A snapshot of the previous computer that has the folder. It stands in for a backup until the disk has been
+    /// connected here.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "stand_in")]
     pub(crate) predecessor_snapshot: Option<String>,

@@ -22,13 +22,13 @@ pub const NODES_LIMIT: usize = 3;
 /// Most addresses per node: a local and a public one.
 pub(crate) const ADDRESSES_LIMIT: usize = 2;
 
-/// Digits of a key in text.
+/// Hexadecimal digits of a node's public key, or of the cluster's id.
 const KEY_DIGITS: usize = 64;
 
 /// A node to contact, with its key and addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SheetNode {
-    /// Its key, which it has to prove.
+    /// The node's public key.
     pub node: NodeId,
     /// Its addresses; at most [`ADDRESSES_LIMIT`] are printed.
     pub(crate) addresses: Vec<SocketAddr>,
@@ -50,8 +50,8 @@ pub(crate) fn name_of(table: &MemberTable, node: &NodeId) -> Option<Address> {
     names.find_map(|(host, port)| node_name(&format!("{}:{port}", host.trim_end_matches('.'))))
 }
 
-/// Accepts a name only if it is safe to print. Nodes choose their names, so a name must not parse as a note or as a
-/// mistyped address.
+/// Parses a DNS name, and accepts it only if it is safe to print. Nodes choose their own names, so when the sheet is
+/// read back, a name must not be taken for a personal note or for a mistyped IP address.
 fn node_name(text: &str) -> Option<Address> {
     let address = Address::read(&text.to_ascii_lowercase(), NODE_PORT).ok()?;
     let Address::Named(host, _) = &address else { return None };

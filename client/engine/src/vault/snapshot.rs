@@ -1,4 +1,4 @@
-//! Snapshots: frozen file trees, each with the time, host and paths of its backup.
+//! Snapshots: the immutable file trees that backups produce, each with the time, host and paths of its backup.
 //!
 //! A commit has a tree of snapshots, in which each is one entry. The entry's content is the root of the file tree, and
 //! an attribute holds the metadata. Listing all snapshots is therefore one short scan. Layout: FORMAT.md, "Snapshot".
@@ -51,19 +51,21 @@ pub struct Snapshot {
     pub tags: Vec<String>,
     /// Whether the backup finished. If not, the remaining files are those of the previous snapshot.
     pub complete: bool,
-    /// The number of paths in the snapshot's open gaps.
+    /// The number of paths that the backup lacks, without those whose absence the user has accepted.
     pub left_out: u64,
     /// Bytes that the vault did not have before.
     pub new_bytes: u64,
     /// How long it took, in milliseconds.
     pub took_ms: u64,
-    /// A lower bound on its time that ignores its author's clock, in milliseconds since 1970. For a guest's snapshot,
-    /// it is a time when the owner had not seen it yet, or [`NEVER`] if it was dated in the future. For others, it is
-    /// just after the vault's newest snapshot, or 0 if `time_ms` already is.
+    /// A lower bound on the snapshot's time that does not depend on its author's clock, in milliseconds since 1970.
+    ///
+    /// For a guest's snapshot, it is a time when the owner had not seen the snapshot yet, or [`NEVER`] if it was dated
+    /// in the future. For other snapshots, it is just after the newest earlier one, or 0 if `time_ms` is later than
+    /// that anyway.
     pub after_ms: u64,
 }
 
-/// The only path of a snapshot of the vault's live files.
+/// The placeholder in `paths` of a snapshot of the vault's live files.
 pub(crate) const LIVE_FILES: &str = "(present files)";
 
 /// A snapshot's time, host and root id. Unlike its id, these stay the same when its tags change.
@@ -199,8 +201,8 @@ impl Snapshot {
         if is_ahead(self.after_ms, now_ms) { self.time_ms } else { self.time_ms.max(self.after_ms) }
     }
 
-    /// Orders the snapshot after `older` even if the clock was set back. Retention would otherwise drop the newest
-    /// snapshot.
+    /// Sets `after_ms` so that the snapshot sorts after all `older` ones, even if the clock was set back. Retention
+    /// would otherwise drop the newest snapshot.
     pub(crate) fn order_after<'a>(&mut self, older: impl IntoIterator<Item = &'a Self>) {
         let made = older.into_iter().map(|older| older.made_ms(NEVER)).filter(|&made_ms| made_ms < NEVER - 1);
         self.after_ms = made.max().filter(|&made_ms| made_ms >= self.time_ms).map_or(0, |made_ms| made_ms + 1);

@@ -1,4 +1,4 @@
-//! References to tree nodes, as parent nodes, commits and snapshots store them.
+//! References to the nodes of a vault's search tree, as parent nodes, commits and snapshots store them.
 //!
 //! This is a module of its own because `tree` reads snapshots, and a snapshot refers to a tree. Other code gets these
 //! types from `tree`. Layout: FORMAT.md, "Tree node".
@@ -8,7 +8,7 @@ use potluck_proto::id::ChunkId;
 
 use super::pointer::{EncodingTarget, PendingPointer, StripeRef, Unsealed};
 
-/// Greatest height of a tree: one more than the levels that 64 hash bits allow.
+/// Greatest height of a tree. It is one more than the 12 levels that a path's 64-bit hash allows, at 5 bits each.
 pub(crate) const HEIGHT_LIMIT: u8 = 13;
 
 /// A whole tree. `None` is the empty tree.
@@ -30,13 +30,13 @@ pub struct Subtree {
 }
 
 impl Subtree {
-    /// Encodes the reference for an object stored at `place`.
+    /// Encodes the reference for a node or commit that is stored in the stripe `place`.
     pub(crate) fn encode(&self, encoder: &mut Encoder, place: &dyn EncodingTarget) -> Result<(), Unsealed> {
         encoder.u8(self.height).raw(self.id.as_bytes()).varint(self.count).varint(self.size);
         self.pointer.encode(encoder, place)
     }
 
-    /// Decodes a reference from an object stored in `container`.
+    /// Decodes a reference from a node or commit that is stored in the stripe `container`.
     pub(crate) fn decode(decoder: &mut Decoder<'_>, container: StripeRef) -> Result<Self, DecodeError> {
         let height = decoder.u8("height")?;
         if height > HEIGHT_LIMIT {

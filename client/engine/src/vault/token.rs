@@ -4,7 +4,7 @@
 //! neither admit other devices nor change its own rights. Layout: FORMAT.md, "Device token".
 //!
 //! A token is too long to type. So it can be encrypted into a *key bundle* and left on a node, from which the new
-//! device fetches it with a [`ShortToken`].
+//! device fetches it with a [`ShortToken`]: a secret and a few addresses, short enough to type.
 
 use std::fmt;
 use std::str::FromStr;

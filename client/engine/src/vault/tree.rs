@@ -4,6 +4,8 @@
 //! in which a keyed hash of each key decides where nodes end (a *prolly tree*). So equal contents give equal trees
 //! whatever their history, a change writes one path of nodes, and a diff costs as much as the difference. A node's id
 //! covers its contents but not their locations. All I/O goes through a [`NodeStore`]. Layout: FORMAT.md, "Tree node".
+//!
+//! In this module, a *node* is a tree node, and a *key* is a path. The parameter `keys` is the vault's secret keys.
 
 mod apply;
 mod cache;

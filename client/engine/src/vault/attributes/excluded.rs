@@ -1,14 +1,12 @@
 //! Records which names in a folder a backup has excluded, so that an excluded file is not mistaken for a deleted one.
 //!
-//! The folder's entry stores short hashes of the names.
-//!
-//! Layout: FORMAT.md, "Excluded names".
+//! The folder's entry stores 4-byte hashes of the names. Layout: FORMAT.md, "Excluded names".
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-/// Most hashes in one folder's entry. A name that does not fit looks deleted, which is the cautious side.
+/// Most hashes in one folder's entry. A name that does not fit looks deleted, so the limit never hides a real loss.
 const MAX_HASHES: usize = 512;
 
 /// A slash, which no name contains. Alone it matches all names, and before an extension all names with that extension.
@@ -40,8 +38,8 @@ impl ExcludedNames {
         Self(Bytes::copy_from_slice(&hash(WILDCARD)))
     }
 
-    /// Records these names. If they are too many, an extension replaces its names, provided that `excludes_extension`
-    /// says that a rule excludes the whole extension.
+    /// Records these names. If they are too many, one hash stands for all names with the same extension, provided that
+    /// `excludes_extension` says that a rule excludes that whole extension.
     pub(crate) fn new(names: &[impl AsRef<[u8]>], excludes_extension: impl Fn(&[u8]) -> bool) -> Self {
         let hash_of = |name: &[u8]| match extension(name) {
             Some(extension) if names.len() > MAX_HASHES && excludes_extension(extension) => {

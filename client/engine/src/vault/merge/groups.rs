@@ -1,7 +1,10 @@
-//! Makes a merge take each file group from one side, and keeps the other side's group as one conflict copy.
+//! Makes a three-way merge take each file group from one *side* (ours or theirs), and keeps the other side's group
+//! under a new name, as one *conflict copy*. The *base* is the sides' common ancestor, and a *key* is a path.
 //!
 //! A *file group* is a set of files, its *members*, that are valid only together: a SQLite database with its journals,
 //! or a Git repository. Merging them one by one could mix two versions and corrupt both.
+//! A member is *significant* if it holds the group's data, unlike the lock files and the like that mere reading
+//! creates.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +23,7 @@ use crate::vault::{NodeStore, VaultError};
 enum GroupResolution {
     /// The files only look like a group, and are merged one by one.
     NoGroup,
-    /// The sides differ only in metadata and in what readers write.
+    /// The sides differ only in metadata and in members that are not significant.
     Equivalent,
     /// This side wins for all members.
     Whole(Winner),
@@ -74,12 +77,13 @@ impl<'a, S: NodeStore> GroupMerger<'a, S> {
         Ok(match resolution {
             GroupResolution::NoGroup => as_single_file,
             GroupResolution::Whole(winner) if content(left) != content(right) => winner,
+            // Only metadata or insignificant members differ, so choose as for a single file, but make no conflict copy.
             _ if as_single_file.is_ours() => Winner::Ours,
             _ => Winner::Theirs,
         })
     }
 
-    /// Compares both sides' versions of a group with the base.
+    /// Compares both sides' versions of a group with the base, and decides which side wins.
     async fn resolve(&mut self, group: &FileGroup) -> Result<GroupResolution, VaultError> {
         let ours = GroupState::load(self.store, self.keys, &self.sides[0].files, group).await?;
         let theirs = GroupState::load(self.store, self.keys, &self.sides[1].files, group).await?;
@@ -133,7 +137,8 @@ impl<'a, S: NodeStore> GroupMerger<'a, S> {
         (state.newest().map(|(_, entry)| entry.mtime_ns), side.time_ms, contents)
     }
 
-    /// Records the losing version of a group, so that it becomes a conflict copy.
+    /// Records the losing version of a group, so that it becomes a conflict copy. `changes` are the keys that its side
+    /// has changed.
     fn displace(&mut self, state: GroupState, side: &'a MergeSide, changes: &[Bytes]) {
         let written = changes.iter().find_map(|key| state.members.get_key_value(key)).or(state.newest());
         if let Some((key, entry)) = written {
@@ -142,7 +147,8 @@ impl<'a, S: NodeStore> GroupMerger<'a, S> {
         }
     }
 
-    /// Records an edited group for the search for renames, by its first member that the base has too.
+    /// Records a group that one side has edited and the other no longer has, so that the merge can look for a rename.
+    /// Its first significant member that the base has too stands for it.
     async fn note_orphan(&mut self, edited: &GroupState, is_ours: bool) -> Result<(), VaultError> {
         for (key, _) in edited.significant() {
             if let Some(old) = self.base.get(self.store, self.keys, key).await? {

@@ -1,4 +1,5 @@
-//! Searches earlier commits for what a tree does not record: who wrote a file, and the metadata of a removed folder.
+//! Searches earlier commits for what a tree does not record: who wrote a file, which a merge puts into the name of a
+//! conflict copy, and the metadata of a removed folder.
 //!
 //! The results are used only for names and metadata. So a pruned or unreadable commit ends a search without an error.
 
@@ -24,7 +25,7 @@ pub(crate) struct CommitHistory<'a> {
 }
 
 impl CommitHistory<'_> {
-    /// Returns the host whose commit gave a file this content.
+    /// Returns the host whose commit gave the file at the path `key` the content of `file`, or `UNKNOWN_WRITER`.
     pub(crate) async fn writer_of<S: NodeStore>(
         &self,
         store: &S,
@@ -54,7 +55,7 @@ impl CommitHistory<'_> {
         UNKNOWN_WRITER.into()
     }
 
-    /// Returns the last entry of a folder that has been removed.
+    /// Returns the last entry that the removed folder at the path `key` has had.
     pub(crate) async fn folder<S: NodeStore>(&self, store: &S, keys: &VaultKeys, key: &[u8]) -> Option<Entry> {
         let mut queue = VecDeque::from(self.tips.clone());
         let mut visited = HashSet::new();

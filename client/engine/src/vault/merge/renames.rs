@@ -2,6 +2,9 @@
 //!
 //! A tree does not record renames. The new name is guessed among the files that the renaming side has added: one with
 //! the old contents, or else one with the same file name. The guess moves nothing, so a wrong one costs only a message.
+//!
+//! A *key* is a path, and the *base* is the sides' common ancestor. A *file group* is a Git repository, or a database
+//! with its journals; its *root* is the repository's folder or the database file.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +22,7 @@ use crate::vault::{NodeStore, VaultError, path};
 pub(crate) struct RenameSearch<C> {
     /// The old keys, each with the contents before the edit.
     edited: Vec<(Bytes, C)>,
-    /// The first added file with each of those contents and file names, and with each pair of both.
+    /// For each way to match an edited file, the first added file that does so, if there is one yet.
     added: BTreeMap<MatchKey<C>, Option<Bytes>>,
 }
 
@@ -38,7 +41,8 @@ fn group_root(key: &Bytes) -> Bytes {
 impl<C: Copy + Ord> MatchKey<C> {
     /// Returns all ways to match a file, the strongest first.
     fn all_of(key: &Bytes, contents: C) -> [Self; 3] {
-        // A repository shares most of its files with its copies, so a member's name includes the repository's.
+        // A repository shares most of its files with its copies, so the name of a file in it begins with the
+        // repository's.
         let name = key.slice(path::parent(&group_root(key)).len()..);
         [Self::Both(contents, name.clone()), Self::Contents(contents), Self::FileName(name)]
     }
@@ -59,7 +63,8 @@ impl<C: Copy + Ord> RenameSearch<C> {
         }
     }
 
-    /// Returns one conflict for each edited file or file group that has a new name.
+    /// Returns one conflict for each edited file or repository that has a new name. Its `path` is the new name, and its
+    /// `copy` the old one.
     pub(crate) fn into_conflicts(self) -> Vec<Conflict> {
         let mut renamed = BTreeMap::new();
         for (old, contents) in &self.edited {
@@ -82,6 +87,7 @@ impl<C: Copy + Ord> RenameSearch<C> {
 pub(super) struct OrphanedEdit {
     pub(super) key: Bytes,
     pub(super) old_contents: Digest,
+    /// Our side has made the edit.
     pub(super) is_ours: bool,
 }
 

@@ -1,7 +1,9 @@
-//! Parses a hand-copied recovery sheet, which may lack headings and contain personal notes.
+//! Parses a hand-copied *recovery sheet*: the paper with a vault's recovery phrase, the cluster's id and a few nodes as
+//! `KEY@ADDRESS`. The copy may lack headings and contain personal notes.
 //!
-//! A key is any run of 64 hex digits: a node's if an address follows, and otherwise the cluster's. The recovery phrase
-//! is in the remaining text. Error messages never quote a line, because it may contain the phrase.
+//! A *key* is any 64 hex digits, perhaps written in *groups*: a node's public key if an address follows, and otherwise
+//! the cluster's id. The recovery phrase is in the remaining text. Error messages never quote a line, because it may
+//! contain the phrase.
 
 use std::ops::Range;
 
@@ -46,6 +48,8 @@ pub(super) fn read(text: &str) -> Result<RecoverySheet, SheetError> {
                 return Err(SheetError::Node(text[..end].lines().count(), error.into()));
             }
             _ => {
+                // A key without an address is the cluster's id. The first one counts, unless a later one has the
+                // heading.
                 let has_heading = before.split_whitespace().rev().take(3).any(|word| word.contains("cluster"));
                 if cluster.is_none() || (has_heading && !cluster_has_heading) {
                     cluster = Some(ClusterId(key.0));
@@ -55,8 +59,8 @@ pub(super) fn read(text: &str) -> Result<RecoverySheet, SheetError> {
         }
         done = text.len() - after.len();
 
-        // Drop the heading, because "cluster" is in the word list too. Keep the line breaks, for line numbers in
-        // errors.
+        // Drop the heading, because "cluster" is also a valid word of a recovery phrase. Keep the line breaks, for line
+        // numbers in errors.
         for part in before.split("cluster:") {
             rest.extend([part, ":"]);
         }
@@ -122,7 +126,8 @@ fn key_at(text: &str, groups: &[Range<usize>], first: usize) -> Option<(NodeId, 
         length += groups[*at].len();
         length >= KEY_DIGITS
     })?;
-    // A key does not begin or end within a row of equally long groups. A word such as "face" would otherwise shift it.
+    // A key does not begin or end within a row of equally long groups. Otherwise a preceding word of hex letters, such
+    // as "face", would be taken for its start.
     let cuts_row = |at: usize| {
         groups[..at].last().zip(groups.get(at)).is_some_and(|(one, next)| {
             let is_alike = one.len() == next.len() && one.len() < KEY_DIGITS && is_hex(&(at - 1)) && is_hex(&at);

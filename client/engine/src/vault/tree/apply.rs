@@ -1,8 +1,10 @@
-//! Changes a tree by writing a new one that shares all untouched nodes with the old.
+//! Changes a vault's tree, an immutable search tree keyed by path, by writing a new one that shares all unchanged nodes
+//! with the old.
 //!
-//! The builder fills one node at each height. A key's *level*, which comes from its hash, says how many of those nodes
-//! end after it. The nodes at the right edge end with the last key. An untouched subtree is reused whole if no node
-//! below its height is partly filled.
+//! The builder fills one node at each height, from left to right. Node boundaries depend only on the keys: a key's
+//! *level*, which comes from its hash, says how many of those nodes end after it. The nodes at the *right edge* end
+//! with the tree's last key. A subtree is *touched* if a change falls into its range of keys. An untouched subtree is
+//! reused whole if no node below its height is partly filled.
 
 use std::iter::Peekable;
 
@@ -33,8 +35,8 @@ where
     rebuild(store, keys, root, changes, &[]).await
 }
 
-/// Like [`apply`], but also drops the subtrees in `gone` without loading them. `gone` is sorted, and has each subtree's
-/// last key.
+/// Like [`apply`], but also drops the unreadable subtrees in `gone` without loading them. `gone` is sorted, and has
+/// each subtree's last key.
 pub(super) async fn rebuild<S, C>(
     store: &mut S,
     keys: &VaultKeys,
@@ -161,6 +163,7 @@ impl<'a, S: NodeStore> TreeBuilder<'a, S> {
         }
     }
 
+    /// Adds an entry, and ends as many nodes as its key's level says.
     async fn add(&mut self, key: Bytes, entry: Entry) -> Result<(), VaultError> {
         let key_level = level(self.keys, &key);
         self.entries.push((key, entry));

@@ -1,6 +1,6 @@
-//! Caches decoded and verified tree nodes, because every lookup passes through the upper ones.
+//! Caches decoded and verified nodes of a vault's search tree, because every lookup passes through the upper ones.
 //!
-//! For many more leaves it caches an *outline*, which has only their keys and kinds.
+//! For many more leaves it caches an *outline*, which has only their paths and file types.
 
 use std::sync::Arc;
 
@@ -21,7 +21,8 @@ const MAX_CACHED_ITEMS: usize = 32 << 10;
 /// Most bytes in all cached outlines, enough for 100,000 typical paths.
 const MAX_OUTLINE_BYTES: usize = 8 << 20;
 
-/// A node's id, its hash and its stripe. The stripe matters because pointers into it omit its id.
+/// A node's id, its hash and its stripe. Equal bytes decode differently in another stripe, because a pointer into the
+/// node's own stripe omits that stripe's id.
 type NodeKey = (ChunkId, Digest, StripeId);
 
 /// Recently used tree nodes.
@@ -39,6 +40,7 @@ impl Default for NodeCache {
 }
 
 impl NodeCache {
+    /// Returns a cached node. Nodes in a stripe that is still being filled are never cached.
     pub(super) fn get(&self, subtree: &Subtree) -> Option<Arc<TreeNode>> {
         let StripeRef::Sealed(stripe) = subtree.pointer.stripe else { return None };
         self.nodes.lock().get(&(subtree.id, subtree.pointer.hash, stripe)).cloned()

@@ -1,5 +1,6 @@
-//! Compares two trees, for merges and for listing changes. Subtrees with equal ids are never loaded, so the cost is
-//! proportional to the difference.
+//! Compares two of a vault's trees (ordered maps from path to entry), for merges and for listing changes. Subtrees with
+//! equal ids are never loaded, so the cost is proportional to the difference. To *open* a subtree is to load its top
+//! node.
 
 use std::cmp::Ordering;
 
@@ -11,7 +12,7 @@ use crate::vault::entry::Entry;
 use crate::vault::keys::VaultKeys;
 use crate::vault::{NodeStore, VaultError};
 
-/// A key whose entries differ. Chunk locations are ignored.
+/// A key (a path) whose entries differ. Chunk locations are ignored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Difference {
     /// The key.
@@ -46,8 +47,8 @@ impl<'k> Diff<'k> {
         Self { left, right, opening: Side::Left, has_moved: false }
     }
 
-    /// Whether any data that was skipped as equal is stored in different places. Only reading it proves such data
-    /// equal.
+    /// Whether any data that was skipped because of equal ids is stored at different locations in the two trees. One of
+    /// the two copies may then be damaged, which only reading it would show.
     pub(crate) fn has_moved(&self) -> bool {
         self.has_moved
     }
@@ -93,6 +94,7 @@ impl<'k> Diff<'k> {
     pub(crate) fn skip(&mut self) -> Option<SkippedSubtree> {
         let (broken, other) = self.sides();
         match broken.peek()? {
+            // Appending a zero byte gives the first key after the unreadable subtree.
             TreeItem::Subtree(Some(last), _) => other.seek([last, &[0][..]].concat().into()),
             TreeItem::Subtree(None, _) => while other.pop().is_some() {},
             TreeItem::Entry(..) => {}

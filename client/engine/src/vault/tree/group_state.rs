@@ -1,8 +1,8 @@
 //! Loads the version of a file group that one tree has, so that merges, undo and restores can treat it as a unit.
 //!
-//! A *file group* is a SQLite database with its journals, or a Git repository. Its *root* is the database file or the
-//! repository's folder. A member is *significant* if it holds the group's data, unlike the files that mere readers
-//! write.
+//! A *file group* is a SQLite database with its journals, or a Git repository. Its files are its *members*, and are
+//! identified by their *keys* (paths). Its *root* is the database file or the repository's folder. A member is
+//! *significant* if it holds the group's data, unlike the lock files and the like that mere reading creates.
 
 use std::collections::BTreeMap;
 
@@ -93,7 +93,8 @@ impl GroupState {
         self.members.keys().chain(only_in_other).filter(|key| content(self, key) != content(other, key)).collect()
     }
 
-    /// Returns `root` as the name for a copy of the group, or only its last component if keys would get too long.
+    /// Returns `root` as the path for a copy of the group. If a member's path would get too long there, returns only
+    /// its last component, which puts the copy into the top folder.
     pub(crate) fn fitting_root(&self, root: Bytes) -> Bytes {
         let longest = self.members.keys().map(Bytes::len).max().unwrap_or(0);
         let fits = longest + root.len() <= PATH_LIMIT + self.group.root().len();

@@ -1,4 +1,5 @@
-//! Finds the entries that a tree has lost with some of its nodes or chunk lists, and rebuilds the tree without them.
+//! Finds the entries that a vault's tree has lost, and rebuilds the tree without them. Entries are lost with a tree
+//! node that cannot be read any more, or with a *chunk list*, the stored list of a large file's chunks.
 //!
 //! This makes a vault usable again after its owner has accepted a loss of data.
 
@@ -32,8 +33,8 @@ pub(crate) struct LostEntries {
 }
 
 impl LostEntries {
-    /// Finds the parts affected by the `lost` tree nodes and top chunk lists. Subtrees without a loss are added to
-    /// `intact`, so that other trees that share them are searched quickly.
+    /// Finds the parts of the tree that are affected by the `lost` tree nodes and outermost chunk lists. Subtrees
+    /// without a loss are added to `intact`, so that other trees that share them are searched quickly.
     pub(crate) async fn of<S: NodeStore>(
         store: &S,
         keys: &VaultKeys,
@@ -54,6 +55,7 @@ impl LostEntries {
         self.nodes.is_empty() && self.files.is_empty()
     }
 
+    /// Collects the losses in one subtree, whose last key is `last`.
     fn visit<'a, S: NodeStore>(
         &'a mut self,
         store: &'a S,

@@ -1,7 +1,10 @@
-//! One node of a tree: its encoding, its id, and the hash that decides where nodes end.
+//! One node of a vault's search tree: its encoding, its id, and the hash that decides where nodes end.
 //!
 //! A leaf holds entries. An inner node holds references to its children, each with the last key below it. Layout:
 //! FORMAT.md, "Tree node".
+//!
+//! A *key* is a path. The parameter `keys` is the vault's secret keys, and `container` and `place` are the stripe in
+//! which the node is stored.
 
 use bytes::Bytes;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
@@ -21,7 +24,8 @@ pub(crate) const NODE_VERSION: u16 = 1;
 /// stay far below it.
 const KEYS_LIMIT: usize = 16 << 20;
 
-/// Leading zero bits per level. A node averages 2^5 items, or 8 KiB of typical paths and entries.
+/// How many leading zero bits of a key's hash make one level. A node thus averages 2^5 items, or 8 KiB of typical paths
+/// and entries.
 const CUT_BITS: u32 = 5;
 
 /// Bytes of such an average node.
@@ -151,6 +155,7 @@ fn write_key(encoder: &mut Encoder, previous: &[u8], key: &[u8]) {
 fn read_key(decoder: &mut Decoder<'_>, previous: &[u8]) -> Result<Vec<u8>, DecodeError> {
     let shared = decoder.count("shared key", previous.len())?;
     let rest = decoder.bytes("key", PATH_LIMIT)?;
+    // The encoding must be unique, so the shared prefix must be as long as possible.
     let more_shared = !rest.is_empty() && rest.first() == previous.get(shared);
     let key = [&previous[..shared], rest].concat();
     if more_shared || key.is_empty() || key.len() > PATH_LIMIT {

@@ -1,5 +1,5 @@
-//! A leaf's *outline*: only its keys and the kinds of its entries. That is all that a mount needs to list names, and it
-//! takes a tenth of the leaf's memory in the node cache.
+//! The *outline* of a leaf of a vault's tree: only its keys (paths) and the kinds of its entries. That is all that a
+//! mount needs to list names, and it takes a tenth of the leaf's memory in the cache of tree nodes.
 
 use std::ops::Range;
 
@@ -37,7 +37,7 @@ impl Outline {
         &self.keys[span.start as usize..span.end as usize]
     }
 
-    /// Whether `key` lies between the first key and the last, so that no other leaf can have a nearer one.
+    /// Whether `key` lies between the first key and the last, so that a search for it needs no other leaf.
     pub(super) fn spans(&self, key: &[u8]) -> bool {
         let ends = self.items.first().zip(self.items.last());
         ends.is_some_and(|((first, _), (last, _))| (self.key(first)..=self.key(last)).contains(&key))

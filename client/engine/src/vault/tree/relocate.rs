@@ -1,7 +1,11 @@
-//! Moves a tree's nodes and chunks to other stripes, so that a prune or a recode can delete the old stripes.
+//! Moves a tree's nodes and chunks to other stripes, so that a prune or a change of the scheme can delete the old
+//! stripes.
 //!
 //! The store decides what must move. Ids do not depend on locations, so a moved tree is the same tree. Shared subtrees
 //! are moved once.
+//!
+//! A large move takes several *rounds*, each of which ends with a commit. A *list* is the stored list of a large file's
+//! chunks.
 
 use std::collections::HashMap;
 
@@ -22,10 +26,11 @@ use crate::vault::{Relocate, VaultError, unreadable};
 /// Maps the old location of each visited node, and of each moved list, to its new one.
 pub(crate) type Relocated = HashMap<PendingPointer, PendingPointer>;
 
-/// Relocates a tree and its snapshots' trees as needed.
+/// Relocates a tree and its snapshots' trees as needed, and returns the new root. `known` collects the moves, so that
+/// shared nodes are not moved twice.
 ///
-/// Once the store has moved enough for one round, this only points the other snapshots to the nodes that have moved.
-/// Each snapshot would otherwise get copies of its own in a later round.
+/// Once the store has moved enough for one round, nothing more is copied. The walk still continues, to point the other
+/// snapshots to the nodes that have moved. Each snapshot would otherwise get copies of its own in a later round.
 pub(crate) async fn relocate<S: Relocate + Send>(
     store: &mut S,
     keys: &VaultKeys,
@@ -37,7 +42,7 @@ pub(crate) async fn relocate<S: Relocate + Send>(
     Ok(Some(Subtree { pointer, ..root.clone() }))
 }
 
-/// Relocates one subtree, and returns its new location.
+/// Relocates one subtree, and returns its new location. `in_snapshot` says that it is in a snapshot's tree of files.
 fn relocate_subtree<'a, S: Relocate + Send>(
     store: &'a mut S,
     keys: &'a VaultKeys,
@@ -50,6 +55,7 @@ fn relocate_subtree<'a, S: Relocate + Send>(
             return Ok(*pointer);
         }
         let is_enough = store.is_enough();
+        // After the round's limit, a snapshot's leaf has nothing left to update.
         if (is_enough && in_snapshot && old.height == 0) || store.stays(old) {
             return Ok(old.pointer);
         }

@@ -1,4 +1,4 @@
-//! Reads a tree in key order, loading nodes as they are needed.
+//! Reads a vault's search tree in the order of its keys (paths), loading tree nodes as they are needed.
 //!
 //! There are three iterators: `Walk` over all nodes and entries, `Scan` over the entries with a prefix, and `Listing`
 //! over one directory's children. After an error, each can retry or skip the unreadable subtree.
@@ -43,7 +43,7 @@ pub(super) struct Walker<'k> {
     from: Bytes,
     /// Nodes are prefetched only for keys with this prefix.
     prefix: Bytes,
-    /// Nothing will be skipped, so two levels of nodes are prefetched: about a thousand.
+    /// The caller will read every entry, so two levels of nodes are prefetched: about a thousand nodes.
     reads_all: bool,
 }
 
@@ -81,7 +81,7 @@ impl<'k> Walker<'k> {
         }
     }
 
-    /// Returns the children that end within the rest of the walk.
+    /// Returns the children worth prefetching: those whose last key has the prefix and has not been passed yet.
     fn ahead<'c>(&self, children: &'c [(Bytes, Subtree)]) -> Vec<&'c Subtree> {
         let ahead = children.iter().filter(|(last, _)| *last >= self.from && last.starts_with(&self.prefix));
         ahead.map(|(_, child)| child).collect()

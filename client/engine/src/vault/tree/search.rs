@@ -1,7 +1,7 @@
-//! Searches the keys of many similar trees, such as all snapshots of a vault, for matching names.
+//! Searches the keys (paths) of many similar trees, such as all snapshots of a vault, for matching names.
 //!
-//! A node that the trees share is read only once, so each match is reported for the first tree that has it. Many nodes
-//! are fetched at a time.
+//! A tree node that the trees share is read only once, so each match is reported for the first tree that has it. Many
+//! nodes are fetched at a time.
 
 use std::collections::HashSet;
 
@@ -89,17 +89,20 @@ impl TreeSearch {
                 Ok(NodeItems::Entries(all)) => found.extend(
                     all.into_iter()
                         .rev()
+                        // Partly uploaded files (`HALF_SENT`) are never shown.
                         .filter(|(key, entry)| matches(key) && entry.kind != EntryKind::HALF_SENT)
                         .map(Ok),
                 ),
                 Ok(NodeItems::Children(mut all)) => {
+                    // Keep the children that can have keys with the prefix. That includes the first one that ends
+                    // beyond them.
                     all.truncate(all.partition_point(|(last, _)| *last < prefix || last.starts_with(&prefix)) + 1);
                     for (_, child) in all.into_iter().rev().take_while(|(last, _)| *last >= prefix) {
                         self.push(child);
                     }
                 }
                 Err(why) => {
-                    // Another tree may have a copy elsewhere.
+                    // Forget the node, because another tree may have a readable copy of it in another stripe.
                     self.visited.remove(&node.id);
                     found.push(Err((
                         SkippedSubtree { pointer: node.pointer, entries: node.count, bytes: node.size },

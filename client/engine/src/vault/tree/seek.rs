@@ -1,7 +1,9 @@
-//! Searches a tree without awaiting, so that a mount can do it while it holds a lock.
+//! Searches a vault's tree for a key (a path) without awaiting, so that a mount can do it while it holds a lock.
 //!
 //! If a search needs a node that is not in memory, it fails and names that node. The caller releases its lock, loads
 //! the node, and searches again.
+//!
+//! A leaf's *outline* has only its keys and the kinds of its entries, and is cached separately from the leaf.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry::{Occupied, Vacant};
@@ -41,7 +43,8 @@ pub(crate) enum EntryDetail {
 #[derive(Debug, Default)]
 pub(crate) struct PinnedNodes {
     nodes: BTreeMap<(ChunkId, PendingPointer), Arc<TreeNode>>,
-    /// The leaf of the last search for a kind, with the id of its tree. The next search usually ends there too.
+    /// The outline at which the last `EntryDetail::Kind` search ended, with the id of its tree. The next one usually
+    /// ends there too.
     latest: Option<(ChunkId, Arc<Outline>)>,
 }
 
