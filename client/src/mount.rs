@@ -1,8 +1,9 @@
 //! The FUSE front end of `potluck mount`, on Linux. The command line in `cli/mount` calls it, and does all printing.
 //!
 //! This file has the life cycle of one mount, from checking the mountpoint to the final upload. The engine's [`Volume`]
-//! implements the file operations, and keeps changes in a [`Staging`] folder until they are committed. Meanwhile a
-//! `StagingServer` answers other processes, such as `potluck umount`. However a mount ends, no change is dropped.
+//! implements the file operations. It *stages* changes: it keeps them in a local [`Staging`] folder until they are
+//! committed. Meanwhile a `StagingServer` answers other processes, such as `potluck umount`. However a mount ends, no
+//! change is dropped.
 
 mod anchor;
 mod cancellation;
@@ -63,7 +64,8 @@ const TERMINATION_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// How long an ending mount continues to cache the vault's tree for offline use.
 const FINAL_CACHING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Mounts a state on an empty folder. Returns once it is unmounted, and succeeds only if every change is committed.
+/// Mounts `state`, the vault as of one commit, on an empty folder. Returns once it is unmounted, and succeeds only if
+/// every change is committed.
 ///
 /// Ctrl-C unmounts as soon as the mount is idle, and a second Ctrl-C stops immediately. Other signals unmount
 /// immediately, and give the final upload a few seconds.
@@ -77,7 +79,8 @@ pub async fn run(
     let mountpoint = Mountpoint::named(mountpoint)?;
     let settings = VolumeSettings { owner: mountpoint.prepare(session.folder(), &mut notify).await?, ..settings };
 
-    // If no upload is possible, even a read-only mount shows the staged changes, so that they can be copied out.
+    // No upload is possible if the vault has ended, this device may not change it, or the cluster is unreachable. Then
+    // even a read-only mount shows the staged changes, so that they can be copied out.
     let is_stranded = session.ended().is_some() || session.may_change().is_err() || state.is_cached();
     let shows_stranded_changes = is_stranded && settings.content == VolumeContent::Files;
     let place = StagingFolder::of(session.folder(), mountpoint.path());
@@ -120,7 +123,8 @@ pub async fn run(
         Some(keeper) => event_loop.final_upload(keeper).await,
         None => Ok(()),
     };
-    // The next mount caches whatever is left. Until then, offline use sees the previous state.
+    // Cache the newest tree for offline use. If that takes too long, the next mount does it, and offline use sees the
+    // previous state until then.
     if event_loop.shutdown != Shutdown::Immediate {
         let _ = tokio::time::timeout(FINAL_CACHING_TIMEOUT, volume.fetch_names()).await;
     }
@@ -165,7 +169,8 @@ struct MountLoop<T> {
 }
 
 impl<T: FnMut(MountEvent)> MountLoop<T> {
-    /// Forwards events and handles signals until the folder is unmounted.
+    /// Forwards events and handles signals until the folder is unmounted. `end` resolves when the FUSE session ends.
+    /// `keeper` is `None` for a mount without a staging folder.
     async fn serve(
         &mut self,
         attachment: &KernelMount,

@@ -1,8 +1,9 @@
-//! Detects that the folder of all stagings is on a disk which is not connected, so that it is not mistaken for empty.
+//! Detects that the folder `staging` is on a disk which is not connected, so that it is not mistaken for empty. It lies
+//! in a vault's local folder, and has one subfolder (a *staging*) with the uncommitted changes of each mountpoint.
 //!
 //! `staging` may be a symlink to another disk, or have one mounted on it. Without that disk, it is a dangling link or
-//! an empty mountpoint. Such a folder therefore gets an *anchor* file, and the vault's folder gets a marker which says
-//! that the anchor must exist. Both files are empty, so they can be created on a full disk.
+//! an empty mountpoint. Such a folder therefore gets an *anchor* file, and the vault's folder gets a *marker* file
+//! which says that the anchor must exist. Both files are empty, so they can be created on a full disk.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -20,6 +21,7 @@ const MARKER: &str = "staging.elsewhere";
 pub(super) fn staging_root(vault: &Path) -> Result<PathBuf, MountError> {
     let folder = vault.join(STAGING);
     let marker = vault.join(MARKER);
+    // `remove` is the file that the user must delete to go on without the disk.
     let absent =
         |remove| Err(MountError::Absent { target: fs::read_link(&folder).ok(), folder: folder.clone(), remove });
     if folder.try_exists().map_err(MountError::at(&folder))? {

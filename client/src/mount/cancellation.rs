@@ -31,7 +31,8 @@ impl From<&Request> for CallingThread {
 }
 
 impl CallingThread {
-    /// A read may be filling a mapped page. Failing it would kill a program that intends to handle the signal.
+    /// Like `from`, but ignores signals that the program handles. A read may be filling a mapped page, and failing it
+    /// would kill the program with SIGBUS.
     pub(super) fn of_read(request: &Request) -> Self {
         Self { cancels_on_handled: false, ..request.into() }
     }
@@ -50,7 +51,8 @@ impl CallingThread {
                 if self.is_stopped(&String::from_utf8_lossy(&status)) {
                     return Err(Errno::EINTR);
                 }
-                // Many programs would repeat the call after `EINTR`.
+                // Use `EIO` here, because many programs would repeat the call after `EINTR` and block the suspend
+                // again.
                 if suspend.must_end(began.elapsed()) {
                     return Err(Errno::EIO);
                 }
@@ -69,7 +71,8 @@ impl CallingThread {
         let bit = |signal: Signal| 1 << (signal.as_raw() - 1);
         let stops: u64 = [Signal::INT, Signal::QUIT, Signal::KILL, Signal::TERM].map(bit).iter().sum();
         let handled = if self.cancels_on_handled { 0 } else { mask("SigCgt:") };
-        // The kernel turns other fatal signals into SIGKILL, for each thread.
+        // Pending for the thread or the process, and neither blocked nor exempt as handled. The kernel turns other
+        // fatal signals into SIGKILL for each thread.
         (mask("SigPnd:") | mask("ShdPnd:")) & !mask("SigBlk:") & !handled & stops != 0
     }
 }

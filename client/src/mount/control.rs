@@ -1,5 +1,5 @@
-//! The protocol of the Unix socket in a staging folder. Commands such as `potluck umount` use it to reach the process
-//! that holds the folder's lock.
+//! The protocol of the Unix socket in a *staging folder*, where a mount keeps its uncommitted (*staged*) changes in a
+//! journal. Commands such as `potluck umount` use it to reach the process that holds the folder's lock.
 //!
 //! A caller sends one request. It receives progress reports until the work is done, and then the result. Each message
 //! is a line of JSON. Only the folder's owner can connect, so no passphrase is needed.
@@ -52,7 +52,7 @@ pub(crate) enum ControlRequest {
 pub(crate) struct StagingReport {
     /// The process that holds the folder.
     pub(crate) pid: Option<u32>,
-    /// The path at which the folder's volume is currently mounted, if it is.
+    /// The path at which these changes are currently mounted, if they are.
     pub(crate) mounted: Option<OsString>,
     /// The changes that are not committed yet.
     pub(crate) waiting: PendingChanges,

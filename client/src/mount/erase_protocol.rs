@@ -1,5 +1,8 @@
-//! The protocol by which a command that erases a path (`--erase`) makes a running mount drop that path too. It runs
-//! over the staging folder's socket. `erasing` is the client, and `serve` here is the mount's side.
+//! The protocol by which a command that erases a path (`--erase`) makes a running mount drop that path too. `erasing`
+//! is the client, and `serve` here is the mount's side.
+//!
+//! A mount *stages* its uncommitted changes in a *journal* in its staging folder. The protocol runs over the Unix
+//! socket in that folder.
 
 use std::error::Error;
 use std::io;
@@ -16,7 +19,8 @@ use super::control::{ControlConnection, REPORT_INTERVAL};
 /// The longest time that a mount's uploads stay paused, in case the erasing process is suspended.
 const MAX_PAUSE: Duration = Duration::from_secs(6 * 3600);
 
-/// A request that follows `Erase`. After `Pause`, uploads stay paused until the caller removes a path or disconnects.
+/// A request that follows `ControlRequest::Erase`. After `Pause`, uploads stay paused until the caller removes a path
+/// or disconnects.
 #[derive(Serialize, Deserialize)]
 pub(super) enum EraseRequest {
     /// Report whether a change to this path is staged.

@@ -1,4 +1,5 @@
-//! Removes an erased path (`--erase`) from all of a vault's staging folders on this computer.
+//! Removes an erased path (`--erase`) from all of a vault's *stagings* on this computer. A staging is the folder in
+//! which one mount keeps its uncommitted (*staged*) changes, in a journal.
 //!
 //! The order is: pause all uploads, erase the path from the vault, remove it from each staging, and upload the rest.
 //! That way no erased byte is uploaded again, and the journals that held those bytes are deleted. A staging that
@@ -20,7 +21,7 @@ use super::events::EVENTS_LIMIT;
 use super::server::StagingServer;
 use super::staging_folder::{Claim, StagingFolder};
 
-/// How often a staging is tried. The process that holds it may be about to exit.
+/// How many attempts are made to reach a staging. The process that holds it may be about to exit.
 const MAX_ATTEMPTS: usize = 3;
 
 /// The result of erasing a path from the stagings.
@@ -58,6 +59,7 @@ async fn reach(place: &StagingFolder, step: &EraseRequest) -> Result<Holder, Mou
     Err(MountError::Served(place.mountpoint().into(), pid))
 }
 
+/// Lists the staging folders of the session's vault.
 fn places(session: &Session) -> Result<Vec<StagingFolder>, MountError> {
     let mut places = StagingFolder::all(session.folder())?;
     places.retain(|place| place.is_for(session.vault_id()));
@@ -122,6 +124,7 @@ human::path(place.mountpoint())
     }
 }
 
+/// Has the process that holds a staging remove the path.
 async fn remove_through(mut connection: ControlConnection, path: &LivePath) -> io::Result<Removal> {
     match call(&mut connection, &EraseRequest::Remove(path.key().into())).await? {
         EraseReply::Removed(removal) => Ok(removal),

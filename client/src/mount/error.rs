@@ -1,4 +1,6 @@
 //! The errors of `potluck mount` and `potluck umount`, with their messages and exit codes.
+//!
+//! Until they are uploaded, a mount's changes are *staged* in a journal in its *staging folder* on the local disk.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -108,7 +110,7 @@ pub enum MountError {
 }
 
 impl MountError {
-    /// Returns the number of [`Self::exit`].
+    /// Returns the exit code as a number.
     #[must_use]
     pub(crate) fn exit_code(&self) -> u8 {
         self.exit().number()
@@ -147,6 +149,7 @@ impl MountError {
         }
     }
 
+    /// Returns a function that turns an I/O error on `path` into a `MountError`.
     pub(super) fn at(path: &Path) -> impl FnOnce(io::Error) -> Self + '_ {
         move |error| Self::Io(path.into(), error)
     }

@@ -1,4 +1,6 @@
 //! The events that a mount reports to its caller. `cli/mount/reporter.rs` turns them into messages.
+//!
+//! Until they are uploaded, a mount keeps its changes in a journal in its *staging folder* on the local disk.
 
 use std::path::PathBuf;
 
@@ -14,7 +16,7 @@ pub(super) const EVENTS_LIMIT: usize = 256;
 /// Something that the user should be told about a mount.
 #[derive(Debug)]
 pub enum MountEvent {
-    /// A dead mount was found at the mountpoint, and has been removed.
+    /// A mount whose process has died was found at the mountpoint, and has been removed.
     Cleared,
     /// An earlier mount at this path has left changes, which are now being uploaded.
     Resumed(PathBuf, PendingChanges),
@@ -26,7 +28,7 @@ pub enum MountEvent {
     Uncached(String),
     /// The mount is ready.
     Mounted,
-    /// An event from the volume, about a file or an upload.
+    /// An event from the mount's file system, about a file or an upload.
     Event(VolumeEvent),
     /// Unmounting must wait, because programs still use the mount.
     Busy,

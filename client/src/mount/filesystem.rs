@@ -1,4 +1,6 @@
-//! Implements fuser's `Filesystem` trait by forwarding each of the kernel's requests to the volume.
+//! Implements fuser's `Filesystem` trait by forwarding each of the kernel's requests to the engine's *volume*. The
+//! volume runs each operation on its *view* of the files, and *stages* changes in a local journal until they are
+//! uploaded.
 //!
 //! A request that can be answered immediately is answered on its FUSE thread. One that must wait becomes a Tokio task.
 //! File locks are left to the kernel, which enforces them within one mount. A *stream* is a handle that bypasses the
@@ -52,7 +54,8 @@ const CACHED_OPEN_FLAGS: FopenFlags = FopenFlags::FOPEN_KEEP_CACHE;
 /// This bit of a handle marks that its reads and writes bypass the page cache.
 const DIRECT_HANDLE: u64 = 1 << 63;
 
-/// From this version on, Linux invalidates the pages that a reader has cached during a direct write.
+/// From this version on, Linux invalidates the pages that a reader has cached during a direct write. Before it, writers
+/// must not be streams.
 const COHERENT_LINUX: [u32; 2] = [6, 19];
 
 /// The FUSE file system for a volume.
@@ -60,6 +63,7 @@ pub(super) struct FuseFilesystem {
     volume: Arc<Volume>,
     runtime: Handle,
     permits: Arc<Semaphore>,
+    /// The number of the next file handle.
     handles: AtomicU64,
     writers: Arc<OpenWriters>,
     page_cache: PageCache,
@@ -72,7 +76,8 @@ pub(super) struct FuseFilesystem {
     ended: Mutex<Option<oneshot::Sender<()>>>,
 }
 
-/// Runs `$work` on behalf of `$waiter`. On success it evaluates `$send`, and otherwise replies with the error.
+/// Runs `$work` with `$volume` bound to the volume, and cancels it if the calling thread `$waiter` is terminated. On
+/// success it evaluates `$send` with the result in `$value`, and otherwise replies with the error.
 macro_rules! answer {
     ($mounted:ident, $waiter:expr, $reply:ident, |$volume:ident| $work:expr, |$value:pat_param| $send:expr) => {{
         let ($volume, waiter) = ($mounted.volume.clone(), CallingThread::from($waiter));
@@ -98,6 +103,7 @@ fn caller(request: &Request) -> Caller {
     Caller { uid: request.uid().unwrap_or(u32::MAX), gid: request.gid().unwrap_or(u32::MAX) }
 }
 
+/// Builds the request to create `entry` with this name, mode and owner.
 fn new(owner: Owner, parent: INodeNo, name: &OsStr, entry: Entry, mode: Mode) -> NewEntry {
     let caller = Caller { uid: owner.uid, gid: owner.gid };
     NewEntry {
@@ -131,7 +137,7 @@ async fn run_with_space<T>(
     volume.with_view(operation).await
 }
 
-/// Runs an operation that stages no data.
+/// Runs an operation that stages no data. It only waits while the staged changes use too much memory.
 async fn run_with_memory<T>(
     volume: &Volume,
     operation: impl FnMut(&mut View) -> Result<T, Interruption>,
@@ -217,6 +223,7 @@ impl FuseFilesystem {
         });
     }
 
+    /// Runs an operation that stages no data and has an empty reply.
     fn change(
         &self,
         request: &Request,
@@ -359,7 +366,8 @@ impl Filesystem for FuseFilesystem {
     ) {
         let new = new(owner, parent, name, Entry::inline(EntryKind::File, ""), mode);
         let handle = self.handle();
-        // A file that is opened for appending, such as a log, may have readers while it grows.
+        // Only a write-only file may be a stream. One that is opened for appending, such as a log, may have readers
+        // while it grows.
         let fills = self.streams_writes
             && OFlags::from_bits_retain(how.0 as _) & (OFlags::RWMODE | OFlags::APPEND) == OFlags::WRONLY;
         let access = if fills { OpenMode::CreateWriteOnly } else { access_of(how) };

@@ -1,6 +1,7 @@
 //! Validates a mountpoint, and mounts and unmounts there, through `fusermount3` or system calls.
 //!
 //! A process must never access its own mount. If it exited during such a call, it would wait for itself forever.
+//! A mount is *dead* if its process has died without unmounting.
 
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
@@ -32,7 +33,7 @@ const IN_USE: &str = "programs still use it ('fuser -vm' on it names them)";
 /// How long unmounting may take.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The kernel fails calls on a dead mount immediately. A mount that does not answer for this long has a process.
+/// The kernel fails calls on a dead mount immediately. So a mount that does not answer for this long is alive.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The threads that read the kernel's requests. A single one limits cached reads; fuser supports more only on Linux.
@@ -81,7 +82,7 @@ pub(crate) enum ExistingMount {
         /// The mount was read-only, so it has left no changes.
         read_only: bool,
     },
-    /// The mount is read-only, and has no staging folder.
+    /// The mount is read-only, and has no staging folder for uncommitted changes.
     ReadOnly,
     /// The mount is writable, and its process holds a staging folder.
     Writable,
@@ -213,8 +214,8 @@ impl Mountpoint {
 /// A mount that this process serves.
 #[derive(Clone)]
 pub(super) struct KernelMount {
-    identity: Vec<u8>,
     /// Identifies this mount in the kernel's mount table.
+    identity: Vec<u8>,
     /// The result of the FUSE session, once it has ended.
     end: watch::Receiver<Option<Result<(), String>>>,
     /// This process has detached the mount without waiting for its users.
@@ -222,6 +223,7 @@ pub(super) struct KernelMount {
 }
 
 impl KernelMount {
+    /// Mounts `files`, and serves the kernel's requests on background threads.
     pub(super) async fn new(files: FuseFilesystem, at: &Mountpoint, flags: MountFlags) -> Result<Self, MountError> {
         let path = at.path.clone();
         let mount = move || {

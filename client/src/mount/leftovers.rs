@@ -1,5 +1,6 @@
-//! Uploads the changes that a mount has left in its staging folder, because it crashed or was offline when it ended.
-//! `potluck mount --flush` calls this, and every running mount does so in the background.
+//! Uploads the changes that a mount has left in its *staging folder*, the local journal of its uncommitted (*staged*)
+//! changes, because it crashed or was offline when it ended. `potluck mount --flush` calls this, and every running
+//! mount does so in the background.
 
 use std::time::Duration;
 
@@ -21,7 +22,8 @@ use super::staging_folder::{Claim, StagingFolder};
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(10);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
 
-/// Makes one attempt to upload the staged changes in `scope`. A new mount may take over ([`MountError::Yielded`]).
+/// Makes one attempt to upload the changes in `scope` from `staging`, the opened and locked folder `place`. A new mount
+/// may take over ([`MountError::Yielded`]).
 pub(crate) async fn upload(
     session: &Session,
     place: &StagingFolder,
@@ -41,7 +43,7 @@ pub(crate) async fn upload(
 }
 
 /// Commits the changes that were staged for the `old` vault to the `new` vault that has replaced it. Then removes the
-/// staging folder.
+/// staging folder. If `request` is `AcceptLoss`, parts of files that only the old vault had become zeros.
 pub(crate) async fn upload_to_successor(
     old: &Session,
     new: &Session,
@@ -73,6 +75,7 @@ pub(super) async fn upload_all(session: Session, news: mpsc::Sender<MountEvent>)
     loop {
         let notify = |event| match event {
             MountEvent::Progress(_) => {}
+            // Announce each folder only on the first attempt.
             MountEvent::Resumed(..) if pause > MIN_RETRY_DELAY => {}
             // The channel is only full if nobody reads the mount's output.
             event => _ = news.try_send(event),
@@ -86,7 +89,8 @@ pub(super) async fn upload_all(session: Session, news: mpsc::Sender<MountEvent>)
             let done = match place.claim(ControlRequest::Status, |_| {}).await {
                 Ok(Claim::Held(staging)) if staging.pending_changes().changes == 0 => {
                     notify(MountEvent::Torn(place.clone(), staging.torn()));
-                    // Keep the folder of a dead mount, because `potluck umount` looks for it.
+                    // Keep the folder of a crashed mount that is still in the mount table, because `potluck umount`
+                    // looks for it. Also keep the remains of a corrupt journal.
                     let is_mounted = mount_table::all().iter().any(|mount| mount.path == place.mountpoint());
                     if is_mounted || place.remains_warning().is_some() {
                         continue;

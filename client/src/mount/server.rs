@@ -1,4 +1,6 @@
-//! The `StagingServer` owns a locked staging folder and its volume, and serves the folder's socket (see `control`).
+//! The `StagingServer` owns a locked *staging folder*, in which a mount keeps its uncommitted (*staged*) changes, and
+//! the *volume*, the file system that shows and uploads them. It serves the folder's Unix socket (see `control`),
+//! through which *callers*, commands such as `potluck umount`, send requests.
 //!
 //! A writable mount has one for its whole life. So does a command that uploads the changes which a mount has left.
 
@@ -32,7 +34,8 @@ const FINAL_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a mount may take to notice that it has been unmounted.
 const UNMOUNT_DETECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The result for a caller. With `None` the connection is closed, and the caller retries with the folder's next holder.
+/// The result for a caller; a failure has a message and an exit code. With `None` the connection is closed, and the
+/// caller retries with the folder's next holder.
 type CallResult = Option<Result<(), (String, u8)>>;
 
 #[derive(Clone)]
@@ -59,7 +62,8 @@ struct ServerState {
 }
 
 impl StagingServer {
-    /// Opens a volume on `staging`, and starts listening on the folder's socket.
+    /// Opens a volume that shows `state` with the changes in `staging`, and starts listening on the socket of the
+    /// folder `place`.
     pub(super) async fn start(
         (session, state): (&Session, &State),
         settings: VolumeSettings,
@@ -89,6 +93,7 @@ impl StagingServer {
         self.shared.volume.clone()
     }
 
+    /// Records that the volume is now mounted, and starts to accept callers.
     pub(super) fn attached(&self, attachment: KernelMount) {
         self.shared.phase.send_replace(ServerPhase::Mounted(attachment));
     }
@@ -142,7 +147,8 @@ impl StagingServer {
         done
     }
 
-    /// Syncs the remaining changes and sends callers the result. Succeeds if none remain, however the upload ended.
+    /// Syncs the remaining changes and sends callers the result. `uploaded` is the result of `drain`. Succeeds if no
+    /// changes remain, however the upload ended.
     pub(super) async fn finish(mut self, uploaded: Result<(), MountError>) -> Result<(), MountError> {
         let synced = self.shared.volume.sync().await;
         self.shared.volume.unpin_bases();
@@ -209,6 +215,7 @@ impl ServerState {
         while callers.join_next().await.is_some() {}
     }
 
+    /// Executes one caller's request, and sends it progress reports until the result.
     async fn serve_caller(self: Arc<Self>, mut connection: ControlConnection) -> Option<()> {
         let request = connection.receive().await.ok()?;
         if request == ControlRequest::Erase {
@@ -269,6 +276,7 @@ impl ServerState {
                 });
                 self.finished_result().await
             }
+            // Without a mount, the final upload is running already.
             (ControlRequest::Flush | ControlRequest::Unmount, None) => self.finished_result().await,
             (ControlRequest::Yield, attachment) => {
                 let is_mounted = attachment.and_then(|attachment| attachment.path()).is_some();

@@ -2,7 +2,7 @@
 //! the changes made there until they are uploaded.
 //!
 //! One process at a time holds a folder's lock, and serves its socket. So a command either sends a request to that
-//! process, or takes the lock itself. Nothing here needs a key.
+//! process, or takes the lock itself. Nothing here needs the vault's keys.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -25,7 +25,7 @@ use super::anchor;
 use super::control::{self, ControlConnection, ControlReply, ControlRequest, SOCKET, StagingReport};
 use super::error::{MountError, run_on_new_thread};
 
-/// The file with the vault's ID, a newline, and the path of the mountpoint.
+/// The folder's *label*: the file with the vault's ID, a newline, and the path of the mountpoint.
 const LABEL: &str = "mountpoint";
 
 /// A folder is renamed to this before it is removed, so that a crash leaves no partly removed staging.
@@ -99,8 +99,8 @@ impl StagingFolder {
         read_label(&self.folder).is_none_or(|(named, _)| named == vault)
     }
 
-    /// Locks all stagings of a vault that is about to be deleted, as their changes would fill it again. Fails if one
-    /// belongs to a running mount, or has the remains of a corrupt journal.
+    /// Locks all staging folders of a vault that is about to be deleted, so that they cannot upload into it again.
+    /// Fails if one belongs to a running mount, or has the remains of a corrupt journal.
     pub(crate) async fn take_all(session: &Session) -> Result<Vec<(Self, Staging)>, MountError> {
         let mut held = Vec::new();
         for place in Self::all(session.folder())?.into_iter().filter(|place| place.is_for(session.vault_id())) {
@@ -204,7 +204,10 @@ impl StagingFolder {
         Ok(staging)
     }
 
+    /// Creates the folder if necessary, locks it and replays its journal. Fails with `Busy` if another process holds
+    /// it.
     fn open(&self) -> Result<Staging, MountError> {
+        // The folder is `VAULT/staging/NAME`.
         let vault = self.folder.ancestors().nth(2).unwrap_or(&self.folder);
         let parent = anchor::staging_root(vault)?;
         let make = |folder: &Path| {

@@ -2,7 +2,8 @@
 //!
 //! Before a suspend, Linux freezes all processes. It cannot freeze one that waits for a FUSE reply, but it does freeze
 //! the mount's process, so the suspend fails after 20 seconds. FUSE has no reply that means "try again later". So while
-//! calls are blocked, the mount holds a delay lock of logind, and fails those calls when a suspend is about to begin.
+//! calls are blocked, the mount holds a *delay lock*, which makes systemd-logind postpone a suspend briefly. When a
+//! suspend is about to begin, the mount fails those calls and releases the lock.
 
 use std::sync::{Arc, Weak};
 use std::thread;
@@ -64,6 +65,7 @@ impl SuspendWatch {
         must_end
     }
 
+    /// The watcher thread. It polls logind, and holds the delay lock until the waiting calls have ended.
     fn run(&self) {
         let mut logind = Logind::connect().inspect_err(|error| tracing::debug!(%error, "no logind")).ok();
         let mut delay = None;

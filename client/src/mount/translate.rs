@@ -1,4 +1,5 @@
-//! Converts the volume's errors, file attributes and times to and from the types of the FUSE library.
+//! Converts the errors, file attributes and times of the engine's file system (`Volume`) to and from the types of the
+//! FUSE library.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

@@ -1,8 +1,9 @@
-//! Detects the close by a file's last writer, in the order in which the kernel issued the requests. The volume
-//! publishes a new or truncated file at that point.
+//! Detects the close by a file's last writer, in the order in which the kernel issued the requests. From that point on,
+//! the mount's commits may include a new or truncated file, so that other devices see it.
 //!
 //! The kernel sends a close in the background, and two threads serve requests. So if a program closes a file and opens
-//! it again, the open may be served first, and the volume would never see the file without a writer.
+//! it again, the open may be served first, and the file would never seem to be without a writer. Request IDs give the
+//! true order.
 
 use std::collections::HashMap;
 
@@ -25,7 +26,7 @@ impl OpenWriters {
         self.0.lock().entry(ino).or_default().opened.insert(handle, request);
     }
 
-    /// Call it before the truncation is applied.
+    /// Records a request that changes the file's size. Call it before the truncation is applied.
     pub(super) fn truncating(&self, ino: u64, request: RequestId) {
         self.0.lock().entry(ino).and_modify(|writers| writers.last_truncation = Some(request));
     }
