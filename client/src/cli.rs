@@ -4,7 +4,6 @@
 //! To add a command, give it a variant in `Command`, a row in `Command::properties`, an arm in `run`, and a group in
 //! `help`.
 
-mod advice;
 mod agent;
 mod backups;
 mod cluster;
@@ -12,7 +11,6 @@ mod context;
 mod demo;
 mod failure;
 mod files;
-mod gaps;
 mod help;
 mod hosted;
 mod local_system;
@@ -40,6 +38,7 @@ use clap_complete::Shell;
 use potluck_engine::ExitCode;
 use potluck_process::signals::{CommandEnd, die_if_caught};
 
+use self::backups::gaps;
 use self::context::CommandContext;
 pub use self::hosted::Exit;
 use self::options::CommonOptions;

@@ -39,10 +39,10 @@ use potluck_proto::cert::VaultCert;
 use potluck_proto::clocks::DualTimestamp;
 use potluck_proto::id::{Digest, NodeId, VaultId};
 use potluck_proto::key::SecretKey;
+use potluck_proto::member::peer::Peer;
 use potluck_proto::member::{
     AgedNodes, MemberRecord, MemberStatus, MemberTable, MergeStats, RemovalStatement, SignedRecord,
 };
-use potluck_proto::peer::Peer;
 use potluck_proto::placement::ring::{PresentNodes, Ring};
 use potluck_proto::records::advertisement::{Advertisement, Capabilities, SchemeVote};
 use potluck_proto::records::loss_vote::LossVote;

@@ -17,7 +17,6 @@ pub mod live_set;
 pub mod member;
 pub mod node_folder;
 pub mod notification;
-pub mod peer;
 pub mod placement;
 pub mod records;
 pub mod replica;
@@ -28,6 +27,3 @@ pub mod text;
 pub mod time_units;
 pub mod verdict;
 pub mod wire;
-
-#[cfg(test)]
-mod format_tests;

@@ -12,6 +12,7 @@ mod delegates;
 mod exchange;
 mod labels;
 mod loss_reports;
+pub mod peer;
 mod routes;
 mod vault_states;
 mod vetting;

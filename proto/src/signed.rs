@@ -1,5 +1,8 @@
 //! The envelope that certificates and other small signed records share: their fields, then a signature over those.
 
+#[cfg(test)]
+mod tests;
+
 use bytes::Bytes;
 
 use crate::encoding::{DecodeError, Decoder, Encoder};

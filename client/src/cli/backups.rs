@@ -4,6 +4,7 @@ pub(crate) mod backup;
 pub(crate) mod drill;
 pub(crate) mod dump;
 pub(crate) mod find;
+pub(crate) mod gaps;
 pub(crate) mod gifts;
 pub(crate) mod pattern_files;
 pub(crate) mod restore;

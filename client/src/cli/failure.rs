@@ -3,6 +3,8 @@
 //! The engine's errors have their own exit codes. The types here are for errors that the command line detects itself:
 //! each selects one exit code.
 
+pub(crate) mod advice;
+
 use std::io::ErrorKind;
 
 use potluck_engine::ExitCode;
@@ -16,7 +18,6 @@ use potluck_engine::tasks::TaskError;
 use potluck_engine::vault::VaultError;
 use potluck_gateway::GatewaySetupError;
 
-use super::advice;
 use crate::explain;
 use crate::system::SystemError;
 

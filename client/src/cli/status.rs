@@ -157,14 +157,14 @@ fn table(status: &HealthStatus, agent: Option<&AgentReport>) -> Table {
     }
     let open = Vec::from_iter(status.computer.iter().flat_map(|computer| computer.gaps.open()));
     for gap in open.iter().take(MAX_SHOWN_GAPS) {
-        table.labelled_row("gap", super::gaps::format_gap(gap));
+        table.labelled_row("gap", super::backups::gaps::format_gap(gap));
     }
     if open.len() > MAX_SHOWN_GAPS {
         table.labelled_row("", format!("and {} more: 'potluck gaps' lists all", open.len() - MAX_SHOWN_GAPS));
     }
     let accepted = status.computer.iter().flat_map(|computer| computer.gaps.all()).filter(|gap| gap.accepted);
     for gap in accepted.take(MAX_SHOWN_GAPS) {
-        table.labelled_row("accepted gap", super::gaps::format_gap(gap));
+        table.labelled_row("accepted gap", super::backups::gaps::format_gap(gap));
     }
     if let Some(agent) = agent {
         let last =

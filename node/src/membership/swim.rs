@@ -18,7 +18,7 @@ use bytes::{Buf, BufMut, Bytes};
 use foca::{Codec, Foca, Identity, Member, NoCustomBroadcast, Notification, PostcardCodec, Runtime, State, Timer};
 use potluck_net::{DATAGRAM_LIMIT, Endpoint};
 use potluck_proto::id::NodeId;
-use potluck_proto::peer::Peer;
+use potluck_proto::member::peer::Peer;
 use potluck_proto::sync::Mutex;
 use prometheus::IntCounter;
 use rand::rngs::StdRng;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use potluck_proto::id::NodeId;
-use potluck_proto::peer::Peer;
+use potluck_proto::member::peer::Peer;
 use potluck_proto::records::advertisement::{Advertisement, Capabilities, RENDEZVOUS_NODES, Reachability, is_global};
 use potluck_proto::wire;
 use rand::seq::SliceRandom;

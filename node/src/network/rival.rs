@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use potluck_proto::member::SignedRecord;
-use potluck_proto::peer::Peer;
+use potluck_proto::member::peer::Peer;
 use potluck_proto::wire::{self, reply, request};
 use rand::RngExt;
 use tokio::sync::watch;

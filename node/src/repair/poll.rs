@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt};
 use potluck_net::Endpoint;
 use potluck_proto::id::{NodeId, StripeId};
-use potluck_proto::peer::Peer;
+use potluck_proto::member::peer::Peer;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::wire::{self, reply, request};
 

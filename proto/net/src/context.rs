@@ -11,7 +11,7 @@ use std::sync::{Arc, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use potluck_proto::key::PublicKey;
-use potluck_proto::peer::RouteHints;
+use potluck_proto::member::peer::RouteHints;
 use potluck_proto::sync::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};

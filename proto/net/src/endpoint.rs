@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use potluck_proto::key::{PublicKey, SecretKey};
-use potluck_proto::peer::{Peer, RouteHints};
+use potluck_proto::member::peer::{Peer, RouteHints};
 use potluck_proto::wire;
 use tokio::time::{Instant, sleep};
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use potluck_proto::peer::Peer;
+use potluck_proto::member::peer::Peer;
 use potluck_proto::wire;
 use potluck_proto::wire::{Code, reply, request};
 use rig::{Behaviour, TestGate, TestPeer, bytes_of, generous_timeout, get, put, until};

@@ -3,11 +3,11 @@
 //! A node behind a NAT is reached through *rendezvous nodes*: publicly reachable members to which it stays connected.
 //! *Bootstrap addresses* are those that an invite token names for a newcomer's first contact.
 
+use super::peer::{Peer, RouteHints};
 use super::{MemberTable, SignedRecord};
 use crate::human::Address;
 use crate::id::NodeId;
 use crate::invite::{HOST_LIMIT, MAX_BOOTSTRAP_ADDRESSES};
-use crate::peer::{Peer, RouteHints};
 use crate::records::advertisement::{RENDEZVOUS_NODES, Reachability, SignedAdvertisement, is_global, is_global_ipv4};
 use crate::records::loss_vote::witnesses;
 

@@ -15,7 +15,7 @@ use anyhow::{Context, Result};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use potluck_net::{Endpoint, EndpointLimits};
-use potluck_proto::peer::Peer;
+use potluck_proto::member::peer::Peer;
 use potluck_proto::wire::request;
 use potluck_tests::peers::{Obliging, Open, get, key, put};
 use potluck_tests::process::cpu_time;

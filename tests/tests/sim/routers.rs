@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use potluck_net::{CallError, Endpoint, EndpointLimits};
-use potluck_proto::peer::{Peer, RouteHints};
+use potluck_proto::member::peer::{Peer, RouteHints};
 use potluck_proto::records::advertisement::Reachability;
 use potluck_proto::wire::{self, Code, request};
 use potluck_tests::cluster::{SimCluster, quick};

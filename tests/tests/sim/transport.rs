@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use potluck_net::{CallError, Endpoint, EndpointLimits};
 use potluck_proto::id::Digest;
-use potluck_proto::peer::Peer;
+use potluck_proto::member::peer::Peer;
 use potluck_proto::wire::request;
 use potluck_tests::peers::{Obliging, Open, get, key, put};
 use potluck_tests::sim::{self, NetConfig, NetStats, Network};

@@ -19,7 +19,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use potluck_net::{CallError, Endpoint};
 use potluck_proto::id::NodeId;
-use potluck_proto::peer::Peer;
+use potluck_proto::member::peer::Peer;
 use potluck_proto::records::advertisement::Reachability;
 use potluck_proto::sync::Mutex;
 use potluck_proto::wire::{reply, request};

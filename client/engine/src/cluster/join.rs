@@ -19,8 +19,8 @@ use potluck_net::{CallError, Endpoint, LOOKUP_TIMEOUT, look_up};
 use potluck_proto::cert::VaultCert;
 use potluck_proto::id::{ClusterId, NodeId, VaultId};
 use potluck_proto::invite::{CANCELLED, ClaimKind, Invitation, InviteKind, InviteToken, ShortToken};
+use potluck_proto::member::peer::Peer;
 use potluck_proto::member::{MemberTable, SignedRecord};
-use potluck_proto::peer::Peer;
 use potluck_proto::wire::{self, Code, reply, request};
 use tokio::time::Instant;
 

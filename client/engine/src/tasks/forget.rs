@@ -134,27 +134,25 @@ pub async fn forget(
         (picked.into_iter().filter(|listed| named.insert(&listed.key)).map(|listed| (listed, Vec::new())).collect(), 1)
     };
 
-    // Until it is counted below, this is the list of snapshots to forget.
-    let forgotten_count: Vec<&ListedSnapshot> =
+    let forgotten: Vec<&ListedSnapshot> =
         keep_reasons.iter().filter(|(_, why)| why.is_empty()).map(|(listed, _)| *listed).collect();
     if !dry_run {
-        writer.forget_snapshots(Vec::from_iter(forgotten_count.iter().map(|listed| listed.key.clone()))).await?;
+        writer.forget_snapshots(Vec::from_iter(forgotten.iter().map(|listed| listed.key.clone()))).await?;
         observer.notice(Notice::Conflicts(&writer.commit().await?.conflicts));
     }
 
-    let stays =
-        |other: &&ListedSnapshot| !forgotten_count.iter().any(|forgotten_count| forgotten_count.key == other.key);
+    let stays = |other: &&ListedSnapshot| !forgotten.iter().any(|listed| listed.key == other.key);
     let is_last = |one: &&ListedSnapshot| {
         !all.iter().filter(|other| other.snapshot.paths == one.snapshot.paths).any(|other| stays(&other))
     };
     let last_of_paths =
-        if ids.is_empty() || *dry_run { None } else { forgotten_count.iter().copied().rev().find(is_last).cloned() };
+        if ids.is_empty() || *dry_run { None } else { forgotten.iter().copied().rev().find(is_last).cloned() };
     let to_decision = |(snapshot, kept_as): (&ListedSnapshot, Vec<_>)| ForgetDecision {
         snapshot: snapshot.clone(),
         forgotten: kept_as.is_empty() && !dry_run,
         kept_as,
     };
-    let forgotten_count = forgotten_count.len();
+    let forgotten_count = forgotten.len();
     let decisions = keep_reasons.into_iter().map(to_decision).collect();
     Ok(ForgetOutcome {
         decisions,

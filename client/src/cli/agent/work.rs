@@ -20,9 +20,10 @@ use potluck_engine::vault::gaps::GapKind;
 use potluck_engine::{ExitCode, human};
 use potluck_proto::notification::{Notification, NotificationChannel};
 
+use crate::cli::backups::gaps;
 use crate::cli::context::CommandContext;
 use crate::cli::profile::ProfileRun;
-use crate::cli::{Hosted, gaps, os, signalled, status};
+use crate::cli::{Hosted, os, signalled, status};
 use crate::system::agent_folder::AgentFolder;
 
 pub(super) async fn work(context: &CommandContext<'_>) -> anyhow::Result<()> {

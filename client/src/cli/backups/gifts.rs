@@ -27,10 +27,10 @@ use potluck_proto::text::same_name;
 use potluck_sys::os::canonical;
 use serde::Serialize;
 
+use super::gaps;
 use crate::cli::context::CommandContext;
 use crate::cli::failure::{self, NotFoundError};
 use crate::cli::files::restored::{existing_file_counts, report_omissions, restore_error};
-use crate::cli::gaps;
 use crate::cli::options::CommonOptions;
 use crate::cli::terminal::console::{JobKind, JobReporter};
 use crate::cli::terminal::prompt;

@@ -23,13 +23,13 @@ use potluck_engine::vault::gaps::{Gap, GapKind};
 use potluck_engine::{ExitCode, human};
 use potluck_proto::human::Span;
 
+use super::gaps;
 use super::selection::{FilterFlags, warn_of_other_backups};
 use crate::cli::context::CommandContext;
 use crate::cli::failure::{NotFoundError, UsageError};
 use crate::cli::files::restored::{
     MovedAside, existing_file_counts, report_displaced, report_omissions, restore_error,
 };
-use crate::cli::gaps;
 use crate::cli::options::CommonOptions;
 use crate::cli::terminal::console::{JobKind, JobReporter, warn_of_patterns};
 use crate::os::names;

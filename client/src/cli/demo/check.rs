@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use potluck_node::node::Node;
 use potluck_proto::id::{Digest, NodeId, StripeId};
-use potluck_proto::peer::Peer;
+use potluck_proto::member::peer::Peer;
 use potluck_proto::stripe::{Scheme, SignedHeader};
 use potluck_proto::wire::{self, reply, request};
 

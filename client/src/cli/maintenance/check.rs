@@ -21,9 +21,9 @@ use potluck_engine::{ExitCode, human};
 use serde_json::json;
 
 use super::prune::warn_of_losses;
-use crate::cli::advice::lost_state_advice;
 use crate::cli::context::CommandContext;
 use crate::cli::context::from::SourceFolders;
+use crate::cli::failure::advice::lost_state_advice;
 use crate::cli::options::CommonOptions;
 use crate::cli::terminal::meter::ProgressMeter;
 use crate::cli::terminal::screen::Screen;

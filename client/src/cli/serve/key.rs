@@ -11,8 +11,8 @@ use potluck_engine::local::home::VaultFolder;
 use potluck_gateway::{AccessKey, AccessKeyStore, AccessRights};
 use serde_json::{Value, json};
 
+use crate::cli::backups::gaps::mark_rotating;
 use crate::cli::failure::{NotFoundError, UsageError};
-use crate::cli::gaps::mark_rotating;
 use crate::cli::options::CommonOptions;
 use crate::cli::terminal::prompt;
 use crate::cli::terminal::screen::Screen;

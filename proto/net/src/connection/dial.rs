@@ -14,7 +14,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use potluck_proto::id::ID_LEN;
 use potluck_proto::key::PublicKey;
-use potluck_proto::peer::{Peer, RouteHints};
+use potluck_proto::member::peer::{Peer, RouteHints};
 use quinn::{ConnectError, ConnectionError};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 

@@ -9,7 +9,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use potluck_proto::human::Address;
 use potluck_proto::invite::{ClaimKind, Invitation};
 use potluck_proto::key::PublicKey;
-use potluck_proto::peer::Peer;
+use potluck_proto::member::peer::Peer;
 use potluck_proto::wire;
 use potluck_proto::wire::{reply, request};
 

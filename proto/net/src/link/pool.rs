@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use potluck_proto::key::PublicKey;
-use potluck_proto::peer::Peer;
+use potluck_proto::member::peer::Peer;
 use tokio::sync::watch;
 use tokio::time::Instant;
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use potluck_proto::peer::Peer;
+use potluck_proto::member::peer::Peer;
 use potluck_proto::wire::Code;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};

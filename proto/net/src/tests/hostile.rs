@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use potluck_proto::peer::Peer;
+use potluck_proto::member::peer::Peer;
 use potluck_proto::wire;
 use potluck_proto::wire::{Code, PROTOCOL_VERSIONS, reply, request};
 use prost::Message;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use potluck_proto::cert::MemberCert;
 use potluck_proto::key::{PublicKey, SecretKey};
-use potluck_proto::peer::Peer;
+use potluck_proto::member::peer::Peer;
 use potluck_proto::wire;
 use potluck_proto::wire::{Code, reply, request};
 use tokio::sync::Semaphore;

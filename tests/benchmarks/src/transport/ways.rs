@@ -11,7 +11,7 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use potluck_net::{Endpoint, EndpointLimits};
-use potluck_proto::peer::{Peer, RouteHints};
+use potluck_proto::member::peer::{Peer, RouteHints};
 use potluck_tests::peers::{Open, get, key};
 use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
 use quinn::{AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};

@@ -8,8 +8,8 @@ use potluck_engine::human::short;
 use potluck_engine::session::Session;
 use potluck_engine::vault::gaps::GapKind;
 
+use crate::cli::backups::gaps;
 use crate::cli::context::CommandContext;
-use crate::cli::gaps;
 
 pub(super) fn print_dry_run(context: &CommandContext<'_>, stats: &BackupStats) -> anyhow::Result<()> {
     if context.screen.json {

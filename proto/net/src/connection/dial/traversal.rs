@@ -14,7 +14,7 @@ use futures_util::future::{BoxFuture, select_ok};
 use potluck_proto::human::Address;
 use potluck_proto::id::NodeId;
 use potluck_proto::key::PublicKey;
-use potluck_proto::peer::{Peer, RouteHints};
+use potluck_proto::member::peer::{Peer, RouteHints};
 use potluck_proto::text::excerpt;
 use potluck_proto::wire;
 use potluck_proto::wire::{reply, request};

@@ -19,7 +19,7 @@ use crate::records::vault_ending::VaultEnding;
 use crate::records::vault_policy::{DEFAULT_DELAY, PolicyTerms};
 use crate::stripe::{Scheme, SchemeError, SignedHeader, StripeHeader};
 
-const FORMAT: &str = include_str!("../FORMAT.md");
+const FORMAT: &str = include_str!("../../FORMAT.md");
 
 fn key(byte: u8) -> SecretKey {
     SecretKey::from_seed(&[byte; 32])

@@ -12,7 +12,7 @@ use crate::system::{LeaveObstacle, SystemError};
 
 /// Returns the text to append to the error's message. It begins with its own punctuation, and is empty if there is no
 /// advice.
-pub(super) fn for_error(error: &anyhow::Error) -> String {
+pub(crate) fn for_error(error: &anyhow::Error) -> String {
     error.downcast_ref().map(task_advice).or_else(|| error.downcast_ref().map(system_advice)).unwrap_or_default()
 }
 
@@ -46,7 +46,7 @@ fn task_advice(error: &TaskError) -> String {
 }
 
 /// Explains how to continue when the vault's newest state cannot be read. `is_partial` means that part of it still can.
-pub(super) fn lost_state_advice(absent: UnavailableNodes, is_partial: bool) -> String {
+pub(crate) fn lost_state_advice(absent: UnavailableNodes, is_partial: bool) -> String {
     let last_resort = match absent {
         UnavailableNodes::Unreachable(_) => "If a node is gone for good, run 'potluck node lost' first".into(),
         _ if is_partial => format!(

@@ -22,10 +22,10 @@ use potluck_engine::vault::path;
 use potluck_engine::{ExitCode, human};
 use serde_json::json;
 
-use super::context::CommandContext;
-use super::failure::{NotFoundError, UsageError};
-use super::options::CommonOptions;
-use super::terminal::screen::Screen;
+use crate::cli::context::CommandContext;
+use crate::cli::failure::{NotFoundError, UsageError};
+use crate::cli::options::CommonOptions;
+use crate::cli::terminal::screen::Screen;
 use crate::operations::selection::{add_link_targets, to_local_path};
 use crate::system::agent_folder::AgentFolder;
 
@@ -36,7 +36,7 @@ const SAVE_FAILED: &str = "nothing has changed, as the choice cannot be saved";
     after_help = "A gap is something that a backup lacks, or holds in doubt. While one is open, 'potluck status' \
 does not say Yes, and this command ends with code 3. Your choices count only on this computer."
 )]
-pub(super) struct GapsArgs {
+pub(crate) struct GapsArgs {
     /// Accept the gaps at or below this path. Backups still try to store those files
     #[arg(long, value_name = "PATH")]
     accept: Vec<PathBuf>,
@@ -53,7 +53,7 @@ pub(super) struct GapsArgs {
     #[arg(long, value_name = "SWITCH", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     restores_only: Option<bool>,
     #[command(flatten)]
-    pub(super) options: CommonOptions,
+    pub(crate) options: CommonOptions,
 }
 
 /// Converts a path that the user typed to the form in which gaps store it. A final symbolic link is not resolved.
@@ -68,14 +68,14 @@ fn stored_path(typed: &Path) -> String {
 }
 
 /// Records that another program rotates its own backups in this folder of the live files.
-pub(super) fn mark_rotating(vault: &VaultFolder, folder: &str) -> anyhow::Result<()> {
+pub(crate) fn mark_rotating(vault: &VaultFolder, folder: &str) -> anyhow::Result<()> {
     let key = path::dir(folder.replace(std::path::MAIN_SEPARATOR, "/")).map_err(|why| UsageError(why.to_string()))?;
     anyhow::ensure!(!key.is_empty(), UsageError("only a folder can rotate, not the whole vault".into()));
     UserChoices::change(vault, |it| _ = it.rotating.insert(String::from_utf8_lossy(&key).into())).context(SAVE_FAILED)
 }
 
 /// Runs `potluck gaps`: saves the choices among the arguments, or else lists the gaps.
-pub(super) async fn gaps(context: &CommandContext<'_>, args: GapsArgs) -> anyhow::Result<ExitCode> {
+pub(crate) async fn gaps(context: &CommandContext<'_>, args: GapsArgs) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let vault = context.folder()?;
     for folder in &args.rotates {
@@ -169,7 +169,7 @@ async fn read_backups(context: &CommandContext<'_>, vault: &VaultFolder) -> anyh
 }
 
 /// Formats a gap as its local path and its cause.
-pub(super) fn format_gap(gap: &Gap) -> String {
+pub(crate) fn format_gap(gap: &Gap) -> String {
     let path =
         to_local_path(gap.path.as_ref()).map_or_else(|| human::name(gap.path.as_bytes()), |path| human::path(&path));
     format!("{path}: {}", gap.text())
