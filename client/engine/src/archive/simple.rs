@@ -40,8 +40,8 @@ const LATEST: &str = "latest";
 /// **check [`BackupReport::left_out`]** before you rely on the snapshot.
 ///
 /// ```no_run
-/// # async fn example(session: crate::Session) -> Result<(), Box<dyn std::error::Error>> {
-/// let report = super::back_up(&session, &["photos"]).await?;
+/// # async fn example(session: potluck_engine::Session) -> Result<(), Box<dyn std::error::Error>> {
+/// let report = potluck_engine::archive::back_up(&session, &["photos"]).await?;
 /// println!("snapshot {} has {} bytes", report.backup.id, report.backup.bytes);
 /// eprint!("{}", report.left_out);
 /// # Ok(()) }
@@ -83,8 +83,8 @@ pub async fn back_up(session: &Session, paths: &[impl AsRef<Path>]) -> Result<Ba
 /// [`RestoreReport::warnings`].
 ///
 /// ```no_run
-/// # async fn example(session: crate::Session) -> Result<(), Box<dyn std::error::Error>> {
-/// let report = super::restore(&session, "latest", "restored").await?;
+/// # async fn example(session: potluck_engine::Session) -> Result<(), Box<dyn std::error::Error>> {
+/// let report = potluck_engine::archive::restore(&session, "latest", "restored").await?;
 /// println!("restored {} files", report.stats.files);
 /// eprint!("{}", report.left_out);
 /// # Ok(()) }
