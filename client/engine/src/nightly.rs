@@ -38,7 +38,8 @@ pub use self::step::{FinishedStep, StepId, StepKind, StepResult};
 use crate::local::home::VaultFolder;
 use crate::session::SessionError;
 
-/// Returns the folder of the strongest key that needs no passphrase: the vault's own, or else its nightly device's.
+/// Returns the local folder of the device key with the most rights that needs no passphrase. That is the vault's own
+/// folder, or else that of the *nightly device*, a second key on this computer that exists for scheduled backups.
 pub fn unattended(vault: &VaultFolder) -> Result<VaultFolder, SessionError> {
     let needs_passphrase = vault.needs_passphrase()? == Some(true);
     if needs_passphrase && let Some(nightly) = vault.nightly_device() {

@@ -2,7 +2,7 @@
 //! in the middle of a response.
 //!
 //! An upload can stall for minutes while the uplink carries other requests. Meanwhile the gateway *reads ahead*: it
-//! periodically buffers a little of the body, so that the client sees progress and does not time out.
+//! periodically buffers a little of the body (one *step*), so that the client sees progress and does not time out.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -75,6 +75,7 @@ struct BodyReader {
     time_left: Duration,
     /// Whether the client may be sending the body already, as opposed to waiting for `100 Continue`.
     is_sending: bool,
+    /// The metric that counts the received bytes.
     counter: IntCounter,
 }
 
@@ -113,6 +114,7 @@ impl BodyReader {
             // Copy it, because a slice would keep all of the connection's buffer alive.
             self.ahead.push_back((buffer.map(|buffer| Bytes::copy_from_slice(&buffer)), None));
         }
+        // Attach the permit to the last new buffer, so that the memory is released when the handler takes that buffer.
         if let Some((_, last @ None)) = self.ahead.back_mut() {
             *last = permit.take();
         }
@@ -146,8 +148,8 @@ impl RequestBody {
         }
     }
 
-    /// Keeps the client of a stalled, authenticated request from timing out: periodically calls `send_continue` and
-    /// reads ahead. Never returns.
+    /// Keeps the client of a stalled request from timing out: periodically calls `send_continue` and reads ahead, once
+    /// `is_admitted` says that the client is authenticated. Never returns.
     pub(crate) async fn keep_alive(
         &self,
         memory: &ReadAhead,
@@ -171,8 +173,8 @@ impl RequestBody {
         }))
     }
 
-    /// Discards the rest of the body of a request that was answered `after` this long, unless the client has not
-    /// started to send it.
+    /// Reads and discards the rest of the body, so that the client sees the response. `after` is how long the response
+    /// took. This is skipped if the response came so early that the client is still waiting for `100 Continue`.
     pub(crate) async fn drain(self, after: Duration) {
         if after > EARLY_REFUSAL_TIME || self.0.lock().await.is_sending {
             let _ = timeout(DRAIN_TIMEOUT, async { while let Ok(Some(_)) = self.next().await {} }).await;

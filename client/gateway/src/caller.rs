@@ -1,8 +1,8 @@
-//! Authorization. A `Caller` is the vault as one access key sees it: confined to the key's folder, and limited by its
-//! rights. All three protocols make their changes through it.
+//! Authorization. A `Caller` is the vault as one *access key* (a client's credentials) sees it: confined to that key's
+//! folder, and limited by its rights. S3, WebDAV and restic's protocol all make their changes through it.
 //!
-//! In this crate, a byte string called `key` is a path in the vault's tree; a folder's ends in a slash. A
-//! `ObjectTransaction` is the engine's transaction on that tree.
+//! A byte string called `key` is something else: a *path key*, which is a path in the vault's tree. A folder's ends in
+//! a slash. A `view` is a reader of one committed state of that tree, and a `change` is a transaction on it.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::body::ByteStream;
 use crate::error::{GatewayError, GatewayResult};
 use crate::keys::{AccessKey, AccessRights, RESERVED};
 
-/// A read-ahead window that a limited number of downloads may use at once.
+/// A size of read-ahead, and the permits that limit how many downloads may use it at once.
 struct DownloadWindow {
     bytes: usize,
     permits: Arc<Semaphore>,
@@ -97,7 +97,7 @@ impl Caller {
         &self.store.objects
     }
 
-    /// Resolves a path within the caller's folder to a key in the vault. `path` has no slash at either end.
+    /// Resolves a path within the caller's folder to a path key. `path` has no slash at either end.
     pub(crate) fn file(&self, path: &[u8]) -> GatewayResult<Bytes> {
         let key = path::file([self.key.folder.as_bytes(), path].concat()).map_err(GatewayError::bad)?;
         let mut names = key.split(|byte| *byte == b'/');
@@ -167,6 +167,7 @@ impl Caller {
         Ok(change.put(key, entry).await?)
     }
 
+    /// Removes an entry, if the access key may do that.
     pub(crate) fn remove(&self, change: &mut ObjectTransaction, key: Bytes) -> GatewayResult {
         self.may_remove(&key)?;
         Ok(change.remove(key)?)

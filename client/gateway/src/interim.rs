@@ -40,10 +40,12 @@ impl InterimSignal {
         } else {
             MAX_INTERIM_RESPONSES
         };
+        // Each call sets the flag, until `limit` responses have been used up.
         let mut allowed = 0..limit;
         move || self.0.store(allowed.next().is_some(), Ordering::Relaxed)
     }
 
+    /// Wraps a connection, so that it sends the interim responses that this flag asks for.
     pub(crate) fn on<T>(&self, stream: T) -> InterimStream<T> {
         InterimStream { stream, due: self.clone(), rest: b"" }
     }

@@ -19,7 +19,8 @@ use crate::settings::{self, GatewaySetupError, file_error};
 /// it.
 pub(crate) const RESERVED: &str = ".potluck-gateway";
 
-/// No Base64 text has this length. rclone would mistake a secret that is valid Base64 for one that it has obscured.
+/// The number of characters in a secret. No Base64 text has this length, which matters because rclone would mistake a
+/// secret that is valid Base64 for one that it has obscured.
 const SECRET_LEN: usize = 37;
 
 /// Limits on the number of keys, and on the bytes of a key's name and folder. They keep the file small, because a
@@ -60,6 +61,7 @@ pub struct AccessKey {
 }
 
 impl AccessKey {
+    /// Returns the path of the key's folder in the vault.
     pub(crate) fn root(&self) -> Bytes {
         self.folder.clone().into()
     }

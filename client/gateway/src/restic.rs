@@ -1,5 +1,8 @@
 //! Serves restic's REST protocol. A repository is stored in the same layout as on a disk, so restic can also read it
 //! from a mount.
+//!
+//! A `key` here is a path in the vault's tree, a `view` reads one committed state of that tree, and a `change` is a
+//! transaction on it. The `Caller` limits all of them to the client's folder and rights.
 
 use aws_lc_rs::digest::{Context, SHA256};
 use axum::body::Body;
@@ -54,6 +57,7 @@ fn parse(path: &str, creates: bool) -> Option<(&str, ResticTarget<'_>)> {
     })
 }
 
+/// For the fuzzer: panics if `parse` violates its invariants.
 pub(crate) fn check_parser(path: &str) {
     if let Some((repository, _)) = parse(path, false) {
         assert!(path[1..].starts_with(repository) && (repository.is_empty() || repository.ends_with('/')));
@@ -97,6 +101,7 @@ pub(crate) async fn answer(caller: Caller, request: Request) -> GatewayResult<Re
     Ok(StatusCode::OK.into_response())
 }
 
+/// Creates a repository's folders.
 async fn create(caller: &Caller, repository: &[u8]) -> GatewayResult {
     let mut change = caller.change().await?;
     for kind in KINDS {
@@ -105,6 +110,8 @@ async fn create(caller: &Caller, repository: &[u8]) -> GatewayResult {
     change.end(Ok(())).await
 }
 
+/// Stores an uploaded file. It refuses a file whose name is not the hash of its bytes, and a `config` that would
+/// replace a different one.
 async fn save(caller: &Caller, key: Bytes, target: ResticTarget<'_>, headers: &HeaderMap, body: Body) -> GatewayResult {
     let size = body::text(headers, "content-length").and_then(|size| size.parse().ok());
     let mut file = caller.upload(&key, size).await?;
@@ -137,6 +144,7 @@ async fn save(caller: &Caller, key: Bytes, target: ResticTarget<'_>, headers: &H
     change.end(saved).await
 }
 
+/// Answers a GET or HEAD request for a file, or for a range of it.
 async fn load(caller: &Caller, key: &[u8], method: &Method, headers: &HeaderMap) -> GatewayResult<Response> {
     let view = caller.objects().view().await?;
     let entry = view.get(key).await?.filter(|entry| entry.kind == EntryKind::File).ok_or_else(GatewayError::missing)?;

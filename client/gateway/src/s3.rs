@@ -53,6 +53,7 @@ impl Service {
         Self(builder.build())
     }
 
+    /// Serves one request. `admit` is called once its signature has been verified.
     pub(crate) async fn answer(&self, request: Request, admit: Admit) -> GatewayResult<Response> {
         let (mut head, body) = request.into_parts();
         let refuse =
@@ -61,6 +62,8 @@ impl Service {
             return refuse(error);
         }
 
+        // Work around three limits of `s3s`: it drops CDATA in XML, refuses uploads without a length, and buffers whole
+        // chunks.
         let body_error = Arc::new(OnceLock::new());
         head.extensions.insert(admit);
         let body = match head.method {
@@ -79,6 +82,7 @@ impl Service {
             return refuse(error.clone());
         }
         let mut response = response.map_err(|error| GatewayError::bad(s3s::StdError::from(error)))?;
+        // The operations return 200 even for a range of an object, which HTTP requires to be 206.
         if response.status() == StatusCode::OK && response.headers().contains_key(header::CONTENT_RANGE) {
             *response.status_mut() = StatusCode::PARTIAL_CONTENT;
         }
@@ -114,6 +118,7 @@ impl S3Access for Authenticator {
     }
 }
 
+/// For the fuzzer: runs the parsers of the S3 front end.
 pub(crate) fn check_parsers(bytes: &[u8], text: &str) {
     aws_chunked::check_parser(bytes);
     validation::check_parser(text);

@@ -146,7 +146,8 @@ impl Gateway {
         }
     }
 
-    /// Serves one request.
+    /// Serves one request. `line` is its connection, and `interim` makes that connection send `100 Continue` while an
+    /// upload is stalled.
     async fn answer(
         self: Arc<Self>,
         port: Port,
@@ -201,6 +202,7 @@ impl Gateway {
             StatusCode::UNAUTHORIZED => set(header::WWW_AUTHENTICATE, "Basic realm=\"Potluck\""),
             _ => {}
         }
+        // Read the rest of an authenticated client's body, so that it sees the response. Anybody else is disconnected.
         if is_admitted.load(Ordering::Relaxed) {
             request_body.drain(begun.elapsed()).await;
         } else {

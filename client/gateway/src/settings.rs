@@ -90,7 +90,7 @@ impl GatewayProtocol {
 pub struct GatewaySettings {
     /// Each protocol with its address.
     pub listen: Vec<(GatewayProtocol, SocketAddr)>,
-    /// No key may change or remove a file.
+    /// Whether all access keys are limited to adding files, so that none may change or remove one.
     pub append_only: bool,
     /// Whether to use TLS on loopback addresses too.
     pub tls: bool,

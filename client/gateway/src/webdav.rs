@@ -3,6 +3,9 @@
 //! That crate skips what it cannot read, changes folders file by file, and writes before it checks a length. To make
 //! requests atomic, each one gets its own file system (`filesystem`), which records the first error and only *plans*
 //! changes. The plan is committed at the end, if the whole request has succeeded.
+//!
+//! A `key` of bytes is a path in the vault's tree, whereas `caller.key` is the client's access key. A *view* is a
+//! reader of one committed state of that tree. The virtual folder `.snapshots` shows the backups.
 
 mod checksums;
 mod filesystem;
@@ -65,7 +68,9 @@ struct ViewCache {
 #[derive(Default)]
 pub(crate) struct WebdavState {
     locks: Arc<LockTable>,
+    /// The vault's used and free space.
     room: Arc<QuotaCache>,
+    /// The running and recently failed overwrites, whose files must not be deleted.
     updates: OverwriteTracker,
     snapshots: SnapshotCache,
     recent: Mutex<ViewCache>,
@@ -107,6 +112,7 @@ pub(crate) async fn answer(shared: Arc<WebdavState>, caller: Caller, request: Re
         shared.updates.may_delete(&caller.key.id, &key)?;
     }
 
+    // If this guard is dropped without `forget`, the PUT counts as failed, and the old file is protected from deletion.
     let mut update = (method == "PUT").then(|| shared.updates.begin(&caller.key.id, &key));
     let mut response = handle(&shared, caller, key, rights, request, &mut update).await.into_response();
     // A client that uses conditions or locks knows that the old file is intact after 412 or 423.
@@ -132,7 +138,8 @@ fn fix_response(response: &mut Response, is_listing: bool) {
     }
 }
 
-/// Runs `dav-server` on a request for `key` that needs `rights`, and commits the changes that it plans.
+/// Runs `dav-server` on a request for `key` that needs `rights`, and commits the changes that it plans. `update` is a
+/// PUT's guard against the deletion of the old file. It is released here if there is no old file to protect.
 async fn handle(
     shared: &WebdavState,
     caller: Caller,
@@ -149,6 +156,7 @@ async fn handle(
             let xml = axum::body::to_bytes(body, MAX_XML_LEN).await.map_err(body::incomplete_body)?;
             let time = windows_time(&xml)?;
             let is_explorer = body::text(&head.headers, "user-agent").is_some_and(|name| name.contains("MiniRedir"));
+            // "MiniRedir" is the WebDAV client of Windows Explorer.
             let lists_all = method == "PROPFIND" && xml.is_empty() && body::text(&head.headers, "depth") != Some("0");
             (
                 if is_explorer && lists_all { EXPLORER_PROPFIND.into() } else { xml.into() },
@@ -157,7 +165,7 @@ async fn handle(
         }
     };
 
-    // Find the tree that the request is about: a snapshot's, or the live files.
+    // Find the tree that the request is about, a snapshot's or the live files, and the path `inner` within that tree.
     let backups = if snapshots::holds(&caller, &key) {
         Some(shared.snapshots.get(caller.objects().session()).await?)
     } else {
@@ -173,6 +181,7 @@ async fn handle(
     if !has_old_contents && let Some(update) = update.take() {
         update.forget();
     }
+    // Answer a HEAD request for a folder directly.
     if method == "HEAD" && before.is_none() && (is_top || (!inner.is_empty() && files.lookup(&inner).await?.is_some()))
     {
         return Ok([(header::CONTENT_TYPE, "httpd/unix-directory")].into_response());
@@ -207,6 +216,7 @@ async fn handle(
     }
 
     let mut plan = view.take_plan();
+    // `dav-server` drops the modification time that Explorer sets. An empty change of properties applies it.
     if method == "PROPPATCH" && mtime_ns.is_some() && caller.require(AccessRights::ReadWrite).is_ok() {
         plan.steps.push(PlanStep::SetProperties(key, Vec::new()));
     }
@@ -224,6 +234,7 @@ async fn handle(
     Ok(Response::from_parts(head, body))
 }
 
+/// Returns the rights that a request's method needs at least. Overwriting and removing are checked again later.
 fn rights_for(request: &Request) -> GatewayResult<AccessRights> {
     Ok(match request.method().as_str() {
         "GET" | "HEAD" | "OPTIONS" | "PROPFIND" => AccessRights::ReadOnly,
@@ -236,7 +247,7 @@ fn rights_for(request: &Request) -> GatewayResult<AccessRights> {
     })
 }
 
-/// Rewrites the `Range` and `CheckDepth` headers so that `dav-server` does only bounded work. `size` is that of the
+/// Rewrites the `Range` and `Depth` headers so that `dav-server` does only bounded work. `size` is that of the
 /// requested file, if it is one. Returns the end of the requested range.
 fn sanitize_headers(head: &mut Parts, size: Option<u64>) -> GatewayResult<Option<u64>> {
     let headers = &mut head.headers;
@@ -281,6 +292,7 @@ fn windows_time(xml: &[u8]) -> GatewayResult<Option<i64>> {
     Ok(has(NAME.as_bytes()).then(time).flatten())
 }
 
+/// For the fuzzer: runs the parsers of the WebDAV front end.
 pub(crate) fn check_parser(bytes: &[u8]) {
     let _ = (windows_time(bytes), parse_mtime(&String::from_utf8_lossy(bytes)));
 }

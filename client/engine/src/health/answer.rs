@@ -1,8 +1,8 @@
 //! Derives the result of `potluck status` from the problems: the answer to "is the data safe?", the exit code, and the
 //! JSON, which the web UI also uses.
 //!
-//! The nodes give a *verdict* on the stored data. A *concern* is a problem that they cannot see, such as an overdue
-//! backup. Concerns can make the answer worse, but never better.
+//! The nodes give a *verdict* on the stored data: Yes, Careful, No or Unknown. A *concern* is a problem that they
+//! cannot see, such as an overdue backup. Concerns can make the answer worse, but never better.
 
 use potluck_proto::verdict::{SafetyAnswer, Verdict};
 use serde::{Serialize, Serializer};
@@ -17,6 +17,7 @@ use crate::local::home::VaultFolder;
 /// A problem that worsens the answer, but that the nodes' verdict does not cover.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Concern {
+    /// The name for scripts, from the table in `policy`.
     kind: &'static str,
     /// What is wrong, as a clause.
     pub text: String,
@@ -67,6 +68,7 @@ impl HealthStatus {
     /// Returns the index of the problem that [`HealthStatus::answer`] names.
     #[must_use]
     pub fn leading_problem(&self, problems: &[Problem]) -> Option<usize> {
+        // These three kinds of problems only restate the nodes' verdict.
         let is_on_stored =
             |problem: &Problem| matches!(problem.kind, ProblemKind::No | ProblemKind::Careful | ProblemKind::Unknown);
         overriding_concern(self.answer_on_stored().answer, problems).or_else(|| problems.iter().position(is_on_stored))
@@ -86,6 +88,7 @@ impl HealthStatus {
         match (verdict.answer, failure) {
             (SafetyAnswer::Unknown, Some(code)) => code,
             (SafetyAnswer::Unknown, None) if self.rolled_back => ExitCode::Damaged,
+            // A verdict that is only pending exits with 0, which must not hide a concern.
             (SafetyAnswer::Unknown, None) if verdict.counting && !self.concerns().is_empty() => ExitCode::Careful,
             _ => ExitCode::of_verdict(&verdict),
         }
@@ -96,6 +99,7 @@ impl TheftProtection {
     /// Returns the concern about theft, if the search has found signs of one.
     #[must_use]
     pub fn concern(&self) -> Option<Concern> {
+        // `guard` is the field for the theft protection. No other concern arises from a status that has only that.
         HealthStatus { guard: Some(self.clone()), ..HealthStatus::default() }.concerns().pop()
     }
 }

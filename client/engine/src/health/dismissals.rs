@@ -1,5 +1,8 @@
-//! Lets a member dismiss problems on this computer, for example with a button in the web UI. Each dismissal is stored
-//! as a token, a hash of the problem's kind, subject and event. A problem that affects the answer cannot be dismissed.
+//! Lets a member dismiss problems on this computer, for example with a button in the web UI. A problem that affects the
+//! answer to "is the data safe?" cannot be dismissed.
+//!
+//! Each dismissal is stored as a *token*: a hash of the problem's kind, its subject, and its *event* number. That
+//! number increases with each new occurrence of the problem, and is 0 for an ongoing condition.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,7 +1,9 @@
 //! Gathers the facts for a health check: the nodes' verdict, the vault's backups, the free space, and this computer's
 //! local state. `potluck status` and the agent call `HealthStatus::gather`, and `rules` turns the result into problems.
 //!
-//! A failure to get one part does not hide the others.
+//! A failure to get one part does not hide the others. The *verdict* is the nodes' answer to "is the data safe?". A
+//! *concern* is a problem that the nodes cannot see, such as an overdue backup. A node that is down (it has not
+//! answered this check) is called `silent` or `Away` in the nodes' reports.
 
 mod backups;
 pub(super) mod capacity_drop;
@@ -48,8 +50,8 @@ use crate::{computers, human, session};
 /// The timeout for reading the vault's state and its list of snapshots.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The shorter timeouts while nodes that are down put data at risk, and while they may make it unreadable. The verdict
-/// matters most then, and the read would only wait for those nodes.
+/// The shorter timeouts that apply while nodes are down: the first if the data is at risk, the second if it may be
+/// unreadable. The user needs the verdict quickly then, and a longer read would only wait for the absent nodes.
 const AT_RISK_READ_TIMEOUT: Duration = Duration::from_secs(4);
 const OUTAGE_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -79,11 +81,11 @@ pub struct HealthStatus {
     pub guard: Option<TheftProtection>,
     /// The profiles that are scheduled on this computer.
     pub scheduled: Vec<ScheduledBackup>,
-    /// Changes that were made in a mount cannot be uploaded.
+    /// Whether changes that were made in a mount cannot be uploaded.
     pub is_staging_stuck: bool,
-    /// The agent should be running a gateway, but the gateway is not listening.
+    /// Whether the agent should be running a gateway, but the gateway is not listening.
     pub is_gateway_down: bool,
-    /// The agent applies retention to the snapshots. Set this before calling `gather`.
+    /// Whether the agent applies retention to the snapshots. Set this before calling `gather`.
     pub applies_retention: bool,
     /// A longer timeout for the search for signs of theft, if no user is waiting. Set this before calling `gather`.
     pub theft_search_timeout: Option<Duration>,
@@ -99,16 +101,22 @@ pub struct HealthStatus {
     pub local: LocalFacts,
     pub(super) id: Option<VaultId>,
     pub(super) quota: Option<Quota>,
+    /// The computers that back up into the vault.
     pub(super) computers: Vec<ComputerRecord>,
     pub(super) faults: Vec<StateFault>,
     pub(super) catalog_fault: Option<CatalogFault>,
+    /// Whether the cluster shows an older state of the vault than this computer has already seen.
     pub(super) rolled_back: bool,
     /// Why the printed recovery sheet is out of date.
     pub(super) outdated_sheet: Option<String>,
+    /// The people in the cluster.
     pub(super) members: Vec<MemberOverview>,
+    /// The nodes that have joined within the last 30 days.
     pub(super) newcomers: Vec<NewNode>,
+    /// The cluster's condition: its redundancy, failing disks, and nodes that are down or stolen.
     pub(super) outlook: ClusterOutlook,
     pub(super) capacity_drop: Option<CapacityDrop>,
+    /// The unresolved conflicts that a mount on this computer has detected.
     pub(super) conflicts: Vec<SavedConflict>,
 }
 
@@ -122,7 +130,7 @@ pub(super) enum StateFault {
     CommitsUnread,
     /// The vault has held data, and is empty now.
     Emptied,
-    /// Half of its head replicas or more were lost at once, so nothing is pruned.
+    /// Half or more of the vault's head replicas were lost at once. Commits may be missing, so nothing is pruned.
     Behind,
     /// The cluster's operator has ended the vault.
     Ended { kept_until_ms: u64 },
@@ -160,6 +168,7 @@ impl HealthStatus {
         let mut guard = TheftProtection::of(session);
         let patience = self.theft_search_timeout.unwrap_or(deadline.min(theft::SEARCH_TIMEOUT));
         if let Ok(Ok(state)) = &read {
+            // Report the time of the last backup to the nodes, and get the other members' times in return.
             let last = self
                 .last_backup()
                 .map(|listed| &listed.snapshot)
@@ -181,7 +190,7 @@ impl HealthStatus {
         }
         self.guard = Some(guard);
 
-        // The nodes may just have reported a revocation.
+        // The nodes' replies may have brought a new revocation, so check the devices of the scheduled backups again.
         for job in &mut self.scheduled {
             let other = job.device.filter(|device| *device != session.device());
             job.is_revoked |= other.is_some_and(|device| session.folder().has_revoked(device).unwrap_or(false));
@@ -205,6 +214,7 @@ impl HealthStatus {
     async fn read_vault(&mut self, session: &Session, observer: &dyn Observer) -> Result<session::State, SessionError> {
         let (state, nightly_rollback) = tokio::join!(session.state(), session.history().nightly_rollback());
         let all_answer = self.reports.as_ref().is_some_and(|reports| reports.overview.stripes.silent == 0);
+        // The state is unreadable although every node answers, so find out whether it is lost for good.
         if all_answer && matches!(state, Err(SessionError::Read(_))) {
             self.faults.extend(
                 session
@@ -228,12 +238,14 @@ impl HealthStatus {
         }
 
         let listed = match readable_snapshots(session, &state, observer).await? {
-            // The strict listing fails if the snapshots are only out of reach.
+            // `readable_snapshots` skips what it cannot read. If it finds nothing, list again with `snapshots`, which
+            // fails if snapshots exist but are out of reach.
             none if none.is_empty() => session.snapshots(&state).await?,
             listed => listed,
         };
         let backups = LatestBackups::among(&listed, |listed| session.snapshot_list().owns(listed), session.now_ms());
         self.pending_work.extend(backups.unfinished());
+        // The key epoch is above 0 if the vault is locked, which means that its devices lack the recovery phrase.
         let prune_advice = backups::prune_advice(&listed, session.access().lock_status().epoch > 0);
         if prune_advice.is_some() && session.may_remove().is_ok() && !self.applies_retention {
             self.pending_work.extend(prune_advice);
@@ -261,6 +273,7 @@ impl HealthStatus {
         if !is_empty || state.lacks_commits() {
             return;
         }
+        // The hash of the live set is zero until the first prune.
         let was_pruned = state.live_set != Some(Digest::default());
         let has_held_data = tokio::time::timeout(DELETION_SEARCH_TIMEOUT, past_data::has_held_data(session));
         if has_forgotten || (was_pruned && has_held_data.await == Ok(true)) {
@@ -268,7 +281,7 @@ impl HealthStatus {
         }
     }
 
-    /// Returns a line about the new nodes that are not vetted yet, if there are any.
+    /// Returns a line about the new nodes that are not vetted yet (known for 30 days, or confirmed), if there are any.
     #[must_use]
     pub fn new_machines(&self) -> Option<String> {
         let new = Vec::from_iter(self.newcomers.iter().filter(|node| !node.vetted));
@@ -323,7 +336,8 @@ impl HealthStatus {
         self.vault.is_some() && (self.backups.is_none() || self.rolled_back)
     }
 
-    /// Adjusts a verdict of the nodes for this vault and this computer.
+    /// Adjusts a verdict of the nodes for this vault and this computer. The result is Unknown if there is no verdict,
+    /// or if the nodes say Yes but the vault's newest state cannot be read.
     fn for_this_member(&self, verdict: Option<&Verdict>) -> Verdict {
         let why = match verdict.cloned().zip(self.reports.as_ref()) {
             None => "the cluster cannot be asked from here",
@@ -332,6 +346,7 @@ impl HealthStatus {
                 "the machines miss nothing, but this vault's newest state cannot be read"
             }
             Some((mut verdict, reports)) => {
+                // If only this computer's own node is down, `own_absence` replaces the general advice.
                 let is_only_own_away = self.own_absence.is_some() && reports.overview.stripes.silent == 1;
                 if is_only_own_away && verdict.answer == SafetyAnswer::Unknown {
                     verdict.advice = None;
@@ -369,7 +384,8 @@ impl HealthStatus {
     /// Whether any node is down, or the cluster is unreachable.
     #[must_use]
     pub fn may_miss_a_node(&self) -> bool {
-        // A computer that has left by force has no agent, and its node is lost on purpose.
+        // A node that was declared lost counts only if the agent is enabled here. A computer that has left the cluster
+        // by force has no agent, and its node was given up on purpose.
         let is_missed =
             |state| state == MemberState::Away || (state == MemberState::Lost && self.local.journal.is_some());
         let is_away = |reports: &NodeReports| reports.overview.members.iter().any(|member| is_missed(member.state));
@@ -406,7 +422,8 @@ impl HealthStatus {
     }
 }
 
-/// Estimates the reclaimable space. That requires planning a prune, so it is only done when the free space is low.
+/// Estimates the space that a prune would free. That requires planning a prune, so the result is `None` unless the free
+/// space `room` is less than the vault's size. Both are in bytes of files.
 async fn reclaimable_if_short(
     session: &Session,
     state: &session::State,
@@ -432,6 +449,7 @@ pub fn staleness_warnings(state: &session::State) -> Vec<String> {
     doubts
 }
 
+/// Like `staleness_warnings`, but without the warning about lost head replicas, for which `status` has a problem.
 fn staleness(state: &session::State) -> Vec<String> {
     let mut doubts = Vec::new();
     if let Freshness::PossiblyStale(why) = &state.freshness {

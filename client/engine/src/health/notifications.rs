@@ -2,7 +2,11 @@
 //! one when all is well again.
 //!
 //! The agent runs health *checks*. A *survey* is a check that also queries the cluster. The state between checks is
-//! kept in `agent.told`, which also feeds the agent's metrics and its ping to a monitoring service.
+//! kept in `agent.told`, which also feeds the agent's metrics and its *ping* to a monitoring service.
+//!
+//! A problem is *open* from the check that finds it until a check shows that it is resolved. Each kind of problem has a
+//! *cause*, which is the topic of its notification; the open problems of one cause share a notification. A problem's
+//! *event* number increases with each new occurrence, which is then notified without waiting for the reminder.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +27,8 @@ const SURVEY_INTERVAL_MS: u64 = 6 * HOUR_MS;
 /// The interval between two local checks while a notification is pending.
 const PENDING_CHECK_INTERVAL_MS: u64 = 15 * MINUTE_MS;
 
-/// The interval between surveys after one without a Yes. A friend's node may be up only in the evening.
+/// The shorter interval between surveys while the nodes give no verdict, or report a problem that has not been notified
+/// yet. A friend's node may be up only in the evening.
 const SURVEY_RETRY_INTERVAL_MS: u64 = HOUR_MS;
 
 /// The maximum number of problems of one kind in a notification.
@@ -33,7 +38,7 @@ const MAX_PROBLEMS_PER_KIND: usize = 12;
 #[derive(Debug, Default)]
 pub struct HealthFindings {
     problems: BTreeMap<ProblemKind, Vec<Problem>>,
-    /// The fact sources that have answered completely.
+    /// The sources of facts (this computer, the nodes, the vault, its history) that have answered completely.
     answered: BTreeSet<FactSource>,
     /// The revision of the agent's journal at the time of the check.
     revision: u64,
@@ -63,7 +68,7 @@ impl HealthFindings {
             (FactSource::Vault, status.backups.is_some()),
             (FactSource::History, status.guard.as_ref().is_some_and(|guard| guard.searched)),
         ];
-        // A replaced computer will never reach any source again.
+        // A computer that another has replaced will never reach the sources again, so count them all as answered.
         let is_final = self.problems.contains_key(&ProblemKind::Replaced);
         for (witness, has_answered) in answered {
             if has_answered || is_final {
@@ -72,7 +77,8 @@ impl HealthFindings {
         }
     }
 
-    /// Whether this check shows that an open problem is resolved.
+    /// Whether this check shows that an open problem is resolved: the problem is gone, and its source of facts,
+    /// `witness`, has answered.
     fn resolves(&self, kind: ProblemKind, witness: Option<FactSource>) -> bool {
         let witness = witness.unwrap_or_else(|| super::legacy::default_fact_source(kind));
         // A verdict of No hides a Careful that may still apply.
@@ -96,6 +102,7 @@ pub struct NotificationState {
     is_unsure: bool,
     /// Where notifications go. This copy works even while the settings cannot be read.
     pub targets: NotificationTargets,
+    /// The problems that are not known to be resolved.
     open: BTreeMap<ProblemKind, OpenProblem>,
     /// The time and the event number of the last notification of each kind.
     last: BTreeMap<ProblemKind, (u64, u64)>,
@@ -112,8 +119,11 @@ pub struct NotificationState {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct OpenProblem {
+    /// The text for the notification.
     text: String,
+    /// The source of facts that must answer before the problem can count as resolved.
     witness: Option<FactSource>,
+    /// The highest event number of these problems.
     event: u64,
     since_ms: Option<u64>,
     /// When it was last seen, and its total duration. Long gaps between checks count only in part.
@@ -178,6 +188,7 @@ impl NotificationState {
     pub fn is_check_due(&self, journal: &AgentJournal, now_ms: u64) -> bool {
         let has_news = journal.revision != self.revision;
         let is_pending = !self.outbox.is_empty()
+            // A problem whose delay is one hour is checked more often, so that its notification is not late.
             || self.open.iter().any(|(kind, open)| !open.has_delay_elapsed && kind.policy().wait_ms == HOUR_MS);
         has_news
             || self.is_survey_due(journal, now_ms)
@@ -226,6 +237,7 @@ impl NotificationState {
     /// Like `has_notified`, but returns the newest event that the notification has covered.
     #[must_use]
     pub fn notified_event(&self, cause: NotificationCause) -> Option<u64> {
+        // The notification has been delivered if it is waiting on fewer channels than are configured.
         let channel_count =
             self.targets.channels().into_iter().filter(|channel| *channel != NotificationChannel::Ping).count();
         let waiting = self.outbox.iter().filter(|pending| pending.notice.cause == cause.name_and_title().0).count();
@@ -243,6 +255,7 @@ impl NotificationState {
     ) {
         let true_ms = findings.true_ms.unwrap_or(now_ms);
         let due = self.update_problems(findings, now_ms);
+        // Drop the queued notifications whose channel was removed, or whose problem is resolved.
         let open_causes = Vec::from_iter(self.causes().map(|(cause, _)| cause.name_and_title().0));
         self.outbox.retain(|pending| {
             channels.contains(&pending.channel)
@@ -273,6 +286,7 @@ impl NotificationState {
             self.enqueue(&notice(cause.name_and_title(), texts.join(" "), false), urgency, channels);
         }
 
+        // Send "all is well again" once only minor problems remain, but never from a computer that has been replaced.
         self.needs_all_clear &= !self.open.contains_key(&ProblemKind::Replaced);
         if self.needs_all_clear && self.open.keys().all(|kind| kind.is_minor()) {
             self.needs_all_clear = false;
@@ -287,6 +301,8 @@ impl NotificationState {
         self.checked_ms = now_ms;
         self.revision = findings.revision;
         self.open.retain(|kind, open| !findings.resolves(*kind, open.witness));
+        // Keep the last notification of a resolved minor problem, so that it is not notified again each time it
+        // returns.
         self.last.retain(|kind, _| self.open.contains_key(kind) || kind.is_minor());
         let true_ms = findings.true_ms.unwrap_or(now_ms);
         let mut due = BTreeSet::new();

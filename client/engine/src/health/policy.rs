@@ -1,5 +1,6 @@
 //! The table of all kinds of problems: how each affects the answer to "is the data safe?", and when and how urgently
-//! the agent sends a notification. A test checks that manual/reference/problems.md matches this table.
+//! the agent sends a notification. A test checks that manual/reference/problems.md matches this table, and `summary.rs`
+//! describes each kind in a sentence.
 
 use potluck_proto::notification::Urgency;
 use potluck_proto::time_units::{DAY_MS, HOUR_MS};
@@ -42,10 +43,12 @@ pub struct Policy {
     pub(crate) fails_ping: bool,
     /// The topic of its notification. Problems with the same cause share one notification.
     pub(crate) cause: NotificationCause,
-    /// Its name in the `concerns` of a status. The nodes' own verdicts, and kinds without an effect, have none.
+    /// Its name in the `concerns` of `status --json`, which lists the problems that worsen the answer although the
+    /// nodes cannot see them. The nodes' own verdicts, and kinds without an effect, have none.
     pub(crate) concern: Option<&'static str>,
 }
 
+// Defines `ProblemKind` and its method `policy` from the rows below.
 macro_rules! table {
     ($($kind:ident $name:literal $effect:ident $hours:literal $days:literal $urgency:ident $fails_ping:literal
        $cause:ident $concern:expr;)*) => {
@@ -80,9 +83,9 @@ macro_rules! table {
     };
 }
 
-// `wait` is in hours: 1 lets a computer catch up after waking, 6 gives repair time to work, and 24 outlasts a day with
-// a wrong clock. `reminder` is in days. Older versions keyed `agent.told` by cause, so each of their causes must also
-// be the name of a kind.
+// The columns are the fields of `Policy`. `wait` is in hours: 1 lets a computer catch up after waking, 6 gives repair
+// time to work, and 24 outlasts a day with a wrong clock. `reminder` is in days. Older versions keyed the agent's file
+// `agent.told` by cause, so each of their causes must also be the name of a kind.
 table! {
 //  kind        name          effect   wait  reminder  urgency  ping   cause     concern
     No          "no"          No       0     7         Urgent   true   No        None;

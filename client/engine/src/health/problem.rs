@@ -1,5 +1,7 @@
 //! A `Problem` is one thing that is wrong, with what to do about it. The rules create problems with the builder methods
 //! here. Each problem is worded three ways: for the terminal, for the web UI, and for a notification.
+//!
+//! A problem's *remedy* is the action that fixes it. The terminal shows it as a command, and the web UI as a button.
 
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +29,7 @@ pub struct Problem {
     /// What to do.
     #[serde(skip)]
     pub remedy: Remedy,
+    /// The remedy's label and command line; `None` if it has no command.
     #[serde(rename = "remedy")]
     pub(super) step: Option<RemedyStep>,
     /// The vault that commands must name, if it is not the default one.
@@ -52,14 +55,18 @@ pub struct Problem {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum FactSource {
+    /// This computer's own files and processes.
     Computer,
+    /// The nodes' status replies.
     Nodes,
+    /// The vault's newest state.
     Vault,
     /// The search of the vault's history for signs of theft.
     History,
 }
 
 impl Problem {
+    /// Creates a problem with the defaults of its kind. `vault` is the vault's name, unless it is the default vault.
     pub(super) fn new(kind: ProblemKind, text: String, source: FactSource, since_ms: u64, vault: Option<&str>) -> Self {
         let policy = kind.policy();
         Self {
@@ -122,6 +129,7 @@ impl Problem {
         self
     }
 
+    /// Sets the remedy.
     pub(super) fn offer(&mut self, remedy: Remedy) -> &mut Self {
         self.step = remedy.step(self.vault.as_deref());
         self.remedy = remedy;

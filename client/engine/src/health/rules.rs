@@ -1,6 +1,9 @@
 //! The health rules, which turn facts into problems. Each rule is a pure function that adds to a `ProblemList`: it
 //! reads no file, no network and no clock. To add a problem, add its kind to `policy` and `summary`, and a rule to
 //! `RULES`.
+//!
+//! The *facts* are a `HealthStatus`. Each rule is listed with the *source* of its facts, such as this computer or the
+//! nodes, because only a later check that reaches the same source can show that the problem is resolved.
 
 mod backups;
 mod cluster;
@@ -62,10 +65,12 @@ impl HealthStatus {
             rule(self, &mut list);
         }
 
-        // A replaced computer is expected to make no backups and to lose its key. Only the vault's problems remain.
+        // If another computer has replaced this one, it is expected to make no backups and to lose its key. So keep
+        // only the problems of the vault itself, which are the most serious kinds, up to `Emptied`, except for
+        // `Unknown`.
         if let Some(retired) = &self.local.lineage.retired {
             let is_of_vault = |kind| kind <= ProblemKind::Emptied && kind != ProblemKind::Unknown;
-            // The new computer receives an altered file as it is, and cannot detect the alteration.
+            // Keep `Altered` too: the new computer gets a possibly damaged file as it is, and cannot detect the damage.
             list.problems.retain(|problem| is_of_vault(problem.kind) || problem.kind == ProblemKind::Altered);
             list.witness = FactSource::Computer;
             list.add(ProblemKind::Replaced, format!("{:?} has replaced this computer", retired.successor))
@@ -75,6 +80,7 @@ impl HealthStatus {
                 .offer(Remedy::Leave);
         }
 
+        // The member with the cluster key can change the scheme directly, and gets another label for that remedy.
         if self.outlook.is_operator {
             for problem in &mut list.problems {
                 if matches!(problem.remedy, Remedy::ChooseScheme { .. }) {
@@ -97,6 +103,7 @@ struct ProblemList<'a> {
 }
 
 impl ProblemList<'_> {
+    /// Adds a problem with this text for the terminal, and returns it for the builder methods.
     fn add(&mut self, kind: ProblemKind, text: impl Into<String>) -> &mut Problem {
         let since_ms = self.facts.local.first_seen_ms.get(&kind).copied().unwrap_or(self.facts.now_ms);
         let vault = self.facts.vault.as_ref().map(VaultFolder::name).filter(|name| *name != DEFAULT_VAULT);
@@ -105,6 +112,7 @@ impl ProblemList<'_> {
         &mut self.problems[at]
     }
 
+    /// Whether an earlier rule has added a problem of one of these kinds.
     fn has(&self, kinds: &[ProblemKind]) -> bool {
         self.problems.iter().any(|problem| kinds.contains(&problem.kind))
     }

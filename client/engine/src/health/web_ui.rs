@@ -1,5 +1,7 @@
 //! The part of the health status that only the web UI needs: the headline and the space gauge. It is computed here so
 //! that the UI's scripts contain no rules and parse no sentences.
+//!
+//! A member's *share* is the space that is guaranteed to them. Beyond it, they may *borrow* space that nobody needs.
 
 use potluck_proto::stripe::Scheme;
 use potluck_proto::verdict::{SafetyAnswer, VerdictRemedy, vault_prefix};
@@ -93,6 +95,8 @@ impl HealthStatus {
         }
     }
 
+    /// Builds the headline from the leading problem if that is one that the nodes cannot see (a *concern*), and
+    /// otherwise from the nodes' verdict.
     fn headline(&self) -> Headline {
         let problems = self.problems();
         let leading = self.leading_problem(&problems);

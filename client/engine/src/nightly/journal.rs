@@ -1,6 +1,7 @@
 //! The agent's journal, `agent.journal`: its recent runs and their outcomes. The schedule and the health rules read it.
 //!
-//! A run is recorded before it begins, so that a run which crashes counts as a failure.
+//! A *run* is one scheduled backup with the *steps* around it, such as forget and prune. A run is recorded before it
+//! begins, so that a run which crashes counts as a failure.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +39,7 @@ pub struct AgentJournal {
     pub chores: MaintenanceState,
     /// The gaps of the last complete backup: the files that it lacks.
     pub gaps: Gaps,
-    /// When the gaps of each cause last grew.
+    /// When the gaps last grew, for each topic of notifications under which they are reported.
     pub(crate) grown_ms: BTreeMap<NotificationCause, u64>,
     /// When each kind of remark (a gap that is accepted automatically) last grew.
     pub(crate) remarked_ms: BTreeMap<GapKind, u64>,
@@ -105,12 +106,14 @@ pub enum RunOutcome {
 }
 
 impl RunOutcome {
-    /// Derives the outcome from a profile's steps. Only the backups and the steps that prepare them count.
+    /// Derives the outcome from the steps that are `done`. Only the backups and the steps that prepare them count. If
+    /// none of those has run, the outcome is `Postponed`.
     #[must_use]
     pub(crate) fn of(done: &[FinishedStep]) -> Self {
         let counts = |done: &&FinishedStep| done.step.kind.decides_outcome();
         let endings = done.iter().filter(counts).map(|done| done.ending).filter(|ending| !ending.is_success());
-        // A lack of space is the mildest failure, so any other one decides.
+        // A lack of space is the mildest failure, so any other one decides. `false` sorts first. `lacks_root` means
+        // that a whole folder or disk was missing.
         match endings.min_by_key(|ending| ending.is_out_of_space() && !ending.lacks_root) {
             None if done.iter().any(|done| counts(&done)) => Self::Done,
             None => Self::Postponed,
@@ -159,7 +162,8 @@ impl AgentJournal {
         self.runs.push(JournalRun { begun_ms: now_ms, ended_ms: now_ms, ..JournalRun::default() });
     }
 
-    /// Records the outcome of the running backup. Does nothing if that is recorded already.
+    /// Records the outcome of the running backup, which could not read `left_out` paths. Does nothing if an outcome is
+    /// recorded already.
     pub fn end(&mut self, outcome: RunOutcome, left_out: u64, now_ms: u64) {
         let Some(run) = self.runs.pop_if(|run| run.outcome == RunOutcome::Unfinished) else { return };
         self.revision += 1;
@@ -167,6 +171,7 @@ impl AgentJournal {
             self.succeeded_ms = Some(now_ms);
             self.failures = 0;
         } else if outcome == RunOutcome::Postponed {
+            // `begin` has counted this run as a failure.
             self.failures = self.failures.saturating_sub(1);
         }
         if outcome.is_good() && outcome != RunOutcome::Nothing {
@@ -174,13 +179,15 @@ impl AgentJournal {
                 .retain(|ms| now_ms.abs_diff(*ms) < 31 * DAY_MS && ms / super::HOUR_MS != now_ms / super::HOUR_MS);
             self.good_ms.push(now_ms);
         }
+        // Replace the previous run if it has failed in the same way.
         self.runs.pop_if(|last| last.outcome == outcome && !outcome.is_good());
         self.runs.push(JournalRun { ended_ms: now_ms, outcome, left_out, ..run });
     }
 
     /// Records the gaps of a completed backup.
     pub(crate) fn record_gaps(&mut self, gaps: Gaps, now_ms: u64) {
-        // The time serves as an event number, so it must increase even if the clock is wrong.
+        // The time also serves as the problem's event number, whose increase triggers a notification. So it must
+        // increase even if the clock is wrong.
         let renew = |ms: &mut u64| *ms = now_ms.max(ms.saturating_add(1));
         for gap in gaps.grown_since(&self.gaps) {
             renew(self.grown_ms.entry(NotificationCause::of_gap(gap.kind)).or_default());

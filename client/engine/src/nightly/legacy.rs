@@ -1,6 +1,9 @@
 //! Compatibility with the agent's files as older versions wrote them. `health/legacy.rs` has the part for `agent.told`.
 //!
 //! These files are not migrated, because an older agent may still be running and writing them after an upgrade.
+//!
+//! The agent's journal now lists each failing step of a scheduled run in `stuck`. Older versions have only the flag
+//! `has_failed_step`.
 
 use super::journal::{AgentJournal, RunOutcome};
 

@@ -1,6 +1,7 @@
-//! Writes a run's results to a file for the textfile collector of Prometheus' node_exporter.
+//! Writes the results of a scheduled run to a file for the textfile collector of Prometheus' node_exporter.
 //!
-//! The collector merges all files of a machine, so every series carries the name of its profile.
+//! The collector merges all files of a machine, so every series carries the name of the run's *profile*, the file that
+//! lists its steps.
 
 use std::path::Path;
 
@@ -26,6 +27,7 @@ pub(super) fn write(
     durable::replace_public(path, text(&before, profile, done, gaps, now_s).as_bytes())
 }
 
+/// Returns the new contents of the file. `before` is its old contents, which have the time of the last success.
 fn text(before: &str, profile: &str, done: &[FinishedStep], gaps: &[Gap], now_s: u64) -> String {
     let mut gauges = Gauges::new(PREFIX, label("profile", profile));
     // Another profile's success in the same file does not count.

@@ -1,5 +1,8 @@
 //! Decides whether each step of a scheduled run (backup, forget, prune and so on) is executed or skipped, given how the
 //! earlier steps have ended. It is a pure function, which `RunReport::plan` calls before each step.
+//!
+//! A *profile* is the file that describes the run. `Before` and `After` are its shell commands, `Housekeeping` is the
+//! agent's automatic maintenance, and `Recode` stores old data again with the current scheme.
 
 use super::{FinishedStep, RunOutcome, StepKind};
 use crate::exit::ExitCode;
@@ -9,7 +12,7 @@ use crate::exit::ExitCode;
 pub struct StepFacts {
     /// The profile or the vault has something for the step to do.
     pub has_work: bool,
-    /// Every key of this computer needs a passphrase.
+    /// Every device key on this computer needs a passphrase, so none can be used unattended.
     pub lacks_key: bool,
     /// A lost computer's files are still being recovered.
     pub awaits_files: bool,

@@ -1,7 +1,8 @@
 //! Reads a *profile*, the TOML file that describes a scheduled run. `editing` modifies it.
 //!
-//! Each section is a command, such as `[backup]`, and each key is one of that command's options. A key above the
-//! sections applies to all of them.
+//! Each section, such as `[backup]`, is a command that becomes one *step* of the run, and each key is one of that
+//! command's options. A key above the sections applies to all of them. The *nightly* profile is the one that `potluck
+//! join` creates and the agent runs.
 
 mod disks;
 mod editing;
@@ -59,6 +60,7 @@ pub struct Profile {
     pub before: Option<String>,
     /// A shell command that cleans up after the run.
     pub after: Option<String>,
+    /// The file to which the run's Prometheus metrics are written.
     pub(super) metrics: Option<PathBuf>,
     /// The profile's name in the metrics.
     pub(super) name: String,

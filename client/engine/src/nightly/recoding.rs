@@ -1,7 +1,9 @@
-//! Decides whether a nightly run should recode old data to the cluster's current scheme. For example, a founder's first
-//! backups have no redundancy until friends have joined.
+//! Decides whether a nightly run should *recode* old data: store it again with the cluster's current scheme. For
+//! example, a founder's first backups have no redundancy until friends have joined.
 //!
-//! The nightly device may not rewrite data, so this needs the owner's key, and only works if that has no passphrase.
+//! Nightly backups use a device key that may not rewrite data. So recoding needs the owner's key, and only works if
+//! that has no passphrase. A *profile* is the file that describes a run, whereas `vault.profile()` is the device's
+//! settings.
 
 use std::path::Path;
 
@@ -22,6 +24,7 @@ pub fn vault_to_recode(profile: &Path) -> Result<Option<(Home, VaultFolder)>, Se
 /// Whether a vault has data without redundancy, which this computer could recode if there were more nodes.
 #[must_use]
 pub fn lacks_redundancy(vault: &VaultFolder) -> bool {
+    // Find the weakest scheme of the stored data on two nodes. Then exclude an owner who has chosen to have no parity.
     vault.weakest_coded(2).is_some_and(|coded| coded.m() == 0)
         && vault.profile().is_ok_and(|profile| profile.scheme.is_none_or(|chosen| chosen.m() > 0))
         && vault.can_prune_unattended().is_ok_and(|prunes| prunes)

@@ -1,4 +1,5 @@
-//! Records when a scheduled profile last succeeded or failed, so that `potluck status` can report overdue backups.
+//! Records when a scheduled *profile* (a TOML file that describes a backup run) last succeeded or failed, so that
+//! `potluck status` can report overdue backups.
 //!
 //! A failed run leaves nothing in the vault, so the record is a file in the local folder of the device that backs up.
 //! Layout: LOCAL-STATE.md, "Record of a profile".
@@ -60,7 +61,8 @@ impl RunFailure {
 pub enum ProfileEvent<'a> {
     /// The profile's timer has been installed.
     Installed,
-    /// The profile has run, and `errors` have ended steps. Only a run that `is_scheduled` creates a new record.
+    /// The profile has run the steps that are `done`. `errors` has the message of each step that an error has ended.
+    /// Only a run that `is_scheduled` creates a new record.
     Ran { done: &'a [FinishedStep], is_scheduled: bool, errors: &'a [(StepId, String)] },
 }
 
@@ -81,6 +83,7 @@ impl ProfileRecord {
             .transpose()
     }
 
+    /// Returns the path of a profile's record, whose name has a hash of the profile's path.
     fn path(vault: &VaultFolder, profile: &Path) -> Result<PathBuf, AgentError> {
         let hash = blake3::hash(profile.canonicalize().map_err(error_at(profile))?.as_os_str().as_bytes());
         Ok(vault.path().join(format!("{PREFIX}{}{SUFFIX}", &hash.to_hex()[..16])))
@@ -114,7 +117,8 @@ impl ProfileRecord {
         durable::replace(path, toml::to_string(self).map_err(error_at(path))?.as_bytes()).map_err(error_at(path))
     }
 
-    /// Updates a profile's record in each vault of its `backups`. Returns a warning for each failure.
+    /// Updates a profile's record in each vault that it backs up to. `backups` has the vault of each backup step, in
+    /// order, where it is known. Returns a warning for each failure.
     #[must_use]
     pub fn update_all(
         profile: &Path,
@@ -144,7 +148,7 @@ impl ProfileRecord {
             _ => Self { profile: profile.into(), since_ms: now_ms, succeeded_ms: None, failure: None },
         };
         match event {
-            // The timer is found by this spelling of the path.
+            // Keep the path as it is spelled now, because the timer is looked up by that spelling.
             ProfileEvent::Installed => record.profile = profile.into(),
             ProfileEvent::Ran { done, errors, .. } => {
                 let why = backups.iter().find_map(|number| failure_reason(done, errors, *number));
@@ -168,6 +172,7 @@ fn failure_reason(done: &[FinishedStep], errors: &[(StepId, String)], number: us
         Some((ending, _)) if ending.is_success() || (ending.is_out_of_space() && !ending.lacks_root) => return None,
         Some((ending, _)) if ending.is_finished => "a folder or a disk was missing".into(),
         Some((_, ExitCode::Unavailable)) => UNREACHED.into(),
+        // `None` means that the backup step has not run at all.
         None if done.iter().any(|done| done.step.kind == StepKind::Before) => "the command before it failed".into(),
         None | Some((_, ExitCode::Interrupted)) => INTERRUPTED.into(),
         Some((_, ExitCode::Busy)) => ExitCode::Busy.meaning().into(),

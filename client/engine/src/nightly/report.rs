@@ -1,5 +1,8 @@
-//! Tracks one run of a profile. The client asks the `RunReport` whether to execute each step, and records how the step
-//! has ended. Afterwards the report updates the agent's journal, the profile's records and its metrics.
+//! Tracks one run of a *profile*, the TOML file that lists the *steps* of a scheduled backup (backup, forget, prune and
+//! so on). The client asks the `RunReport` whether to execute each step, and records how the step has ended.
+//!
+//! Afterwards the report updates the agent's journal of runs, the record of the profile's last success, and its
+//! metrics. A step is *stuck* if it fails for a reason that needs the user's help.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,7 +23,9 @@ const NO_SNAPSHOT: &str = "No backup is made: its profile, nightly.toml, has no 
 /// Why a step needs the user's help.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Obstacle {
+    /// Every device key on this computer needs a passphrase.
     NoKey,
+    /// The step has failed with this exit code.
     Ended(ExitCode),
 }
 
@@ -82,7 +87,8 @@ impl RunReport {
         if ending.is_finished { None } else { self.retry_budget.pause_after(ending.code) }
     }
 
-    /// Records a step's result. A recode is automatic, so one that lacks nodes is only postponed and does not count.
+    /// Records a step's result. The step that recodes old data runs without being asked for. So if it fails for lack of
+    /// nodes, it is not recorded and does not fail the run.
     pub fn end(&mut self, done: FinishedStep) {
         if !done.step.kind.decides_outcome() {
             self.record_step_health(done.step.kind, done.ending.code);
@@ -96,7 +102,9 @@ impl RunReport {
     /// plan.
     pub fn record_step_health(&mut self, kind: StepKind, code: ExitCode) {
         match code {
+            // A temporary failure says nothing about the step, so its state in the journal stays.
             ExitCode::Unavailable | ExitCode::Busy | ExitCode::Interrupted => {}
+            // A success clears the step's state, unless another step of the same kind has failed in this run.
             ExitCode::Success | ExitCode::LeftOut => _ = self.stuck.entry(kind).or_default(),
             _ => _ = self.stuck.insert(kind, Some(Obstacle::Ended(code))),
         }
@@ -125,7 +133,8 @@ impl RunReport {
         }
     }
 
-    /// Writes the profile's metrics, and its record in each vault of its `backups`. Returns a warning for each failure.
+    /// Writes the profile's metrics, and its record in each of `backups`, the vaults of its backup steps. A new record
+    /// is created only if the run `is_scheduled`. Returns a warning for each failure.
     #[must_use]
     pub fn write(
         &self,
@@ -156,8 +165,8 @@ impl RunReport {
         self.record_findings(journal, now_ms);
     }
 
-    /// Saves the maintenance state and the runs from the agent's `own` copy of the journal. The other fields are read
-    /// from the disk again, because a manual run may have changed them.
+    /// Saves the maintenance state and the runs from the agent's `own` copy of the journal, with the maintenance's exit
+    /// `code`. The other fields are read from the disk again, because a manual run may have changed them.
     pub fn save_maintenance(
         vault: &VaultFolder,
         own: AgentJournal,

@@ -1,5 +1,5 @@
-//! Decides when the agent's next run is due, and what prevents it from starting. It uses the wall clock, so that it
-//! catches up after the computer has slept.
+//! Decides when the agent's next *run* (a backup with the steps around it) is due, and what prevents it from starting.
+//! It uses the wall clock, so that it catches up after the computer has slept.
 //!
 //! There are two kinds of retries. The agent starts a new run after a failure ([`NextRun`]). A run that a system timer
 //! has started has no agent to do that, so it waits and repeats the failed step ([`RetryBudget`]).
@@ -21,7 +21,7 @@ const FIRST_RETRY_MS: u64 = MINUTE_MS;
 const MAX_UNREACHED_RETRY_MS: u64 = 15 * MINUTE_MS;
 const MAX_FAILED_RETRY_MS: u64 = 4 * HOUR_MS;
 
-/// The time between a change of the selection and its backup. Several changes in a row then share one run.
+/// The time from a change of the selected folders to their backup. Several changes in a row then share one run.
 const SELECTION_DELAY_MS: u64 = 15_000;
 
 /// The first delay before a run repeats a step.
@@ -41,6 +41,7 @@ impl RetryBudget {
         Self { budget, pause: FIRST_STEP_RETRY_DELAY }
     }
 
+    /// Resets the delay for a new step. The remaining budget carries over.
     pub(super) fn begin_step(&mut self) {
         self.pause = FIRST_STEP_RETRY_DELAY;
     }
@@ -138,15 +139,18 @@ impl NextRun {
             journal.runs.last().map_or((journal.since_ms, RunOutcome::Done), |run| (run.ended_ms, run.outcome));
         let retry = |limit: u64| {
             let delay = (FIRST_RETRY_MS << journal.failures.saturating_sub(1).min(10)).min(limit);
-            // The milliseconds serve as jitter, because other members wait for the same machines.
+            // Add up to a quarter as jitter, because other members wait for the same nodes. The milliseconds of the
+            // last run's time serve as the random number.
             last_ms + delay + delay * (last_ms % 1000) / 4000
         };
         let is_since_last_run = |ms: u64| ms <= now_ms && journal.runs.last().is_none_or(|run| run.begun_ms < ms);
         let due_ms = match outcome {
+            // Nodes have joined since the last run, so data without redundancy can get it now.
             _ if conditions.spreadable_ms.is_some_and(is_since_last_run) => now_ms,
             // The clock was set back.
             _ if last_ms > now_ms + MINUTE_MS => now_ms,
             RunOutcome::Postponed => last_ms,
+            // During a recovery, the next run follows at once.
             RunOutcome::Done | RunOutcome::Nothing | RunOutcome::Partial | RunOutcome::OutOfSpace
                 if conditions.is_recovering =>
             {
@@ -177,7 +181,8 @@ fn ms_of_day(ms: u64, zone: &TimeZone) -> u64 {
     ms.saturating_add_signed(i64::from(offset) * 1000) % DAY_MS
 }
 
-/// Returns the first scheduled time that is at least a twelfth of the interval after `last_ms`.
+/// Returns the next scheduled time after `last_ms`. The times are `every` apart, starting each day at `time`. One that
+/// is less than a twelfth of the interval away is skipped.
 fn slot_after(last_ms: u64, zone: &TimeZone, AgentSettings { every, time, .. }: &AgentSettings) -> u64 {
     let every = (every.as_millis() as u64).clamp(HOUR_MS, DAY_MS);
     let from = last_ms + every / 12;

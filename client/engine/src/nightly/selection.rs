@@ -1,8 +1,9 @@
 //! Tracks which of the selected folders the nightly backup has already covered, so that a newly selected folder is
 //! backed up at once, and is reported by `potluck status` until then.
 //!
-//! It compares the profile with the selection of earlier runs, so it does not matter who has changed the profile. It
-//! never accesses the folders themselves, which may be on a network share that hangs.
+//! The *selection* is the folders and excluded paths in the nightly *profile*, the file that describes the agent's
+//! backup. The current selection is compared with that of earlier runs, so it does not matter who has changed the
+//! profile. The folders themselves are never accessed, as they may be on a network share that hangs.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -42,6 +43,7 @@ impl FolderSelection {
 
     /// Returns the paths that this selection covers and the `earlier` one did not.
     fn added_since(&self, earlier: &Self) -> Vec<PathBuf> {
+        // A path is new if its folder was added, or if its exclusion was removed.
         let candidates = self.folders.union(&earlier.excluded);
         candidates.filter(|path| self.covers(path) && !earlier.covers(path)).cloned().collect()
     }

@@ -84,6 +84,7 @@ impl AgentSettings {
         durable::replace(&path, text.as_bytes()).map_err(error_at(&path))
     }
 
+    /// Returns the old file's `text` with every value set to that of these settings.
     fn edited(&self, mut text: String) -> Result<String, Box<dyn std::error::Error>> {
         let old: toml::Table = text.parse()?;
         for (key, value) in toml::Table::try_from(self)? {
@@ -113,6 +114,7 @@ impl AgentSettings {
 #[must_use]
 pub fn mask_password(smtp: &str) -> String {
     let has_scheme = ["smtp://", "smtps://"].iter().any(|scheme| smtp.to_ascii_lowercase().starts_with(scheme));
+    // The password follows the first colon, not counting the scheme's.
     let colon = |login: &str| Some(login.match_indices(':').nth(has_scheme.into())?.0);
     let parts = smtp.rsplit_once('@').and_then(|(login, host)| Some((colon(login)?, host)));
     parts.map_or(smtp.into(), |(colon, host)| format!("{}:***@{host}", &smtp[..colon]))
@@ -136,6 +138,7 @@ pub struct WorkingHours {
 }
 
 impl WorkingHours {
+    /// Whether the window contains this hour and minute. It may span midnight, and equal ends mean the whole day.
     pub(super) fn contain(self, time: (u8, u8)) -> bool {
         if self.from < self.to { (self.from..self.to).contains(&time) } else { !(self.to..self.from).contains(&time) }
     }
@@ -174,6 +177,7 @@ impl From<WorkingHours> for String {
     }
 }
 
+/// Serializes the interval between backups as text, such as `1d`.
 mod interval {
     use std::time::Duration;
 
@@ -189,6 +193,7 @@ mod interval {
     }
 }
 
+/// Serializes an hour and a minute as text, such as `03:00`.
 mod clock {
     use serde::de::Error;
     use serde::{Deserialize, Deserializer, Serializer};

@@ -1,4 +1,5 @@
-//! The steps that a scheduled run consists of, such as backup and prune, and the result of executing one.
+//! The steps that a scheduled run consists of, such as backup and prune, and the result of executing one. The run is
+//! described by a *profile*, a TOML file.
 
 use std::fmt;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use crate::vault::gaps::GapKind;
 pub enum StepKind {
     /// Runs the profile's `before` command.
     Before,
-    /// Uploads the changes that a mount has left staged.
+    /// Uploads the changes that were made in a mount and are still only on this computer.
     Flush,
     /// Makes a snapshot.
     Backup,
@@ -94,7 +95,8 @@ impl StepResult {
     }
 
     /// Returns the result of a backup that has made a snapshot. An incomplete snapshot counts as an interruption. A
-    /// backup that had no space for some files is finished, but has the code for a full quota or for full nodes.
+    /// backup that had no space for some files is finished, but has the code `Fault` for a full quota, or `Unavailable`
+    /// for full nodes.
     #[must_use]
     pub fn of_backup(BackupResult { complete, stats, .. }: &BackupResult) -> Self {
         let lacks_room = stats.gaps.open().any(|gap| gap.kind == GapKind::Room);

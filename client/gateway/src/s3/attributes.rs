@@ -1,4 +1,5 @@
-//! Builds the response to S3's `GetObjectAttributes` from an object's notes.
+//! Builds the response to S3's `GetObjectAttributes` from an object's *notes*: the string attributes of its file, which
+//! hold its ETag, its checksums and the sizes of its parts.
 
 use s3s::{S3ErrorCode, dto};
 
@@ -46,6 +47,7 @@ fn checksum(object: &Object) -> Option<dto::Checksum> {
     (sums != dto::Checksum::default()).then_some(dto::Checksum { checksum_type, ..sums })
 }
 
+/// Lists at most `most` parts whose numbers are above `after`; `None` unless the object was a multipart upload.
 fn parts(object: &Object, after: i32, most: i32) -> Option<dto::GetObjectAttributesParts> {
     let sizes = object.note(PARTS)?;
     let count: i32 = part_count(object)?.parse().ok()?;

@@ -96,6 +96,7 @@ impl Rechunker {
     }
 }
 
+/// Parses a chunk's length from its header line: hexadecimal digits, perhaps followed by `;` and a signature.
 fn length(line: &[u8]) -> Option<u64> {
     let mut parts = str::from_utf8(line).ok()?.strip_suffix('\r')?.split(';');
     let digits = parts.next().filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()))?;
@@ -115,6 +116,7 @@ pub(super) fn bounded(headers: &HeaderMap, body: Body) -> Body {
     }))
 }
 
+/// For the fuzzer: checks that re-framing a body a second time changes nothing.
 pub(super) fn check_parser(bytes: &[u8]) {
     let mut rechunker = Rechunker::new(false);
     if let (Ok(output), Ok(_)) = (rechunker.feed(Bytes::copy_from_slice(bytes)), rechunker.end()) {

@@ -1,7 +1,9 @@
-//! Finds, writes and removes the objects of one bucket.
+//! Finds, writes and removes the objects of one S3 bucket. A bucket is a folder of the vault, and an object is a file.
+//! The file's *notes* (string attributes) hold the object's ETag and headers.
 //!
-//! An object normally lies at the path that equals its S3 key. If that is impossible, it lies at an *escaped* path (see
-//! `names`), so every lookup tries both.
+//! An object normally lies at its *plain* path, which equals its S3 key. If that is impossible, as for `a//b`, it lies
+//! at an *escaped* path in a reserved subfolder (see `names`), so every lookup tries both. A `key` of type `&str` is an
+//! S3 key, and one of bytes is a path in the vault's tree.
 
 use bytes::Bytes;
 use potluck_engine::human::hex;
@@ -19,7 +21,7 @@ use crate::keys::{AccessRights, RESERVED};
 /// The name of the note with the ETag, which every object written through S3 has.
 pub(super) const ETAG: &str = "etag";
 
-/// Where a lookup reads from: a committed view of the vault, or an open transaction.
+/// Where a lookup reads from: a committed state of the vault, or an open transaction.
 #[derive(Clone, Copy)]
 pub(super) enum FileSource<'a> {
     Committed(&'a Reader),
@@ -81,7 +83,7 @@ impl Bucket {
         Ok(Self { folder: path::dir_of(&caller.file(name.as_bytes())?), caller })
     }
 
-    /// Returns the vault key for a path within the bucket.
+    /// Returns the full path in the vault for a path within the bucket.
     pub(super) fn at(&self, location: impl AsRef<[u8]>) -> Bytes {
         [&self.folder, location.as_ref()].concat().into()
     }
@@ -106,8 +108,8 @@ impl Bucket {
         self.exists(FileSource::Committed(&view)).await.map(|()| view)
     }
 
-    /// Interprets an entry as an object. A folder is one only if it was created through S3. A file that was written in
-    /// another way gets an ETag in the multipart form, so that no client takes it for an MD5.
+    /// Interprets an entry as an object; `None` for a folder that was not created through S3. A file that was not
+    /// written through S3 gets an ETag in the multipart form, so that no client takes it for an MD5.
     pub(super) fn object(&self, entry: Entry) -> Option<Object> {
         let objects = self.caller.objects();
         let mut notes = objects.notes(&entry);
@@ -117,7 +119,7 @@ impl Bucket {
         notes.contains_key(ETAG).then_some(Object { entry, notes })
     }
 
-    /// Returns the object with this S3 key, and its key in the vault.
+    /// Returns the object with this S3 key, and its path in the vault. Fails if the bucket does not exist.
     pub(super) async fn find(&self, files: FileSource<'_>, key: &str) -> GatewayResult<Option<(Bytes, Object)>> {
         let plain = names::is_path(key).then(|| self.at(key));
         let escaped = self.at(names::escaped_path(key));
@@ -146,7 +148,8 @@ impl Bucket {
 
         let plain_path = self.at(key);
         let is_folder = key.ends_with('/');
-        // An append-only key can neither move an object nor add notes to an existing folder.
+        // A client with an append-only access key can neither move an object to its plain path nor add notes to an
+        // existing folder. Its object goes to the escaped path in those cases.
         let must_escape = self.caller.require(AccessRights::ReadWrite).is_err()
             && old_location.as_ref() != Some(&plain_path)
             && (old.is_some() || (is_folder && change.get(&plain_path).await?.is_some()));
@@ -179,6 +182,7 @@ impl Bucket {
             if let Some(precondition) = precondition.take() {
                 precondition(&object)?;
             }
+            // Give the bucket an entry of its own, so that it still exists without its last object.
             self.caller.ensure_folder(change, &self.folder).await?;
             self.caller.remove(change, location)?;
         }

@@ -1,5 +1,8 @@
 //! Receives an S3 upload: computes its ETag and checksums, and verifies them and its length against the request. Also
 //! combines the checksums of a multipart upload's parts.
+//!
+//! The results are stored as *notes*, the string attributes of the object's file. A checksum's note has the name of its
+//! HTTP header.
 
 use std::sync::Arc;
 
@@ -25,9 +28,11 @@ use crate::error::{GatewayError, GatewayResult};
 
 /// The prefix of the headers and notes that hold checksums.
 pub(super) const CHECKSUM: &str = "x-amz-checksum-";
+/// The header that says whether a multipart checksum covers all bytes (`FULL`), or the parts' checksums.
 pub(super) const TYPE: &str = "x-amz-checksum-type";
 pub(super) const FULL: &str = "FULL_OBJECT";
 
+/// The header with the signed SHA-256 of the body, or with a word such as `STREAMING-…` instead.
 const PAYLOAD: &str = "x-amz-content-sha256";
 
 /// Most bytes in one request, as in S3.
@@ -114,11 +119,13 @@ impl BodyChecksums {
     }
 }
 
-/// The body of an upload without a length. It bypasses `s3s`, which would refuse it, as a request extension.
+/// The body of an upload without a length. The S3 library `s3s` would refuse it, so it is passed around that library in
+/// a request extension.
 #[derive(Clone)]
 pub(super) struct UnsizedBody(Arc<Mutex<Body>>);
 
 impl UnsizedBody {
+    /// Whether a PUT has such a body. That excludes `aws-chunked` bodies and XML, which `s3s` must parse itself.
     pub(super) fn fits(Parts { headers, uri, .. }: &Parts) -> bool {
         let is_xml = |pair: &str| matches!(pair.split('=').next(), Some("acl" | "tagging"));
         headers.contains_key("transfer-encoding")

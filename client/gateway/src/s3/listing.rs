@@ -1,7 +1,8 @@
 //! Lists one page of a bucket's keys in byte order, for all of S3's list operations. The cost depends on the page, not
 //! on the bucket's size.
 //!
-//! It merges two ordered scans: of the objects at their plain paths, and of those at escaped paths (see `names`).
+//! It merges two ordered scans of the bucket's folder. One finds the objects at *plain* paths, which equal their S3
+//! keys. The other finds those at *escaped* paths, which encode the keys that cannot be paths (see `names`).
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use potluck_engine::session::EntryScan;
@@ -122,6 +123,7 @@ struct ObjectCursor<'a> {
 }
 
 impl ObjectCursor<'_> {
+    /// Returns the path in the vault at which the plain or the escaped keys that begin with `start` lie.
     fn location(bucket: &Bucket, is_escaped: bool, start: &[u8]) -> bytes::Bytes {
         if is_escaped { bucket.at(names::escaped_prefix(start)) } else { bucket.at(start) }
     }

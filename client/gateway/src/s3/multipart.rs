@@ -1,7 +1,8 @@
 //! S3 multipart uploads. Each upload is a hidden folder in the vault, and each part a file in it, so uploads survive
 //! restarts and prunes.
 //!
-//! Completing an upload concatenates the parts' chunk lists, and moves no data.
+//! Completing an upload concatenates the parts' chunk lists, and moves no data. *Notes* are the string attributes of a
+//! file or folder: an upload's folder has the future object's headers as notes, and each part has its checksums.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -60,6 +61,7 @@ pub(super) async fn begin(bucket: &Bucket, key: &str, headers: &HeaderMap) -> Ga
     if let Some(algorithm) = text(headers, ALGORITHM) {
         let name = checksums::header_for_algorithm(algorithm)?;
         let is_full = text(headers, TYPE).map_or(name.ends_with("nvme"), |kind| kind == FULL);
+        // Fail now if this algorithm cannot be combined in the requested way.
         checksums::joined(&[], &name, is_full)?;
         notes.extend([
             (ALGORITHM.into(), algorithm.into()),
@@ -84,6 +86,7 @@ pub(super) fn part_name(number: i32) -> GatewayResult<String> {
 }
 
 impl MultipartUpload<'_> {
+    /// Returns the path in the vault of the part `name`, or of the upload's folder if `name` is empty.
     fn at(&self, name: &str) -> Bytes {
         format!("{}{}/{name}", self.bucket.uploads(), self.id).into()
     }
@@ -99,8 +102,8 @@ impl MultipartUpload<'_> {
         Ok(change.put(self.at(name), store.objects.with_notes(store.with_current_time(entry), notes)).await?)
     }
 
-    /// Returns the upload's notes. Fails if it is not in progress, or if an append-only key is changing another key's
-    /// upload.
+    /// Returns the upload's notes. Fails if the upload is not in progress. Within a transaction, it also fails if an
+    /// append-only access key is changing an upload that another access key has begun.
     pub(super) async fn notes(&self, files: FileSource<'_>) -> GatewayResult<ObjectNotes> {
         let caller = &self.bucket.caller;
         let notes = files.get(&self.at("")).await?.map(|entry| caller.objects().notes(&entry));
@@ -242,8 +245,8 @@ async fn remove(change: &mut ObjectTransaction, folder: &Bytes) -> GatewayResult
     Ok(change.list(folder, ObjectTransaction::LIMIT).await?.into_iter().try_for_each(|(key, _)| change.remove(key))?)
 }
 
-/// Lists a bucket's uploads by S3 key and upload id, starting behind `after`. Returns one more than the page holds, if
-/// there are that many. A common prefix has no id.
+/// Lists a bucket's uploads, ordered by S3 key and upload id, starting behind the pair `after`. Returns one more than
+/// the page holds, if there are that many. A common prefix has no id.
 pub(super) async fn list(
     bucket: &Bucket,
     query: &ListQuery,

@@ -8,10 +8,10 @@ use potluck_engine::human::hex;
 
 use crate::keys::RESERVED;
 
-/// Bytes of a key per component of an escaped path.
+/// Bytes of a key per component of an escaped path. In hexadecimal they stay below the limit of 255 bytes for a name.
 const BYTES_PER_COMPONENT: usize = 120;
 
-/// Ends an escaped path. It sorts before the slash and the digits.
+/// Ends an escaped path. It sorts before the slash and the digits, so a key sorts before the keys that extend it.
 const END: char = '-';
 
 /// Whether a key can be a file's path or, with its last slash, a folder's.
@@ -44,6 +44,7 @@ pub(super) fn unhex(digits: &str) -> Option<Vec<u8>> {
     (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok()).collect()
 }
 
+/// For the fuzzer: checks that escaping a key can be undone.
 pub(super) fn check_parser(key: &str) {
     assert_eq!(unescape(escaped_path(key).as_bytes()).as_deref(), Some(key));
     unescape(key.as_bytes());

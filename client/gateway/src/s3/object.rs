@@ -1,5 +1,7 @@
 //! Translates between HTTP headers and an S3 object: its stored metadata and tags, conditional requests, and the
 //! response headers of GET and HEAD.
+//!
+//! An object's headers are stored as *notes*: string attributes of its file, each named like its header.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -15,7 +17,8 @@ use crate::body::{self, text};
 use crate::caller::modified;
 use crate::error::{GatewayError, GatewayResult};
 
-/// The notes with an object's tags, and with the sizes of its parts, such as `5242880x3 17x1`.
+/// The notes with an object's tags, and with the sizes of its parts. The sizes are run-length encoded: `5242880x3 17x1`
+/// means three parts of 5 MiB and one of 17 bytes.
 pub(super) const TAGS: &str = "x-amz-tagging";
 pub(super) const PARTS: &str = "parts";
 
@@ -36,6 +39,7 @@ pub(super) fn metadata(headers: &HeaderMap) -> GatewayResult<ObjectNotes> {
     let mut notes = ObjectNotes::from_iter(
         headers.keys().filter(|name| is_metadata(name.as_str())).map(|name| (name.to_string(), joined(name))),
     );
+    // `aws-chunked` describes only this transfer, so it is not stored.
     if let Some((name, value)) = notes.remove_entry("content-encoding") {
         let value = Vec::from_iter(value.split(',').filter(|it| it.trim() != "aws-chunked")).join(",");
         if !value.is_empty() {
@@ -97,6 +101,7 @@ pub(super) fn may_replace(headers: &HeaderMap, old: Option<&Object>) -> GatewayR
 /// not met, and returns false if `If-None-Match` or `If-Modified-Since` shows that the client has this version.
 pub(super) fn check_conditions(headers: &HeaderMap, start: &str, object: &Object) -> GatewayResult<bool> {
     let value = |name| text(headers, &format!("{start}if-{name}"));
+    // Whether the client has this version, judged by the ETag header `tags` or, without that, by the header `date`.
     let is_same = |tags, date| {
         let by_date = || Some(modified(&object.entry) <= httpdate::parse_http_date(value(date)?).ok()?);
         value(tags).map(|tags| etag_matches(object, tags)).or_else(by_date)
@@ -160,6 +165,8 @@ pub(super) async fn open(
         return Err(error);
     }
 
+    // `None` means the whole object. That is also the answer to an outdated `If-Range`, and to part 1 of a plain
+    // object.
     let range = match (part, object.note(PARTS)) {
         (None, _) if text(request_headers, "if-range").is_some_and(|it| it != time && !etag_matches(&object, it)) => {
             None

@@ -1,7 +1,9 @@
 //! Implements the `S3` trait of `s3s`: one method for each supported S3 operation. All others answer 501.
 //!
-//! An operation that writes follows one pattern: open a transaction with `change`, apply the changes, and pass their
-//! result to `Change::end`, which commits only on success.
+//! A bucket is a folder of the vault, and an object is a file, whose *notes* (string attributes) hold its ETag,
+//! checksums and headers. An operation that reads takes a `view` of the committed files, which fails if the bucket does
+//! not exist. An operation that writes opens a transaction with `change`, applies the changes, and passes their result
+//! to `ObjectTransaction::end`, which commits only on success.
 
 use std::collections::BTreeMap;
 
@@ -167,6 +169,7 @@ impl S3 for Operations {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
         bucket.get(FileSource::Committed(&bucket.view().await?), &input.key).await?;
+        // Access lists are not stored. Only a list that grants nothing to others is accepted, as it changes nothing.
         let mut grants = input.access_control_policy.and_then(|it| it.grants).into_iter().flatten();
         if grants.all(|grant| grant.grantee.is_some_and(|it| it.id.as_deref() == Some(OWNER))) {
             empty()
@@ -202,6 +205,7 @@ impl S3 for Operations {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
         let query = ListQuery::new(input.prefix, input.delimiter, input.max_keys, input.encoding_type.as_ref())?;
+        // A continuation token is the last key of the previous page, in hexadecimal.
         let token = input.continuation_token.as_deref().filter(|token| !token.is_empty());
         let last =
             token.map(|it| unhex(it).and_then(|it| String::from_utf8(it).ok()).ok_or(S3ErrorCode::InvalidArgument));
@@ -315,6 +319,7 @@ impl S3 for Operations {
         let input = request.input;
         let headers = &request.headers;
         let (from, key) = source(&bucket, &input.copy_source)?;
+        // By default a copy keeps the source's metadata and tags. Each can be replaced by those of the request.
         let [new_metadata, new_tags] =
             ["metadata", "tagging"].map(|what| text(headers, &format!("x-amz-{what}-directive")) == Some("REPLACE"));
         if (&from.folder, key) == (&bucket.folder, &input.key) {

@@ -19,13 +19,14 @@ use rcgen::{
 
 use crate::settings::{GatewaySetupError, file_error};
 
-/// Begins the first line of a key file, which lists its names. Backups skip files with this marker.
+/// Begins the first line of a private key's file, which lists the host names. Backups skip files with this marker.
 const NAMES_PREFIX: &str = potluck_engine::archive::SecretKind::GATEWAY_MARKER;
 
 /// Begins the second line, which has the start of the certificate's validity in seconds since 1970.
 const SINCE_PREFIX: &str = "since ";
 
-/// Apple's systems refuse a certificate that is valid for more than 825 days. It is renewed a month before it expires.
+/// Times in seconds. Apple's systems refuse a certificate that is valid for more than 825 days. It is renewed a month
+/// before it expires.
 const DAY: u64 = 86_400;
 const VALIDITY: u64 = 820 * DAY;
 const RENEWED_AFTER: u64 = VALIDITY - 30 * DAY;
@@ -42,6 +43,7 @@ const PRIVATE_RANGES: [&str; 8] = [
     "fe80::/10",
 ];
 
+/// Host names and IP addresses.
 type Names = BTreeSet<String>;
 
 /// The CA in one vault's folder.
@@ -100,6 +102,7 @@ impl KeyFile {
     /// Writes the certificate and the key file. The key is written last, so that an interrupted write is redone at the
     /// next start.
     fn write(&self, file: &Path, certificate: &Path, pem: &str) -> Result<(), GatewaySetupError> {
+        // Empty the old key file first, so that it is never paired with the new certificate.
         durable::replace(file, b"").map_err(file_error(file))?;
         durable::replace_public(certificate, pem.as_bytes()).map_err(file_error(certificate))?;
         let names = Vec::from_iter(self.names.iter().cloned()).join(" ");
@@ -129,8 +132,8 @@ impl CertificateAuthority {
         let ca = KeyFile::read(&ca_key, &trusted)?;
 
         if let Some(old) = KeyFile::read(&key, &trusted)? {
-            // A dated certificate is useless without its CA. An undated one predates any CA, so it is obsolete if there
-            // is one.
+            // A certificate with a start date (`since`) was issued by a CA, and is useless without it. One without a
+            // date is self-signed, and is obsolete once a CA exists.
             let is_consistent = old.since.is_some() == ca.is_some() && (ca.is_none() || chain.exists());
             let chain = if ca.is_some() { chain.clone() } else { trusted.clone() };
             let old =
@@ -141,6 +144,7 @@ impl CertificateAuthority {
             names.extend(old.names);
         }
 
+        // Keep the CA only if its name constraints allow all names.
         let ca = ca.filter(|ca| names.iter().all(|name| ca.names.contains(name) || is_private(name)));
         let is_trust_new = ca.is_none() && trusted.exists();
         let ca = match ca {
@@ -156,7 +160,7 @@ impl CertificateAuthority {
         };
 
         names.extend(ca.names.iter().cloned());
-        // A client's clock may be behind.
+        // Backdate the certificate, since a client's clock may be behind.
         let since = now().saturating_sub(2 * DAY);
         let new = KeyFile {
             names,

@@ -1,7 +1,10 @@
-//! The file system that `dav-server` operates on during one request.
+//! The file system that the WebDAV library `dav-server` operates on during one request.
 //!
-//! Reads come from a fixed view of the vault, or of a snapshot below `.snapshots`. Writes only add steps to a plan,
-//! which `webdav` commits afterwards. The first error is recorded, because `dav-server` ignores some errors.
+//! Reads come from one fixed state of the vault, or from a backup in the virtual folder `.snapshots`. Writes change
+//! nothing yet: each adds a *step* to a plan, which `webdav` commits afterwards in one transaction. The first error is
+//! recorded, because `dav-server` ignores some errors.
+//!
+//! A `key` of bytes is a path in the vault's tree, whereas `caller.key` is the client's access key.
 
 use std::fmt;
 use std::future::ready;
@@ -63,7 +66,8 @@ pub(super) enum RequestPurpose {
     Read(Option<u64>),
     /// A copy from this source.
     Copy(Bytes),
-    /// Any other change. Folders appear empty, since one step moves or removes a whole folder.
+    /// Any other change. Folders then appear empty, so that `dav-server` does not walk them: one step moves or removes
+    /// a whole folder.
     Change,
 }
 
@@ -75,6 +79,7 @@ struct FileSystemState {
     caller: Caller,
     /// The live files, or those of the snapshot that the request is for.
     files: Reader,
+    /// The backups, if the request is for a path in `.snapshots`.
     backups: Option<Arc<SnapshotFolders>>,
     room: Arc<QuotaCache>,
     purpose: RequestPurpose,
@@ -255,6 +260,7 @@ impl DavFileSystem for RequestFileSystem {
                         let key = self.target(path)?;
                         let file = self.record_error(self.0.caller.upload(&key, options.size).await)?;
                         FileState::Writing(key, Box::new((file, Checksums::new(options.checksum))))
+                    // Opening without truncation creates an empty file if there is none.
                     } else {
                         self.plan(PlanStep::Touch(self.target(path)?))?;
                         FileState::Done
@@ -403,9 +409,14 @@ impl DavDirEntry for FileInfo {
     }
 }
 
+/// What an open file is being used for.
 enum FileState {
+    /// `at` is the offset of the next bytes to fetch from `buffers`, and `rest` has fetched bytes that were not read
+    /// yet.
     Reading { entry: Entry, at: u64, buffers: Option<ByteStream>, rest: Bytes },
+    /// An upload to this path.
     Writing(Bytes, Box<(ObjectUpload, Checksums)>),
+    /// Nothing more can be read or written.
     Done,
 }
 
@@ -451,7 +462,8 @@ impl DavFile for OpenFile {
                 return Err(FsError::Forbidden);
             };
             if rest.is_empty() {
-                // With an outdated If-Range the download goes on past the range.
+                // If `If-Range` is outdated, `dav-server` reads on past the requested range. So drop the stream at the
+                // range's end, and open another for the rest of the file.
                 buffers.take_if(|_| Some(*at) == *end);
                 let range = *at..end.filter(|end| end > at).unwrap_or(entry.size);
                 let buffer =

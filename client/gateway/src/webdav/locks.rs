@@ -1,5 +1,6 @@
-//! WebDAV locks, kept in memory. This replaces `dav-server`'s lock system, whose locks are unlimited in number and
-//! never expire.
+//! WebDAV locks, kept in memory. This replaces the lock system of the library `dav-server`, whose locks are unlimited
+//! in number and never expire. A `principal` is the id of a client's access key, and a *deep* lock also covers
+//! everything below its folder.
 
 use std::future::ready;
 use std::sync::{Arc, MutexGuard};
@@ -35,6 +36,7 @@ impl HeldLock {
             || (deep && self.vault_path.starts_with(vault_path))
     }
 
+    /// Restarts the lock's timeout with the requested `life`, up to the limit, and returns the lock.
     fn renew(&mut self, life: Option<Duration>) -> DavLock {
         let life = life.unwrap_or(MAX_LOCK_TIME).min(MAX_LOCK_TIME);
         self.expires_at = Instant::now() + life;
@@ -54,6 +56,7 @@ pub(super) struct RequestLocks(Arc<LockTransaction>);
 #[derive(Debug)]
 struct LockTransaction {
     table: Arc<LockTable>,
+    /// The folder to which the client's access key is confined.
     folder: String,
     /// The token for a lock that this request takes.
     token: String,
@@ -71,6 +74,7 @@ impl Drop for LockTransaction {
 
 impl RequestLocks {
     pub(super) fn new(table: &Arc<LockTable>, key: &AccessKey) -> GatewayResult<Self> {
+        // The token is formatted like a UUID.
         let mut token = random(16).map_err(GatewayError::unavailable)?;
         for at in [20, 16, 12, 8] {
             token.insert(at, '-');
@@ -161,6 +165,7 @@ impl DavLockSystem for RequestLocks {
         };
         let (own, others): (Vec<_>, Vec<_>) =
             table.iter().filter(|held| held.covers(&vault_path, deep)).partition(is_own);
+        // Another lock is a conflict, unless it is shared and the client holds a lock on an overlapping path.
         let conflict =
             others.iter().find(|held| !held.lock.shared || !own.iter().any(|own| own.covers(&held.vault_path, true)));
         Box::pin(ready(conflict.map(|held| held.lock.clone()).map_or(Ok(()), Err)))

@@ -1,4 +1,4 @@
-//! Protects a file from deletion while it is being overwritten, and for a minute after that has failed.
+//! Protects a file from deletion while a WebDAV client is overwriting it, and for a minute after that has failed.
 //!
 //! After a failed upload rclone deletes the file, because it expects a partial one. Here the old version is still
 //! intact, and would be lost.
@@ -36,6 +36,7 @@ impl OverwriteRecord {
 }
 
 impl OverwriteTracker {
+    /// Records that the access key `id` begins to overwrite `file`.
     pub(super) fn begin(&self, id: &str, file: &Bytes) -> OverwriteGuard<'_> {
         let name = (id.to_owned(), file.clone());
         let mut records = self.0.lock();
@@ -45,6 +46,7 @@ impl OverwriteTracker {
         OverwriteGuard { updates: self, name, is_harmless: false }
     }
 
+    /// Fails if the access key `id` is overwriting `file`, or has just failed to.
     pub(super) fn may_delete(&self, id: &str, file: &Bytes) -> GatewayResult {
         let why = "this file is whole, although its update has failed. To delete it all the same, wait a minute";
         if self.0.lock().get(&(id.to_owned(), file.clone())).is_some_and(OverwriteRecord::blocks_deletion) {

@@ -1,5 +1,7 @@
-//! The changes that one WebDAV request has planned, and their atomic commit on the vault's latest files. *Notes* are a
-//! file's string attributes, which hold its checksums and WebDAV properties.
+//! The changes that one WebDAV request has planned, and their atomic commit on the vault's latest files.
+//!
+//! A `key` is a path in the vault's tree, and a `change` is a transaction on that tree. *Notes* are a file's string
+//! attributes, which hold its checksums and WebDAV properties.
 
 use axum::http::StatusCode;
 use bytes::Bytes;
@@ -21,7 +23,9 @@ pub(super) enum PlanStep {
     MakeFolder(Bytes),
     /// Removes a file, or a folder with its contents.
     Remove(Bytes),
+    /// Copies a file or a folder from the first path to the second.
     Copy(Bytes, Bytes),
+    /// Moves a file or a folder from the first path to the second.
     Move(Bytes, Bytes),
     /// Sets or removes notes.
     SetProperties(Bytes, Vec<(String, Option<String>)>),
@@ -85,6 +89,8 @@ impl ChangePlan {
                 }
                 PlanStep::SetProperties(key, changes) => {
                     caller.require(AccessRights::ReadWrite)?;
+                    // If the first entry at or below the path has another key, the path is a folder, whose key ends in
+                    // a slash.
                     let (first, _) = entries_at(change, &key, 0).await?.pop().ok_or_else(GatewayError::missing)?;
                     let key = if first == key { key } else { path::dir_of(&key) };
                     let entry = change.get(&key).await?.unwrap_or_else(|| caller.store.with_current_time(Entry::dir()));
@@ -112,6 +118,7 @@ async fn entries_at(change: &ObjectTransaction, key: &Bytes, most: usize) -> Gat
     })
 }
 
+/// Removes a file or a whole folder, and returns the removed entries. The parent folder stays even if it is empty now.
 async fn remove(caller: &Caller, change: &mut ObjectTransaction, key: &Bytes) -> GatewayResult<Vec<(Bytes, Entry)>> {
     let entries = entries_at(change, key, ObjectTransaction::LIMIT).await?;
     for (key, _) in &entries {

@@ -1,5 +1,5 @@
 //! The virtual, read-only folder `.snapshots`, in which WebDAV shows all backups to access keys that may see them. The
-//! folder names are the same as in the mount.
+//! folder names are the same as in the mount. A `key` of bytes is a path, whereas `caller.key` is the access key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ pub(super) const FOLDER: &[u8] = b".snapshots/";
 /// How long the list of snapshots is cached. A file manager sends dozens of requests for one window.
 const CACHE_TIME: Duration = Duration::from_secs(5);
 
-/// Returns whether `key` is that folder or lies in it, for this caller. `key` has no trailing slash.
+/// Returns whether `key` is the folder `.snapshots` or lies in it, for this caller. `key` has no trailing slash.
 pub(super) fn holds(caller: &Caller, key: &[u8]) -> bool {
     caller.key.snapshots && [key, b"/"].concat().starts_with(FOLDER)
 }

@@ -1,5 +1,8 @@
 //! Finds the latest backup of each computer that backs up into a vault, for `potluck status`. It also advises a prune
 //! when snapshots have accumulated.
+//!
+//! A *guest* is a device that may add snapshots but not delete any; a snapshot's field `by` names the guest that made
+//! it. A vault is *locked* if its devices do not have the recovery phrase.
 
 use std::collections::BTreeMap;
 
@@ -36,7 +39,8 @@ pub struct LatestBackups {
 }
 
 impl LatestBackups {
-    /// Selects the latest backups from snapshots that are sorted by time.
+    /// Selects the latest backups from snapshots that are sorted by time. `is_trusted` says whether a snapshot counts
+    /// as the owner's own.
     pub(super) fn among(listed: &[ListedSnapshot], is_trusted: impl Fn(&ListedSnapshot) -> bool, now_ms: u64) -> Self {
         // A guest may claim any host name, so its snapshots are grouped separately from that host's own.
         let computer = |listed: &ListedSnapshot| (listed.snapshot.host.clone(), listed.by);

@@ -1,6 +1,7 @@
-//! Detects that the capacity of this member's share has dropped, and determines why.
+//! Detects that the capacity of this member's *share* (how much the member may store) has dropped, and determines why.
 //!
-//! Each health check compares the current capacity with a baseline, which is kept in `room.json`.
+//! Each health check compares the current capacity with a *baseline*, the capacity that earlier checks have seen. The
+//! baseline is kept in `room.json`.
 
 use potluck_proto::time_units::{DAY_MS, HOUR_MS};
 use serde::{Deserialize, Serialize};
@@ -34,6 +35,7 @@ struct ShareCapacity {
 /// The baseline, and any current deviation from it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct CapacityBaseline {
+    /// The baseline itself.
     room: ShareCapacity,
     /// Since when the capacity has been below the baseline, in milliseconds since 1970.
     fell_ms: Option<u64>,
@@ -113,6 +115,7 @@ impl CapacityBaseline {
 }
 
 impl CapacityDrop {
+    /// Compares the share in the nodes' `reports` with the saved baseline, and updates the baseline's file.
     pub(super) fn find(session: &Session, reports: &NodeReports) -> Option<Self> {
         let account = reports.shares.of_vault(&session.vault_id())?;
         let share = account.share_bytes?;

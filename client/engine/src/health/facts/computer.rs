@@ -1,5 +1,8 @@
 //! Finds out when this computer was last backed up, and which *gaps* (files that a backup lacks) its recent backups
 //! have. The health rules use this to report overdue and incomplete backups.
+//!
+//! A *nightly* backup is one that the agent makes on schedule, possibly with a device key of its own. Any other is
+//! *manual*. A parameter `own` holds this computer's complete snapshots, oldest first.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -52,6 +55,7 @@ async fn has_superseded_paths(
     listed: &ListedSnapshot,
     own: &[&ListedSnapshot],
 ) -> bool {
+    // With several `[backup]` sections, nightly backups have different paths without replacing each other.
     let has_one_list =
         Profile::nightly(&session.folder().shared_folder()).is_ok_and(|profile| profile.backup().is_ok());
     if !has_one_list || !is_nightly(session, state, listed).await {
@@ -67,6 +71,7 @@ async fn has_superseded_paths(
     false
 }
 
+/// Whether a scheduled backup has made this snapshot. Only those record `BackupFacts`.
 async fn is_nightly(session: &Session, state: &State, listed: &ListedSnapshot) -> bool {
     matches!(Box::pin(BackupFacts::read(session, state, listed)).await, Ok(Some(_)))
 }
@@ -78,8 +83,8 @@ impl ComputerBackups {
         let now_ms = session.now_ms();
         let choices = UserChoices::of(session.folder());
         let devices = [Some(session.device()), folder.nightly_device().and_then(|nightly| nightly.device().ok())];
-        // A backup with `--host` has no device ID. Otherwise names are ignored, as a new computer may reuse a lost
-        // one's.
+        // A snapshot belongs to this computer if one of its devices has made it. The host name decides only for a
+        // backup with `--host`, which has no device ID, because a new computer may reuse a lost one's name.
         let is_own = |listed: &&ListedSnapshot| match listed.by.or(listed.snapshot.device) {
             None => hosts::has_used_host_name(session, &listed.snapshot.host),
             device => devices.contains(&device),
@@ -103,7 +108,8 @@ impl ComputerBackups {
             let paths =
                 Vec::from_iter(listed.snapshot.paths.iter().map(|path| String::from_utf8_lossy(path).into_owned()));
             let is_covered = |path: &str| covered.iter().any(|newer| is_within(path, newer));
-            // A list of paths that overlaps a newer list, and is no longer backed up, has been replaced by that list.
+            // Ignore a backup whose set of paths is obsolete: a newer backup has one of the same paths, and this set
+            // has not been backed up for `OVERDUE_MS` before the newest backup.
             let is_replaced = paths.iter().any(|path| covered.contains(path))
                 && Some(ended_ms(listed).saturating_add(OVERDUE_MS)) < backed_up_ms;
             let is_replaced = is_replaced
@@ -111,7 +117,8 @@ impl ComputerBackups {
             if is_replaced || paths.iter().all(|path| is_covered(path)) {
                 continue;
             }
-            // `left_out` omits accepted gaps, and a nightly backup accepts skipped mounts automatically.
+            // Read the recorded gaps only if there may be any. The count `left_out` omits accepted gaps, which the user
+            // may have chosen, and which a nightly backup creates automatically for skipped mounts.
             if listed.snapshot.left_out > 0
                 || !choices.accepted.is_empty()
                 || folder.shared_folder().nightly_profile().exists()
@@ -122,7 +129,7 @@ impl ComputerBackups {
             covered.extend(paths);
         }
 
-        // A recovery's gaps count even before a backup has recorded them.
+        // The files that a recovery could not restore count as gaps even before a backup has recorded them.
         let unrecovered = recovery::unrecovered(folder);
         gaps.retain(|gap| gap.kind != GapKind::Unrecovered || unrecovered.all().is_empty());
         gaps.extend_from_slice(unrecovered.all());

@@ -1,5 +1,7 @@
 //! The health facts that need no network: the state files in the vault's local folder, and what the caller knows about
 //! the agent and the scheduled backups.
+//!
+//! A *gap* is a file that a backup lacks. Once it is *accepted*, it no longer counts as a problem.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -37,19 +39,25 @@ pub struct LocalFacts {
     pub can_start_node: bool,
     /// When the agent first saw each kind of problem that still exists.
     pub first_seen_ms: BTreeMap<ProblemKind, u64>,
+    /// The file of the profile that `potluck join` sets up for the scheduled backup.
     pub(crate) nightly_profile: PathBuf,
     /// Why the agent's settings cannot be read.
     pub(crate) settings_error: Option<String>,
     /// The unreadable files that held the member's choices, each with a description of its content.
     pub(crate) lost_decisions: Vec<(PathBuf, &'static str)>,
+    /// The progress of restoring a lost computer's files to this one, if that was ever begun.
     pub(crate) recovery: Option<RecoveryStatus>,
     /// The revocation of a lost computer has begun and is not finished.
     pub(crate) is_revoking_lost_computer: bool,
+    /// The founder has chosen to postpone backups until a second node joins, and none has joined yet.
     pub(crate) waits_for_first_friend: bool,
+    /// Whether another computer uses this one's key, or has replaced this one.
     pub(crate) lineage: ComputerLineage,
     /// When the member last verified the recovery phrase.
     pub(crate) phrase_checked_ms: Option<u64>,
+    /// The problems that the member has dismissed.
     pub(crate) dismissals: Dismissals,
+    /// The copies of the vault in local folders, such as on external disks.
     pub(crate) copies: RegisteredCopies,
     /// The mounted file systems that the last run has skipped, unless the member has accepted that.
     pub(crate) omitted_mounts: Vec<String>,
@@ -72,6 +80,7 @@ impl LocalFacts {
         let mut journal = AgentJournal::read(vault);
         let choices = UserChoices::of(vault);
         journal.gaps = choices.apply(&journal.gaps);
+        // Skipped mounts are accepted automatically. Undo that, to find those that the member has not accepted.
         let mounts = journal.gaps.all().iter().filter(|gap| has_agent && gap.kind == GapKind::Mount);
         let judged = mounts.map(|gap| choices.apply_to_gap(Gap { accepted: false, ..gap.clone() }));
         let omitted_mounts = judged.filter(|gap| !gap.accepted).map(|gap| gap.path).collect();

@@ -1,5 +1,6 @@
 //! Lists the cluster's members (the people), each with the time of their last backup and the state of their nodes.
-//! The list is the field `cluster_plan` of `potluck status --json`, which the web UI shows.
+//! The list is the field `club` of `potluck status --json`, which the web UI shows. A person is identified by the
+//! *zone* that their nodes share.
 
 use std::collections::BTreeMap;
 
@@ -30,6 +31,7 @@ pub(crate) struct MemberOverview {
     pub(crate) vaults: Vec<String>,
 }
 
+/// One node of a member.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct MemberNode {
     id: String,
@@ -37,7 +39,9 @@ pub(crate) struct MemberNode {
     state: &'static str,
     used_bytes: u64,
     capacity_bytes: u64,
+    /// The node may invite others.
     invites: bool,
+    /// The node has been known for 30 days, or the cluster key has confirmed it.
     vetted: bool,
     /// When this computer last saw the node up, rounded down to the hour.
     seen_ms: Option<u64>,
@@ -69,6 +73,7 @@ fn record_last_seen(session: &Session, overview: &ClusterOverview) -> BTreeMap<S
 }
 
 /// Lists the members, sorted by zone. A vault without a known owner, or a zone without a vault, counts as a member.
+/// `last_backups` has the backup times that devices have reported to the nodes, possibly several for one vault.
 pub(super) fn members(
     session: &Session,
     overview: &ClusterOverview,
@@ -76,6 +81,7 @@ pub(super) fn members(
 ) -> Vec<MemberOverview> {
     let table = session.cluster().members().table();
     let mut members = BTreeMap::<String, MemberOverview>::new();
+    // For each vault, keep the latest backup time, and the value of `tells_club` from the latest report.
     last_backups.sort_by_key(|last| last.told_ms);
     let mut known = BTreeMap::<Option<VaultId>, (u64, bool)>::new();
     for last in last_backups {

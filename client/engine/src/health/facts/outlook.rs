@@ -1,7 +1,9 @@
 //! Derives cluster-level facts from the nodes' reports and the member table: weak redundancy, failing disks, nodes that
 //! are down or stolen, and members who have left. `rules/cluster.rs` turns them into problems.
 //!
-//! In the structs here, `label` names a node for the terminal, and `name` for the web UI.
+//! In the structs here, `label` names a node for the terminal, and `name` for the web UI. A *member* is a person, whose
+//! nodes share a zone, and whose *share* is how much they may store. A node that is declared *lost* counts again if it
+//! returns, whereas an *evicted* one is expelled for good.
 
 use potluck_proto::capacity::cluster::{CapacityModel, ClusterChange, NeededDisks, outdated_nodes};
 use potluck_proto::id::{NodeId, VaultId};
@@ -13,7 +15,8 @@ use potluck_proto::wire::StatusReply;
 
 use super::reports::NodeReports;
 
-/// For this long after a member has reported a node lost, nobody is offered to end that member's vault.
+/// For this long after a member has reported a node lost, the member is presumed to be recovering, and is not listed as
+/// departed.
 const RECOVERING_MS: u64 = 30 * DAY_MS;
 
 /// The cluster's condition, from one member's point of view.
@@ -33,6 +36,7 @@ pub(crate) struct ClusterOutlook {
     pub(crate) higher_capacity_scheme: Option<SchemeOffer>,
     /// The labels of the nodes that run an unsupported version.
     pub(crate) outdated: Vec<String>,
+    /// No node of the cluster can invite.
     pub(crate) lacks_inviter: bool,
     /// This member has had a node, and has none now.
     pub(crate) has_no_node: bool,
@@ -42,6 +46,7 @@ pub(crate) struct ClusterOutlook {
     pub(crate) small_disks: Vec<SmallDisk>,
     /// The labels of this member's nodes that publish their addresses on the DHT.
     pub(crate) on_dht: Vec<String>,
+    /// This member's nodes for which the member has yet to decide about the DHT.
     pub(crate) dht_choices: Vec<DhtChoice>,
     /// The nodes that are down. It is only filled if this member can declare them lost.
     pub(crate) offline: Vec<OfflineNode>,
@@ -72,6 +77,7 @@ pub(crate) struct DhtChoice {
 pub(crate) struct SmallDisk {
     pub(crate) label: String,
     pub(crate) name: String,
+    /// The bytes that the disk really has space for.
     pub(crate) holds_bytes: u64,
 }
 
@@ -131,6 +137,7 @@ pub(crate) struct DepartedMember {
 }
 
 impl SchemeOffer {
+    /// Previews what `scheme` would mean for the vault `own`. `club` is the model of the cluster's capacity.
     fn of(club: &CapacityModel, own: &VaultId, scheme: Scheme) -> Option<Self> {
         let members = club.preview(&[ClusterChange::Choose(scheme)]).members;
         Some(Self { scheme, price: members.iter().find(|member| member.vaults.contains(own))?.describe_change() })
@@ -138,6 +145,7 @@ impl SchemeOffer {
 }
 
 impl ClusterOutlook {
+    /// Derives the facts for the member with the vault `own`.
     pub(super) fn of(reports: &NodeReports, table: &MemberTable, own: VaultId, now_ms: u64) -> Self {
         let club = &reports.club;
         let offer = |scheme| SchemeOffer::of(club, &own, scheme);
@@ -212,7 +220,7 @@ impl ClusterOutlook {
             is_limited_by_others: !club.gains_by_giving(&own),
             higher_capacity_scheme: club.scheme_with_more_capacity(&own).and_then(offer),
             outdated: outdated_nodes(table).map(|node| reports.label(node)).collect(),
-            // A machine that does not answer may have the cluster's key.
+            // Conclude this only if all nodes have answered, since an absent one may have the cluster key.
             lacks_inviter: reports.inviters.is_empty() && reports.overview.stripes.silent == 0,
             has_no_node: has_departed(&own),
             departed: departed.collect(),

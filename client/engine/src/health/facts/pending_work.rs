@@ -1,4 +1,7 @@
-//! Words the cluster's pending work (repairs, rebalancing, nodes that are down) for the output of `potluck status`.
+//! Describes the cluster's pending work (repairs, rebalancing, nodes that are down) for the output of `potluck status`.
+//!
+//! A node that is down is `Away`, and `silent` is the number of those nodes. A *shortfall* is a group of stripes that
+//! lack shards for one reason. The texts for users say "block" for a stripe and "piece" for a shard.
 
 use std::time::Duration;
 

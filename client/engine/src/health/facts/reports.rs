@@ -1,5 +1,6 @@
-//! Collects the status replies of all nodes, and derives the verdict, the free capacity, the durability and the
-//! members' shares from them. Both `potluck status` and `potluck cluster status` are based on this.
+//! Collects the status replies of all nodes, and derives from them the *verdict* on whether the data is safe, the free
+//! capacity, the durability, and each member's *share* (how much they may store). Both `potluck status` and `potluck
+//! cluster status` are based on this.
 
 use std::collections::BTreeMap;
 
@@ -46,8 +47,11 @@ pub struct NodeReports {
     pub(super) worded: Option<MemberVerdict>,
     /// Set if too few of this vault's head replicas are up to commit a backup.
     pub(crate) missing_quorum: Option<MissingQuorum>,
+    /// The free capacity of the nodes.
     pub(crate) room: FreeCapacity,
+    /// The model of the cluster that decides the scheme and previews changes.
     pub(super) club: CapacityModel,
+    /// The nodes' names for the terminal, and for the web UI.
     labels: BTreeMap<NodeId, String>,
     ui_labels: BTreeMap<NodeId, String>,
 }
@@ -105,7 +109,8 @@ impl NodeReports {
         let mut reports =
             Self::new(&view.table, &view.ring, nodes, session.scheme(), Some(session.scheme_choice().fewest_shards()));
 
-        // Use the session's view of the cluster, which includes the nodes that this device has vetted.
+        // Rebuild the model from the session's, because that knows which nodes this device has vetted (known for 30
+        // days).
         reports.club = CapacityModel::clone(&session.cluster().members().cluster_plan())
             .with_status_replies(&view.table, reports.replies());
         reports.shares =
@@ -200,6 +205,7 @@ fn replies(nodes: &[NodeStatus]) -> impl Iterator<Item = (NodeId, &StatusReply)>
     nodes.iter().filter_map(|node| Some((node.node, node.reply()?)))
 }
 
+/// Computes the members' shares from the usage reports in the nodes' replies.
 fn shares(table: &MemberTable, club: &CapacityModel, nodes: &[NodeStatus]) -> Shares {
     let books = replies(nodes).filter_map(|(node, status)| Some((node, status.usage_report.as_ref()?)));
     Shares::of(table, &club.disks(), books)

@@ -1,6 +1,8 @@
 //! Reports how a vault is protected against a stolen or infected device, and searches its history for signs of one.
 //!
-//! A *locked* vault keeps its secret off its devices, and the nodes keep deleted data for a *grace period*.
+//! In a *locked* vault the devices do not have the recovery phrase (the vault's secret), and the nodes keep deleted
+//! data for a *grace period*. There are two signs of theft: a large deletion, and a prune that tells the nodes to
+//! delete data that is still in use, which only a tampered client does.
 
 use std::time::Duration;
 
@@ -19,9 +21,9 @@ pub(super) const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// A vault's protection against theft, and the signs of theft that were found.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct TheftProtection {
-    /// This computer does not have the vault's secret.
+    /// Whether this computer lacks the vault's secret.
     pub locked: bool,
-    /// The number of key rotations.
+    /// The number of times that the vault's encryption keys have been replaced.
     pub epoch: u16,
     /// The deletion grace period: how long the nodes keep what a device deletes.
     pub delay_seconds: u64,
@@ -33,7 +35,8 @@ pub struct TheftProtection {
     pub(crate) waiting_until_ms: Option<u64>,
     /// Large deletions and rewrites that can be undone.
     pub large_deletions: Vec<LargeDeletion>,
-    /// A prune after this time, in milliseconds since 1970, has published a live set that omits data in use.
+    /// Set if a prune has told the nodes to delete data in use. The value is the time of the last state before that
+    /// prune, in milliseconds since 1970, or 0 if it is unknown.
     pub misled_since_ms: Option<u64>,
     /// Both searches, for large deletions and for such prunes, have completed.
     pub searched: bool,
@@ -54,11 +57,13 @@ impl TheftProtection {
     /// Searches for signs of theft until `timeout`. What has been found by then is kept.
     pub async fn search(&mut self, session: &Session, state: &State, timeout: Duration) {
         let deadline = Instant::now() + timeout;
+        // Both searches need the vault's history. It is loaded once, on first use.
         let past = OnceCell::new();
         let past = || past.get_or_init(async || session.history().past().await.with_catalog());
         let deletions = async { LargeDeletion::find(session, past().await, state).await };
         let faulty_prunes = async {
             if self.delay_seconds > 0 {
+                // Announcing live set 0 changes nothing. It only asks each node what it keeps for the grace period.
                 let replies = session.liveness().follow_live_set(0).await;
                 self.waiting_bytes = replies.iter().map(|reply| reply.waiting).fold(0, u64::saturating_add);
                 // After a prune or a restart, a node reports the date long before it has counted the bytes.
@@ -67,7 +72,8 @@ impl TheftProtection {
                 self.waiting_until_ms = left_s.map(|left_s| session.now_ms() + 1000 * left_s.min(self.delay_seconds));
             }
             if session.maintenance().endangered_parts(state).await? > 0 {
-                // Set first in case of a timeout. With 0, the advice is to undo everything that the nodes still keep.
+                // Record the finding before reading the history, which may time out. The time 0 results in the advice
+                // to undo all that the nodes still keep.
                 self.misled_since_ms = Some(0);
                 self.misled_since_ms = past().await.before_prunes_ms().or(Some(0));
             }

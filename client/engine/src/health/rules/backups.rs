@@ -1,5 +1,9 @@
 //! The health rules about this computer's backups: scheduled runs that fail or are overdue, gaps (files that a backup
 //! lacks), and problems of mounts and gateways.
+//!
+//! A *profile* is the file that describes a scheduled backup (`job`); the *nightly* one is the agent's. Each problem
+//! has a text and advice for the terminal, `ui_…` versions of both for the web UI, and a remedy that is set with
+//! `offer`.
 
 use potluck_proto::time_units::HOUR_MS;
 
@@ -28,7 +32,8 @@ pub(super) fn run_remedy(job: &ScheduledBackup) -> Remedy {
 
 /// Reports scheduled backups that cannot run or have failed, and local faults that stop the agent.
 pub(super) fn scheduled(facts: &HealthStatus, list: &mut ProblemList<'_>) {
-    // The agent's runs may all have failed before one could leave a record.
+    // If the agent's runs have all failed before one could write the profile's record, the nightly backup is missing
+    // from `scheduled`. Check it anyway, from the agent's journal.
     let last_run = facts.local.journal.as_ref().and_then(|journal| journal.runs.last());
     let has_nightly_job = facts.scheduled.iter().any(|job| job.is_nightly);
     let is_unrecorded = !has_nightly_job && last_run.is_some_and(|run| run.outcome != RunOutcome::Nothing);
@@ -81,7 +86,8 @@ fn runs(facts: &HealthStatus, job: &ScheduledBackup, list: &mut ProblemList<'_>)
     let runs = journal.map_or(&[][..], |journal| &journal.runs);
     let name = human::path(&job.profile);
 
-    // Ignore times in the future, which come from a wrong clock, and idle runs of a profile that should back up.
+    // Ignore times in the future, which come from a wrong clock. Also ignore runs without a selected folder
+    // (`Nothing`) if the profile has a record, which shows that it should back up.
     let is_past = |ms: &u64| (1..=facts.now_ms.saturating_add(HOUR_MS)).contains(ms);
     let good_runs =
         runs.iter().filter(|run| run.outcome.is_good() && (run.outcome != RunOutcome::Nothing || record.is_none()));
@@ -97,6 +103,7 @@ fn runs(facts: &HealthStatus, job: &ScheduledBackup, list: &mut ProblemList<'_>)
     let failed_run = bad_runs().find(|run| matches!(run.outcome, RunOutcome::Failed | RunOutcome::Partial));
     let cause = failed_run.map(|run| run.cause.as_deref().unwrap_or(run.outcome.text()));
     let recorded_failure = record.and_then(|record| record.failure.as_ref());
+    // A failure needs the user's help. A run that only lacked nodes or was interrupted counts as postponed.
     let has_failed = job.profile_error.is_some()
         || cause.is_some()
         || recorded_failure.is_some_and(|failure| !failure.is_transient());
@@ -172,7 +179,8 @@ pub(super) fn new_folders(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     }
 }
 
-/// Reports gaps. The vault has those of all backups. The journal has those of the agent's last run, and when they grew.
+/// Reports the gaps of this computer's backups. They come from the vault if it can be read, and otherwise from the
+/// agent's journal, which has only those of the last run. When gaps grow, they are notified again.
 pub(super) fn gaps(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     let journal = facts.local.journal.as_ref();
     let Some(gaps) = facts.computer.as_ref().map(|computer| &computer.gaps).or(journal.map(|journal| &journal.gaps))
@@ -183,6 +191,7 @@ pub(super) fn gaps(facts: &HealthStatus, list: &mut ProblemList<'_>) {
         let cause = kind.policy().cause;
         let describe = |gaps: &Gaps| gaps.text(|gap| NotificationCause::of_gap(gap) == cause);
         let Some(text) = describe(gaps) else { continue };
+        // If the journal has the gap too, a later check can resolve the problem without reading the vault.
         let is_in_journal = journal.is_some_and(|journal| describe(&journal.gaps).is_some());
         list.witness = if is_in_journal { FactSource::Computer } else { FactSource::Vault };
         let advice = match facts.free_space() {
@@ -211,6 +220,7 @@ const REMARKS: &[(GapKind, ProblemKind, &str)] = &[
     (GapKind::Cache, ProblemKind::Cache, "It is left out. To back it up, run 'potluck gaps --keep PATH'."),
 ];
 
+/// Reports the last run's remarks, as defined at `REMARKS`.
 pub(super) fn remarks(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     let remarks = &facts.local.remarks;
     for &(remark, kind, advice) in REMARKS {

@@ -1,5 +1,9 @@
 //! The health rules about the cluster: its scheme, failing or stolen nodes, nodes that are down, and members who have
 //! left. These problems ask a member to act, but do not change the answer to "is the data safe?".
+//!
+//! A member's *share* is how much they may store. The *founder* (`is_operator`) is the member with the cluster key.
+//! Each problem has a text and advice for the terminal, and `ui_…` or `plain` versions for the web UI, which say "club"
+//! for the cluster and "machine" for a node.
 
 use std::time::Duration;
 
@@ -59,7 +63,7 @@ pub(super) fn redundancy(facts: &HealthStatus, list: &mut ProblemList<'_>) {
 
     let mut short = facts.reports.iter().flat_map(|reports| &reports.overview.stripes.shortfalls);
     if let Some(short) = short.find(|short| short.reason() == Reason::TooFewNodes) {
-        // Shares fill four fifths of a disk.
+        // Shares fill only four fifths of a disk, so the new disk must be a quarter larger than the missing shards.
         let disk = human::size(short.bytes.saturating_add(short.bytes / 4));
         list.add(ProblemKind::Unrepaired, "repair needs another machine, as each one has a piece of that data already")
             .advise(format!("Unless a machine comes back, somebody must bring one with at least {disk}."))

@@ -1,5 +1,9 @@
 //! The health rules about the member's computers: whether each one still backs up, and what remains to be done after
 //! one has been lost or replaced.
+//!
+//! A *recovery* restores a lost computer's files to this one. In a *handover* the old computer still works, and the
+//! recovery waits for its last backup. A recovery is *provisional* while a newer backup may still turn up on nodes that
+//! are down. The texts for users say "thin out" for applying retention.
 
 use potluck_proto::time_units::DAY_MS;
 
@@ -26,6 +30,7 @@ pub(super) fn recovered(facts: &HealthStatus, list: &mut ProblemList<'_>) {
         return;
     };
     let host = &recovery.plan.host;
+    // The recovered backup lacked many files that an earlier one had, and nobody was there to choose between them.
     if let Some(loss) = &recovery.plan.unasked_loss {
         let files = human::count(loss.files, "file");
         list.add(ProblemKind::Recovered, format!("{host:?} had lost {files} before the backup that came back"))
@@ -36,6 +41,7 @@ pub(super) fn recovered(facts: &HealthStatus, list: &mut ProblemList<'_>) {
             .advise("If that was not on purpose, an earlier backup has them.")
             .offer(Remedy::RecoverEarlier { backup: loss.before.clone() });
     }
+    // A later backup of the old computer brought files whose paths were already taken here.
     if recovery.late_conflicts > 0 {
         let files = human::count(recovery.late_conflicts, "file");
         list.add(ProblemKind::Recovered, format!("the last backup of {host:?} has another version of {files}"))
@@ -69,6 +75,7 @@ pub(super) fn succession(facts: &HealthStatus, list: &mut ProblemList<'_>) {
             .ui_headline("Your old computer has not made its last backup yet.")
             .ui_advice("Switch it on, and press “Back up now” there.")
             .advise("Switch it on, and run 'potluck agent now' there.")
+            // The old computer may be off for days, so use the long delay that also applies to absent nodes.
             .delay_if_nodes_down(true)
             .offer(Remedy::Recover);
     } else if local.recovery.as_ref().is_some_and(|recovery| recovery.provisional_ms.is_some()) {
@@ -130,6 +137,8 @@ pub(super) fn all(facts: &HealthStatus, list: &mut ProblemList<'_>) {
         }
     }
 
+    // Old backups accumulate if no computer may prune, or if one wants retention and no computer that may prune applies
+    // it.
     let active = || facts.computers.iter().filter(|computer| computer.is_active());
     if active().any(|computer| computer.is_scheduled && computer.retention.consent != RetentionConsent::Refused)
         && !active().any(|computer| computer.may_prune)
@@ -157,6 +166,8 @@ pub(super) fn unsaved(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     if (computer.restores_only && job.is_none()) || list.has(&[ProblemKind::Unsaved]) || list.has(&OVERDUE_KINDS) {
         return;
     }
+    // Without a schedule, a backup is overdue only after `MANUAL_BACKUP_VALIDITY_MS`. `overdue` adds `OVERDUE_MS`
+    // itself.
     let text = match computer.backed_up_ms.map(|ms| overdue(ms, MANUAL_BACKUP_VALIDITY_MS - OVERDUE_MS, facts.now_ms)) {
         None => "this computer has no backup yet".into(),
         Some(Some(age)) if job.is_none() => format!("this computer's last backup was {age} ago"),

@@ -1,5 +1,9 @@
-//! The health rules about the agent's maintenance (retention, pruning and checking): what those steps have found, and
-//! which of them keep failing.
+//! The health rules about the agent's maintenance, which applies retention, prunes, and verifies a sample of the data
+//! after each backup: what those steps have found, and which of them keep failing.
+//!
+//! Maintenance also detects *large losses*: many files that are missing from one backup to the next. A problem's
+//! *event* number triggers a new notification whenever it increases. The texts for users say "thin out" for applying
+//! retention.
 
 use std::time::Duration;
 
@@ -20,6 +24,8 @@ const LOSS_REMINDER_MS: u64 = 7 * DAY_MS;
 
 const SEE_LOG: &str = "'potluck agent log' says why. Correct that first.";
 
+/// Reports damage, a wrong clock, steps that fail or make no progress, large losses, and announced changes of
+/// retention.
 pub(super) fn maintenance_steps(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     let chores = &facts.maintenance;
     if chores.damaged_sample_seed.is_some() {
@@ -69,6 +75,7 @@ pub(super) fn maintenance_steps(facts: &HealthStatus, list: &mut ProblemList<'_>
             ))
             .offer(facts.space_remedy());
     }
+    // This computer is about to apply retention to another computer's backups, and announces that in advance.
     for adoption in chores.pending_retentions() {
         let date = human::date(adoption.begins_ms(facts.now_ms));
         list.add(
@@ -106,6 +113,7 @@ pub(super) fn add_losses(losses: &[LargeLoss], other: Option<&str>, list: &mut P
         ))
         .about(other.unwrap_or_default())
         .since(found_ms)
+        // Raising the event number for one day, a week after the loss, sends the single reminder.
         .event(if (reminder_ms..reminder_ms.saturating_add(DAY_MS)).contains(&now_ms) { reminder_ms } else { found_ms })
         .advise(advice)
         .offer(before.map_or(Remedy::ByHand, |before| Remedy::ReviewLoss { before }));

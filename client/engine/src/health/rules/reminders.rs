@@ -1,5 +1,8 @@
-//! The health rules for periodic reminders, such as checking the recovery sheet, and for news from the cluster. They do
-//! not change the answer to "is the data safe?".
+//! The health rules for periodic reminders and for news from the cluster. They do not change the answer to "is the data
+//! safe?".
+//!
+//! The *recovery sheet* is the printout with the recovery phrase and some nodes' addresses. A problem's *event* number
+//! triggers a new notification whenever it increases.
 
 use potluck_proto::time_units::DAY_MS;
 
@@ -30,6 +33,7 @@ pub(super) fn own_reminders(facts: &HealthStatus, list: &mut ProblemList<'_>) {
             .offer(Remedy::CheckSheet);
     }
     for (folder, copy) in &local.copies.all {
+        // A copy may rotate between several disks. Report the first one that is out of date.
         let Some(copy) = [copy].into_iter().chain(&copy.other_disks).find(|disk| disk.is_old(facts.corrected_now_ms()))
         else {
             continue;
@@ -52,11 +56,13 @@ pub(super) fn own_reminders(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     {
         let text = format!("machines of your club run Potluck {major}.{minor}.{patch}, and this one {}", local.version);
         list.add(ProblemKind::Version, text)
+            // Pack the version into the event number, so that each newer version is notified once.
             .event(newer.iter().fold(0, |rank, number| rank << 16 | u64::from(*number)))
             .advise("Upgrade it when you can.");
     }
 }
 
+/// Parses a text such as "potluck 0.7.0" into its major, minor and patch numbers.
 fn version(text: &str) -> Option<[u16; 3]> {
     let numbers = text.trim_start_matches("potluck ").split('.').map(|number| number.parse().ok());
     numbers.collect::<Option<Vec<u16>>>()?.try_into().ok()

@@ -1,5 +1,9 @@
 //! The health rules about the stored data: the nodes' verdict, faults in the vault's state, a lack of free space, and
 //! signs of theft.
+//!
+//! The *verdict* is the nodes' answer to "is the data safe?". A member's *share* is how much they may store. Each
+//! problem has a text and advice for the terminal, `ui_…` or `plain` versions for the web UI, and a remedy that is set
+//! with `offer`.
 
 use potluck_proto::capacity::planner::narrow_scheme;
 use potluck_proto::verdict::SafetyAnswer;
@@ -17,8 +21,9 @@ fn are_nodes_down(facts: &HealthStatus) -> bool {
     facts.reports.as_ref().is_some_and(|reports| reports.overview.stripes.silent > 0)
 }
 
-/// Reports a missing quorum, and any verdict of the nodes other than Yes.
+/// Reports that too few head replicas are up to commit a backup, and any verdict of the nodes other than Yes.
 pub(super) fn verdict(facts: &HealthStatus, list: &mut ProblemList<'_>) {
+    // Without reports, the cluster counts as unreachable only if this check has tried to reach it.
     if facts.reports.is_none() && !facts.local.has_asked {
         return;
     }
@@ -79,6 +84,7 @@ pub(super) fn state(facts: &HealthStatus, list: &mut ProblemList<'_>) {
                 )
                 .advise("Backups go on, but nothing is pruned. Wait if those machines may come back.")
                 .offer(Remedy::AcceptLoss),
+            // No snapshot was forgotten recently, so there is nothing to undelete.
             StateFault::Emptied if facts.forgotten == Some(0) => {
                 list.add(ProblemKind::Emptied, EMPTIED).advise("'potluck backup FOLDER' fills it again.")
             }
@@ -136,6 +142,7 @@ pub(super) fn low_space(facts: &HealthStatus, list: &mut ProblemList<'_>) {
 fn space_only_on_offline_nodes(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     let Some(reports) = &facts.reports else { return };
     let (full, with_space): (Vec<_>, Vec<_>) = reports.replies().partition(|(_, status)| status.full);
+    // Compare with the fewest nodes that an upload needs, even with reduced parity.
     if !full.is_empty() && with_space.len() < narrow_scheme(reports.scheme, with_space.len()).degraded_minimum() {
         let names = Vec::from_iter(full.iter().map(|(node, _)| reports.label(*node))).join(", ");
         list.add(ProblemKind::Room, format!("too few of the machines that are on have room. Full: {names}"))
@@ -170,6 +177,7 @@ impl HealthStatus {
     /// members' disks can match it.
     pub(super) fn space_remedy(&self) -> Remedy {
         let has_share = self.account().is_some_and(|account| account.share_bytes.is_some());
+        // `free_space` equals `free_quota` if the share or quota is the limit, and not the disks.
         match &self.outlook.higher_capacity_scheme {
             _ if has_share && self.free_space() == self.free_quota() && !self.outlook.is_limited_by_others => {
                 Remedy::GiveSpace

@@ -1,5 +1,6 @@
-//! Updates the paths in the nightly profile when a folder's disk is mounted at a different place, such as a USB disk
-//! that gets another drive letter. This runs before each nightly backup.
+//! Updates the paths in the nightly profile (the file that describes the agent's backup) when a folder's disk is
+//! mounted at a different place, such as a USB disk that gets another drive letter. This runs before each nightly
+//! backup.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -17,13 +18,14 @@ use crate::vault::gaps::{GapKind, Gaps, is_within};
 
 impl Profile {
     /// Records which disk each folder is on, and saves the new paths of the folders that have moved. Returns the old
-    /// and the new path of each of those.
+    /// and the new path of each of those. `last_gaps` lists what the last backup lacked.
     pub fn follow_disks(
         &mut self,
         vault: &VaultFolder,
         last_gaps: &Gaps,
     ) -> Result<Vec<(PathBuf, PathBuf)>, ProfileError> {
-        // A profile with several backups is only edited manually, and the run itself reports an invalid profile.
+        // `paths` fails if the profile has several backups, and is then only edited manually. It also fails if the
+        // profile is invalid, which the run itself reports.
         let Ok(folders) = self.paths("paths") else { return Ok(Vec::new()) };
         let record_failed = |why: std::io::Error| ProfileError::File("the disks cannot be noted".into(), why.into());
         let mounted = MountedDisks::now();
@@ -32,6 +34,7 @@ impl Profile {
         let mut moves = Vec::new();
         for old in folders {
             let name = as_stored(&old).to_string_lossy().into_owned();
+            // The last backup found a different disk at this folder's path.
             let is_displaced = gaps.open().any(|gap| gap.kind == GapKind::Exchanged && is_within(&name, &gap.path));
             let Some(new) = known.find_moved(&old, is_displaced, &mounted) else { continue };
             if self.may_move(&old, &new)? {
@@ -41,6 +44,7 @@ impl Profile {
             }
         }
 
+        // Record the disks of the selected folders. Forget all others, except those that hold a copy of the vault.
         let folders = self.paths("paths")?;
         let copies = RegisteredCopies::of(vault).all;
         let own = potluck_sys::os::canonical(vault.path()).map_err(record_failed)?;
@@ -76,7 +80,8 @@ impl Profile {
     }
 
     /// Whether a folder's path may be changed automatically. It may not if the new path overlaps another selected
-    /// folder, which would drop out, or if an exclude file mentions the old mount point. The folder then stays a gap.
+    /// folder, which would drop out, or if an exclude file mentions the old mount point. Backups then keep reporting
+    /// the folder as missing.
     fn may_move(&self, old: &Path, new: &Path) -> Result<bool, ProfileError> {
         let is_taken =
             self.paths("paths")?.iter().any(|selected| new.starts_with(selected) || selected.starts_with(new));

@@ -1,5 +1,8 @@
-//! Edits a vault's nightly profile, for `potluck join` and the web UI. The user may also edit that file, so each key
-//! keeps its position and its spelling, and all comments stay.
+//! Edits a vault's nightly profile, the TOML file that describes the agent's backup, for `potluck join` and the web UI.
+//! The user may also edit that file, so each key keeps its position and its spelling, and all comments stay.
+//!
+//! A key lies either in a section or above all sections. A parameter `step` names the section, and is `None` for the
+//! latter.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -19,7 +22,8 @@ under\n# [backup] is an option of 'potluck backup'. [forget] and [prune] work on
 const BACKUP: StepId = StepId { kind: StepKind::Backup, number: 1 };
 
 impl Profile {
-    /// Creates a nightly profile with these keys, which backs up with the vault's nightly device.
+    /// Creates a nightly profile with these TOML keys. It backs up with the vault's *nightly device*, a second device
+    /// key on this computer that exists for scheduled backups.
     pub fn new(vault: &VaultFolder, mut keys: Table) -> Result<Self, ProfileError> {
         keys.insert("home".into(), absolute(vault.nightly_home().path())?.into());
         keys.insert("vault".into(), DEFAULT_VAULT.into());
@@ -75,7 +79,7 @@ impl Profile {
         if self.backup()?.all(key, str::parse::<String>)? == list {
             return Ok(());
         }
-        // A list may have one part above the sections, and one in the section.
+        // A list may have one part above the sections and one in the section. Keep only one, preferring the section's.
         if self.find_key(Some(BACKUP), key).is_some() {
             self.remove(None, key)?;
         }
@@ -84,7 +88,8 @@ impl Profile {
 
     /// Sets an option that all commands have. An empty text removes it.
     pub fn set_option(&mut self, key: &str, text: &str) -> Result<(), ProfileError> {
-        // With several backups, only a key above the sections can be set, and no section may have it too.
+        // If a section has this key, the profile must have a single `[backup]` section, and `backup` fails otherwise.
+        // With several backups, only a key above the sections can be set.
         let mut sections = self.table.values().flat_map(|value| items(Some(value))).filter_map(Value::as_table);
         if sections.any(|section| section.contains_key(key)) {
             self.backup()?;
@@ -129,7 +134,7 @@ impl Profile {
             path.starts_with(folder) || resolve_links(folder).is_some_and(|resolved| path.starts_with(resolved))
         };
         let mut excluded = self.paths("exclude-path")?;
-        // A list in a file may name any path.
+        // A `files-from` list may name any path, so with one the path is always excluded.
         let has_list =
             ["files-from", "files-from-raw"].iter().any(|key| self.backup().is_ok_and(|section| section.has(key)));
         if (has_list || folders.iter().any(contains_path)) && !excluded.iter().any(|other| path.starts_with(other)) {

@@ -1,5 +1,7 @@
-//! Typed access to the options in one section of a profile. A command reads each option that it supports and then calls
-//! `finish`, which rejects any key that was not read.
+//! Typed access to the options in one section of a *profile*, the TOML file that describes a scheduled run. Each
+//! section, such as `[backup]`, is one *step* of the run, and its keys are that command's options.
+//!
+//! A command reads each option that it supports and then calls `finish`, which rejects any key that was not read.
 
 use std::cell::RefCell;
 use std::fmt::Display;
@@ -16,6 +18,7 @@ pub struct ProfileSection<'a> {
     /// The step that it describes.
     pub step: StepId,
     profile: &'a Profile,
+    /// The keys in the section itself.
     own: &'a Table,
     /// The keys that have been read so far.
     read_keys: RefCell<Vec<&'static str>>,
@@ -30,7 +33,7 @@ impl<'a> ProfileSection<'a> {
         self.own.keys().chain(self.profile.table.keys())
     }
 
-    /// Returns a key's values. `false` is the same as no value.
+    /// Returns a key's values: first those above the sections, then the section's own. `false` is the same as no value.
     fn values(&self, key: &str) -> Vec<&'a Value> {
         let is_common = match key {
             "paths" => self.step.kind == StepKind::Backup,
