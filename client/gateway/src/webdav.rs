@@ -155,8 +155,8 @@ async fn handle(
         _ => {
             let xml = axum::body::to_bytes(body, MAX_XML_LEN).await.map_err(body::incomplete_body)?;
             let time = windows_time(&xml)?;
-            let is_explorer = body::text(&head.headers, "user-agent").is_some_and(|name| name.contains("MiniRedir"));
             // "MiniRedir" is the WebDAV client of Windows Explorer.
+            let is_explorer = body::text(&head.headers, "user-agent").is_some_and(|name| name.contains("MiniRedir"));
             let lists_all = method == "PROPFIND" && xml.is_empty() && body::text(&head.headers, "depth") != Some("0");
             (
                 if is_explorer && lists_all { EXPLORER_PROPFIND.into() } else { xml.into() },

@@ -260,8 +260,8 @@ impl DavFileSystem for RequestFileSystem {
                         let key = self.target(path)?;
                         let file = self.record_error(self.0.caller.upload(&key, options.size).await)?;
                         FileState::Writing(key, Box::new((file, Checksums::new(options.checksum))))
-                    // Opening without truncation creates an empty file if there is none.
                     } else {
+                        // Opening without truncation creates an empty file if there is none.
                         self.plan(PlanStep::Touch(self.target(path)?))?;
                         FileState::Done
                     }
