@@ -1,8 +1,9 @@
 //! Certificates and revocations. They admit nodes and vaults to a cluster, and devices to a vault.
 //!
-//! The cluster key, or a *delegate* (a node that it has allowed to invite), signs the certificates of nodes and vaults.
-//! A vault's key signs those of its devices. Decoding verifies the signature, but the caller must still check that a
-//! certificate belongs to *this* cluster and is still in force. Layout: FORMAT.md, "Certificates".
+//! The *cluster key* is the secret key whose public half is the cluster's id. That key, or a *delegate* (a node that it
+//! has allowed to invite, by a *delegation*), signs the certificates of nodes and vaults. A vault's key signs those of
+//! its devices. Decoding verifies the signature, but the caller must still check that a certificate belongs to *this*
+//! cluster and is still in force. Layout: FORMAT.md, "Certificates".
 
 pub mod delegation;
 
@@ -329,7 +330,8 @@ impl DeviceCert {
         self.rights
     }
 
-    /// Returns a *guest's* device number, the only one that its heads may name; `None` for the owner's devices.
+    /// Returns a *guest's* device number, which is its slot in version vectors and the only one that its heads may
+    /// name; `None` for the owner's devices.
     ///
     /// A guest is a device without the right to prune. Its number derives from its key, so its heads never replace
     /// another device's. The owner's devices decide what enters the vault from a guest's heads.
@@ -377,7 +379,8 @@ pub struct Revocation {
 }
 
 impl Revocation {
-    /// The time of issue that marks a retirement. It sorts last, so the member table prefers any other revocation.
+    /// The time of issue that marks a retirement (see `retire`). It sorts last, so the member table prefers any other
+    /// revocation of the same device.
     const RETIRED: u64 = u64::MAX;
 
     /// Revokes a `device` that is no longer needed but was never compromised. Its snapshots stay trusted.

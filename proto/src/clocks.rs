@@ -18,7 +18,7 @@ pub(crate) const MIN_REFERENCE_CLOCKS: usize = 2;
 pub const WRONG_CLOCK_ADVICE: &str =
     "set it right. Until then invites, and device tokens with an end, run out too early or too late";
 
-/// Wall time can end a period only if the machine has run for 1/30 of it, which is 48 minutes a day.
+/// The wall clock can end a period only if the machine has also run for 1/30 of that period, which is 48 minutes a day.
 const MIN_RUNNING_DIVISOR: u32 = 30;
 
 /// A moment measured by two clocks. It starts a period that a wrong wall clock must not cut short.

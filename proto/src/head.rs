@@ -3,6 +3,9 @@
 //! A head *dominates* another if its version vector does. Heads that do not dominate each other are concurrent: head
 //! replicas keep all of them, and a client merges their commits. The head of a guest, a device that may not prune,
 //! dominates only that guest's earlier heads. Layout: FORMAT.md, "Heads".
+//!
+//! A *device number* is a writer's slot in the version vector. A head also names the newest *live set* that its writer
+//! knew, which is the numbered list of needed stripes that a prune publishes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,8 +21,9 @@ pub(crate) const HEAD_VERSION: u16 = 1;
 /// The most entries in a version vector. It has one for each device number that ever wrote.
 pub const VECTOR_LIMIT: usize = 4096;
 
-/// A reserved device number. Its counter is the number of head losses that the vault's owner has accepted. Every head
-/// inherits its predecessors' counters, so the count survives whichever program version writes the next head.
+/// A reserved device number. Its counter says how often heads were lost with their replicas, and the vault's owner has
+/// accepted that. Every head inherits its predecessors' counters, so the count survives whichever program version
+/// writes the next head.
 pub const ACCEPTED_LOSSES_SLOT: u64 = 0;
 
 /// Another reserved device number. Its counter is the number of prunes that have given up lost files or snapshots.
@@ -34,7 +38,7 @@ pub const HEAD_LIMIT: usize = 128 << 10;
 /// The most concurrent heads that a replica accepts from writers. Reaching it means that nobody merges.
 pub const CONCURRENT_LIMIT: usize = 64;
 
-/// The most bytes of concurrent heads that a replica accepts from writers.
+/// The most bytes of concurrent heads that a replica accepts from writers: 1.5 MiB.
 pub(crate) const CONCURRENT_BYTES: usize = 3 << 19;
 
 /// The size to which a set of heads may grow.

@@ -86,7 +86,7 @@ pub fn pluralize(count: u64, one: &str, more: &str) -> String {
     format!("{count} {}", if count == 1 { one } else { more })
 }
 
-/// Escapes the characters that could move the cursor, or turn the text around them.
+/// Escapes the characters that could move the cursor, or reverse the direction of the text around them.
 #[must_use]
 pub fn escape_controls(text: &str) -> String {
     let sets_direction =
@@ -102,12 +102,13 @@ pub fn escape_controls(text: &str) -> String {
     shown
 }
 
-/// A name or a path as one word of a command, for any shell. It is somebody's text, so it gives way to `NAME` if a
-/// shell could run it.
+/// Quotes a name or a path as one word of a command, for any shell. The text is untrusted, so the placeholder `NAME` is
+/// returned instead if quoting cannot make it safe.
 #[must_use]
 pub fn shell_word(word: impl AsRef<std::ffi::OsStr>) -> String {
     let word = word.as_ref().to_str().unwrap_or_default();
-    // Combining accents are no letters to Rust, and a shell gives no sign beyond ASCII a meaning.
+    // Accept almost all of non-ASCII, not just letters: combining accents are not letters, and shells give those
+    // characters no meaning, except for white space and curly quotes.
     let is_foreign = |sign: char| !sign.is_ascii() && !sign.is_whitespace() && !"“”„‘’‚‛".contains(sign);
     let has_only =
         |signs: &str| word.chars().all(|it| it.is_ascii_alphanumeric() || is_foreign(it) || signs.contains(it));

@@ -50,8 +50,9 @@ impl LiveSet {
 
     /// Whether a stripe is garbage: it is not listed, and it predates this live set.
     ///
-    /// `born` is the newest live set that the stripe's writer knew, and `touched` the newest that a put or a hold of
-    /// the stripe has named. A device that writes during a prune names the new live set before it commits.
+    /// `born` is the number of the newest live set that the stripe's writer knew. `touched` is the highest number that
+    /// a device has named when uploading the stripe or asking the node to keep it. A device that writes during a prune
+    /// protects its stripes that way, with the new number, before it commits.
     #[must_use]
     pub fn is_unreferenced(&self, stripe: &StripeId, born: u64, touched: u64) -> bool {
         born.max(touched) < self.number && !self.contains(stripe)

@@ -1,8 +1,13 @@
 //! The member table: all signed facts about a cluster's nodes and vaults, replicated in full to every node and client.
 //!
-//! It holds each node's *record* (addresses, capacity, version), removals and loss votes, vault certificates,
-//! revocations, delegations and admin records. The table is a CRDT: merging is commutative, associative and idempotent,
-//! so anyone may exchange tables in any order. It does not say which nodes are *up*; each node observes that itself.
+//! It holds each node's *record* (addresses, capacity, version) and *advertisement* (name, reachability), removals,
+//! vault certificates, revocations and administrative decisions. The table is a CRDT: merging is commutative,
+//! associative and idempotent, so anyone may exchange tables in any order. Of two entries on one subject, that with the
+//! greater *rank* wins. The table does not say which nodes are *up*; each node observes that itself.
+//!
+//! The *cluster key* signs certificates and removals. A *delegate* is a node that it has allowed to invite; if the
+//! delegate is dismissed, its certificates become *void*. A node's *witnesses* are up to 15 other members, a majority
+//! of which can vote it lost.
 //!
 //! This file has the entries' merge rules and the membership itself. Each submodule adds a read-only view for one
 //! subject, such as `table.routes()` or `table.delegations()`.
@@ -105,6 +110,7 @@ impl MemberRecord {
         for address in addresses {
             encode_address(&mut encoder, *address);
         }
+        // Bits 0 to 2 are the three flags, and the upper four bits are `fill`.
         let flags = u8::from(self.left) | u8::from(self.leaving) << 1 | u8::from(self.full) << 2 | self.fill << 4;
         encoder
             .u64(self.capacity)
@@ -291,9 +297,10 @@ pub struct MemberTable {
     votes: BTreeMap<(NodeId, NodeId), LossVote>,
     /// The nodes that most of their witnesses have voted lost.
     voted_lost: BTreeSet<NodeId>,
+    /// Each vault's certificate.
     vaults: BTreeMap<VaultId, VaultCert>,
     revocations: BTreeMap<(VaultId, DeviceId), Revocation>,
-    /// Each vault's newest ending statement.
+    /// For each vault, the newest statement by which the cluster key has closed or reinstated it.
     endings: BTreeMap<VaultId, VaultEnding>,
     advertisement: BTreeMap<NodeId, Arc<SignedAdvertisement>>,
     /// By node, and by whether the delegation is an endorsement.
@@ -302,7 +309,8 @@ pub struct MemberTable {
     vault_policies: BTreeMap<VaultId, Arc<VaultPolicy>>,
 }
 
-/// The cost of an entry with a bad signature in `merge_within`. An honest table has no such entry.
+/// The part of the budget of `merge_within` that an entry with a bad signature uses up. An honest table has no such
+/// entry.
 pub(crate) const FORGED_ENTRY_COST: usize = 64;
 
 /// The result of a merge.
@@ -477,7 +485,8 @@ impl MemberTable {
         let known = self.vaults.contains_key(&vault);
         let same_vault = (vault, DeviceId([0; 32]))..=(vault, DeviceId([255; 32]));
         let is_wanted = match self.revocations.get(&key) {
-            // A device may be revoked twice. All tables must keep the same one, or their digests never agree.
+            // Of two revocations of one device, keep the one with the lower bytes. All tables must pick the same one,
+            // or their digests never agree.
             Some(old) => revocation.as_bytes() < old.as_bytes(),
             None => self.revocations.range(same_vault).count() < REVOCATION_LIMIT,
         };
@@ -524,7 +533,7 @@ impl MemberTable {
     /// Like [`MemberTable::merge`], but limits the work that a hostile sender can cause.
     ///
     /// Each entry that adds nothing uses up one unit of `budget`, and a forged one uses [`FORGED_ENTRY_COST`]. Once the
-    /// budget is spent, each kind of entry is abandoned after its next entry.
+    /// budget is spent, at most one more unknown entry of each kind is checked.
     pub fn merge_within(&mut self, table: &wire::Table, budget: usize) -> MergeStats {
         // Most entries are known already, and equal bytes need no signature check.
         let own = self.to_wire();
@@ -544,7 +553,8 @@ impl MemberTable {
         merge.add_all(&table.vault_policies, VaultPolicy::decode, |entry| self.insert_vault_policy(entry));
 
         if merge.stats.added > 0 {
-            // Trim only now, because the certificates that a dismissal renews are merged after the dismissal.
+            // Drop surplus void certificates only now. A dismissal comes with renewed certificates for the delegate's
+            // vaults, and those are merged after it.
             self.trim_void();
             self.count_votes();
         }

@@ -1,7 +1,7 @@
 //! The names of the files that a node owns in its data directory (node/FORMAT.md).
 //!
-//! That directory may be a whole disk that also has the user's files. So leaving deletes only these names, and a
-//! restore does not overwrite them.
+//! That directory may be a whole disk that also has the user's files. So leaving the cluster deletes only these names,
+//! and a restore does not overwrite them.
 
 /// The file with the cluster key, which is kept when the node is removed.
 pub const CLUSTER_KEY: &str = "cluster.key";

@@ -1,9 +1,9 @@
 //! The state of one vault's heads on one head replica, and the rules for when that replica's answers count.
 //!
-//! A vault's *replica list* is the first `r` nodes of its preference list, so it changes with the ring. Up to `f` of
-//! the replicas may lie. After a change or a restart, a replica must *settle*: it exchanges heads with enough nodes
-//! that it cannot have missed an acknowledged head. This file only decides; the node sends the messages and stores the
-//! state.
+//! A vault's *replica list* ("list" below) is the set of its head replicas: the first `r` nodes of its preference list,
+//! so it changes with the ring. Up to `f` of the replicas may lie. After a change or a restart, a replica must
+//! *settle*: it exchanges heads with enough nodes that it cannot have missed an acknowledged head. Only a settled
+//! replica's answers count towards a quorum. This file only decides; the node sends the messages and stores the state.
 //!
 //! # Settling
 //!
@@ -64,7 +64,7 @@ const REPLICA_VERSION: u16 = 2;
 /// The flags of a stored replica. A new flag needs no new format version, because readers ignore unknown ones.
 const SETTLED: u8 = 1;
 const BEHIND: u8 = 2;
-/// Accompanies `BEHIND`. It is missing in records that were stored before losses had numbers.
+/// Accompanies `BEHIND`. It is missing in records that were stored before losses of heads had numbers.
 const COUNTED: u8 = 4;
 const FORGOTTEN: u8 = 8;
 
@@ -215,11 +215,16 @@ pub enum SettleProgress {
 /// One vault's heads on one node, with that node's progress in settling.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Replica {
+    /// The heads that no other known head dominates.
     heads: HeadSet,
+    /// Earlier heads of guests, which are kept until a device of the owner has merged them.
     superseded: SupersededHeads,
+    /// The current replica list.
     list: ReplicaList,
     settled: bool,
+    /// The past lists from which a quorum must still answer.
     past: Vec<ReplicaList>,
+    /// See "Being behind" and "Having forgotten" at the top of this file.
     behind: bool,
     forgotten: bool,
 }
@@ -361,8 +366,8 @@ impl Replica {
         let mut refused = false;
         let accepted = self.heads.losses();
         for head in heads {
-            // A settled replica has every acknowledged head, so it ignores heads of older live sets. An unsettled one
-            // may receive the new live set before such a head.
+            // A settled replica has every acknowledged head, so it ignores a head that names an older live set. An
+            // unsettled one must take that head, since it may have received the newer live set's head first.
             if head.live_set >= self.heads.live_set() || !self.settled {
                 let offered = self.heads.offer_within(head, HeadSetLimit::LEARNED);
                 has_changed |= offered == OfferOutcome::New;
@@ -392,8 +397,9 @@ impl Replica {
         }
     }
 
-    /// Returns the progress of settling after these answers. `gone` is true for nodes that have left, are lost or were
-    /// evicted, but not for unknown ones. `silent` counts the other live members of the ring that gave no answer.
+    /// Returns the progress of settling on the node `me` after these answers. `gone` is true for nodes that have left,
+    /// are lost or were evicted, but not for unknown ones. `silent` counts the other live members of the ring that gave
+    /// no answer.
     #[must_use]
     pub fn settling(
         &self,
@@ -419,7 +425,8 @@ impl Replica {
         let (behind, not_behind): (Vec<&ReplicaAnswer>, _) =
             replicas.map(|(_, answer)| answer).partition(|answer| answer.loss > accepted_losses);
 
-        // A replica that has settled under this list, even before its last start, has no past lists.
+        // The past lists are covered if this replica has settled under the current list before, even before its last
+        // start, or if more than `f` others have. Those hold every head of the past lists.
         let has_settled_before = self.past.is_empty() && !self.behind && !self.forgotten;
         let settled_others = not_behind.iter().filter(|answer| answer.past.is_empty() && !answer.forgotten).count();
         let is_past_covered = has_settled_before || settled_others > max_liars;
@@ -443,6 +450,8 @@ impl Replica {
                 continue;
             }
 
+            // The list lacks a quorum. Keep waiting, unless all of its remaining nodes and all live members have
+            // answered.
             let remaining = list.members().filter(|node| !gone(node)).count();
             let is_hopeless = is_certain && count == remaining && silent == 0;
             if !is_hopeless {
@@ -478,8 +487,8 @@ impl Replica {
         named_lists
     }
 
-    /// Records that settling under `list` has ended. Returns false, and does nothing, if the list has changed
-    /// meanwhile.
+    /// Records that settling under `list` has ended, with the result `behind` if heads may be lost. Returns false, and
+    /// does nothing, if the list has changed meanwhile.
     pub fn settle(&mut self, list: &ReplicaList, behind: bool) -> bool {
         if self.list != *list {
             return false;

@@ -69,7 +69,7 @@ impl Scheme {
         self.k() + self.m()
     }
 
-    /// Returns how many shards a put must store when fewer than `n` nodes are up: k + ceil(m/2).
+    /// Returns how many shards an upload must store when fewer than `n` nodes are up: k + ceil(m/2).
     #[must_use]
     pub fn degraded_minimum(self) -> usize {
         self.k() + self.m().div_ceil(2)
@@ -126,7 +126,7 @@ pub struct StripeHeader {
     pub vault: VaultId,
     /// The writer's certificate.
     pub device: DeviceCert,
-    /// Number of the newest live set that the writer knew.
+    /// The number of the newest live set that the writer knew. Only a later live set can make the stripe garbage.
     pub born: u64,
     /// Milliseconds since 1970 by the writer's clock. Informational only.
     pub created_ms: u64,
@@ -193,8 +193,9 @@ impl SignedHeader {
         Ok(Self { header, bytes, id })
     }
 
-    /// Reads the header of a stripe whose id comes from a trusted source: a pointer, or the local store, which checked
-    /// the signature on arrival. The hash alone proves the bytes, so no signature is checked.
+    /// Reads the header of a stripe whose id comes from a trusted source: a reference in the vault's own data, or the
+    /// local store, which checked the signature on arrival. The hash alone proves the bytes, so no signature is
+    /// checked.
     pub fn decode_known(bytes: bytes::Bytes, id: &StripeId) -> Result<Self, DecodeError> {
         if blake3::hash(&bytes).as_bytes() != id.as_bytes() {
             return Err(DecodeError::Invalid { field: "stripe header", why: "does not match the stripe id" });

@@ -278,10 +278,11 @@ pub fn expand_home(path: &Path, home: Option<&Path>) -> PathBuf {
     }
 }
 
-/// The distinct tokens in a pasted text that begin with `prefix` and that `is_valid` accepts, in lower case.
+/// Finds the distinct tokens (such as invites) in a pasted text that begin with `prefix` and that `is_valid` accepts.
+/// Returns them in lower case.
 ///
-/// Mail wraps and quotes a token, and surrounds it with words. People write it in groups, which split the prefix too.
-/// Only the checksum tells where it ends.
+/// A token may be broken up anywhere, even in its prefix: mail programs wrap and quote it, and people write it in
+/// groups. So fragments are appended one by one until `is_valid` accepts the checksum.
 pub fn tokens(text: &str, prefix: &str, is_valid: impl Fn(&str) -> bool) -> Vec<Zeroizing<String>> {
     let text = plain(text);
     let mut found = Vec::new();

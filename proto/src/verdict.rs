@@ -2,8 +2,10 @@
 //!
 //! Commands, the web UI and the metrics all show the result of this pure function. Its main input is each head
 //! replica's *count*, which lists the sets of nodes that hold each vault's stripes. `spare` evaluates one count,
-//! `cluster` combines the counts, and `rules` picks the answer and its text. verdict/README.md has the rules and
-//! limits.
+//! `cluster` combines the counts into *findings* on each vault's weakest data, and `rules` picks the answer and its
+//! text. verdict/README.md has the rules and limits.
+//!
+//! A member that has not answered is called *silent* or *away*. A *lost* node has been declared permanently gone.
 
 mod cluster;
 mod entry_points;
@@ -229,13 +231,14 @@ fn members_among<'a>(table: &MemberTable, replies: impl IntoIterator<Item = (Nod
     replies.into_iter().filter(|(node, _)| table.status(node) == Some(MemberStatus::Member)).collect()
 }
 
-/// Returns the first four bytes of an id, by which `Margin` and `Stall` name nodes and vaults.
+/// Returns the first four bytes of an id, by which the messages `Margin` and `Stall` name nodes.
 #[must_use]
 pub fn short_id_prefix(id: &[u8]) -> u32 {
     id.first_chunk().copied().map_or(0, u32::from_le_bytes)
 }
 
-/// Returns the first eight bytes of a vault's id, by which reports name it. That is too long for another to imitate.
+/// Returns the first eight bytes of a vault's id, by which reports name it. Eight bytes are too many for another vault
+/// to find a key with the same prefix.
 #[must_use]
 pub fn vault_prefix(vault: &VaultId) -> u64 {
     id_prefix(&vault.0)

@@ -2,8 +2,14 @@
 //!
 //! Each node signs a vote on the scheme, and the median vote is in force (`voting`). A node changes its vote only if
 //! that stops nobody's backups (`transitions`). `preview` applies the same rules to a hypothetical change, and `advice`
-//! finds the schemes that a person is offered. A *member* is a person, identified by the zone of their nodes; a *share*
-//! is how much a member may store. The rules for users are in client/manual/every-day/shares.md.
+//! finds the schemes that a person is offered.
+//!
+//! - A *member* is a person, identified by the zone of their nodes.
+//! - A *share* is how much a member may store. Members *earn* it by serving reliably, and may *borrow* unused space
+//!   beyond it. The rules for users are in client/manual/every-day/shares.md.
+//! - A *decision* is a scheme together with a *reserve*: space that a very small cluster keeps free for further copies.
+//! - A node is *vetted* once it has been known for 30 days, or the cluster key has confirmed it. Only those nodes vote.
+//! - The *planner* proposes a scheme from the nodes' capacities and uptime alone.
 
 mod advice;
 mod offer_estimate;
@@ -28,7 +34,8 @@ use crate::records::advertisement::{CapacityReserve, RingDecision, SchemeDecisio
 use crate::stripe::Scheme;
 use crate::wire::{StatusReply, UsageReport};
 
-/// A snapshot of a cluster's nodes, members and scheme. It can be cloned and changed to try out alternatives.
+/// A model of a cluster's nodes, members and scheme at one moment. It can be cloned and changed to try out
+/// alternatives.
 #[derive(Debug, Clone)]
 pub struct CapacityModel {
     /// The current scheme and reserve.
@@ -60,7 +67,7 @@ pub struct CapacityModel {
 /// What the model needs of a node on the ring, besides its disk.
 #[derive(Debug, Clone, Default)]
 struct ModelNode {
-    /// Whether the node is not vetted yet, while enough others are.
+    /// Whether the node is not vetted yet, while enough others are vetted for the cluster to do without it.
     is_unvetted: bool,
     /// The bytes of shards that the node holds.
     held: u64,
@@ -134,7 +141,7 @@ impl CapacityModel {
             self.nodes.entry(*node).and_modify(|machine| machine.held = *held);
         }
         // A node that holds more than all others together has data without a second copy. Only its own report shows
-        // that.
+        // that data, so without that report the usage stays unknown.
         let half = self.held() / 2.0;
         let hides_data = self.nodes.iter().any(|(node, it)| !reported.contains_key(node) && it.held as f64 > half);
         self.has_usage |= !reports.is_empty() && !hides_data;
@@ -185,7 +192,8 @@ impl CapacityModel {
         }
     }
 
-    /// Returns the scheme by which a put places a stripe whose header names `signed`.
+    /// Returns the scheme by which an upload places a stripe whose header names `signed`. It omits the third copy that
+    /// `signed_scheme` names on two nodes.
     #[must_use]
     pub fn placed_as(&self, signed: Scheme) -> Scheme {
         if signed == self.signed_scheme() { self.scheme() } else { signed }
@@ -194,7 +202,8 @@ impl CapacityModel {
     /// Returns the usable space of each disk, from which the shares are computed.
     #[must_use]
     pub fn disks(&self) -> UsableSpace {
-        // Repair adds third copies as soon as a third node runs, but the vote on that node may take weeks.
+        // Repair adds third copies as soon as a third node runs, but the vote on that node may take weeks. So release
+        // the reserve for those copies at once.
         let is_undecided = self.decision.reserve == CapacityReserve::ForThree && self.nodes.len() > 2;
         self.disks_for(if is_undecided { self.scheme().into() } else { self.decision })
     }
@@ -208,8 +217,8 @@ impl CapacityModel {
 
     /// Returns the bytes of shards that a vault's member can store without borrowing, once their data is spread evenly.
     ///
-    /// The member's account ignores some bytes while a few nodes report far more than the others. After a recode those
-    /// bytes count, so they are subtracted here.
+    /// The member's account discounts the bytes of a node that reports far more than the others, as it may be lying.
+    /// Once a recode has spread those bytes they count, so they are subtracted here.
     #[must_use]
     pub fn lasting_share(&self, vault: &VaultId) -> u64 {
         let previewed = self.preview(&[]).members.into_iter().find(|member| member.vaults.contains(vault));
@@ -233,6 +242,7 @@ impl CapacityModel {
 
     /// Returns the usable space under a decision, of which the reserve keeps a part free.
     fn disks_for(&self, decision: SchemeDecision) -> UsableSpace {
+        // `part` is the fraction that may be filled now. For example, two copies that will become three may fill 2/3.
         let part = match (decision.reserve, self.nodes.len()) {
             (CapacityReserve::ForTwo, 1) if self.is_founding => 1.0 / 2.0,
             (CapacityReserve::ForThree, 1) if self.is_founding => 1.0 / 3.0,
@@ -243,6 +253,7 @@ impl CapacityModel {
         UsableSpace::new(self.disks.clone(), decision.scheme, part)
     }
 
+    /// Returns the nodes on the ring, each with its disk.
     fn ring(&self) -> impl Iterator<Item = (&MemberDisk, &ModelNode)> {
         self.disks.iter().filter_map(|disk| Some((disk, self.nodes.get(&disk.node)?)))
     }
@@ -280,7 +291,7 @@ impl CapacityModel {
         self.limits_above(self.decision, |member| member.earned.unwrap_or(0.0))
     }
 
-    /// Returns each member's limit, where each counts as having earned at least `least_earned`.
+    /// Returns each member's limit in bytes of shards, where each counts as having earned at least `least_earned`.
     fn limits_above(&self, decision: SchemeDecision, least_earned: fn(&AccountDraft) -> f64) -> Vec<f64> {
         let disks = self.disks_for(decision);
         let contributions = disks.contributions();

@@ -1,7 +1,8 @@
 //! Proposes erasure schemes from the nodes' capacities, zones and uptime, and estimates what each scheme gives.
 //!
-//! The planner looks at offered capacity, not at free space. Its proposal is in force only in a cluster that does not
-//! vote; otherwise the module `cluster` decides. client/manual/every-day/shares.md lists its results.
+//! The planner looks at offered capacity, not at free space. A *zone* is a failure domain, such as one member's home.
+//! The planner's proposal is in force only in a cluster whose nodes do not vote on the scheme; otherwise the module
+//! `cluster` decides. client/manual/every-day/shares.md lists its results.
 
 mod durability;
 mod free_capacity;
@@ -20,8 +21,8 @@ use crate::coding::availability::ASSUMED_UPTIME;
 use crate::member::{MemberTable, SignedRecord};
 use crate::stripe::Scheme;
 
-/// The most data shards. Repair reads k shards to rebuild one, and 10 instead of 7 would save 10 % for 40 % more
-/// repair.
+/// The most data shards. Repair reads k shards to rebuild one, so k = 10 would save 10 % of the space but cost 40 %
+/// more repair traffic.
 const K_LIMIT: usize = 7;
 
 /// The most shards. Each costs a request and a sync.
@@ -30,7 +31,8 @@ const N_LIMIT: usize = 30;
 /// A file that is unavailable for this fraction of the time is available enough. More parity then adds no score.
 const ACCEPTABLE_UNAVAILABILITY: f64 = 0.0015;
 
-/// The exponent that trades capacity for availability: a tenth of the downtime is worth 37 % of the capacity.
+/// The exponent that trades capacity for availability: cutting the downtime to a tenth is worth losing 37 % of the
+/// capacity.
 const AVAILABILITY_WEIGHT: f64 = 0.2;
 
 /// The weight of capacity that is usable only if a stripe may depend on a single zone.
@@ -124,8 +126,8 @@ impl SchemePlanner {
         best.map_or_else(|| replication_scheme(self.nodes.len().clamp(1, 2)), |(_, scheme)| scheme)
     }
 
-    /// Returns the schemes that tolerate two failures, the narrowest first; none if the disks do not allow that. At
-    /// least half of a stripe is parity, because otherwise a put would need nearly all nodes.
+    /// Returns the schemes that tolerate at least two failures, the narrowest first; none if the disks do not allow
+    /// that. At least half of a stripe is parity, because otherwise an upload would need nearly all nodes.
     fn candidates(&self) -> Vec<Scheme> {
         if self.not_tiny() < 4
             && self.capacity(replication_scheme(3)) as f64 * MAX_THIRD_COPY_COST
@@ -155,7 +157,8 @@ impl SchemePlanner {
     fn score(&self, scheme: Scheme) -> f64 {
         let room = self.zone_weighted_capacity(scheme);
         let readable = self.estimate(scheme).readable.min(1.0 - ACCEPTABLE_UNAVAILABILITY);
-        // The first factor separates 40 % from 80 %, and the second 99 % from 99.9 %.
+        // The squared availability dominates among low values, such as 40 % and 80 %. The last factor dominates among
+        // high ones, such as 99 % and 99.9 %.
         room * readable.powi(2) * (1.0 - readable).powf(-AVAILABILITY_WEIGHT)
     }
 
@@ -171,6 +174,7 @@ impl SchemePlanner {
         for (number, NodeProfile { zone, capacity, .. }) in self.nodes.iter().enumerate() {
             zones.entry((zone, if zone.is_empty() { number } else { 0 })).or_default().push(*capacity as f64);
         }
+        // With `room` bytes of files, can each stripe get n shards, with at most one for each disk and m for each zone?
         let fits = |room: f64| {
             let shards = |disks: &Vec<f64>| disks.iter().map(|disk| (disk * scheme.k() as f64 / room).min(1.0)).sum();
             zones.values().map(|disks| f64::min(shards(disks), scheme.m() as f64)).sum::<f64>() >= scheme.n() as f64
@@ -198,10 +202,12 @@ pub(crate) fn replication_scheme(count: usize) -> Scheme {
     Scheme::new(1, count - 1).expect("a count in range")
 }
 
-/// Returns the scheme for a put while only `up` nodes answer: the `planned` one if they suffice for it, or else the one
-/// with the most parity for which they do. It keeps at least two parity shards, if the planned scheme has that many.
+/// Returns the scheme for an upload while only `up` nodes answer: the `planned` one if they suffice for it, or else the
+/// one with the most parity for which they do. It keeps at least two parity shards, if the planned scheme has that
+/// many.
 #[must_use]
 pub fn narrow_scheme(planned: Scheme, up: usize) -> Scheme {
+    // An upload must store the k data shards and half of the parity shards.
     let parity = 2 * up.saturating_sub(planned.k()).max(1);
     Scheme::new(planned.k(), parity.min(planned.m())).unwrap_or(planned)
 }

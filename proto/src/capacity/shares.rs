@@ -1,9 +1,16 @@
 //! Computes each member's *share*: how much they may store, in proportion to the space that their nodes provide.
 //!
 //! The inputs are the member table and the nodes' *usage reports*, which say how much each vault stores on that node
-//! and how much each member has *earned* by serving reliably. A member may also *borrow* space that nobody needs.
-//! Devices and nodes all run this pure function, so no authority is needed. All figures are bytes of shards. The rules
-//! and their reasons are in client/manual/every-day/shares.md.
+//! and how much each member has *earned* by serving reliably. Devices and nodes all run this pure function, so no
+//! authority is needed. All figures are bytes of shards. The rules and their reasons are in
+//! client/manual/every-day/shares.md.
+//!
+//! - A *member* is a person, identified by the zone of their nodes. Beyond the share, a member may *borrow* space that
+//!   nobody needs.
+//! - The *usable* space is the part of the disks that whole stripes can fill; a large disk may have more. Only bytes
+//!   within it are *charged* against a share.
+//! - A *draft* is a member's account before its limits are computed.
+//! - A *silent* node is one that has sent no usage report.
 
 mod disks;
 #[cfg(test)]
@@ -88,7 +95,7 @@ pub(crate) struct AccountDraft {
     pub(crate) is_active: bool,
     /// What the member's nodes have earned, as the other members' nodes report it.
     pub(crate) earned: Option<f64>,
-    /// `earned` without the part that remains only because a share falls slowly.
+    /// What the member earns at present. `earned` may be higher, because it falls only slowly.
     pub(crate) earning: Option<f64>,
     /// The average growth, in bytes per day.
     pub(crate) daily_growth: f64,
@@ -139,10 +146,12 @@ fn demands(disks: &UsableSpace, drafts: &[AccountDraft], held: &BTreeMap<NodeId,
     drafts.iter().zip(shares(disks, drafts)).map(|(draft, share)| Demand { share, charged: charged(draft) }).collect()
 }
 
-/// Returns how much of its share each draft certainly uses. A guess about silent nodes must not stop a backup.
+/// Returns how much of its share each draft certainly uses. It is a lower bound, because a guess about silent nodes
+/// must not stop a backup.
 ///
-/// Silent nodes are assumed to hold a minimum, so that bytes outside the usable space keep counting as such. That
-/// minimum is not charged either, because repair may already have rebuilt it on the other nodes.
+/// The calculation assumes that each silent node holds a minimum amount. Otherwise all data would look unevenly spread,
+/// and lie outside the usable space. That minimum is subtracted again at the end, because repair may already have
+/// rebuilt it on the other nodes.
 fn surely_charged(disks: &UsableSpace, drafts: &[AccountDraft], held: &BTreeMap<NodeId, u64>) -> Vec<f64> {
     if disks.are_sampled() {
         return demands(disks, drafts, held).iter().map(|demand| demand.charged).collect();
@@ -173,6 +182,8 @@ fn compute_limits(disks: &UsableSpace, drafts: &[AccountDraft], held: &BTreeMap<
     let room = disks.total() as f64;
     // A lone founder may fill half of their node. The other half is for the first friend.
     let lendable = if disks.awaits_friends() { room } else { disks.shared_fraction * room };
+    // `unlent` is the space that no share or loan claims, and `until_threshold` what can be stored before lending
+    // stops.
     let unlent = lendable.min(MAX_ALLOCATED_FRACTION * room) - sum(&|it| it.charged.max(it.share.unwrap_or(0.0)));
     let until_threshold = LENDING_THRESHOLD * lendable - sum(&|it| it.charged);
     let contributions = disks.contributions();
@@ -184,7 +195,8 @@ fn compute_limits(disks: &UsableSpace, drafts: &[AccountDraft], held: &BTreeMap<
         if let Some(share) = demand.share {
             let borrowing = (demand.charged + until_threshold).min(demand.charged.max(share) + unlent);
             account.share_bytes = Some(share as u64);
-            // A loan must not cut into any share, so it still counts half of what silent nodes are guessed to hold.
+            // A loan must not cut into any share. So for borrowing, only half of what silent nodes are guessed to hold
+            // is left out.
             let guessed =
                 draft.bytes_by_node.values().fold(account.taken_bytes, |left, reported| left.saturating_sub(*reported));
             let forgiven = if disks.are_sampled() { 0.0 } else { guessed as f64 / 2.0 };
@@ -253,6 +265,7 @@ pub(crate) fn drafts(
     let mut taken = taken(disks, reports);
     let earning = earned(table, reports, |entry| entry.bytes.saturating_sub(entry.raised));
     let earned = earned(table, reports, |entry| entry.bytes);
+    // Vaults with a share are grouped by zone. Every other vault gets a draft of its own.
     let mut drafts: BTreeMap<(Option<&str>, Option<VaultId>), AccountDraft> = BTreeMap::new();
     for cert in table.vaults() {
         let vault = cert.vault();
@@ -322,7 +335,8 @@ fn taken(disks: &UsableSpace, reports: &[(NodeId, &UsageReport)]) -> BTreeMap<u6
     by_vault.into_iter().map(|(vault, by_node)| (vault, add_up(by_node))).collect()
 }
 
-/// Returns what each member has earned: the median of what the other members' nodes report.
+/// Returns what each member has earned, keyed by `member_hash`: the median of what the other members' nodes report.
+/// `figure` picks the number from a report's entry.
 fn earned(table: &MemberTable, reports: &[(NodeId, &UsageReport)], figure: fn(&Earned) -> u64) -> BTreeMap<u64, u64> {
     let mut reported: BTreeMap<u64, BTreeMap<NodeId, u64>> = BTreeMap::new();
     for (node, reports) in reports {

@@ -1,7 +1,8 @@
 //! Delegations: statements by which the cluster key lets a node invite others, or takes that right back.
 //!
-//! Such a node is a *delegate*. It signs certificates with its node key, and embeds its delegation in each. Validity
-//! never depends on a date, because a dismissed delegate could write any. Layout: FORMAT.md, "Delegations".
+//! The *cluster key* is the secret key whose public half is the cluster's id. A node that may invite is a *delegate*.
+//! It signs certificates with its node key, and embeds its delegation in each. Validity never depends on a date,
+//! because a dismissed delegate could backdate its certificates. Layout: FORMAT.md, "Delegations".
 
 use bytes::Bytes;
 

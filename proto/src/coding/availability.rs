@@ -21,7 +21,8 @@ pub const DEFAULT_SHARDS_LIMIT: usize = 40;
 /// The fewest failures that the computed default tolerates. It matches 4+4, so that growth never weakens the default.
 const DEFAULT_LOSSES_MIN: usize = 4;
 
-/// The lowest uptime to plan for. No affordable scheme makes up for less, and the printed availability shows that.
+/// The lowest uptime to plan for. No affordable scheme makes up for a lower one, so the availability then misses its
+/// goal.
 const PLANNED_UPTIME_MIN: f64 = 0.5;
 
 /// From this many nodes on the default is computed.
@@ -60,6 +61,7 @@ pub fn default_scheme(nodes: usize, uptime: f64) -> Scheme {
     }
 }
 
+/// Computes the default for a cluster of at least `COMPUTED_FROM` nodes, as `default_scheme` describes.
 fn computed_scheme(nodes: usize, uptime: f64) -> Scheme {
     let uptime = uptime.max(PLANNED_UPTIME_MIN);
     let most = (nodes.saturating_mul(7) / 10).min(DEFAULT_SHARDS_LIMIT);
@@ -101,6 +103,7 @@ pub fn file_availability(scheme: Scheme, nodes: usize, uptime: f64, stripes: u64
     for number in 1..=nodes {
         factorials[number] = factorials[number - 1] + (number as f64).ln();
     }
+    // `choose` and `power` return logarithms too.
     let choose = |all: usize, some: usize| factorials[all] - factorials[some] - factorials[all - some];
     // 0 to the power of 0 is 1.
     let power = |base: f64, times: usize| if times == 0 { 0.0 } else { times as f64 * base.ln() };

@@ -18,7 +18,8 @@ use crate::text::trimmed;
 #[serde(into = "String")]
 pub struct ByteSize(pub u64);
 
-/// Prefixes of units: spelled out, as printed, and their bytes. A size is printed with the first that divides it.
+/// The prefixes of units: each spelled out, abbreviated, and in bytes. A size is printed with the first that divides
+/// it.
 const SIZES: [(&str, &str, u64); 11] = [
     ("pebi", "Pi", 1 << 50),
     ("peta", "P", 1000 * TERA),
@@ -33,7 +34,7 @@ const SIZES: [(&str, &str, u64); 11] = [
     ("", "", 1),
 ];
 
-/// Nobody means thousands of this unit or a larger one: `1.819TiB` is a fraction.
+/// From this unit on, three decimal places are not ambiguous: `1.819TiB` is a fraction, and never means 1,819 TiB.
 const TERA: u64 = 1_000_000_000_000;
 
 /// The smallest number that counts as bytes without a unit. With smaller ones, people mean megabytes or gigabytes.
@@ -58,6 +59,7 @@ impl ByteSize {
                     let units_per_byte = if amount.ends_with("Bps") { 1 } else { 8 };
                     Ok(Self(size(&format!("{number}B"), 0)?.0 / units_per_byte))
                 }
+                // `2Mb/s` usually means bits, but people also write it for bytes.
                 None if each_second.is_some() && amount.ends_with('b') && amount.contains(char::is_uppercase) => {
                     Err(ParseFault::Bits)
                 }
@@ -75,6 +77,7 @@ impl FromStr for ByteSize {
     }
 }
 
+/// Parses a size. A number without a unit counts as bytes only if it is 0, or at least `min_unitless`.
 fn size(text: &str, min_unitless: u64) -> Result<ByteSize, ParseFault> {
     let (number, unit) = Number::split(text)?;
     if unit.is_empty() && !number.has_fraction() {
@@ -86,12 +89,13 @@ fn size(text: &str, min_unitless: u64) -> Result<ByteSize, ParseFault> {
         return Err(ParseFault::Thousands);
     }
     match number.times(factor)? {
-        // Zero often means "no limit".
+        // Refuse to round a tiny amount down to zero, which often means "no limit".
         0 if number.value() > 0.0 => Err(ParseFault::BelowByte),
         bytes => Ok(ByteSize(bytes)),
     }
 }
 
+/// Returns the bytes in a unit, such as `GB` or `gibibytes`.
 fn factor(unit: &str) -> Option<u64> {
     // Kubernetes writes `500Gi`.
     let prefix = strip_any_suffix(unit, &["b", "byte", "bytes"]).or(unit.ends_with('i').then_some(unit))?;

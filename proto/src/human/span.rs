@@ -59,13 +59,14 @@ fn unit(name: &str, m: Unit) -> Result<Unit, ParseFault> {
     })
 }
 
+/// Splits a text such as `1h 30m` into its numbers and units. The parameter `m` is the meaning of a lone "m".
 fn terms(mut text: &str, m: Unit) -> Result<Vec<(Number, Unit)>, ParseFault> {
     let mut terms: Vec<(Number, Unit)> = Vec::new();
     loop {
         let (number, rest) = Number::split(text)?;
         let (name, rest) = rest.split_at(rest.find(|letter: char| !letter.is_alphabetic()).unwrap_or(rest.len()));
         let unit = unit(name, m)?;
-        // To systemd `6M` is half a year.
+        // Refuse `6M` as minutes, because it means six months in systemd.
         if name == "M" && unit == Unit::Millis(MINUTE) && terms.is_empty() {
             return Err(ParseFault::CapitalM);
         }

@@ -1,4 +1,5 @@
-//! Claims: the signed requests with which the holder of a short token redeems it.
+//! Claims: the signed requests with which the holder of a *short token* redeems it. A short token is an invite that
+//! admits a node and a vault together, or adds a device to a vault.
 //!
 //! A claim names the newcomer's key, and is signed with a key that derives from the token's secret. So a member that
 //! forwards it can neither redirect it to another key nor learn the secret. Layout: FORMAT.md, "Short tokens".
@@ -25,7 +26,8 @@ pub enum ClaimKind {
     Device = 3,
     /// Nothing: the parts of the invite that have not been redeemed become void.
     VoidRest = 4,
-    /// The return of a vault that the cluster already has. The token's node replaces the vault's absent node.
+    /// The return of a member whose vault the cluster already has. The newcomer's node replaces that member's absent
+    /// node.
     Return = 5,
     /// A preview of the members and the invite's terms, which does not use the invite up.
     Preview = 6,

@@ -1,7 +1,10 @@
-//! Short tokens: at most 200 characters that hold a secret, the cluster's id and up to two bootstrap addresses.
+//! Short tokens: invites of at most 200 characters, which admit a node and a vault together, or add a device to a
+//! vault. A token holds a secret, the cluster's id and up to two *bootstrap addresses*, at which the newcomer finds the
+//! cluster.
 //!
-//! The secret never leaves its holder. Two keys derive from it: one signs a [`TokenClaim`], and the other decrypts the
-//! key bundle that was left on a node for a new device. Layout: FORMAT.md, "Short tokens".
+//! The secret never leaves its holder. Two keys derive from it. One signs a [`TokenClaim`], the request that redeems
+//! the token. The other decrypts the *key bundle*, the vault's keys that were left on a node for a new device. Layout:
+//! FORMAT.md, "Short tokens".
 
 use std::fmt;
 use std::str::FromStr;
@@ -76,7 +79,8 @@ impl ShortToken {
         Zeroizing::new(blake3::derive_key("potluck 2026 token 1 sealing key", &self.secret))
     }
 
-    /// Builds the signed request that redeems the token for `key`.
+    /// Builds the signed request that redeems the token for the newcomer's `key`. `zone` is the zone that a node asks
+    /// for.
     #[must_use]
     pub fn claim(&self, kind: ClaimKind, key: PublicKey, zone: &str) -> wire::Claim {
         let claim = TokenClaim { cluster: self.cluster, token: self.public_key(), kind, key, zone: zone.into() };

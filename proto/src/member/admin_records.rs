@@ -1,7 +1,9 @@
-//! What a member table's admin records say: whether shares are enforced, which scheme was chosen, which member owns
-//! each vault, and which nodes were replaced.
+//! Reads and signs the member table's *admin records*, which are signed administrative decisions: whether shares are
+//! enforced, which scheme was chosen, which member owns each vault, and which nodes were replaced.
 //!
-//! A *member* here is a person, who is identified by the zone of their nodes. The table keeps one record per subject.
+//! A *member* here is a person, who is identified by the zone of their nodes. A *share* is how much a member may store.
+//! The signer is the cluster key or a *delegate*, a node that the key has allowed to invite. The table keeps one record
+//! per subject.
 
 use bytes::Bytes;
 
@@ -18,7 +20,8 @@ use crate::wire;
 /// The scheme that a person has last chosen for the cluster.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SchemeChoice {
-    /// The number of the admin record. Votes name it to show that they have seen the choice.
+    /// The number of the admin record. A node's vote on the scheme names it, to show that the node has seen this
+    /// choice.
     pub(crate) number: u64,
     pub(crate) scheme: Scheme,
     /// How many nodes the ring had then.
@@ -46,6 +49,7 @@ impl MemberTable {
             DecisionSubject::Vault(vault) => self.vaults.contains_key(&vault),
             DecisionSubject::Node(node) => self.records.contains_key(&node),
         };
+        // A record whose signer is still valid wins, then the higher number, then the greater bytes.
         let rank = |admin_record: &AdminRecord| {
             (
                 self.delegations().is_valid(admin_record.delegation.as_deref()),
@@ -144,7 +148,8 @@ impl<'a> AdminRecords<'a> {
         node_name.or(Some(zone))
     }
 
-    /// Returns the zone for another node of the member with this name. A founder may go by their first node's name.
+    /// Returns the zone that a further node of the member with this name should get. A founder may also be named by
+    /// their first node. An unknown name becomes a new zone.
     #[must_use]
     pub fn zone_of(self, name: &'a str) -> &'a str {
         let zone = self.table.records().map(|record| record.cert.zone()).find(|zone| same_name(zone, name));
@@ -189,7 +194,8 @@ impl<'a> AdminRecords<'a> {
             && self.table.vault(vault).is_some_and(|cert| cert.quota() == 0)
     }
 
-    /// Returns the nodes that were replaced and have not run since, with the generations of their records.
+    /// Returns the nodes that were replaced and have not run since. Each comes with its record's generation, which a
+    /// node increases whenever it signs a new record.
     pub fn replaced_nodes(self) -> impl Iterator<Item = (NodeId, u64)> + use<'a> {
         self.table.admin_records.range(DecisionSubject::Node(NodeId([0; 32]))..).filter_map(move |(subject, _)| {
             match *self.decision(*subject)? {

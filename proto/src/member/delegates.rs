@@ -1,7 +1,11 @@
 //! The delegations in a member table: which nodes may invite, and which of their certificates are still valid.
 //!
-//! A certificate is *void* once the delegate that signed it has been dismissed. The node or vault then counts as
-//! evicted, unless the cluster key has endorsed the node or signed the vault's certificate again.
+//! A *delegate* is a node that the cluster key has allowed to invite, by a signed *delegation*. Once the delegate is
+//! *dismissed*, the certificates that it has signed are *void*. The node or vault then counts as evicted, unless the
+//! cluster key has *endorsed* the node or signed the vault's certificate again.
+//!
+//! The table keeps two delegations for each node: its newest permission or dismissal under the key `(node, false)`, and
+//! its endorsement under `(node, true)`.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,8 @@
 //! The exchange of member tables between two peers. Only missing entries are sent, in pages of limited size.
 //!
-//! Each request carries a short hash of every entry that its sender has. There is no cursor, so an exchange can stop at
-//! any point and continue with any other member. `TableSync` is the caller's side, and `answer` the other.
+//! Each request carries the *digest* of its sender's whole table, and a short hash of each of its entries. There is no
+//! cursor, so an exchange can stop at any point and continue with any other member. `TableSync` is the caller's side,
+//! and `answer` the other.
 
 use std::collections::HashSet;
 
@@ -20,7 +21,8 @@ pub struct EndlessTable;
 /// The most nodes that a cluster admits, including former members.
 pub const MEMBER_LIMIT: usize = 12_000;
 
-/// A table of this many bytes admits nobody. A node stores its table in one log record of at most 16 MiB.
+/// Once the table has this many bytes, no node or vault is admitted. A node stores it in one log record of at most 16
+/// MiB.
 const TABLE_LIMIT: usize = 14 << 20;
 
 /// The most bytes of entries in a page.
@@ -88,7 +90,8 @@ impl MemberTable {
 }
 
 impl TableExchange<'_> {
-    /// Returns the entries that a table with this digest and these entry hashes lacks. Without hashes, returns all.
+    /// Returns the entries that a peer lacks, given its table's `digest` and its entry hashes, `marks`. Without hashes,
+    /// returns all.
     #[must_use]
     pub fn entries_missing_from(self, digest: &[u8], marks: &[u64]) -> wire::Table {
         let marks: HashSet<u64> = marks.iter().copied().collect();
@@ -146,6 +149,7 @@ impl TableExchange<'_> {
     ) -> Result<wire::MembersReply, wire::Error> {
         let mut outgoing = self.entries_missing_from(&call.digest, &call.entry_hashes);
         reply.more = call.paged && cut_to_page(&mut outgoing);
+        // Only the last page carries the list of nodes that are up.
         if reply.more {
             reply.up.clear();
         }
@@ -187,6 +191,7 @@ impl TableSync {
         self.calls += 1;
         self.digest = digest;
         let digest = Bytes::copy_from_slice(digest.as_bytes());
+        // `pulls` asks the peer not to send its entry hashes, which are many in a large table.
         let pulls = entry_hashes.len() > LARGE_TABLE_ENTRIES && !self.wants_hashes;
         wire::Members { digest, table: self.outgoing.take(), entry_hashes, probe: false, paged: true, pulls }
     }
@@ -204,7 +209,8 @@ impl TableSync {
         if self.calls >= MAX_CALLS {
             return Err(EndlessTable);
         }
-        // A page that changed nothing here has only outdated entries, so the peer needs the newer ones.
+        // Start sending once all pages are fetched. Also do so if a page changed nothing here: it had only outdated
+        // entries, and the peer would repeat it until it gets the newer ones.
         if !reply.more || digest == self.digest {
             let has_hashes = self.wants_hashes || !reply.entry_hashes.is_empty();
             self.wants_hashes = true;

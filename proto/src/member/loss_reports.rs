@@ -1,8 +1,12 @@
 //! Loss reports, by which a member declares their own node lost or stolen, and the rules for replacing that node.
 //!
-//! The vault's key signs a report, so it takes the recovery phrase and no other member can forge it. A report is
-//! encoded as the revocation of a device that does not exist, and travels in the member table. Recovery uses these
-//! queries to bring in a *successor* without asking the founder. Layout: FORMAT.md, "Revocation".
+//! A *member* here is a person, identified by the zone of their nodes. The vault's key signs a report, so it takes the
+//! recovery phrase and no other member can forge it. The recovery of a lost computer uses these queries to bring in a
+//! *successor* node without asking the founder.
+//!
+//! A report travels in the member table, encoded as the revocation of a device that does not exist. That device's id
+//! holds `TAG`, the kind of loss, the *generation* of the node's record (which increases when the node runs again), and
+//! the start of the node's id. Layout: FORMAT.md, "Revocation".
 
 use super::{MemberStatus, MemberTable, SignedRecord};
 use crate::cert::{MemberCert, Revocation};
@@ -138,11 +142,13 @@ impl<'a> LossReports<'a> {
     pub fn replaceable_node(self, vault: &VaultId, now_ms: u64) -> Option<&'a SignedRecord> {
         let mut admitted_ms = Vec::from_iter(self.nodes_of_member(vault).map(|record| record.cert.issued_ms));
         admitted_ms.sort_unstable();
+        // The member's first node does not count against the interval.
         let has_waited = admitted_ms.iter().skip(1).all(|ms| now_ms.saturating_sub(*ms) >= MIN_SUCCESSION_INTERVAL_MS);
         if !has_waited || self.table.vault_states().has_ended(vault) {
             return None;
         }
 
+        // Nobody may replace a node after the eviction of that node or of a later one of the same member.
         let is_removed_since = |lost: &SignedRecord| {
             let mut later = self.nodes_of_member(vault).filter(|record| record.cert.issued_ms >= lost.cert.issued_ms);
             later.any(|record| self.table.status(&record.node()) == Some(MemberStatus::Evicted))
@@ -174,6 +180,7 @@ impl<'a> LossReports<'a> {
     /// nodes could invite.
     #[must_use]
     pub fn may_hold_cluster_key(self, vault: &VaultId) -> bool {
+        // Only the founder's certificate has no capacity limit.
         let is_founders = |record: &SignedRecord| record.cert.capacity_limit() == 0;
         let invites = |record: &SignedRecord| {
             is_founders(record) || self.table.delegations().delegation(&record.node()).is_some()
@@ -216,7 +223,8 @@ impl<'a> LossReports<'a> {
             self.table.names().name(node).zip(host.as_ref()).is_some_and(|(name, host)| same_name(name, host.as_str()))
         };
         let namesakes = Vec::from_iter(nodes.iter().copied().filter(is_namesake));
-        // The computer's node may have been invited under another name.
+        // A node that has the computer's name may be the one, invited into another zone. Then do not assume that the
+        // vault's own node is meant.
         let is_elsewhere = self.table.members().map(SignedRecord::node).any(|node| is_namesake(&node));
         let own = if has_node && !is_elsewhere {
             self.table.admin_records().owner(vault).and_then(|owner| owner.node)

@@ -1,4 +1,5 @@
-//! How to reach the members, derived from their records and advertisements. The transport does the dialling.
+//! How to reach the members, derived from their records (addresses) and their *advertisements* (host names and
+//! reachability) in the member table. The transport does the dialling.
 //!
 //! A node behind a NAT is reached through *rendezvous nodes*: publicly reachable members to which it stays connected.
 //! *Bootstrap addresses* are those that an invite token names for a newcomer's first contact.
@@ -50,6 +51,7 @@ impl Routes<'_> {
     pub fn rendezvous_nodes(self, node: &NodeId, is_up: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
         let public = self.table.members().map(SignedRecord::node).filter(|other| self.reachability(other).is_public());
         let (up, down): (Vec<_>, Vec<_>) = public.partition(&is_up);
+        // `witnesses` picks up to 15 nodes by rendezvous hashing, which gives each `node` its own stable order.
         let mut public = [witnesses(node, up), witnesses(node, down)].concat();
         let has_ipv4 = |other: &NodeId| {
             self.table.record(other).is_some_and(|record| record.addresses.iter().any(|at| is_global_ipv4(at.ip())))
@@ -58,7 +60,7 @@ impl Routes<'_> {
         public
     }
 
-    /// Returns the bootstrap addresses for a short token.
+    /// Returns the bootstrap addresses for an invite token, each with its node.
     ///
     /// The token's holder has no rendezvous node yet, so publicly reachable members come first, and the inviter's `own`
     /// node before others. If only one member is publicly reachable, the second address is for a newcomer on the LAN.

@@ -1,5 +1,8 @@
 //! What a member table says about the state of each vault: its policy, whether it has been ended, and which of its
 //! devices are revoked. Nodes check these before they accept a device's shards or heads.
+//!
+//! A vault is *ended* when the cluster key has closed it, which makes it read-only. A *retired* device is revoked
+//! because it is no longer needed; unlike with other revocations, its snapshots stay trusted.
 
 use std::sync::Arc;
 
@@ -23,7 +26,7 @@ impl MemberTable {
         VaultStates { table: self }
     }
 
-    /// Keeps the policy if its vault is known and it outranks the stored one. Returns whether it was kept.
+    /// Keeps the policy if its vault is known and it is newer than the stored one. Returns whether it was kept.
     pub(super) fn insert_vault_policy(&mut self, vault_policy: VaultPolicy) -> bool {
         let is_newer =
             |old: &VaultPolicy| (old.rank(), old.as_bytes()) < (vault_policy.rank(), vault_policy.as_bytes());

@@ -37,8 +37,9 @@ impl Arrivals {
         let before = self.clone();
         let has_joined = !self.0.is_empty();
         for node in table.records().map(SignedRecord::node) {
-            // A node that has left triggers no notification, so it must not age meanwhile. It starts over on its
-            // return.
+            // Only current members age, and a lost node keeps its entry only if it is already vetted. Any other node
+            // starts over on its return: members are not notified of a node that has left, so it must not become vetted
+            // unnoticed.
             let is_vetted =
                 self.0.get(&node).is_some_and(|arrival| arrival.seen.remaining(VETTING_PERIOD, now).is_zero());
             match table.status(&node) {
@@ -51,7 +52,8 @@ impl Arrivals {
                 }
             }
         }
-        // Keep unknown nodes as long as there is space: a lost table fills again, and its nodes should stay vetted.
+        // Keep the entries of nodes that the table lacks, as long as there is space. If the table was lost, it fills
+        // again, and its nodes should stay vetted.
         if self.0.len() > 2 * super::MEMBER_LIMIT {
             self.0.retain(|node, _| table.record(node).is_some());
         }

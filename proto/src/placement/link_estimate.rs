@@ -47,7 +47,8 @@ impl Default for LinkEstimate {
     }
 }
 
-/// A short reply counts as a whole block, because its time is that of a seek and says little about the link.
+/// Returns the bytes that a request counts as. A short reply counts as a whole block of 64 KiB, because its time is
+/// that of a seek and says little about the link.
 fn cost(bytes: u64) -> u64 {
     bytes.max(BLOCK_LEN as u64)
 }
@@ -78,6 +79,7 @@ impl LinkEstimate {
 
     /// Records a request that has failed or was cancelled. This can only lower the rate.
     pub fn on_abandoned(&mut self, bytes: u64, now: Duration) {
+        // Credit what the link usually delivers in that time, but at most half of the request.
         let usual = self.rate(now) * self.busy_seconds(now);
         self.end(bytes, usual.min(cost(bytes) as f64 / 2.0), now);
     }
@@ -88,6 +90,7 @@ impl LinkEstimate {
         self.end(asked, credited as f64, now);
     }
 
+    /// Ends a request for `asked` bytes, and adds the bytes that have `arrived` to the moving average.
     fn end(&mut self, asked: u64, arrived: f64, now: Duration) {
         let busy_seconds = self.busy_seconds(now);
         let weight = (-busy_seconds / DECAY_TIME.as_secs_f64()).exp();
@@ -113,6 +116,7 @@ impl LinkEstimate {
         }
         let weight = ASSUMPTION_WEIGHT.as_secs_f64();
         let measured = (self.bytes + self.assumed_rate as f64 * weight) / (self.seconds + weight);
+        // The outstanding bytes have not arrived yet, which bounds the current rate.
         let possible = if self.outstanding > 0 { self.outstanding as f64 / self.busy_seconds(now) } else { measured };
         measured.min(possible).max(1.0)
     }

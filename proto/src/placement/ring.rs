@@ -1,8 +1,9 @@
 //! The consistent-hashing ring, which determines the nodes for a stripe's shards and for a vault's head replicas.
 //!
-//! Each node has virtual *points* in proportion to its capacity. Walking clockwise from a key gives that key's
-//! *preference list* of nodes, spread over zones. The ring is a pure function of its entries, so the same member table
-//! gives the same homes everywhere, whichever nodes are up. Exact definition: FORMAT.md, "Ring".
+//! Each node has virtual *points* in proportion to its capacity. Walking clockwise from a key (a stripe's id, or a hash
+//! of a vault's) gives that key's *preference list* of nodes, spread over *zones*, which are failure domains. The ring
+//! is a pure function of its entries, so the same member table gives the same homes everywhere, whichever nodes are up.
+//! Exact definition: FORMAT.md, "Ring".
 
 mod preference_list;
 

@@ -22,11 +22,12 @@ const VERSION: u16 = 1;
 /// The content of an admin record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RecordedDecision {
-    /// Turns the enforcement of shares on or off. Only the cluster key may sign this.
+    /// Turns the enforcement of shares (each member's limit on storage) on or off. Only the cluster key may sign this.
     Shares(bool),
     /// Assigns a vault to a member.
     AssignVault(VaultId, VaultOwner),
-    /// Another node has joined to replace this one. This holds while the node's record has the given generation.
+    /// Another node has joined to replace this one. The number is the generation of this node's member record; if the
+    /// node runs again and signs a newer record, the decision no longer applies.
     NodeReplaced(NodeId, u64),
     /// A person chose this scheme while the ring had this many nodes. Only the cluster key may sign this.
     Scheme(Scheme, u16),
@@ -81,6 +82,7 @@ impl AdminRecord {
         match ruling {
             RecordedDecision::Shares(on) => encoder.u8(1).u8((*on).into()),
             RecordedDecision::AssignVault(vault, VaultOwner { zone, node }) => {
+                // An id of zeros stands for no node.
                 let node = node.map_or([0; 32], |node| node.0);
                 encoder.u8(2).raw(vault.as_bytes()).raw(&node).bytes(clip(zone, ZONE_LIMIT).as_bytes())
             }

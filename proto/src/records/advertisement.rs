@@ -47,7 +47,8 @@ pub struct Advertisement {
     pub reachability: Reachability,
     /// Whether the node relays packets for others.
     pub relays: bool,
-    /// Whether the node accepts delegates' certificates and short tokens. Always set, because 0.6 reads it.
+    /// Whether the node accepts certificates from nodes that may invite, and short invite tokens. Always set, because
+    /// version 0.6 reads it.
     pub reads_delegations: bool,
     /// The node's host names, each with a port.
     pub names: Vec<(String, u16)>,
@@ -66,7 +67,8 @@ pub struct Capabilities {
     pub takes_help: bool,
     /// Whether the node enforces a vault's deletion grace period. Always set, because 0.6 reads it.
     pub delays: bool,
-    /// Whether the node serves the recipients of gifts. Always set, because 0.6 reads it.
+    /// Whether the node serves *gifts*, files that one vault shares with another, to their recipients. Always set,
+    /// because 0.6 reads it.
     pub serves_gifts: bool,
     /// Whether the node's owner has switched the DHT on.
     pub uses_dht: bool,

@@ -1,8 +1,9 @@
 //! Votes by which a node's *witnesses* declare it lost, without an operator.
 //!
 //! Each node has up to 15 witnesses, chosen by hashing from the members. Once more than half of them report a long
-//! absence, the node leaves the ring and stops being a witness itself. Its next member record voids the votes. The node
-//! crate decides when to vote, and the member table counts. Layout: FORMAT.md, "Votes".
+//! absence, the node leaves the ring and stops being a witness itself. A vote names the *generation* (the sequence
+//! number) of the node's member record, so the node's next record voids it. The node crate decides when to vote, and
+//! the member table counts. Layout: FORMAT.md, "Votes".
 
 use bytes::Bytes;
 

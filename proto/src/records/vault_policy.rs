@@ -1,8 +1,10 @@
-//! Vault policies: the settings of a locked vault that only its recovery phrase can change.
+//! Vault policies: the settings of a *locked* vault, one whose devices do not have the recovery phrase. Only that
+//! phrase can change them.
 //!
-//! A policy names the devices that get the current *epoch's* keys, and sets the `delay`, the grace period before nodes
-//! delete unreferenced data. So a stolen device can neither add devices nor destroy backups at once. Policies travel in
-//! the member table, where the newest wins. Layout: FORMAT.md, "Vault policies".
+//! A policy names the devices that get the current encryption keys, whose generation is the *epoch*. It also sets the
+//! `delay`, the grace period before nodes delete unreferenced data. So a stolen device can neither add devices nor
+//! destroy backups at once. Policies travel in the member table, where the newest wins. Layout: FORMAT.md, "Vault
+//! policies".
 
 mod promise;
 
@@ -50,6 +52,7 @@ pub struct VaultPolicy {
 
 impl PolicyTerms {
     /// Returns the number that a first policy must exceed, so that it allows the live set that its vault has reached.
+    /// See `VaultPolicy::live_set_limit`.
     #[must_use]
     pub fn number_for(live_set: u64) -> u32 {
         (live_set >> 32) as u32
@@ -110,7 +113,8 @@ impl VaultPolicy {
         self.terms.rank()
     }
 
-    /// Returns the highest live set that a head may name. Each policy raises it, so no device can exhaust the numbers.
+    /// Returns the highest number of a live set that a head may name. Its upper 32 bits are the policy's number. So a
+    /// stolen device cannot use up all numbers: the next policy allows more.
     #[must_use]
     pub fn live_set_limit(&self) -> u64 {
         u64::from(self.number) << 32 | u64::from(u32::MAX)

@@ -1,7 +1,8 @@
 //! Merges the histories of a vault's heads that several nodes report into one, with a trustworthy time for each head.
 //!
 //! After a theft, the owner goes back to the state before a given time. So a minority of wrong clocks or lying nodes
-//! must not be able to move a head across that time.
+//! must not be able to move a head across that time. A head *includes* its ancestors, those whose version vectors it
+//! dominates.
 
 use std::collections::BTreeMap;
 
@@ -31,8 +32,8 @@ impl DatedHead {
 /// since 1970.
 ///
 /// A head's time is the median of the nodes' times, or the later of two middle ones, because a head that is dated too
-/// early would count as from before a theft. No head is dated before one that it includes. Where two times contradict
-/// that, the one that more nodes have reported stays.
+/// early would count as from before a theft. No head is dated before one that it includes. If a head's time and its
+/// ancestor's contradict that, the time of the head that more nodes have reported wins.
 pub fn merge_histories(
     histories: Vec<Vec<wire::PastHead>>,
     verify: impl Fn(Bytes) -> Option<SignedHead>,

@@ -44,11 +44,11 @@ impl SupersededHeads {
         }
     }
 
-    /// Drops those of a guest's heads that were replaced soonest after their predecessors, until the limit is met.
+    /// Enforces the limit for one guest. It repeatedly drops the head that was replaced soonest after its predecessor.
     ///
-    /// However many heads a thief writes, pushing out the guest's own takes as long as the guest took to write them.
-    /// The last head always stays: a clone of the guest's machine may have written it concurrently, and the writer that
-    /// replaced it is about to look for it.
+    /// So a burst of heads from a thief only displaces itself: to push out the guest's own heads, the thief needs as
+    /// much time as the guest took to write them. The last head always stays: a clone of the guest's machine may have
+    /// written it concurrently, and the writer that replaced it is about to look for it.
     fn enforce_limit(&mut self, guest: DeviceId) {
         loop {
             let indices =

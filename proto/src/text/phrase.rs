@@ -2,7 +2,8 @@
 //! bullets and notes.
 //!
 //! Numbered words are ordered by their numbers. Other words are read in order, in whole lines. No word is ever
-//! corrected: the checksum has only eight bits, so one guess in 256 would give a wrong key.
+//! corrected: the checksum has only eight bits, so one guess in 256 would give a wrong key. "The list" is the BIP-39
+//! word list, and the *key* is the 32-byte secret that the phrase encodes.
 
 use bip39::{Language, Mnemonic};
 use zeroize::Zeroizing;
@@ -90,7 +91,8 @@ struct Word<'a> {
     line: usize,
     /// The part of its line. Colons and brackets split a line, because they set off labels and remarks.
     part: usize,
-    /// How many numbers in its line lack a word, and words a number. A date or a sentence has many, a list has none.
+    /// How many numbers in its line lack a word, plus how many words lack a number. A date or a sentence has many, and
+    /// a numbered list has none.
     strays: usize,
 }
 
@@ -98,15 +100,17 @@ struct Word<'a> {
 pub fn read(text: &str) -> Result<Key, PhraseError> {
     let text = plain(text);
     let words = words(&text);
+    // For each number from 1 to 24, collect the words that may carry it.
     let slots: Vec<Vec<Word<'_>>> = (1..=WORDS).map(|number| numbered(&words, number)).collect();
     let first: Vec<Word<'_>> = slots.iter().filter_map(|slot| slot.first().copied()).collect();
     match slots.iter().position(Vec::is_empty) {
+        // Every number has a word. If the first and the last candidates mostly differ, the text has two phrases.
         None => {
             let last: Vec<Word<'_>> = slots.iter().filter_map(|slot| slot.last().copied()).collect();
             let differing = first.iter().zip(&last).filter(|(first, last)| first.known != last.known).count();
             if differing > WORDS / 2 { Err(PhraseError::Several(last[0].line)) } else { key(&first) }
         }
-        // The typo may be in a number.
+        // Most numbers are there, but one is missing. The number itself may be mistyped, so try the order of the words.
         Some(gap) if first.len() > WORDS / 2 => in_order(&words).map_err(|_| PhraseError::Missing(gap + 1)),
         Some(_) => in_order(&words),
     }
@@ -129,6 +133,7 @@ fn words(text: &str) -> Vec<Word<'_>> {
         for (part, text) in uncommented(text).split([':', '=', '(', ')']).enumerate() {
             for token in text.split(|letter: char| !letter.is_alphanumeric()) {
                 let typed = token.trim_start_matches(|letter: char| letter.is_ascii_digit());
+                // A number may be written as `3`, `3rd` or `word3`, or directly before its word.
                 let digits = token.strip_prefix("word").unwrap_or(&token[..token.len() - typed.len()]);
                 if let Ok(new) = digits.parse() {
                     strays += usize::from(number.replace(new).is_some());
@@ -136,6 +141,7 @@ fn words(text: &str) -> Vec<Word<'_>> {
                         continue;
                     }
                 }
+                // The number in a title such as "24 words" belongs to no word.
                 if typed == "words" {
                     number = None;
                 } else if !typed.is_empty() {
@@ -178,7 +184,8 @@ fn known(words: &[Word<'_>]) -> usize {
     words.iter().filter(|word| word.known.is_some()).count()
 }
 
-/// All runs of 24 words that split no part of a line. Runs set off by blank lines come first.
+/// Returns all runs of 24 consecutive words that begin and end at the boundary of a part of a line. Runs that are set
+/// off by blank lines come first.
 fn runs<'a, 'b>(words: &'a [Word<'b>]) -> Vec<&'a [Word<'b>]> {
     let around = |at: usize| words[..at].last().zip(words.get(at));
     let cuts = |at| around(at).is_some_and(|(one, next)| in_same_part(one, next));
@@ -191,6 +198,7 @@ fn runs<'a, 'b>(words: &'a [Word<'b>]) -> Vec<&'a [Word<'b>]> {
 /// Finds the key among words without numbers. It tries whole lines, then columns, then lines with other words in them.
 fn in_order(words: &[Word<'_>]) -> Result<Key, PhraseError> {
     let parts = || words.chunk_by(in_same_part);
+    // First, use only the parts of lines in which every word is in the list. A second valid run is another phrase.
     let sure: Vec<Word<'_>> = parts().filter(|part| known(part) == part.len()).flatten().copied().collect();
     let whole = runs(&sure);
     let mut keys = whole.iter().filter_map(|run| Some((run[0].line, run[WORDS - 1].line, key(run).ok()?)));
@@ -203,6 +211,7 @@ fn in_order(words: &[Word<'_>]) -> Result<Key, PhraseError> {
     if let Some(found) = whole.iter().find_map(|run| key(&down_the_columns(run)?).ok()) {
         return Ok(found);
     }
+    // Then also use the parts in which at least half of the words are in the list.
     let is_likely = |part: &&[Word<'_>]| part.len() == 1 || 2 * known(part) >= part.len();
     let likely: Vec<Word<'_>> = parts().filter(is_likely).flatten().copied().collect();
     // A name or a note may stand in one line with the words.
@@ -211,6 +220,7 @@ fn in_order(words: &[Word<'_>]) -> Result<Key, PhraseError> {
     if let Some(Ok(found)) = without_others {
         return Ok(found);
     }
+    // Use the run with the fewest unknown words, so that the error names the mistyped word.
     let nearest = runs(&likely).into_iter().min_by_key(|run| WORDS - known(run));
     if let Some(run) = nearest.filter(|run| known(run) > WORDS / 2) {
         return key(run);

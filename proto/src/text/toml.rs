@@ -28,6 +28,7 @@ pub fn set(text: &str, section: Option<&str>, key: &str, value: &str) -> Result<
     let filed = table.iter_mut().find(|(spelled, _)| spelled.replace('-', "_") == key.replace('-', "_"));
     if let Some((mut spelled, item)) = filed {
         if let Some(old) = item.as_value() {
+            // The new value replaces a whole list, so move the comments between its items above the key.
             let above = [raw(spelled.leaf_decor().prefix()), &comments_within(old)].concat();
             spelled.leaf_decor_mut().set_prefix(above);
             *new.decor_mut() = old.decor().clone();
@@ -36,7 +37,7 @@ pub fn set(text: &str, section: Option<&str>, key: &str, value: &str) -> Result<
     } else if has_sections || section.is_some() || ending.is_empty() {
         table.insert(key, new.into());
     } else {
-        // Comments at the end of the file would slip below the new line.
+        // Comments at the end of the file would end up below the new line. Keep them above it, as the key's prefix.
         let mut key = Key::new(key);
         key.leaf_decor_mut().set_prefix(ending.strip_suffix('\n').unwrap_or(&ending).to_owned() + "\n");
         table.entry_format(&key).or_insert(new.into());

@@ -1,7 +1,10 @@
-//! Combines the head replicas' counts into findings on each vault, and decides whether they cover all its stripes.
+//! Combines the head replicas' counts into *findings* on each vault's weakest data, from which the verdict on its
+//! safety is chosen. It also decides whether the counts cover all of the vault's stripes.
 //!
-//! A count may be stale or incomplete, and a *silent* node (a member that has not answered) may hold stripes that no
-//! count lists. The findings then carry that uncertainty, so that the verdict is never better than the truth.
+//! A *count* is one replica's list of the sets of nodes that hold a vault's stripes. A stripe's *spare* shards are its
+//! reachable shards beyond k. A count may be stale or incomplete, and a *silent* node (a member that has not answered,
+//! also called away) may hold stripes that no count lists. The findings then carry that uncertainty, so that the
+//! verdict never reports more redundancy than exists.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,6 +54,8 @@ struct ReplicaCount<'a> {
 }
 
 impl<'a> ClusterFacts<'a> {
+    /// Collects the facts from the members' `replies`. `narrowest` is the fewest shards that the caller knows a stripe
+    /// to have.
     pub(super) fn of(table: &'a MemberTable, replies: Replies<'a>, narrowest: Option<usize>) -> Self {
         let labels = table.names().labels();
         let ring = || table.members().filter(|record| !record.leaving);
@@ -77,6 +82,7 @@ impl<'a> ClusterFacts<'a> {
         };
         let stuck = stripes.shortfalls.iter().map(|short| short.reason()).filter(needs_a_person);
         Self {
+            // Report the first reason. A lack of nodes while all are up is the mildest, so any other comes before it.
             stuck: stuck.min_by_key(|reason| *reason == Reason::TooFewNodes && away.is_empty()),
             majority: 2 * ring().filter(|record| replies.contains_key(&record.node())).count() > ring().count(),
             entry_points: EntryPoints::of(table, &replies),
@@ -130,21 +136,24 @@ impl<'a> ClusterFacts<'a> {
         by_vault
     }
 
+    /// Combines the `counts` of one vault's replicas. `nodes` has all nodes that may hold shards.
     fn combine_counts(&self, vault: VaultId, counts: Vec<ReplicaCount<'_>>, nodes: &Nodes<'_>) -> Findings {
         // Every commit has reached a majority of the replicas. So any half of them together list every stripe.
         let half = head_replicas(self.table.members().filter(|record| !record.leaving).count()).div_ceil(2).max(1);
         let answering = counts.iter().filter(|counted| !counted.status.leaving).count();
+        // A replica that `lags` may have missed commits.
         let has_caught_up = self.majority || counts.iter().any(|counted| !counted.count.lags);
 
         let mut readings = Vec::new();
         for ReplicaCount { status, count, of_vault } in counts {
+            // `is_whole` means that no holder knows of a committed stripe that the count lacks.
             let is_complete = count.is_whole && !count.lags;
             readings.push((spare::read(self.table, nodes, status, count, vault, of_vault), is_complete));
         }
         let is_any_exact = readings.iter().any(|(reading, _)| reading.is_exact);
 
-        // The worst count decides, but a mere lower bound is ignored if half of the replicas have better complete
-        // counts.
+        // The worst count decides. A count that gives only a lower bound is ignored if half of the replicas have better
+        // complete counts. So go from the best count to the worst.
         readings.sort_by_key(|(reading, _)| {
             (reading.findings.is_counting, Reverse(reading.findings.spare.unwrap_or(i64::MAX)))
         });
@@ -175,6 +184,8 @@ impl<'a> ClusterFacts<'a> {
             silent.extend(self.table.records().map(|record| record.node()).filter(was_dropped));
         }
 
+        // If enough nodes are silent to hold a whole stripe, they may be its only holders. Otherwise the counts will
+        // catch up.
         if !silent.is_empty() && (is_empty || silent.len() >= self.narrowest || !has_caught_up) {
             findings.possible_sole_holders = silent;
             findings.is_understated = true;

@@ -1,4 +1,5 @@
-//! The findings from which the verdict is chosen, and how those on several vaults or from several counts combine.
+//! The findings from which the verdict on the data's safety is chosen, and how several of them combine. Each head
+//! replica reports a *count* of which nodes hold a vault's stripes, and each count yields findings on that vault.
 //!
 //! A stripe's *spare* shards are its reachable shards beyond the k that a read needs: the failures that it tolerates.
 

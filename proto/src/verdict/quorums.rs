@@ -1,7 +1,8 @@
 //! Checks whether enough of a vault's head replicas answer to acknowledge a commit.
 //!
-//! A majority is not always enough: seven replicas need five. A replica that is *stalled*, because it cannot settle
-//! until absent former replicas return, reports that and does not count.
+//! A majority is not always enough: seven replicas need five, because one of them may lie. After the set of replicas
+//! has changed, a replica must first exchange heads with the former ones. If it has to wait for absent nodes to do
+//! that, it is *stalled*: it reports a `Stall`, and does not count.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -40,8 +41,8 @@ pub(super) struct Quorums<'a> {
     table: &'a MemberTable,
     replies: &'a Replies<'a>,
     on_ring: Vec<NodeId>,
-    silent: usize,
     /// The number of nodes on the ring that have not answered.
+    silent: usize,
     /// Keyed by the prefix of the vault's id, then by the stalled replica.
     stalls: BTreeMap<u64, BTreeMap<NodeId, &'a Stall>>,
     known_ring: Option<&'a Ring>,
@@ -77,8 +78,8 @@ impl<'a> Quorums<'a> {
         MissingQuorum::among(&list, |node| self.replies.contains_key(node)).or_else(|| self.stalled(&list, stalls?))
     }
 
-    /// Returns the nodes that the stalled replicas wait for, if the other replicas are not a quorum. By falsely
-    /// reporting a stall, a node achieves no more than by not answering.
+    /// If the replicas in `list` that answer and are not stalled are too few for a quorum, returns the nodes that the
+    /// stalled ones wait for. By falsely reporting a stall, a node achieves no more than by not answering.
     fn stalled(&self, list: &[NodeId], stalls: &BTreeMap<NodeId, &Stall>) -> Option<MissingQuorum> {
         let is_usable = |node: &NodeId| self.replies.contains_key(node) && !stalls.contains_key(node);
         let needed = MissingQuorum::among(list, is_usable)?.needed;

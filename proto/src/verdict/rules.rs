@@ -1,7 +1,11 @@
-//! The rules that turn findings into an answer, and the sentences that explain it.
+//! The rules that answer "is the data safe?" with Yes, Careful, No or Unknown, and the sentences that explain it.
+//!
+//! The input is the *findings* on the weakest data, which come from the head replicas' *counts* of who holds each
+//! stripe. `spare` is the number of further node failures that this data tolerates. A node is *silent* or *away* if it
+//! has not answered, and an *entry point* if it is publicly reachable.
 //!
 //! `wording` has the rules in order of priority, as in README.md. Most advice has two versions: one for the terminal,
-//! which names commands, and one for the web UI, which avoids technical terms.
+//! which names commands, and one for the web UI (the "page"), which avoids technical terms.
 
 use std::collections::BTreeSet;
 
@@ -87,11 +91,13 @@ pub(super) fn wording(cluster: &ClusterFacts<'_>, findings: &Findings, reader: R
                 "Ask their owners to switch them on. If a machine is gone for good, the founder retires it under Club.",
             ),
         ),
+        // `spare` is only a lower bound, so a negative value does not prove that data is unreadable.
         Some(..0) => unknown(
             "so many machines have just gone or restarted that some data may be unreadable",
             builder.bring_back(),
         ),
-        // "Not known yet" exits with code 0, which would look better than the Careful that is already certain.
+        // Do not answer "not known yet" here. That exits with code 0, although the answer is already certain to be
+        // Careful or worse.
         Some(0) if findings.is_counting => unknown(
             "machines have just found each other, and some data may be unreadable",
             builder.advise("Ask again in a moment.", "This page asks again in a moment."),
@@ -175,7 +181,8 @@ impl SentenceBuilder<'_> {
         VerdictText::new(SafetyAnswer::Careful, reason, Some(self.advise_more_redundancy()), Some(spare))
     }
 
-    /// Returns the advice on how to get more redundancy.
+    /// Returns the advice on how to get more redundancy. It depends on why repair is stuck, or else on whether it is
+    /// running.
     fn advise_more_redundancy(&self) -> VerdictAdvice {
         const SPREADS: &str =
             "Potluck adds spare copies by itself. If this stays for a day, the club needs another machine.";
@@ -209,7 +216,7 @@ impl SentenceBuilder<'_> {
     /// Returns the Yes for data that tolerates `spare` more failures.
     fn safe(&self, spare: i64) -> VerdictText {
         let repair = match (self.cluster.stuck, self.repair()) {
-            // Every node has a shard already: a node has left, and the stripe was as wide as the cluster.
+            // Repair has no work: a node has left, and each remaining node already has a shard of the stripe.
             (Some(Reason::TooFewNodes), _) if self.cluster.away.is_empty() => None,
             (Some(_), _) => Some("but repair cannot go on".into()),
             (None, Some(repair)) if self.reader.is_on_page() => Some(repair),
@@ -375,7 +382,7 @@ impl SentenceBuilder<'_> {
         }
     }
 
-    /// Returns a sentence about the limits of this view of the cluster, if there are any.
+    /// Returns a warning that few nodes can be reached from here, or an empty text if that does not limit the verdict.
     fn caveat(&self) -> String {
         match (self.cluster.majority, self.findings.possible_sole_holders.is_empty()) {
             (true, true) => String::new(),
@@ -389,6 +396,7 @@ impl SentenceBuilder<'_> {
         format!("only {} of {members} machines can be reached", members - silent)
     }
 
+    /// Describes an amount of data, such as "5 GB of two vaults".
     fn amount(&self, amount: &DataAmount) -> String {
         let bytes = match amount.bytes {
             0 => "some data".into(),
@@ -423,6 +431,7 @@ impl SentenceBuilder<'_> {
         age.map(|ms| format!(" The last complete count was {} ago.", format_duration(ms))).unwrap_or_default()
     }
 
+    /// Lists nodes by the labels that suit the reader.
     fn names<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
         let table = self.cluster.table;
         let labels = match self.reader.place {

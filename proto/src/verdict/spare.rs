@@ -1,8 +1,9 @@
 //! Evaluates one head replica's count of one vault: how many more failures does the weakest data tolerate?
 //!
-//! A count groups the stripes by their *set of holders*, and lists its *sources*: the nodes that it has asked. A set's
-//! *spare* shards are its holders that still answer and still have their shards, minus k. If the count is out of date
-//! for some nodes, that number is known only within bounds.
+//! A *count* groups the vault's stripes by their *set of holders*, and lists its *sources*: the nodes that the replica
+//! has asked what they hold. A set's *spare* shards are its holders that still answer and still have their shards,
+//! minus k. If the count is out of date for some nodes, that number is known only within bounds. A *silent* node is one
+//! that has not answered the current status request. Nodes and vaults are named by the first eight bytes of their ids.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,6 +30,8 @@ pub(super) struct Reading {
 /// Whether a node that answers still has the shards of `vault` that it last reported to the counting replica.
 fn has_kept(source: &Source, status: &StatusReply, vault: u64) -> bool {
     let Some(own) = &status.count else { return false };
+    // `run` must be the same as when the node reported, and any loss of this vault's shards must precede the changes
+    // that the replica has seen (`next`).
     let is_same_store =
         own.run == source.run && own.losses.iter().all(|loss| loss.vault != vault || loss.change < source.next);
     // Segment files that were deleted but are still open would be lost at a restart.
@@ -61,6 +64,7 @@ impl<'a> Sources<'a> {
                 continue;
             }
             kept.insert(source.node);
+            // A source that is behind or partial may have gained shards since it was asked.
             if !source.is_behind && !source.is_partial {
                 uncertain.remove(&source.node);
             }
@@ -68,6 +72,7 @@ impl<'a> Sources<'a> {
         Self { listed: &count.sources, nodes, kept, uncertain }
     }
 
+    /// Returns the nodes of a set, which names them by their index among the sources.
     fn holders(&self, set: &HolderSet) -> BTreeSet<u64> {
         set.holders.iter().filter_map(|index| Some(self.listed.get(*index as usize)?.node)).collect()
     }
@@ -76,8 +81,8 @@ impl<'a> Sources<'a> {
         let holders = self.holders(set);
         let needed = i64::from(set.needed.max(1));
         let certain = holders.intersection(&self.kept).count();
-        // The last set of a count summarizes all further ones, so its upper bound has to assume the best of all
-        // holders.
+        // The last set of a count (`is_rest`) summarizes all further ones, so its upper bound must assume that all of
+        // its holders have their shards.
         let counted = if set.is_rest {
             holders.len()
         } else {
@@ -87,7 +92,8 @@ impl<'a> Sources<'a> {
         SpareBounds { least: certain as i64 - needed, most: possible as i64 - needed }
     }
 
-    /// Returns the silent nodes whose return could make a set readable: its holders, and nodes that were never counted.
+    /// Returns the silent nodes whose return could make a set readable, if it is `lacking` this many shards. Those are
+    /// its holders and, if they are too few, the nodes that were never counted.
     fn awaited(&self, set: &HolderSet, lacking: i64) -> Vec<NodeId> {
         let silent =
             |prefix: &u64| self.nodes.get(prefix).filter(|(_, status)| status.is_none()).map(|(node, _)| *node);
@@ -123,6 +129,7 @@ pub(super) fn read(
     for set in &counted.sets {
         let SpareBounds { least, most } = sources.spare(set);
         let amount = DataAmount { bytes: set.bytes, vaults: [vault].into() };
+        // A doubtful set may be the remains of an interrupted upload, so it does not prove a loss.
         if most < 0 && !set.is_doubtful {
             findings.add_unreadable(
                 &amount,
@@ -137,6 +144,7 @@ pub(super) fn read(
         findings.is_understated |= set.is_rest && least < most;
     }
 
+    // `vital` names one node of each zone whose failure would make some stripe unreadable.
     let vital = counted.vital.iter().filter_map(|index| nodes.get(&count.sources.get(*index as usize)?.node));
     findings.critical_zones.extend(vital.filter_map(|(node, _)| Some(table.record(node)?.cert.zone().to_string())));
     Reading { findings, is_exact: sources.uncertain.is_empty() }

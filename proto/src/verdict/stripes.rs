@@ -1,6 +1,7 @@
 //! Sums the stripe statistics in the members' status replies, for `cluster status` and the metrics.
 //!
-//! Each node *surveys* the stripes for which it is the first holder that is up, so each stripe is counted once.
+//! Each node regularly *surveys* (checks the shards of) the stripes for which it is the first holder that is up, so
+//! each stripe is counted once. A stripe's *spare* shards are its reachable shards beyond the k that a read needs.
 
 use std::collections::BTreeSet;
 
@@ -61,10 +62,12 @@ pub struct StripeTotals {
 }
 
 impl StripeTotals {
+    /// Sums the `replies`. `narrowest` is the fewest shards that any stripe has.
     pub(super) fn sum(table: &MemberTable, replies: &Replies<'_>, narrowest: usize) -> Self {
         let members: BTreeSet<NodeId> = table.members().map(|record| record.node()).collect();
         let sum = |figure: &dyn Fn(&StatusReply) -> u64| total(replies.values().map(|status| figure(status)));
-        // A survey from before a node came up describes an outdated ring.
+        // A survey is current if it is younger than every node's uptime, and its node sees the same nodes up as the
+        // caller.
         let oldest_ms = replies.values().map(|status| status.uptime_ms).fold(MAX_SURVEY_AGE_MS, u64::min);
         let is_current = |node: NodeId, status: &StatusReply| {
             let up = status.up.iter().filter_map(|id| NodeId::from_slice(id)).filter(|id| members.contains(id));

@@ -1,4 +1,5 @@
-//! A verdict's text in separate parts, so that the terminal and the web UI can lay it out without parsing sentences.
+//! The text of a *verdict*, the answer to "is the data safe?", in separate parts. The terminal and the web UI can so
+//! lay it out without parsing sentences.
 
 use super::{SafetyAnswer, Verdict};
 
@@ -41,6 +42,7 @@ pub struct VerdictText {
     pub is_qualified: bool,
     /// Whether the answer is unknown only because the nodes are still counting.
     pub(crate) is_counting: bool,
+    /// How many more node failures the data tolerates, if that is known.
     may_fail: Option<u64>,
 }
 

@@ -1,6 +1,8 @@
 //! Finds the schemes that a person is offered when the cluster does not change its scheme by itself.
 //!
-//! The cluster changes automatically only if no member loses much capacity. A trade-off needs a person's decision.
+//! The cluster changes automatically only if no member (a person) loses much capacity. A trade-off needs a person's
+//! decision. A member's *share* is how much they may store. `is_recorded` means that the nodes' votes decide the
+//! scheme, and `is_chosen` that a person has picked it.
 
 use super::transitions::GROWTH;
 use super::{CapacityModel, overhead};
@@ -39,7 +41,8 @@ impl CapacityModel {
         later.scheme() == self.scheme()
     }
 
-    /// Returns the safest scheme that lets a vault's member grow. It never gives up tolerating two failures.
+    /// Returns the safest scheme that lets a vault's member store `GROWTH` times as much as their present limit or
+    /// usage. It never gives up tolerating two failures.
     #[must_use]
     pub fn scheme_with_more_capacity(&self, vault: &VaultId) -> Option<Scheme> {
         let index = self.members.iter().position(|member| self.is_recorded && member.account.vaults.contains(vault))?;

@@ -1,4 +1,7 @@
 //! Estimates how much a newcomer could store for the space that they offer. The setup wizard shows this.
+//!
+//! A member (a person, identified by the *zone* of their nodes) is limited by a *share*, which is in proportion to
+//! their offer, or by a fixed quota. Space beyond the share can only be *borrowed* while nobody else needs it.
 
 use super::{CapacityModel, ClusterChange, overhead};
 use crate::capacity::planner::shard_space;
@@ -20,7 +23,7 @@ pub struct OfferEstimate {
 }
 
 impl OfferEstimate {
-    /// Estimates a founder's offer, assuming that two friends will offer as much.
+    /// Estimates a founder's offer, assuming that two friends will offer as much, and that all keep three copies.
     #[must_use]
     pub fn of_founder(given: u64) -> Self {
         Self { given, files: (INITIAL_CREDIT * shard_space(given) as f64 / 3.0) as u64, losses: 2, limit: None }
@@ -43,6 +46,7 @@ impl OfferEstimate {
             0 => disks.shared_fraction * disks.total() as f64,
             quota => disks.shared_fraction * quota.min(disks.total()) as f64,
         };
+        // If a part of the offer cannot be used, the smallest other disk is the reason.
         let limit = if shard_space(given) > disks.usable(&node) { smallest } else { None };
         Self {
             given,

@@ -1,6 +1,9 @@
 //! Previews what a change would do to the cluster's scheme and to each member's capacity, before anybody makes it.
 //!
 //! A preview applies the change to a copy of the model, lets the scheme follow by the usual rules, and compares.
+//!
+//! A *member* is a person, identified by the zone of their nodes. Their *share* is how much they may store; beyond it
+//! they can only *borrow* unused space. A new node is *vetted* after 30 days, and only then affects the scheme.
 
 use serde::{Deserialize, Serialize};
 
@@ -34,8 +37,9 @@ pub enum ClusterChange {
 pub struct ChangePreview {
     /// The scheme for new data, as "k+m".
     pub scheme: String,
-    /// The scheme that would follow automatically with somewhat less data, or more uptime. It is named because usage is
-    /// only an estimate while a node is silent or new, and one holiday distorts a young node's uptime.
+    /// The scheme that would follow automatically with somewhat less data, or more uptime. It is shown because both
+    /// figures are uncertain: usage is an estimate while a node is down or new, and one holiday distorts a young node's
+    /// uptime.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub later_scheme: Option<String>,
     /// The scheme that applies instead if the stored data grows by an eighth during the weeks of vetting.
@@ -211,7 +215,7 @@ impl CapacityModel {
         sizes.dedup();
         let mut offers = (1..=3).flat_map(|machines| sizes.iter().map(move |&bytes| NeededDisks { machines, bytes }));
         offers.find(|offer| {
-            // No real zone has a line break.
+            // Each new node gets a zone of its own. The line break keeps its name apart from all real zones.
             let join = |number| ClusterChange::Join { zone: format!("\n{number}"), capacity: offer.bytes };
             let mut after = self.clone();
             after.apply(&Vec::from_iter((0..offer.machines).map(join)));
@@ -236,7 +240,8 @@ impl CapacityModel {
         moved
     }
 
-    /// Applies one change, and returns the bytes that move. The scheme stays, because a replacement is two changes.
+    /// Applies one change, and returns the bytes that move. It does not update the scheme yet, because replacing a node
+    /// takes two changes.
     fn apply_one(&mut self, change: &ClusterChange) -> f64 {
         match change {
             ClusterChange::Join { zone, capacity } => self.join(zone, *capacity),
@@ -300,6 +305,7 @@ impl CapacityModel {
                 ..AccountDraft::default()
             });
         }
+        // The third node of a cluster with two copies gets a whole copy, which is half of what is stored.
         let part = if gets_third_copy { 0.5 } else { self.fraction_on(&node) };
         (part * self.held()).min(capacity as f64)
     }
@@ -321,6 +327,7 @@ impl CapacityModel {
             }
             return gone.held as f64;
         }
+        // Too few nodes remain for whole stripes, so the node's shards are dropped, and each member's usage shrinks.
         for member in &mut self.members {
             member.account.taken_bytes -= member.account.taken_bytes / (others + 1);
             // Data that no other node has is handed over.

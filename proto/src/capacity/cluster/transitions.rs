@@ -2,6 +2,12 @@
 //!
 //! An automatic change never lets new data tolerate fewer failures than the old scheme does on the same nodes. Unless
 //! the ring forces it, a change also requires that everybody's data still fits, and that nobody loses much capacity.
+//!
+//! - A *decision* is a scheme together with a *reserve*: the space that a very small cluster keeps free for a further
+//!   copy. `is_recorded` means that the nodes' votes decide; otherwise the planner's proposal applies.
+//! - A *choice* is a scheme that a person has picked.
+//! - A *share* is how much a member (a person) may store.
+//! - A node is *vetted* once it has been known for 30 days, or the cluster key has confirmed it.
 
 use super::{CapacityModel, overhead};
 use crate::capacity::planner::{failures_tolerated, replication_scheme};
@@ -31,8 +37,9 @@ struct Budget {
 }
 
 impl CapacityModel {
-    /// Makes the changes that need no votes. A scheme comes back with the ring that it was decided for, and is narrowed
-    /// if it has more shards than the ring has nodes.
+    /// Makes the changes that a changed ring forces, without a vote. If the ring is the previous one again, its scheme
+    /// comes back. A scheme with more shards than the ring has nodes is narrowed, and one without parity gets a second
+    /// copy.
     pub(crate) fn follow_ring(&mut self) {
         if !self.is_recorded {
             self.decision = self.planner().scheme().into();
@@ -55,7 +62,7 @@ impl CapacityModel {
             self.decision.scheme = replication_scheme(2);
         }
         if machines < 3 && (old.scheme.n() > 2 || old.reserve == CapacityReserve::Kept) {
-            // Repair will add a third copy again.
+            // Keep space free for the third copy, which repair adds again when a third node joins.
             self.decision.reserve = CapacityReserve::ForThree;
         }
     }
@@ -69,8 +76,8 @@ impl CapacityModel {
             self.decision = scheme.into();
         }
         if self.has_usage && self.nodes.len() > 2 && self.decision.reserve == CapacityReserve::ForThree {
-            // The cluster stays at two copies, but repair adds the third that older stripes name. If that would use up
-            // a member's share, release the reserve.
+            // The scheme stays at two copies, but repair adds the third copy that the headers of older stripes name.
+            // Keep the reserve for it, unless that would use up a member's share.
             let fits_third_copy = |budget: &Budget| 1.5 * budget.taken <= MIN_CAPACITY_KEPT * budget.limit;
             let is_kept = self.budgets(self.decision).iter().all(fits_third_copy);
             self.decision.reserve = if is_kept { CapacityReserve::Kept } else { CapacityReserve::None };
@@ -95,7 +102,8 @@ impl CapacityModel {
             return Vec::new();
         }
         let old = self.scheme();
-        // The vetted nodes alone may be too few for a scheme that suits the whole cluster.
+        // A scheme must be better both with and without the unvetted nodes, which a thief may have made up. The vetted
+        // nodes alone may be too few for the scheme that suits the whole cluster.
         let planners = [self.vetted().planner(), self.planner()];
         let mut better = planners[0].ranked();
         better.retain(|new| new.m() >= old.m() && planners.iter().all(|other| other.rank(*new) > other.rank(old)));
@@ -105,8 +113,8 @@ impl CapacityModel {
         self.lost_choice().into_iter().chain(better).collect()
     }
 
-    /// Returns a chosen scheme that had to be narrowed, once the cluster is as large again. This is needed after
-    /// several changes of the ring, because a vote remembers only the last one.
+    /// Returns a person's chosen scheme that had to be narrowed, once the cluster is as large again. A vote remembers
+    /// only the previous ring, so after several changes of the ring it cannot bring that scheme back.
     fn lost_choice(&self) -> Option<Scheme> {
         let choice = self.choice.filter(|choice| choice.scheme.m() > self.scheme().m())?;
         (choice.nodes == self.nodes.len() && choice.nodes == self.voters().count()).then_some(choice.scheme)
@@ -137,7 +145,7 @@ impl CapacityModel {
     /// Whether everybody's data can still grow with a `new` scheme, or has at least as much space as before.
     pub(crate) fn data_fits(&self, new: Scheme) -> bool {
         let old = self.scheme();
-        // Stored data is recoded only to a safer scheme.
+        // Stored data is recoded only if the new scheme is safer. It then grows by this factor.
         let recoded = if new.m() > old.m() { (overhead(new) / overhead(old)).max(1.0) } else { 1.0 };
         let nodes_with_space = self.nodes.values().filter(|machine| !machine.is_full).count();
         let fits =
@@ -156,7 +164,8 @@ impl CapacityModel {
         let disks = self.disks_for(decision);
         let room = disks.total() as f64;
         let active = || self.members.iter().filter(|member| member.is_active);
-        // Repair adds third copies without waiting for the votes. Leave those out, because the rules add them later.
+        // While the decision is still two copies, repair may already have added third ones. Count only two, because the
+        // callers add the cost of the third.
         let has_two_copies = self.decision.reserve == CapacityReserve::ForThree;
         let two_copies = |all: f64, most_on_one_node: Option<u64>| match most_on_one_node {
             Some(most) if has_two_copies && most > 0 => all.min(2.0 * most as f64),

@@ -1,8 +1,12 @@
 //! Casts and counts the nodes' votes on the cluster's scheme. The median vote is in force.
 //!
-//! Each vetted node puts its vote into its advertisement. So no inviter has to be up for the scheme to change, and a
-//! stolen inviter has one vote like any other node. A cluster whose votes decide is said to *record* its scheme.
-//! Layout: FORMAT.md, "Advertisements".
+//! Each *vetted* node (known for 30 days, or confirmed by the cluster key) puts its vote into its *advertisement*, a
+//! signed entry of the member table. So no particular node has to be up for the scheme to change, and a stolen node
+//! that may invite has one vote like any other. A cluster whose votes decide is said to *record* its scheme; in any
+//! other, the *planner* computes it. Layout: FORMAT.md, "Advertisements".
+//!
+//! A vote has a *decision* for the current ring and one for the `former` ring. A decision is a scheme with a *reserve*,
+//! the space that a very small cluster keeps free for further copies. A *choice* is a scheme that a person has picked.
 
 use super::CapacityModel;
 use crate::capacity::planner::failures_tolerated;
@@ -41,9 +45,9 @@ pub fn outdated_nodes(table: &MemberTable) -> impl Iterator<Item = NodeId> + '_ 
 impl SchemeVote {
     /// Translates this vote to the `ring` with this hash, which has `vetted` vetted nodes.
     ///
-    /// If the ring is the previous one again, the previous decision comes back, unless it is weaker on the vetted
-    /// nodes: a thief could make up a node that looks like a lost one. A decision that only waits for vetting stays in
-    /// `former`.
+    /// If the ring is the previous one again, the previous decision comes back, unless it tolerates fewer failures on
+    /// the vetted nodes alone: a thief could make up a node that looks like a lost one. If it has at least as much
+    /// parity, and is weaker only until new nodes are vetted, it stays in `former` and comes back then.
     pub(crate) fn on_ring(self, ring: u64, vetted: usize) -> Self {
         let losses = |decided: &RingDecision| failures_tolerated(decided.decision.scheme, vetted);
         let before = if self.current.ring == ring { None } else { Some(self.current) };
@@ -112,16 +116,17 @@ impl CapacityModel {
         })
     }
 
-    /// Returns the median vote. Between two halves, the safer scheme wins.
+    /// Returns the median vote. If the votes are split evenly, the safer scheme wins.
     ///
-    /// Returns `None` if there are fewer votes than restarted nodes without one. So after an upgrade from a version
-    /// that did not vote, the first vote does not decide alone.
+    /// Returns `None` if the cluster is too large to vote, or if fewer nodes have voted than have restarted without
+    /// voting. So after an upgrade from a version that did not vote, the first vote does not decide alone.
     pub(crate) fn median_vote(&self, table: &MemberTable) -> Option<SchemeVote> {
         if self.voters().count() > VOTERS_LIMIT {
             return None;
         }
         let scheme = |vote: &SchemeVote| vote.current.decision.scheme;
         let mut votes = Vec::from_iter(self.voters().filter_map(|node| self.counted_vote(table, node)));
+        // Ignore votes for a scheme with more data than parity shards, except for 1+0.
         votes.retain(|vote| scheme(vote).k() <= scheme(vote).m().max(1));
         votes.sort_by_key(|vote| (scheme(vote).m(), scheme(vote).k(), vote.current.decision.reserve));
 

@@ -98,6 +98,8 @@ impl SchemePlanner {
 
     /// Estimates a scheme whose rebuild takes `work_ms`. `stored` is the bytes of shards on all nodes.
     pub(crate) fn estimate_with_rebuild(&self, scheme: Scheme, work_ms: u64, stored: u64) -> DurabilityEstimate {
+        // The rebuild can start at once only if some node has no shard of the stripe yet, and the data fits without the
+        // largest node.
         let without_largest = self.nodes.iter().skip(1).map(|machine| shard_space(machine.capacity));
         let has_free_machine = scheme.n() < self.not_tiny() && shards_fit(without_largest, scheme.n(), stored);
         let replacement_ms = if has_free_machine { 0 } else { NODE_REPLACEMENT_TIME.as_millis() as u64 };
@@ -111,6 +113,7 @@ impl SchemePlanner {
             let follow = binomial(holders - 1, scheme.m()) * fails_during_rebuild.powi(scheme.m() as i32);
             holders as f64 * ANNUAL_FAILURE_RATE * follow
         };
+        // Take the lower of two upper bounds: any m + 1 nodes of the cluster fail, or the holders of any one stripe do.
         let rate = rate(self.nodes.len()).min(rate(scheme.n()) * stripes_of_file(SAMPLE_VAULT_BYTES) as f64);
         DurabilityEstimate {
             readable: self.availability(scheme, stripes_of_file(SAMPLE_FILE_BYTES)),
@@ -132,6 +135,7 @@ impl SchemePlanner {
         let Layout { large, others, uptime } = self.layout(scheme);
         let shards = scheme.n() - large.len();
         let large = chances_by_count(large);
+        // Sum over how many of the small nodes and how many of the large nodes are up.
         let mut readable = 0.0;
         for (up, chance) in chances_by_count(vec![uptime; others]).into_iter().enumerate().filter(|it| it.1 > 1e-12) {
             // For each number below k, the probability that this many of a stripe's smaller holders are up.
@@ -146,6 +150,7 @@ impl SchemePlanner {
         readable.min(1.0)
     }
 
+    /// Splits the nodes into the large ones, which hold a shard of every stripe, and all others.
     fn layout(&self, scheme: Scheme) -> Layout {
         let each = self.capacity(scheme) / scheme.k() as u64;
         let large = self.nodes.iter().take(scheme.n()).take_while(|machine| machine.capacity >= each).count();

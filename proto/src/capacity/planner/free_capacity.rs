@@ -33,7 +33,8 @@ pub struct FreeCapacity {
 }
 
 impl FreeCapacity {
-    /// Computes the free capacity for a scheme. For a member without a `report`, its last record is used.
+    /// Computes the free capacity for a scheme. `report` returns a node's status reply; without one, its last record is
+    /// used.
     pub fn of<'a>(table: &MemberTable, scheme: Scheme, report: impl Fn(&NodeId) -> Option<&'a StatusReply>) -> Self {
         let staying = table.members().filter(|record| !record.leaving);
         let mut nodes: Vec<_> =
@@ -104,9 +105,9 @@ fn simulate_fill(mut disks: Vec<RingDisk>, n: usize) -> u64 {
     }
 }
 
-/// Returns the fraction of all stripes of which each disk gets a shard, by the approximation of Rosén (1972) for
-/// drawing without replacement: each disk appears at the rate of its weight, and the draw ends when `n` are expected to
-/// have.
+/// Returns the fraction of all stripes of which each disk gets a shard. It uses the approximation of Rosén (1972) for
+/// drawing without replacement: each disk is drawn at a random time, at the rate of its weight, and the draw ends at
+/// the time when `n` disks are expected to have been drawn.
 fn stripe_fractions(disks: &[RingDisk], n: usize) -> Vec<f64> {
     let parts = |time: f64| disks.iter().map(move |disk| -(-disk.weight * time).exp_m1());
     // Find that time by bisection. No weight is below 64, so every disk has appeared by the time 1.
@@ -147,6 +148,7 @@ pub fn free_shard_space(record: &MemberRecord, report: Option<&StatusReply>) -> 
         None => by_record,
         Some(status) if status.full || status.leaving => 0,
         Some(status) => {
+            // Shards in the trash occupy space, except for those that may be deleted already.
             let taken = status.used.saturating_add(status.trash.saturating_sub(status.trash_ready));
             let on_disk = status.disk_holds.map_or(u64::MAX, shard_space);
             shard_space(record.capacity).min(on_disk).saturating_sub(taken).min(by_record)
@@ -158,7 +160,8 @@ pub fn free_shard_space(record: &MemberRecord, report: Option<&StatusReply>) -> 
 #[must_use]
 pub fn capacity_for_stripes(mut free: Vec<u64>, k: usize, n: usize) -> u64 {
     free.sort_unstable_by(|left, right| right.cmp(left));
-    // However large the largest nodes are, the others must take the remaining shards.
+    // For each number of largest nodes, those take at most one shard of each stripe, and the others must hold the
+    // remaining shards. The tightest of these bounds is the capacity.
     let bounds = (0..n).map(|large| free.iter().skip(large).copied().fold(0, u64::saturating_add) / (n - large) as u64);
     bounds.min().unwrap_or(0).saturating_mul(k as u64)
 }

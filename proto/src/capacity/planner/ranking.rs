@@ -1,6 +1,7 @@
 //! Ranks the schemes that fit a cluster, and picks the best ones for each number of tolerated failures.
 //!
-//! Automatic changes of the scheme follow the ranking. The picks are what a person is offered.
+//! Automatic changes of the scheme follow the ranking. The picks are what a person is offered. `losses` is a number of
+//! tolerated node failures, which equals a scheme's m.
 
 use std::cmp::Reverse;
 
@@ -40,7 +41,7 @@ impl SchemePlanner {
 
     /// Returns the schemes that fit these nodes, and tolerate at least `losses` failures.
     fn fitting(&self, losses: usize) -> impl Iterator<Item = Scheme> {
-        // With less parity than data, a put would need nearly all nodes.
+        // Require at least as much parity as data, because otherwise an upload would need nearly all nodes.
         let with_k = move |k: usize| (k.max(losses)..=(OVERHEAD_LIMIT - 1) * k).flat_map(move |m| Scheme::new(k, m));
         (1..=K_LIMIT).flat_map(with_k).filter(|scheme| scheme.n() <= self.nodes.len())
     }

@@ -1,7 +1,8 @@
 //! The *usable* space of each disk under a scheme, and estimates of cluster-wide sums from some nodes' reports.
 //!
 //! A node holds at most one shard of each stripe, so a large disk is usable only as far as the other disks match it.
-//! Shares are fractions of the usable space.
+//! A member's *share*, which is how much that person may store, is a fraction of the usable space of their nodes. The
+//! member *earns* it by serving reliably. A *silent* node is one that has sent no usage report.
 
 use std::collections::BTreeMap;
 
@@ -17,6 +18,7 @@ pub struct UsableSpace {
     usable: BTreeMap<NodeId, u64>,
     /// The sum of `usable`.
     total: u64,
+    /// All disks, including those of lost nodes.
     all: Vec<MemberDisk>,
     /// The shards per stripe.
     shards: usize,
@@ -31,7 +33,7 @@ pub struct UsableSpace {
 pub(crate) struct MemberDisk {
     pub(crate) node: NodeId,
     pub(crate) profile: NodeProfile,
-    /// False for a lost node. What such a node has earned falls slowly.
+    /// False for a lost node. Its disk is still listed, because the share that it has earned falls only slowly.
     pub(crate) is_on_ring: bool,
 }
 
@@ -66,7 +68,9 @@ impl MemberDisk {
 /// What the nodes of one member provide, in bytes.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Contribution {
+    /// The capacity that the nodes on the ring offer.
     pub(crate) given: u64,
+    /// The part of that capacity that stripes can fill.
     pub(crate) usable: f64,
     /// The most that the member can have earned. This includes their lost nodes.
     pub(crate) earnable: f64,
@@ -111,8 +115,8 @@ impl UsableSpace {
         self.usable.len() == 1 && self.shared_fraction < 1.0
     }
 
-    /// Whether the usage reports are only a sample, because there are too many nodes. A missing one then implies no
-    /// absence.
+    /// Whether the usage reports are only a sample, because there are too many nodes. A missing report then does not
+    /// mean that its node is down.
     pub(super) fn are_sampled(&self) -> bool {
         self.usable.len() > super::MAX_USAGE_REPORTS
     }
@@ -132,6 +136,7 @@ impl UsableSpace {
     /// Returns how many of the `taken` bytes lie outside the usable space, such as a founder's first backups on a disk
     /// that the others cannot match. `held` has the total bytes on each node that has reported.
     pub(super) fn bytes_outside(&self, taken: f64, held: &BTreeMap<NodeId, u64>) -> f64 {
+        // What is stored plus what still fits exceeds the usable space by exactly the bytes outside it.
         let usual = |node| (taken * self.usable(node) as f64 / self.total.max(1) as f64) as u64;
         let ring = self.all.iter().filter(|disk| disk.is_on_ring);
         let free = ring.map(|disk| disk.offered().saturating_sub(*held.get(&disk.node).unwrap_or(&usual(&disk.node))));
@@ -139,14 +144,15 @@ impl UsableSpace {
         (taken + left - self.total as f64).max(0.0)
     }
 
-    /// Returns the bytes on these nodes that cannot be part of complete stripes.
+    /// Returns how many of the bytes in `spread`, which has one figure for each node, cannot be part of complete
+    /// stripes.
     pub(super) fn uneven(&self, spread: &BTreeMap<NodeId, u64>) -> f64 {
         let even = capacity_for_stripes(spread.values().copied().collect(), 1, self.shards) as f64 * self.shards as f64;
         (spread.values().map(|bytes| *bytes as f64).sum::<f64>() - even).max(0.0)
     }
 
-    /// Returns a lower estimate of what each silent node holds of the data with this `spread`. Each is assumed to be as
-    /// full, for its size, as the emptiest of the nodes that have `reported`.
+    /// Returns a lower estimate of what each silent node holds of some data. `spread` has that data's bytes on each
+    /// node that has `reported`. Each silent node is assumed to be as full, for its size, as the emptiest of those.
     pub(super) fn least_on_silent(
         &self,
         spread: &BTreeMap<NodeId, u64>,

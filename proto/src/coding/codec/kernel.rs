@@ -86,7 +86,7 @@ impl SimdLevel {
         }
     }
 
-    /// Outputs that are summed up at once: as many as there are registers for.
+    /// Returns how many output shards the kernel computes in one pass, which depends on its registers.
     fn outputs(self) -> usize {
         match self.0 {
             #[cfg(target_arch = "x86_64")]
@@ -127,14 +127,14 @@ pub(super) struct CodingMatrix {
     terms: Vec<Terms>,
 }
 
-/// Outputs that are summed up at once.
+/// The rows of the output shards that a kernel computes in one pass.
 struct Group {
     outputs: usize,
     coefficients: Vec<u8>,
 }
 
 impl CodingMatrix {
-    /// Each row has a coefficient for each input, and there is at least one input.
+    /// Arranges a matrix for `level`. Each row is one output, and has a coefficient for each of at least one input.
     pub(super) fn new<'a>(level: SimdLevel, rows: impl Iterator<Item = &'a [u8]>) -> CodingMatrix {
         let rows: Vec<Vec<u8>> = rows.map(<[u8]>::to_vec).collect();
         if level.0 == Kernel::Portable {

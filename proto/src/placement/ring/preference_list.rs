@@ -1,7 +1,8 @@
 //! Preference lists: the order of all nodes for one key, computed lazily by walking round the ring.
 //!
-//! To spread a stripe over zones, the walk makes three passes. The first takes at most `zone_cap` nodes of each zone,
-//! the second at most `zone_limit`, and the third all that remain.
+//! The key is a position on the ring, such as a stripe's id, and the walk visits the nodes' virtual *points* from
+//! there. To spread a stripe over *zones* (failure domains), the walk makes three passes. The first takes at most
+//! `zone_cap` nodes of each zone, the second at most `zone_limit`, and the third all that remain.
 
 use std::collections::VecDeque;
 
@@ -20,7 +21,7 @@ pub struct PreferenceList<'a> {
     among: Option<&'a PresentNodes>,
 }
 
-/// The subset of a ring's nodes that are present.
+/// A subset of a ring's nodes, such as those that are up.
 #[derive(Debug, Clone, Default)]
 pub struct PresentNodes {
     /// Indexed by node number.
@@ -189,6 +190,7 @@ impl<'a> PreferenceIter<'a> {
             if self.next_point >= points.len() {
                 self.next_point = 0;
             }
+            // A point has its node's index in its low bits.
             let number = points[self.next_point] & ((1 << NODE_BITS) - 1);
             self.next_point += 1;
             self.points_left -= 1;

@@ -1,4 +1,5 @@
-//! The encoding of a node's vote on the cluster's scheme, which is the last part of its advertisement.
+//! The encoding of a node's vote on the cluster's scheme. It is the last part of the node's *advertisement*, a signed
+//! entry of the member table.
 //!
 //! The module `capacity::cluster` casts and counts these votes. A vote names the ring that it applies to, and remembers
 //! the decision for the previous ring, so that a scheme comes back when a lost node does.

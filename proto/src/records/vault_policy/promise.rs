@@ -1,4 +1,6 @@
-//! Makes changing a vault policy a compare-and-swap, by single-decree Paxos with the policy's rank as the ballot.
+//! Makes changing a vault policy a compare-and-swap, by single-decree Paxos with the policy's *rank* as the ballot. The
+//! rank has the *epoch* (the generation of the vault's encryption keys) in its upper half, and the policy's number in
+//! its lower.
 //!
 //! The issuer first asks a quorum of the vault's head replicas to promise the new rank. A replica agrees if it has
 //! promised only lower ranks, and returns its own policy. If none of those policies is newer than the issuer's, the
@@ -46,8 +48,9 @@ impl PolicyTerms {
         u64::from(self.epoch) << 32 | u64::from(self.number)
     }
 
-    /// Raises the rank of these terms above their own and the `promised` one. New keys also skip a promised epoch,
-    /// because a failed attempt may have given that epoch's seed to the very device that is now being revoked.
+    /// Raises the rank of these terms above their own and the `promised` one. If the terms `has_new_keys`, they get an
+    /// epoch beyond the promised one too, because a failed attempt may have given that epoch's secret to the very
+    /// device that is now being revoked.
     pub fn advance_past(&mut self, promised: u64, has_new_keys: bool) {
         self.number = self.number.max(promised as u32).saturating_add(1);
         self.epoch = self.epoch.max((promised >> 32) as u16).saturating_add(has_new_keys.into());

@@ -2,7 +2,7 @@
 //! lacks), and problems of mounts and gateways.
 //!
 //! A *profile* is the file that describes a scheduled backup (`job`); the *nightly* one is the agent's. Each problem
-//! has a text and advice for the terminal, `ui_…` versions of both for the web UI, and a remedy that is set with
+//! has a text and advice for the terminal, `ui_*` versions of both for the web UI, and a remedy that is set with
 //! `offer`.
 
 use potluck_proto::time_units::HOUR_MS;

@@ -2,7 +2,7 @@
 //! left. These problems ask a member to act, but do not change the answer to "is the data safe?".
 //!
 //! A member's *share* is how much they may store. The *founder* (`is_operator`) is the member with the cluster key.
-//! Each problem has a text and advice for the terminal, and `ui_…` or `plain` versions for the web UI, which say "club"
+//! Each problem has a text and advice for the terminal, and `ui_*` or `plain` versions for the web UI, which say "club"
 //! for the cluster and "machine" for a node.
 
 use std::time::Duration;

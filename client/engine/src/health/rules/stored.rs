@@ -2,7 +2,7 @@
 //! signs of theft.
 //!
 //! The *verdict* is the nodes' answer to "is the data safe?". A member's *share* is how much they may store. Each
-//! problem has a text and advice for the terminal, `ui_…` or `plain` versions for the web UI, and a remedy that is set
+//! problem has a text and advice for the terminal, `ui_*` or `plain` versions for the web UI, and a remedy that is set
 //! with `offer`.
 
 use potluck_proto::capacity::planner::narrow_scheme;

@@ -1,4 +1,5 @@
-//! The GF(2^8) multiplication kernel for GFNI with AVX-512. One instruction multiplies 64 bytes.
+//! The GF(2^8) multiplication kernel for GFNI with AVX-512, which the Reed-Solomon codec runs through the shared loop
+//! in `fused`. One affine instruction multiplies 64 bytes by a coefficient, which is given as a matrix of 8 by 8 bits.
 #![expect(unsafe_code, reason = "vector instructions")]
 
 use std::arch::x86_64::{
@@ -10,7 +11,8 @@ use super::CodingMatrix;
 use super::factors::MATRICES;
 use super::fused::{self, Vectors};
 
-/// Outputs at once. Sums take 16 (4 outputs x 4 vectors) or 18 (6 x 3) of 32 registers, and two inputs 8 or 6.
+/// The most output shards that are computed in one pass. Up to 4 outputs keep `LANES` vectors each in registers, and 5
+/// or 6 keep `FEW`. That takes at most 16 or 18 of the 32 registers, and two inputs take another 8 or 6.
 pub(super) const OUTPUTS: usize = 6;
 const LANES: usize = 4;
 const FEW: usize = 3;
@@ -83,7 +85,7 @@ impl Vectors for GfniAvx512 {
 
     #[inline(always)]
     fn add_two(self, sum: __m512i, factors: (__m512i, __m512i), parts: (__m512i, __m512i)) -> __m512i {
-        /// The truth table of the sum of three bits.
+        /// The truth table of the XOR of three bits.
         const SUM: i32 = 0x96;
         // SAFETY: `self` proves that the CPU has the instructions.
         unsafe {

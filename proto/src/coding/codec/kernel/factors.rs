@@ -1,5 +1,7 @@
-//! Bit matrices and nibble tables for each of the 256 coefficients, computed at compile time. They fit in the L1 cache,
-//! so nothing is prepared per code or per call.
+//! The tables with which the SIMD kernels of the Reed-Solomon codec multiply bytes by a coefficient in GF(2^8): a bit
+//! matrix and two nibble tables for each of the 256 coefficients.
+//!
+//! They are computed at compile time and fit in the L1 cache, so nothing is prepared per scheme or per call.
 
 /// Added when doubling overflows: the field's polynomial 0x11D without its highest term.
 pub(super) const REDUCTION: u8 = 0x1d;
@@ -59,10 +61,12 @@ pub(super) struct Halves {
     pub(super) high: [u8; 16],
 }
 
+/// Multiplies by 2 in GF(2^8).
 const fn double(byte: u8) -> u8 {
     (byte << 1) ^ if byte & 0x80 == 0 { 0 } else { REDUCTION }
 }
 
+/// Multiplies in GF(2^8), by shifting and adding.
 const fn product(coefficient: u8, byte: u8) -> u8 {
     let mut sum = 0;
     let mut power = coefficient;

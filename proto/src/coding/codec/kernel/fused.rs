@@ -1,4 +1,5 @@
-//! The matrix multiplication loop that all SIMD kernels share. It computes several output shards at a time, by blocks.
+//! The matrix multiplication loop that all SIMD kernels of the Reed-Solomon codec share. It computes a *group* of
+//! output shards at a time, one *block* of bytes after another.
 //!
 //! A few vectors of several outputs stay in registers while the inputs stream by. Each input is thus loaded once for
 //! several outputs, and each output is stored once. A block's outputs are all computed while its inputs are in the
@@ -12,7 +13,7 @@ use super::{CodingMatrix, Group};
 /// quarter of the speed with few shards and changed little with many: the hardware prefetcher is enough.
 const BLOCK: usize = 16 << 10;
 
-/// Vector instructions. A value is the proof that this processor has them.
+/// The vector operations of one instruction set. A value of the type is the proof that this processor has them.
 pub(super) trait Vectors: Copy {
     /// Bytes of a vector.
     const LEN: usize;
@@ -71,6 +72,7 @@ pub(super) fn combine<V: Vectors, const OUTPUTS: usize, const LANES: usize, cons
     }
 }
 
+/// Computes all outputs, block by block. The shards must be at least `LANES` vectors long.
 #[inline(always)]
 fn blocks<V: Vectors, const OUTPUTS: usize, const LANES: usize, const FEW: usize>(
     vectors: V,
@@ -111,7 +113,8 @@ struct InputBlock<'a> {
 }
 
 impl InputBlock<'_> {
-    /// A step may cross the block's end. One that would cross the shard's end starts earlier and recomputes some bytes.
+    /// Computes this block of a group's outputs, in steps of `LANES` vectors. A step may cross the block's end. One
+    /// that would cross the shard's end starts earlier and recomputes some bytes.
     #[inline(always)]
     fn group<V: Vectors, const OUTPUTS: usize, const LANES: usize>(
         &self,

@@ -1,4 +1,5 @@
-//! The GF(2^8) multiplication kernel for GFNI with AVX2. One instruction multiplies 32 bytes.
+//! The GF(2^8) multiplication kernel for GFNI with AVX2, which the Reed-Solomon codec runs through the shared loop in
+//! `fused`. One affine instruction multiplies 32 bytes by a coefficient, which is given as a matrix of 8 by 8 bits.
 #![expect(unsafe_code, reason = "vector instructions")]
 
 use std::arch::x86_64::{
@@ -10,7 +11,8 @@ use super::CodingMatrix;
 use super::factors::MATRICES;
 use super::fused::{self, Vectors};
 
-/// Outputs at once, of 2 vectors each: 8 of 16 registers, 2 for an input, the rest for intermediate products.
+/// The output shards that are computed in one pass, and the vectors of each that are kept in registers. They take 8 of
+/// the 16 registers; an input takes 2, and the rest are for intermediate products.
 pub(super) const OUTPUTS: usize = 4;
 const LANES: usize = 2;
 

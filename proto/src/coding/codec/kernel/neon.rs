@@ -1,4 +1,5 @@
-//! The GF(2^8) multiplication kernel for NEON. Table instructions look up the products of 16 nibbles at once.
+//! The GF(2^8) multiplication kernel for NEON, which the Reed-Solomon codec runs through the shared loop in `fused`. A
+//! byte's product is the XOR of the products of its two nibbles, and a table instruction looks up 16 of those at once.
 #![expect(unsafe_code, reason = "vector instructions")]
 
 use std::arch::aarch64::{uint8x16_t, vandq_u8, vdupq_n_u8, veorq_u8, vld1q_u8, vqtbl1q_u8, vshrq_n_u8, vst1q_u8};
@@ -7,7 +8,8 @@ use super::CodingMatrix;
 use super::factors::HALVES;
 use super::fused::{self, Vectors};
 
-/// Outputs at once, of 4 vectors each: 16 of 32 registers, 8 for an input, the rest for tables and products.
+/// The output shards that are computed in one pass, and the vectors of each that are kept in registers. They take 16 of
+/// the 32 registers; an input takes 8, and the rest are for tables and products.
 pub(super) const OUTPUTS: usize = 4;
 const LANES: usize = 4;
 

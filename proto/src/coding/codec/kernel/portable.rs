@@ -1,9 +1,10 @@
-//! The loop for processors without special instructions, and for inputs shorter than a vector.
+//! The GF(2^8) multiplication loop of the Reed-Solomon codec for processors without special instructions, and for
+//! inputs shorter than a vector.
 //!
 //! A product is a sum of doublings, one for each set bit of the coefficient. Horner's rule over all coefficients of an
 //! output needs seven doublings in total, and the rest is XOR. Compilers vectorise these plain loops on every machine.
-//! On x86-64 with only SSE2 and 16 MiB of data, this is about 4.5 times as fast as the crate's tables for 5+3, 3.5
-//! times for 10+4, and 2.8 times for 16+16.
+//! On x86-64 with only SSE2 and 16 MiB of data, this is about 4.5 times as fast as the tables of the crate
+//! reed-solomon-erasure for 5+3, 3.5 times for 10+4, and 2.8 times for 16+16.
 
 use reed_solomon_erasure::galois_8;
 
@@ -32,7 +33,7 @@ pub(super) fn combine(rows: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut
     combine_few(rows, &input_ends, &mut output_ends);
 }
 
-/// The same, byte by byte with the crate's tables.
+/// Like `combine`, for a few bytes. It works byte by byte, with the tables of reed-solomon-erasure.
 pub(super) fn combine_few(rows: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
     for (output, row) in outputs.iter_mut().zip(&rows.rows) {
         output.fill(0);
@@ -47,6 +48,7 @@ pub(super) fn terms(row: &[u8]) -> Terms {
     std::array::from_fn(|place| (0..row.len()).filter(|&input| row[input] >> (7 - place) & 1 == 1).collect())
 }
 
+/// Computes the lane at `position` of one output, by Horner's rule.
 #[inline(always)]
 fn sum(terms: &Terms, inputs: &[&[[u8; LANE]]], position: usize) -> [u8; LANE] {
     let mut sum = [0; LANE];

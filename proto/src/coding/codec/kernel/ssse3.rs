@@ -1,4 +1,5 @@
-//! The GF(2^8) multiplication kernel for SSSE3. Byte shuffles look up the products of 16 nibbles at once.
+//! The GF(2^8) multiplication kernel for SSSE3, which the Reed-Solomon codec runs through the shared loop in `fused`. A
+//! byte's product is the XOR of the products of its two nibbles, and a byte shuffle looks up 16 of those at once.
 #![expect(unsafe_code, reason = "vector instructions")]
 
 use std::arch::x86_64::{
@@ -10,7 +11,8 @@ use super::CodingMatrix;
 use super::factors::HALVES;
 use super::fused::{self, Vectors};
 
-/// Outputs at once, of 2 vectors each: 8 of 16 registers, 4 for an input, the rest for intermediate products.
+/// The output shards that are computed in one pass, and the vectors of each that are kept in registers. They take 8 of
+/// the 16 registers; an input takes 4, and the rest are for intermediate products.
 pub(super) const OUTPUTS: usize = 4;
 const LANES: usize = 2;
 
