@@ -532,7 +532,7 @@ impl MemberTable {
 
     /// Like [`MemberTable::merge`], but limits the work that a hostile sender can cause.
     ///
-    /// Each entry that adds nothing uses up one unit of `budget`, and a forged one uses [`FORGED_ENTRY_COST`]. Once the
+    /// Each entry that adds nothing uses up one unit of `budget`, and a forged one uses `FORGED_ENTRY_COST`. Once the
     /// budget is spent, at most one more unknown entry of each kind is checked.
     pub fn merge_within(&mut self, table: &wire::Table, budget: usize) -> MergeStats {
         // Most entries are known already, and equal bytes need no signature check.

@@ -116,7 +116,7 @@ pub trait StoredObject: Sync {
 
 /// Storage for tree nodes, chunk lists and commits. *Node* means a tree node here, not a cluster node.
 ///
-/// The session implements it on top of the cluster. [`pack::Packer::place`] does most of the work of `store`.
+/// The session implements it on top of the cluster. `pack::Packer::place` does most of the work of `store`.
 pub trait NodeStore: Sync {
     /// Loads the plaintext at `pointer`, verified against the pointer's hash. A store that cannot read its own open
     /// stripes returns [`VaultError::Unsealed`] for them.

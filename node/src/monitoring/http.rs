@@ -104,13 +104,13 @@ pub trait Page: Send + Sync + 'static {
         Err("this page knows no cluster".into())
     }
 
-    /// Waits until the figures of the cluster are current, for less than [`CONNECTION_TIME`].
+    /// Waits until the figures of the cluster are current, for less than `CONNECTION_TIME`.
     fn freshen(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
 }
 
-/// Serves `page` until `stop` resolves, then finishes open requests within [`CONNECTION_TIME`].
+/// Serves `page` until `stop` resolves, then finishes open requests within `CONNECTION_TIME`.
 ///
 /// # Errors
 /// Only if the listener is unusable. A failed connection does not affect others.

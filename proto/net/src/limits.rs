@@ -51,7 +51,7 @@ pub struct EndpointLimits {
     pub upload: Option<u64>,
     /// Most bytes relayed for others per second, in addition to `upload`; 0 disables relaying.
     pub relay: u64,
-    /// Largest UDP payload to send or accept, in bytes: [`SMALLEST_PACKET`] to [`LARGEST_PACKET`]. Path MTU discovery
+    /// Largest UDP payload to send or accept, in bytes: [`SMALLEST_PACKET`] to `LARGEST_PACKET`. Path MTU discovery
     /// searches up to this size.
     pub largest_packet: u16,
 }

@@ -49,7 +49,7 @@ fn scheme(k: usize, m: usize) -> Scheme {
 /// Returns the fallback scheme for `nodes` admitted nodes, each up for the fraction `uptime` (0 to 1).
 ///
 /// Fewer than 5 nodes: 1+(N-1). 5 to 9: 2+2. 10 to 15: 4+4. From 16 on, the candidates have n <= 0.7 N (at most
-/// [`DEFAULT_SHARDS_LIMIT`]), survive 4 losses and meet [`AVAILABILITY_GOAL`]. The lowest overhead wins, then the
+/// [`DEFAULT_SHARDS_LIMIT`]), survive 4 losses and meet `AVAILABILITY_GOAL`. The lowest overhead wins, then the
 /// fewest shards. An uptime below 0.5 counts as 0.5.
 #[must_use]
 pub fn default_scheme(nodes: usize, uptime: f64) -> Scheme {

@@ -58,7 +58,7 @@ pub struct ShortToken {
     pub cluster: ClusterId,
     /// The secret from which the token's keys derive.
     pub secret: [u8; SECRET_LEN],
-    /// Addresses of members. Printing keeps at most [`MAX_BOOTSTRAP_ADDRESSES`] of them, as far as they fit.
+    /// Addresses of members. Printing keeps at most `MAX_BOOTSTRAP_ADDRESSES` of them, as far as they fit.
     pub addresses: Vec<Address>,
 }
 

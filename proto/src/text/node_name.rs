@@ -16,7 +16,7 @@ const QUOTES: &str = "\"“”„‟″‶ʺ˝ˮ״〃〝〞〟＂❝❞";
 /// Apostrophes. Two in a row also look like a quote.
 const APOSTROPHES: &str = "'`´‘’‛′ʹʻʼ＇";
 
-/// One to [`NAME_LENGTH`] printable characters in normal form C, with no space at either end.
+/// One to `NAME_LENGTH` printable characters in normal form C, with no space at either end.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 pub struct NodeName(String);
 

@@ -309,7 +309,7 @@ impl Members {
         self.state.lock().table.to_wire().encode_to_vec()
     }
 
-    /// Decodes [`Members::table_bytes`]; `None` if the bytes are damaged. The records are verified later.
+    /// Decodes `Members::table_bytes`; `None` if the bytes are damaged. The records are verified later.
     #[must_use]
     pub fn decode_table(bytes: &[u8]) -> Option<wire::Table> {
         wire::Table::decode(bytes).ok()

@@ -297,7 +297,7 @@ impl HealthStatus {
         }
     }
 
-    /// Returns the nodes' verdict on the whole cluster: [`HealthStatus::verdict`] without the concerns.
+    /// Returns the nodes' verdict on the whole cluster: `HealthStatus::verdict` without the concerns.
     #[must_use]
     pub fn verdict_on_stored(&self) -> Verdict {
         let mut verdict = self.for_this_member(self.reports.as_ref().map(|reports| &reports.overview.verdict));

@@ -592,7 +592,7 @@ async fn a_guest_adds_snapshots_and_changes_nothing_else() {
     let setup = Setup::new().await;
     let (nas, _home) = Setup::device_with(&setup.world, 9, Rights::READ.union(Rights::WRITE)).await;
     let change = async |device: &Session, changes: Vec<tree::TreeChange>| {
-        let mut writer = writer::writer_with_timeout(&device, PATIENCE).await.unwrap();
+        let mut writer = writer::writer_with_timeout(device, PATIENCE).await.unwrap();
         writer.change_snapshots(changes).await.unwrap();
         writer.commit().await.unwrap();
         device.inner.cluster.finish_background_calls().await;

@@ -139,13 +139,13 @@ impl BrowseSource {
         history
     }
 
-    /// See [`SnapshotOrigin::current_key`].
+    /// See `SnapshotOrigin::current_key`.
     #[must_use]
     pub fn current_key(&self, stored: &Bytes) -> Bytes {
         self.origin.as_ref().map_or_else(|| stored.clone(), |origin| origin.current_key(stored))
     }
 
-    /// See [`SnapshotOrigin::stored_key`].
+    /// See `SnapshotOrigin::stored_key`.
     #[must_use]
     pub fn stored_key(&self, current: &Bytes) -> Option<Bytes> {
         self.origin.as_ref().map_or_else(|| Some(current.clone()), |origin| origin.stored_key(current))

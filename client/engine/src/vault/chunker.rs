@@ -6,7 +6,7 @@
 
 use fastcdc::v2020::{Normalization, cut_gear, select_masks};
 
-/// Length of the first chunk of a source longer than [`CHUNK_MIN`]: 64 KiB. A file's first bytes identify its type, so
+/// Length of the first chunk of a source longer than `CHUNK_MIN`: 64 KiB. A file's first bytes identify its type, so
 /// they should be cheap to fetch. The caller makes this cut, not `Chunker`.
 pub const CHUNK_FIRST: usize = 64 << 10;
 
@@ -48,7 +48,7 @@ impl Chunker {
 
     /// Returns the length of the next chunk in `ahead`, the bytes after the last cut.
     ///
-    /// Returns `None` if `ahead` is empty, or if later bytes could move the cut: it is shorter than [`CHUNK_MAX`] and
+    /// Returns `None` if `ahead` is empty, or if later bytes could move the cut: it is shorter than `CHUNK_MAX` and
     /// not the end of the stream.
     #[must_use]
     pub fn cut(&self, ahead: &[u8], is_end: bool) -> Option<usize> {

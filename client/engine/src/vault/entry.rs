@@ -108,7 +108,7 @@ pub enum Content {
     List {
         /// The outermost list.
         list: ChunkRef,
-        /// How many lists deep the chunks are; 1 to [`LIST_DEPTH_LIMIT`].
+        /// How many lists deep the chunks are; 1 to `LIST_DEPTH_LIMIT`.
         depth: u8,
     },
 }

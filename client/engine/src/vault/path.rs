@@ -17,7 +17,7 @@ pub enum PathError {
     /// The path is empty.
     #[error("an empty path names no file")]
     Empty,
-    /// Longer than [`PATH_LIMIT`].
+    /// Longer than `PATH_LIMIT`.
     #[error("a path of {0} bytes is longer than the limit of {PATH_LIMIT}")]
     TooLong(usize),
     /// A file system would misread one of its components.

@@ -59,7 +59,7 @@ static POOL: LazyLock<BufferPool> = LazyLock::new(|| BufferPool::new(POOL_LIMIT)
 /// Why a chunk could not be sealed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {
-    /// Longer than [`PLAIN_LIMIT`].
+    /// Longer than `PLAIN_LIMIT`.
     #[error("a chunk of {0} bytes is longer than the limit of {PLAIN_LIMIT}")]
     TooLong(usize),
     /// The compressor or the cipher failed; this does not depend on the bytes.

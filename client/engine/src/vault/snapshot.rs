@@ -59,7 +59,7 @@ pub struct Snapshot {
     pub took_ms: u64,
     /// A lower bound on the snapshot's time that does not depend on its author's clock, in milliseconds since 1970.
     ///
-    /// For a guest's snapshot, it is a time when the owner had not seen the snapshot yet, or [`NEVER`] if it was dated
+    /// For a guest's snapshot, it is a time when the owner had not seen the snapshot yet, or `NEVER` if it was dated
     /// in the future. For other snapshots, it is just after the newest earlier one, or 0 if `time_ms` is later than
     /// that anyway.
     pub after_ms: u64,

@@ -207,7 +207,7 @@ impl DirListing<'_> {
         self.listing.resume_after(child);
     }
 
-    /// See [`EntryScan::skip`].
+    /// See `EntryScan::skip`.
     pub fn skip(&mut self) -> Option<tree::SkippedSubtree> {
         self.listing.skip()
     }

@@ -41,7 +41,7 @@ impl Session {
 
 impl OwnNode<'_> {
     /// Returns which node ran on the computer `host`, whose last backup was at `last_ms`. See
-    /// [`potluck_proto::member::MemberTable::node_of_computer`].
+    /// `node_of_computer`.
     #[must_use]
     pub fn node_of_computer(self, host: &str, last_ms: u64, has_node: bool) -> NodeOfComputer {
         self.session.cluster().members().table().losses().node_of_computer(

@@ -81,7 +81,7 @@ async fn metadata_tolerates_more_failures_than_data() {
 async fn a_device_that_is_new_to_a_vault_codes_data_as_was_chosen_last() {
     let (world, device, _home) = eight().await;
     let put = async |device: &Session, name: &'static str| {
-        let mut writer = writer::writer_with_timeout(&device, PATIENCE).await.unwrap();
+        let mut writer = writer::writer_with_timeout(device, PATIENCE).await.unwrap();
         writer.put_file(name.into(), Meta::default(), Cursor::new(name), &Progress::default()).await.unwrap();
         writer.commit().await.unwrap();
     };
@@ -232,7 +232,7 @@ async fn lost_parts_of_trees_are_stored_again_from_a_catalog_that_has_them() {
     let (newcomer, _home) = broken(&setup, "").await;
     let progress = Progress::default();
     for (device, damaged) in [(&newcomer, 3), (&setup.device, 0)] {
-        let mut writer = writer::writer_with_timeout(&device, PATIENCE).await.unwrap();
+        let mut writer = writer::writer_with_timeout(device, PATIENCE).await.unwrap();
         assert!(device.maintenance().plan_prune(writer.base(), 1.0).await.unwrap().lacks_data);
         assert_eq!(tree_repair::repair(&mut writer, &progress).await.unwrap().damaged.len(), damaged);
     }

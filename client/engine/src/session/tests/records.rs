@@ -65,7 +65,7 @@ async fn an_entry_that_cannot_be_read_is_named_and_goes_only_when_asked() {
     device.devices().add("odd", Rights::READ, 0).await.unwrap();
 
     assert!(matches!(setup.prune().await.unwrap_err(), SessionError::Vault(_)));
-    let mut writer = writer::writer_with_timeout(&device, PATIENCE).await.unwrap();
+    let mut writer = writer::writer_with_timeout(device, PATIENCE).await.unwrap();
     let plan = device.maintenance().plan_prune(writer.base(), 1.0).await.unwrap();
     assert!(matches!(plan.losses.all[..], [TreeLoss { whose: TreeLabel::Snapshots, entries: 1, .. }]));
     losses::drop_lost_parts(&mut writer, &plan.losses).await.unwrap();

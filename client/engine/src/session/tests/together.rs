@@ -59,7 +59,7 @@ async fn two_machines_with_one_guests_key_lose_no_snapshot() {
         for (device, name) in [(&first, "first"), (&second, "second")] {
             let host = format!("{name} {night}");
             let snapshot = Snapshot { host: host.clone(), complete: true, ..Snapshot::default() };
-            let mut writer = writer::writer_with_timeout(&device, PATIENCE).await.unwrap();
+            let mut writer = writer::writer_with_timeout(device, PATIENCE).await.unwrap();
             let change = (device.snapshot_list().snapshot_key(&snapshot, None), Some(snapshot.entry()));
             writer.change_snapshots(vec![change]).await.unwrap();
             writers.push(writer);
