@@ -26,22 +26,22 @@ const READ: [&str; 10] = ["rs", "toml", "md", "proto", "yml", "yaml", "json", "s
 const NODE_SUBSYSTEMS: [&str; 8] =
     ["membership", "vaults", "inventory", "repair", "storage", "network", "monitoring", "rpc"];
 
-/// The methods of a session or a writer that only a task may call, since it has their guards.
+/// The calls into a session that only a task may make, since the task has their safety checks.
 const GUARDED_CALLS: [&str; 14] = [
-    "forget",
-    "prune",
-    "prune_naming_gifts",
-    "plan_prune",
-    "let_go",
-    "accept_loss",
-    "writer_without",
+    ".forget_snapshots",
+    "pruning::prune",
+    "prune_and_list_gifts",
+    ".plan_prune",
+    "drop_lost_parts",
+    ".accept_loss",
+    "writer_abandoning",
     "hold_all",
     "remove_all",
-    "bring_back",
-    "recode",
-    "set_coded",
-    "accept_rollback",
-    "accept_nightly_rollback",
+    "restore_forgotten",
+    "recoding::recode",
+    ".set_coded",
+    ".accept_rollback",
+    ".accept_nightly_rollback",
 ];
 
 /// A file's text, as its rules see it.
@@ -268,7 +268,7 @@ const RULES: [Rule; 22] = [
             "client/src/web_ui",
         ],
         except: &[],
-        is_broken: |text| GUARDED_CALLS.iter().any(|call| text.code.contains(&format!(".{call}("))),
+        is_broken: |text| GUARDED_CALLS.iter().any(|call| text.code.contains(&format!("{call}("))),
     },
     Rule {
         name: "only os names the operating system",
@@ -389,6 +389,11 @@ fn the_tree_is_tidy() {
     }
     let paths: Vec<&str> = found.iter().map(|(path, _)| path.as_str()).collect();
     assert_eq!(empty_places(&paths), [""; 0], "rules name places that have no file");
+    for call in GUARDED_CALLS {
+        let definition = format!("fn {}", call.rsplit(['.', ':']).next().unwrap());
+        let mut session = found.iter().filter(|(path, _)| path.starts_with("client/engine/src/session/"));
+        assert!(session.any(|(_, text)| text.contains(&definition)), "the guarded call {call} does not exist");
+    }
     assert_eq!(wide_folders(&paths), BTreeSet::new(), "folders are too wide");
     let broken: Vec<String> = found.iter().flat_map(|(path, text)| broken(path, text)).collect();
     let texts: Vec<Text<'_>> = found.iter().map(|(path, text)| Text::new(path, text)).collect();
@@ -421,7 +426,7 @@ fn each_rule_can_fail() {
         ("client/src/system/join.rs", "//! Join.\nuse crate::cli::terminal::prompt;\n"),
         ("client/src/operations/space.rs", "//! Space.\nuse crate::web_ui::Key;\n"),
         ("client/src/system/join.rs", "//! Join.\nuse crate::operations::space;\n"),
-        ("client/src/cli/vault.rs", "//! Vault.\nfn f() { writer.forget(all) }\n"),
+        ("client/src/cli/vault.rs", "//! Vault.\nfn f() { writer.forget_snapshots(all) }\n"),
         ("client/engine/src/archive/walk.rs", "//! Walk.\nuse std::os::unix::fs::MetadataExt;\n"),
         ("client/src/web_ui/web/home.js", "if (text.endsWith(\"not affected.\")) show();\n"),
         ("node/src/wide.rs", &wide),

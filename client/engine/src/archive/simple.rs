@@ -72,7 +72,7 @@ pub async fn back_up(session: &Session, paths: &[impl AsRef<Path>]) -> Result<Ba
 /// Restores a whole snapshot below `target`, like `potluck restore SNAPSHOT --target TARGET`.
 ///
 /// `snapshot` is `"latest"`, or at least four leading digits of an id. Files keep their full paths, so
-/// `/home/ann/photos` is restored as `TARGET/home/ann/photos`. Owners, permissions and extended attributes are restored
+/// `/srv/ann/photos` is restored as `TARGET/srv/ann/photos`. Owners, permissions and extended attributes are restored
 /// where possible.
 ///
 /// No local data is lost. An existing file is overwritten only if the vault has its contents, and is otherwise moved

@@ -6,6 +6,7 @@
 pub mod ancestry;
 pub mod lost_state;
 pub mod merging;
+pub(super) mod quorum;
 pub mod state;
 
 use super::Session;

@@ -43,17 +43,17 @@ impl Refresh {
     /// Moves the window past its previous end, and makes it as wide as the elapsed time calls for.
     pub(super) fn next(&mut self, now: Instant, lost_after: Duration, interval: Duration) {
         let lap_time = period(lost_after, interval);
-        let elapsed = now.duration_since(*self.last.get_or_insert(now));
+        let since_last = now.duration_since(*self.last.get_or_insert(now));
         let end = u32::from(self.start) + self.width;
         self.start = end as u16;
         self.laps = self.laps.wrapping_add(end >> 16);
-        if elapsed < interval / 2 {
+        if since_last < interval / 2 {
             // Refresh nothing in this early pass. Churn causes many passes, and each would ask many nodes about a
             // stripe or two.
             self.width = 0;
             return;
         }
-        let fraction = elapsed.as_secs_f64() / lap_time.as_secs_f64().max(1e-3);
+        let fraction = since_last.as_secs_f64() / lap_time.as_secs_f64().max(1e-3);
         self.width = ((fraction * 65_536.0).ceil() as u32).min(65_536);
         self.last = Some(now);
     }

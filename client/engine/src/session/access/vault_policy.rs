@@ -18,8 +18,7 @@ use rand::RngExt;
 use crate::cluster::{PolicyRound, PolicyVote};
 use crate::local::home::VaultFolder;
 use crate::session::error::unless_lost;
-use crate::session::write::rollback_guard::QUORUM_TIMEOUT;
-use crate::session::write::writer;
+use crate::session::history::quorum::{QUORUM_TIMEOUT, read_quorum_heads};
 use crate::session::{Session, SessionError};
 use crate::vault::commit::RootPointer;
 use crate::vault::epochs::LAST_EPOCH;
@@ -244,7 +243,7 @@ impl VaultAccess<'_> {
     /// unless a lost vault policy may have given them one.
     async fn first_vault_policy(self) -> Result<(PolicyTerms, Roster), SessionError> {
         let words = self.session.secret()?;
-        let heads = writer::read_quorum_heads(self.session, QUORUM_TIMEOUT).await?;
+        let heads = read_quorum_heads(self.session, QUORUM_TIMEOUT).await?;
         let mut roster = Roster::default();
         if let Some(rollback) = &heads.rollback {
             // The older state may lack devices, which would get no keys.

@@ -25,7 +25,7 @@ use crate::local::home;
 use crate::session::gifts::record;
 use crate::session::gifts::record::GiftRecord;
 use crate::session::history::merging::MergedState;
-use crate::session::write::rollback_guard::QUORUM_TIMEOUT;
+use crate::session::history::quorum::{QUORUM_TIMEOUT, read_quorum_heads};
 use crate::session::write::writer;
 use crate::session::{
     CommitLog, Differences, ListedSnapshot, LostState, Progress, PrunePlan, Reader, Session, SessionError, State,
@@ -153,7 +153,7 @@ async fn rebased_writer(
     past: &CommitLog,
     time_ms: u64,
 ) -> Result<(Writer, Option<State>), SessionError> {
-    let heads = writer::read_quorum_heads(session, QUORUM_TIMEOUT).await?;
+    let heads = read_quorum_heads(session, QUORUM_TIMEOUT).await?;
     let coded = session.inner.profile().coded;
     let now = session.history().state_of(&heads).await.ok();
     // Treating all heads as lost gives an empty writer. If it has a head nevertheless, another device has just

@@ -13,16 +13,13 @@ use tokio::time::Instant;
 
 use crate::cluster::StaleReason;
 use crate::local::home::SeenState;
+use crate::session::history::quorum::{QUORUM_TIMEOUT, read_quorum_heads};
 use crate::session::history::state::{Heads, combined_vector};
-use crate::session::write::writer;
 use crate::session::{Session, SessionError};
 
 /// How long a writer assumes that no other device has committed. The next read or commit merges any write in that
 /// window, like any other concurrent write.
 pub(super) const HEADS_MAX_AGE: Duration = Duration::from_secs(1);
-
-/// How long a writer waits for a read quorum.
-pub(crate) const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Remembers the newest state that a quorum has confirmed to a writer, in order to detect a rollback.
 pub(super) struct RollbackGuard {
@@ -54,7 +51,7 @@ impl RollbackGuard {
         if heads.lacks(&self.state) && !matches!(heads.stale, None | Some(StaleReason::TooFew { answered: 0, .. })) {
             // Only a settled quorum can distinguish a lag from a loss, so wait for one here, before the head is
             // written.
-            heads = writer::read_quorum_heads(session, QUORUM_TIMEOUT).await?;
+            heads = read_quorum_heads(session, QUORUM_TIMEOUT).await?;
         }
         if heads.stale.is_none() {
             if heads.lacks(&self.state) {

@@ -24,12 +24,12 @@ use tokio::time::Instant;
 
 use super::destination::UploadDestination;
 use super::outcome::{CommitResult, Meta, UploadStats};
-use super::rollback_guard::{QUORUM_TIMEOUT, RollbackGuard};
+use super::rollback_guard::RollbackGuard;
 use super::sealers::{PreparedSource, SourcePreparer};
 use super::upload::Upload;
-use crate::cluster::StaleReason;
 use crate::local::home::{HomeError, MAX_WRITER_SEATS, WriterCounter, WriterSeat};
 use crate::session::history::merging::{CommitLink, GUEST_LIMIT, MergedState};
+use crate::session::history::quorum::{QUORUM_TIMEOUT, read_quorum_heads};
 use crate::session::history::state::Heads;
 use crate::session::{CommitStamp, LostState, Progress, Session, SessionError, SparseRead, State};
 use crate::vault::entry::Entry;
@@ -50,7 +50,7 @@ const SCHEME_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between the checkpoints of a long upload. The first comes after half of it.
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Polling interval for a seat or a quorum.
+/// Polling interval for a seat.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A file that is being read: see [`Writer::prepare`].
@@ -309,34 +309,6 @@ async fn seat(session: &Session) -> Result<WriterSeat, SessionError> {
         match session.inner.folder.seat(if first_only { 1 } else { MAX_WRITER_SEATS }) {
             Err(HomeError::Busy(_)) if began.elapsed() < SEAT_TIMEOUT => tokio::time::sleep(POLL_INTERVAL).await,
             result => return Ok(result?),
-        }
-    }
-}
-
-/// Reads heads from a quorum. Replicas that are still catching up after a change of the ring (an *unsettled* quorum)
-/// will do, if they are not behind the state that this device has seen. Any heads that they miss are merged later.
-pub(in crate::session) async fn read_quorum_heads(
-    session: &Session,
-    quorum_timeout: Duration,
-) -> Result<Heads, SessionError> {
-    let deadline = Instant::now() + quorum_timeout;
-    loop {
-        let heads = session.history().read_heads().await?;
-        match &heads.stale {
-            None => return Ok(heads),
-            Some(stale @ StaleReason::TooFew { .. }) if stale.is_hopeless() || Instant::now() >= deadline => {
-                return Err(SessionError::NoQuorum(stale.clone()));
-            }
-            Some(StaleReason::Unsettled { .. } | StaleReason::NotWrittenBack) if heads.rollback.is_none() => {
-                return Ok(heads);
-            }
-            // Not a rollback yet: unsettled replicas may still learn the newer state.
-            Some(stale @ (StaleReason::Unsettled { .. } | StaleReason::NotWrittenBack))
-                if Instant::now() >= deadline =>
-            {
-                return Err(SessionError::NoQuorum(stale.clone()));
-            }
-            Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
 }
