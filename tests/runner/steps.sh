@@ -132,7 +132,7 @@ step_page() {
     need_node_modules tests/browser
     local tools=tests/browser/node_modules/.bin
     $tools/tsc --project tests/browser
-    $tools/eslint --max-warnings 0 --config tests/browser/eslint.config.js client/src/{page,dashboard}/web \
+    $tools/eslint --max-warnings 0 --config tests/browser/eslint.config.js client/src/{web_ui,dashboard}/web \
         tests/browser/{member,ways,life,graphs,media,figures,eslint.config}.js
     node --test-reporter=spec tests/browser/page.js "$PROGRAM"
     node --test-reporter=spec tests/browser/member.js "$PROGRAM"

@@ -327,7 +327,7 @@ impl Life {
                     {
                         self.oracle.fault("yes without backups", format!("member {member} hears {:?}", answer.text));
                     }
-                    said += &format!("{} {}", answer.text, field(exit, "problems"));
+                    said += &format!("{} {}", answer.text, field(exit, "waiting"));
                 }
             }
             Purpose::Awaited => {}

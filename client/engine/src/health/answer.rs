@@ -50,6 +50,14 @@ fn verdict(stored: Verdict, problems: &[Problem]) -> Verdict {
 }
 
 impl HealthStatus {
+    /// Returns a line for each thing that waits for a person or for the cluster. This is the JSON field `waiting`.
+    fn pending_lines(&self) -> Vec<String> {
+        use ProblemKind::{Behind, NodeDown, Room, Sheet, Thinning};
+
+        let is_pending = |problem: &&Problem| matches!(problem.kind, NodeDown | Room | Thinning | Sheet | Behind);
+        self.problems().iter().filter(is_pending).map(Problem::line).chain(self.unfinished_work()).collect()
+    }
+
     /// Returns the concerns, worst first.
     #[must_use]
     pub(crate) fn concerns(&self) -> Vec<Concern> {
@@ -135,6 +143,7 @@ impl Serialize for HealthStatus {
             "share": self.account(),
             "shares": reports.map(|reports| &reports.shares),
             "odds": reports.map(|reports| reports.odds),
+            "waiting": self.pending_lines(),
         })
         .serialize(serializer)
     }
