@@ -97,7 +97,9 @@ case_a_stolen_machine_that_runs_is_shown_to_the_founder_with_one_step() {
     at ann potluck node evict "$id" <home/ann/sheet.txt.cluster
     eventually eval "at ann potluck node status | grep -F ' 3 up of 3'"
     ends 1 tells ann 'reported stolen'
-    eventually eval "at kate potluck snapshots | grep kate-pc"
+    # The agent's first backup may have met the eviction. Its next attempt is a minute later, so do not wait for that.
+    eventually at kate potluck run "$here/home/kate/keys/default/nightly.toml"
+    at kate potluck snapshots | grep kate-pc
 }
 
 case_a_stolen_machine_that_is_off_is_shown_to_the_founder_too() {
