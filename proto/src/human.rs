@@ -5,11 +5,13 @@
 //! of minutes. Printing gives back text that reads as the same value.
 
 mod address;
+mod error;
 mod number;
 mod size;
 mod span;
 
 pub use address::{Address, NODE_PORT};
+pub use error::error_line;
 pub use number::{Percent, decimal};
 pub use size::ByteSize;
 pub use span::{CalendarSpan, Span};

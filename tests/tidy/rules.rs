@@ -5,7 +5,9 @@
 
 mod imports;
 
-use std::{collections::BTreeSet, fs, io, path::Path};
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::{fs, io};
 
 /// Most modules in one folder.
 const FOLDER_LIMIT: usize = 25;
@@ -170,7 +172,7 @@ const RULES: [Rule; 22] = [
         within: &["client/"],
         except: &[
             "client/src/cli",
-            "client/src/explain.rs",
+            "client/src/explain",
             "client/src/system",
             "client/src/operations",
             "client/tests/",
@@ -313,7 +315,7 @@ const RULES: [Rule; 22] = [
             "client/src/agent",
             "client/src/cli/status",
             "client/src/web_ui",
-            "client/src/explain.rs",
+            "client/src/explain",
             "client/engine/src/health",
         ],
         except: &[],

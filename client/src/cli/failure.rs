@@ -1,25 +1,12 @@
 //! Turns the error that ends a command into an exit code and a message.
 //!
-//! The engine's errors have their own exit codes. The types here are for errors that the command line detects itself:
-//! each selects one exit code.
-
-pub(crate) mod advice;
-
-use std::io::ErrorKind;
+//! `explain` has the exit codes of the layers below. The types here are for errors that the command line detects
+//! itself: each selects one exit code.
 
 use potluck_engine::ExitCode;
-use potluck_engine::archive::PatternError;
-use potluck_engine::copy::CopyError;
 use potluck_engine::message::Message;
-use potluck_engine::nightly::ProfileError;
-use potluck_engine::session::gifts::GiftError;
-use potluck_engine::session::{CopyUpdateError, SessionError};
-use potluck_engine::tasks::TaskError;
-use potluck_engine::vault::VaultError;
-use potluck_gateway::GatewaySetupError;
 
 use crate::explain;
-use crate::system::SystemError;
 
 /// The arguments are invalid.
 #[derive(Debug, thiserror::Error)]
@@ -58,42 +45,24 @@ pub(super) fn exit_code(error: &anyhow::Error) -> ExitCode {
 
 /// Returns the exit code for one cause, or `None` if its type does not determine one.
 fn code_of(cause: &(dyn std::error::Error + 'static)) -> Option<ExitCode> {
-    #[cfg(unix)]
-    if let Some(error) = cause.downcast_ref::<crate::mount::MountError>() {
-        return Some(error.exit());
+    if cause.is::<UsageError>() {
+        Some(ExitCode::Usage)
+    } else if cause.is::<PassphraseError>() || cause.is::<KeyError>() {
+        Some(ExitCode::Keys)
+    } else if cause.is::<Interrupted>() {
+        Some(ExitCode::Interrupted)
+    } else if cause.is::<NotFoundError>() {
+        Some(ExitCode::Missing)
+    } else if cause.is::<UncertainError>() {
+        Some(ExitCode::Unavailable)
+    } else {
+        explain::own_exit_code(cause)
     }
-    // An invalid vault path is a usage error, wherever it was noticed.
-    if matches!(cause.downcast_ref(), Some(SessionError::Vault(VaultError::Path(_))))
-        || cause.is::<UsageError>()
-        || cause.is::<PatternError>()
-        || matches!(cause.downcast_ref(), Some(ProfileError::Invalid(..)))
-        || matches!(cause.downcast_ref(), Some(GatewaySetupError::Usage(_)))
-    {
-        return Some(ExitCode::Usage);
-    }
-    if cause.is::<PassphraseError>() || cause.is::<KeyError>() {
-        return Some(ExitCode::Keys);
-    }
-    if cause.is::<Interrupted>() {
-        return Some(ExitCode::Interrupted);
-    }
-    if cause.is::<NotFoundError>() || cause.downcast_ref().map(std::io::Error::kind) == Some(ErrorKind::NotFound) {
-        return Some(ExitCode::Missing);
-    }
-    if cause.is::<UncertainError>() {
-        return Some(ExitCode::Unavailable);
-    }
-    let code = cause.downcast_ref().map(SessionError::exit);
-    code.or_else(|| cause.downcast_ref().map(TaskError::exit))
-        .or_else(|| cause.downcast_ref().map(CopyUpdateError::exit))
-        .or_else(|| cause.downcast_ref().map(CopyError::exit))
-        .or_else(|| cause.downcast_ref().map(GiftError::exit))
-        .or_else(|| cause.downcast_ref().and_then(SystemError::exit))
 }
 
 /// Formats an error with its causes, followed by advice. Skips a cause that the message already includes.
 pub(super) fn text(error: &anyhow::Error) -> String {
-    explain::text(error.as_ref()) + &advice::for_error(error)
+    explain::with_advice(error)
 }
 
 /// Like `text`, but also with the plain wording that the web UI shows.
@@ -112,7 +81,11 @@ pub(super) fn plain_usage_error(text: &str) -> anyhow::Error {
 
 #[cfg(test)]
 mod tests {
+    use std::io::ErrorKind;
+
     use anyhow::Context;
+    use potluck_engine::session::SessionError;
+    use potluck_engine::vault::VaultError;
 
     use super::*;
 

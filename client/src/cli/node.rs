@@ -36,10 +36,10 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use futures_util::future::LocalBoxFuture;
 use potluck_node::admin::client::AdminClient;
-use potluck_node::admin::error::error_line;
 use potluck_node::admin::selector::NodeSelector;
 use potluck_node::identity;
 use potluck_process::output;
+use potluck_proto::human::error_line;
 use potluck_proto::id::NodeId;
 
 pub(crate) use self::flags::parse_settings;

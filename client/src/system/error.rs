@@ -6,15 +6,15 @@ use std::error::Error;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use potluck_engine::human;
 use potluck_engine::local::home::HomeError;
 use potluck_engine::message::Message;
 use potluck_engine::nightly::ProfileError;
 use potluck_engine::session::SessionError;
-use potluck_engine::{ExitCode, human};
 
 type Cause = Box<dyn Error + Send + Sync>;
 
-/// An error of a setup or a leave. The message states the fact, and the front end adds advice.
+/// An error of a setup or a leave. The message states the fact, and `explain` adds the exit code and advice.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SystemError {
     #[error("{0}")]
@@ -130,35 +130,6 @@ pub(crate) enum LeaveObstacle {
     /// The node's dry run gave the reason `why`, while `up` of `all` members were online.
     #[error("the others' data would be less safe without this machine. {why}")]
     Needed { why: String, up: u64, all: u64 },
-}
-
-impl SystemError {
-    /// Returns the exit code for this error, or `None` if the error's source determines it.
-    pub(crate) fn exit(&self) -> Option<ExitCode> {
-        Some(match self {
-            Self::Session(_) | Self::Io(_) | Self::Step(..) | Self::Profile(_) => return None,
-            Self::Unparsable(_) => ExitCode::Keys,
-            Self::Unreachable(_) => ExitCode::Unavailable,
-            Self::UnderSudo
-            | Self::Refused(_)
-            | Self::NoAddress
-            | Self::RecoveryBegun
-            | Self::WhichComputer(_)
-            | Self::WhichBackup(_)
-            | Self::FounderGivesNothing
-            | Self::HasTimer
-            | Self::NodeOfOtherCluster
-            | Self::VaultOfOtherCluster(_)
-            | Self::Joined
-            | Self::NotInvited
-            | Self::SpaceWithoutInvitation
-            | Self::SpaceWithoutClusterKey
-            | Self::NoVaultYet => ExitCode::Usage,
-            Self::NoNode | Self::NoBackupBefore | Self::NothingSetUp | Self::NoVaultChosen => ExitCode::Missing,
-            Self::CannotLeave(_) => ExitCode::Unavailable,
-            _ => ExitCode::Fault,
-        })
-    }
 }
 
 impl From<HomeError> for SystemError {

@@ -9,7 +9,7 @@ use std::net::AddrParseError;
 use std::path::PathBuf;
 
 use potluck_net::BindError;
-use potluck_proto::human::{ParseValueError, format_size};
+use potluck_proto::human::{ParseValueError, error_line, format_size};
 use potluck_proto::invite::TokenError;
 use potluck_proto::text::toml::SetError;
 use potluck_proto::wire::{self, Code};
@@ -210,16 +210,4 @@ impl From<&AdminError> for RequestError {
     fn from(error: &AdminError) -> Self {
         Self::new(error.kind(), error_line(error))
     }
-}
-
-/// Formats an error and its causes on one line. Omits a cause that an outer error already quotes.
-pub fn error_line(error: &dyn Error) -> String {
-    let mut line = error.to_string();
-    for cause in std::iter::successors(error.source(), |&cause| cause.source()) {
-        let text = cause.to_string();
-        if !line.contains(&text) {
-            line = format!("{line}: {text}");
-        }
-    }
-    line
 }

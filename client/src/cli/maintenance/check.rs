@@ -23,11 +23,11 @@ use serde_json::json;
 use super::prune::warn_of_losses;
 use crate::cli::context::CommandContext;
 use crate::cli::context::from::SourceFolders;
-use crate::cli::failure::advice::lost_state_advice;
 use crate::cli::options::CommonOptions;
 use crate::cli::terminal::meter::ProgressMeter;
 use crate::cli::terminal::screen::Screen;
 use crate::cli::terminal::table::{Cell, Table};
+use crate::explain::lost_state_advice;
 
 /// The most damaged files that are named.
 const MAX_NAMED_FILES: usize = 20;

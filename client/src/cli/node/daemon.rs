@@ -4,7 +4,6 @@ use std::io::{self, IsTerminal};
 use std::path::Path;
 
 use anyhow::{Context, bail};
-use potluck_node::admin::error::error_line;
 use potluck_node::config::{Config, ConfigSources};
 use potluck_node::context::StopReason;
 use potluck_node::log::{self, LogFormat};
@@ -13,7 +12,7 @@ use potluck_node::os::{self, owner};
 use potluck_node::parts::Parts;
 use potluck_node::store::segments::disk::STORE_FOLDER;
 use potluck_process::signals::StopSignals;
-use potluck_proto::human::format_size;
+use potluck_proto::human::{error_line, format_size};
 use potluck_proto::text::node_name::NodeName;
 
 use super::EXIT_OK;

@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use clap::Args;
-use potluck_node::admin::error::error_line;
 use potluck_node::parts::system_clock;
 use potluck_node::store::segments::check;
 use potluck_node::store::segments::check::{CheckDepth, StoreCheckReport};
 use potluck_node::store::segments::disk::{Disk, FolderDisk, INDEX_FOLDER};
+use potluck_proto::human::error_line;
 use potluck_sys::durable;
 
 use super::EXIT_OK;

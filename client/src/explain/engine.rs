@@ -1,0 +1,138 @@
+//! The exit codes of the engine's errors, and their wording in the web UI. `tasks.rs` has those of `TaskError`.
+//!
+//! The web UI says "club" for the cluster, "machine" for a node, and "the words" for the recovery phrase.
+
+use potluck_engine::archive::{FileError, PatternError};
+use potluck_engine::cluster::join::JoinError;
+use potluck_engine::copy::CopyError;
+use potluck_engine::local::home::HomeError;
+use potluck_engine::message::sentence;
+use potluck_engine::nightly::ProfileError;
+use potluck_engine::session::gifts::GiftError;
+use potluck_engine::session::{CopyUpdateError, SessionError};
+use potluck_engine::vault::VaultError;
+use potluck_engine::{ExitCode, human};
+
+use super::{Explain, Explanation};
+
+pub(super) const INVITER_UNREACHABLE: &str = "The club does not answer. Most likely the machine that has invited you is off, or its router lets nobody in. Your \
+     invitation is still good: ask your friend, and try again.";
+
+impl Explain for SessionError {
+    fn explain(&self) -> Explanation {
+        let explanation = Explanation::exit(self.exit());
+        let plain = match self {
+            Self::Join(error) => return explanation.plain(plain_join_error(error)),
+            Self::Home(HomeError::Io { path, source }) => {
+                return explanation.plain_with_cause(&format!("Potluck cannot use {}.", human::path(path)), source);
+            }
+            Self::DeviceName { .. } => return explanation.plain_as_displayed(self),
+            Self::Disconnected(error) if error.revoked => "This computer was shut out of your backups.",
+            Self::Disconnected(_) => "No machine of your club answers. Check this computer's connection.",
+            Self::Put(error) if error.is_for_space() => "The disks of the club are full.",
+            Self::OverQuota(_) | Self::TooLarge { .. } => "Your room is too small for that.",
+            Self::Ended(_) => "The club's founder has ended your backups, so they can only be read.",
+            Self::NotOwner => "That needs the 24 words of your recovery sheet.",
+            Self::WrongPhrase => "These are not the words of your recovery sheet. Is it the paper with the club's key?",
+            Self::KeysUnchanged(_) => "The computer is shut out, but the keys have not changed yet. Do this again.",
+            Self::NotFound(_) => "Your backups do not have that.",
+            // An invalid vault path is a usage error, wherever it was noticed.
+            Self::Vault(VaultError::Path(_)) => {
+                return Explanation { exit_code: Some(ExitCode::Usage), ..explanation.plain_by_exit_code() };
+            }
+            _ => return explanation.plain_by_exit_code(),
+        };
+        explanation.plain(plain)
+    }
+}
+
+fn plain_join_error(error: &JoinError) -> String {
+    let plain = match error {
+        JoinError::Unreachable { .. } => INVITER_UNREACHABLE,
+        JoinError::ExpiredInvite(_) => return sentence(&error.to_string()),
+        JoinError::UsedInvite => "This invitation has been used already. Ask your friend for a new one.",
+        JoinError::UnknownInvite | JoinError::NodeInvite => {
+            "The club does not know this invitation. Ask your friend for a new one."
+        }
+        JoinError::ForeignCluster => "The machine at that address belongs to another club.",
+        JoinError::UnknownVault => {
+            "This club has no backups with these words. Check that they are from your recovery sheet, and not from the \
+             paper with the club's key."
+        }
+        JoinError::Unconfirmed => {
+            "The machine at that address cannot prove that it has your backups. Try another member's address, or try \
+             again when more machines are on."
+        }
+        JoinError::Revoked => "This computer was shut out of your backups.",
+        JoinError::Refused(_) | JoinError::BadAnswer(_) => "A machine of the club has refused that.",
+    };
+    plain.into()
+}
+
+impl Explain for GiftError {
+    fn explain(&self) -> Explanation {
+        let explanation = Explanation::exit(self.exit());
+        match self {
+            Self::Session(error) => Explanation { plain: error.explain().plain, ..explanation },
+            Self::NoNode => explanation.plain("Only a member who gives space to the club can receive a gift."),
+            _ => explanation.plain_as_displayed(self),
+        }
+    }
+}
+
+impl Explain for CopyError {
+    fn explain(&self) -> Explanation {
+        let explanation = Explanation::exit(self.exit());
+        match self {
+            Self::Io(path, cause) => {
+                let what_failed = format!("Potluck cannot write to {}.", human::path(path));
+                let mut explanation = explanation.plain_with_cause(&what_failed, cause);
+                explanation.plain.get_or_insert_default().push_str(" Choose another place.");
+                explanation
+            }
+            Self::OtherVault(path) => {
+                explanation.plain(format!("{} holds a copy of other backups.", human::path(path)))
+            }
+            Self::Full(path) | Self::TooSmall(path, _) => {
+                explanation.plain(format!("The disk with {} has too little room.", human::path(path)))
+            }
+            Self::Absent(_) | Self::NotEmpty(_) | Self::Unknown(_) | Self::Busy(_) => {
+                explanation.plain_as_displayed(self)
+            }
+            Self::DiskUnresponsive(_) | Self::SourceUnresponsive => explanation.plain("That disk does not answer."),
+            _ => explanation.plain_by_exit_code(),
+        }
+    }
+}
+
+impl Explain for CopyUpdateError {
+    fn explain(&self) -> Explanation {
+        Explanation::exit(self.exit())
+    }
+}
+
+impl Explain for FileError {
+    fn explain(&self) -> Explanation {
+        let (Self::Write(path, cause) | Self::NoSpaceForBoth(path, cause)) = self else {
+            return Explanation::default();
+        };
+        Explanation::default().plain_with_cause(&format!("Potluck cannot write {}.", human::path(path)), cause)
+    }
+}
+
+impl Explain for PatternError {
+    fn explain(&self) -> Explanation {
+        Explanation::exit(ExitCode::Usage).plain_as_displayed(self)
+    }
+}
+
+impl Explain for ProfileError {
+    fn explain(&self) -> Explanation {
+        match self {
+            Self::Invalid(..) => {
+                Explanation::exit(ExitCode::Usage).plain("The file with the nightly backup's settings has a mistake.")
+            }
+            _ => Explanation::default(),
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! The explanations of `SystemError`, which setting up this computer and leaving a cluster return.
+//!
+//! The web UI says "club" for the cluster, "machine" for a node, and "the words" for the recovery phrase.
+
+use potluck_engine::ExitCode;
+use potluck_engine::nightly::ProfileError;
+use potluck_node::admin::FailureKind;
+
+use super::engine::INVITER_UNREACHABLE;
+use super::{Explain, Explanation};
+use crate::system::os::service_log;
+use crate::system::{LeaveObstacle, SystemError};
+
+const NODE_STOPPED: &str = "This machine does not serve the club now. Start it first, under Overview.";
+const NODE_DOES_NOT_START: &str = "The part of Potluck that serves the club does not start.";
+const NODE_DOES_NOT_STOP: &str = "The part of Potluck that serves the club cannot be stopped from here.";
+const NEEDS_ADMINISTRATOR: &str = "Giving space needs an administrator's password, and the system has not got it. Try \
+                                   again, or give no space for now.";
+const NEEDS_INVITATION: &str = "That needs an invitation. Ask the club's founder for one.";
+const WRONG_USER: &str = "Start Potluck as the user whose files it is to keep.";
+const IN_OTHER_CLUSTER: &str = "This computer belongs to another club. Nothing was changed.";
+const ALREADY_JOINED: &str = "This computer is in a club already.";
+
+impl Explain for SystemError {
+    fn explain(&self) -> Explanation {
+        let usage = Explanation::exit(ExitCode::Usage);
+        let missing = Explanation::exit(ExitCode::Missing);
+        let fault = Explanation::exit(ExitCode::Fault);
+        let left_to_cause = Explanation::default();
+        match self {
+            // Errors that wrap another error or a message.
+            Self::Profile(ProfileError::Invalid(..)) => left_to_cause.advice(". Correct that file or remove it"),
+            Self::Session(_) | Self::Io(_) | Self::Profile(_) => left_to_cause,
+            Self::Step(what_failed, cause) => left_to_cause.plain_with_cause(&what_failed.plain, cause.as_ref()),
+            Self::Process(_) => fault,
+            Self::Node(error) => Explanation { plain: plain_node_failure(error.kind).map(Into::into), ..fault },
+            Self::Refused(message) => usage.plain(&message.plain),
+            Self::Unparsable(message) => Explanation::exit(ExitCode::Keys).plain(&message.plain),
+            Self::Unreachable(message) => Explanation::exit(ExitCode::Unavailable).plain(&message.plain),
+
+            // Recovering a lost computer.
+            Self::NoAddress => usage
+                .plain_as_displayed(self)
+                .advice(": give the whole sheet, or an address from it or from any member with --at ADDRESS"),
+            Self::WhichComputer(_) | Self::WhichBackup(_) => usage.plain("That backup is not there any more."),
+            Self::NoBackupBefore => {
+                missing.plain_as_displayed(self).advice(": run this again with a later time, or with none")
+            }
+            Self::NotBegun => fault.plain_as_displayed(self).advice(": 'potluck recover' begins again"),
+            Self::RecoveryBegun => usage
+                .plain("A recovery was begun here, and must go on first.")
+                .advice(": 'potluck recover' goes on, and 'potluck recover --computer none' calls it off"),
+            Self::RecoveryRuns => fault.plain("Your files are still coming back. Pause that first."),
+            Self::UnreadBackup => fault.plain_as_displayed(self),
+
+            // Users and privileges.
+            Self::NoRights(_) => fault
+                .plain(NEEDS_ADMINISTRATOR)
+                .advice(". Try again, give no space for now, or run 'potluck join' at a terminal"),
+            Self::NoSudo(_) => fault.plain(NEEDS_ADMINISTRATOR).advice(": 'potluck join --no-service' does without"),
+            Self::NoHome => fault.plain(WRONG_USER),
+            Self::UnderSudo => usage.plain(WRONG_USER).advice(
+                ": run this without sudo, as it calls sudo itself where it must. For a vault of root's, use 'sudo su \
+                 -' first. Nothing was changed",
+            ),
+
+            // Founding or joining a cluster.
+            Self::FounderGivesNothing => usage.plain_as_displayed(self),
+            Self::HasTimer => usage.plain("An older Potluck's timer still makes the backups on this computer."),
+            Self::NodeOfOtherCluster => {
+                usage.plain(IN_OTHER_CLUSTER).advice(": run 'potluck leave' first. Nothing was changed")
+            }
+            Self::VaultOfOtherCluster(_) => {
+                usage.plain(IN_OTHER_CLUSTER).advice(": name a new one with --vault. Nothing was changed")
+            }
+            Self::Joined => usage.plain(ALREADY_JOINED).advice(": 'potluck join' changes its settings"),
+            Self::OtherNode(_) => fault.plain(ALREADY_JOINED).advice(": run 'potluck leave' before you make another"),
+            Self::NotInvited => usage.plain(NEEDS_INVITATION).advice(
+                ": give the token that a member has made for you with 'potluck invite'. Another computer of yours \
+                 needs only your words (--words FILE), and after a loss 'potluck recover' does it all",
+            ),
+            Self::SpaceWithoutInvitation => usage.plain(NEEDS_INVITATION),
+            Self::NoVaultYet => usage.plain(NEEDS_INVITATION).advice(": give the token again, or a new one"),
+            Self::SpaceWithoutClusterKey => usage
+                .plain("That needs the 24 words of the club's key.")
+                .advice(": run 'potluck join --cluster-key FILE', with its 24 words in that file"),
+
+            // Starting and stopping the local node.
+            Self::NoContainer => fault.plain("The container “node” does not run. Start it, and try again."),
+            Self::NoNode => missing.plain("This computer gives no space.").advice(
+                ": 'potluck join TOKEN' gives it one, with an invitation. 'potluck found' starts a new cluster",
+            ),
+            Self::Stopped => fault.plain(NODE_STOPPED).advice(": 'potluck join' starts it"),
+            Self::DoesNotStart(_) => fault.plain(NODE_DOES_NOT_START).advice(". Mend that, and run this command again"),
+            Self::ServiceDoesNotStart => fault
+                .plain(NODE_DOES_NOT_START)
+                .advice(format!(": {} says why. Mend that, and run this command again", service_log())),
+            Self::DoesNotStop(_) => fault.plain(NODE_DOES_NOT_STOP),
+            Self::StartedOtherwise(_) => fault.plain(NODE_DOES_NOT_STOP).advice(": stop it, and run this again"),
+
+            // Leaving the cluster.
+            Self::Leaving(_) => fault.plain("This machine is leaving the club, or has left it.").advice(
+                ". Until it has left, 'potluck leave --cancel' keeps it. Otherwise finish with 'potluck leave', remove \
+                 the folder if it is still there, and join with a new token. A founder's folder has the cluster's key: \
+                 first write that down, with 'potluck node show-key'",
+            ),
+            Self::NothingSetUp => missing.plain_as_displayed(self).advice(
+                ", so nothing was changed. For a node that 'potluck join' did not make, add --data and its folder",
+            ),
+            Self::NoVaultChosen => missing
+                .plain("This computer has backups in several clubs, and none is chosen.")
+                .advice(": name it with --vault"),
+            Self::CannotLeave(obstacle) => explain_leave_obstacle(obstacle),
+            Self::VaultRemains => fault
+                .plain("Not all backups are deleted yet, so this machine stays. Try again.")
+                .advice(": run this again"),
+            Self::NotLeft => fault
+                .plain("This machine has not handed all its data over yet. Leave it on, and try again.")
+                .advice(": to go on, keep it running and run 'potluck leave' again"),
+        }
+    }
+}
+
+fn explain_leave_obstacle(obstacle: &LeaveObstacle) -> Explanation {
+    let (plain, advice) = match obstacle {
+        LeaveObstacle::Stopped => (
+            "This machine does not serve the club now, so it cannot hand its data over. Start it first.",
+            ": start it first, with 'potluck join'",
+        ),
+        LeaveObstacle::Alone => ("This is the club's only machine.", ""),
+        LeaveObstacle::Isolated => ("This machine reaches no other one, so it cannot hand its data over.", ""),
+        LeaveObstacle::OnlyReachableNode => (
+            "No other machine can be reached from outside. Another member must choose “Set the address” first.",
+            ": first let a member open a port, as 'potluck node doctor' there says",
+        ),
+        LeaveObstacle::Needed { up, all, .. } if up < all => (
+            "Too few machines with room would remain to keep all spare copies apart. Have all of them switched on \
+             first.",
+            ". To leave safely, wait for the machines that are away, or have another machine invited",
+        ),
+        LeaveObstacle::Needed { .. } => (
+            "Too few machines with room would remain to keep all spare copies apart. Have one more invited first.",
+            ". To leave safely, have another machine invited",
+        ),
+    };
+    Explanation::exit(ExitCode::Unavailable)
+        .plain(format!("{plain} Nothing was changed."))
+        .advice(format!("{advice}. Nothing was changed. --force stops the node all the same, and keeps its data"))
+}
+
+/// Returns the web UI's wording for a request that the local node has failed.
+fn plain_node_failure(failure: FailureKind) -> Option<&'static str> {
+    Some(match failure {
+        FailureKind::NoAnswer => NODE_STOPPED,
+        FailureKind::TooFewNodes => "Too few machines are on for that. Try again when more than half of them are.",
+        FailureKind::OutdatedNodes => "Some machines run too old a Potluck for that. Ask their owners to upgrade.",
+        FailureKind::WrongKey => "These are not the words of the club's key.",
+        FailureKind::NoChoice => "This club cannot choose, as it has too many machines, or some with an old Potluck.",
+        FailureKind::InviterUnreachable => INVITER_UNREACHABLE,
+        FailureKind::InviteRefused => {
+            "This invitation has run out, was cancelled, or has been used. Ask for a new one."
+        }
+        FailureKind::UnusableDisk => "Potluck cannot use that disk.",
+        FailureKind::SmallDisk => "That disk is too small for what this machine holds. Nothing was moved.",
+        FailureKind::Other => return None,
+    })
+}
