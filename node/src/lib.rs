@@ -16,6 +16,8 @@
 //! | `network` | reachability and discovery |
 //! | `monitoring` | the status, the cluster overview and the HTTP server |
 //! | `rpc` | the handlers of incoming calls |
+//!
+//! To test a program against real nodes, use [`loopback::LoopbackCluster`].
 
 pub mod admin;
 pub mod alerts;
@@ -25,6 +27,7 @@ pub mod context;
 pub mod identity;
 mod inventory;
 pub mod log;
+pub mod loopback;
 pub mod membership;
 pub mod metrics;
 pub mod monitoring;

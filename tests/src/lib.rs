@@ -1,7 +1,7 @@
 //! Harnesses for Potluck's whole-system tests and benchmarks.
 //!
-//! There are three ways to run a cluster: `cluster` on the simulated network in virtual time, `local` in one process on
-//! loopback, and `process` as real processes. Four scenarios build on the simulated one: `churn` (constant failures),
+//! There are two ways to run a cluster: `cluster` on the simulated network in virtual time, and `process` as
+//! real processes. Four scenarios build on the simulated one: `churn` (constant failures),
 //! `life` (random user activity, checked by an independent oracle), `homes` (throughput between home connections) and
 //! `family` (the cost of jobs on a very large vault). The other modules are fixtures and helpers.
 
@@ -13,7 +13,6 @@ pub mod family;
 pub mod homes;
 pub mod http;
 pub mod life;
-pub mod local;
 pub mod mount;
 pub mod peers;
 pub mod process;
