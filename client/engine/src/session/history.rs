@@ -5,6 +5,7 @@
 
 pub mod ancestry;
 pub mod lost_state;
+mod merge_store;
 pub mod merging;
 pub(super) mod quorum;
 pub mod state;

@@ -48,16 +48,16 @@ fn bases_within<'a, S: NodeStore>(
 ) -> BoxFuture<'a, Result<Bases, SessionError>> {
     Box::pin(async move {
         let common = if budget == 0 { Vec::new() } else { newest_common(store, keys, ours, theirs).await? };
-        let Some((first, others)) = common.split_first() else { return Ok(NO_BASES) };
+        let Some((first, further_ancestors)) = common.split_first() else { return Ok(NO_BASES) };
         let mut files = MergeBase::from(&first.files);
         let mut snapshots = MergeBase::from(&first.snapshots);
         let mut vector = first.vector.clone();
-        for other in others {
-            let below = bases_within(budget / common.len(), store, keys, &vector, other).await;
-            let [old_files, old_snapshots] = unless_lost(below)?.unwrap_or(NO_BASES);
-            files = MergeBase::Merged(Box::new([files, (&other.files).into(), old_files]));
-            snapshots = MergeBase::Merged(Box::new([snapshots, (&other.snapshots).into(), old_snapshots]));
-            vector.join(&other.vector);
+        for ancestor in further_ancestors {
+            let older_bases = bases_within(budget / common.len(), store, keys, &vector, ancestor).await;
+            let [files_base, snapshots_base] = unless_lost(older_bases)?.unwrap_or(NO_BASES);
+            files = MergeBase::Merged(Box::new([files, (&ancestor.files).into(), files_base]));
+            snapshots = MergeBase::Merged(Box::new([snapshots, (&ancestor.snapshots).into(), snapshots_base]));
+            vector.join(&ancestor.vector);
         }
         Ok([files, snapshots])
     })
@@ -80,7 +80,8 @@ async fn newest_common<S: NodeStore>(
         return Ok(vec![theirs.clone()]);
     }
     // Order commits by how many they include, so that children come before parents.
-    let weight = |vector: &VersionVector| vector.entries().map(|(_, counter)| u128::from(counter)).sum::<u128>();
+    let included_commit_count =
+        |vector: &VersionVector| vector.entries().map(|(_, counter)| u128::from(counter)).sum::<u128>();
     let mut queue = BTreeMap::new();
     let mut visited = BTreeSet::new();
     let mut common = Vec::<Commit>::new();
@@ -89,7 +90,7 @@ async fn newest_common<S: NodeStore>(
         for parent in std::mem::take(&mut parents) {
             if visited.len() < MAX_ANCESTORS && visited.insert(parent.commit.id) {
                 match Commit::load(store, keys, &parent.commit).await.map_err(SessionError::from) {
-                    Ok(commit) => _ = queue.insert((weight(&commit.vector), parent.commit.id), commit),
+                    Ok(commit) => _ = queue.insert((included_commit_count(&commit.vector), parent.commit.id), commit),
                     // An unreadable commit is ignored once a common ancestor has been found.
                     Err(error) if is_loss(&error) && !common.is_empty() => {}
                     Err(error) => return Err(error),

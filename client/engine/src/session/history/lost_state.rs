@@ -1,20 +1,28 @@
-//! Lets a vault continue after the commit that an owner's head points to is lost, or a part of a tree that is needed to
-//! merge concurrent heads. The user must accept the loss, and the next commit then supersedes those heads.
+//! Lets a vault continue after its newest state is lost. There are two cases:
 //!
-//! Only that commit references the files and snapshots of its state, so they are lost with it. Concurrent states are
-//! kept, and so are the snapshots that guests' heads still reference. If states cannot be merged, all their readable
-//! parts are kept.
+//! - The commit that an owner's head points to cannot be fetched. (An *owner* is any device that is not a guest.) Only
+//!   that commit references the files and snapshots of its state, so they are lost with it. Concurrent states are
+//!   kept, and so are the snapshots that guests' heads still reference.
+//! - All commits can be fetched, but merging them needs a part of a tree that is lost. Everything readable is kept.
+//!
+//! The user must accept the loss. The next commit then *supersedes* the affected heads: its version vector includes
+//! theirs, so the replicas drop them.
 
 use std::collections::HashMap;
 
 use potluck_proto::head::SignedHead;
 
+use super::merge_store::MergeStore;
+use super::merging::LiveSetId;
 use crate::cluster::{ReadError, StaleReason};
 use crate::session::SessionError;
 use crate::session::history::VaultHistory;
 use crate::session::history::merging::MergedState;
 use crate::session::history::state::Heads;
+use crate::session::maintenance::losses::LossKind;
+use crate::session::read::fetch::MetadataSource;
 use crate::vault::commit::{Commit, RootPointer};
+use crate::vault::pointer::PendingPointer;
 
 /// The newest states of a vault whose commits cannot be read or cannot be merged.
 #[derive(Debug, Clone)]
@@ -25,59 +33,77 @@ pub struct LostState {
     pub absent_nodes: usize,
     /// The heads whose commits are lost.
     heads: Vec<SignedHead>,
-    /// A loss keeps the other heads from being merged.
+    /// Whether a lost part of a tree keeps the readable heads from being merged.
     blocks_merge: bool,
+}
+
+/// The owners' heads, sorted by whether their commits can be fetched.
+#[derive(Default)]
+struct OwnerHeads {
+    readable: Vec<SignedHead>,
+    lost: Vec<SignedHead>,
+    /// The locations of the `lost` heads' commits.
+    lost_commits: HashMap<PendingPointer, LossKind>,
 }
 
 impl VaultHistory<'_> {
     /// Looks for owners' heads whose commits cannot be fetched. Without a quorum it finds none. A commit that can be
     /// fetched but not decoded is not lost: a newer program may have written it.
     pub async fn lost_state(self) -> Result<Option<LostState>, SessionError> {
-        let read = self.read_heads().await?;
-        let keys = &self.session.inner.keys;
-        if matches!(read.stale, Some(StaleReason::TooFew { .. })) {
+        let newest = self.read_heads().await?;
+        if matches!(newest.stale, Some(StaleReason::TooFew { .. })) {
             return Ok(None);
         }
-        let store = self.merge_store();
-        let mut heads = Vec::new();
-        // The locations of the lost commits, for `probe_lost_objects`. The value `true` means unreachable, not damaged.
-        let mut commits = HashMap::new();
-        let mut others = Vec::new();
-        for head in read.heads.into_iter().filter(|head| !head.is_from_guest()) {
+        let heads = OwnerHeads::fetch_commits(self, newest.heads).await?;
+
+        // A trial merge in memory shows which stripes it needs but cannot read.
+        let mut merged = MergedState::default();
+        if heads.readable.len() > 1 {
+            let mut store = MergeStore::new(self.session, MetadataSource::default());
+            self.merge(&mut store, &mut merged, &heads.readable).await?;
+        }
+        let needed_stripes = merged.missing_stripes;
+        let blocks_merge = !needed_stripes.is_empty();
+        let blocked_heads = if blocks_merge { &heads.readable[..] } else { &[] };
+        let affected_heads = heads.lost.iter().chain(blocked_heads);
+        let Some(committed_ms) = affected_heads.map(|head| head.created_ms).max() else { return Ok(None) };
+
+        // Ask the nodes again, and report no loss if they turn out to have the data after all.
+        let maintenance = self.session.maintenance();
+        let commit_probe = maintenance.probe_lost_objects(&heads.lost_commits).await;
+        let stripe_probe = self.session.cluster().auditor().find_missing(&needed_stripes).await;
+        let is_stripe_back = needed_stripes.iter().any(|stripe| !stripe_probe.stripes.contains_key(stripe));
+        let absent_nodes = commit_probe.unavailable_nodes.max(maintenance.with_lost_nodes(stripe_probe.silent).len());
+        if commit_probe.is_transient || is_stripe_back {
+            return Ok(None);
+        }
+        Ok(Some(LostState { committed_ms, absent_nodes, heads: heads.lost, blocks_merge }))
+    }
+}
+
+impl OwnerHeads {
+    /// Tries to fetch the commit of each owner's head. Guests' heads are ignored.
+    async fn fetch_commits(history: VaultHistory<'_>, heads: Vec<SignedHead>) -> Result<Self, SessionError> {
+        let session = history.session;
+        let keys = &session.inner.keys;
+        let store = MergeStore::new(session, MetadataSource::default());
+        let mut sorted = Self::default();
+        for head in heads.into_iter().filter(|head| !head.is_from_guest()) {
             let root = RootPointer::open(keys, &head.root)?;
             match Commit::load(&store, keys, &root).await.map_err(SessionError::from) {
+                Ok(_) => sorted.readable.push(head),
                 Err(SessionError::Read(ReadError::NotFound { .. } | ReadError::Unreadable { .. })) => {
-                    // Report the stripe to the nodes as needed. If all replicas were restored from older images, no
-                    // inventory lists it.
-                    self.session
-                        .cluster()
-                        .writer()
-                        .enroll_lacking(self.session.vault_id(), [root.pointer.stripe].into_iter(), head.live_set)
-                        .await;
-                    commits.insert(root.pointer.into(), true);
-                    heads.push(head);
+                    // Notify the nodes that the stripe is needed and lacks shards. If all replicas were restored from
+                    // older images, no inventory lists it.
+                    let commit_stripe = [root.pointer.stripe].into_iter();
+                    session.cluster().writer().enroll_lacking(session.vault_id(), commit_stripe, head.live_set).await;
+                    sorted.lost_commits.insert(root.pointer.into(), LossKind::Unreachable);
+                    sorted.lost.push(head);
                 }
-                other => others.push(other.map(|_| head)?),
+                Err(error) => return Err(error),
             }
         }
-
-        // Check whether the readable heads can be merged.
-        let mut joined = MergedState::default();
-        if others.len() > 1 {
-            self.merge(&mut self.merge_store(), &mut joined, &others).await?;
-        }
-        let blocks_merge = !joined.missing_stripes.is_empty();
-        let lacking = joined.missing_stripes;
-        let blocked = if blocks_merge { &others[..] } else { &[] };
-        let affected = heads.iter().chain(blocked);
-        let Some(committed_ms) = affected.map(|head| head.created_ms).max() else { return Ok(None) };
-
-        // Report no loss if the nodes turn out to have the data after all.
-        let (absent_nodes, is_transient) = self.session.maintenance().probe_lost_objects(&commits).await;
-        let missing = self.session.cluster().auditor().find_missing(&lacking).await;
-        let is_transient = is_transient || lacking.iter().any(|stripe| !missing.stripes.contains_key(stripe));
-        let absent_nodes = absent_nodes.max(self.session.maintenance().with_lost_nodes(missing.silent).len());
-        Ok((!is_transient).then_some(LostState { committed_ms, absent_nodes, heads, blocks_merge }))
+        Ok(sorted)
     }
 }
 
@@ -93,22 +119,23 @@ impl LostState {
         self.heads.is_empty()
     }
 
-    /// Removes the lost heads from those to be merged.
-    pub(in crate::session) fn remove_lost_heads(&self, read: &mut Heads) {
-        read.heads.retain(|head| self.heads.iter().all(|lost| lost.id() != head.id()));
-        read.drops_unreadable = self.blocks_merge;
+    /// Removes the lost heads from those to be merged, and lets that merge drop lost parts of trees if it needs to.
+    pub(in crate::session) fn remove_lost_heads(&self, to_merge: &mut Heads) {
+        to_merge.heads.retain(|head| self.heads.iter().all(|lost| lost.id() != head.id()));
+        to_merge.drops_unreadable = self.blocks_merge;
     }
 
     /// Makes the next commit supersede the lost heads. This must follow all merges: a state that includes a head but
     /// lacks its files looks as if it had removed them.
-    pub(in crate::session) fn supersede(&self, joined: &mut MergedState) {
+    pub(in crate::session) fn supersede(&self, merged: &mut MergedState) {
         for head in &self.heads {
-            joined.vector.join(&head.vector);
-            joined.skipped_heads.insert(head.id());
-            joined.live_set = joined.live_set.max((head.live_set, head.live_set_hash));
+            merged.vector.join(&head.vector);
+            merged.skipped_heads.insert(head.id());
+            merged.live_set = merged.live_set.max(LiveSetId::named_by(head));
         }
         // Make the commit protect its stripes, because the last live set may not list them.
-        joined.has_mixed_live_sets = true;
-        joined.drops_unreadable = false;
+        merged.has_mixed_live_sets = true;
+        // The user has accepted only this loss, so later merges must fail on unreadable data again.
+        merged.drops_unreadable = false;
     }
 }

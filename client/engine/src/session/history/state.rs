@@ -3,6 +3,15 @@
 //! Each device saves the version vector of the newest state that it has *seen*. If a quorum later returns less than
 //! that, the cluster has been *rolled back*. A quorum is *settled* if its replicas have caught up since nodes last
 //! joined or left. Only a settled quorum is certain to have every acknowledged head.
+//!
+//! A guest's new head replaces its last one on the replicas, but may lack its snapshots. So the replicas keep such
+//! *former* heads until an owner (a device that is not a guest) has merged them, and every state includes them.
+//!
+//! The functions that return a state build on each other:
+//!
+//! - `state_and_origin` merges given heads in memory, and `state_of` does the same but returns only the state.
+//! - `load_state` also records the state as seen.
+//! - `state` reads the heads first, and `confirmed_state` also insists on a quorum.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -11,19 +20,17 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use potluck_proto::head::{Causality, SignedHead, VersionVector};
 use potluck_proto::id::{ChunkId, Digest, StripeId};
-use potluck_proto::sync::Mutex;
 
+use super::merge_store::MergeStore;
+pub(in crate::session) use super::merge_store::store_in_memory;
 use super::merging::{MergedState, UnmergedCommit};
 use crate::cluster::{HeadsRead, StaleReason};
 use crate::local::home::{DEFAULT_VAULT, SeenState, VaultFolder};
 use crate::session::history::VaultHistory;
-use crate::session::read::fetch::{Fetcher, MetadataSource};
+use crate::session::read::fetch::MetadataSource;
 use crate::session::{Session, SessionError};
-use crate::vault::keys::VaultKeys;
 use crate::vault::merge::Conflict;
-use crate::vault::pointer::{EncodingTarget, PendingPointer, StoredStripeRef, StripeRef, Unsealed};
 use crate::vault::tree::Root;
-use crate::vault::{NodeStore, StoredObject, VaultError};
 
 /// Whether a state is certain to hold every acknowledged commit.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -136,70 +143,23 @@ impl Heads {
     pub(in crate::session) fn lacks(&self, state: &SeenState) -> bool {
         matches!(combined_vector(&self.heads).compare(&state.vector), Causality::Before | Causality::Concurrent)
     }
-}
 
-/// A store for in-memory merges. It reads committed objects from its source and keeps new ones in memory.
-pub(in crate::session) struct MergeStore {
-    keys: VaultKeys,
-    fetcher: Arc<Fetcher>,
-    source: MetadataSource,
-    overlay: HashMap<Digest, Bytes>,
-    /// The stripes that it has read from.
-    stripes: Mutex<BTreeSet<StripeId>>,
+    /// Returns how certain it is that `merged`, the merge of these heads, is the newest state.
+    fn freshness_of(&self, merged: &MergedState) -> Freshness {
+        match (&self.stale, &self.rollback) {
+            (None, _) => merged.describe_missing().map_or(Freshness::Current, Freshness::PossiblyStale),
+            (Some(stale), None) => Freshness::PossiblyStale(stale.to_string()),
+            (Some(stale), Some(_)) => Freshness::PossiblyStale(format!("{stale}; this device has seen a newer state")),
+        }
+    }
 }
 
 /// The heads and stripes from which a state was built.
 pub(in crate::session) struct StateOrigin {
-    /// The heads, including guests' replaced heads whose snapshots no owner has merged yet.
+    /// The heads, including the guests' former heads.
     pub(in crate::session) heads: Vec<SignedHead>,
     /// The stripes that hold their commits, and those that their merge has read.
     pub(in crate::session) stripes: BTreeSet<StripeId>,
-}
-
-/// A placeholder stripe number. In-memory objects are found by hash alone.
-const IN_MEMORY_STRIPE: u64 = u64::MAX;
-
-/// Encodes the pointers in objects that exist only in memory. Pointers between them are written as "own stripe" rather
-/// than with a made-up stripe id, which a traversal would request from nodes.
-struct InMemory;
-
-impl EncodingTarget for InMemory {
-    fn name(&self, stripe: StripeRef) -> Result<StoredStripeRef, Unsealed> {
-        match stripe {
-            StripeRef::Sealed(id) => Ok(StoredStripeRef::Stripe(id)),
-            StripeRef::Open(_) => Ok(StoredStripeRef::Own),
-        }
-    }
-}
-
-impl NodeStore for MergeStore {
-    async fn load(&self, pointer: &PendingPointer) -> Result<Bytes, VaultError> {
-        if let Some(plain) = self.overlay.get(&pointer.hash) {
-            return Ok(plain.clone());
-        }
-        let pointer = pointer.sealed()?;
-        let plain = self.fetcher.object_from(&self.source, &pointer).await?;
-        self.stripes.lock().insert(pointer.stripe);
-        Ok(plain)
-    }
-
-    async fn store(&mut self, object: &dyn StoredObject) -> Result<(ChunkId, PendingPointer), VaultError> {
-        store_in_memory(&mut self.overlay, &self.keys, object)
-    }
-}
-
-/// Adds an object to an `overlay`, which holds a reader's in-memory tree nodes by their hashes.
-pub(in crate::session) fn store_in_memory(
-    overlay: &mut HashMap<Digest, Bytes>,
-    keys: &VaultKeys,
-    object: &dyn StoredObject,
-) -> Result<(ChunkId, PendingPointer), VaultError> {
-    let plain = Bytes::from(object.encode(&InMemory)?);
-    // This hash is unkeyed, so it cannot collide with the keyed hashes of stored objects.
-    let hash = Digest::of(&plain);
-    let len = plain.len() as u32;
-    overlay.insert(hash, plain);
-    Ok((object.id(keys), PendingPointer { stripe: StripeRef::Open(IN_MEMORY_STRIPE), offset: 0, len, hash }))
 }
 
 /// Reads the heads and loads the vault's newest state.
@@ -217,6 +177,7 @@ impl<'a> VaultHistory<'a> {
                 Err(SessionError::NoQuorum(stale.clone()))
             }
             (None, Some(rollback)) => Err(SessionError::RolledBack { seen_ms: rollback.seen_ms }),
+            // An unsettled quorum is accepted too, provided that it has all that this device has seen.
             _ => self.load_state(&heads).await,
         }
     }
@@ -256,6 +217,7 @@ impl<'a> VaultHistory<'a> {
         if heads.rollback.is_none() {
             state.newest_heads = heads.heads.clone().into();
         }
+        // Let this computer open the vault offline, if it has no heads saved for that yet.
         self.session.offline().save_initial_heads(&state);
         // Without a quorum, a head may never have been acknowledged. Later reads need not show it then.
         if heads.stale.is_none()
@@ -272,7 +234,7 @@ impl<'a> VaultHistory<'a> {
         // Read this first: another local command may see a newer state while we wait for answers.
         let seen = self.session.inner.folder.seen()?;
         let read = self.session.inner.cluster.heads().read_heads(self.session.vault_id()).await;
-        self.follow_keys(&read.heads)?;
+        self.adopt_rotated_keys(&read.heads)?;
         Ok(self.check_against_seen(read, &seen))
     }
 
@@ -280,12 +242,12 @@ impl<'a> VaultHistory<'a> {
     pub(in crate::session) async fn read_heads_of_all(self) -> Result<Heads, SessionError> {
         let seen = self.session.inner.folder.seen()?;
         let read = self.session.inner.cluster.heads().read_heads_of_all(self.session.vault_id()).await;
-        self.follow_keys(&read.heads)?;
+        self.adopt_rotated_keys(&read.heads)?;
         Ok(self.check_against_seen(read, &seen))
     }
 
     /// Adopts rotated vault keys, and saves the member table with them so that an offline start has them too.
-    fn follow_keys(self, heads: &[SignedHead]) -> Result<(), SessionError> {
+    fn adopt_rotated_keys(self, heads: &[SignedHead]) -> Result<(), SessionError> {
         let before = self.session.inner.keys.newest_epoch().epoch;
         self.session.inner.keyring.load_roster()?;
         if self.session.inner.keys.newest_epoch().epoch != before {
@@ -304,20 +266,9 @@ impl<'a> VaultHistory<'a> {
         Heads { rollback: heads.lacks(seen).then_some(Rollback { seen_ms: seen.committed_ms }), ..heads }
     }
 
-    /// Merges these heads in memory, together with guests' replaced heads whose snapshots no owner has merged yet.
+    /// Merges these heads and the guests' former heads in memory.
     pub(in crate::session) fn state_of(self, heads: &'a Heads) -> BoxFuture<'a, Result<State, SessionError>> {
         Box::pin(async move { Ok(self.state_and_origin(heads, MetadataSource::Cluster).await?.0) })
-    }
-
-    pub(in crate::session) fn merge_store(self) -> MergeStore {
-        let (source, overlay, stripes) = Default::default();
-        MergeStore {
-            keys: self.session.inner.keys.clone(),
-            fetcher: self.session.inner.fetcher.clone(),
-            source,
-            overlay,
-            stripes,
-        }
     }
 
     /// Merges these heads in memory. Returns the state, and the heads and stripes from which it was built.
@@ -326,43 +277,39 @@ impl<'a> VaultHistory<'a> {
         heads: &Heads,
         source: MetadataSource,
     ) -> Result<(State, StateOrigin), SessionError> {
-        let mut scratch = MergeStore { source, ..self.merge_store() };
-        let mut joined = MergedState { drops_unreadable: heads.drops_unreadable, ..MergedState::default() };
-        // Without a quorum, do not ask for the guests' replaced heads. The state is possibly stale anyway, and a second
+        let mut store = MergeStore::new(self.session, source);
+        let mut merged = MergedState { drops_unreadable: heads.drops_unreadable, ..MergedState::default() };
+        // Without a quorum, do not ask for the guests' former heads. The state is possibly stale anyway, and a second
         // request would wait as long as the first.
-        let is_answered = !matches!(heads.stale, Some(StaleReason::TooFew { .. }));
-        let former = if is_answered { self.cached_former_heads(&heads.heads).await } else { Vec::new() };
-        let all = [&former[..], &heads.heads].concat();
-        self.merge(&mut scratch, &mut joined, &all).await?;
-        let origin = StateOrigin { heads: all, stripes: std::mem::take(&mut *scratch.stripes.lock()) };
-        let freshness = match (&heads.stale, &heads.rollback) {
-            (None, _) => joined.describe_missing().map_or(Freshness::Current, Freshness::PossiblyStale),
-            (Some(stale), None) => Freshness::PossiblyStale(stale.to_string()),
-            (Some(stale), Some(_)) => Freshness::PossiblyStale(format!("{stale}; this device has seen a newer state")),
-        };
+        let has_quorum = !matches!(heads.stale, Some(StaleReason::TooFew { .. }));
+        let former_heads = if has_quorum { self.cached_former_heads(&heads.heads).await } else { Vec::new() };
+        let all_heads = [&former_heads[..], &heads.heads].concat();
+        self.merge(&mut store, &mut merged, &all_heads).await?;
+        let origin = StateOrigin { heads: all_heads, stripes: std::mem::take(&mut *store.stripes.lock()) };
+        let freshness = heads.freshness_of(&merged);
         // Without a quorum, an older answer is expected and is not a rollback.
         let rollback = heads.rollback.clone().filter(|_| heads.stale.is_none());
         let state = State {
             is_recalled: false,
             newest_heads: Arc::default(),
             file_heads: heads.heads.iter().filter(|head| !head.is_from_guest()).cloned().collect(),
-            files: joined.files.as_ref().map_or(0, |root| root.count),
-            bytes: joined.files.as_ref().map_or(0, |root| root.size),
-            root: joined.files,
-            snapshots: joined.snapshots,
+            files: merged.files.as_ref().map_or(0, |root| root.count),
+            bytes: merged.files.as_ref().map_or(0, |root| root.size),
+            root: merged.files,
+            snapshots: merged.snapshots,
             freshness,
-            committed_ms: joined.time_ms,
-            host: joined.host,
+            committed_ms: merged.time_ms,
+            host: merged.host,
             rollback,
             behind: heads.behind,
             heads: heads.heads.len(),
-            conflicts: joined.conflicts,
-            live_set: (!joined.has_mixed_live_sets).then_some(joined.live_set.1),
-            vector: joined.vector,
-            has_unmerged_owner: joined.owner_merge_error.is_some(),
-            unmerged_guests: joined.unmerged_guests,
-            overlay: Arc::new(scratch.overlay),
-            source: scratch.source,
+            conflicts: merged.conflicts,
+            live_set: (!merged.has_mixed_live_sets).then_some(merged.live_set.hash),
+            vector: merged.vector,
+            has_unmerged_owner: merged.owner_merge_error.is_some(),
+            unmerged_guests: merged.unmerged_guests,
+            overlay: Arc::new(store.overlay),
+            source: store.source,
         };
         Ok((state, origin))
     }
@@ -373,6 +320,7 @@ impl<'a> VaultHistory<'a> {
         self.remember_vector(&combined_vector(&heads.heads), committed_ms)
     }
 
+    /// Adds the commits in `vector` to the saved record of the newest seen state.
     pub(in crate::session) fn remember_vector(
         self,
         vector: &VersionVector,

@@ -1,6 +1,6 @@
 //! The integrity check of a vault. It walks every tree and has the nodes *prove* that they hold the shards of every
-//! stripe, by answering an audit challenge. On request, it also reads and verifies the file contents in a *portion* (a
-//! sample) of the stripes.
+//! stripe, by answering an audit challenge. A stripe is *complete* if all its shards are proved, and *degraded*
+//! otherwise. On request, the check also reads and verifies the file contents in a *sample* of the stripes.
 //!
 //! A check fetches the trees from the cluster even if the catalog has them. It records everything that it has verified
 //! in a journal, so nothing is read twice, even after an interruption. If a concurrent prune deletes stripes of the
@@ -10,12 +10,14 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::stripe::Scheme;
 
 use super::Maintenance;
+use super::repack::CHUNK_DEPTH;
 use crate::cluster::ReadError;
 use crate::cluster::missing::MAX_STRIPES_PER_REQUEST;
 use crate::local::catalog::journal::JobJournal;
@@ -24,9 +26,44 @@ use crate::session::read::fetch::MetadataSource;
 use crate::session::read::footprint::Footprint;
 use crate::session::read::sample::StripeSample;
 use crate::session::read::survey::TreeSurvey;
-use crate::session::read::traversal::{Traversal, Visit, all_trees, chunk_fingerprint};
+use crate::session::read::traversal::{Traversal, TreeLabel, Visit, all_trees, chunk_fingerprint};
 use crate::session::read::{READ_WINDOW, window_cost};
 use crate::session::{Progress, Reader, Session, SessionError, State, UnreadablePart, VaultLosses};
+use crate::vault::entry::ChunkRef;
+
+/// The journal records of the bytes read so far: as plaintext, and as stored in the stripes.
+const PLAIN_BYTES_RECORD: &[u8] = b"read";
+const STORED_BYTES_RECORD: &[u8] = b"stored";
+
+/// Which stripes a check covers.
+#[derive(Clone, Copy)]
+enum CheckScope {
+    /// Proves all stripes, and reads the file contents in the sample, if there is one.
+    Full { contents: Option<StripeSample> },
+    /// Proves and reads only the stripes in the sample.
+    SampleOnly(StripeSample),
+}
+
+impl CheckScope {
+    fn proves(self, stripe: &StripeId) -> bool {
+        match self {
+            Self::Full { .. } => true,
+            Self::SampleOnly(sample) => sample.contains(stripe),
+        }
+    }
+
+    /// Returns the stripes whose file contents are read.
+    fn contents_sample(self) -> Option<StripeSample> {
+        match self {
+            Self::Full { contents } => contents,
+            Self::SampleOnly(sample) => Some(sample),
+        }
+    }
+
+    fn reads_contents_of(self, stripe: &StripeId) -> bool {
+        self.contents_sample().is_some_and(|sample| sample.contains(stripe))
+    }
+}
 
 /// The chunk reads that are in flight.
 #[derive(Default)]
@@ -80,52 +117,46 @@ impl DegradedStripe {
 }
 
 impl Maintenance<'_> {
-    /// Checks a state and all its snapshots, continuing past any damage. `read` selects the stripes whose file contents
-    /// are read as well.
+    /// Checks a state and all its snapshots, continuing past any damage. `contents` selects the stripes whose file
+    /// contents are read as well.
     ///
     /// An interrupted check resumes where it stopped. If a prune has deleted stripes of `state` in the meantime, the
     /// result describes the newest state.
     pub async fn check(
         self,
         state: &State,
-        read: Option<StripeSample>,
+        contents: Option<StripeSample>,
         progress: &Progress,
     ) -> Result<CheckReport, SessionError> {
-        let StripeSample { seed, from, to } = read.unwrap_or(StripeSample::random(0.0, 0));
-        // Each kind of portion has its own journal. The seed is 0 unless the portion is random.
-        let journal =
-            Arc::new(self.session.journal(&[b"check", &from.to_le_bytes(), &to.to_le_bytes(), &[(seed == 0).into()]]));
-        // An interrupted check of a random portion resumes with the same portion.
-        let name = journal.name(&[b"seed"]);
-        let seed = journal.number(name).unwrap_or(seed);
-        journal.set(name, &seed.to_le_bytes());
-        let read = read.map(|portion| StripeSample { seed, ..portion });
-        CheckRun { session: self.session, journal, read, sampled: None, progress }.run(state.clone()).await
+        let empty_sample = StripeSample::random(0.0, 0);
+        let (journal, seed) = open_check_journal(self.session, contents.unwrap_or(empty_sample));
+        let scope = CheckScope::Full { contents: contents.map(|sample| StripeSample { seed, ..sample }) };
+        CheckRun { session: self.session, journal, scope, progress }.run(state.clone()).await
     }
 
-    /// Like `check`, but reads and proves only the stripes in `portion`.
+    /// Like `check`, but reads and proves only the stripes in `sample`.
     pub(crate) async fn sample(
         self,
         state: &State,
-        portion: StripeSample,
+        sample: StripeSample,
         progress: &Progress,
     ) -> Result<CheckReport, SessionError> {
         let journal = Arc::new(self.session.journal(&[b"sample"]));
-        // A sample is short and must not skip what the previous sample verified, so it starts with an empty journal.
+        // This check is short and must not skip what the previous one verified, so it starts with an empty journal.
         journal.clear();
-        CheckRun { session: self.session, journal, read: Some(portion), sampled: Some(portion), progress }
+        CheckRun { session: self.session, journal, scope: CheckScope::SampleOnly(sample), progress }
             .run(state.clone())
             .await
     }
 
-    /// Adds the files that need an unreadable stripe to the report. Stripes in the `read` portion are skipped, because
-    /// reading them has already reported their files.
-    async fn add_unreadable_files(self, state: &State, read: Option<StripeSample>, checked: &mut CheckReport) {
-        let unreadable: BTreeMap<_, _> = checked
+    /// Adds the files that need an unreadable stripe to the report. Stripes whose contents were read are skipped,
+    /// because reading them has already reported their files.
+    async fn add_unreadable_files(self, state: &State, scope: CheckScope, report: &mut CheckReport) {
+        let unreadable: BTreeMap<_, _> = report
             .degraded
             .iter()
             .filter(|degraded| degraded.tolerated_losses().is_none())
-            .filter(|degraded| !read.is_some_and(|portion| portion.contains(&degraded.stripe)))
+            .filter(|degraded| !scope.reads_contents_of(&degraded.stripe))
             .map(|degraded| (degraded.stripe, *degraded))
             .collect();
         if unreadable.is_empty() {
@@ -136,17 +167,18 @@ impl Maintenance<'_> {
         let asked = self.session.inner.cluster.members().view().holders().len();
         let mut traversal = Traversal::of(reader.keys(), state.root.clone(), state.snapshots.clone());
         let mut seen_chunks = Footprint::default();
+        let is_object = false;
         while let Some(visit) = traversal.next(&reader).await {
-            let Visit::Chunk(near, chunk) = visit else { continue };
-            let Ok(at) = chunk.pointer.sealed() else { continue };
-            let Some(&DegradedStripe { stripe, proved, scheme }) = unreadable.get(&at.stripe) else { continue };
-            if seen_chunks.covers(&at) {
+            let Visit::Chunk(path, chunk) = visit else { continue };
+            let Ok(location) = chunk.pointer.sealed() else { continue };
+            let Some(&DegradedStripe { stripe, proved, scheme }) = unreadable.get(&location.stripe) else { continue };
+            if seen_chunks.covers(&location) {
                 continue;
             }
-            seen_chunks.add(&at, false);
+            seen_chunks.add(&location, is_object);
 
-            // `near` is the file's path. Report each file only once.
-            let is_reported = checked.broken.last().is_some_and(|last| last.near == near);
+            // Report each file only once.
+            let is_reported = report.broken.last().is_some_and(|last| last.near == path);
             if is_reported {
                 continue;
             }
@@ -154,9 +186,9 @@ impl Maintenance<'_> {
                 Some(scheme) => ReadError::Unreadable { stripe, needed: scheme.k(), reachable: proved },
                 None => ReadError::NotFound { stripe, asked },
             });
-            checked.broken.push(UnreadablePart {
+            report.broken.push(UnreadablePart {
                 tree: traversal.whose().clone(),
-                near,
+                near: path,
                 object: None,
                 entries: 1,
                 error,
@@ -165,8 +197,8 @@ impl Maintenance<'_> {
     }
 
     /// Reports the degraded stripes of a state to the nodes, so that repair and the verdict take them into account.
-    async fn report_degraded(self, state: &State, lacking: &[DegradedStripe]) {
-        if lacking.is_empty() {
+    async fn report_degraded(self, state: &State, degraded: &[DegradedStripe]) {
+        if degraded.is_empty() {
             return;
         }
         // The report names the number of the state's live set, or 0 if that is unknown. With 0, nodes accept only
@@ -174,23 +206,33 @@ impl Maintenance<'_> {
         let heads = self.session.history().read_heads().await.map(|heads| heads.heads).unwrap_or_default();
         let live_set =
             heads.iter().find(|head| Some(head.live_set_hash) == state.live_set).map_or(0, |head| head.live_set);
-        self.session
-            .inner
-            .cluster
-            .writer()
-            .enroll_lacking(self.session.vault_id(), lacking.iter().map(|it| it.stripe), live_set)
-            .await;
+        let stripes = degraded.iter().map(|degraded| degraded.stripe);
+        self.session.inner.cluster.writer().enroll_lacking(self.session.vault_id(), stripes, live_set).await;
     }
+}
+
+/// Opens the journal of a full check that reads this sample, and returns it with the seed to use. An interrupted check
+/// of a random sample resumes with its earlier seed, and so with the same stripes.
+fn open_check_journal(session: &Session, sample: StripeSample) -> (Arc<JobJournal>, u64) {
+    // Each kind of sample has its own journal. Only a random sample has a seed other than 0.
+    let is_fixed = sample.seed == 0;
+    let journal = Arc::new(session.journal(&[
+        b"check",
+        &sample.from.to_le_bytes(),
+        &sample.to.to_le_bytes(),
+        &[is_fixed.into()],
+    ]));
+    let seed_key = journal.name(&[b"seed"]);
+    let seed = journal.number(seed_key).unwrap_or(sample.seed);
+    journal.set(seed_key, &seed.to_le_bytes());
+    (journal, seed)
 }
 
 /// One run of a check.
 struct CheckRun<'a> {
     session: &'a Session,
     journal: Arc<JobJournal>,
-    /// The stripes whose file contents are read.
-    read: Option<StripeSample>,
-    /// The only stripes to check, if this run is a sample.
-    sampled: Option<StripeSample>,
+    scope: CheckScope,
     progress: &'a Progress,
 }
 
@@ -209,23 +251,23 @@ impl<'a> CheckRun<'a> {
     /// Checks `state`. If problems are found and the vault has been pruned since, checks the newer state instead.
     fn run(self, mut state: State) -> BoxFuture<'a, Result<CheckReport, SessionError>> {
         Box::pin(async move {
-            let mut checked = self.check_state(&state).await;
+            let mut report = self.check_state(&state).await;
             for _ in 0..MAX_RESTARTS {
-                if checked.broken.is_empty() && checked.degraded.is_empty() {
+                if report.broken.is_empty() && report.degraded.is_empty() {
                     break;
                 }
                 let Some(newer) = self.session.liveness().pruned_since(&state).await else { break };
                 state = newer;
                 self.progress.bytes_read.store(0, Ordering::Relaxed);
                 self.progress.files.store(0, Ordering::Relaxed);
-                checked = self.check_state(&state).await;
+                report = self.check_state(&state).await;
             }
 
-            checked.losses = self.session.maintenance().losses(&state, &checked.broken).await?;
-            self.session.maintenance().report_degraded(&state, &checked.degraded).await;
-            self.session.maintenance().add_unreadable_files(&state, self.read, &mut checked).await;
+            report.losses = self.session.maintenance().losses(&state, &report.broken).await?;
+            self.session.maintenance().report_degraded(&state, &report.degraded).await;
+            self.session.maintenance().add_unreadable_files(&state, self.scope, &mut report).await;
             self.journal.clear();
-            Ok(checked)
+            Ok(report)
         })
     }
 
@@ -233,25 +275,34 @@ impl<'a> CheckRun<'a> {
     async fn check_state(&self, state: &State) -> CheckReport {
         let trees = all_trees(&state.root, &state.snapshots);
         let mut reader = self.session.reader(state);
-        reader.source =
-            MetadataSource::Recheck(Arc::new((self.sampled.unwrap_or(StripeSample::all()), self.journal.clone())));
-        let TreeSurvey { footprint, unwanted_parts, .. } = match self.sampled {
-            None => TreeSurvey { unwanted_parts: HashSet::new(), ..reader.survey(trees.clone()).await },
-            Some(portion) => {
+        let proved_stripes = match self.scope {
+            CheckScope::Full { .. } => StripeSample::all(),
+            CheckScope::SampleOnly(sample) => sample,
+        };
+        reader.source = MetadataSource::Recheck(Arc::new((proved_stripes, self.journal.clone())));
+        // Survey the trees before the walk. That yields their footprint (the bytes that they use in each stripe), which
+        // the progress needs as its total, and the subtrees that have no stripe in the sample.
+        let TreeSurvey { footprint, unwanted_parts: skipped_subtrees, .. } = match self.scope {
+            CheckScope::Full { .. } => {
+                TreeSurvey { unwanted_parts: HashSet::new(), ..reader.survey(trees.clone()).await }
+            }
+            CheckScope::SampleOnly(sample) => {
                 // As a side effect, this records in the catalog which trees the nodes have lost.
                 drop(self.session.liveness().needed(state).await);
-                reader.clone().with_catalog().survey_for(trees.clone(), &|stripe| portion.contains(stripe)).await
+                reader.clone().with_catalog().survey_for(trees.clone(), &|stripe| sample.contains(stripe)).await
             }
         };
         // Progress counts the bytes read, or the bytes proved if no contents are read.
-        let counted = footprint.iter().filter(|(stripe, _)| self.read.is_none_or(|portion| portion.contains(stripe)));
+        let contents = self.scope.contents_sample();
+        let counted = footprint.iter().filter(|(stripe, _)| contents.is_none_or(|sample| sample.contains(stripe)));
         self.progress.total.store(counted.map(|(_, used)| used.bytes()).sum(), Ordering::Relaxed);
-        let mut checked = CheckReport::default();
-        let stripes =
-            self.walk(&reader, Traversal::over(reader.keys(), trees).without(unwanted_parts), &mut checked).await;
-        let silent = self.prove(stripes, &footprint, &mut checked).await;
-        checked.unavailable_nodes = self.session.maintenance().with_lost_nodes(silent).len();
-        checked
+
+        let mut report = CheckReport::default();
+        let traversal = Traversal::over(reader.keys(), trees).without(skipped_subtrees);
+        let stripes = self.walk(&reader, traversal, &mut report).await;
+        let silent_nodes = self.prove(stripes, &footprint, &mut report).await;
+        report.unavailable_nodes = self.session.maintenance().with_lost_nodes(silent_nodes).len();
+        report
     }
 
     /// Walks the trees and reads their chunks. Returns the stripes to prove.
@@ -259,99 +310,110 @@ impl<'a> CheckRun<'a> {
         &self,
         reader: &Reader,
         mut traversal: Traversal<'_>,
-        checked: &mut CheckReport,
+        report: &mut CheckReport,
     ) -> BTreeSet<StripeId> {
         let mut stripes = BTreeSet::new();
         let mut reads = FuturesUnordered::new();
-        // Continue the totals of an interrupted run: the bytes read, as plaintext and as stored.
-        let journaled = |key: &[u8]| self.journal.number(self.journal.name(&[key])).unwrap_or(0);
-        checked.bytes_read = journaled(b"read");
-        Progress::add(&self.progress.bytes_read, journaled(b"stored"));
+        self.resume_totals(report);
         let mut pending = PendingReads::default();
         loop {
-            let visit = {
-                let mut next = std::pin::pin!(traversal.next(reader));
+            let next_visit = {
+                let mut next_visit = std::pin::pin!(traversal.next(reader));
                 loop {
                     // Keep polling the reads: they hold locks that the traversal may need.
                     tokio::select! {
                         biased;
-                        Some(done) = reads.next() => self.record_read(done, &mut pending, checked),
-                        visit = &mut next => break visit,
+                        Some(done) = reads.next() => self.record_read(done, &mut pending, report),
+                        visit = &mut next_visit => break visit,
                     }
                 }
             };
-            let Some(visit) = visit else { break };
-            // Objects merged in memory are not in any stripe yet.
-            let stripe = visit.location().map(|at| at.stripe);
-            if let Some(stripe) = stripe
-                && !stripes.contains(&stripe)
-                && self.sampled.is_none_or(|portion| portion.contains(&stripe))
-            {
-                stripes.insert(stripe);
-            }
-            let (near, chunk) = match visit {
-                Visit::Chunk(near, chunk) if self.read.zip(stripe).is_some_and(|(it, stripe)| it.contains(&stripe)) => {
-                    (near, chunk)
-                }
-                Visit::Entry => {
-                    checked.entries += 1;
-                    Progress::add(&self.progress.files, 1);
-                    continue;
-                }
-                Visit::Unreadable(part) => {
-                    checked.broken.push(part);
-                    continue;
-                }
-                Visit::Chunk(..) | Visit::Object(_) => continue,
-            };
-            let fingerprint = chunk_fingerprint(&chunk, 0);
+            let Some(visit) = next_visit else { break };
+            let Some((path, chunk)) = self.record_visit(visit, &mut stripes, report) else { continue };
+            let fingerprint = chunk_fingerprint(&chunk, CHUNK_DEPTH);
             let tree = traversal.whose().clone();
             if self.journal.has(self.journal_key(fingerprint)) || !pending.fingerprints.insert(fingerprint) {
                 continue;
             }
+            // Wait until the read fits into the read-ahead window.
             pending.bytes += window_cost(chunk.pointer.len.into());
             while pending.bytes > READ_WINDOW
                 && let Some(done) = reads.next().await
             {
-                self.record_read(done, &mut pending, checked);
+                self.record_read(done, &mut pending, report);
             }
-            reads.push(async move {
-                let error = self.session.inner.fetcher.fetch_uncached(&chunk, READ_WINDOW).await.err();
-                ChunkRead {
-                    fingerprint,
-                    plain_len: chunk.size,
-                    stored_len: chunk.pointer.len,
-                    failure: error.map(|error| UnreadablePart { tree, near, object: None, entries: 1, error }),
-                }
-            });
+            reads.push(self.read_chunk(tree, path, chunk, fingerprint));
         }
         while let Some(done) = reads.next().await {
-            self.record_read(done, &mut pending, checked);
+            self.record_read(done, &mut pending, report);
         }
         stripes
     }
 
+    /// Continues the byte counts of an interrupted run.
+    fn resume_totals(&self, report: &mut CheckReport) {
+        let journaled = |record: &[u8]| self.journal.number(self.journal.name(&[record])).unwrap_or(0);
+        report.bytes_read = journaled(PLAIN_BYTES_RECORD);
+        Progress::add(&self.progress.bytes_read, journaled(STORED_BYTES_RECORD));
+    }
+
+    /// Adds a visit to the report, and its stripe to `stripes_to_prove`. If it is a chunk whose contents are to be
+    /// read, returns it with its file's path.
+    fn record_visit(
+        &self,
+        visit: Visit,
+        stripes_to_prove: &mut BTreeSet<StripeId>,
+        report: &mut CheckReport,
+    ) -> Option<(Bytes, ChunkRef)> {
+        // Objects merged in memory are not in any stripe yet.
+        let stripe = visit.location().map(|location| location.stripe);
+        if let Some(stripe) = stripe
+            && !stripes_to_prove.contains(&stripe)
+            && self.scope.proves(&stripe)
+        {
+            stripes_to_prove.insert(stripe);
+        }
+        match visit {
+            Visit::Chunk(path, chunk) if stripe.is_some_and(|stripe| self.scope.reads_contents_of(&stripe)) => {
+                return Some((path, chunk));
+            }
+            Visit::Entry => {
+                report.entries += 1;
+                Progress::add(&self.progress.files, 1);
+            }
+            Visit::Unreadable(part) => report.broken.push(part),
+            Visit::Chunk(..) | Visit::Object(_) => {}
+        }
+        None
+    }
+
+    /// Fetches and verifies a chunk of the file at `path` in `tree`.
+    async fn read_chunk(&self, tree: TreeLabel, path: Bytes, chunk: ChunkRef, fingerprint: u128) -> ChunkRead {
+        let error = self.session.inner.fetcher.fetch_uncached(&chunk, READ_WINDOW).await.err();
+        let failure = error.map(|error| UnreadablePart { tree, near: path, object: None, entries: 1, error });
+        ChunkRead { fingerprint, plain_len: chunk.size, stored_len: chunk.pointer.len, failure }
+    }
+
+    /// Returns the key under which the journal marks a chunk as verified.
     fn journal_key(&self, fingerprint: u128) -> i64 {
         self.journal.name(&[b"chunk", &fingerprint.to_le_bytes()])
     }
 
     /// Adds a finished read to the report and, if it succeeded, to the journal.
-    fn record_read(&self, read: ChunkRead, pending: &mut PendingReads, checked: &mut CheckReport) {
+    fn record_read(&self, read: ChunkRead, pending: &mut PendingReads, report: &mut CheckReport) {
         pending.bytes -= window_cost(read.stored_len.into());
         if let Some(part) = read.failure {
-            checked.broken.push(part);
+            report.broken.push(part);
             return;
         }
 
         pending.fingerprints.remove(&read.fingerprint);
-        checked.bytes_read += read.plain_len;
+        report.bytes_read += read.plain_len;
         Progress::add(&self.progress.bytes_read, read.stored_len.into());
         self.journal.set(self.journal_key(read.fingerprint), &[]);
-        for (name, bytes) in
-            [(&b"read"[..], checked.bytes_read), (b"stored", self.progress.bytes_read.load(Ordering::Relaxed))]
-        {
-            self.journal.set(self.journal.name(&[name]), &bytes.to_le_bytes());
-        }
+        let stored_bytes = self.progress.bytes_read.load(Ordering::Relaxed);
+        self.journal.set(self.journal.name(&[PLAIN_BYTES_RECORD]), &report.bytes_read.to_le_bytes());
+        self.journal.set(self.journal.name(&[STORED_BYTES_RECORD]), &stored_bytes.to_le_bytes());
         self.journal.save_if_due();
     }
 
@@ -360,33 +422,35 @@ impl<'a> CheckRun<'a> {
         &self,
         stripes: BTreeSet<StripeId>,
         footprint: &Footprint,
-        checked: &mut CheckReport,
+        report: &mut CheckReport,
     ) -> BTreeSet<NodeId> {
-        let name = |stripe: &StripeId| self.journal.name(&[b"whole", stripe.as_bytes()]);
-        let advance = |stripe: &StripeId| {
-            Progress::add(&self.progress.bytes_read, if self.read.is_none() { footprint.bytes_in(stripe) } else { 0 });
+        let complete_key = |stripe: &StripeId| self.journal.name(&[b"whole", stripe.as_bytes()]);
+        let reads_contents = self.scope.contents_sample().is_some();
+        let advance_progress = |stripe: &StripeId| {
+            Progress::add(&self.progress.bytes_read, if reads_contents { 0 } else { footprint.bytes_in(stripe) });
         };
-        checked.stripes = stripes.len() as u64;
-        let (whole, pending): (Vec<_>, Vec<_>) = stripes.into_iter().partition(|stripe| self.journal.has(name(stripe)));
-        whole.iter().for_each(advance);
-        checked.complete_stripes = whole.len() as u64;
-        let mut silent = BTreeSet::new();
-        for batch in pending.chunks(MAX_STRIPES_PER_REQUEST) {
-            for (stripe, proved) in self.session.inner.cluster.auditor().prove(batch, &mut silent).await {
-                advance(&stripe);
-                checked.unproved += proved.failed.len() as u64;
-                let scheme = proved.scheme;
-                let proved = proved.shards.len();
+        report.stripes = stripes.len() as u64;
+        let (complete, to_prove): (Vec<_>, Vec<_>) =
+            stripes.into_iter().partition(|stripe| self.journal.has(complete_key(stripe)));
+        complete.iter().for_each(advance_progress);
+        report.complete_stripes = complete.len() as u64;
+        let mut silent_nodes = BTreeSet::new();
+        for batch in to_prove.chunks(MAX_STRIPES_PER_REQUEST) {
+            for (stripe, audit) in self.session.inner.cluster.auditor().prove(batch, &mut silent_nodes).await {
+                advance_progress(&stripe);
+                report.unproved += audit.failed.len() as u64;
+                let scheme = audit.scheme;
+                let proved = audit.shards.len();
                 if scheme.is_some_and(|scheme| proved == scheme.n()) {
-                    checked.complete_stripes += 1;
-                    self.journal.set(name(&stripe), &[]);
+                    report.complete_stripes += 1;
+                    self.journal.set(complete_key(&stripe), &[]);
                 } else {
-                    checked.degraded.push(DegradedStripe { stripe, proved, scheme });
+                    report.degraded.push(DegradedStripe { stripe, proved, scheme });
                 }
             }
             self.journal.save_if_due();
         }
-        silent
+        silent_nodes
     }
 }
 

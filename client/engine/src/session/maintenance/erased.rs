@@ -16,16 +16,16 @@ const EVICTION_BATCH: usize = 4096;
 impl Maintenance<'_> {
     /// Deletes the previews, and evicts every chunk from the disk cache that no file or snapshot of `state` uses.
     pub(crate) async fn evict_erased_contents(self, state: &State) -> io::Result<()> {
-        // If this device runs the scheduled backups, the owner's device has a separate folder. Otherwise both are the
-        // same.
-        let owners = self.session.folder().shared_folder();
-        for folder in [&owners, self.session.folder()] {
+        // The owner's device and the nightly device, which runs the scheduled backups, each have a folder on this
+        // computer. If this is the owner's device, the loop visits its folder twice, which is harmless.
+        let shared_folder = self.session.folder().shared_folder();
+        for folder in [&shared_folder, self.session.folder()] {
             match std::fs::remove_dir_all(folder.path().join("previews")) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
             }
         }
-        let cache = owners.path().join("cache");
+        let cache = shared_folder.path().join("cache");
         // An eviction overwrites everything in the cache except for the chunks that are passed to `keep`.
         let Some(mut eviction) = self.run_blocking_io(move || Eviction::begin(&cache)).await? else { return Ok(()) };
         let reader = self.session.reader(state).with_catalog();
@@ -37,22 +37,24 @@ impl Maintenance<'_> {
                 && let Some(visit) = traversal.next(&reader).await
             {
                 if let Visit::Chunk(_, chunk) = visit {
+                    // The cache identifies a chunk by the cipher that encrypts its pages there.
                     batch.push(PageCipher::of_chunk(reader.keys(), &chunk.id));
                 }
             }
             if batch.is_empty() {
                 return self.run_blocking_io(move || eviction.finish()).await;
             }
-            let keep = move || {
-                for pages in &batch {
-                    eviction.keep(pages);
+            let keep_batch = move || {
+                for chunk_cipher in &batch {
+                    eviction.keep(chunk_cipher);
                 }
                 Ok(eviction)
             };
-            eviction = self.run_blocking_io(keep).await?;
+            eviction = self.run_blocking_io(keep_batch).await?;
         }
     }
 
+    /// Runs disk I/O on a thread for blocking work.
     async fn run_blocking_io<T: Send + 'static>(
         self,
         job: impl FnOnce() -> io::Result<T> + Send + 'static,
@@ -63,11 +65,14 @@ impl Maintenance<'_> {
     /// Makes `state` the one that mounts show while offline, and removes the tree nodes that the catalog kept only for
     /// the previous one. They contain the erased file names.
     pub(crate) async fn evict_erased_names(self, state: &State) -> Result<(), SessionError> {
+        // Fetch the state's tree into the catalog, and make it the offline state.
         self.session.offline().fetch_names(state).await?;
-        let Some(list) = state.live_set else { return Ok(()) };
+        let Some(live_set_hash) = state.live_set else { return Ok(()) };
+        // Applying the live set to the catalog again drops the tree nodes that it omits and that no offline state
+        // needs.
         let catalog = self.session.inner.fetcher.catalog().clone();
-        if let Some(live_set) = self.session.blocking(move || catalog.live_set(&list)).await? {
-            self.session.liveness().follow_in_catalog(list, live_set).await?;
+        if let Some(live_set) = self.session.blocking(move || catalog.live_set(&live_set_hash)).await? {
+            self.session.liveness().follow_in_catalog(live_set_hash, live_set).await?;
         }
         Ok(())
     }

@@ -33,7 +33,9 @@ impl Maintenance<'_> {
     /// vaults.
     pub(crate) async fn exchange_last_backups(self, made_ms: Option<u64>) -> Vec<wire::LastBackup> {
         let call = self.last_backups_request(made_ms);
-        let all = |(_, reply)| if let reply::Kind::LastBackups(reply) = reply { reply.all } else { Vec::new() };
-        self.session.cluster().ask_holders(call, REPORT_TIMEOUT).await.into_iter().flat_map(all).collect()
+        let backup_times =
+            |(_, reply)| if let reply::Kind::LastBackups(reply) = reply { reply.all } else { Vec::new() };
+        // Ask all nodes that may hold shards.
+        self.session.cluster().ask_holders(call, REPORT_TIMEOUT).await.into_iter().flat_map(backup_times).collect()
     }
 }

@@ -1,13 +1,14 @@
-//! Works out which snapshots and files are affected by unreadable *parts* (tree nodes and chunk lists), and drops those
-//! parts on request.
+//! Works out which snapshots and files are affected by unreadable *objects* (tree nodes and chunk lists), and drops
+//! those objects on request. A traversal reports each as an `UnreadablePart`.
 //!
 //! A lost tree node hides everything below it, even if the data survives. Readers continue with the rest. A prune must
-//! not: its live set would omit the hidden stripes, and nodes would delete them. So it first drops the lost parts, and
-//! only with the owner's consent. Even an answer from every node does not prove a loss: a disk may be unplugged, or a
-//! newer program may have written a format that this one cannot read.
+//! not: its live set would omit the hidden stripes, and they would be deleted. So it first drops the lost objects, and
+//! only with the owner's consent.
 //!
-//! A part is *unreachable* if too few of its shards can be fetched, and *damaged* if its bytes are invalid. Both count
-//! as a *loss*. A node is *unavailable* if it does not answer or was declared lost.
+//! An object is *unreachable* if too few of its shards can be fetched, and *damaged* if its bytes are invalid. Both
+//! count as a *loss*. A storage node is *unavailable* if it does not answer or was declared lost. Even an answer from
+//! every storage node does not prove a loss: a disk may be unplugged, or a newer program may have written a format
+//! that this one cannot read.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -24,7 +25,29 @@ use crate::vault::pointer::PendingPointer;
 use crate::vault::snapshot::Snapshot;
 use crate::vault::tree::{LostEntries, without_lost};
 
-/// Returns the error's message without the advice.
+/// Why an object is lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::session) enum LossKind {
+    Unreachable,
+    Damaged,
+}
+
+impl LossKind {
+    /// Classifies an error that indicates a loss.
+    pub(in crate::session) fn from_error(error: &SessionError) -> Self {
+        if matches!(error, SessionError::Read(_)) { Self::Unreachable } else { Self::Damaged }
+    }
+}
+
+/// The result of asking the storage nodes about lost objects again.
+pub(in crate::session) struct LossProbe {
+    /// The number of unavailable nodes, which may hold the objects.
+    pub(in crate::session) unavailable_nodes: usize,
+    /// Whether an unreachable object is available again.
+    pub(in crate::session) is_transient: bool,
+}
+
+/// Returns the error's message, without the advice that `SessionError` adds to a read error.
 fn message_without_advice(why: &SessionError) -> String {
     match why {
         SessionError::Read(why) => why.to_string(),
@@ -52,24 +75,21 @@ pub struct TreeLoss {
 }
 
 impl TreeLoss {
-    /// Returns whether the loss is a commit of a backup-only device, rather than a part of one of the vault's trees.
+    /// Returns whether the loss is a guest's commit, rather than a part of one of the vault's trees.
     #[must_use]
     pub fn is_commit(&self) -> bool {
         self.commit.is_some()
     }
 
-    fn of_commit(unheard: &UnmergedCommit) -> Self {
-        let entries = unheard.entries;
-        let why = unheard.to_string();
-        let commit = Some(unheard.clone());
+    fn of_commit(commit: &UnmergedCommit) -> Self {
         Self {
             whose: TreeLabel::Snapshots,
-            entries,
+            entries: commit.entries,
             bytes: 0,
-            why,
+            why: commit.to_string(),
             missing: LostEntries::default(),
             snapshot: None,
-            commit,
+            commit: Some(commit.clone()),
         }
     }
 }
@@ -93,7 +113,7 @@ impl VaultLosses {
     }
 }
 
-/// The unavailable nodes that may hold the unreadable data.
+/// Whether any nodes that may hold the unreadable data are unavailable, and why.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UnavailableNodes {
     /// All nodes answer.
@@ -105,88 +125,75 @@ pub enum UnavailableNodes {
 }
 
 impl UnavailableNodes {
-    /// Classifies the `away` nodes that a check has counted as unavailable.
+    /// Classifies the nodes that a check has counted as unavailable.
     #[must_use]
-    pub fn of(session: &Session, away: usize) -> Self {
-        if away == 0 {
+    pub fn of(session: &Session, unavailable_count: usize) -> Self {
+        if unavailable_count == 0 {
             return Self::AllAvailable;
         }
-        match away.saturating_sub(session.maintenance().lost_node_count()) {
-            0 => Self::DeclaredLost(away),
+        match unavailable_count.saturating_sub(session.maintenance().lost_node_count()) {
+            0 => Self::DeclaredLost(unavailable_count),
             silent => Self::Unreachable(silent),
         }
     }
 }
 
 impl Maintenance<'_> {
-    /// Returns the commits of backup-only devices that could not be merged into `state`. Reads no trees.
+    /// Returns the commits of guests that could not be merged into `state`. Reads no trees.
     pub(crate) async fn lost_commits(self, state: &State) -> Result<VaultLosses, SessionError> {
         self.losses(state, &[]).await
     }
 
-    /// Computes the losses that the `broken` parts cause, plus the guests' commits that `state` lacks. Errors that do
-    /// not indicate a loss are ignored.
-    pub(crate) async fn losses(self, state: &State, broken: &[UnreadablePart]) -> Result<VaultLosses, SessionError> {
-        // In the snapshot list, even a single entry leads to a whole tree.
-        let hides_subtree = |part: &&UnreadablePart| part.object.is_some() || part.tree == TreeLabel::Snapshots;
-        let parts: Vec<&UnreadablePart> =
-            broken.iter().filter(hides_subtree).filter(|part| is_loss(&part.error)).collect();
-        let all: Vec<TreeLoss> =
-            state.unmerged_guests.iter().filter(|unheard| unheard.is_loss()).map(TreeLoss::of_commit).collect();
-        if parts.is_empty() && all.is_empty() {
+    /// Computes the losses that the `unreadable` parts cause, plus the guests' commits that `state` lacks. Errors that
+    /// do not indicate a loss are ignored.
+    pub(crate) async fn losses(
+        self,
+        state: &State,
+        unreadable: &[UnreadablePart],
+    ) -> Result<VaultLosses, SessionError> {
+        // A part without an `object` is a single entry or chunk. It hides nothing else, unless it is in the snapshot
+        // tree, where each entry leads to a whole tree.
+        let hides_subtree = |part: &UnreadablePart| part.object.is_some() || part.tree == TreeLabel::Snapshots;
+        let lost_parts: Vec<&UnreadablePart> =
+            unreadable.iter().filter(|part| hides_subtree(part) && is_loss(&part.error)).collect();
+        let lost_commits: Vec<TreeLoss> =
+            state.unmerged_guests.iter().filter(|commit| commit.is_loss()).map(TreeLoss::of_commit).collect();
+        if lost_parts.is_empty() && lost_commits.is_empty() {
             return Ok(VaultLosses::default());
         }
 
-        let is_unreachable = |part: &UnreadablePart| matches!(part.error, SessionError::Read(_));
-        let mut lost: HashMap<PendingPointer, bool> =
-            parts.iter().filter_map(|part| Some((part.object?, is_unreachable(part)))).collect();
-        let objects = lost.keys().copied().collect::<HashSet<_>>();
-        let mut intact = HashSet::new();
-        lost.extend(state.unmerged_guests.iter().filter_map(|unheard| match unheard.cause {
-            UnmergedCause::Unreachable(object, _) => Some((object, true)),
-            _ => None,
-        }));
-        let (unavailable_nodes, is_transient) = self.probe_lost_objects(&lost).await;
-        let mut losses = VaultLosses { all, unavailable_nodes, is_transient };
-        let Some(why) = parts.first().map(|part| message_without_advice(&part.error)) else { return Ok(losses) };
-
-        let reader = self.session.reader(state).with_catalog();
-        let keys = &self.session.inner.keys;
-        let trees =
-            [(TreeLabel::Files, state.root.clone(), None), (TreeLabel::Snapshots, state.snapshots.clone(), None)];
-        let snapshot = self.session.snapshot_list().readable(state).await?.0.into_iter().map(|snapshot| {
-            let id = TreeLabel::Snapshot(snapshot.id.clone().into());
-            let root = snapshot.snapshot.files.clone();
-            (id, root, Some(snapshot))
-        });
-        for (whose, root, snapshot) in trees.into_iter().chain(snapshot) {
-            let missing = LostEntries::of(&reader, keys, &root, &objects, &mut intact).await?;
-            if !missing.is_empty() {
-                let entries = missing.entries;
-                let bytes = missing.bytes;
-                let why = why.clone();
-                losses.all.push(TreeLoss { whose, entries, bytes, why, missing, snapshot, commit: None });
+        let mut to_probe: HashMap<PendingPointer, LossKind> =
+            lost_parts.iter().filter_map(|part| Some((part.object?, LossKind::from_error(&part.error)))).collect();
+        let lost_tree_objects = to_probe.keys().copied().collect::<HashSet<_>>();
+        for commit in &state.unmerged_guests {
+            if let UnmergedCause::Unreachable(object, _) = commit.cause {
+                to_probe.insert(object, LossKind::Unreachable);
             }
+        }
+        let LossProbe { unavailable_nodes, is_transient } = self.probe_lost_objects(&to_probe).await;
+
+        let mut losses = VaultLosses { all: lost_commits, unavailable_nodes, is_transient };
+        if let Some(first_part) = lost_parts.first() {
+            let why = message_without_advice(&first_part.error);
+            losses.all.extend(losses_per_tree(self.session, state, &lost_tree_objects, &why).await?);
         }
         Ok(losses)
     }
 
-    /// Returns how many unavailable nodes may hold the lost objects, and whether any of the objects is available again.
-    ///
-    /// The value in `lost` is true if the object was unreachable, and false if it was damaged.
-    pub(in crate::session) async fn probe_lost_objects(self, lost: &HashMap<PendingPointer, bool>) -> (usize, bool) {
-        let stripe = |object: &PendingPointer| object.sealed().ok().map(|object| object.stripe);
-        let stripes: BTreeSet<StripeId> = lost.keys().filter_map(stripe).collect();
+    /// Asks the storage nodes to prove the stripes of these objects, to learn whether their loss may be temporary.
+    pub(in crate::session) async fn probe_lost_objects(self, lost: &HashMap<PendingPointer, LossKind>) -> LossProbe {
+        let stripe_of = |object: &PendingPointer| object.sealed().ok().map(|location| location.stripe);
+        let stripes: BTreeSet<StripeId> = lost.keys().filter_map(stripe_of).collect();
         let stripes = stripes.into_iter().collect::<Vec<_>>();
-        let mut silent = BTreeSet::new();
-        let proved = self.session.inner.cluster.auditor().prove(&stripes, &mut silent).await;
+        let mut silent_nodes = BTreeSet::new();
+        let audits = self.session.inner.cluster.auditor().prove(&stripes, &mut silent_nodes).await;
         let is_available = |object: &PendingPointer| {
-            let proved = stripe(object).and_then(|stripe| proved.get(&stripe));
-            proved.is_some_and(|proved| proved.scheme.is_some_and(|scheme| proved.shards.len() >= scheme.k()))
+            let audit = stripe_of(object).and_then(|stripe| audits.get(&stripe));
+            audit.is_some_and(|audit| audit.scheme.is_some_and(|scheme| audit.shards.len() >= scheme.k()))
         };
-        // Only a read error can be temporary. A damaged object is available but stays damaged.
-        let passing = lost.iter().any(|(object, was_unreachable)| *was_unreachable && is_available(object));
-        (self.with_lost_nodes(silent).len(), passing)
+        // A damaged object is available but stays damaged.
+        let is_transient = lost.iter().any(|(object, kind)| *kind == LossKind::Unreachable && is_available(object));
+        LossProbe { unavailable_nodes: self.with_lost_nodes(silent_nodes).len(), is_transient }
     }
 
     /// Returns how many nodes were declared lost. `VaultLosses::unavailable_nodes` includes them.
@@ -203,6 +210,41 @@ impl Maintenance<'_> {
     }
 }
 
+/// Counts the entries below `lost_objects` in the live files, in the snapshot tree and in each snapshot. Returns one
+/// loss for each affected tree, with the message `why`.
+async fn losses_per_tree(
+    session: &Session,
+    state: &State,
+    lost_objects: &HashSet<PendingPointer>,
+    why: &str,
+) -> Result<Vec<TreeLoss>, SessionError> {
+    let reader = session.reader(state).with_catalog();
+    let (snapshots, _) = session.snapshot_list().readable(state).await?;
+    let top_trees =
+        [(TreeLabel::Files, state.root.clone(), None), (TreeLabel::Snapshots, state.snapshots.clone(), None)];
+    let snapshot_trees = snapshots
+        .into_iter()
+        .map(|listed| (TreeLabel::Snapshot(listed.id.clone().into()), listed.snapshot.files.clone(), Some(listed)));
+    // Snapshots share most of their subtrees, so those that were found intact are not read again.
+    let mut intact_subtrees = HashSet::new();
+    let mut losses = Vec::new();
+    for (label, root, snapshot) in top_trees.into_iter().chain(snapshot_trees) {
+        let missing = LostEntries::of(&reader, &session.inner.keys, &root, lost_objects, &mut intact_subtrees).await?;
+        if !missing.is_empty() {
+            losses.push(TreeLoss {
+                whose: label,
+                entries: missing.entries,
+                bytes: missing.bytes,
+                why: why.to_string(),
+                missing,
+                snapshot,
+                commit: None,
+            });
+        }
+    }
+    Ok(losses)
+}
+
 /// Returns an uncommitted copy of a snapshot without its unreadable parts, as a base for the next one, and the number
 /// of entries dropped.
 pub(crate) async fn without_unreadable_parts(
@@ -211,13 +253,14 @@ pub(crate) async fn without_unreadable_parts(
 ) -> Result<(Snapshot, u64), SessionError> {
     let keys = writer.session.inner.keys.clone();
     let mut lost = HashSet::new();
+    // Start without the live files and the snapshot tree, so that only this snapshot is traversed.
     let mut traversal = Traversal::of(&keys, None, None);
     traversal.add(snapshot);
     while let Some(visit) = traversal.next(&writer.upload).await {
         let Visit::Unreadable(part) = visit else { continue };
-        match part.object.filter(|_| is_loss(&part.error)) {
-            Some(object) => _ = lost.insert(object),
-            None => return Err(part.error),
+        match part.object {
+            Some(object) if is_loss(&part.error) => _ = lost.insert(object),
+            _ => return Err(part.error),
         }
     }
     let missing = LostEntries::of(&writer.upload, &keys, &snapshot.files, &lost, &mut HashSet::new()).await?;
@@ -251,10 +294,13 @@ pub(crate) async fn drop_lost_parts(writer: &mut Writer, losses: &VaultLosses) -
     }
     let commits: Vec<&UnmergedCommit> = losses.all.iter().filter_map(|loss| loss.commit.as_ref()).collect();
     let mut changes = writer.working.abandon_guest_commits(&commits);
+    // Guests whose snapshots belong in a dropped part of the snapshot tree can now be merged.
     changes.extend(writer.working.unblock());
     writer.change_snapshots(changes).await?;
+    // A local copy of the vault may still have the dropped data, and must learn that the loss was accepted.
     writer.record_abandoned_data();
     writer.dirty = true;
+    // This flag keeps the commit from being skipped if a concurrent commit has the same tree ids.
     writer.has_moved_data = true;
     Ok(())
 }

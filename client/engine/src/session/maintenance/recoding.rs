@@ -2,7 +2,14 @@
 //!
 //! A stripe keeps the scheme that it was written with, so data stored while the cluster was small tolerates few
 //! failures, however much the cluster has grown since. Such stripes are called *weak*. *Recoding* moves their live data
-//! into new stripes. A *wide* scheme has a large k, and becomes weak when the cluster shrinks.
+//! into new stripes.
+//!
+//! A *wide* scheme has a large k. It becomes weak when the cluster shrinks, because a node then holds several shards of
+//! a stripe, and its failure loses them all.
+//!
+//! The *goal* is the scheme for new data: the one that the user has *chosen*, or else the cluster's. Each device
+//! records the weakest and the widest scheme of the vault's data in its settings (its *profile*), so that it can warn
+//! about weak data without scanning the vault.
 
 use std::collections::HashSet;
 use std::sync::atomic::Ordering;
@@ -47,49 +54,95 @@ impl WeakStripes {
     }
 }
 
+/// A stripe that the vault needs.
+struct ScannedStripe {
+    id: StripeId,
+    /// `None` if no node knows the stripe.
+    scheme: Option<Scheme>,
+    live_bytes: u64,
+}
+
+/// The schemes of a vault's stripes, compared with the goal.
+struct SchemeScan {
+    goal: Scheme,
+    node_count: usize,
+    weak_stripes: Vec<ScannedStripe>,
+    /// Whether the header of any stripe names exactly the goal.
+    has_goal_stripe: bool,
+    widest: Option<Scheme>,
+}
+
+impl SchemeScan {
+    /// Returns how many node failures a scheme tolerates. An unknown scheme yields `None`, which is less than any
+    /// number, so that its stripe counts as the weakest and is either moved or reported.
+    fn tolerated_failures(&self, scheme: Option<Scheme>) -> Option<usize> {
+        scheme.map(|scheme| failures_tolerated(scheme, self.node_count))
+    }
+
+    fn add(&mut self, stripe: ScannedStripe) {
+        self.has_goal_stripe |= stripe.scheme == Some(self.goal);
+        self.widest = self.widest.into_iter().chain(stripe.scheme).max_by_key(|scheme| scheme.k());
+        let tolerated = self.tolerated_failures(stripe.scheme);
+        let required = Some(self.goal.m());
+        // A stripe with more shards than there are nodes is recoded even if it tolerates just enough failures.
+        let is_too_wide = stripe.scheme.is_some_and(|scheme| scheme.k() > 1 && scheme.n() > self.node_count);
+        if tolerated < required || (is_too_wide && tolerated == required) {
+            self.weak_stripes.push(stripe);
+        }
+    }
+
+    /// Selects the stripes to recode, weakest first. Without a `budget`, it selects all. With one, it selects those
+    /// that are worth recoding and fit.
+    fn select(mut self, budget: Option<u64>) -> WeakStripes {
+        let mut candidates = std::mem::take(&mut self.weak_stripes);
+        candidates.sort_unstable_by_key(|stripe| (self.tolerated_failures(stripe.scheme), stripe.id));
+        let mut selected = WeakStripes { widest: self.widest, ..WeakStripes::default() };
+        for stripe in candidates {
+            let total_bytes = selected.bytes + stripe.live_bytes;
+            let is_selected = match (stripe.scheme, budget) {
+                (_, None) => true,
+                (Some(scheme), Some(budget)) => {
+                    is_worth_recoding(scheme, self.goal, self.node_count) && total_bytes <= budget
+                }
+                (None, Some(_)) => {
+                    selected.unreadable_parts += 1;
+                    continue;
+                }
+            };
+            if is_selected {
+                selected.stripes.insert(stripe.id);
+                selected.bytes = total_bytes;
+            } else {
+                selected.weakest_remaining = selected.weakest_remaining.or(stripe.scheme);
+            }
+        }
+        selected
+    }
+}
+
 /// Implements `Maintenance::find_weak_within`.
 async fn find_weak_stripes(session: &Session, state: &State, budget: Option<u64>) -> Result<WeakStripes, SessionError> {
+    // Another device may have chosen a new scheme.
     session.scheme_choice().follow(state).await?;
     let needed = session.liveness().needed(state).await;
     let goal = session.scheme();
-    let nodes = session.cluster().members().ring().len().max(goal.n());
-    // An unknown stripe counts as the weakest, so that it is either moved or reported.
-    let tolerated_failures = |scheme: Option<Scheme>| scheme.map(|scheme| failures_tolerated(scheme, nodes));
-    let mut found = Vec::new();
-    let mut weakest = session.scheme_choice().signed_as(goal);
-    let mut widest = None;
-    let mut visit_stripe = |stripe, live, facts: Option<StripeFacts>| {
-        let scheme = facts.map(|facts| facts.scheme);
-        if scheme == Some(goal) {
-            weakest = goal;
-        }
-        widest = widest.into_iter().chain(scheme).max_by_key(|scheme| scheme.k());
-        // A stripe with more shards than there are nodes is recoded too, even if it still tolerates enough failures.
-        let is_too_wide =
-            scheme.is_some_and(|it| it.k() > 1 && it.n() > nodes) && tolerated_failures(scheme) == Some(goal.m());
-        if is_too_wide || tolerated_failures(scheme) < Some(goal.m()) {
-            found.push((scheme, stripe, live));
-        }
+    let node_count = session.cluster().members().ring().len().max(goal.n());
+    // The headers of new stripes may name a stronger scheme than the goal, to allow for a copy that repair adds later.
+    let header_scheme = session.scheme_choice().signed_as(goal);
+
+    let mut scan = SchemeScan { goal, node_count, weak_stripes: Vec::new(), has_goal_stripe: false, widest: None };
+    let mut visit_stripe = |id, live_bytes, facts: Option<StripeFacts>| {
+        scan.add(ScannedStripe { id, scheme: facts.map(|facts| facts.scheme), live_bytes });
     };
     session.liveness().for_each_stripe(&needed, &mut visit_stripe).await;
-
-    let mut weak = WeakStripes { unreadable_parts: needed.broken.len() as u64, widest, ..WeakStripes::default() };
+    let unreadable_parts = needed.broken.len() as u64;
     drop(needed);
-    // Select the weakest first. Without a budget, select all. With one, select those that are worth it and fit.
-    found.sort_unstable_by_key(|(scheme, stripe, _)| (tolerated_failures(*scheme), *stripe));
-    for (scheme, stripe, live) in found {
-        let bytes = weak.bytes + live;
-        let is_due = |(old, budget)| is_worth_recoding(old, goal, nodes) && bytes <= budget;
-        if scheme.is_none() && budget.is_some() {
-            weak.unreadable_parts += 1;
-        } else if scheme.zip(budget).is_none_or(is_due) {
-            weak.stripes.insert(stripe);
-            weak.bytes = bytes;
-        } else {
-            weak.weakest_remaining = weak.weakest_remaining.or(scheme);
-        }
-    }
-    weak.weakest_remaining.get_or_insert(weakest);
+
+    // A stripe with the goal's scheme is not recoded, so then the stronger one does not hold for all data.
+    let weakest_after_full_recode = if scan.has_goal_stripe { goal } else { header_scheme };
+    let mut weak = scan.select(budget);
+    weak.unreadable_parts += unreadable_parts;
+    weak.weakest_remaining.get_or_insert(weakest_after_full_recode);
     Ok(weak)
 }
 
@@ -97,22 +150,22 @@ impl SchemeChoice<'_> {
     /// Returns a warning with advice if older data is known to have a weaker scheme and this device may recode it.
     #[must_use]
     pub fn weak_scheme_warning(self) -> Option<String> {
-        let coded = self.weakest_known();
+        let weakest = self.weakest_known();
         let scheme = self.session.scheme();
         let nodes = self.session.cluster().members().ring().len();
         let is_significant =
-            is_worth_recoding(coded, scheme, nodes) || self.chosen().is_some_and(|it| coded.m() < it.m());
+            is_worth_recoding(weakest, scheme, nodes) || self.chosen().is_some_and(|chosen| weakest.m() < chosen.m());
         if !is_significant || self.session.may_remove().is_err() {
             return None;
         }
 
-        let tolerance = match failures_tolerated(coded, nodes) {
+        let tolerance = match failures_tolerated(weakest, nodes) {
             0 => "is lost with any node that holds a part of it".to_string(),
             1 => "survives the loss of only one node".to_string(),
             losses => format!("survives the loss of only {losses} nodes"),
         };
         Some(format!(
-            "some older data is coded {coded} and {tolerance}: 'potluck vault recode --prune' converts it to \
+            "some older data is coded {weakest} and {tolerance}: 'potluck vault recode --prune' converts it to \
              {scheme}, like new data"
         ))
     }
@@ -120,8 +173,8 @@ impl SchemeChoice<'_> {
     /// Returns the smallest shard count among the vault's stripes, according to this device's settings.
     #[must_use]
     pub(crate) fn fewest_shards(self) -> usize {
-        let coded = self.session.inner.profile().coded.unwrap_or(self.session.scheme());
-        coded.n().min(self.session.scheme().n())
+        let weakest = self.session.inner.profile().coded.unwrap_or(self.session.scheme());
+        weakest.n().min(self.session.scheme().n())
     }
 
     /// Records that all data in the vault has this scheme or a stronger one.
@@ -131,9 +184,9 @@ impl SchemeChoice<'_> {
 
     /// Records the weakest scheme that remains after a recode, also in the settings of the device that runs this
     /// computer's scheduled backups.
-    pub(crate) fn set_recoded(self, left: &WeakStripes) -> Result<(), SessionError> {
-        let scheme = left.weakest_remaining.unwrap_or(self.session.scheme());
-        self.session.folder().set_widest_coded(left.widest.unwrap_or(scheme))?;
+    pub(crate) fn set_recoded(self, recoded: &WeakStripes) -> Result<(), SessionError> {
+        let scheme = recoded.weakest_remaining.unwrap_or(self.session.scheme());
+        self.session.folder().set_widest_coded(recoded.widest.unwrap_or(scheme))?;
         if let Some(nightly) = self.session.folder().nightly_device() {
             nightly.set_profile(&home::VaultSettings { coded: Some(scheme), ..nightly.profile()? })?;
         }

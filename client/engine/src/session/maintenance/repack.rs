@@ -1,14 +1,20 @@
 //! Moves the live contents of selected stripes into new stripes with the current scheme. Prune, recode and repair use
 //! it.
 //!
-//! One traversal *copies* the chunks: it fetches them, *seals* (compresses and encrypts) them again, and *packs* them
-//! into a new stripe. Every few minutes a *checkpoint* *links* the trees to the copies, by rewriting their pointers,
-//! and commits. That reads only the subtrees that contain such a chunk. After an interruption, the copies that were not
-//! committed are found through the deduplication index. Files, snapshots, their times and all ids stay the same.
+//! A repack has two phases, which alternate:
+//!
+//! 1. It *copies* chunks: it fetches them, compresses and encrypts (*seals*) them again, and appends them to a new
+//!    stripe.
+//! 2. It *repoints* the trees to the copies, by rewriting the subtrees that contain such a chunk.
+//!
+//! Every few minutes it repoints and makes a *checkpoint*, an intermediate commit. After an interruption, the copies
+//! that were not committed are found through the deduplication index. Files, snapshots, their times and all ids stay
+//! the same.
 //!
 //! A *fingerprint* is a hash of a reference to a chunk or a subtree, including its location.
 
 use std::collections::{HashMap, HashSet, VecDeque};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -34,6 +40,12 @@ const MAX_BYTES_IN_FLIGHT: u64 = 32 << 20;
 /// The most copies between two checkpoints. Their locations take 25 MB of memory.
 pub(super) const MAX_COPIES_PER_CHECKPOINT: usize = 200_000;
 
+/// The depth of a reference to a data chunk. Chunk lists have greater depths.
+pub(super) const CHUNK_DEPTH: u8 = 0;
+
+/// How long repointing runs before it pauses for a checkpoint.
+const REPOINT_INTERVAL: Duration = Duration::from_secs(CHECKPOINT_INTERVAL.as_secs() / 4);
+
 /// The result of repacking.
 #[derive(Debug, Default)]
 pub struct RepackReport {
@@ -55,6 +67,13 @@ pub(super) struct RepackJob<'a> {
     pub(super) until_ms: u64,
 }
 
+impl<'a> RepackJob<'a> {
+    /// Returns the job that moves all that can be saved out of `lost` stripes, without a deadline.
+    pub(super) fn for_lost(lost: &'a HashSet<StripeId>) -> Self {
+        Self { stripes: lost, lost, until_ms: u64::MAX }
+    }
+}
+
 /// Returns the new location of a chunk, if it has one.
 type NewLocation<'a> = &'a (dyn Fn(&ChunkRef) -> Option<PendingPointer> + Sync);
 
@@ -62,58 +81,63 @@ type NewLocation<'a> = &'a (dyn Fn(&ChunkRef) -> Option<PendingPointer> + Sync);
 #[derive(Default)]
 struct ChunkCopier {
     /// Healthy stripes that an interrupted run has stored. Copies in them are reused.
-    adopted: HashSet<StripeId>,
+    reusable_stripes: HashSet<StripeId>,
     /// The chunks being fetched and sealed, oldest first, each with its old location.
     in_flight: VecDeque<(ChunkRef, Pointer, MoveTask)>,
     bytes_in_flight: u64,
-    /// The old locations of all copied chunks.
+    /// The old locations of all copied chunks, as byte ranges in their stripes.
     copied: Footprint,
     /// The fingerprints of the chunks that could not be read.
     failed: HashSet<u128>,
     /// The new locations since the last checkpoint, by the fingerprint of the chunk reference.
     locations: HashMap<u128, PendingPointer>,
     /// The stripes that chunks were copied out of since the last checkpoint.
-    touched: HashSet<StripeId>,
+    source_stripes: HashSet<StripeId>,
     /// The totals so far.
-    moved: RepackReport,
+    report: RepackReport,
 }
 
 impl ChunkCopier {
-    /// Starts copying the chunk stored at `at`, unless it has been handled already.
-    async fn begin(
+    /// Starts copying the chunk stored at `old_location`, unless it has been handled already.
+    async fn start_copy(
         &mut self,
         upload: &mut Upload,
         chunk: ChunkRef,
-        at: Pointer,
+        old_location: Pointer,
         progress: &Progress,
     ) -> Result<(), SessionError> {
-        let fingerprint = chunk_fingerprint(&chunk, 0);
+        let fingerprint = chunk_fingerprint(&chunk, CHUNK_DEPTH);
         let is_in_flight = |(pending, _, _): &(ChunkRef, Pointer, MoveTask)| *pending == chunk;
-        if self.copied.covers(&at) || self.failed.contains(&fingerprint) || self.in_flight.iter().any(is_in_flight) {
+        if self.copied.covers(&old_location)
+            || self.failed.contains(&fingerprint)
+            || self.in_flight.iter().any(is_in_flight)
+        {
             return Ok(());
         }
-        match upload.copy_of(&chunk, &self.adopted) {
-            Some(copy) => self.record_copy(&chunk, &at, copy, progress),
+        match upload.copy_of(&chunk, &self.reusable_stripes) {
+            Some(copy) => self.record_copy(&chunk, &old_location, copy, progress),
             None => {
                 self.bytes_in_flight += window_cost(chunk.size);
-                self.in_flight.push_back((chunk.clone(), at, upload.begin_moving(chunk)));
+                self.in_flight.push_back((chunk.clone(), old_location, upload.begin_moving(chunk)));
             }
         }
         self.drain_to(MAX_BYTES_IN_FLIGHT, upload, progress).await
     }
 
-    /// Packs the oldest chunks until at most `max_bytes` are in flight.
+    /// Appends the oldest chunks to the new stripe until at most `max_bytes` are in flight.
     async fn drain_to(&mut self, max_bytes: u64, upload: &mut Upload, progress: &Progress) -> Result<(), SessionError> {
         while self.bytes_in_flight > max_bytes
-            && let Some((chunk, at, moving)) = self.in_flight.pop_front()
+            && let Some((chunk, old_location, moving)) = self.in_flight.pop_front()
         {
             self.bytes_in_flight -= window_cost(chunk.size);
             match moving.await.map_err(|error| SessionError::Internal(error.to_string()))? {
-                Ok(sealed) => self.record_copy(&chunk, &at, upload.pack_moved(&sealed, progress).await?, progress),
+                Ok(sealed) => {
+                    self.record_copy(&chunk, &old_location, upload.pack_moved(&sealed, progress).await?, progress)
+                }
                 Err(error) => {
-                    self.failed.insert(chunk_fingerprint(&chunk, 0));
-                    self.moved.unreadable += 1;
-                    self.moved.error = Some(error);
+                    self.failed.insert(chunk_fingerprint(&chunk, CHUNK_DEPTH));
+                    self.report.unreadable += 1;
+                    self.report.error = Some(error);
                 }
             }
             upload.report_progress(progress);
@@ -121,12 +145,28 @@ impl ChunkCopier {
         Ok(())
     }
 
-    fn record_copy(&mut self, chunk: &ChunkRef, at: &Pointer, copy: PendingPointer, progress: &Progress) {
-        self.locations.insert(chunk_fingerprint(chunk, 0), copy);
-        self.copied.add(at, false);
-        self.touched.insert(at.stripe);
-        self.moved.chunks += 1;
-        Progress::add(&progress.bytes_read, at.len.into());
+    fn record_copy(&mut self, chunk: &ChunkRef, old_location: &Pointer, copy: PendingPointer, progress: &Progress) {
+        self.locations.insert(chunk_fingerprint(chunk, CHUNK_DEPTH), copy);
+        let is_object = false;
+        self.copied.add(old_location, is_object);
+        self.source_stripes.insert(old_location.stripe);
+        self.report.chunks += 1;
+        Progress::add(&progress.bytes_read, old_location.len.into());
+    }
+
+    /// Finishes the copies in flight, points the trees to all new copies, and commits.
+    async fn checkpoint(
+        &mut self,
+        writer: &mut Writer,
+        job: &RepackJob<'_>,
+        progress: &Progress,
+    ) -> Result<(), SessionError> {
+        self.drain_to(0, &mut writer.upload, progress).await?;
+        let locations = std::mem::take(&mut self.locations);
+        let source_stripes = std::mem::take(&mut self.source_stripes);
+        let new_location = |chunk: &ChunkRef| locations.get(&chunk_fingerprint(chunk, CHUNK_DEPTH)).copied();
+        repoint_trees(writer, job, &new_location, &|stripe| source_stripes.contains(stripe), progress).await?;
+        writer.try_checkpoint(progress).await
     }
 }
 
@@ -136,20 +176,21 @@ pub(super) struct UnreadableParts {
     count: u64,
     last_error: Option<SessionError>,
 }
+
 /// Wraps an upload to point trees to the copies, and to move the tree nodes and chunk lists themselves.
-struct TreeLinker<'a> {
+struct TreeRepointer<'a> {
     upload: &'a mut Upload,
     job: &'a RepackJob<'a>,
     new_location: NewLocation<'a>,
     /// The fingerprints of the subtrees that are unaffected and can be skipped.
-    others: HashSet<u128>,
+    unaffected_subtrees: HashSet<u128>,
     unreadable: UnreadableParts,
-    /// When linking pauses for a checkpoint, provided that an object has been stored.
-    until: Instant,
+    /// When repointing pauses for a checkpoint, provided that an object has been stored.
+    pause_at: Instant,
     has_stored: bool,
 }
 
-impl NodeStore for TreeLinker<'_> {
+impl NodeStore for TreeRepointer<'_> {
     async fn load(&self, pointer: &PendingPointer) -> Result<Bytes, VaultError> {
         self.upload.load(pointer).await
     }
@@ -164,7 +205,7 @@ impl NodeStore for TreeLinker<'_> {
     }
 }
 
-impl Relocate for TreeLinker<'_> {
+impl Relocate for TreeRepointer<'_> {
     // Whether the pointer leads into a stripe that is being emptied.
     fn leaves(&self, pointer: &PendingPointer) -> bool {
         matches!(&pointer.stripe, StripeRef::Sealed(stripe) if self.job.stripes.contains(stripe))
@@ -176,12 +217,12 @@ impl Relocate for TreeLinker<'_> {
 
     // Whether the subtree can be skipped.
     fn stays(&self, subtree: &Subtree) -> bool {
-        self.others.contains(&node_fingerprint(subtree))
+        self.unaffected_subtrees.contains(&node_fingerprint(subtree))
     }
 
     // Whether to pause for a checkpoint.
     fn is_enough(&self) -> bool {
-        self.has_stored && Instant::now() >= self.until
+        self.has_stored && Instant::now() >= self.pause_at
     }
 
     // Counts an unreadable object, which stays where it is.
@@ -211,6 +252,8 @@ pub(super) fn repack_stripes<'a>(
     progress: &'a Progress,
 ) -> BoxFuture<'a, Result<RepackReport, SessionError>> {
     Box::pin(async move {
+        // A repack frees the old copy of all that it stores, so the quota must not block it. It reads the trees many
+        // times, so it caches them in the catalog.
         writer.upload.ignore_quota();
         writer.upload.write_to_catalog();
         writer.upload.read_through_catalog();
@@ -220,28 +263,29 @@ pub(super) fn repack_stripes<'a>(
         let scheme = writer.upload.scheme();
         let mut copier = ChunkCopier::default();
         // Opening the index returns the stripes of interrupted uploads, with the shards that the nodes have proved.
-        for (stripe, proved) in dedup::open_index(writer).await? {
-            let is_healthy = proved.scheme == Some(scheme) && proved.shards.len() >= scheme.degraded_minimum();
+        for (stripe, audit) in dedup::open_index(writer).await? {
+            let is_healthy = audit.scheme == Some(scheme) && audit.shards.len() >= scheme.degraded_minimum();
             if is_healthy && !job.stripes.contains(&stripe) {
-                copier.adopted.insert(stripe);
+                copier.reusable_stripes.insert(stripe);
             }
         }
 
         let is_complete = copy_all(writer, &job, &mut copier, progress).await?;
-        // Link the remaining copies. After a complete run, also move all tree nodes and chunk lists out of the stripes.
-        let wanted = |stripe: &StripeId| {
+        // Repoint to the remaining copies. After a complete run, also move all tree nodes and chunk lists out of the
+        // stripes.
+        let is_affected = |stripe: &StripeId| {
             if is_complete {
                 job.stripes.contains(stripe) || job.lost.contains(stripe)
             } else {
-                copier.touched.contains(stripe)
+                copier.source_stripes.contains(stripe)
             }
         };
-        let new_location = |chunk: &ChunkRef| copier.locations.get(&chunk_fingerprint(chunk, 0)).copied();
-        let unreadable = link(writer, &job, &new_location, &wanted, progress).await?;
+        let new_location = |chunk: &ChunkRef| copier.locations.get(&chunk_fingerprint(chunk, CHUNK_DEPTH)).copied();
+        let unreadable = repoint_trees(writer, &job, &new_location, &is_affected, progress).await?;
         Ok(RepackReport {
-            unreadable: copier.moved.unreadable + unreadable.count,
-            error: unreadable.last_error.or(copier.moved.error),
-            ..copier.moved
+            unreadable: copier.report.unreadable + unreadable.count,
+            error: unreadable.last_error.or(copier.report.error),
+            ..copier.report
         })
     })
 }
@@ -254,39 +298,34 @@ async fn copy_all(
     progress: &Progress,
 ) -> Result<bool, SessionError> {
     let (reader, trees) = writer.stored_trees(progress).await?;
-    let others = reader.survey_for(trees.clone(), &|stripe| job.stripes.contains(stripe)).await.unwanted_parts;
-    let mut traversal = Traversal::over(reader.keys(), trees).without(others);
+    let unaffected_subtrees =
+        reader.survey_for(trees.clone(), &|stripe| job.stripes.contains(stripe)).await.unwanted_parts;
+    let mut traversal = Traversal::over(reader.keys(), trees).without(unaffected_subtrees);
     let mut is_complete = true;
     while is_complete && let Some(visit) = traversal.next(&reader).await {
-        // Unreadable parts are skipped here, and counted by `link`.
-        let (Some(at), Visit::Chunk(_, chunk)) = (visit.location(), visit) else { continue };
-        if !job.stripes.contains(&at.stripe) {
+        // Unreadable parts are skipped here, and counted by `repoint_trees`.
+        let (Some(old_location), Visit::Chunk(_, chunk)) = (visit.location(), visit) else { continue };
+        if !job.stripes.contains(&old_location.stripe) {
             continue;
         }
-        copier.begin(&mut writer.upload, chunk, at, progress).await?;
-        is_complete = writer.session.now_ms() < job.until_ms;
-        if is_complete
-            && (writer.is_checkpoint_due(CHECKPOINT_INTERVAL) || copier.locations.len() >= MAX_COPIES_PER_CHECKPOINT)
-        {
-            copier.drain_to(0, &mut writer.upload, progress).await?;
-            let locations = std::mem::take(&mut copier.locations);
-            let touched = std::mem::take(&mut copier.touched);
-            let new_location = |chunk: &ChunkRef| locations.get(&chunk_fingerprint(chunk, 0)).copied();
-            link(writer, job, &new_location, &|stripe| touched.contains(stripe), progress).await?;
-            writer.try_checkpoint(progress).await?;
+        copier.start_copy(&mut writer.upload, chunk, old_location, progress).await?;
+        if writer.session.now_ms() >= job.until_ms {
+            is_complete = false;
+        } else if writer.is_checkpoint_due(CHECKPOINT_INTERVAL) || copier.locations.len() >= MAX_COPIES_PER_CHECKPOINT {
+            copier.checkpoint(writer, job, progress).await?;
         }
     }
     copier.drain_to(0, &mut writer.upload, progress).await?;
     Ok(is_complete)
 }
 
-/// Rewrites the subtrees that refer to a `wanted` stripe, so that they point to the new locations. A long run makes
-/// checkpoints, and starts each further round from the rewritten trees.
-pub(super) async fn link(
+/// Rewrites the subtrees that refer to a stripe for which `is_affected` is true, so that they point to the new
+/// locations. A long run makes checkpoints, and starts each further round from the rewritten trees.
+pub(super) async fn repoint_trees(
     writer: &mut Writer,
     job: &RepackJob<'_>,
     new_location: NewLocation<'_>,
-    wanted: &(dyn Fn(&StripeId) -> bool + Sync),
+    is_affected: &(dyn Fn(&StripeId) -> bool + Sync),
     progress: &Progress,
 ) -> Result<UnreadableParts, SessionError> {
     loop {
@@ -294,30 +333,30 @@ pub(super) async fn link(
         reader.source = writer.upload.source.clone();
         let files = writer.working.files.clone();
         let snapshots = writer.working.snapshots.clone();
-        let others = reader.survey_for(trees, wanted).await.unwanted_parts;
-        let until = Instant::now() + CHECKPOINT_INTERVAL / 4;
-        let mut linker = TreeLinker {
+        let unaffected_subtrees = reader.survey_for(trees, is_affected).await.unwanted_parts;
+        let pause_at = Instant::now() + REPOINT_INTERVAL;
+        let mut repointer = TreeRepointer {
             upload: &mut writer.upload,
             job,
             new_location,
-            others,
+            unaffected_subtrees,
             unreadable: UnreadableParts::default(),
-            until,
+            pause_at,
             has_stored: false,
         };
-        let mut nodes = Relocated::new();
-        let new_files = tree::relocate(&mut linker, reader.keys(), &files, &mut nodes).await?;
-        let new_snapshots = tree::relocate(&mut linker, reader.keys(), &snapshots, &mut nodes).await?;
-        let is_enough = linker.is_enough();
-        let unreadable = linker.unreadable;
-        let place = |root: &Root| root.as_ref().map(|root| root.pointer);
-        if place(&new_files) != place(&files) || place(&new_snapshots) != place(&snapshots) {
+        let mut rewritten_nodes = Relocated::new();
+        let new_files = tree::relocate(&mut repointer, reader.keys(), &files, &mut rewritten_nodes).await?;
+        let new_snapshots = tree::relocate(&mut repointer, reader.keys(), &snapshots, &mut rewritten_nodes).await?;
+        let has_paused = repointer.is_enough();
+        let unreadable = repointer.unreadable;
+        let location_of = |root: &Root| root.as_ref().map(|root| root.pointer);
+        if location_of(&new_files) != location_of(&files) || location_of(&new_snapshots) != location_of(&snapshots) {
             writer.working.files = new_files;
             writer.working.snapshots = new_snapshots;
             writer.dirty = true;
             writer.has_moved_data = true;
         }
-        if !is_enough {
+        if !has_paused {
             return Ok(unreadable);
         }
         writer.try_checkpoint(progress).await?;

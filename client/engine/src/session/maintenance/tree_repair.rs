@@ -5,8 +5,11 @@
 //! changes only locations, so all ids, authors and times stay the same. It never drops data: a chunk without a
 //! duplicate keeps its pointer, because the disk that held it may come back.
 //!
-//! A *duplicate* is a chunk with the same id in an intact stripe. A *survey* computes the *footprint* of trees: the
-//! byte ranges that they reference in each stripe.
+//! A *duplicate* is a chunk with the same id in an intact stripe. A chunk without one can also be uploaded from a
+//! *copy*, a replica of the vault in a local folder.
+//!
+//! A *survey* computes the *footprint* of trees: the byte ranges that they reference in each stripe. A *checkpoint* is
+//! an intermediate commit.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::atomic::Ordering;
@@ -23,7 +26,7 @@ use crate::session::read::survey::TreeSurvey;
 use crate::session::read::traversal::{LabeledRoots, Traversal, TreeLabel, Visit};
 use crate::session::read::{READ_WINDOW, window_cost};
 use crate::session::write::writer::{CHECKPOINT_INTERVAL, Writer};
-use crate::session::{CheckReport, Progress, Reader, Session, SessionError};
+use crate::session::{CheckReport, Progress, Reader, Session, SessionError, UnreadablePart};
 use crate::vault::entry::ChunkRef;
 use crate::vault::pointer::PendingPointer;
 
@@ -43,9 +46,9 @@ pub(crate) struct TreeRepairReport {
 
 impl TreeRepairReport {
     /// Removes the findings that the lost stripes explain from a check's report, so that only other faults remain.
-    pub(crate) fn remove_explained_findings(&self, checked: &mut CheckReport) {
-        checked.degraded.retain(|lacking| !self.lost.contains(&lacking.stripe));
-        checked.broken.retain(|part| match &part.error {
+    pub(crate) fn remove_explained_findings(&self, report: &mut CheckReport) {
+        report.degraded.retain(|degraded| !self.lost.contains(&degraded.stripe));
+        report.broken.retain(|part| match &part.error {
             SessionError::Read(ReadError::NotFound { stripe, .. } | ReadError::Unreadable { stripe, .. }) => {
                 !self.lost.contains(stripe)
             }
@@ -54,6 +57,7 @@ impl TreeRepairReport {
     }
 }
 
+/// Returns how many bytes of a footprint lie in these stripes.
 fn bytes_among(footprint: &Footprint, stripes: &HashSet<StripeId>) -> u64 {
     footprint.iter().filter(|(stripe, _)| stripes.contains(*stripe)).map(|(_, used)| used.bytes()).sum()
 }
@@ -67,7 +71,7 @@ fn id_prefix(id: &ChunkId) -> u64 {
 #[derive(Default)]
 struct DuplicateSearch {
     /// The id prefixes of the lost chunks that have no verified duplicate yet.
-    wanted: HashSet<u64>,
+    missing_ids: HashSet<u64>,
     /// The candidates to read next.
     unverified: Vec<ChunkRef>,
     /// The size of those candidates. They are read once it reaches `READ_WINDOW`.
@@ -79,24 +83,25 @@ struct DuplicateSearch {
 impl DuplicateSearch {
     /// Starts a search for the chunks of `trees` that lie in the `lost` stripes.
     async fn for_chunks_in(lost: &HashSet<StripeId>, reader: &Reader, trees: LabeledRoots) -> Self {
-        let intact = reader.survey_for(trees.clone(), &|stripe| lost.contains(stripe)).await.unwanted_parts;
-        let mut damaged = Traversal::over(reader.keys(), trees).without(intact);
-        let mut wanted = HashSet::new();
-        while wanted.len() < MAX_WANTED_CHUNKS
+        // The survey lists the subtrees that have no lost stripe, and those need no visit.
+        let intact_subtrees = reader.survey_for(trees.clone(), &|stripe| lost.contains(stripe)).await.unwanted_parts;
+        let mut damaged = Traversal::over(reader.keys(), trees).without(intact_subtrees);
+        let mut missing_ids = HashSet::new();
+        while missing_ids.len() < MAX_WANTED_CHUNKS
             && let Some(visit) = damaged.next(reader).await
         {
-            if let (Some(at), Visit::Chunk(_, chunk)) = (visit.location(), visit)
-                && lost.contains(&at.stripe)
+            if let (Some(location), Visit::Chunk(_, chunk)) = (visit.location(), visit)
+                && lost.contains(&location.stripe)
             {
-                wanted.insert(id_prefix(&chunk.id));
+                missing_ids.insert(id_prefix(&chunk.id));
             }
         }
-        Self { wanted, ..Self::default() }
+        Self { missing_ids, ..Self::default() }
     }
 
     /// Queues a chunk for verification if it has the id of a lost chunk.
     fn consider(&mut self, chunk: ChunkRef) {
-        if self.wanted.contains(&id_prefix(&chunk.id)) && !self.unverified.contains(&chunk) {
+        if self.missing_ids.contains(&id_prefix(&chunk.id)) && !self.unverified.contains(&chunk) {
             self.unverified_bytes += window_cost(chunk.size.max(chunk.pointer.len.into())).min(READ_WINDOW);
             self.unverified.push(chunk);
         }
@@ -105,23 +110,25 @@ impl DuplicateSearch {
     /// Reads the queued candidates. Their ids cannot be trusted, because any guest can write a reference that has the
     /// right id but points to other bytes.
     async fn verify(&mut self, session: &Session, progress: &Progress) {
-        let copies = std::mem::take(&mut self.unverified);
+        let candidates = std::mem::take(&mut self.unverified);
         self.unverified_bytes = 0;
-        let reads = Vec::from_iter(copies.iter().map(|copy| session.inner.fetcher.fetch_uncached(copy, 0)));
+        // The results are needed at once, which gives these reads the highest priority.
+        let no_lead = 0;
+        let reads =
+            Vec::from_iter(candidates.iter().map(|candidate| session.inner.fetcher.fetch_uncached(candidate, no_lead)));
         let results = join_all(reads).await;
-        for (copy, result) in copies.iter().zip(results) {
+        for (candidate, result) in candidates.iter().zip(results) {
             if let Err(error) = result {
                 tracing::debug!(%error, "a copy of a lost chunk cannot be read either");
-            } else if self.wanted.remove(&id_prefix(&copy.id)) {
-                self.locations.insert(copy.id, copy.pointer);
-                Progress::add(&progress.bytes_read, copy.pointer.len.into());
+            } else if self.missing_ids.remove(&id_prefix(&candidate.id)) {
+                self.locations.insert(candidate.id, candidate.pointer);
+                Progress::add(&progress.bytes_read, candidate.pointer.len.into());
             }
         }
     }
 }
 
-/// The data in a copy (a replica of the vault in a local folder): the trees of the states that it has saved, and its
-/// stripes.
+/// The data in a copy: the trees of the states that it has saved, and its stripes.
 #[derive(Default)]
 pub(crate) struct CopiedData {
     pub(crate) trees: LabeledRoots,
@@ -147,29 +154,28 @@ pub(crate) fn repair_from_copy<'a>(
 ) -> BoxFuture<'a, Result<TreeRepairReport, SessionError>> {
     Box::pin(async move {
         writer.session.may_remove()?;
+        // Cache the rewritten tree nodes in the catalog.
         writer.upload.write_to_catalog();
         let (mut reader, trees) = writer.stored_trees(progress).await?;
         // Read tree nodes from the catalog even if the cluster has lost them.
         reader.source = MetadataSource::Salvage;
-        let TreeSurvey { footprint: before, broken, .. } = reader.survey(trees.clone()).await;
-        let mut stripes = Vec::from_iter(before.stripes());
-        stripes.extend(broken.into_iter().filter_map(|part| Some(part.object?.sealed().ok()?.stripe)));
-        let missing = writer.session.cluster().auditor().find_missing_on_reachable(&stripes).await;
-        let lost = HashSet::from_iter(missing.lost(writer.upload.scheme().k()));
+        let TreeSurvey { footprint, broken, .. } = reader.survey(trees.clone()).await;
+        let lost = find_lost_stripes(writer, &footprint, broken).await;
         if lost.is_empty() {
             return Ok(TreeRepairReport::default());
         }
-        let lost_bytes = bytes_among(&before, &lost);
+        let lost_bytes = bytes_among(&footprint, &lost);
         progress.total.store(lost_bytes, Ordering::Relaxed);
 
+        // The writer too must read lost tree nodes from the catalog, but only while it repairs.
         writer.upload.source = MetadataSource::Salvage;
-        let linked = async {
-            let wanted = link_to_duplicates(writer, &lost, &reader, trees, progress).await?;
-            upload_from_copy(writer, wanted, &lost, &reader, copied, progress).await
+        let repaired = async {
+            let without_duplicate = repoint_to_duplicates(writer, &lost, &reader, trees, progress).await?;
+            upload_from_copy(writer, without_duplicate, &lost, &reader, copied, progress).await
         }
         .await;
-        writer.upload.read_through_catalog();
-        linked?;
+        writer.upload.source = MetadataSource::Catalog;
+        repaired?;
         writer.checkpoint(progress).await?;
 
         let (_, trees) = writer.stored_trees(progress).await?;
@@ -179,23 +185,51 @@ pub(crate) fn repair_from_copy<'a>(
     })
 }
 
+/// Asks the nodes which stripes are lost, among those of the `footprint` and those that hold the `unreadable` parts.
+async fn find_lost_stripes(
+    writer: &Writer,
+    footprint: &Footprint,
+    unreadable: Vec<UnreadablePart>,
+) -> HashSet<StripeId> {
+    let mut stripes = Vec::from_iter(footprint.stripes());
+    stripes.extend(unreadable.into_iter().filter_map(|part| Some(part.object?.sealed().ok()?.stripe)));
+    let missing = writer.session.cluster().auditor().find_missing_on_reachable(&stripes).await;
+    HashSet::from_iter(missing.lost(writer.upload.scheme().k()))
+}
+
+/// Points all references into the `lost` stripes to the chunks' `new_locations`.
+async fn repoint_chunks(
+    writer: &mut Writer,
+    lost: &HashSet<StripeId>,
+    new_locations: HashMap<ChunkId, PendingPointer>,
+    progress: &Progress,
+) -> Result<(), SessionError> {
+    let new_location = |chunk: &ChunkRef| new_locations.get(&chunk.id).copied();
+    let job = RepackJob::for_lost(lost);
+    repack::repoint_trees(writer, &job, &new_location, &|stripe| lost.contains(stripe), progress).await.map(drop)
+}
+
+/// Returns whether it is time for a checkpoint, given the number of new locations that wait in memory.
+fn is_checkpoint_due(writer: &Writer, location_count: usize) -> bool {
+    writer.is_checkpoint_due(CHECKPOINT_INTERVAL) || location_count >= MAX_COPIES_PER_CHECKPOINT
+}
+
 /// Searches all trees for duplicates and points the damaged trees to them. A long search makes checkpoints, so an
 /// interruption loses little. Returns the id prefixes of the chunks that have no duplicate.
-async fn link_to_duplicates(
+async fn repoint_to_duplicates(
     writer: &mut Writer,
     lost: &HashSet<StripeId>,
     reader: &Reader,
     trees: LabeledRoots,
     progress: &Progress,
 ) -> Result<HashSet<u64>, SessionError> {
-    let job = RepackJob { stripes: lost, lost, until_ms: u64::MAX };
     let mut search = DuplicateSearch::for_chunks_in(lost, reader, trees.clone()).await;
     let mut traversal = Traversal::over(reader.keys(), trees);
     loop {
-        let visit = if search.wanted.is_empty() { None } else { traversal.next(reader).await };
+        let visit = if search.missing_ids.is_empty() { None } else { traversal.next(reader).await };
         let is_done = visit.is_none();
         if let Some(Visit::Chunk(_, chunk)) = visit
-            && chunk.pointer.sealed().is_ok_and(|at| !lost.contains(&at.stripe))
+            && chunk.pointer.sealed().is_ok_and(|location| !lost.contains(&location.stripe))
         {
             search.consider(chunk);
         }
@@ -203,40 +237,34 @@ async fn link_to_duplicates(
             continue;
         }
         search.verify(&writer.session, progress).await;
-        if is_done
-            || writer.is_checkpoint_due(CHECKPOINT_INTERVAL)
-            || search.locations.len() >= MAX_COPIES_PER_CHECKPOINT
-        {
-            let locations = std::mem::take(&mut search.locations);
-            let new_location = |chunk: &ChunkRef| locations.get(&chunk.id).copied();
-            repack::link(writer, &job, &new_location, &|stripe| lost.contains(stripe), progress).await?;
+        if is_done || is_checkpoint_due(writer, search.locations.len()) {
+            repoint_chunks(writer, lost, std::mem::take(&mut search.locations), progress).await?;
             if is_done {
-                return Ok(search.wanted);
+                return Ok(search.missing_ids);
             }
             writer.try_checkpoint(progress).await?;
         }
     }
 }
 
-/// Uploads the chunks with the `wanted` id prefixes from a copy. They are packed into new stripes, because the nodes
-/// would not keep the copy's stripes as they are.
+/// Uploads the chunks with the `missing_ids` id prefixes from a copy. They are packed into new stripes, because the
+/// nodes would not keep the copy's stripes as they are.
 async fn upload_from_copy(
     writer: &mut Writer,
-    mut wanted: HashSet<u64>,
+    mut missing_ids: HashSet<u64>,
     lost: &HashSet<StripeId>,
     reader: &Reader,
     copied: CopiedData,
     progress: &Progress,
 ) -> Result<(), SessionError> {
-    let job = RepackJob { stripes: lost, lost, until_ms: u64::MAX };
     let mut traversal = Traversal::over(reader.keys(), copied.trees);
     let mut locations = HashMap::new();
     loop {
-        let visit = if wanted.is_empty() { None } else { traversal.next(reader).await };
+        let visit = if missing_ids.is_empty() { None } else { traversal.next(reader).await };
         let is_done = visit.is_none();
         if let Some(Visit::Chunk(_, chunk)) = visit
-            && wanted.contains(&id_prefix(&chunk.id))
-            && chunk.pointer.sealed().is_ok_and(|at| copied.stripes.contains(&at.stripe))
+            && missing_ids.contains(&id_prefix(&chunk.id))
+            && chunk.pointer.sealed().is_ok_and(|location| copied.stripes.contains(&location.stripe))
         {
             let id = chunk.id;
             match writer.upload.begin_moving(chunk).await.map_err(|why| SessionError::Internal(why.to_string()))? {
@@ -244,19 +272,13 @@ async fn upload_from_copy(
                     // As with repair on the nodes, the quota must not block this.
                     writer.upload.ignore_quota();
                     locations.insert(id, writer.upload.pack_moved(&sealed, progress).await?);
-                    wanted.remove(&id_prefix(&id));
+                    missing_ids.remove(&id_prefix(&id));
                 }
                 Err(error) => tracing::debug!(%error, "an earlier place of a lost chunk cannot be read either"),
             }
         }
-        if !locations.is_empty()
-            && (is_done
-                || writer.is_checkpoint_due(CHECKPOINT_INTERVAL)
-                || locations.len() >= MAX_COPIES_PER_CHECKPOINT)
-        {
-            let locations = std::mem::take(&mut locations);
-            let new_location = |chunk: &ChunkRef| locations.get(&chunk.id).copied();
-            repack::link(writer, &job, &new_location, &|stripe| lost.contains(stripe), progress).await?;
+        if !locations.is_empty() && (is_done || is_checkpoint_due(writer, locations.len())) {
+            repoint_chunks(writer, lost, std::mem::take(&mut locations), progress).await?;
             writer.try_checkpoint(progress).await?;
         }
         if is_done {
@@ -273,12 +295,12 @@ async fn damaged_trees(
 ) -> Result<Vec<TreeLabel>, SessionError> {
     let (listed, _) = writer.session.snapshot_list().readable(&writer.base).await?;
     let mut trees = vec![(TreeLabel::Files, writer.working.files.clone())];
-    trees.extend(listed.into_iter().map(|kept| (TreeLabel::Snapshot(kept.id.into()), kept.snapshot.files)));
+    trees.extend(listed.into_iter().map(|listed| (TreeLabel::Snapshot(listed.id.into()), listed.snapshot.files)));
     let mut damaged = Vec::new();
-    for (whose, root) in trees {
-        let survey = reader.survey(vec![(whose.clone(), root)]).await;
+    for (label, root) in trees {
+        let survey = reader.survey(vec![(label.clone(), root)]).await;
         if !survey.broken.is_empty() || bytes_among(&survey.footprint, lost) > 0 {
-            damaged.push(whose);
+            damaged.push(label);
         }
     }
     Ok(damaged)

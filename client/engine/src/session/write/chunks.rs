@@ -35,10 +35,11 @@ impl FileChunks {
         Ok(self.content.push_ref(store, chunk).await?)
     }
 
-    /// Saves the unsaved chunk ids for the file with this journal `name`. Call it after a commit.
-    pub(crate) fn save(&mut self, journal: &JobJournal, name: i64) {
+    /// Saves the unsaved chunk ids for the file that the journal knows as `file_id`. Call it after a commit.
+    pub(crate) fn save(&mut self, journal: &JobJournal, file_id: i64) {
         let Some(ids) = self.ids.as_mut().filter(|ids| !ids.is_empty()) else { return };
-        journal.set(journal_key(journal, name, self.saved_offset), &Vec::from_iter(ids.drain(..).flat_map(|id| id.0)));
+        journal
+            .set(journal_key(journal, file_id, self.saved_offset), &Vec::from_iter(ids.drain(..).flat_map(|id| id.0)));
         journal.save();
         self.saved_offset = self.size();
     }

@@ -3,44 +3,44 @@
 //! The order is: store the data, store the tree and the commit, sync this device's counter, write the head to a quorum.
 //! Concurrent commits are merged in, so no acknowledged commit is lost.
 //!
-//! Each head carries a version vector. A writer owns one entry of it, identified by a random *number*, and increments
-//! that entry's *counter* with each commit. A *checkpoint* is a commit after which the writer stays open.
+//! A writer's `base` is the state that it last read or committed, and `working` is the one that it will commit. A
+//! *checkpoint* is a commit after which the writer stays open. An *owner* is any device that is not a guest.
 //!
-//! The saved counter is *clean* if every head sent under its number was acknowledged. Otherwise the next writer picks a
-//! new number. A writer's `base` is the state that it last read or committed, and `working` is the one that it will
-//! commit.
+//! This file has the loop that merges and retries. `attempt` makes one attempt, `counters` chooses the writer's entry
+//! in the version vector, `guest` has the extra steps of guests, and `report` builds the result.
+
+mod attempt;
+mod counters;
+mod guest;
+mod report;
 
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use potluck_proto::head::{ABANDONED_DATA_SLOT, ACCEPTED_LOSSES_SLOT, Causality, Head, SignedHead, VersionVector};
+use potluck_proto::head::{ABANDONED_DATA_SLOT, ACCEPTED_LOSSES_SLOT, SignedHead};
 use potluck_proto::id::VaultId;
-use rand::{Rng, RngExt};
+use rand::RngExt;
 use tokio::time::Instant;
 
+use self::attempt::{Attempt, try_commit};
+use self::report::{CommitOutcome, take_commit_result};
 use super::outcome::CommitResult;
 use super::rollback_guard::HEADS_MAX_AGE;
 use super::writer::Writer;
 use crate::cluster::{StaleReason, WriteHeadError};
-use crate::local::home::WriterCounter;
 use crate::session::history::merging::tree_ids;
-use crate::session::history::state::{Freshness, Heads};
+use crate::session::history::state::Heads;
 use crate::session::offline::CommitEffect;
 use crate::session::outage::RetryDeadline;
-use crate::session::write::{dedup, scheme_choice};
-use crate::session::{CommitStamp, Progress, SessionError};
-use crate::vault::commit::{Commit, PARENTS_LIMIT, RootPointer};
+use crate::session::write::dedup;
+use crate::session::{Progress, SessionError};
 use crate::vault::tree::{Root, Subtree};
-use crate::vault::{NodeStore, tree, unwritable};
 
 /// Maximum attempts at a commit that keeps losing the race against other writers.
 const MAX_ATTEMPTS: u32 = 8;
 
 /// Longest backoff before the second attempt. It grows with each attempt.
 const BACKOFF_STEP: Duration = Duration::from_millis(250);
-
-/// Shortest interval between saves of the newest seen state during a run of commits.
-const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Writer {
     /// Commits, making all changes visible to everyone. Returns the totals of this writer, including its checkpoints.
@@ -100,8 +100,8 @@ impl Writer {
     pub(super) async fn merge_heads(&mut self, newest: &Heads) -> Result<(), SessionError> {
         let session = self.session.clone();
         if session.is_guest() {
-            session.history().follow_owners(&mut self.working, &newest.heads).await;
-            drop_adopted(self, newest).await?;
+            session.history().adopt_owners_live_set(&mut self.working, &newest.heads).await;
+            guest::drop_adopted_snapshots(self, newest).await?;
         }
         let mut new_heads = session.history().superseded_heads(&newest.heads);
         new_heads.retain(|head| !self.working.includes(head));
@@ -109,21 +109,24 @@ impl Writer {
             return Ok(());
         }
         if !session.is_guest() && new_heads.iter().any(|head| head.is_from_guest()) {
-            // Merge the guests' replaced heads too. Once our head includes a guest's current head, replicas drop those.
-            let mut former = session.history().former_heads(&newest.heads).await;
-            former.retain(|head| !self.working.includes(head));
-            new_heads.splice(..0, former);
+            // Also merge the guests' former heads, which their current heads have replaced. Once our head includes a
+            // guest's current head, the replicas drop those.
+            let mut former_heads = session.history().former_heads(&newest.heads).await;
+            former_heads.retain(|head| !self.working.includes(head));
+            new_heads.splice(..0, former_heads);
         }
+        // The merged trees may have chunks that the deduplication index lacks.
         self.upload.set_index_complete(false);
-        let theirs = session.history().merge(&mut self.upload, &mut self.working, &new_heads).await?;
+        let their_trees = session.history().merge(&mut self.upload, &mut self.working, &new_heads).await?;
         // The merge may have changed any directory, so forget the one that was last checked.
-        self.open_dir = bytes::Bytes::new();
+        self.checked_dir = bytes::Bytes::new();
         // If we add nothing to their state, there is nothing to commit, provided that a quorum has it. It may be our
         // own head, which too few replicas accepted.
-        self.dirty = self.has_moved_data
-            || newest.stale.is_some()
+        let has_quorum = newest.stale.is_none();
+        let adds_to_their_state = self.has_moved_data
             || self.working.parents.len() > 1
-            || tree_ids(&self.working.files, &self.working.snapshots) != theirs;
+            || tree_ids(&self.working.files, &self.working.snapshots) != their_trees;
+        self.dirty = adds_to_their_state || !has_quorum;
         Ok(())
     }
 
@@ -147,28 +150,28 @@ impl Writer {
 /// Commits, and retries until the outage timeout while too few replicas are reachable.
 async fn commit_through_outage(writer: &mut Writer) -> Result<CommitResult, SessionError> {
     let outage = writer.session.inner.outage.clone();
-    let mut until = RetryDeadline::default();
-    let mut before = None;
+    let mut deadline = RetryDeadline::default();
+    let mut earlier_error = None;
     loop {
         match commit_pending(writer, &Progress::default()).await {
-            Err(error @ SessionError::Head(WriteHeadError::TooFew { .. })) if outage.has_time(&mut until) => {
+            Err(error @ SessionError::Head(WriteHeadError::TooFew { .. })) if outage.has_time(&mut deadline) => {
                 tracing::info!(%error, "too few nodes can be reached: retrying the commit");
-                before = Some(error);
+                earlier_error = Some(error);
                 outage.pause().await;
             }
-            Err(SessionError::NoQuorum(stale)) if outage.has_time(&mut until) => {
+            Err(SessionError::NoQuorum(stale)) if outage.has_time(&mut deadline) => {
                 tracing::info!(%stale, "the state that the commit builds on is not confirmed: retrying");
                 outage.pause().await;
             }
             Err(error @ SessionError::RolledBack { .. }) => return Err(error),
             // Prefer the earlier error: it warns that the head may still appear.
-            Err(error) => return Err(before.unwrap_or(error)),
+            Err(error) => return Err(earlier_error.unwrap_or(error)),
             Ok(committed) => return Ok(committed),
         }
     }
 }
 
-/// Commits all pending changes, and marks their chunks as committed in the index.
+/// Commits all pending changes, and marks their chunks as committed in the deduplication index.
 fn commit_pending<'a>(
     writer: &'a mut Writer,
     progress: &'a Progress,
@@ -183,30 +186,24 @@ fn commit_pending<'a>(
 /// Flushes the pending changes, then merges concurrent heads and tries to commit until an attempt succeeds.
 async fn flush_and_commit(writer: &mut Writer, progress: &Progress) -> Result<CommitResult, SessionError> {
     writer.apply_changes().await?;
-    // Flush the data first, before racing other writers.
+    // Upload the bulk of the data first, before racing other writers. A small remainder goes with the commit.
     writer.upload.flush_most(progress).await?;
 
     let has_fresh_heads = writer.heads_read_at.take().is_some_and(|read_at| read_at.elapsed() < HEADS_MAX_AGE);
     let mut newest =
         if has_fresh_heads { None } else { Some(writer.rollback_guard.read_heads(&writer.session).await?) };
-    // The number of heads concurrent with our last acknowledged one.
-    let mut acknowledged = None;
+    // Set once a head of ours is acknowledged. Only a guest that then finds a twin head continues after that.
+    let mut written = None;
     for attempt in 1..=MAX_ATTEMPTS {
         if let Some(newest) = &newest {
             writer.merge_heads(newest).await?;
         }
         if !writer.dirty {
-            // There is nothing to write. If an earlier attempt went unacknowledged, its head has reached a quorum
-            // since, so the vault did change.
-            let unchanged = !std::mem::take(&mut writer.unacknowledged);
-            if !unchanged {
-                writer.unsaved_seen = Some((writer.working.vector.clone(), writer.working.time_ms));
-                advance_offline_state(writer, newest.map(|newest| newest.heads).unwrap_or_default());
-            }
-            return Ok(result(writer, 0, unchanged));
+            let outcome = finish_without_writing(writer, newest);
+            return Ok(take_commit_result(writer, outcome));
         }
         if let Some(newest) = &newest {
-            include_refused(writer, newest);
+            counters::include_refused(writer, newest);
         }
         // Protect stripes that the newest live set may omit. The flag stays set until that has succeeded, because a
         // failed checkpoint may be retried.
@@ -217,33 +214,47 @@ async fn flush_and_commit(writer: &mut Writer, progress: &Progress) -> Result<Co
         match try_commit(writer, progress).await? {
             Attempt::Acknowledged { concurrent } => {
                 writer.heads_read_at = (concurrent == 0).then(Instant::now);
-                if !merge_twin_heads(writer).await {
-                    return Ok(result(writer, concurrent, false));
+                let outcome = CommitOutcome::Written { concurrent };
+                if !guest::merge_twin_heads(writer).await {
+                    return Ok(take_commit_result(writer, outcome));
                 }
-                acknowledged = Some(concurrent);
+                written = Some(outcome);
                 newest = None;
             }
-            Attempt::Superseded(theirs) => newest = Some(back_off_and_read_heads(writer, attempt, theirs).await?),
+            Attempt::Superseded(winning_heads) => {
+                newest = Some(back_off_and_read_heads(writer, attempt, winning_heads).await?)
+            }
         }
     }
-    match acknowledged {
-        Some(concurrent) => Ok(result(writer, concurrent, false)),
+    match written {
+        Some(outcome) => Ok(take_commit_result(writer, outcome)),
         None => Err(SessionError::Contended { attempts: MAX_ATTEMPTS }),
     }
+}
+
+/// Ends a commit that has nothing to add to the `newest` heads.
+fn finish_without_writing(writer: &mut Writer, newest: Option<Heads>) -> CommitOutcome {
+    if !std::mem::take(&mut writer.has_unconfirmed_head) {
+        return CommitOutcome::Unchanged;
+    }
+    // An earlier attempt went unacknowledged, but its head has reached a quorum since. So the vault did change.
+    writer.unsaved_seen = Some((writer.working.vector.clone(), writer.working.time_ms));
+    advance_offline_state(writer, newest.map(|newest| newest.heads).unwrap_or_default());
+    CommitOutcome::Written { concurrent: 0 }
 }
 
 /// Sleeps for a random time that grows with `attempt`. Returns the newest heads, including those that beat ours.
 async fn back_off_and_read_heads(
     writer: &mut Writer,
     attempt: u32,
-    theirs: Vec<SignedHead>,
+    winning_heads: Vec<SignedHead>,
 ) -> Result<Heads, SessionError> {
     let max_pause = BACKOFF_STEP * attempt;
     let pause = writer.session.inner.with_rng(|rng| rng.random_range(Duration::ZERO..max_pause));
     tokio::time::sleep(pause).await;
 
     let mut heads = writer.rollback_guard.read_heads(&writer.session).await?;
-    for head in theirs {
+    for head in winning_heads {
         let is_listed = heads.heads.iter().any(|listed| listed.id() == head.id());
         if !is_listed && belongs_to_vault(writer, &head) {
             heads.heads.push(head);
@@ -253,160 +264,9 @@ async fn back_off_and_read_heads(
     Ok(heads)
 }
 
-/// Merges the snapshots of another computer that wrote with this guest's key at the same instant. Given two such *twin*
-/// heads with equal vectors, replicas keep one as current and the other as replaced. Returns whether to commit again.
-async fn merge_twin_heads(writer: &mut Writer) -> bool {
-    let Some((own, vector)) = writer.working.parents.first().filter(|_| writer.session.is_guest()).cloned() else {
-        return false;
-    };
-    let session = writer.session.clone();
-    let mut twins = session.inner.cluster.heads().former_heads(session.vault_id()).await;
-    twins.retain(|head| head.device.device() == session.device() && head.vector == vector);
-    if twins.is_empty() {
-        return false;
-    }
-    writer.key_used_elsewhere = true;
-    // The replaced head may be ours.
-    if let Ok(newest) = session.history().read_heads().await {
-        let is_new = |head: &SignedHead| head.vector == vector || !writer.working.includes(head);
-        twins.extend(session.history().superseded_heads(&newest.heads).into_iter().filter(is_new));
-    }
-    twins.retain(|head| head.id() != own.head);
-    let before = tree_ids(&writer.working.files, &writer.working.snapshots);
-    if let Err(error) = session.history().merge(&mut writer.upload, &mut writer.working, &twins).await {
-        // Ours is still acknowledged, and replicas keep the other for the owner's next commit.
-        tracing::warn!(%error, "cannot merge the commit of another machine with this device's key");
-    }
-    writer.dirty |= tree_ids(&writer.working.files, &writer.working.snapshots) != before;
-    writer.dirty
-}
-
 fn belongs_to_vault(writer: &Writer, head: &SignedHead) -> bool {
     let vault: VaultId = writer.session.vault_id();
     head.vault() == vault && head.cluster == writer.session.cluster_id()
-}
-
-/// Resets a guest's snapshot tree to its uncommitted changes, once an owner's head includes its last head. The owner
-/// has then copied the earlier snapshots, and may have forgotten and pruned them since.
-async fn drop_adopted(writer: &mut Writer, newest: &Heads) -> Result<(), SessionError> {
-    let own = &writer.working.vector;
-    let includes = |head: &SignedHead| !head.is_from_guest() && head.vector.compare(own) == Causality::After;
-    if newest.stale.is_none() && *own != VersionVector::default() && newest.heads.iter().any(includes) {
-        let keys = writer.session.inner.keys.clone();
-        let changes = writer.uncommitted.clone();
-        writer.working.snapshots = tree::apply(&mut writer.upload, &keys, &None, changes).await?;
-    }
-    Ok(())
-}
-
-/// Adds to the version vector a head of ours that most replicas refused because of a prune. The next head then
-/// supersedes it, on any replica that had missed the prune and accepted it.
-///
-/// If another computer shares our number, its acknowledged heads are merged by now and take precedence.
-fn include_refused(writer: &mut Writer, newest: &Heads) {
-    let refused = writer.refused.take().filter(|_| newest.stale.is_none());
-    if let Some(WriterCounter { number, counter, .. }) = refused
-        && writer.working.vector.get(number) < counter
-    {
-        writer.working.vector.set(number, counter);
-    }
-}
-
-/// The outcome of one attempt to write a head.
-enum Attempt {
-    /// A quorum has stored the head, alongside this many concurrent heads.
-    Acknowledged { concurrent: usize },
-    /// The replicas have a newer state, which must be merged first. Holds the newer heads, if they were returned.
-    Superseded(Vec<SignedHead>),
-}
-
-/// Makes one attempt to write the tree, the commit and the head.
-async fn try_commit(writer: &mut Writer, progress: &Progress) -> Result<Attempt, SessionError> {
-    let inner = writer.session.inner.clone();
-    scheme_choice::stage_choice(writer).await?;
-    let counter = next_counter(writer)?;
-    let mut vector = writer.working.vector.clone();
-    vector.set(counter.number, counter.counter);
-
-    // Store the commit object.
-    let now = inner.clock.now_ms();
-    let parents = writer.working.parents.iter().take(PARENTS_LIMIT).map(|(parent, _)| parent.clone()).collect();
-    let commit = Commit {
-        files: writer.working.files.clone(),
-        snapshots: writer.working.snapshots.clone(),
-        parents,
-        vector: vector.clone(),
-        time_ms: now,
-        host: inner.host.clone(),
-    };
-    let (id, pending) = writer.upload.store(&commit).await?;
-    writer.upload.flush(progress).await?;
-    let catalog_sync = writer.session.offline().begin_catalog_sync();
-    writer.rollback_guard.confirm(&writer.session).await?;
-
-    // Sign a head that points to the commit, and check that readers can decode it.
-    let root = RootPointer { id, pointer: writer.upload.resolve(&pending).map_err(crate::vault::VaultError::from)? };
-    writer.resolve_roots()?;
-    let sealed = root.seal(&inner.keys).map_err(crate::vault::VaultError::from)?;
-    let (live_set, live_set_hash) = writer.working.live_set;
-    let head = Head {
-        cluster: writer.session.cluster_id(),
-        device: inner.cert.clone(),
-        vector: vector.clone(),
-        live_set,
-        live_set_hash,
-        created_ms: now,
-        root: sealed,
-    };
-    let head = head.sign(&inner.secrets.device);
-    SignedHead::decode(head.bytes().clone()).map_err(unwritable("the new state"))?;
-    RootPointer::open(&inner.keys, &head.root)?;
-
-    // Save the counter as used and not clean before the head is sent. After a checkpoint, the file is not clean anyway,
-    // which is enough. A guest never changes its number, though, so it must save every count.
-    if writer.acknowledged.take().is_none() || writer.session.is_guest() {
-        writer.seat.set_counter(&WriterCounter { clean: false, ..counter })?;
-    }
-    if let Some(hook) = &writer.before_sending {
-        hook(CommitStamp { number: counter.number, counter: counter.counter }).map_err(SessionError::Source)?;
-    }
-
-    // Write the head to a quorum.
-    let mut written = inner.cluster.heads().write_head(&head).await;
-    for _ in 0..MAX_ATTEMPTS {
-        // If another writer has merged our head before it was acknowledged, write theirs. Ours counts once a quorum has
-        // it.
-        let Err(WriteHeadError::Dominated(theirs)) = &written else { break };
-        let Some(merged) = head_including(theirs, counter) else { break };
-        written = inner.cluster.heads().write_head(merged).await;
-    }
-    let concurrent = match written {
-        Ok(written) => Vec::from_iter(written.concurrent.into_iter().filter(|other| other.id() != head.id())),
-        Err(WriteHeadError::Dominated(theirs)) => return Ok(Attempt::Superseded(theirs)),
-        // Another device has pruned the vault, so merge its state first.
-        Err(WriteHeadError::StaleLiveSet(_)) => {
-            writer.refused = Some(counter);
-            return Ok(Attempt::Superseded(Vec::new()));
-        }
-        Err(error) => {
-            writer.unacknowledged = true;
-            return Err(SessionError::Head(error));
-        }
-    };
-
-    // The counter is clean only now: a head that too few replicas accepted may still appear, and others may build on
-    // it.
-    writer.acknowledged = Some(WriterCounter { clean: true, ..counter });
-    if let Some(sync) = catalog_sync
-        && let Ok(Err(error)) = sync.result().await
-    {
-        tracing::debug!(%error, "cannot sync the catalog");
-    }
-    // Include heads that another process on this computer has committed at the same moment.
-    let local = concurrent.iter().filter(|other| other.device.device() == writer.session.device());
-    advance_offline_state(writer, local.chain([&head]).cloned().collect());
-    adopt_as_base(writer, &head, root, vector, commit)?;
-    Ok(Attempt::Acknowledged { concurrent: concurrent.len() })
 }
 
 /// Records the new heads in the state that this device shows while it is offline.
@@ -416,25 +276,8 @@ fn advance_offline_state(writer: &Writer, heads: Vec<SignedHead>) {
     writer.session.offline().advance_offline_state(heads, effect);
 }
 
-/// Returns the version vector entry for this writer's next head.
-fn next_counter(writer: &Writer) -> Result<WriterCounter, SessionError> {
-    let inner = &writer.session.inner;
-    let saved = match writer.acknowledged {
-        Some(counter) => Some(counter),
-        None => writer.seat.counter()?,
-    };
-    if let Some(number) = inner.cert.guest_number() {
-        // A guest never changes its number. The vault may know a higher count than a restored machine does.
-        let sent = saved.filter(|saved| saved.number == number).map_or(0, |saved| saved.counter);
-        let known = writer.working.vector.get(number).max(writer.base.vector.get(number));
-        let counter = sent.max(known).saturating_add(1);
-        return Ok(WriterCounter { number, counter, clean: true });
-    }
-    Ok(counter_after(saved, &writer.working.vector, || inner.with_rng(Rng::next_u64)))
-}
-
 /// Saves the newest state that this device has seen.
-fn remember(writer: &mut Writer) -> Result<(), SessionError> {
+fn save_seen_state(writer: &mut Writer) -> Result<(), SessionError> {
     let Some((vector, time_ms)) = writer.unsaved_seen.take() else { return Ok(()) };
     writer.seen_saved_at = Some(Instant::now());
     writer.session.history().remember_vector(&vector, time_ms)
@@ -443,92 +286,11 @@ fn remember(writer: &mut Writer) -> Result<(), SessionError> {
 /// Saves the two things that checkpoints defer: the newest seen state, and the counter's clean flag. Without the
 /// flag, the device picks a new number.
 fn save_deferred_state(writer: &mut Writer) -> Result<(), SessionError> {
-    remember(writer)?;
-    if let Some(counter) = writer.acknowledged.take() {
+    save_seen_state(writer)?;
+    if let Some(counter) = writer.unsaved_counter.take() {
         writer.seat.set_counter(&counter)?;
     }
     Ok(())
-}
-
-/// Makes the new commit the base for further changes.
-fn adopt_as_base(
-    writer: &mut Writer,
-    head: &SignedHead,
-    root: RootPointer,
-    vector: VersionVector,
-    commit: Commit,
-) -> Result<(), SessionError> {
-    writer.unsaved_seen = Some((vector.clone(), commit.time_ms));
-    writer.rollback_guard.advance(&vector, commit.time_ms);
-    if writer.seen_saved_at.is_none_or(|at| at.elapsed() >= SAVE_INTERVAL) {
-        remember(writer)?;
-    }
-    let parent = crate::vault::commit::CommitParent { head: head.id(), commit: root };
-    writer.working.parents = vec![(parent, vector.clone())];
-    if !writer.session.is_guest() {
-        writer.base.vector = vector.clone();
-    }
-    writer.working.vector = vector;
-    writer.working.time_ms = commit.time_ms;
-    writer.working.host = commit.host.clone();
-    writer.dirty = false;
-    writer.has_moved_data = false;
-    writer.unacknowledged = false;
-    if writer.session.is_guest() {
-        writer.uncommitted.clear();
-        // The rest of the vault is unchanged.
-        return Ok(());
-    }
-    scheme_choice::confirm_choice(writer);
-    writer.base.root = writer.working.files.clone();
-    writer.base.snapshots = writer.working.snapshots.clone();
-    writer.base.freshness = writer.working.describe_missing().map_or(Freshness::Current, Freshness::PossiblyStale);
-    writer.base.has_unmerged_owner = false;
-    writer.base.unmerged_guests = writer.working.unmerged_guests.clone();
-    writer.base.committed_ms = commit.time_ms;
-    writer.base.host = commit.host;
-    writer.base.files = writer.base.root.as_ref().map_or(0, |root| root.count);
-    writer.base.bytes = writer.base.root.as_ref().map_or(0, |root| root.size);
-    writer.base.heads = 1;
-    writer.base.live_set = Some(writer.working.live_set.1);
-    writer.base.rollback = None;
-    writer.base.overlay = std::sync::Arc::default();
-    Ok(())
-}
-
-/// Builds the caller's report of a commit, and resets the upload's totals. `concurrent` is the number of concurrent
-/// heads, and `unchanged` says that nothing was written.
-fn result(writer: &mut Writer, concurrent: usize, unchanged: bool) -> CommitResult {
-    let totals = writer.upload.take_totals();
-    let scheme = writer.upload.scheme();
-    // Metadata stripes may survive more losses, but the data does not.
-    let losses_survived = totals.survived.unwrap_or(scheme.m()).min(scheme.m());
-    let degraded = (totals.degraded && losses_survived < scheme.m()).then(|| {
-        let nodes = if losses_survived == 1 { "node" } else { "nodes" };
-        let cluster = writer.session.cluster();
-        let lack = if cluster.count_responsive() < scheme.n() { "were up" } else { "had room" };
-        format!(
-            "too few nodes {lack} for all pieces of {scheme}: until repair has made it whole, no more than \
-                 {losses_survived} {nodes} may be lost, then {}",
-            scheme.m()
-        )
-    });
-    let usual = writer.session.scheme();
-    let narrowed = (totals.stripes > 0 && scheme.m() < usual.m())
-        .then(|| format!("too few nodes could take pieces of {usual}, so this data is coded {scheme}"));
-    let degraded = narrowed.into_iter().chain(degraded).reduce(|first, second| format!("{first}; {second}"));
-    CommitResult {
-        stripes: totals.stripes,
-        bytes_stored: totals.bytes,
-        losses_survived,
-        degraded,
-        files: writer.working.files.as_ref().map_or(0, |root| root.count),
-        bytes: writer.working.files.as_ref().map_or(0, |root| root.size),
-        concurrent,
-        conflicts: std::mem::take(&mut writer.working.conflicts),
-        key_used_elsewhere: writer.key_used_elsewhere,
-        unchanged,
-    }
 }
 
 impl Drop for Writer {
@@ -536,64 +298,5 @@ impl Drop for Writer {
         if let Err(error) = save_deferred_state(self) {
             tracing::warn!(%error, "cannot record the last commit on this machine");
         }
-    }
-}
-
-/// Finds a head that includes the one sent under `counter`. A higher count does not qualify: it comes from a clone of
-/// this machine, whose head need not include ours.
-fn head_including(heads: &[SignedHead], counter: WriterCounter) -> Option<&SignedHead> {
-    heads.iter().find(|head| !head.is_from_guest() && head.vector.get(counter.number) == counter.counter)
-}
-
-/// Returns the counter for a head built on `joined`. The saved number continues if `joined` includes exactly the heads
-/// sent under it. Otherwise `draw` supplies a new number.
-///
-/// A counter claims that a head includes all earlier heads of its number. A state can lack one of ours, because too few
-/// replicas accepted it or the user accepted a rollback. If we kept the number and that head reappeared, a merge would
-/// treat it as an ancestor and its files as deleted. A count in `joined` above the saved one means that this machine
-/// was restored from an older image.
-fn counter_after(saved: Option<WriterCounter>, joined: &VersionVector, draw: impl FnMut() -> u64) -> WriterCounter {
-    let saved =
-        saved.filter(|saved| saved.clean && joined.get(saved.number) == saved.counter && saved.counter < u64::MAX);
-    match saved {
-        Some(saved) => WriterCounter { counter: saved.counter + 1, ..saved },
-        None => {
-            let unused = |number: &u64| {
-                ![ACCEPTED_LOSSES_SLOT, ABANDONED_DATA_SLOT].contains(number) && joined.get(*number) == 0
-            };
-            // A collision of 64 random bits is very unlikely, but free to rule out.
-            let number = std::iter::repeat_with(draw).find(unused).unwrap_or_default();
-            WriterCounter { number, counter: 1, clean: true }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_number_is_reused_only_if_the_state_includes_all_its_heads() {
-        let next = |number: u64, counter, clean, seen| {
-            let mut joined = VersionVector::default();
-            joined.set(5, 1);
-            if seen > 0 {
-                joined.set(number, seen);
-            }
-            let mut drawn = [5, 9].into_iter();
-            let after =
-                counter_after(Some(WriterCounter { number, counter, clean }), &joined, || drawn.next().unwrap());
-            (after.number, after.counter)
-        };
-        assert_eq!(next(7, 3, true, 3), (7, 4));
-        assert_eq!(next(7, 3, true, 2), (9, 1), "the state lacks the last head of this device");
-        assert_eq!(next(7, 3, true, 0), (9, 1));
-        assert_eq!(next(7, 3, true, 4), (9, 1), "another machine uses the number");
-        assert_eq!(next(7, 3, false, 3), (9, 1), "the last head was not acknowledged");
-        assert_eq!(next(7, u64::MAX, true, u64::MAX), (9, 1));
-        assert_eq!(
-            counter_after(None, &VersionVector::default(), || 4),
-            WriterCounter { number: 4, counter: 1, clean: true }
-        );
     }
 }

@@ -54,8 +54,12 @@ pub(crate) async fn upload_streamed(
     }
     let chunker = Chunker::new(writer.session.inner.keys.chunking_seed());
     // As in a backup, the first chunk has a fixed length, and the others are content-defined.
-    let cut = |it: &StreamedFile| {
-        if it.chunks.size() == 0 { Some(CHUNK_FIRST) } else { chunker.cut(&it.buffer, it.remaining == 0) }
+    let cut = |streamed: &StreamedFile| {
+        if streamed.chunks.size() == 0 {
+            Some(CHUNK_FIRST)
+        } else {
+            chunker.cut(&streamed.buffer, streamed.remaining == 0)
+        }
     };
     while let Some(len) = cut(copying) {
         let chunk = writer.upload.upload_chunk(copying.buffer.split_to(len).freeze(), progress).await?;

@@ -4,7 +4,7 @@
 //! vault's trees, and finds lost stripes so that their chunks are uploaded again rather than referenced.
 //!
 //! In an *audit*, the nodes prove that they hold a stripe's shards. The index *covers* a tree node once it has all
-//! chunks below that node.
+//! chunks below that node. A writer's `base` is the state that it last read or committed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,6 +20,7 @@ use crate::cluster::StripeAudit;
 use crate::cluster::missing::MAX_STRIPES_PER_REQUEST;
 use crate::local::catalog::chunks::{ChunkIndex, FollowedLiveSet, LivenessBasis};
 use crate::local::recovery;
+use crate::session::history::merging::LiveSetId;
 use crate::session::read::survey::MAX_CONCURRENT_PARTS;
 use crate::session::read::traversal::{LabeledRoots, Traversal, TreeLabel, Visit, all_trees};
 use crate::session::{Reader, Session, SessionError};
@@ -39,13 +40,14 @@ fn has_enough_shards(proved: &StripeAudit) -> bool {
 }
 
 impl Writer {
-    /// Deduplicates against the whole vault, including uploads that were never committed. With `everything`, first
-    /// reads the parts of the vault's trees that the catalog lacks. Without it, only chunks already indexed count.
+    /// Deduplicates against the whole vault, including uploads that were never committed. With `indexes_all_trees`,
+    /// first reads the parts of the vault's trees that the catalog lacks. Without it, only chunks already indexed
+    /// count.
     ///
     /// Uploads work without an index, so a local disk failure is not an error.
-    pub async fn load_chunk_index(&mut self, everything: bool) -> Result<(), SessionError> {
+    pub async fn load_chunk_index(&mut self, indexes_all_trees: bool) -> Result<(), SessionError> {
         open_index(self).await?;
-        if everything { index_all_trees(self).await } else { Ok(()) }
+        if indexes_all_trees { index_all_trees(self).await } else { Ok(()) }
     }
 
     /// Sets the zstd level, 1 to 19. Call it before preparing any file.
@@ -62,8 +64,9 @@ impl Writer {
         let mut stripes = self.upload.index().map(|index| index.stripes()).unwrap_or_default();
         stripes.extend(self.session.reader(&self.base).with_catalog().survey(trees).await.footprint.stripes());
         for batch in Vec::from_iter(stripes).chunks(MAX_STRIPES_PER_REQUEST) {
-            let proved = self.session.cluster().auditor().prove(batch, &mut BTreeSet::new()).await;
-            mark_lost(self, proved.into_iter().filter(|(_, it)| !has_enough_shards(it)).map(|it| it.0).collect());
+            let audits = self.session.cluster().auditor().prove(batch, &mut BTreeSet::new()).await;
+            let unreadable = audits.into_iter().filter(|(_, audit)| !has_enough_shards(audit));
+            mark_lost(self, unreadable.map(|(stripe, _)| stripe).collect());
         }
         Ok(())
     }
@@ -113,6 +116,7 @@ pub(crate) async fn avoid_lost(writer: &mut Writer, trees: Vec<Root>) {
 /// backup: its files stay on the disk, so a later run can still store them, and it must not upload them again whenever
 /// nodes are offline.
 pub(crate) fn skip_reuse_checks(writer: &Writer) {
+    // Treat every stripe as if the nodes had just confirmed that it is readable.
     writer.upload.preparer().sealers.confirmed.trust_all();
 }
 
@@ -122,12 +126,16 @@ pub(crate) async fn needs_lost_data(writer: &Writer, file: &Entry) -> bool {
     let lost = writer.upload.lost();
     let mut has_lost = false;
     let mut references = ContentRefs::of(file);
-    // Returning true skips a chunk list, so a lost list is not read.
-    let mut note = |item: &ChunkRef, _| {
-        has_lost |= lost.contains_chunk(item);
+    // The closure sees each reference to a chunk or a chunk list. Returning true skips a list, so a lost list is not
+    // read.
+    let mut check_and_skip = |reference: &ChunkRef, _depth| {
+        has_lost |= lost.contains_chunk(reference);
         has_lost
     };
-    while !lost.is_empty() && matches!(references.next_new(&writer.upload, keys, &mut note).await, Ok(Some(_))) {}
+    // The closure does all the work, so the loop only drives it to the end.
+    while !lost.is_empty()
+        && matches!(references.next_new(&writer.upload, keys, &mut check_and_skip).await, Ok(Some(_)))
+    {}
     has_lost
 }
 
@@ -137,7 +145,7 @@ pub(super) async fn is_readable(writer: &Writer, file: &Entry) -> bool {
     let mut stripes = BTreeSet::new();
     loop {
         match references.next_new(&writer.upload, &writer.session.inner.keys, |_, _| false).await {
-            Ok(Some((chunk, _))) => stripes.extend(chunk.pointer.sealed().map(|at| at.stripe)),
+            Ok(Some((chunk, _))) => stripes.extend(chunk.pointer.sealed().map(|location| location.stripe)),
             Ok(None) => break,
             Err(_) => return false,
         }
@@ -154,19 +162,29 @@ pub(in crate::session) async fn open_index(
         return Ok(BTreeMap::new());
     }
     let session = writer.session.clone();
-    let live_set = writer.working.live_set;
-    let list = if live_set.0 == 0 { None } else { Some(session.liveness().live_set_of(live_set).await) };
-    let list = list.and_then(|list| {
-        list.inspect_err(|error| tracing::debug!(%error, "without the sweep's list, only newer chunks count")).ok()
-    });
-    let owner = session.inner.folder.index_owner(session.device(), || session.inner.with_rng(RngExt::random));
+    let live_set = newest_live_set(&session, writer.working.live_set).await;
+    // The identity tells this device's index from those of other devices in the same catalog.
+    let identity = session.inner.folder.index_owner(session.device(), || session.inner.with_rng(RngExt::random));
     let catalog = session.inner.fetcher.catalog().clone();
-    let owner = owner.inspect_err(|error| catalog.warn(error)).ok();
-    let opened =
-        session.inner.executor.run(move || ChunkIndex::open(catalog, &owner?, FollowedLiveSet(live_set, list))).await?;
+    let identity = identity.inspect_err(|error| catalog.warn(error)).ok();
+    let open = move || identity.and_then(|identity| ChunkIndex::open(catalog, &identity, live_set));
+    let opened = session.inner.executor.run(open).await?;
     let Some(index) = opened.map(Arc::new) else { return Ok(BTreeMap::new()) };
     writer.upload.use_index(index.clone());
     Ok(adopt_uncommitted(&session, &index).await)
+}
+
+/// Fetches the live set that a state is based on. The index needs it to ignore chunks in stripes that a prune has
+/// dropped. If it cannot be read, the index offers only chunks that are newer than it.
+async fn newest_live_set(session: &Session, id: LiveSetId) -> FollowedLiveSet {
+    let mut live_set = None;
+    if id.number > 0 {
+        match session.liveness().live_set_of(id.number_and_hash()).await {
+            Ok(fetched) => live_set = Some(fetched),
+            Err(error) => tracing::debug!(%error, "without the sweep's list, only newer chunks count"),
+        }
+    }
+    FollowedLiveSet(id.number_and_hash(), live_set)
 }
 
 /// Marks all chunks that this writer has indexed as committed.
@@ -183,18 +201,20 @@ fn index_all_trees(writer: &mut Writer) -> BoxFuture<'_, Result<(), SessionError
         let Some(index) = writer.upload.index().cloned() else { return Ok(()) };
         let base = &writer.base;
         let session = &writer.session;
-        let (listed, _) = session.snapshot_list().readable(base).await?;
+        let (snapshots, _) = session.snapshot_list().readable(base).await?;
         let table = session.cluster().members().table();
         // Index only trusted snapshots: this device's, the owner's if it is an owner's device, and those of computers
         // that it has replaced. A thief's snapshot could map a chunk id to wrong bytes.
         let mut predecessors = recovery::predecessors(session.folder());
         predecessors.retain(|device| !table.vault_states().distrusts(session.vault_id(), *device));
-        let trusted = listed.iter().filter(|it| {
-            it.by.is_none_or(|by| predecessors.contains(&by))
-                || session.snapshot_list().trusts(it)
-                || session.snapshot_list().inherits(it)
+        let trusted = snapshots.iter().filter(|listed| {
+            let is_from_owner_or_predecessor = listed.by.is_none_or(|guest| predecessors.contains(&guest));
+            is_from_owner_or_predecessor
+                || session.snapshot_list().trusts(listed)
+                || session.snapshot_list().inherits(listed)
         });
-        let roots = [&base.root].into_iter().chain(trusted.map(|kept| &kept.snapshot.files));
+        let roots = [&base.root].into_iter().chain(trusted.map(|listed| &listed.snapshot.files));
+        // The base needs these trees, so their stripes have survived its live set, if it has a single one.
         let basis = base.live_set.map_or(LivenessBasis::Unknown, LivenessBasis::Needed);
         let indexer = TreeIndexer { session, reader: session.reader(base).with_catalog(), index, basis };
         if indexer.index_trees(roots.map(|root| (TreeLabel::Files, root.clone())).collect()).await? {
@@ -209,25 +229,18 @@ fn index_all_trees(writer: &mut Writer) -> BoxFuture<'_, Result<(), SessionError
 async fn adopt_uncommitted(session: &Session, index: &ChunkIndex) -> BTreeMap<StripeId, StripeAudit> {
     let mut adopted = BTreeMap::new();
     for batch in Vec::from_iter(index.uncommitted()).chunks(MAX_STRIPES_PER_REQUEST) {
-        let mut open = batch.to_vec();
+        let mut unproved = batch.to_vec();
         for _ in 0..MAX_AUDIT_ATTEMPTS {
-            let mut silent = BTreeSet::new();
-            adopted.extend(
-                session
-                    .cluster()
-                    .auditor()
-                    .prove(&open, &mut silent)
-                    .await
-                    .into_iter()
-                    .filter(|it| has_enough_shards(&it.1)),
-            );
-            open.retain(|stripe| !adopted.contains_key(stripe));
+            let mut silent_nodes = BTreeSet::new();
+            let audits = session.cluster().auditor().prove(&unproved, &mut silent_nodes).await;
+            adopted.extend(audits.into_iter().filter(|(_, audit)| has_enough_shards(audit)));
+            unproved.retain(|stripe| !adopted.contains_key(stripe));
             // If all nodes have answered, the stripes that are still unproved are gone.
-            if silent.is_empty() {
-                index.erase(&open);
+            if silent_nodes.is_empty() {
+                index.erase(&unproved);
             }
             // Stop if retrying cannot help. The stripes of nodes that are offline stay in the index for a later writer.
-            if open.is_empty() || silent.iter().all(|node| session.cluster().is_away(node)) {
+            if unproved.is_empty() || silent_nodes.iter().all(|node| session.cluster().is_away(node)) {
                 break;
             }
         }
@@ -246,28 +259,42 @@ struct TreeIndexer<'a> {
     basis: LivenessBasis,
 }
 
+/// The result of indexing the chunks of one traversal.
+struct IndexedTraversal {
+    /// Whether all its chunks are in the index now.
+    is_complete: bool,
+    /// The tree nodes and chunk lists that it has visited.
+    objects: Vec<Pointer>,
+}
+
 impl TreeIndexer<'_> {
     /// Returns whether the index covers these trees now.
     async fn index_trees(&self, trees: LabeledRoots) -> Result<bool, SessionError> {
         // Read the upper tree levels first, and then the subtrees below them (the *parts*) concurrently.
         let mut upper = self.traversal(trees).collecting_parts();
-        let (mut is_complete, objects) = self.index_chunks(&mut upper).await?;
+        let IndexedTraversal { mut is_complete, objects } = self.index_chunks(&mut upper).await?;
         let mut parts =
             stream::iter(upper.into_parts()).map(|part| self.index_part(part)).buffered(MAX_CONCURRENT_PARTS);
-        while let Some(has_part) = parts.next().await {
-            is_complete &= has_part?;
+        while let Some(is_part_complete) = parts.next().await {
+            is_complete &= is_part_complete?;
         }
-        self.add(Vec::new(), if is_complete { objects } else { Vec::new() }).await?;
+        if is_complete {
+            self.mark_covered(objects).await?;
+        }
         let index = self.index.clone();
         self.session.inner.executor.run(move || index.flush_lookup_table()).await?;
         Ok(is_complete)
     }
 
-    fn index_part(&self, (whose, part): (TreeLabel, Subtree)) -> BoxFuture<'_, Result<bool, SessionError>> {
+    /// Indexes one subtree. Returns whether the index covers it now.
+    fn index_part(&self, (label, part): (TreeLabel, Subtree)) -> BoxFuture<'_, Result<bool, SessionError>> {
         Box::pin(async move {
             self.reader.prefetch_part(&part).await;
-            let (is_complete, objects) = self.index_chunks(&mut self.traversal(vec![(whose, Some(part))])).await?;
-            self.add(Vec::new(), if is_complete { objects } else { Vec::new() }).await?;
+            let mut traversal = self.traversal(vec![(label, Some(part))]);
+            let IndexedTraversal { is_complete, objects } = self.index_chunks(&mut traversal).await?;
+            if is_complete {
+                self.mark_covered(objects).await?;
+            }
             Ok(is_complete)
         })
     }
@@ -276,16 +303,15 @@ impl TreeIndexer<'_> {
         Traversal::over(self.reader.keys(), trees).skipping(|object| self.index.covers(object))
     }
 
-    /// Indexes the chunks of a traversal. Returns whether all were indexed, and the tree nodes and lists that were
-    /// visited.
-    async fn index_chunks(&self, traversal: &mut Traversal<'_>) -> Result<(bool, Vec<Pointer>), SessionError> {
+    /// Indexes the chunks of a traversal, in batches.
+    async fn index_chunks(&self, traversal: &mut Traversal<'_>) -> Result<IndexedTraversal, SessionError> {
         let mut is_complete = true;
         let mut objects = Vec::new();
         let mut chunks = Vec::new();
         while let Some(visit) = traversal.next(&self.reader).await {
             match (visit.location(), visit) {
-                (Some(at), Visit::Chunk(_, chunk)) => chunks.push((chunk, at)),
-                (Some(at), Visit::Object(_)) => objects.push(at),
+                (Some(location), Visit::Chunk(_, chunk)) => chunks.push((chunk, location)),
+                (Some(location), Visit::Object(_)) => objects.push(location),
                 // Chunks below an unreadable part will be uploaded again.
                 (_, Visit::Unreadable(part)) => {
                     tracing::debug!(error = %part.error, "cannot index a part of the vault");
@@ -294,19 +320,30 @@ impl TreeIndexer<'_> {
                 _ => {}
             }
             if chunks.len() >= INDEX_BATCH_LEN {
-                is_complete &= self.add(std::mem::take(&mut chunks), Vec::new()).await?;
+                is_complete &= self.add_chunks(std::mem::take(&mut chunks)).await?;
             }
         }
-        Ok((self.add(chunks, Vec::new()).await? && is_complete, objects))
+        is_complete &= self.add_chunks(chunks).await?;
+        Ok(IndexedTraversal { is_complete, objects })
     }
 
-    /// Adds `chunks` to the index and marks the `covered` objects as fully indexed. Returns whether that succeeded.
-    async fn add(&self, mut chunks: Vec<(ChunkRef, Pointer)>, covered: Vec<Pointer>) -> Result<bool, SessionError> {
-        if chunks.is_empty() && covered.is_empty() {
+    /// Adds chunks with their locations to the index. Returns whether that succeeded.
+    async fn add_chunks(&self, mut chunks: Vec<(ChunkRef, Pointer)>) -> Result<bool, SessionError> {
+        if chunks.is_empty() {
             return Ok(true);
         }
         let index = self.index.clone();
         let basis = self.basis;
-        Ok(self.session.inner.executor.run(move || index.add(basis, &mut chunks, &covered)).await?)
+        Ok(self.session.inner.executor.run(move || index.add(basis, &mut chunks, &[])).await?)
+    }
+
+    /// Marks tree nodes and chunk lists as covered, so that later runs skip them.
+    async fn mark_covered(&self, objects: Vec<Pointer>) -> Result<(), SessionError> {
+        if !objects.is_empty() {
+            let index = self.index.clone();
+            let basis = self.basis;
+            self.session.inner.executor.run(move || index.add(basis, &mut Vec::new(), &objects)).await?;
+        }
+        Ok(())
     }
 }

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 pub use self::error::ObjectError;
 pub use self::incoming::{ObjectUpload, UploadedObject};
 pub use self::notes::ObjectNotes;
-use self::shared_writer::{SharedWriter, settled_heads};
+use self::shared_writer::{SharedWriter, WriterUse, settled_heads};
 pub use self::transaction::ObjectTransaction;
 use crate::session::{Reader, Session};
 
@@ -38,9 +38,17 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The result of the latest read of the heads. Each caller of `view` draws a *ticket* from a counter on arrival.
 struct CachedView {
-    /// Callers with a lower ticket arrived before this read began, so they may use its result.
-    ticket: u64,
+    /// The ticket that was next when this read began. Callers with a lower one arrived before it, so they may use its
+    /// result.
+    first_later_ticket: u64,
     files: Result<Reader, ObjectError>,
+}
+
+/// The vault's free quota, as the nodes last reported it, less what uploads have reserved since.
+#[derive(Clone, Copy)]
+struct QuotaEstimate {
+    asked_at: Instant,
+    free_bytes: u64,
 }
 
 /// A vault's live files, shared by many callers.
@@ -50,8 +58,7 @@ pub struct ObjectStore {
     large_uploads: Arc<Semaphore>,
     tickets: AtomicU64,
     cached_view: Mutex<Option<CachedView>>,
-    /// When the nodes last reported the free quota, and how much of it no upload has reserved since.
-    unreserved_quota: Mutex<Option<(Instant, u64)>>,
+    unreserved_quota: Mutex<Option<QuotaEstimate>>,
     refreshed_at: potluck_proto::sync::Mutex<Instant>,
 }
 
@@ -83,18 +90,22 @@ impl ObjectStore {
         Box::pin(async move {
             let mut cached_view = self.cached_view.lock().await;
             if let Some(cached_view) = cached_view.as_ref()
-                && cached_view.ticket > own_ticket
+                && cached_view.first_later_ticket > own_ticket
             {
                 return cached_view.files.clone();
             }
-            let ticket = self.tickets.load(Ordering::SeqCst);
-            let files = self.newest().await;
-            cached_view.insert(CachedView { ticket, files }).files.clone()
+            let first_later_ticket = self.tickets.load(Ordering::SeqCst);
+            let files = self.read_newest().await;
+            cached_view.insert(CachedView { first_later_ticket, files }).files.clone()
         })
     }
 
-    async fn newest(&self) -> Result<Reader, ObjectError> {
-        let state = self.session.history().load_state(&settled_heads(&self.session, None).await?).await?;
+    /// Reads the newest files from a quorum. Fails if they are incomplete, because another device's commit cannot be
+    /// read.
+    async fn read_newest(&self) -> Result<Reader, ObjectError> {
+        let rollback_guard = None;
+        let heads = settled_heads(&self.session, rollback_guard).await?;
+        let state = self.session.history().load_state(&heads).await?;
         if state.has_unmerged_owner { Err(ObjectError::Incomplete) } else { Ok(self.session.reader(&state)) }
     }
 
@@ -109,7 +120,7 @@ impl ObjectStore {
     /// space.
     #[must_use]
     pub fn upload_with_grace(&self) -> ObjectUpload {
-        self.upload().with_grace()
+        self.upload().allow_over_quota()
     }
 
     /// Reserves quota for a large file, or fails if it would not fit uncompressed. A partial upload would otherwise
@@ -119,26 +130,33 @@ impl ObjectStore {
             if size < QUOTA_CHECK_THRESHOLD || !self.session.capacity().has_quota() {
                 return Ok(());
             }
-            let mut room = self.unreserved_quota.lock().await;
-            let (at, left) = match room.take().filter(|(at, left)| at.elapsed() < REFRESH_INTERVAL && *left >= size) {
-                Some(known) => known,
-                None => {
-                    match self.session.capacity().quota().await.map(|quota| quota.free_bytes(self.session.scheme())) {
-                        Some(left) if left < size => return Err(ObjectError::NoRoom { size, left }),
-                        asked => (Instant::now(), asked.unwrap_or(u64::MAX)),
-                    }
+            let mut unreserved = self.unreserved_quota.lock().await;
+            // Ask the nodes again before refusing a file, since space may have been freed.
+            let estimate = match unreserved.take() {
+                Some(estimate) if estimate.asked_at.elapsed() < REFRESH_INTERVAL && estimate.free_bytes >= size => {
+                    estimate
                 }
+                _ => self.ask_free_quota().await,
             };
-            *room = Some((at, left - size));
+            if estimate.free_bytes < size {
+                return Err(ObjectError::NoRoom { size, left: estimate.free_bytes });
+            }
+            *unreserved = Some(QuotaEstimate { free_bytes: estimate.free_bytes - size, ..estimate });
             Ok(())
         })
+    }
+
+    /// Asks the nodes for the free quota. If none reports one, it counts as unlimited.
+    async fn ask_free_quota(&self) -> QuotaEstimate {
+        let quota = self.session.capacity().quota().await;
+        let free_bytes = quota.map_or(u64::MAX, |quota| quota.free_bytes(self.session.scheme()));
+        QuotaEstimate { asked_at: Instant::now(), free_bytes }
     }
 
     /// Begins a change of the newest files. All other writing waits for [`ObjectTransaction::end`], so upload first.
     pub fn begin_transaction(&self) -> BoxFuture<'_, Result<ObjectTransaction, ObjectError>> {
         self.refresh_members_if_due();
-        // `true` first merges what other devices have committed, because a transaction reads files.
-        Box::pin(async { Ok(ObjectTransaction::new(self.shared_writer.lock(true).await?)) })
+        Box::pin(async { Ok(ObjectTransaction::new(self.shared_writer.lock(WriterUse::Transaction).await?)) })
     }
 
     /// Returns the approximate bytes of files that the vault stores and that still fit, or `None` if no node answers.
@@ -146,10 +164,11 @@ impl ObjectStore {
         Box::pin(async {
             let session = &self.session;
             let scheme = session.scheme();
-            let (quota, used) = tokio::join!(session.capacity().quota(), session.capacity().used_on_nodes());
-            let left =
-                quota.map_or(u64::MAX, |quota| quota.free_bytes(scheme)).min(session.capacity().free_by_member_table());
-            Some((used? / scheme.n() as u64 * scheme.k() as u64, left))
+            let (quota, shard_bytes) = tokio::join!(session.capacity().quota(), session.capacity().used_on_nodes());
+            let free_quota = quota.map_or(u64::MAX, |quota| quota.free_bytes(scheme));
+            let free_bytes = free_quota.min(session.capacity().free_by_member_table());
+            let used_bytes = shard_bytes? / scheme.n() as u64 * scheme.k() as u64;
+            Some((used_bytes, free_bytes))
         })
     }
 

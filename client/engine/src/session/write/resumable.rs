@@ -4,6 +4,13 @@
 //! The position in a large file is saved in the job's journal, as the list of its chunk ids so far. A later run looks
 //! them up in the deduplication index, which shows whether they are still stored, and reads the file only from the
 //! first one that is not.
+//!
+//! A caller uses the functions in this order:
+//!
+//! 1. `begin_file` starts the upload.
+//! 2. `resume_file` optionally skips what an earlier run has stored.
+//! 3. `continue_file` uploads until the file ends or a checkpoint is due, and is called again after each checkpoint.
+//! 4. `set_content` puts the result into a tree entry.
 
 use std::io::{self, Read};
 
@@ -56,24 +63,26 @@ pub(crate) async fn begin_file<R: Read + Send + 'static>(
     progress: &Progress,
 ) -> Result<ResumableUpload<R>, SessionError> {
     let source = source.ready().await?;
+    // A very short file is stored inline, in its entry, and is charged to the quota here.
     writer.upload.begin_file(source.inline(), old, progress).await?;
     Ok(ResumableUpload { rest: Some(source), chunks: FileChunks::default() })
 }
 
-/// Restores the position that an earlier run has saved in `journal` under `name`, and calls `seek` to move the source
-/// there.
+/// Restores the position that an earlier run has saved in `journal` under `file_id`, and calls `seek` to move the
+/// source there.
 pub(crate) async fn resume_file<R: Read>(
     writer: &mut Writer,
     file: &mut ResumableUpload<R>,
-    (journal, name): (&JobJournal, i64),
+    (journal, file_id): (&JobJournal, i64),
     seek: impl FnOnce(&mut R, u64) -> io::Result<()>,
     progress: &Progress,
 ) -> Result<(), SessionError> {
-    let Some(PreparedSource::Longer(intake)) = &mut file.rest else { return Ok(()) };
-    file.chunks = saved_chunks(writer, journal, name, progress).await?;
+    // A file of at most one chunk has no position to restore.
+    let Some(PreparedSource::Longer(reader)) = &mut file.rest else { return Ok(()) };
+    file.chunks = saved_chunks(writer, journal, file_id, progress).await?;
     match file.chunks.size() {
         0 => Ok(()),
-        offset => intake.restart(|source| seek(source, offset)).map_err(SessionError::Source),
+        offset => reader.restart(|source| seek(source, offset)).map_err(SessionError::Source),
     }
 }
 
@@ -81,16 +90,18 @@ pub(crate) async fn resume_file<R: Read>(
 pub(crate) async fn saved_chunks(
     writer: &mut Writer,
     journal: &JobJournal,
-    name: i64,
+    file_id: i64,
     progress: &Progress,
 ) -> Result<FileChunks, SessionError> {
+    // With `ids` set, the ids of further chunks are collected, so that they can be saved too.
     let mut chunks = FileChunks { ids: Some(Vec::new()), ..FileChunks::default() };
-    while let Some(note) = journal.note(journal_key(journal, name, chunks.saved_offset)).filter(|note| !note.is_empty())
+    while let Some(record) = journal.note(journal_key(journal, file_id, chunks.saved_offset))
+        && !record.is_empty()
     {
         // Each record lists the ids of the chunks from one offset on. Use it only if the vault has them all.
-        let known = note.as_chunks::<ID_LEN>().0.iter().map(|id| writer.upload.reuse(&ChunkId(*id)));
-        let Some(known) = known.collect::<Option<Vec<_>>>() else { break };
-        for chunk in known {
+        let stored_chunks = record.as_chunks::<ID_LEN>().0.iter().map(|id| writer.upload.reuse(&ChunkId(*id)));
+        let Some(stored_chunks) = stored_chunks.collect::<Option<Vec<_>>>() else { break };
+        for chunk in stored_chunks {
             Progress::add(&progress.bytes_read, chunk.size);
             chunks.content.push_ref(&mut writer.upload, chunk).await?;
         }

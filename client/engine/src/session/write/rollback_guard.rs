@@ -27,7 +27,7 @@ pub(super) struct RollbackGuard {
     /// When a quorum last returned `state`.
     confirmed_at: Instant,
     /// The number of connections that had been opened, and that had been closed, by then.
-    turnover: (u64, u64),
+    connection_counts: (u64, u64),
 }
 
 impl RollbackGuard {
@@ -36,7 +36,7 @@ impl RollbackGuard {
         let heads = if heads.stale.is_none() { &heads.heads[..] } else { &[] };
         let committed_ms = heads.iter().map(|head| head.created_ms).max().unwrap_or(0);
         let state = SeenState { vector: combined_vector(heads), committed_ms };
-        Self { state, confirmed_at: Instant::now(), turnover: session.cluster().connection_counts() }
+        Self { state, confirmed_at: Instant::now(), connection_counts: session.cluster().connection_counts() }
     }
 
     /// Adds an acknowledged commit.
@@ -48,7 +48,8 @@ impl RollbackGuard {
     /// Reads the heads. Fails with `RolledBack` if a quorum no longer has the remembered state.
     pub(crate) async fn read_heads(&mut self, session: &Session) -> Result<Heads, SessionError> {
         let mut heads = session.history().read_heads().await?;
-        if heads.lacks(&self.state) && !matches!(heads.stale, None | Some(StaleReason::TooFew { answered: 0, .. })) {
+        let is_uncertain = !matches!(heads.stale, None | Some(StaleReason::TooFew { answered: 0, .. }));
+        if heads.lacks(&self.state) && is_uncertain {
             // Only a settled quorum can distinguish a lag from a loss, so wait for one here, before the head is
             // written.
             heads = read_quorum_heads(session, QUORUM_TIMEOUT).await?;
@@ -58,7 +59,7 @@ impl RollbackGuard {
                 return Err(SessionError::RolledBack { seen_ms: self.state.committed_ms });
             }
             self.confirmed_at = Instant::now();
-            self.turnover = session.cluster().connection_counts();
+            self.connection_counts = session.cluster().connection_counts();
         }
         Ok(heads)
     }
@@ -67,7 +68,7 @@ impl RollbackGuard {
     /// connection.
     pub(super) async fn confirm(&mut self, session: &Session) -> Result<(), SessionError> {
         let (opened, closed) = session.cluster().connection_counts();
-        let (opened_before, closed_before) = self.turnover;
+        let (opened_before, closed_before) = self.connection_counts;
         // New connections are normal in the first second, while the slower replicas are still being dialled.
         if closed != closed_before || (opened != opened_before && self.confirmed_at.elapsed() >= HEADS_MAX_AGE) {
             self.read_heads(session).await?;

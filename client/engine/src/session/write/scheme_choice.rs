@@ -1,15 +1,15 @@
 //! Chooses the erasure coding scheme, and records the choice in the vault so that every device uses it.
 //!
-//! A *choice* is an `Option<Scheme>`, in which `None` lets the *planner* pick a scheme for the cluster's size. The
-//! vault's *record* of it is the name of an empty entry in the snapshot tree, such as `scheme/4+4`. Layout: FORMAT.md,
-//! "Scheme".
+//! A *choice* is either a fixed scheme or *auto*, which lets the cluster's planner pick a scheme for the cluster's
+//! size. It is an `Option<Scheme>`, in which `None` is auto. The vault's *record* of it is the name of an empty entry
+//! in the snapshot tree, such as `scheme/4+4`. Layout: FORMAT.md, "Scheme".
 //!
-//! The device's *profile* (its local settings) holds its own choice. Its field `noted` has the name that the device
-//! last saw recorded. That is empty after the user has made a new choice, and `None` if only older programs have run
-//! here.
+//! Each device also has a choice in its *profile* (its local settings). Normally it adopts the record. If the user has
+//! chosen anew on this device, its next commit updates the record instead. `LastSeenRecord` tells the two cases apart.
 //!
-//! Older programs ignore the record. They adopt the scheme of the newest commit's stripe instead, which has as many
-//! shards but more parity and takes more space. A newer program on the same device undoes that.
+//! Older programs ignore the record. They copy the scheme of the newest commit's stripe into the profile instead. That
+//! is the *metadata scheme*, with as many shards but more parity: 2+6 for 4+4, for example. It takes more space, so a
+//! newer program on the same device does not treat it as the user's choice.
 
 use bytes::Bytes;
 use potluck_proto::capacity::planner::{SchemePlanner, failures_tolerated, narrow_scheme};
@@ -23,7 +23,7 @@ use crate::session::error::unless_lost;
 use crate::session::{Session, SessionError, State};
 use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::pack::metadata_scheme;
-use crate::vault::tree::{Root, Scan};
+use crate::vault::tree::Scan;
 
 /// Key prefix in the snapshot tree.
 const KEY_PREFIX: &str = "scheme/";
@@ -33,6 +33,30 @@ const MAX_DISTINCT_CLUSTER_SIZE: usize = 2 * availability::DEFAULT_SHARDS_LIMIT;
 
 /// The name recorded when the planner decides.
 const AUTO_NAME: &str = "auto";
+
+/// The choice that a writer's pending commit records. `None` is auto.
+pub(super) struct StagedChoice(Option<Scheme>);
+
+/// What a profile knows about the vault's record. This decodes its field `noted`.
+#[derive(Clone, Copy)]
+enum LastSeenRecord<'a> {
+    /// Only older programs have run on this device.
+    Never,
+    /// The user has made a new choice here, which is not recorded yet.
+    NewChoicePending,
+    /// The device last saw the choice with this name recorded.
+    Named(&'a str),
+}
+
+impl<'a> LastSeenRecord<'a> {
+    fn from_profile(profile: &'a home::VaultSettings) -> Self {
+        match profile.noted.as_deref() {
+            None => Self::Never,
+            Some("") => Self::NewChoicePending,
+            Some(name) => Self::Named(name),
+        }
+    }
+}
 
 /// Chooses and records the erasure coding scheme for the vault's new stripes.
 #[derive(Clone, Copy)]
@@ -48,45 +72,50 @@ impl Session {
     }
 }
 
-fn name_of(chosen: Option<Scheme>) -> String {
-    chosen.map_or_else(|| AUTO_NAME.into(), |scheme| scheme.to_string())
+fn name_of(choice: Option<Scheme>) -> String {
+    choice.map_or_else(|| AUTO_NAME.into(), |scheme| scheme.to_string())
 }
 
-/// Parses a recorded choice; `None` if the name is not one.
-fn chosen(name: &[u8]) -> Option<Option<Scheme>> {
-    let name = std::str::from_utf8(name.strip_prefix(KEY_PREFIX.as_bytes())?).ok()?;
+/// Parses the key of a record. Returns `None` if it names no choice, and `Some(None)` for auto.
+fn parse_choice(key: &[u8]) -> Option<Option<Scheme>> {
+    let name = std::str::from_utf8(key.strip_prefix(KEY_PREFIX.as_bytes())?).ok()?;
     if name == AUTO_NAME { Some(None) } else { name.parse().ok().map(Some) }
 }
 
-/// Whether `adopted` looks like a scheme that an older program adopted from a commit's stripe, given the real choice.
-fn is_from_a_commit(adopted: Scheme, chosen: Option<Scheme>, nodes: usize) -> bool {
-    let suggested = |nodes| {
+/// Whether a profile's `scheme` looks like the metadata scheme that an older program has copied, given the `recorded`
+/// choice. For auto, any cluster size up to `nodes` may have been the source.
+fn is_copied_metadata_scheme(scheme: Scheme, recorded: Option<Scheme>, nodes: usize) -> bool {
+    let automatic_schemes = |nodes| {
         let planner = SchemePlanner::of_equals(nodes, ASSUMED_UPTIME);
         [availability::default_scheme(nodes, ASSUMED_UPTIME), planner.scheme(), planner.goal()]
     };
-    match chosen {
-        Some(chosen) => adopted != chosen && adopted == metadata_scheme(chosen),
+    match recorded {
+        Some(fixed) => scheme != fixed && scheme == metadata_scheme(fixed),
         None => (1..=nodes.min(MAX_DISTINCT_CLUSTER_SIZE))
-            .flat_map(suggested)
-            .any(|scheme| adopted == metadata_scheme(scheme)),
+            .flat_map(automatic_schemes)
+            .any(|automatic| scheme == metadata_scheme(automatic)),
     }
 }
 
 /// Returns the choice that a device adopts after reading the vault's record, or `None` if its profile stays unchanged.
-///
-/// An owner's device keeps a choice that it has yet to record. A guest cannot record one, so its own choice lasts until
-/// the record changes.
 fn choice_to_adopt(
     profile: &home::VaultSettings,
     recorded: Option<Scheme>,
     is_guest: bool,
     nodes: usize,
 ) -> Option<Option<Scheme>> {
-    let keeps_own = match profile.noted.as_deref() {
-        Some("") if is_guest => return Some(profile.scheme.or(recorded)),
-        Some(noted) if is_guest => noted == name_of(recorded),
-        Some(noted) => noted != name_of(profile.scheme),
-        None => !is_guest && profile.scheme.is_some_and(|own| !is_from_a_commit(own, recorded, nodes)),
+    let keeps_own = match LastSeenRecord::from_profile(profile) {
+        // A guest cannot record its choice. It keeps a new fixed one, but notes the current record.
+        LastSeenRecord::NewChoicePending if is_guest => return Some(profile.scheme.or(recorded)),
+        // That choice then lasts until the record changes.
+        LastSeenRecord::Named(name) if is_guest => name == name_of(recorded),
+        LastSeenRecord::Never if is_guest => false,
+        // Any other device keeps a choice that it has yet to record: one made by a command,
+        LastSeenRecord::NewChoicePending => true,
+        // by editing the profile,
+        LastSeenRecord::Named(name) => name != name_of(profile.scheme),
+        // or with an older program.
+        LastSeenRecord::Never => profile.scheme.is_some_and(|own| !is_copied_metadata_scheme(own, recorded, nodes)),
     };
     if keeps_own { None } else { Some(recorded) }
 }
@@ -103,12 +132,14 @@ impl SchemeChoice<'_> {
         if let Some(scheme) = scheme {
             availability::check_cluster_size(scheme, self.session.inner.cluster.members().ring().len())?;
         }
+        // The empty name marks the choice as not recorded yet.
         self.session.change_profile(|profile| home::VaultSettings { scheme, noted: Some(String::new()), ..profile })
     }
 
     /// Adopts the choice that another device has recorded in this state. Every writer does this when it opens.
     pub async fn follow(self, state: &State) -> Result<(), SessionError> {
-        let Some(Some(recorded)) = unless_lost(self.recorded_choice(state).await)? else { return Ok(()) };
+        // There is nothing to adopt if the vault has no record, or that part of its tree is lost.
+        let Some(recorded) = unless_lost(self.recorded_choice(state).await)?.flatten() else { return Ok(()) };
         let nodes = self.session.inner.cluster.members().ring().len();
         let Some(scheme) = choice_to_adopt(&self.session.inner.profile(), recorded, self.session.is_guest(), nodes)
         else {
@@ -129,6 +160,7 @@ impl SchemeChoice<'_> {
         let nodes = cluster.members().ring().len();
         match self.chosen() {
             None => narrow_scheme(self.session.scheme(), cluster.count_writable()),
+            // With fewer nodes than a write needs shards, the scheme stays, so that the writer reports it as too large.
             Some(chosen) if nodes < chosen.degraded_minimum() => chosen,
             Some(chosen) => Scheme::new(chosen.k(), failures_tolerated(chosen, nodes)).unwrap_or(chosen),
         }
@@ -140,17 +172,19 @@ impl SchemeChoice<'_> {
         self.session.writer().await?.force_commit().await.map(drop)
     }
 
-    /// Returns the scheme to write into the headers of stripes that are stored with `scheme`. In a cluster of two, it
-    /// may allow for a third copy that repair adds later, unless the vault has a quota, which reserves no space for
-    /// that copy.
+    /// Returns the scheme to write into the headers of stripes that are stored with `scheme`.
+    ///
+    /// In a cluster of two, a stripe stored as 1+1 may be signed as 1+2, so that repair can add a third copy once a
+    /// third node joins. That does not apply to a vault with a quota, which reserves no space for that copy.
     pub(crate) fn signed_as(self, scheme: Scheme) -> Scheme {
         let members = self.session.cluster().members();
         let has_quota = members.table().vault(&self.session.vault_id()).is_some_and(|cert| cert.quota() > 0);
-        let club = members.cluster_plan();
-        if scheme == club.scheme() && self.chosen().is_none() && !has_quota { club.signed_scheme() } else { scheme }
+        let plan = members.cluster_plan();
+        let is_automatic = scheme == plan.scheme() && self.chosen().is_none();
+        if is_automatic && !has_quota { plan.signed_scheme() } else { scheme }
     }
 
-    /// Adopts the choice recorded in the vault.
+    /// Saves a choice in the profile, as one that the vault has recorded.
     pub(in crate::session) fn adopt_choice(self, scheme: Option<Scheme>) -> Result<(), SessionError> {
         self.session.change_profile(|profile| home::VaultSettings { scheme, noted: Some(name_of(scheme)), ..profile })
     }
@@ -165,8 +199,8 @@ impl SchemeChoice<'_> {
         let mut scan = reader.scan(KEY_PREFIX.into());
         // Two devices may have recorded a choice concurrently. An explicit scheme sorts first and wins.
         while let Some((key, _)) = scan.next().await? {
-            if let Some(chosen) = chosen(&key) {
-                return Ok(Some(chosen));
+            if let Some(choice) = parse_choice(&key) {
+                return Ok(Some(choice));
             }
         }
         Ok(None)
@@ -174,11 +208,11 @@ impl SchemeChoice<'_> {
 
     /// Whether the state is empty, apart from the recorded choice.
     pub(super) async fn is_vault_empty(self, state: &State) -> Result<bool, SessionError> {
-        Ok(state.root.is_none()
-            && match &state.snapshots {
-                None => true,
-                Some(root) => root.count == 1 && unless_lost(self.recorded_choice(state).await)?.flatten().is_some(),
-            })
+        if state.root.is_some() {
+            return Ok(false);
+        }
+        let Some(snapshots) = &state.snapshots else { return Ok(true) };
+        Ok(snapshots.count == 1 && unless_lost(self.recorded_choice(state).await)?.flatten().is_some())
     }
 }
 
@@ -189,37 +223,40 @@ pub(super) async fn stage_choice(writer: &mut Writer) -> Result<(), SessionError
     if session.is_guest() || profile.noted.as_ref() == Some(&name_of(profile.scheme)) {
         return Ok(());
     }
-    let keys = session.inner.keys.clone();
-    let mut recorded_keys: Vec<Bytes> = Vec::new();
-    let snapshots: Root = writer.working.snapshots.clone();
-    let mut scan = Scan::new(&keys, &snapshots, KEY_PREFIX.into());
-    loop {
-        match unless_lost(scan.next(&writer.upload).await.map_err(SessionError::from))? {
-            Some(Some((key, _))) => recorded_keys.push(key),
-            Some(None) => break,
-            // Do not fail the commit over this: a later one records the choice.
-            None => return Ok(()),
-        }
-    }
-    let recorded = recorded_keys.iter().find_map(|key| chosen(key));
+    // If the record cannot be read, do not fail the commit over it: a later one records the choice.
+    let Some(record_keys) = unless_lost(list_record_keys(writer).await)? else { return Ok(()) };
+    let recorded = record_keys.iter().find_map(|key| parse_choice(key));
     let nodes = session.inner.cluster.members().ring().len();
-    let is_adopted = |own: &Scheme| recorded.is_some_and(|recorded| is_from_a_commit(*own, recorded, nodes));
-    // Discard a scheme that an older program merely adopted from a commit's stripe.
-    let own = profile.scheme.filter(|own| profile.noted.is_some() || !is_adopted(own));
-    // If the user never chose on this device, the choice of other devices stands.
-    if recorded.is_none() || own.is_some() || profile.noted.is_some() {
-        let key = Bytes::from([KEY_PREFIX, &name_of(own)].concat());
-        let others = recorded_keys.into_iter().filter(|other| *other != key).map(|other| (other, None));
-        let own = (key.clone(), Some(Entry::inline(EntryKind::File, Bytes::new())));
-        writer.change_snapshots(others.chain([own]).collect()).await?;
+    let is_legacy_profile = matches!(LastSeenRecord::from_profile(&profile), LastSeenRecord::Never);
+    let is_copied = |scheme: Scheme| {
+        is_legacy_profile && recorded.is_some_and(|recorded| is_copied_metadata_scheme(scheme, recorded, nodes))
+    };
+    let own_choice = profile.scheme.filter(|scheme| !is_copied(*scheme));
+    // If the user never chose on this device, the record of other devices stands.
+    let has_user_chosen = own_choice.is_some() || !is_legacy_profile;
+    if has_user_chosen || recorded.is_none() {
+        let new_key = Bytes::from([KEY_PREFIX, &name_of(own_choice)].concat());
+        let removals = record_keys.into_iter().filter(|key| *key != new_key).map(|key| (key, None));
+        let insertion = (new_key.clone(), Some(Entry::inline(EntryKind::File, Bytes::new())));
+        writer.change_snapshots(removals.chain([insertion]).collect()).await?;
     }
-    writer.staged_choice = Some(own);
+    writer.staged_choice = Some(StagedChoice(own_choice));
     Ok(())
+}
+
+/// Returns the keys of the records in the writer's snapshot tree. Concurrent commits may have left several.
+async fn list_record_keys(writer: &Writer) -> Result<Vec<Bytes>, SessionError> {
+    let mut scan = Scan::new(&writer.session.inner.keys, &writer.working.snapshots, KEY_PREFIX.into());
+    let mut record_keys = Vec::new();
+    while let Some((key, _)) = scan.next(&writer.upload).await? {
+        record_keys.push(key);
+    }
+    Ok(record_keys)
 }
 
 /// Saves the recorded choice in the profile. Call it once the commit has been acknowledged.
 pub(super) fn confirm_choice(writer: &mut Writer) {
-    let Some(scheme) = writer.staged_choice.take() else { return };
+    let Some(StagedChoice(scheme)) = writer.staged_choice.take() else { return };
     if let Err(error) = writer.session.scheme_choice().adopt_choice(scheme) {
         // The next commit records it again.
         tracing::warn!(%error, "cannot save the recorded scheme in the profile");
@@ -273,12 +310,12 @@ mod tests {
             ("1+3", Some("2+2"), 5, true),
             ("4+4", None, 12, false),
         ] {
-            let found = is_from_a_commit(scheme(adopted), chosen.map(scheme), nodes);
+            let found = is_copied_metadata_scheme(scheme(adopted), chosen.map(scheme), nodes);
             assert_eq!(found, is_adopted, "{adopted} {chosen:?}");
         }
         for choice in [None, Some(scheme("5+3"))] {
-            assert_eq!(chosen([KEY_PREFIX, &name_of(choice)].concat().as_bytes()), Some(choice));
+            assert_eq!(parse_choice([KEY_PREFIX, &name_of(choice)].concat().as_bytes()), Some(choice));
         }
-        assert_eq!(chosen(b"scheme/later"), None);
+        assert_eq!(parse_choice(b"scheme/later"), None);
     }
 }

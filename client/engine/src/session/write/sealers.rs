@@ -1,5 +1,6 @@
-//! The second stage of an upload: seals (compresses and encrypts) chunks on many threads, and skips those that the
-//! vault already has.
+//! Seals (compresses and encrypts) an upload's chunks on many threads, and skips those that the vault already has. The
+//! chunks come from `chunk_reader`, and `upload` then packs them into stripes. A *source* is a reader of a file's
+//! bytes.
 //!
 //! Duplicates are found in two places: among the chunks that this upload *remembers* in memory, and in the chunk
 //! *index* of the local catalog. A chunk is *known* if either has it.
@@ -35,7 +36,8 @@ const MAX_REMEMBERED_CHUNKS: usize = 1 << 16;
 /// Most idle sealers kept for reuse.
 const MAX_IDLE_SEALERS: usize = 8;
 
-/// How long a confirmation that a stripe is readable stays valid. A gateway's writer lives much longer.
+/// How long a confirmation that a stripe is readable stays valid. It must expire, because a gateway's writer stays open
+/// for minutes, during which nodes may fail.
 const CONFIRMATION_LIFETIME: Duration = Duration::from_secs(10);
 
 /// Most stripes whose confirmations are remembered.
@@ -63,7 +65,8 @@ impl LostStripes {
     }
 }
 
-/// The stripes that the nodes have recently confirmed as readable.
+/// The stripes that the nodes have recently confirmed as readable. `reuse.rs` consults them, so that it need not ask
+/// the nodes for every duplicate chunk.
 #[derive(Default)]
 pub(super) struct ConfirmedStripes {
     confirmed_at: Mutex<HashMap<StripeId, Instant>>,
@@ -95,7 +98,7 @@ pub(super) struct SealerPool {
     pub(super) keys: VaultKeys,
     pub(super) idle: Mutex<Vec<Sealer>>,
     /// The location and size of the chunks that this upload has stored, or found in the files' previous versions.
-    pub(super) known: Mutex<HashMap<ChunkId, (PendingPointer, u64)>>,
+    pub(super) remembered: Mutex<HashMap<ChunkId, (PendingPointer, u64)>>,
     /// The vault's other chunks, if the caller enabled the index.
     pub(super) index: OnceLock<Arc<ChunkIndex>>,
     pub(super) lost: LostStripes,
@@ -108,7 +111,8 @@ pub(super) struct SealerPool {
 
 /// A chunk after sealing.
 pub(in crate::session) enum SealOutcome {
-    /// A duplicate of a stored chunk. The plaintext is kept until `verify` has found the stored chunk readable.
+    /// A duplicate of a stored chunk. The plaintext is kept until `reseal_if_unreadable` in `reuse.rs` has found the
+    /// stored chunk readable.
     Known {
         chunk: ChunkRef,
         plain: Bytes,
@@ -118,35 +122,45 @@ pub(in crate::session) enum SealOutcome {
 
 impl SealerPool {
     pub(super) fn new(keys: VaultKeys, fetcher: Arc<Fetcher>) -> Self {
-        let (idle, known, index, lost, confirmed, level) = Default::default();
-        Self { keys, idle, known, index, lost, confirmed, level, fetcher }
+        Self {
+            keys,
+            idle: Mutex::default(),
+            remembered: Mutex::default(),
+            index: OnceLock::new(),
+            lost: LostStripes::default(),
+            confirmed: ConfirmedStripes::default(),
+            level: OnceLock::new(),
+            fetcher,
+        }
     }
 
     /// Looks up a chunk in memory, then in the index.
-    pub(super) fn known(&self, id: &ChunkId) -> Option<ChunkRef> {
+    pub(super) fn find(&self, id: &ChunkId) -> Option<ChunkRef> {
         self.remembered(id).or_else(|| self.index.get()?.find(id, &|stripe| !self.lost.contains(stripe)))
     }
 
-    /// Like `known`, but searches only the index's most recent entries.
+    /// Like `find`, but searches only the index's most recent entries.
     pub(super) fn find_recent(&self, id: &ChunkId) -> Option<ChunkRef> {
         self.remembered(id).or_else(|| self.index.get()?.find_recent(id, &|stripe| !self.lost.contains(stripe)))
     }
 
+    /// Looks up a chunk in memory only.
     pub(super) fn remembered(&self, id: &ChunkId) -> Option<ChunkRef> {
-        self.known.lock().get(id).map(|&(pointer, size)| ChunkRef { id: *id, size, pointer })
+        self.remembered.lock().get(id).map(|&(pointer, size)| ChunkRef { id: *id, size, pointer })
     }
 
+    /// Remembers a stored chunk for deduplication, unless its stripe is lost or the memory is full.
     pub(super) fn remember(&self, chunk: &ChunkRef) {
-        let mut known = self.known.lock();
-        if known.len() < MAX_REMEMBERED_CHUNKS && !self.lost.contains_chunk(chunk) {
-            known.insert(chunk.id, (chunk.pointer, chunk.size));
+        let mut remembered = self.remembered.lock();
+        if remembered.len() < MAX_REMEMBERED_CHUNKS && !self.lost.contains_chunk(chunk) {
+            remembered.insert(chunk.id, (chunk.pointer, chunk.size));
         }
     }
 
     /// Reads a source's beginning, and seals it if it is a single chunk.
     pub(super) fn prepare<R: Read>(&self, source: R) -> Result<PreparedSource<R>, SessionError> {
         let bytes = match chunk_reader::begin(source, &self.keys).map_err(SessionError::Source)? {
-            SourceStart::More(intake) => return Ok(PreparedSource::Longer(intake)),
+            SourceStart::More(reader) => return Ok(PreparedSource::Longer(reader)),
             SourceStart::Whole(bytes) => bytes,
         };
         if let Some(entry) = inline_file(&bytes) {
@@ -162,10 +176,11 @@ impl SealerPool {
 
     /// Caches chunks so that a mount can read its own writes locally. A large file's chunks bypass the page cache.
     pub(super) fn cache(&self, chunks: &[HashedChunk]) {
-        let route = if chunks.len() > 1 { WriteMode::Direct } else { WriteMode::Buffered };
-        self.fetcher.cache_written(chunks.iter().map(|chunk| (&chunk.id, &chunk.plain)), route);
+        let mode = if chunks.len() > 1 { WriteMode::Direct } else { WriteMode::Buffered };
+        self.fetcher.cache_written(chunks.iter().map(|chunk| (&chunk.id, &chunk.plain)), mode);
     }
 
+    /// Caches a batch of chunks, and seals those that are not known.
     pub(super) fn seal(&self, chunks: Vec<HashedChunk>) -> Result<Vec<SealOutcome>, SealError> {
         self.cache(&chunks);
         self.with_sealer(|sealer| chunks.into_iter().map(|chunk| self.seal_one(sealer, chunk)).collect())
@@ -177,7 +192,7 @@ impl SealerPool {
         sealer: &mut Sealer,
         HashedChunk { id, plain }: HashedChunk,
     ) -> Result<SealOutcome, SealError> {
-        match self.known(&id) {
+        match self.find(&id) {
             Some(chunk) => Ok(SealOutcome::Known { chunk, plain }),
             None => Ok(SealOutcome::New(sealer.seal_chunk(id, plain)?)),
         }
@@ -219,7 +234,8 @@ impl<R> PreparedSource<R> {
     }
 }
 
-/// Starts reading files concurrently.
+/// A handle for reading and sealing the beginnings of files on the executor's threads, so that many are prepared at
+/// once.
 #[derive(Clone)]
 pub(super) struct SourcePreparer {
     pub(super) executor: Executor,

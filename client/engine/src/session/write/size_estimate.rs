@@ -1,6 +1,15 @@
 //! Estimates how many bytes files would add to the vault, without uploading anything.
+//!
+//! It cuts and *seals* (compresses and encrypts) chunks as an upload would, and counts those that are new. There are
+//! two kinds of estimate:
+//!
+//! - A *lower bound* never counts a chunk that might be a duplicate. It needs a journal, a persistent set in the
+//!   catalog, to remember the chunks that it has counted.
+//! - A *rough* estimate has no journal, and counts a new chunk each time that it occurs.
 
 use std::io::Read;
+
+use potluck_proto::id::ChunkId;
 
 use super::sealers::{PreparedSource, SealOutcome};
 use super::writer::{PendingSource, Writer};
@@ -10,54 +19,63 @@ use crate::session::SessionError;
 /// A running total of the compressed size of new chunks.
 pub(crate) struct SizeEstimate<'a> {
     pub(crate) bytes: u64,
-    /// A record in the catalog of the chunks already counted, so that each counts once. If the journal fails, all
-    /// further chunks count as duplicates. Without a journal, a chunk counts each time that it occurs.
-    journal: Option<&'a JobJournal>,
+    /// The chunks that a lower bound has counted already. `None` for a rough estimate.
+    counted_chunks: Option<&'a JobJournal>,
 }
 
 impl<'a> SizeEstimate<'a> {
-    pub(crate) fn new(journal: Option<&'a JobJournal>) -> Self {
-        Self { bytes: 0, journal }
+    /// Starts a lower bound if there is a journal, and a rough estimate otherwise.
+    pub(crate) fn new(counted_chunks: Option<&'a JobJournal>) -> Self {
+        Self { bytes: 0, counted_chunks }
+    }
+
+    fn is_lower_bound(&self) -> bool {
+        self.counted_chunks.is_some()
     }
 
     /// Counts a chunk, unless the vault has it or it was counted before.
     fn add(&mut self, chunk: &SealOutcome) {
         let SealOutcome::New(new) = chunk else { return };
-        let is_first = self.journal.is_none_or(|journal| {
-            let name = journal.name(&[b"weighed", new.id.as_bytes()]);
-            let is_first = !journal.has_failed() && !journal.has(name);
-            journal.set(name, &[]);
-            journal.save_if_due();
-            is_first
-        });
-        if is_first {
+        if self.counted_chunks.is_none_or(|journal| insert_chunk(journal, &new.id)) {
             self.bytes += new.stored_len() as u64;
         }
     }
 }
 
+/// Adds a chunk to the journal, and returns whether it was new there. Once the journal has failed, no chunk counts as
+/// new.
+fn insert_chunk(journal: &JobJournal, id: &ChunkId) -> bool {
+    let key = journal.name(&[b"weighed", id.as_bytes()]);
+    let is_new = !journal.has_failed() && !journal.has(key);
+    journal.set(key, &[]);
+    journal.save_if_due();
+    is_new
+}
+
 /// Chunks and compresses a file, and adds its new chunks to the `estimate`. Stops once that exceeds `limit` bytes.
-///
-/// An estimate with a journal is a lower bound. It stays unchanged if there is no deduplication index, since any chunk
-/// might then be in the vault already.
 pub(crate) async fn estimate_file<R: Read + Send + 'static>(
     writer: &Writer,
     source: PendingSource<R>,
     estimate: &mut SizeEstimate<'_>,
     limit: u64,
 ) -> Result<(), SessionError> {
-    match source.ready().await? {
-        _ if writer.upload.index().is_none() && estimate.journal.is_some() => {}
+    let source = source.ready().await?;
+    if estimate.is_lower_bound() && writer.upload.index().is_none() {
+        // Without a deduplication index, any chunk might be in the vault already.
+        return Ok(());
+    }
+    match source {
         PreparedSource::Inline(entry) => estimate.bytes += entry.size,
         PreparedSource::Single(chunk, _) => estimate.add(&chunk),
-        PreparedSource::Longer(mut intake) => {
+        PreparedSource::Longer(mut chunk_reader) => {
             let mut has_ended = false;
             while !has_ended && estimate.bytes <= limit {
-                let part;
-                (part, intake) = writer.session.inner.executor.run(move || (intake.next(), intake)).await?;
-                let part = part.map_err(SessionError::Source)?;
-                has_ended = part.is_last;
-                let sealed = writer.upload.begin_sealing(part.chunks).await;
+                let batch;
+                (batch, chunk_reader) =
+                    writer.session.inner.executor.run(move || (chunk_reader.next(), chunk_reader)).await?;
+                let batch = batch.map_err(SessionError::Source)?;
+                has_ended = batch.is_last;
+                let sealed = writer.upload.begin_sealing(batch.chunks).await;
                 for chunk in &sealed.map_err(|error| SessionError::Internal(error.to_string()))?? {
                     estimate.add(chunk);
                 }

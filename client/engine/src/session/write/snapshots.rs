@@ -1,34 +1,24 @@
-//! Lists, creates and forgets snapshots. They are entries of the *snapshot tree*, which each commit has beside the tree
-//! of live files.
+//! Lists a vault's snapshots. They are entries of the *snapshot tree*, which each commit has beside the tree of live
+//! files. A *key* is an entry's name in that tree. A guest's snapshots have keys below a folder of its own.
 //!
-//! A new snapshot starts as a *draft*: an editable copy of the previous snapshot's tree. So unchanged files are not
-//! read or stored again. A *key* is an entry's name in a tree: a file's path, or the name of a snapshot. A guest's
-//! snapshots have keys below a folder of its own.
+//! `drafts` creates and forgets snapshots, and `compare` checks a local file against a stored one.
+
+mod compare;
+mod drafts;
 
 use std::collections::BTreeSet;
-use std::io::Read;
 
 use bytes::Bytes;
 use potluck_proto::encoding::DecodeError;
 use potluck_proto::id::{DeviceId, Digest};
 
-use super::outcome::UploadStats;
-use super::resumable;
-use super::resumable::PackedFile;
-use super::writer::{MAX_BUFFERED_CHANGES, PendingSource, Writer};
+pub use self::drafts::SnapshotDraft;
 use crate::session::history::merging::{guest_folder, guest_of, tombstones};
-use crate::session::read::holes::{SparseRead, ZerosId};
-use crate::session::{Progress, Reader, Session, SessionError, State};
-use crate::vault::attributes::Attributes;
-use crate::vault::content::{ContentBuilder, FilePart, FileParts};
+use crate::session::{Session, SessionError, State};
 use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::gaps::Gaps;
 use crate::vault::snapshot::{Snapshot, SnapshotIdentity};
-use crate::vault::tree::{self, Root, TreeChange};
-use crate::vault::{VaultError, seal, unwritable};
-
-/// Most chunk references that a draft holds before it stores their lists. They take 12 MB.
-const MAX_PENDING_REFS: usize = 100_000;
+use crate::vault::tree;
 
 /// Reads the vault's snapshots, and decides which of them this device trusts.
 #[derive(Clone, Copy)]
@@ -101,7 +91,9 @@ pub(in crate::session) async fn snapshots(
     session: &Session,
     state: &State,
 ) -> Result<Vec<ListedSnapshot>, SessionError> {
-    Ok(session.snapshot_list().list_snapshots(state, false).await?.0)
+    let skips_lost_parts = false;
+    let (snapshots, _) = session.snapshot_list().list_snapshots(state, skips_lost_parts).await?;
+    Ok(snapshots)
 }
 
 impl SnapshotList<'_> {
@@ -110,14 +102,16 @@ impl SnapshotList<'_> {
         self,
         state: &State,
     ) -> Result<(Vec<ListedSnapshot>, UnreadableRecords), SessionError> {
-        self.list_snapshots(state, true).await
+        let skips_lost_parts = true;
+        self.list_snapshots(state, skips_lost_parts).await
     }
 
     /// Whether this device may build on a snapshot. The owner's devices trust each other's snapshots, and a guest
     /// trusts only its own.
     #[must_use]
     pub(crate) fn trusts(self, listed: &ListedSnapshot) -> bool {
-        listed.by == self.session.is_guest().then(|| self.session.device())
+        let this_guest = if self.session.is_guest() { Some(self.session.device()) } else { None };
+        listed.by == this_guest
     }
 
     /// Returns the files that a snapshot lacks or may hold inconsistently. If that record is unreadable, the gaps have
@@ -144,20 +138,20 @@ impl SnapshotList<'_> {
         entry.content_id(&self.session.inner.keys)
     }
 
-    /// Lists the snapshots, oldest first. With `skip`, unreadable parts of the tree are counted instead of causing an
-    /// error.
+    /// Lists the snapshots, oldest first. With `skips_lost_parts`, unreadable parts of the tree are counted instead of
+    /// causing an error.
     async fn list_snapshots(
         self,
         state: &State,
-        skip: bool,
+        skips_lost_parts: bool,
     ) -> Result<(Vec<ListedSnapshot>, UnreadableRecords), SessionError> {
-        let read = |key: &Bytes, entry: &Entry| Ok(snapshot_in(entry)?.map(|snapshot| self.listed(key, snapshot)));
-        let (mut listed, unlisted) = self.list_records(state, "", skip, read).await?;
+        let decode = |key: &Bytes, entry: &Entry| Ok(snapshot_in(entry)?.map(|snapshot| self.to_listed(key, snapshot)));
+        let (mut listed, unlisted) = self.list_records(state, "", skips_lost_parts, decode).await?;
         // Key order is not time order: guests have their own folders, and a clock may have been set back.
         let now_ms = self.session.now_ms();
         listed.sort_by_key(|listed| listed.snapshot.made_ms(now_ms));
-        // After an undone erase, a backup is listed in several versions with the same time. Among those, the one with
-        // the most entries counts as the newest.
+        // Erasing a path rewrites the backups that have it. If an undo then restores the originals, a backup is listed
+        // in several versions with the same time. Among those, the one with the most entries counts as the newest.
         for versions in
             listed.chunk_by_mut(|one, other| one.snapshot.time_ms == other.snapshot.time_ms && one.by == other.by)
         {
@@ -168,15 +162,19 @@ impl SnapshotList<'_> {
         Ok((listed, unlisted))
     }
 
-    fn listed(self, key: &Bytes, snapshot: Snapshot) -> ListedSnapshot {
+    fn to_listed(self, key: &Bytes, snapshot: Snapshot) -> ListedSnapshot {
         ListedSnapshot { id: snapshot.id(&self.session.inner.keys), by: guest_of(key), key: key.clone(), snapshot }
     }
 
     /// Returns the identities of the readable, complete snapshots. It computes no ids, as a history search lists many
     /// states.
     pub(crate) async fn complete_snapshots(self, state: &State) -> Result<BTreeSet<SnapshotIdentity>, SessionError> {
-        let read = |_: &Bytes, entry: &Entry| Ok(snapshot_in(entry)?.filter(|it| it.complete).map(|it| it.identity()));
-        Ok(self.list_records(state, "", true, read).await?.0.into_iter().collect())
+        let decode = |_: &Bytes, entry: &Entry| {
+            Ok(snapshot_in(entry)?.filter(|snapshot| snapshot.complete).map(|snapshot| snapshot.identity()))
+        };
+        let skips_lost_parts = true;
+        let (identities, _) = self.list_records(state, "", skips_lost_parts, decode).await?;
+        Ok(identities.into_iter().collect())
     }
 
     /// Returns the readable snapshots that are not among the `known` ones.
@@ -185,20 +183,24 @@ impl SnapshotList<'_> {
         state: &State,
         known: &BTreeSet<SnapshotIdentity>,
     ) -> Result<Vec<ListedSnapshot>, SessionError> {
-        let read = |key: &Bytes, entry: &Entry| {
-            Ok(snapshot_in(entry)?.filter(|it| !known.contains(&it.identity())).map(|it| self.listed(key, it)))
+        let decode = |key: &Bytes, entry: &Entry| {
+            let unknown = snapshot_in(entry)?.filter(|snapshot| !known.contains(&snapshot.identity()));
+            Ok(unknown.map(|snapshot| self.to_listed(key, snapshot)))
         };
-        Ok(self.list_records(state, "", true, read).await?.0)
+        let skips_lost_parts = true;
+        let (snapshots, _) = self.list_records(state, "", skips_lost_parts, decode).await?;
+        Ok(snapshots)
     }
 
-    /// Decodes the snapshot tree's entries under `prefix` with `read`. Skips the entries that it rejects and, with
-    /// `skip`, unreadable parts of the tree.
+    /// Decodes the snapshot tree's entries under `prefix`, and also reports those that are missing from the result.
+    /// `decode` returns `None` for an entry to leave out. An unreadable part of the tree is an error, unless
+    /// `skips_lost_parts` is set.
     pub(crate) async fn list_records<T>(
         self,
         state: &State,
         prefix: &'static str,
-        skip: bool,
-        read: impl Fn(&Bytes, &Entry) -> Result<Option<T>, DecodeError>,
+        skips_lost_parts: bool,
+        decode: impl Fn(&Bytes, &Entry) -> Result<Option<T>, DecodeError>,
     ) -> Result<(Vec<T>, UnreadableRecords), SessionError> {
         let reader = self.session.reader(state);
         let mut scan = tree::Scan::new(&self.session.inner.keys, &state.snapshots, prefix.into());
@@ -208,12 +210,15 @@ impl SnapshotList<'_> {
             match scan.next(&reader).await.map_err(SessionError::from) {
                 // Jump over the markers of guests' forgotten snapshots, of which there may be thousands.
                 Ok(Some((key, _))) if tombstones::is_tombstone(&key) => scan.seek(tombstones::END_KEY.into()),
-                Ok(Some((key, entry))) => match read(&key, &entry) {
+                Ok(Some((key, entry))) => match decode(&key, &entry) {
                     Ok(record) => records.extend(record),
                     Err(_) => unlisted.unreadable.push(key),
                 },
                 Ok(None) => return Ok((records, unlisted)),
-                Err(error) => unlisted.lost += scan.skip().filter(|_| skip).ok_or(error)?.entries,
+                Err(error) => match scan.skip() {
+                    Some(subtree) if skips_lost_parts => unlisted.lost += subtree.entries,
+                    _ => return Err(error),
+                },
             }
         }
     }
@@ -221,7 +226,8 @@ impl SnapshotList<'_> {
     /// The key of a snapshot made by the guest `by`, or by the owner. A guest always writes to its own folder.
     pub(in crate::session) fn snapshot_key(self, snapshot: &Snapshot, by: Option<DeviceId>) -> Bytes {
         let key = snapshot.key(&self.session.inner.keys);
-        match if self.session.is_guest() { Some(self.session.device()) } else { by } {
+        let guest = if self.session.is_guest() { Some(self.session.device()) } else { by };
+        match guest {
             Some(guest) => [guest_folder(&guest), key].concat().into(),
             None => key,
         }
@@ -234,236 +240,7 @@ impl SnapshotList<'_> {
     }
 }
 
+/// Decodes the snapshot in an entry, or returns `None` if the entry is of another kind.
 fn snapshot_in(entry: &Entry) -> Result<Option<Snapshot>, DecodeError> {
     (entry.kind == EntryKind::Snapshot).then(|| Snapshot::of(entry)).transpose()
-}
-
-impl Reader {
-    /// Whether a local file has exactly an entry's bytes. Compares chunk hashes and fetches no file data.
-    pub(crate) async fn matches(&self, entry: &Entry, mut file: impl SparseRead) -> Result<bool, SessionError> {
-        let keys = self.keys();
-        let mut pieces = FileParts::whole(entry);
-        let mut buffer = Vec::new();
-        let zeros = ZerosId::default();
-        while let Some(piece) = pieces.next(self, keys).await? {
-            if zeros.matches(keys, &piece) && file.skip_zeros(piece.size(), 1).map_err(SessionError::Source)? == 1 {
-                continue;
-            }
-            buffer.resize(piece.size(), 0);
-            match file.read_exact(&mut buffer) {
-                Ok(()) => {}
-                Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(false),
-                Err(error) => return Err(SessionError::Source(error)),
-            }
-            let same = match piece {
-                FilePart::Inline(bytes) => bytes == buffer,
-                FilePart::Chunk { chunk, .. } => seal::chunk_id(keys, &buffer) == chunk.id,
-            };
-            if !same {
-                return Ok(false);
-            }
-        }
-        Ok(file.read(&mut [0]).map_err(SessionError::Source)? == 0)
-    }
-}
-
-/// The files of a snapshot that is being made.
-#[derive(Debug, Default)]
-pub struct SnapshotDraft {
-    files: Root,
-    /// Changes that are not in the tree yet.
-    changes: Vec<TreeChange>,
-    /// The chunks of the large files whose chunk lists are not stored yet, each with its index in `changes`.
-    pending_lists: Vec<(usize, ContentBuilder)>,
-    /// The number of chunk references in `pending_lists`.
-    pending_refs: usize,
-}
-
-impl SnapshotDraft {
-    /// Starts from the files of an earlier snapshot.
-    #[must_use]
-    pub fn based_on(parent: Option<&Snapshot>) -> Self {
-        Self { files: parent.and_then(|parent| parent.files.clone()), ..Self::default() }
-    }
-}
-
-fn check_attributes(key: &[u8], entry: &Entry) -> Result<(), VaultError> {
-    Attributes::of(entry)
-        .map(drop)
-        .map_err(|source| VaultError::Entry { path: String::from_utf8_lossy(key).into(), source })
-}
-
-impl Writer {
-    /// Uploads a file from [`Writer::prepare`] and returns its entry without adding it to a tree. Known chunks of the
-    /// `old` version are not uploaded again.
-    pub async fn upload_prepared<R: Read + Send + 'static>(
-        &mut self,
-        source: PendingSource<R>,
-        old: Option<&Entry>,
-        progress: &Progress,
-    ) -> Result<(Entry, UploadStats), SessionError> {
-        let source = source.ready().await?;
-        self.upload.upload_file(source, old, progress).await
-    }
-
-    /// Sets or removes an entry in a draft. The last change of a key wins. Changes in key order are the cheapest.
-    pub async fn set_in_draft(
-        &mut self,
-        draft: &mut SnapshotDraft,
-        key: Bytes,
-        entry: Option<Entry>,
-    ) -> Result<(), SessionError> {
-        if let Some(entry) = &entry {
-            check_attributes(&key, entry)?;
-        }
-        draft.changes.push((key, entry));
-        let is_full = draft.changes.len() >= MAX_BUFFERED_CHANGES || draft.pending_refs >= MAX_PENDING_REFS;
-        if is_full { flush_draft(self, draft).await } else { Ok(()) }
-    }
-
-    /// Adds `entry` to a draft, with the content of `file`.
-    ///
-    /// A chunk list needs the ids of its chunks' stripes, so storing it closes the open stripe. Lists are therefore
-    /// deferred until the tree is written.
-    pub(crate) async fn add_file_to_draft(
-        &mut self,
-        draft: &mut SnapshotDraft,
-        key: Bytes,
-        mut entry: Entry,
-        file: PackedFile,
-    ) -> Result<(), SessionError> {
-        match file {
-            PackedFile::Chunks(content) if content.pending_refs() > 0 => {
-                check_attributes(&key, &entry)?;
-                draft.pending_refs += content.pending_refs();
-                draft.pending_lists.push((draft.changes.len(), content));
-            }
-            file => resumable::set_content(self, &mut entry, file).await?,
-        }
-        self.set_in_draft(draft, key, Some(entry)).await
-    }
-
-    /// Records the gaps of a finished draft, whose snapshot will have this time.
-    pub(crate) async fn add_gaps_to_draft(
-        &mut self,
-        draft: &mut SnapshotDraft,
-        gaps: &Gaps,
-        time_ms: u64,
-    ) -> Result<(), SessionError> {
-        if gaps.all().is_empty() {
-            return Ok(());
-        }
-        flush_draft(self, draft).await?;
-        let mut scan = tree::Scan::new(&self.session.inner.keys, &draft.files, Bytes::new());
-        while let Some((key, mut entry)) = scan.next(&self.upload).await? {
-            if entry.kind == EntryKind::Dir {
-                gaps.write_to(&mut entry, time_ms);
-                draft.changes.push((key, Some(entry)));
-                break;
-            }
-        }
-        Ok(())
-    }
-
-    /// Saves a draft as a snapshot in the next commit. `description` supplies all fields but the files, and `former` is
-    /// the key of a snapshot to replace. The draft remains usable.
-    ///
-    /// The result may point into a stripe that has no id yet: to read its files, list the snapshots after the commit.
-    pub async fn save_snapshot(
-        &mut self,
-        draft: &mut SnapshotDraft,
-        description: Snapshot,
-        former: Option<Bytes>,
-    ) -> Result<ListedSnapshot, SessionError> {
-        self.save_snapshot_as(None, draft, description, former).await
-    }
-
-    /// Saves a draft as a snapshot that is attributed to the guest `by`.
-    pub(crate) async fn save_snapshot_as(
-        &mut self,
-        by: Option<DeviceId>,
-        draft: &mut SnapshotDraft,
-        description: Snapshot,
-        former: Option<Bytes>,
-    ) -> Result<ListedSnapshot, SessionError> {
-        flush_draft(self, draft).await?;
-        // The draft stays in use, so each later commit must protect its old stripes from a concurrent prune.
-        self.references_old_chunks = true;
-        self.insert_snapshot(by, former, Snapshot { files: draft.files.clone(), ..description }).await
-    }
-
-    /// Replaces the snapshot `former`, keeping its author.
-    pub(crate) async fn replace_snapshot(
-        &mut self,
-        former: &ListedSnapshot,
-        snapshot: Snapshot,
-    ) -> Result<ListedSnapshot, SessionError> {
-        self.session.may_remove()?;
-        self.insert_snapshot(former.by, Some(former.key.clone()), snapshot.clipped()).await
-    }
-
-    /// Inserts a snapshot, replacing `former` if given. `by` is the guest that made it.
-    pub(in crate::session) async fn insert_snapshot(
-        &mut self,
-        by: Option<DeviceId>,
-        former: Option<Bytes>,
-        snapshot: Snapshot,
-    ) -> Result<ListedSnapshot, SessionError> {
-        snapshot.check().map_err(unwritable("the snapshot"))?;
-        let keys = self.session.inner.keys.clone();
-        let id = snapshot.id(&keys);
-        let key = self.session.snapshot_list().snapshot_key(&snapshot, by);
-        let former = former.filter(|former| *former != key).map(|former| (former, None));
-        self.change_snapshots(former.into_iter().chain([(key.clone(), Some(snapshot.entry()))]).collect()).await?;
-        Ok(ListedSnapshot { id, by: guest_of(&key), key, snapshot })
-    }
-
-    /// Forgets snapshots. Unknown keys are ignored.
-    pub async fn forget_snapshots(&mut self, snapshots: impl IntoIterator<Item = Bytes>) -> Result<(), SessionError> {
-        self.session.may_remove()?;
-        self.change_snapshots(snapshots.into_iter().map(|key| (key, None)).collect()).await
-    }
-
-    /// Applies changes to the snapshot tree. Removing a guest's snapshot also adds a *tombstone*, which keeps it from
-    /// being merged in again.
-    pub(crate) async fn change_snapshots(&mut self, mut changes: Vec<TreeChange>) -> Result<(), SessionError> {
-        let keys = self.session.inner.keys.clone();
-        let is_guest = self.session.is_guest();
-        if !is_guest {
-            changes.extend(tombstones::changes_for(&self.upload, &keys, &self.working.snapshots, &changes).await?);
-        }
-        changes.sort_by(|left, right| left.0.cmp(&right.0));
-        changes.dedup_by(|left, right| left.0 == right.0);
-        for (_, entry) in &changes {
-            if let Some(Err(source)) = entry.as_ref().map(Entry::check) {
-                return Err(VaultError::Entry { path: "a snapshot".into(), source }.into());
-            }
-        }
-        let root = tree::apply(&mut self.upload, &keys, &self.working.snapshots, changes.clone()).await?;
-        if is_guest {
-            self.uncommitted.extend(changes);
-        }
-        let id = |root: &Root| root.as_ref().map(|root| root.id);
-        self.dirty |= id(&root) != id(&self.working.snapshots);
-        self.working.snapshots = root;
-        Ok(())
-    }
-}
-
-/// Stores a draft's pending chunk lists, and applies its buffered changes to its tree.
-async fn flush_draft(writer: &mut Writer, draft: &mut SnapshotDraft) -> Result<(), SessionError> {
-    let keys = writer.session.inner.keys.clone();
-    let mut changes = std::mem::take(&mut draft.changes);
-    draft.pending_refs = 0;
-    for (position, content) in std::mem::take(&mut draft.pending_lists) {
-        if let Some((_, Some(entry))) = changes.get_mut(position) {
-            resumable::set_content(writer, entry, PackedFile::Chunks(content)).await?;
-        }
-    }
-    // The sort is stable, so after reversing, `dedup_by` keeps the last change of each key.
-    changes.reverse();
-    changes.sort_by(|left, right| left.0.cmp(&right.0));
-    changes.dedup_by(|left, right| left.0 == right.0);
-    draft.files = tree::apply(&mut writer.upload, &keys, &draft.files, changes).await?;
-    Ok(())
 }

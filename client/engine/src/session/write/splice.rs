@@ -1,7 +1,9 @@
 //! Builds a file's new content from ranges of its stored version and from local bytes. The mount uses this to commit
 //! edits.
 //!
-//! Chunks and chunk lists that did not change are referenced again, unread. A chunk that changed in part is fetched.
+//! A file's entry references its chunks through a tree of *chunk lists*. A reference has a *depth*: 0 for a chunk, 1
+//! for a list of chunks, 2 for a list of lists, and so on. Chunks and lists that did not change are referenced again,
+//! unread. A chunk that changed in part is fetched.
 //!
 //! The new content is given as a sequence of *spans*. A stored chunk is *alive* if no prune has dropped it. *Salvaging*
 //! handles the others: it uses their new locations, or zeros if the user accepts the loss.
@@ -27,6 +29,17 @@ const FETCHED_LIMIT: usize = 16 << 20;
 /// A shorter chunk is merged with the bytes that follow it, if it is still in memory. A log file would otherwise get a
 /// tiny chunk with each commit.
 const SHORT_CHUNK_LEN: u64 = 64 << 10;
+
+/// A whole file's list is reused in a concatenation only below this depth, which leaves levels for the lists above it.
+const REUSED_DEPTH_LIMIT: u8 = LIST_DEPTH_LIMIT - 2;
+
+/// Whether a short chunk is merged with the bytes that follow it. See `SHORT_CHUNK_LEN`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ShortChunk {
+    /// The chunk ends its span, so new bytes may follow.
+    MergeWithNext,
+    Reuse,
+}
 
 /// A part of a file's new content.
 pub(crate) enum FileSpan<R> {
@@ -80,10 +93,11 @@ impl Read for PendingBytes {
 }
 
 impl SparseRead for PendingBytes {
-    fn skip_zeros(&mut self, block: usize, most: usize) -> io::Result<usize> {
+    // Skips at most `max_blocks` whole blocks of `block_len` zero bytes, and returns their number.
+    fn skip_zeros(&mut self, block_len: usize, max_blocks: usize) -> io::Result<usize> {
         let Some((None, left)) = self.parts.front_mut() else { return Ok(0) };
-        let count = (*left / block as u64).min(most as u64);
-        *left -= count * block as u64;
+        let count = (*left / block_len as u64).min(max_blocks as u64);
+        *left -= count * block_len as u64;
         Ok(count as usize)
     }
 }
@@ -92,58 +106,51 @@ impl SparseRead for PendingBytes {
 struct Splice<'a, 'b> {
     writer: &'a mut Writer,
     /// The references to the new file's chunks so far.
-    file: ContentBuilder,
+    builder: ContentBuilder,
     /// The bytes that follow those chunks, and are not uploaded yet.
-    run: PendingBytes,
+    pending: PendingBytes,
     progress: &'a Progress,
     salvage: &'a mut SalvageOptions<'b>,
-    /// The last stripe that was checked with the nodes, and whether it is missing.
+    /// The last stripe that was checked with the nodes, and whether it is missing although all nodes answer.
     last_checked: Option<(StripeId, bool)>,
 }
 
 /// Uploads the spans as one file and returns its size and content, for [`Writer::put_entry`]. `Stored` spans refer to
-/// `former`. A file that is written from scratch is deduplicated against the entry that it `replaces`.
+/// `stored`. A file that is written from scratch is deduplicated against the entry that it `replaces`.
 pub(crate) async fn splice<R: Read + Send + 'static>(
     writer: &mut Writer,
-    former: StoredVersion<'_>,
+    stored: StoredVersion<'_>,
     spans: Vec<FileSpan<R>>,
     replaces: Option<&Entry>,
     progress: &Progress,
 ) -> Result<(u64, Content), SessionError> {
-    splice_with_salvage(writer, &mut SalvageOptions::default(), former, spans, replaces, progress).await
+    splice_with_salvage(writer, &mut SalvageOptions::default(), stored, spans, replaces, progress).await
 }
 
 /// Like `splice`, for a stored version that may have been moved or lost in part.
 pub(crate) async fn splice_with_salvage<R: Read + Send + 'static>(
     writer: &mut Writer,
     salvage: &mut SalvageOptions<'_>,
-    former: StoredVersion<'_>,
+    stored: StoredVersion<'_>,
     spans: Vec<FileSpan<R>>,
     replaces: Option<&Entry>,
     progress: &Progress,
 ) -> Result<(u64, Content), SessionError> {
-    let mut splice = Splice {
-        writer,
-        file: ContentBuilder::new(),
-        run: PendingBytes::default(),
-        progress,
-        salvage,
-        last_checked: None,
-    };
+    let mut splice = Splice::new(writer, progress, salvage);
     for span in spans {
         match span {
-            FileSpan::Stored(range) => splice.keep(former, range).await?,
-            FileSpan::Zeros(len) => splice.run.parts.push_back((None, len)),
-            FileSpan::Local(source, len) => splice.run.parts.push_back((Some(Box::new(source)), len)),
+            FileSpan::Stored(range) => splice.append_stored_range(stored, range).await?,
+            FileSpan::Zeros(len) => splice.pending.parts.push_back((None, len)),
+            FileSpan::Local(source, len) => splice.pending.parts.push_back((Some(Box::new(source)), len)),
         }
     }
-    if splice.file.is_empty() {
-        let source = splice.writer.prepare_sparse(splice.run).ready().await?;
+    if splice.builder.is_empty() {
+        // Nothing was reused, so upload the bytes as an ordinary file, which may be inline or deduplicated.
+        let source = splice.writer.prepare_sparse(splice.pending).ready().await?;
         let (entry, _) = writer.upload.upload_file(source, replaces, progress).await?;
         return Ok((entry.size, entry.content));
     }
-    splice.upload_pending().await?;
-    Ok(splice.file.finish(&mut splice.writer.upload).await?)
+    splice.finish().await
 }
 
 /// Concatenates ranges of live files, and returns the size and content of the result.
@@ -153,66 +160,76 @@ pub(super) async fn concatenate(
 ) -> Result<(u64, Content), SessionError> {
     let progress = &Progress::default();
     let salvage = &mut SalvageOptions::default();
-    let mut splice = Splice {
-        writer,
-        file: ContentBuilder::new(),
-        run: PendingBytes::default(),
-        progress,
-        salvage,
-        last_checked: None,
-    };
+    let mut splice = Splice::new(writer, progress, salvage);
     for (entry, range) in parts {
         match &entry.content {
-            // Reference a whole file's chunk list as it is, if there is depth left for the lists above it.
-            Content::List { list, depth } if *range == (0..entry.size) && *depth < LIST_DEPTH_LIMIT - 2 => {
+            Content::List { list, depth } if *range == (0..entry.size) && *depth < REUSED_DEPTH_LIMIT => {
                 splice.reuse(list.clone(), *depth).await?;
             }
             // Flatten the list. Repeated concatenation would otherwise nest lists too deeply.
             Content::List { .. } => {
-                let mut pieces = FileParts::new(entry, range.clone());
+                let mut file_parts = FileParts::new(entry, range.clone());
                 let inner = splice.writer.session.inner.clone();
-                while let Some(piece) = pieces.next(&splice.writer.upload, &inner.keys).await? {
-                    splice.append_part(piece, true, false).await?;
+                while let Some(part) = file_parts.next(&splice.writer.upload, &inner.keys).await? {
+                    let is_alive = true;
+                    splice.append_part(part, is_alive, ShortChunk::Reuse).await?;
                 }
             }
-            _ => splice.keep(StoredVersion { entry, is_alive: true }, range.clone()).await?,
+            _ => splice.append_stored_range(StoredVersion { entry, is_alive: true }, range.clone()).await?,
         }
     }
-    splice.upload_pending().await?;
-    Ok(splice.file.finish(&mut splice.writer.upload).await?)
+    splice.finish().await
 }
 
-impl Splice<'_, '_> {
+impl<'a, 'b> Splice<'a, 'b> {
+    fn new(writer: &'a mut Writer, progress: &'a Progress, salvage: &'a mut SalvageOptions<'b>) -> Self {
+        Self {
+            writer,
+            builder: ContentBuilder::new(),
+            pending: PendingBytes::default(),
+            progress,
+            salvage,
+            last_checked: None,
+        }
+    }
+
+    /// Uploads the last pending bytes, and returns the file's size and content.
+    async fn finish(mut self) -> Result<(u64, Content), SessionError> {
+        self.upload_pending().await?;
+        Ok(self.builder.finish(&mut self.writer.upload).await?)
+    }
+
     /// Appends a range of the stored version, reusing whole chunk lists where possible.
-    async fn keep(&mut self, former: StoredVersion<'_>, range: Range<u64>) -> Result<(), SessionError> {
+    async fn append_stored_range(&mut self, stored: StoredVersion<'_>, range: Range<u64>) -> Result<(), SessionError> {
         let inner = self.writer.session.inner.clone();
-        let mut pieces = FileParts::new(former.entry, range.clone());
-        let mut left = range.end - range.start;
-        while left > 0 {
-            let list = if former.is_alive && !self.salvage.accepts_loss {
-                pieces.next_list(&self.writer.upload, &inner.keys).await
-            } else {
-                Ok(None)
-            };
-            let piece = match list {
+        // A list is reused unread. That is not possible if each of its chunks must be relocated or checked for a loss.
+        let reuses_lists = stored.is_alive && !self.salvage.accepts_loss;
+        let mut file_parts = FileParts::new(stored.entry, range.clone());
+        let mut remaining = range.end - range.start;
+        while remaining > 0 {
+            let next_list =
+                if reuses_lists { file_parts.next_list(&self.writer.upload, &inner.keys).await } else { Ok(None) };
+            let next_part = match next_list {
                 Ok(Some((list, depth))) => {
-                    left -= list.size;
+                    remaining -= list.size;
                     self.reuse(list, depth).await?;
                     continue;
                 }
-                Ok(None) => pieces.next(&self.writer.upload, &inner.keys).await,
+                Ok(None) => file_parts.next(&self.writer.upload, &inner.keys).await,
                 Err(error) => Err(error),
             };
-            match piece {
+            match next_part {
                 Ok(None) => break,
-                Ok(Some(piece)) => {
-                    left -= piece.size() as u64;
-                    self.append_part(piece, former.is_alive, left == 0).await?;
+                Ok(Some(part)) => {
+                    remaining -= part.size() as u64;
+                    let short_chunk = if remaining == 0 { ShortChunk::MergeWithNext } else { ShortChunk::Reuse };
+                    self.append_part(part, stored.is_alive, short_chunk).await?;
                 }
+                // Either call has met an unreadable chunk list, so all bytes below that list are lost.
                 Err(error) => {
-                    let len = pieces.skip();
-                    left -= len;
-                    self.zero_fill_lost(error.into(), former.is_alive, len)?;
+                    let lost_len = file_parts.skip();
+                    remaining -= lost_len;
+                    self.zero_fill_lost(error.into(), stored.is_alive, lost_len)?;
                 }
             }
         }
@@ -220,12 +237,16 @@ impl Splice<'_, '_> {
     }
 
     /// Appends a part of one chunk: by reference if the whole chunk can be reused, and otherwise by fetching its bytes.
-    /// `is_last` says that the part ends its span.
-    async fn append_part(&mut self, piece: FilePart, is_alive: bool, is_last: bool) -> Result<(), SessionError> {
-        let (chunk, from, to) = match piece {
+    async fn append_part(
+        &mut self,
+        part: FilePart,
+        is_alive: bool,
+        short_chunk: ShortChunk,
+    ) -> Result<(), SessionError> {
+        let (chunk, from, to) = match part {
             FilePart::Chunk { chunk, from, to } => (chunk, from, to),
             FilePart::Inline(bytes) => {
-                self.run.push_bytes(&bytes);
+                self.pending.push_bytes(&bytes);
                 return Ok(());
             }
         };
@@ -233,16 +254,18 @@ impl Splice<'_, '_> {
         let is_alive = is_alive || moved.is_some();
         let chunk = moved.unwrap_or(chunk);
         let inner = self.writer.session.inner.clone();
-        // A short last chunk is not reused, so that it merges with the following bytes. See `SHORT_CHUNK_LEN`.
-        let grows = is_last && chunk.size < SHORT_CHUNK_LEN && inner.fetcher.kept(&chunk.pointer.hash).is_some();
-        if is_alive && (to - from) as u64 == chunk.size && !grows && !self.is_accepted_loss(&chunk).await {
+        let merges_with_next = short_chunk == ShortChunk::MergeWithNext
+            && chunk.size < SHORT_CHUNK_LEN
+            && inner.fetcher.kept(&chunk.pointer.hash).is_some();
+        let is_whole_chunk = (to - from) as u64 == chunk.size;
+        if is_alive && is_whole_chunk && !merges_with_next && !self.is_accepted_loss(&chunk).await {
             return self.reuse(chunk, 0).await;
         }
-        if self.run.fetched >= FETCHED_LIMIT {
+        if self.pending.fetched >= FETCHED_LIMIT {
             self.upload_pending().await?;
         }
         match inner.fetcher.chunk_range(&chunk, from..to).await {
-            Ok(plain) => self.run.push_bytes(&plain),
+            Ok(plain) => self.pending.push_bytes(&plain),
             Err(error) => self.zero_fill_lost(error, is_alive, (to - from) as u64)?,
         }
         Ok(())
@@ -254,10 +277,10 @@ impl Splice<'_, '_> {
         if !self.salvage.accepts_loss {
             return false;
         }
-        let Ok(at) = chunk.pointer.sealed() else { return false };
-        if self.last_checked.is_none_or(|(stripe, _)| stripe != at.stripe) {
-            let missing = self.writer.session.cluster().auditor().find_missing(&[at.stripe]).await;
-            self.last_checked = Some((at.stripe, missing.silent.is_empty() && !missing.stripes.is_empty()));
+        let Ok(location) = chunk.pointer.sealed() else { return false };
+        if self.last_checked.is_none_or(|(stripe, _)| stripe != location.stripe) {
+            let missing = self.writer.session.cluster().auditor().find_missing(&[location.stripe]).await;
+            self.last_checked = Some((location.stripe, missing.silent.is_empty() && !missing.stripes.is_empty()));
         }
         self.last_checked.is_some_and(|(_, is_missing)| is_missing)
     }
@@ -266,39 +289,39 @@ impl Splice<'_, '_> {
     fn zero_fill_lost(&mut self, error: SessionError, is_alive: bool, len: u64) -> Result<(), SessionError> {
         // Data is lost for good if a complete search of the vault did not find it, or if all nodes answer.
         let is_dropped = !is_alive && self.salvage.locations.is_some_and(ChunkLocations::is_complete);
-        let may_return = !is_dropped && !self.writer.session.cluster().unresponsive_nodes().is_empty();
-        if !self.salvage.accepts_loss || !is_loss(&error) || may_return {
+        let is_lost_for_good = is_dropped || self.writer.session.cluster().unresponsive_nodes().is_empty();
+        if !(self.salvage.accepts_loss && is_loss(&error) && is_lost_for_good) {
             return Err(error);
         }
         self.salvage.lost_bytes += len;
-        self.run.parts.push_back((None, len));
+        self.pending.parts.push_back((None, len));
         Ok(())
     }
 
     /// Appends a reference to a stored chunk (`depth` 0) or chunk list, after uploading the pending bytes.
     async fn reuse(&mut self, item: ChunkRef, depth: u8) -> Result<(), SessionError> {
         self.upload_pending().await?;
-        Ok(self.file.push_at(&mut self.writer.upload, item, depth).await?)
+        Ok(self.builder.push_at(&mut self.writer.upload, item, depth).await?)
     }
 
     /// Uploads the bytes collected since the last reused chunk.
     async fn upload_pending(&mut self) -> Result<(), SessionError> {
-        let mut run = std::mem::take(&mut self.run);
-        match run.parts.iter().map(|(_, len)| len).sum() {
+        let mut pending = std::mem::take(&mut self.pending);
+        match pending.parts.iter().map(|(_, len)| len).sum() {
             0 => Ok(()),
             1..SHORT_CHUNK_LEN => {
                 let inner = self.writer.session.inner.clone();
                 let mut plain = Vec::new();
-                let read = inner.executor.run(move || run.read_to_end(&mut plain).map(|_| Bytes::from(plain)));
+                let read = inner.executor.run(move || pending.read_to_end(&mut plain).map(|_| Bytes::from(plain)));
                 let plain = read.await?.map_err(SessionError::Source)?;
                 let chunk = self.writer.upload.upload_chunk(plain.clone(), self.progress).await?;
                 // Keep the short chunk in memory, so that the next commit can extend it without a fetch.
                 inner.fetcher.cache(chunk.pointer.hash, plain);
-                Ok(self.file.push_ref(&mut self.writer.upload, chunk).await?)
+                Ok(self.builder.push_ref(&mut self.writer.upload, chunk).await?)
             }
             _ => {
-                let source = self.writer.prepare_sparse(run).ready().await?;
-                self.writer.upload.append(source, &mut self.file, self.progress).await.map(drop)
+                let source = self.writer.prepare_sparse(pending).ready().await?;
+                self.writer.upload.append(source, &mut self.builder, self.progress).await.map(drop)
             }
         }
     }

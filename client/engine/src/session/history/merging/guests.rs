@@ -60,30 +60,30 @@ impl VaultHistory<'_> {
     pub(super) async fn merge_guest<S: NodeStore + Send>(
         self,
         store: &mut S,
-        joined: &mut MergedState,
+        merged: &mut MergedState,
         heads: &[&SignedHead],
     ) -> Result<(), SessionError> {
         let (keys, Some(newest)) = (&self.session.inner.keys, heads.last()) else { return Ok(()) };
         let device = newest.device.device();
-        // `is_own` means that this guest is merging its own heads for its next commit, so it adopts nothing.
-        let is_own = joined.is_for_writer && self.session.is_guest();
+        // A guest that merges its own heads for its next commit adopts nothing.
+        let is_own_guest = merged.is_for_writer && self.session.is_guest();
         let included_counter =
-            newest.device.guest_number().filter(|_| !is_own).map_or(0, |number| joined.vector.get(number));
+            newest.device.guest_number().filter(|_| !is_own_guest).map_or(0, |number| merged.vector.get(number));
         let mut offer = GuestOffer::read(&*store, keys, heads, included_counter).await;
-        if is_own {
-            joined.snapshots = next_guest_tree(store, keys, &joined.snapshots, device, &offer).await?;
+        if is_own_guest {
+            merged.snapshots = next_guest_tree(store, keys, &merged.snapshots, device, &offer).await?;
         } else {
             // Treat a revoked device's unknown format as damage, which the owner can abandon. A thief could otherwise
             // block all prunes by claiming a format that no upgrade reads.
             if self.session.inner.cluster.members().view().table.vault_states().is_revoked(&newest.device) {
-                for unheard in &mut offer.unmerged {
-                    if let UnmergedCause::Newer(why) = &unheard.cause {
-                        unheard.cause = UnmergedCause::Damaged(format!("its {why}"));
+                for commit in &mut offer.unmerged {
+                    if let UnmergedCause::Newer(why) = &commit.cause {
+                        commit.cause = UnmergedCause::Damaged(format!("its {why}"));
                     }
                 }
             }
-            match self.adopt(store, joined, device, &offer).await {
-                Ok(snapshots) => joined.snapshots = snapshots,
+            match self.adopt(store, merged, device, &offer).await {
+                Ok(snapshots) => merged.snapshots = snapshots,
                 Err(error) if is_loss(&error) => {
                     let entries = offer.snapshots.len() as u64;
                     let cause = UnmergedCause::Blocked;
@@ -94,14 +94,15 @@ impl VaultHistory<'_> {
         }
         // Add the heads to the version vector, but only those before the first unreadable commit. Replicas would treat
         // a later head as including that commit. The guest itself adds them all, and links to that commit instead.
-        let missing = offer.unmerged.iter().map(|unheard| unheard.link.counter).min().filter(|_| !is_own);
+        let first_unreadable_counter =
+            if is_own_guest { None } else { offer.unmerged.iter().map(|commit| commit.link.counter).min() };
         for head in heads {
-            if missing.is_none_or(|missing| CommitLink::to(head).counter < missing) {
-                joined.vector.join(&head.vector);
+            if first_unreadable_counter.is_none_or(|counter| CommitLink::to(head).counter < counter) {
+                merged.vector.join(&head.vector);
             }
-            joined.has_mixed_live_sets |= head.live_set < joined.live_set.0;
+            merged.has_mixed_live_sets |= head.live_set < merged.live_set.number;
         }
-        joined.unmerged_guests.append(&mut offer.unmerged);
+        merged.unmerged_guests.append(&mut offer.unmerged);
         Ok(())
     }
 
@@ -109,21 +110,21 @@ impl VaultHistory<'_> {
     async fn adopt<S: NodeStore + Send>(
         self,
         store: &mut S,
-        joined: &MergedState,
+        merged: &MergedState,
         device: DeviceId,
         offer: &GuestOffer,
     ) -> Result<Root, SessionError> {
         let keys = &self.session.inner.keys;
-        let root = &joined.snapshots;
+        let root = &merged.snapshots;
         let waiting = tree::get(&*store, keys, root, &waiting_key(&device)).await?;
         // The guest's clock is not trusted, so its new snapshots count as made after the owner's last commit. If that
         // commit could not read them, the time in the waiting record applies instead.
-        let after_ms = waiting.as_ref().map_or(joined.time_ms, |entry| entry.mtime_ns.unsigned_abs() / NS_PER_MS);
+        let after_ms = waiting.as_ref().map_or(merged.time_ms, |entry| entry.mtime_ns.unsigned_abs() / NS_PER_MS);
         // A clock that is behind the last commit is wrong.
-        let now_ms = joined.time_ms.max(self.session.now_ms());
+        let now_ms = merged.time_ms.max(self.session.now_ms());
         let (new, mut changes) = diff_offer(&*store, keys, root, device, offer).await?;
         for (key, offered) in new {
-            if tombstones::covers(&*store, keys, root, key).await? {
+            if tombstones::has_tombstone(&*store, keys, root, key).await? {
                 continue;
             }
             // Never trust a future date: in time it would turn valid, as would many more forged today.
@@ -136,8 +137,9 @@ impl VaultHistory<'_> {
             }
         }
         // Add the waiting record when snapshots go missing, and remove it once none is missing.
-        if joined.is_for_writer && waiting.is_some() == offer.unmerged.is_empty() {
-            changes.insert(waiting_key(&device), waiting.is_none().then(|| waiting_since(after_ms)));
+        let is_waiting = !offer.unmerged.is_empty();
+        if merged.is_for_writer && waiting.is_some() != is_waiting {
+            changes.insert(waiting_key(&device), is_waiting.then(|| waiting_since(after_ms)));
         }
         Ok(tree::apply(store, keys, root, changes).await?)
     }
@@ -159,10 +161,10 @@ impl VaultHistory<'_> {
             return Vec::new();
         }
         let mut former = self.session.inner.cluster.heads().former_heads(self.session.vault_id()).await;
-        let is_known = |head: &SignedHead| {
+        let is_included = |head: &SignedHead| {
             heads.iter().any(|other| !other.is_from_guest() && other.compare(head) == Causality::After)
         };
-        former.retain(|head| !is_known(head));
+        former.retain(|head| !is_included(head));
         let answer = FormerHeads { heads: heads.to_vec(), former: former.clone(), fetched_at: Instant::now() };
         *self.session.inner.former_heads.lock() = Some(answer);
         former
@@ -209,8 +211,8 @@ async fn next_guest_tree<S: NodeStore + Send>(
 }
 
 /// Fails if a newer program wrote one of these commits.
-pub(in crate::session) fn refuse_newer(unheard: &[UnmergedCommit], what: &'static str) -> Result<(), SessionError> {
-    for commit in unheard {
+pub(in crate::session) fn refuse_newer(unmerged: &[UnmergedCommit], what: &'static str) -> Result<(), SessionError> {
+    for commit in unmerged {
         if let UnmergedCause::Newer(error) = &commit.cause {
             return Err(unreadable(what)(error.clone()).into());
         }
@@ -222,13 +224,14 @@ impl MergedState {
     /// Abandons these commits of guests, and returns the resulting changes to the snapshot tree. A guest's heads stay
     /// if another commit of it is missing.
     pub(in crate::session) fn abandon_guest_commits(&mut self, lost: &[&UnmergedCommit]) -> Vec<TreeChange> {
-        let is_lost = |own: &mut UnmergedCommit| own.is_loss() && lost.iter().any(|lost| lost.link == own.link);
-        let mut given_up: Vec<UnmergedCommit> = self.unmerged_guests.extract_if(.., is_lost).collect();
-        given_up.retain(|gone| self.unmerged_guests.iter().all(|other| other.device != gone.device));
-        for gone in &given_up {
-            self.vector.join(&gone.newest);
+        let is_lost =
+            |commit: &mut UnmergedCommit| commit.is_loss() && lost.iter().any(|lost| lost.link == commit.link);
+        let mut abandoned: Vec<UnmergedCommit> = self.unmerged_guests.extract_if(.., is_lost).collect();
+        abandoned.retain(|commit| self.unmerged_guests.iter().all(|remaining| remaining.device != commit.device));
+        for commit in &abandoned {
+            self.vector.join(&commit.newest_vector);
         }
-        given_up.iter().map(|gone| (waiting_key(&gone.device), None)).collect()
+        abandoned.iter().map(|commit| (waiting_key(&commit.device), None)).collect()
     }
 
     /// Returns the changes that reset the waiting records of guests whose snapshots could not be adopted because a part
@@ -237,7 +240,7 @@ impl MergedState {
     /// It is unknown how long they have waited, so the time 0 lets their snapshots keep their own times. With the last
     /// commit's time, retention would treat them all as snapshots of one day.
     pub(in crate::session) fn unblock(&self) -> Vec<TreeChange> {
-        let blocked = self.unmerged_guests.iter().filter(|unheard| unheard.cause == UnmergedCause::Blocked);
-        blocked.map(|unheard| (waiting_key(&unheard.device), Some(waiting_since(0)))).collect()
+        let blocked = self.unmerged_guests.iter().filter(|unmerged| unmerged.cause == UnmergedCause::Blocked);
+        blocked.map(|unmerged| (waiting_key(&unmerged.device), Some(waiting_since(0)))).collect()
     }
 }

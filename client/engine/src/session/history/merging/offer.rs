@@ -1,8 +1,11 @@
 //! Reads a guest's *offer*: the snapshots in its commits, which the owner's devices then copy into the vault's snapshot
 //! tree. It also reports the commits that cannot be read, and changes nothing.
 //!
-//! A guest's new head replaces its last one. If the guest cannot read that head's commit, its new commit carries a
-//! *link* to it, and readers follow the link. Layout: FORMAT.md, "Guests".
+//! A guest's new head replaces its last one, so the new commit normally repeats the snapshots of the old commit. If the
+//! guest cannot read the old commit, those snapshots would be lost. The new commit therefore carries a *link* to the
+//! old one, and readers follow the link. Layout: FORMAT.md, "Guests".
+//!
+//! Each guest has a fixed slot in the version vector, and its *counter* there orders its commits.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt;
@@ -26,11 +29,12 @@ use crate::vault::{NodeStore, VaultError};
 /// Most entries that a guest puts into its commit. Version 0.2.0 ignores any further ones.
 pub(in crate::session) const GUEST_LIMIT: u64 = 10_000;
 
-/// Most entries read from one commit, and most snapshots gathered from all commits of one guest.
-const ENTRIES_LIMIT: usize = 2 * GUEST_LIMIT as usize;
+/// Most entries read from one commit, and most snapshots gathered from all commits of one guest. It leaves a margin
+/// above what a guest writes, and bounds the work that a stolen key can cause.
+const MAX_ENTRIES_READ: usize = 2 * GUEST_LIMIT as usize;
 
 /// Most links followed for one guest.
-const LINKS_LIMIT: usize = 1024;
+const MAX_LINKS: usize = 1024;
 
 /// Commits that are fetched at once.
 const PREFETCH_BATCH_LEN: usize = 8;
@@ -54,7 +58,7 @@ impl CommitLink {
     }
 
     /// Parses a link from a tree entry, whose key has the counter as 16 hexadecimal digits after the prefix.
-    fn of(key: &[u8], entry: &Entry) -> Option<Self> {
+    fn parse(key: &[u8], entry: &Entry) -> Option<Self> {
         let digits = std::str::from_utf8(key.strip_prefix(LINK_PREFIX.as_bytes())?.get(..16)?).ok()?;
         let Content::Inline(root) = &entry.content else { return None };
         Some(Self { counter: u64::from_str_radix(digits, 16).ok()?, root: root.clone() })
@@ -69,12 +73,12 @@ impl CommitLink {
     }
 }
 
-/// A guest's commit of which some or all snapshots are missing from a state.
+/// A guest's commit of which some or all snapshots could not be copied into the vault's merged snapshot tree.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::session) struct UnmergedCommit {
     pub(super) device: DeviceId,
     /// The vector of the guest's newest head.
-    pub(super) newest: VersionVector,
+    pub(super) newest_vector: VersionVector,
     pub(in crate::session) link: CommitLink,
     /// The entries that are missing; 1 if not even their number is known.
     pub(in crate::session) entries: u64,
@@ -83,11 +87,11 @@ pub(in crate::session) struct UnmergedCommit {
 
 impl UnmergedCommit {
     pub(super) fn new(newest: &SignedHead, link: CommitLink, entries: u64, cause: UnmergedCause) -> Self {
-        Self { device: newest.device.device(), newest: newest.vector.clone(), link, entries, cause }
+        Self { device: newest.device.device(), newest_vector: newest.vector.clone(), link, entries, cause }
     }
 
-    /// Returns whether the owner may abandon the commit. The other causes are resolved by an upgrade, or by accepting
-    /// another loss.
+    /// Returns whether the owner may abandon the commit. `Newer` is instead resolved by an upgrade, and `Blocked` by
+    /// accepting the loss in the owner's own snapshot tree.
     pub(in crate::session) fn is_loss(&self) -> bool {
         matches!(self.cause, UnmergedCause::Unreachable(..) | UnmergedCause::Damaged(_))
     }
@@ -107,7 +111,8 @@ pub(in crate::session) enum UnmergedCause {
 }
 
 impl UnmergedCause {
-    fn of(error: VaultError, object: PendingPointer) -> Self {
+    /// Classifies the error of reading the commit or tree node at `object`.
+    fn from_error(error: VaultError, object: PendingPointer) -> Self {
         match SessionError::from(error) {
             SessionError::Read(why) => Self::Unreachable(object, why.to_string()),
             SessionError::Vault(VaultError::Decode { source, .. }) if is_newer(&source) => Self::Newer(source),
@@ -156,8 +161,14 @@ struct CommitContents {
     nodes: HashSet<ChunkId>,
     snapshots: Vec<(Bytes, OfferedSnapshot)>,
     links: Vec<CommitLink>,
-    /// The number of missing entries, and the first cause. A newer format overrides other causes.
-    missing: Option<(u64, UnmergedCause)>,
+    missing: Option<MissingEntries>,
+}
+
+/// The entries of one commit that cannot be read.
+struct MissingEntries {
+    count: u64,
+    /// The first cause that was found, unless a later one is `Newer`.
+    cause: UnmergedCause,
 }
 
 impl GuestOffer {
@@ -179,33 +190,23 @@ impl GuestOffer {
             }
         }
         let mut offer = Self::default();
-        // `known` has the tree nodes of completely read commits, and `done` the commits that were visited.
-        let mut known = HashSet::new();
-        let mut done = BTreeSet::new();
+        // The tree nodes of completely read commits. Later commits share most of them, and need not read them again.
+        let mut read_nodes = HashSet::new();
+        let mut visited = BTreeSet::new();
         for head in heads {
-            let mut wanted = vec![CommitLink::to(head)];
-            while let Some(link) = wanted.pop() {
-                if !done.insert(link.clone()) {
+            let mut to_visit = vec![CommitLink::to(head)];
+            while let Some(link) = to_visit.pop() {
+                if !visited.insert(link.clone()) {
                     continue;
                 }
-                let mut contents = CommitContents::read(store, keys, newest.device.device(), &link, &known).await;
-                for earlier in std::mem::take(&mut contents.links) {
-                    if earlier.counter <= included_counter || earlier.counter >= link.counter {
-                        continue;
-                    }
-                    if offer.links.len() >= LINKS_LIMIT && !offer.links.contains(&earlier) {
-                        contents.record_missing(1, too_many());
-                    } else if offer.links.insert(earlier.clone()) {
-                        wanted.push(earlier);
-                    }
-                }
-                offer.take(&mut contents);
-                if let Some((entries, cause)) = contents.missing {
-                    offer.unmerged.push(UnmergedCommit::new(newest, link, entries, cause));
+                let mut contents = CommitContents::read(store, keys, newest.device.device(), &link, &read_nodes).await;
+                to_visit.extend(offer.add_links(&mut contents, included_counter, link.counter));
+                offer.add_snapshots(&mut contents);
+                if let Some(missing) = contents.missing {
+                    offer.unmerged.push(UnmergedCommit::new(newest, link, missing.count, missing.cause));
                     continue;
                 }
-                // Later commits share most of these nodes.
-                known.extend(contents.nodes);
+                read_nodes.extend(contents.nodes);
                 if heads.len() == 1 && link == CommitLink::to(head) {
                     offer.tree = contents.tree;
                 }
@@ -215,31 +216,56 @@ impl GuestOffer {
         offer
     }
 
+    /// Moves a commit's links into the offer, and returns the new ones. A link counts only if it leads to a commit
+    /// after `included_counter` and before this one, whose counter is `commit_counter`.
+    fn add_links(
+        &mut self,
+        contents: &mut CommitContents,
+        included_counter: u64,
+        commit_counter: u64,
+    ) -> Vec<CommitLink> {
+        let mut new_links = Vec::new();
+        for link in std::mem::take(&mut contents.links) {
+            if link.counter <= included_counter || link.counter >= commit_counter {
+                continue;
+            }
+            if self.links.len() >= MAX_LINKS && !self.links.contains(&link) {
+                contents.record_missing(1, over_limit_cause());
+            } else if self.links.insert(link.clone()) {
+                new_links.push(link);
+            }
+        }
+        new_links
+    }
+
     /// Moves the snapshots with new keys from a commit into the offer.
-    fn take(&mut self, contents: &mut CommitContents) {
+    fn add_snapshots(&mut self, contents: &mut CommitContents) {
         for (key, offered) in std::mem::take(&mut contents.snapshots) {
-            if self.snapshots.len() < ENTRIES_LIMIT {
+            if self.snapshots.len() < MAX_ENTRIES_READ {
                 self.snapshots.entry(key).or_insert(offered);
             } else if !self.snapshots.contains_key(&key) {
-                contents.record_missing(1, too_many());
+                contents.record_missing(1, over_limit_cause());
             }
         }
     }
 
     /// Drops each incomplete snapshot for which there is a later snapshot of the same host and paths.
     fn drop_replaced(&mut self) {
-        let rank = |of: &Snapshot| (of.time_ms.max(of.after_ms), of.complete, of.took_ms);
-        let source = |of: &Snapshot| (of.host.clone(), of.paths.clone());
+        // A snapshot was made no earlier than `after_ms`, even if its clock says so. At the same time, a complete
+        // snapshot is the later one, and then the one whose backup had run longer.
+        let rank = |snapshot: &Snapshot| (snapshot.time_ms.max(snapshot.after_ms), snapshot.complete, snapshot.took_ms);
+        let source = |snapshot: &Snapshot| (snapshot.host.clone(), snapshot.paths.clone());
         let mut latest = BTreeMap::new();
         for OfferedSnapshot { snapshot, .. } in self.snapshots.values() {
             let best = latest.entry(source(snapshot)).or_insert(rank(snapshot));
             *best = rank(snapshot).max(*best);
         }
-        let is_latest = |of: &Snapshot| latest.get(&source(of)) == Some(&rank(of));
+        let is_latest = |snapshot: &Snapshot| latest.get(&source(snapshot)) == Some(&rank(snapshot));
         self.snapshots.retain(|_, OfferedSnapshot { snapshot, .. }| snapshot.complete || is_latest(snapshot));
     }
 
-    /// Returns whether `old` is incomplete, and one of these snapshots continues its backup.
+    /// Returns whether `old`, which the guest no longer offers, is incomplete and has a successor here: a snapshot of
+    /// the same host and paths.
     pub(super) fn replaces(&self, old: &Snapshot) -> bool {
         let continues = |OfferedSnapshot { snapshot, .. }: &OfferedSnapshot| {
             snapshot.host == old.host && snapshot.paths == old.paths
@@ -254,18 +280,18 @@ async fn prefetch<S: NodeStore>(store: &S, keys: &VaultKeys, head: &SignedHead) 
     store.load(&commit.snapshots?.pointer).await.ok()
 }
 
-fn too_many() -> UnmergedCause {
+fn over_limit_cause() -> UnmergedCause {
     UnmergedCause::Damaged("the device has listed more than a device may".into())
 }
 
 impl CommitContents {
-    /// Reads a commit's entries, apart from those below the `known` tree nodes.
+    /// Reads a commit's entries, apart from those below the `read_nodes` tree nodes.
     async fn read<S: NodeStore>(
         store: &S,
         keys: &VaultKeys,
         device: DeviceId,
         link: &CommitLink,
-        known: &HashSet<ChunkId>,
+        read_nodes: &HashSet<ChunkId>,
     ) -> Self {
         let mut contents = Self::default();
         let root = match RootPointer::open(keys, &link.root) {
@@ -282,31 +308,30 @@ impl CommitContents {
         };
         match Commit::load(store, keys, &root).await {
             Ok(commit) => contents.tree = commit.snapshots,
-            Err(error) => contents.record_missing(1, UnmergedCause::of(error, root.pointer.into())),
+            Err(error) => contents.record_missing(1, UnmergedCause::from_error(error, root.pointer.into())),
         }
         let mut walk = Walk::new(keys, &contents.tree);
-        let folder = guest_folder(&device);
-        let mut entries = 0;
-        while entries < ENTRIES_LIMIT {
-            entries += 1;
-            match walk.next_new(store, |node| known.contains(&node.id)).await {
+        let snapshot_prefix = guest_folder(&device);
+        for _ in 0..MAX_ENTRIES_READ {
+            match walk.next_new(store, |node| read_nodes.contains(&node.id)).await {
                 Ok(None) => return contents,
                 Ok(Some(TreeItem::Subtree(_, node))) => _ = contents.nodes.insert(node.id),
-                Ok(Some(TreeItem::Entry(key, entry))) if key.starts_with(&folder) => contents.take(key, entry),
-                Ok(Some(TreeItem::Entry(key, entry))) => contents.links.extend(CommitLink::of(&key, &entry)),
+                Ok(Some(TreeItem::Entry(key, entry))) if key.starts_with(&snapshot_prefix) => {
+                    contents.add_if_snapshot(key, entry)
+                }
+                Ok(Some(TreeItem::Entry(key, entry))) => contents.links.extend(CommitLink::parse(&key, &entry)),
                 Err(error) => {
                     let skipped = walk.skip().map(|part| (part.entries, part.pointer));
                     let (entries, object) = skipped.unwrap_or((1, root.pointer.into()));
-                    contents.record_missing(entries, UnmergedCause::of(error, object));
+                    contents.record_missing(entries, UnmergedCause::from_error(error, object));
                 }
             }
         }
-        contents.record_missing(1, too_many());
+        contents.record_missing(1, over_limit_cause());
         contents
     }
 
-    /// Adds an entry if it is a snapshot.
-    fn take(&mut self, key: Bytes, entry: Entry) {
+    fn add_if_snapshot(&mut self, key: Bytes, entry: Entry) {
         if entry.kind != EntryKind::Snapshot {
             return;
         }
@@ -319,10 +344,10 @@ impl CommitContents {
     }
 
     fn record_missing(&mut self, entries: u64, cause: UnmergedCause) {
-        let (all, first) = self.missing.get_or_insert((0, cause.clone()));
-        *all = all.saturating_add(entries);
+        let missing = self.missing.get_or_insert(MissingEntries { count: 0, cause: cause.clone() });
+        missing.count = missing.count.saturating_add(entries);
         if matches!(cause, UnmergedCause::Newer(_)) {
-            *first = cause;
+            missing.cause = cause;
         }
     }
 }
@@ -337,9 +362,9 @@ mod tests {
         let link = CommitLink { counter: 258, root: Bytes::from_static(b"root") };
         assert_eq!(link.key(), format!("earlier/0000000000000102-{}", blake3::hash(b"root")));
         assert_eq!(link.entry(), Entry::inline(EntryKind::File, "root"));
-        assert_eq!(CommitLink::of(&link.key(), &link.entry()), Some(link.clone()));
+        assert_eq!(CommitLink::parse(&link.key(), &link.entry()), Some(link.clone()));
         for key in ["earlier/", "earlier/0102", "earlier/000000000000010é", "later/0000000000000102"] {
-            assert_eq!(CommitLink::of(key.as_bytes(), &link.entry()), None, "{key}");
+            assert_eq!(CommitLink::parse(key.as_bytes(), &link.entry()), None, "{key}");
         }
     }
 }

@@ -23,7 +23,7 @@ const KEY_PREFIX: &str = "gone/";
 /// The first key after all tombstones, since `0` follows `/` in ASCII.
 pub(in crate::session) const END_KEY: &str = "gone0";
 
-fn key_of(snapshot: &[u8]) -> Bytes {
+fn tombstone_key(snapshot: &[u8]) -> Bytes {
     [KEY_PREFIX.as_bytes(), snapshot].concat().into()
 }
 
@@ -33,13 +33,13 @@ pub(in crate::session) fn is_tombstone(key: &[u8]) -> bool {
 }
 
 /// Returns whether the snapshot with this key has a tombstone.
-pub(super) async fn covers<S: NodeStore>(
+pub(super) async fn has_tombstone<S: NodeStore>(
     store: &S,
     keys: &VaultKeys,
     root: &Root,
     snapshot: &[u8],
 ) -> Result<bool, VaultError> {
-    Ok(tree::get(store, keys, root, &key_of(snapshot)).await?.is_some())
+    Ok(tree::get(store, keys, root, &tombstone_key(snapshot)).await?.is_some())
 }
 
 /// Returns the tombstone changes that an owner's `changes` require. A guest's commit holds at most `GUEST_LIMIT`
@@ -50,53 +50,54 @@ pub(in crate::session) async fn changes_for<S: NodeStore>(
     root: &Root,
     changes: &[TreeChange],
 ) -> Result<Vec<TreeChange>, VaultError> {
-    let mut following = Vec::new();
+    let mut tombstone_changes = Vec::new();
     let mut guests = BTreeSet::new();
     for (key, entry) in changes {
         // Removing a guest's snapshot adds its tombstone, and restoring the snapshot removes it.
-        if let Some(guest) = guest_of(key).filter(|_| check_key(&key_of(key)).is_ok()) {
-            following.push((key_of(key), entry.is_none().then(|| Entry::inline(EntryKind::File, Bytes::new()))));
+        if let Some(guest) = guest_of(key).filter(|_| check_key(&tombstone_key(key)).is_ok()) {
+            tombstone_changes
+                .push((tombstone_key(key), entry.is_none().then(|| Entry::inline(EntryKind::File, Bytes::new()))));
             guests.insert(guest);
         }
     }
 
     if root.as_ref().is_none_or(|root| root.count <= GUEST_LIMIT) {
-        return Ok(following);
+        return Ok(tombstone_changes);
     }
     for guest in &guests {
-        let mut scan = Scan::new(keys, root, key_of(&guest_folder(guest)));
+        let mut scan = Scan::new(keys, root, tombstone_key(&guest_folder(guest)));
         let mut newest = VecDeque::new();
         while let Some((key, _)) = scan.next(store).await? {
             newest.push_back(key);
             if newest.len() as u64 > GUEST_LIMIT {
-                following.extend(newest.pop_front().map(|oldest| (oldest, None)));
+                tombstone_changes.extend(newest.pop_front().map(|oldest| (oldest, None)));
             }
         }
     }
-    Ok(following)
+    Ok(tombstone_changes)
 }
 
 /// Removes from `merged`, the merge of two trees, the snapshots that one side has added while the other has forgotten
 /// them.
 ///
 /// A tombstone that both sides have removes nothing: version 0.2.0 leaves it when it brings a snapshot back.
-pub(super) async fn enforce<S: NodeStore + Send>(
+pub(super) async fn remove_forgotten<S: NodeStore + Send>(
     store: &mut S,
     keys: &VaultKeys,
     [ours, theirs]: [&Root; 2],
     merged: &Root,
 ) -> Result<Root, VaultError> {
     let mut diff = Diff::new(keys, ours, theirs);
-    let mut gone = Vec::new();
+    let mut removals = Vec::new();
     while let Some(difference) = diff.next(&*store).await? {
         if let Some(key) = difference.key.strip_prefix(KEY_PREFIX.as_bytes())
             && key.starts_with(GUEST_PREFIX.as_bytes())
-            && covers(&*store, keys, merged, key).await?
+            && has_tombstone(&*store, keys, merged, key).await?
         {
-            gone.push((Bytes::copy_from_slice(key), None));
+            removals.push((Bytes::copy_from_slice(key), None));
         }
     }
-    tree::apply(store, keys, merged, gone).await
+    tree::apply(store, keys, merged, removals).await
 }
 
 #[cfg(test)]

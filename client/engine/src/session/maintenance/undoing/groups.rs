@@ -1,9 +1,12 @@
-//! The part of an undo that restores file groups: SQLite databases and Git repositories, whose files (*members*) are
-//! valid only together. See `crate::file_group`.
+//! The part of an *undo*, which restores a vault's earlier files, that handles file groups: SQLite databases and Git
+//! repositories, whose files (*members*) are valid only together. See `crate::file_group`.
 //!
-//! A group's *state* is its members at one time, by their keys (paths). A member is *significant* if changing it
-//! changes the group. Folders, Git's index and *reader traces* (files that merely reading creates, such as lock files)
-//! are not.
+//! A group's *state* is its members at one time, by their keys (paths). Three states occur here: `old` is in the vault
+//! at the chosen time, `new` is in the newest vault, and `current` is in the commit that the undo is building. The
+//! readers `older` and `newer` read the first two.
+//!
+//! A member is *significant* if changing it changes the group. Folders, Git's index and *reader traces* (files that
+//! merely reading creates, such as lock files) are not.
 //!
 //! A missing member is normal: SQLite deletes its journals, and Git packs its objects. So single members are never
 //! restored into a group that still exists, unless that makes a repository exactly what it was. If an old state cannot
@@ -30,25 +33,60 @@ pub(super) enum IfChanged {
     Ignore,
 }
 
+/// What to do with a group whose significant members differ between the old and the current state.
+enum GroupAction {
+    /// Put the old state back, because the group is gone, or is a repository that has only lost members.
+    Restore,
+    /// Put the old state back, and keep the current one beside it.
+    Revert,
+    /// Keep the current state. If it may have lost data, put the old one beside it.
+    KeepCurrent {
+        may_have_lost_data: bool,
+    },
+    Ignore,
+}
+
+impl GroupAction {
+    /// Chooses the action for a group of which `differing_count` members differ, `missing_count` of them by being
+    /// missing from the `current` state.
+    fn choose(current: &GroupState, differing_count: usize, missing_count: usize, if_changed: IfChanged) -> Self {
+        let only_lacks_members = missing_count == differing_count;
+        let is_repository = matches!(current.group, FileGroup::Repository(_));
+        if !group_exists(current) || (is_repository && only_lacks_members) {
+            return Self::Restore;
+        }
+        match if_changed {
+            IfChanged::Revert => Self::Revert,
+            IfChanged::CopyOldStateBeside => {
+                Self::KeepCurrent { may_have_lost_data: only_lacks_members || (is_repository && missing_count > 0) }
+            }
+            IfChanged::Ignore => Self::Ignore,
+        }
+    }
+}
+
 impl UndoRun<'_> {
-    /// Returns the group that a differing key belongs to, or `None` for an ordinary file or folder. `sides` are the
-    /// older and the newer state of the vault.
-    pub(super) async fn group_of(&mut self, difference: &Difference, sides: [&Reader; 2]) -> Option<FileGroup> {
+    /// Returns the group that a differing key belongs to, or `None` for an ordinary file or folder.
+    pub(super) async fn group_of(
+        &mut self,
+        difference: &Difference,
+        [older, newer]: [&Reader; 2],
+    ) -> Option<FileGroup> {
         let Difference { key, left, right } = difference;
         let group = FileGroup::of(key)?;
         if matches!(group, FileGroup::Repository(_)) {
             return Some(group);
         }
-        // A name that is not a journal's may be a database, but only if the file's size allows that.
-        if !group.is_implied_by(key) && !left.iter().chain(right).any(|root| group.allows_root_size(root.size)) {
+        // A journal's name shows that it belongs to a database. Any other file may be a database itself, but only if
+        // its size allows that.
+        let is_journal = group.is_implied_by(key);
+        if !is_journal && !left.iter().chain(right).any(|entry| group.allows_root_size(entry.size)) {
             return None;
         }
-        let older = sides[0].group_state(&group).await;
-        let newer = sides[1].group_state(&group).await;
-        match (older, newer, file_groups::group_state(&self.writer, &group).await) {
-            (Ok(older), Ok(newer), Ok(current)) => {
-                GroupState::form_a_group(&[&older, &newer, &current]).then_some(group)
-            }
+        let old = older.group_state(&group).await;
+        let new = newer.group_state(&group).await;
+        match (old, new, file_groups::group_state(&self.writer, &group).await) {
+            (Ok(old), Ok(new), Ok(current)) => GroupState::form_a_group(&[&old, &new, &current]).then_some(group),
             // The caller will hit the same error, and count the group as unreadable.
             _ => Some(group),
         }
@@ -67,32 +105,36 @@ impl UndoRun<'_> {
             self.report.unreadable += 1;
             return Ok(());
         };
-        let differing = old.differing_keys(&current, older.keys());
+        let vault_keys = older.keys();
+        let differing = old.differing_keys(&current, vault_keys);
         if differing.is_empty() {
             return self.add_insignificant_members(older, &old, &current).await;
         }
         if !group_exists(&old) {
             return Ok(());
         }
-        let missing = differing.iter().filter(|key| current.significant_at(key).is_none()).count();
-        let has_only_lost_members = missing == differing.len();
-        let is_repository = matches!(group, FileGroup::Repository(_));
-        if !group_exists(&current) || (is_repository && has_only_lost_members) {
-            if self.is_readable_or_salvage(older, &old, &current).await? {
-                self.replace_group(&current, &old).await?;
-                self.report.files += missing as u64;
+        let missing_count = differing.iter().filter(|key| current.significant_at(key).is_none()).count();
+        match GroupAction::choose(&current, differing.len(), missing_count, if_changed) {
+            GroupAction::Restore => {
+                if self.salvage_if_incomplete(older, &old, &current).await? == OldState::Complete {
+                    self.replace_group(&current, &old).await?;
+                    self.report.files += missing_count as u64;
+                }
             }
-        } else if if_changed == IfChanged::Revert {
-            if self.is_readable_or_salvage(older, &old, &current).await? {
-                self.replace_group(&current, &old).await?;
-                self.report.reverted += differing.len() as u64;
+            GroupAction::Revert => {
+                if self.salvage_if_incomplete(older, &old, &current).await? == OldState::Complete {
+                    self.replace_group(&current, &old).await?;
+                    self.report.reverted += differing.len() as u64;
+                }
             }
-        } else if if_changed == IfChanged::CopyOldStateBeside {
-            self.report.changed += (differing.len() - missing) as u64;
-            let may_have_lost_data = has_only_lost_members || (is_repository && missing > 0);
-            if may_have_lost_data && self.is_readable_or_salvage(older, &old, &current).await? {
-                self.report.older_copies += u64::from(self.put_copy_beside(&old, "older").await? == Placement::New);
+            GroupAction::KeepCurrent { may_have_lost_data } => {
+                self.report.changed += (differing.len() - missing_count) as u64;
+                if may_have_lost_data && self.salvage_if_incomplete(older, &old, &current).await? == OldState::Complete
+                {
+                    self.report.older_copies += u64::from(self.put_copy_beside(&old, "older").await? == Placement::New);
+                }
             }
+            GroupAction::Ignore => {}
         }
         Ok(())
     }
@@ -107,15 +149,15 @@ impl UndoRun<'_> {
     ) -> Result<(), SessionError> {
         for (key, entry) in &old.members {
             let is_wanted = !current.members.contains_key(key) && !old.group.is_reader_trace(key, entry.size);
-            if is_wanted && self.add(older, key, entry.clone()).await? {
+            if is_wanted && self.add_if_available(older, key, entry.clone()).await? {
                 self.report.files += u64::from(!key.ends_with(b"/"));
             }
         }
         Ok(())
     }
 
-    /// Adds a group's state in `newer` during an undo whose writer started from the old state, as after a theft. If the
-    /// old state has the group too, the newer one goes next to it.
+    /// Adds a group's new state during an undo after a theft. That undo builds on the old vault instead of the newest
+    /// one, so its writer has the old state already. If that has the group too, the new state goes next to it.
     pub(super) async fn add_newer_group(&mut self, group: &FileGroup, newer: &Reader) -> Result<(), SessionError> {
         let (Ok(new), Ok(old)) = (newer.group_state(group).await, file_groups::group_state(&self.writer, group).await)
         else {
@@ -127,16 +169,16 @@ impl UndoRun<'_> {
             return Ok(());
         }
         if new.is_empty() {
+            // The group was deleted. The writer has it, so its members count as restored.
             self.report.files += differing;
             return Ok(());
         }
-        let members = new.members.len();
-        let new = self.readable_part(newer, &new).await;
-        if old.is_empty() && new.members.len() == members {
-            return self.replace_group(&old, &new).await;
+        let readable = self.readable_part(newer, &new).await;
+        if old.is_empty() && readable.members.len() == new.members.len() {
+            return self.replace_group(&old, &readable).await;
         }
         self.report.reverted += if old.is_empty() { 0 } else { differing };
-        self.put_copy_beside(&new, "newer").await.map(drop)
+        self.put_copy_beside(&readable, "newer").await.map(drop)
     }
 
     /// Returns a state with only those members whose data is available.
@@ -150,24 +192,24 @@ impl UndoRun<'_> {
         GroupState { group: state.group.clone(), members }
     }
 
-    /// Returns whether all of the `old` state is readable. If not, its readable members are copied next to the group,
-    /// unless the `current` state has them all. They never get the group's own name, because a program would then
-    /// assume that they are complete.
-    async fn is_readable_or_salvage(
+    /// Checks whether all of the `old` state is readable. If not, copies its readable members next to the group, unless
+    /// the `current` state has them all. They never get the group's own name, because a program would then assume that
+    /// they are complete.
+    async fn salvage_if_incomplete(
         &mut self,
         older: &Reader,
         old: &GroupState,
         current: &GroupState,
-    ) -> Result<bool, SessionError> {
+    ) -> Result<OldState, SessionError> {
         let readable = self.readable_part(older, old).await;
         if readable.members.len() == old.members.len() {
-            return Ok(true);
+            return Ok(OldState::Complete);
         }
         if !self.is_subset(&readable, current) {
             let placement = self.put_copy_beside(&readable, "incomplete").await?;
             self.report.incomplete_copies += u64::from(placement == Placement::New);
         }
-        Ok(false)
+        Ok(OldState::Incomplete)
     }
 
     /// Whether `whole` has each significant member of `part` with the same contents.
@@ -196,29 +238,36 @@ impl UndoRun<'_> {
     async fn put_copy_beside(&mut self, state: &GroupState, label: &str) -> Result<Placement, SessionError> {
         let root = state.group.root();
         for number in 1..=MAX_NAME_ATTEMPTS {
-            let count = if number > 1 { format!(" {number}") } else { String::new() };
-            let beside = name_with_suffix(root, &format!(" ({label}{count})"));
-            for name in [beside, [format!("undeleted{count}/").as_bytes(), root].concat().into()] {
-                let name = state.fitting_root(name);
-                let existing = file_groups::group_state(&self.writer, &state.group.at(name.clone())).await?.members;
-                if existing.is_empty() {
-                    if self.put_group(state, &name).await? {
-                        return Ok(Placement::New);
-                    }
-                    continue;
-                }
-                let copy = state.copied_to(&name);
-                let mut pairs = copy.values().zip(existing.values());
-                if copy.keys().eq(existing.keys())
-                    && pairs.all(|(left, right)| self.session.snapshot_list().same_content(left, right))
-                {
-                    return Ok(Placement::Existing);
-                }
-                break;
+            let suffix = if number > 1 { format!(" {number}") } else { String::new() };
+            let beside = name_with_suffix(root, &format!(" ({label}{suffix})"));
+            let mut attempt = self.try_copy_to(state, beside).await?;
+            if attempt == CopyAttempt::PathBlocked {
+                let below_undeleted = [format!("undeleted{suffix}/").as_bytes(), root].concat().into();
+                attempt = self.try_copy_to(state, below_undeleted).await?;
+            }
+            if let CopyAttempt::Placed(placement) = attempt {
+                return Ok(placement);
             }
         }
+        // The report counts all that is left out as unreadable.
         self.report.unreadable += 1;
         Ok(Placement::NoName)
+    }
+
+    /// Tries to put a copy of a group under `name`.
+    async fn try_copy_to(&mut self, state: &GroupState, name: Bytes) -> Result<CopyAttempt, SessionError> {
+        // If a member's path would get too long under that name, the copy goes into the top folder.
+        let name = state.fitting_root(name);
+        let existing = file_groups::group_state(&self.writer, &state.group.at(name.clone())).await?.members;
+        if existing.is_empty() {
+            let is_placed = self.put_group(state, &name).await?;
+            return Ok(if is_placed { CopyAttempt::Placed(Placement::New) } else { CopyAttempt::PathBlocked });
+        }
+        let copy = state.copied_to(&name);
+        let mut pairs = copy.values().zip(existing.values());
+        let is_same_copy = copy.keys().eq(existing.keys())
+            && pairs.all(|(left, right)| self.session.snapshot_list().same_content(left, right));
+        Ok(if is_same_copy { CopyAttempt::Placed(Placement::Existing) } else { CopyAttempt::NameTaken })
     }
 
     /// Adds a group's members under the name `root`. Returns false, and adds nothing, if a file or a folder is in the
@@ -236,6 +285,23 @@ impl UndoRun<'_> {
         }
         Ok(true)
     }
+}
+
+/// Whether the data of all members of a group's old state is available.
+#[derive(PartialEq, Eq)]
+enum OldState {
+    Complete,
+    Incomplete,
+}
+
+/// The outcome of trying one name for a copy of a group.
+#[derive(PartialEq, Eq)]
+enum CopyAttempt {
+    Placed(Placement),
+    /// A different group has that name.
+    NameTaken,
+    /// The copy would make one name both a file and a folder.
+    PathBlocked,
 }
 
 /// The outcome of placing a copy of a group.

@@ -6,6 +6,9 @@
 //!
 //! Files take turns to *pack* their chunks, that is, to append them to the one *open* stripe. That stripe is then
 //! *closed*, coded and sent. Until it has an id, a *sequence* number identifies it.
+//!
+//! A stripe leaves this computer either for its holders, or for a *helper* node that distributes it. A stripe with a
+//! helper costs this computer no bandwidth, so more stripes may be in flight then.
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -38,6 +41,14 @@ const UPLINK_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How often a waiting upload checks the queue, whose order also changes with time.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Why the open stripe is to be sent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SendReason {
+    StripeFull,
+    /// A file has ended, and waits for its last chunks to be placed.
+    FileEnded,
+}
+
 /// The open stripe, the queue of files, and the counts of stripes on their way.
 struct BulkState {
     /// Fills the open stripe, and is given each stripe's id once that stripe is placed.
@@ -46,17 +57,38 @@ struct BulkState {
     queue: UploadQueue,
     /// Stripes that are closed but not yet placed.
     in_flight: usize,
-    /// Of those, the stripes that still occupy the uplink.
+    /// The stripes in flight that still occupy the uplink.
     on_uplink: usize,
-    /// Of those, the stripes that helper nodes are distributing.
+    /// The stripes in flight that helper nodes are distributing.
     with_helpers: usize,
     /// Whether the last stripe left the uplink at `FAST_UPLINK_RATE` or more.
     is_fast: bool,
 }
 
+impl BulkState {
+    /// Returns whether another stripe may be sent now. A stripe that is not full waits for an idle uplink, and keeps
+    /// filling meanwhile.
+    fn may_send(&self, reason: SendReason) -> bool {
+        let max_in_flight = MAX_STRIPES_IN_FLIGHT.min(MAX_SENDING_STRIPES + self.with_helpers);
+        let may_share_uplink = reason == SendReason::StripeFull && self.is_fast;
+        self.in_flight < max_in_flight && (self.on_uplink == 0 || may_share_uplink)
+    }
+}
+
+/// A closed stripe that is about to be sent.
+struct OutgoingStripe {
+    stripe: ClosedStripe,
+    sequence: u64,
+    data_len: usize,
+    signer: pack::StripeSigner,
+    /// Whether more stripes will follow at once, which affects the use of helpers.
+    has_more_stripes: bool,
+}
+
 /// Packs and sends the stripes of all large files. Each writer has its own.
 pub(super) struct BulkUploader {
     destination: UploadDestination,
+    /// Compresses, encrypts and deduplicates the chunks.
     pub(super) preparer: SourcePreparer,
     /// A stripe is closed once it has this many bytes.
     stripe_limit: usize,
@@ -99,16 +131,17 @@ impl BulkUploader {
     /// chunks.
     pub(super) fn follow_live_set(&self, live_set: u64) {
         let mut state = self.state.lock();
+        // A stripe's `born` is the number of the newest live set that it survives.
         state.signer.born = live_set;
-        self.preparer.sealers.known.lock().clear();
+        self.preparer.sealers.remembered.lock().clear();
     }
 
     /// Checks that the stored duplicates among `chunks` are still readable. Those that are not become new chunks.
-    pub(super) async fn verify(&self, chunks: Vec<SealOutcome>) -> Result<Vec<SealOutcome>, SessionError> {
+    pub(super) async fn recheck_duplicates(&self, chunks: Vec<SealOutcome>) -> Result<Vec<SealOutcome>, SessionError> {
         let placed = |sequence| self.state.lock().packer.resolve(sequence);
         let mut verified = Vec::with_capacity(chunks.len());
         for chunk in chunks {
-            verified.push(self.preparer.sealers.verify(&self.destination, chunk, &placed).await?);
+            verified.push(self.preparer.sealers.reseal_if_unreadable(&self.destination, chunk, &placed).await?);
         }
         Ok(verified)
     }
@@ -122,6 +155,7 @@ impl BulkUploader {
         self.wait_until(|state| (state.in_flight == 0).then_some(())).await
     }
 
+    /// Changes the state, and wakes all that wait for it.
     fn change(&self, change: impl FnOnce(&mut BulkState)) {
         change(&mut self.state.lock());
         self.changed.notify_waiters();
@@ -145,63 +179,65 @@ impl BulkUploader {
         Err(ObjectError::Busy)
     }
 
-    /// Starts sending the open stripe, or returns `None` if the uplink is busy. A stripe that is not full waits for an
-    /// idle uplink, and keeps filling meanwhile.
-    fn close(self: &Arc<Self>, state: &mut BulkState, is_full: bool) -> Option<()> {
-        let max_in_flight = MAX_STRIPES_IN_FLIGHT.min(MAX_SENDING_STRIPES + state.with_helpers);
-        // Stripes share the uplink only if it is fast and this one is full.
-        if state.in_flight >= max_in_flight || (state.on_uplink > 0 && !(is_full && state.is_fast)) {
-            return None;
+    /// Closes the open stripe and starts sending it. Returns false if it is empty or the uplink is busy.
+    fn try_send_open_stripe(self: &Arc<Self>, state: &mut BulkState, reason: SendReason) -> bool {
+        if !state.may_send(reason) {
+            return false;
         }
         let sequence = state.packer.sequence();
-        let len = state.packer.open_len();
-        let open = state.packer.close()?;
-        let signer = state.signer.clone();
-        let bulk = self.clone();
+        let data_len = state.packer.open_len();
+        let Some(stripe) = state.packer.close() else { return false };
         state.in_flight += 1;
         state.on_uplink += 1;
-        let has_more_stripes = is_full || state.queue.first(Instant::now(), state.is_fast).is_some();
-        tokio::spawn(async move {
-            let began = Instant::now();
-            let departed = OnceLock::new();
-            // Called when the data has left this computer, for a helper or for the holders. Only the first call counts.
-            let left = |departure| {
-                if departed.set(departure).is_ok() {
-                    let is_fast = len as f64 >= FAST_UPLINK_RATE * began.elapsed().as_secs_f64();
-                    bulk.change(|state| {
-                        state.on_uplink -= 1;
-                        state.is_fast = is_fast;
-                        state.with_helpers += usize::from(departure == SentTo::Helper);
-                    });
-                }
-            };
-            let placed = Box::pin(bulk.place(open, signer, UploadContext { has_more_stripes, on_sent: &left })).await;
-            let placed = placed.map_err(|error| bulk.failure.get_or_init(|| error.into()));
-            left(SentTo::Holders);
-            bulk.unplaced.fetch_sub(len, Ordering::Relaxed);
-            bulk.change(|state| {
-                state.in_flight -= 1;
-                state.with_helpers -= usize::from(departed.get() == Some(&SentTo::Helper));
-                if let Ok(id) = placed {
-                    state.packer.record_id(sequence, id);
-                }
-            });
+        let has_more_stripes =
+            reason == SendReason::StripeFull || state.queue.first(Instant::now(), state.is_fast).is_some();
+        let outgoing = OutgoingStripe { stripe, sequence, data_len, signer: state.signer.clone(), has_more_stripes };
+        tokio::spawn(self.clone().send(outgoing));
+        true
+    }
+
+    /// Places a stripe, and updates the counts of stripes in flight as it progresses. An error ends the uploader.
+    async fn send(self: Arc<Self>, outgoing: OutgoingStripe) {
+        let OutgoingStripe { stripe, sequence, data_len, signer, has_more_stripes } = outgoing;
+        let began = Instant::now();
+        let recipient = OnceLock::new();
+        // Called when the data has left this computer. Only the first call counts.
+        let on_sent = |sent_to| {
+            if recipient.set(sent_to).is_ok() {
+                let is_fast = data_len as f64 >= FAST_UPLINK_RATE * began.elapsed().as_secs_f64();
+                self.change(|state| {
+                    state.on_uplink -= 1;
+                    state.is_fast = is_fast;
+                    state.with_helpers += usize::from(sent_to == SentTo::Helper);
+                });
+            }
+        };
+        let placed = Box::pin(self.place(stripe, signer, UploadContext { has_more_stripes, on_sent: &on_sent })).await;
+        let placed = placed.map_err(|error| self.failure.get_or_init(|| error.into()));
+        // Free the uplink in any case, even if the stripe has failed.
+        on_sent(SentTo::Holders);
+        self.unplaced.fetch_sub(data_len, Ordering::Relaxed);
+        self.change(|state| {
+            state.in_flight -= 1;
+            state.with_helpers -= usize::from(recipient.get() == Some(&SentTo::Helper));
+            if let Ok(id) = placed {
+                state.packer.record_id(sequence, id);
+            }
         });
-        Some(())
     }
 
     /// Codes and signs a closed stripe, stores it on the nodes, and returns its id.
     async fn place(
         &self,
-        open: ClosedStripe,
+        stripe: ClosedStripe,
         signer: pack::StripeSigner,
-        flow: UploadContext<'_>,
+        context: UploadContext<'_>,
     ) -> Result<StripeId, SessionError> {
         let now = self.destination.clock.now_ms();
         let live_set = signer.born;
-        let coded = self.destination.executor.run(move || open.seal(&signer, now)).await?;
+        let coded = self.destination.executor.run(move || stripe.seal(&signer, now)).await?;
         let coded = coded.map_err(|error| SessionError::Internal(error.to_string()))?;
-        self.destination.put(&coded.header, &coded.shards, live_set, flow).await?;
+        self.destination.put(&coded.header, &coded.shards, live_set, context).await?;
         Ok(coded.header.id())
     }
 }
@@ -255,9 +291,10 @@ impl LargeUpload {
         if !self.is_first(state) {
             return None;
         }
-        let open = state.packer.open_len();
-        if open > 0 && open + new.stored_len() > bulk.stripe_limit {
-            bulk.close(state, true)?;
+        let open_len = state.packer.open_len();
+        let is_full = open_len > 0 && open_len + new.stored_len() > bulk.stripe_limit;
+        if is_full && !bulk.try_send_open_stripe(state, SendReason::StripeFull) {
+            return None;
         }
         let packed = ChunkRef { id: new.id, size: new.plain_len.into(), pointer: state.packer.append(new)? };
         bulk.unplaced.fetch_add(new.stored_len(), Ordering::Relaxed);
@@ -281,16 +318,17 @@ impl LargeUpload {
     /// Ends the file, and waits until all its chunks are placed.
     pub(super) async fn finish(&self) -> Result<(), ObjectError> {
         self.bulk.change(|state| state.queue.leave(self.ticket));
-        let is_placed = |state: &mut BulkState| {
-            // Find the last stripe that the file still waits for, and try to close it if it is the open one.
-            let unplaced = |it: &ChunkRef| it.pointer.resolve(|sequence| state.packer.resolve(sequence)).err();
-            let last = self.packed.iter().filter_map(unplaced).map(|unsealed| unsealed.0).max();
-            if last == Some(state.packer.sequence()) {
-                self.bulk.close(state, false);
-            }
-            last.is_none().then_some(())
-        };
-        self.bulk.wait_until(is_placed).await
+        self.bulk.wait_until(|state| self.send_remainder(state).then_some(())).await
+    }
+
+    /// Tries to send the open stripe if it has chunks of this file. Returns whether all the file's chunks are placed.
+    fn send_remainder(&self, state: &mut BulkState) -> bool {
+        let awaited_stripe = |chunk: &ChunkRef| chunk.pointer.resolve(|sequence| state.packer.resolve(sequence)).err();
+        let last_awaited = self.packed.iter().filter_map(awaited_stripe).map(|stripe| stripe.0).max();
+        if last_awaited == Some(state.packer.sequence()) {
+            self.bulk.try_send_open_stripe(state, SendReason::FileEnded);
+        }
+        last_awaited.is_none()
     }
 }
 

@@ -4,6 +4,9 @@
 //! Chunks are *sealed* (compressed and encrypted), *packed* into a stripe, and *placed* on the nodes with it. A small
 //! file is a single chunk, which goes through the `Writer` that all requests share, and is sent with its commit. A
 //! *large* file's chunks go through the bulk uploader, which has stripes of its own.
+//!
+//! Only that writer and its bulk uploader know the file's stripes until a commit references them. So the upload is
+//! *bound* to the writer, and fails if the writer does.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +17,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::bulk::LargeUpload;
 use super::error::ObjectError;
-use super::shared_writer::{SharedWriter, UploadBinding, WriterLease};
+use super::shared_writer::{OpenWriter, SharedWriter, UploadBinding, WriterUse};
 use crate::session::write::chunk_reader::HashedChunk;
 use crate::session::write::sealers::{PreparedSource, SealOutcome};
 use crate::session::{Progress, SessionError, UploadStats};
@@ -33,14 +36,14 @@ const PERMIT_TIMEOUT: Duration = Duration::from_secs(3600);
 pub struct ObjectUpload {
     shared_writer: Arc<SharedWriter>,
     /// Limits the number of concurrent large uploads.
-    large: Arc<Semaphore>,
-    /// A permit from `large`. Only a large file has this and `large_upload`.
+    large_permits: Arc<Semaphore>,
+    /// A permit from `large_permits`. Only a large file has this and `large_upload`.
     permit: Option<OwnedSemaphorePermit>,
     large_upload: Option<LargeUpload>,
     /// Ties the upload to one writer, from its first chunk on.
     binding: Option<Arc<UploadBinding>>,
     /// Whether the file may exceed the quota slightly.
-    has_grace: bool,
+    may_exceed_quota: bool,
     /// The bytes that have not been cut into chunks yet.
     uncut: Vec<u8>,
     /// The references to the chunks that are placed.
@@ -50,32 +53,49 @@ pub struct ObjectUpload {
 /// A completely received file that has no path yet. A transaction turns it into an entry.
 pub struct UploadedObject {
     upload: ObjectUpload,
-    /// The only chunk of a small file, which is sent with the commit.
-    last: Vec<SealOutcome>,
+    /// The only chunk of a small file, which is sent with the commit. It is empty for an inline or a large file.
+    small_file_chunks: Vec<SealOutcome>,
 }
 
 impl ObjectUpload {
-    pub(super) fn new(shared_writer: Arc<SharedWriter>, large: Arc<Semaphore>) -> Self {
-        let (permit, large_upload, binding, uncut, file) = Default::default();
-        Self { shared_writer, large, permit, large_upload, binding, has_grace: false, uncut, file }
+    pub(super) fn new(shared_writer: Arc<SharedWriter>, large_permits: Arc<Semaphore>) -> Self {
+        Self {
+            shared_writer,
+            large_permits,
+            permit: None,
+            large_upload: None,
+            binding: None,
+            may_exceed_quota: false,
+            uncut: Vec::new(),
+            file: ContentBuilder::default(),
+        }
     }
 
-    pub(super) fn with_grace(self) -> Self {
-        Self { has_grace: true, ..self }
+    pub(super) fn allow_over_quota(self) -> Self {
+        Self { may_exceed_quota: true, ..self }
+    }
+
+    fn is_large(&self) -> bool {
+        self.permit.is_some()
+    }
+
+    fn has_sealed_chunks(&self) -> bool {
+        self.binding.is_some()
     }
 
     /// Appends bytes to the file. Waits while the uplink is busy.
     pub fn write<'a>(&'a mut self, mut bytes: &'a [u8]) -> BoxFuture<'a, Result<(), ObjectError>> {
         Box::pin(async move {
-            if self.permit.is_none() && self.uncut.len() + bytes.len() > CHUNK_MIN {
-                let permit = tokio::time::timeout(PERMIT_TIMEOUT, self.large.clone().acquire_owned()).await;
+            if !self.is_large() && self.uncut.len() + bytes.len() > CHUNK_MIN {
+                let permit = tokio::time::timeout(PERMIT_TIMEOUT, self.large_permits.clone().acquire_owned()).await;
                 self.permit = Some(permit.ok().and_then(Result::ok).ok_or(ObjectError::Busy)?);
                 self.uncut.reserve_exact(BUFFER_LEN - self.uncut.len());
             }
             // Fill the buffer and send it, for as long as enough bytes remain.
             while let Some(part) = bytes.split_off(..BUFFER_LEN - self.uncut.len()) {
                 self.uncut.extend_from_slice(part);
-                let chunks = self.seal(false).await?;
+                let is_last = false;
+                let chunks = self.seal(is_last).await?;
                 Box::pin(self.send_chunks(chunks)).await?;
             }
             self.uncut.extend_from_slice(bytes);
@@ -86,18 +106,20 @@ impl ObjectUpload {
     /// Ends the file. When this returns, a large file is stored on the nodes.
     pub fn finish(mut self) -> BoxFuture<'static, Result<UploadedObject, ObjectError>> {
         Box::pin(async move {
-            let mut last = if self.inline().is_some() { Vec::new() } else { self.seal(true).await? };
+            let is_last = true;
+            let chunks = if self.inline().is_some() { Vec::new() } else { self.seal(is_last).await? };
             self.uncut.shrink_to_fit();
-            if self.permit.is_some() {
-                Box::pin(self.send_chunks(std::mem::take(&mut last))).await?.finish().await?;
+            if !self.is_large() {
+                return Ok(UploadedObject { upload: self, small_file_chunks: chunks });
             }
-            Ok(UploadedObject { upload: self, last })
+            Box::pin(self.send_chunks(chunks)).await?.finish().await?;
+            Ok(UploadedObject { upload: self, small_file_chunks: Vec::new() })
         })
     }
 
     /// Returns the entry if the file is short enough to be stored in it, without chunks.
     fn inline(&self) -> Option<Entry> {
-        if self.binding.is_some() {
+        if self.has_sealed_chunks() {
             return None;
         }
         inline_file(&self.uncut)
@@ -106,20 +128,21 @@ impl ObjectUpload {
     /// Cuts the buffered bytes into chunks and seals them. Unless `is_last`, the bytes after the last cut stay
     /// buffered.
     async fn seal(&mut self, is_last: bool) -> Result<Vec<SealOutcome>, ObjectError> {
-        // A large file's first chunk has a fixed length.
-        let mut first = (self.binding.is_none() && self.uncut.len() > CHUNK_MIN).then_some(CHUNK_FIRST);
-        let lease = match &self.binding {
-            Some(lease) => lease,
+        // A large file's first chunk has a fixed, short length, so that its first bytes are cheap to fetch.
+        let mut fixed_first_len = (!self.has_sealed_chunks() && self.uncut.len() > CHUNK_MIN).then_some(CHUNK_FIRST);
+        let is_large = self.is_large();
+        let binding = match &self.binding {
+            Some(binding) => binding,
             None => self.binding.insert(self.shared_writer.binding().await?),
         };
-        let preparer = if self.permit.is_some() { &lease.bulk.preparer } else { &lease.preparer };
+        let preparer = if is_large { &binding.bulk.preparer } else { &binding.preparer };
         let sealers = preparer.sealers.clone();
         let mut uncut = std::mem::take(&mut self.uncut);
         let sealed = preparer.executor.run_sized(uncut.len(), move || {
             let chunker = Chunker::new(sealers.keys.chunking_seed());
             let mut chunks = Vec::new();
             let mut from = 0;
-            while let Some(len) = first.take().or_else(|| chunker.cut(&uncut[from..], is_last)) {
+            while let Some(len) = fixed_first_len.take().or_else(|| chunker.cut(&uncut[from..], is_last)) {
                 let plain = Bytes::copy_from_slice(&uncut[from..from + len]);
                 chunks.push(HashedChunk { id: seal::chunk_id(&sealers.keys, &plain), plain });
                 from += len;
@@ -135,16 +158,19 @@ impl ObjectUpload {
     /// Charges the next chunks of a large file to the quota and packs them. It locks the writer only briefly.
     async fn send_chunks(&mut self, chunks: Vec<SealOutcome>) -> Result<&LargeUpload, ObjectError> {
         let bulk = self.binding.as_ref().ok_or(ObjectError::Interrupted)?.bulk.clone();
-        let chunks = bulk.verify(chunks).await?;
+        let chunks = bulk.recheck_duplicates(chunks).await?;
         self.large_upload.get_or_insert_with(|| LargeUpload::new(bulk.clone())).wait_for_turn().await?;
-        let new =
-            chunks.iter().map(|chunk| if let SealOutcome::New(new) = chunk { new.stored_len() as u64 } else { 0 });
-        let new = new.sum();
+        let mut new_bytes = 0;
+        for chunk in &chunks {
+            if let SealOutcome::New(new) = chunk {
+                new_bytes += new.stored_len() as u64;
+            }
+        }
         loop {
             // If the quota seems full, retry once the stripes in flight are placed. Until then they are counted both
             // here and, in part, by the nodes.
             let was_sending = bulk.is_sending();
-            match self.charge(new).await {
+            match self.charge(new_bytes).await {
                 Err(ObjectError::Session(_)) if was_sending || bulk.is_sending() => bulk.wait_until_placed().await?,
                 charged => break charged?,
             }
@@ -156,22 +182,26 @@ impl ObjectUpload {
 
     /// Locks the writer, and charges `bytes` to the quota.
     async fn charge(&mut self, bytes: u64) -> Result<(), ObjectError> {
-        let shift = &mut self.shared_writer.lock(false).await?.lease;
-        self.catch_up(shift).await?;
-        let charged = shift.writer.upload.charge_quota(bytes).await;
-        shift.check(charged)
+        let open = &mut self.shared_writer.lock(WriterUse::Upload).await?.open;
+        self.append_placed_chunks(open).await?;
+        let charged = open.writer.upload.charge_quota(bytes).await;
+        open.fail_on_error(charged)
     }
 
-    /// Prepares the writer for this file, and adds the chunks placed so far to the file's chunk list. Returns whether
-    /// the vault has been pruned since the upload began.
-    async fn catch_up(&mut self, shift: &mut WriterLease) -> Result<bool, ObjectError> {
-        let was_pruned = shift.check_binding(self.binding.as_ref().ok_or(ObjectError::Interrupted)?)?;
-        shift.writer.upload.may_exceed_quota = self.has_grace;
+    fn binding(&self) -> Result<&UploadBinding, ObjectError> {
+        self.binding.as_deref().ok_or(ObjectError::Interrupted)
+    }
+
+    /// Adds the chunks placed so far to the file's chunk list, which the writer stores under this file's quota rule.
+    /// Fails if the upload is bound to another writer.
+    async fn append_placed_chunks(&mut self, open: &mut OpenWriter) -> Result<(), ObjectError> {
+        open.ensure_bound(self.binding()?)?;
+        open.writer.upload.may_exceed_quota = self.may_exceed_quota;
         for chunk in self.large_upload.as_mut().map(LargeUpload::take_placed).unwrap_or_default() {
-            let listed = self.file.push_ref(&mut shift.writer.upload, chunk).await;
-            shift.check(listed)?;
+            let appended = self.file.push_ref(&mut open.writer.upload, chunk).await;
+            open.fail_on_error(appended)?;
         }
-        Ok(was_pruned)
+        Ok(())
     }
 }
 
@@ -183,26 +213,26 @@ impl UploadedObject {
     }
 
     /// Stores the file's last chunk and its chunk list through the writer, and returns its entry.
-    pub(super) async fn into_entry(self, shift: &mut WriterLease) -> Result<Entry, ObjectError> {
-        let Self { mut upload, last } = self;
+    pub(super) async fn into_entry(self, open: &mut OpenWriter) -> Result<Entry, ObjectError> {
+        let Self { mut upload, small_file_chunks } = self;
         if let Some(entry) = upload.inline() {
-            shift.writer.upload.may_exceed_quota = upload.has_grace;
+            open.writer.upload.may_exceed_quota = upload.may_exceed_quota;
             let source = PreparedSource::<std::io::Cursor<Bytes>>::Inline(entry);
-            let counted = shift.writer.upload.upload_file(source, None, &Progress::default()).await;
-            return Ok(shift.check(counted)?.0);
+            let charged = open.writer.upload.upload_file(source, None, &Progress::default()).await;
+            return Ok(open.fail_on_error(charged)?.0);
         }
         // A prune during the upload has not listed the file's first stripes, since no tree referenced them. The flag
         // makes the commit protect them.
-        let was_pruned = Box::pin(upload.catch_up(shift)).await?;
-        shift.writer.working.has_mixed_live_sets |= was_pruned;
-        for chunk in last {
-            let packed = shift.writer.upload.pack_new(chunk, &mut UploadStats::default(), &Progress::default()).await;
-            let packed = shift.check(packed)?;
-            let listed = upload.file.push_ref(&mut shift.writer.upload, packed).await;
-            shift.check(listed)?;
+        Box::pin(upload.append_placed_chunks(open)).await?;
+        open.writer.working.has_mixed_live_sets |= open.was_pruned_since(upload.binding()?);
+        for chunk in small_file_chunks {
+            let packed = open.writer.upload.pack_new(chunk, &mut UploadStats::default(), &Progress::default()).await;
+            let packed = open.fail_on_error(packed)?;
+            let appended = upload.file.push_ref(&mut open.writer.upload, packed).await;
+            open.fail_on_error(appended)?;
         }
-        let finished = upload.file.finish(&mut shift.writer.upload).await;
-        let (size, content) = shift.check(finished)?;
+        let finished = upload.file.finish(&mut open.writer.upload).await;
+        let (size, content) = open.fail_on_error(finished)?;
         Ok(Entry { size, content, ..Entry::inline(EntryKind::File, Bytes::new()) })
     }
 }

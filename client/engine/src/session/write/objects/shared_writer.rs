@@ -3,22 +3,22 @@
 //! Callers use the writer one at a time. A commit queues behind those that are already waiting, and so includes their
 //! changes. Work that must not be cancelled halfway runs in spawned tasks, since a caller may disconnect at any time.
 //!
-//! A *lease* is the open writer with the callers that wait for its commit. A *binding* ties a file upload to one
-//! writer, and keeps that writer open. Each writer has a *bulk* uploader for large files, which also records the
-//! failure that ends both.
+//! A file's upload spans many requests for the writer. Its chunks lie in stripes that only that writer knows, so the
+//! upload cannot continue with another one. A *binding* therefore ties it to the writer, and keeps the writer open.
+//!
+//! Each writer has a *bulk* uploader for large files. That uploader also records the failure that ends both.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use potluck_proto::head::Causality;
-use potluck_proto::id::Digest;
 use tokio::sync::{Mutex, OwnedMappedMutexGuard, OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::bulk::BulkUploader;
 use super::error::ObjectError;
 use crate::cluster::StaleReason;
-use crate::session::history::merging::MergedState;
+use crate::session::history::merging::{LiveSetId, MergedState};
 use crate::session::history::state::Heads;
 use crate::session::write::rollback_guard::RollbackGuard;
 use crate::session::write::sealers::SourcePreparer;
@@ -42,16 +42,35 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// ids.
 const MAX_WRITER_AGE: Duration = Duration::from_secs(600);
 
-/// Ties an upload to the writer whose open stripes it points into, and to the live set that those stripes survive.
+/// Ties an upload to one writer.
 pub(super) struct UploadBinding {
+    /// Compresses, encrypts and deduplicates chunks for that writer.
     pub(super) preparer: SourcePreparer,
-    live_set: (u64, Digest),
+    /// The writer's live set when the binding was created. If that changes, a prune may have dropped the upload's
+    /// stripes.
+    live_set: LiveSetId,
     /// Shared by all bindings to the same writer.
     pub(super) bulk: Arc<BulkUploader>,
 }
 
-/// An open writer, held until it fails or becomes idle.
-pub(super) struct WriterLease {
+impl UploadBinding {
+    /// Returns the error that has ended the writer, if any.
+    fn failure(&self) -> Option<&ObjectError> {
+        self.bulk.failure.get()
+    }
+}
+
+/// What a caller needs the writer for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum WriterUse {
+    /// It only stores data.
+    Upload,
+    /// It also reads files, so the writer must first merge what other devices have committed.
+    Transaction,
+}
+
+/// An open writer with the callers that wait for its commit. It is kept until it fails or becomes idle.
+pub(super) struct OpenWriter {
     pub(super) writer: Writer,
     binding: Arc<UploadBinding>,
     /// The callers that wait for the next commit.
@@ -63,7 +82,7 @@ pub(super) struct WriterLease {
 /// Opens a writer on demand, and gives callers exclusive access to it in turn.
 pub(super) struct SharedWriter {
     pub(super) session: Session,
-    current: Arc<Mutex<Option<WriterLease>>>,
+    current: Arc<Mutex<Option<OpenWriter>>>,
     /// The newest upload binding, which callers can get without locking the writer.
     binding: potluck_proto::sync::Mutex<Weak<UploadBinding>>,
     /// The time and error of the last failure to prepare a writer. Callers that waited for that attempt share its
@@ -74,19 +93,19 @@ pub(super) struct SharedWriter {
 /// Exclusive access to the writer.
 pub(super) struct WriterGuard {
     shared_writer: Arc<SharedWriter>,
-    pub(super) lease: OwnedMappedMutexGuard<Option<WriterLease>, WriterLease>,
+    pub(super) open: OwnedMappedMutexGuard<Option<OpenWriter>, OpenWriter>,
 }
 
 /// Reads the heads, and retries until the replicas agree or `SETTLE_TIMEOUT` has passed. Fails if they were rolled
-/// back. `footing` is the writer's check for that, if there is a writer.
+/// back. A writer passes its `rollback_guard`, which knows the newest state that it has seen.
 pub(super) async fn settled_heads(
     session: &Session,
-    mut footing: Option<&mut RollbackGuard>,
+    mut rollback_guard: Option<&mut RollbackGuard>,
 ) -> Result<Heads, SessionError> {
     let deadline = Instant::now() + SETTLE_TIMEOUT;
     loop {
-        let heads = match &mut footing {
-            Some(footing) => Box::pin(footing.read_heads(session)).await?,
+        let heads = match &mut rollback_guard {
+            Some(rollback_guard) => Box::pin(rollback_guard.read_heads(session)).await?,
             None => Box::pin(session.history().read_heads()).await?,
         };
         match (&heads.stale, &heads.rollback) {
@@ -113,88 +132,94 @@ impl SharedWriter {
     /// Returns a binding to the current writer, and opens a writer if necessary.
     pub(super) async fn binding(self: &Arc<Self>) -> Result<Arc<UploadBinding>, ObjectError> {
         let newest = self.binding.lock().upgrade();
-        match newest.filter(|lease| lease.bulk.failure.get().is_none()) {
-            Some(lease) => Ok(lease),
-            None => Ok(self.lock(false).await?.lease.binding.clone()),
+        match newest.filter(|binding| binding.failure().is_none()) {
+            Some(binding) => Ok(binding),
+            None => Ok(self.lock(WriterUse::Upload).await?.open.binding.clone()),
         }
     }
 
-    /// Waits for exclusive access. For a caller that `reads` files, first merges what other devices have committed.
-    pub(super) async fn lock(self: &Arc<Self>, reads: bool) -> Result<WriterGuard, ObjectError> {
+    /// Waits for exclusive access to the writer, and opens one if necessary.
+    pub(super) async fn lock(self: &Arc<Self>, purpose: WriterUse) -> Result<WriterGuard, ObjectError> {
         self.session.may_change()?;
         let requested_at = Instant::now();
-        let desk = self.clone();
         let slot = timeout(LOCK_TIMEOUT, self.current.clone().lock_owned()).await;
         let mut slot = slot.map_err(|_| ObjectError::Busy)?;
         // Drop a writer that has failed.
-        slot.take_if(|lease| lease.binding.bulk.failure.get().is_some());
-        // Open a writer if there is none. Refresh it for a reader, unless changes are waiting: then it is recent.
-        if slot.as_ref().is_none_or(|lease| reads && lease.waiting.is_empty()) {
-            if let Some((_, error)) = self.last_failure.lock().as_ref().filter(|(at, _)| *at > requested_at) {
+        slot.take_if(|open| open.binding.failure().is_some());
+        // A writer with changes that wait for a commit is recent enough even for a transaction.
+        let needs_refresh = |open: &OpenWriter| purpose == WriterUse::Transaction && open.waiting.is_empty();
+        if slot.as_ref().is_none_or(needs_refresh) {
+            if let Some((failed_at, error)) = &*self.last_failure.lock()
+                && *failed_at > requested_at
+            {
                 return Err(error.clone());
             }
-            let ready = tokio::spawn(async move {
-                let ready = Box::pin(desk.prepare_writer(&mut slot)).await;
-                ready
-                    .map(|()| slot)
-                    .inspect_err(|error| *desk.last_failure.lock() = Some((Instant::now(), error.clone())))
-            });
-            slot = ready.await.map_err(|_| ObjectError::Interrupted)??;
+            let preparing = tokio::spawn(self.clone().prepare_or_record_failure(slot));
+            slot = preparing.await.map_err(|_| ObjectError::Interrupted)??;
         }
-        let mut lease = OwnedMutexGuard::try_map(slot, Option::as_mut).map_err(|_| ObjectError::Interrupted)?;
-        lease.used_at = Instant::now();
-        lease.writer.upload.may_exceed_quota = false;
-        Ok(WriterGuard { shared_writer: self.clone(), lease })
+        let mut open = OwnedMutexGuard::try_map(slot, Option::as_mut).map_err(|_| ObjectError::Interrupted)?;
+        open.used_at = Instant::now();
+        // The previous caller's permission to exceed the quota does not carry over.
+        open.writer.upload.may_exceed_quota = false;
+        Ok(WriterGuard { shared_writer: self.clone(), open })
+    }
+
+    /// Runs `prepare_writer` and hands the lock back. An error is saved in `last_failure`.
+    async fn prepare_or_record_failure(
+        self: Arc<Self>,
+        mut slot: OwnedMutexGuard<Option<OpenWriter>>,
+    ) -> Result<OwnedMutexGuard<Option<OpenWriter>>, ObjectError> {
+        let prepared = Box::pin(self.prepare_writer(&mut slot)).await;
+        prepared.map(|()| slot).inspect_err(|error| *self.last_failure.lock() = Some((Instant::now(), error.clone())))
     }
 
     /// Opens a writer if `slot` has none, and brings the writer up to date with the newest heads.
-    async fn prepare_writer(self: &Arc<Self>, slot: &mut Option<WriterLease>) -> Result<(), ObjectError> {
+    async fn prepare_writer(self: &Arc<Self>, slot: &mut Option<OpenWriter>) -> Result<(), ObjectError> {
         // Let a prune on this computer commit first. It might otherwise lose every race against our commits.
         let deadline = Instant::now() + PRUNE_TIMEOUT;
         while self.session.inner.folder.is_live_set_claimed() && Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;
         }
-        let shift = match slot {
-            Some(shift) => shift,
-            None => {
-                let writer = writer::writer_with_timeout(&self.session, SETTLE_TIMEOUT).await?;
-                let now = Instant::now();
-                let bulk = BulkUploader::new(&self.session, &writer.upload);
-                let lease = UploadBinding { preparer: writer.preparer(), live_set: writer.working.live_set, bulk };
-                tokio::spawn(close_when_idle(Arc::downgrade(self), Arc::downgrade(&lease.bulk)));
-                slot.insert(WriterLease {
-                    writer,
-                    binding: Arc::new(lease),
-                    waiting: Vec::new(),
-                    opened_at: now,
-                    used_at: now,
-                })
-            }
+        let open = match slot {
+            Some(open) => open,
+            None => slot.insert(self.open_writer().await?),
         };
-        let heads = match settled_heads(&self.session, Some(&mut shift.writer.rollback_guard)).await {
+        let heads = match settled_heads(&self.session, Some(&mut open.writer.rollback_guard)).await {
+            // The writer survives a missing quorum.
             Err(error @ SessionError::NoQuorum(_)) => return Err(error.into()),
-            heads => shift.check(heads)?,
+            heads => open.fail_on_error(heads)?,
         };
-        let own = &shift.writer.working.vector;
-        if heads.heads.iter().any(|head| !head.is_from_guest() && head.vector.compare(own) == Causality::After) {
+        let our_vector = &open.writer.working.vector;
+        if heads.heads.iter().any(|head| !head.is_from_guest() && head.vector.compare(our_vector) == Causality::After) {
             // A newer head includes all that we have, and nothing waits to be committed, so start from that head alone.
-            // A merge would keep our old pointers, and so undo a prune's or a recode's moves.
-            shift.writer.working = MergedState { is_for_writer: true, ..MergedState::default() };
+            // A prune or a recode may have moved data to new stripes, and a merge would keep our old pointers.
+            open.writer.working = MergedState { is_for_writer: true, ..MergedState::default() };
         }
-        let taken = shift.writer.merge_heads(&heads).await;
-        shift.check(taken)?;
-        shift.writer.heads_read_at = Some(Instant::now());
-        self.follow_live_set(shift);
+        let merged = open.writer.merge_heads(&heads).await;
+        open.fail_on_error(merged)?;
+        open.writer.heads_read_at = Some(Instant::now());
+        self.update_binding(open);
         Ok(())
     }
 
-    /// After a prune, stops new uploads from deduplicating against anything older.
-    fn follow_live_set(&self, WriterLease { writer, binding, .. }: &mut WriterLease) {
+    /// Opens a new writer, and starts the task that closes it when it is idle.
+    async fn open_writer(self: &Arc<Self>) -> Result<OpenWriter, ObjectError> {
+        let writer = writer::writer_with_timeout(&self.session, SETTLE_TIMEOUT).await?;
+        let now = Instant::now();
+        let bulk = BulkUploader::new(&self.session, &writer.upload);
+        let binding = UploadBinding { preparer: writer.preparer(), live_set: writer.working.live_set, bulk };
+        tokio::spawn(close_when_idle(Arc::downgrade(self), Arc::downgrade(&binding.bulk)));
+        Ok(OpenWriter { writer, binding: Arc::new(binding), waiting: Vec::new(), opened_at: now, used_at: now })
+    }
+
+    /// Publishes the binding that new uploads get. After a prune it is a new one, which does not deduplicate against
+    /// anything older.
+    fn update_binding(&self, OpenWriter { writer, binding, .. }: &mut OpenWriter) {
         let live_set = writer.working.live_set;
         if live_set != binding.live_set {
-            writer.upload.set_live_set(live_set.0);
+            writer.upload.set_live_set(live_set.number);
             writer.upload.forget_chunks();
-            binding.bulk.follow_live_set(live_set.0);
+            binding.bulk.follow_live_set(live_set.number);
             *binding = Arc::new(UploadBinding { preparer: writer.preparer(), live_set, bulk: binding.bulk.clone() });
         }
         *self.binding.lock() = Arc::downgrade(binding);
@@ -203,34 +228,35 @@ impl SharedWriter {
     /// Commits the pending changes, and sends the result to all waiting callers.
     async fn commit(self: Arc<Self>) {
         let mut slot = self.current.lock().await;
-        let Some(shift) = slot.as_mut().filter(|shift| !shift.waiting.is_empty()) else { return };
+        let Some(open) = slot.as_mut().filter(|open| !open.waiting.is_empty()) else { return };
         // After a failure, the writer may hold changes of a caller that has already been given the error.
-        if let Some(error) = shift.binding.bulk.failure.get().cloned() {
-            return shift.notify_waiting(&Err(error));
+        if let Some(error) = open.binding.failure().cloned() {
+            return open.notify_waiting(&Err(error));
         }
-        let committed = shift.writer.checkpoint(&Progress::default()).await;
+        let committed = open.writer.checkpoint(&Progress::default()).await;
         match committed {
             Ok(committed) => {
                 if !committed.conflicts.is_empty() {
                     tracing::warn!("another device has changed the same files: both versions are kept");
                 }
-                shift.writer.checkpoint_totals = None;
-                shift.notify_waiting(&Ok(()));
-                self.follow_live_set(shift);
-                if shift.opened_at.elapsed() >= MAX_WRITER_AGE {
-                    slot.take_if(|shift| self.try_release(shift));
+                // Nobody reads the totals of this writer's commits, and their conflicts would accumulate.
+                open.writer.checkpoint_totals = None;
+                open.notify_waiting(&Ok(()));
+                self.update_binding(open);
+                if open.opened_at.elapsed() >= MAX_WRITER_AGE {
+                    slot.take_if(|open| self.try_release(open));
                 }
             }
-            Err(error) => _ = shift.fail(error),
+            Err(error) => _ = open.fail(error),
         }
     }
 
     /// Returns whether the writer can be closed. If so, no further binding to it is handed out.
-    fn try_release(&self, shift: &WriterLease) -> bool {
+    fn try_release(&self, open: &OpenWriter) -> bool {
         let mut newest = self.binding.lock();
         // Any further reference belongs to an upload or a stripe in progress.
-        let is_leased = Arc::strong_count(&shift.binding) > 1 || Arc::strong_count(&shift.binding.bulk) > 1;
-        let is_free = shift.binding.bulk.failure.get().is_some() || (!is_leased && shift.waiting.is_empty());
+        let has_uploads = Arc::strong_count(&open.binding) > 1 || Arc::strong_count(&open.binding.bulk) > 1;
+        let is_free = open.binding.failure().is_some() || (!has_uploads && open.waiting.is_empty());
         if is_free {
             *newest = Weak::new();
         }
@@ -239,17 +265,21 @@ impl SharedWriter {
 }
 
 /// Closes the writer that owns `bulk` once it is idle.
-async fn close_when_idle(desk: Weak<SharedWriter>, bulk: Weak<BulkUploader>) {
+async fn close_when_idle(shared_writer: Weak<SharedWriter>, bulk: Weak<BulkUploader>) {
     while bulk.strong_count() > 0 {
         sleep(IDLE_TIMEOUT).await;
-        let Some(desk) = desk.upgrade() else { return };
-        desk.current.lock().await.take_if(|shift| shift.used_at.elapsed() >= IDLE_TIMEOUT && desk.try_release(shift));
+        let Some(shared_writer) = shared_writer.upgrade() else { return };
+        shared_writer
+            .current
+            .lock()
+            .await
+            .take_if(|open| open.used_at.elapsed() >= IDLE_TIMEOUT && shared_writer.try_release(open));
     }
 }
 
-impl WriterLease {
+impl OpenWriter {
     /// Converts a result of the writer. Any error but a full quota ends the writer, and fails all waiting callers.
-    pub(super) fn check<T>(&mut self, result: Result<T, impl Into<SessionError>>) -> Result<T, ObjectError> {
+    pub(super) fn fail_on_error<T>(&mut self, result: Result<T, impl Into<SessionError>>) -> Result<T, ObjectError> {
         result.map_err(|error| match error.into() {
             error @ SessionError::OverQuota(_) => error.into(),
             error => self.fail(error),
@@ -269,12 +299,17 @@ impl WriterLease {
         }
     }
 
-    /// Fails unless `binding` belongs to this writer. Returns whether the vault has been pruned since it was issued.
-    pub(super) fn check_binding(&self, binding: &UploadBinding) -> Result<bool, ObjectError> {
-        if !Arc::ptr_eq(&binding.bulk, &self.binding.bulk) {
-            return Err(binding.bulk.failure.get().cloned().unwrap_or(ObjectError::Interrupted));
+    /// Fails unless `binding` belongs to this writer.
+    pub(super) fn ensure_bound(&self, binding: &UploadBinding) -> Result<(), ObjectError> {
+        if Arc::ptr_eq(&binding.bulk, &self.binding.bulk) {
+            return Ok(());
         }
-        Ok(binding.live_set != self.writer.working.live_set)
+        Err(binding.failure().cloned().unwrap_or(ObjectError::Interrupted))
+    }
+
+    /// Returns whether the vault has been pruned since `binding` was created.
+    pub(super) fn was_pruned_since(&self, binding: &UploadBinding) -> bool {
+        binding.live_set != self.writer.working.live_set
     }
 }
 
@@ -282,12 +317,12 @@ impl WriterGuard {
     /// Requests a commit, which begins after this guard is dropped. Returns a receiver for its result.
     pub(super) fn request_commit(&mut self) -> oneshot::Receiver<Result<(), ObjectError>> {
         let (sender, outcome) = oneshot::channel();
-        match self.lease.binding.bulk.failure.get() {
+        match self.open.binding.failure() {
             Some(error) => _ = sender.send(Err(error.clone())),
-            None => self.lease.waiting.push(sender),
+            None => self.open.waiting.push(sender),
         }
         // The first waiting caller starts the commit. Later ones join it.
-        if self.lease.waiting.len() == 1 {
+        if self.open.waiting.len() == 1 {
             tokio::spawn(self.shared_writer.clone().commit());
         }
         outcome

@@ -13,21 +13,28 @@ use futures_util::future::BoxFuture;
 use super::error::ObjectError;
 use super::incoming::UploadedObject;
 use super::shared_writer::WriterGuard;
-use crate::session::SessionError;
 use crate::session::write::{dedup, splice};
+use crate::session::{SessionError, Writer};
 use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::{path, tree};
 
 type ObjectFuture<'a, T> = BoxFuture<'a, Result<T, ObjectError>>;
 
+/// What the writer had buffered for a key before a transaction changed it.
+enum EarlierChange {
+    Unbuffered,
+    /// An entry to put, or `None` for a removal.
+    Buffered(Option<Entry>),
+}
+
 /// A transaction on the live files. It has exclusive use of the shared writer, and dropping it rolls it back.
 ///
-/// Only put contents that this transaction has returned. Contents from an earlier `ObjectStore::view` may have been
-/// pruned since.
+/// Only put entries whose contents come from this transaction's `get`, `list`, `store_file` or `concatenate`. Contents
+/// from an earlier `ObjectStore::view` may have been pruned since.
 pub struct ObjectTransaction {
     guard: WriterGuard,
-    /// For each changed key, what the writer had buffered before: nothing, a removal or an entry.
-    undo: BTreeMap<Bytes, Option<Option<Entry>>>,
+    /// What a rollback restores, for each changed key.
+    undo: BTreeMap<Bytes, EarlierChange>,
 }
 
 impl ObjectTransaction {
@@ -40,19 +47,24 @@ impl ObjectTransaction {
 
     pub(super) fn new(mut guard: WriterGuard) -> Self {
         // Clear the writer's cache of the last checked directory, which `set` does not maintain.
-        guard.lease.writer.open_dir = Bytes::new();
+        guard.open.writer.checked_dir = Bytes::new();
         Self { guard, undo: BTreeMap::new() }
+    }
+
+    fn writer(&self) -> &Writer {
+        &self.guard.open.writer
     }
 
     /// Returns the entry at exactly this key.
     pub fn get<'a>(&'a self, key: &'a [u8]) -> ObjectFuture<'a, Option<Entry>> {
-        Box::pin(async { Ok(self.guard.lease.writer.get(key).await?) })
+        Box::pin(async { Ok(self.writer().get(key).await?) })
     }
 
     /// Returns the first `limit` entries whose keys begin with `prefix`.
     pub fn list<'a>(&'a self, prefix: &'a Bytes, limit: usize) -> ObjectFuture<'a, Vec<(Bytes, Entry)>> {
         Box::pin(async move {
-            let writer = &self.guard.lease.writer;
+            let writer = self.writer();
+            // Take the tree's entries that no buffered change overrides, and then the buffered entries.
             let mut found = Vec::new();
             let mut scan = tree::Scan::new(&writer.session.inner.keys, &writer.working.files, prefix.clone());
             while found.len() < limit
@@ -72,15 +84,16 @@ impl ObjectTransaction {
 
     /// Finishes storing an uploaded file and returns its entry, without mode and modification time.
     pub fn store_file(&mut self, file: UploadedObject) -> ObjectFuture<'_, Entry> {
-        Box::pin(file.into_entry(&mut self.guard.lease))
+        Box::pin(file.into_entry(&mut self.guard.open))
     }
 
     /// Concatenates ranges of other files and returns the new entry. Only chunks that a range cuts are stored again.
     pub fn concatenate<'a>(&'a mut self, parts: &'a [(Entry, Range<u64>)]) -> ObjectFuture<'a, Entry> {
         Box::pin(async {
-            let (size, content) = match splice::concatenate(&mut self.guard.lease.writer, parts).await {
+            let (size, content) = match splice::concatenate(&mut self.guard.open.writer, parts).await {
+                // An unreadable source file leaves the writer intact, so it fails only this caller.
                 Err(error @ SessionError::Read(_)) => return Err(error.into()),
-                joined => self.guard.lease.check(joined)?,
+                result => self.guard.open.fail_on_error(result)?,
             };
             Ok(Entry { size, content, ..Entry::inline(EntryKind::File, Bytes::new()) })
         })
@@ -89,7 +102,7 @@ impl ObjectTransaction {
     /// Returns whether an entry may be put at `key` without making one name both a file and a folder.
     pub fn can_put<'a>(&'a self, key: &'a Bytes) -> ObjectFuture<'a, bool> {
         Box::pin(async {
-            match self.guard.lease.writer.check_put(key).await {
+            match self.writer().check_put(key).await {
                 Err(SessionError::WrongKind { .. }) => Ok(false),
                 found => Ok(found.map(|_| true)?),
             }
@@ -102,7 +115,7 @@ impl ObjectTransaction {
             let key = if entry.kind == EntryKind::Dir { path::dir(key) } else { path::file(key) };
             let key = key.and_then(|key| path::check_key(&key).map(|()| key)).map_err(SessionError::from)?;
             entry.check().map_err(|_| ObjectError::LimitExceeded("the file's metadata is too long"))?;
-            self.guard.lease.writer.check_put(&key).await?;
+            self.writer().check_put(&key).await?;
             self.set(key, Some(entry))
         })
     }
@@ -111,7 +124,7 @@ impl ObjectTransaction {
     /// can be read. The file keeps its metadata.
     pub fn repair(&mut self, key: Bytes, copy: Entry) -> ObjectFuture<'_, ()> {
         Box::pin(async move {
-            let writer = &self.guard.lease.writer;
+            let writer = self.writer();
             let Some(old) = writer.get(&key).await? else { return Ok(()) };
             let is_other_copy = old.content != copy.content && writer.session.snapshot_list().same_content(&old, &copy);
             if is_other_copy && !dedup::is_readable(writer, &old).await && dedup::is_readable(writer, &copy).await {
@@ -127,9 +140,10 @@ impl ObjectTransaction {
         self.set(key, None)
     }
 
+    /// Buffers a change in the writer, and remembers how to roll it back. `None` removes the entry.
     fn set(&mut self, key: Bytes, entry: Option<Entry>) -> Result<(), ObjectError> {
-        let before = self.guard.lease.writer.changes.insert(key.clone(), entry);
-        self.undo.entry(key).or_insert(before);
+        let before = self.guard.open.writer.changes.insert(key.clone(), entry);
+        self.undo.entry(key).or_insert(before.map_or(EarlierChange::Unbuffered, EarlierChange::Buffered));
         if self.undo.len() > Self::LIMIT { Err(Self::TOO_MANY) } else { Ok(()) }
     }
 
@@ -138,6 +152,7 @@ impl ObjectTransaction {
     /// An `Err` also waits for the commit, because it may be based on another caller's change, which can still fail.
     pub async fn end<T, E: From<ObjectError>>(mut self, result: Result<T, E>) -> Result<T, E> {
         if result.is_ok() {
+            // This leaves nothing for the drop below to roll back.
             self.undo.clear();
         }
         let outcome = self.guard.request_commit();
@@ -149,11 +164,11 @@ impl ObjectTransaction {
 
 impl Drop for ObjectTransaction {
     fn drop(&mut self) {
-        let changes = &mut self.guard.lease.writer.changes;
+        let changes = &mut self.guard.open.writer.changes;
         for (key, before) in std::mem::take(&mut self.undo) {
             match before {
-                Some(before) => changes.insert(key, before),
-                None => changes.remove(&key),
+                EarlierChange::Buffered(change) => changes.insert(key, change),
+                EarlierChange::Unbuffered => changes.remove(&key),
             };
         }
     }

@@ -1,0 +1,126 @@
+//! Merges the two trees of one commit, its live files and its snapshots, into those of a `MergedState`.
+//!
+//! Each is a three-way merge of *our* tree (the state's) and *their* tree (the commit's) against a *base*, the tree of
+//! their common ancestor. If a prune has deleted the ancestor, the trees are merged without a base. Paths that differ
+//! then become conflict copies, so nothing is lost.
+
+use std::collections::HashSet;
+
+use super::{MergedState, tombstones};
+use crate::cluster::ReadError;
+use crate::session::error::is_loss;
+use crate::session::history::ancestry;
+use crate::session::{Session, SessionError};
+use crate::vault::NodeStore;
+use crate::vault::commit::{Commit, RootPointer};
+use crate::vault::keys::VaultKeys;
+use crate::vault::merge::{self, Conflict, MergeBase, MergeSide};
+use crate::vault::tree::{self, Root};
+
+/// Whether the vault has ever been pruned, which decides how an unreadable ancestor is interpreted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PruneHistory {
+    NeverPruned,
+    Pruned,
+}
+
+impl PruneHistory {
+    /// Turns the error of reading a pruned ancestor into `None`. After a prune, a stripe with too few shards counts as
+    /// pruned too, because its deletion may be half done.
+    fn unless_pruned<T>(self, result: Result<T, SessionError>) -> Result<Option<T>, SessionError> {
+        match result {
+            Err(SessionError::Read(ReadError::NotFound { .. })) => Ok(None),
+            Err(SessionError::Read(ReadError::Unreadable { .. })) if self == Self::Pruned => Ok(None),
+            result => result.map(Some),
+        }
+    }
+}
+
+/// The inputs of the three-way merge of one tree.
+struct TreeMerge {
+    base: MergeBase,
+    ours: MergeSide,
+    theirs: MergeSide,
+    prune_history: PruneHistory,
+}
+
+/// Merges the trees of `commit`, which is stored at `commit_pointer`, into those of `state`.
+pub(super) async fn merge_trees<S: NodeStore + Send>(
+    store: &mut S,
+    session: &Session,
+    state: &mut MergedState,
+    commit: &mut Commit,
+    commit_pointer: RootPointer,
+) -> Result<(), SessionError> {
+    let keys = &session.inner.keys;
+    let prune_history = if state.live_set.number > 0 { PruneHistory::Pruned } else { PruneHistory::NeverPruned };
+    let bases = if state.drops_unreadable {
+        for tree in [&mut state.files, &mut state.snapshots, &mut commit.files, &mut commit.snapshots] {
+            *tree = without_lost_nodes(store, keys, tree).await?;
+        }
+        None
+    } else {
+        prune_history.unless_pruned(ancestry::merge_bases(&*store, keys, &state.vector, commit).await)?
+    };
+    let [files_base, snapshots_base] = bases.unwrap_or(ancestry::NO_BASES);
+    let tree_merge = |base, our_tree: &Root, their_tree: &Root| TreeMerge {
+        base,
+        ours: MergeSide { files: our_tree.clone(), device: state.host.as_str().into(), time_ms: state.time_ms },
+        theirs: MergeSide { files: their_tree.clone(), device: commit.host.as_str().into(), time_ms: commit.time_ms },
+        prune_history,
+    };
+    let files_merge = tree_merge(files_base, &state.files, &commit.files);
+    let snapshots_merge = tree_merge(snapshots_base, &state.snapshots, &commit.snapshots);
+
+    // The merge searches the earlier commits for the host that wrote a conflicting file.
+    let tips = state.parents.iter().map(|(parent, _)| parent.commit).chain([commit_pointer]).collect();
+    let history = merge::CommitHistory { tips, uncommitted_host: state.is_for_writer.then(|| session.host()) };
+    state.files = files_merge.run(store, keys, Some(&history), &mut state.conflicts).await?;
+
+    // Snapshot keys are unique. If two collide, both are kept and no conflict is reported.
+    let snapshots = snapshots_merge.run(store, keys, None, &mut Vec::new()).await?;
+    // Remove guests' snapshots that one side has forgotten while the other has added them.
+    state.snapshots =
+        tombstones::remove_forgotten(store, keys, [&state.snapshots, &commit.snapshots], &snapshots).await?;
+    Ok(())
+}
+
+impl TreeMerge {
+    /// Returns the merged tree, and appends the paths that both sides changed to `conflicts`.
+    async fn run<S: NodeStore + Send>(
+        self,
+        store: &mut S,
+        keys: &VaultKeys,
+        history: Option<&merge::CommitHistory<'_>>,
+        conflicts: &mut Vec<Conflict>,
+    ) -> Result<Root, SessionError> {
+        let sides = [&self.ours, &self.theirs];
+        let with_base =
+            merge::merge_with_history(&*store, keys, self.base, sides, history).await.map_err(SessionError::from);
+        let merged = match self.prune_history.unless_pruned(with_base)? {
+            Some(merged) => merged,
+            None => merge::merge_with_history(&*store, keys, MergeBase::Tree(None), sides, history).await?,
+        };
+        conflicts.extend(merged.conflicts);
+        Ok(tree::apply(store, keys, &self.ours.files, merged.changes).await?)
+    }
+}
+
+/// Returns a tree without its lost tree nodes and the entries below them.
+async fn without_lost_nodes<S: NodeStore + Send>(
+    store: &mut S,
+    keys: &VaultKeys,
+    root: &Root,
+) -> Result<Root, SessionError> {
+    let mut walk = tree::Walk::new(keys, root);
+    let mut lost = HashSet::new();
+    while let Some(step) = walk.next(&*store).await.map_err(SessionError::from).transpose() {
+        let Err(error) = step else { continue };
+        match walk.skip() {
+            Some(subtree) if is_loss(&error) => _ = lost.insert(subtree.pointer),
+            _ => return Err(error),
+        }
+    }
+    let missing = tree::LostEntries::of(&*store, keys, root, &lost, &mut HashSet::new()).await?;
+    Ok(tree::without_lost(store, keys, root, &missing).await?)
+}

@@ -1,0 +1,182 @@
+//! One attempt to commit: stores the commit object, signs a head that points to it, and writes that head to a quorum.
+//!
+//! The writer's *counter* is its entry in the head's version vector (see `counters`). It is saved before the head is
+//! sent, so that it is never used twice, even after a crash.
+
+use std::time::Duration;
+
+use potluck_proto::head::{Head, SignedHead};
+
+use super::counters::{head_including, next_counter};
+use super::{MAX_ATTEMPTS, advance_offline_state, save_seen_state};
+use crate::cluster::WriteHeadError;
+use crate::local::home::WriterCounter;
+use crate::session::history::state::Freshness;
+use crate::session::write::scheme_choice;
+use crate::session::write::writer::Writer;
+use crate::session::{CommitStamp, Progress, SessionError};
+use crate::vault::commit::{Commit, CommitParent, PARENTS_LIMIT, RootPointer};
+use crate::vault::{NodeStore, VaultError, unwritable};
+
+/// Shortest interval between saves of the newest seen state during a run of commits.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The outcome of one attempt to write a head.
+pub(super) enum Attempt {
+    /// A quorum has stored the head, alongside this many concurrent heads.
+    Acknowledged { concurrent: usize },
+    /// The replicas have a newer state, which must be merged first. Holds the newer heads, if they were returned.
+    Superseded(Vec<SignedHead>),
+}
+
+/// Makes one attempt to write the tree, the commit and the head.
+pub(super) async fn try_commit(writer: &mut Writer, progress: &Progress) -> Result<Attempt, SessionError> {
+    let inner = writer.session.inner.clone();
+    scheme_choice::stage_choice(writer).await?;
+    let counter = next_counter(writer)?;
+    let commit = build_commit(writer, counter);
+    let (id, pending) = writer.upload.store(&commit).await?;
+    writer.upload.flush(progress).await?;
+    // The catalog is synced in the background while the head is written.
+    let catalog_sync = writer.session.offline().begin_catalog_sync();
+    writer.rollback_guard.confirm(&writer.session).await?;
+
+    let root = RootPointer { id, pointer: writer.upload.resolve(&pending).map_err(VaultError::from)? };
+    writer.resolve_roots()?;
+    let head = sign_head(writer, &commit, &root)?;
+    record_before_sending(writer, counter)?;
+    let mut written = inner.cluster.heads().write_head(&head).await;
+    for _ in 0..MAX_ATTEMPTS {
+        // If another writer has merged our head before it was acknowledged, write theirs. Ours counts once a quorum has
+        // it.
+        let Err(WriteHeadError::Dominated(theirs)) = &written else { break };
+        let Some(merged) = head_including(theirs, counter) else { break };
+        written = inner.cluster.heads().write_head(merged).await;
+    }
+    let concurrent = match written {
+        Ok(written) => Vec::from_iter(written.concurrent.into_iter().filter(|other| other.id() != head.id())),
+        Err(WriteHeadError::Dominated(theirs)) => return Ok(Attempt::Superseded(theirs)),
+        // Another device has pruned the vault, so merge its state first.
+        Err(WriteHeadError::StaleLiveSet(_)) => {
+            writer.refused_counter = Some(counter);
+            return Ok(Attempt::Superseded(Vec::new()));
+        }
+        Err(error) => {
+            writer.has_unconfirmed_head = true;
+            return Err(SessionError::Head(error));
+        }
+    };
+
+    // The counter is clean only now: a head that too few replicas accepted may still appear, and others may build on
+    // it.
+    writer.unsaved_counter = Some(WriterCounter { clean: true, ..counter });
+    if let Some(sync) = catalog_sync
+        && let Ok(Err(error)) = sync.result().await
+    {
+        tracing::debug!(%error, "cannot sync the catalog");
+    }
+    // Include heads that another process on this computer has committed at the same moment.
+    let local = concurrent.iter().filter(|other| other.device.device() == writer.session.device());
+    advance_offline_state(writer, local.chain([&head]).cloned().collect());
+    adopt_as_base(writer, &head, root, commit)?;
+    Ok(Attempt::Acknowledged { concurrent: concurrent.len() })
+}
+
+/// Builds the commit object of the working state, with `counter` in its version vector.
+fn build_commit(writer: &Writer, counter: WriterCounter) -> Commit {
+    let mut vector = writer.working.vector.clone();
+    vector.set(counter.number, counter.counter);
+    Commit {
+        files: writer.working.files.clone(),
+        snapshots: writer.working.snapshots.clone(),
+        parents: writer.working.parents.iter().take(PARENTS_LIMIT).map(|(parent, _)| parent.clone()).collect(),
+        vector,
+        time_ms: writer.session.inner.clock.now_ms(),
+        host: writer.session.inner.host.clone(),
+    }
+}
+
+/// Signs a head for the commit that is stored at `root`, and checks that readers can decode it.
+fn sign_head(writer: &Writer, commit: &Commit, root: &RootPointer) -> Result<SignedHead, SessionError> {
+    let inner = &writer.session.inner;
+    let encrypted_root = root.seal(&inner.keys).map_err(VaultError::from)?;
+    let head = Head {
+        cluster: writer.session.cluster_id(),
+        device: inner.cert.clone(),
+        vector: commit.vector.clone(),
+        live_set: writer.working.live_set.number,
+        live_set_hash: writer.working.live_set.hash,
+        created_ms: commit.time_ms,
+        root: encrypted_root,
+    };
+    let head = head.sign(&inner.secrets.device);
+    SignedHead::decode(head.bytes().clone()).map_err(unwritable("the new state"))?;
+    RootPointer::open(&inner.keys, &head.root)?;
+    Ok(head)
+}
+
+/// Saves `counter` as used and not clean, and calls the writer's hook.
+fn record_before_sending(writer: &mut Writer, counter: WriterCounter) -> Result<(), SessionError> {
+    // After a checkpoint, the counter on disk is still marked as not clean, which is enough to retire its number after
+    // a crash. A guest never changes its number, though, so it must save every count.
+    let is_saved_as_not_clean = writer.unsaved_counter.take().is_some();
+    if !is_saved_as_not_clean || writer.session.is_guest() {
+        writer.seat.set_counter(&WriterCounter { clean: false, ..counter })?;
+    }
+    if let Some(hook) = &writer.before_sending {
+        hook(CommitStamp { number: counter.number, counter: counter.counter }).map_err(SessionError::Source)?;
+    }
+    Ok(())
+}
+
+/// Makes the acknowledged commit, which is stored at `root`, the base for further changes.
+fn adopt_as_base(
+    writer: &mut Writer,
+    head: &SignedHead,
+    root: RootPointer,
+    commit: Commit,
+) -> Result<(), SessionError> {
+    let Commit { vector, time_ms, host, .. } = commit;
+    writer.unsaved_seen = Some((vector.clone(), time_ms));
+    writer.rollback_guard.advance(&vector, time_ms);
+    if writer.seen_saved_at.is_none_or(|at| at.elapsed() >= SAVE_INTERVAL) {
+        save_seen_state(writer)?;
+    }
+    let parent = CommitParent { head: head.id(), commit: root };
+    writer.working.parents = vec![(parent, vector.clone())];
+    if !writer.session.is_guest() {
+        writer.base.vector = vector.clone();
+    }
+    writer.working.vector = vector;
+    writer.working.time_ms = time_ms;
+    writer.working.host = host.clone();
+    writer.dirty = false;
+    writer.has_moved_data = false;
+    writer.has_unconfirmed_head = false;
+    if writer.session.is_guest() {
+        writer.guest_snapshot_changes.clear();
+        // The rest of the vault is unchanged.
+        return Ok(());
+    }
+    scheme_choice::confirm_choice(writer);
+    copy_working_to_base(writer, host);
+    Ok(())
+}
+
+/// Makes an owner's base show the working state, which `host` has just committed.
+fn copy_working_to_base(writer: &mut Writer, host: String) {
+    let Writer { base, working, .. } = writer;
+    base.root = working.files.clone();
+    base.snapshots = working.snapshots.clone();
+    base.freshness = working.describe_missing().map_or(Freshness::Current, Freshness::PossiblyStale);
+    base.has_unmerged_owner = false;
+    base.unmerged_guests = working.unmerged_guests.clone();
+    base.committed_ms = working.time_ms;
+    base.host = host;
+    base.files = base.root.as_ref().map_or(0, |root| root.count);
+    base.bytes = base.root.as_ref().map_or(0, |root| root.size);
+    base.heads = 1;
+    base.live_set = Some(working.live_set.hash);
+    base.rollback = None;
+    base.overlay = std::sync::Arc::default();
+}

@@ -1,0 +1,107 @@
+//! Chooses the version vector entry for a writer's next head.
+//!
+//! A writer owns one entry of the version vector. The entry is identified by a random *number*, and its *counter* grows
+//! by one with each commit. Both are saved in the writer's *seat*, its slot in the device's folder.
+//!
+//! A counter claims that a head includes all earlier heads of its number. So the number may be used again only if the
+//! saved counter is *clean*: every head sent under it was acknowledged. Otherwise the writer picks a new number. A
+//! guest is the exception, since its certificate fixes its number.
+
+use potluck_proto::head::{ABANDONED_DATA_SLOT, ACCEPTED_LOSSES_SLOT, SignedHead, VersionVector};
+use rand::Rng;
+
+use crate::local::home::WriterCounter;
+use crate::session::SessionError;
+use crate::session::history::state::Heads;
+use crate::session::write::writer::Writer;
+
+/// Returns the version vector entry for this writer's next head.
+pub(super) fn next_counter(writer: &Writer) -> Result<WriterCounter, SessionError> {
+    let inner = &writer.session.inner;
+    let saved = match writer.unsaved_counter {
+        Some(counter) => Some(counter),
+        None => writer.seat.counter()?,
+    };
+    if let Some(number) = inner.cert.guest_number() {
+        // A guest never changes its number. The vault may know a higher count than a restored machine does.
+        let last_sent = saved.filter(|saved| saved.number == number).map_or(0, |saved| saved.counter);
+        let last_in_vault = writer.working.vector.get(number).max(writer.base.vector.get(number));
+        let counter = last_sent.max(last_in_vault).saturating_add(1);
+        return Ok(WriterCounter { number, counter, clean: true });
+    }
+    Ok(counter_after(saved, &writer.working.vector, || inner.with_rng(Rng::next_u64)))
+}
+
+/// Adds to the version vector a head of ours that most replicas refused because of a prune. The next head then
+/// supersedes it, on any replica that had missed the prune and accepted it.
+///
+/// If another computer shares our number, its acknowledged heads are merged by now and take precedence.
+pub(super) fn include_refused(writer: &mut Writer, newest: &Heads) {
+    let refused = writer.refused_counter.take().filter(|_| newest.stale.is_none());
+    if let Some(WriterCounter { number, counter, .. }) = refused
+        && writer.working.vector.get(number) < counter
+    {
+        writer.working.vector.set(number, counter);
+    }
+}
+
+/// Finds a head that includes the one sent under `counter`. A higher count does not qualify: it comes from a clone of
+/// this machine, whose head need not include ours.
+pub(super) fn head_including(heads: &[SignedHead], counter: WriterCounter) -> Option<&SignedHead> {
+    heads.iter().find(|head| !head.is_from_guest() && head.vector.get(counter.number) == counter.counter)
+}
+
+/// Returns the counter for a head built on the state with the version vector `merged`. The saved number continues if
+/// that state includes exactly the heads sent under it. Otherwise `random_number` supplies a new one.
+///
+/// A state can lack one of our heads, because too few replicas accepted it or the user accepted a rollback. If we kept
+/// the number and that head reappeared, a merge would treat it as an ancestor and its files as deleted. A count in
+/// `merged` above the saved one means that this computer was restored from an older image.
+fn counter_after(
+    saved: Option<WriterCounter>,
+    merged: &VersionVector,
+    random_number: impl FnMut() -> u64,
+) -> WriterCounter {
+    if let Some(saved) = saved
+        && saved.clean
+        && merged.get(saved.number) == saved.counter
+        && saved.counter < u64::MAX
+    {
+        return WriterCounter { counter: saved.counter + 1, ..saved };
+    }
+    // A collision of 64 random bits is very unlikely, but free to rule out.
+    let is_unused =
+        |number: &u64| ![ACCEPTED_LOSSES_SLOT, ABANDONED_DATA_SLOT].contains(number) && merged.get(*number) == 0;
+    let number = std::iter::repeat_with(random_number).find(is_unused).unwrap_or_default();
+    WriterCounter { number, counter: 1, clean: true }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_number_is_reused_only_if_the_state_includes_all_its_heads() {
+        let next = |number: u64, counter, clean, seen| {
+            let mut merged = VersionVector::default();
+            merged.set(5, 1);
+            if seen > 0 {
+                merged.set(number, seen);
+            }
+            let mut drawn = [5, 9].into_iter();
+            let after =
+                counter_after(Some(WriterCounter { number, counter, clean }), &merged, || drawn.next().unwrap());
+            (after.number, after.counter)
+        };
+        assert_eq!(next(7, 3, true, 3), (7, 4));
+        assert_eq!(next(7, 3, true, 2), (9, 1), "the state lacks the last head of this device");
+        assert_eq!(next(7, 3, true, 0), (9, 1));
+        assert_eq!(next(7, 3, true, 4), (9, 1), "another machine uses the number");
+        assert_eq!(next(7, 3, false, 3), (9, 1), "the last head was not acknowledged");
+        assert_eq!(next(7, u64::MAX, true, u64::MAX), (9, 1));
+        assert_eq!(
+            counter_after(None, &VersionVector::default(), || 4),
+            WriterCounter { number: 4, counter: 1, clean: true }
+        );
+    }
+}

@@ -1,0 +1,198 @@
+//! Opens a `Writer`: locks a seat, reads the heads from a quorum, chooses the erasure coding scheme, and merges the
+//! heads into the state that the writer will change.
+//!
+//! A *seat* is a slot in the device's folder that holds a writer's version vector counter. An *owner* is any device
+//! that is not a guest. A guest's *former* heads are those that it has replaced before an owner merged them.
+
+use std::time::Duration;
+
+use potluck_proto::capacity::planner::strength;
+use potluck_proto::cert::Rights;
+use potluck_proto::coding::availability;
+use potluck_proto::head::SignedHead;
+use potluck_proto::stripe::Scheme;
+use tokio::time::Instant;
+
+use super::Writer;
+use crate::local::home::{HomeError, MAX_WRITER_SEATS, WriterSeat};
+use crate::session::history::merging::{CommitLink, GUEST_LIMIT, LiveSetId, MergedState};
+use crate::session::history::quorum::read_quorum_heads;
+use crate::session::history::state::Heads;
+use crate::session::write::destination::UploadDestination;
+use crate::session::write::rollback_guard::RollbackGuard;
+use crate::session::write::upload::Upload;
+use crate::session::{LostState, Session, SessionError, State};
+use crate::vault::pack;
+
+/// How long a writer waits for any seat, and how long it first insists on seat 0. Each further seat that is used adds
+/// an entry to the version vector.
+const SEAT_TIMEOUT: Duration = Duration::from_secs(5);
+const FIRST_SEAT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a writer that cannot store with its scheme looks for a newer choice in the vault.
+const SCHEME_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Polling interval for a seat.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Takes a seat, reads and merges the heads, and chooses the scheme. `lost` names heads to abandon instead of merging
+/// them.
+pub(super) async fn open_writer(
+    session: &Session,
+    quorum_timeout: Duration,
+    lost: Option<&LostState>,
+) -> Result<Writer, SessionError> {
+    if !session.rights().contains(Rights::WRITE) {
+        return Err(SessionError::NoRight("store anything"));
+    }
+    let seat = lock_seat(session).await?;
+    let mut heads = read_quorum_heads(session, quorum_timeout).await?;
+    check_for_rollback(session, &mut heads, lost)?;
+    let rollback_guard = RollbackGuard::new(session, &heads);
+    // Only the owner's heads decide the live set. New stripes survive all live sets up to this one.
+    let owners = heads.heads.iter().filter(|head| !head.is_from_guest());
+    let live_set = owners.map(|head| head.live_set).max().unwrap_or(0);
+    if let Some(lost) = lost {
+        lost.remove_lost_heads(&mut heads);
+    }
+
+    ensure_cluster_can_store(session, &heads).await?;
+    let former_heads = if session.is_guest() { Vec::new() } else { session.history().former_heads(&heads.heads).await };
+    let mut base = session.history().state_of(&heads).await?;
+    let (mut upload, header_scheme) = start_upload(session, &base, live_set).await?;
+
+    let mut to_merge = session.history().superseded_heads(&heads.heads);
+    to_merge.splice(..0, former_heads);
+    let mut working =
+        MergedState { is_for_writer: true, drops_unreadable: heads.drops_unreadable, ..MergedState::default() };
+    // With no head or several, there is something to commit even without changes: the first state, or the merge.
+    let needs_commit = !session.is_guest() && to_merge.len() != 1;
+    session.history().merge(&mut upload, &mut working, &to_merge).await?;
+    if session.is_guest() {
+        session.history().adopt_owners_live_set(&mut working, &heads.heads).await;
+        prepare_guest_state(&mut working, &base, &to_merge, &seat)?;
+    }
+    if !working.skipped_heads.is_empty() {
+        // The base must not contain heads that the next commit leaves out.
+        heads.heads.retain(|head| !working.skipped_heads.contains(&head.id()));
+        base = session.history().state_of(&heads).await?;
+    }
+    if let Some(lost) = lost {
+        lost.supersede(&mut working);
+        seat.reset_chunk_index()?;
+    }
+
+    record_written_scheme(session, &base, header_scheme).await?;
+    let mut writer = Writer::new(session.clone(), seat, base, rollback_guard, working, upload);
+    writer.dirty = needs_commit || lost.is_some();
+    writer.has_moved_data = lost.is_some();
+    writer.heads_read_at = heads.stale.is_none().then(Instant::now);
+    Ok(writer)
+}
+
+/// Records the heads as seen. Fails if this device has seen a newer state, unless the writer abandons a `lost` state.
+fn check_for_rollback(session: &Session, heads: &mut Heads, lost: Option<&LostState>) -> Result<(), SessionError> {
+    match (heads.rollback.take(), lost) {
+        (Some(rollback), None) => Err(SessionError::RolledBack { seen_ms: rollback.seen_ms }),
+        (Some(_), Some(_)) => session.history().accept_heads(heads),
+        (None, _) => session.history().remember(heads),
+    }
+}
+
+/// Fails early if the cluster cannot store with this device's scheme, unless the vault records another one by now.
+async fn ensure_cluster_can_store(session: &Session, heads: &Heads) -> Result<(), SessionError> {
+    session.ensure_writable()?;
+    if session.scheme_choice().chosen().is_none() && session.scheme().m() > 2 {
+        // Find out how many nodes are up, because the automatic scheme depends on that.
+        session.cluster().probe_nodes(session.scheme().degraded_minimum()).await;
+    }
+    let scheme = session.scheme_choice().effective();
+    let Err(refusal) = ensure_storable(session, scheme).await else { return Ok(()) };
+    let adopt_recorded = async { session.scheme_choice().follow(&session.history().state_of(heads).await?).await };
+    match tokio::time::timeout(SCHEME_LOOKUP_TIMEOUT, adopt_recorded).await {
+        Ok(Ok(())) if session.scheme_choice().effective() != scheme => Ok(()),
+        _ => Err(refusal),
+    }
+}
+
+/// Adopts the scheme that `base` records, and creates an upload whose stripes survive the live set with this number.
+/// Also returns the scheme that the stripes' headers name, which may allow for a copy that repair adds later.
+async fn start_upload(session: &Session, base: &State, live_set: u64) -> Result<(Upload, Scheme), SessionError> {
+    session.scheme_choice().follow(base).await?;
+    let scheme = session.scheme_choice().effective();
+    ensure_storable(session, scheme).await?;
+    let signer = pack::StripeSigner {
+        cert: session.inner.cert.clone(),
+        key: session.inner.secrets.device.clone(),
+        born: live_set,
+    };
+    let header_scheme = session.scheme_choice().signed_as(scheme);
+    Ok((Upload::new(UploadDestination::of(session), signer, scheme, header_scheme)?, header_scheme))
+}
+
+/// Checks the `working` state that a guest has merged from its `own_heads`, and decides what its commit must protect.
+fn prepare_guest_state(
+    working: &mut MergedState,
+    base: &State,
+    own_heads: &[SignedHead],
+    seat: &WriterSeat,
+) -> Result<(), SessionError> {
+    // A guest's earlier backups are already protected under their live set. The commit needs to protect them again only
+    // if there has been a prune since.
+    working.has_mixed_live_sets = base.live_set != Some(working.live_set.hash)
+        || own_heads.iter().any(|head| LiveSetId::named_by(head) != working.live_set);
+    if working.snapshots.as_ref().is_some_and(|root| root.count >= GUEST_LIMIT) {
+        return Err(SessionError::TooManySnapshots);
+    }
+    // If the guest's last commit is unreadable, its chunks may be gone too, so stop deduplicating against them.
+    let is_unreadable =
+        |head: &SignedHead| working.unmerged_guests.iter().any(|commit| commit.link == CommitLink::to(head));
+    if own_heads.iter().any(is_unreadable) {
+        seat.reset_chunk_index()?;
+    }
+    Ok(())
+}
+
+/// Updates this device's records of the weakest and the widest scheme with which the vault's data is coded.
+async fn record_written_scheme(session: &Session, base: &State, scheme: Scheme) -> Result<(), SessionError> {
+    let weakest = session.inner.profile().coded.unwrap_or(session.scheme());
+    let nodes = session.cluster().members().ring().len();
+    if strength(scheme, nodes) < strength(weakest, nodes) || session.scheme_choice().is_vault_empty(base).await? {
+        session.scheme_choice().set_coded(scheme)?;
+    }
+    if scheme.k() > session.folder().widest_coded().map_or(1, Scheme::k)
+        && let Err(error) = session.folder().set_widest_coded(scheme)
+    {
+        tracing::warn!(%error, "the scheme cannot be noted: the next upload tries again");
+    }
+    Ok(())
+}
+
+/// Fails if the cluster is too small for the scheme, or too many nodes are known to be down.
+async fn ensure_storable(session: &Session, scheme: Scheme) -> Result<(), SessionError> {
+    let cluster = &session.inner.cluster;
+    let needed = scheme.degraded_minimum();
+    let ring = cluster.members().ring();
+    availability::check_cluster_size(scheme, ring.len())?;
+    let up = || ring.nodes().iter().filter(|node| !cluster.members().is_down(node)).count();
+    if up() < needed {
+        cluster.refresh().await?;
+    }
+    match up() {
+        up if up < needed => Err(SessionError::TooFewUp { up, admitted: ring.len(), needed, scheme }),
+        _ => Ok(()),
+    }
+}
+
+/// Locks a seat, and waits if all are taken.
+async fn lock_seat(session: &Session) -> Result<WriterSeat, SessionError> {
+    let began = Instant::now();
+    loop {
+        // A guest has one fixed entry in the version vector, and so only one seat.
+        let first_only = session.is_guest() || began.elapsed() < FIRST_SEAT_TIMEOUT;
+        match session.inner.folder.seat(if first_only { 1 } else { MAX_WRITER_SEATS }) {
+            Err(HomeError::Busy(_)) if began.elapsed() < SEAT_TIMEOUT => tokio::time::sleep(POLL_INTERVAL).await,
+            result => return Ok(result?),
+        }
+    }
+}
