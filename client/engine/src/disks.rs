@@ -91,7 +91,7 @@ impl MountedDisks {
     pub fn now() -> Self {
         let all = simulated::volumes().unwrap_or_else(volumes::all);
         // The last mount at a path hides the earlier ones.
-        Self { volumes: all.into_iter().map(|it| (it.path.clone(), (DiskKind::of(&it), it))).collect() }
+        Self { volumes: all.into_iter().map(|item| (item.path.clone(), (DiskKind::of(&item), item))).collect() }
     }
 
     pub(crate) fn mount_points(&self) -> impl Iterator<Item = &PathBuf> + Clone {
@@ -117,13 +117,13 @@ impl MountedDisks {
     /// Returns an identifier for the disk at this mount point, which stays the same wherever the disk is mounted.
     pub(crate) fn identity_at(&self, point: &Path) -> Option<String> {
         let (kind, volume) = self.volumes.get(point)?;
-        let whole = if kind.is_device() && !simulated::is_on() {
+        let disk_id = if kind.is_device() && !simulated::is_on() {
             volumes::identity(volume)
         } else {
             // A share's source names its server.
             Some(volume.source.clone()).filter(|source| source.contains([':', '/']))
         };
-        Some(whole? + &volume.subfolder)
+        Some(disk_id? + &volume.subfolder)
     }
 
     /// Returns the mount point of the disk that an absolute path lies on, unless the `other` path is below it too.
@@ -136,12 +136,15 @@ impl MountedDisks {
     /// them. The partitions and subvolumes of a drive fail together. This follows no links, and so accesses no disk.
     #[must_use]
     pub fn shares_drive(&self, place: &Path, folders: &[PathBuf]) -> bool {
-        let around = |path: &Path| path.ancestors().find_map(|above| self.volumes.get(above)).map(|(_, volume)| volume);
-        let Some(own) = around(place) else { return false };
-        let drives = volumes::drives(own);
+        let volume_containing =
+            |path: &Path| path.ancestors().find_map(|above| self.volumes.get(above)).map(|(_, volume)| volume);
+        let Some(place_volume) = volume_containing(place) else { return false };
+        let drives = volumes::drives(place_volume);
         let inside = self.mount_points().filter(|point| folders.iter().any(|folder| point.starts_with(folder)));
-        let mut others = folders.iter().chain(inside).filter_map(|path| around(path));
-        others.any(|other| other.path == own.path || volumes::drives(other).iter().any(|it| drives.contains(it)))
+        let mut others = folders.iter().chain(inside).filter_map(|path| volume_containing(path));
+        others.any(|other| {
+            other.path == place_volume.path || volumes::drives(other).iter().any(|item| drives.contains(item))
+        })
     }
 
     /// Returns the mount points of the disks on which a user could store data, except the operating system's.
@@ -163,22 +166,26 @@ impl MountedDisks {
         self.volumes.iter().filter(|(_, (kind, _))| kind.is_opt_in()).map(|(path, _)| path.as_path())
     }
 
-    fn remote_mounts(&self) -> impl Iterator<Item = &Path> {
+    fn non_device_mounts(&self) -> impl Iterator<Item = &Path> {
         self.volumes.iter().filter(|(_, (kind, _))| !kind.is_device()).map(|(path, _)| path.as_path())
     }
 
     /// Returns the unresponsive mounts in or above these folders. It blocks for a minute on each newly hanging one.
     #[must_use]
     pub fn unresponsive_mounts(&self, folders: &[PathBuf]) -> Vec<PathBuf> {
-        let is_used = |point: &&Path| folders.iter().any(|it| it.starts_with(point) || point.starts_with(it));
-        self.remote_mounts().filter(is_used).filter(|point| !probe::is_responsive(point)).map(PathBuf::from).collect()
+        let is_used = |point: &&Path| folders.iter().any(|item| item.starts_with(point) || point.starts_with(item));
+        self.non_device_mounts()
+            .filter(is_used)
+            .filter(|point| !probe::is_responsive(point))
+            .map(PathBuf::from)
+            .collect()
     }
 
     /// If accessing a path would hang, returns the path that it resolves to. Otherwise returns `None`.
     #[must_use]
     pub fn hung_target(&self, path: &Path) -> Option<PathBuf> {
         // Only a share or a FUSE program can hang.
-        self.remote_mounts().next()?;
+        self.non_device_mounts().next()?;
         let mut path = std::path::absolute(path).ok()?;
         for _ in 0..MAX_LINKS {
             // Resolve the path one name at a time, and check each mount before touching it. A link starts the loop

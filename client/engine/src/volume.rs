@@ -5,6 +5,9 @@
 //! is the journal on the local disk that keeps those changes until they are committed. The volume runs the view's
 //! operations, fetches the tree nodes that they need, uploads staged changes, and follows other devices' commits.
 //!
+//! An operation on the view is synchronous. If it needs something from the network, it aborts with an `Interruption`
+//! that says what. `Volume::with_view` then fetches that, and runs the operation again.
+//!
 //! A *key* is a path in the vault's tree; the key of a folder ends in `/`. A *tree node* is a page of that tree. A
 //! *state* is the vault as of one commit. A *conflict copy* is a renamed version of a file that two devices changed.
 
@@ -53,7 +56,7 @@ pub use self::space::VolumeTotals;
 pub use self::staging::{PendingChanges, PendingPath, Staging, StagingError};
 use self::uploads::UploadStatus;
 use self::view::{BaseState, DirEntry, FileHistory, Interruption, ListRequest, TreeNodes, View, nanoseconds};
-use crate::cluster::StaleReason;
+use crate::cluster::{Disconnected, StaleReason};
 use crate::os::simulated;
 use crate::session::{Session, SessionError, State, is_loss};
 
@@ -76,18 +79,39 @@ pub struct Volume {
     pinned: Mutex<PinnedBases>,
     /// The estimated free space in the vault's quota and on the nodes.
     space: Mutex<SpaceEstimate>,
+    /// Words the advice for a write that is refused for lack of space.
     shortage: shortage::ShortageAdvisor,
     uploads: Mutex<UploadStatus>,
-    /// Held during an upload, so that only one runs. All changes before this journal position are committed.
+    /// Held during an upload, so that only one runs. Its value is an offset in the journal: all changes before it are
+    /// committed.
     committed: tokio::sync::Mutex<u64>,
     /// Held while the base is compared with a newer state and replaced.
     rebase_lock: tokio::sync::Mutex<()>,
-    /// Held while the staging's `state` or `sent` file is replaced.
+    /// Held while the staging rewrites its checkpoint, or its record of what commits have sent.
     state_file_lock: Arc<tokio::sync::Mutex<()>>,
     /// Requests an immediate upload, because the staging is filling up or holds a large amount of data.
     upload_requested: Notify,
     /// Signals that a write is about to be staged.
     write_admitted: Notify,
+}
+
+/// Whether this device can reach the cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reachability {
+    Online,
+    Offline,
+    /// The nodes refuse this device.
+    Revoked,
+}
+
+impl Reachability {
+    fn of(disconnection: Option<&Disconnected>) -> Self {
+        match disconnection {
+            None => Self::Online,
+            Some(reason) if reason.revoked => Self::Revoked,
+            Some(_) => Self::Offline,
+        }
+    }
 }
 
 /// Runs blocking disk I/O on the blocking pool, or inline in a simulation.
@@ -110,7 +134,9 @@ impl Volume {
         if let Some(staging) = &mut staging {
             staging.set_limit(settings.staging_limit);
         }
-        session.cluster().skip_down_nodes(state.is_cached());
+        // A state from the local cache means that the cluster is unreachable, so reads should not wait for its nodes.
+        let is_offline = state.is_cached();
+        session.cluster().skip_down_nodes(is_offline);
         let (base, space) = tokio::join!(BaseState::of(session, state.clone(), None), SpaceEstimate::initial(session));
         let volume = Arc::new(Self {
             session: session.clone(),
@@ -118,7 +144,7 @@ impl Volume {
             settings,
             readers: Mutex::default(),
             notifier: EventNotifier::new(session.clone(), events),
-            connectivity: connectivity::Connectivity::new(session.clone(), !state.is_cached()),
+            connectivity: connectivity::Connectivity::new(session.clone(), !is_offline),
             newest: watch::Sender::new(state.clone()),
             pinned: Mutex::default(),
             space: Mutex::new(space),
@@ -132,12 +158,14 @@ impl Volume {
         });
         volume.pin_base(state);
         Box::pin(volume.rebaser().resume_staging()).await;
-        // If this fails, the files stay staged and unpublished. The attempt is repeated when the mount ends.
+        // Deal with the files that were still being written when an earlier mount ended. If this fails, they stay
+        // staged and unpublished, and the attempt is repeated when this mount ends.
         let _ = Box::pin(volume.resolve_unfinished()).await;
         volume
     }
 
-    /// Runs the background tasks: uploading changes, following other devices, and tracking free space. Never returns.
+    /// Runs the background tasks: uploading changes, syncing the journal, tracking free space, following other devices,
+    /// and caching the vault's tree. Never returns.
     pub async fn run(&self) {
         let scheduler = self.upload_scheduler();
         let space = self.space_monitor();
@@ -152,25 +180,24 @@ impl Volume {
 
     /// Polls the vault for other devices' commits, and reports when the cluster becomes unreachable or returns.
     async fn follow_vault(&self) {
-        let cut_off = || self.session.cluster().members().disconnection();
-        let mut was_revoked = cut_off().map(|reason| reason.revoked);
+        let disconnection = || self.session.cluster().members().disconnection();
+        let mut last_reachability = Reachability::of(disconnection().as_ref());
         loop {
             tokio::time::sleep(self.settings.poll_interval()).await;
-            let refreshed = self.refresh().await;
-            if let Err(error) = &refreshed {
+            let refresh_result = self.refresh().await;
+            if let Err(error) = &refresh_result {
                 tracing::debug!(%error, "the mount keeps the state that it has");
             }
-            if refreshed.is_err() || cut_off().is_some() {
+            if refresh_result.is_err() || disconnection().is_some() {
                 self.session.cluster().try_refresh().await;
             }
 
-            let current = cut_off();
-            // `None` while the cluster is reachable.
-            let is_revoked = current.as_ref().map(|reason| reason.revoked);
-            if is_revoked != was_revoked {
-                was_revoked = is_revoked;
+            let reason = disconnection();
+            let reachability = Reachability::of(reason.as_ref());
+            if reachability != last_reachability {
+                last_reachability = reachability;
                 self.notifier
-                    .send(current.map_or(VolumeEvent::Online, |reason| VolumeEvent::Offline(reason.to_string())));
+                    .send(reason.map_or(VolumeEvent::Online, |reason| VolumeEvent::Offline(reason.to_string())));
             }
         }
     }
@@ -186,59 +213,60 @@ impl Volume {
 
     /// Replaces the base with the vault's newest state.
     async fn refresh(&self) -> Result<(), UploadError> {
-        let before = self.base();
-        let base = self.fetch_next_base(&before).await?;
+        let old_base = self.base();
+        let base = self.fetch_next_base(&old_base).await?;
         // If the base has changed meanwhile, an upload has installed a newer one, or the next poll catches up.
-        Box::pin(self.rebaser().switch_base(&before, base, IfUnreadable::Fail)).await
+        Box::pin(self.rebaser().switch_base(&old_base, base, IfUnreadable::Fail)).await
     }
 
-    /// Reads the vault's newest state as the successor of the base `before`, and reports new conflict copies.
-    async fn fetch_next_base(&self, before: &BaseState) -> Result<BaseState, SessionError> {
+    /// Reads the vault's newest state as the successor of the base `old_base`, and reports new conflict copies.
+    async fn fetch_next_base(&self, old_base: &BaseState) -> Result<BaseState, SessionError> {
         let state = self.session.history().confirmed_state().await;
-        self.connectivity.record_contact(!matches!(state, Err(SessionError::NoQuorum(StaleReason::TooFew { .. }))));
+        let has_quorum = !matches!(state, Err(SessionError::NoQuorum(StaleReason::TooFew { .. })));
+        self.connectivity.record_contact(has_quorum);
         let state = state?;
         self.newest.send_replace(state.clone());
         self.pin_base(&state);
-        let mut base = BaseState::of(&self.session, state, Some(before)).await;
+        let mut base = BaseState::of(&self.session, state, Some(old_base)).await;
         if self.settings.content != VolumeContent::Files {
-            base.keep_files_of(before);
+            base.keep_files_of(old_base);
             return Ok(base);
         }
 
         // The blank state (no head has been read yet) has no files, so every old conflict copy would look new.
-        if before.state.heads > 0 {
-            let mut new = new_conflicts(&before.reader, &base.reader).await;
+        if old_base.state.heads > 0 {
+            let mut new_copies = new_conflicts(&old_base.reader, &base.reader).await;
             // A copy that is staged here was made by a rename or a copy in this mount.
-            new.retain(|conflict| !self.view().overlay.changes().contains_key(&conflict.copy));
-            for conflict in new {
+            new_copies.retain(|conflict| !self.view().overlay.changes().contains_key(&conflict.copy));
+            for conflict in new_copies {
                 self.notifier.report_conflict(conflict);
             }
         }
-        for conflict in base.state.conflicts.iter().filter(|conflict| !before.state.conflicts.contains(conflict)) {
+        for conflict in base.state.conflicts.iter().filter(|conflict| !old_base.state.conflicts.contains(conflict)) {
             self.notifier.report_conflict(conflict.clone());
         }
         self.notifier.save_conflicts().await;
         Ok(base)
     }
 
-    /// Runs an operation once, without waiting. `nodes` has the tree nodes that were already fetched for it. If the
-    /// operation is interrupted, returns the cause and the base that it ran on.
+    /// Runs an operation once, without waiting. `tree_nodes` has the tree nodes that were already fetched for it. If
+    /// the operation is interrupted, returns the cause and the base that it ran on.
     pub fn try_with_view<T>(
         &self,
-        nodes: &mut TreeNodes,
+        tree_nodes: &mut TreeNodes,
         operation: impl FnOnce(&mut View) -> Result<T, Interruption>,
     ) -> Result<T, (Interruption, Arc<BaseState>)> {
         let mut view = self.view();
         let simulated_ns = simulated::is_on().then(|| self.session.now_ms() as i64 * 1_000_000);
-        view.overlay.nodes = std::mem::take(nodes);
+        view.overlay.nodes = std::mem::take(tree_nodes);
         view.overlay.now_ns = simulated_ns.unwrap_or_else(|| nanoseconds(SystemTime::now()));
 
-        let done = operation(&mut view);
-        *nodes = std::mem::take(&mut view.overlay.nodes);
+        let result = operation(&mut view);
+        *tree_nodes = std::mem::take(&mut view.overlay.nodes);
         for conflict in view.conflicts.drain(..) {
             self.notifier.report_conflict(conflict);
         }
-        done.map_err(|stop| (stop, view.overlay.base.clone()))
+        result.map_err(|interruption| (interruption, view.overlay.base.clone()))
     }
 
     /// Runs an operation on the view. Whenever it needs a tree node, fetches that node and runs the operation again.
@@ -246,13 +274,14 @@ impl Volume {
         &self,
         mut operation: impl FnMut(&mut View) -> Result<T, Interruption>,
     ) -> Result<T, VolumeError> {
-        let mut nodes = TreeNodes::default();
+        let mut tree_nodes = TreeNodes::default();
         loop {
-            match self.try_with_view(&mut nodes, &mut operation) {
-                Ok(done) => return Ok(done),
+            match self.try_with_view(&mut tree_nodes, &mut operation) {
+                Ok(result) => return Ok(result),
                 Err((Interruption::Refused(refusal), _)) => return Err(refusal),
-                Err((stop, base)) => {
-                    Box::pin(self.with_fetch_timeout(self.resolve_interruption(stop, &base, &mut nodes))).await?
+                Err((interruption, base)) => {
+                    Box::pin(self.with_fetch_timeout(self.resolve_interruption(interruption, &base, &mut tree_nodes)))
+                        .await?
                 }
             }
         }
@@ -264,46 +293,46 @@ impl Volume {
         mut listing: ListRequest,
         mut add: impl FnMut(DirEntry<'_>) -> bool,
     ) -> Result<(), VolumeError> {
-        let ended = self.with_view(|view| view.list(&mut listing, &mut add)).await;
+        let result = self.with_view(|view| view.list(&mut listing, &mut add)).await;
         // Entries that were added must reach the kernel. The next request runs into the same error and reports it.
-        if listing.has_names() { Ok(()) } else { ended }
+        if listing.has_names() { Ok(()) } else { result }
     }
 
     /// Fetches what an interrupted operation needs. Returns `Ok` if the operation should be retried.
     async fn resolve_interruption(
         &self,
-        stop: Interruption,
+        interruption: Interruption,
         base: &BaseState,
-        nodes: &mut TreeNodes,
+        tree_nodes: &mut TreeNodes,
     ) -> Result<(), VolumeError> {
-        let loaded = match stop {
+        let load_result = match interruption {
             Interruption::Refused(refusal) => return Err(refusal),
             Interruption::Disk(error) => return Err(self.notifier.disk_failed(&error)),
             Interruption::LostTreeNode(_) => return Err(VolumeError::Failed),
-            Interruption::NeedsTreeNode(node) => base.load(nodes, *node).await,
-            Interruption::NeedsVersions => return Box::pin(self.load_versions(base, nodes)).await,
+            Interruption::NeedsTreeNode(node) => base.load(tree_nodes, *node).await,
+            Interruption::NeedsVersions => return Box::pin(self.load_versions(base, tree_nodes)).await,
         };
-        let Err(error) = loaded else { return Ok(()) };
+        let Err(error) = load_result else { return Ok(()) };
         // During an outage, wait for the cluster, or else switch to the last state that is cached. Then start over.
         if may_be_outage(&error) && (self.connectivity.wait_for_retry().await || self.fall_back_to_cached_state().await)
         {
-            *nodes = TreeNodes::default();
+            *tree_nodes = TreeNodes::default();
             return Ok(());
         }
-        // The operation may still succeed without a tree node that is lost.
+        // `load` has marked a lost tree node in `tree_nodes`. The retry skips it, and may succeed without it.
         let is_lost = is_loss(&error);
         let refusal = self.fail(self.explain_revocation(error));
         if is_lost { Ok(()) } else { Err(refusal) }
     }
 
     /// Loads the list of earlier versions for `.snapshots/history`. If that fails, a list loaded before stays in use.
-    async fn load_versions(&self, base: &BaseState, nodes: &mut TreeNodes) -> Result<(), VolumeError> {
-        let loaded = if self.connectivity.is_offline() {
+    async fn load_versions(&self, base: &BaseState, tree_nodes: &mut TreeNodes) -> Result<(), VolumeError> {
+        let load_result = if self.connectivity.is_offline() {
             Err(SessionError::NoHistory(None))
         } else {
             FileHistory::load(&self.session, &base.state).await
         };
-        match loaded {
+        match load_result {
             Ok(versions) => {
                 let mut view = self.view();
                 view.overlay.base = Arc::new(view.overlay.base.with_versions(versions));
@@ -315,7 +344,7 @@ impl Volume {
             }
             Err(error) => return Err(self.fail(self.explain_revocation(error))),
         }
-        nodes.has_versions = true;
+        tree_nodes.has_versions = true;
         Ok(())
     }
 
@@ -324,8 +353,9 @@ impl Volume {
         &self,
         fetch: impl Future<Output = Result<T, VolumeError>>,
     ) -> Result<T, VolumeError> {
-        let late = |_| Err(self.fail(format!("a read took longer than {} minutes", FETCH_TIMEOUT.as_secs() / 60)));
-        tokio::time::timeout(FETCH_TIMEOUT, fetch).await.unwrap_or_else(late)
+        let on_timeout =
+            |_| Err(self.fail(format!("a read took longer than {} minutes", FETCH_TIMEOUT.as_secs() / 60)));
+        tokio::time::timeout(FETCH_TIMEOUT, fetch).await.unwrap_or_else(on_timeout)
     }
 
     /// Reports to the user why a program gets an I/O error, and returns that error.

@@ -1,10 +1,11 @@
 //! The on-disk layout of a *copy* (an encrypted replica of a vault in a local folder), with blocking functions to read,
 //! write and expire its files.
 //!
-//! A copy has a *marker* file that names its vault, one file per stripe in `blocks/` (the header and the data shards,
-//! without parity), and one file per update in `states/`. A *state* has the vault's heads at that time, and lists the
-//! *leftovers*: stripes in the copy that it does not need. A stripe is *partial* if the cluster had lost some of its 64
-//! KiB blocks before it was copied.
+//! A copy has a *marker* file that names its vault, one file per stripe (the header and the data shards, without
+//! parity), and one file per update in `states/`. The stripes are in a folder that is called `blocks/`; in this file, a
+//! *block* always means a 64 KiB part of a shard. A *state* has the vault's heads at the time of an update, and lists
+//! the *leftovers*: stripes in the copy that it does not need. A stripe is *partial* if the cluster had lost some of
+//! its blocks before it was copied. An empty *flag* file beside the stripe's file records that.
 //!
 //! Missing parent folders are never created, so nothing is written to the mount point of an unplugged disk.
 
@@ -27,8 +28,8 @@ const MARKER_FILE: &str = "potluck-copy";
 const MARKER_TITLE: &str = "potluck copy";
 const VERSION: u16 = 1;
 pub(crate) const BLOCKS: &str = "blocks";
-const STATES: &str = "states";
-/// The extension of the empty file that marks a stripe's file as partial.
+const STATES_FOLDER: &str = "states";
+/// The extension of a partial stripe's flag file.
 const PARTIAL_EXTENSION: &str = "partial";
 const LOCK_FILE: &str = "lock";
 const DISK_ID_FILE: &str = "potluck-copy.id";
@@ -42,9 +43,12 @@ const MARKER_LIMIT: u64 = 4096;
 const HEADER_LIMIT: u32 = 64 << 10;
 const STATE_LIMIT: u64 = 80 << 20;
 
-/// Returns whether a folder is a copy. `has` says whether the folder contains a name.
-pub(crate) fn is_copy(has: impl Fn(&str) -> bool) -> bool {
-    has(MARKER_FILE) && has(BLOCKS) && has(STATES)
+/// The time limit with which `last_state` returns the newest state.
+const NO_TIME_LIMIT: u64 = u64::MAX;
+
+/// Returns whether a folder is a copy. `has_name` says whether the folder contains a name.
+pub(crate) fn is_copy(has_name: impl Fn(&str) -> bool) -> bool {
+    has_name(MARKER_FILE) && has_name(BLOCKS) && has_name(STATES_FOLDER)
 }
 
 /// A folder with a copy of one vault.
@@ -66,8 +70,13 @@ fn list_names(folder: &Path) -> Result<Vec<String>, CopyError> {
 fn create_folder(folder: &Path) -> Result<(), CopyError> {
     match fs::create_dir(folder) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
-        made => made.map_err(CopyError::at(folder)),
+        result => result.map_err(CopyError::at(folder)),
     }
+}
+
+/// Creates the folder that contains `file`, but none above it.
+fn create_parent_folder(file: &Path) -> Result<(), CopyError> {
+    create_folder(&file.with_file_name(""))
 }
 
 fn remove(file: &Path) -> Result<(), CopyError> {
@@ -92,20 +101,26 @@ fn read_marker(copy: &Path) -> Result<Option<VaultId>, CopyError> {
     let text = Text::read(file, MARKER_LIMIT).ok();
     let lines = text.iter().flat_map(Text::as_str).flat_map(str::lines);
     let mut lines = lines.map(str::trim).filter(|line| !line.is_empty());
-    match lines.next().and_then(|line| line.strip_prefix(MARKER_TITLE)?.trim().parse::<u16>().ok()) {
-        Some(version) if version > VERSION => Err(CopyError::Unknown(marker)),
-        version => Ok(version.and_then(|_| lines.next()?.parse().ok())),
+    // The first line has the title and the format's version, and the second has the vault's id.
+    let Some(version) = lines.next().and_then(|line| line.strip_prefix(MARKER_TITLE)?.trim().parse::<u16>().ok())
+    else {
+        return Ok(None);
+    };
+    if version > VERSION {
+        return Err(CopyError::Unknown(marker));
     }
+    Ok(lines.next().and_then(|line| line.parse().ok()))
 }
 
 impl CopyFolder {
     /// Opens the copy at `path`. The vault id comes from its last state, which has a checksum, or else from the marker.
     pub fn open(path: &Path) -> Result<Self, CopyError> {
-        let marked = read_marker(path)?;
-        // Reading a state needs no vault id, so use a placeholder. `u64::MAX` selects the newest state.
-        let any = Self { path: path.into(), vault: VaultId([0; 32]) };
-        let vault = any.last_state(u64::MAX)?.and_then(|state| state.vault()).or(marked);
-        Ok(Self { vault: vault.ok_or_else(|| CopyError::Unknown(path.join(MARKER_FILE)))?, ..any })
+        let vault_in_marker = read_marker(path)?;
+        // Reading a state needs no vault id, so begin with a placeholder.
+        let mut copy = Self { path: path.into(), vault: VaultId([0; 32]) };
+        let vault_in_state = copy.last_state(NO_TIME_LIMIT)?.and_then(|state| state.vault());
+        copy.vault = vault_in_state.or(vault_in_marker).ok_or_else(|| CopyError::Unknown(path.join(MARKER_FILE)))?;
+        Ok(copy)
     }
 
     /// Opens a copy by reading only its marker, which is quicker than `open`. Fails unless the marker names `vault`.
@@ -120,7 +135,8 @@ impl CopyFolder {
     /// update.
     #[must_use]
     pub fn disk_id(path: &Path) -> Option<u64> {
-        Text::read(File::open(path.join(DISK_ID_FILE)).ok()?, MARKER_LIMIT).ok()?.as_str().ok()?.trim().parse().ok()
+        let text = Text::read(File::open(path.join(DISK_ID_FILE)).ok()?, MARKER_LIMIT).ok()?;
+        text.as_str().ok()?.trim().parse().ok()
     }
 
     /// Returns the disk id. A copy without one is first given `now_ms` as its id.
@@ -181,8 +197,9 @@ impl CopyFolder {
         }
 
         create_folder(&self.path.join(BLOCKS))?;
-        create_folder(&self.path.join(STATES))?;
-        for folder in self.block_folders()?.into_iter().chain([self.path.join(STATES), self.path.clone()]) {
+        create_folder(&self.path.join(STATES_FOLDER))?;
+        // Delete the temporary files of writes that were interrupted.
+        for folder in self.stripe_subfolders()?.into_iter().chain([self.path.join(STATES_FOLDER), self.path.clone()]) {
             durable::remove_drafts(&folder);
         }
         Ok(lock)
@@ -205,10 +222,10 @@ impl CopyFolder {
     }
 
     /// Returns the subfolders of `blocks/`, which are named by the first byte of their stripes' ids.
-    fn block_folders(&self) -> Result<Vec<PathBuf>, CopyError> {
-        let blocks = self.path.join(BLOCKS);
-        let is_ours = |name: &String| name.len() == 2 && u8::from_str_radix(name, 16).is_ok();
-        Ok(list_names(&blocks)?.into_iter().filter(is_ours).map(|name| blocks.join(name)).collect())
+    fn stripe_subfolders(&self) -> Result<Vec<PathBuf>, CopyError> {
+        let stripes_folder = self.path.join(BLOCKS);
+        let is_hex_byte = |name: &String| name.len() == 2 && u8::from_str_radix(name, 16).is_ok();
+        Ok(list_names(&stripes_folder)?.into_iter().filter(is_hex_byte).map(|name| stripes_folder.join(name)).collect())
     }
 
     pub(super) fn stripe_path(&self, stripe: &StripeId) -> PathBuf {
@@ -231,20 +248,20 @@ impl CopyFolder {
 
     /// Returns the stripes for which the file at `path_of` exists.
     fn list(&self, path_of: fn(&Self, &StripeId) -> PathBuf) -> Result<BTreeSet<StripeId>, CopyError> {
-        let mut all = BTreeSet::new();
-        for folder in self.block_folders()? {
+        let mut stripes = BTreeSet::new();
+        for folder in self.stripe_subfolders()? {
             for name in list_names(&folder)? {
                 let stripe = name.split('.').next().and_then(|stem| stem.parse().ok());
-                all.extend(stripe.filter(|stripe| path_of(self, stripe) == folder.join(&name)));
+                stripes.extend(stripe.filter(|stripe| path_of(self, stripe) == folder.join(&name)));
             }
         }
-        Ok(all)
+        Ok(stripes)
     }
 
     /// Stores a stripe durably. The concatenation of `parts` is its data shards.
     pub(crate) fn store(&self, header: &SignedHeader, parts: &[Bytes]) -> Result<(), CopyError> {
         self.write(header, parts)?;
-        self.remove_partial_marker(&header.id())
+        self.remove_partial_flag(&header.id())
     }
 
     /// Stores the remains of a lost stripe: verified `blocks`, each with its offset in the data. Other ranges keep the
@@ -264,7 +281,7 @@ impl CopyFolder {
         if Self::is_intact(header, &data) {
             return self.store(header, &[data.into()]);
         }
-        create_folder(&file.with_file_name(""))?;
+        create_parent_folder(&file)?;
         durable::replace_public(&self.partial_marker_path(&header.id()), &[]).map_err(CopyError::at(&self.path))?;
         self.write(header, &[data.into()])
     }
@@ -273,15 +290,16 @@ impl CopyFolder {
     fn write(&self, header: &SignedHeader, parts: &[Bytes]) -> Result<(), CopyError> {
         let file = self.stripe_path(&header.id());
         let length = (header.bytes().len() as u32).to_le_bytes();
-        create_folder(&file.with_file_name(""))?;
-        let bytes = Vec::from_iter([&length[..], header.bytes()].into_iter().chain(parts.iter().map(|it| &it[..])));
-        durable::replace_public(&file, &bytes.concat()).map_err(CopyError::at(&self.path))
+        create_parent_folder(&file)?;
+        let mut slices = vec![&length[..], header.bytes()];
+        slices.extend(parts.iter().map(|part| &part[..]));
+        durable::replace_public(&file, &slices.concat()).map_err(CopyError::at(&self.path))
     }
 
-    /// Removes the marker that flags a stripe as partial, if there is one.
-    fn remove_partial_marker(&self, stripe: &StripeId) -> Result<(), CopyError> {
-        let marker = self.partial_marker_path(stripe);
-        if marker.exists() { remove(&marker) } else { Ok(()) }
+    /// Removes the flag file that records a stripe as partial, if there is one.
+    fn remove_partial_flag(&self, stripe: &StripeId) -> Result<(), CopyError> {
+        let flag_file = self.partial_marker_path(stripe);
+        if flag_file.exists() { remove(&flag_file) } else { Ok(()) }
     }
 
     /// Opens a stripe's file. Returns it with the stripe's header and the offset of the first shard.
@@ -309,30 +327,37 @@ impl CopyFolder {
     }
 
     fn state_path(&self, time_ms: u64) -> PathBuf {
-        self.path.join(STATES).join(format!("{time_ms:016x}"))
+        self.path.join(STATES_FOLDER).join(format!("{time_ms:016x}"))
     }
 
     /// Returns the times of the copy's states.
     pub(super) fn times(&self) -> Result<BTreeSet<u64>, CopyError> {
         let time = |name: String| u64::from_str_radix(&name, 16).ok().filter(|ms| format!("{ms:016x}") == name);
-        Ok(list_names(&self.path.join(STATES))?.into_iter().filter_map(time).collect())
+        Ok(list_names(&self.path.join(STATES_FOLDER))?.into_iter().filter_map(time).collect())
     }
 
     /// Reads the state with this time. Returns `None` if it is damaged or unreadable.
     fn state(&self, time_ms: u64) -> Result<Option<CopyState>, CopyError> {
         let path = self.state_path(time_ms);
         let mut bytes = Vec::new();
-        let read = File::open(&path).and_then(|file| file.take(STATE_LIMIT).read_to_end(&mut bytes));
-        match read.map(|_| CopyState::decode(&bytes)) {
-            Ok(Ok(saved)) => Ok(Some(saved).filter(|it| it.time_ms == time_ms)),
-            Ok(Err(potluck_proto::encoding::DecodeError::Version { .. })) => Err(CopyError::Unknown(path)),
-            Ok(Err(_)) | Err(_) => Ok(None),
+        if File::open(&path).and_then(|file| file.take(STATE_LIMIT).read_to_end(&mut bytes)).is_err() {
+            return Ok(None);
+        }
+        match CopyState::decode(&bytes) {
+            Ok(state) if state.time_ms == time_ms => Ok(Some(state)),
+            Err(potluck_proto::encoding::DecodeError::Version { .. }) => Err(CopyError::Unknown(path)),
+            Ok(_) | Err(_) => Ok(None),
         }
     }
 
     /// Returns the last intact state that is no later than `until_ms`.
     pub(crate) fn last_state(&self, until_ms: u64) -> Result<Option<CopyState>, CopyError> {
-        self.times()?.range(..=until_ms).rev().find_map(|time_ms| self.state(*time_ms).transpose()).transpose()
+        for time_ms in self.times()?.range(..=until_ms).rev() {
+            if let Some(state) = self.state(*time_ms)? {
+                return Ok(Some(state));
+            }
+        }
+        Ok(None)
     }
 
     /// Returns whether a state file, intact or not, is later than `time_ms`.
@@ -343,57 +368,59 @@ impl CopyFolder {
     /// Returns the intact states, oldest first, without their leftovers.
     pub(crate) fn states(&self) -> Vec<CopyState> {
         let states = self.times().into_iter().flatten().filter_map(|time_ms| self.state(time_ms).ok()?);
-        states.map(|saved| CopyState { leftovers: Default::default(), ..saved }).collect()
+        states.map(|state| CopyState { leftovers: Default::default(), ..state }).collect()
     }
 
     /// Makes all stripes durable, and then this state.
     pub(crate) fn commit(&self, state: &CopyState) -> Result<(), CopyError> {
-        // A backup beside this update may have renamed a stripe without syncing yet.
-        let folders = self.block_folders()?.into_iter().chain([self.path.join(BLOCKS), self.path.clone()]);
+        // A backup that runs concurrently with this update may have stored a stripe without syncing its folder yet.
+        let folders = self.stripe_subfolders()?.into_iter().chain([self.path.join(BLOCKS), self.path.clone()]);
         for folder in folders {
             sync(&folder)?;
         }
         durable::replace_public(&self.state_path(state.time_ms), &state.encode()).map_err(CopyError::at(&self.path))
     }
 
-    /// Deletes the states that had been superseded by `time_ms`, and then the `unneeded` stripes that only those states
-    /// refer to. Returns the deleted stripes. A state that lacks lost stripes supersedes no other, since an earlier one
-    /// may have their data.
-    pub(crate) fn expire(&self, time_ms: u64, unneeded: &BTreeSet<StripeId>) -> Result<Vec<StripeId>, CopyError> {
-        let (Some(first), Some(last)) = (self.last_state(time_ms)?, self.last_state(u64::MAX)?) else {
+    /// Deletes the states before the one that was current at `cutoff_ms`, and the stripes that only they needed.
+    /// Returns the deleted stripes. Only the `candidates` are considered: the stripes that the vault no longer needs.
+    ///
+    /// Nothing is deleted if that state or the newest one is incomplete, because the earlier ones may have its lost
+    /// data.
+    pub(crate) fn expire(&self, cutoff_ms: u64, candidates: &BTreeSet<StripeId>) -> Result<Vec<StripeId>, CopyError> {
+        let (Some(oldest_kept), Some(newest)) = (self.last_state(cutoff_ms)?, self.last_state(NO_TIME_LIMIT)?) else {
             return Ok(Vec::new());
         };
-        if first.blocks_expiry() || last.blocks_expiry() {
+        if oldest_kept.blocks_expiry() || newest.blocks_expiry() {
             return Ok(Vec::new());
         }
 
-        for superseded_ms in self.times()?.range(..first.time_ms) {
+        for superseded_ms in self.times()?.range(..oldest_kept.time_ms) {
             remove(&self.state_path(*superseded_ms))?;
         }
         // The states must be gone for good before their stripes are.
-        sync(&self.path.join(STATES))?;
+        sync(&self.path.join(STATES_FOLDER))?;
 
-        let expired = last.unneeded_by(first.time_ms, unneeded);
-        for stripe in &expired {
+        let expired_stripes = newest.unneeded_by(oldest_kept.time_ms, candidates);
+        for stripe in &expired_stripes {
             self.discard(stripe)?;
         }
-        Ok(expired)
+        Ok(expired_stripes)
     }
 
-    /// Returns how many of the `wanted` bytes would not fit on the disk even if these stripes were deleted.
+    /// Returns how many of the `wanted_bytes` bytes would not fit on the disk even if these stripes were deleted.
     pub(crate) fn shortfall_without<'a>(
         &self,
-        wanted: u64,
+        wanted_bytes: u64,
         stripes: impl Iterator<Item = &'a StripeId>,
     ) -> Result<u64, CopyError> {
         let free = potluck_sys::os::disk_space(&self.path).map_err(CopyError::at(&self.path))?.free;
         let sizes = stripes.flat_map(|stripe| self.stripe_path(stripe).metadata()).map(|file| file.len());
-        Ok(wanted.saturating_sub(free.saturating_add(sizes.sum())))
+        Ok(wanted_bytes.saturating_sub(free.saturating_add(sizes.sum())))
     }
 
     /// Deletes a stripe, even if the last state needs it.
     pub(crate) fn discard(&self, stripe: &StripeId) -> Result<(), CopyError> {
         remove(&self.stripe_path(stripe))?;
-        self.remove_partial_marker(stripe)
+        self.remove_partial_flag(stripe)
     }
 }

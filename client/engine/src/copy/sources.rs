@@ -60,7 +60,7 @@ struct StoredShard {
     file: Arc<Path>,
     start: u64,
     /// The file offset of the shard's block hashes (BLAKE3 chaining values). A copy stores none.
-    tree: Option<u64>,
+    block_hashes_offset: Option<u64>,
     /// The rows in which the shard's block fails verification. Computed on first use.
     damaged_rows: OnceLock<BTreeSet<u64>>,
 }
@@ -78,7 +78,8 @@ impl StoredShard {
         if self.read(&(0..len)).is_some_and(|bytes| Digest::of(&bytes) == root) {
             return BTreeSet::new();
         }
-        let tree = self.tree.and_then(|at| read(&self.file, at..at + block_count(len) * VALUE_LEN as u64));
+        let tree =
+            self.block_hashes_offset.and_then(|at| read(&self.file, at..at + block_count(len) * VALUE_LEN as u64));
         let tree = tree.and_then(|bytes| BlockTree::from_bytes(&bytes, len).ok()).filter(|tree| tree.root() == root);
         let is_intact = |row: u64| {
             let Some(tree) = &tree else { return false };
@@ -118,7 +119,7 @@ fn read(file: &Path, range: Range<u64>) -> Option<Bytes> {
 
 impl LocalStripe {
     /// Reads a range of shard `index` from the first instance that is usable there.
-    fn part(&self, index: usize, range: &Range<u64>, trust: BlockTrust) -> Option<Bytes> {
+    fn read_shard_range(&self, index: usize, range: &Range<u64>, trust: BlockTrust) -> Option<Bytes> {
         let rows = range.start / BLOCK_LEN as u64..range.end.div_ceil(BLOCK_LEN as u64);
         self.shards.iter().filter(|shard| shard.index == index).find_map(|shard| {
             let damaged = match trust {
@@ -133,7 +134,7 @@ impl LocalStripe {
 
     /// Reads a range of a data shard directly, or else rebuilds it from k other shards.
     fn read_or_rebuild(&self, index: usize, range: &Range<u64>, trust: BlockTrust) -> Option<Bytes> {
-        self.part(index, range, trust).or_else(|| self.rebuild_range(index, range, trust))
+        self.read_shard_range(index, range, trust).or_else(|| self.rebuild_range(index, range, trust))
     }
 
     /// Like `read_or_rebuild`, but row by row, for a range whose rows are intact in different shards.
@@ -155,7 +156,7 @@ impl LocalStripe {
     fn rebuild_range(&self, index: usize, range: &Range<u64>, trust: BlockTrust) -> Option<Bytes> {
         let scheme = self.header.scheme;
         let others = (0..self.header.scheme.n()).filter(|other| *other != index);
-        let others = others.filter_map(|other| Some((other, self.part(other, range, trust)?)));
+        let others = others.filter_map(|other| Some((other, self.read_shard_range(other, range, trust)?)));
         let others = Vec::from_iter(others.take(scheme.k()));
         let present = Vec::from_iter(others.iter().map(|(index, bytes)| (*index, &bytes[..])));
         Some(Codec::new(scheme).rebuild(&present, &[index]).ok()?.pop()?.into())
@@ -182,10 +183,10 @@ impl FolderSources {
         if copy.vault() != self.vault {
             return Err(CopyError::OtherVault(copy.path().into()));
         }
-        let saved = copy.last_state(u64::MAX)?.unwrap_or_default();
-        let is_last = !copy.has_later(saved.time_ms)?;
-        self.add_table(&saved.table);
-        self.copy_heads.lock().push(saved.heads);
+        let state = copy.last_state(u64::MAX)?.unwrap_or_default();
+        let is_last = !copy.has_later(state.time_ms)?;
+        self.add_table(&state.table);
+        self.copy_heads.lock().push(state.heads);
         self.copies.push(copy);
         Ok(is_last)
     }
@@ -218,12 +219,14 @@ impl FolderSources {
     /// many.
     pub(crate) fn heads(&self, table: &MemberTable) -> Vec<SignedHead> {
         let folders = [&self.copy_heads.lock()[..], &self.node_heads].concat();
-        let witnesses = |head: &SignedHead| folders.iter().filter(|heads| heads.contains(head)).count();
-        let counts = |head: &&SignedHead| {
-            !table.vault_states().distrusts(self.vault, head.device.device()) || witnesses(head) >= folders.len().min(2)
+        let folder_count = |head: &SignedHead| folders.iter().filter(|heads| heads.contains(head)).count();
+        let is_accepted = |head: &&SignedHead| {
+            !table.vault_states().distrusts(self.vault, head.device.device())
+                || folder_count(head) >= folders.len().min(2)
         };
-        let own = folders.iter().flatten().filter(|head| head.vault() == self.vault);
-        own.filter(counts).filter(|head| table.vault_states().allows_live_set(head)).cloned().collect()
+        let vault_heads = folders.iter().flatten().filter(|head| head.vault() == self.vault);
+        // A head counts only if the vault policy allows its live set, as on the nodes.
+        vault_heads.filter(is_accepted).filter(|head| table.vault_states().allows_live_set(head)).cloned().collect()
     }
 
     /// Returns the times of all copies' states.
@@ -266,10 +269,16 @@ impl FolderSources {
             return Some(stripe.clone());
         }
 
-        let mut found = None;
+        let mut stripe_header = None;
         let mut shards = Vec::new();
-        let mut add = |index, file: &Arc<Path>, start, tree| {
-            shards.push(StoredShard { index, file: file.clone(), start, tree, damaged_rows: OnceLock::new() });
+        let mut add = |index, file: &Arc<Path>, start, block_hashes_offset| {
+            shards.push(StoredShard {
+                index,
+                file: file.clone(),
+                start,
+                block_hashes_offset,
+                damaged_rows: OnceLock::new(),
+            });
         };
         for copy in &self.copies {
             let Ok((_, header, start)) = copy.open_stripe(id) else { continue };
@@ -278,14 +287,14 @@ impl FolderSources {
             for index in 0..header.scheme.k() {
                 add(index, &file, start + index as u64 * len, None);
             }
-            found = Some(header);
+            stripe_header = Some(header);
         }
         for SegmentShard { file, header, start, index } in self.segment_shards.get(id).into_iter().flatten() {
             let decode = |bytes: Bytes| SignedHeader::decode_known(Bytes::copy_from_slice(&bytes), id).ok();
-            found = found.or_else(|| decode(read(file, header.clone())?));
+            stripe_header = stripe_header.or_else(|| decode(read(file, header.clone())?));
             add(usize::from(*index), file, *start, Some(header.end));
         }
-        let stripe = Arc::new(LocalStripe { header: found?, shards });
+        let stripe = Arc::new(LocalStripe { header: stripe_header?, shards });
         self.known.lock().insert(*id, stripe.clone(), 1);
         Some(stripe)
     }
@@ -299,7 +308,7 @@ impl FolderSources {
         let stripe = self.find(stripe)?;
         let end = u64::from(stripe.header.shard_len);
         let shards = (0..stripe.header.scheme.n())
-            .filter(|index| stripe.part(*index, &(end - 1..end), BlockTrust::Any).is_some());
+            .filter(|index| stripe.read_shard_range(*index, &(end - 1..end), BlockTrust::Any).is_some());
         Some((stripe.header.clone(), shards.collect()))
     }
 

@@ -34,7 +34,8 @@ fn prefix(StripeId(id): &StripeId) -> StripeIdPrefix {
 pub struct CopyState {
     /// When it was written, in milliseconds since 1970. It is later than that of the state before.
     pub(crate) time_ms: u64,
-    /// The heads that no other head supersedes, and guests' replaced heads whose snapshots no owner has merged yet.
+    /// The heads that no other head supersedes. It also has the heads that a guest device has replaced by newer ones,
+    /// if no owner has merged their snapshots yet.
     pub(crate) heads: Vec<SignedHead>,
     /// The vault's certificate, its vault policy and its revocations.
     pub(crate) table: wire::Table,
@@ -111,11 +112,11 @@ impl CopyState {
         for revocation in &self.table.revocations {
             encoder.bytes(revocation);
         }
-        encoder.bytes(self.table.vault_policies.first().map_or(&[], |it| it)).varint(self.leftovers.len() as u64);
+        encoder.bytes(self.table.vault_policies.first().map_or(&[], |bytes| bytes)).varint(self.leftovers.len() as u64);
         for (stripe, since_ms) in &self.leftovers {
             encoder.raw(stripe).u64(*since_ms);
         }
-        encoder.bytes(self.table.vaults.first().map_or(&[], |it| it));
+        encoder.bytes(self.table.vaults.first().map_or(&[], |bytes| bytes));
         let checksum = blake3::hash(encoder.as_slice());
         encoder.raw(checksum.as_bytes());
         encoder.into_bytes()
@@ -128,19 +129,19 @@ impl CopyState {
         let mut input = Decoder::new(body.ok_or(DecodeError::Invalid { field: "state", why: "is damaged" })?);
         let max_len = bytes.len();
         input.version("state of a copy", VERSION)?;
-        let mut saved = Self { time_ms: input.u64("time")?, ..Self::default() };
+        let mut state = Self { time_ms: input.u64("time")?, ..Self::default() };
         let entry = |input: &mut Decoder<'_>| input.bytes("entry", max_len).map(Bytes::copy_from_slice);
         for _ in 0..input.count("heads", max_len)? {
-            saved.heads.push(SignedHead::decode(entry(&mut input)?)?);
+            state.heads.push(SignedHead::decode(entry(&mut input)?)?);
         }
         for _ in 0..input.count("revocations", max_len)? {
-            saved.table.revocations.push(entry(&mut input)?);
+            state.table.revocations.push(entry(&mut input)?);
         }
-        saved.table.vault_policies.extend(Some(entry(&mut input)?).filter(|vault_policy| !vault_policy.is_empty()));
+        state.table.vault_policies.extend(Some(entry(&mut input)?).filter(|vault_policy| !vault_policy.is_empty()));
         for _ in 0..input.count("leftovers", max_len)? {
-            saved.leftovers.insert(input.array("stripe")?, input.u64("time")?);
+            state.leftovers.insert(input.array("stripe")?, input.u64("time")?);
         }
-        saved.table.vaults.extend(Some(entry(&mut input)?).filter(|cert| !cert.is_empty()));
-        input.finish().map(|()| saved)
+        state.table.vaults.extend(Some(entry(&mut input)?).filter(|cert| !cert.is_empty()));
+        input.finish().map(|()| state)
     }
 }

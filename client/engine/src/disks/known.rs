@@ -1,8 +1,9 @@
-//! Remembers which disk each backed-up folder and each vault copy lies on, so that it can be followed to a new mount
-//! point. Layout: FORMAT.md, "A computer's set-up".
+//! Remembers which disk each backed-up folder lies on, so that the folder can be followed to a new mount point. The
+//! same is done for each folder that holds a copy of the vault. Layout: FORMAT.md, "A computer's set-up".
 //!
-//! A folder counts as moved only while its disk is mounted elsewhere, and its old path is empty or has an unknown disk.
-//! So a clone or a confirmed new disk at the old path keeps the folder, wherever the old disk is plugged in.
+//! For example, `/media/usb/Photos` is backed up, and its disk later appears at `/media/usb1`. The folder then counts
+//! as moved to `/media/usb1/Photos`, but only if the old path is empty or has an unknown disk. If the old path has the
+//! same disk's identity (a cloned disk), or a new disk that the user has confirmed, the folder stays there.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -22,58 +23,77 @@ pub(crate) struct KnownDisks(pub(crate) BTreeMap<PathBuf, FolderOnDisk>);
 impl MountedDisks {
     /// Returns whether a folder is missing, or is empty like an unused mount point. An unresponsive one is neither.
     pub(crate) fn is_missing_or_empty(&self, folder: &Path) -> bool {
-        self.hung_target(folder).is_none()
-            && (!folder.exists() || folder.read_dir().is_ok_and(|mut names| names.next().is_none()))
+        let would_hang = self.hung_target(folder).is_some();
+        !would_hang && (!folder.exists() || folder.read_dir().is_ok_and(|mut names| names.next().is_none()))
     }
 }
 
 impl KnownDisks {
-    /// Records the disk that a folder lies on now, unless `own`, the vault's local folder, is on the same one.
-    /// `take_turns` means that several disks are used in rotation at this folder, so the earlier ones are remembered
-    /// too.
-    pub(crate) fn record(&mut self, folder: &Path, own: &Path, take_turns: bool, mounted: &MountedDisks) {
-        let Some(mount_point) = mounted.separate_mount(folder, own) else { return };
-        let id = mounted.identity_at(&mount_point);
-        // Test this first, to avoid waking a sleeping disk.
-        let is_known =
-            self.0.get(folder).is_some_and(|it| it.ids.first() == id.as_ref() && it.predecessor_snapshot.is_none());
-        if is_known || mounted.is_missing_or_empty(folder) {
+    /// Records the disk that a folder lies on now. Does nothing if `vault_folder`, the vault's local folder, is below
+    /// the same mount point.
+    ///
+    /// `rotates_disks` means that several disks take turns at this folder, so the earlier ones are remembered too.
+    pub(crate) fn record(&mut self, folder: &Path, vault_folder: &Path, rotates_disks: bool, mounted: &MountedDisks) {
+        let Some(mount_point) = mounted.separate_mount(folder, vault_folder) else { return };
+        let disk_id = mounted.identity_at(&mount_point);
+        // A record with a predecessor's snapshot was inherited from the previous computer. It must be rewritten without
+        // that snapshot, now that the disk is connected here.
+        let is_up_to_date = self
+            .0
+            .get(folder)
+            .is_some_and(|record| latest_disk_id(record) == disk_id.as_ref() && record.predecessor_snapshot.is_none());
+        // Test the record first, to avoid waking a sleeping disk.
+        if is_up_to_date || mounted.is_missing_or_empty(folder) {
             return;
         }
-        let previous = self.0.remove(folder).unwrap_or_default();
-        let earlier = if take_turns && id.is_some() { previous.ids } else { Vec::new() };
-        let others = earlier.into_iter().filter(|other| Some(other) != id.as_ref());
-        let disk = FolderOnDisk {
+
+        let old_record = self.0.remove(folder).unwrap_or_default();
+        let mut ids = Vec::from_iter(disk_id.clone());
+        if rotates_disks && let Some(disk_id) = &disk_id {
+            ids.extend(old_record.ids.into_iter().filter(|old_id| old_id != disk_id));
+            ids.truncate(MAX_ROTATING_DISKS);
+        }
+        let record = FolderOnDisk {
             inside: folder.strip_prefix(&mount_point).unwrap_or(folder).into(),
-            ids: id.clone().into_iter().chain(others).take(MAX_ROTATING_DISKS).collect(),
+            ids,
             is_external: mounted.kind_at(&mount_point) != Some(DiskKind::Fixed),
             predecessor_snapshot: None,
         };
-        self.0.insert(folder.into(), disk);
+        self.0.insert(folder.into(), record);
     }
 
-    /// Returns whether a folder lies on another disk than the recorded one.
-    pub(crate) fn is_on_other_disk(&self, folder: &Path, own: &Path, mounted: &MountedDisks) -> bool {
-        let id = mounted.separate_mount(folder, own).and_then(|mount_point| mounted.identity_at(&mount_point));
-        self.0.get(folder).and_then(|disk| disk.ids.first()).is_some_and(|known| Some(known) != id.as_ref())
+    /// Returns whether a folder lies on another disk than the one that was recorded last.
+    pub(crate) fn is_on_other_disk(&self, folder: &Path, vault_folder: &Path, mounted: &MountedDisks) -> bool {
+        let disk_id =
+            mounted.separate_mount(folder, vault_folder).and_then(|mount_point| mounted.identity_at(&mount_point));
+        self.0.get(folder).and_then(latest_disk_id).is_some_and(|recorded_id| Some(recorded_id) != disk_id.as_ref())
     }
 
-    /// Returns the new path of a folder whose disk is mounted elsewhere. `is_displaced` means that an unknown disk is
-    /// at its old path.
-    pub(crate) fn find_moved(&self, folder: &Path, is_displaced: bool, mounted: &MountedDisks) -> Option<PathBuf> {
-        let FolderOnDisk { inside, ids, .. } = self.0.get(folder).filter(|disk| !disk.ids.is_empty())?;
-        let is_its_disk = |mount_point: &&PathBuf| mounted.identity_at(mount_point).is_some_and(|id| ids.contains(&id));
-        let candidates = mounted
-            .mount_points()
-            .filter(is_its_disk)
-            .map(|mount_point| mount_point.join(inside).components().collect());
-        let candidates = Vec::<PathBuf>::from_iter(candidates);
-        if candidates.is_empty()
-            || candidates.iter().any(|candidate| candidate == folder)
-            || !(is_displaced || mounted.is_missing_or_empty(folder))
-        {
+    /// Returns the new path of a folder whose disk is mounted elsewhere. `has_unknown_disk` means that an unknown disk
+    /// is at its old path.
+    pub(crate) fn find_moved(&self, folder: &Path, has_unknown_disk: bool, mounted: &MountedDisks) -> Option<PathBuf> {
+        let FolderOnDisk { inside: path_on_disk, ids, .. } =
+            self.0.get(folder).filter(|record| !record.ids.is_empty())?;
+        let has_its_disk =
+            |mount_point: &&PathBuf| mounted.identity_at(mount_point).is_some_and(|id| ids.contains(&id));
+        // Collecting the components drops the trailing slash that an empty `path_on_disk` would leave.
+        let path_below = |mount_point: &PathBuf| PathBuf::from_iter(mount_point.join(path_on_disk).components());
+        let candidates = Vec::from_iter(mounted.mount_points().filter(has_its_disk).map(path_below));
+
+        let is_still_in_place = candidates.iter().any(|candidate| candidate == folder);
+        if candidates.is_empty() || is_still_in_place {
             return None;
         }
+        let has_left_old_path = has_unknown_disk || mounted.is_missing_or_empty(folder);
+        if !has_left_old_path {
+            return None;
+        }
+        // The path is saved as text, so it must be valid UTF-8.
         candidates.into_iter().find(|candidate| candidate.to_str().is_some() && !mounted.is_missing_or_empty(candidate))
     }
+}
+
+/// Returns the identity of the disk that the folder was last seen on.
+fn latest_disk_id(record: &FolderOnDisk) -> Option<&String> {
+    record.ids.first()
 }

@@ -1,9 +1,9 @@
 //! Tracks whether the cluster is reachable, and decides how long a volume's operations wait for it.
 //!
-//! A router restart must not fail a copy, but an offline laptop must not hang. Operations therefore wait until two
-//! minutes after the last contact, and fail immediately from then on. *Contact* means an answer from a quorum of head
-//! replicas, because a node on this computer also answers when the network is down.
-//! A *probe* reads the vault's heads, only to test for contact.
+//! A router restart must not fail a running `cp`, but an offline laptop must not hang. Operations therefore wait until
+//! two minutes after the last contact, and fail immediately from then on. *Contact* means an answer from a quorum of
+//! head replicas, because a node on this computer also answers when the network is down. A *probe* reads the vault's
+//! heads, only to test for contact.
 
 use std::time::Duration;
 

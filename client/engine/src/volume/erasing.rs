@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use tokio::sync::MutexGuard;
 
-use super::view::{ListRequest, ROOT, Stat};
+use super::view::{DirEntry, ListRequest, ROOT, Stat};
 use super::{Staging, UploadError, Volume, VolumeError};
 use crate::archive::databases::{self, SQLITE_HEADER};
 use crate::erase::{LivePath, is_version_of};
@@ -19,7 +19,7 @@ const LISTING_HANDLE: u64 = u64::MAX;
 
 /// A guard that prevents uploads from starting.
 pub struct UploadPause<'a> {
-    _guard: MutexGuard<'a, u64>,
+    _upload_lock: MutexGuard<'a, u64>,
 }
 
 /// The result of a lookup. Dropping it releases the lookup's reference to the inode.
@@ -40,9 +40,10 @@ impl Staging {
     /// Whether a change to `path`, or a rename of one of its parent folders, is staged.
     #[must_use]
     pub fn has_changes_to(&self, path: &LivePath) -> bool {
-        let own_key = Vec::from_iter(path.names()).join(&b'/');
+        let erased_key = Vec::from_iter(path.names()).join(&b'/');
+        let all_moves = self.moves_since(0);
         self.changes().keys().any(|key| path.covers(key))
-            || self.moves_since(0).iter().any(|step| own_key.starts_with(&step.target))
+            || all_moves.iter().any(|folder_move| erased_key.starts_with(&folder_move.target))
     }
 }
 
@@ -55,7 +56,7 @@ impl Volume {
 
     /// Waits until a running upload has ended, and prevents further uploads until the guard is dropped.
     pub async fn pause_uploads(&self) -> UploadPause<'_> {
-        UploadPause { _guard: self.committed.lock().await }
+        UploadPause { _upload_lock: self.committed.lock().await }
     }
 
     /// Stages the removal of a path that has been erased from the vault. Handles that are open on it become stale.
@@ -68,26 +69,7 @@ impl Volume {
         }
         self.view().revoke_open_files(path);
 
-        let eraser = Eraser { volume: self };
-        // Walk down the path one name at a time. Each name also matches its conflict copies, so a level may have
-        // several folders. `folders_above` keeps their inodes referenced until the walk ends.
-        let mut names = path.names().peekable();
-        let mut folders = vec![ROOT];
-        let mut folders_above = Vec::new();
-        while let Some(original) = names.next() {
-            for folder in std::mem::take(&mut folders) {
-                for name in eraser.names_in(folder, |name| is_version_of(name, original)).await? {
-                    let Some(found) = eraser.look_up(folder, name).await? else { continue };
-                    if names.peek().is_none() {
-                        eraser.remove_journals_of(&found).await?;
-                        eraser.remove_tree(found).await?;
-                    } else if found.stat.kind == EntryKind::Dir {
-                        folders.push(found.stat.ino);
-                        folders_above.push(found);
-                    }
-                }
-            }
-        }
+        Eraser { volume: self }.remove_path(path).await?;
         // Later writes go to a new segment, so that they do not keep the erased bytes on the disk.
         if let Some(staging) = &mut self.view().overlay.staging {
             staging.end_segment();
@@ -109,26 +91,55 @@ struct Eraser<'a> {
 }
 
 impl Eraser<'_> {
+    /// Removes a path, along with its conflict copies.
+    async fn remove_path(&self, path: &LivePath) -> Result<(), VolumeError> {
+        // Walk down the path one name at a time. Each name also matches its conflict copies, so a level may have
+        // several folders. `visited_folders` keeps their inodes referenced until the walk ends.
+        let mut components = path.names().peekable();
+        let mut folders = vec![ROOT];
+        let mut visited_folders = Vec::new();
+        while let Some(component) = components.next() {
+            let is_last_component = components.peek().is_none();
+            for folder in std::mem::take(&mut folders) {
+                for name in self.names_in(folder, |name| is_version_of(name, component)).await? {
+                    let Some(inode) = self.look_up(folder, name).await? else { continue };
+                    if is_last_component {
+                        self.remove_sqlite_companions(&inode).await?;
+                        self.remove_tree(inode).await?;
+                    } else if inode.stat.kind == EntryKind::Dir {
+                        folders.push(inode.stat.ino);
+                        visited_folders.push(inode);
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the names in a folder that match `is_wanted`.
     async fn names_in(&self, folder: u64, is_wanted: impl Fn(&[u8]) -> bool) -> Result<Vec<Bytes>, VolumeError> {
         let mut names = Vec::new();
         let mut offset = 0;
-        let listed = loop {
-            let start = offset;
-            let listed = self.volume.list(ListRequest::new(folder, LISTING_HANDLE, start, false), |line| {
-                offset = line.offset;
-                if !matches!(line.name, b"." | b"..") && is_wanted(line.name) {
-                    names.push(Bytes::copy_from_slice(line.name));
+        let with_attributes = false;
+        let is_reply_full = false;
+        let result = loop {
+            let start_offset = offset;
+            let request = ListRequest::new(folder, LISTING_HANDLE, start_offset, with_attributes);
+            let add_name = |entry: DirEntry<'_>| {
+                offset = entry.offset;
+                if !matches!(entry.name, b"." | b"..") && is_wanted(entry.name) {
+                    names.push(Bytes::copy_from_slice(entry.name));
                 }
-                false
-            });
-            let listed = listed.await;
-            if listed.is_err() || offset == start {
-                break listed;
+                is_reply_full
+            };
+            let result = self.volume.list(request, add_name).await;
+            let has_ended = offset == start_offset;
+            if result.is_err() || has_ended {
+                break result;
             }
         };
         self.volume.view().end_listing(LISTING_HANDLE);
-        listed.map(|()| names)
+        result.map(|()| names)
     }
 
     async fn look_up(&self, parent: u64, name: Bytes) -> Result<Option<InodeRef<'_>>, VolumeError> {
@@ -139,35 +150,37 @@ impl Eraser<'_> {
         }
     }
 
-    /// Removes the journals of a SQLite database, since they contain its newest rows.
-    async fn remove_journals_of(&self, file: &InodeRef<'_>) -> Result<(), VolumeError> {
+    /// If `file` is a SQLite database, removes its companion files, such as `-wal`, since they contain its newest rows.
+    async fn remove_sqlite_companions(&self, file: &InodeRef<'_>) -> Result<(), VolumeError> {
         if file.stat.kind != EntryKind::File || !databases::may_be_database(file.stat.size) {
             return Ok(());
         }
         for suffix in COMPANION_SUFFIXES {
-            if let Some(journal) = self.look_up(file.parent, databases::key_with_suffix(&file.name, suffix)).await?
+            if let Some(companion) = self.look_up(file.parent, databases::key_with_suffix(&file.name, suffix)).await?
                 && self.volume.read(file.stat.ino, None, 0..SQLITE_HEADER.len() as u64).await? == SQLITE_HEADER
             {
-                self.remove_tree(journal).await?;
+                self.remove_tree(companion).await?;
             }
         }
         Ok(())
     }
 
     /// Removes a file, or a folder with all its contents.
-    async fn remove_tree(&self, top: InodeRef<'_>) -> Result<(), VolumeError> {
-        let mut stack = vec![top];
-        while let Some(next) = stack.pop() {
-            let ino = next.stat.ino;
-            let is_folder = next.stat.kind == EntryKind::Dir;
+    async fn remove_tree(&self, root: InodeRef<'_>) -> Result<(), VolumeError> {
+        let mut stack = vec![root];
+        while let Some(inode) = stack.pop() {
+            let ino = inode.stat.ino;
+            let is_folder = inode.stat.kind == EntryKind::Dir;
             let children = if is_folder { self.names_in(ino, |_| true).await? } else { Vec::new() };
             if children.is_empty() {
+                // Remove the entry, and make any handles that are open on it stale.
                 self.volume
-                    .with_view(|view| view.remove(next.parent, &next.name, is_folder).map(|()| view.revoke(ino)))
+                    .with_view(|view| view.remove(inode.parent, &inode.name, is_folder).map(|()| view.revoke(ino)))
                     .await?;
                 continue;
             }
-            stack.push(next);
+            // Visit the folder again after its children.
+            stack.push(inode);
             for name in children {
                 stack.push(self.look_up(ino, name).await?.ok_or(VolumeError::NotEmpty)?);
             }

@@ -1,5 +1,5 @@
-//! Keeps a mount usable offline. It caches the vault's tree (the *names* of all live files) on this computer, so that
-//! any folder can be listed.
+//! Keeps a mount usable offline. It caches the vault's tree, which has the names and attributes of all live files, on
+//! this computer, so that any folder can be listed.
 //!
 //! A *state* is the vault as of one commit, and is identified by its encoded heads. The *base* is the state that the
 //! mount shows below its uncommitted changes, which are *staged* in a *journal* on the local disk. This module also
@@ -23,10 +23,10 @@ const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(1);
 /// The states that are currently pinned for the staging.
 #[derive(Default)]
 pub(super) struct PinnedBases {
-    /// Their encoded heads, oldest first.
-    heads: Vec<Bytes>,
-    /// The journal position at which they were chosen.
-    position: u64,
+    /// The pinned states, oldest first, each as its encoded heads.
+    states: Vec<Bytes>,
+    /// The length of the journal when they were chosen.
+    journal_position: u64,
 }
 
 impl Volume {
@@ -36,27 +36,32 @@ impl Volume {
         self.session.offline().fetch_names(&state).await
     }
 
-    /// Pins `next`, which may become the base, along with every base that the journal may refer to.
-    pub(super) fn pin_base(&self, next: &State) {
+    /// Pins `next_base`, which may become the base, along with every base that the journal may refer to.
+    ///
+    /// The journal records a new base only with the next change. Until then it names an older base, which a resumed
+    /// mount would need after a crash.
+    pub(super) fn pin_base(&self, next_base: &State) {
         let mut pinned = self.pinned.lock();
         let view = self.view();
         let Some(staging) = &view.overlay.staging else { return };
-        let mut heads = Vec::new();
-        if pinned.heads.is_empty() {
-            // On the first call, pin the base of the changes that an earlier mount left. Empty bytes mean "unknown".
-            heads.push(staging.resumed_base(&self.session).unwrap_or_default());
-        } else if !staging.changes().is_empty() && staging.position() == pinned.position {
-            // Nothing was staged since the last call, so the journal still refers to the oldest pinned base.
-            heads.push(pinned.heads[0].clone());
+        let mut states = Vec::new();
+        let is_first_call = pinned.states.is_empty();
+        if is_first_call {
+            // Pin the base of the changes that an earlier mount has left. The file has an empty entry if it is unknown.
+            states.push(staging.resumed_base(&self.session).unwrap_or_default());
+        } else if !staging.changes().is_empty() && staging.position() == pinned.journal_position {
+            // Nothing was staged since the last call, so the journal still refers to the oldest pinned base. Otherwise
+            // it has recorded the current one.
+            states.push(pinned.states[0].clone());
         }
-        heads.extend([view.overlay.base.state.encoded_heads(), next.encoded_heads()]);
-        heads.dedup();
-        pinned.position = staging.position();
-        let folder = staging.folder.clone();
+        states.extend([view.overlay.base.state.encoded_heads(), next_base.encoded_heads()]);
+        states.dedup();
+        pinned.journal_position = staging.position();
+        let staging_folder = staging.folder.clone();
         drop(view);
-        if heads != pinned.heads {
-            pin_bases(&folder, &heads);
-            pinned.heads = heads;
+        if states != pinned.states {
+            pin_bases(&staging_folder, &states);
+            pinned.states = states;
         }
     }
 
@@ -69,6 +74,7 @@ impl Volume {
 
     /// The background task that caches the tree of each new state.
     pub(super) async fn keep_tree_cached(&self) {
+        // Turn off the session's own background caching of the tree, which this task replaces.
         self.session.offline().leave_names_to_mount();
         let mut newest = self.newest.subscribe();
         let mut retry_delay = MIN_RETRY_DELAY;
@@ -92,20 +98,23 @@ impl Volume {
     /// Switches to the last fully cached state, if the cluster went offline before the current base was cached. That
     /// state includes all of this mount's commits. Returns whether the base has changed.
     pub(super) async fn fall_back_to_cached_state(&self) -> bool {
-        let before = self.base();
-        if !self.connectivity.is_offline() || self.settings.content != VolumeContent::Files || before.state.is_cached()
+        let old_base = self.base();
+        if !self.connectivity.is_offline()
+            || self.settings.content != VolumeContent::Files
+            || old_base.state.is_cached()
         {
             return false;
         }
         let Some(state) = self.session.offline().last_state().await else { return false };
         self.pin_base(&state);
-        let base = BaseState::of(&self.session, state, Some(&before)).await;
-        Box::pin(self.rebaser().switch_base(&before, base, IfUnreadable::AssumeConflict)).await.is_ok()
+        let base = BaseState::of(&self.session, state, Some(&old_base)).await;
+        Box::pin(self.rebaser().switch_base(&old_base, base, IfUnreadable::AssumeConflict)).await.is_ok()
     }
 }
 
 impl Staging {
-    /// Returns the heads of the state that the changes were made on. Version 0.6 did not record them in the journal.
+    /// Returns the heads of the state that the changes were made on, if there are changes. Version 0.6 did not record
+    /// them in the journal, so for its changes they come from the pins or the cached state.
     pub(super) fn resumed_base(&self, session: &Session) -> Option<Bytes> {
         if self.changes().is_empty() {
             return None;

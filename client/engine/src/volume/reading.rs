@@ -105,9 +105,9 @@ impl OriginReader<'_> {
             None if origin.live_set.is_some() && origin.live_set == base.state.live_set => return None,
             None => {
                 let search = self.volume.view().read_search.clone();
-                let found = search.find(&self.volume.session, &base.state, &[&origin.entry]).await.ok()?;
-                let Some(entry) = found.entry(&origin.entry) else {
-                    return Some(found.read(&base.reader, &origin.entry, offset, len).await);
+                let chunk_locations = search.find(&self.volume.session, &base.state, &[&origin.entry]).await.ok()?;
+                let Some(entry) = chunk_locations.entry(&origin.entry) else {
+                    return Some(chunk_locations.read(&base.reader, &origin.entry, offset, len).await);
                 };
                 entry
             }

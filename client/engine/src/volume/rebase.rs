@@ -1,16 +1,16 @@
 //! Moves a mount's *staged* (uncommitted) changes onto a newer *base*, the committed state of the vault that they are
 //! laid over. It runs after each poll of the vault, around each upload, and when a mount is resumed.
 //!
-//! A rebase must not mix two devices' work in one *file group*, a set of files (*members*) that are only valid
-//! together, such as a SQLite database and its journals. Only the changed members are staged, and the others come from
-//! the base. Before a new base replaces those other members, they are *pinned*: staged exactly as the mount has shown
-//! them. The group then stays as this computer had it, and the commit detects the other device's changes as a conflict.
-//! Pins are only needed if another device has changed the same group. For a database that is open but unchanged, they
-//! are *retained* instead: kept in memory, and not committed.
+//! For an ordinary file, the base can simply be replaced, and the commit detects any conflict. The difficulty is a
+//! *file group*, whose files (*members*) are only valid together. Suppose that this mount has written `db-wal`, and
+//! another device commits a new `db`. On the new base, the mount would show its own `db-wal` beside the other device's
+//! `db`, which corrupts the database. So before the switch, the old `db` is *pinned*: staged exactly as the mount has
+//! shown it. The group then stays whole, and the commit keeps the other device's version as a conflict copy.
 //!
-//! The same comparison detects that another device has renamed a file which was edited here.
+//! The pins of a database that is open but unchanged are *retained* instead: kept in memory, and not committed.
 //!
-//! A *position* is an offset in the log of staged changes, and serves as a logical clock.
+//! `plan_rebase` finds the pins, and `RebasePlan::apply` stages or retains them. A *position* is an offset in the log
+//! of staged changes, and serves as a logical clock.
 
 mod comparison;
 mod moves;
@@ -19,6 +19,8 @@ mod plan;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
+
+use bytes::Bytes;
 
 use self::comparison::{ComparedBase, Comparison};
 pub(super) use self::plan::RebasePlan;
@@ -31,6 +33,9 @@ use crate::session::{SessionError, State, is_loss};
 /// How often a comparison is repeated for the files that programs have changed while it ran. Each round is much shorter
 /// than the previous one. Any later change is treated as if it had been made on the new base.
 const MAX_COMPARISON_ROUNDS: usize = 4;
+
+/// The position from which on all staged changes are compared.
+pub(super) const ALL_CHANGES: u64 = 0;
 
 /// The state that staged changes were made on.
 pub(super) enum OldBase<'a> {
@@ -48,6 +53,26 @@ pub(super) enum IfUnreadable {
     AssumeConflict,
 }
 
+/// Decides which read errors make a comparison fail.
+struct ReadErrorPolicy<'a> {
+    volume: &'a Volume,
+    if_unreadable: IfUnreadable,
+    /// A prune has run between the old base and the new one.
+    was_pruned: bool,
+}
+
+impl ReadErrorPolicy<'_> {
+    /// Whether to give up and try again later. That is pointless if the unreadable data will never return.
+    fn is_fatal(&self, error: &SessionError) -> bool {
+        self.if_unreadable == IfUnreadable::Fail && !self.is_permanent(error)
+    }
+
+    fn is_permanent(&self, error: &SessionError) -> bool {
+        // Without a prune, a tree that is missing may still be on the nodes that are down.
+        is_loss(error) && (self.was_pruned || self.volume.session.cluster().unresponsive_nodes().is_empty())
+    }
+}
+
 /// The operations that replace a volume's base.
 pub(super) struct Rebaser<'a> {
     volume: &'a Volume,
@@ -60,8 +85,11 @@ impl Volume {
 }
 
 impl Rebaser<'_> {
-    /// Compares `old` and `new` in the groups that are open, or that have changed here since position `since` (0 for
-    /// all), and returns what must be pinned. The caller must hold `rebase_lock`.
+    /// Compares the `old` and the `new` base, and returns what must be pinned. It covers the groups that are open or
+    /// have changed here since position `since`, and the folders that the mount has renamed. It also reports the
+    /// conflicts that renames have caused.
+    ///
+    /// The caller must hold `rebase_lock`.
     pub(super) async fn plan_rebase(
         &self,
         old: OldBase<'_>,
@@ -75,53 +103,73 @@ impl Rebaser<'_> {
             OldBase::Unknown => None,
         };
         let was_pruned = old.as_ref().is_some_and(|old| old.state.live_set != new.live_set);
-        // Without a prune, a tree that is missing may still be on the nodes that are down.
-        let is_gone = |error: &SessionError| {
-            is_loss(error) && (was_pruned || self.volume.session.cluster().unresponsive_nodes().is_empty())
-        };
-        let is_fatal = |error: &SessionError| if_unreadable == IfUnreadable::Fail && !is_gone(error);
+        let error_policy = ReadErrorPolicy { volume: self.volume, if_unreadable, was_pruned };
         let new = ComparedBase::new(self.volume, new);
         let mut comparison =
-            Comparison { volume: self.volume, old, new, plan: RebasePlan::default(), vanished: Vec::new() };
-        let mut compared = BTreeSet::new();
+            Comparison { volume: self.volume, old, new, plan: RebasePlan::default(), missing_edited_files: Vec::new() };
+        self.compare_groups_in_use(&mut comparison, since, &error_policy).await?;
+
+        // Pin the files that would be lost because the mount has renamed or trashed their folder.
+        let rescue_results =
+            [Box::pin(comparison.rescue_removed_folders()).await, Box::pin(comparison.rescue_from_trash()).await];
+        if let Some(error) =
+            rescue_results.into_iter().filter_map(Result::err).find(|error| error_policy.is_fatal(error))
+        {
+            return Err(error);
+        }
+
+        // Report the files that were edited here and that another device has renamed.
+        Box::pin(comparison.report_renames()).await;
+        self.volume.notifier.save_conflicts().await;
+        Ok(comparison.plan)
+    }
+
+    /// Compares the groups that are open or have changed since position `since`. Programs keep running meanwhile, so
+    /// further rounds compare the groups that they have begun to use.
+    async fn compare_groups_in_use(
+        &self,
+        comparison: &mut Comparison<'_>,
+        since: u64,
+        error_policy: &ReadErrorPolicy<'_>,
+    ) -> Result<(), SessionError> {
+        let mut compared_groups = BTreeSet::new();
         for _ in 0..MAX_COMPARISON_ROUNDS {
             let mut groups = self.groups_in_use(since, &mut comparison.plan);
+
+            // Apply the staged folder renames to both bases, so that their paths match the groups'.
             let position = comparison.plan.position;
             comparison.new.apply_moves(self.volume, position).await?;
             if let Some(old) = &mut comparison.old
                 && let Err(error) = old.apply_moves(self.volume, position).await
             {
-                if is_fatal(&error) {
+                if error_policy.is_fatal(&error) {
                     return Err(error);
                 }
                 comparison.old = None;
             }
-            groups.retain(|group| !compared.contains(group));
+
+            groups.retain(|group| !compared_groups.contains(group));
             if groups.is_empty() {
                 break;
             }
-            compared.extend(groups.iter().cloned());
-            // Skip the groups that are equal in both bases, if a diff of the trees finds that out cheaply.
-            if let Some(differing) = comparison.differing_groups(groups.len()).await {
-                groups.retain(|group| differing.contains(group));
+            compared_groups.extend(groups.iter().cloned());
+            // Skip the groups that are equal in both bases. A diff of the trees finds those, and is cheaper than
+            // looking up each group as long as it has fewer entries than there are groups.
+            let max_differences = groups.len();
+            if let Some(differing_groups) = comparison.differing_groups(max_differences).await {
+                groups.retain(|group| differing_groups.contains(group));
             }
             for group in &groups {
                 match comparison.compare(group).await {
                     Ok(()) => {}
+                    // An ordinary file needs no pins, and the commit deals with its lost entry.
                     Err(error) if is_loss(&error) && !comparison.may_be_group(group) => {}
-                    Err(error) if is_fatal(&error) => return Err(error),
+                    Err(error) if error_policy.is_fatal(&error) => return Err(error),
                     Err(_) => comparison.assume_conflict(group).await,
                 }
             }
         }
-        let removed = Box::pin(comparison.rescue_removed_folders()).await;
-        let trashed = Box::pin(comparison.rescue_from_trash()).await;
-        if let Some(error) = [removed, trashed].into_iter().filter_map(Result::err).find(is_fatal) {
-            return Err(error);
-        }
-        Box::pin(comparison.report_renames()).await;
-        self.volume.notifier.save_conflicts().await;
-        Ok(comparison.plan)
+        Ok(())
     }
 
     /// Returns the groups to compare. Also updates the plan's paths for the folder renames that were staged meanwhile.
@@ -137,102 +185,126 @@ impl Rebaser<'_> {
     /// Rebases the changes that an earlier mount has left onto the state that this mount has opened. If that fails,
     /// they are shown on their original base, and the next refresh tries again.
     pub(super) async fn resume_staging(&self) {
-        let opened = self.volume.base();
-        let heads = opened.state.encoded_heads();
-        let recorded =
+        let opened_base = self.volume.base();
+        let opened_heads = opened_base.state.encoded_heads();
+        let recorded_heads =
             self.volume.view().overlay.staging.as_ref().and_then(|staging| staging.resumed_base(&self.volume.session));
-        if self.volume.view().overlay.changes().is_empty() || recorded.as_ref() == Some(&heads) {
-            return self.volume.view().overlay.set_base(BaseState::clone(&opened));
+        if self.volume.view().overlay.changes().is_empty() || recorded_heads.as_ref() == Some(&opened_heads) {
+            return self.volume.view().overlay.set_base(BaseState::clone(&opened_base));
         }
-        let old = match recorded {
-            Some(recorded) => self.volume.session.offline().files_of_heads(&recorded).await.unwrap_or_default(),
+        let old = match recorded_heads {
+            Some(recorded_heads) => {
+                self.volume.session.offline().files_of_heads(&recorded_heads).await.unwrap_or_default()
+            }
             None => None,
         };
-        // Offline, only the tree of the opened state is certain to be cached.
-        let is_offline = opened.state.is_cached();
+        // The opened state comes from the local cache if the mount is offline. The old base may then be unreadable.
+        let is_offline = opened_base.state.is_cached();
         let if_unreadable = if is_offline || old.is_none() { IfUnreadable::AssumeConflict } else { IfUnreadable::Fail };
         let resumed = async {
             let old = old.as_ref().map_or(OldBase::Unknown, OldBase::Known);
-            let plan = self.plan_rebase(old, &opened.state, 0, if_unreadable).await?;
+            let plan = self.plan_rebase(old, &opened_base.state, ALL_CHANGES, if_unreadable).await?;
             let mut view = self.volume.view();
             plan.apply(&mut view, self.volume.session.now_ms())?;
-            view.overlay.set_base(BaseState::clone(&opened));
+            view.overlay.set_base(BaseState::clone(&opened_base));
             Ok::<_, UploadError>(())
         };
         if let Err(error) = resumed.await {
             tracing::warn!(%error, "the staged changes stay on the state that they were made on");
             if let Some(old) = old {
-                let base = BaseState::of(&self.volume.session, old, Some(&opened)).await;
+                let base = BaseState::of(&self.volume.session, old, Some(&opened_base)).await;
                 self.volume.view().overlay.set_base(base);
             }
         }
     }
 
-    /// Replaces the base `before` with `base`. Does nothing if the view's base is no longer `before`.
+    /// Replaces `old_base` with `new_base`. Does nothing if the mount no longer shows `old_base`.
     pub(super) async fn switch_base(
         &self,
-        before: &Arc<BaseState>,
-        base: BaseState,
+        old_base: &Arc<BaseState>,
+        new_base: BaseState,
         if_unreadable: IfUnreadable,
     ) -> Result<(), UploadError> {
         let _guard = self.volume.rebase_lock.lock().await;
-        if !Arc::ptr_eq(&self.volume.base(), before) {
+        if !Arc::ptr_eq(&self.volume.base(), old_base) {
             return Ok(());
         }
-        let plan = self.plan_rebase(OldBase::Known(&before.state), &base.state, 0, if_unreadable).await?;
+        let plan =
+            self.plan_rebase(OldBase::Known(&old_base.state), &new_base.state, ALL_CHANGES, if_unreadable).await?;
         // A running upload has copied its changes without these pins, so do nothing. It switches bases when it ends.
-        if !plan.is_empty() && self.volume.committed.try_lock().is_err() {
+        let is_uploading = || self.volume.committed.try_lock().is_err();
+        if !plan.is_empty() && is_uploading() {
             return Ok(());
         }
         let mut view = self.volume.view();
         plan.apply(&mut view, self.volume.session.now_ms())?;
-        view.overlay.set_base(base);
+        view.overlay.set_base(new_base);
         Ok(())
     }
 
-    /// Switches to the `base` that follows a commit, and drops the committed changes. `frozen` has the changes that the
-    /// commit was made from, `landed` is its result, and `plan` comes from comparing the shown base with the new one.
-    ///
-    /// A group is *contested* if another device's version now has its name. If any member of such a group stays
-    /// staged, all members do. Otherwise the group is retained in memory if it is an open database.
-    pub(super) fn settle(
+    /// Switches to the `base` that follows a commit, and drops the committed changes. `frozen` is the copy of the
+    /// changes that was committed, and `plan` comes from comparing the shown base with the new one.
+    pub(super) fn rebase_after_commit(
         &self,
         frozen: FrozenChanges,
-        mut landed: CommitOutcome,
+        mut outcome: CommitOutcome,
         mut plan: RebasePlan,
         base: BaseState,
     ) -> io::Result<()> {
         let mut view = self.volume.view();
+        // Update all paths for the folder renames that were staged during the commit.
         if let Some(staging) = &view.overlay.staging {
             plan.follow_moves(staging);
             for folder_move in staging.moves_since(frozen.position) {
-                landed.follow(folder_move);
+                outcome.follow(folder_move);
             }
         }
 
-        let mut contested = std::mem::take(&mut landed.yielded);
-        let stays_staged = |view: &View, group: &FileGroup| {
-            let members = group.members_in(view.overlay.changes());
-            members.iter().any(|(key, change)| landed.held.contains(*key) || change.outlasts(&frozen))
-        };
-        contested.extend(plan.pins.keys().chain(&plan.uncertain).cloned());
-        // `changed` are the contested groups that stay staged, and `open` are those that are retained.
-        let (changed, mut open): (BTreeSet<_>, _) = contested.into_iter().partition(|group| stays_staged(&view, group));
-        open.retain(|group| view.is_open_group(group));
-        plan.uncertain.retain(|group| changed.contains(group));
-        let open_pins = BTreeMap::from_iter(open.iter().filter_map(|group| plan.pins.remove_entry(group)));
-        plan.pins.retain(|group, _| changed.contains(group));
-        let position = plan.position;
-        plan.apply(&mut view, self.volume.session.now_ms())?;
+        // Split the plan in two, because pins can only be retained once their group's changes have been dropped.
+        let contested = ContestedGroups::classify(&view, &frozen, &outcome, &plan);
+        let retained_pins =
+            BTreeMap::from_iter(contested.to_retain.iter().filter_map(|group| plan.pins.remove_entry(group)));
+        let retaining_plan = RebasePlan { pins: retained_pins, position: plan.position, ..RebasePlan::default() };
+        plan.pins.retain(|group, _| contested.to_keep_staged.contains(group));
+        plan.uncertain.retain(|group| contested.to_keep_staged.contains(group));
 
-        let staged_members = |groups: &BTreeSet<FileGroup>| {
-            let members = groups.iter().flat_map(|group| group.members_in(view.overlay.changes()));
-            Vec::from_iter(members.map(|(key, _)| key.clone()))
-        };
-        landed.held.extend(staged_members(&changed));
-        landed.retained.extend(staged_members(&open));
-        view.settle(frozen, &landed, base);
-        // Pins are only retained for groups without staged changes, so this must follow `settle`.
-        RebasePlan { pins: open_pins, position, ..RebasePlan::default() }.apply(&mut view, self.volume.session.now_ms())
+        plan.apply(&mut view, self.volume.session.now_ms())?;
+        outcome.held.extend(staged_members(&view, &contested.to_keep_staged));
+        outcome.retained.extend(staged_members(&view, &contested.to_retain));
+        view.settle(frozen, &outcome, base);
+        retaining_plan.apply(&mut view, self.volume.session.now_ms())
     }
+}
+
+/// The groups for which the new base has, or may have, another device's version, while the mount still needs its own.
+struct ContestedGroups {
+    /// The groups with a change that is not committed yet. All their members stay staged.
+    to_keep_staged: BTreeSet<FileGroup>,
+    /// The other groups whose database is open. They are retained in memory.
+    to_retain: BTreeSet<FileGroup>,
+}
+
+impl ContestedGroups {
+    /// Classifies the groups that another device has won in the commit, has changed since, or that could not be
+    /// compared.
+    fn classify(view: &View, frozen: &FrozenChanges, outcome: &CommitOutcome, plan: &RebasePlan) -> Self {
+        let mut contested = Self { to_keep_staged: BTreeSet::new(), to_retain: BTreeSet::new() };
+        for group in outcome.yielded.iter().chain(plan.pins.keys()).chain(&plan.uncertain) {
+            let members = group.members_in(view.overlay.changes());
+            let has_uncommitted_change =
+                members.iter().any(|(key, change)| outcome.held.contains(*key) || change.outlasts(frozen));
+            if has_uncommitted_change {
+                contested.to_keep_staged.insert(group.clone());
+            } else if view.is_open_group(group) {
+                contested.to_retain.insert(group.clone());
+            }
+        }
+        contested
+    }
+}
+
+/// Returns the paths of the staged members of these groups.
+fn staged_members(view: &View, groups: &BTreeSet<FileGroup>) -> Vec<Bytes> {
+    let members = groups.iter().flat_map(|group| group.members_in(view.overlay.changes()));
+    members.map(|(key, _)| key.clone()).collect()
 }

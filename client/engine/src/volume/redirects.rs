@@ -4,6 +4,10 @@
 //! The vault is keyed by path, so committing a move rewrites every entry in the folder. Until then, a *redirect* maps
 //! the folder's *shown* key (its path in the mount) to its *stored* key (its path in the vault). Every stored entry is
 //! shown at exactly one key, so another device's changes in a moved folder follow the move.
+//!
+//! For example, `mv a b` gives the redirects `a/ -> nothing` and `b/ -> a/`. A scan of the shown keys then passes
+//! through five *regions*, each of which is one range of stored keys: those before `a/`, the empty `a/`, those between
+//! `a/` and `b/`, `b/` (which is read from the stored `a/`), and those after `b/`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -24,9 +28,9 @@ pub(super) struct Redirects(BTreeMap<Bytes, Option<Bytes>>);
 /// A range of shown keys that one redirect covers.
 pub(super) struct KeyRegion {
     /// The shown key of the folder that contains the region.
-    folder: Bytes,
+    shown_folder: Bytes,
     /// The stored key of that folder; `None` if the folder was moved away, so that the region is empty.
-    source: Option<Bytes>,
+    stored_folder: Option<Bytes>,
     /// The shown key at which the region starts.
     start: Bytes,
     /// The first key after the region; `None` at the end of the tree.
@@ -36,13 +40,16 @@ pub(super) struct KeyRegion {
 impl KeyRegion {
     /// Returns the stored key at which the region starts.
     pub(super) fn stored_start(&self) -> Option<Bytes> {
-        Some(replace_prefix(&self.start, self.folder.len(), self.source.as_ref()?))
+        Some(replace_prefix(&self.start, self.shown_folder.len(), self.stored_folder.as_ref()?))
     }
 
     /// Maps a stored key at or after `stored_start` to its shown key. Returns `None` if it lies beyond the region.
     pub(super) fn shown_key(&self, stored: &Bytes) -> Option<Bytes> {
-        let source = self.source.as_ref()?;
-        let shown = stored.starts_with(source).then(|| replace_prefix(stored, source.len(), &self.folder))?;
+        let stored_folder = self.stored_folder.as_ref()?;
+        if !stored.starts_with(stored_folder) {
+            return None;
+        }
+        let shown = replace_prefix(stored, stored_folder.len(), &self.shown_folder);
         self.end.as_ref().is_none_or(|end| shown < *end).then_some(shown)
     }
 }
@@ -68,22 +75,36 @@ pub(super) enum ProbeResult {
     Lost,
 }
 
+/// Whether a folder has any entries.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Occupancy {
+    Empty,
+    Occupied,
+    /// No entry was found, but a page of the tree that might have some cannot be read.
+    Unknown,
+}
+
 impl Redirects {
     /// Maps a shown key to its stored key. Returns `None` inside a folder that was moved away.
     pub(super) fn stored_key(&self, shown: &Bytes) -> Option<Bytes> {
         match innermost_folder(&self.0, shown) {
-            Some((folder, source)) => Some(replace_prefix(shown, folder.len(), source.as_ref()?)),
+            Some((shown_folder, stored_folder)) => {
+                Some(replace_prefix(shown, shown_folder.len(), stored_folder.as_ref()?))
+            }
             None => Some(shown.clone()),
         }
     }
 
-    /// Returns the region that starts at the shown key `start`. It ends at the latest with the folder `within`.
+    /// Returns the region that starts at the shown key `start`, in a scan of the folder `within`.
     pub(super) fn region(&self, within: &Bytes, start: Bytes) -> KeyRegion {
-        let redirected = innermost_folder(&self.0, &start).map(|(folder, _)| folder);
-        let folder = redirected.filter(|folder| folder.len() > within.len()).unwrap_or(within).clone();
-        let next_redirect = self.0.range::<[u8], _>((Excluded(&start[..]), Unbounded)).next();
-        let end = next_redirect.map(|(key, _)| key.clone()).into_iter().chain(path::after_prefix(&folder)).min();
-        KeyRegion { source: self.stored_key(&folder), folder, start, end }
+        let redirected_folder = innermost_folder(&self.0, &start).map(|(folder, _)| folder);
+        let shown_folder = redirected_folder.filter(|folder| folder.len() > within.len()).unwrap_or(within).clone();
+        // The region ends at the next redirect or with its folder, whichever comes first.
+        let next_redirect =
+            self.0.range::<[u8], _>((Excluded(&start[..]), Unbounded)).next().map(|(key, _)| key.clone());
+        let folder_end = path::after_prefix(&shown_folder);
+        let end = next_redirect.into_iter().chain(folder_end).min();
+        KeyRegion { stored_folder: self.stored_key(&shown_folder), shown_folder, start, end }
     }
 
     /// Returns the regions that make up a folder, in order.
@@ -93,23 +114,24 @@ impl Redirects {
         })
     }
 
-    /// Whether any entry is shown in a folder. Returns `None` if a lost tree node makes that impossible to tell.
-    /// `probe` returns the first stored key at or after its argument.
-    pub(super) fn has_entries<E>(
+    /// Finds out whether any entry is shown in a folder. `probe` returns the first stored key at or after its argument.
+    pub(super) fn occupancy<E>(
         &self,
         folder: &Bytes,
         probe: &mut impl FnMut(&[u8]) -> Result<ProbeResult, E>,
-    ) -> Result<Option<bool>, E> {
-        let mut answer = Some(false);
+    ) -> Result<Occupancy, E> {
+        let mut occupancy = Occupancy::Empty;
         for region in self.regions(folder) {
             let Some(start) = region.stored_start() else { continue };
             match probe(&start)? {
-                ProbeResult::Key(first) if region.shown_key(&first).is_some() => return Ok(Some(true)),
-                ProbeResult::Lost => answer = None,
+                ProbeResult::Key(first_key) if region.shown_key(&first_key).is_some() => {
+                    return Ok(Occupancy::Occupied);
+                }
+                ProbeResult::Lost => occupancy = Occupancy::Unknown,
                 ProbeResult::Key(_) | ProbeResult::End => {}
             }
         }
-        Ok(answer)
+        Ok(occupancy)
     }
 
     /// Applies a move to the tree that `probe` searches. After an error, nothing has changed.
@@ -121,17 +143,18 @@ impl Redirects {
         folder_move: &FolderMove,
         probe: &mut impl FnMut(&[u8]) -> Result<ProbeResult, E>,
     ) -> Result<(), E> {
-        if !folder_move.moves_stored || self.has_entries(&folder_move.source, probe)? == Some(false) {
+        // A folder that has only ever existed in this mount has no stored entries to redirect.
+        if !folder_move.moves_stored || self.occupancy(&folder_move.source, probe)? == Occupancy::Empty {
             return Ok(());
         }
-        let mut free = folder_move.target.clone();
+        let mut free_name = folder_move.target.clone();
         let mut number = 0;
-        while self.has_entries(&free, probe)? == Some(true) {
+        while self.occupancy(&free_name, probe)? == Occupancy::Occupied {
             number += 1;
-            free = folder_move.conflict_name(number);
+            free_name = folder_move.conflict_name(number);
         }
-        if free != folder_move.target {
-            self.redirect(&FolderMove { source: folder_move.target.clone(), target: free, ..folder_move.clone() });
+        if free_name != folder_move.target {
+            self.redirect(&FolderMove { source: folder_move.target.clone(), target: free_name, ..folder_move.clone() });
         }
         self.redirect(folder_move);
         Ok(())
@@ -140,6 +163,7 @@ impl Redirects {
     /// Moves a folder to a target that has no entries.
     fn redirect(&mut self, folder_move: &FolderMove) {
         let stored = self.stored_key(&folder_move.source);
+        // Drop the redirects inside the target, and take those inside the source along.
         self.0.extract_if(path::range_of(&folder_move.target), |_, _| true).for_each(drop);
         folder_move.rekey(&mut self.0);
         self.0.insert(folder_move.target.clone(), stored);
@@ -153,39 +177,40 @@ pub(super) struct MovedTree {
     pub(super) stored: Reader,
     redirects: Redirects,
     /// The inverse of the redirects: maps each moved folder's stored key to its shown key.
-    targets: BTreeMap<Bytes, Bytes>,
+    shown_by_stored: BTreeMap<Bytes, Bytes>,
 }
 
 impl MovedTree {
     pub(super) fn new(stored: Reader) -> Self {
-        Self { stored, redirects: Redirects::default(), targets: BTreeMap::new() }
+        Self { stored, redirects: Redirects::default(), shown_by_stored: BTreeMap::new() }
     }
 
     /// Applies further moves.
     pub(super) async fn apply(&mut self, session: &Session, moves: &[FolderMove]) -> Result<(), SessionError> {
         for folder_move in moves {
-            let mut loaded = PinnedNodes::default();
-            let mut lost: Vec<UnloadedNode> = Vec::new();
+            let mut loaded_nodes = PinnedNodes::default();
+            let mut lost_nodes: Vec<UnloadedNode> = Vec::new();
             // Each failure names a tree node that is not loaded yet. Fetch it, or record it as lost, and try again.
             while let Err(node) =
-                self.redirects.apply(folder_move, &mut |key| probe(&self.stored, &mut loaded, &lost, key))
+                self.redirects.apply(folder_move, &mut |key| probe(&self.stored, &mut loaded_nodes, &lost_nodes, key))
             {
-                match self.stored.load_node(&mut loaded, &node).await {
+                match self.stored.load_node(&mut loaded_nodes, &node).await {
+                    Ok(()) => {}
                     Err(error) if is_loss(&error) && session.cluster().unresponsive_nodes().is_empty() => {
-                        lost.push(*node)
+                        lost_nodes.push(*node)
                     }
-                    loaded => loaded?,
+                    Err(error) => return Err(error),
                 }
             }
         }
-        let moved = self.redirects.0.iter().filter_map(|(target, source)| Some((source.clone()?, target.clone())));
-        self.targets = moved.collect();
+        let inverse = self.redirects.0.iter().filter_map(|(shown, stored)| Some((stored.clone()?, shown.clone())));
+        self.shown_by_stored = inverse.collect();
         Ok(())
     }
 
     /// Returns the stored and shown keys of each moved folder.
     pub(super) fn moved_folders(&self) -> &BTreeMap<Bytes, Bytes> {
-        &self.targets
+        &self.shown_by_stored
     }
 
     /// See [`Redirects::stored_key`].
@@ -195,8 +220,10 @@ impl MovedTree {
 
     /// Maps a stored key to its shown key.
     pub(super) fn shown_key(&self, stored: &Bytes) -> Bytes {
-        let moved = innermost_folder(&self.targets, stored);
-        moved.map_or_else(|| stored.clone(), |(source, target)| replace_prefix(stored, source.len(), target))
+        match innermost_folder(&self.shown_by_stored, stored) {
+            Some((stored_folder, shown_folder)) => replace_prefix(stored, stored_folder.len(), shown_folder),
+            None => stored.clone(),
+        }
     }
 
     pub(super) async fn get(&self, key: &Bytes) -> Result<Option<Entry>, SessionError> {
@@ -234,7 +261,7 @@ impl MovedTree {
     /// Scans the entries whose shown key differs from their stored key.
     pub(super) fn scan_moved(&self) -> MovedScan<'_> {
         let mut scan = self.scan(&Bytes::new());
-        scan.regions.retain(|region| region.source.as_ref() != Some(&region.folder));
+        scan.regions.retain(|region| region.stored_folder.as_ref() != Some(&region.shown_folder));
         scan
     }
 
@@ -287,9 +314,9 @@ pub(super) struct MovedScan<'t> {
 impl MovedScan<'_> {
     pub(super) async fn next(&mut self) -> Result<Option<MovedEntry>, SessionError> {
         while let Some(region) = self.regions.front() {
-            if let (Some(source), Some(start)) = (&region.source, region.stored_start()) {
+            if let (Some(stored_folder), Some(start)) = (&region.stored_folder, region.stored_start()) {
                 let scan = self.scan.get_or_insert_with(|| {
-                    let mut scan = self.stored.scan(source.clone());
+                    let mut scan = self.stored.scan(stored_folder.clone());
                     scan.seek(start);
                     scan
                 });
@@ -307,7 +334,7 @@ impl MovedScan<'_> {
 
     /// Returns the stored key of the folder that the last entry or error came from.
     pub(super) fn source(&self) -> Option<&Bytes> {
-        self.regions.front()?.source.as_ref()
+        self.regions.front()?.stored_folder.as_ref()
     }
 
     /// Skips the unreadable part after an error. Returns whether there was such a part.

@@ -62,31 +62,37 @@ pub struct VolumeTotals {
 pub(super) struct SpaceEstimate {
     quota: Option<QuotaSpace>,
     /// The free space on the nodes' disks.
-    on_nodes: u64,
-    /// The part of `on_nodes` that could only be used with reduced parity. Writes may use it, but `df` omits it.
+    node_space: u64,
+    /// The part of `node_space` that could only be used with reduced parity. Writes may use it, but `df` omits it.
     with_reduced_parity: u64,
-    /// When `on_nodes` was estimated from the member records, which lag. `None` once the nodes have been asked.
-    estimated: Option<Instant>,
+    /// When `node_space` was estimated from the member records, which lag. `None` once the nodes have been asked.
+    rough_since: Option<Instant>,
 }
 
 impl SpaceEstimate {
     /// Makes the initial estimate. Only the quota is queried, because mounting waits for this.
     pub(super) async fn initial(session: &Session) -> Self {
-        let on_nodes = session.capacity().free_for_puts(None);
+        let node_space = session.capacity().free_for_puts(None);
         let space = Self {
             quota: None,
-            on_nodes,
-            with_reduced_parity: on_nodes.saturating_sub(session.capacity().free_by_member_table()),
-            estimated: None,
+            node_space,
+            with_reduced_parity: node_space.saturating_sub(session.capacity().free_by_member_table()),
+            rough_since: None,
         };
-        Self { estimated: Some(Instant::now()), ..space.after_upload(session, 0).await }
+        Self { rough_since: Some(Instant::now()), ..space.with_fresh_quota(session).await }
     }
 
-    /// Returns the space that remains after `stored` bytes of shards have been uploaded.
-    pub(super) async fn after_upload(self, session: &Session, stored: u64) -> Self {
+    /// Returns this estimate with the quota that the nodes report now.
+    async fn with_fresh_quota(self, session: &Session) -> Self {
+        let shard_bytes = 0;
+        self.after_upload(session, shard_bytes).await
+    }
+
+    /// Returns the space that remains after `shard_bytes` have been uploaded. It also asks the nodes for the quota.
+    pub(super) async fn after_upload(self, session: &Session, shard_bytes: u64) -> Self {
         let scheme = session.scheme();
-        let taken = stored / scheme.n() as u64 * scheme.k() as u64;
         // Convert bytes of shards to bytes of files, by leaving out the parity.
+        let file_bytes = shard_bytes / scheme.n() as u64 * scheme.k() as u64;
         let quota = match session.capacity().quota().await {
             Some(quota) => Some(QuotaSpace {
                 total: Quota { used: 0, ..quota }.free_bytes(scheme),
@@ -94,30 +100,31 @@ impl SpaceEstimate {
             }),
             // No node reported the usage, so subtract the upload from the last known figure.
             None if session.capacity().has_quota() => {
-                self.quota.map(|last| QuotaSpace { free: last.free.saturating_sub(taken), ..last })
+                self.quota.map(|last| QuotaSpace { free: last.free.saturating_sub(file_bytes), ..last })
             }
             None => None,
         };
-        Self { quota, on_nodes: self.on_nodes.saturating_sub(taken), ..self }
+        Self { quota, node_space: self.node_space.saturating_sub(file_bytes), ..self }
     }
 
     fn is_bound_by_quota(self) -> bool {
-        self.quota.is_some_and(|quota| quota.free <= self.on_nodes)
+        self.quota.is_some_and(|quota| quota.free <= self.node_space)
     }
 
     /// Whether staging this many bytes should wait until the nodes have replaced the initial estimate.
-    fn is_too_rough_for(self, staged: u64) -> bool {
-        staged > MAX_BYTES_ON_ESTIMATE && self.estimated.is_some_and(|at| at.elapsed() < ESTIMATE_TIMEOUT)
+    fn must_wait_for_nodes(self, staged_bytes: u64) -> bool {
+        staged_bytes > MAX_BYTES_ON_ESTIMATE && self.rough_since.is_some_and(|at| at.elapsed() < ESTIMATE_TIMEOUT)
     }
 
-    fn available(self) -> u64 {
-        self.quota.map_or(self.on_nodes, |quota| quota.free.min(self.on_nodes))
+    /// Returns the free space in the quota or on the nodes, whichever is less.
+    fn free_in_cluster(self) -> u64 {
+        self.quota.map_or(self.node_space, |quota| quota.free.min(self.node_space))
     }
 
     /// Returns the space that remains once the staged changes are stored. It is an underestimate, so that they fit.
-    fn free(self, staging: Option<&Staging>) -> u64 {
+    fn free_after_storing(self, staging: Option<&Staging>) -> u64 {
         let cost = |staging: &Staging| padded(staging.bytes()) + staging.changes().len() as u64 * ENTRY_COST;
-        self.available().saturating_sub(staging.map_or(0, cost))
+        self.free_in_cluster().saturating_sub(staging.map_or(0, cost))
     }
 }
 
@@ -146,8 +153,10 @@ impl Volume {
     /// Returns the figures that `df` shows.
     pub fn totals(&self) -> VolumeTotals {
         let space = *self.space.lock();
-        self.space_monitor()
-            .totals_of(SpaceEstimate { on_nodes: space.on_nodes.saturating_sub(space.with_reduced_parity), ..space })
+        self.space_monitor().totals_of(SpaceEstimate {
+            node_space: space.node_space.saturating_sub(space.with_reduced_parity),
+            ..space
+        })
     }
 
     /// Whether `wait_for_space` would succeed immediately.
@@ -159,20 +168,20 @@ impl Volume {
     /// because each step of an upload has its own timeout.
     pub async fn wait_for_space(&self, len: u64) -> Result<(), VolumeError> {
         self.wait_for_memory().await;
-        let began = Instant::now();
+        let started_at = Instant::now();
         let reason = loop {
             // Check this first, so that an upload which ends between the two checks is not missed.
             let is_stuck = self.space_monitor().is_stuck();
             match self.space_monitor().admit(len)? {
                 Admission::Accepted => return Ok(()),
-                Admission::Throttled if began.elapsed() >= MAX_THROTTLE_DELAY => return Ok(()),
+                Admission::Throttled if started_at.elapsed() >= MAX_THROTTLE_DELAY => return Ok(()),
                 Admission::VaultFull => {
                     let is_quota = self.space.lock().is_bound_by_quota();
                     let cause = if is_quota { "the vault's quota is used up" } else { "the machines' disks are full" };
                     self.fail(Box::pin(self.shortage.explain(self, cause)).await);
                     return Err(VolumeError::NoSpace);
                 }
-                // No upload will free space, but deleting the log's unused files does.
+                // No upload will free space, but a checkpoint does, because it deletes the log's unused files.
                 Admission::StagingFull if is_stuck && self.has_garbage() => {
                     self.checkpoint().await.map_err(|error| self.notifier.disk_failed(&error))?;
                 }
@@ -215,7 +224,7 @@ pub(super) struct SpaceMonitor<'a> {
 
 impl SpaceMonitor<'_> {
     /// Returns how many bytes may still be written.
-    fn free(&self) -> u64 {
+    fn writable_bytes(&self) -> u64 {
         let space = *self.volume.space.lock();
         self.totals_of(space).free_bytes
     }
@@ -234,27 +243,30 @@ impl SpaceMonitor<'_> {
     /// Asks the nodes for their free space and for the quota, and stores the result.
     async fn query_space(&self) {
         if self.volume.session.cluster().members().disconnection().is_some() {
-            self.volume.space.lock().estimated = None;
+            self.volume.space.lock().rough_since = None;
             return;
         }
-        // During an upload, the same bytes would count as stored and as staged.
-        let _idle = self.volume.committed.lock().await;
-        // The member records are too coarse to show that a large disk is full.
-        let known = *self.volume.space.lock();
-        let (nodes, space) =
-            tokio::join!(self.volume.session.cluster().reports().status(), known.after_upload(&self.volume.session, 0));
-        let on_nodes = self.volume.session.capacity().free_for_puts(Some(&nodes));
-        let with_reduced_parity = on_nodes.saturating_sub(free_on_nodes(&nodes, self.volume.session.scheme()));
-        *self.volume.space.lock() = SpaceEstimate { on_nodes, with_reduced_parity, estimated: None, ..space };
+        // During an upload, the same bytes would count as stored and as staged, so wait until it has ended.
+        let _upload_lock = self.volume.committed.lock().await;
+        // Ask the nodes themselves, since the member records are too coarse to show that a large disk is full.
+        let last_estimate = *self.volume.space.lock();
+        let (nodes, space) = tokio::join!(
+            self.volume.session.cluster().reports().status(),
+            last_estimate.with_fresh_quota(&self.volume.session)
+        );
+        let node_space = self.volume.session.capacity().free_for_puts(Some(&nodes));
+        let with_reduced_parity = node_space.saturating_sub(free_on_nodes(&nodes, self.volume.session.scheme()));
+        *self.volume.space.lock() = SpaceEstimate { node_space, with_reduced_parity, rough_since: None, ..space };
     }
 
+    /// Converts an estimate to the figures for `df`. Nothing is free while uploads fail for lack of space.
     fn totals_of(&self, space: SpaceEstimate) -> VolumeTotals {
-        let lacks_room = self.volume.uploads.lock().is_out_of_space;
+        let is_out_of_space = self.volume.uploads.lock().is_out_of_space;
         let view = self.volume.view();
         let state = &view.overlay.base.state;
         VolumeTotals {
-            bytes: space.quota.map_or(state.bytes.saturating_add(space.on_nodes), |quota| quota.total),
-            free_bytes: if lacks_room { 0 } else { space.free(view.overlay.staging.as_ref()) },
+            bytes: space.quota.map_or(state.bytes.saturating_add(space.node_space), |quota| quota.total),
+            free_bytes: if is_out_of_space { 0 } else { space.free_after_storing(view.overlay.staging.as_ref()) },
             entries: state.files,
         }
     }
@@ -263,24 +275,27 @@ impl SpaceMonitor<'_> {
     fn admit(&self, len: u64) -> Result<Admission, VolumeError> {
         let usage = self.volume.view().overlay.staging.as_ref().ok_or(VolumeError::ReadOnly)?.usage();
         let (used, limit) = usage.map_err(|error| self.volume.notifier.disk_failed(&error))?;
-        if padded(len) >= self.free() {
+        if padded(len) >= self.writable_bytes() {
             return Ok(Admission::VaultFull);
         }
-        if used + len <= limit && self.volume.space.lock().is_too_rough_for(used + len) {
+        let used_after_write = used + len;
+        if used_after_write <= limit && self.volume.space.lock().must_wait_for_nodes(used_after_write) {
             return Ok(Admission::Throttled);
         }
         self.volume.write_admitted.notify_one();
-        if used + len <= limit / 2 {
+        if used_after_write <= limit / 2 {
             return Ok(Admission::Accepted);
         }
+
         // The first half is uploaded while the second fills at the same rate, so no write waits for a whole upload.
         self.volume.upload_requested.notify_waiters();
-        let uploads = self.volume.uploads.lock();
-        Ok(match uploads.bytes_read() {
-            _ if used + len > limit => Admission::StagingFull,
-            Some(read) if read > 0 && used + len > limit / 2 + read => Admission::Throttled,
-            _ => Admission::Accepted,
-        })
+        if used_after_write > limit {
+            return Ok(Admission::StagingFull);
+        }
+        let uploaded_bytes = self.volume.uploads.lock().bytes_read().unwrap_or(0);
+        let paced_limit = limit / 2 + uploaded_bytes;
+        let is_ahead_of_upload = uploaded_bytes > 0 && used_after_write > paced_limit;
+        Ok(if is_ahead_of_upload { Admission::Throttled } else { Admission::Accepted })
     }
 
     fn is_over_memory_limit(&self) -> bool {
@@ -289,16 +304,18 @@ impl SpaceMonitor<'_> {
 
     /// Whether no upload is about to free space in the staging.
     fn is_stuck(&self) -> bool {
-        let is_empty = self.volume.unhandled_position().is_none();
+        let has_nothing_to_upload = self.volume.unhandled_position().is_none();
         let uploads = self.volume.uploads.lock();
-        // If the last upload left out only some changes (`held`), later uploads still commit the others.
-        let has_failed_long = uploads.held.is_none()
+        // If the last upload has failed only for some files, later uploads still commit the others.
+        let is_partial_failure = uploads.held.is_some();
+        let has_failed_long = !is_partial_failure
             && uploads.failure.as_ref().is_some_and(|failure| failure.since.elapsed() >= UPLOAD_FAILURE_GRACE_PERIOD);
+        // During a short network outage, writes keep waiting for the cluster to return.
         let is_failing = has_failed_long && !self.volume.connectivity.is_in_grace_period();
         match uploads.bytes_read() {
             // An upload is running. It counts as stuck only if it is a retry that has not read anything yet.
             Some(bytes_read) => is_failing && bytes_read == 0,
-            None => is_failing || is_empty,
+            None => is_failing || has_nothing_to_upload,
         }
     }
 }

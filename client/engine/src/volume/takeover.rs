@@ -1,6 +1,6 @@
-//! Commits a mount's leftover changes to a new vault, after the user has moved the files there from an old one (a
-//! *takeover*). `mount/leftovers.rs` in the client calls this for each *staging*, a local journal of uncommitted
-//! changes.
+//! Migrates a mount's uncommitted changes to a new vault, after `potluck vault move` has copied the committed files
+//! there from the old vault. This last step of the move is the *takeover*. `mount/leftovers.rs` in the client runs it
+//! for each *staging*, a local journal of uncommitted changes.
 //!
 //! The old vault is unreachable and the new one has different keys, so versions and chunks cannot be compared. Instead,
 //! the mount's view is compared with its base, and the differences are applied to the new vault, one file group at a
@@ -8,7 +8,8 @@
 //! has changed in the new vault, that version stays, and the mount's becomes a conflict copy.
 //!
 //! The *view* is what the mount showed, and the *base* is the committed state below its changes. A *key* is a path, and
-//! a *draft* is a file in the view. A *file group* is one file, or several that are only valid together.
+//! a *draft* is a file in the view. A *file group* is one file, or several that are only valid together. Its
+//! *significant* members are all but those that mere reading creates, such as SQLite's `-shm` file.
 
 mod contents;
 
@@ -72,7 +73,7 @@ pub struct Takeover {
 }
 
 /// Whether two entries describe the same file, even if they are in different vaults.
-fn is_copy(left: &Entry, right: &Entry) -> bool {
+fn is_same_file_across_vaults(left: &Entry, right: &Entry) -> bool {
     let has_other_bytes = matches!((&left.content, &right.content), (Content::Inline(a), Content::Inline(b)) if a != b);
     !has_other_bytes && *left == Entry { content: left.content.clone(), ..right.clone() }
 }
@@ -80,9 +81,12 @@ fn is_copy(left: &Entry, right: &Entry) -> bool {
 /// Whether two states of a group have the same files, ignoring those that mere reading creates.
 fn is_same_group(left: &GroupState, right: &GroupState) -> bool {
     left.significant().count() == right.significant().count()
-        && left.significant().all(|(key, entry)| right.significant_at(key).is_some_and(|other| is_copy(entry, other)))
+        && left
+            .significant()
+            .all(|(key, entry)| right.significant_at(key).is_some_and(|other| is_same_file_across_vaults(entry, other)))
 }
 
+/// Whether a draft has not been written to, and has the same content as an `entry` of the old vault.
 fn has_content_of(draft: &Draft, entry: &Entry) -> bool {
     draft.is_unwritten() && ContentVersion::of(&draft.origin.entry) == ContentVersion::of(entry)
 }
@@ -103,17 +107,25 @@ impl Takeover {
             Some(heads) => old.offline().files_of_heads(&heads).await.unwrap_or_default(),
             None => None,
         };
-        // If the base's tree is not cached, use the blank state: every staged file counts as new, and nothing is
-        // removed.
-        for state in base.into_iter().chain([old.offline().blank_state().await?]) {
-            let volume = Volume::open(old, &state, VolumeSettings::default(), Some(staging), mpsc::channel(1).0).await;
-            let mut takeover = Self { volume, differences: BTreeMap::new(), replaced: BTreeMap::new() };
-            if takeover.compare_with(&state).await.is_some() {
+        let blank_state = old.offline().blank_state().await?;
+        if let Some(base) = base {
+            let mut takeover = Self::new(old, &base, staging).await;
+            if takeover.compare_with(&base).await.is_ok() {
                 return Ok(takeover);
             }
             staging = takeover.into_staging()?;
         }
-        Err(TakeoverError::Unlisted)
+        // The base's tree is not cached, so use an empty one: every staged file counts as new, and nothing is removed.
+        let mut takeover = Self::new(old, &blank_state, staging).await;
+        takeover.compare_with(&blank_state).await?;
+        Ok(takeover)
+    }
+
+    /// Opens a volume that shows the staged changes on `base`. The differences are not listed yet.
+    async fn new(old: &Session, base: &State, staging: Staging) -> Self {
+        let (ignored_events, _) = mpsc::channel(1);
+        let volume = Volume::open(old, base, VolumeSettings::default(), Some(staging), ignored_events).await;
+        Self { volume, differences: BTreeMap::new(), replaced: BTreeMap::new() }
     }
 
     /// Returns the staging, with all its changes.
@@ -121,28 +133,34 @@ impl Takeover {
         self.volume.view().overlay.staging.take().ok_or(TakeoverError::Unlisted)
     }
 
-    /// Fills `differences` and `replaced` by merging scans of the view and of `base`. `None` if `base` is not cached.
-    async fn compare_with(&mut self, base: &State) -> Option<()> {
+    /// Fills `differences` and `replaced` by merging scans of the view and of `base`. Fails if `base` is not cached.
+    async fn compare_with(&mut self, base: &State) -> Result<(), TakeoverError> {
         let reader = self.volume.session.reader(base);
-        let mut scan = reader.scan(Bytes::new());
-        let mut stored = scan.next().await.ok()?;
+        let mut base_scan = reader.scan(Bytes::new());
+        let mut base_item = base_scan.next().await.or(Err(TakeoverError::Unlisted))?;
         // Start after the virtual folder of snapshots, whose key begins with a zero byte.
-        let mut from = Bytes::from_static(b"\x01");
+        let mut resume_key = Bytes::from_static(b"\x01");
         loop {
-            let shown = self.volume.with_view(|view| view.overlay.first_draft(b"", from.clone())).await.ok()?;
+            let view_item = self.volume.with_view(|view| view.overlay.first_draft(b"", resume_key.clone())).await;
+            let view_item = view_item.or(Err(TakeoverError::Unlisted))?;
             // Entries of the base that come before the view's next key have been removed.
-            let is_passed = |(key, _): &mut (Bytes, Entry)| shown.as_ref().is_none_or(|(shown, _)| *key < *shown);
-            while let Some((key, entry)) = stored.take_if(is_passed) {
+            let is_removed = |(base_key, _): &mut (Bytes, Entry)| {
+                view_item.as_ref().is_none_or(|(view_key, _)| *base_key < *view_key)
+            };
+            while let Some((key, entry)) = base_item.take_if(is_removed) {
                 self.differences.insert(key.clone(), None);
                 self.replaced.insert(key, entry);
-                stored = scan.next().await.ok()?;
+                base_item = base_scan.next().await.or(Err(TakeoverError::Unlisted))?;
             }
-            let Some((key, draft)) = shown else { return Some(()) };
+
+            let Some((key, draft)) = view_item else { return Ok(()) };
             // Appending a zero byte gives the next possible key.
-            from = [&key[..], b"\0"].concat().into();
-            if let Some((_, entry)) = stored.take_if(|(stored, _)| *stored == key) {
-                stored = scan.next().await.ok()?;
-                if has_content_of(&draft, &entry) && draft.metadata == Draft::new(entry.clone()).metadata {
+            resume_key = [&key[..], b"\0"].concat().into();
+            if let Some((_, entry)) = base_item.take_if(|(base_key, _)| *base_key == key) {
+                base_item = base_scan.next().await.or(Err(TakeoverError::Unlisted))?;
+                let is_unchanged =
+                    has_content_of(&draft, &entry) && draft.metadata == Draft::new(entry.clone()).metadata;
+                if is_unchanged {
                     continue;
                 }
                 self.replaced.insert(key.clone(), entry);
@@ -155,8 +173,9 @@ impl Takeover {
     /// `UploadScope::AcceptLoss`, parts of files that only the old vault had become zeros.
     pub async fn commit(&self, new: &Session, scope: UploadScope) -> Result<Vec<VolumeEvent>, TakeoverError> {
         let mut writer = new.writer().await?;
-        let theirs = new.reader(writer.base());
-        let mut plan = TakeoverPlan { takeover: self, theirs: &theirs, steps: BTreeMap::new(), conflicts: Vec::new() };
+        let new_vault = new.reader(writer.base());
+        let mut plan =
+            TakeoverPlan { takeover: self, new_vault: &new_vault, steps: BTreeMap::new(), conflicts: Vec::new() };
         for group in BTreeSet::from_iter(self.differences.keys().filter_map(FileGroup::of)) {
             plan.add_group(&group).await?;
         }
@@ -170,7 +189,7 @@ impl Takeover {
         for (key, _) in steps.iter().rev().filter(|(_, draft)| draft.is_none()) {
             remove(&mut writer, key).await?;
         }
-        let mut contents = ContentUploader::new(self, &theirs, scope);
+        let mut contents = ContentUploader::new(self, &new_vault, scope);
         for (key, draft) in &steps {
             if let Some(draft) = draft
                 && let Some(entry) = contents.store(&mut writer, key, draft).await?
@@ -188,58 +207,89 @@ async fn remove(writer: &mut Writer, key: &Bytes) -> Result<(), SessionError> {
     if !key.ends_with(b"/") {
         return writer.remove_entry(key.clone()).await;
     }
-    match writer.remove(key, false).await {
+    let is_recursive = false;
+    match writer.remove(key, is_recursive).await {
         Ok(_) | Err(SessionError::WrongKind { .. } | SessionError::NotFound(_)) => Ok(()),
         Err(error) => Err(error),
     }
 }
 
-/// The changes to apply to the new vault, whose current files are `theirs`.
+/// The changes to apply to the new vault.
 struct TakeoverPlan<'a> {
     takeover: &'a Takeover,
-    theirs: &'a Reader,
+    /// The new vault's current files.
+    new_vault: &'a Reader,
     steps: Differences,
     conflicts: Vec<Conflict>,
 }
 
-impl TakeoverPlan<'_> {
-    /// Adds one group's changes: directly if the new vault still has the base's version, or else as a conflict copy.
-    async fn add_group(&mut self, group: &FileGroup) -> Result<(), SessionError> {
-        let changes = group.members_in(&self.takeover.differences);
-        let base = self.takeover.volume.base().reader.group_state(group).await?;
-        let theirs = self.theirs.group_state(group).await?;
-        if is_same_group(&base, &theirs) && self.is_based_on(&base) {
-            self.steps.extend(changes.into_iter().map(|(key, draft)| (key.clone(), draft.clone())));
-            return Ok(());
-        }
+/// The mount's version of a whole file group.
+struct MountedGroup {
+    drafts: BTreeMap<Bytes, Arc<Draft>>,
+    /// The mount has written, added or removed a significant member.
+    is_edited: bool,
+}
 
-        // The versions differ. Assemble the mount's whole group: the base's members, with the changes applied.
+impl MountedGroup {
+    /// Applies the mount's `differences` to the group's state in the `base`.
+    fn assemble(base: &GroupState, differences: &Differences) -> Self {
         let mut drafts = BTreeMap::new();
         for (key, entry) in &base.members {
             let origin = DraftOrigin { key: key.clone(), live_set: None, entry: entry.clone() };
             drafts.insert(key.clone(), Arc::new(Draft::of(origin)));
         }
         let mut is_edited = false;
-        for (key, draft) in changes {
-            let before = base.significant_at(key);
+        for (key, draft) in base.group.members_in(differences) {
+            let base_entry = base.significant_at(key);
             if let Some(draft) = draft {
-                is_edited |=
-                    group.is_significant(key, draft.size) && before.is_none_or(|entry| !has_content_of(draft, entry));
+                is_edited |= base.group.is_significant(key, draft.size)
+                    && base_entry.is_none_or(|entry| !has_content_of(draft, entry));
                 drafts.insert(key.clone(), draft.clone());
             } else {
-                is_edited |= before.is_some();
+                is_edited |= base_entry.is_some();
                 drafts.remove(key);
             }
         }
+        Self { drafts, is_edited }
+    }
+}
+
+impl TakeoverPlan<'_> {
+    /// Adds one group's changes: directly if the new vault still has the base's version, or else as a conflict copy.
+    async fn add_group(&mut self, group: &FileGroup) -> Result<(), SessionError> {
+        let base = self.takeover.volume.base().reader.group_state(group).await?;
+        let theirs = self.new_vault.group_state(group).await?;
+        if is_same_group(&base, &theirs) && self.is_based_on(&base) {
+            let changes = group.members_in(&self.takeover.differences);
+            self.steps.extend(changes.into_iter().map(|(key, draft)| (key.clone(), draft.clone())));
+            return Ok(());
+        }
+        let mounted_group = MountedGroup::assemble(&base, &self.takeover.differences);
+        // A change in the new vault wins over a removal, and over a change of metadata only.
+        if mounted_group.is_edited {
+            self.add_conflicting_group(mounted_group.drafts, &theirs).await?;
+        }
+        Ok(())
+    }
+
+    /// Adds the mount's `drafts` of a group as a conflict copy, beside the new vault's version `theirs`. If the new
+    /// vault has no such group any more, the drafts keep their names.
+    async fn add_conflicting_group(
+        &mut self,
+        mut drafts: BTreeMap<Bytes, Arc<Draft>>,
+        theirs: &GroupState,
+    ) -> Result<(), SessionError> {
+        let group = &theirs.group;
         let members = drafts.iter().map(|(key, draft)| (key.clone(), entry_without_content(draft))).collect();
         let ours = GroupState { group: group.clone(), members };
-        // A change in the new vault wins over a removal, and over a change of metadata only.
-        if !is_edited || is_same_group(&ours, &theirs) {
+        if is_same_group(&ours, theirs) {
             return Ok(());
         }
         let Some((_, newest)) = ours.newest() else { return Ok(()) };
-        let root = if theirs.is_empty() { Some(group.root().clone()) } else { self.copy_root(&ours, newest).await? };
+        let root =
+            if theirs.is_empty() { Some(group.root().clone()) } else { self.conflict_copy_root(&ours, newest).await? };
         let Some(root) = root else { return Ok(()) };
+        // Leave out the files that mere reading has created.
         drafts.retain(|key, draft| !group.is_reader_trace(key, draft.size));
         self.steps.extend(drafts.into_iter().map(|(key, draft)| (group.relocate(&key, &root), Some(draft))));
         if root != *group.root() {
@@ -248,7 +298,8 @@ impl TakeoverPlan<'_> {
         Ok(())
     }
 
-    /// Whether the staged members were made on `base`. It may have a version that another device has written since.
+    /// Whether the staged members were made from the versions in `base`. They were not if another device has written a
+    /// member after the mount's change began.
     fn is_based_on(&self, base: &GroupState) -> bool {
         let view = self.takeover.volume.view();
         let staged = base.group.members_in(view.overlay.changes());
@@ -258,21 +309,22 @@ impl TakeoverPlan<'_> {
     }
 
     /// Returns a free name for a group's conflict copy, or `None` if an earlier attempt has already made that copy.
-    async fn copy_root(&self, ours: &GroupState, newest: &Entry) -> Result<Option<Bytes>, SessionError> {
+    async fn conflict_copy_root(&self, ours: &GroupState, newest: &Entry) -> Result<Option<Bytes>, SessionError> {
         let session = &self.takeover.volume.session;
-        let side = MergeSide { files: None, device: session.host().into(), time_ms: session.now_ms() };
+        let author = MergeSide { files: None, device: session.host().into(), time_ms: session.now_ms() };
         let mut number = 0;
         loop {
             number += 1;
-            let root = ours.fitting_root(copy_name(ours.group.root(), newest, &side, number));
+            // `fitting_root` moves the copy to the top folder if a member's path would become too long.
+            let root = ours.fitting_root(copy_name(ours.group.root(), newest, &author, number));
             if self.takeover.differences.contains_key(&root) {
                 continue;
             }
-            if is_free(self.theirs, self.theirs.keys(), &self.theirs.root, &root).await? {
+            if is_free(self.new_vault, self.new_vault.keys(), &self.new_vault.root, &root).await? {
                 return Ok(Some(root));
             }
             let copy = GroupState { group: ours.group.at(root.clone()), members: ours.copied_to(&root) };
-            if is_same_group(&copy, &self.theirs.group_state(&copy.group).await?) {
+            if is_same_group(&copy, &self.new_vault.group_state(&copy.group).await?) {
                 return Ok(None);
             }
         }

@@ -60,6 +60,7 @@ pub(super) struct UploadFailure {
     /// When the first one happened.
     pub(super) since: Instant,
 }
+
 /// Changes that a commit has left out. They do not trigger an upload before `retry`.
 pub(super) struct HeldChanges {
     keys: BTreeSet<Bytes>,
@@ -111,7 +112,9 @@ impl Volume {
     /// Replaces an "unreachable" error by the revocation, if this device has been revoked. Both look the same at first.
     pub(super) fn explain_revocation(&self, error: SessionError) -> SessionError {
         match self.session.cluster().members().disconnection() {
-            Some(cut_off) if cut_off.revoked && error.exit_code() == UNAVAILABLE_EXIT_CODE => cut_off.into(),
+            Some(disconnection) if disconnection.revoked && error.exit_code() == UNAVAILABLE_EXIT_CODE => {
+                disconnection.into()
+            }
             _ => error,
         }
     }
@@ -122,11 +125,11 @@ impl Volume {
         run_blocking(job).await
     }
 
-    /// Makes all changes so far durable, and lets the next commit include this file even if it is still open. With
-    /// `sync_cluster`, it also waits for that commit.
+    /// Makes all changes so far durable, and lets the next commit include this file even if it is still open. With the
+    /// setting `sync_cluster`, it also waits for that commit.
     pub async fn fsync(&self, ino: u64) -> Result<(), VolumeError> {
-        let finished = self.view().finish(ino);
-        finished.map_err(|error| self.notifier.disk_failed(&error))?;
+        let result = self.view().finish(ino);
+        result.map_err(|error| self.notifier.disk_failed(&error))?;
         self.sync().await.map_err(|error| self.notifier.disk_failed(&error))?;
         if !self.settings.sync_cluster {
             return Ok(());
@@ -137,6 +140,7 @@ impl Volume {
         loop {
             match self.flush().await {
                 Err(_) if self.has_stored(ino) => return Ok(()),
+                // The failure may be a short outage. Wait for the cluster, and try again.
                 Err(UploadError::Session(why)) if may_be_outage(&why) && self.connectivity.wait_for_retry().await => {}
                 flushed => return flushed.map_err(|error| self.fail(error)),
             }
@@ -146,11 +150,14 @@ impl Volume {
     /// Whether the last upload, which has held some changes, has stored the file `ino`, or everything in that folder.
     fn has_stored(&self, ino: u64) -> bool {
         let Some(key) = self.view().key(ino) else { return false };
-        let is_within =
-            |held: &Bytes| *held == key || ((key.is_empty() || key.ends_with(b"/")) && held.starts_with(&key));
+        let is_folder = key.is_empty() || key.ends_with(b"/");
         let uploads = self.uploads.lock();
         let Some(held) = &uploads.held else { return false };
-        !held.keys.range(key.clone()..).next().is_some_and(is_within)
+        // The keys in a folder sort right after the folder's own, so only the first one from `key` on can match.
+        let first_held_key = held.keys.range(key.clone()..).next();
+        let is_held =
+            first_held_key.is_some_and(|held_key| *held_key == key || (is_folder && held_key.starts_with(&key)));
+        !is_held
     }
 
     /// Makes one attempt to commit all changes so far. They stay staged if it fails or is cancelled. If the error
@@ -161,11 +168,12 @@ impl Volume {
 
     /// Like `flush`, for the changes in `scope`.
     pub async fn flush_scope(&self, scope: UploadScope) -> Result<(), UploadError> {
-        // Another upload may commit these changes while this call waits for the lock.
-        let Some(wanted) = self.staged_position() else { return Ok(()) };
-        let mut committed = self.committed.lock().await;
+        let Some(position_at_call) = self.staged_position() else { return Ok(()) };
+        // The upload lock also holds the position up to which all changes are committed.
+        let mut committed_position = self.committed.lock().await;
+        // Another upload may have committed these changes while this call has waited for the lock.
         let Some(position) = self.staged_position() else { return Ok(()) };
-        if *committed >= wanted {
+        if *committed_position >= position_at_call {
             return Ok(());
         }
 
@@ -178,7 +186,7 @@ impl Volume {
         if let Some(error) = error {
             return Err(error);
         }
-        *committed = position;
+        *committed_position = position;
         Ok(())
     }
 
@@ -189,8 +197,8 @@ impl Volume {
 
     /// Like `staged_position`, but `None` if the last upload has already dealt with every staged change.
     pub(super) fn unhandled_position(&self) -> Option<u64> {
-        let covered = self.uploads.lock().covered;
-        self.staged_position().filter(|position| Some(*position) != covered)
+        let handled_position = self.uploads.lock().covered;
+        self.staged_position().filter(|position| Some(*position) != handled_position)
     }
 
     /// Whether a checkpoint would free disk space.

@@ -32,7 +32,7 @@ pub use self::contents::{Allocation, OpenMode};
 pub(super) use self::inodes::ROOT;
 use self::inodes::{Inodes, NameStatus};
 pub use self::listing::{DirEntry, ListRequest};
-use self::listing::{FULL_STAT_FOLDERS, ListCursor};
+use self::listing::{FULL_LISTINGS_AFTER_LOOKUP, ListCursor};
 pub use self::names::NewEntry;
 use self::overlay::Overlay;
 pub use self::stat::{Caller, NewTime, SetStat, Stat, XattrRule, nanoseconds};
@@ -81,8 +81,8 @@ pub struct View {
     open_files: HashMap<u64, OpenFile>,
     /// The positions of directory listings, by handle.
     cursors: HashMap<u64, ListCursor>,
-    /// How many more folders are listed with full attributes; see `FULL_STAT_FOLDERS`.
-    full_stat_folders: u8,
+    /// How many more folders may be listed with the attributes of a full reply's names. `lookup` refills this budget.
+    full_listings_left: u8,
     /// The root folder. The vault has no entry for it, so its metadata lasts only as long as the mount.
     root: Arc<Draft>,
 }
@@ -100,7 +100,7 @@ impl View {
             inodes: Inodes::default(),
             open_files: HashMap::new(),
             cursors: HashMap::new(),
-            full_stat_folders: 0,
+            full_listings_left: 0,
             root: Arc::new(Draft::new(Entry { mtime_ns, ..Entry::dir() })),
         }
     }
@@ -117,40 +117,48 @@ impl View {
             return Ok((key, self.root.clone()));
         }
         let version = self.inodes.get(ino).ok_or(VolumeError::Stale)?.version;
-        let held = self.open_files.get(&ino).and_then(|held| held.draft.clone());
+        let open_draft = self.open_files.get(&ino).and_then(|open_file| open_file.draft.clone());
         if let Some(key) = key {
             // An open file keeps its content whatever the base has now, unless a change is staged at its key.
-            let is_kept = held.is_some() && !self.overlay.changes().contains_key(&key);
-            match if is_kept { held.clone() } else { self.overlay.draft_at(&key)? } {
-                Some(draft) if draft.version == version => return Ok((Some(key), draft)),
-                // The folder may reappear, and open files below it keep their paths.
-                _ if version == ContentVersion::FOLDER => {}
-                _ => self.inodes.detach_name(ino, NameStatus::Superseded),
+            let keeps_content = open_draft.is_some() && !self.overlay.changes().contains_key(&key);
+            let draft_at_key = if keeps_content { open_draft.clone() } else { self.overlay.draft_at(&key)? };
+            if let Some(draft) = draft_at_key
+                && draft.version == version
+            {
+                return Ok((Some(key), draft));
+            }
+            // The key now has another file, or none. A folder stays attached, because it may reappear, and open files
+            // below it keep their paths.
+            if version != ContentVersion::FOLDER {
+                self.inodes.detach_name(ino, NameStatus::Superseded);
             }
         }
-        Ok((None, held.ok_or(VolumeError::Stale)?))
+        // The inode has lost its name, so it only has content if it is open.
+        Ok((None, open_draft.ok_or(VolumeError::Stale)?))
     }
 
     /// Looks up a name, and increments the inode's lookup count.
     pub fn lookup(&mut self, parent: u64, name: &[u8]) -> Result<Stat, Interruption> {
         let folder = self.key(parent).ok_or(VolumeError::NotFound)?;
-        let missing = if name.len() > NAME_MAX { VolumeError::NameTooLong } else { VolumeError::NotFound };
-        let found = self.overlay.find(&folder, name)?.ok_or(missing)?;
+        let error_if_missing = if name.len() > NAME_MAX { VolumeError::NameTooLong } else { VolumeError::NotFound };
+        let (key, draft) = self.overlay.find(&folder, name)?.ok_or(error_if_missing)?;
         // A program is looking up files, so it will probably want the attributes in the next listings too.
-        if found.1.version != ContentVersion::FOLDER {
-            self.full_stat_folders = FULL_STAT_FOLDERS;
+        if draft.version != ContentVersion::FOLDER {
+            self.full_listings_left = FULL_LISTINGS_AFTER_LOOKUP;
         }
-        Ok(self.register_lookup(parent, found))
+        Ok(self.register_lookup(parent, (key, draft)))
     }
 
     /// Assigns an inode to a directory entry and increments its lookup count.
     fn register_lookup(&mut self, parent: u64, (key, draft): KeyedDraft) -> Stat {
         let ino = self.inodes.remember(parent, path::name(&key), draft.version);
         let stat = self.stat_of(ino, Some(&key), &draft);
-        // ID 0 means that the draft is not staged, so it comes from the base.
-        if let Some(held) = self.open_files.get_mut(&ino).filter(|_| draft.id == 0) {
-            // The content is the same, but its metadata or its place on the nodes may be newer.
-            held.draft = Some(draft);
+        if !draft.is_staged()
+            && let Some(open_file) = self.open_files.get_mut(&ino)
+        {
+            // The draft comes from the base. Its content is the same, but its metadata or its chunks' locations may be
+            // newer.
+            open_file.draft = Some(draft);
         }
         stat
     }
@@ -163,27 +171,29 @@ impl View {
     }
 
     /// Switches to the `base` that a commit has produced, and drops the committed changes. `frozen` has the changes
-    /// that the commit was made from, and `landed` is its result. The inodes of committed files, and their cached
+    /// that the commit was made from, and `outcome` is its result. The inodes of committed files, and their cached
     /// pages, stay valid.
-    pub(super) fn settle(&mut self, frozen: FrozenChanges, landed: &CommitOutcome, base: BaseState) {
+    pub(super) fn settle(&mut self, frozen: FrozenChanges, outcome: &CommitOutcome, base: BaseState) {
         self.overlay.set_base(base);
         self.overlay.reset_caches();
         let Some(staging) = &mut self.overlay.staging else { return };
-        for (key, change) in staging.settle(frozen, landed) {
-            if landed.retained.contains(&key) {
-                self.retain_again(key, change);
+        for (key, change) in staging.settle(frozen, outcome) {
+            // Another device's version has won, but the file belongs to an open database, so keep showing ours.
+            if outcome.retained.contains(&key) {
+                self.retain_after_lost_conflict(key, change);
                 continue;
             }
             let (Some(draft), Some(ino)) = (change.draft, self.inodes.at(&key)) else { continue };
             let Some(inode) = self.inodes.get(ino).filter(|inode| inode.version == draft.version) else { continue };
-            let stored = landed.drafts.get(&draft.id).cloned();
-            match &stored {
-                Some(stored) => inode.version = stored.version,
+            // The inode now stands for the committed file, if the vault has it.
+            let stored_draft = outcome.drafts.get(&draft.id).cloned();
+            match &stored_draft {
+                Some(stored_draft) => inode.version = stored_draft.version,
                 None if draft.version == ContentVersion::FOLDER => {}
                 // The vault has another device's version under this name.
                 None => self.inodes.detach_name(ino, NameStatus::Superseded),
             }
-            self.open_files.entry(ino).and_modify(|held| held.draft = stored.or(Some(draft)));
+            self.open_files.entry(ino).and_modify(|open_file| open_file.draft = stored_draft.or(Some(draft)));
         }
     }
 }

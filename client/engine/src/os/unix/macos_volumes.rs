@@ -10,8 +10,8 @@ use crate::os::Volume;
 const MAX_MOUNTS: usize = 256;
 
 /// Converts a zero-terminated C string.
-fn text(letters: &[libc::c_char]) -> String {
-    let bytes = letters.iter().take_while(|letter| **letter != 0).map(|letter| letter.cast_unsigned());
+fn text(chars: &[libc::c_char]) -> String {
+    let bytes = chars.iter().take_while(|character| **character != 0).map(|character| character.cast_unsigned());
     String::from_utf8_lossy(&Vec::from_iter(bytes)).into()
 }
 
@@ -36,8 +36,8 @@ pub(crate) fn all() -> Vec<Volume> {
 
 /// Identifies a file system by the time at which it was formatted. FAT does not record that.
 pub(crate) fn identity(volume: &Volume) -> Option<String> {
-    let top = ["apfs", "hfs"].contains(&volume.file_system.as_str()).then(|| volume.path.metadata())?;
-    Some(top.ok()?.created().ok()?.duration_since(UNIX_EPOCH).ok()?.as_nanos().to_string())
+    let root_metadata = ["apfs", "hfs"].contains(&volume.file_system.as_str()).then(|| volume.path.metadata())?;
+    Some(root_metadata.ok()?.created().ok()?.duration_since(UNIX_EPOCH).ok()?.as_nanos().to_string())
 }
 
 /// Returns the drive that a volume is on. For example, `/dev/disk3s1` is on drive 3.

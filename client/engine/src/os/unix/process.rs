@@ -14,7 +14,7 @@ pub(crate) fn group() -> u32 {
     getegid().as_raw()
 }
 
-/// Returns the time since this computer started, including the time that it slept.
+/// Returns the time since this computer started, including the time that it slept, rounded up to whole seconds.
 pub(crate) fn uptime() -> std::time::Duration {
     #[cfg(target_os = "linux")]
     let seconds = rustix::system::sysinfo().uptime;

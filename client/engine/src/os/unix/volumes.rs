@@ -9,7 +9,7 @@ use crate::os::{Volume, mount_table};
 /// These file systems derive their `f_fsid` from their UUID. Most others use the device number, which can change.
 const WITH_STABLE_FSID: [&str; 5] = ["ext2", "ext3", "ext4", "btrfs", "zfs"];
 
-/// Most layers between a file system and its drives, such as LVM on LUKS on RAID.
+/// The maximum number of layers between a file system and its drives, such as LVM on LUKS on RAID.
 const MAX_LAYERS: usize = 8;
 
 /// Returns the mounted file systems, the oldest first. Mounts of vaults are left out.
@@ -17,6 +17,7 @@ pub(crate) fn all() -> Vec<Volume> {
     mount_table::read(parse)
 }
 
+/// Parses a line of the mount table, such as `36 25 8:17 / /media/usb rw shared:1 - ext4 /dev/sdb1 rw`.
 fn parse(line: &[u8]) -> Option<Volume> {
     let path = mount_table::parse(line).filter(|mount| !mount.is_vault)?.path;
     let line = String::from_utf8_lossy(line);

@@ -1,5 +1,6 @@
-//! Reads and sets file metadata on Windows. `unix/metadata.rs` documents the contract of each function, and the
-//! comments here explain what differs.
+//! Reads and sets file metadata on Windows, in the terms of Unix: kind, mode, owner and times. Backups and restores use
+//! it, and `unix/metadata.rs` has the same functions. A *placeholder* is a file whose contents are only in a cloud
+//! service.
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -27,14 +28,18 @@ const STORED_ATTRIBUTES: u32 = FILE_ATTRIBUTE_READONLY | system::FILE_ATTRIBUTE_
 /// The attributes of a file whose contents are only in a cloud service.
 const PLACEHOLDER_ATTRIBUTES: u32 = system::FILE_ATTRIBUTE_RECALL_ON_DATA_ACCESS | system::FILE_ATTRIBUTE_OFFLINE;
 
+/// The arguments of `open_for_metadata` that add no access rights, and that follow a symbolic link.
+const READ_ONLY_ACCESS: u32 = 0;
+const FOLLOW_LINK: u32 = 0;
+
 /// A file's metadata, with the ids and the change time that the standard library does not expose.
 #[derive(Debug, Clone)]
 pub struct Stat {
     metadata: Metadata,
-    volume: u32,
-    id: u64,
-    links: u32,
-    changed: i64,
+    volume_serial: u32,
+    file_id: u64,
+    link_count: u32,
+    change_ticks: i64,
 }
 
 impl std::ops::Deref for Stat {
@@ -45,47 +50,55 @@ impl std::ops::Deref for Stat {
     }
 }
 
-fn ns(ticks: i64) -> i64 {
+fn ticks_to_unix_ns(ticks: i64) -> i64 {
     ticks.saturating_sub(UNIX_EPOCH_TICKS).saturating_mul(TICK_NS)
 }
 
-/// Opens a handle only for metadata. It is not blocked by locks, and does not download a placeholder.
-fn handle(path: &Path, access: u32, flags: u32) -> io::Result<File> {
+/// Opens a handle that can read metadata, with further `access` rights and `flags`. It is not blocked by locks, and
+/// does not download a placeholder.
+fn open_for_metadata(path: &Path, access: u32, flags: u32) -> io::Result<File> {
     let mut options = File::options();
     options.access_mode(system::FILE_READ_ATTRIBUTES | access);
     options.custom_flags(system::FILE_FLAG_BACKUP_SEMANTICS | flags).open(verbatim(path)?)
 }
 
 pub(crate) fn stat(path: &Path) -> io::Result<Stat> {
-    fstat(&handle(path, 0, 0)?)
+    fstat(&open_for_metadata(path, READ_ONLY_ACCESS, FOLLOW_LINK)?)
 }
 
+/// Like `stat`, but does not follow a symbolic link.
 pub(crate) fn lstat(path: &Path) -> io::Result<Stat> {
-    fstat(&handle(path, 0, FILE_FLAG_OPEN_REPARSE_POINT)?)
+    fstat(&open_for_metadata(path, READ_ONLY_ACCESS, FILE_FLAG_OPEN_REPARSE_POINT)?)
 }
 
 pub(crate) fn fstat(file: &File) -> io::Result<Stat> {
     let metadata = file.metadata()?;
     let (ids, basic) = calls::information(file)?;
-    let id = (u64::from(ids.nFileIndexHigh) << 32) | u64::from(ids.nFileIndexLow);
-    Ok(Stat { metadata, volume: ids.dwVolumeSerialNumber, id, links: ids.nNumberOfLinks, changed: basic.ChangeTime })
+    let file_id = (u64::from(ids.nFileIndexHigh) << 32) | u64::from(ids.nFileIndexLow);
+    Ok(Stat {
+        metadata,
+        volume_serial: ids.dwVolumeSerialNumber,
+        file_id,
+        link_count: ids.nNumberOfLinks,
+        change_ticks: basic.ChangeTime,
+    })
 }
 
 impl FileIdentity for Stat {
     fn dev(&self) -> u64 {
-        self.volume.into()
+        self.volume_serial.into()
     }
 
     fn ino(&self) -> u64 {
-        self.id
+        self.file_id
     }
 
     fn nlink(&self) -> u64 {
-        self.links.into()
+        self.link_count.into()
     }
 
     fn ctime_ns(&self) -> i64 {
-        ns(self.changed)
+        ticks_to_unix_ns(self.change_ticks)
     }
 }
 
@@ -114,7 +127,7 @@ impl FileMetadata for Metadata {
     }
 
     fn mtime_ns(&self) -> i64 {
-        ns(self.last_write_time().cast_signed())
+        ticks_to_unix_ns(self.last_write_time().cast_signed())
     }
 
     fn flags(&self) -> Option<u32> {
@@ -126,7 +139,7 @@ impl FileMetadata for Metadata {
     }
 }
 
-/// A junction counts as a symbolic link.
+/// Returns a file's kind. A junction counts as a symbolic link.
 pub(crate) fn kind(metadata: &Metadata) -> EntryKind {
     if metadata.is_symlink() {
         EntryKind::Symlink
@@ -137,12 +150,13 @@ pub(crate) fn kind(metadata: &Metadata) -> EntryKind {
     }
 }
 
-/// FAT and exFAT number a file by its position on the disk.
+/// Whether the file system at `path` may give its files other ids at each mount. FAT and exFAT do, because they number
+/// a file by its position on the disk. They are recognized by having no access lists.
 pub(crate) fn renumbers(path: &Path) -> bool {
     potluck_sys::os::lacks_permissions(path)
 }
 
-/// Returns false, because a program can set the change time too.
+/// Whether every write gives a file a new change time. That is not certain here, because a program can set that time.
 pub(crate) fn has_reliable_ctime(_: &Path) -> bool {
     false
 }
@@ -153,38 +167,45 @@ pub(crate) fn device_numbers(device: u64) -> (u32, u32) {
     ((bits(8) & 0xfff) | (bits(32) & !0xfff), (bits(0) & 0xff) | (bits(12) & !0xff))
 }
 
+/// Would make a file readable by every user. Windows has no modes, so this does nothing.
 pub(crate) fn share(_: &File) {}
 
+/// Sets the attributes that are in `mask` as they are in `wanted`, without following a symbolic link.
 fn set_attributes(path: &Path, mask: u32, wanted: u32) -> io::Result<()> {
-    let file = handle(path, FILE_WRITE_ATTRIBUTES, FILE_FLAG_OPEN_REPARSE_POINT)?;
-    let old = file.metadata()?.file_attributes();
-    match (old & !mask) | (wanted & mask) {
-        new if new == old => Ok(()),
-        new => calls::set_basic(
-            &file,
-            FILE_BASIC_INFO { FileAttributes: new | system::FILE_ATTRIBUTE_NORMAL, ..Default::default() },
-        ),
+    let file = open_for_metadata(path, FILE_WRITE_ATTRIBUTES, FILE_FLAG_OPEN_REPARSE_POINT)?;
+    let old_attributes = file.metadata()?.file_attributes();
+    let new_attributes = (old_attributes & !mask) | (wanted & mask);
+    if new_attributes == old_attributes {
+        return Ok(());
     }
+    // A value of zero would mean "unchanged", so `FILE_ATTRIBUTE_NORMAL` is always added.
+    calls::set_basic(
+        &file,
+        FILE_BASIC_INFO { FileAttributes: new_attributes | system::FILE_ATTRIBUTE_NORMAL, ..Default::default() },
+    )
 }
 
+/// Sets the attributes read-only, hidden and system.
 pub(crate) fn set_flags(path: &Path, flags: u32) -> io::Result<()> {
     set_attributes(path, STORED_ATTRIBUTES, flags)
 }
 
-/// On a folder, the attribute only says that it has an icon of its own.
+/// Makes a file read-only if the Unix `mode` lets nobody write. Folders are left alone, because there the read-only
+/// attribute only says that the folder has an icon of its own.
 pub(crate) fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
     let wanted = if mode & 0o222 == 0 { FILE_ATTRIBUTE_READONLY } else { 0 };
     if path.is_dir() { Ok(()) } else { set_attributes(path, FILE_ATTRIBUTE_READONLY, wanted) }
 }
 
-/// A restored file belongs to whoever restores it.
+/// Would set a file's owner. On Windows, a restored file belongs to whoever restores it.
 pub(crate) fn set_owner(_: &Path, _: u32, _: u32) -> io::Result<()> {
     Ok(())
 }
 
+/// Sets the modification time, in nanoseconds since 1970, without following a symbolic link.
 pub(crate) fn set_mtime(path: &Path, ns: i64) -> io::Result<()> {
     let basic = FILE_BASIC_INFO { LastWriteTime: ns.div_euclid(TICK_NS) + UNIX_EPOCH_TICKS, ..Default::default() };
-    calls::set_basic(&handle(path, FILE_WRITE_ATTRIBUTES, FILE_FLAG_OPEN_REPARSE_POINT)?, basic)
+    calls::set_basic(&open_for_metadata(path, FILE_WRITE_ATTRIBUTES, FILE_FLAG_OPEN_REPARSE_POINT)?, basic)
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use crate::os::windows_names::{safe, wide};
 /// Whether names that differ in case are usually the same.
 pub const IGNORES_CASE: bool = true;
 
+/// Converts stored bytes to a name. Bytes that are not valid WTF-8 are escaped as `%XX`.
 pub(in crate::os) fn decoded(bytes: &[u8]) -> Cow<'_, OsStr> {
     str::from_utf8(bytes).map_or_else(|_| OsString::from_wide(&wide(bytes)).into(), |text| OsStr::new(text).into())
 }

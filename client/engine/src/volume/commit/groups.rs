@@ -2,8 +2,12 @@
 //! database and its journals. A committed group is either the mount's version or another device's, never a mix.
 //!
 //! The group's files are its *members*, and its *root* is the database file or the repository's folder. A member is
-//! *significant* unless merely reading the group creates or changes it (see `file_group`). The *frozen* changes are the
-//! mount's changes that this commit uploads, by path (`key`). `self.before` is the vault's tree without them.
+//! *significant* unless merely reading the group creates or changes it, as with SQLite's `-shm` file or an empty
+//! `-wal`.
+//!
+//! The *frozen* changes are the mount's changes that this commit uploads, by *key* (path). Each has a *draft*, the
+//! file's new state, unless it is a removal. Its `base_version` is the content hash that the vault had when the change
+//! began.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,12 +18,13 @@ use crate::file_group::FileGroup;
 use crate::session::{SessionError, is_loss};
 use crate::vault::entry::Entry;
 use crate::vault::merge::{Conflict, MergeSide, copy_name};
+use crate::vault::tree::GroupState;
 use crate::volume::staging::{ContentVersion, StagedChange};
 
 /// Whose version of a group keeps the original name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum GroupOutcome {
-    /// No other device has changed the group. The staged members replace any files left there by mere reading.
+    /// No other device has changed the group. What one has left by reading it, such as an empty `-wal`, is replaced.
     Ours,
     /// Another device has changed the group, and the mount has only read or deleted it.
     Theirs,
@@ -36,19 +41,19 @@ impl CommitBuilder<'_> {
     /// Decides the outcome of every group that has a frozen change. Ordinary files get no outcome.
     pub(super) async fn decide_groups(&mut self) -> Result<(), SessionError> {
         // A name such as `db-wal` implies a group, whereas `db` alone does not.
-        let implied = |key: &Bytes| FileGroup::of(key).filter(|group| group.is_implied_by(key));
-        for group in BTreeSet::from_iter(self.frozen.changes.keys().filter_map(implied)) {
+        let implied_group = |key: &Bytes| FileGroup::of(key).filter(|group| group.is_implied_by(key));
+        for group in BTreeSet::from_iter(self.frozen.changes.keys().filter_map(implied_group)) {
             match self.decide_group(&group).await {
                 Ok(Some(outcome)) => _ = self.groups.insert(group, outcome),
                 Ok(None) => {}
-                // `plan_step` will get the same error for this member, and the whole group then stays out of the
-                // commit.
+                // A member cannot be read, so assume the outcome that discards neither version. Planning that member's
+                // step will get the same error, and the whole group then stays out of the commit.
                 Err(error) if is_loss(&error) => _ = self.groups.insert(group, GroupOutcome::Conflict),
                 Err(error) => return Err(error),
             }
         }
-        let yielded = self.groups.iter().filter(|(_, outcome)| **outcome == GroupOutcome::Theirs);
-        self.commit.yielded = yielded.map(|(group, _)| group.clone()).collect();
+        let their_groups = self.groups.iter().filter(|(_, outcome)| **outcome == GroupOutcome::Theirs);
+        self.commit.yielded = their_groups.map(|(group, _)| group.clone()).collect();
         Ok(())
     }
 
@@ -59,16 +64,16 @@ impl CommitBuilder<'_> {
         }
         let mut is_changed_elsewhere = false;
         let mut is_changed_here = false;
-        let mut remains_here = false;
+        let mut still_exists_here = false;
         for (key, change) in group.members_in(&self.frozen.changes) {
             let stored = self.before.get(key).await?;
-            is_changed_elsewhere |= self.is_foreign_member(group, key, change, stored.as_ref());
+            is_changed_elsewhere |= self.is_member_changed_elsewhere(group, key, change, stored.as_ref());
             is_changed_here |= change.alters(group, key);
-            remains_here |= change.draft.as_ref().is_some_and(|draft| group.is_significant(key, draft.size));
+            still_exists_here |= change.draft.as_ref().is_some_and(|draft| group.is_significant(key, draft.size));
         }
         Ok(Some(if !is_changed_elsewhere {
             GroupOutcome::Ours
-        } else if is_changed_here && remains_here {
+        } else if is_changed_here && still_exists_here {
             GroupOutcome::Conflict
         } else {
             GroupOutcome::Theirs
@@ -87,7 +92,13 @@ impl CommitBuilder<'_> {
 
     /// Whether another device has created, changed or deleted a significant member. `stored` is the vault's entry at
     /// `key`. A version that an earlier attempt of this mount has sent does not count.
-    fn is_foreign_member(&self, group: &FileGroup, key: &Bytes, change: &StagedChange, stored: Option<&Entry>) -> bool {
+    fn is_member_changed_elsewhere(
+        &self,
+        group: &FileGroup,
+        key: &Bytes,
+        change: &StagedChange,
+        stored: Option<&Entry>,
+    ) -> bool {
         let stored = stored.map(ContentVersion::of);
         let significant =
             |version: Option<ContentVersion>| version.filter(|version| version.is_significant_in(group, key));
@@ -102,9 +113,10 @@ impl CommitBuilder<'_> {
     ) -> Result<(), SessionError> {
         let conflicting = self.groups.iter().filter(|(_, outcome)| **outcome == GroupOutcome::Conflict);
         for group in Vec::from_iter(conflicting.map(|(group, _)| group.clone())) {
-            let changes_something =
-                |key: &Bytes| matches!(steps.get(key), Some(CommitStep::Remove | CommitStep::Put { is_new: true, .. }));
-            if group.members_in(&self.frozen.changes).iter().any(|(key, _)| changes_something(key)) {
+            let changes_content = |key: &Bytes| {
+                matches!(steps.get(key), Some(CommitStep::Remove | CommitStep::Put { has_new_content: true, .. }))
+            };
+            if group.members_in(&self.frozen.changes).iter().any(|(key, _)| changes_content(key)) {
                 self.copy_group(&group).await?;
             }
         }
@@ -113,27 +125,34 @@ impl CommitBuilder<'_> {
 
     /// Copies the vault's version of a group to the first free conflict name, and records the conflict.
     async fn copy_group(&mut self, group: &FileGroup) -> Result<(), SessionError> {
-        let theirs = self.before.group_state(group).await?;
-        // The copy is named after the device that wrote a changed member, or else the newest member.
-        let is_theirs = |(key, entry): &(&Bytes, &Entry)| {
-            self.frozen.changes.get(*key).is_some_and(|change| change.base_version != Some(ContentVersion::of(entry)))
-        };
-        let Some((key, written)) = theirs.significant().find(is_theirs).or(theirs.newest()) else { return Ok(()) };
-        let device = self.writer_of(key, written).await;
-        let side = MergeSide { files: None, device, time_ms: self.session.now_ms() };
+        let their_group = self.before.group_state(group).await?;
+        let Some((key, entry)) = self.member_changed_by_other_device(&their_group) else { return Ok(()) };
+        // The copy's name has the device that wrote this member, the current time, and a number.
+        let device = self.author_of(key, entry).await;
+        let author = MergeSide { files: None, device, time_ms: self.session.now_ms() };
         let mut number = 0;
         loop {
             number += 1;
-            let copy = theirs.fitting_root(copy_name(group.root(), written, &side, number));
-            let members = theirs.copied_to(&copy);
-            let is_staged = members.keys().any(|key| self.frozen.changes.contains_key(key));
-            if !is_staged && self.before.is_free(&copy).await? {
-                for (key, entry) in members {
-                    self.put(&key, entry).await?;
+            // `fitting_root` moves the copy to the top folder if a member's path would become too long.
+            let copy_root = their_group.fitting_root(copy_name(group.root(), entry, &author, number));
+            let copied_members = their_group.copied_to(&copy_root);
+            let is_used_by_mount = copied_members.keys().any(|key| self.frozen.changes.contains_key(key));
+            if !is_used_by_mount && self.before.is_free(&copy_root).await? {
+                for (key, entry) in copied_members {
+                    self.put_entry(&key, entry).await?;
                 }
-                self.commit.conflicts.push(Conflict { path: group.root().clone(), copy });
+                self.commit.conflicts.push(Conflict { path: group.root().clone(), copy: copy_root });
                 return Ok(());
             }
         }
+    }
+
+    /// Returns a member of the vault's group that differs from what the mount's change was based on, or else the newest
+    /// member.
+    fn member_changed_by_other_device<'g>(&self, their_group: &'g GroupState) -> Option<(&'g Bytes, &'g Entry)> {
+        let has_changed = |(key, entry): &(&Bytes, &Entry)| {
+            self.frozen.changes.get(*key).is_some_and(|change| change.base_version != Some(ContentVersion::of(entry)))
+        };
+        their_group.significant().find(has_changed).or(their_group.newest())
     }
 }

@@ -42,7 +42,7 @@ impl CommitBuilder<'_> {
     /// storage nodes respond. A folder that contains one therefore stays at its old path, and its readable entries are
     /// copied to the new path.
     pub(super) async fn move_entries(&mut self) -> Result<(), SessionError> {
-        let mut damaged = BTreeSet::new();
+        let mut damaged_folders = BTreeSet::new();
         let mut is_reported = false;
         for pass in [Pass::FindLosses, Pass::Remove, Pass::Put] {
             let mut scan = self.before.scan_moved();
@@ -53,22 +53,22 @@ impl CommitBuilder<'_> {
                     Err(error)
                         if is_loss(&error) && self.session.cluster().unresponsive_nodes().is_empty() && scan.skip() =>
                     {
-                        damaged.extend(scan.source().cloned());
+                        damaged_folders.extend(scan.source().cloned());
                         continue;
                     }
                     Err(error) => return Err(error),
                 };
                 match pass {
                     Pass::FindLosses => {}
-                    Pass::Remove if scan.source().is_some_and(|source| damaged.contains(source)) => {}
+                    Pass::Remove if scan.source().is_some_and(|source| damaged_folders.contains(source)) => {}
                     Pass::Remove => self.writer.remove_entry(stored_key).await?,
                     Pass::Put => {
-                        let place = storable_key(&key);
-                        self.writer.put_entry_unchecked(place.clone(), entry).await?;
+                        let target_key = storable_key(&key);
+                        self.writer.put_entry_unchecked(target_key.clone(), entry).await?;
                         // Only the first overlong path is reported.
-                        if place != key && !is_reported {
+                        if target_key != key && !is_reported {
                             is_reported = true;
-                            self.commit.conflicts.push(Conflict { path: key, copy: place });
+                            self.commit.conflicts.push(Conflict { path: key, copy: target_key });
                         }
                     }
                 }
@@ -80,13 +80,13 @@ impl CommitBuilder<'_> {
     /// Creates the missing parents of each moved folder that is not empty. A file that is in the way becomes a conflict
     /// copy. Also reports the folders that were moved to a conflict copy's name because their path was taken.
     pub(super) async fn place_moved_folders(&mut self) -> Result<(), SessionError> {
-        let mut revived = HashSet::new();
+        let mut checked_folders = HashSet::new();
         for (source, target) in self.before.moved_folders().clone() {
             if !self.writer.has_below(&target).await? {
                 continue;
             }
             self.displace_file_above(&target).await?;
-            self.recreate_parents(&target, &mut revived).await?;
+            self.recreate_parents(&target, &mut checked_folders).await?;
             if let Some(path) = original_of(&target)
                 && path::name(&source) != path::name(&target)
             {

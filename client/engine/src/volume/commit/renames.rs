@@ -4,9 +4,9 @@
 //! If the mount has only renamed the file, the edit moves to the new name. Otherwise the edit stays under the old name,
 //! and a conflict with both names is reported. A move into a desktop trash folder counts as a deletion, not a rename.
 //!
-//! A rename is staged as a removal at the old *key* (path) and a *draft* at the new one. A draft is the file as the
-//! mount shows it, and its *origin* is the stored entry that it came from. `steps` says what the commit does at each
-//! key.
+//! The mount records a rename as a removal at the old *key* (path) and a *draft* (the file's new state) at the new one.
+//! The draft's *origin* is the stored entry that it came from. A *version* is a content hash. The *frozen* changes are
+//! those that this commit uploads, and `steps` says what the commit does at each of their keys.
 
 use std::collections::BTreeMap;
 
@@ -20,35 +20,40 @@ use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::merge::RenameSearch;
 use crate::volume::staging::{ContentVersion, StagedChange};
 
+/// A file that the mount has removed or renamed, and that another device has edited.
+struct ConcurrentEdit {
+    /// The version that the mount has removed.
+    base_version: ContentVersion,
+    their_entry: Entry,
+}
+
 impl CommitBuilder<'_> {
     /// Changes `steps` so that other devices' edits follow plain renames, and reports the other cases as conflicts.
     pub(super) async fn follow_renames(&mut self, steps: &mut BTreeMap<Bytes, CommitStep>) -> Result<(), SessionError> {
-        let mut edited = self.edited_elsewhere(steps).await?;
-        if edited.is_empty() {
+        let mut edits = self.concurrent_edits(steps).await?;
+        if edits.is_empty() {
             return Ok(());
         }
         let mut rename_candidates = Vec::new();
         for (key, change) in &self.frozen.changes {
             let Some(draft) = change.draft.as_ref().filter(|draft| draft.kind() != EntryKind::Dir) else { continue };
-            let source = &self.before.shown_key(&draft.origin.key);
-            let original_version = ContentVersion::of(&draft.origin.entry);
-            // The content is unchanged here, nothing conflicts at the new name, neither name is in a file group (such
-            // as a database with its journals), and the renamed version is the one that the other device has edited.
-            let is_plain_rename = draft.is_unwritten()
-                && !is_in_trash(key)
-                && matches!(steps.get(key), Some(CommitStep::Put { foreign: None, .. }))
-                && self.outcome_of(key).is_none()
-                && self.outcome_of(source).is_none()
-                && edited.get(source).is_some_and(|(based, _)| *based == original_version);
-            if is_plain_rename && let Some((_, theirs)) = edited.remove(source) {
-                steps.insert(source.clone(), CommitStep::Remove);
-                steps.insert(key.clone(), CommitStep::FollowRename(theirs));
-            } else if change.base_version != Some(original_version) {
-                rename_candidates.push((key, original_version));
+            // The origin's key is the vault's. `shown_key` applies the mount's folder renames to it.
+            let old_key = &self.before.shown_key(&draft.origin.key);
+            let origin_version = ContentVersion::of(&draft.origin.entry);
+            let can_follow = draft.is_unwritten()
+                && self.is_plain_rename(old_key, key, steps)
+                && edits.get(old_key).is_some_and(|edit| edit.base_version == origin_version);
+            if can_follow && let Some(edit) = edits.remove(old_key) {
+                steps.insert(old_key.clone(), CommitStep::Remove);
+                steps.insert(key.clone(), CommitStep::FollowRename(edit.their_entry));
+            } else if change.base_version != Some(origin_version) {
+                // The draft was not made from what this key had before, so it may have been renamed to here.
+                rename_candidates.push((key, origin_version));
             }
         }
+
         // Pair the remaining edits with their new names by content, and report each pair as a conflict.
-        let mut search = RenameSearch::new(edited.into_iter().map(|(key, (based, _))| (key, based)).collect());
+        let mut search = RenameSearch::new(edits.into_iter().map(|(key, edit)| (key, edit.base_version)).collect());
         for (key, version) in rename_candidates {
             search.offer(key, version);
         }
@@ -56,22 +61,36 @@ impl CommitBuilder<'_> {
         Ok(())
     }
 
-    /// Returns the files that were removed here but edited elsewhere, each with the removed version and the new entry.
-    async fn edited_elsewhere(
+    /// Whether an edit may follow this rename: it is no move to the trash, nothing conflicts at the new name, and
+    /// neither name is in a file group, such as a database with its journals.
+    fn is_plain_rename(&self, old_key: &Bytes, new_key: &Bytes, steps: &BTreeMap<Bytes, CommitStep>) -> bool {
+        let is_in_group = |key| self.outcome_of(key).is_some();
+        !is_in_trash(new_key)
+            && matches!(steps.get(new_key), Some(CommitStep::Put { conflicting_entry: None, .. }))
+            && !is_in_group(new_key)
+            && !is_in_group(old_key)
+    }
+
+    /// Returns the files that the mount has removed and that another device has edited, by their keys.
+    async fn concurrent_edits(
         &self,
         steps: &BTreeMap<Bytes, CommitStep>,
-    ) -> Result<BTreeMap<Bytes, (ContentVersion, Entry)>, SessionError> {
-        let mut edited = BTreeMap::new();
-        for (key, _) in
-            steps.iter().filter(|(key, step)| matches!(step, CommitStep::KeepTheirs) && !key.ends_with(b"/"))
-        {
-            if let StagedChange { draft: None, base_version: Some(based), .. } = &self.frozen.changes[key]
-                && let Some(theirs) = self.before.get(key).await?
-                && (ContentVersion::of(&theirs) != *based || self.outcome_of(key) == Some(GroupOutcome::Theirs))
-            {
-                edited.insert(key.clone(), (*based, theirs));
+    ) -> Result<BTreeMap<Bytes, ConcurrentEdit>, SessionError> {
+        let mut edits = BTreeMap::new();
+        for (key, step) in steps {
+            if !matches!(step, CommitStep::KeepTheirs) || key.ends_with(b"/") {
+                continue;
+            }
+            let StagedChange { draft: None, base_version: Some(base_version), .. } = self.frozen.changes[key] else {
+                continue;
+            };
+            let Some(their_entry) = self.before.get(key).await? else { continue };
+            let is_file_edited = ContentVersion::of(&their_entry) != base_version;
+            let is_group_edited = self.outcome_of(key) == Some(GroupOutcome::Theirs);
+            if is_file_edited || is_group_edited {
+                edits.insert(key.clone(), ConcurrentEdit { base_version, their_entry });
             }
         }
-        Ok(edited)
+        Ok(edits)
     }
 }

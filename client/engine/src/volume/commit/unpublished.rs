@@ -2,11 +2,12 @@
 //! truncated, and still open for writing), and the other members of their file groups.
 //!
 //! An *unpublished upload* is a record in the vault that keeps such data alive without showing it to other devices.
-//! It lets a file grow larger than the staging, and makes publishing it later instantaneous.
+//! It lets a file grow larger than the *staging*, the mount's local log of uncommitted changes, and makes publishing
+//! the file later instantaneous.
 //!
-//! To *publish* a file is to commit it under its path (its *key*). A *draft* is the file as the mount shows it, and its
-//! *origin* is the stored entry that it builds on. A *held* change is one that this commit leaves out. A *file group*
-//! is a set of files that are only valid together, such as a database and its journals.
+//! To *publish* a file is to commit it under its path (its *key*). The *frozen* changes are those that this commit
+//! works on, and a *held* change is one that it leaves out. A *draft* is a changed file, and its *origin* is the stored
+//! entry that it builds on.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -23,55 +24,62 @@ pub(super) struct UploadedDraft {
     /// The draft's ID in the staging.
     pub(super) id: u64,
     /// The file's original key. If the file has been renamed, the vault keeps the old name until it is published.
-    pub(super) source: Bytes,
-    /// The key of the unpublished upload.
-    pub(super) record: Bytes,
+    pub(super) original_key: Bytes,
+    /// The key of the unpublished upload's record.
+    pub(super) record_key: Bytes,
 }
 
 impl CommitBuilder<'_> {
     /// Returns the groups with an unfinished member. Committing part of one would publish a state that never existed.
     pub(super) fn unfinished_groups(&self) -> HashSet<FileGroup> {
-        let unfinished = self.frozen.changes.iter().filter(|(_, change)| change.unfinished.is_some());
-        let group_of = |(key, change): (&Bytes, &super::StagedChange)| {
-            let group = FileGroup::of(key).filter(|group| self.groups.contains_key(group))?;
-            change.drafts().any(|draft| group.is_significant(key, draft.size)).then_some(group)
-        };
-        unfinished.filter_map(group_of).collect()
+        let mut groups = HashSet::new();
+        for (key, change) in self.frozen.changes.iter().filter(|(_, change)| change.unfinished.is_some()) {
+            // `self.groups` has only the real groups, and not ordinary files with similar names.
+            let Some(group) = FileGroup::of(key).filter(|group| self.groups.contains_key(group)) else { continue };
+            // A file that is open merely for reading the group, such as SQLite's `-shm`, holds nothing back.
+            if change.drafts().any(|draft| group.is_significant(key, draft.size)) {
+                groups.insert(group);
+            }
+        }
+        groups
     }
 
     /// Uploads the data of every draft that stays staged after this commit, and drops the records that are obsolete.
     pub(super) async fn upload_unpublished(&mut self) -> Result<(), UploadError> {
         let frozen = self.frozen;
-        let mut added = Vec::new();
-        let mut still_needed = BTreeSet::new();
+        let mut added_records = Vec::new();
+        let mut needed_versions = BTreeSet::new();
         for (key, change) in &frozen.changes {
-            let held = if self.commit.held.contains(key) { change.draft.as_ref() } else { None };
-            for draft in held.into_iter().chain(&change.unfinished) {
-                let is_due = draft.has_data() && !self.commit.failed.contains(key);
-                let record = if is_due { self.upload_draft(key, draft).await? } else { None };
-                match record {
-                    Some(record) => added.push(record),
+            let held_draft = if self.commit.held.contains(key) { change.draft.as_ref() } else { None };
+            for draft in held_draft.into_iter().chain(&change.unfinished) {
+                // If uploading this file has just failed, it would fail again.
+                let needs_upload = draft.has_data() && !self.commit.failed.contains(key);
+                if needs_upload && let Some(record) = self.upload_draft(key, draft).await? {
+                    added_records.push(record);
+                } else {
                     // Nothing was uploaded, so the draft may still build on an earlier unpublished upload.
-                    None => _ = still_needed.insert(ContentVersion::of(&draft.origin.entry)),
+                    needed_versions.insert(ContentVersion::of(&draft.origin.entry));
                 }
             }
         }
-        let mut removed = Vec::new();
-        for (record, version) in frozen.unpublished() {
-            if still_needed.contains(&version) {
-                self.commit.unpublished.insert(record);
+        // Keep the records of earlier commits only if a draft still builds on them.
+        let mut obsolete_record_keys = Vec::new();
+        for (record_key, version) in frozen.unpublished() {
+            if needed_versions.contains(&version) {
+                self.commit.unpublished.insert(record_key);
             } else {
-                removed.push(record);
+                obsolete_record_keys.push(record_key);
             }
         }
-        Ok(unpublished::change_unpublished(self.writer, added, removed).await?)
+        Ok(unpublished::change_unpublished(self.writer, added_records, obsolete_record_keys).await?)
     }
 
     /// Uploads one draft. Returns its new record, or `None` if the data cannot be uploaded and stays in the staging.
     async fn upload_draft(&mut self, key: &Bytes, draft: &Draft) -> Result<Option<UnpublishedUpload>, UploadError> {
-        let previous = self.before.get(key).await.ok().flatten();
-        let entry = match self.upload_content(key, draft, previous.as_ref()).await {
+        let vault_entry = self.before.get(key).await.ok().flatten();
+        let entry = match self.upload_content(key, draft, vault_entry.as_ref()).await {
             Ok(Some(entry)) => draft.metadata.apply_to(entry),
+            // This upload's scope excludes data.
             Ok(None) => {
                 self.commit.failed.insert(key.clone());
                 return Ok(None);
@@ -80,10 +88,12 @@ impl CommitBuilder<'_> {
         };
         let version = ContentVersion::of(&entry);
         let record = UnpublishedUpload::new(key, entry, version.number(), self.session.now_ms());
+        // The staging remembers the record along with the files' new versions. `unpublished_key` adds a prefix that
+        // distinguishes it from a file.
         self.commit.new_versions.push((unpublished_key(&record.key), version));
         self.commit.unpublished.insert(record.key.clone());
-        let source = self.before.shown_key(&draft.origin.key);
-        self.commit.uploaded.push(UploadedDraft { id: draft.id, source, record: record.key.clone() });
+        let original_key = self.before.shown_key(&draft.origin.key);
+        self.commit.uploaded.push(UploadedDraft { id: draft.id, original_key, record_key: record.key.clone() });
         Ok(Some(record))
     }
 }

@@ -1,9 +1,14 @@
-//! Builds a `RebasePlan` by comparing a mount's old and new *base*, the committed state of the vault below its *staged*
-//! (uncommitted) changes. Only the file groups that the mount is using are compared.
+//! Finds the files that a mount must preserve before it switches to a newer *base*, the committed state of the vault
+//! below its *staged* (uncommitted) changes. The result is a `RebasePlan`.
 //!
 //! A *file group* is a set of files (*members*) that are only valid together, such as a SQLite database (the group's
-//! *root*) and its journals. Any other file is a group of one. To *pin* a file means to stage it unchanged, so that the
-//! new base does not replace it. A *key* is a path in the vault, and a *put* stages a file or a removal at a key.
+//! *root*) and its journals. Any other file is a group of one. Suppose that a program has `db` open here, and another
+//! device commits a new `db` and `db-wal`. After the switch, the program would combine its old database with the new
+//! journal. To prevent that, the group is *pinned*: each member keeps its state from the old base. A group needs pins
+//! if the mount is using it, another device has changed it, and it really is a group.
+//!
+//! A *key* is a path. Its *stored* form is the vault's, and its *shown* form includes the mount's staged folder renames
+//! (*moves*). A *version* is a content hash, and a *draft* is a file as the mount shows it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,17 +25,18 @@ use crate::vault::tree::GroupState;
 use crate::volume::Volume;
 use crate::volume::redirects::MovedTree;
 use crate::volume::staging::{ContentVersion, Draft, DraftOrigin, StagedChange, StagedPut};
+use crate::volume::view::View;
 
 /// One side of the comparison: a state of the vault with the staged folder moves applied.
 pub(super) struct ComparedBase<'a> {
     pub(super) state: &'a State,
     pub(super) tree: MovedTree,
-    /// The moves before this journal position have been applied to `tree`.
+    /// The moves before this offset in the log of staged changes have been applied to `tree`.
     pub(super) moved_until: u64,
 }
 
 impl ComparedBase<'_> {
-    /// Returns the put that stages an entry of this base at `key`, unchanged.
+    /// Returns the pin for an entry of this base: a request to stage it at `key`, unchanged.
     pub(super) fn pin(&self, key: Bytes, entry: Entry) -> StagedPut {
         let stored_key = self.tree.stored_key(&key).unwrap_or_default();
         let draft = Draft::of(DraftOrigin { key: stored_key, live_set: self.state.live_set, entry });
@@ -45,14 +51,14 @@ pub(super) struct Comparison<'a> {
     pub(super) new: ComparedBase<'a>,
     pub(super) plan: RebasePlan,
     /// The files that were edited here and are missing from the new base, each with its version before the edit.
-    pub(super) vanished: Vec<(Bytes, ContentVersion)>,
+    pub(super) missing_edited_files: Vec<(Bytes, ContentVersion)>,
 }
 
-/// How this mount uses a group that another device has changed.
-struct GroupUsage {
-    /// This mount has changed the content of a member.
-    is_edited: bool,
-    need: PinNeed,
+/// What a comparison has found out about one group.
+struct GroupFindings {
+    /// Both another device and this mount have changed the group's content.
+    is_edited_on_both_sides: bool,
+    pin_need: PinNeed,
 }
 
 /// Whether a group must be pinned.
@@ -86,11 +92,13 @@ impl Comparison<'_> {
         };
         let old = old_base.tree.group_state(group).await?;
         let new = self.new.tree.group_state(group).await?;
-        let usage = self.usage_of(&old, &new);
-        if usage.is_edited && new.is_empty() {
-            self.vanished.extend(old.significant().map(|(key, entry)| (key.clone(), ContentVersion::of(entry))));
+        let findings = self.examine(&old, &new);
+        if findings.is_edited_on_both_sides && new.is_empty() {
+            // The other device has removed or renamed the group. `report_renames` looks for its new name.
+            self.missing_edited_files
+                .extend(old.significant().map(|(key, entry)| (key.clone(), ContentVersion::of(entry))));
         }
-        let needs_pins = match usage.need {
+        let needs_pins = match findings.pin_need {
             PinNeed::No => false,
             PinNeed::Yes => true,
             PinNeed::IfDatabase => {
@@ -104,55 +112,48 @@ impl Comparison<'_> {
     }
 
     /// Decides whether a group needs pins, from its state in the `old` and the `new` base.
-    fn usage_of(&self, old: &GroupState, new: &GroupState) -> GroupUsage {
-        let group = &old.group;
+    fn examine(&self, old: &GroupState, new: &GroupState) -> GroupFindings {
         let view = self.volume.view();
-        let is_open = view.is_open_group(group);
-        let version =
-            |state: &GroupState, key: &Bytes| state.members.get(key).map_or(ContentVersion::ABSENT, ContentVersion::of);
-        // A version is foreign unless this mount's own commit has sent it.
-        let is_foreign = |key: &Bytes| {
-            view.overlay.staging.as_ref().is_some_and(|staging| !staging.has_sent(key, version(new, key)))
-        };
-        let is_changed_elsewhere = old.differing_keys(new, self.new.tree.stored.keys()).into_iter().any(is_foreign);
-        // A reader on another computer replaces or deletes an empty journal, which an open database still needs.
-        let has_lost_member = old.members.keys().any(|key| version(old, key) != version(new, key) && is_foreign(key));
-        if !(is_changed_elsewhere || is_open && has_lost_member) {
-            return GroupUsage { is_edited: false, need: PinNeed::No };
+        if !self.is_changed_elsewhere(&view, old, new) {
+            return GroupFindings { is_edited_on_both_sides: false, pin_need: PinNeed::No };
         }
+        let group = &old.group;
         let changes = group.members_in(view.overlay.changes());
-        let is_edited = changes.iter().any(|(key, change)| change.draft.is_some() && change.alters(group, key));
-        // The files really form a group if the root has a database's size, and a member is named like a journal.
-        let staged_root = view.overlay.changes().get(group.root()).and_then(StagedChange::visible_draft);
-        let has_plausible_root = staged_root.is_some_and(|root| group.allows_root_size(root.size))
-            || old.has_plausible_root()
-            || new.has_plausible_root();
-        let has_implying_name = changes.iter().any(|(key, _)| group.is_implied_by(key))
-            || old.has_implying_name()
-            || new.has_implying_name();
-        let need = if has_plausible_root && has_implying_name || view.overlay.retains(group) {
-            PinNeed::Yes
-        } else if has_plausible_root && is_open {
-            PinNeed::IfDatabase
-        } else {
-            PinNeed::No
-        };
-        GroupUsage { is_edited, need }
+        let is_edited_here = changes.iter().any(|(key, change)| change.draft.is_some() && change.alters(group, key));
+        GroupFindings { is_edited_on_both_sides: is_edited_here, pin_need: pin_need(&view, old, new) }
     }
 
-    /// Whether the staged members look like a group. For an ordinary file, the commit handles read errors itself.
+    /// Whether another device has changed a group between the `old` and the `new` base in a way that matters here.
+    fn is_changed_elsewhere(&self, view: &View, old: &GroupState, new: &GroupState) -> bool {
+        let version_in =
+            |state: &GroupState, key: &Bytes| state.members.get(key).map_or(ContentVersion::ABSENT, ContentVersion::of);
+        // The new version is another device's, unless one of this mount's own commits has sent it.
+        let is_from_other_device = |key: &Bytes| {
+            view.overlay.staging.as_ref().is_some_and(|staging| !staging.has_sent(key, version_in(new, key)))
+        };
+        let has_new_data = old.differing_keys(new, self.new.tree.stored.keys()).into_iter().any(is_from_other_device);
+        // A program that merely reads the database on another computer may replace or delete an empty journal. That
+        // changes no data, but a database that is open here still needs the file.
+        let has_replaced_member =
+            old.members.keys().any(|key| version_in(old, key) != version_in(new, key) && is_from_other_device(key));
+        has_new_data || (has_replaced_member && view.is_open_group(&old.group))
+    }
+
+    /// Whether the staged members may be more than an ordinary file: one is named like a group's member (`db-wal`), or
+    /// has a size that a database can have.
     pub(super) fn may_be_group(&self, group: &FileGroup) -> bool {
         group.members_in(self.volume.view().overlay.changes()).iter().any(|(key, change)| {
             group.is_implied_by(key) || change.drafts().any(|root| group.allows_root_size(root.size))
         })
     }
 
-    /// Plans for a group that cannot be compared, so that the commit keeps both versions.
+    /// Plans for a group that cannot be compared. It is marked as uncertain, so that the commit keeps both versions.
     pub(super) async fn assume_conflict(&mut self, group: &FileGroup) {
-        let is_staged_group =
+        let has_staged_group_name =
             group.members_in(self.volume.view().overlay.changes()).iter().any(|(key, _)| group.is_implied_by(key));
         let new = self.new.tree.group_state(group).await.ok();
-        if !is_staged_group && !new.as_ref().is_some_and(|new| GroupState::form_a_group(&[new])) {
+        let is_real_group = has_staged_group_name || new.as_ref().is_some_and(|new| GroupState::form_a_group(&[new]));
+        if !is_real_group {
             return;
         }
         self.plan.uncertain.insert(group.clone());
@@ -163,7 +164,7 @@ impl Comparison<'_> {
             && self.volume.view().overlay.changes().get(group.root()).is_some_and(is_written)
         {
             let journals = group.companions().filter(|key| new.members.contains_key(key));
-            self.plan.pins.insert(group.clone(), journals.map(|key| StagedPut::new(key, None, None)).collect());
+            self.plan.pins.insert(group.clone(), journals.map(|key| StagedPut::removal(key, None)).collect());
         }
     }
 
@@ -171,10 +172,10 @@ impl Comparison<'_> {
     /// the trees are skipped.
     pub(super) async fn report_renames(&mut self) {
         let Some(old) = &self.old else { return };
-        if self.vanished.is_empty() {
+        if self.missing_edited_files.is_empty() {
             return;
         }
-        let mut search = RenameSearch::new(std::mem::take(&mut self.vanished));
+        let mut search = RenameSearch::new(std::mem::take(&mut self.missing_edited_files));
         let mut differences = old.tree.stored.differences(&self.new.tree.stored);
         loop {
             match differences.next().await {
@@ -195,16 +196,45 @@ impl Comparison<'_> {
     }
 }
 
+/// Decides whether a group that another device has changed is more than an ordinary file, and so needs pins.
+fn pin_need(view: &View, old: &GroupState, new: &GroupState) -> PinNeed {
+    let group = &old.group;
+    let changes = view.overlay.changes();
+    // The files really form a group if the root has a database's size, and a member is named like a journal. Either may
+    // be true of the staged files, the old base or the new base.
+    let staged_root = changes.get(group.root()).and_then(StagedChange::visible_draft);
+    let has_plausible_root = staged_root.is_some_and(|root| group.allows_root_size(root.size))
+        || old.has_plausible_root()
+        || new.has_plausible_root();
+    let has_group_name = group.members_in(changes).iter().any(|(key, _)| group.is_implied_by(key))
+        || old.has_implying_name()
+        || new.has_implying_name();
+    let is_real_group = has_plausible_root && has_group_name;
+    // An earlier rebase may have kept the group's pins in memory, because its database is open.
+    let is_already_pinned = view.overlay.retains(group);
+
+    if is_real_group || is_already_pinned {
+        PinNeed::Yes
+    } else if has_plausible_root && view.is_open_group(group) {
+        PinNeed::IfDatabase
+    } else {
+        PinNeed::No
+    }
+}
+
 /// Whether a group's main file has a SQLite header. An unreadable file counts as a database.
 async fn is_database(reader: &Reader, state: &GroupState) -> bool {
     let Some(root) = state.members.get(state.group.root()) else { return false };
-    !reader.open(root.clone()).read_at(0, SQLITE_HEADER.len()).await.is_ok_and(|start| start != SQLITE_HEADER)
+    match reader.open(root.clone()).read_at(0, SQLITE_HEADER.len()).await {
+        Ok(header) => header == SQLITE_HEADER,
+        Err(_) => true,
+    }
 }
 
-/// Returns the puts that preserve the `old` state of a group: its members, and removals of those added in `new`.
+/// Returns the pins that preserve the `old` state of a group: its members, and removals of those added in `new`.
 fn pins(base: &ComparedBase<'_>, old: GroupState, new: &GroupState) -> Vec<StagedPut> {
     let added = new.members.keys().filter(|key| !old.members.contains_key(*key));
-    let mut pins = Vec::from_iter(added.map(|key| StagedPut::new(key.clone(), None, None)));
+    let mut pins = Vec::from_iter(added.map(|key| StagedPut::removal(key.clone(), None)));
     pins.extend(old.members.into_iter().map(|(key, entry)| base.pin(key, entry)));
     pins
 }

@@ -1,13 +1,14 @@
-//! The part of a rebase that carries a mount's uncommitted folder *moves* (renames) over to a new *base*, the committed
-//! state of the vault below the mount's changes.
+//! Carries a mount's uncommitted folder *moves* (renames) over to a new *base*, the committed state of the vault below
+//! the mount's changes. A `Comparison` has the `old` and the `new` base, both with the moves applied. Its `old` is
+//! `None` if that base is unknown or unreadable, and then nothing can be rescued.
 //!
 //! Another device's changes in a moved folder follow the move, with two exceptions that prevent data loss. If that
 //! device has removed all files in the folder, they are kept, because a move counts as a change. If the folder was
 //! moved into a desktop trash folder, the other device's edits also stay under their old names.
 //!
-//! Both are done by *pinning*: the file is staged unchanged, so that the next commit stores it again. A *position* is
-//! an offset in the log of staged changes. A *stored* key is a path before the moves, and a *shown* key the path after
-//! them.
+//! Both are done by *pinning*: the file is added to the mount's *staged* (uncommitted) changes as it is, so that the
+//! next commit stores it again. A *position* is an offset in the log of those changes. A *stored* key is a path before
+//! the moves, and a *shown* key the path after them.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +32,7 @@ impl<'a> ComparedBase<'a> {
         Self { state, tree: MovedTree::new(volume.session.reader(state)), moved_until }
     }
 
-    /// Applies the staged moves that come before a journal position.
+    /// Applies the staged moves that come before `position` and have not been applied yet.
     pub(super) async fn apply_moves(&mut self, volume: &Volume, position: u64) -> Result<(), SessionError> {
         let moves: Vec<FolderMove> = {
             let view = volume.view();
@@ -41,6 +42,35 @@ impl<'a> ComparedBase<'a> {
         self.moved_until = self.moved_until.max(position);
         if moves.is_empty() { Ok(()) } else { self.tree.apply(&volume.session, &moves).await }
     }
+
+    /// If the `new` base has none of the files that this base has in the folder moved from `source` to `target`,
+    /// returns the pins for the missing entries. Returns no pins if any file remains.
+    async fn pins_if_emptied(
+        &self,
+        new: &ComparedBase<'_>,
+        source: &Bytes,
+        target: &Bytes,
+    ) -> Result<Vec<StagedPut>, SessionError> {
+        let mut pins = Vec::new();
+        let mut scan = self.tree.scan(target);
+        loop {
+            let item = match scan.next().await {
+                Ok(Some(item)) if item.stored_key.starts_with(source) => item,
+                // Another move has brought this entry into the folder.
+                Ok(Some(_)) => continue,
+                Ok(None) => return Ok(pins),
+                // Continue after a lost part of the tree.
+                Err(error) if is_loss(&error) && scan.skip() => continue,
+                Err(error) => return Err(error),
+            };
+            let is_in_new_base = new.tree.get(&item.key).await?.is_some();
+            if !is_in_new_base {
+                pins.push(self.pin(item.key, item.entry));
+            } else if item.entry.kind != EntryKind::Dir {
+                return Ok(Vec::new());
+            }
+        }
+    }
 }
 
 impl Comparison<'_> {
@@ -48,28 +78,8 @@ impl Comparison<'_> {
     pub(super) async fn rescue_removed_folders(&mut self) -> Result<(), SessionError> {
         let Some(old) = &self.old else { return Ok(()) };
         for (source, target) in old.tree.moved_folders() {
-            let mut pins = Vec::new();
-            let mut scan = old.tree.scan(target);
-            // Collect the entries that the new base lacks. If any file remains there, the folder needs no rescue.
-            let is_gone = loop {
-                let found = match scan.next().await {
-                    Ok(Some(found)) if found.stored_key.starts_with(source) => found,
-                    Ok(Some(_)) => continue,
-                    Ok(None) => break true,
-                    Err(error) if is_loss(&error) && scan.skip() => continue,
-                    Err(error) => return Err(error),
-                };
-                let remains = self.new.tree.get(&found.key).await?.is_some();
-                if remains && found.entry.kind != EntryKind::Dir {
-                    break false;
-                }
-                if !remains {
-                    pins.push(old.pin(found.key, found.entry));
-                }
-            };
-            if is_gone {
-                self.plan.rescued.extend(pins);
-            }
+            let pins = old.pins_if_emptied(&self.new, source, target).await?;
+            self.plan.rescued.extend(pins);
         }
         Ok(())
     }
@@ -82,22 +92,25 @@ impl Comparison<'_> {
         if !new.moved_folders().iter().any(|(source, target)| is_trashed(source, target)) {
             return Ok(());
         }
+        // Collect the edits by file group, so that a database is rescued together with its journals.
         let mut groups = BTreeSet::new();
         let mut differences = old.tree.stored.differences(&new.stored);
         while let Some(difference) = differences.next().await? {
-            if difference.right.is_some() && is_trashed(&difference.key, &new.shown_key(&difference.key)) {
+            let is_added_or_edited = difference.right.is_some();
+            if is_added_or_edited && is_trashed(&difference.key, &new.shown_key(&difference.key)) {
                 groups.extend(FileGroup::of(&difference.key));
             }
         }
         for group in groups {
             for (key, entry) in new.stored.group_state(&group).await?.members {
                 let pin = self.new.pin(new.shown_key(&key), entry);
-                // Stage the entry at its old path, in addition to the copy that follows the move.
-                self.plan.rescued.push(StagedPut::new(key, None, pin.draft));
+                // Stage the entry as a new file at its old path, in addition to the one that follows the move.
+                let previous_version = None;
+                self.plan.rescued.push(StagedPut::new(key, previous_version, pin.draft));
             }
-            self.volume
-                .notifier
-                .report_conflict(Conflict { path: new.shown_key(group.root()), copy: group.root().clone() });
+            // The file in the trash counts as the original, and the rescued one at the old path as its conflict copy.
+            let conflict = Conflict { path: new.shown_key(group.root()), copy: group.root().clone() };
+            self.volume.notifier.report_conflict(conflict);
         }
         Ok(())
     }

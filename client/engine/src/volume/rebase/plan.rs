@@ -1,9 +1,10 @@
 //! The result of comparing two *bases*, the committed states of the vault below a mount's uncommitted changes. It lists
 //! the entries that the mount must preserve before it switches to the new base.
 //!
-//! A *file group* is a set of files that are only valid together, such as a database and its journals. A *pin*
-//! preserves one of them as the mount has shown it. It is either *staged*, and so goes into the next commit, or only
-//! *retained* in memory. A *key* is a path in the vault.
+//! A *file group* is a set of files that are only valid together, such as a database and its journals. If another
+//! device commits a new journal, the switch would put it beside this mount's version of the database. So each file of
+//! the group gets a *pin*, which preserves it as the mount has shown it. A pin is either *staged*, and so goes into the
+//! next commit, or only *retained* in memory. A *key* is a path in the vault.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -19,9 +20,10 @@ pub(in crate::volume) struct RebasePlan {
     pub(super) pins: BTreeMap<FileGroup, Vec<StagedPut>>,
     /// The groups that could not be compared. The commit treats them as conflicts.
     pub(super) uncertain: BTreeSet<FileGroup>,
-    /// Entries in a renamed folder that would be lost on the new base. They are always staged.
+    /// Pins for files that a folder's rename would lose, for example because another device has deleted the folder
+    /// under its old name. They are always staged.
     pub(super) rescued: Vec<StagedPut>,
-    /// The keys in this plan reflect all folder moves before this journal position.
+    /// The keys in this plan reflect all folder renames before this offset in the log of staged changes.
     pub(super) position: u64,
 }
 
@@ -34,39 +36,45 @@ impl RebasePlan {
     pub(super) fn follow_moves(&mut self, staging: &Staging) {
         if !self.is_empty() {
             for folder_move in staging.moves_since(self.position) {
-                self.follow(folder_move);
+                self.follow_move(folder_move);
             }
         }
         self.position = staging.position();
     }
 
-    fn follow(&mut self, folder_move: &FolderMove) {
-        for put in self.pins.values_mut().flatten().chain(&mut self.rescued) {
-            put.key = folder_move.moved_key(put.key.clone());
+    fn follow_move(&mut self, folder_move: &FolderMove) {
+        for pin in self.pins.values_mut().flatten().chain(&mut self.rescued) {
+            pin.key = folder_move.moved_key(pin.key.clone());
         }
         let pins = std::mem::take(&mut self.pins);
         self.pins = pins.into_iter().map(|(group, pins)| (folder_move.moved_group(&group), pins)).collect();
         self.uncertain = self.uncertain.iter().map(|group| folder_move.moved_group(group)).collect();
     }
 
-    /// Stages the pins of groups with staged changes, and retains those of open databases in memory.
+    /// Carries the plan out.
+    ///
+    /// A group's pins are staged if the group has staged changes, retained if it is an open database, and otherwise
+    /// dropped, since the mount no longer uses the group. The rescued files are staged, and the uncertain groups are
+    /// marked as conflicts.
     pub(in crate::volume) fn apply(mut self, view: &mut View, now_ms: u64) -> io::Result<()> {
         let Some(staging) = &view.overlay.staging else { return Ok(()) };
         self.follow_moves(staging);
-        let mut staged = BTreeMap::new();
+        let mut pins_to_stage = BTreeMap::new();
         for (group, pins) in self.pins {
-            if !group.members_in(view.overlay.changes()).is_empty() {
-                staged.extend(pins.into_iter().map(|pin| (pin.key.clone(), pin)));
+            let has_staged_changes = !group.members_in(view.overlay.changes()).is_empty();
+            if has_staged_changes {
+                pins_to_stage.extend(pins.into_iter().map(|pin| (pin.key.clone(), pin)));
             } else if view.is_open_group(&group) {
                 for pin in pins {
                     view.overlay.retain(pin);
                 }
             }
         }
-        staged.extend(self.rescued.into_iter().map(|put| (put.key.clone(), put)));
+        pins_to_stage.extend(self.rescued.into_iter().map(|pin| (pin.key.clone(), pin)));
         // A pin must not overwrite a change that is staged already.
-        staged.retain(|key, _| !view.overlay.changes().contains_key(key));
-        view.overlay.pin(staged.into_values().collect(), now_ms)?;
+        pins_to_stage.retain(|key, _| !view.overlay.changes().contains_key(key));
+        view.overlay.pin(pins_to_stage.into_values().collect(), now_ms)?;
+
         let Some(staging) = &mut view.overlay.staging else { return Ok(()) };
         self.uncertain.iter().try_for_each(|group| staging.force_conflict(group))
     }

@@ -26,7 +26,8 @@ const EXTENT_COST: usize = 80;
 /// The uncommitted change to one key.
 #[derive(Clone)]
 pub(in crate::volume) struct StagedChange {
-    /// The vault's version when the change began. If the commit finds a different one, another device wrote it.
+    /// The vault's version (content hash) when the change began. If the commit finds a different one, another device
+    /// wrote it.
     pub(in crate::volume) base_version: Option<ContentVersion>,
     /// What a commit publishes. `None` removes the key.
     pub(in crate::volume) draft: Option<Arc<Draft>>,
@@ -59,22 +60,28 @@ impl StagedChange {
         self.frame_position >= frozen.position || self.unfinished.is_some()
     }
 
-    /// Whether publishing its unfinished file would replace any contents.
+    /// Whether the unfinished file replaces a file that is not empty.
     pub(in crate::volume) fn has_previous_version(&self) -> bool {
         self.draft.as_ref().is_some_and(|draft| draft.size > 0)
     }
 
-    /// Whether this change at `key` modifies the contents of `group` (such as a database with its journals). Staging a
-    /// file unchanged does not, and neither do new metadata and the files that mere reading creates.
+    /// Whether this change at `key` modifies the contents of `group`, such as a database with its journals.
+    ///
+    /// Only *significant* files count. Those that a program creates merely by reading, such as SQLite's `-shm` file or
+    /// an empty journal, do not.
     pub(in crate::volume) fn alters(&self, group: &FileGroup, key: &[u8]) -> bool {
-        match &self.draft {
-            Some(draft) if group.is_significant(key, draft.size) => {
-                !draft.is_unwritten() || self.base_version != Some(ContentVersion::of(&draft.origin.entry))
-            }
-            _ => self.base_version.is_some_and(|based| based.is_significant_in(group, key)),
+        if let Some(draft) = &self.draft
+            && group.is_significant(key, draft.size)
+        {
+            let is_written = !draft.is_unwritten();
+            let is_different_file = || self.base_version != Some(ContentVersion::of(&draft.origin.entry));
+            return is_written || is_different_file();
         }
+        // The change leaves no significant file here, so it alters the group if there was one before.
+        self.base_version.is_some_and(|base_version| base_version.is_significant_in(group, key))
     }
 
+    /// Estimates the memory that this change uses, in bytes.
     pub(super) fn memory(&self) -> usize {
         CHANGE_COST + self.drafts().map(|draft| DRAFT_COST + draft.extents.len() * EXTENT_COST).sum::<usize>()
     }
@@ -101,15 +108,18 @@ pub(super) enum JournalRecord {
 
 impl JournalRecord {
     /// Applies a record that edits a draft. Other records are ignored.
-    pub(super) fn edit(self, draft: &mut Draft, frame_position: u64, data: &JournalData) {
+    pub(super) fn apply_to_draft(self, draft: &mut Draft, frame_position: u64, data: &JournalData) {
         match self {
             Self::Set(_) | Self::Base(_) | Self::Finish | Self::Move(_) => {}
             Self::SetMetadata(metadata) => draft.metadata = metadata,
-            Self::Write(fill) => draft.apply_update(&fill, frame_position, Some(data.clone())),
-            Self::Zero(fill) => draft.apply_update(&fill, frame_position, None),
+            Self::Write(update) => draft.apply_update(&update, frame_position, Some(data.clone())),
+            Self::Zero(update) => draft.apply_update(&update, frame_position, None),
         }
     }
 }
+
+/// A record does not fit the staged changes: the file that it edits or finishes is not staged.
+pub(super) struct NotStagedError;
 
 /// All staged changes, with indexes and totals.
 #[derive(Default)]
@@ -132,16 +142,17 @@ pub(super) struct ChangeSet {
 }
 
 impl ChangeSet {
-    /// Applies a record from the frame at `frame_position`. Returns `None` if it edits a key that has no draft.
+    /// Applies a record from the frame at `frame_position`.
     ///
-    /// Only a write needs the frame's `data`.
+    /// `data` is the frame's data. It is `None` if the frame could not be written, and records that edit a draft then
+    /// fail.
     pub(super) fn apply(
         &mut self,
         key: Bytes,
         record: JournalRecord,
         frame_position: u64,
         data: Option<&JournalData>,
-    ) -> Option<()> {
+    ) -> Result<(), NotStagedError> {
         match record {
             JournalRecord::Set(change) => self.insert(key, StagedChange { frame_position, ..change }),
             JournalRecord::Base(heads) => self.base = Some(heads),
@@ -152,20 +163,25 @@ impl ChangeSet {
                 self.moves.push(FolderMove { position: frame_position, ..folder_move });
             }
             JournalRecord::Finish => {
-                self.unfinished.take(&key)?;
-                self.update(&key, frame_position, |change| change.draft = change.unfinished.take())?;
+                let was_unfinished = self.unfinished.remove(&key);
+                if !was_unfinished {
+                    return Err(NotStagedError);
+                }
+                self.modify_change(&key, frame_position, |change| change.draft = change.unfinished.take())?;
             }
-            edit => {
-                self.visible.get(&key)?;
-                let data = data?;
-                self.update(&key, frame_position, |change| {
+            JournalRecord::SetMetadata(_) | JournalRecord::Write(_) | JournalRecord::Zero(_) => {
+                if !self.visible.contains(&key) {
+                    return Err(NotStagedError);
+                }
+                let data = data.ok_or(NotStagedError)?;
+                self.modify_change(&key, frame_position, |change| {
                     if let Some(draft) = change.unfinished.as_mut().or(change.draft.as_mut()) {
-                        edit.edit(Arc::make_mut(draft), frame_position, data);
+                        record.apply_to_draft(Arc::make_mut(draft), frame_position, data);
                     }
                 })?;
             }
         }
-        Some(())
+        Ok(())
     }
 
     /// Returns the base, if there are any changes.
@@ -173,33 +189,41 @@ impl ChangeSet {
         if self.by_key.is_empty() { None } else { self.base.as_ref() }
     }
 
-    fn update(&mut self, key: &[u8], frame_position: u64, update: impl FnOnce(&mut StagedChange)) -> Option<()> {
-        let change = self.by_key.get_mut(key)?;
+    /// Calls `modify` on the change at `key`, and keeps the totals up to date.
+    fn modify_change(
+        &mut self,
+        key: &[u8],
+        frame_position: u64,
+        modify: impl FnOnce(&mut StagedChange),
+    ) -> Result<(), NotStagedError> {
+        let change = self.by_key.get_mut(key).ok_or(NotStagedError)?;
         self.bytes -= change.bytes();
         self.memory -= change.memory();
-        update(change);
+        modify(change);
         change.frame_position = frame_position;
         self.bytes += change.bytes();
         self.memory += change.memory();
-        Some(())
+        Ok(())
     }
 
+    /// Inserts or replaces the change at `key`, and keeps the indexes and totals up to date.
     pub(super) fn insert(&mut self, key: Bytes, change: StagedChange) {
-        for (keys, is_member) in
-            [(&mut self.visible, change.visible_draft().is_some()), (&mut self.unfinished, change.unfinished.is_some())]
-        {
-            if is_member {
-                keys.insert(key.clone());
-            } else {
-                keys.remove(&key);
-            }
+        if change.visible_draft().is_some() {
+            self.visible.insert(key.clone());
+        } else {
+            self.visible.remove(&key);
+        }
+        if change.unfinished.is_some() {
+            self.unfinished.insert(key.clone());
+        } else {
+            self.unfinished.remove(&key);
         }
         self.bytes += change.bytes();
         self.memory += change.memory();
-        self.since_ms = self.since_ms.into_iter().chain([change.since_ms]).min();
-        if let Some(old) = self.by_key.insert(key, change) {
-            self.bytes -= old.bytes();
-            self.memory -= old.memory();
+        self.since_ms = Some(self.since_ms.map_or(change.since_ms, |oldest_ms| oldest_ms.min(change.since_ms)));
+        if let Some(replaced_change) = self.by_key.insert(key, change) {
+            self.bytes -= replaced_change.bytes();
+            self.memory -= replaced_change.memory();
         }
     }
 }

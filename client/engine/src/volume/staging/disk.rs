@@ -33,8 +33,8 @@ pub(super) trait Disk: Send + Sync {
 /// An append-only file.
 pub(super) trait DiskFile: Send + Sync {
     fn read(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
-    /// Writes `head` and then `data` at `end`, the file's current length.
-    fn append(&self, end: u64, head: &[u8], data: &[u8]) -> io::Result<()>;
+    /// Writes `header` and then `data` at `end`, the file's current length.
+    fn append(&self, end: u64, header: &[u8], data: &[u8]) -> io::Result<()>;
     fn sync(&self) -> io::Result<()>;
 }
 
@@ -112,13 +112,13 @@ impl DiskFile for File {
         self.read_exact_at(buffer, offset)
     }
 
-    fn append(&self, end: u64, head: &[u8], data: &[u8]) -> io::Result<()> {
+    fn append(&self, end: u64, header: &[u8], data: &[u8]) -> io::Result<()> {
         let written = if data.len() <= COPY_LIMIT {
-            self.write_all_at(&[head, data].concat(), end)
+            self.write_all_at(&[header, data].concat(), end)
         } else {
-            self.write_all_at(head, end).and_then(|()| self.write_all_at(data, end + head.len() as u64))
+            self.write_all_at(header, end).and_then(|()| self.write_all_at(data, end + header.len() as u64))
         };
-        // If the truncation fails too, the partial frame stays, and a replay rejects it by its checksum.
+        // If the truncation fails too, the partial write stays, and a replay rejects it by its checksum.
         written.inspect_err(|_| _ = self.set_len(end))
     }
 

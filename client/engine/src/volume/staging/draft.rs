@@ -25,30 +25,34 @@ impl ContentVersion {
     /// All folders have the same version, as their entries have no content.
     pub(in crate::volume) const FOLDER: Self = Self(0);
 
-    /// Stands for a removal in the list of the versions that commits have sent.
+    /// Stands for "no file" where a version is required, as when a commit records that it has sent a removal.
     pub(in crate::volume) const ABSENT: Self = Self(u64::MAX);
 
     /// A version that matches no content. A change that is based on it conflicts with whatever the vault has.
     pub(super) const UNKNOWN: Self = Self(u64::MAX - 1);
 
-    /// Calls [`FileGroup::is_significant`], which only needs to know whether the file is empty.
-    /// It passes 0 or 1 as the size.
+    /// Whether a file with this version at the path `member` holds data of its group. The files that a program creates
+    /// merely by reading, such as SQLite's `-shm` file or an empty journal, do not.
     pub(in crate::volume) fn is_significant_in(self, group: &FileGroup, member: &[u8]) -> bool {
         static EMPTY: LazyLock<ContentVersion> =
             LazyLock::new(|| ContentVersion::of(&Entry::inline(EntryKind::File, "")));
-        group.is_significant(member, u64::from(self != *EMPTY))
+        // A version does not reveal the size, but the group only needs to know whether the file is empty.
+        let min_size = if self == *EMPTY { 0 } else { 1 };
+        group.is_significant(member, min_size)
     }
 
     pub(in crate::volume) fn number(self) -> u64 {
         self.0
     }
 
+    /// Hashes an entry's kind, size and content.
     pub(in crate::volume) fn of(entry: &Entry) -> Self {
         if entry.kind == EntryKind::Dir {
             return Self::FOLDER;
         }
-        let bare = Entry { size: entry.size, content: entry.content.clone(), ..Entry::inline(entry.kind, "") };
-        Self(u64::from_le_bytes(blake3::hash(&bare.identity()).as_bytes().as_chunks().0[0]))
+        let without_metadata =
+            Entry { size: entry.size, content: entry.content.clone(), ..Entry::inline(entry.kind, "") };
+        Self(u64::from_le_bytes(blake3::hash(&without_metadata.identity()).as_bytes().as_chunks().0[0]))
     }
 }
 
@@ -57,7 +61,8 @@ pub(in crate::volume) struct DraftOrigin {
     /// The entry's path in the vault. After a prune has moved the chunks, the entry at this path has their new
     /// location.
     pub(in crate::volume) key: Bytes,
-    /// The vault's live set when the entry was read. If it is still the same, no prune has moved the chunks.
+    /// The digest of the vault's live set when the entry was read. If it is still the same, no prune has moved the
+    /// chunks.
     pub(in crate::volume) live_set: Option<Digest>,
     pub(in crate::volume) entry: Entry,
 }
@@ -113,9 +118,10 @@ pub(super) struct Extent {
 /// A file, folder or symlink with its local modifications.
 #[derive(Clone)]
 pub(in crate::volume) struct Draft {
-    /// Identifies the draft across renames. It is 0 until the draft is staged.
+    /// Identifies the draft across renames. It is `UNSTAGED_ID` until the draft is staged.
     pub(in crate::volume) id: u64,
-    /// The original version. Writes do not change it, since the kernel's page cache already reflects them.
+    /// The version that the draft began with. A file gets a new inode when its version changes, so that the kernel
+    /// drops its cached pages. Local writes go through that cache, and so leave the version as it is.
     pub(in crate::volume) version: ContentVersion,
     pub(in crate::volume) origin: Arc<DraftOrigin>,
     pub(in crate::volume) metadata: DraftMetadata,
@@ -127,18 +133,33 @@ pub(in crate::volume) struct Draft {
 }
 
 impl Draft {
+    /// The ID of a draft that is not staged. It gets a real ID when it is.
+    pub(in crate::volume) const UNSTAGED_ID: u64 = 0;
+
     /// Creates an unmodified draft of a stored entry.
     pub(in crate::volume) fn of(origin: DraftOrigin) -> Self {
         let entry = &origin.entry;
         let version = ContentVersion::of(entry);
         let metadata = DraftMetadata::of(entry);
         let size = entry.size;
-        Self { id: 0, version, origin: Arc::new(origin), metadata, size, extents: BTreeMap::new(), staged_bytes: 0 }
+        Self {
+            id: Self::UNSTAGED_ID,
+            version,
+            origin: Arc::new(origin),
+            metadata,
+            size,
+            extents: BTreeMap::new(),
+            staged_bytes: 0,
+        }
     }
 
     /// Creates a draft of an entry that is not in the vault.
     pub(in crate::volume) fn new(entry: Entry) -> Self {
         Self::of(DraftOrigin { key: Bytes::new(), live_set: None, entry })
+    }
+
+    pub(in crate::volume) fn is_staged(&self) -> bool {
+        self.id != Self::UNSTAGED_ID
     }
 
     pub(in crate::volume) fn kind(&self) -> EntryKind {
@@ -161,27 +182,28 @@ impl Draft {
     }
 
     /// Applies an update from the frame at `frame_position`. Without `data`, the range is zeroed.
-    pub(super) fn apply_update(&mut self, fill: &RangeUpdate, frame_position: u64, data: Option<JournalData>) {
-        self.insert_extent(fill.range.start, Extent { end: fill.range.end, frame_position, data });
-        self.size = fill.size;
-        self.metadata.touch(fill.now_ns);
+    pub(super) fn apply_update(&mut self, update: &RangeUpdate, frame_position: u64, data: Option<JournalData>) {
+        self.insert_extent(update.range.start, Extent { end: update.range.end, frame_position, data });
+        self.size = update.size;
+        self.metadata.touch(update.now_ns);
     }
 
     /// Inserts an extent, replacing what it overlaps.
-    pub(super) fn insert_extent(&mut self, start: u64, new: Extent) {
-        if start >= new.end {
+    pub(super) fn insert_extent(&mut self, start: u64, extent: Extent) {
+        if start >= extent.end {
             return;
         }
         self.split_at(start);
-        self.split_at(new.end);
-        while let Some((&hidden, old)) = self.extents.range(start..new.end).next() {
-            self.staged_bytes -= staged(hidden, old);
-            self.extents.remove(&hidden);
+        self.split_at(extent.end);
+        while let Some((&overlapped_start, overlapped_extent)) = self.extents.range(start..extent.end).next() {
+            self.staged_bytes -= journal_bytes(overlapped_start, overlapped_extent);
+            self.extents.remove(&overlapped_start);
         }
-        self.staged_bytes += staged(start, &new);
-        self.extents.insert(start, new);
+        self.staged_bytes += journal_bytes(start, &extent);
+        self.extents.insert(start, extent);
     }
 
+    /// Splits the extent that spans `offset`, if there is one, into two that meet there.
     fn split_at(&mut self, offset: u64) {
         if let Some((start, extent)) = self.extents.range_mut(..offset).next_back()
             && extent.end > offset
@@ -192,41 +214,43 @@ impl Draft {
         }
     }
 
-    /// Switches to a newly committed origin, which has this draft's content as of journal position `frozen`. Only the
-    /// extents written since then remain.
-    pub(super) fn rebase(&mut self, origin: Arc<DraftOrigin>, frozen: u64) {
+    /// Switches to a newly committed origin, which has this draft's content as of journal position
+    /// `committed_position`. Only the extents written since then remain.
+    pub(super) fn rebase(&mut self, origin: Arc<DraftOrigin>, committed_position: u64) {
         self.origin = origin;
-        self.extents.retain(|_, extent| extent.frame_position >= frozen);
-        self.staged_bytes = self.extents.iter().map(|(start, extent)| staged(*start, extent)).sum();
+        self.extents.retain(|_, extent| extent.frame_position >= committed_position);
+        self.staged_bytes = self.extents.iter().map(|(start, extent)| journal_bytes(*start, extent)).sum();
     }
 
     /// Returns where the bytes of a range are, in order. The range is clipped to the file's size.
     pub(in crate::volume) fn spans(&self, range: Range<u64>) -> Vec<FileSpan<JournalData>> {
-        let mut at = range.start;
+        let mut offset = range.start;
         let end = range.end.min(self.size);
         let mut spans = Vec::new();
-        while at < end {
-            let covering = self.extents.range(..=at).next_back().filter(|(_, extent)| extent.end > at);
-            let next_extent = self.extents.range(at + 1..).next().map_or(end, |(start, _)| end.min(*start));
-            let stored = self.origin.entry.size;
-            let source_end = match covering {
+        while offset < end {
+            let covering_extent = self.extents.range(..=offset).next_back().filter(|(_, extent)| extent.end > offset);
+            let next_extent_start = self.extents.range(offset + 1..).next().map_or(end, |(start, _)| end.min(*start));
+            let origin_size = self.origin.entry.size;
+            let source_end = match covering_extent {
                 Some((_, extent)) => extent.end,
-                None if at < stored => stored,
+                None if offset < origin_size => origin_size,
                 None => end,
             };
-            let to = next_extent.min(source_end);
-            spans.push(match covering {
-                Some((start, Extent { data: Some(data), .. })) => FileSpan::Local(data.skip(at - start), to - at),
-                None if at < stored => FileSpan::Stored(at..to),
-                _ => FileSpan::Zeros(to - at),
+            let span_end = next_extent_start.min(source_end);
+            spans.push(match covering_extent {
+                Some((start, Extent { data: Some(data), .. })) => {
+                    FileSpan::Local(data.skip(offset - start), span_end - offset)
+                }
+                None if offset < origin_size => FileSpan::Stored(offset..span_end),
+                _ => FileSpan::Zeros(span_end - offset),
             });
-            at = to;
+            offset = span_end;
         }
         spans
     }
 }
 
 /// Returns how many bytes the extent that begins at `start` has in the journal.
-fn staged(start: u64, extent: &Extent) -> u64 {
+fn journal_bytes(start: u64, extent: &Extent) -> u64 {
     if extent.data.is_some() { extent.end - start } else { 0 }
 }

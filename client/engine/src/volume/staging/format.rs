@@ -3,9 +3,14 @@
 //!
 //! - The *journal* is a write-ahead log, with one *frame* of records per operation. A *position* is an offset in it.
 //! - The file `state` is a *checkpoint*: all changes up to one position.
-//! - The file `sent` lists the content versions that commits have sent, so that a retry recognizes them.
+//! - The file `sent` lists the *versions* (content hashes) that commits have sent, so that a retry recognizes them.
 //!
-//! A *key* is a path in the vault. A *draft* is a changed file: a stored entry (its *origin*) plus written ranges.
+//! A *key* is a path in the vault. A *draft* is a changed file: a stored entry (its *origin*) plus written ranges
+//! (*extents*). An *unfinished* file is new or truncated and still open for writing, and has a second draft for its new
+//! content. A *move* is a folder's rename. The *base* is the vault's state that the changes were made on, and is
+//! identified by its heads.
+//!
+//! The strings that are passed to the decoder name the field in an error message.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,11 +26,11 @@ use crate::vault::entry::{ENTRY_LIMIT, Entry};
 use crate::vault::pointer::{PlaceholderTarget, StripeRef};
 
 /// Version 1 lacks the base, folder moves and unfinished files.
-const VERSION: u16 = 2;
+const FORMAT_VERSION: u16 = 2;
 
 // The tags of the records.
 const SET: u8 = 1;
-const DESCRIBE: u8 = 2;
+const SET_METADATA: u8 = 2;
 const WRITE: u8 = 3;
 const ZERO: u8 = 4;
 const BASE: u8 = 5;
@@ -33,7 +38,7 @@ const SET_UNFINISHED: u8 = 6;
 const FINISH: u8 = 7;
 const MOVE: u8 = 8;
 
-/// The versions that commits have sent, by key, each with the journal position up to which that commit went.
+/// The versions that commits have sent, by key. Each has the journal position at which its commit copied the changes.
 pub(super) type SentVersions = BTreeMap<Bytes, Vec<(ContentVersion, u64)>>;
 
 type Decoded<T> = Result<T, DecodeError>;
@@ -42,6 +47,7 @@ fn invalid(field: &'static str) -> DecodeError {
     DecodeError::Invalid { field, why: "out of range, or the journal lacks it" }
 }
 
+/// Encodes the records of one frame, each with its key.
 pub(super) fn encode_records(records: &[(Bytes, JournalRecord)]) -> Vec<u8> {
     let mut out = Encoder::new();
     for (key, record) in records {
@@ -49,12 +55,14 @@ pub(super) fn encode_records(records: &[(Bytes, JournalRecord)]) -> Vec<u8> {
         match record {
             JournalRecord::Set(change) => encode_change(&mut out, change),
             // Metadata is encoded as an otherwise empty folder entry.
-            JournalRecord::SetMetadata(metadata) => encode_entry(out.u8(DESCRIBE), &metadata.apply_to(Entry::dir())),
-            JournalRecord::Write(fill) => encode_fill(out.u8(WRITE), fill),
-            JournalRecord::Zero(fill) => encode_fill(out.u8(ZERO), fill),
+            JournalRecord::SetMetadata(metadata) => {
+                encode_entry(out.u8(SET_METADATA), &metadata.apply_to(Entry::dir()))
+            }
+            JournalRecord::Write(update) => encode_update(out.u8(WRITE), update),
+            JournalRecord::Zero(update) => encode_update(out.u8(ZERO), update),
             JournalRecord::Base(heads) => _ = out.u8(BASE).bytes(heads),
             JournalRecord::Finish => _ = out.u8(FINISH),
-            JournalRecord::Move(moved) => encode_move(out.u8(MOVE), moved),
+            JournalRecord::Move(folder_move) => encode_move(out.u8(MOVE), folder_move),
         }
     }
     out.into_bytes()
@@ -64,24 +72,25 @@ pub(super) fn encode_records(records: &[(Bytes, JournalRecord)]) -> Vec<u8> {
 pub(super) fn replay(frame: &Frame, frame_position: u64, journal: &Journal, changes: &mut ChangeSet) -> Decoded<()> {
     let input = &mut Decoder::new(&frame.records);
     while input.left() > 0 {
-        let key = key(input)?;
+        let key = decode_key(input)?;
         let record = match input.u8("record")? {
-            tag @ (SET | SET_UNFINISHED) => JournalRecord::Set(change(tag, input, journal)?),
+            tag @ (SET | SET_UNFINISHED) => JournalRecord::Set(decode_change(tag, input, journal)?),
             FINISH => JournalRecord::Finish,
             MOVE => JournalRecord::Move(decode_move(key.clone(), frame_position, input)?),
-            DESCRIBE => JournalRecord::SetMetadata(DraftMetadata::of(&entry(input)?)),
-            WRITE => match fill(input)? {
-                // The written range must be exactly as long as the frame's data.
-                fill if fill.range.end.checked_sub(fill.range.start) == Some(frame.end - frame.data.at) => {
-                    JournalRecord::Write(fill)
+            SET_METADATA => JournalRecord::SetMetadata(DraftMetadata::of(&decode_entry(input)?)),
+            WRITE => {
+                let update = decode_update(input)?;
+                let data_len = frame.end - frame.data.at;
+                if update.range.end.checked_sub(update.range.start) != Some(data_len) {
+                    return Err(invalid("written range"));
                 }
-                _ => return Err(invalid("written range")),
-            },
-            ZERO => JournalRecord::Zero(fill(input)?),
-            BASE => JournalRecord::Base(heads(input)?),
+                JournalRecord::Write(update)
+            }
+            ZERO => JournalRecord::Zero(decode_update(input)?),
+            BASE => JournalRecord::Base(decode_heads(input)?),
             _ => return Err(invalid("record")),
         };
-        changes.apply(key, record, frame_position, Some(&frame.data)).ok_or(invalid("edited file"))?;
+        changes.apply(key, record, frame_position, Some(&frame.data)).map_err(|_| invalid("edited file"))?;
     }
     Ok(())
 }
@@ -92,8 +101,8 @@ pub(super) fn encode_state(position: u64, changes: &ChangeSet) -> Vec<u8> {
         out.varint(position);
         encode_optional(out, changes.base_in_use(), |out, heads| _ = out.bytes(heads));
         out.varint(changes.moves.len() as u64);
-        for moved in &changes.moves {
-            encode_move(out.bytes(&moved.source).varint(moved.position), moved);
+        for folder_move in &changes.moves {
+            encode_move(out.bytes(&folder_move.source).varint(folder_move.position), folder_move);
         }
         for (key, change) in &changes.by_key {
             encode_change(out.bytes(key), change);
@@ -103,19 +112,19 @@ pub(super) fn encode_state(position: u64, changes: &ChangeSet) -> Vec<u8> {
 
 /// Decodes a checkpoint: the position at which the replay begins, and the changes before it.
 pub(super) fn decode_state(bytes: &[u8], journal: &Journal) -> Decoded<(u64, ChangeSet)> {
-    let (version, input) = &mut open_checked(bytes)?;
-    let position = position(input)?;
+    let (format_version, input) = &mut open_checked(bytes)?;
+    let position = decode_position(input)?;
     let mut changes = ChangeSet::default();
-    if *version >= 2 {
-        changes.base = decode_optional(input, heads)?;
+    if *format_version >= 2 {
+        changes.base = decode_optional(input, decode_heads)?;
         for _ in 0..input.count("moves", input.left())? {
-            changes.moves.push(decode_move(key(input)?, self::position(input)?, input)?);
+            changes.moves.push(decode_move(decode_key(input)?, decode_position(input)?, input)?);
         }
     }
     while input.left() > 0 {
-        let key = key(input)?;
-        let tag = if *version >= 2 { input.u8("record")? } else { SET };
-        changes.insert(key, change(tag, input, journal)?);
+        let key = decode_key(input)?;
+        let tag = if *format_version >= 2 { input.u8("record")? } else { SET };
+        changes.insert(key, decode_change(tag, input, journal)?);
     }
     Ok((position, changes))
 }
@@ -123,16 +132,16 @@ pub(super) fn decode_state(bytes: &[u8], journal: &Journal) -> Decoded<(u64, Cha
 /// Decodes only the position of a checkpoint.
 pub(super) fn position_of_state(bytes: &[u8]) -> Decoded<u64> {
     let (_, input) = &mut open_checked(bytes)?;
-    position(input)
+    decode_position(input)
 }
 
-/// Encodes the sent versions. Their keys reflect the folder moves before journal position `keys_at`.
-pub(super) fn encode_sent(keys_at: u64, sent: &SentVersions) -> Vec<u8> {
+/// Encodes the sent versions. Their keys reflect the folder moves before journal position `keys_position`.
+pub(super) fn encode_sent(keys_position: u64, sent: &SentVersions) -> Vec<u8> {
     with_checksum(|out| {
-        out.varint(keys_at);
+        out.varint(keys_position);
         for (key, versions) in sent {
-            for (version, frozen) in versions {
-                out.bytes(key).u64(version.0).varint(*frozen);
+            for (version, commit_position) in versions {
+                out.bytes(key).u64(version.0).varint(*commit_position);
             }
         }
     })
@@ -140,19 +149,19 @@ pub(super) fn encode_sent(keys_at: u64, sent: &SentVersions) -> Vec<u8> {
 
 /// Decodes the sent versions, and the position at which their keys were valid.
 pub(super) fn decode_sent(bytes: &[u8]) -> Decoded<(u64, SentVersions)> {
-    let (format, input) = &mut open_checked(bytes)?;
-    let keys_at = if *format >= 2 { position(input)? } else { 0 };
+    let (format_version, input) = &mut open_checked(bytes)?;
+    let keys_position = if *format_version >= 2 { decode_position(input)? } else { 0 };
     let mut sent = SentVersions::new();
     while input.left() > 0 {
-        sent.entry(key(input)?).or_default().push((version(input)?, position(input)?));
+        sent.entry(decode_key(input)?).or_default().push((decode_version(input)?, decode_position(input)?));
     }
-    Ok((keys_at, sent))
+    Ok((keys_position, sent))
 }
 
 /// Encodes a file: the format version, the body, and a CRC-32.
 pub(super) fn with_checksum(body: impl FnOnce(&mut Encoder)) -> Vec<u8> {
     let mut out = Encoder::new();
-    body(out.u16(VERSION));
+    body(out.u16(FORMAT_VERSION));
     let sum = crc32fast::hash(out.as_slice());
     out.raw(&sum.to_le_bytes());
     out.into_bytes()
@@ -160,37 +169,40 @@ pub(super) fn with_checksum(body: impl FnOnce(&mut Encoder)) -> Vec<u8> {
 
 /// Verifies a file's checksum. Returns its format version and a decoder for the body.
 fn open_checked(bytes: &[u8]) -> Decoded<(u16, Decoder<'_>)> {
-    let whole = bytes.split_last_chunk().filter(|(body, sum)| crc32fast::hash(body).to_le_bytes() == **sum);
-    let mut input = Decoder::new(whole.ok_or(DecodeError::Invalid { field: "checksum", why: "wrong" })?.0);
-    Ok((input.version("staging", VERSION)?, input))
+    let verified = bytes.split_last_chunk().filter(|(body, sum)| crc32fast::hash(body).to_le_bytes() == **sum);
+    let (body, _) = verified.ok_or(DecodeError::Invalid { field: "checksum", why: "wrong" })?;
+    let mut input = Decoder::new(body);
+    Ok((input.version("staging", FORMAT_VERSION)?, input))
 }
 
 fn encode_change(out: &mut Encoder, change: &StagedChange) {
     out.u8(if change.unfinished.is_some() { SET_UNFINISHED } else { SET });
     out.varint(change.since_ms).varint(change.frame_position);
-    encode_optional(out, change.base_version, |out, based| _ = out.u64(based.0));
+    encode_optional(out, change.base_version, |out, base_version| _ = out.u64(base_version.0));
     encode_optional(out, change.draft.as_deref(), encode_draft);
     if let Some(unfinished) = &change.unfinished {
         encode_draft(out, unfinished);
     }
 }
 
-fn change(tag: u8, input: &mut Decoder<'_>, journal: &Journal) -> Decoded<StagedChange> {
+/// Decodes a change whose `tag`, `SET` or `SET_UNFINISHED`, has been read already.
+fn decode_change(tag: u8, input: &mut Decoder<'_>, journal: &Journal) -> Decoded<StagedChange> {
     Ok(StagedChange {
         since_ms: input.varint("time")?,
-        frame_position: position(input)?,
-        base_version: decode_optional(input, version)?,
-        draft: decode_optional(input, |input| draft(input, journal))?.map(Arc::new),
-        unfinished: (tag == SET_UNFINISHED).then(|| draft(input, journal)).transpose()?.map(Arc::new),
+        frame_position: decode_position(input)?,
+        base_version: decode_optional(input, decode_version)?,
+        draft: decode_optional(input, |input| decode_draft(input, journal))?.map(Arc::new),
+        unfinished: if tag == SET_UNFINISHED { Some(Arc::new(decode_draft(input, journal)?)) } else { None },
     })
 }
 
-fn encode_move(out: &mut Encoder, moved: &FolderMove) {
-    out.bytes(&moved.target).u8(moved.moves_stored.into()).varint(moved.time_ms);
+/// Encodes a move without its source and position, which the caller has written.
+fn encode_move(out: &mut Encoder, folder_move: &FolderMove) {
+    out.bytes(&folder_move.target).u8(folder_move.moves_stored.into()).varint(folder_move.time_ms);
 }
 
 fn decode_move(source: Bytes, position: u64, input: &mut Decoder<'_>) -> Decoded<FolderMove> {
-    let target = key(input)?;
+    let target = decode_key(input)?;
     if !source.ends_with(b"/") || !target.ends_with(b"/") {
         return Err(invalid("moved folder"));
     }
@@ -209,29 +221,35 @@ fn encode_draft(out: &mut Encoder, draft: &Draft) {
     }
 }
 
-fn draft(input: &mut Decoder<'_>, journal: &Journal) -> Decoded<Draft> {
+/// Decodes a draft. Fails if the journal lacks the data of an extent.
+fn decode_draft(input: &mut Decoder<'_>, journal: &Journal) -> Decoded<Draft> {
     let origin = DraftOrigin {
-        key: key(input)?,
+        key: decode_key(input)?,
         live_set: decode_optional(input, |input| input.id("sweep"))?,
-        entry: entry(input)?,
+        entry: decode_entry(input)?,
     };
-    let mut draft = Draft { id: position(input)?, size: input.varint("size")?, ..Draft::of(origin) };
+    // A draft's ID is a position in the frame that first staged it.
+    let mut draft = Draft { id: decode_position(input)?, size: input.varint("size")?, ..Draft::of(origin) };
     for _ in 0..input.count("extents", input.left())? {
         let start = input.varint("start")?;
         let end = input.varint("end")?;
-        let frame_position = position(input)?;
-        let at = decode_optional(input, position)?;
-        let data = at.map(|at| journal.data(at, end.saturating_sub(start)).ok_or(invalid("a file's data")));
-        draft.insert_extent(start, Extent { end, frame_position, data: data.transpose()? });
+        let frame_position = decode_position(input)?;
+        let data = match decode_optional(input, decode_position)? {
+            Some(data_position) => {
+                Some(journal.data(data_position, end.saturating_sub(start)).ok_or(invalid("a file's data"))?)
+            }
+            None => None,
+        };
+        draft.insert_extent(start, Extent { end, frame_position, data });
     }
     Ok(draft)
 }
 
-fn encode_fill(out: &mut Encoder, fill: &RangeUpdate) {
-    out.varint(fill.range.start).varint(fill.range.end).varint(fill.size).u64(fill.now_ns as u64);
+fn encode_update(out: &mut Encoder, update: &RangeUpdate) {
+    out.varint(update.range.start).varint(update.range.end).varint(update.size).u64(update.now_ns as u64);
 }
 
-fn fill(input: &mut Decoder<'_>) -> Decoded<RangeUpdate> {
+fn decode_update(input: &mut Decoder<'_>) -> Decoded<RangeUpdate> {
     let range = input.varint("start")?..input.varint("end")?;
     Ok(RangeUpdate { range, size: input.varint("size")?, now_ns: input.u64("time")? as i64 })
 }
@@ -241,38 +259,39 @@ fn encode_entry(out: &mut Encoder, entry: &Entry) {
     out.bytes(&entry.encode(&PlaceholderTarget).unwrap_or_default());
 }
 
-fn entry(input: &mut Decoder<'_>) -> Decoded<Entry> {
+fn decode_entry(input: &mut Decoder<'_>) -> Decoded<Entry> {
     // New times and an owner can take a stored entry past its limit.
     Entry::decode(input.bytes("entry", 2 * ENTRY_LIMIT)?, StripeRef::Open(0))
 }
 
-fn encode_optional<T>(out: &mut Encoder, value: Option<T>, put: impl FnOnce(&mut Encoder, T)) {
+fn encode_optional<T>(out: &mut Encoder, value: Option<T>, encode_value: impl FnOnce(&mut Encoder, T)) {
     out.u8(value.is_some().into());
     if let Some(value) = value {
-        put(out, value);
+        encode_value(out, value);
     }
 }
 
 fn decode_optional<T>(
     input: &mut Decoder<'_>,
-    take: impl FnOnce(&mut Decoder<'_>) -> Decoded<T>,
+    decode_value: impl FnOnce(&mut Decoder<'_>) -> Decoded<T>,
 ) -> Decoded<Option<T>> {
-    (input.u8("presence")? != 0).then(|| take(input)).transpose()
+    (input.u8("presence")? != 0).then(|| decode_value(input)).transpose()
 }
 
-fn key(input: &mut Decoder<'_>) -> Decoded<Bytes> {
+fn decode_key(input: &mut Decoder<'_>) -> Decoded<Bytes> {
     // A staged folder move can make a key longer than the vault allows.
     input.bytes("key", input.left()).map(Bytes::copy_from_slice)
 }
 
-fn heads(input: &mut Decoder<'_>) -> Decoded<Bytes> {
+fn decode_heads(input: &mut Decoder<'_>) -> Decoded<Bytes> {
     input.bytes("heads", input.left()).map(Bytes::copy_from_slice)
 }
 
-fn version(input: &mut Decoder<'_>) -> Decoded<ContentVersion> {
+fn decode_version(input: &mut Decoder<'_>) -> Decoded<ContentVersion> {
     input.u64("version").map(ContentVersion)
 }
 
-fn position(input: &mut Decoder<'_>) -> Decoded<u64> {
-    Some(input.varint("position")?).filter(|position| *position < POSITION_LIMIT).ok_or(invalid("position"))
+fn decode_position(input: &mut Decoder<'_>) -> Decoded<u64> {
+    let position = input.varint("position")?;
+    if position < POSITION_LIMIT { Ok(position) } else { Err(invalid("position")) }
 }

@@ -119,10 +119,10 @@ impl Journal {
     /// Opens the segments. Call [`Journal::resume_after`] before appending.
     pub(super) fn open(disk: Arc<dyn Disk>, segment_len: u64) -> io::Result<Self> {
         let mut segments = BTreeMap::new();
-        for found in disk.names()? {
-            let start = found.strip_suffix(".log").and_then(|digits| u64::from_str_radix(digits, 16).ok());
-            if let Some(start) = start.filter(|start| *start < POSITION_LIMIT && segment_name(*start) == found) {
-                segments.insert(start, Segment::open(&*disk, &found, start)?);
+        for file_name in disk.names()? {
+            let start = file_name.strip_suffix(".log").and_then(|digits| u64::from_str_radix(digits, 16).ok());
+            if let Some(start) = start.filter(|start| *start < POSITION_LIMIT && segment_name(*start) == file_name) {
+                segments.insert(start, Segment::open(&*disk, &file_name, start)?);
             }
         }
         let end = segments.values().map(|segment| segment.end()).max().unwrap_or(0);
@@ -130,7 +130,8 @@ impl Journal {
         Ok(Self { disk, segments, end, bytes, current: end, segment_len, scratch: Weak::new() })
     }
 
-    /// Continues in a new segment that starts after `position` and after all existing data.
+    /// Continues in a new segment that starts after `position` and after all existing data. It leaves a gap of at least
+    /// one byte, so that the new segment never has the name of an existing one.
     pub(super) fn resume_after(&mut self, position: u64) {
         self.end = self.end.max(position) + 1;
         self.current = self.end;
@@ -154,6 +155,7 @@ impl Journal {
     /// corruption looks like a power failure, and the data after it may be someone's only copy. A tail that is just one
     /// partial frame, as a killed process leaves it, is not kept.
     pub(super) fn preserve_tail(&self, at: u64) -> io::Result<()> {
+        // Only a tail that is no longer than one write can be a single partial frame.
         if self.end <= at + WRITE_LIMIT && self.header(at)?.is_none() {
             return Ok(());
         }

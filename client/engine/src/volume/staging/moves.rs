@@ -23,6 +23,7 @@ const ATTEMPT_SUFFIX: &str = ".moved";
 #[derive(Debug, Clone, Copy)]
 struct MoveAttempt {
     position: u64,
+    /// Identifies the commit: by the `number` of its writer, and that writer's `counter` of commits.
     commit: CommitStamp,
 }
 
@@ -31,11 +32,12 @@ impl MoveAttempt {
         format!("{:x}-{:x}-{:x}{ATTEMPT_SUFFIX}", self.position, self.commit.number, self.commit.counter)
     }
 
-    fn of_file(name: &str) -> Option<Self> {
-        let mut numbers =
-            name.strip_suffix(ATTEMPT_SUFFIX)?.split('-').map(|digits| u64::from_str_radix(digits, 16).ok());
-        let position = numbers.next()??;
-        Some(Self { position, commit: CommitStamp { number: numbers.next()??, counter: numbers.next()?? } })
+    /// Parses the result of `file_name`. Returns `None` for any other name.
+    fn from_file_name(name: &str) -> Option<Self> {
+        let mut fields = name.strip_suffix(ATTEMPT_SUFFIX)?.split('-');
+        let mut next_field = || u64::from_str_radix(fields.next()?, 16).ok();
+        let position = next_field()?;
+        Some(Self { position, commit: CommitStamp { number: next_field()?, counter: next_field()? } })
     }
 }
 
@@ -44,14 +46,17 @@ impl MoveAttempt {
 pub(super) struct MoveAttempts(Arc<Mutex<Vec<MoveAttempt>>>);
 
 impl MoveAttempts {
+    /// Loads the attempts that earlier mounts have recorded.
     pub(super) fn read(disk: &dyn Disk) -> io::Result<Self> {
-        Ok(Self(Arc::new(Mutex::new(disk.names()?.iter().filter_map(|name| MoveAttempt::of_file(name)).collect()))))
+        let attempts = disk.names()?.iter().filter_map(|name| MoveAttempt::from_file_name(name)).collect();
+        Ok(Self(Arc::new(Mutex::new(attempts))))
     }
 
-    /// Forgets the attempts that contain none of `moves`, and returns the names of their files.
-    pub(super) fn retain_for(&self, moves: &[FolderMove]) -> Vec<String> {
-        let is_obsolete =
-            |attempt: &mut MoveAttempt| moves.first().is_none_or(|first| first.position >= attempt.position);
+    /// Forgets the attempts that contain none of the `staged_moves`, and returns the names of their files.
+    pub(super) fn remove_obsolete(&self, staged_moves: &[FolderMove]) -> Vec<String> {
+        let is_obsolete = |attempt: &mut MoveAttempt| {
+            staged_moves.first().is_none_or(|oldest_move| oldest_move.position >= attempt.position)
+        };
         self.0.lock().extract_if(.., is_obsolete).map(|attempt| attempt.file_name()).collect()
     }
 
@@ -67,7 +72,8 @@ impl Staging {
         &moves[moves.partition_point(|folder_move| folder_move.position < position)..]
     }
 
-    /// Returns the position of the first staged move that `state` may lack. It contains all moves before that position.
+    /// Returns the journal position from which on the staged moves must still be applied to `state`. The earlier moves
+    /// are part of a commit that `state` includes.
     pub(in crate::volume) fn first_move_missing_in(&self, state: &State) -> u64 {
         let attempts = self.move_attempts.0.lock();
         attempts
@@ -84,12 +90,13 @@ impl Staging {
         self.changes.moves.is_empty() || self.move_attempts.last_position().is_some()
     }
 
-    /// Whether a commit may have stored changes that are still staged.
+    /// Whether the vault may already have changes that are still staged, because a commit's outcome is unknown.
     pub(in crate::volume) fn may_be_committed(&self) -> bool {
         self.has_unsettled_commit
     }
 
-    /// Stages the `puts` (files and removals) and then the `moves`, atomically.
+    /// Stages the `puts` (files and removals) and then the `moves`, atomically. Also updates the paths that the staging
+    /// remembers elsewhere.
     pub(in crate::volume) fn put_and_move(
         &mut self,
         puts: Vec<StagedPut>,
@@ -102,6 +109,7 @@ impl Staging {
         );
         self.append(records, &[])?;
         for folder_move in &moves {
+            // `sent` lists, by path, the contents that earlier commits have sent.
             folder_move.rekey(&mut self.sent);
             // `small_save`, an earlier copy of the changes, has the paths from before the move.
             self.small_save = None;

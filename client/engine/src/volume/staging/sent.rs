@@ -1,12 +1,13 @@
-//! Remembers which *versions* (content hashes) a mount's commits have sent for each *key* (path), until the outcome of
-//! each commit is recorded in the *staging*, the mount's journal of uncommitted changes.
+//! Remembers what a mount's commits have sent, until the outcome of each commit is recorded in the *staging*, the
+//! mount's journal of uncommitted changes.
 //!
-//! After a crash or a timeout, the vault may or may not have those versions. If it has them, the next attempt must not
-//! mistake them for another device's work and make conflict copies. The list is kept in the file `sent`.
+//! After a crash or a timeout, the vault may or may not have a commit. If it has, the next attempt must not mistake it
+//! for another device's work and make conflict copies. So the file `sent` maps each *key* (path) to the *versions*
+//! (content hashes) that were sent for it, as in `"a.txt" -> [(version 1, 100), (version 2, 250)]`. The number is the
+//! *position* (offset in the journal) at which that commit took its copy of the changes, the `FrozenChanges`.
 //!
-//! The list also names this mount's *unpublished uploads*: records in the vault that keep the data of a file that is
-//! still being written, without showing it to other devices. `FrozenChanges` is the copy of the changes that one commit
-//! uploads, and a *position* is an offset in the journal.
+//! The same map lists this mount's *unpublished uploads*: hidden records in the vault that keep the data of files which
+//! are still being written. A later commit must know them in order to remove them.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -14,47 +15,52 @@ use std::io;
 use bytes::Bytes;
 
 use super::format::SentVersions;
-use super::{ContentVersion, FrozenChanges, SENT, StagedChange, Staging, format};
+use super::{ContentVersion, FrozenChanges, SENT_FILE, StagedChange, Staging, format};
 use crate::local::home::is_full;
 
 /// The prefix of an unpublished upload's key in [`SentVersions`]. No file's key begins with it.
 const UNPUBLISHED_PREFIX: &[u8] = b"\0";
 
 /// Returns the key in [`SentVersions`] of an unpublished upload. It stays there until a commit has removed the upload.
-pub(in crate::volume) fn unpublished_key(record: &[u8]) -> Bytes {
-    [UNPUBLISHED_PREFIX, record].concat().into()
+pub(in crate::volume) fn unpublished_key(record_key: &[u8]) -> Bytes {
+    [UNPUBLISHED_PREFIX, record_key].concat().into()
 }
 
-/// Returns the position up to which the commit that sent this version went, if any has sent it.
-fn position_of(sent: &SentVersions, key: &[u8], version: ContentVersion) -> Option<u64> {
-    sent.get(key)?.iter().find(|(other, _)| *other == version).map(|(_, position)| *position)
+/// If a commit has sent this version for `key`, returns the position at which it copied the changes.
+fn commit_position_of(sent: &SentVersions, key: &[u8], version: ContentVersion) -> Option<u64> {
+    sent.get(key)?.iter().find(|(sent_version, _)| *sent_version == version).map(|(_, position)| *position)
 }
 
 impl FrozenChanges {
     /// Whether an earlier commit attempt has sent this version for `key`.
     pub(in crate::volume) fn has_sent(&self, key: &Bytes, version: ContentVersion) -> bool {
-        position_of(&self.sent, key, version).is_some()
+        commit_position_of(&self.sent, key, version).is_some()
     }
 
-    /// Whether an earlier attempt has sent this version, and `change` has not been modified since.
+    /// Whether an earlier attempt has sent this version, and it is the latest content of `change`.
     pub(in crate::volume) fn has_sent_all(&self, key: &Bytes, change: &StagedChange, version: ContentVersion) -> bool {
-        position_of(&self.sent, key, version).is_some_and(|frozen| change.frame_position < frozen)
+        let last_modified_position = change.frame_position;
+        commit_position_of(&self.sent, key, version)
+            .is_some_and(|commit_position| last_modified_position < commit_position)
     }
 
     /// Returns the keys of the unpublished uploads that this staging has made, each with its version.
     pub(in crate::volume) fn unpublished(&self) -> impl Iterator<Item = (Bytes, ContentVersion)> {
         let records = self.sent.iter().take_while(|(key, _)| key.starts_with(UNPUBLISHED_PREFIX));
-        records.filter_map(|(key, versions)| Some((key.slice(UNPUBLISHED_PREFIX.len()..), versions.first()?.0)))
+        records.filter_map(|(key, versions)| {
+            let (version, _) = versions.first()?;
+            Some((key.slice(UNPUBLISHED_PREFIX.len()..), *version))
+        })
     }
 }
 
 impl Staging {
     /// Whether a commit whose outcome is not recorded yet has sent this version for `key`.
     pub(in crate::volume) fn has_sent(&self, key: &Bytes, version: ContentVersion) -> bool {
-        position_of(&self.sent, key, version).is_some()
+        commit_position_of(&self.sent, key, version).is_some()
     }
 
-    /// Returns a job that records the versions that are about to be committed.
+    /// Adds the `versions` that the commit of `frozen` is about to send. Returns a job that saves the map to the disk.
     ///
     /// A full disk does not stop the commit. A crash right after it may then make needless conflict copies.
     pub(in crate::volume) fn record_sent(
@@ -62,6 +68,7 @@ impl Staging {
         frozen: &FrozenChanges,
         versions: Vec<(Bytes, ContentVersion)>,
     ) -> impl FnOnce() -> io::Result<()> + use<> {
+        // Start from the frozen copy, whose keys match `versions`. Later folder renames are applied below.
         self.sent.clone_from(&frozen.sent);
         for (key, version) in versions {
             if !self.has_sent(&key, version) {
@@ -71,7 +78,10 @@ impl Staging {
         let bytes = format::encode_sent(frozen.position, &self.sent);
         self.rekey_sent(frozen.position);
         let disk = self.journal.disk.clone();
-        move || disk.replace(SENT, &bytes).or_else(|error| if is_full(&error) { Ok(()) } else { Err(error) })
+        move || match disk.replace(SENT_FILE, &bytes) {
+            Err(error) if is_full(&error) => Ok(()),
+            result => result,
+        }
     }
 
     /// Updates the keys, which were valid at `position`, for the folder moves since then.
@@ -85,9 +95,9 @@ impl Staging {
 
     /// Called after a commit. Forgets all versions except those of the `held` keys, which the commit has left out, and
     /// the `unpublished` uploads that the vault still has.
-    pub(super) fn settle_sent(&mut self, held: &BTreeSet<Bytes>, unpublished: &BTreeSet<Bytes>) {
+    pub(super) fn forget_sent_after_commit(&mut self, held: &BTreeSet<Bytes>, unpublished: &BTreeSet<Bytes>) {
         self.sent.retain(|key, _| match key.strip_prefix(UNPUBLISHED_PREFIX) {
-            Some(record) => unpublished.contains(record),
+            Some(record_key) => unpublished.contains(record_key),
             None => held.contains(key),
         });
     }

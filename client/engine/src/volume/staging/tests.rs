@@ -1,13 +1,16 @@
 //! Tests the staging on a simulated disk that fails and loses power, and compares it with a plain map of files.
 
 use std::io::Read;
+use std::path::Path;
 use std::sync::{Mutex, MutexGuard};
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::disk::DiskFile;
+use super::checkpoint::{CHECKPOINT_FILE, done_files};
+use super::disk::{Disk, DiskFile};
 use super::*;
+use crate::local::home::is_full;
 use crate::session::FileSpan;
 use crate::vault::entry::{Content, Entry, EntryKind};
 
@@ -65,7 +68,7 @@ impl FaultyDisk {
 
     fn staging(&self) -> Result<Staging, StagingError> {
         let mut staging = Staging::recover(Arc::new(self.clone()), Path::new("staging"))?;
-        staging.set_limit(SEGMENTS * 400);
+        staging.set_limit(SEGMENT_COUNT * 400);
         Ok(staging)
     }
 }
@@ -323,12 +326,12 @@ fn a_damaged_state_is_refused_and_deletes_nothing() {
     let disk = FaultyDisk::default();
     write(&mut disk.staging().unwrap(), &"a".into(), 3, b"xyz").unwrap();
     let journal = disk.staging().unwrap().journal;
-    let state = disk.read(STATE).unwrap().unwrap();
+    let state = disk.read(CHECKPOINT_FILE).unwrap().unwrap();
     let names = disk.names().unwrap();
     for (at, flipped) in (0..state.len()).flat_map(|at| [1, 0x40, 0x80].map(|bit| (at, bit))) {
         let mut wrong = state.clone();
         wrong[at] ^= flipped;
-        disk.replace(STATE, &wrong).unwrap();
+        disk.replace(CHECKPOINT_FILE, &wrong).unwrap();
         assert!(matches!(disk.staging(), Err(StagingError::Damaged { .. })));
         assert_eq!(disk.names().unwrap(), names);
         // With a fitting checksum, it still names no bytes that the journal lacks.
@@ -340,7 +343,7 @@ fn a_damaged_state_is_refused_and_deletes_nothing() {
     }
 }
 
-/// Golden: LOCAL-STATE.md, "Staging".
+/// Golden: LOCAL-CHECKPOINT_FILE.md, "Staging".
 #[test]
 fn a_frame_and_a_state_are_as_documented() {
     let disk = FaultyDisk::default();
@@ -353,7 +356,7 @@ fn a_frame_and_a_state_are_as_documented() {
     let sum = crc32fast::hash(&[&1u64.to_le_bytes()[..], &lengths, &records, b"xy"].concat()).to_le_bytes();
     assert_eq!(disk.read("0000000000000001.log").unwrap(), Some([&lengths[..], &sum, &records, b"xy"].concat()));
     assert_eq!(
-        disk.read(STATE).unwrap(),
+        disk.read(CHECKPOINT_FILE).unwrap(),
         Some([&[2, 0, 1, 0, 0][..], &crc32fast::hash(&[2, 0, 1, 0, 0]).to_le_bytes()].concat())
     );
 }

@@ -1,9 +1,11 @@
-//! Uploads the content of a changed file during a *takeover*, which commits a mount's leftover changes to a new vault
-//! after the old vault has become unreachable.
+//! Uploads the content of a changed file during a *takeover*. `potluck vault move` has copied an old vault's committed
+//! files to a new vault, and the takeover adds the changes that a mount had not committed yet.
 //!
-//! The file is a *draft*: an entry of the old vault (its *origin*) plus the ranges written over it. The written ranges
-//! are on the local disk. The others come from the new vault's copy of the origin, or else from this computer's read
-//! cache. A *span* is one such range, a *key* is a path, and the *base* is the old vault's state that the mount showed.
+//! The changed file is a *draft*: an entry of the old vault (its *origin*) plus the ranges written over it. Only the
+//! written ranges are on the local disk, and the old vault is unreachable. So the other ranges come from the new
+//! vault's copy of the origin, or else from this computer's read cache.
+//!
+//! A *span* is one such range, a *key* is a path, and the *base* is the old vault's state that the mount showed.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -13,7 +15,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{Takeover, TakeoverError, is_copy};
+use super::{Takeover, TakeoverError, is_same_file_across_vaults};
 use crate::file_group::FileGroup;
 use crate::human;
 use crate::session::read::reader::ChunkLocations;
@@ -29,10 +31,12 @@ type LocalSpan = FileSpan<Box<dyn Read + Send>>;
 pub(super) struct ContentUploader<'a> {
     takeover: &'a Takeover,
     /// The new vault's files.
-    theirs: &'a Reader,
-    /// The keys that the mount has changed or removed, by their versions in the base.
-    sources: BTreeMap<ContentVersion, Vec<&'a Bytes>>,
-    scope: UploadScope,
+    new_vault: &'a Reader,
+    /// The base's keys of the files that the mount has changed or removed, by content. It finds a renamed file's old
+    /// path, where the new vault has its copy.
+    old_keys_by_content: BTreeMap<ContentVersion, Vec<&'a Bytes>>,
+    /// Whether the user has agreed to zeros in the place of bytes that cannot be found.
+    accepts_loss: bool,
     /// An event for each file in which missing bytes were replaced by zeros.
     pub(super) zeroed: Vec<VolumeEvent>,
 }
@@ -43,16 +47,22 @@ struct SpooledFile {
     /// The temporary file. The spans read it sequentially.
     file: Arc<File>,
     /// The number of bytes that the cache lacks. They are replaced by zeros.
-    lost: u64,
+    lost_bytes: u64,
 }
 
 impl<'a> ContentUploader<'a> {
-    pub(super) fn new(takeover: &'a Takeover, theirs: &'a Reader, scope: UploadScope) -> Self {
-        let mut sources = BTreeMap::<_, Vec<_>>::new();
+    pub(super) fn new(takeover: &'a Takeover, new_vault: &'a Reader, scope: UploadScope) -> Self {
+        let mut old_keys_by_content = BTreeMap::<_, Vec<_>>::new();
         for (key, entry) in &takeover.replaced {
-            sources.entry(ContentVersion::of(entry)).or_default().push(key);
+            old_keys_by_content.entry(ContentVersion::of(entry)).or_default().push(key);
         }
-        Self { takeover, theirs, sources, scope, zeroed: Vec::new() }
+        Self {
+            takeover,
+            new_vault,
+            old_keys_by_content,
+            accepts_loss: scope == UploadScope::AcceptLoss,
+            zeroed: Vec::new(),
+        }
     }
 
     /// Uploads a draft and returns its entry. Returns `None` for a file that the mount has only renamed, and that
@@ -65,25 +75,31 @@ impl<'a> ContentUploader<'a> {
     ) -> Result<Option<Entry>, TakeoverError> {
         let progress = &Progress::default();
         let spans = draft.spans(0..draft.size);
+        // No existing entry is offered for deduplication.
+        let replaced_entry = None;
         let (size, content) = match self.copy_of_origin(draft).await? {
             Some(copy) if draft.is_unwritten() => (copy.size, copy.content),
             Some(copy) => {
-                splice::splice(writer, StoredVersion { entry: &copy, is_alive: true }, spans, None, progress).await?
+                // The copy is in the new vault's current tree, so its chunks can be referred to as they are.
+                let stored_version = StoredVersion { entry: &copy, is_alive: true };
+                splice::splice(writer, stored_version, spans, replaced_entry, progress).await?
             }
             None => {
                 let spooled = self.spool(draft).await?;
-                if spooled.lost > 0 {
+                if spooled.lost_bytes > 0 {
+                    // The mount has written nothing to this file, and the new vault lacks its origin, so another device
+                    // has changed or removed it. That change wins.
                     if draft.is_unwritten() && self.is_single_file(key) {
                         return Ok(None);
                     }
-                    if self.scope != UploadScope::AcceptLoss {
+                    if !self.accepts_loss {
                         return Err(TakeoverError::Incomplete(human::name(&draft.origin.key)));
                     }
-                    self.zeroed.push(VolumeEvent::Zeroed(human::name(key), spooled.lost));
+                    self.zeroed.push(VolumeEvent::Zeroed(human::name(key), spooled.lost_bytes));
                 }
-                // No span refers to a stored entry any more, so this argument is a dummy.
-                let unused = StoredVersion { entry: &Entry::dir(), is_alive: true };
-                splice::splice(writer, unused, spooled.spans, None, progress).await?
+                // `splice` needs a stored version, but no span refers to it any more, so any entry will do.
+                let placeholder = StoredVersion { entry: &Entry::dir(), is_alive: true };
+                splice::splice(writer, placeholder, spooled.spans, replaced_entry, progress).await?
             }
         };
         Ok(Some(draft.metadata.apply_to(Entry { size, content, ..draft.origin.entry.clone() })))
@@ -103,10 +119,13 @@ impl<'a> ContentUploader<'a> {
         }
         let version = ContentVersion::of(&origin.entry);
         let base = self.takeover.volume.base();
-        for key in self.sources.get(&version).into_iter().flatten().copied().chain([&origin.key]) {
-            // The origin no longer has its original metadata, so compare the base's entry with the new vault's.
-            if let Some(stored) = base.reader.get(key).await?.filter(|stored| ContentVersion::of(stored) == version)
-                && let Some(copy) = self.theirs.get(key).await?.filter(|copy| is_copy(&stored, copy))
+        for key in self.old_keys_by_content.get(&version).into_iter().flatten().copied().chain([&origin.key]) {
+            // Files are recognized across vaults by their metadata. The origin's may include the mount's changes, so
+            // compare the base's entry instead.
+            if let Some(base_entry) =
+                base.reader.get(key).await?.filter(|base_entry| ContentVersion::of(base_entry) == version)
+                && let Some(copy) =
+                    self.new_vault.get(key).await?.filter(|copy| is_same_file_across_vaults(&base_entry, copy))
             {
                 return Ok(Some(copy));
             }
@@ -117,7 +136,7 @@ impl<'a> ContentUploader<'a> {
     /// Returns a draft's spans, with the ranges of its origin copied from the read cache into a temporary file.
     async fn spool(&self, draft: &Draft) -> Result<SpooledFile, TakeoverError> {
         let file = Arc::new(tempfile::tempfile_in(self.takeover.volume.session.folder().path())?);
-        let mut spooled = SpooledFile { spans: Vec::new(), file, lost: 0 };
+        let mut spooled = SpooledFile { spans: Vec::new(), file, lost_bytes: 0 };
         for span in draft.spans(0..draft.size) {
             match span {
                 FileSpan::Stored(range) => self.spool_range(&draft.origin.entry, range, &mut spooled).await?,
@@ -139,22 +158,21 @@ impl<'a> ContentUploader<'a> {
         let base = self.takeover.volume.base();
         let reader = &base.reader;
         let mut offset = range.start;
-        let mut pieces = FileParts::new(entry, range);
+        let mut parts = FileParts::new(entry, range);
         loop {
-            let (len, bytes) = match pieces.next(reader, reader.keys()).await {
+            let (len, bytes) = match parts.next(reader, reader.keys()).await {
                 Ok(None) => return Ok(()),
-                Ok(Some(piece)) => (
-                    piece.size() as u64,
-                    ChunkLocations::default().read(reader, entry, offset, piece.size()).await.ok(),
-                ),
-                Err(_) => (pieces.skip(), None),
+                Ok(Some(part)) => {
+                    (part.size() as u64, ChunkLocations::default().read(reader, entry, offset, part.size()).await.ok())
+                }
+                Err(_) => (parts.skip(), None),
             };
             offset += len;
             if let Some(bytes) = bytes {
                 spooled.file.write_all(&bytes)?;
                 spooled.spans.push(FileSpan::Local(Box::new(spooled.file.clone()), len));
             } else {
-                spooled.lost += len;
+                spooled.lost_bytes += len;
                 spooled.spans.push(FileSpan::Zeros(len));
             }
         }

@@ -1,11 +1,12 @@
 //! One attempt to upload and commit a mount's *staged* changes, which wait in a *journal* on the local disk.
 //!
-//! The steps are: *freeze* (copy) the changes, upload their data and sync the journal, record the content versions that
-//! are about to be sent, commit, make the new commit the *base* that the mount shows below its changes, and write a
-//! checkpoint that shortens the journal. After a failure or a crash at any point, the changes are still staged, and the
-//! next attempt recognizes the versions that this one has sent.
+//! The steps are: *freeze* the changes (take a snapshot of them), upload their data and sync the journal, record the
+//! *versions* (content hashes) that are about to be sent, commit, make the new commit the *base* that the mount shows
+//! below its changes, and write a checkpoint that shortens the journal. After a failure or a crash at any point, the
+//! changes are still staged, and the next attempt recognizes the versions that this one has sent.
 //!
-//! A change is *held* if the commit leaves it out and it stays staged.
+//! A change is *held* if the commit leaves it out and it stays staged: because it has failed, depends on one that has,
+//! or waits for a file to be closed. A *position* is an offset in the journal.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,10 +18,12 @@ use tokio::time::Instant;
 
 use super::{HeldChanges, LARGE_BACKLOG_BYTES, MAX_RETRY_DELAY, QUIET_PERIOD, UNAVAILABLE_EXIT_CODE, UploadFailure};
 use crate::human;
-use crate::session::{Progress, State};
+use crate::session::{Progress, State, Writer};
+use crate::vault::merge::Conflict;
 use crate::volume::commit::{PreparedCommit, UploadError};
-use crate::volume::rebase::{IfUnreadable, OldBase, RebasePlan};
-use crate::volume::staging::{ContentVersion, FrozenChanges, StagedChange, Staging, UploadScope};
+use crate::volume::rebase::{ALL_CHANGES, IfUnreadable, OldBase, RebasePlan};
+use crate::volume::staging::{CommitOutcome, ContentVersion, FrozenChanges, StagedChange, Staging, UploadScope};
+use crate::volume::view::BaseState;
 use crate::volume::{Volume, VolumeEvent, run_blocking};
 
 /// How long a failed upload waits to learn whether the nodes have revoked this device.
@@ -32,13 +35,21 @@ const MIN_BYTES_FOR_CHUNK_INDEX: u64 = 1 << 20;
 /// The outcome of an upload.
 #[derive(Default)]
 pub(super) struct UploadOutcome {
-    /// The keys of the changes that were left out while the others were committed.
+    /// If some changes have failed while the others were committed, the keys (paths) of all held changes.
     pub(super) held: BTreeSet<Bytes>,
     /// Why the upload, or the first held change, has failed.
     pub(super) error: Option<UploadError>,
 }
 
-/// A running upload. Its creator holds the volume's `committed` lock.
+/// Which changes one commit takes.
+#[derive(Clone, Copy)]
+enum Batch {
+    All,
+    /// Only the few small changes that were staged before a large file began to grow.
+    SmallSave,
+}
+
+/// A running upload. Its creator holds the volume's upload lock.
 pub(super) struct UploadAttempt<'a> {
     pub(super) volume: &'a Volume,
     pub(super) progress: &'a Progress,
@@ -51,7 +62,8 @@ impl UploadAttempt<'_> {
         match self.upload_in_order(scope).await {
             Ok(outcome) => outcome,
             // Commit the changes without data anyway, because they include the removals that can free space.
-            Err(error) if error.is_out_of_space() => match self.upload(UploadScope::NoData, Staging::freeze).await {
+            Err(error) if error.is_out_of_space() => match self.upload(UploadScope::NoData, Batch::All).await {
+                // Nothing was left out, so no change needs the space any more.
                 Ok(outcome) if outcome.held.is_empty() => UploadOutcome::default(),
                 Ok(outcome) => UploadOutcome { held: outcome.held, error: Some(error) },
                 Err(_) => failed(error),
@@ -76,63 +88,59 @@ impl UploadAttempt<'_> {
         };
 
         let mut uploads = self.volume.uploads.lock();
-        let previous = uploads.failure.take();
+        let previous_failure = uploads.failure.take();
         let now = Instant::now();
-        let since = previous.as_ref().map_or(now, |failure| failure.since);
+        let failing_since = previous_failure.as_ref().map_or(now, |failure| failure.since);
         if let Some(error) = error {
             let reason = error.to_string();
             // A held file fails again with every upload of other files, so report it only once.
-            if held.is_empty() || previous.is_none_or(|previous| previous.reason != reason) {
+            if held.is_empty() || previous_failure.is_none_or(|previous_failure| previous_failure.reason != reason) {
                 self.volume.notifier.send(VolumeEvent::UploadFailed(reason.clone()));
             }
-            uploads.failure = Some(UploadFailure { reason, since });
-        } else if previous.is_some() {
+            uploads.failure = Some(UploadFailure { reason, since: failing_since });
+        } else if previous_failure.is_some() {
             self.volume.notifier.send(VolumeEvent::Uploaded);
         }
 
         let has_committed = error.is_none() || !held.is_empty();
-        let retry = now + (now - since).clamp(QUIET_PERIOD, MAX_RETRY_DELAY);
+        // The delay is as long as the failures have lasted, so it doubles with each attempt.
+        let retry = now + (now - failing_since).clamp(QUIET_PERIOD, MAX_RETRY_DELAY);
         uploads.covered = has_committed.then_some(position);
         uploads.held = if held.is_empty() { None } else { Some(HeldChanges { keys: held, bytes: held_bytes, retry }) };
         uploads.is_out_of_space = error.is_some_and(UploadError::is_out_of_space);
     }
 
-    /// If a few small changes preceded a large copy, commits them on their own first, and then the rest. Later changes
-    /// cannot go first: each commit shows one point in time, and they may depend on the copy, as a Git branch on its
-    /// pack.
+    /// If a few small changes preceded a large file, commits them on their own first, and then the rest. Later changes
+    /// cannot go first: each commit shows one point in time, and they may depend on the large file, as a Git branch on
+    /// its pack.
     async fn upload_in_order(&self, scope: UploadScope) -> Result<UploadOutcome, UploadError> {
-        if self
-            .volume
-            .view()
-            .overlay
-            .staging
-            .as_ref()
-            .is_some_and(|staging| staging.has_small_save_before(LARGE_BACKLOG_BYTES))
-        {
-            self.upload(scope, Staging::freeze_small_save).await?;
+        let precedes_large_file = |staging: &Staging| staging.has_small_save_before(LARGE_BACKLOG_BYTES);
+        let has_small_save = self.volume.view().overlay.staging.as_ref().is_some_and(precedes_large_file);
+        if has_small_save {
+            self.upload(scope, Batch::SmallSave).await?;
         }
-        self.upload(scope, Staging::freeze).await
+        self.upload(scope, Batch::All).await
     }
 
-    /// Freezes the changes for a commit onto `base`, by calling `freeze`. If another device has changed a file group
-    /// there (such as a database with its journals), this mount's version of the whole group is staged first. Returns
-    /// `None` for a read-only mount.
-    async fn freeze_for(
-        &self,
-        base: &State,
-        freeze: fn(&mut Staging, u64) -> FrozenChanges,
-    ) -> Result<Option<FrozenChanges>, UploadError> {
+    /// Freezes a batch of changes for a commit onto `base`. If another device has changed a file group there (such as a
+    /// database with its journals), this mount's version of the whole group is staged first. Returns `None` for a
+    /// read-only mount.
+    async fn freeze_for(&self, base: &State, batch: Batch) -> Result<Option<FrozenChanges>, UploadError> {
         let _guard = self.volume.rebase_lock.lock().await;
-        let shown = self.volume.base();
+        let shown_base = self.volume.base();
         let rebaser = self.volume.rebaser();
-        let plan = rebaser.plan_rebase(OldBase::Known(&shown.state), base, 0, IfUnreadable::Fail).await?;
+        let plan =
+            rebaser.plan_rebase(OldBase::Known(&shown_base.state), base, ALL_CHANGES, IfUnreadable::Fail).await?;
         let mut view = self.volume.view();
         plan.apply(&mut view, self.volume.session.now_ms())?;
         let Some(staging) = &mut view.overlay.staging else { return Ok(None) };
-        let mut frozen = freeze(staging, self.volume.session.now_ms());
+        let mut frozen = match batch {
+            Batch::All => staging.freeze(self.volume.session.now_ms()),
+            Batch::SmallSave => staging.freeze_small_save(self.volume.session.now_ms()),
+        };
         // Leave out the folder renames that an earlier attempt has already committed.
         let first_missing = staging.first_move_missing_in(base);
-        frozen.moves.retain(|step| step.position >= first_missing);
+        frozen.moves.retain(|folder_move| folder_move.position >= first_missing);
         Ok(Some(frozen))
     }
 
@@ -148,12 +156,8 @@ impl UploadAttempt<'_> {
         .await
     }
 
-    /// Uploads and commits the changes that `freeze` selects.
-    fn upload(
-        &self,
-        scope: UploadScope,
-        freeze: fn(&mut Staging, u64) -> FrozenChanges,
-    ) -> BoxFuture<'_, Result<UploadOutcome, UploadError>> {
+    /// Uploads and commits one batch of changes.
+    fn upload(&self, scope: UploadScope, batch: Batch) -> BoxFuture<'_, Result<UploadOutcome, UploadError>> {
         Box::pin(async move {
             let volume = self.volume;
             let session = &volume.session;
@@ -163,70 +167,101 @@ impl UploadAttempt<'_> {
             }
 
             let mut writer = session.writer().await?;
-            let Some(frozen) = self.freeze_for(writer.base(), freeze).await? else {
+            let Some(frozen) = self.freeze_for(writer.base(), batch).await? else {
                 return Ok(UploadOutcome::default());
             };
+            // A folder rename must not be committed twice, so a commit with renames is recorded before it is sent.
             if let Some(staging) = &volume.view().overlay.staging
                 && !frozen.moves.is_empty()
             {
                 writer.before_sending(staging.record_move_attempt(&frozen));
             }
             let is_on_shown_base = writer.base().files_id() == volume.base().state.files_id();
-            let bytes: u64 = frozen.changes.values().map(StagedChange::bytes).sum();
-            if bytes >= MIN_BYTES_FOR_CHUNK_INDEX || is_retry {
-                writer.load_chunk_index(false).await?;
+            let frozen_bytes: u64 = frozen.changes.values().map(StagedChange::bytes).sum();
+            if frozen_bytes >= MIN_BYTES_FOR_CHUNK_INDEX || is_retry {
+                let indexes_whole_vault = false;
+                writer.load_chunk_index(indexes_whole_vault).await?;
             }
+            let mut prepared = self.upload_data(&mut writer, &frozen, scope).await?;
 
-            // Upload the data, and sync the journal meanwhile. The vault must never be ahead of the journal: after a
-            // power failure, older changes would undo the commit.
-            let search = volume.view().upload_search.clone();
-            let commit = PreparedCommit::prepare(session, &search, &mut writer, &frozen, scope, self.progress);
-            let (commit, synced) = tokio::join!(commit, volume.sync());
-            synced?;
-            let mut commit = commit?;
-
-            self.record_versions(&frozen, std::mem::take(&mut commit.new_versions)).await?;
-            let own_files = writer.files_id().await?;
+            self.record_versions(&frozen, std::mem::take(&mut prepared.new_versions)).await?;
+            let committed_files_id = writer.files_id().await?;
             let committed = writer.commit().await?;
-            for conflict in commit.conflicts.drain(..).chain(committed.conflicts) {
-                volume.notifier.report_conflict(conflict);
-            }
-            for (key, bytes) in commit.zeroed.drain(..) {
-                volume.notifier.send(VolumeEvent::Zeroed(human::name(&key), bytes));
-            }
+            self.report_conflicts_and_losses(&mut prepared, committed.conflicts);
 
             let space = *volume.space.lock();
             let space = space.after_upload(session, committed.bytes_stored).await;
             let base = volume.fetch_next_base(&volume.base()).await?;
-            let error = commit.first_error.take();
-            // Changes that only wait for a file to be closed do not count as a failure.
-            let mut held = std::mem::take(&mut commit.failed);
-            if !held.is_empty() {
-                held.extend(commit.held.iter().cloned());
-            }
-            let landed = commit.into_outcome(session, &frozen, &base).await?;
-
-            // Switch to the new base. It only has to be compared with the shown one if it also has another device's
-            // commit.
-            let rebaser = volume.rebaser();
-            let guard = volume.rebase_lock.lock().await;
-            let plan = if is_on_shown_base && base.state.files_id() == own_files {
-                RebasePlan::default()
-            } else {
-                let shown = volume.base();
-                let since = if landed.held.is_empty() { frozen.position } else { 0 };
-                rebaser.plan_rebase(OldBase::Known(&shown.state), &base.state, since, IfUnreadable::Fail).await?
-            };
-            session.offline().save_own_commit(&base.state);
-            rebaser.settle(frozen, landed, plan, base)?;
-            drop(guard);
+            let upload_outcome = take_failures(&mut prepared);
+            let commit_outcome = prepared.into_outcome(session, &frozen, &base).await?;
+            let has_other_devices_commit = !is_on_shown_base || base.state.files_id() != committed_files_id;
+            self.switch_base(frozen, commit_outcome, base, has_other_devices_commit).await?;
             *volume.space.lock() = space;
 
             // The cluster has the changes, so the upload counts even if the local disk fails now.
             if let Err(error) = volume.checkpoint().await {
                 volume.notifier.disk_failed(&error);
             }
-            Ok(UploadOutcome { held, error })
+            Ok(upload_outcome)
         })
     }
+
+    /// Uploads the data and applies the changes to `writer`, and syncs the journal meanwhile. The vault must never be
+    /// ahead of the journal: after a power failure, older changes would undo the commit.
+    async fn upload_data(
+        &self,
+        writer: &mut Writer,
+        frozen: &FrozenChanges,
+        scope: UploadScope,
+    ) -> Result<PreparedCommit, UploadError> {
+        let chunk_search = self.volume.view().upload_search.clone();
+        let prepare =
+            PreparedCommit::prepare(&self.volume.session, &chunk_search, writer, frozen, scope, self.progress);
+        let (prepared, sync_result) = tokio::join!(prepare, self.volume.sync());
+        sync_result?;
+        prepared
+    }
+
+    /// Notifies the user of a commit's conflicts, and of the files in which zeros have replaced lost bytes.
+    /// `merge_conflicts` come from merging it with a concurrent commit.
+    fn report_conflicts_and_losses(&self, prepared: &mut PreparedCommit, merge_conflicts: Vec<Conflict>) {
+        for conflict in prepared.conflicts.drain(..).chain(merge_conflicts) {
+            self.volume.notifier.report_conflict(conflict);
+        }
+        for (key, lost_bytes) in prepared.zeroed.drain(..) {
+            self.volume.notifier.send(VolumeEvent::Zeroed(human::name(&key), lost_bytes));
+        }
+    }
+
+    /// Shows the `base` that follows the commit, and drops the committed changes. The base is only compared with the
+    /// shown one if it also has another device's commit.
+    async fn switch_base(
+        &self,
+        frozen: FrozenChanges,
+        outcome: CommitOutcome,
+        base: BaseState,
+        has_other_devices_commit: bool,
+    ) -> Result<(), UploadError> {
+        let rebaser = self.volume.rebaser();
+        let _guard = self.volume.rebase_lock.lock().await;
+        let plan = if has_other_devices_commit {
+            let shown_base = self.volume.base();
+            // Only the changes that stay staged matter. Those are the ones after the freeze, unless some were held.
+            let since = if outcome.held.is_empty() { frozen.position } else { ALL_CHANGES };
+            rebaser.plan_rebase(OldBase::Known(&shown_base.state), &base.state, since, IfUnreadable::Fail).await?
+        } else {
+            RebasePlan::default()
+        };
+        self.volume.session.offline().save_own_commit(&base.state);
+        Ok(rebaser.rebase_after_commit(frozen, outcome, plan, base)?)
+    }
+}
+
+/// Moves the failures out of a prepared commit. Changes that only wait for a file to be closed are no failure.
+fn take_failures(prepared: &mut PreparedCommit) -> UploadOutcome {
+    let mut held = std::mem::take(&mut prepared.failed);
+    if !held.is_empty() {
+        held.extend(prepared.held.iter().cloned());
+    }
+    UploadOutcome { held, error: prepared.first_error.take() }
 }

@@ -3,7 +3,7 @@
 //!
 //! An upload is due after a short quiet period, when the oldest change has waited too long, when much data is staged,
 //! or when writers are running out of space.
-//! A change that an upload has left out is *held*, and has its own time for a retry.
+//! A change that an upload could not store is *held*, and has its own time for a retry.
 
 use std::time::Duration;
 
@@ -96,6 +96,7 @@ impl UploadScheduler<'_> {
             let is_requested =
                 tokio::time::timeout(POLL_INTERVAL, self.volume.upload_requested.notified()).await.is_ok();
             self.finish_overdue();
+            // This is `None` if no change is waiting, apart from the held ones.
             let position = self.volume.unhandled_position();
             let now = Instant::now();
             if self.volume.uploads.lock().held.as_ref().is_some_and(|held| now >= held.retry) {

@@ -1,5 +1,5 @@
 //! The *base* is the committed state below a mount's changes: the vault's files, plus a virtual folder for each
-//! snapshot and for each earlier version of the live files.
+//! snapshot and for each earlier version of the live files. Those versions are the *history*.
 //!
 //! All of these share one space of *keys* (paths). The virtual folders have keys below `SNAPSHOTS`.
 //!
@@ -67,17 +67,35 @@ pub struct TreeNodes {
     pub(in crate::volume) has_versions: bool,
 }
 
+/// A folder that shows a snapshot or an earlier version of the live files.
+#[derive(Clone)]
+struct VirtualFolder {
+    /// The tree of its files.
+    root: Root,
+    /// In milliseconds since 1970.
+    time_ms: u64,
+}
+
+/// The tree that a key belongs to.
+enum KeyLocation<'a> {
+    /// The live files or one virtual folder. The tree's own keys lack `prefix`.
+    Tree { prefix: &'a [u8], root: &'a Root },
+    /// The list of the virtual folders themselves.
+    FolderList,
+}
+
 /// A committed state of the vault, with its snapshots as folders.
 #[derive(Clone)]
 pub struct BaseState {
     pub(in crate::volume) state: State,
     pub(in crate::volume) reader: Reader,
-    /// Each snapshot's files and time in milliseconds, by the key of its folder.
-    snapshots: Arc<BTreeMap<Bytes, (Root, u64)>>,
-    /// The tree of snapshots that `snapshots` was read from; `None` if a part of it was unreadable.
-    listed: Root,
+    /// The folders of the snapshots and of the history, by their keys.
+    virtual_folders: Arc<BTreeMap<Bytes, VirtualFolder>>,
+    /// The tree of snapshots that is completely listed in `virtual_folders`. It is `None` if the vault has no snapshots
+    /// or some were unreadable. The list is read again whenever the state's tree differs from this one.
+    listed_snapshot_tree: Root,
     /// The earlier versions of the live files; `None` until a program has asked for them.
-    versions: Option<Arc<FileHistory>>,
+    history: Option<Arc<FileHistory>>,
 }
 
 /// Returns the smallest key that is greater than `key`.
@@ -86,97 +104,107 @@ pub(super) fn next_key(key: &[u8]) -> Bytes {
 }
 
 impl BaseState {
-    /// Creates a base from a state. It reuses the snapshot list of the base `before` if that has not changed.
-    pub(in crate::volume) async fn of(session: &Session, state: State, before: Option<&Self>) -> Self {
-        let versions = before.and_then(|old| old.versions.clone());
-        let (mut snapshots, mut listed) =
-            before.map(|old| (old.snapshots.clone(), old.listed.clone())).unwrap_or_default();
-        if listed != state.snapshots
-            && let Ok((listed_snapshots, unlisted)) = session.snapshot_list().readable(&state).await
+    /// Creates a base from a state. It reuses the snapshot list of the `previous` base if that has not changed.
+    pub(in crate::volume) async fn of(session: &Session, state: State, previous: Option<&Self>) -> Self {
+        let history = previous.and_then(|base| base.history.clone());
+        let mut virtual_folders = previous.map(|base| base.virtual_folders.clone()).unwrap_or_default();
+        let mut listed_snapshot_tree = previous.and_then(|base| base.listed_snapshot_tree.clone());
+        if listed_snapshot_tree != state.snapshots
+            && let Ok((snapshots, unlisted)) = session.snapshot_list().readable(&state).await
         {
-            snapshots = Arc::new(folders(session, &listed_snapshots));
-            listed = state.snapshots.clone().filter(|_| unlisted.lost == 0);
+            virtual_folders = Arc::new(virtual_folders_of(session, &snapshots));
+            listed_snapshot_tree = if unlisted.lost == 0 { state.snapshots.clone() } else { None };
         }
-        if !snapshots.contains_key(HISTORY) {
-            show_history(Arc::make_mut(&mut snapshots), versions.as_deref(), state.committed_ms);
+        if !virtual_folders.contains_key(HISTORY) {
+            show_history(Arc::make_mut(&mut virtual_folders), history.as_deref(), state.committed_ms);
         }
-        Self { reader: session.reader(&state), state, snapshots, listed, versions }
+        Self { reader: session.reader(&state), state, virtual_folders, listed_snapshot_tree, history }
     }
 
     /// Returns a copy of this base with the given history.
-    pub(in crate::volume) fn with_versions(&self, versions: FileHistory) -> Self {
+    pub(in crate::volume) fn with_versions(&self, history: FileHistory) -> Self {
         let mut base = self.clone();
-        show_history(Arc::make_mut(&mut base.snapshots), Some(&versions), self.state.committed_ms);
-        Self { versions: Some(Arc::new(versions)), ..base }
+        show_history(Arc::make_mut(&mut base.virtual_folders), Some(&history), self.state.committed_ms);
+        Self { history: Some(Arc::new(history)), ..base }
     }
 
     /// Whether a history has been loaded, however old it is.
     pub(in crate::volume) fn knows_versions(&self) -> bool {
-        self.versions.is_some()
+        self.history.is_some()
     }
 
     /// Whether a listing of this folder would be incomplete.
     pub(super) fn lacks_names_in(&self, folder: &[u8]) -> bool {
         match folder {
-            SNAPSHOTS => self.listed != self.state.snapshots,
-            HISTORY => self.versions.as_ref().is_some_and(|versions| versions.lacks_some),
+            SNAPSHOTS => self.listed_snapshot_tree != self.state.snapshots,
+            HISTORY => self.history.as_ref().is_some_and(|history| history.lacks_some),
             _ => false,
         }
     }
 
-    /// For a mount of one snapshot: keeps showing the snapshot that `before` shows, at its tree's current location (a
-    /// prune may have moved it).
-    pub(in crate::volume) fn keep_files_of(&mut self, before: &Self) {
-        let id = |root: &Root| root.as_ref().map(|root| root.id);
-        let listed_snapshots = self.snapshots.iter().filter(|(folder, _)| !folder.starts_with(HISTORY));
-        let same = listed_snapshots.map(|(_, (root, _))| root).find(|root| id(root) == id(&before.state.root));
-        let root = same.unwrap_or(&before.state.root).clone();
+    /// For a mount of one snapshot: keeps showing the snapshot that the `previous` base shows, at its tree's current
+    /// location (a prune may have moved it).
+    pub(in crate::volume) fn keep_files_of(&mut self, previous: &Self) {
+        let tree_id = |root: &Root| root.as_ref().map(|root| root.id);
+        let snapshot_folders = self.virtual_folders.iter().filter(|(key, _)| !key.starts_with(HISTORY));
+        let current_root = snapshot_folders
+            .map(|(_, folder)| &folder.root)
+            .find(|root| tree_id(root) == tree_id(&previous.state.root));
+        let root = current_root.unwrap_or(&previous.state.root).clone();
+        // Go back to the previous state, except for that location and the new list of snapshots.
         let snapshots = self.state.snapshots.take();
-        self.state = before.state.clone();
-        self.reader = before.reader.clone();
+        self.state = previous.state.clone();
+        self.reader = previous.reader.clone();
         self.state.root = root;
         self.state.snapshots = snapshots;
     }
 
-    /// Returns the first entry whose key is at least `from`, within the tree that `from` belongs to. The folders of the
-    /// snapshots, without their contents, count as one tree.
+    /// Returns the first entry whose key is at least `from`, within the tree that `from` belongs to. The virtual
+    /// folders, without their contents, count as one tree. The entry comes as a `DraftOrigin`, which adds its key and
+    /// the live set that protects its chunks.
     pub(super) fn seek(
         &self,
         nodes: &mut TreeNodes,
         from: &[u8],
         detail: EntryDetail,
     ) -> Result<Option<DraftOrigin>, Interruption> {
-        let are_known =
-            nodes.has_versions || self.versions.as_ref().is_some_and(|versions| versions.is_valid_for(&self.state));
-        if from.starts_with(HISTORY) && from != HISTORY && !are_known {
+        let is_in_history = from.starts_with(HISTORY);
+        let is_history_loaded =
+            nodes.has_versions || self.history.as_ref().is_some_and(|history| history.is_valid_for(&self.state));
+        if is_in_history && from != HISTORY && !is_history_loaded {
             return Err(Interruption::NeedsVersions);
         }
         // The current live set does not cover chunks that only the history refers to.
-        let origin = |key, entry| DraftOrigin {
-            key,
-            live_set: self.state.live_set.filter(|_| !from.starts_with(HISTORY)),
-            entry,
+        let live_set = if is_in_history { None } else { self.state.live_set };
+
+        let KeyLocation::Tree { prefix, root } = self.locate(from) else {
+            let next_folder = self.virtual_folders.range::<[u8], _>((Included(from), Unbounded)).next();
+            return Ok(next_folder.map(|(key, folder)| {
+                let entry = Entry { mtime_ns: (folder.time_ms as i64).saturating_mul(1_000_000), ..Entry::dir() };
+                DraftOrigin { key: key.clone(), live_set, entry }
+            }));
         };
-        let around = || self.snapshots.range::<[u8], _>((Unbounded, Included(from))).next_back();
-        // Choose the tree to search, and the prefix of its keys: the live files, one snapshot, or the list of folders.
-        let (folder, root) = match from.starts_with(SNAPSHOTS).then(around) {
-            None => (&b""[..], &self.state.root),
-            Some(Some((folder, (root, _)))) if from.starts_with(folder) && from != folder && folder != HISTORY => {
-                (&folder[..], root)
-            }
-            Some(_) => {
-                let next = self.snapshots.range::<[u8], _>((Included(from), Unbounded)).next();
-                let made = |ms: u64| Entry { mtime_ns: (ms as i64).saturating_mul(1_000_000), ..Entry::dir() };
-                return Ok(next.map(|(folder, (_, ms))| origin(folder.clone(), made(*ms))));
-            }
-        };
-        let whole = |key: Bytes| if folder.is_empty() { key } else { [folder, &key].concat().into() };
-        match self.reader.seek(&mut nodes.loaded, root, &from[folder.len()..], detail) {
-            Ok(found) => Ok(found.map(|(key, entry)| origin(whole(key), entry))),
+        let with_prefix = |key: Bytes| if prefix.is_empty() { key } else { [prefix, &key].concat().into() };
+        match self.reader.seek(&mut nodes.loaded, root, &from[prefix.len()..], detail) {
+            Ok(found) => Ok(found.map(|(key, entry)| DraftOrigin { key: with_prefix(key), live_set, entry })),
             Err(node) if nodes.lost.contains(&node) => {
-                Err(Interruption::LostTreeNode(node.last.map(|last| next_key(&whole(last)))))
+                Err(Interruption::LostTreeNode(node.last.map(|last_key| next_key(&with_prefix(last_key)))))
             }
             Err(node) => Err(Interruption::NeedsTreeNode(node)),
+        }
+    }
+
+    /// Returns the tree that `key` belongs to.
+    fn locate(&self, key: &[u8]) -> KeyLocation<'_> {
+        if !key.starts_with(SNAPSHOTS) {
+            return KeyLocation::Tree { prefix: b"", root: &self.state.root };
+        }
+        // Only the last folder that sorts before the key can contain it. `history/` has no tree, only further folders.
+        match self.virtual_folders.range::<[u8], _>((Unbounded, Included(key))).next_back() {
+            Some((folder_key, folder)) if key.starts_with(folder_key) && key != folder_key && folder_key != HISTORY => {
+                KeyLocation::Tree { prefix: folder_key, root: &folder.root }
+            }
+            _ => KeyLocation::FolderList,
         }
     }
 
@@ -192,24 +220,23 @@ impl BaseState {
 
 /// Adds a folder `history/DATE/` for each version, with milliseconds if a second has several. `history/` itself exists
 /// even before the versions are loaded, and has the time `changed_ms`.
-fn show_history(folders: &mut BTreeMap<Bytes, (Root, u64)>, versions: Option<&FileHistory>, changed_ms: u64) {
-    folders.retain(|folder, _| !folder.starts_with(HISTORY));
-    folders.insert(HISTORY.into(), (None, changed_ms));
-    let mut last = None;
-    for (ms, root) in versions.iter().flat_map(|versions| &versions.roots) {
-        let part =
-            if last.replace(ms / 1000) == Some(ms / 1000) { format!("_{:03}", ms % 1000) } else { String::new() };
-        folders.insert(
-            [HISTORY, format!("{}{part}/", dates::as_name(*ms)).as_bytes()].concat().into(),
-            (root.clone(), *ms),
-        );
+fn show_history(folders: &mut BTreeMap<Bytes, VirtualFolder>, history: Option<&FileHistory>, changed_ms: u64) {
+    folders.retain(|key, _| !key.starts_with(HISTORY));
+    folders.insert(HISTORY.into(), VirtualFolder { root: None, time_ms: changed_ms });
+    let mut previous_second = None;
+    for (&time_ms, root) in history.iter().flat_map(|history| &history.roots) {
+        let second = time_ms / 1000;
+        let suffix = if previous_second == Some(second) { format!("_{:03}", time_ms % 1000) } else { String::new() };
+        previous_second = Some(second);
+        let name = format!("{}{suffix}/", dates::as_name(time_ms));
+        folders.insert([HISTORY, name.as_bytes()].concat().into(), VirtualFolder { root: root.clone(), time_ms });
     }
 }
 
 /// Returns the snapshots' folders: `HOST/DATE/`, `ids/ID/` and `latest/`.
-fn folders(session: &Session, listed_snapshots: &[ListedSnapshot]) -> BTreeMap<Bytes, (Root, u64)> {
-    let all = snapshot_folders(session, listed_snapshots, SNAPSHOTS).into_iter();
-    all.map(|(key, snapshot)| (key, (snapshot.files, snapshot.time_ms))).collect()
+fn virtual_folders_of(session: &Session, snapshots: &[ListedSnapshot]) -> BTreeMap<Bytes, VirtualFolder> {
+    let folders = snapshot_folders(session, snapshots, SNAPSHOTS).into_iter();
+    folders.map(|(key, snapshot)| (key, VirtualFolder { root: snapshot.files, time_ms: snapshot.time_ms })).collect()
 }
 
 /// Returns the snapshots by the keys of their folders, which begin with `top`.
@@ -221,24 +248,23 @@ pub fn snapshot_folders(
 ) -> BTreeMap<Bytes, Snapshot> {
     let mut folders = BTreeMap::new();
     // Adds the snapshot under the first of `names` that is free.
-    let mut add = |listed_snapshots: &ListedSnapshot, names: &[String]| {
+    let mut add = |listed: &ListedSnapshot, names: &[String]| {
         let mut keys = names.iter().map(|name| Bytes::from([top, name.as_bytes(), b"/"].concat()));
-        if let Some(free) = keys.find(|key| !folders.contains_key(key)) {
-            folders.insert(free, listed_snapshots.snapshot.clone());
+        if let Some(free_key) = keys.find(|key| !folders.contains_key(key)) {
+            folders.insert(free_key, listed.snapshot.clone());
         }
     };
-    for listed_snapshots in listed_snapshots {
-        let host = listed_snapshots.snapshot.host.replace(|letter: char| letter == '/' || letter.is_control(), "-");
+    for listed in listed_snapshots {
+        let host = listed.snapshot.host.replace(|letter: char| letter == '/' || letter.is_control(), "-");
         // A host's name must not collide with the other folders.
         let prefix = if matches!(&*host, "" | "." | ".." | "history" | "ids" | "latest") { "_" } else { "" };
-        let dated = format!("{prefix}{host}/{}", dates::as_name(listed_snapshots.snapshot.time_ms));
-        let short = &listed_snapshots.id[..ID_DIGITS];
-        add(listed_snapshots, &[dated.clone(), format!("{dated}_{short}")]);
-        add(listed_snapshots, &[format!("ids/{short}"), format!("ids/{}", listed_snapshots.id)]);
+        let dated_name = format!("{prefix}{host}/{}", dates::as_name(listed.snapshot.time_ms));
+        let short_id = &listed.id[..ID_DIGITS];
+        add(listed, &[dated_name.clone(), format!("{dated_name}_{short_id}")]);
+        add(listed, &[format!("ids/{short_id}"), format!("ids/{}", listed.id)]);
     }
-    if let Some(newest) =
-        latest(listed_snapshots, |listed_snapshots| session.snapshot_list().owns(listed_snapshots), session.now_ms())
-    {
+    let is_own = |listed: &ListedSnapshot| session.snapshot_list().owns(listed);
+    if let Some(newest) = latest(listed_snapshots, is_own, session.now_ms()) {
         add(newest, &["latest".into()]);
     }
     folders

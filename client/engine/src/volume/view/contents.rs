@@ -1,11 +1,14 @@
 //! A mount's operations on file contents: open, close, write, truncate, allocate, and locating the bytes for a read.
 //!
 //! A file is a *draft*: a stored entry (its *origin*) plus the ranges written over it. An edit is *staged*: appended to
-//! the local journal of uncommitted changes, under the file's *key* (its path). A draft has the ID 0 until it is
-//! staged.
+//! the local journal of uncommitted changes, under the file's *key* (its path).
+//!
+//! Operations return an `Interruption` if they fail, or if a part of the vault's tree must be fetched before a retry.
 
 use std::ops::Range;
 use std::sync::Arc;
+
+use bytes::Bytes;
 
 use super::base::{Interruption, SNAPSHOTS};
 use super::inodes::{NameStatus, ROOT};
@@ -29,7 +32,8 @@ pub enum OpenMode {
     CreateWriteOnly,
 }
 
-fn range(offset: u64, len: u64) -> Result<Range<u64>, VolumeError> {
+/// Returns the range of `len` bytes at `offset`. Fails if it ends beyond the largest file size.
+fn checked_range(offset: u64, len: u64) -> Result<Range<u64>, VolumeError> {
     Ok(offset..offset.checked_add(len).filter(|end| *end <= SIZE_LIMIT).ok_or(VolumeError::TooLarge)?)
 }
 
@@ -50,29 +54,29 @@ impl View {
     pub fn open(&mut self, ino: u64, access: OpenMode) -> Result<bool, Interruption> {
         let (key, draft) = self.resolve(ino)?;
         let is_in_snapshot = self.is_in_snapshot(ino, key.as_deref());
-        if access != OpenMode::Read && (is_in_snapshot || self.overlay.staging.is_none()) {
+        let is_writer = access != OpenMode::Read;
+        if is_writer && (is_in_snapshot || self.overlay.staging.is_none()) {
             return Err(VolumeError::ReadOnly.into());
         }
-        let is_unused = self.inodes.get(ino).is_some_and(|inode| {
-            inode.was_used |= access != OpenMode::Read;
-            !inode.was_used
-        });
-        let is_stream = is_unused && draft.size > CHUNK_MIN as u64;
+        // A large file is streamed until a program opens it for writing, or has read beyond its first chunk.
+        let mut is_stream = false;
+        if let Some(inode) = self.inodes.get(ino) {
+            inode.was_used |= is_writer;
+            is_stream = !inode.was_used && draft.size > CHUNK_MIN as u64;
+        }
         // A second reference to a staged draft would make the next write copy it.
-        let draft = Some(draft).filter(|draft| draft.id == 0);
+        let draft = Some(draft).filter(|draft| !draft.is_staged());
         let is_write_only = access == OpenMode::CreateWriteOnly;
-        let held = self.open_files.entry(ino).or_insert(OpenFile {
+        let open_file = self.open_files.entry(ino).or_insert(OpenFile {
             draft,
             is_in_snapshot,
             is_write_only,
             ..OpenFile::default()
         });
-        held.handles += 1;
-        held.writers += u64::from(access != OpenMode::Read);
-        let is_stream = is_stream || held.is_write_only;
-        if let Some(key) = key
-            && access != OpenMode::Read
-        {
+        open_file.handles += 1;
+        open_file.writers += u64::from(is_writer);
+        is_stream |= open_file.is_write_only;
+        if is_writer && let Some(key) = key {
             self.mark_database_journal(ino, &key);
         }
         Ok(is_stream)
@@ -80,17 +84,19 @@ impl View {
 
     /// Releases a handle that was opened with this `access`.
     pub(in crate::volume) fn close(&mut self, ino: u64, access: OpenMode) {
-        let Some(held) = self.open_files.get_mut(&ino) else { return };
-        held.handles = held.handles.saturating_sub(1);
-        held.writers = held.writers.saturating_sub(u64::from(access != OpenMode::Read));
-        let was_last_writer = access != OpenMode::Read && held.writers == 0;
-        if held.handles == 0 && self.inodes.get(ino).is_none_or(|inode| inode.link != NameStatus::Removed) {
+        let Some(open_file) = self.open_files.get_mut(&ino) else { return };
+        open_file.handles = open_file.handles.saturating_sub(1);
+        open_file.writers = open_file.writers.saturating_sub(u64::from(access != OpenMode::Read));
+        let was_last_writer = access != OpenMode::Read && open_file.writers == 0;
+        // A removed file's draft exists nowhere else, so it is kept until the kernel forgets the inode.
+        if open_file.handles == 0 && self.inodes.get(ino).is_none_or(|inode| inode.link != NameStatus::Removed) {
             self.open_files.remove(&ino);
         }
         if !was_last_writer {
             return;
         }
         self.release_closed_databases();
+        // The file is complete now, so the next commit may publish it.
         if let Err(error) = self.finish(ino) {
             tracing::warn!(%error, "a file was closed, but the journal could not record that");
         }
@@ -99,7 +105,7 @@ impl View {
     /// Whether an inode, whose key is `key`, belongs to a snapshot.
     pub(super) fn is_in_snapshot(&self, ino: u64, key: Option<&[u8]>) -> bool {
         key.map_or_else(
-            || self.open_files.get(&ino).is_some_and(|held| held.is_in_snapshot),
+            || self.open_files.get(&ino).is_some_and(|open_file| open_file.is_in_snapshot),
             |key| key.starts_with(SNAPSHOTS),
         )
     }
@@ -117,42 +123,57 @@ impl View {
         Ok((draft.spans(range), draft.origin.clone()))
     }
 
-    /// Applies the edit that `make` returns for an inode's draft, if it returns one.
+    /// Applies the edit that `make_edit` returns for an inode's draft, if it returns one.
     pub(super) fn edit<'a>(
         &mut self,
         ino: u64,
-        make: impl FnOnce(&Self, &Draft) -> Result<Option<DraftEdit<'a>>, VolumeError>,
+        make_edit: impl FnOnce(&Self, &Draft) -> Result<Option<DraftEdit<'a>>, VolumeError>,
     ) -> Result<(), Interruption> {
         let (mut key, mut draft) = self.resolve(ino)?;
         if self.overlay.staging.is_none() || self.is_in_snapshot(ino, key.as_deref()) {
             return Err(VolumeError::ReadOnly.into());
         }
-        let Some(edit) = make(self, &draft)? else { return Ok(()) };
-        let is_content = !matches!(edit, DraftEdit::SetMetadata(_));
-        // If the file belongs to an open database that is kept only in memory, stage the database's files first.
-        if let Some(named) = &key
-            && self.overlay.stage_retained(named)?
+        let Some(edit) = make_edit(self, &draft)? else { return Ok(()) };
+        // While another device's version of an open database is in the vault, this mount shows its own from memory.
+        // Those files must be staged before one of them changes.
+        if let Some(current_key) = &key
+            && self.overlay.stage_retained(current_key)?
         {
             (key, draft) = self.resolve(ino)?;
         }
         // Another device has replaced or removed this open file. Give it a name again, so that the write is not lost.
-        if key.is_none() && is_content && self.inodes.get(ino).is_some_and(|inode| inode.link != NameStatus::Removed) {
+        let changes_content = !matches!(edit, DraftEdit::SetMetadata(_));
+        if key.is_none()
+            && changes_content
+            && self.inodes.get(ino).is_some_and(|inode| inode.link != NameStatus::Removed)
+        {
             key = Some(self.restore_name(ino, draft.clone())?);
         }
+        self.apply_edit(ino, key, draft, edit)
+    }
+
+    /// Applies an edit to an inode's `draft`. It is staged if the inode has a `key`, except for the root folder's
+    /// metadata.
+    fn apply_edit(
+        &mut self,
+        ino: u64,
+        key: Option<Bytes>,
+        draft: Arc<Draft>,
+        edit: DraftEdit<'_>,
+    ) -> Result<(), Interruption> {
         let now_ms = self.overlay.now_ms();
         let staging = self.overlay.staging.as_mut().ok_or(VolumeError::ReadOnly)?;
         match (key, edit) {
             (_, DraftEdit::SetMetadata(metadata)) if ino == ROOT => Arc::make_mut(&mut self.root).metadata = metadata,
             (Some(key), edit) => {
                 staging.edit(key, draft, edit, now_ms)?;
-                self.open_files.entry(ino).and_modify(|held| held.draft = None);
+                self.open_files.entry(ino).and_modify(|open_file| open_file.draft = None);
             }
             (None, edit) => {
                 // The file has no name, so only its open handles see the edit.
                 drop(draft);
-                let held =
-                    self.open_files.get_mut(&ino).and_then(|held| held.draft.as_mut()).ok_or(VolumeError::Stale)?;
-                staging.edit_unnamed(Arc::make_mut(held), edit)?;
+                let open_draft = self.open_files.get_mut(&ino).and_then(|open_file| open_file.draft.as_mut());
+                staging.edit_unnamed(Arc::make_mut(open_draft.ok_or(VolumeError::Stale)?), edit)?;
             }
         }
         Ok(())
@@ -160,7 +181,7 @@ impl View {
 
     /// Stages a write.
     pub fn write(&mut self, ino: u64, offset: u64, bytes: &[u8]) -> Result<(), Interruption> {
-        let range = range(offset, bytes.len() as u64)?;
+        let range = checked_range(offset, bytes.len() as u64)?;
         let now_ns = self.overlay.now_ns;
         self.edit(ino, |_, draft| {
             Ok(Some(DraftEdit::Write(RangeUpdate { size: draft.size.max(range.end), range, now_ns }, bytes)))
@@ -170,27 +191,24 @@ impl View {
     /// Sets a file's size. Shrinking a file that is open for writing begins a new version, which other devices see only
     /// after it has been closed or synced.
     pub(super) fn truncate(&mut self, ino: u64, size: u64) -> Result<(), Interruption> {
-        let size = range(0, size)?.end;
+        let size = checked_range(0, size)?.end;
         let now_ns = self.overlay.now_ns;
-        let fill = RangeUpdate { range: size..u64::MAX, size, now_ns };
+        let update = RangeUpdate { range: size..u64::MAX, size, now_ns };
         self.edit(ino, |view, draft| {
             let begins_version = (size < draft.size || size == 0) && view.is_being_replaced(ino);
-            Ok(Some(if begins_version { DraftEdit::Replace(fill) } else { DraftEdit::Zero(fill) }))
+            Ok(Some(if begins_version { DraftEdit::Replace(update) } else { DraftEdit::Zero(update) }))
         })
     }
 
     /// Extends a file or zeroes a range. It reserves no space.
-    pub fn allocate(&mut self, ino: u64, offset: u64, len: u64, how: Allocation) -> Result<(), Interruption> {
-        let range = range(offset, len)?;
+    pub fn allocate(&mut self, ino: u64, offset: u64, len: u64, allocation: Allocation) -> Result<(), Interruption> {
+        let range = checked_range(offset, len)?;
         let now_ns = self.overlay.now_ns;
         self.edit(ino, |_, draft| {
-            let size = if how.keeps_size { draft.size } else { draft.size.max(range.end) };
-            let range = if how.zeroes { range } else { 0..0 };
-            Ok((size != draft.size || !range.is_empty()).then_some(DraftEdit::Zero(RangeUpdate {
-                range,
-                size,
-                now_ns,
-            })))
+            let size = if allocation.keeps_size { draft.size } else { draft.size.max(range.end) };
+            let range = if allocation.zeroes { range } else { 0..0 };
+            let has_effect = size != draft.size || !range.is_empty();
+            Ok(has_effect.then_some(DraftEdit::Zero(RangeUpdate { range, size, now_ns })))
         })
     }
 }

@@ -5,6 +5,9 @@
 //! database is open, the mount *retains* all *members* of its *file group*, the database and its journals: it keeps
 //! showing their old versions, from memory. As soon as a program changes one of them, all are *staged* (recorded for
 //! the next commit). A *key* is a path in the vault, and a *draft* is a file as the mount shows it.
+//!
+//! The retained files are in the `Overlay`, which merges the mount's local files with the vault's. Each is kept as a
+//! `StagedPut`, the request that will stage it if that becomes necessary.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -16,37 +19,43 @@ use super::View;
 use super::overlay::{EmptyRanges, Overlay};
 use crate::file_group::FileGroup;
 use crate::vault::path;
-use crate::volume::staging::{StagedChange, StagedPut};
+use crate::volume::staging::{Draft, StagedChange, StagedPut};
 
 impl View {
-    /// Returns the groups of possible databases that are open for writing. SQLite opens them that way even to read.
+    /// Returns the groups of the files that are open for writing and may be databases. A database can have any name, so
+    /// that is every file but a journal or a part of a Git repository. SQLite opens it for writing even to read.
     pub(in crate::volume) fn open_groups(&self) -> BTreeSet<FileGroup> {
-        let writable = self.open_files.iter().filter(|(_, held)| held.writers > 0);
-        let keys = writable.filter_map(|(ino, _)| self.key(*ino));
-        keys.filter_map(|key| FileGroup::of(&key).filter(|group| *group == FileGroup::Database(key))).collect()
+        let writable_files = self.open_files.iter().filter(|(_, open_file)| open_file.writers > 0);
+        let keys = writable_files.filter_map(|(ino, _)| self.key(*ino));
+        let group_if_database = |key: Bytes| FileGroup::of(&key).filter(|group| *group == FileGroup::Database(key));
+        keys.filter_map(group_if_database).collect()
     }
 
     /// Whether `group` is a possible database that is open for writing.
     pub(in crate::volume) fn is_open_group(&self, group: &FileGroup) -> bool {
         let FileGroup::Database(database) = group else { return false };
-        self.inodes.at(database).and_then(|ino| self.open_files.get(&ino)).is_some_and(|held| held.writers > 0)
+        self.inodes
+            .at(database)
+            .and_then(|ino| self.open_files.get(&ino))
+            .is_some_and(|open_file| open_file.writers > 0)
     }
 
     /// Retains a member whose staged change a commit has dropped in favour of another computer's version.
-    pub(super) fn retain_again(&mut self, key: Bytes, change: StagedChange) {
+    pub(super) fn retain_after_lost_conflict(&mut self, key: Bytes, change: StagedChange) {
         self.overlay.retain(StagedPut::new(key.clone(), change.base_version, change.visible_draft().cloned()));
-        if let Some(held) = self.inodes.at(&key).and_then(|ino| self.open_files.get_mut(&ino)) {
-            held.draft = self.overlay.retained[&key].draft.clone();
+        if let Some(open_file) = self.inodes.at(&key).and_then(|ino| self.open_files.get_mut(&ino)) {
+            open_file.draft = self.overlay.retained[&key].draft.clone();
         }
     }
 
     /// Called when a file is opened for writing. If it is the journal of an open database, marks both as SQLite's.
+    /// Truncating such a file does not keep it from being committed while it is open.
     pub(super) fn mark_database_journal(&mut self, ino: u64, key: &Bytes) {
         let Some(group) = FileGroup::of(key).filter(|group| group.root() != key && self.is_open_group(group)) else {
             return;
         };
         for member in self.inodes.at(group.root()).into_iter().chain([ino]) {
-            self.open_files.entry(member).and_modify(|held| held.is_database = true);
+            self.open_files.entry(member).and_modify(|open_file| open_file.is_database = true);
         }
     }
 
@@ -64,6 +73,7 @@ impl View {
 }
 
 impl Overlay {
+    /// Whether any member of the group is retained.
     pub(in crate::volume) fn retains(&self, group: &FileGroup) -> bool {
         !group.members_in(&self.retained).is_empty()
     }
@@ -71,8 +81,7 @@ impl Overlay {
     /// Keeps showing a member of an open database, unless it is retained already.
     pub(in crate::volume) fn retain(&mut self, mut member: StagedPut) {
         if let Some(draft) = &mut member.draft {
-            // ID 0 marks a draft as not staged.
-            Arc::make_mut(draft).id = 0;
+            Arc::make_mut(draft).id = Draft::UNSTAGED_ID;
         }
         self.retained.entry(member.key.clone()).or_insert(member);
     }

@@ -2,6 +2,8 @@
 //!
 //! A listing resumes from a *key* (a path in the vault's ordered tree) and not from an index, so concurrent changes
 //! neither repeat nor hide other names. The kernel's *offsets* only count the names; `ListCursor` maps them to keys.
+//!
+//! An `Interruption` is an error, or a request to fetch a part of the tree and call again.
 
 use bytes::Bytes;
 
@@ -22,11 +24,16 @@ const OFFSET_AFTER_DOTS: u64 = 2;
 const MAX_NAMES_PER_REPLY: u64 = 1024;
 
 /// The kernel asks for each folder's first names with their attributes, which takes twice as long as names alone. That
-/// reply is cut to this many names, unless programs have recently looked up the files that they list.
+/// is wasted on `ls`, so that reply is cut to this many names.
 const SHORT_REPLY_NAMES: u64 = 32;
 
-/// After a program has looked up a file, this many folders are listed without the `SHORT_REPLY_NAMES` limit.
-pub(super) const FULL_STAT_FOLDERS: u8 = 64;
+/// A program that looks up the files that it lists, as `ls -l` does, needs the attributes. So after a lookup, this many
+/// folders are listed without the `SHORT_REPLY_NAMES` limit.
+pub(super) const FULL_LISTINGS_AFTER_LOOKUP: u8 = 64;
+
+/// The key, relative to its folder, at which a listing starts. It skips the folder's own entry, whose relative key is
+/// empty, and the hidden folder of snapshots, whose key begins with a zero byte.
+const FIRST_KEY: Bytes = Bytes::from_static(b"\x01");
 
 /// The longest name that the kernel accepts, in bytes. A longer one would fail its whole folder's listing.
 const NAME_LIMIT: usize = 1024;
@@ -34,11 +41,37 @@ const NAME_LIMIT: usize = 1024;
 /// The position of an open folder's listing.
 #[derive(Default)]
 pub(super) struct ListCursor {
-    /// The offsets in the last reply, each with the relative key at which the listing resumes. The kernel may resume
-    /// from any of them.
-    resume_points: Vec<(u64, Bytes)>,
+    /// The points in the last reply, in ascending order. The kernel may resume from any of them.
+    resume_points: Vec<ResumePoint>,
     /// An unreadable part was skipped, so the listing ends with an error.
     is_incomplete: bool,
+}
+
+/// A position between two names of a listing.
+#[derive(Clone)]
+struct ResumePoint {
+    /// The kernel's offset: the number of names before this point.
+    offset: u64,
+    /// The key, relative to the folder, from which the next name is searched.
+    key: Bytes,
+}
+
+impl ListCursor {
+    /// Returns the last known point at or before `offset`, or else the start of the folder.
+    fn point_before(&self, offset: u64) -> ResumePoint {
+        let known_point = self.resume_points.iter().rfind(|point| point.offset <= offset);
+        known_point.cloned().unwrap_or(ResumePoint { offset: OFFSET_AFTER_DOTS, key: FIRST_KEY })
+    }
+
+    /// Remembers a point. Only the points from the request's `start_offset` on are kept, one for each offset, so the
+    /// cursor does not grow with the folder.
+    fn remember(&mut self, point: &ResumePoint, start_offset: u64) {
+        if point.offset <= start_offset {
+            self.resume_points.clear();
+        }
+        self.resume_points.pop_if(|last| last.offset == point.offset);
+        self.resume_points.push(point.clone());
+    }
 }
 
 /// One request for names.
@@ -46,9 +79,9 @@ pub struct ListRequest {
     ino: u64,
     handle: u64,
     /// The request is for the names after this offset.
-    start: u64,
+    start_offset: u64,
     /// The offset after the last name that has been returned.
-    returned: u64,
+    returned_offset: u64,
     /// The request is a `readdirplus`: each name comes with its attributes, and counts as a lookup.
     with_attributes: bool,
 }
@@ -56,11 +89,12 @@ pub struct ListRequest {
 impl ListRequest {
     /// Creates a request for the names after `offset` in the folder `ino`.
     pub fn new(ino: u64, handle: u64, offset: u64, with_attributes: bool) -> Self {
-        Self { ino, handle, start: offset, returned: offset, with_attributes }
+        Self { ino, handle, start_offset: offset, returned_offset: offset, with_attributes }
     }
 
+    /// Whether any name has been returned for this request.
     pub(in crate::volume) fn has_names(&self) -> bool {
-        self.returned > self.start
+        self.returned_offset > self.start_offset
     }
 }
 
@@ -83,66 +117,78 @@ impl View {
         listing: &mut ListRequest,
         add: &mut dyn FnMut(DirEntry<'_>) -> bool,
     ) -> Result<(), Interruption> {
-        let ListRequest { ino, handle, start, returned: offset, with_attributes } = *listing;
+        let ListRequest { ino, handle, returned_offset, .. } = *listing;
         let Some(folder) = self.key(ino) else { return Ok(()) };
         let parent = self.inodes.get(ino).map_or(ROOT, |inode| inode.parent);
-        let blank = self.stat_of(ino, Some(&folder), &self.root);
-        for (at, name, ino) in [(1, ".", ino), (OFFSET_AFTER_DOTS, "..", parent)] {
-            let stat = Stat { ino, ..blank };
-            if at > offset && add(DirEntry { offset: at, name: name.as_bytes(), stat }) {
-                return Ok(());
+        // Where the kernel only needs a name's inode number and kind, the other attributes come from this template.
+        let template_stat = self.stat_of(ino, Some(&folder), &self.root);
+        for (offset, name, ino) in [(1, ".", ino), (OFFSET_AFTER_DOTS, "..", parent)] {
+            if offset > returned_offset {
+                let is_reply_full =
+                    add(DirEntry { offset, name: name.as_bytes(), stat: Stat { ino, ..template_stat } });
+                if is_reply_full {
+                    return Ok(());
+                }
+                listing.returned_offset = offset;
             }
-            listing.returned = offset.max(at);
         }
 
-        let mut cursor = self.cursors.remove(&handle).filter(|_| offset > 0).unwrap_or_default();
+        let is_new_listing = returned_offset == 0;
+        let mut cursor = self.cursors.remove(&handle).unwrap_or_default();
+        if is_new_listing {
+            cursor = ListCursor::default();
+            self.full_listings_left = self.full_listings_left.saturating_sub(1);
+        }
         cursor.is_incomplete |= self.overlay.base.lacks_names_in(&folder);
-        // Resume at the last known point up to the offset. Otherwise start at `\x01`, which skips the folder's own
-        // entry and the hidden folder of snapshots.
-        let resumed = cursor.resume_points.iter().rfind(|(at, _)| *at <= offset);
-        let (mut at, mut from) =
-            resumed.map_or((OFFSET_AFTER_DOTS, Bytes::from_static(b"\x01")), |(at, from)| (*at, from.clone()));
-        if offset == 0 {
-            self.full_stat_folders = self.full_stat_folders.saturating_sub(1);
-        }
-        let limit = if with_attributes && start == 0 && self.full_stat_folders == 0 {
-            SHORT_REPLY_NAMES
-        } else {
-            MAX_NAMES_PER_REPLY
-        };
-        let detail = if with_attributes { EntryDetail::Whole } else { EntryDetail::Kind };
+        let point = cursor.point_before(returned_offset);
+        let result = self.list_children(&folder, listing, &mut cursor, point, template_stat, add);
+        self.cursors.insert(handle, cursor);
+        result
+    }
 
-        let ended = loop {
-            if at <= start {
-                cursor.resume_points.clear();
-            }
-            cursor.resume_points.pop_if(|(last, _)| *last == at);
-            cursor.resume_points.push((at, from.clone()));
-            let (key, item) = match self.overlay.child(&folder, &mut from, &mut cursor.is_incomplete, detail) {
-                Ok(Some(found)) => found,
-                Ok(None) if cursor.is_incomplete => break Err(VolumeError::Failed.into()),
-                ended => break ended.map(drop),
+    /// Passes the names in `folder` to `add`, searching from `point` on and skipping those that were returned before.
+    fn list_children(
+        &mut self,
+        folder: &[u8],
+        listing: &mut ListRequest,
+        cursor: &mut ListCursor,
+        mut point: ResumePoint,
+        template_stat: Stat,
+        add: &mut dyn FnMut(DirEntry<'_>) -> bool,
+    ) -> Result<(), Interruption> {
+        let ListRequest { ino, start_offset, returned_offset, with_attributes, .. } = *listing;
+        let is_short_reply = with_attributes && start_offset == 0 && self.full_listings_left == 0;
+        let max_names = if is_short_reply { SHORT_REPLY_NAMES } else { MAX_NAMES_PER_REPLY };
+        let detail = if with_attributes { EntryDetail::Whole } else { EntryDetail::Kind };
+        loop {
+            cursor.remember(&point, start_offset);
+            let Some((key, item)) =
+                self.overlay.next_child(folder, &mut point.key, &mut cursor.is_incomplete, detail)?
+            else {
+                return if cursor.is_incomplete { Err(VolumeError::Failed.into()) } else { Ok(()) };
             };
-            at += 1;
-            if at <= offset {
+            point.offset += 1;
+            if point.offset <= returned_offset {
                 continue;
             }
             let name = path::name(&key);
             let stat = if with_attributes {
                 self.register_lookup(ino, (key.clone(), item.into_draft()))
             } else {
+                // A name that has no inode yet is listed with the number that it would normally get.
                 let number = self.inodes.named(ino, name).unwrap_or_else(|| usual_number(ino, name));
-                Stat { ino: number, kind: visible_kind(item.kind()).unwrap_or(EntryKind::File), ..blank }
+                Stat { ino: number, kind: visible_kind(item.kind()).unwrap_or(EntryKind::File), ..template_stat }
             };
-            if at - start > limit || add(DirEntry { offset: at, name, stat }) {
+            let is_reply_full =
+                point.offset - start_offset > max_names || add(DirEntry { offset: point.offset, name, stat });
+            if is_reply_full {
                 // The name was not returned, so undo the lookup that a `readdirplus` has counted for it.
-                self.forget(stat.ino, with_attributes.into());
-                break Ok(());
+                let counted_lookups = u64::from(with_attributes);
+                self.forget(stat.ino, counted_lookups);
+                return Ok(());
             }
-            listing.returned = at;
-        };
-        self.cursors.insert(handle, cursor);
-        ended
+            listing.returned_offset = point.offset;
+        }
     }
 
     /// Releases a directory handle.
@@ -154,7 +200,7 @@ impl View {
 impl Overlay {
     /// Returns the next visible child of `folder` at or after the relative key `from`, and advances `from` past it.
     /// Sets `is_incomplete` if it skips an unreadable part.
-    fn child(
+    fn next_child(
         &mut self,
         folder: &[u8],
         from: &mut Bytes,
@@ -170,16 +216,16 @@ impl Overlay {
                     *from = next.slice(folder.len()..);
                     continue;
                 }
-                ended => return ended,
+                result => return result,
             };
             // A key deeper in the tree stands for the subfolder that contains it, which need not have an entry of its
             // own.
             let slash = key[folder.len()..].iter().position(|byte| *byte == b'/');
             let child = slash.map_or(key.clone(), |slash| key.slice(..=folder.len() + slash));
             let item = if child == key { item } else { ScanItem::Staged(implied_folder()) };
-            let within = &child[folder.len()..];
-            *from = slash.and_then(|_| path::after_prefix(within)).unwrap_or_else(|| next_key(within));
-            let name = path::name(within);
+            let relative_key = &child[folder.len()..];
+            *from = slash.and_then(|_| path::after_prefix(relative_key)).unwrap_or_else(|| next_key(relative_key));
+            let name = path::name(relative_key);
             let is_valid = !matches!(name, b"" | b"." | b"..") && name.len() <= NAME_LIMIT && !name.contains(&0);
             if is_valid && visible_kind(item.kind()).is_some() && !self.is_hidden(&child) {
                 return Ok(Some((child, item)));
@@ -187,12 +233,13 @@ impl Overlay {
         }
     }
 
-    /// Whether another device has made a file at `key` where this mount has an uncommitted folder, or the reverse.
+    /// Whether another device has made a file at `key` where this mount has an uncommitted folder, or the reverse. The
+    /// mount's entry then hides it.
     fn is_hidden(&self, key: &Bytes) -> bool {
         if self.changes().is_empty() {
             return false;
         }
-        let twin = key.strip_suffix(b"/").map_or_else(|| path::dir_of(key), |file| key.slice_ref(file));
-        self.has_staged(&twin)
+        let key_of_other_kind = key.strip_suffix(b"/").map_or_else(|| path::dir_of(key), |file| key.slice_ref(file));
+        self.has_staged(&key_of_other_kind)
     }
 }

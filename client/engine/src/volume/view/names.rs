@@ -5,6 +5,9 @@
 //! times of the parent folders. It consists of *puts*, each of which sets or removes the *draft* (the file as the mount
 //! shows it) at one *key* (a path; a folder's ends in `/`). An *unfinished* file is new or truncated and still open for
 //! writing, and commits do not publish it yet.
+//!
+//! The `overlay` merges the staged changes with the vault's files. A draft's *version* is the hash of the content that
+//! it began with. An `Interruption` is an error, or a request to fetch a part of the vault's tree and call again.
 
 use std::sync::Arc;
 
@@ -19,7 +22,7 @@ use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::merge::{Conflict, MergeSide, copy_name};
 use crate::vault::path::{self, PATH_LIMIT};
 use crate::volume::VolumeError;
-use crate::volume::staging::{Draft, StagedPut};
+use crate::volume::staging::{Draft, StagedChange, StagedPut};
 
 /// A request to create a file, folder, symlink, pipe or socket.
 pub struct NewEntry {
@@ -33,13 +36,14 @@ pub struct NewEntry {
     pub caller: Caller,
 }
 
+/// Returns the key for a name in a folder. Fails if the name or the whole path is too long.
 fn key_for(folder: &[u8], name: &[u8], kind: EntryKind) -> Result<Bytes, VolumeError> {
     let key = [folder, name, if kind == EntryKind::Dir { b"/" } else { b"" }].concat();
     if name.len() > NAME_MAX || key.len() > PATH_LIMIT { Err(VolumeError::NameTooLong) } else { Ok(key.into()) }
 }
 
 fn removal((key, draft): &KeyedDraft) -> StagedPut {
-    StagedPut::new(key.clone(), Some(draft.version), None)
+    StagedPut::removal(key.clone(), Some(draft.version))
 }
 
 impl View {
@@ -58,37 +62,39 @@ impl View {
         mut puts: Vec<StagedPut>,
         folders: impl IntoIterator<Item = KeyedDraft>,
     ) -> Result<(), Interruption> {
-        let top = self.touch_folders(&mut puts, folders);
+        let root_draft = self.touch_folders(&mut puts, folders);
         for put in &puts {
-            // An open database that is kept only in memory must be staged as a whole before one of its files changes.
+            // If another device has changed an open database, the mount shows the old files from memory. They must be
+            // staged together before one of them changes.
             self.overlay.stage_retained(&put.key)?;
+            // The key gets a file, so it must no longer be cached as empty.
             if !self.overlay.empty_ranges.is_empty() && (put.draft.is_some() || put.unfinished.is_some()) {
                 self.overlay.empty_ranges.remove(put.key.clone()..next_key(&put.key));
             }
         }
         let now_ms = self.overlay.now_ms();
         self.overlay.staging.as_mut().ok_or(VolumeError::ReadOnly)?.put(puts, now_ms)?;
-        self.root = top;
+        self.root = root_draft;
         Ok(())
     }
 
     /// Adds the puts that update the folders' times. Returns the root folder's new draft, which is never staged.
     fn touch_folders(&self, puts: &mut Vec<StagedPut>, folders: impl IntoIterator<Item = KeyedDraft>) -> Arc<Draft> {
-        let mut top = self.root.clone();
+        let mut root_draft = self.root.clone();
         for (key, mut draft) in folders {
             Arc::make_mut(&mut draft).metadata.touch(self.overlay.now_ns);
             if key.is_empty() {
-                top = draft;
+                root_draft = draft;
             } else {
-                puts.push(StagedPut::new(key, Some(draft.version), Some(draft)));
+                puts.push(StagedPut::update(key, draft));
             }
         }
-        top
+        root_draft
     }
 
     /// Creates a file, folder, symlink, pipe or socket, and increments its lookup count.
     pub fn create(&mut self, new: &NewEntry) -> Result<Stat, Interruption> {
-        self.create_with(new, |key, draft| StagedPut::new(key, None, Some(draft)))
+        self.create_with(new, StagedPut::creation)
     }
 
     /// Creates a file and [opens](View::open) it. If the handle can write, the file is unfinished.
@@ -106,24 +112,20 @@ impl View {
         Ok((stat, self.open(stat.ino, access)?))
     }
 
-    /// Creates an entry. `put` builds the change that is staged for its key and draft.
-    fn create_with(&mut self, new: &NewEntry, put: fn(Bytes, Arc<Draft>) -> StagedPut) -> Result<Stat, Interruption> {
+    /// Creates an entry. `make_put` builds the change that is staged for its key and draft.
+    fn create_with(
+        &mut self,
+        new: &NewEntry,
+        make_put: fn(Bytes, Arc<Draft>) -> StagedPut,
+    ) -> Result<Stat, Interruption> {
         let (folder, folder_draft) = self.parent(new.parent)?;
         let key = key_for(&folder, &new.name, new.entry.kind)?;
         if self.overlay.find(&folder, &new.name)?.is_some() {
             // Another device's file has appeared since the kernel's lookup. `Stale` makes the kernel look it up again.
             return Err(VolumeError::Stale.into());
         }
-        let mut draft = Draft::new(new.entry.clone());
-        // In a setgid folder, new entries get the folder's group, and new folders get the setgid bit.
-        let inherited = permissions(&folder_draft) & SETGID;
-        let group = if inherited == 0 { new.caller.gid } else { self.owner(&folder_draft).1 };
-        draft.metadata.mode =
-            stored_mode(new.entry.mode | if new.entry.kind == EntryKind::Dir { inherited } else { 0 });
-        draft.metadata.attributes.owner = self.stored_owner(new.caller.uid, group);
-        draft.metadata.touch(self.overlay.now_ns);
-        let draft = Arc::new(draft);
-        self.stage(vec![put(key.clone(), draft.clone())], [(folder, folder_draft)])?;
+        let draft = Arc::new(self.new_draft(new, &folder_draft));
+        self.stage(vec![make_put(key.clone(), draft.clone())], [(folder, folder_draft)])?;
         // The kernel may still know a file of this name that another device has removed.
         if let Some(old) = self.inodes.named(new.parent, &new.name) {
             self.inodes.detach_name(old, NameStatus::Superseded);
@@ -131,25 +133,43 @@ impl View {
         Ok(self.register_lookup(new.parent, (key, draft)))
     }
 
+    /// Builds the draft of a new entry, with its mode, owner and times.
+    fn new_draft(&self, new: &NewEntry, folder_draft: &Draft) -> Draft {
+        let mut draft = Draft::new(new.entry.clone());
+        // In a setgid folder, new entries get the folder's group, and new folders get the setgid bit.
+        let setgid_bit = permissions(folder_draft) & SETGID;
+        let (_, folder_gid) = self.owner(folder_draft);
+        let gid = if setgid_bit == 0 { new.caller.gid } else { folder_gid };
+        let inherited_bits = if new.entry.kind == EntryKind::Dir { setgid_bit } else { 0 };
+        draft.metadata.mode = stored_mode(new.entry.mode | inherited_bits);
+        draft.metadata.attributes.owner = self.stored_owner(new.caller.uid, gid);
+        draft.metadata.touch(self.overlay.now_ns);
+        draft
+    }
+
     /// Removes a file, or an empty folder if `is_folder` is set.
     pub fn remove(&mut self, parent: u64, name: &[u8], is_folder: bool) -> Result<(), Interruption> {
-        let folder = self.parent(parent)?;
-        let found = self.overlay.find(&folder.0, name)?.ok_or(VolumeError::NotFound)?;
-        self.overlay.check_removable(&found, is_folder)?;
-        self.stage(vec![removal(&found)], [folder])?;
-        self.orphan(parent, found);
+        let (folder, folder_draft) = self.parent(parent)?;
+        let entry = self.overlay.find(&folder, name)?.ok_or(VolumeError::NotFound)?;
+        self.overlay.check_removable(&entry, is_folder)?;
+        self.stage(vec![removal(&entry)], [(folder, folder_draft)])?;
+        self.keep_for_open_handles(parent, entry);
         Ok(())
     }
 
     /// Keeps a removed draft for programs that have it open, until the kernel forgets its inode.
-    fn orphan(&mut self, parent: u64, (key, mut draft): KeyedDraft) {
+    fn keep_for_open_handles(&mut self, parent: u64, (key, mut draft): KeyedDraft) {
         let Some(ino) = self.inodes.named(parent, path::name(&key)) else { return };
         self.inodes.detach_name(ino, NameStatus::Removed);
         if self.inodes.get(ino).is_some_and(|inode| inode.version == draft.version) {
             Arc::make_mut(&mut draft).metadata.attributes.ctime_ns = self.overlay.now_ns;
-            let held = self.open_files.entry(ino).or_default();
-            *held =
-                OpenFile { draft: Some(draft), handles: held.handles, writers: held.writers, ..OpenFile::default() };
+            let open_file = self.open_files.entry(ino).or_default();
+            *open_file = OpenFile {
+                draft: Some(draft),
+                handles: open_file.handles,
+                writers: open_file.writers,
+                ..OpenFile::default()
+            };
         }
     }
 
@@ -163,13 +183,17 @@ impl View {
         let target = key_for(&new_folder, new_name, draft.kind())?;
         let is_folder = source.ends_with(b"/");
         let replaced = self.overlay.find(&new_folder, new_name)?;
-        match &replaced {
-            _ if source == SNAPSHOTS => return Err(VolumeError::ReadOnly.into()),
-            Some(_) if !replace => return Err(VolumeError::Exists.into()),
-            _ if source == target => return Ok(()),
-            _ if is_folder && target.starts_with(&source) => return Err(VolumeError::Invalid.into()),
-            Some(replaced) => self.overlay.check_removable(replaced, is_folder)?,
-            None => {}
+        if source == SNAPSHOTS {
+            return Err(VolumeError::ReadOnly.into());
+        } else if replaced.is_some() && !replace {
+            return Err(VolumeError::Exists.into());
+        } else if source == target {
+            return Ok(());
+        } else if is_folder && target.starts_with(&source) {
+            return Err(VolumeError::Invalid.into());
+        }
+        if let Some(replaced) = &replaced {
+            self.overlay.check_removable(replaced, is_folder)?;
         }
 
         let folders = [(old_folder, old_folder_draft), (new_folder, new_folder_draft)];
@@ -177,16 +201,16 @@ impl View {
         let folders = folders.into_iter().skip(usize::from(old_parent == new_parent));
         if is_folder {
             let mut puts = Vec::new();
-            let top = self.touch_folders(&mut puts, folders);
+            let root_draft = self.touch_folders(&mut puts, folders);
             self.overlay.move_folder((source, draft), target, replaced.as_ref(), puts)?;
-            self.root = top;
+            self.root = root_draft;
         } else {
-            let puts = self.overlay.file_move((source, draft), target, replaced.as_ref());
+            let puts = self.overlay.puts_for_file_rename((source, draft), target, replaced.as_ref());
             self.stage(puts, folders)?;
         }
 
         if let Some(replaced) = replaced {
-            self.orphan(new_parent, replaced);
+            self.keep_for_open_handles(new_parent, replaced);
         }
         if let Some(ino) = self.inodes.named(old_parent, old_name) {
             self.inodes.rename(ino, new_parent, new_name);
@@ -200,19 +224,22 @@ impl View {
         let inode = self.inodes.get(ino).ok_or(VolumeError::Stale)?;
         let parent = inode.parent;
         let name = inode.name.clone();
-        let folder = self.key(parent).filter(|folder| folder.len() + name.len().max(NAME_MAX) <= PATH_LIMIT);
-        let (parent, folder) = folder.map_or((ROOT, Bytes::new()), |folder| (parent, folder));
-        let ours = MergeSide { files: None, device: self.host.clone(), time_ms: self.overlay.now_ms() };
+        // If the file's folder is gone, or its path leaves no space for a conflict copy's name, use the root folder.
+        let longest_name_len = name.len().max(NAME_MAX);
+        let (parent, folder) = match self.key(parent) {
+            Some(folder) if folder.len() + longest_name_len <= PATH_LIMIT => (parent, folder),
+            _ => (ROOT, Bytes::new()),
+        };
+        let author = MergeSide { files: None, device: self.host.clone(), time_ms: self.overlay.now_ms() };
         let path = Bytes::from([&folder[..], &name].concat());
         let mut key = path.clone();
         let mut number = 0;
         while self.overlay.find(&folder, path::name(&key))?.is_some() {
             number += 1;
-            key = copy_name(&path, &draft.origin.entry, &ours, number);
+            key = copy_name(&path, &draft.origin.entry, &author, number);
         }
-        // ID 0 makes the staging treat it as a new draft.
-        Arc::make_mut(&mut draft).id = 0;
-        self.stage(vec![StagedPut::new(key.clone(), None, Some(draft))], [])?;
+        Arc::make_mut(&mut draft).id = Draft::UNSTAGED_ID;
+        self.stage(vec![StagedPut::creation(key.clone(), draft)], [])?;
         self.inodes.rename(ino, parent, path::name(&key));
         if key != path {
             self.conflicts.push(Conflict { path, copy: key.clone() });
@@ -239,24 +266,42 @@ impl Overlay {
         Err(Interruption::Refused(error))
     }
 
-    /// Returns the puts that rename a file. Until an unfinished file is closed, commits publish its previous content at
-    /// the target or, if it has none, the content that it replaces.
-    fn file_move(
+    /// Returns the puts that rename a file.
+    fn puts_for_file_rename(
         &self,
         (source, mut draft): KeyedDraft,
         target: Bytes,
         replaced: Option<&KeyedDraft>,
     ) -> Vec<StagedPut> {
-        let removal = StagedPut::new(source.clone(), Some(draft.version), None);
+        let removal = StagedPut::removal(source.clone(), Some(draft.version));
         Arc::make_mut(&mut draft).metadata.attributes.ctime_ns = self.now_ns;
         let mut put = StagedPut::new(target, replaced.map(|(_, old)| old.version), Some(draft));
-        if let Some(change) = self.changes().get(&source).filter(|change| change.unfinished.is_some()) {
-            let staged = self.changes().get(&put.key).map(|change| change.draft.clone());
-            let of_target = staged.unwrap_or_else(|| replaced.map(|(_, old)| old.clone()));
-            let own = change.draft.clone();
-            let previous = if change.has_previous_version() { own } else { of_target.or(own) };
-            put.unfinished = std::mem::replace(&mut put.draft, previous);
+        if let Some(source_change) = self.changes().get(&source)
+            && source_change.unfinished.is_some()
+        {
+            // The file stays unfinished under its new name.
+            put.unfinished = put.draft.take();
+            put.draft = self.content_published_meanwhile(source_change, &put.key, replaced);
         }
         vec![removal, put]
+    }
+
+    /// Returns what commits publish at `target` until an unfinished file that is renamed to there is closed. That is
+    /// the file's own previous content or, if it has none, the content that it replaces. For example, after `mv doc.tmp
+    /// doc` with `doc.tmp` still open, other devices keep seeing the old `doc`.
+    fn content_published_meanwhile(
+        &self,
+        source_change: &StagedChange,
+        target: &Bytes,
+        replaced: Option<&KeyedDraft>,
+    ) -> Option<Arc<Draft>> {
+        if source_change.has_previous_version() {
+            return source_change.draft.clone();
+        }
+        let target_content = match self.changes().get(target) {
+            Some(target_change) => target_change.draft.clone(),
+            None => replaced.map(|(_, draft)| draft.clone()),
+        };
+        target_content.or_else(|| source_change.draft.clone())
     }
 }

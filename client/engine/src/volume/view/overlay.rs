@@ -26,13 +26,15 @@ use crate::vault::path;
 use crate::vault::tree::EntryDetail;
 use crate::volume::staging::{ContentVersion, Draft, DraftOrigin, StagedChange, StagedPut, Staging};
 
-/// The name of the folder of snapshots. A file of the vault with this name hides that folder.
+/// The name under which programs see the folder whose key is `SNAPSHOTS`. A file of the vault with this name hides that
+/// folder.
 const SNAPSHOTS_NAME: &[u8] = b".snapshots";
 
 /// An entry that a scan has found. A plain listing needs no draft, so a stored entry's is only built on demand.
 #[expect(clippy::large_enum_variant, reason = "it is never stored, and a box would cost what it saves")]
 pub(super) enum ScanItem {
     Staged(Arc<Draft>),
+    /// An entry of the base, with its stored key.
     Stored(DraftOrigin),
 }
 
@@ -66,7 +68,8 @@ pub(in crate::volume) struct Overlay {
     pub(in crate::volume) nodes: TreeNodes,
     /// The time of the running operation, in nanoseconds since 1970.
     pub(in crate::volume) now_ns: i64,
-    /// The members of open databases that hide the base. No member of these groups is staged.
+    /// The retained files: open databases and their journals. A database is either retained or staged, never partly
+    /// both.
     pub(super) retained: BTreeMap<Bytes, StagedPut>,
     /// A cache of the key ranges in which nothing is visible.
     pub(super) empty_ranges: EmptyRanges,
@@ -75,7 +78,8 @@ pub(in crate::volume) struct Overlay {
 
 impl Overlay {
     pub(super) fn new(base: BaseState, staging: Option<Staging>) -> Self {
-        let first_move = staging.as_ref().map_or(0, |staging| staging.first_move_missing_in(&base.state));
+        // The base may already contain the earlier moves. Only those from this journal offset on must be applied to it.
+        let first_move_position = staging.as_ref().map_or(0, |staging| staging.first_move_missing_in(&base.state));
         Self {
             base: Arc::new(base),
             staging,
@@ -83,7 +87,7 @@ impl Overlay {
             now_ns: 0,
             retained: BTreeMap::new(),
             empty_ranges: EmptyRanges::default(),
-            moves: AppliedMoves::starting_at(first_move),
+            moves: AppliedMoves::starting_at(first_move_position),
         }
     }
 
@@ -108,7 +112,7 @@ impl Overlay {
         folder: &[u8],
         from: Bytes,
     ) -> Result<Option<KeyedDraft>, Interruption> {
-        Ok(self.seek(folder, from, EntryDetail::Whole)?.map(|(key, met)| (key, met.into_draft())))
+        Ok(self.seek(folder, from, EntryDetail::Whole)?.map(|(key, item)| (key, item.into_draft())))
     }
 
     /// Returns the first staged or retained key at or after `from`, with its draft (`None` for a removal).
@@ -127,13 +131,15 @@ impl Overlay {
         detail: EntryDetail,
     ) -> Result<Option<(Bytes, ScanItem)>, Interruption> {
         let mut from = start.clone();
-        let met = self.skip_removed(folder, &mut from, detail);
+        let result = self.merge_next(folder, &mut from, detail);
+        // Remember the keys that were skipped, so that the next search need not step over them again.
         self.empty_ranges.insert(start..from);
-        met
+        result
     }
 
-    /// Advances `from` past staged removals, to the next visible entry.
-    fn skip_removed(
+    /// Merges the local (staged or retained) files with the base's, and returns the next visible entry. Advances `from`
+    /// past the keys at which nothing is visible.
+    fn merge_next(
         &mut self,
         folder: &[u8],
         from: &mut Bytes,
@@ -144,25 +150,32 @@ impl Overlay {
                 *from = end.clone();
                 continue;
             }
-            let staged = self.first_local(from).map(|(key, draft)| (key.clone(), draft.cloned().map(ScanItem::Staged)));
-            let stored = match &staged {
-                Some((key, _)) if key == from => SeekResult::Nothing,
+            let local = self.first_local(from).map(|(key, draft)| (key.clone(), draft.cloned().map(ScanItem::Staged)));
+            let stored = match &local {
+                // Nothing in the base can come earlier, so do not search it.
+                Some((local_key, _)) if local_key == from => SeekResult::Nothing,
                 _ => self.seek_stored(from, detail)?,
             };
-            // Take whichever comes first. At equal keys, the local change wins. `met` is `None` for a removal.
-            let (key, met) = match (stored, staged) {
-                (SeekResult::At(key, _) | SeekResult::NothingBefore(key), Some(staged)) if staged.0 <= key => staged,
-                (SeekResult::At(key, origin), _) => (key, Some(ScanItem::Stored(origin))),
-                (SeekResult::NothingBefore(key), _) => {
-                    *from = key;
+            // Take whichever comes first. At equal keys, the local change wins. `item` is `None` for a removal.
+            let (key, item) = match (stored, local) {
+                (SeekResult::At(base_key, _) | SeekResult::ResumeAt(base_key), Some((local_key, item)))
+                    if local_key <= base_key =>
+                {
+                    (local_key, item)
+                }
+                (SeekResult::At(base_key, origin), _) => (base_key, Some(ScanItem::Stored(origin))),
+                (SeekResult::ResumeAt(base_key), _) => {
+                    *from = base_key;
                     continue;
                 }
-                (SeekResult::Nothing, Some(staged)) => staged,
+                (SeekResult::Nothing, Some(local)) => local,
                 (SeekResult::Nothing, None) => break,
             };
-            match met {
-                _ if !key.starts_with(folder) => break,
-                Some(met) => return Ok(Some((key, met))),
+            if !key.starts_with(folder) {
+                break;
+            }
+            match item {
+                Some(item) => return Ok(Some((key, item))),
                 None => *from = next_key(&key),
             }
         }
@@ -174,27 +187,37 @@ impl Overlay {
         Ok(self.base.seek(&mut self.nodes, key, EntryDetail::Whole)?.filter(|origin| origin.key == key))
     }
 
-    /// Returns the draft at a key. A folder exists if it has an entry, or contains anything readable.
+    /// Returns the draft of the file or folder at a key.
     pub(super) fn draft_at(&mut self, key: &Bytes) -> Result<Option<Arc<Draft>>, Interruption> {
-        if !key.ends_with(b"/") {
-            return match self.first_local(key) {
-                Some((found, draft)) if found == key => Ok(draft.cloned()),
-                _ => Ok(self.stored_at(key)?.map(|origin| Arc::new(Draft::of(origin)))),
-            };
+        if key.ends_with(b"/") { self.folder_at(key) } else { self.file_at(key) }
+    }
+
+    fn file_at(&mut self, key: &Bytes) -> Result<Option<Arc<Draft>>, Interruption> {
+        match self.first_local(key) {
+            Some((local_key, draft)) if local_key == key => Ok(draft.cloned()),
+            _ => Ok(self.stored_at(key)?.map(|origin| Arc::new(Draft::of(origin)))),
         }
+    }
+
+    /// Returns a folder's draft. A folder exists if it has an entry of its own, or contains anything readable.
+    fn folder_at(&mut self, key: &Bytes) -> Result<Option<Arc<Draft>>, Interruption> {
         let mut from = key.clone();
         loop {
             match self.first_draft(key, from.clone()) {
-                Ok(Some((found, draft))) if found == key && draft.version == ContentVersion::FOLDER => {
+                // The folder has an entry of its own. All folders have the same content version.
+                Ok(Some((first_key, draft))) if first_key == key && draft.version == ContentVersion::FOLDER => {
                     return Ok(Some(draft));
                 }
+                Ok(Some(_)) => return Ok(Some(implied_folder())),
                 // Nothing readable was found after skipping a lost tree node, so it is unknown whether the folder
                 // exists.
                 Ok(None) if from != key => return Err(Interruption::LostTreeNode(None)),
-                Ok(None) if key != SNAPSHOTS => return Ok(None),
-                Ok(_) => return Ok(Some(implied_folder())),
-                Err(Interruption::LostTreeNode(Some(next))) if next.starts_with(key) => from = next,
-                Err(stop) => return Err(stop),
+                // The virtual folder of snapshots exists even if it is empty.
+                Ok(None) if key == SNAPSHOTS => return Ok(Some(implied_folder())),
+                Ok(None) => return Ok(None),
+                // The folder continues after a lost tree node, so search on from there.
+                Err(Interruption::LostTreeNode(Some(resume_key))) if resume_key.starts_with(key) => from = resume_key,
+                Err(interruption) => return Err(interruption),
             }
         }
     }
@@ -206,25 +229,23 @@ impl Overlay {
 
     /// Looks up a name in a folder. The result is a file or a subfolder.
     pub(super) fn find(&mut self, folder: &[u8], name: &[u8]) -> Result<Option<KeyedDraft>, Interruption> {
-        let file = Bytes::from([folder, name].concat());
+        let file_key = Bytes::from([folder, name].concat());
+        let folder_key = path::dir_of(&file_key);
         // Try the file first, unless this mount has staged a folder of that name.
-        let mut keys = [path::dir_of(&file), file];
-        if !self.has_staged(&keys[0]) {
-            keys.reverse();
-        }
-        let mut lost = None;
+        let keys = if self.has_staged(&folder_key) { [folder_key, file_key] } else { [file_key, folder_key] };
+        let mut loss = None;
         for key in keys {
             match self.draft_at(&key) {
                 Ok(Some(draft)) if stat::visible_kind(draft.kind()).is_some() => return Ok(Some((key, draft))),
                 Ok(_) => {}
-                Err(stop @ Interruption::LostTreeNode(_)) => lost = Some(stop),
-                Err(stop) => return Err(stop),
+                Err(interruption @ Interruption::LostTreeNode(_)) => loss = Some(interruption),
+                Err(interruption) => return Err(interruption),
             }
         }
         if folder.is_empty() && name == SNAPSHOTS_NAME {
             return Ok(Some((SNAPSHOTS.into(), implied_folder())));
         }
-        lost.map_or(Ok(None), Err)
+        loss.map_or(Ok(None), Err)
     }
 
     /// Stages entries unchanged, so that a new base does not replace them.
@@ -237,13 +258,13 @@ impl Overlay {
 
     /// Replaces the base. The caller must first have passed the entries that the new base must not replace to `pin`.
     pub(in crate::volume) fn set_base(&mut self, base: BaseState) {
-        let mut first_move = 0;
+        let mut first_move_position = 0;
         if let Some(staging) = &mut self.staging {
             staging.set_base(base.state.encoded_heads());
-            first_move = staging.first_move_missing_in(&base.state);
+            first_move_position = staging.first_move_missing_in(&base.state);
         }
-        if base.state.files_id() != self.base.state.files_id() || first_move != self.moves.first {
-            self.moves = AppliedMoves::starting_at(first_move);
+        if base.state.files_id() != self.base.state.files_id() || first_move_position != self.moves.first_position {
+            self.moves = AppliedMoves::starting_at(first_move_position);
             self.empty_ranges = EmptyRanges::default();
         }
         self.base = Arc::new(base);

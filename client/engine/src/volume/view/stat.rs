@@ -1,5 +1,6 @@
 //! A mount's operations on metadata: reading and changing modes, owners, times and extended attributes. A *draft* is a
-//! file as the mount shows it, including its uncommitted changes.
+//! file as the mount shows it, including its uncommitted changes. An `Interruption` is an error, or a request to fetch
+//! a part of the vault's tree and call again.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -137,6 +138,7 @@ impl View {
     /// them on another computer.
     pub(super) fn stored_owner(&self, uid: u32, gid: u32) -> Option<(u32, u32)> {
         let (own_uid, own_gid) = self.settings.owner;
+        // If a mount option overrides the owner that is shown, the real one is not stored either.
         let uid = if self.settings.uid.is_some() { own_uid } else { uid };
         let gid = if self.settings.gid.is_some() { own_gid } else { gid };
         ((uid, gid) != self.settings.owner).then_some((uid, gid))

@@ -30,7 +30,7 @@ impl View {
     /// It does not for SQLite's files. SQLite need not sync them after shrinking them, and they are valid at every
     /// moment.
     pub(super) fn is_being_replaced(&self, ino: u64) -> bool {
-        self.open_files.get(&ino).is_some_and(|held| held.writers > 0 && !held.is_database)
+        self.open_files.get(&ino).is_some_and(|open_file| open_file.writers > 0 && !open_file.is_database)
     }
 
     /// Lets the next commit publish a file, if it is unfinished.
@@ -51,8 +51,13 @@ impl View {
             let change = self.overlay.changes()[&key].clone();
             let Some(unfinished) = &change.unfinished else { break };
             // A file that SQLite or Git creates merely to read is not worth a conflict copy.
-            let is_trace = FileGroup::of(&key).is_some_and(|group| group.is_reader_trace(&key, unfinished.size));
-            let copy = if change.has_previous_version() && !is_trace { Some(self.free_copy_name(&key)?) } else { None };
+            let is_created_by_reading =
+                FileGroup::of(&key).is_some_and(|group| group.is_reader_trace(&key, unfinished.size));
+            let copy = if change.has_previous_version() && !is_created_by_reading {
+                Some(self.free_copy_name(&key)?)
+            } else {
+                None
+            };
             let now_ms = self.overlay.now_ms();
             let Some(staging) = &mut self.overlay.staging else { break };
             // Both calls below take effect even if the disk is full, so that the staging can still be uploaded.
@@ -77,7 +82,7 @@ impl View {
 
     /// Returns an unused name for the conflict copy of the unfinished file at `key`.
     fn free_copy_name(&mut self, key: &Bytes) -> Result<Bytes, Interruption> {
-        let ours = MergeSide {
+        let author = MergeSide {
             files: None,
             device: format!("{UNFINISHED_LABEL} {}", self.host),
             time_ms: self.overlay.now_ms(),
@@ -85,12 +90,12 @@ impl View {
         let mut number = 0;
         loop {
             number += 1;
-            let copy = copy_name(key, &Entry::dir(), &ours, number);
+            let copy = copy_name(key, &Entry::dir(), &author, number);
             match self.overlay.find(path::parent(&copy), path::name(&copy)) {
                 Ok(Some(_)) => {}
                 // If the name is in a lost part of the tree, the commit keeps whatever turns out to be there.
                 Ok(None) | Err(Interruption::LostTreeNode(_)) => return Ok(copy),
-                Err(stop) => return Err(stop),
+                Err(interruption) => return Err(interruption),
             }
         }
     }

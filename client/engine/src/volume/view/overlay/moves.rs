@@ -1,8 +1,12 @@
 //! Folder renames (*moves*) in a mount. A move is *staged* as one record in the local journal of uncommitted changes.
 //!
 //! Until it is committed, the *base* (the vault's committed state) still stores the folder's entries under their old
-//! *keys* (paths). *Redirects* translate between those stored keys and the keys that the mount shows. A *draft* is a
-//! file or folder as the mount shows it, and a *put* stages a draft or a removal.
+//! *keys* (paths). *Redirects* translate between those stored keys and the keys that the mount shows: after `mv a b`,
+//! the shown key `b/x` is the stored key `a/x`. A *region* is a range of shown keys with one translation, such as all
+//! of `b/`. A *draft* is a file or folder as the mount shows it, and a *put* stages a draft or a removal.
+//!
+//! A search of the base returns an entry with its stored key as a `DraftOrigin`. It returns an `Interruption` if a page
+//! of the tree must be fetched first, or is lost. `LostTreeNode` then has the key at which a search can resume.
 
 use std::sync::Arc;
 
@@ -12,7 +16,7 @@ use super::Overlay;
 use crate::vault::path::{self, PATH_LIMIT};
 use crate::vault::tree::EntryDetail;
 use crate::volume::VolumeError;
-use crate::volume::redirects::{ProbeResult, Redirects};
+use crate::volume::redirects::{Occupancy, ProbeResult, Redirects};
 use crate::volume::staging::{DraftOrigin, FolderMove, StagedPut};
 use crate::volume::view::KeyedDraft;
 use crate::volume::view::base::{Interruption, SNAPSHOTS, next_key};
@@ -27,7 +31,7 @@ pub(super) enum SeekResult {
     /// The first entry, and the key at which it is shown.
     At(Bytes, DraftOrigin),
     /// There is no entry before this key, and the search must continue from it.
-    NothingBefore(Bytes),
+    ResumeAt(Bytes),
     /// There is no further entry.
     Nothing,
 }
@@ -37,14 +41,14 @@ pub(super) enum SeekResult {
 pub(super) struct AppliedMoves {
     redirects: Redirects,
     /// The base already contains the moves before this journal position.
-    pub(super) first: u64,
+    pub(super) first_position: u64,
     /// How many of the later moves have been applied to `redirects`.
-    count: usize,
+    applied_count: usize,
 }
 
 impl AppliedMoves {
-    pub(super) fn starting_at(first: u64) -> Self {
-        Self { first, ..Self::default() }
+    pub(super) fn starting_at(first_position: u64) -> Self {
+        Self { first_position, ..Self::default() }
     }
 }
 
@@ -53,7 +57,7 @@ fn probe(found: Result<Option<DraftOrigin>, Interruption>) -> Result<ProbeResult
     match found {
         Ok(found) => Ok(found.map_or(ProbeResult::End, |origin| ProbeResult::Key(origin.key))),
         Err(Interruption::LostTreeNode(_)) => Ok(ProbeResult::Lost),
-        Err(stop) => Err(stop),
+        Err(interruption) => Err(interruption),
     }
 }
 
@@ -61,11 +65,11 @@ impl Overlay {
     /// Brings the redirects up to date. If it stops to fetch a part of the tree, the next call continues from there.
     fn apply_moves(&mut self) -> Result<(), Interruption> {
         let Some(staging) = &self.staging else { return Ok(()) };
-        for staged_move in &staging.moves_since(self.moves.first)[self.moves.count..] {
+        for staged_move in &staging.moves_since(self.moves.first_position)[self.moves.applied_count..] {
             self.moves
                 .redirects
                 .apply(staged_move, &mut |key| probe(self.base.seek(&mut self.nodes, key, EntryDetail::Kind)))?;
-            self.moves.count += 1;
+            self.moves.applied_count += 1;
         }
         Ok(())
     }
@@ -79,19 +83,29 @@ impl Overlay {
     /// Seeks the first of the base's entries that is shown at or after `from`.
     pub(super) fn seek_stored(&mut self, from: &Bytes, detail: EntryDetail) -> Result<SeekResult, Interruption> {
         self.apply_moves()?;
-        let unmoved = Redirects::default();
-        let redirects = if from.starts_with(SNAPSHOTS) { &unmoved } else { &self.moves.redirects };
-        let region = redirects.region(&Bytes::new(), from.clone());
-        let found = match region.stored_start().map(|start| self.base.seek(&mut self.nodes, &start, detail)) {
-            Some(Err(Interruption::LostTreeNode(next))) => {
-                return Err(Interruption::LostTreeNode(next.and_then(|next| region.shown_key(&next)).or(region.end)));
+        // Moves do not apply to the virtual folder of snapshots.
+        let no_redirects = Redirects::default();
+        let redirects = if from.starts_with(SNAPSHOTS) { &no_redirects } else { &self.moves.redirects };
+        let root_folder = Bytes::new();
+        let region = redirects.region(&root_folder, from.clone());
+        // A region without a stored start is a folder that was moved away.
+        if let Some(stored_start) = region.stored_start() {
+            match self.base.seek(&mut self.nodes, &stored_start, detail) {
+                Ok(Some(origin)) => {
+                    if let Some(shown_key) = region.shown_key(&origin.key) {
+                        return Ok(SeekResult::At(shown_key, origin));
+                    }
+                }
+                Ok(None) => {}
+                Err(Interruption::LostTreeNode(stored_resume_key)) => {
+                    let shown_resume_key = stored_resume_key.and_then(|key| region.shown_key(&key)).or(region.end);
+                    return Err(Interruption::LostTreeNode(shown_resume_key));
+                }
+                Err(interruption) => return Err(interruption),
             }
-            found => found.transpose()?.flatten(),
-        };
-        Ok(match found.and_then(|origin| Some((region.shown_key(&origin.key)?, origin))) {
-            Some((key, origin)) => SeekResult::At(key, origin),
-            None => region.end.map_or(SeekResult::Nothing, SeekResult::NothingBefore),
-        })
+        }
+        // This region has no further entry, so the caller continues with the next one.
+        Ok(region.end.map_or(SeekResult::Nothing, SeekResult::ResumeAt))
     }
 
     /// Stages the move of a folder to a `target` that is absent, or that is the empty folder `replaced`.
@@ -104,21 +118,24 @@ impl Overlay {
         mut puts: Vec<StagedPut>,
     ) -> Result<(), Interruption> {
         self.check_path_lengths(&source, &target)?;
+        // Open databases in the folder that are only kept in memory must be staged, so that they move too.
         self.stage_retained_in(&source)?;
         let staged_move = self.folder_move(source.clone(), target.clone())?;
         let mut moves = Vec::new();
-        puts.extend(replaced.map(|(key, old)| StagedPut::new(key.clone(), Some(old.version), None)));
-        // Staged removals at the target must not hide the entries that arrive there. So the old target is first moved
-        // to the name of a conflict copy, which only materializes if another device has changed something in it.
+        puts.extend(replaced.map(|(key, old)| StagedPut::removal(key.clone(), Some(old.version))));
+        // After `rm b/x; mv a b`, the staged removal of `b/x` must not hide the former `a/x`. So the old `b/`, with its
+        // removals, is first moved to a conflict copy's name. That copy only appears if another device has changed
+        // something in it.
         if replaced.is_some() || self.changes().range(path::range_of(&target)).next().is_some() {
-            let aside = self.free_conflict_name(&staged_move)?;
-            moves.push(self.folder_move(target.clone(), aside)?);
+            let conflict_name = self.free_conflict_name(&staged_move)?;
+            moves.push(self.folder_move(target.clone(), conflict_name)?);
         }
         moves.push(staged_move);
         Arc::make_mut(&mut draft).metadata.attributes.ctime_ns = self.now_ns;
-        puts.push(StagedPut::new(source, Some(draft.version), Some(draft)));
+        puts.push(StagedPut::update(source, draft));
 
         let now_ms = self.now_ms();
+        // The target gets entries, so it must no longer be cached as empty.
         self.empty_ranges.remove(path::range_of(&target));
         Ok(self.staging.as_mut().ok_or(VolumeError::ReadOnly)?.put_and_move(puts, moves, now_ms)?)
     }
@@ -127,7 +144,7 @@ impl Overlay {
     fn folder_move(&mut self, source: Bytes, target: Bytes) -> Result<FolderMove, Interruption> {
         self.apply_moves()?;
         let mut seek = |key: &[u8]| probe(self.base.seek(&mut self.nodes, key, EntryDetail::Kind));
-        let is_stored = self.moves.redirects.has_entries(&source, &mut seek)? != Some(false);
+        let is_stored = self.moves.redirects.occupancy(&source, &mut seek)? != Occupancy::Empty;
         // A commit with an unknown outcome may have stored the folder, although the base lacks it.
         let moves_stored = is_stored || self.staging.as_ref().is_some_and(|staging| staging.may_be_committed());
         Ok(FolderMove { source, target, moves_stored, time_ms: self.now_ms(), position: 0 })
@@ -155,7 +172,7 @@ impl Overlay {
             let key = match self.seek(source, from, EntryDetail::Kind) {
                 Ok(Some((key, _))) => key,
                 Ok(None) | Err(Interruption::LostTreeNode(_)) => break,
-                Err(stop) => return Err(stop),
+                Err(interruption) => return Err(interruption),
             };
             if key.len() - source.len() + target.len() > PATH_LIMIT {
                 return Err(VolumeError::NameTooLong.into());

@@ -1,0 +1,97 @@
+//! The part of a mount's commit that decides which uncommitted changes must wait for a later commit.
+//!
+//! A change that cannot be stored is *held*: it stays on the local disk, and the rest is committed without it. The
+//! changes that depend on it are held too. For example, after `mv a b` the mount has a removal at `a` and a new file at
+//! `b`. If `b` cannot be stored, committing the removal alone would leave the vault with neither name.
+//!
+//! A *key* is a path in the vault; the key of a folder ends in `/`. The *frozen* changes are those that this commit
+//! uploads. Each has a *draft*, the file's new state, unless it is a removal. A draft's *origin* is the stored entry
+//! that it was made from.
+
+use std::collections::HashSet;
+
+use bytes::Bytes;
+
+use super::{CommitBuilder, UploadError};
+use crate::cluster::ReadError;
+use crate::file_group::FileGroup;
+use crate::human;
+use crate::session::{SessionError, is_loss};
+use crate::volume::staging::{Draft, FrozenChanges};
+
+impl CommitBuilder<'_> {
+    /// Holds the changes at `keys`, and all changes that depend on them.
+    pub(super) fn hold(&mut self, keys: Vec<&Bytes>) {
+        let frozen = self.frozen;
+        let mut pending_keys = keys;
+        let mut held_groups = HashSet::new();
+        while let Some(key) = pending_keys.pop() {
+            let was_held = !self.commit.held.insert(key.clone());
+            if was_held {
+                continue;
+            }
+            pending_keys.extend(keys_blocked_by_file(frozen, key));
+            // The files of a group, such as a database and its journals, are only committed together.
+            if let Some(group) = FileGroup::of(key).filter(|group| self.groups.contains_key(group))
+                && held_groups.insert(group.clone())
+            {
+                pending_keys.extend(group.members_in(&frozen.changes).into_iter().map(|(member, _)| member));
+            }
+            // A renamed file must keep its old name until it is stored under the new one.
+            if let Some(draft) = &frozen.changes[key].draft
+                && let Some((old_key, _)) = frozen.changes.get_key_value(&self.before.shown_key(&draft.origin.key))
+            {
+                pending_keys.push(old_key);
+            }
+        }
+    }
+
+    /// Records that the change at `key` cannot be stored. Returns the error if it affects more than this file.
+    pub(super) async fn record_failure(
+        &mut self,
+        key: &Bytes,
+        draft: Option<&Draft>,
+        error: SessionError,
+    ) -> Result<(), UploadError> {
+        if !concerns_one_file(&error) {
+            return Err(error.into());
+        }
+        if self.commit.first_error.is_none() {
+            self.commit.first_error = Some(self.error_for_user(key, draft, error).await);
+        }
+        self.commit.failed.insert(key.clone());
+        Ok(())
+    }
+
+    /// Chooses the `UploadError` that tells the user why a file cannot be stored.
+    async fn error_for_user(&self, key: &Bytes, draft: Option<&Draft>, source: SessionError) -> UploadError {
+        let may_be_pruned = match draft {
+            Some(draft) => matches!(self.live_entry(key, &draft.origin).await, Ok(None)),
+            None => false,
+        };
+        // A complete search of the vault has not found the chunks.
+        let is_nowhere = self.found.is_complete() && matches!(source, SessionError::Read(ReadError::NotFound { .. }));
+        let are_all_nodes_up = || self.session.cluster().unresponsive_nodes().is_empty();
+        let path = human::name(key);
+        match source {
+            SessionError::Source(source) => UploadError::Damaged { path, source },
+            _ if may_be_pruned && (is_nowhere || are_all_nodes_up()) => UploadError::Pruned { path },
+            source => UploadError::Unreadable { path, source },
+        }
+    }
+}
+
+/// Whether an error affects only one file, so that the other changes can still be committed.
+fn concerns_one_file(error: &SessionError) -> bool {
+    is_loss(error) || matches!(error, SessionError::Source(_))
+}
+
+/// Returns the keys of the drafts that cannot be stored while the vault has a file at `key`. If that is `a/b`, they are
+/// a file `a`, which would replace its parent folder, and everything in a folder `a/b/`, which would replace the file.
+fn keys_blocked_by_file<'f>(frozen: &'f FrozenChanges, key: &Bytes) -> Vec<&'f Bytes> {
+    let slashes = (0..key.len()).filter(|index| key[*index] == b'/');
+    let changes_above = slashes.filter_map(|slash| frozen.changes.get_key_value(&key[..slash]));
+    let folder = Bytes::from([&key[..], b"/"].concat());
+    let changes_below = frozen.changes.range(folder.clone()..).take_while(|(key, _)| key.starts_with(&folder));
+    changes_above.chain(changes_below).filter(|(_, change)| change.draft.is_some()).map(|(key, _)| key).collect()
+}

@@ -1,0 +1,170 @@
+//! The last part of a mount's commit: it applies the planned `CommitStep` of each changed *key* (a path in the vault)
+//! to the vault's `Writer`. The key of a folder ends in `/`.
+//!
+//! Another device may have changed the vault meanwhile. Parent folders that it has removed are recreated. Its version
+//! of a file that the mount has changed too is renamed to a *conflict copy*. If a file and a folder have the same name,
+//! the file becomes the conflict copy.
+//!
+//! The *frozen* changes are the mount's changes that this commit uploads; one without a *draft* is a removal. A *held*
+//! change is left for a later commit. `self.commit` collects what was written, with each file's *version* (content
+//! hash).
+
+use std::collections::{BTreeMap, HashSet};
+
+use bytes::Bytes;
+
+use super::moves::storable_key;
+use super::{CommitBuilder, CommitStep};
+use crate::session::write::history_lookup;
+use crate::session::{SessionError, is_loss};
+use crate::vault::entry::Entry;
+use crate::vault::merge::{Conflict, MergeSide, copy_name};
+use crate::volume::staging::ContentVersion;
+
+/// The mode of a recreated folder whose original mode is unknown. It must not expose files that were private.
+const PRIVATE_MODE: u32 = 0o700;
+
+impl CommitBuilder<'_> {
+    /// Applies the removals, each folder after its contents. They precede the puts, as a file may take a folder's name.
+    pub(super) async fn apply_removals(&mut self, steps: &BTreeMap<Bytes, CommitStep>) -> Result<(), SessionError> {
+        let mut removed_keys = HashSet::new();
+        let frozen = self.frozen;
+        for (key, step) in steps.iter().rev().filter(|(key, _)| frozen.changes[*key].draft.is_none()) {
+            let is_folder = key.ends_with(b"/");
+            // A folder's removal is held while any change inside the folder is held.
+            if is_folder
+                && self.commit.held.range(key.clone()..).next().is_some_and(|held_key| held_key.starts_with(key))
+            {
+                self.commit.held.insert(key.clone());
+                continue;
+            }
+            if matches!(step, CommitStep::Remove) && (!is_folder || self.becomes_empty(key, &removed_keys).await?) {
+                self.writer.remove_entry(storable_key(key)).await?;
+                removed_keys.insert(key.clone());
+                // For a member of a file group, a retry must be able to recognize the removal as this mount's own.
+                let is_group_member = self.outcome_of(key).is_some();
+                if is_group_member {
+                    self.commit.new_versions.push((key.clone(), ContentVersion::ABSENT));
+                }
+            }
+            self.commit.versions.insert(key.clone(), None);
+        }
+        Ok(())
+    }
+
+    /// Writes the new entries to the writer, along with any missing parent folders and conflict copies.
+    pub(super) async fn apply_puts(&mut self, steps: BTreeMap<Bytes, CommitStep>) -> Result<(), SessionError> {
+        let mut checked_folders = HashSet::new();
+        for (key, step) in steps {
+            match step {
+                CommitStep::Put { entry, has_new_content, conflicting_entry } => {
+                    self.commit.versions.insert(key.clone(), Some(ContentVersion::of(&entry)));
+                    if has_new_content {
+                        self.commit.new_versions.push((key.clone(), ContentVersion::of(&entry)));
+                        self.recreate_parents(&key, &mut checked_folders).await?;
+                    }
+                    if let Some(their_entry) = conflicting_entry {
+                        let author = self.author_of(&key, &their_entry).await;
+                        self.put_conflict_copy(&key, *their_entry, author).await?;
+                    }
+                    self.put_entry(&key, entry).await?;
+                }
+                // This is another device's content. It is not added to `versions`, because open files and later
+                // changes must not be based on it.
+                CommitStep::FollowRename(their_entry) => self.put_entry(&key, their_entry).await?,
+                CommitStep::KeepTheirs | CommitStep::Remove => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether all of a folder's contents are in `removed_keys`. If not, the folder keeps its entry and thus its mode.
+    async fn becomes_empty(&self, folder: &Bytes, removed_keys: &HashSet<Bytes>) -> Result<bool, SessionError> {
+        let mut contents = self.before.scan(folder);
+        loop {
+            match contents.next().await {
+                Ok(Some(item)) if item.key == folder || removed_keys.contains(&item.key) => {}
+                Ok(Some(_)) => return Ok(false),
+                Ok(None) => return Ok(true),
+                // A lost part of the tree may have had files in this folder.
+                Err(error) if is_loss(&error) => return Ok(false),
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Recreates the parent folders of `key` that another device has removed, with their former metadata. Skips the
+    /// `checked_folders`, and adds to them.
+    pub(super) async fn recreate_parents(
+        &mut self,
+        key: &Bytes,
+        checked_folders: &mut HashSet<Bytes>,
+    ) -> Result<(), SessionError> {
+        let parents = (1..key.len()).filter(|end| key[end - 1] == b'/').map(|end| key.slice(..end));
+        for folder in parents {
+            if self.frozen.changes.contains_key(&folder) || !checked_folders.insert(folder.clone()) {
+                continue;
+            }
+            let is_missing = matches!(self.before.has_name(&folder).await, Ok(false));
+            if is_missing {
+                let former_entry = history_lookup::deleted_folder_entry(self.writer, &folder).await;
+                let entry = former_entry.unwrap_or_else(|| Entry { mode: PRIVATE_MODE, ..Entry::dir() });
+                self.put_entry(&folder, entry).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes one entry. If a file and a folder collide, the file becomes a conflict copy.
+    pub(super) async fn put_entry(&mut self, key: &Bytes, entry: Entry) -> Result<(), SessionError> {
+        let key = storable_key(key);
+        match self.writer.put_entry(key.clone(), entry.clone()).await {
+            Err(SessionError::WrongKind { .. }) => self.put_colliding(&key, entry).await,
+            result => result,
+        }
+    }
+
+    /// Returns the name of the device that stored an entry.
+    pub(super) async fn author_of(&mut self, key: &Bytes, entry: &Entry) -> String {
+        history_lookup::last_writing_host(self.writer, &self.before.stored_key(key).unwrap_or_default(), entry).await
+    }
+
+    /// Stores an entry that collides with a file at a parent's path, or with a folder at its own path.
+    async fn put_colliding(&mut self, key: &Bytes, entry: Entry) -> Result<(), SessionError> {
+        if self.displace_file_above(key).await? {
+            self.writer.put_entry(key.clone(), entry).await
+        } else {
+            self.put_conflict_copy(key, entry, self.session.host().into()).await
+        }
+    }
+
+    /// Turns a file at the path of one of `key`'s parent folders into a conflict copy. Returns whether there was one.
+    pub(super) async fn displace_file_above(&mut self, key: &Bytes) -> Result<bool, SessionError> {
+        for parent_path in (0..key.len()).filter(|end| key[*end] == b'/').map(|end| key.slice(..end)) {
+            if let Some(file) = self.writer.get(&parent_path).await? {
+                self.writer.remove_entry(parent_path.clone()).await?;
+                let author = self.author_of(&parent_path, &file).await;
+                self.put_conflict_copy(&parent_path, file, author).await?;
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Stores `entry`, which `device` wrote, under the first free name for a conflict copy of `path`.
+    async fn put_conflict_copy(&mut self, path: &Bytes, entry: Entry, device: String) -> Result<(), SessionError> {
+        let author = MergeSide { files: None, device, time_ms: self.session.now_ms() };
+        let mut number = 0;
+        loop {
+            number += 1;
+            let copy = copy_name(path, &entry, &author, number);
+            let is_taken = self.frozen.changes.contains_key(&copy)
+                || self.writer.get(&copy).await?.is_some()
+                || self.before.has_name(&copy).await?;
+            if !is_taken {
+                self.commit.conflicts.push(Conflict { path: path.clone(), copy: copy.clone() });
+                return self.writer.put_entry(storable_key(&copy), entry).await;
+            }
+        }
+    }
+}

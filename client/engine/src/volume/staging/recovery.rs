@@ -1,0 +1,122 @@
+//! Opens the *staging*, the folder with a mount's uncommitted changes, and recovers its state after an unmount or a
+//! crash.
+//!
+//! The *journal* is a write-ahead log with one *frame* for each operation, and a *position* is an offset in it. A
+//! *checkpoint* is a file with all changes before one position. Recovery loads the last checkpoint, and replays the
+//! frames after it until one is incomplete or damaged. It also loads the records of what earlier commits have sent
+//! (see `sent` and `moves`), so that a retry recognizes that work as its own.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use potluck_proto::encoding::DecodeError;
+
+use super::changes::ChangeSet;
+use super::checkpoint::{CHECKPOINT_FILE, done_files};
+use super::disk::{Disk, LockedFolder};
+use super::format::{self, SentVersions};
+use super::journal::Journal;
+use super::moves::MoveAttempts;
+use super::{SENT_FILE, Staging, StagingError};
+use crate::local::home::is_full;
+
+impl Staging {
+    /// Creates or recovers a staging folder, and locks it. Blocks on disk I/O.
+    pub fn open(path: &Path) -> Result<Self, StagingError> {
+        let folder = LockedFolder::take(path).map_err(io_error(path))?;
+        Self::recover(Arc::new(folder.ok_or_else(|| StagingError::Busy(path.into()))?), path)
+    }
+
+    /// Recovers the staging whose files are on `disk`. `path` is its folder.
+    pub(super) fn recover(disk: Arc<dyn Disk>, path: &Path) -> Result<Self, StagingError> {
+        // Segments have no size limit until `set_limit` is called.
+        let segment_len = u64::MAX;
+        let mut journal = Journal::open(disk.clone(), segment_len).map_err(io_error(path))?;
+        let (replay_end, changes) = load_changes(&journal, path)?;
+
+        let sent_file = disk.read(SENT_FILE).map_err(io_error(path))?;
+        let (sent_keys_position, mut sent) = match sent_file {
+            Some(bytes) => format::decode_sent(&bytes).map_err(damage_error(path))?,
+            None => (0, SentVersions::new()),
+        };
+        let move_attempts = MoveAttempts::read(&*disk).map_err(io_error(path))?;
+
+        let torn = journal.end.saturating_sub(replay_end);
+        journal.preserve_tail(replay_end).map_err(io_error(path))?;
+        // Continue after every position that a commit has seen, so that no position is used twice.
+        let commit_positions = sent.values().flatten().map(|(_, position)| *position);
+        journal.resume_after(commit_positions.chain(move_attempts.last_position()).fold(replay_end, u64::max));
+        forget_versions_sent_after(&mut sent, replay_end);
+
+        let mut staging = Self {
+            folder: path.into(),
+            gap_end: journal.end,
+            has_unsettled_commit: !changes.by_key.is_empty(),
+            journal,
+            changes,
+            sent,
+            move_attempts,
+            held_memory: 0,
+            has_base_record: false,
+            small_save: None,
+            limit: u64::MAX,
+            torn,
+            checkpoints: Arc::default(),
+        };
+        staging.rekey_sent(sent_keys_position);
+        // A full disk must not prevent the upload that frees space. The next write tries the checkpoint again.
+        match staging.checkpoint_after_gap() {
+            Err(error) if !is_full(&error) => Err(io_error(path)(error)),
+            _ => Ok(staging),
+        }
+    }
+}
+
+/// Loads the last checkpoint and replays the journal. Returns the position at which the replay ended, and the changes.
+fn load_changes(journal: &Journal, path: &Path) -> Result<(u64, ChangeSet), StagingError> {
+    let (mut position, mut changes) = load_checkpoint(journal, path)?;
+    while let Some(frame) = journal.frame(position).map_err(io_error(path))? {
+        format::replay(&frame, position, journal, &mut changes).map_err(damage_error(path))?;
+        position = frame.end;
+    }
+    Ok((position, changes))
+}
+
+/// Returns the position of the last checkpoint, and the changes before it.
+fn load_checkpoint(journal: &Journal, path: &Path) -> Result<(u64, ChangeSet), StagingError> {
+    let checkpoint = journal.disk.read(CHECKPOINT_FILE).map_err(io_error(path))?;
+    let checkpoint_position =
+        checkpoint.as_deref().map(format::position_of_state).transpose().map_err(damage_error(path))?;
+    // A `.done` file is a checkpoint without changes that was written on a full disk. It counts unless it is older.
+    let last_done_position = done_files(&*journal.disk).map_err(io_error(path))?.into_keys().next_back();
+    if let Some(done_position) = last_done_position
+        && Some(done_position) >= checkpoint_position
+    {
+        return Ok((done_position, ChangeSet::default()));
+    }
+    match checkpoint {
+        Some(bytes) => format::decode_state(&bytes, journal).map_err(damage_error(path)),
+        None if journal.bytes == 0 => Ok((0, ChangeSet::default())),
+        None => Err(damage_error(path)(DecodeError::Invalid { field: "the file 'state'", why: "missing" })),
+    }
+}
+
+/// Forgets the versions that were sent after `replay_end`. There are some only if damage has truncated the journal.
+/// They are newer than the recovered changes, so the next commit must treat them as another device's and keep them.
+fn forget_versions_sent_after(sent: &mut SentVersions, replay_end: u64) {
+    sent.retain(|_, versions| {
+        versions.retain(|(_, commit_position)| *commit_position <= replay_end);
+        !versions.is_empty()
+    });
+}
+
+/// Returns a function for `map_err` that adds the staging's `path` to an I/O error.
+fn io_error(path: &Path) -> impl FnOnce(io::Error) -> StagingError {
+    move |error| StagingError::Io { path: path.into(), error }
+}
+
+/// Returns a function for `map_err` that adds the staging's `path` to a decoding error.
+fn damage_error(path: &Path) -> impl FnOnce(DecodeError) -> StagingError {
+    move |why| StagingError::Damaged { path: path.into(), why }
+}
