@@ -5,8 +5,15 @@
 //! only makes the calls. This module never sees vault keys or plaintext. It moves shards and signed heads, and verifies
 //! every byte it receives.
 //!
-//! A node is *down* if the other nodes report that they cannot reach it. It is *silent* while it leaves this client's
-//! packets unacknowledged. It is *away* if it is down, is silent, or takes too long to connect.
+//! There are three sources of knowledge about whether a node can be reached:
+//!
+//! - Gossip. A node is *down* if the other nodes report that they cannot reach it, or if no node answers at all.
+//! - Calls. A node is *up* if gossip lists it and no call to it has failed in the last seconds. So a node whose call
+//!   has just failed is neither up nor down.
+//! - Packets. A node *seems unreachable* while it is *silent* (it leaves this client's packets unacknowledged), or
+//!   takes too long to connect.
+//!
+//! A node counts as *reachable* if all three are in its favour.
 
 pub mod address;
 mod audit;
@@ -94,17 +101,18 @@ pub struct ClusterOptions {
 pub struct Cluster {
     calls: Arc<NodeCalls>,
     executor: Executor,
+    /// The headers and shard locations of recently used stripes.
     cache: Arc<StripeCache>,
-    /// The headers and holders of recently used stripes.
-    scheduler: Arc<fetch::ReadScheduler>,
     /// Decides which node is asked for which bytes, for all reads together.
+    scheduler: Arc<fetch::ReadScheduler>,
+    /// Uploaded stripes that have yet to be *enrolled*: registered in the vault's inventory, along with the next head.
     pending_enrollments: Arc<PendingEnrollments>,
     /// Decides the order of large uploads, and which of them go through a helper node.
-    helpers: Arc<helpers::SharedWriteSchedule>,
+    write_schedule: Arc<helpers::SharedWriteSchedule>,
     /// Local folders that are read instead of the nodes, and copies that get new stripes.
     local_sources: Arc<local_sources::LocalSources>,
     /// The first zone found whose failure alone would make an uploaded stripe unreadable.
-    vital_zone: Arc<OnceLock<String>>,
+    critical_zone: Arc<OnceLock<String>>,
 }
 
 /// Reads and writes a vault's heads and its policy, through a quorum of the head replicas.
@@ -140,20 +148,20 @@ pub struct StatusClient<'a> {
 impl Cluster {
     /// Builds the client without sending anything. Call [`Cluster::connect`] next.
     #[must_use]
-    pub fn new(parts: ClusterOptions) -> Self {
-        let members = Members::new(parts.cluster, &parts.table);
-        members.install_routes(&parts.endpoint);
-        let calls = NodeCalls::new(parts.endpoint, members, parts.rng);
+    pub fn new(options: ClusterOptions) -> Self {
+        let members = Members::new(options.cluster, &options.table);
+        members.install_routes(&options.endpoint);
+        let calls = NodeCalls::new(options.endpoint, members, options.rng);
         let cache = StripeCache::new(MAX_CACHED_STRIPES);
         Self {
             calls: Arc::new(calls),
-            executor: parts.executor,
+            executor: options.executor,
             cache: Arc::new(cache),
-            scheduler: Arc::new(fetch::ReadScheduler::new(parts.download_limit)),
+            scheduler: Arc::new(fetch::ReadScheduler::new(options.download_limit)),
             pending_enrollments: Arc::default(),
-            helpers: Arc::default(),
+            write_schedule: Arc::default(),
             local_sources: Arc::default(),
-            vital_zone: Arc::default(),
+            critical_zone: Arc::default(),
         }
     }
 
@@ -193,17 +201,17 @@ impl Cluster {
         StatusClient { cluster: self }
     }
 
-    /// Sends a request to all reachable nodes that may hold shards, and returns the replies.
+    /// Sends a request to all members that are up, and returns the replies.
     pub(crate) async fn ask_holders(
         &self,
         request: wire::request::Kind,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Vec<(NodeId, wire::reply::Kind)> {
         let view = self.members().view();
         let nodes = view.holders().into_iter().filter(|node| view.up.contains(node)).collect::<Vec<_>>();
         stream::iter(nodes)
             .map(|node| {
-                let call = self.calls.call_unless_silent(node, request.clone(), deadline);
+                let call = self.calls.call_unless_silent(node, request.clone(), timeout);
                 async move { call.await.ok().map(|(reply, _)| (node, reply)) }
             })
             .buffer_unordered(headers::MAX_CONCURRENT_SEARCHES)
@@ -213,10 +221,10 @@ impl Cluster {
     }
 
     /// Sends a request to all connected nodes, and waits until half of them have replied or failed.
-    pub(crate) async fn notify_connected(&self, request: &wire::request::Kind, deadline: Duration) {
+    pub(crate) async fn notify_connected(&self, request: &wire::request::Kind, timeout: Duration) {
         let nodes = Vec::from_iter(self.reachable_nodes().into_iter().filter(|node| self.calls.is_connected(node)));
         let calls = FuturesUnordered::from_iter(
-            nodes.iter().map(|node| self.calls.call_unless_silent(*node, request.clone(), deadline)),
+            nodes.iter().map(|node| self.calls.call_unless_silent(*node, request.clone(), timeout)),
         );
         calls.take(nodes.len().div_ceil(2)).count().await;
     }
@@ -226,9 +234,9 @@ impl Cluster {
         &self,
         node: NodeId,
         request: wire::request::Kind,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<wire::reply::Kind, CallError> {
-        self.calls.call_unless_silent(node, request, deadline).await.map(|(reply, _)| reply)
+        self.calls.call_unless_silent(node, request, timeout).await.map(|(reply, _)| reply)
     }
 
     /// Makes all later shard requests as the recipient of a gift (files that another vault has shared), who may read
@@ -237,10 +245,10 @@ impl Cluster {
         self.calls.reads_gifts.store(true, Ordering::Relaxed);
     }
 
-    /// While `spares` is true, a read skips the nodes that are known to be down and makes no second attempt, so it
-    /// fails at once when offline. The caller must detect the nodes' return itself.
-    pub(crate) fn skip_down_nodes(&self, spares: bool) {
-        self.calls.skips_down_nodes.store(spares, Ordering::Relaxed);
+    /// While `should_skip` is true, a read skips the nodes that are down and makes no second attempt, so it fails at
+    /// once when offline. The caller must detect the nodes' return itself.
+    pub(crate) fn skip_down_nodes(&self, should_skip: bool) {
+        self.calls.skips_down_nodes.store(should_skip, Ordering::Relaxed);
     }
 
     /// Waits briefly for background calls to responsive nodes: head writes beyond the quorum, and missing-shard alerts.
@@ -248,10 +256,11 @@ impl Cluster {
         self.calls.finish_background_calls().await;
     }
 
-    /// Wakes `wait_for_stall`, and sleeps for roughly `about`. Call it before retrying an operation that lacked nodes.
-    pub async fn back_off(&self, about: Duration) {
+    /// Wakes `wait_for_stall`, and sleeps for a random time around `average_pause`. Call it before retrying an
+    /// operation that lacked nodes.
+    pub async fn back_off(&self, average_pause: Duration) {
         self.calls.stalled.notify_waiters();
-        tokio::time::sleep(self.calls.jitter(about)).await;
+        tokio::time::sleep(self.calls.jitter(average_pause)).await;
     }
 
     /// Waits until an operation stalls for lack of nodes, and returns the nodes that do not respond.
@@ -265,12 +274,12 @@ impl Cluster {
         self.calls.connection_counts()
     }
 
-    /// Whether a node is reported down, or has not been reached for a while.
+    /// Whether a node is down or seems unreachable.
     pub(crate) fn is_away(&self, node: &NodeId) -> bool {
         self.members().is_down(node) || self.calls.seems_unreachable(node)
     }
 
-    /// Counts the ring's nodes that are believed to be reachable.
+    /// Counts the ring's nodes that are reachable.
     pub(crate) fn count_reachable(&self) -> usize {
         self.reachable_nodes().len()
     }
@@ -287,31 +296,35 @@ impl Cluster {
         self.try_refresh().await;
         let deadline = Instant::now() + PROBE_TIMEOUT;
         while Instant::now() < deadline {
-            let (connected, others): (Vec<_>, Vec<_>) =
+            let (connected, unconnected): (Vec<_>, Vec<_>) =
                 self.reachable_nodes().into_iter().partition(|node| self.calls.is_connected(node));
             // With this many untried nodes, assume that enough of them are up.
-            if connected.len() >= needed || others.len() > 2 * needed {
+            if connected.len() >= needed || unconnected.len() > 2 * needed {
                 return;
             }
-            if others.is_empty() {
-                // All remaining nodes are connected. Record a failure for each of the others now: silence is measured
-                // against the slowest round trip, so a dead node could otherwise seem alive again a moment later.
-                for node in self.members().view().up {
-                    if self.calls.seems_unreachable(&node) {
-                        self.members().record_failure(node);
-                    }
-                }
+            if unconnected.is_empty() {
+                self.record_unreachable_nodes();
                 return;
             }
 
-            for peer in others.iter().filter_map(|node| self.members().peer(node)) {
+            for peer in unconnected.iter().filter_map(|node| self.members().peer(node)) {
                 self.calls.dial(&peer);
             }
             tokio::time::sleep(CONNECTION_POLL_INTERVAL).await;
         }
     }
 
-    /// Returns the ring's nodes that are believed to be reachable.
+    /// Records a failure for each node that is up but seems unreachable. Silence is measured against the slowest round
+    /// trip, so a dead node could otherwise seem alive again a moment later.
+    fn record_unreachable_nodes(&self) {
+        for node in self.members().view().up {
+            if self.calls.seems_unreachable(&node) {
+                self.members().record_failure(node);
+            }
+        }
+    }
+
+    /// Returns the ring's nodes that are reachable: up, not down, and not seeming unreachable.
     fn reachable_nodes(&self) -> Vec<NodeId> {
         let members = self.members();
         let is_reachable =
@@ -319,12 +332,12 @@ impl Cluster {
         members.ring().nodes().iter().filter(is_reachable).copied().collect()
     }
 
-    /// Counts the ring's nodes that are neither down nor failed their last call.
+    /// Counts the ring's nodes that are not among the `unresponsive_nodes`.
     pub(crate) fn count_responsive(&self) -> usize {
         self.members().ring().len().saturating_sub(self.unresponsive_nodes().len())
     }
 
-    /// Returns the ring's nodes that are down, or that failed their last call.
+    /// Returns the ring's nodes that are down, or that failed their last call, however long ago that was.
     pub(crate) fn unresponsive_nodes(&self) -> Vec<NodeId> {
         let members = self.members();
         members

@@ -43,12 +43,12 @@ impl StripeAuditor<'_> {
         self.prove_held(stripes, None, silent).await
     }
 
-    /// Like [`Self::prove`]. If `outlives` is the number of a live set, each node also protects its shards from being
-    /// deleted by that live set, and only the protected shards count.
+    /// Like [`Self::prove`]. If `protect_from_live_set` is the number of a live set, each node also protects its shards
+    /// from being deleted by that live set, and only the protected shards count.
     pub(crate) async fn prove_held(
         self,
         stripes: &[StripeId],
-        outlives: Option<u64>,
+        protect_from_live_set: Option<u64>,
         silent: &mut BTreeSet<NodeId>,
     ) -> BTreeMap<StripeId, StripeAudit> {
         if self.cluster.is_local_only() {
@@ -57,11 +57,14 @@ impl StripeAuditor<'_> {
         let mut proved: BTreeMap<StripeId, StripeAudit> =
             stripes.iter().map(|id| (*id, StripeAudit::default())).collect();
         let nodes = self.cluster.members().view().holders();
-        let replies: Vec<(NodeId, Option<Vec<wire::Holding>>)> = stream::iter(nodes)
-            .map(|node| async move { (node, self.cluster.reader().holdings_of(node, stripes, outlives).await) })
-            .buffer_unordered(MAX_CONCURRENT_SEARCHES)
-            .collect()
-            .await;
+        let replies: Vec<(NodeId, Option<Vec<wire::Holding>>)> =
+            stream::iter(nodes)
+                .map(|node| async move {
+                    (node, self.cluster.reader().holdings_of(node, stripes, protect_from_live_set).await)
+                })
+                .buffer_unordered(MAX_CONCURRENT_SEARCHES)
+                .collect()
+                .await;
         silent.extend(replies.iter().filter(|(_, holdings)| holdings.is_none()).map(|(node, _)| *node));
         let claims = replies.into_iter().flat_map(|(node, holdings)| {
             // One claim for each shard that a node says it holds.

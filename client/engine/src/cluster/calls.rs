@@ -197,8 +197,8 @@ impl NodeCalls {
     /// Whether a node seems unreachable: it is silent while others answer, or connecting takes too long.
     pub(super) fn seems_unreachable(&self, node: &NodeId) -> bool {
         let since = *self.node_state(*node).dialling_since.lock();
-        let is_away = since.is_some_and(|since| SLOW_DIAL.contains(&since.elapsed())) && !self.is_connected(node);
-        is_away || self.silence(node) >= SUSPECT_AFTER
+        let is_dial_slow = since.is_some_and(|since| SLOW_DIAL.contains(&since.elapsed())) && !self.is_connected(node);
+        is_dial_slow || self.silence(node) >= SUSPECT_AFTER
     }
 
     /// Returns the bytes delivered so far over all open connections.
@@ -270,9 +270,9 @@ impl NodeCalls {
         }
     }
 
-    /// Caps a small reply's deadline at [`DOWN_NODE_TIMEOUT`] if the node is known to be down.
-    pub(super) fn timeout_for(&self, node: &NodeId, deadline: Duration) -> Duration {
-        if self.members.is_down(node) { deadline.min(DOWN_NODE_TIMEOUT) } else { deadline }
+    /// Caps a small reply's timeout at [`DOWN_NODE_TIMEOUT`] if the node is known to be down.
+    pub(super) fn timeout_for(&self, node: &NodeId, time_limit: Duration) -> Duration {
+        if self.members.is_down(node) { time_limit.min(DOWN_NODE_TIMEOUT) } else { time_limit }
     }
 
     /// Like [`NodeCalls::call`], for a request that goes to many nodes and can do without some replies. Gives up on a
@@ -281,9 +281,9 @@ impl NodeCalls {
         &self,
         node: NodeId,
         request: request::Kind,
-        deadline: Duration,
+        time_limit: Duration,
     ) -> Result<(reply::Kind, Bytes), CallError> {
-        self.unless_silent(node, self.call(node, request, Bytes::new(), self.timeout_for(&node, deadline))).await
+        self.unless_silent(node, self.call(node, request, Bytes::new(), self.timeout_for(&node, time_limit))).await
     }
 
     /// Waits for a call to `node`, but fails if the node stays silent for too long.
@@ -305,13 +305,13 @@ impl NodeCalls {
         }
     }
 
-    /// Calls a node. The deadline includes the wait for a permit.
+    /// Calls a node. `time_limit` includes the wait for a permit.
     pub(super) async fn call(
         &self,
         node: NodeId,
         request: request::Kind,
         payload: Bytes,
-        deadline: Duration,
+        time_limit: Duration,
     ) -> Result<(reply::Kind, Bytes), CallError> {
         let Some(peer) = self.members.peer(&node) else {
             return Err(CallError::Unreachable { peer: node.into(), reason: "its address is not known".into() });
@@ -322,7 +322,7 @@ impl NodeCalls {
         }
 
         let node_state = self.node_state(node);
-        let until = Instant::now() + deadline;
+        let until = Instant::now() + time_limit;
         let Ok(Ok(permit)) = timeout_at(until, node_state.permits.acquire()).await else {
             return Err(CallError::Deadline);
         };
@@ -396,12 +396,12 @@ impl NodeCalls {
     }
 
     /// Sends a request without waiting for the reply. Drops it if too many are in flight.
-    pub(super) fn send_in_background(self: &Arc<Self>, node: NodeId, request: request::Kind, deadline: Duration) {
+    pub(super) fn send_in_background(self: &Arc<Self>, node: NodeId, request: request::Kind, time_limit: Duration) {
         let Ok(permit) = self.reports.clone().try_acquire_owned() else { return };
         let calls = self.clone();
         tokio::spawn(async move {
             let _permit = permit;
-            if let Err(error) = calls.call(node, request, Bytes::new(), deadline).await {
+            if let Err(error) = calls.call(node, request, Bytes::new(), time_limit).await {
                 tracing::debug!(node = %node.short(), %error, "a report was not delivered");
             }
         });

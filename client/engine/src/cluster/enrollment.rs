@@ -23,6 +23,14 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// This many pending stripes are enrolled without waiting for a head. They hold up to 4 GiB.
 const MAX_PENDING_STRIPES: usize = 256;
 
+/// What an enrollment says about the shards of its stripes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ShardReport {
+    Nothing,
+    /// The stripes are short of shards, and need repair.
+    Lacking,
+}
+
 /// The acknowledged puts that have not been enrolled yet.
 #[derive(Default)]
 pub(super) struct PendingEnrollments(Mutex<BTreeMap<StripeId, wire::Enrolled>>);
@@ -48,15 +56,15 @@ impl StripeWriter<'_> {
         // `born` is the newest live set that the writer knew when it made the stripe.
         let live_set = live_set.max(header.born);
         let enrolled = wire::Enrolled { stripe, live_set, bytes: header.data_len, spare: Some(spare as u32) };
-        let full = {
+        let full_batch = {
             let mut pending_enrollments = self.cluster.pending_enrollments.0.lock();
             pending_enrollments.insert(header.id(), enrolled);
             (pending_enrollments.len() >= MAX_PENDING_STRIPES).then(|| std::mem::take(&mut *pending_enrollments))
         };
-        if let Some(stripes) = full {
+        if let Some(stripes) = full_batch {
             // If no replica receives this, the holders enroll the stripes once an audit has proved them.
             let replicas = self.cluster.members().view().head_list(&header.vault).members().collect();
-            self.enroll(header.vault, replicas, stripes.into_values().collect(), false).await;
+            self.enroll(header.vault, replicas, stripes.into_values().collect(), ShardReport::Nothing).await;
         }
     }
 
@@ -66,11 +74,12 @@ impl StripeWriter<'_> {
         let stripes = stripes.collect::<Vec<_>>();
         for batch in stripes.chunks(wire::HAVE_LIMIT) {
             // The first node on a stripe's preference list usually leads its repair.
-            let walks = batch.iter().map(|stripe| view.ring.preference_list(stripe.as_bytes(), usize::MAX, usize::MAX));
-            let first =
-                walks.flat_map(|walk| walk.iter().filter(|node| view.up.contains(node)).take(2).collect::<Vec<_>>());
-            let nodes = first.chain(view.head_list(&vault).members()).collect();
-            self.enroll(vault, nodes, needed_at(batch, live_set), true).await;
+            let preference_lists =
+                batch.iter().map(|stripe| view.ring.preference_list(stripe.as_bytes(), usize::MAX, usize::MAX));
+            let likely_leaders = preference_lists
+                .flat_map(|list| list.iter().filter(|node| view.up.contains(node)).take(2).collect::<Vec<_>>());
+            let nodes = likely_leaders.chain(view.head_list(&vault).members()).collect();
+            self.enroll(vault, nodes, needed_at(batch, live_set), ShardReport::Lacking).await;
         }
     }
 
@@ -79,13 +88,13 @@ impl StripeWriter<'_> {
     pub(crate) async fn enroll_held(self, vault: VaultId, stripes: &[StripeId], live_set: u64) {
         for batch in stripes.chunks(wire::ENROLL_LIMIT) {
             let replicas = self.cluster.members().view().head_list(&vault).members().collect();
-            self.enroll(vault, replicas, needed_at(batch, live_set), false).await;
+            self.enroll(vault, replicas, needed_at(batch, live_set), ShardReport::Nothing).await;
         }
     }
 
-    /// Sends the stripes to those `nodes` that are not known to be down. `lacking` says that the stripes are short of
-    /// shards. Failures are only logged.
-    async fn enroll(self, vault: VaultId, nodes: BTreeSet<NodeId>, stripes: Vec<wire::Enrolled>, lacking: bool) {
+    /// Sends the stripes to those `nodes` that are not known to be down. Failures are only logged.
+    async fn enroll(self, vault: VaultId, nodes: BTreeSet<NodeId>, stripes: Vec<wire::Enrolled>, report: ShardReport) {
+        let lacking = report == ShardReport::Lacking;
         let vault = Bytes::copy_from_slice(vault.as_bytes());
         let call = request::Kind::Enroll(wire::Enroll { vault, stripes, sums: Vec::new(), lacking });
         let nodes = nodes.into_iter().filter(|node| !self.cluster.members().is_down(node));

@@ -1,10 +1,14 @@
-//! Reads byte ranges of stripes: from a local folder if one has them, and otherwise from the nodes.
+//! Reads byte ranges of stripes from the nodes. A local source (a vault's copy or a node's data directory, given with
+//! `--from`) is tried first.
 //!
 //! A node's bytes are verified against the stripe's header, and the header against the stripe's id. `schedule` decides
 //! what to request, `driver` and `shards` make the calls, and this file decodes the data from the shards received.
 //!
-//! Shards are verified and decoded in *blocks* of 64 KiB. A *row* is the blocks at the same offset in all shards, and
-//! any k of them give the row's data. A *holder* is a node that has a shard.
+//! - Shards are verified and decoded in *blocks* of 64 KiB.
+//! - A *row* is the blocks at the same offset in all shards. Any k of them give the row's data.
+//! - A *segment* is a range of one data shard. It arrives either directly, or as the same range of k other shards from
+//!   which it is rebuilt.
+//! - A *holder* is a node that has a shard.
 
 mod driver;
 mod shards;
@@ -25,7 +29,7 @@ use potluck_sys::buffers::BufferPool;
 
 pub(super) use self::driver::ReadScheduler;
 use super::headers::ProbeKind;
-use super::schedule::{DataSegment, SHORT_READ_BYTES, SearchScope, ShardRequest, StripeLayout};
+use super::schedule::{DataSegment, ReadTicket, SHORT_READ_BYTES, SearchScope, ShardRequest, StripeLayout};
 use super::{ReadError, StripeReader};
 
 /// Average pause before a read's second and last attempt.
@@ -36,8 +40,8 @@ const POOL_LIMIT: usize = 8 << 20;
 
 static POOL: LazyLock<BufferPool> = LazyLock::new(|| BufferPool::new(POOL_LIMIT));
 
-/// When to verify bytes that come from a local folder or were rebuilt from parity. Bytes from a node are always
-/// verified at once, since reads share them.
+/// When to verify bytes that come from a local source or were rebuilt from parity. Bytes from a node are always
+/// verified at once, because concurrent reads reuse the same blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum VerifyWhen {
     /// Before they are returned.
@@ -69,25 +73,25 @@ impl<'c> StripeReader<'c> {
         self.read_segments(stripe, range, VerifyWhen::Now).await.map(StripeBytes::join)
     }
 
-    /// Reads a range of a stripe's data without joining its segments. Short ranges are cached.
+    /// Reads a range of a stripe's data, without joining the buffers in which it arrives. Short ranges are cached.
     pub(crate) fn read_segments(
         self,
         stripe: StripeId,
         range: Range<u64>,
-        proof: VerifyWhen,
+        verify: VerifyWhen,
     ) -> BoxFuture<'c, Result<StripeBytes, ReadError>> {
-        self.read_ahead(stripe, range, proof, 0)
+        self.read_ahead(stripe, range, verify, 0)
     }
 
-    /// Reads a range ahead of time, for a caller that will consume `lead` other bytes before it needs these.
+    /// Reads a range ahead of time, for a caller that will consume `lead_bytes` other bytes before it needs these.
     pub(crate) fn read_ahead(
         self,
         stripe: StripeId,
         range: Range<u64>,
-        proof: VerifyWhen,
-        lead: u64,
+        verify: VerifyWhen,
+        lead_bytes: u64,
     ) -> BoxFuture<'c, Result<StripeBytes, ReadError>> {
-        self.read_range(stripe, range, proof, lead, ReadAttempt::First)
+        self.read_range(stripe, range, verify, lead_bytes, ReadAttempt::First)
     }
 
     /// Reads from a stripe in which another read has just failed. That read has found all holders, so this one fails
@@ -96,10 +100,10 @@ impl<'c> StripeReader<'c> {
         self,
         stripe: StripeId,
         range: Range<u64>,
-        proof: VerifyWhen,
-        lead: u64,
+        verify: VerifyWhen,
+        lead_bytes: u64,
     ) -> BoxFuture<'c, Result<StripeBytes, ReadError>> {
-        self.read_range(stripe, range, proof, lead, ReadAttempt::KnownHolders)
+        self.read_range(stripe, range, verify, lead_bytes, ReadAttempt::KnownHolders)
     }
 
     /// Salvages the blocks that can still be decoded after a read of the stripe has failed, each with its offset in the
@@ -122,61 +126,93 @@ impl<'c> StripeReader<'c> {
         Some((header, join_all(reads).await.into_iter().flatten().collect()))
     }
 
-    /// Implements all reads. `proof` says when to verify, and `lead` is as in `read_ahead`.
+    /// Implements all reads. `lead_bytes` is as in `read_ahead`.
     fn read_range(
         self,
         stripe: StripeId,
         range: Range<u64>,
-        proof: VerifyWhen,
-        lead: u64,
+        verify: VerifyWhen,
+        lead_bytes: u64,
         attempt: ReadAttempt,
     ) -> BoxFuture<'c, Result<StripeBytes, ReadError>> {
         Box::pin(async move {
             if range.is_empty() {
                 return Ok(StripeBytes::default());
             }
-            let ticket = self.cluster.scheduler.ticket(lead);
-            if let Some(parts) = self.cluster.read_local(stripe, range.clone(), proof == VerifyWhen::Now).await? {
-                return Ok(StripeBytes(parts));
+            // Take the read's position in the scheduler's queue now, so that a slow header lookup does not cost it its
+            // turn.
+            let ticket = self.cluster.scheduler.ticket(lead_bytes);
+            let verifies_now = verify == VerifyWhen::Now;
+            if let Some(buffers) = self.cluster.read_local(stripe, range.clone(), verifies_now).await? {
+                return Ok(StripeBytes(buffers));
             }
 
-            // A small stripe can be decoded from the first blocks of its shards, so fetch one along with the header.
-            let wanted = if range.end <= SHORT_READ_BYTES { ProbeKind::FirstBlock } else { ProbeKind::Header };
-            let header = match attempt {
-                ReadAttempt::KnownHolders => {
-                    self.cluster.cache.header(&stripe).ok_or_else(|| self.not_found(stripe))?
-                }
-                ReadAttempt::First | ReadAttempt::Second => self.find_header(stripe, wanted).await?,
-            };
-            let data_len = u64::from(header.data_len);
-            if range.end > data_len {
-                return Err(ReadError::Range { stripe, start: range.start, end: range.end, data_len });
-            }
-
-            let mut gathered = self.gather(ticket, &header, range.clone(), attempt).await;
-            if matches!(gathered, Err(ReadError::Unreadable { .. }))
-                && attempt == ReadAttempt::First
-                && self.retries_reads()
-            {
-                tokio::time::sleep(self.cluster.calls.jitter(RETRY_PAUSE)).await;
-                self.cluster.try_refresh().await;
-                gathered = self.gather(ticket, &header, range.clone(), ReadAttempt::Second).await;
-            }
-            let segments = gathered?;
-
-            let is_coded = segments.iter().any(|segment| matches!(segment, DataSegment::Coded { .. }));
-            let decode_bytes = if is_coded { (range.end - range.start) as usize } else { 0 };
-            let whole = range.clone();
-            let decoded = self.cluster.executor.run_sized(decode_bytes, move || {
-                let data = decode(&header, segments)?;
-                let is_malformed = is_coded && proof == VerifyWhen::Now && !shard_hashes_match(&header, &range, &data);
-                if is_malformed { Err(ReadError::Malformed { stripe }) } else { Ok(data) }
-            });
-            match decoded.await.map_err(|error| ReadError::Internal(error.to_string()))? {
-                Err(why @ ReadError::Malformed { .. }) => self.read_without_parity(stripe, whole).await.ok_or(why),
+            let header = self.header_for_read(stripe, &range, attempt).await?;
+            let segments = self.gather_with_retry(ticket, &header, &range, attempt).await?;
+            match self.decode_and_verify(stripe, header, range.clone(), segments, verify).await {
+                Err(error @ ReadError::Malformed { .. }) => self.read_without_parity(stripe, range).await.ok_or(error),
                 decoded => decoded,
             }
         })
+    }
+
+    /// Finds the stripe's header, and checks that `range` lies within the stripe's data.
+    async fn header_for_read(
+        self,
+        stripe: StripeId,
+        range: &Range<u64>,
+        attempt: ReadAttempt,
+    ) -> Result<SignedHeader, ReadError> {
+        // A small stripe can be decoded from the first blocks of its shards, so fetch one along with the header.
+        let probe_kind = if range.end <= SHORT_READ_BYTES { ProbeKind::FirstBlock } else { ProbeKind::Header };
+        let header = match attempt {
+            ReadAttempt::KnownHolders => self.cluster.cache.header(&stripe).ok_or_else(|| self.not_found(stripe))?,
+            ReadAttempt::First | ReadAttempt::Second => self.find_header(stripe, probe_kind).await?,
+        };
+        let data_len = u64::from(header.data_len);
+        if range.end > data_len {
+            return Err(ReadError::Range { stripe, start: range.start, end: range.end, data_len });
+        }
+        Ok(header)
+    }
+
+    /// Fetches the segments of a range. If a first attempt finds too few shards, refreshes the members and tries again.
+    async fn gather_with_retry(
+        self,
+        ticket: ReadTicket,
+        header: &SignedHeader,
+        range: &Range<u64>,
+        attempt: ReadAttempt,
+    ) -> Result<Vec<DataSegment>, ReadError> {
+        match self.gather(ticket, header, range.clone(), attempt).await {
+            Err(ReadError::Unreadable { .. }) if attempt == ReadAttempt::First && self.retries_reads() => {}
+            result => return result,
+        }
+        tokio::time::sleep(self.cluster.calls.jitter(RETRY_PAUSE)).await;
+        self.cluster.try_refresh().await;
+        self.gather(ticket, header, range.clone(), ReadAttempt::Second).await
+    }
+
+    /// Decodes the segments of `range` on the executor. With `VerifyWhen::Now`, fails with `Malformed` if rebuilt
+    /// shards do not match their hashes.
+    async fn decode_and_verify(
+        self,
+        stripe: StripeId,
+        header: SignedHeader,
+        range: Range<u64>,
+        segments: Vec<DataSegment>,
+        verify: VerifyWhen,
+    ) -> Result<StripeBytes, ReadError> {
+        let needs_rebuild = segments.iter().any(|segment| matches!(segment, DataSegment::Coded { .. }));
+        let decode_bytes = if needs_rebuild { (range.end - range.start) as usize } else { 0 };
+        let decoding = self.cluster.executor.run_sized(decode_bytes, move || {
+            let data = decode(&header, segments)?;
+            if needs_rebuild && verify == VerifyWhen::Now && !shard_hashes_match(&header, &range, &data) {
+                return Err(ReadError::Malformed { stripe });
+            }
+            Ok(data)
+        });
+        decoding.await.map_err(|error| ReadError::Internal(error.to_string()))?
     }
 
     /// Reads a range from the data shards alone, bypassing the schedule. This is the last resort if rebuilt bytes are
@@ -185,18 +221,19 @@ impl<'c> StripeReader<'c> {
         let header = self.cluster.cache.header(&stripe)?;
         let mut holders = self.search_holders(&header, SearchScope::Up).concat().await;
         let damaged = self.cluster.cache.damaged(&stripe);
+        // Prefer the holders whose shards are not known to be damaged.
         holders.sort_by_key(|holder| damaged.contains(holder));
         let mut buffers = Vec::new();
         for (index, part) in StripeLayout::of(&header).parts(&range) {
-            let (_, node) = *holders.iter().find(|(held, _)| *held == index)?;
+            let (_, node) = *holders.iter().find(|(held_index, _)| *held_index == index)?;
             let range = widen_to_blocks(part.start, part.end - part.start, header.shard_len.into());
-            let within = (part.start - range.start) as usize..(part.end - range.start) as usize;
+            let wanted_bytes = (part.start - range.start) as usize..(part.end - range.start) as usize;
             let request = ShardRequest { stripe, index, node, range, expected: Duration::ZERO };
             let answer = self.fetch_shard(&header, &request).await.ok()?;
             if !answer.damaged_rows.is_empty() {
                 return None;
             }
-            buffers.push(answer.bytes.slice(within));
+            buffers.push(answer.bytes.slice(wanted_bytes));
         }
         Some(StripeBytes(buffers))
     }
@@ -207,14 +244,14 @@ fn decode(header: &SignedHeader, segments: Vec<DataSegment>) -> Result<StripeByt
     let decode = |segment| match segment {
         DataSegment::Fetched(bytes) => Ok(bytes),
         // With one data shard, all others are copies of it.
-        DataSegment::Coded { mut siblings, .. } if header.scheme.k() == 1 && !siblings.is_empty() => {
-            Ok(siblings.swap_remove(0).1)
+        DataSegment::Coded { mut other_shards, .. } if header.scheme.k() == 1 && !other_shards.is_empty() => {
+            Ok(other_shards.swap_remove(0).1)
         }
-        DataSegment::Coded { index, siblings } => {
-            let present = Vec::from_iter(siblings.iter().map(|(index, bytes)| (*index, &bytes[..])));
+        DataSegment::Coded { index, other_shards } => {
+            let present = Vec::from_iter(other_shards.iter().map(|(index, bytes)| (*index, &bytes[..])));
             let mut rebuilt = POOL.take(present.first().map_or(0, |(_, bytes)| bytes.len()));
-            let done = Codec::new(header.scheme).rebuild_into(&present, &[index], &mut [&mut rebuilt[..]]);
-            done.map(|()| rebuilt.freeze()).map_err(|error| ReadError::Internal(error.to_string()))
+            let result = Codec::new(header.scheme).rebuild_into(&present, &[index], &mut [&mut rebuilt[..]]);
+            result.map(|()| rebuilt.freeze()).map_err(|error| ReadError::Internal(error.to_string()))
         }
     };
     segments.into_iter().map(decode).collect::<Result<_, _>>().map(StripeBytes)

@@ -6,10 +6,13 @@
 //! - The *replica list* is the set of nodes that keep the vault's heads. It follows from the member table, so the
 //!   client exchanges member tables with a replica whose list differs.
 //! - A replica is *settled* once it has caught up after a change of the replica list.
-//! - A head is *maximal* if no other head includes it.
+//! - A head *includes* another if its version vector is at least as new in every entry. A head is *maximal* if no other
+//!   head includes it.
 //! - A *write-back* sends a head that a read has found on too few replicas to a quorum.
+//! - A *round* is one request to all replicas. The module `round` makes its calls.
 
 mod history;
+mod round;
 pub(crate) mod vault_policies;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,16 +21,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
-use potluck_net::CallError;
 use potluck_proto::head::{CONCURRENT_LIMIT, HeadSet, SignedHead};
-use potluck_proto::id::{Digest, HeadId, NodeId, VaultId};
-use potluck_proto::replica::{MAX_SUPERSEDED_HEADS, ReplicaAnswer};
+use potluck_proto::id::{HeadId, NodeId, VaultId};
+use potluck_proto::replica::MAX_SUPERSEDED_HEADS;
 use potluck_proto::wire::{self, Code, reply, request};
 use tokio::time::Instant;
 
+use self::round::{HeadRequest, call_replica};
+use super::HeadClient;
 use super::calls::DOWN_NODE_TIMEOUT;
-use super::quorum::{QuorumTally, ReplicaReply, WriteOutcome};
-use super::{Cluster, HeadClient};
+use super::quorum::{QuorumTally, WriteOutcome};
 
 /// Timeout for one replica. A write includes a sync to its disk.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(8);
@@ -64,8 +67,8 @@ pub struct HeadsRead {
     pub heads: Vec<SignedHead>,
     /// Why the answer may lack an acknowledged head; `None` if a settled quorum answered and holds these heads.
     pub(crate) stale: Option<StaleReason>,
-    /// Too many replicas were lost at once, so acknowledged heads may be gone, and no head records yet that the owner
-    /// has accepted this.
+    /// Acknowledged heads may be gone, because too many replicas were lost at once. This stays true until the owner
+    /// accepts the loss by writing a head that records it.
     pub(crate) behind: bool,
 }
 
@@ -152,6 +155,33 @@ pub enum WriteHeadError {
     },
 }
 
+/// What a read does after one round.
+enum ReadRoundOutcome {
+    /// A settled quorum holds the heads.
+    Current,
+    /// The heads may be stale, and another round may help.
+    Retry(StaleReason),
+    /// The heads may be stale, and another round would not help.
+    GiveUp(StaleReason),
+}
+
+impl ReadRoundOutcome {
+    /// Judges a round that had a quorum by the result of its write-back.
+    ///
+    /// Replicas always refuse a head that is older than the newest live set. That is worth only one retry, in case a
+    /// newer head is in flight. `was_older_than_live_set` remembers such a refusal from one write-back to the next.
+    fn after_write_back(result: &Result<(), WriteHeadError>, was_older_than_live_set: &mut bool) -> Self {
+        let is_older_than_live_set = matches!(result, Err(WriteHeadError::StaleLiveSet(_)));
+        let is_second_refusal = is_older_than_live_set && *was_older_than_live_set;
+        *was_older_than_live_set = is_older_than_live_set;
+        match result {
+            Ok(()) => Self::Current,
+            Err(_) if is_second_refusal => Self::GiveUp(StaleReason::NotWrittenBack),
+            Err(_) => Self::Retry(StaleReason::NotWrittenBack),
+        }
+    }
+}
+
 impl HeadClient<'_> {
     /// Starts connecting to the vault's head replicas while members are still being exchanged. An outdated address
     /// costs some seconds, so call this only if the member table is recent.
@@ -191,21 +221,17 @@ impl HeadClient<'_> {
         let mut until = Instant::now() + READ_TIMEOUT;
         let mut has_restarted = false;
         let mut heads = HeadSet::default();
-        let mut is_outdated = false;
+        let mut was_older_than_live_set = false;
         loop {
-            let list = self.cluster.members().view().head_list(&vault);
-            let mut tally = QuorumTally::new(list);
-            self.poll(vault, &mut tally, HeadRequest::Read, until).await;
+            let mut tally = QuorumTally::new(self.cluster.members().view().head_list(&vault));
+            self.ask_replicas(vault, &mut tally, HeadRequest::Read, until).await;
             tally.heads_into(&mut heads);
-            let (stale, hopeless) = if tally.has_quorum() {
-                let unwritten = self.write_back(&tally, &mut heads, until).await.err();
-                // A head that is older than the newest live set is always refused. Retry once, in case a newer head is
-                // in flight.
-                let was_outdated =
-                    std::mem::replace(&mut is_outdated, matches!(unwritten, Some(WriteHeadError::StaleLiveSet(_))));
-                (unwritten.map(|_| StaleReason::NotWrittenBack), was_outdated && is_outdated)
+
+            let outcome = if tally.has_quorum() {
+                let write_back = self.write_back(&tally, &mut heads, until).await;
+                ReadRoundOutcome::after_write_back(&write_back, &mut was_older_than_live_set)
             } else {
-                let stale = self.staleness(&tally, until).await;
+                let reason = self.staleness(&tally, until).await;
                 // A long-idle session may have asked nodes that are no longer replicas. Start over once with the new
                 // list.
                 if !has_restarted && self.cluster.members().view().head_list(&vault) != *tally.list() {
@@ -213,19 +239,21 @@ impl HeadClient<'_> {
                     until = Instant::now() + READ_TIMEOUT;
                     continue;
                 }
-                let hopeless = stale.is_hopeless();
-                (Some(stale), hopeless)
+                if reason.is_hopeless() { ReadRoundOutcome::GiveUp(reason) } else { ReadRoundOutcome::Retry(reason) }
             };
 
-            let is_last_round = stale.is_none() || hopeless || Instant::now() >= until;
-            if !is_last_round {
-                self.prepare_retry(&tally, until).await;
-            }
-            // Give up if there is no time for another round.
-            if is_last_round || Instant::now() >= until {
-                let behind = tally.is_behind(&heads);
-                return HeadsRead { heads: heads.iter().cloned().collect(), stale, behind };
-            }
+            let stale = match outcome {
+                ReadRoundOutcome::Current => None,
+                ReadRoundOutcome::GiveUp(reason) => Some(reason),
+                ReadRoundOutcome::Retry(reason) => {
+                    if self.prepare_retry(&tally, until).await {
+                        continue;
+                    }
+                    Some(reason)
+                }
+            };
+            let behind = tally.may_have_lost_heads(&heads);
+            return HeadsRead { heads: heads.iter().cloned().collect(), stale, behind };
         }
     }
 
@@ -242,7 +270,7 @@ impl HeadClient<'_> {
             |node| self.cluster.calls.call(node, request::Kind::ReadHeads(call.clone()), Bytes::new(), REPLICA_TIMEOUT);
         let mut replies: FuturesUnordered<_> = list.members().map(ask).collect();
         let mut until = Instant::now() + REPLICA_TIMEOUT;
-        let mut heard = 0;
+        let mut reply_count = 0;
         let mut former = BTreeMap::new();
         while let Ok(Some(answer)) = tokio::time::timeout_at(until, replies.next()).await {
             let Ok((reply::Kind::Heads(reply), _)) = answer else { continue };
@@ -252,8 +280,8 @@ impl HeadClient<'_> {
             {
                 former.insert((head.vector.clone(), head.id()), head);
             }
-            heard += 1;
-            if heard == list.quorum() {
+            reply_count += 1;
+            if reply_count == list.quorum() {
                 until = until.min(Instant::now() + QUORUM_GRACE_PERIOD);
             }
         }
@@ -267,16 +295,16 @@ impl HeadClient<'_> {
         let mut read = self.read_heads(vault).await;
         let view = self.cluster.members().view();
         let list = view.head_list(&vault);
-        let mut others = view.holders();
-        others.retain(|node| !list.contains(node));
-        others.sort_by_key(|node| !view.up.contains(node));
+        let mut non_replicas = view.holders();
+        non_replicas.retain(|node| !list.contains(node));
+        non_replicas.sort_by_key(|node| !view.up.contains(node));
         let mut heads = HeadSet::default();
         for head in &read.heads {
             heads.offer(head.clone());
         }
         let until = Instant::now() + ASK_ALL_TIMEOUT;
         // Send no replica list, because these nodes are not asked as replicas.
-        let replies = stream::iter(others)
+        let replies = stream::iter(non_replicas)
             .map(|node| call_replica(self.cluster.clone(), vault, node, HeadRequest::Read.request(vault, None)));
         let mut replies = std::pin::pin!(replies.buffer_unordered(MAX_CONCURRENT_CALLS));
         let mut other_replies = QuorumTally::new(list);
@@ -286,14 +314,14 @@ impl HeadClient<'_> {
         other_replies.heads_into(&mut heads);
 
         let known: BTreeSet<HeadId> = read.heads.iter().map(SignedHead::id).collect();
-        let found: Vec<SignedHead> = heads.iter().filter(|head| !known.contains(&head.id())).cloned().collect();
-        for head in &found {
+        let newer_heads: Vec<SignedHead> = heads.iter().filter(|head| !known.contains(&head.id())).cloned().collect();
+        for head in &newer_heads {
             if let Err(error) = self.send_to_quorum(head, &[], Instant::now() + WRITE_BACK_TIMEOUT).await {
                 tracing::debug!(%error, "a head cannot be brought back to a quorum");
                 read.stale.get_or_insert(StaleReason::NotWrittenBack);
             }
         }
-        read.behind |= !found.is_empty();
+        read.behind |= !newer_heads.is_empty();
         read.heads = heads.iter().cloned().collect();
         read
     }
@@ -306,7 +334,7 @@ impl HeadClient<'_> {
         for head in below_quorum {
             match self.send_to_quorum(&head, &[], until.max(Instant::now() + WRITE_BACK_TIMEOUT)).await {
                 Ok(_) => {}
-                // A newer head turned up. The next poll shows which replicas hold it.
+                // A newer head turned up. The next round shows which replicas hold it.
                 Err(WriteHeadError::Dominated(newer)) => {
                     for head in &newer {
                         heads.offer(head.clone());
@@ -343,7 +371,7 @@ impl HeadClient<'_> {
         loop {
             let list = self.cluster.members().view().head_list(&vault);
             let mut tally = QuorumTally::new(list);
-            self.poll(vault, &mut tally, HeadRequest::Write(head, stripes), until).await;
+            self.ask_replicas(vault, &mut tally, HeadRequest::Write(head, stripes), until).await;
             let mut heads = HeadSet::default();
             tally.heads_into(&mut heads);
             match tally.write_outcome(head) {
@@ -352,6 +380,7 @@ impl HeadClient<'_> {
                     return Ok(HeadWritten { replicas, settled, concurrent });
                 }
                 WriteOutcome::Dominated => return Err(WriteHeadError::Dominated(heads.iter().cloned().collect())),
+                // `StaleSweep` is the protocol's name for a head that is older than the newest live set.
                 WriteOutcome::Refused(error) if error.code() == Code::StaleSweep => {
                     return Err(WriteHeadError::StaleLiveSet(error.message));
                 }
@@ -361,94 +390,24 @@ impl HeadClient<'_> {
                 }
                 WriteOutcome::Undecided => {}
             }
-            if Instant::now() < until {
-                self.prepare_retry(&tally, until).await;
-            }
-            // Give up if there is no time for another round.
-            if Instant::now() >= until {
+            if !self.prepare_retry(&tally, until).await {
                 let needed = tally.list().quorum();
                 let replicas = tally.list().len();
-                return Err(WriteHeadError::TooFew { reachable: tally.accepted(), needed, replicas });
+                return Err(WriteHeadError::TooFew { reachable: tally.accepted_count(), needed, replicas });
             }
         }
     }
 
-    /// Runs one round: asks all replicas, and records their replies in `tally` until the result is decided or no node
-    /// is left. A write also goes to the earlier replica lists that unsettled replicas name.
-    async fn poll(self, vault: VaultId, tally: &mut QuorumTally, head_request: HeadRequest<'_>, until: Instant) {
-        let request = head_request.request(vault, Some(tally.list().id()));
-        let ask = |node| call_replica(self.cluster.clone(), vault, node, request.clone());
-        let mut calls: FuturesUnordered<_> = tally.list().members().map(ask).collect();
-        let mut deadline = until;
-        let down_until = until.min(Instant::now() + DOWN_NODE_TIMEOUT);
-        loop {
-            // If all outstanding replicas are reported down, wait only briefly.
-            let only_down =
-                !tally.list().members().any(|node| tally.is_awaited(&node) && !self.cluster.members().is_down(&node));
-            let wait = if only_down { deadline.min(down_until) } else { deadline };
-            let Ok(Some((node, answer))) = tokio::time::timeout_at(wait, calls.next()).await else { break };
-            tally.record(node, answer);
-            if let HeadRequest::Write(..) = head_request {
-                for node in tally.more_to_ask() {
-                    // Enter a placeholder, so that the node is asked only once.
-                    tally.record(node, ReplicaReply::Unreachable);
-                    calls.push(ask(node));
-                }
-            }
-
-            if !head_request.is_decided(tally) {
-                continue;
-            }
-            match head_request {
-                HeadRequest::Read if tally.is_agreed() => break,
-                // The remaining replicas seem to be away. They will catch up from the others.
-                HeadRequest::Write(..)
-                    if !tally.list().members().any(|node| tally.is_awaited(&node) && self.is_responsive(&node)) =>
-                {
-                    break;
-                }
-                _ => {}
-            }
-            // Finish the remaining writes in the background.
-            if matches!(head_request, HeadRequest::Write(..))
-                && let Some(permit) = self.cluster.calls.background_write_permit()
-            {
-                tokio::spawn(async move {
-                    while calls.next().await.is_some() {}
-                    drop(permit);
-                });
-                break;
-            }
-            // Wait briefly for the other replicas, since their answers may make a write-back unnecessary.
-            deadline = deadline.min(Instant::now() + QUORUM_GRACE_PERIOD);
-        }
-    }
-
-    /// Whether a node that was asked is likely to answer.
-    fn is_responsive(self, node: &NodeId) -> bool {
-        self.cluster.members().is_up(node) && !self.cluster.calls.seems_unreachable(node)
-    }
-
-    /// Parses a replica's reply, keeping only validly signed heads. Also merges any vault policy in it into the member
-    /// table.
-    fn parse_reply(self, vault: VaultId, reply: &wire::HeadsReply) -> ReplicaReply {
-        let Some(heard) = ReplicaAnswer::read(reply) else { return ReplicaReply::Unreachable };
-        self.merge_vault_policy(reply);
-        let table = self.cluster.members().view().table;
-        let genuine = self.verified_heads(vault, &reply.heads, 2 * CONCURRENT_LIMIT);
-        let (revoked, heads) = genuine.partition(|head| table.vault_states().is_revoked(&head.device));
-        ReplicaReply::Heads { heard, heads, revoked, accepted: reply.accepted }
-    }
-
-    /// Decodes the first `most` heads and keeps those validly signed for this vault.
+    /// Decodes the first `max_count` heads, and keeps those that are validly signed for this vault and whose live set
+    /// the vault's policy allows.
     fn verified_heads<'a>(
         self,
         vault: VaultId,
         heads: &'a [Bytes],
-        most: usize,
+        max_count: usize,
     ) -> impl Iterator<Item = SignedHead> + use<'a> {
         let table = self.cluster.members().view().table;
-        let heads = heads.iter().take(most).filter_map(|bytes| SignedHead::decode(bytes.clone()).ok());
+        let heads = heads.iter().take(max_count).filter_map(|bytes| SignedHead::decode(bytes.clone()).ok());
         heads.filter(move |head| {
             head.vault() == vault && head.cluster == table.cluster() && table.vault_states().allows_live_set(head)
         })
@@ -456,8 +415,8 @@ impl HeadClient<'_> {
 
     /// Explains why these replies do not form a quorum.
     async fn staleness(self, tally: &QuorumTally, until: Instant) -> StaleReason {
-        let answered = tally.answered();
-        let settled = tally.settled();
+        let answered = tally.answered_count();
+        let settled = tally.settled_count();
         let needed = tally.list().quorum();
         let replicas = tally.list().len();
         if answered >= needed {
@@ -472,9 +431,13 @@ impl HeadClient<'_> {
         StaleReason::TooFew { answered, needed, replicas, down }
     }
 
-    /// Exchanges member tables, preferably with a replica whose replica list differs, and then pauses.
-    async fn prepare_retry(self, tally: &QuorumTally, until: Instant) {
-        let exchanged = match tally.other_list() {
+    /// Exchanges member tables, preferably with a replica whose replica list differs, and then pauses. Returns whether
+    /// there is time for another round before `until`.
+    async fn prepare_retry(self, tally: &QuorumTally, until: Instant) -> bool {
+        if Instant::now() >= until {
+            return false;
+        }
+        let exchanged = match tally.node_with_other_list() {
             Some(node) => self.cluster.exchange_members(node).await.map(|_| ()).map_err(|error| error.to_string()),
             None => self.cluster.refresh().await.map(|_| ()).map_err(|error| error.to_string()),
         };
@@ -483,60 +446,6 @@ impl HeadClient<'_> {
         }
         let pause = Instant::now() + self.cluster.calls.jitter(RETRY_PAUSE);
         tokio::time::sleep_until(pause.min(until)).await;
-    }
-}
-
-/// Calls one replica. Takes the cluster by value, so that the call can outlive its caller.
-async fn call_replica(
-    cluster: Cluster,
-    vault: VaultId,
-    node: NodeId,
-    mut request: request::Kind,
-) -> (NodeId, ReplicaReply) {
-    if let request::Kind::ReadHeads(read) = &mut request {
-        // Name the version of the vault policy that this client has, so that the replica sends a newer one.
-        read.vault_policy = Some(cluster.heads().vault_policy_rank(vault));
-    }
-    let answer = match cluster.calls.call(node, request, Bytes::new(), REPLICA_TIMEOUT).await {
-        Ok((reply::Kind::Heads(reply), _)) => cluster.heads().parse_reply(vault, &reply),
-        Ok(_) => ReplicaReply::Unreachable,
-        Err(CallError::Refused(error)) => ReplicaReply::Refused(error),
-        Err(error) => {
-            tracing::debug!(node = %node.short(), %error, "a head replica does not answer");
-            ReplicaReply::Unreachable
-        }
-    };
-    (node, answer)
-}
-
-/// The request that is sent to all replicas.
-#[derive(Debug, Clone, Copy)]
-enum HeadRequest<'a> {
-    Read,
-    /// A head, and the stripes to register in the inventory.
-    Write(&'a SignedHead, &'a [wire::Enrolled]),
-}
-
-impl HeadRequest<'_> {
-    /// Builds the request. Given the ID of a replica list, a node refuses if its own list differs.
-    fn request(self, vault: VaultId, list: Option<Digest>) -> request::Kind {
-        let vault = Bytes::copy_from_slice(vault.as_bytes());
-        let list = list.map_or_else(Bytes::new, |list| Bytes::copy_from_slice(list.as_bytes()));
-        match self {
-            Self::Read => request::Kind::ReadHeads(wire::ReadHeads { vault, list, ..Default::default() }),
-            Self::Write(head, stripes) => {
-                let head = head.bytes().clone();
-                let stripes = stripes.to_vec();
-                request::Kind::WriteHead(wire::WriteHead { vault, list, head, enrolls: true, stripes })
-            }
-        }
-    }
-
-    /// Whether the replies so far decide the request.
-    fn is_decided(self, tally: &QuorumTally) -> bool {
-        match self {
-            HeadRequest::Read => tally.has_quorum(),
-            HeadRequest::Write(head, _) => !matches!(tally.write_outcome(head), WriteOutcome::Undecided),
-        }
+        Instant::now() < until
     }
 }

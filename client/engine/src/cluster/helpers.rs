@@ -1,10 +1,12 @@
 //! Uploads a stripe through a *helper*: a node outside the LAN that computes the parity and forwards the shards. The
 //! data then crosses this device's uplink only once.
 //!
-//! A helper is not trusted. A shard counts as stored only when its holder has *proved* it, by sending a random piece
-//! with its hashes. The *put* (this device's upload of the stripe) sends the rest itself: the shards for nodes on the
-//! LAN, and all that the helper has not delivered in time. The *write schedule* decides when each stripe may use the
-//! uplink.
+//! A helper is not trusted. A shard counts as stored only when its holder has *proved* it, by sending a random KiB with
+//! its hashes. The *put* (this device's upload of the stripe) sends the rest itself: the shards for nodes on the LAN,
+//! and all that the helper has not delivered in time. The *write schedule* decides when each stripe may use the uplink.
+//!
+//! A helper gets the same `Spread` request three times for each stripe: without data to ask whether it is ready, with
+//! the data to hand it over, and without data again to wait until it has finished.
 
 mod schedule;
 
@@ -36,7 +38,9 @@ const READY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The write schedule that all puts of one client share.
 #[derive(Default)]
-pub(super) struct SharedWriteSchedule(Mutex<WriteSchedule>);
+pub(super) struct SharedWriteSchedule {
+    schedule: Mutex<WriteSchedule>,
+}
 
 /// Links a put to the writer's sequence of stripes.
 #[derive(Clone, Copy)]
@@ -78,8 +82,41 @@ impl ScheduledUpload<'_> {
 
     /// Counts the remote shards that are not stored yet.
     fn missing(&self, placement: &Placement) -> usize {
-        let taken = placement.stored_shards();
-        self.remote_shards.iter().filter(|(index, _)| taken.iter().all(|(other, _)| other != index)).count()
+        let stored = placement.stored_shards();
+        self.remote_shards
+            .iter()
+            .filter(|(index, _)| stored.iter().all(|(stored_index, _)| stored_index != index))
+            .count()
+    }
+
+    /// Waits until the stripe may use the uplink. This ends, because each stripe ahead of it has a deadline.
+    async fn wait_for_turn(&self, offers: &[HelperOffer]) {
+        while !self.schedule.lock().may_start(self.ticket, offers, Instant::now()) {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits until sending the shards directly would be faster than waiting for the helper.
+    async fn wait_for_recall(&self) {
+        while !self.schedule.lock().recall_if_faster(self.ticket, Instant::now()) {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Builds the request that tells a helper which node gets which shard. The target of a shard for the LAN stays
+    /// empty.
+    fn spread_request(
+        &self,
+        header: &SignedHeader,
+        put_request: &wire::PutShard,
+        time_limit: Duration,
+    ) -> wire::Spread {
+        let mut targets = vec![Bytes::new(); header.scheme.n()];
+        for (index, node) in &self.remote_shards {
+            targets[*index] = Bytes::copy_from_slice(node.as_bytes());
+        }
+        let timeout_ms = u32::try_from(time_limit.as_millis()).unwrap_or(u32::MAX);
+        wire::Spread { header: header.bytes().clone(), enrolls: put_request.enrolls, targets, timeout_ms }
     }
 }
 
@@ -97,105 +134,117 @@ impl<'c> StripeWriter<'c> {
         view: &ClusterView,
         header: &SignedHeader,
         shards: &[Bytes],
-        &wire::PutShard { live_set, enrolls, .. }: &wire::PutShard,
+        put_request: &wire::PutShard,
         placement: &mut Placement,
-        flow: UploadContext<'_>,
+        context: UploadContext<'_>,
     ) -> Option<ScheduledUpload<'c>> {
-        let schedule = &self.cluster.helpers.0;
-        let k = header.scheme.k();
         let mut remote_shards = placement.first_choice(Instant::now());
         remote_shards.retain(|(_, node)| view.up.contains(node) && !self.cluster.calls.is_on_lan(node));
-        // A holder's proof does not show which live set the helper has sent with the shard. So use no helper if
-        // `live_set` is newer than the one in the signed header (`born`).
-        if header.data_len < MIN_HELPED_BYTES || remote_shards.len() <= k || live_set > header.born {
+        if !may_use_helper(header, remote_shards.len(), put_request.live_set) {
             return None;
         }
-        let data = header.data_len as usize;
-        let shard = header.shard_len as usize;
-        let load =
-            StripeLoad { data, shard, remote_shards: remote_shards.len(), has_more_stripes: flow.has_more_stripes };
+
+        let schedule = &self.cluster.write_schedule.schedule;
+        let data_len = header.data_len as usize;
+        let load = StripeLoad {
+            data: data_len,
+            shard: header.shard_len as usize,
+            remote_shards: remote_shards.len(),
+            has_more_stripes: context.has_more_stripes,
+        };
         let offers = self.offers(view, &remote_shards);
         let ticket = schedule.lock().add(load, Instant::now());
-        let passage = ScheduledUpload { schedule, ticket, remote_shards };
-        // This ends, because each stripe ahead of this one has a deadline.
-        while !schedule.lock().may_start(ticket, &offers, Instant::now()) {
-            sleep(POLL_INTERVAL).await;
-        }
+        let upload = ScheduledUpload { schedule, ticket, remote_shards };
+        upload.wait_for_turn(&offers).await;
 
         let time_limit = schedule.lock().time_limit(&load);
-        let mut call = wire::Spread {
-            header: header.bytes().clone(),
-            enrolls,
-            targets: vec![Bytes::new(); shards.len()],
-            timeout_ms: u32::try_from(time_limit.as_millis()).unwrap_or(u32::MAX),
-        };
-        for (index, node) in &passage.remote_shards {
-            call.targets[*index] = Bytes::copy_from_slice(node.as_bytes());
-        }
-        let Some(helper) = self.first_ready(ticket, &offers, &call).await else { return Some(passage) };
-        if self.spread(helper, &call, Bytes::from(shards[..k].concat()).slice(..data), frame_timeout(data)).await {
+        let call = upload.spread_request(header, put_request, time_limit);
+        let Some(helper) = self.first_ready(ticket, &offers, &call).await else { return Some(upload) };
+        let data = Bytes::from(shards[..header.scheme.k()].concat()).slice(..data_len);
+        let is_handed_over = self.spread(helper, &call, data, frame_timeout(data_len)).await;
+        if is_handed_over {
             schedule.lock().on_uploaded(ticket, Instant::now());
-            (flow.on_sent)(SentTo::Helper);
-            // Wait until the helper has finished, or until sending the shards directly would be faster.
-            let recalled = async {
-                while !schedule.lock().should_recall(ticket, Instant::now()) {
-                    sleep(POLL_INTERVAL).await;
-                }
-            };
-            // The helper's reply is ignored: only the holders' proofs count.
-            tokio::select! {
-                biased;
-                _ = self.spread(helper, &call, Bytes::new(), time_limit) => {}
-                () = recalled => {}
-            }
-            let proofs = passage.remote_shards.iter().map(|&(index, node)| async move {
-                let proof = self
-                    .cluster
-                    .calls
-                    .unless_silent(node, async { Ok(self.cluster.auditor().challenge(header, node, index).await) });
-                matches!(proof.await, Ok(Some(true))).then_some((index, node))
-            });
-            for (index, node) in join_all(proofs).await.into_iter().flatten() {
-                placement.on_proved(index, node);
-            }
+            (context.on_sent)(SentTo::Helper);
+            self.wait_for_helper(&upload, helper, &call, time_limit).await;
+            self.collect_proofs(header, &upload.remote_shards, placement).await;
         }
-        let missing = passage.missing(placement);
+
+        let missing = upload.missing(placement);
         tracing::debug!(stripe = %header.id().short(), helper = %helper.short(), missing, "a helper has ended");
         schedule.lock().on_helper_finished(ticket, missing, Instant::now());
-        Some(passage)
+        Some(upload)
     }
 
-    /// Lists the directly connected nodes outside the LAN that offer to be helpers. `far` has the shards for nodes
-    /// outside the LAN. A helper that is itself a holder has one shard less to send.
-    fn offers(self, view: &ClusterView, far: &[(usize, NodeId)]) -> Vec<HelperOffer> {
-        let helps = |node: &&NodeId| view.table.advertisement(node).is_some_and(|signed| signed.capabilities.helps);
+    /// Waits until the helper has finished, or until sending the shards directly would be faster. The helper's reply is
+    /// ignored, because only the holders' proofs count.
+    async fn wait_for_helper(
+        self,
+        upload: &ScheduledUpload<'_>,
+        helper: NodeId,
+        call: &wire::Spread,
+        time_limit: Duration,
+    ) {
+        tokio::select! {
+            biased;
+            _ = self.spread(helper, call, Bytes::new(), time_limit) => {}
+            () = upload.wait_for_recall() => {}
+        }
+    }
+
+    /// Challenges the holder of each remote shard, and records the shards that are proved in `placement`. Gives up on a
+    /// holder that acknowledges no packets.
+    async fn collect_proofs(self, header: &SignedHeader, remote_shards: &[(usize, NodeId)], placement: &mut Placement) {
+        let proofs = remote_shards.iter().map(|&(index, node)| async move {
+            let challenge = async { Ok(self.cluster.auditor().challenge(header, node, index).await) };
+            let is_proved = matches!(self.cluster.calls.unless_silent(node, challenge).await, Ok(Some(true)));
+            is_proved.then_some((index, node))
+        });
+        for (index, node) in join_all(proofs).await.into_iter().flatten() {
+            placement.on_proved(index, node);
+        }
+    }
+
+    /// Lists the directly connected nodes outside the LAN that offer to be helpers. A helper that is itself a holder
+    /// has one shard less to send.
+    fn offers(self, view: &ClusterView, remote_shards: &[(usize, NodeId)]) -> Vec<HelperOffer> {
+        let offers_help =
+            |node: &&NodeId| view.table.advertisement(node).is_some_and(|signed| signed.capabilities.helps);
         let offer = |node: &NodeId| {
-            let shards = far.iter().filter(|(_, holder)| holder != node).count();
+            let shards = remote_shards.iter().filter(|(_, holder)| holder != node).count();
             let round_trip = self.cluster.calls.round_trip(node)?;
             let is_direct_wan = !self.cluster.calls.is_relayed(node) && !self.cluster.calls.is_on_lan(node);
             is_direct_wan.then_some(HelperOffer { node: *node, shards, round_trip })
         };
-        view.up.iter().filter(helps).filter_map(offer).collect()
+        view.up.iter().filter(offers_help).filter_map(offer).collect()
     }
 
     /// Starts a stripe's upload. Returns the first helper that is ready, or `None` to send the shards directly.
     async fn first_ready(self, ticket: UploadTicket, offers: &[HelperOffer], call: &wire::Spread) -> Option<NodeId> {
         for _ in 0..MAX_HELPERS_ASKED {
-            let helper = self.cluster.helpers.0.lock().start(ticket, offers, Instant::now())?;
+            let helper = self.cluster.write_schedule.schedule.lock().start(ticket, offers, Instant::now())?;
             if self.spread(helper, call, Bytes::new(), READY_TIMEOUT).await {
                 return Some(helper);
             }
-            self.cluster.helpers.0.lock().on_declined(ticket, helper, Instant::now());
+            self.cluster.write_schedule.schedule.lock().on_declined(ticket, helper, Instant::now());
         }
         None
     }
 
-    /// Sends a `Spread` request to a helper, and returns whether it replied in time that it is ready. Each stripe takes
-    /// three such calls: without `data` to ask, with `data` to hand it over, and without again to wait for the end. The
-    /// RPC gets twice the time limit, so that a late helper is not recorded as unreachable.
+    /// Sends a `Spread` request to a helper, and returns whether it agreed in time. The RPC gets twice the time limit,
+    /// so that a late helper is not recorded as unreachable.
     async fn spread(self, helper: NodeId, call: &wire::Spread, data: Bytes, time_limit: Duration) -> bool {
         let call = self.cluster.calls.call(helper, request::Kind::Spread(call.clone()), data, 2 * time_limit);
         let answer = timeout(time_limit, self.cluster.calls.unless_silent(helper, call)).await;
         matches!(answer, Ok(Ok((reply::Kind::Spread(reply), _))) if reply.ready)
     }
+}
+
+/// Whether a stripe is eligible for a helper. `live_set` is the number of the newest live set that the writer knows.
+fn may_use_helper(header: &SignedHeader, remote_shard_count: usize, live_set: u64) -> bool {
+    // The helper must get k shards' worth of data, so it saves traffic only if more than k shards are remote.
+    let saves_traffic = remote_shard_count > header.scheme.k();
+    // The signed header names the live set under which the stripe was made (`born`). A newer number would have to reach
+    // the holders with the shards, and their proofs do not show whether the helper has passed it on.
+    let header_has_live_set = live_set <= header.born;
+    header.data_len >= MIN_HELPED_BYTES && saves_traffic && header_has_live_set
 }

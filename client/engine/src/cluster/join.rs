@@ -1,8 +1,9 @@
 //! First contact with a cluster: fetches the member table from a few addresses, before a `Cluster` exists.
 //!
-//! A client without a certificate may redeem a vault's invite, or recover a vault with its recovery phrase. Both need
-//! an endpoint that authenticates with the vault's secret key instead of a device's, and that has the handshake policy
-//! `ClientGate::anonymous`. A device that has a certificate uses `fetch_members`.
+//! A client without a certificate may redeem a vault's invite, or recover a vault with its recovery phrase. For both,
+//! its `Endpoint` must authenticate with the vault's key instead of a device's. The endpoint's *gate* (the policy for
+//! handshakes) must be `ClientGate::anonymous`, which presents no certificate and admits only nodes of the cluster. A
+//! device that has a certificate uses `fetch_members`.
 //!
 //! A *short token* is an invite that holds only a secret and some bootstrap addresses. It admits either one more
 //! device, or a node and a vault, which redeem it separately. A *contact* is a node that the printed recovery sheet
@@ -17,6 +18,7 @@ use futures_util::future::{Either, select};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use potluck_net::{CallError, Endpoint, LOOKUP_TIMEOUT, look_up};
 use potluck_proto::cert::VaultCert;
+use potluck_proto::human::Address;
 use potluck_proto::id::{ClusterId, NodeId, VaultId};
 use potluck_proto::invite::{CANCELLED, ClaimKind, Invitation, InviteKind, InviteToken, ShortToken};
 use potluck_proto::member::peer::Peer;
@@ -88,7 +90,7 @@ pub enum JoinError {
     BadAnswer(String),
 }
 
-/// Redeems an invite for the vault whose key `endpoint` proves. Returns the vault's certificate and the members.
+/// Redeems an invite for the vault as which `endpoint` authenticates. Returns the vault's certificate and the members.
 ///
 /// Repeating it with the same key returns the same certificate. `now_ms` is local time in milliseconds since 1970.
 pub async fn redeem_vault(
@@ -101,7 +103,7 @@ pub async fn redeem_vault(
         Invitation::Single(token) => token.addresses.len(),
         Invitation::Short(token) => token.addresses.len(),
     };
-    match endpoint.redeem(token, ClaimKind::Vault, "", CALL_TIMEOUT).await {
+    match send_claim(endpoint, token, ClaimKind::Vault).await {
         Ok(reply::Kind::Redeemed(reply)) => {
             verify_admission(endpoint, token.cluster(), &reply.cert, reply.table.unwrap_or_default())
         }
@@ -113,14 +115,23 @@ pub async fn redeem_vault(
     }
 }
 
+/// Presents an invite to the nodes at its addresses. `claim` says what the client wants in return.
+async fn send_claim(endpoint: &Endpoint, invitation: &Invitation, claim: ClaimKind) -> Result<reply::Kind, CallError> {
+    // Only a node that joins names a zone.
+    let zone = "";
+    endpoint.redeem(invitation, claim, zone, CALL_TIMEOUT).await
+}
+
 /// Fetches the members and the terms of a short token without redeeming it.
 pub(crate) async fn preview(endpoint: &Endpoint, token: &ShortToken) -> Result<wire::Redeemed, JoinError> {
     let invitation = Invitation::Short(token.clone());
-    match endpoint.redeem(&invitation, ClaimKind::Preview, "", CALL_TIMEOUT).await {
+    match send_claim(endpoint, &invitation, ClaimKind::Preview).await {
         Ok(reply::Kind::Redeemed(reply)) => Ok(reply),
         Ok(_) => Err(JoinError::BadAnswer("not an answer to an invite".into())),
         Err(error) if error.code() == Some(Code::InviteExpired) => {
-            Err(JoinError::ExpiredInvite(invitation.expiry_message(0)))
+            // A short token has no expiry time, so its message does not depend on the current time.
+            let unused_time = 0;
+            Err(JoinError::ExpiredInvite(invitation.expiry_message(unused_time)))
         }
         Err(error) => Err(to_join_error(&error, token.addresses.len())),
     }
@@ -128,33 +139,37 @@ pub(crate) async fn preview(endpoint: &Endpoint, token: &ShortToken) -> Result<w
 
 /// Cancels the parts of a short token that have not been redeemed.
 pub(crate) async fn cancel_token(endpoint: &Endpoint, token: &ShortToken) -> Result<(), JoinError> {
-    match endpoint.redeem(&Invitation::Short(token.clone()), ClaimKind::VoidRest, "", CALL_TIMEOUT).await {
+    match send_claim(endpoint, &Invitation::Short(token.clone()), ClaimKind::VoidRest).await {
         Ok(_) => Ok(()),
         Err(error) => Err(to_join_error(&error, token.addresses.len())),
     }
 }
 
-/// Notifies the inviter that the token's node now belongs to the vault whose key `endpoint` proves.
+/// Notifies the inviter that the invited person is a returning member, whose vault `endpoint` authenticates as. The
+/// node that has joined with the token then replaces that member's absent node.
+///
+/// Returns the member table from the reply. The table is empty if the reply has none, or if the token has been used up
+/// already.
 pub(crate) async fn claim_replacement_node(endpoint: &Endpoint, token: &ShortToken) -> Result<wire::Table, JoinError> {
-    let claimed = endpoint.redeem(&Invitation::Short(token.clone()), ClaimKind::Return, "", CALL_TIMEOUT).await;
-    match claimed {
-        Err(error) if error.code() != Some(Code::InviteUsed) => Err(to_join_error(&error, token.addresses.len())),
+    match send_claim(endpoint, &Invitation::Short(token.clone()), ClaimKind::Return).await {
         Ok(reply::Kind::Redeemed(reply)) => Ok(reply.table.unwrap_or_default()),
-        _ => Ok(wire::Table::default()),
+        Ok(_) => Ok(wire::Table::default()),
+        Err(error) if error.code() == Some(Code::InviteUsed) => Ok(wire::Table::default()),
+        Err(error) => Err(to_join_error(&error, token.addresses.len())),
     }
 }
 
 /// Fetches the sealed keys that were left for a device's short token.
 pub(crate) async fn fetch_key_bundle(endpoint: &Endpoint, token: &ShortToken) -> Result<Bytes, JoinError> {
-    match endpoint.redeem(&Invitation::Short(token.clone()), ClaimKind::Device, "", CALL_TIMEOUT).await {
+    match send_claim(endpoint, &Invitation::Short(token.clone()), ClaimKind::Device).await {
         Ok(reply::Kind::KeyBundle(key_bundle)) => Ok(key_bundle.sealed),
         Ok(_) => Err(JoinError::BadAnswer("not an answer to a device's token".into())),
         Err(error) => Err(to_join_error(&error, token.addresses.len())),
     }
 }
 
-/// Fetches the members and the certificate of the vault whose key `endpoint` proves. Asks all contacts at once and
-/// merges the answers that arrive soon, since a single malicious node could list only its accomplices.
+/// Fetches the members and the certificate of the vault as which `endpoint` authenticates. Asks all contacts at once
+/// and merges the answers that arrive soon, since a single malicious node could list only its accomplices.
 pub(crate) async fn fetch_vault(
     endpoint: &Endpoint,
     cluster: ClusterId,
@@ -195,6 +210,7 @@ pub(crate) async fn fetch_members(
     cluster: ClusterId,
     contacts: &[SheetNode],
 ) -> Result<wire::Table, JoinError> {
+    // `pulls` says that this client only fetches records, and has none to send.
     let call = request::Kind::Members(wire::Members { paged: true, pulls: true, ..Default::default() });
     let answers = ask_all(endpoint, contacts, call, |reply| match reply {
         reply::Kind::Members(reply) => verify_members(cluster, reply.table.unwrap_or_default()),
@@ -204,15 +220,15 @@ pub(crate) async fn fetch_members(
 }
 
 /// Identifies the node at an address from the user. Without a given key, accepts the key of any node that answers. The
-/// endpoint's gate ensures that it is a member of the cluster.
-pub(crate) async fn identify_node(endpoint: &Endpoint, named: &NodeAddress) -> Result<SheetNode, JoinError> {
-    let addresses = named.resolve().await.map_err(|last| JoinError::Unreachable { tried: 1, last })?;
-    if let Some(node) = named.key {
+/// endpoint's gate ensures that the node is a member of the cluster.
+pub(crate) async fn identify_node(endpoint: &Endpoint, node_address: &NodeAddress) -> Result<SheetNode, JoinError> {
+    let addresses = node_address.resolve().await.map_err(|last| JoinError::Unreachable { tried: 1, last })?;
+    if let Some(node) = node_address.key {
         return Ok(SheetNode::at(node, addresses));
     }
     let tried = addresses.len().min(CONTACTS_LIMIT);
-    let meet = |address: SocketAddr| async move { (address, endpoint.connect_to_address(address).await) };
-    let mut handshakes: FuturesUnordered<_> = addresses.into_iter().take(tried).map(meet).collect();
+    let connect = |address: SocketAddr| async move { (address, endpoint.connect_to_address(address).await) };
+    let mut handshakes: FuturesUnordered<_> = addresses.into_iter().take(tried).map(connect).collect();
     let mut failure = JoinError::Unreachable { tried, last: "no address given".into() };
     while let Some((address, handshake)) = handshakes.next().await {
         failure = match handshake {
@@ -233,12 +249,12 @@ fn merge_tables(cluster: ClusterId, tables: &[wire::Table]) -> wire::Table {
     members.to_wire()
 }
 
-/// Asks all these nodes at once. Returns the first answer that `read` accepts, and those that follow soon after.
+/// Asks all these nodes at once. Returns the first answer that `parse_reply` accepts, and those that follow soon after.
 async fn ask_all<T>(
     endpoint: &Endpoint,
     contacts: &[SheetNode],
     call: request::Kind,
-    read: impl Fn(reply::Kind) -> Result<T, JoinError>,
+    parse_reply: impl Fn(reply::Kind) -> Result<T, JoinError>,
 ) -> Result<Vec<T>, JoinError> {
     let contacts = &contacts[..contacts.len().min(CONTACTS_LIMIT)];
     let mut nodes: std::collections::BTreeMap<NodeId, Vec<SocketAddr>> = std::collections::BTreeMap::new();
@@ -249,25 +265,7 @@ async fn ask_all<T>(
         .into_iter()
         .map(|(node, addresses)| {
             let name = contacts.iter().filter(|contact| contact.node == node).find_map(|contact| contact.name.clone());
-            let call = call.clone();
-            async move {
-                let call_at = |addresses| {
-                    let peer = Peer { key: node.into(), addresses };
-                    let call = call.clone();
-                    async move { endpoint.call(&peer, call, Vec::new(), CALL_TIMEOUT).await }
-                };
-                let Some(name) = name else { return call_at(addresses).await };
-                let named = async {
-                    let found = look_up(&name).await;
-                    call_at(found.map_err(|reason| CallError::Unreachable { peer: node.into(), reason })?).await
-                };
-                // Try the known addresses and the host name in parallel, so that a slow name server delays nothing.
-                match select(pin!(call_at(addresses)), pin!(named)).await {
-                    Either::Left((Err(error), named)) if error.is_unreachable() => named.await,
-                    Either::Right((Err(error), known)) if error.is_unreachable() => known.await,
-                    Either::Left((answer, _)) | Either::Right((answer, _)) => answer,
-                }
-            }
+            call_by_address_or_name(endpoint, node, addresses, name, &call)
         })
         .collect();
 
@@ -276,23 +274,47 @@ async fn ask_all<T>(
     let mut found = Vec::new();
     let mut deadline = begun + LOOKUP_TIMEOUT + CALL_TIMEOUT + MIN_WAIT_FOR_OTHERS;
     while let Ok(Some(answer)) = tokio::time::timeout_at(deadline, calls.next()).await {
-        let error = match answer {
-            Ok((reply, _)) => match read(reply) {
-                Ok(answer) => {
-                    found.push(answer);
-                    deadline = deadline.min(Instant::now() + (2 * begun.elapsed()).max(MIN_WAIT_FOR_OTHERS));
-                    continue;
-                }
-                Err(error) => error,
-            },
-            Err(error) => to_join_error(&error, contacts.len()),
+        let parsed = match answer {
+            Ok((reply, _)) => parse_reply(reply),
+            Err(error) => Err(to_join_error(&error, contacts.len())),
         };
-        // A node's refusal is more informative than an unreachable node.
-        if matches!(failure, JoinError::Unreachable { .. }) {
-            failure = error;
+        match parsed {
+            Ok(answer) => {
+                found.push(answer);
+                deadline = deadline.min(Instant::now() + (2 * begun.elapsed()).max(MIN_WAIT_FOR_OTHERS));
+            }
+            // A node's refusal is more informative than an unreachable node, so the first refusal is kept.
+            Err(error) if matches!(failure, JoinError::Unreachable { .. }) => failure = error,
+            Err(_) => {}
         }
     }
     if found.is_empty() { Err(failure) } else { Ok(found) }
+}
+
+/// Calls a node at its known addresses and at its host name in parallel, so that a slow name server delays nothing.
+/// Returns the first result, unless that is only a failure to reach the node.
+async fn call_by_address_or_name(
+    endpoint: &Endpoint,
+    node: NodeId,
+    addresses: Vec<SocketAddr>,
+    host_name: Option<Address>,
+    request: &request::Kind,
+) -> Result<(reply::Kind, Bytes), CallError> {
+    let call_at = |addresses| {
+        let peer = Peer { key: node.into(), addresses };
+        let request = request.clone();
+        async move { endpoint.call(&peer, request, Vec::new(), CALL_TIMEOUT).await }
+    };
+    let Some(host_name) = host_name else { return call_at(addresses).await };
+    let by_name = async {
+        let resolved = look_up(&host_name).await;
+        call_at(resolved.map_err(|reason| CallError::Unreachable { peer: node.into(), reason })?).await
+    };
+    match select(pin!(call_at(addresses)), pin!(by_name)).await {
+        Either::Left((Err(error), by_name)) if error.is_unreachable() => by_name.await,
+        Either::Right((Err(error), by_address)) if error.is_unreachable() => by_address.await,
+        Either::Left((answer, _)) | Either::Right((answer, _)) => answer,
+    }
 }
 
 /// Checks that the certificate is for this vault and cluster, and that the table lists members.

@@ -15,24 +15,47 @@ use super::missing::MAX_STRIPES_PER_REQUEST;
 /// Timeout for a node's progress report.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// What the holders of one stripe report about its deletion.
+#[derive(Clone, Copy, Default)]
+struct DeletionVotes {
+    holder_count: u32,
+    /// The holders that will delete the stripe once the grace period has elapsed.
+    awaiting_deletion_count: u32,
+}
+
+impl DeletionVotes {
+    /// Counts one node's report on the stripe, unless the node has no shard of it outside its trash.
+    fn add(&mut self, holding: &wire::Holding) {
+        let is_holder = !holding.live.is_empty();
+        if is_holder {
+            self.holder_count += 1;
+            self.awaiting_deletion_count += u32::from(holding.waiting);
+        }
+    }
+
+    /// Whether at least half of the holders say that the stripe awaits deletion.
+    fn awaits_deletion(self) -> bool {
+        self.awaiting_deletion_count > 0 && 2 * self.awaiting_deletion_count >= self.holder_count
+    }
+}
+
 impl StripeAuditor<'_> {
-    /// Counts the stripes that only the vault's grace period keeps, according to at least half of their holders.
+    /// Counts the stripes that await deletion at the end of the grace period, according to at least half of their
+    /// holders.
     pub(crate) async fn count_in_grace_period(self, stripes: &[StripeId]) -> u64 {
         let mut count = 0;
         for batch in stripes.chunks(MAX_STRIPES_PER_REQUEST) {
             let stripes = batch.iter().map(|stripe| Bytes::copy_from_slice(stripe.as_bytes())).collect();
+            // Without `hold`, the request only lists the shards, and does not protect them from deletion.
             let call = wire::HaveShards { stripes, hold: None };
-            // For each stripe: the holders that keep it only for the grace period, and all holders.
-            let mut votes = vec![(0, 0); batch.len()];
+            let mut votes = vec![DeletionVotes::default(); batch.len()];
             for (_, reply) in self.cluster.ask_holders(request::Kind::HaveShards(call), CALL_TIMEOUT).await {
                 let reply::Kind::HaveShards(reply) = reply else { continue };
-                for ((waiting, all), holding) in votes.iter_mut().zip(reply.holdings).filter(|it| !it.1.live.is_empty())
-                {
-                    *waiting += u32::from(holding.waiting);
-                    *all += 1;
+                for (stripe_votes, holding) in votes.iter_mut().zip(&reply.holdings) {
+                    stripe_votes.add(holding);
                 }
             }
-            count += votes.into_iter().filter(|(waiting, all)| *waiting > 0 && 2 * waiting >= *all).count() as u64;
+            count += votes.into_iter().filter(|votes| votes.awaits_deletion()).count() as u64;
         }
         count
     }

@@ -86,12 +86,12 @@ impl Cluster {
     }
 
     /// Turns `None` into an error if there are no nodes to ask instead.
-    fn require_if_offline<T>(&self, stripe: StripeId, found: Option<T>) -> Result<Option<T>, ReadError> {
+    fn require_if_local_only<T>(&self, stripe: StripeId, found: Option<T>) -> Result<Option<T>, ReadError> {
         if found.is_none() && self.is_local_only() { Err(ReadError::NotFound { stripe, asked: 0 }) } else { Ok(found) }
     }
 
     pub(super) async fn local_header(&self, stripe: StripeId) -> Result<Option<SignedHeader>, ReadError> {
-        self.require_if_offline(stripe, self.ask_sources(move |sources| sources.header(&stripe)).await)
+        self.require_if_local_only(stripe, self.ask_sources(move |sources| sources.header(&stripe)).await)
     }
 
     /// Reads a range of a stripe from the sources. With `verifies`, checks the bytes against the stripe's hashes. If
@@ -106,9 +106,9 @@ impl Cluster {
         let first = if verifies { BlockTrust::Verified } else { BlockTrust::NotKnownDamaged };
         let trust_levels = [Some(first), self.is_local_only().then_some(BlockTrust::Any)];
         let read = move |sources: &FolderSources| {
-            trust_levels.iter().flatten().find_map(|it| sources.read(&stripe, range.clone(), *it))
+            trust_levels.iter().flatten().find_map(|trust| sources.read(&stripe, range.clone(), *trust))
         };
-        self.require_if_offline(stripe, self.ask_sources(read).await)
+        self.require_if_local_only(stripe, self.ask_sources(read).await)
     }
 
     /// If local folders replace the cluster, returns the heads that no other head includes, and the guests' earlier
@@ -154,10 +154,10 @@ impl Cluster {
         }
         let mut copy_paths = self.local_sources.copy_paths.lock().await;
         for path in copy_paths.clone() {
-            let at = path.clone();
+            let copy_path = path.clone();
             let header = header.clone();
             let data = shards[..header.scheme.k()].to_vec();
-            let store = move || CopyFolder::open_by_marker(&at, header.vault)?.store(&header, &data);
+            let store = move || CopyFolder::open_by_marker(&copy_path, header.vault)?.store(&header, &data);
             match tokio::time::timeout(COPY_TIMEOUT, self.executor.with_own_threads(1).run(store)).await {
                 // Stored, or the disk is unplugged, or the process is stopping.
                 Ok(Ok(Ok(()) | Err(CopyError::Absent(_))) | Err(_)) => {}

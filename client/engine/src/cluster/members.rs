@@ -1,12 +1,23 @@
 //! Tracks the cluster's members and which of them are up. An *exchange* of member tables with a node keeps that
 //! current.
 //!
-//! The member table is signed, so its source need not be trusted. Liveness is less certain. A node is *down* if other
-//! nodes report that they cannot reach it, and *away* for some seconds after a call from this client has failed. A node
-//! that answers this client is up, whatever the others report.
+//! The member table is signed, so its source need not be trusted. Liveness is less certain, and combines the nodes'
+//! reports with this client's own calls:
+//!
+//! | the nodes report | this client's last call | `is_up` | `is_down` |
+//! |---|---|---|---|
+//! | up, or nothing yet | succeeded, or failed long ago | yes | no |
+//! | up, or nothing yet | failed within `AVOID_PERIOD` | no | no |
+//! | unreachable | has not succeeded since | no | yes |
+//!
+//! A ring node that is not up is *absent*. If no node answers an exchange, this client is *offline*, and all nodes
+//! count as down.
 //!
 //! A node is *vetted* once it has been known for 30 days, or the cluster key has confirmed it. New nodes are trusted
 //! less, since one inviter could add many at once.
+//!
+//! The table also yields the cluster's *plan*: the scheme and each member's share of the space. Nodes change the scheme
+//! by votes, which are records in the table.
 
 mod exchange;
 
@@ -32,9 +43,9 @@ use tokio::time::Instant;
 use super::address::NodeAddress;
 use super::clocks::NodeClocks;
 
-/// How long a failed node is avoided. It must exceed the time to detect the next absent node, or with many absent nodes
-/// the first would keep counting as back.
-const AWAY_PERIOD: Duration = Duration::from_secs(10);
+/// How long a node is avoided after a failed call. Dead nodes are found one after another, each by a timeout. With a
+/// shorter period, the first would count as up again before the next was found.
+const AVOID_PERIOD: Duration = Duration::from_secs(10);
 
 /// Shortest interval between refreshes.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(3);
@@ -106,30 +117,30 @@ struct MembershipState {
     /// Computed from the table on first use.
     plan: Option<CachedPlan>,
     /// Decides which nodes have been members long enough to count as vetted.
-    aged: AgedNodes,
+    long_standing: AgedNodes,
     /// The nodes that other nodes have reported up. Empty until the first report, and all members count as up
     /// meanwhile.
     reported_up: BTreeSet<NodeId>,
-    /// When each failed node stops counting as away.
-    away: BTreeMap<NodeId, Instant>,
+    /// The nodes whose last call has failed, each with the time until which it is avoided.
+    avoided_until: BTreeMap<NodeId, Instant>,
     /// The time of the last successful exchange.
     last_exchange: Option<Instant>,
     /// No node answered the last exchange.
     is_offline: bool,
     /// Why the last exchange failed, or that a node has refused this device since.
     disconnection: Option<Disconnected>,
-    /// Further addresses of nodes, the best first.
+    /// Addresses of nodes that do not come from the table, such as those that the user has named. The best come first.
     extra_addresses: Vec<NodeAddress>,
 }
 
 /// The cluster's planned scheme and capacity.
 #[derive(Debug)]
 struct CachedPlan {
-    /// The plan (the scheme and the members' shares) that the nodes have voted for.
+    /// The plan that the nodes have voted for.
     voted: Arc<CapacityModel>,
-    /// The plan after those scheme changes that are safe even if every member fills their share. The nodes vote for
-    /// such changes within seconds, unless one of the voters is off.
-    moved: Arc<CapacityModel>,
+    /// The plan after the scheme changes that stop nobody's backups. The nodes vote for such changes within seconds,
+    /// provided that all voters are up.
+    anticipated: Arc<CapacityModel>,
 }
 
 /// The member table and the members' liveness, shared by all calls of a client.
@@ -146,20 +157,20 @@ impl Members {
     /// Starts from the validly signed records in `table`.
     #[must_use]
     pub(super) fn new(cluster: ClusterId, table: &wire::Table) -> Self {
-        let mut own = MemberTable::new(cluster);
-        let merged = own.merge(table);
+        let mut member_table = MemberTable::new(cluster);
+        let merged = member_table.merge(table);
         if merged.refused > 0 {
             tracing::warn!(refused = merged.refused, "the known members have records that are not genuine");
         }
         Self {
             state: Arc::new(Mutex::new(MembershipState {
-                digest: own.digest(),
-                ring: Arc::new(own.ring()),
-                table: Arc::new(own),
+                digest: member_table.digest(),
+                ring: Arc::new(member_table.ring()),
+                table: Arc::new(member_table),
                 plan: None,
-                aged: AgedNodes::default(),
+                long_standing: AgedNodes::default(),
                 reported_up: BTreeSet::new(),
-                away: BTreeMap::new(),
+                avoided_until: BTreeMap::new(),
                 last_exchange: None,
                 is_offline: false,
                 disconnection: None,
@@ -176,21 +187,22 @@ impl Members {
         endpoint.set_directions_source(move |key| {
             let state = state.lock();
             let now = Instant::now();
-            let mut directions = state.table.routes().route_hints(&key.into(), |node| state.is_up(node, now));
-            for place in state.extra_addresses_of(key.into()) {
-                if let Address::Named(host, port) = place {
-                    directions.names.push((host.clone(), *port));
+            let mut hints = state.table.routes().route_hints(&key.into(), |node| state.is_up(node, now));
+            for address in state.extra_addresses_of(key.into()) {
+                if let Address::Named(host, port) = address {
+                    hints.names.push((host.clone(), *port));
                 }
             }
-            directions.rendezvous_nodes =
-                directions.rendezvous_nodes.iter().filter_map(|it| state.peer(&it.key.into())).collect();
-            directions
+            // Look the rendezvous nodes up again, to include their extra addresses.
+            hints.rendezvous_nodes =
+                hints.rendezvous_nodes.iter().filter_map(|peer| state.peer(&peer.key.into())).collect();
+            hints
         });
     }
 
     /// Adds addresses that the table may lack. They are tried first.
-    pub(crate) fn add_extra_addresses(&self, more: impl IntoIterator<Item = NodeAddress>) {
-        self.state.lock().extra_addresses.splice(..0, more);
+    pub(crate) fn add_extra_addresses(&self, addresses: impl IntoIterator<Item = NodeAddress>) {
+        self.state.lock().extra_addresses.splice(..0, addresses);
     }
 
     /// Returns a handle that lists the absent members, and that stays usable after the session has ended.
@@ -228,32 +240,32 @@ impl Members {
     /// Returns the cluster's plan according to the member table. A backup that begins right after a join may last for
     /// days, so a scheme change that is certain to be voted for counts at once.
     pub(crate) fn cluster_plan(&self) -> Arc<CapacityModel> {
-        let MembershipState { plan, table, aged, reported_up, .. } = &mut *self.state.lock();
-        let CachedPlan { voted, moved } = plan.get_or_insert_with(|| {
-            let voted = CapacityModel::of(table, aged);
-            let mut moved = voted.clone();
-            moved.improve_if_harmless();
-            CachedPlan { voted: voted.into(), moved: moved.into() }
+        let MembershipState { plan, table, long_standing, reported_up, .. } = &mut *self.state.lock();
+        let CachedPlan { voted, anticipated } = plan.get_or_insert_with(|| {
+            let voted = CapacityModel::of(table, long_standing);
+            let mut anticipated = voted.clone();
+            anticipated.improve_if_harmless();
+            CachedPlan { voted: voted.into(), anticipated: anticipated.into() }
         });
-        if voted.has_seen_all_voters(|node| reported_up.contains(node)) { moved.clone() } else { voted.clone() }
+        let are_all_voters_up = voted.has_seen_all_voters(|node| reported_up.contains(node));
+        if are_all_voters_up { anticipated.clone() } else { voted.clone() }
     }
 
     /// Returns the scheme for new data. While some members are unvetted, k is reduced so that a stripe can be read from
     /// the vetted nodes alone, even without the one that invited the others.
     #[must_use]
     pub fn planned_scheme(&self) -> Scheme {
-        let club = self.cluster_plan();
-        let best = club.scheme();
-        club.vetted_nodes()
-            .and_then(|vetted_nodes| Scheme::new(best.k().min(vetted_nodes - 1), best.m()).ok())
-            .unwrap_or(best)
+        let plan = self.cluster_plan();
+        let best = plan.scheme();
+        let Some(vetted_count) = plan.vetted_nodes() else { return best };
+        Scheme::new(best.k().min(vetted_count - 1), best.m()).unwrap_or(best)
     }
 
     /// Sets which nodes have been members long enough to be vetted.
-    pub(crate) fn set_aged(&self, aged: AgedNodes) {
+    pub(crate) fn set_aged(&self, long_standing: AgedNodes) {
         let mut state = self.state.lock();
-        if state.aged != aged {
-            state.aged = aged;
+        if state.long_standing != long_standing {
+            state.long_standing = long_standing;
             state.plan = None;
         }
     }
@@ -261,13 +273,13 @@ impl Members {
     /// Whether a node is vetted, and so no longer counts as new.
     pub(crate) fn is_vetted(&self, node: &NodeId) -> bool {
         let state = self.state.lock();
-        state.aged.is_vetted(&state.table, node)
+        state.long_standing.is_vetted(&state.table, node)
     }
 
     /// Whether some nodes are unvetted, and the vetted ones are enough to do without them.
     pub(crate) fn has_vetted_nodes(&self) -> bool {
         let state = self.state.lock();
-        state.aged.vetted_nodes(&state.table).is_some()
+        state.long_standing.vetted_nodes(&state.table).is_some()
     }
 
     /// Returns the members that are up, without the unvetted ones if the others are enough.
@@ -300,7 +312,7 @@ impl Members {
 
     /// Whether the last call to a node failed, however long ago.
     pub(super) fn last_call_failed(&self, node: &NodeId) -> bool {
-        self.state.lock().away.contains_key(node)
+        self.state.lock().avoided_until.contains_key(node)
     }
 
     /// Encodes the table for storing on disk. `Members::decode_table` reads it back.
@@ -318,29 +330,29 @@ impl Members {
     /// Merges a member table's validly signed records.
     pub fn merge(&self, table: &wire::Table) {
         let mut state = self.state.lock();
-        let mut own = (*state.table).clone();
-        let merged = own.merge(table);
+        let mut member_table = (*state.table).clone();
+        let merged = member_table.merge(table);
         if merged.refused > 0 {
             tracing::warn!(refused = merged.refused, "a node sent records that are not genuine");
         }
         if merged.added > 0 {
-            state.digest = own.digest();
-            state.ring = own.ring_after(&state.ring);
-            state.table = Arc::new(own);
+            state.digest = member_table.digest();
+            state.ring = member_table.ring_after(&state.ring);
+            state.table = Arc::new(member_table);
             state.plan = None;
         }
     }
 
-    /// Records the nodes that `from` reports up. With `replaces_earlier`, discards earlier reports.
-    fn record_report(&self, up: &[Bytes], from: NodeId, replaces_earlier: bool) {
+    /// Records the nodes that `reporter` reports up.
+    fn record_report(&self, up: &[Bytes], reporter: NodeId, earlier_reports: EarlierReports) {
         let mut state = self.state.lock();
-        if replaces_earlier {
+        if earlier_reports == EarlierReports::Discard {
             state.reported_up.clear();
         }
         let known: Vec<NodeId> =
             up.iter().filter_map(|id| NodeId::from_slice(id)).filter(|id| state.table.record(id).is_some()).collect();
         state.reported_up.extend(known);
-        state.reported_up.insert(from);
+        state.reported_up.insert(reporter);
         state.last_exchange = Some(Instant::now());
         state.is_offline = false;
         state.disconnection = None;
@@ -349,7 +361,7 @@ impl Members {
     /// Records that a node has answered a call.
     pub(super) fn record_success(&self, node: NodeId) {
         let mut state = self.state.lock();
-        state.away.remove(&node);
+        state.avoided_until.remove(&node);
         state.is_offline = false;
         if !state.reported_up.is_empty() && state.table.record(&node).is_some() {
             state.reported_up.insert(node);
@@ -360,7 +372,7 @@ impl Members {
     pub(super) fn record_failure(&self, node: NodeId) {
         let mut state = self.state.lock();
         if state.table.record(&node).is_some() {
-            state.away.insert(node, Instant::now() + AWAY_PERIOD);
+            state.avoided_until.insert(node, Instant::now() + AVOID_PERIOD);
         }
     }
 
@@ -371,8 +383,15 @@ impl Members {
 
     /// Whether an exchange succeeded within `age`.
     pub(super) fn exchanged_within(&self, age: Duration) -> bool {
-        self.state.lock().last_exchange.is_some_and(|heard| heard.elapsed() < age)
+        self.state.lock().last_exchange.is_some_and(|exchanged_at| exchanged_at.elapsed() < age)
     }
+}
+
+/// What a new liveness report does to the earlier ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum EarlierReports {
+    Keep,
+    Discard,
 }
 
 /// Lists the members that a session has found absent.
@@ -392,21 +411,21 @@ impl AbsentMembers {
 
 impl MembershipState {
     fn extra_addresses_of(&self, node: NodeId) -> impl Iterator<Item = &Address> {
-        self.extra_addresses.iter().filter(move |it| it.key == Some(node)).flat_map(NodeAddress::places)
+        self.extra_addresses.iter().filter(move |address| address.key == Some(node)).flat_map(NodeAddress::places)
     }
 
     fn peer(&self, node: &NodeId) -> Option<Peer> {
         let mut peer = self.table.routes().peer(node)?;
-        let more = self
+        let extra = self
             .extra_addresses_of(*node)
-            .filter_map(|it| if let Address::Numeric(at) = it { Some(*at) } else { None });
-        peer.addresses.splice(..0, more);
+            .filter_map(|address| if let Address::Numeric(socket) = address { Some(*socket) } else { None });
+        peer.addresses.splice(..0, extra);
         Some(peer)
     }
 
     fn is_up(&self, node: &NodeId, now: Instant) -> bool {
         (self.reported_up.is_empty() || self.reported_up.contains(node))
-            && self.away.get(node).is_none_or(|&until| until <= now)
+            && self.avoided_until.get(node).is_none_or(|&until| until <= now)
     }
 }
 
@@ -448,16 +467,16 @@ mod tests {
         let (members, nodes) = members(3);
         let id = |node: NodeId| Bytes::copy_from_slice(node.as_bytes());
         assert_eq!(members.view().up.len(), 3, "nobody was heard: all may be up");
-        members.record_report(&[id(nodes[0]), id(NodeId([9; 32]))], nodes[1], true);
+        members.record_report(&[id(nodes[0]), id(NodeId([9; 32]))], nodes[1], EarlierReports::Discard);
         assert_eq!(members.view().up, BTreeSet::from([nodes[0], nodes[1]]));
         members.record_failure(nodes[0]);
         assert!(!members.is_up(&nodes[0]));
         members.record_success(nodes[2]);
         assert!(members.is_up(&nodes[2]));
-        let later = Instant::now() + AWAY_PERIOD;
+        let later = Instant::now() + AVOID_PERIOD;
         assert!(members.state.lock().is_up(&nodes[0], later), "said to be up, and the failure is long ago");
         assert!(nodes.iter().all(|node| !members.is_down(node)), "a failure alone is no word of others");
-        members.record_report(&[id(nodes[0])], nodes[1], true);
+        members.record_report(&[id(nodes[0])], nodes[1], EarlierReports::Discard);
         assert!(members.is_down(&nodes[2]));
         members.record_success(nodes[2]);
         assert!(!members.is_down(&nodes[2]));

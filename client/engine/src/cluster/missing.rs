@@ -1,8 +1,9 @@
 //! Finds out cheaply whether a vault has lost stripes, and which ones. Deduplication and prune depend on the answer.
 //!
-//! Each node keeps a *count* for the vaults whose heads it replicates: how many stripes have their shards on which set
-//! of nodes (*holders*). `has_lost_data` reads these counts, and `find_missing` asks about single stripes. A node is
-//! *silent* if it does not answer.
+//! Each node keeps a *census* (`wire::Count`) for the vaults whose heads it replicates. It asks the other nodes, its
+//! *sources*, which shards they hold, and groups the stripes by their sets of *holders*. An entry may say: "120 stripes
+//! need 2 shards, and are on nodes A, B and C". `has_lost_data` reads these censuses, and `find_missing` asks about
+//! single stripes. A node is *silent* if it does not answer.
 //!
 //! The nodes' replies are taken on trust. To have the shards' bytes checked, use `audit`.
 
@@ -23,51 +24,64 @@ use super::headers::{HAVE_TIMEOUT, MAX_CONCURRENT_SEARCHES};
 /// Most stripes in one request for a node's shards.
 pub(crate) const MAX_STRIPES_PER_REQUEST: usize = 128;
 
-/// How long to wait for nodes that are still counting, and how often to ask them.
-const COUNT_TIMEOUT: Duration = Duration::from_secs(3);
-const COUNT_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long to wait for nodes whose census is unfinished, and how often to ask them.
+const CENSUS_TIMEOUT: Duration = Duration::from_secs(3);
+const CENSUS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What one node's count says about a vault's data. Among several nodes, the variant that is declared last decides.
+/// What one node's census says about a vault's data. If nodes disagree, the greatest value wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum LossSign {
     /// The node reports no loss, but may not know all stripes.
     Unknown,
-    /// A stripe has too few holders so far. The node is still counting, as after each commit and each suspension.
+    /// A stripe has too few holders so far, but the census is unfinished, as it is for a moment after each commit.
     Suspected,
-    /// A finished count of all stripes has found no loss.
+    /// A finished census of all stripes has found no loss.
     RuledOut,
-    /// A finished count has found an unreadable stripe.
+    /// A finished census has found an unreadable stripe.
     Reported,
 }
 
 impl LossSign {
-    /// Reads a node's shard count, which lists each vault's stripes by their sets of holders.
-    fn of(count: &wire::Count, vault: &VaultId) -> Self {
-        // A set names its holders by their index in `sources`. Only those whose report is in the count are present.
-        let is_counted = |place: &&u32| count.sources.get(**place as usize).is_some_and(|source| source.is_counted);
-        // A doubtful set may be the remains of an interrupted upload, which no commit needs.
-        let is_unreadable = |set: &wire::HolderSet| {
-            !set.is_doubtful && set.holders.iter().filter(is_counted).count() < set.needed as usize
-        };
-        let has_unreadable = |counted: &&wire::VaultCount| counted.sets.iter().any(is_unreadable);
-        let own = count.vaults.iter().find(|counted| counted.vault == vault_prefix(vault));
+    /// Evaluates a node's census for one vault.
+    fn of(census: &wire::Count, vault: &VaultId) -> Self {
+        let has_unreadable = |entry: &wire::VaultCount| entry.sets.iter().any(|set| is_unreadable(census, set));
+        let vault_entry = census.vaults.iter().find(|entry| entry.vault == vault_prefix(vault));
 
-        let is_still_counting = count.complete_age_ms.is_none() || count.sources.iter().any(|source| source.is_behind);
-        if is_still_counting {
-            return if own.is_some_and(|own| has_unreadable(&own)) { Self::Suspected } else { Self::Unknown };
+        let has_ever_finished = census.complete_age_ms.is_some();
+        let has_outdated_source = census.sources.iter().any(|source| source.is_behind);
+        if !has_ever_finished || has_outdated_source {
+            return if vault_entry.is_some_and(has_unreadable) { Self::Suspected } else { Self::Unknown };
         }
 
-        // Err on the side of a loss: it is enough that a damaged vault has the same first bytes of its ID, or that very
-        // many vaults are damaged.
-        let damaged = Vec::from_iter(count.vaults.iter().filter(has_unreadable).map(|counted| counted.vault as u32));
-        if damaged.contains(&short_id_prefix(&vault.0)) || damaged.len() >= VAULTS_LIMIT {
-            Self::Reported
-        } else if own.is_some() && count.is_whole && !count.lags {
-            Self::RuledOut
-        } else {
-            Self::Unknown
+        // Err on the side of a loss. The census names a vault by eight bytes of its ID, but it is enough that a damaged
+        // vault shares the first four, or that very many vaults are damaged.
+        let damaged_entries = census.vaults.iter().filter(|entry| has_unreadable(entry));
+        let damaged_prefixes = Vec::from_iter(damaged_entries.map(|entry| entry.vault as u32));
+        if damaged_prefixes.contains(&short_id_prefix(&vault.0)) || damaged_prefixes.len() >= VAULTS_LIMIT {
+            return Self::Reported;
         }
+
+        // The node's inventory may lack stripes that the holders know, or the node may have missed commits.
+        let may_lack_stripes = !census.is_whole || census.lags;
+        if vault_entry.is_some() && !may_lack_stripes { Self::RuledOut } else { Self::Unknown }
     }
+}
+
+/// Whether the stripes on this set of holders have too few holders that are up and have answered.
+fn is_unreadable(census: &wire::Count, set: &wire::HolderSet) -> bool {
+    // A set names its holders by their index in `sources`.
+    let sources = set.holders.iter().filter_map(|index| census.sources.get(*index as usize));
+    let available_count = sources.filter(|source| source.is_counted).count();
+    // A doubtful set may be the remains of an interrupted upload, which no commit needs.
+    !set.is_doubtful && available_count < set.needed as usize
+}
+
+/// The shards of one stripe that the nodes have reported.
+#[derive(Clone, Default)]
+struct FoundShards {
+    indices: BTreeSet<u32>,
+    /// The number of shards that a read needs. It stays 0 if no node knows the stripe.
+    k: usize,
 }
 
 /// The stripes that the answering nodes cannot restore, even from their trash.
@@ -89,19 +103,21 @@ impl MissingStripes {
 }
 
 impl StripeAuditor<'_> {
-    /// Whether a vault's head replicas or the leaving nodes report some of its data as unreadable. In a cluster of up
-    /// to 15 nodes, that is all nodes. A suspected loss counts too, unless the nodes clear it within some seconds.
+    /// Whether a vault's head replicas, or the members that are leaving the ring, report some of its data as
+    /// unreadable. In a cluster of up to 15 nodes, that is all nodes. A suspected loss counts too, unless the nodes
+    /// clear it within some seconds.
     pub(crate) async fn has_lost_data(self, vault: VaultId) -> bool {
-        let until = Instant::now() + COUNT_TIMEOUT;
+        let until = Instant::now() + CENSUS_TIMEOUT;
         loop {
             match self.sign_of_loss(vault).await {
-                LossSign::Suspected if Instant::now() < until => tokio::time::sleep(COUNT_POLL_INTERVAL).await,
+                LossSign::Suspected if Instant::now() < until => tokio::time::sleep(CENSUS_POLL_INTERVAL).await,
                 LossSign::Suspected | LossSign::Reported => return true,
                 LossSign::Unknown | LossSign::RuledOut => return false,
             }
         }
     }
 
+    /// Fetches the censuses once, and returns the strongest sign among them.
     async fn sign_of_loss(self, vault: VaultId) -> LossSign {
         let view = self.cluster.members().view();
         let call = request::Kind::Status(wire::Status { brief: true });
@@ -122,13 +138,13 @@ impl StripeAuditor<'_> {
     /// Asks all members which of these stripes are unreadable. Shards in a node's trash count as present, and stay
     /// there.
     pub(crate) async fn find_missing(self, stripes: &[StripeId]) -> MissingStripes {
-        self.missing_without(stripes, BTreeSet::new()).await
+        self.find_missing_skipping(stripes, BTreeSet::new()).await
     }
 
     /// Like `find_missing`, but does not ask nodes that are reported down or seem unreachable. They count as silent.
     pub(crate) async fn find_missing_on_reachable(self, stripes: &[StripeId]) -> MissingStripes {
         let away = self.cluster.members().view().holders().into_iter().filter(|node| self.cluster.is_away(node));
-        self.missing_without(stripes, away.collect()).await
+        self.find_missing_skipping(stripes, away.collect()).await
     }
 
     /// Asks each member for its shards of at most `MAX_STRIPES_PER_REQUEST` stripes. A member that does not answer is
@@ -148,19 +164,23 @@ impl StripeAuditor<'_> {
     }
 
     /// Finds the unreadable stripes without asking the `silent` nodes.
-    async fn missing_without(self, stripes: &[StripeId], silent: BTreeSet<NodeId>) -> MissingStripes {
+    async fn find_missing_skipping(self, stripes: &[StripeId], silent: BTreeSet<NodeId>) -> MissingStripes {
         let mut missing = MissingStripes { silent, ..Default::default() };
         for batch in stripes.chunks(MAX_STRIPES_PER_REQUEST) {
-            // For each stripe: the shards found, and k, which stays 0 if no node knows the stripe.
-            let mut found = vec![(BTreeSet::new(), 0); batch.len()];
+            let mut found = vec![FoundShards::default(); batch.len()];
             for (_, holdings) in self.holdings_of_members(batch, &mut missing.silent).await {
-                for ((shards, needed), holding) in found.iter_mut().zip(holdings) {
-                    shards.extend(holding.live.into_iter().chain(holding.trash).take(SHARDS_LIMIT));
-                    *needed = (holding.needed as usize).max(*needed);
+                for (shards, holding) in found.iter_mut().zip(holdings) {
+                    shards.indices.extend(holding.live.into_iter().chain(holding.trash).take(SHARDS_LIMIT));
+                    shards.k = shards.k.max(holding.needed as usize);
                 }
             }
-            let short = batch.iter().zip(found).filter(|(_, (shards, needed))| shards.len() < (*needed).max(1));
-            missing.stripes.extend(short.map(|(id, (shards, k))| (*id, (k > 0).then(|| k - shards.len()))));
+            for (stripe, FoundShards { indices, k }) in batch.iter().zip(found) {
+                if indices.len() < k {
+                    missing.stripes.insert(*stripe, Some(k - indices.len()));
+                } else if indices.is_empty() {
+                    missing.stripes.insert(*stripe, None);
+                }
+            }
         }
         missing
     }
@@ -173,7 +193,7 @@ mod tests {
     const VAULT: VaultId = VaultId([7; 32]);
 
     /// A finished count in which one of a stripe's two holders has answered.
-    fn count_of(vault: u64, needed: u32) -> wire::Count {
+    fn census_of(vault: u64, needed: u32) -> wire::Count {
         let sets = vec![wire::HolderSet { holders: vec![0, 1], needed, ..Default::default() }];
         wire::Count {
             vaults: vec![wire::VaultCount { vault, sets, ..Default::default() }],
@@ -186,10 +206,10 @@ mod tests {
 
     #[test]
     fn a_finished_count_reports_a_loss_or_rules_it_out() {
-        assert_eq!(LossSign::of(&count_of(vault_prefix(&VAULT), 2), &VAULT), LossSign::Reported);
-        assert_eq!(LossSign::of(&count_of(vault_prefix(&VAULT), 1), &VAULT), LossSign::RuledOut);
+        assert_eq!(LossSign::of(&census_of(vault_prefix(&VAULT), 2), &VAULT), LossSign::Reported);
+        assert_eq!(LossSign::of(&census_of(vault_prefix(&VAULT), 1), &VAULT), LossSign::RuledOut);
 
-        let mut interrupted_upload = count_of(vault_prefix(&VAULT), 2);
+        let mut interrupted_upload = census_of(vault_prefix(&VAULT), 2);
         interrupted_upload.vaults[0].sets[0].is_doubtful = true;
         assert_eq!(LossSign::of(&interrupted_upload, &VAULT), LossSign::RuledOut);
     }
@@ -197,10 +217,10 @@ mod tests {
     #[test]
     fn a_node_that_is_still_counting_hides_no_loss() {
         for (needed, expected) in [(2, LossSign::Suspected), (1, LossSign::Unknown)] {
-            let never_finished = wire::Count { complete_age_ms: None, ..count_of(vault_prefix(&VAULT), needed) };
+            let never_finished = wire::Count { complete_age_ms: None, ..census_of(vault_prefix(&VAULT), needed) };
             assert_eq!(LossSign::of(&never_finished, &VAULT), expected);
 
-            let mut outdated = count_of(vault_prefix(&VAULT), needed);
+            let mut outdated = census_of(vault_prefix(&VAULT), needed);
             outdated.sources[1].is_behind = true;
             assert_eq!(LossSign::of(&outdated, &VAULT), expected);
         }
@@ -208,20 +228,20 @@ mod tests {
 
     #[test]
     fn a_count_that_may_lack_stripes_rules_nothing_out() {
-        let healthy = count_of(vault_prefix(&VAULT), 1);
+        let healthy = census_of(vault_prefix(&VAULT), 1);
         let lagging = wire::Count { lags: true, ..healthy.clone() };
         let incomplete = wire::Count { is_whole: false, ..healthy };
-        for count in [lagging, incomplete, count_of(1, 1), count_of(1, 2), wire::Count::default()] {
+        for count in [lagging, incomplete, census_of(1, 1), census_of(1, 2), wire::Count::default()] {
             assert_eq!(LossSign::of(&count, &VAULT), LossSign::Unknown, "{count:?}");
         }
     }
 
     #[test]
     fn a_loss_in_a_similar_vault_or_in_very_many_counts_as_reported() {
-        let similar = count_of(vault_prefix(&VAULT) ^ (1 << 63), 2);
+        let similar = census_of(vault_prefix(&VAULT) ^ (1 << 63), 2);
         assert_eq!(LossSign::of(&similar, &VAULT), LossSign::Reported);
 
-        let vaults = (0..VAULTS_LIMIT as u64).flat_map(|vault| count_of(vault, 2).vaults).collect();
+        let vaults = (0..VAULTS_LIMIT as u64).flat_map(|vault| census_of(vault, 2).vaults).collect();
         assert_eq!(LossSign::of(&wire::Count { vaults, ..similar }, &VAULT), LossSign::Reported);
     }
 }

@@ -5,6 +5,9 @@
 //! slow is replaced by a *spare*: the next node after the n-th (n = k + m). Each node gets one shard, so n stored
 //! shards are on n distinct nodes. With no spare left, the put waits for slow nodes, but not for those that have long
 //! been *silent*: they acknowledge no packets at all.
+//!
+//! A node is *ready* if it is believed to be up and to accept shards. A preference list is passed as pairs of a node
+//! and whether it is ready.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -43,16 +46,26 @@ pub(super) enum PutOutcome {
     TooFew,
 }
 
-/// What a put has done with one node. `index` is the shard's, and `gone` means that the node has long been silent.
-///
-/// A `Waiting` node has failed, and may be asked again from `until` on. An `Excluded` one has refused for good, or has
-/// used up its attempts.
+/// What a put has done with one node. `index` is that of the shard, and `mark_slow_nodes` sets the two flags.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum CandidateState {
     Untried,
-    Sending { index: usize, since: Instant, slow: bool, gone: bool },
-    Stored { index: usize },
-    Waiting { index: usize, until: Instant, failure: PutFailure },
+    Sending {
+        index: usize,
+        since: Instant,
+        is_slow: bool,
+        is_long_silent: bool,
+    },
+    Stored {
+        index: usize,
+    },
+    /// The node has failed, and may be asked again from `until` on.
+    Waiting {
+        index: usize,
+        until: Instant,
+        failure: PutFailure,
+    },
+    /// The node has refused for good, or has used up its attempts.
     Excluded,
 }
 
@@ -66,6 +79,7 @@ enum ShardProgress {
     /// The shard is stored, or in flight to a node that is not slow.
     OnTrack,
 }
+
 #[derive(Debug, Clone)]
 struct Candidate {
     node: NodeId,
@@ -81,7 +95,7 @@ pub(super) struct Placement {
     scheme: Scheme,
     candidates: Vec<Candidate>,
     /// The duration of the slowest success.
-    longest: Duration,
+    slowest_success: Duration,
 }
 
 /// Swaps ready `vetted` nodes (long-standing members) in for other homes, until k + 1 shards go to vetted nodes. The
@@ -93,20 +107,35 @@ pub(super) fn prefer_vetted(
     vetted: impl Iterator<Item = NodeId>,
 ) {
     let mut vetted = BTreeSet::from_iter(vetted);
-    let n = scheme.n().min(preference_list.len());
-    // The unvetted homes to replace: those that are not ready first, and only as many as needed.
-    let mut positions = Vec::from_iter((0..n).filter(|at| !vetted.contains(&preference_list[*at].0)));
-    positions.sort_by_key(|at| preference_list[*at].1);
-    positions.truncate((scheme.k() + 1).saturating_sub(n - positions.len()));
-    let mut spares =
-        Vec::from_iter((0..preference_list.len()).filter(|at| vetted.remove(&preference_list[*at].0) && *at >= n));
-    // A flood of new nodes may have pushed the vetted ones off the preference list.
-    for node in vetted.into_iter().take(positions.len()) {
-        spares.push(preference_list.len());
+    let home_count = scheme.n().min(preference_list.len());
+
+    // Find the positions of the unvetted homes, those that are not ready first, and keep as many as must be replaced.
+    let mut homes_to_replace = Vec::from_iter((0..home_count).filter(|position| {
+        let (node, _) = preference_list[*position];
+        !vetted.contains(&node)
+    }));
+    homes_to_replace.sort_by_key(|position| {
+        let (_, is_ready) = preference_list[*position];
+        is_ready
+    });
+    let vetted_home_count = home_count - homes_to_replace.len();
+    homes_to_replace.truncate((scheme.k() + 1).saturating_sub(vetted_home_count));
+
+    // Find the positions of the vetted spares. Afterwards, `vetted` has only the nodes that the list lacks.
+    let mut vetted_spares = Vec::new();
+    for (position, (node, _)) in preference_list.iter().enumerate() {
+        let is_vetted = vetted.remove(node);
+        if is_vetted && position >= home_count {
+            vetted_spares.push(position);
+        }
+    }
+    // A flood of new nodes may have pushed those off the preference list.
+    for node in vetted.into_iter().take(homes_to_replace.len()) {
+        vetted_spares.push(preference_list.len());
         preference_list.push((node, true));
     }
-    for (position, spare) in positions.into_iter().zip(spares) {
-        preference_list.swap(position, spare);
+    for (home, spare) in homes_to_replace.into_iter().zip(vetted_spares) {
+        preference_list.swap(home, spare);
     }
 }
 
@@ -114,24 +143,25 @@ impl Placement {
     /// Starts a put along a preference list. Each node's flag says whether it is known to be up and accepting shards.
     pub(super) fn new(scheme: Scheme, preference_list: impl IntoIterator<Item = (NodeId, bool)>) -> Self {
         let candidate = |(node, ready)| Candidate { node, ready, state: CandidateState::Untried, tries: 0 };
-        Self { scheme, candidates: preference_list.into_iter().map(candidate).collect(), longest: Duration::ZERO }
+        Self {
+            scheme,
+            candidates: preference_list.into_iter().map(candidate).collect(),
+            slowest_success: Duration::ZERO,
+        }
     }
 
     /// Returns the next shard to send and its node, and marks it as in flight.
     pub(super) fn next(&mut self, now: Instant) -> Option<(usize, NodeId)> {
         let n = self.scheme.n();
-        let found = (0..n).find_map(|index| Some((index, self.candidate_for(index, now)?)));
+        let mut found = (0..n).find_map(|index| Some((index, self.candidate_for(index, now)?)));
         // Turn to failed or absent nodes only if the shards that are stored or in flight cannot make the put succeed.
-        let found = found.or_else(|| {
-            if !self.has_too_few() {
-                return None;
-            }
-            (0..n).find_map(|index| Some((index, self.last_resort(index, now)?)))
-        });
+        if found.is_none() && self.has_too_few() {
+            found = (0..n).find_map(|index| Some((index, self.last_resort(index, now)?)));
+        }
         let (index, position) = found?;
         let candidate = &mut self.candidates[position];
         candidate.tries += 1;
-        candidate.state = CandidateState::Sending { index, since: now, slow: false, gone: false };
+        candidate.state = CandidateState::Sending { index, since: now, is_slow: false, is_long_silent: false };
         Some((index, candidate.node))
     }
 
@@ -139,11 +169,11 @@ impl Placement {
         let mut progress = ShardProgress::Unassigned;
         for candidate in &self.candidates {
             match candidate.state {
-                CandidateState::Stored { index: taken } if taken == index => return ShardProgress::OnTrack,
-                CandidateState::Sending { index: sent, slow: false, .. } if sent == index => {
+                CandidateState::Stored { index: stored } if stored == index => return ShardProgress::OnTrack,
+                CandidateState::Sending { index: sent, is_slow: false, .. } if sent == index => {
                     return ShardProgress::OnTrack;
                 }
-                CandidateState::Sending { index: sent, slow: true, .. } if sent == index => {
+                CandidateState::Sending { index: sent, is_slow: true, .. } if sent == index => {
                     progress = ShardProgress::Slow
                 }
                 _ => {}
@@ -158,22 +188,22 @@ impl Placement {
         let progress = self.progress(index);
         // Do not resend a slow shard while most shards are still unstored. This device's uplink is then the cause, and
         // sending more would make it worse.
-        if progress == ShardProgress::OnTrack || (progress == ShardProgress::Slow && 2 * self.stored_shards().len() < n)
-        {
+        let is_uplink_slow = progress == ShardProgress::Slow && 2 * self.stored_shards().len() < n;
+        if progress == ShardProgress::OnTrack || is_uplink_slow {
             return None;
         }
-        let usable = |candidate: &Candidate| candidate.ready && candidate.state == CandidateState::Untried;
-        if self.candidates.get(index).is_some_and(usable) {
+        let is_usable = |candidate: &Candidate| candidate.ready && candidate.state == CandidateState::Untried;
+        if self.candidates.get(index).is_some_and(is_usable) {
             return Some(index);
         }
-        if let Some(spare) = self.candidates.iter().skip(n).position(usable) {
+        if let Some(spare) = self.candidates.iter().skip(n).position(is_usable) {
             return Some(n + spare);
         }
         // The slow node may still succeed, and nodes that have failed are no better.
         if progress == ShardProgress::Slow {
             None
         } else {
-            self.retry(index, now, |failure| failure == PutFailure::Busy)
+            self.candidate_to_retry(index, now, |failure| failure == PutFailure::Busy)
         }
     }
 
@@ -182,30 +212,30 @@ impl Placement {
         if self.progress(index) != ShardProgress::Unassigned {
             return None;
         }
-        let fresh = |candidate: &Candidate| candidate.state == CandidateState::Untried;
-        self.retry(index, now, |_| true).or_else(|| self.candidates.iter().position(fresh))
+        let is_untried = |candidate: &Candidate| candidate.state == CandidateState::Untried;
+        self.candidate_to_retry(index, now, |_| true).or_else(|| self.candidates.iter().position(is_untried))
     }
 
-    /// Returns a failed node whose retry is due, and whose failure `which` accepts. Prefers the one tried with shard
-    /// `index` before, which may already have it.
-    fn retry(&self, index: usize, now: Instant, which: impl Fn(PutFailure) -> bool) -> Option<usize> {
-        let waiting = |candidate: &Candidate| match candidate.state {
-            CandidateState::Waiting { index, until, failure } if until <= now && which(failure) => Some(index),
+    /// Returns the position of a failed node whose retry is due, and for whose failure `is_retried` holds. Prefers the
+    /// node that was tried with shard `index` before, which may already have it.
+    fn candidate_to_retry(&self, index: usize, now: Instant, is_retried: impl Fn(PutFailure) -> bool) -> Option<usize> {
+        let shard_due_for_retry = |candidate: &Candidate| match candidate.state {
+            CandidateState::Waiting { index, until, failure } if until <= now && is_retried(failure) => Some(index),
             _ => None,
         };
-        let same = self.candidates.iter().position(|candidate| waiting(candidate) == Some(index));
-        same.or_else(|| self.candidates.iter().position(|candidate| waiting(candidate).is_some()))
+        let same = self.candidates.iter().position(|candidate| shard_due_for_retry(candidate) == Some(index));
+        same.or_else(|| self.candidates.iter().position(|candidate| shard_due_for_retry(candidate).is_some()))
     }
 
     /// Whether the shards stored and in flight are too few even for a degraded put.
     fn has_too_few(&self) -> bool {
-        let mut indices = [false; potluck_proto::stripe::SHARDS_LIMIT];
+        let mut is_covered = [false; potluck_proto::stripe::SHARDS_LIMIT];
         for candidate in &self.candidates {
             if let CandidateState::Stored { index } | CandidateState::Sending { index, .. } = candidate.state {
-                indices[index] = true;
+                is_covered[index] = true;
             }
         }
-        indices.iter().filter(|&&busy| busy).count() < self.scheme.degraded_minimum()
+        is_covered.iter().filter(|&&covered| covered).count() < self.scheme.degraded_minimum()
     }
 
     fn find(&mut self, node: NodeId) -> Option<&mut Candidate> {
@@ -218,7 +248,7 @@ impl Placement {
             && let CandidateState::Sending { index, since, .. } = candidate.state
         {
             candidate.state = CandidateState::Stored { index };
-            self.longest = self.longest.max(now.saturating_duration_since(since));
+            self.slowest_success = self.slowest_success.max(now.saturating_duration_since(since));
         }
     }
 
@@ -236,15 +266,20 @@ impl Placement {
     }
 
     /// Marks pending nodes as slow, so that their shards may be sent to spares too. A node is slow if it is silent, or
-    /// takes longer than both `usual` and the others. `silence` is
-    /// [`Endpoint::silence`](potluck_net::Endpoint::silence).
-    pub(super) fn mark_slow_nodes(&mut self, now: Instant, usual: Duration, silence: impl Fn(&NodeId) -> Duration) {
-        let usual = usual.max(self.longest * SLOW_FACTOR);
+    /// takes longer than both `slow_after` and `SLOW_FACTOR` times the slowest success. `silence` returns how long a
+    /// node has been silent.
+    pub(super) fn mark_slow_nodes(
+        &mut self,
+        now: Instant,
+        slow_after: Duration,
+        silence: impl Fn(&NodeId) -> Duration,
+    ) {
+        let slow_after = slow_after.max(self.slowest_success * SLOW_FACTOR);
         for candidate in &mut self.candidates {
-            if let CandidateState::Sending { since, slow, gone, .. } = &mut candidate.state {
+            if let CandidateState::Sending { since, is_slow, is_long_silent, .. } = &mut candidate.state {
                 let silence = silence(&candidate.node);
-                *slow = silence >= SUSPECT_AFTER || now.saturating_duration_since(*since) >= usual;
-                *gone = silence >= GIVE_UP_AFTER;
+                *is_slow = silence >= SUSPECT_AFTER || now.saturating_duration_since(*since) >= slow_after;
+                *is_long_silent = silence >= GIVE_UP_AFTER;
             }
         }
     }
@@ -255,14 +290,14 @@ impl Placement {
         self.candidates.iter().filter(sending).map(|candidate| candidate.node)
     }
 
-    /// Records that a node did not accept its shard. `retry` is the earliest time to ask it again.
-    pub(super) fn on_failed(&mut self, node: NodeId, failure: PutFailure, retry: Instant) {
+    /// Records that a node did not accept its shard. `retry_at` is the earliest time to ask it again.
+    pub(super) fn on_failed(&mut self, node: NodeId, failure: PutFailure, retry_at: Instant) {
         let Some(candidate) = self.find(node) else { return };
         let CandidateState::Sending { index, .. } = candidate.state else { return };
         candidate.state = if failure == PutFailure::Refused || candidate.tries >= MAX_ATTEMPTS {
             CandidateState::Excluded
         } else {
-            CandidateState::Waiting { index, until: retry, failure }
+            CandidateState::Waiting { index, until: retry_at, failure }
         };
     }
 
@@ -276,6 +311,7 @@ impl Placement {
         self.retries().filter(|due| *due > now).min()
     }
 
+    /// Returns the times of the planned retries. An unreachable node is retried only if the put would otherwise fail.
     fn retries(&self) -> impl Iterator<Item = Instant> {
         let has_too_few = self.has_too_few();
         self.candidates.iter().filter_map(move |candidate| match candidate.state {
@@ -287,13 +323,13 @@ impl Placement {
     /// The stored shards and their nodes, by index. If two nodes stored a shard, names the first in the preference
     /// list.
     pub(super) fn stored_shards(&self) -> Vec<(usize, NodeId)> {
-        let mut taken = std::collections::BTreeMap::new();
+        let mut stored = std::collections::BTreeMap::new();
         for candidate in &self.candidates {
             if let CandidateState::Stored { index } = candidate.state {
-                taken.entry(index).or_insert(candidate.node);
+                stored.entry(index).or_insert(candidate.node);
             }
         }
-        taken.into_iter().collect()
+        stored.into_iter().collect()
     }
 
     /// The result, once [`Placement::next`] returns nothing; `None` while the put continues.
@@ -301,19 +337,21 @@ impl Placement {
         if self.stored_shards().len() == self.scheme.n() {
             return Some(PutOutcome::Whole);
         }
-        let sending = |candidate: &Candidate| matches!(candidate.state, CandidateState::Sending { gone: false, .. });
+        let sending =
+            |candidate: &Candidate| matches!(candidate.state, CandidateState::Sending { is_long_silent: false, .. });
         if self.candidates.iter().any(sending) || self.retries().next().is_some() {
             return None;
         }
         // Wait for nodes that seem down only if the put would otherwise fail.
-        Some(self.final_outcome()).filter(|verdict| *verdict != PutOutcome::TooFew || self.sending().next().is_none())
+        let outcome = self.outcome_so_far();
+        if outcome == PutOutcome::TooFew && self.sending().next().is_some() { None } else { Some(outcome) }
     }
 
     /// The result if the put stops now.
-    pub(super) fn final_outcome(&self) -> PutOutcome {
+    pub(super) fn outcome_so_far(&self) -> PutOutcome {
         match self.stored_shards().len() {
-            taken if taken == self.scheme.n() => PutOutcome::Whole,
-            taken if taken >= self.scheme.degraded_minimum() => PutOutcome::Degraded,
+            stored if stored == self.scheme.n() => PutOutcome::Whole,
+            stored if stored >= self.scheme.degraded_minimum() => PutOutcome::Degraded,
             _ => PutOutcome::TooFew,
         }
     }
@@ -497,11 +535,11 @@ mod tests {
                     None => now = put.next_retry(now).unwrap(),
                 }
             };
-            let taken = put.stored_shards();
-            let nodes: BTreeSet<_> = taken.iter().map(|(_, node)| *node).collect();
-            prop_assert_eq!(nodes.len(), taken.len());
-            prop_assert_eq!(verdict, put.final_outcome());
-            prop_assert!(taken.len() >= scheme.degraded_minimum() || put.final_outcome() == PutOutcome::TooFew);
+            let stored = put.stored_shards();
+            let nodes: BTreeSet<_> = stored.iter().map(|(_, node)| *node).collect();
+            prop_assert_eq!(nodes.len(), stored.len());
+            prop_assert_eq!(verdict, put.outcome_so_far());
+            prop_assert!(stored.len() >= scheme.degraded_minimum() || put.outcome_so_far() == PutOutcome::TooFew);
         }
     }
 }

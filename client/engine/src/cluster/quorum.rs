@@ -1,12 +1,14 @@
 //! Decides which replies of head replicas form a quorum, and which heads win. This file sends nothing.
 //!
-//! The *replica list* (`list`) is the set of nodes that keep a vault's heads. It changes as nodes join and leave. A
-//! reply counts towards a read's quorum only if the replica has the caller's list and is *settled*: it has caught up
-//! since that list last changed. An unsettled replica names the earlier lists that it still has to catch up with, and a
-//! write that relies on it needs a quorum of those too.
+//! - The *replica list* (`list`) is the set of nodes that keep a vault's heads. It changes as nodes join and leave.
+//! - A replica is *settled* once it has caught up after the last change of the list. Only settled replicas that have
+//!   the caller's list count towards a read's quorum.
+//! - An unsettled replica names the *past lists* whose heads it has yet to fetch. A write that relies on that replica
+//!   needs a quorum of each past list too.
+//! - A head *includes* another if its version vector is at least as new in every entry. A head is *maximal* if no other
+//!   head includes it.
 //!
-//! Heads count from any sender. They are signed, so a liar can withhold one but not forge one. A head is *maximal* if
-//! no other head includes it.
+//! Heads count from any sender. They are signed, so a liar can withhold one but not forge one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,13 +18,13 @@ use potluck_proto::placement::quorum::head_faults;
 use potluck_proto::replica::{ReplicaAnswer, ReplicaList, RequiredList};
 use potluck_proto::wire::{self, Code};
 
-/// One replica's answer.
+/// One replica's reply.
 #[derive(Debug, Clone)]
 pub(super) enum ReplicaReply {
     /// The replica reported its heads.
     Heads {
         /// The replica's list, and whether it is settled.
-        heard: ReplicaAnswer,
+        status: ReplicaAnswer,
         /// The genuine heads that it holds.
         heads: Vec<SignedHead>,
         /// Heads of revoked devices. One counts only if so many replicas hold it that it may have been acknowledged
@@ -43,17 +45,18 @@ struct HeadReport<'a> {
     heads: &'a [SignedHead],
     accepted: bool,
 }
+
 /// The replies to one read or write of heads.
 #[derive(Debug, Clone)]
 pub(super) struct QuorumTally {
     list: ReplicaList,
-    answers: BTreeMap<NodeId, ReplicaReply>,
+    replies: BTreeMap<NodeId, ReplicaReply>,
 }
 
 /// The result of a write.
 #[derive(Debug, Clone)]
 pub(super) enum WriteOutcome {
-    /// A quorum has the head, and so does a quorum of each earlier list that is still needed.
+    /// A quorum has the head, and so does a quorum of each past list that is still needed.
     Acknowledged {
         /// Replicas of the list that have it.
         replicas: usize,
@@ -70,26 +73,32 @@ pub(super) enum WriteOutcome {
 
 impl QuorumTally {
     pub(super) fn new(list: ReplicaList) -> Self {
-        Self { list, answers: BTreeMap::new() }
+        Self { list, replies: BTreeMap::new() }
     }
 
     pub(super) fn list(&self) -> &ReplicaList {
         &self.list
     }
 
-    /// Records a reply. Heads of revoked devices become valid once enough replicas have reported them.
-    pub(super) fn record(&mut self, node: NodeId, answer: ReplicaReply) {
-        self.answers.insert(node, answer);
+    /// Records a node's reply.
+    pub(super) fn record(&mut self, node: NodeId, reply: ReplicaReply) {
+        self.replies.insert(node, reply);
+        self.promote_revoked_heads();
+    }
+
+    /// Moves each head of a revoked device to the valid heads, once so many replicas have reported it that it may have
+    /// been acknowledged.
+    fn promote_revoked_heads(&mut self) {
         let mut holders: BTreeMap<HeadId, BTreeSet<NodeId>> = BTreeMap::new();
-        for (node, answer) in &self.answers {
-            if let ReplicaReply::Heads { heads, revoked, .. } = answer {
+        for (node, reply) in &self.replies {
+            if let ReplicaReply::Heads { heads, revoked, .. } = reply {
                 for head in heads.iter().chain(revoked) {
                     holders.entry(head.id()).or_default().insert(*node);
                 }
             }
         }
-        for answer in self.answers.values_mut() {
-            if let ReplicaReply::Heads { heads, revoked, .. } = answer {
+        for reply in self.replies.values_mut() {
+            if let ReplicaReply::Heads { heads, revoked, .. } = reply {
                 heads.extend(revoked.extract_if(.., |head| self.list.may_have_acknowledged(&holders[&head.id()])));
             }
         }
@@ -97,32 +106,32 @@ impl QuorumTally {
 
     /// Returns the replies that reported heads.
     fn reports(&self) -> impl Iterator<Item = HeadReport<'_>> {
-        self.answers.iter().filter_map(|(node, answer)| match answer {
-            ReplicaReply::Heads { heard, heads, accepted, .. } => {
-                Some(HeadReport { node: *node, status: heard, heads, accepted: *accepted })
+        self.replies.iter().filter_map(|(node, reply)| match reply {
+            ReplicaReply::Heads { status, heads, accepted, .. } => {
+                Some(HeadReport { node: *node, status, heads, accepted: *accepted })
             }
             ReplicaReply::Refused(_) | ReplicaReply::Unreachable => None,
         })
     }
 
     /// Counts the replicas of the list that reported their heads.
-    pub(super) fn answered(&self) -> usize {
+    pub(super) fn answered_count(&self) -> usize {
         self.reports().filter(|report| self.list.contains(&report.node)).count()
     }
 
     /// Replicas of the list that have not reported their heads.
     pub(super) fn silent(&self) -> impl Iterator<Item = NodeId> {
-        let reports = |node: &NodeId| matches!(self.answers.get(node), Some(ReplicaReply::Heads { .. }));
+        let reports = |node: &NodeId| matches!(self.replies.get(node), Some(ReplicaReply::Heads { .. }));
         self.list.members().filter(move |node| !reports(node))
     }
 
     /// Whether the call to a node has neither returned nor failed yet.
     pub(super) fn is_awaited(&self, node: &NodeId) -> bool {
-        !self.answers.contains_key(node)
+        !self.replies.contains_key(node)
     }
 
     /// Counts the replicas that are settled on the caller's list.
-    pub(super) fn settled(&self) -> usize {
+    pub(super) fn settled_count(&self) -> usize {
         self.settled_reports().count()
     }
 
@@ -134,28 +143,31 @@ impl QuorumTally {
 
     /// Whether a read has its quorum.
     pub(super) fn has_quorum(&self) -> bool {
-        self.settled() >= self.list.quorum()
+        self.settled_count() >= self.list.quorum()
     }
 
-    /// Whether the vault may have lost acknowledged heads, because too many replicas were lost at once. That needs
-    /// reports from more replicas than could be lying, of a loss that none of `heads` records as accepted by the owner.
-    pub(super) fn is_behind(&self, heads: &HeadSet) -> bool {
-        let accepted = heads.losses();
-        let reports_loss =
-            |answer: &ReplicaReply| matches!(answer, ReplicaReply::Heads { heard, .. } if heard.loss > accepted);
-        let reporting = self.answers.iter().filter(|(node, answer)| self.list.contains(node) && reports_loss(answer));
-        reporting.count() > head_faults(self.list.len())
+    /// Whether the vault may have lost acknowledged heads, because too many replicas were lost at once.
+    ///
+    /// Replicas number such losses, and the owner accepts a loss by recording its number in a head. So a loss is open
+    /// if a replica reports a higher number than `heads` record. It is believed only if more replicas report it than
+    /// could be lying.
+    pub(super) fn may_have_lost_heads(&self, heads: &HeadSet) -> bool {
+        let last_accepted_loss = heads.losses();
+        let witnesses =
+            self.reports().filter(|report| self.list.contains(&report.node) && report.status.loss > last_accepted_loss);
+        let max_faulty_replicas = head_faults(self.list.len());
+        witnesses.count() > max_faulty_replicas
     }
 
     /// Returns a replica that has another list, so that the caller can exchange member tables with it.
-    pub(super) fn other_list(&self) -> Option<NodeId> {
+    pub(super) fn node_with_other_list(&self) -> Option<NodeId> {
         let id = self.list.id();
-        let differs = |answer: &ReplicaReply| match answer {
-            ReplicaReply::Heads { heard, .. } => heard.list != id,
+        let differs = |reply: &ReplicaReply| match reply {
+            ReplicaReply::Heads { status, .. } => status.list != id,
             ReplicaReply::Refused(error) => error.code() == Code::StaleList,
             ReplicaReply::Unreachable => false,
         };
-        self.answers.iter().find(|(_, answer)| differs(answer)).map(|(node, _)| *node)
+        self.replies.iter().find(|(_, reply)| differs(reply)).map(|(node, _)| *node)
     }
 
     /// Adds all reported heads to `heads`.
@@ -173,14 +185,14 @@ impl QuorumTally {
     }
 
     /// Whether a quorum holds each maximal head, so that a read need not write any of them back.
-    pub(super) fn is_agreed(&self) -> bool {
+    pub(super) fn needs_no_write_back(&self) -> bool {
         let mut heads = HeadSet::default();
         self.heads_into(&mut heads);
         heads.iter().all(|head| self.quorum_holds(&head.id()))
     }
 
     /// Counts the replicas of the list that accepted the head.
-    pub(super) fn accepted(&self) -> usize {
+    pub(super) fn accepted_count(&self) -> usize {
         self.acceptors().iter().filter(|node| self.list.contains(node)).count()
     }
 
@@ -190,52 +202,61 @@ impl QuorumTally {
         self.reports().filter(|report| report.accepted && report.status.list == id).map(|report| report.node).collect()
     }
 
-    /// Returns the earlier lists that also need a quorum, because an accepting replica has not caught up with them yet.
+    /// Returns the past lists that also need a quorum, because an accepting replica has not caught up with them yet.
     fn past_lists(&self) -> BTreeSet<RequiredList<'_>> {
         let unsettled = self.reports().filter(|report| report.accepted && !report.status.settled);
         unsettled.flat_map(|report| RequiredList::all(&report.status.past)).collect()
     }
 
-    /// Nodes of earlier lists that were not asked yet.
+    /// Returns the nodes of past lists that were not asked yet.
     pub(super) fn more_to_ask(&self) -> BTreeSet<NodeId> {
-        let past = self.past_lists().into_iter().flat_map(|owed| owed.list.members());
-        past.filter(|node| !self.list.contains(node) && !self.answers.contains_key(node)).collect()
+        let past = self.past_lists().into_iter().flat_map(|past_list| past_list.list.members());
+        past.filter(|node| !self.list.contains(node) && !self.replies.contains_key(node)).collect()
     }
 
     /// Evaluates the replies so far to a write of `head`.
     pub(super) fn write_outcome(&self, head: &SignedHead) -> WriteOutcome {
         let acceptors = self.acceptors();
-        let has_quorum = |owed: RequiredList<'_>| {
-            owed.list.members().filter(|node| acceptors.contains(node)).count() >= owed.quorum()
+        let has_quorum = |past_list: RequiredList<'_>| {
+            past_list.list.members().filter(|node| acceptors.contains(node)).count() >= past_list.quorum()
         };
         let settled = self.settled_reports().filter(|report| report.accepted).count() >= self.list.quorum();
-        if self.accepted() >= self.list.quorum() && (settled || self.past_lists().into_iter().all(has_quorum)) {
-            return WriteOutcome::Acknowledged { replicas: self.accepted(), settled };
+        let replicas = self.accepted_count();
+        if replicas >= self.list.quorum() && (settled || self.past_lists().into_iter().all(has_quorum)) {
+            return WriteOutcome::Acknowledged { replicas, settled };
         }
 
-        let newer = |other: &SignedHead| head.compare(other) == Causality::Before;
-        if self.reports().any(|report| report.heads.iter().any(newer)) {
+        let is_newer = |other: &SignedHead| head.compare(other) == Causality::Before;
+        if self.reports().any(|report| report.heads.iter().any(is_newer)) {
             return WriteOutcome::Dominated;
         }
 
-        // A refusal needs more replicas than could be lying, and so many that the rest are not a quorum.
-        let final_refusal =
-            |answer: &&ReplicaReply| matches!(answer, ReplicaReply::Refused(error) if is_final(error.code()));
-        let refusals = self.answers.iter().filter(|(node, _)| self.list.contains(node)).map(|(_, answer)| answer);
-        let refusals: Vec<&ReplicaReply> = refusals.filter(final_refusal).collect();
-        let replicas = self.list.len();
-        if refusals.len() > head_faults(replicas)
-            && replicas - refusals.len() < self.list.quorum()
-            && let Some(ReplicaReply::Refused(error)) = refusals.first()
-        {
-            return WriteOutcome::Refused(error.clone());
+        match self.decisive_refusal() {
+            Some(error) => WriteOutcome::Refused(error.clone()),
+            None => WriteOutcome::Undecided,
         }
-        WriteOutcome::Undecided
+    }
+
+    /// Returns a permanent refusal, if more replicas have refused than could be lying, and the rest are not a quorum.
+    fn decisive_refusal(&self) -> Option<&wire::Error> {
+        let mut refusals = Vec::new();
+        for (node, reply) in &self.replies {
+            if let ReplicaReply::Refused(error) = reply
+                && self.list.contains(node)
+                && is_permanent(error.code())
+            {
+                refusals.push(error);
+            }
+        }
+        let max_faulty_replicas = head_faults(self.list.len());
+        let remaining_replicas = self.list.len() - refusals.len();
+        let is_decisive = refusals.len() > max_faulty_replicas && remaining_replicas < self.list.quorum();
+        if is_decisive { refusals.first().copied() } else { None }
     }
 }
 
 /// Whether a refusal with this code is permanent, so that a retry is pointless.
-fn is_final(code: Code) -> bool {
+fn is_permanent(code: Code) -> bool {
     match code {
         Code::StaleList | Code::Overloaded | Code::Stopping | Code::Internal | Code::NotFound => false,
         Code::Unspecified
@@ -290,8 +311,8 @@ mod tests {
     }
 
     fn reports(list: &ReplicaList, settled: bool, accepted: bool, heads: &[SignedHead]) -> ReplicaReply {
-        let heard = ReplicaAnswer { list: list.id(), settled, past: Vec::new(), loss: 0, forgotten: false };
-        ReplicaReply::Heads { heard, heads: heads.to_vec(), revoked: Vec::new(), accepted }
+        let status = ReplicaAnswer { list: list.id(), settled, past: Vec::new(), loss: 0, forgotten: false };
+        ReplicaReply::Heads { status, heads: heads.to_vec(), revoked: Vec::new(), accepted }
     }
 
     #[test]
@@ -299,9 +320,9 @@ mod tests {
         let list = ReplicaList::new((0..7).map(node));
         let mut tally = QuorumTally::new(list.clone());
         let mut reports = |number: u8, counters: &[u64]| {
-            let heard = ReplicaAnswer { list: list.id(), settled: true, past: Vec::new(), loss: 0, forgotten: false };
+            let status = ReplicaAnswer { list: list.id(), settled: true, past: Vec::new(), loss: 0, forgotten: false };
             let revoked = counters.iter().map(|counter| head(*counter)).collect();
-            tally.record(node(number), ReplicaReply::Heads { heard, heads: Vec::new(), revoked, accepted: false });
+            tally.record(node(number), ReplicaReply::Heads { status, heads: Vec::new(), revoked, accepted: false });
             let mut heads = HeadSet::default();
             tally.heads_into(&mut heads);
             heads.iter().map(SignedHead::id).collect::<Vec<_>>()
@@ -321,10 +342,10 @@ mod tests {
         tally.record(node(2), reports(&five(), false, false, &[]));
         tally.record(node(9), reports(&five(), true, false, &[]));
         assert!(!tally.has_quorum(), "one is unsettled, one is no replica");
-        assert_eq!(tally.other_list(), None);
+        assert_eq!(tally.node_with_other_list(), None);
         tally.record(node(3), reports(&ReplicaList::new([node(3)]), true, false, &[]));
         assert!(!tally.has_quorum());
-        assert_eq!(tally.other_list(), Some(node(3)));
+        assert_eq!(tally.node_with_other_list(), Some(node(3)));
         tally.record(node(4), reports(&five(), true, false, &[head(1)]));
         assert!(tally.has_quorum());
         assert!(!tally.quorum_holds(&head(1).id()), "two of five");
@@ -338,8 +359,9 @@ mod tests {
         (0..2).for_each(|number| tally.record(node(number), reports(&five(), true, true, &[head(1)])));
         assert!(matches!(tally.write_outcome(&head(1)), WriteOutcome::Undecided));
         let past = ReplicaList::new((4..7).map(node));
-        let heard = ReplicaAnswer { list: five().id(), settled: false, past: vec![past], loss: 0, forgotten: false };
-        tally.record(node(4), ReplicaReply::Heads { heard, heads: vec![head(1)], revoked: Vec::new(), accepted: true });
+        let status = ReplicaAnswer { list: five().id(), settled: false, past: vec![past], loss: 0, forgotten: false };
+        tally
+            .record(node(4), ReplicaReply::Heads { status, heads: vec![head(1)], revoked: Vec::new(), accepted: true });
         assert!(
             matches!(tally.write_outcome(&head(1)), WriteOutcome::Undecided),
             "one of the three of the earlier list"
@@ -357,11 +379,11 @@ mod tests {
         let past = vec![five(); potluck_proto::replica::PAST_LIMIT];
         for number in 0..5 {
             assert!(matches!(tally.write_outcome(&head(1)), WriteOutcome::Undecided), "after {number} answers");
-            let heard =
+            let status =
                 ReplicaAnswer { list: five().id(), settled: false, past: past.clone(), loss: 0, forgotten: false };
             tally.record(
                 node(number),
-                ReplicaReply::Heads { heard, heads: vec![head(1)], revoked: Vec::new(), accepted: true },
+                ReplicaReply::Heads { status, heads: vec![head(1)], revoked: Vec::new(), accepted: true },
             );
         }
         assert!(matches!(tally.write_outcome(&head(1)), WriteOutcome::Acknowledged { replicas: 5, settled: false }));
@@ -379,15 +401,15 @@ mod tests {
     #[test]
     fn a_vault_is_behind_until_a_head_accepts_that() {
         let mut tally = QuorumTally::new(five());
-        let heard = ReplicaAnswer { list: five().id(), settled: true, past: Vec::new(), loss: 2, forgotten: false };
-        tally.record(node(0), ReplicaReply::Heads { heard, heads: Vec::new(), revoked: Vec::new(), accepted: false });
+        let status = ReplicaAnswer { list: five().id(), settled: true, past: Vec::new(), loss: 2, forgotten: false };
+        tally.record(node(0), ReplicaReply::Heads { status, heads: Vec::new(), revoked: Vec::new(), accepted: false });
         tally.record(node(1), reports(&five(), true, false, &[head(1)]));
         let behind = |accepted: u64| {
             let mut vector = VersionVector::default();
             vector.set(ACCEPTED_LOSSES_SLOT, accepted);
             let mut heads = HeadSet::default();
             heads.offer(Head { vector, ..(*head(1)).clone() }.sign(&SecretKey::from_seed(&[2; 32])));
-            tally.is_behind(&heads)
+            tally.may_have_lost_heads(&heads)
         };
         assert_eq!([1, 2, 3].map(behind), [true, false, false]);
     }

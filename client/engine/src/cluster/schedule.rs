@@ -41,8 +41,9 @@ pub(super) const SHORT_READ_BYTES: u64 = 4 * ROW_LEN;
 /// Identifies a read. Reads are served in the order of their tickets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ReadTicket {
-    /// The session's count of delivered bytes at which the caller will need the read.
-    needed_at: u64,
+    /// The value of `ReadSchedule::delivered_bytes` at which the caller will need the read.
+    needed_at_byte: u64,
+    /// Makes the ticket unique, and orders the reads that are needed at the same point.
     number: u64,
 }
 
@@ -124,7 +125,7 @@ pub(super) enum ReadAction {
 #[derive(Debug)]
 struct PendingRead {
     stripe: StripeId,
-    /// Ranges of data shards, in order.
+    /// The index of each data shard that the read touches, with the range in that shard, in order.
     parts: Vec<(usize, Range<u64>)>,
     may_search: bool,
 }
@@ -132,8 +133,24 @@ struct PendingRead {
 #[derive(Debug)]
 struct SentRequest {
     request: ShardRequest,
-    /// When another holder is asked too; `None` once that time has come.
-    late_at: Option<Duration>,
+    timeliness: Timeliness,
+}
+
+/// Whether the plan still counts on a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Timeliness {
+    /// The reply is expected before this time.
+    OnTimeUntil(Duration),
+    /// The request keeps running, but another holder is asked too.
+    Late,
+}
+
+/// How a request or a read has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Ending {
+    Delivered,
+    /// It has failed, or was cancelled.
+    Abandoned,
 }
 
 /// A stripe for which reads wait.
@@ -144,7 +161,7 @@ struct ActiveStripe {
     /// Only the rows that those reads touch.
     rows: BTreeMap<u64, Row>,
     /// All data shards are on the LAN, so fetching a block again costs less than caching it.
-    is_local: bool,
+    is_data_on_lan: bool,
 }
 
 impl ActiveStripe {
@@ -169,21 +186,22 @@ impl ActiveStripe {
     }
 
     /// Stores each run of intact blocks in its rows, and records the damaged blocks.
-    fn store_reply(&mut self, request: &ShardRequest, answer: &ShardReply) {
+    fn store_reply(&mut self, request: &ShardRequest, reply: &ShardReply) {
         let ShardRequest { index, node, ref range, .. } = *request;
-        let Range { start: mut first, end } = rows_of(range);
-        for run_end in answer.damaged_rows.iter().copied().chain([end]) {
-            if first < run_end {
-                let span = self.layout.span(&(first..run_end));
-                let bytes = answer.bytes.slice((span.start - range.start) as usize..(span.end - range.start) as usize);
-                let piece = ShardSlice { index, start: span.start, bytes, is_detached: false };
-                for (_, row) in self.rows.range_mut(first..run_end) {
-                    row.put(piece.clone(), self.layout.scheme.k());
+        // Each damaged row ends a run, and the next run begins after it.
+        let Range { start: mut run_start, end } = rows_of(range);
+        for run_end in reply.damaged_rows.iter().copied().chain([end]) {
+            if run_start < run_end {
+                let span = self.layout.span(&(run_start..run_end));
+                let bytes = reply.bytes.slice((span.start - range.start) as usize..(span.end - range.start) as usize);
+                let slice = ShardSlice { index, start: span.start, bytes, is_detached: false };
+                for (_, row) in self.rows.range_mut(run_start..run_end) {
+                    row.add_slice(slice.clone(), self.layout.scheme.k());
                 }
             }
-            first = run_end + 1;
+            run_start = run_end + 1;
         }
-        for number in &answer.damaged_rows {
+        for number in &reply.damaged_rows {
             self.holders.add_damaged(index, node);
             if let Some(row) = self.rows.get_mut(number) {
                 row.damaged.insert((index, node));
@@ -194,7 +212,18 @@ impl ActiveStripe {
     /// Stops expecting a request's blocks, so that the next plan may ask another holder.
     fn stop_counting_on(&mut self, request: &ShardRequest) {
         for (_, row) in self.rows.range_mut(rows_of(&request.range)) {
-            row.in_flight &= !(1 << request.index);
+            row.stop_expecting(request.index);
+        }
+    }
+
+    /// Removes a read's claim on the rows of one range of shard `index`.
+    fn remove_reader(&mut self, index: usize, part: &Range<u64>, ending: Ending) {
+        for (&row_number, row) in self.rows.range_mut(rows_of(part)) {
+            let served_bytes = match ending {
+                Ending::Delivered => overlap(part, &self.layout.span(&(row_number..row_number + 1))),
+                Ending::Abandoned => 0,
+            };
+            row.remove_reader(index, served_bytes);
         }
     }
 }
@@ -212,12 +241,13 @@ pub(super) struct ReadSchedule {
     row_cache: Lru<(StripeId, u64), Row>,
     /// Most bytes fetched per second.
     download_limit: Option<u64>,
-    /// The time up to which the download limit's allowance is spent.
-    spent_until: Duration,
+    /// The download limit allows no further request before this time.
+    throttled_until: Duration,
     /// The bytes of all finished reads.
-    delivered: u64,
+    delivered_bytes: u64,
     /// The source of the numbers for tickets, calls and plans.
     counter: u64,
+    /// The actions that the next plan returns.
     actions: Vec<ReadAction>,
 }
 
@@ -231,8 +261,8 @@ impl ReadSchedule {
             links: BTreeMap::new(),
             row_cache: Lru::new(ROW_CACHE_BYTES),
             download_limit: download_limit.map(|limit| limit.max(1)),
-            spent_until: Duration::ZERO,
-            delivered: 0,
+            throttled_until: Duration::ZERO,
+            delivered_bytes: 0,
             counter: 0,
             actions: Vec::new(),
         }
@@ -248,10 +278,10 @@ impl ReadSchedule {
         self.counter
     }
 
-    /// Returns a position in the queue, for a caller that will consume `lead` other bytes before it needs this read. An
-    /// urgent read thus overtakes the read-ahead of others, but cannot starve it.
-    pub(super) fn ticket(&mut self, lead: u64) -> ReadTicket {
-        ReadTicket { needed_at: self.delivered.saturating_add(lead), number: self.next_number() }
+    /// Returns a position in the queue, for a caller that will consume `lead_bytes` other bytes before it needs this
+    /// read. An urgent read thus overtakes the read-ahead of others, but cannot starve it.
+    pub(super) fn ticket(&mut self, lead_bytes: u64) -> ReadTicket {
+        ReadTicket { needed_at_byte: self.delivered_bytes.saturating_add(lead_bytes), number: self.next_number() }
     }
 
     /// Adds a read. Returns its result if all rows are cached. Otherwise the caller must add holders next.
@@ -265,18 +295,20 @@ impl ReadSchedule {
             layout: wanted.layout,
             holders: HolderSearch::default(),
             rows: BTreeMap::new(),
-            is_local: false,
+            is_data_on_lan: false,
         });
         for (index, part) in &read.parts {
-            for number in rows_of(part) {
-                let cached = || self.row_cache.remove(&(wanted.stripe, number)).unwrap_or_default();
-                stripe.rows.entry(number).or_insert_with(cached).wanted.push(*index);
+            for row_number in rows_of(part) {
+                let take_from_cache = || self.row_cache.remove(&(wanted.stripe, row_number)).unwrap_or_default();
+                let row = stripe.rows.entry(row_number).or_insert_with(take_from_cache);
+                row.wanted.push(*index);
             }
         }
         let segments = stripe.can_serve(&read).then(|| stripe.segments(&read));
-        match segments {
-            Some(_) => self.release(&read, true),
-            None => _ = self.reads.insert(ticket, read),
+        if segments.is_some() {
+            self.release(&read, Ending::Delivered);
+        } else {
+            self.reads.insert(ticket, read);
         }
         segments
     }
@@ -311,7 +343,7 @@ impl ReadSchedule {
     /// Drops a read whose caller has gone.
     pub(super) fn withdraw(&mut self, ticket: ReadTicket) {
         if let Some(read) = self.reads.remove(&ticket) {
-            self.release(&read, false);
+            self.release(&read, Ending::Abandoned);
         }
     }
 
@@ -319,9 +351,9 @@ impl ReadSchedule {
     pub(super) fn keep_first_block(&mut self, stripe: StripeId, k: usize, index: usize, bytes: Bytes) {
         let span = 0..bytes.len() as u64;
         let mut row = self.row_cache.remove(&(stripe, 0)).unwrap_or_default();
-        row.put(ShardSlice { index, start: 0, bytes, is_detached: false }, k);
-        let cost = row.detach(&span) + ROW_OVERHEAD;
-        self.row_cache.insert((stripe, 0), row, cost);
+        row.add_slice(ShardSlice { index, start: 0, bytes, is_detached: false }, k);
+        let row_bytes = row.copy_out_of_replies(&span);
+        self.row_cache.insert((stripe, 0), row, row_bytes + ROW_OVERHEAD);
     }
 
     /// Estimates how long a node would take to send one more block.
@@ -330,12 +362,13 @@ impl ReadSchedule {
     }
 
     /// Records the reply to a request, or its failure.
-    pub(super) fn on_reply(&mut self, call: CallId, answer: Result<ShardReply, FetchFailure>, now: Duration) {
-        let Some(request) = self.end_request(call, answer.is_ok(), now) else { return };
+    pub(super) fn on_reply(&mut self, call: CallId, reply: Result<ShardReply, FetchFailure>, now: Duration) {
+        let ending = if reply.is_ok() { Ending::Delivered } else { Ending::Abandoned };
+        let Some(request) = self.end_request(call, ending, now) else { return };
         let Some(stripe) = self.stripes.get_mut(&request.stripe) else { return };
-        match answer {
-            Ok(answer) => {
-                stripe.store_reply(&request, &answer);
+        match reply {
+            Ok(reply) => {
+                stripe.store_reply(&request, &reply);
                 self.finish_reads(request.stripe);
             }
             Err(FetchFailure::Refused) => stripe.holders.on_refused(request.index, request.node),
@@ -353,17 +386,16 @@ impl ReadSchedule {
         }
     }
 
-    /// Removes a request, and updates its link's estimate. `has_delivered` is false after a failure or a cancellation.
-    fn end_request(&mut self, call: CallId, has_delivered: bool, now: Duration) -> Option<ShardRequest> {
-        let SentRequest { request, late_at } = self.requests.remove(&call)?;
+    /// Removes a request, and updates the estimate of its node's link.
+    fn end_request(&mut self, call: CallId, ending: Ending, now: Duration) -> Option<ShardRequest> {
+        let SentRequest { request, timeliness } = self.requests.remove(&call)?;
         let link = self.links.entry(request.node).or_default();
-        if has_delivered {
-            link.on_delivered(request.bytes(), now);
-        } else {
-            link.on_abandoned(request.bytes(), now);
+        match ending {
+            Ending::Delivered => link.on_delivered(request.bytes(), now),
+            Ending::Abandoned => link.on_abandoned(request.bytes(), now),
         }
-        // A late request's blocks were already written off when it became late.
-        if late_at.is_some()
+        // The rows stopped counting on a late request when it became late.
+        if timeliness != Timeliness::Late
             && let Some(stripe) = self.stripes.get_mut(&request.stripe)
         {
             stripe.stop_counting_on(&request);
@@ -377,32 +409,29 @@ impl ReadSchedule {
         let complete = self.reads.extract_if(.., |_, read| read.stripe == id && stripe.can_serve(read));
         for (ticket, read) in Vec::from_iter(complete) {
             self.actions.push(ReadAction::Finish(ticket, Ok(self.stripes[&id].segments(&read))));
-            self.release(&read, true);
+            self.release(&read, Ending::Delivered);
         }
     }
 
-    /// Releases a read's rows. Those that a later read may need move to the cache. `was_served` is false for a
-    /// withdrawn read.
-    fn release(&mut self, read: &PendingRead, was_served: bool) {
+    /// Releases the rows of a read that has ended. If it was the stripe's last read, also cancels the stripe's
+    /// searches.
+    ///
+    /// A row that no other read waits for moves to the cache if a later read may need it, and is dropped otherwise.
+    fn release(&mut self, read: &PendingRead, ending: Ending) {
         let Some(stripe) = self.stripes.get_mut(&read.stripe) else { return };
-        let bytes: u64 = read.parts.iter().map(|(_, part)| part.end - part.start).sum();
-        self.delivered += if was_served { bytes } else { 0 };
+        let read_bytes: u64 = read.parts.iter().map(|(_, part)| part.end - part.start).sum();
+        if ending == Ending::Delivered {
+            self.delivered_bytes += read_bytes;
+        }
         for (index, part) in &read.parts {
-            let unwanted = stripe.rows.extract_if(rows_of(part), |number, row| {
-                if let Some(position) = row.wanted.iter().position(|wanted| wanted == index) {
-                    row.wanted.swap_remove(position);
-                }
-                row.served += if was_served { overlap(part, &stripe.layout.span(&(*number..number + 1))) } else { 0 };
-                row.wanted.is_empty()
-            });
-            for (number, mut row) in unwanted {
-                let has_unread_data = !stripe.is_local && row.served < stripe.layout.data_in(number);
-                if row.received != 0 && (bytes <= SHORT_READ_BYTES || has_unread_data) {
-                    row.in_flight = 0;
-                    // Repair may have replaced those blocks before the next read.
-                    row.damaged.clear();
-                    let cost = row.detach(&stripe.layout.span(&(number..number + 1))) + ROW_OVERHEAD;
-                    self.row_cache.insert((read.stripe, number), row, cost);
+            stripe.remove_reader(*index, part, ending);
+            for (row_number, mut row) in stripe.rows.extract_if(rows_of(part), |_, row| row.wanted.is_empty()) {
+                let has_unread_data = row.served_bytes < stripe.layout.data_in(row_number);
+                let is_worth_caching = read_bytes <= SHORT_READ_BYTES || (has_unread_data && !stripe.is_data_on_lan);
+                if row.has_blocks() && is_worth_caching {
+                    row.reset_for_cache();
+                    let row_bytes = row.copy_out_of_replies(&stripe.layout.span(&(row_number..row_number + 1)));
+                    self.row_cache.insert((read.stripe, row_number), row, row_bytes + ROW_OVERHEAD);
                 }
             }
         }

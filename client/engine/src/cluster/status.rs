@@ -103,7 +103,7 @@ impl StatusClient<'_> {
     async fn retry_silent(self, all: &mut [NodeStatus]) {
         let is_seen_up = |node: &NodeStatus| {
             let mut reports =
-                all.iter().filter_map(NodeStatus::reply).map(|it| it.up.iter().any(|up| **up == node.node.0));
+                all.iter().filter_map(NodeStatus::reply).map(|reply| reply.up.iter().any(|up| **up == node.node.0));
             matches!(node.answer, Some(Err(_))) && reports.next() == Some(true) && reports.all(|is_up| is_up)
         };
         let silent: BTreeSet<NodeId> = all.iter().filter(|node| is_seen_up(node)).map(|node| node.node).collect();
@@ -127,18 +127,19 @@ impl StatusClient<'_> {
     /// into shares, or if no node sends a usage report.
     pub(crate) async fn account(self, vault: VaultId) -> Option<MemberAccount> {
         let answers = self.ask_usage(vault).await;
-        let books = answers.iter().filter_map(|(node, reply)| Some((*node, reply.usage_report.as_ref()?)));
-        Shares::of(&self.cluster.members().view().table, &self.disks(), books).of_vault(&vault).cloned()
+        let usage_reports = answers.iter().filter_map(|(node, reply)| Some((*node, reply.usage_report.as_ref()?)));
+        Shares::of(&self.cluster.members().view().table, &self.disks(), usage_reports).of_vault(&vault).cloned()
     }
 
     /// Asks a bounded number of reachable nodes for a vault's usage.
     async fn ask_usage(self, vault: VaultId) -> Vec<(NodeId, wire::VaultUseReply)> {
         let call = request::Kind::VaultUse(wire::VaultUse { vault: Bytes::copy_from_slice(vault.as_bytes()) });
         let view = self.cluster.members().view();
-        let walk = view.ring.preference_list(vault.as_bytes(), usize::MAX, usize::MAX);
+        let preference_list = view.ring.preference_list(vault.as_bytes(), usize::MAX, usize::MAX);
         let leaving = view.up.iter().copied().filter(|node| !view.ring.contains(node));
-        let nodes =
-            Vec::from_iter(walk.iter().filter(|node| view.up.contains(node)).chain(leaving).take(MAX_USAGE_REPORTS));
+        let nodes = Vec::from_iter(
+            preference_list.iter().filter(|node| view.up.contains(node)).chain(leaving).take(MAX_USAGE_REPORTS),
+        );
         let answers =
             join_all(nodes.iter().map(|node| self.cluster.calls.call_unless_silent(*node, call.clone(), CALL_TIMEOUT)))
                 .await;

@@ -3,6 +3,9 @@
 //! `placement` decides which node gets which shard. This file makes the calls, with deadlines that grow with the
 //! shard's size, and watches for nodes that are slow or *silent* (acknowledging no packets). A put is *degraded* if it
 //! stores fewer than all n = k + m shards; repair adds the rest.
+//!
+//! A *vetted* node is a long-standing member. If some members are new, enough shards go to vetted nodes for the stripe
+//! to be readable without the new ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -70,7 +73,7 @@ pub enum PutError {
     #[error(transparent)]
     TooSmall(#[from] ClusterTooSmall),
     /// Too few nodes accepted a shard even for a degraded put.
-    #[error("{}", too_few(*needed, *reachable, *scheme, refusal.as_ref()))]
+    #[error("{}", too_few_message(*needed, *reachable, *scheme, refusal.as_ref()))]
     TooFew {
         /// Nodes that must have a shard on disk.
         needed: usize,
@@ -97,7 +100,7 @@ impl PutError {
     }
 }
 
-fn too_few(needed: usize, reachable: usize, scheme: Scheme, refusal: Option<&wire::Error>) -> String {
+fn too_few_message(needed: usize, reachable: usize, scheme: Scheme, refusal: Option<&wire::Error>) -> String {
     let why = refusal.map_or("; try again when more nodes are up".into(), |error| match error.code() {
         Code::Full => "; others have no space".into(),
         Code::Overloaded => "; others are busy".into(),
@@ -110,11 +113,12 @@ fn too_few(needed: usize, reachable: usize, scheme: Scheme, refusal: Option<&wir
     )
 }
 
-/// What wakes a put that is in progress.
-enum PutEvent {
-    Answer(NodeId, Result<(), CallError>),
-    Poll,
-    TimedOut,
+/// The state of a put while its shards are being sent.
+struct PutProgress {
+    placement: Placement,
+    refusals: Refusals,
+    /// Nodes that were unreachable or overloaded at least once.
+    unavailable_nodes: BTreeSet<NodeId>,
 }
 
 impl<'c> StripeWriter<'c> {
@@ -125,7 +129,7 @@ impl<'c> StripeWriter<'c> {
 
     /// Returns a zone whose failure alone would make a stripe unreadable, among the stripes that this client has put.
     pub fn vital_zone(self) -> Option<&'c str> {
-        self.cluster.vital_zone.get().map(String::as_str)
+        self.cluster.critical_zone.get().map(String::as_str)
     }
 
     /// Puts a stripe's n shards on n different nodes. `live_set` is the newest live set that the writer knows.
@@ -135,123 +139,169 @@ impl<'c> StripeWriter<'c> {
         shards: Vec<Bytes>,
         live_set: u64,
     ) -> Result<StripePlacement, PutError> {
-        self.put(header, shards, live_set, false, UploadContext::SINGLE).await
+        let enrolls = false;
+        self.put(header, shards, live_set, enrolls, UploadContext::SINGLE).await
     }
 
-    /// Like `put_stripe`. Set `enrolls` if the writer commits through this client. Its next head then registers the
-    /// stripe in the vault's inventory, so the holders need not. `flow` links the put to the writer's other stripes.
+    /// Like `put_stripe`. Set `enrolls` if the writer commits through this client. Its next head then *enrolls* the
+    /// stripe (registers it in the vault's inventory), so the holders need not. `context` links the put to the writer's
+    /// other stripes.
     pub(crate) async fn put(
         self,
         header: &SignedHeader,
         shards: Vec<Bytes>,
         live_set: u64,
         enrolls: bool,
-        flow: UploadContext<'_>,
+        context: UploadContext<'_>,
     ) -> Result<StripePlacement, PutError> {
-        let scheme = header.scheme;
         check_shards(header, &shards)?;
-        let bytes: usize = shards.iter().map(Bytes::len).sum();
-        let _reservation = self.cluster.calls.put_budget.reserve(bytes).await;
+        let _reservation = self.cluster.calls.put_budget.reserve(shards.iter().map(Bytes::len).sum()).await;
         let mut view = self.cluster.members().view();
-        // In a cluster of two nodes, `scheme` may name a third copy for repair to add later. `placed` omits it.
-        let placed = self.cluster.members().cluster_plan().placed_as(scheme);
-        if ready(&view).count() < placed.n() {
+        // In a cluster of two nodes, the header's scheme may name a third copy for repair to add later. `placed_scheme`
+        // omits it.
+        let placed_scheme = self.cluster.members().cluster_plan().placed_as(header.scheme);
+        if ready_nodes(&view).count() < placed_scheme.n() {
             // The cluster may have grown, or nodes may have returned, since the last exchange.
             view = self.cluster.refresh().await.unwrap_or(view);
         }
-        availability::check_cluster_size(placed, view.ring.len())?;
+        availability::check_cluster_size(placed_scheme, view.ring.len())?;
 
-        let mut walk = candidates(&view, header);
-        if self.cluster.members().has_vetted_nodes() {
-            prefer_vetted(
-                scheme,
-                &mut walk,
-                ready(&view).copied().filter(|node| self.cluster.members().is_vetted(node)),
-            );
-        }
-        let mut placement = Placement::new(scheme, walk);
+        let mut placement = self.plan_placement(&view, header);
         let call = wire::PutShard { header: header.bytes().clone(), live_set, enrolls, ..Default::default() };
-        let scheduled = Box::pin(self.upload_via_helper(&view, header, &shards, &call, &mut placement, flow)).await;
-        let mut refusals = Refusals::default();
-        let mut away = BTreeSet::new();
-        let last_progress = Mutex::new(Instant::now());
-        let time_limit = PUT_TIMEOUT + transfer_time(bytes);
-        let mut sends = FuturesUnordered::new();
-        let usual = HEDGE_DELAY + Duration::from_secs(u64::from(header.shard_len) / HEDGE_RATE);
+        let scheduled_upload =
+            Box::pin(self.upload_via_helper(&view, header, &shards, &call, &mut placement, context)).await;
 
-        let verdict = loop {
-            let now = Instant::now();
-            while let Some((index, node)) = placement.next(now) {
-                let call = wire::PutShard { index: index as u32, ..call.clone() };
-                sends.push(self.put_shard(node, call, &shards[index], &last_progress));
+        let mut progress = PutProgress { placement, refusals: Refusals::default(), unavailable_nodes: BTreeSet::new() };
+        let on_stored = |placement: &Placement| {
+            if let Some(upload) = &scheduled_upload {
+                upload.update_progress(placement);
             }
-            if let Some(verdict) = placement.outcome() {
-                break verdict;
+            if 2 * placement.stored_shards().len() > header.scheme.n() {
+                (context.on_sent)(SentTo::Holders);
             }
-            let timeout_at = *last_progress.lock() + time_limit;
-            // Wake at the moment when a silent node is due to be replaced.
-            let waits = placement.sending().map(|node| SUSPECT_AFTER.saturating_sub(self.cluster.calls.silence(&node)));
-            let look = waits.filter(|wait| !wait.is_zero()).fold(POLL_INTERVAL, Duration::min);
-            let wake = placement.next_retry(now).unwrap_or(timeout_at).min(timeout_at).min(Instant::now() + look);
-            let event = tokio::select! {
-                biased;
-                Some((node, answer)) = sends.next() => PutEvent::Answer(node, answer),
-                () = tokio::time::sleep_until(wake) => if wake == timeout_at { PutEvent::TimedOut } else { PutEvent::Poll },
-            };
-            match event {
-                PutEvent::Answer(node, Ok(())) => {
-                    placement.on_stored(node, Instant::now());
-                    if let Some(scheduled) = &scheduled {
-                        scheduled.update_progress(&placement);
-                    }
-                    if 2 * placement.stored_shards().len() > scheme.n() {
-                        (flow.on_sent)(SentTo::Holders);
-                    }
-                }
-                PutEvent::Answer(node, Err(error)) => {
-                    tracing::debug!(stripe = %header.id().short(), node = %node.short(), %error, "a shard was not taken");
-                    let pause = self.cluster.calls.jitter(RETRY_PAUSE * placement.tries(node).max(1));
-                    let failure = failure_of(&error);
-                    placement.on_failed(node, failure, Instant::now() + pause);
-                    if failure != PutFailure::Refused {
-                        away.insert(node);
-                    }
-                    refusals.count(error);
-                }
-                PutEvent::Poll => {}
-                PutEvent::TimedOut => break placement.final_outcome(),
-            }
-            placement.mark_slow_nodes(Instant::now(), usual, |node| self.cluster.calls.silence(node));
         };
-        drop((sends, scheduled));
+        let outcome = self.send_shards(header, &shards, &call, &mut progress, on_stored).await;
+        // Let the next stripe use the uplink.
+        drop(scheduled_upload);
 
+        self.finish_put(&view, header, progress, outcome, placed_scheme, live_set).await
+    }
+
+    /// Chooses the nodes that the put may use, in the order in which it tries them.
+    fn plan_placement(self, view: &ClusterView, header: &SignedHeader) -> Placement {
+        let members = self.cluster.members();
+        let mut nodes = candidates(view, header);
+        if members.has_vetted_nodes() {
+            let vetted_nodes = ready_nodes(view).copied().filter(|node| members.is_vetted(node));
+            prefer_vetted(header.scheme, &mut nodes, vetted_nodes);
+        }
+        Placement::new(header.scheme, nodes)
+    }
+
+    /// Sends the shards that the placement asks for, until it has an outcome or the put times out. `call` is the
+    /// template for each request, and `on_stored` is called after each acknowledgement.
+    async fn send_shards(
+        self,
+        header: &SignedHeader,
+        shards: &[Bytes],
+        call: &wire::PutShard,
+        progress: &mut PutProgress,
+        on_stored: impl Fn(&Placement),
+    ) -> PutOutcome {
+        let timeout_start = Mutex::new(Instant::now());
+        let time_limit = PUT_TIMEOUT + transfer_time(shards.iter().map(Bytes::len).sum());
+        let slow_after = HEDGE_DELAY + Duration::from_secs(u64::from(header.shard_len) / HEDGE_RATE);
+        let mut sends = FuturesUnordered::new();
+        loop {
+            let now = Instant::now();
+            while let Some((index, node)) = progress.placement.next(now) {
+                let call = wire::PutShard { index: index as u32, ..call.clone() };
+                sends.push(self.put_shard(node, call, &shards[index], &timeout_start));
+            }
+            if let Some(outcome) = progress.placement.outcome() {
+                return outcome;
+            }
+
+            let timeout_at = *timeout_start.lock() + time_limit;
+            let poll_delay = self.poll_delay(&progress.placement);
+            let retry_at = progress.placement.next_retry(now).unwrap_or(timeout_at);
+            let wake_at = retry_at.min(timeout_at).min(Instant::now() + poll_delay);
+            let reply = tokio::select! {
+                biased;
+                Some(reply) = sends.next() => Some(reply),
+                () = tokio::time::sleep_until(wake_at) => None,
+            };
+            match reply {
+                Some((node, Ok(()))) => {
+                    progress.placement.on_stored(node, Instant::now());
+                    on_stored(&progress.placement);
+                }
+                Some((node, Err(error))) => self.record_failed_shard(header, progress, node, error),
+                None if wake_at == timeout_at => return progress.placement.outcome_so_far(),
+                None => {}
+            }
+            progress.placement.mark_slow_nodes(Instant::now(), slow_after, |node| self.cluster.calls.silence(node));
+        }
+    }
+
+    /// Returns the time until the next check for slow nodes. It is shorter than usual if a silent node is due to be
+    /// replaced before then.
+    fn poll_delay(self, placement: &Placement) -> Duration {
+        let delays = placement.sending().map(|node| SUSPECT_AFTER.saturating_sub(self.cluster.calls.silence(&node)));
+        delays.filter(|delay| !delay.is_zero()).fold(POLL_INTERVAL, Duration::min)
+    }
+
+    /// Records that a node has not stored its shard, and sets the time before which it is not asked again.
+    fn record_failed_shard(self, header: &SignedHeader, progress: &mut PutProgress, node: NodeId, error: CallError) {
+        tracing::debug!(stripe = %header.id().short(), node = %node.short(), %error, "a shard was not taken");
+        let pause = self.cluster.calls.jitter(RETRY_PAUSE * progress.placement.tries(node).max(1));
+        let failure = failure_of(&error);
+        progress.placement.on_failed(node, failure, Instant::now() + pause);
+        if failure != PutFailure::Refused {
+            progress.unavailable_nodes.insert(node);
+        }
+        progress.refusals.count(error);
+    }
+
+    /// Records what the put has shown about the nodes and the stripe, and turns its outcome into the caller's result.
+    async fn finish_put(
+        self,
+        view: &ClusterView,
+        header: &SignedHeader,
+        progress: PutProgress,
+        outcome: PutOutcome,
+        placed_scheme: Scheme,
+        live_set: u64,
+    ) -> Result<StripePlacement, PutError> {
+        let PutProgress { placement, refusals, mut unavailable_nodes } = progress;
+        let scheme = header.scheme;
         // Avoid the silent nodes for a while. Repair will bring them their shards.
         for node in placement.sending().filter(|node| self.cluster.calls.seems_unreachable(node)) {
             self.cluster.members().record_failure(node);
         }
-        self.refresh_if_home_is_away(&view, header);
+        self.refresh_if_home_is_away(view, header);
         let nodes = placement.stored_shards();
-        if verdict == PutOutcome::Degraded && nodes.len() < placed.n() {
-            self.alert_holders(&view, header, &nodes);
+        if outcome == PutOutcome::Degraded && nodes.len() < placed_scheme.n() {
+            self.alert_holders(view, header, &nodes);
         }
         self.cache_holders(header, &nodes);
-        match verdict {
-            PutOutcome::Whole | PutOutcome::Degraded => {
-                let losses_survived = nodes.len() - scheme.k();
-                if let Some(zone) = vital_zone(&view, &nodes, losses_survived) {
-                    self.cluster.vital_zone.get_or_init(|| zone.into());
-                }
-                self.queue_enrollment(header, live_set, losses_survived).await;
-                Ok(StripePlacement { nodes, losses_survived, degraded: verdict == PutOutcome::Degraded })
-            }
-            PutOutcome::TooFew => Err(PutError::TooFew {
+
+        if outcome == PutOutcome::TooFew {
+            unavailable_nodes.retain(|node| nodes.iter().all(|(_, holder)| holder != node));
+            return Err(PutError::TooFew {
                 needed: scheme.degraded_minimum(),
                 reachable: nodes.len(),
-                away: away.iter().filter(|node| nodes.iter().all(|(_, holder)| holder != *node)).count(),
+                away: unavailable_nodes.len(),
                 scheme,
                 refusal: refusals.most_common(),
-            }),
+            });
         }
+        let losses_survived = nodes.len() - scheme.k();
+        if let Some(zone) = find_critical_zone(view, &nodes, losses_survived) {
+            self.cluster.critical_zone.get_or_init(|| zone.into());
+        }
+        self.queue_enrollment(header, live_set, losses_survived).await;
+        Ok(StripePlacement { nodes, losses_survived, degraded: outcome == PutOutcome::Degraded })
     }
 
     fn cache_holders(self, header: &SignedHeader, nodes: &[(usize, NodeId)]) {
@@ -277,32 +327,36 @@ impl<'c> StripeWriter<'c> {
         });
     }
 
-    /// Notifies the first holders, which do the repair, that no absent node has the missing shards.
+    /// Notifies the first holders, which do the repair, that the missing shards were never stored. They then need not
+    /// wait for an absent node to bring them back.
     fn alert_holders(self, view: &ClusterView, header: &SignedHeader, nodes: &[(usize, NodeId)]) {
         let stripe = header.id();
-        let walk = view.ring.stripe_preference_list(&stripe, header.scheme);
-        for node in walk.iter().filter(|node| nodes.iter().any(|(_, holder)| holder == node)).take(HOLDERS_ALERTED) {
+        let preference_list = view.ring.stripe_preference_list(&stripe, header.scheme);
+        for node in
+            preference_list.iter().filter(|node| nodes.iter().any(|(_, holder)| holder == node)).take(HOLDERS_ALERTED)
+        {
             let alert = wire::Alert { stripe: Bytes::copy_from_slice(stripe.as_bytes()), moved: Vec::new() };
             self.cluster.calls.send_in_background(node, request::Kind::Alert(alert), STORE_TIMEOUT);
         }
     }
 
-    /// Sends a shard to a node. Waiting for the uplink resets `last_progress`, from which the put's timeout runs.
+    /// Sends a shard to a node. If the uplink is overloaded, the transfer is cancelled and starts again later. Waiting
+    /// for the uplink does not count towards the put's timeout, so it resets `timeout_start`.
     async fn put_shard(
         self,
         node: NodeId,
         call: wire::PutShard,
         shard: &Bytes,
-        last_progress: &Mutex<Instant>,
+        timeout_start: &Mutex<Instant>,
     ) -> (NodeId, Result<(), CallError>) {
-        let deadline = STORE_TIMEOUT + frame_timeout(shard.len());
+        let timeout = STORE_TIMEOUT + frame_timeout(shard.len());
         let answer = loop {
-            let slot = self.cluster.calls.uplink.acquire(shard.len() as u64, || note(last_progress)).await;
-            note(last_progress);
+            let slot = self.cluster.calls.uplink.acquire(shard.len() as u64, || restart_timeout(timeout_start)).await;
+            restart_timeout(timeout_start);
             let request = request::Kind::PutShard(call.clone());
             tokio::select! {
                 biased;
-                answer = self.cluster.calls.call(node, request, shard.clone(), deadline) => break answer,
+                answer = self.cluster.calls.call(node, request, shard.clone(), timeout) => break answer,
                 () = slot.wait_until_overloaded(|| self.cluster.calls.delivered()) => {
                     tracing::debug!(node = %node.short(), index = call.index, "the uplink is too slow for all shards at once");
                 }
@@ -319,13 +373,13 @@ impl<'c> StripeWriter<'c> {
 
 /// Finds a zone that has more of these holders than the `spare` shards that their stripe can lose. Returns `None` if
 /// `spare` is 0, since the failure of any single node is then the greater risk.
-fn vital_zone<'a>(view: &'a ClusterView, nodes: &[(usize, NodeId)], spare: usize) -> Option<&'a str> {
+fn find_critical_zone<'a>(view: &'a ClusterView, nodes: &[(usize, NodeId)], spare: usize) -> Option<&'a str> {
     let zones = || nodes.iter().filter_map(|(_, node)| view.table.record(node)).map(|record| record.cert.zone());
     zones().find(|zone| spare > 0 && !zone.is_empty() && zones().filter(|other| other == zone).count() > spare)
 }
 
-fn note(last_progress: &Mutex<Instant>) {
-    *last_progress.lock() = Instant::now();
+fn restart_timeout(timeout_start: &Mutex<Instant>) {
+    *timeout_start.lock() = Instant::now();
 }
 
 /// Checks the number and the length of the shards against the header.
@@ -340,7 +394,7 @@ fn check_shards(header: &SignedHeader, shards: &[Bytes]) -> Result<(), PutError>
 }
 
 /// Returns the ring's nodes that are up and accept shards.
-fn ready(view: &ClusterView) -> impl Iterator<Item = &NodeId> {
+fn ready_nodes(view: &ClusterView) -> impl Iterator<Item = &NodeId> {
     view.ring.nodes().iter().filter(|node| is_ready(view, node))
 }
 
@@ -352,13 +406,13 @@ fn is_ready(view: &ClusterView, node: &NodeId) -> bool {
 /// without the absent ones. The list is bounded even on a large ring.
 fn candidates(view: &ClusterView, header: &SignedHeader) -> Vec<(NodeId, bool)> {
     let n = header.scheme.n();
-    let walk = view.ring.stripe_preference_list(&header.id(), header.scheme);
-    let homes = walk.take(n);
+    let preference_list = view.ring.stripe_preference_list(&header.id(), header.scheme);
+    let homes = preference_list.take(n);
     let present = view.ring.present(|node| is_ready(view, node));
-    let is_other = |node: &NodeId| !homes.contains(node);
-    let fallback_nodes = walk.among(&present).iter().filter(is_other).take(n + MAX_SPARE_NODES);
+    let is_not_home = |node: &NodeId| !homes.contains(node);
+    let fallback_nodes = preference_list.among(&present).iter().filter(is_not_home).take(n + MAX_SPARE_NODES);
     // Absent nodes come last.
-    let away = walk.iter().filter(|node| is_other(node) && !is_ready(view, node)).take(n);
+    let away = preference_list.iter().filter(|node| is_not_home(node) && !is_ready(view, node)).take(n);
     let homes = homes.iter().map(|node| (*node, is_ready(view, node)));
     homes.chain(fallback_nodes.map(|node| (node, true))).chain(away.map(|node| (node, false))).collect()
 }

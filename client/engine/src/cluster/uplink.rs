@@ -30,12 +30,11 @@ const TIMEOUT_PERCENT: u32 = 60;
 /// The shards in flight.
 #[derive(Debug, Default)]
 struct InFlight {
-    /// Each shard's size in bytes, in starting order.
+    /// Each shard's size in bytes, by the shard's number. Shards are numbered in the order in which they start.
     shards: BTreeMap<u64, u64>,
-    /// Shards started so far.
-    count: u64,
-    /// The start of the window, and the bytes delivered by then.
-    since: Option<(Instant, u64)>,
+    last_number: u64,
+    /// When the current measuring window began, and the bytes delivered by then.
+    window_start: Option<(Instant, u64)>,
     /// Bytes per second; `None` until measured.
     rate: Option<f64>,
 }
@@ -43,57 +42,59 @@ struct InFlight {
 impl InFlight {
     /// Adds a shard, and returns its number.
     fn begin(&mut self, bytes: u64) -> u64 {
-        self.count += 1;
-        self.shards.insert(self.count, bytes);
-        self.count
+        self.last_number += 1;
+        self.shards.insert(self.last_number, bytes);
+        self.last_number
     }
 
     /// Updates the rate. `delivered` is the total of bytes delivered so far.
     fn update_rate(&mut self, now: Instant, delivered: u64) {
         if self.shards.values().sum::<u64>() <= MIN_MEASURED_BYTES {
-            self.since = None;
+            self.window_start = None;
             return;
         }
-        let (since, before) = *self.since.get_or_insert((now, delivered));
-        let time = now.saturating_duration_since(since);
-        if time >= MEASURE_WINDOW {
-            // The total drops when a connection closes. Discard that sample.
-            if let Some(bytes) = delivered.checked_sub(before) {
-                let sample = bytes as f64 / time.as_secs_f64();
-                // With only one shard left, the bottleneck may be its node's link. Such a sample may only raise the
-                // rate.
-                if self.shards.len() > 1 || self.rate.is_some_and(|rate| rate < sample) {
-                    self.rate = Some(self.rate.map_or(sample, |rate| (rate + sample) / 2.0));
-                }
-            }
-            self.since = Some((now, delivered));
+        let (started_at, delivered_at_start) = *self.window_start.get_or_insert((now, delivered));
+        let elapsed = now.saturating_duration_since(started_at);
+        if elapsed < MEASURE_WINDOW {
+            return;
+        }
+        self.window_start = Some((now, delivered));
+
+        // The total drops when a connection closes. Discard that sample.
+        let Some(bytes) = delivered.checked_sub(delivered_at_start) else { return };
+        let sample = bytes as f64 / elapsed.as_secs_f64();
+        // With only one shard left, the bottleneck may be its node's link. Such a sample may only raise the rate.
+        if self.shards.len() > 1 || self.rate.is_some_and(|rate| rate < sample) {
+            self.rate = Some(self.rate.map_or(sample, |rate| (rate + sample) / 2.0));
         }
     }
 
-    /// Whether a shard of `bytes` arrives in time while sharing the uplink with `before` bytes.
-    fn fits(&self, before: u64, bytes: u64) -> bool {
+    /// Whether a shard of `bytes` arrives in time while sharing the uplink with `bytes_ahead` other bytes.
+    fn arrives_in_time(&self, bytes_ahead: u64, bytes: u64) -> bool {
         let time = frame_timeout(bytes as usize) * TIMEOUT_PERCENT / 100;
-        before == 0 || self.rate.is_none_or(|rate| (before + bytes) as f64 <= rate * time.as_secs_f64())
+        bytes_ahead == 0 || self.rate.is_none_or(|rate| (bytes_ahead + bytes) as f64 <= rate * time.as_secs_f64())
     }
 
-    /// Returns the bytes in flight that are ahead of a shard with this number and size.
-    fn before(&self, number: u64, bytes: u64) -> u64 {
-        self.shards
-            .range(..number)
-            .map(|(_, other)| *other)
-            .filter(|other| bytes > SMALL_SHARD || *other <= SMALL_SHARD)
-            .sum()
+    /// Returns the bytes in flight that are ahead of a shard with this number and size. For a small shard, only small
+    /// ones count.
+    fn bytes_ahead(&self, number: u64, bytes: u64) -> u64 {
+        let earlier_sizes = self.shards.range(..number).map(|(_, size)| *size);
+        earlier_sizes.filter(|size| bytes > SMALL_SHARD || *size <= SMALL_SHARD).sum()
     }
 
-    /// Whether a shard would be late even if half of the bytes ahead were sent, because other traffic has taken the
-    /// uplink.
-    fn is_hopeless(&self, number: u64) -> bool {
-        self.shards.get(&number).is_some_and(|&bytes| !self.fits(self.before(number, bytes) / 2, bytes))
+    /// Whether a new shard of `bytes` would arrive in time behind all shards in flight.
+    fn can_admit(&self, bytes: u64) -> bool {
+        self.arrives_in_time(self.bytes_ahead(self.last_number + 1, bytes), bytes)
     }
 
     /// Whether a shard would be late behind the shards that started before it.
-    fn is_excess(&self, number: u64) -> bool {
-        self.shards.get(&number).is_some_and(|&bytes| !self.fits(self.before(number, bytes), bytes))
+    fn would_be_late(&self, number: u64) -> bool {
+        self.shards.get(&number).is_some_and(|&bytes| !self.arrives_in_time(self.bytes_ahead(number, bytes), bytes))
+    }
+
+    /// Whether a shard would be late even behind only half of those bytes.
+    fn would_be_very_late(&self, number: u64) -> bool {
+        self.shards.get(&number).is_some_and(|&bytes| !self.arrives_in_time(self.bytes_ahead(number, bytes) / 2, bytes))
     }
 }
 
@@ -103,14 +104,17 @@ pub(super) struct Uplink {
     in_flight: Mutex<InFlight>,
     /// Notified when a shard ends.
     ended: Notify,
-    /// Held by the first waiter in the queue of small shards, and in that of large ones.
-    queue_head: [tokio::sync::Mutex<()>; 2],
+    /// Held by the first small shard that waits. The other small shards queue for this lock.
+    small_queue: tokio::sync::Mutex<()>,
+    /// The same for large shards.
+    large_queue: tokio::sync::Mutex<()>,
 }
 
 impl Uplink {
     /// Waits until a shard of `bytes` may be sent, calling `on_wait` periodically. The slot is freed on drop.
     pub(super) async fn acquire(&self, bytes: u64, mut on_wait: impl FnMut()) -> UplinkSlot<'_> {
-        let mut queue_head = std::pin::pin!(self.queue_head[usize::from(bytes > SMALL_SHARD)].lock());
+        let queue = if bytes > SMALL_SHARD { &self.large_queue } else { &self.small_queue };
+        let mut queue_head = std::pin::pin!(queue.lock());
         let _queue_head = loop {
             match timeout(POLL_INTERVAL, &mut queue_head).await {
                 Ok(queue_head) => break queue_head,
@@ -121,7 +125,7 @@ impl Uplink {
             let ended = self.ended.notified();
             {
                 let mut in_flight = self.in_flight.lock();
-                if in_flight.fits(in_flight.before(u64::MAX, bytes), bytes) {
+                if in_flight.can_admit(bytes) {
                     let is_unmeasured = in_flight.rate.is_none();
                     return UplinkSlot { uplink: self, number: in_flight.begin(bytes), is_unmeasured };
                 }
@@ -150,7 +154,11 @@ impl UplinkSlot<'_> {
             let delivered = delivered();
             let mut in_flight = self.uplink.in_flight.lock();
             in_flight.update_rate(Instant::now(), delivered);
-            if in_flight.is_hopeless(self.number) || (self.is_unmeasured && in_flight.is_excess(self.number)) {
+            // A shard that started before the rate was known has never passed the test for admission, so it takes that
+            // test now. An admitted shard is given up only if the rate has dropped sharply, since cancelling wastes
+            // what it has sent.
+            if in_flight.would_be_very_late(self.number) || (self.is_unmeasured && in_flight.would_be_late(self.number))
+            {
                 return;
             }
         }
@@ -177,9 +185,9 @@ mod tests {
         let numbers: Vec<u64> = (0..shards).map(|_| in_flight.begin(SHARD)).collect();
         in_flight.update_rate(begun, 7);
         in_flight.update_rate(begun + MEASURE_WINDOW / 2, 7 + rate);
-        assert!(!numbers.iter().any(|number| in_flight.is_excess(*number)), "not measured yet");
+        assert!(!numbers.iter().any(|number| in_flight.would_be_late(*number)), "not measured yet");
         in_flight.update_rate(begun + MEASURE_WINDOW, 7 + rate * MEASURE_WINDOW.as_secs());
-        let stay = numbers.into_iter().filter(|number| !in_flight.is_excess(*number)).collect();
+        let stay = numbers.into_iter().filter(|number| !in_flight.would_be_late(*number)).collect();
         (in_flight, stay)
     }
 
@@ -189,10 +197,10 @@ mod tests {
         assert_eq!(after(1_000_000, 24).1, (1..=14).collect::<Vec<_>>());
         assert_eq!(after(125_000, 24).1, [1]);
         let (mut in_flight, _) = after(10, 8);
-        assert!(!in_flight.is_excess(1), "one always goes");
+        assert!(!in_flight.would_be_late(1), "one always goes");
         in_flight.shards.retain(|number, _| *number == 1);
-        assert!(!in_flight.fits(SHARD, SHARD) && in_flight.fits(0, SHARD));
-        assert!(!in_flight.is_excess(8), "it is gone");
+        assert!(!in_flight.arrives_in_time(SHARD, SHARD) && in_flight.arrives_in_time(0, SHARD));
+        assert!(!in_flight.would_be_late(8), "it is gone");
     }
 
     #[tokio::test]

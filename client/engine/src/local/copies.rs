@@ -51,7 +51,7 @@ impl CopyStatus {
     #[must_use]
     pub fn is_due(&self, backup_ms: Option<u64>, now_ms: u64) -> bool {
         let is_outdated =
-            |ms: u64| now_ms.abs_diff(ms) >= DAY_MS || backup_ms.is_some_and(|it| ms < it && it <= now_ms);
+            |ms: u64| now_ms.abs_diff(ms) >= DAY_MS || backup_ms.is_some_and(|backup| ms < backup && backup <= now_ms);
         let may_retry = self.failure.is_none() || now_ms.abs_diff(self.tried_ms) >= HOUR_MS;
         may_retry && self.updated_ms.is_none_or(is_outdated)
     }
@@ -119,9 +119,12 @@ impl RegisteredCopies {
     pub fn inherit(vault: &VaultFolder, path: &Path, updated_ms: Option<u64>, now_ms: u64) -> io::Result<()> {
         // Skip a copy that is already registered here, but mounted below another user's name. The last two components
         // of its path are then the same.
-        let is_alike = |own: &PathBuf| own.iter().rev().take(2).eq(path.iter().rev().take(2));
+        let is_alike = |registered: &PathBuf| registered.iter().rev().take(2).eq(path.iter().rev().take(2));
         Self::change(vault, |all| {
-            if !all.keys().any(|own| own == path || (is_alike(own) && own.exists() && !path.exists())) {
+            if !all
+                .keys()
+                .any(|registered| registered == path || (is_alike(registered) && registered.exists() && !path.exists()))
+            {
                 all.insert(path.into(), CopyStatus { updated_ms, tried_ms: now_ms, ..CopyStatus::default() });
             }
         })
@@ -134,13 +137,13 @@ impl RegisteredCopies {
 
     /// Records which disk is at a copy's path now.
     pub fn record_disk(vault: &VaultFolder, path: &Path, disk: u64, now_ms: u64) -> io::Result<()> {
-        let own = potluck_sys::os::canonical(vault.shared_dir())?;
+        let vault_dir = potluck_sys::os::canonical(vault.shared_dir())?;
         let mounted = MountedDisks::now();
-        disks::change_known_disks(vault, |known| known.record(path, &own, true, &mounted))?;
+        disks::change_known_disks(vault, |known| known.record(path, &vault_dir, true, &mounted))?;
         Self::change(vault, |all| {
             let Some(status) = all.get_mut(path) else { return };
             status.switch_to_disk(disk, now_ms);
-            status.mount_point = mounted.separate_mount(path, &own);
+            status.mount_point = mounted.separate_mount(path, &vault_dir);
         })
     }
 
@@ -174,8 +177,12 @@ impl RegisteredCopies {
     }
 
     /// Records the outcome of an update: when it began and how many stripes were lost, or why it failed and when.
-    pub fn record_update(vault: &VaultFolder, path: &Path, ended: Result<(u64, u64), (String, u64)>) -> io::Result<()> {
-        Self::change(vault, |all| match (all.get_mut(path), ended) {
+    pub fn record_update(
+        vault: &VaultFolder,
+        path: &Path,
+        outcome: Result<(u64, u64), (String, u64)>,
+    ) -> io::Result<()> {
+        Self::change(vault, |all| match (all.get_mut(path), outcome) {
             (Some(status), Ok((begun_ms, lost))) => {
                 status.updated_ms = Some(begun_ms);
                 status.lost = lost;

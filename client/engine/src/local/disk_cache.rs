@@ -4,6 +4,9 @@
 //! A *plaintext* is one cached item: a chunk, or a range of a stripe. It is encrypted in *pages*, so that a range can
 //! be read alone. Its `PageCipher` has its key, and the label under which it is found.
 //!
+//! The cache's data file is a ring buffer, so new plaintexts overwrite the oldest. A `WriteMode` says whether a write
+//! goes through the kernel's page cache or uses direct I/O.
+//!
 //! The cache never fails a read: an absent, damaged or unreadable page is a miss. Writes are queued for a background
 //! thread, so a read never waits for them. If the disk is slow, a read races it against the cluster.
 
@@ -91,36 +94,37 @@ impl DiskCache {
     pub(crate) fn open(folder: &Path, bytes: u64) -> io::Result<Self> {
         let files = Arc::new(CacheFiles::open(folder, bytes)?);
         let (queue, queued) = mpsc::channel();
-        let written = files.clone();
-        std::thread::Builder::new().name("cache".into()).spawn(move || write(&written, &queued))?;
+        let writer_files = files.clone();
+        std::thread::Builder::new().name("cache".into()).spawn(move || run_writer(&writer_files, &queued))?;
         let queue_capacity = Arc::new(Semaphore::new(QUEUE_BYTES as usize));
         Ok(Self { files, readers: Executor::threads(MAX_READER_THREADS), stuck: Arc::default(), queue, queue_capacity })
     }
 
     /// Queues verified plaintexts for writing. Drops them if the queue is full.
-    pub(crate) fn keep(&self, plains: impl IntoIterator<Item = (PageCipher, Bytes)>, route: WriteMode) {
-        self.queue_batches(plains, |batch| CacheWrite::All(batch, route));
+    pub(crate) fn keep(&self, plaintexts: impl IntoIterator<Item = (PageCipher, Bytes)>, mode: WriteMode) {
+        self.queue_batches(plaintexts, |batch| CacheWrite::All(batch, mode));
     }
 
     /// Like `keep`, but skips plaintexts that are cached already, so that a retried upload does not evict everything
     /// else.
-    pub(crate) fn keep_once(&self, plains: impl IntoIterator<Item = (PageCipher, Bytes)>, route: WriteMode) {
-        self.queue_batches(plains, |batch| CacheWrite::IfAbsent(batch, route));
+    pub(crate) fn keep_once(&self, plaintexts: impl IntoIterator<Item = (PageCipher, Bytes)>, mode: WriteMode) {
+        self.queue_batches(plaintexts, |batch| CacheWrite::IfAbsent(batch, mode));
     }
 
+    /// Splits plaintexts into batches of about `MAX_BATCH_BYTES`, and queues the job that `write` makes of each.
     fn queue_batches(
         &self,
-        plains: impl IntoIterator<Item = (PageCipher, Bytes)>,
+        plaintexts: impl IntoIterator<Item = (PageCipher, Bytes)>,
         write: impl Fn(Vec<(PageCipher, Bytes)>) -> CacheWrite,
     ) {
         let mut batch = Vec::new();
         let mut bytes = 0;
-        for (pages, plain) in plains {
-            let cost = plain.len() + QUEUE_ENTRY_OVERHEAD;
+        for (cipher, plaintext) in plaintexts {
+            let cost = plaintext.len() + QUEUE_ENTRY_OVERHEAD;
             if bytes > 0 && bytes + cost > MAX_BATCH_BYTES {
                 self.enqueue(write(take(&mut batch)), take(&mut bytes));
             }
-            batch.push((pages, plain));
+            batch.push((cipher, plaintext));
             bytes += cost;
         }
         if bytes > 0 {
@@ -145,11 +149,11 @@ impl DiskCache {
         let _ = timeout(FLUSH_TIMEOUT, self.queue_capacity.acquire_many(QUEUE_BYTES)).await;
     }
 
-    /// Returns whether the plaintext is probably cached, by reading its first page, which is the first to be
-    /// overwritten. If that page is not in memory, asks the kernel to load all pages.
-    pub(crate) async fn prefetch(&self, pages: PageCipher) -> bool {
+    /// Returns whether the plaintext is probably cached. It reads only the first page, which the ring buffer overwrites
+    /// before the others. If that page is not in memory, asks the kernel to load all pages.
+    pub(crate) async fn prefetch(&self, cipher: PageCipher) -> bool {
         // The fallback yields empty bytes, which stand for a miss.
-        let found = self.read_waiting(pages, 0..1, WaitMode::AndPrefetch, async { Ok::<_, ()>(Bytes::new()) }).await;
+        let found = self.read_waiting(cipher, 0..1, WaitMode::AndPrefetch, async { Ok::<_, ()>(Bytes::new()) }).await;
         found.is_ok_and(|bytes| !bytes.is_empty())
     }
 
@@ -157,33 +161,35 @@ impl DiskCache {
     /// its first poll if the kernel has the pages in memory.
     pub(crate) async fn read_or<E>(
         &self,
-        pages: PageCipher,
+        cipher: PageCipher,
         range: Range<usize>,
         fetch: impl Future<Output = Result<Bytes, E>>,
     ) -> Result<Bytes, E> {
-        self.read_waiting(pages, range, WaitMode::Yes, fetch).await
+        self.read_waiting(cipher, range, WaitMode::Yes, fetch).await
     }
 
     /// Reads without blocking if the kernel has the pages in memory, and otherwise on a thread that may wait as `wait`
     /// says.
     async fn read_waiting<E>(
         &self,
-        pages: PageCipher,
+        cipher: PageCipher,
         range: Range<usize>,
         wait: WaitMode,
         fetch: impl Future<Output = Result<Bytes, E>>,
     ) -> Result<Bytes, E> {
-        match read(&self.files, &pages, &range, WaitMode::No) {
+        match read(&self.files, &cipher, &range, WaitMode::No) {
             Ok(Some(bytes)) => Ok(bytes),
             Ok(None) => fetch.await,
+            // The kernel lacks the pages in memory, or the disk has failed. Try again on a thread that may block.
             Err(_) => {
                 let files = self.files.clone();
-                self.find_or(move || read(&files, &pages, &range, wait).ok()?, fetch).await
+                self.find_or(move || read(&files, &cipher, &range, wait).ok()?, fetch).await
             }
         }
     }
 
-    /// Returns what `find` reads from this disk, or else the result of `fetch`.
+    /// Runs `find`, which reads from this disk, on a thread. Returns the result of `fetch` if `find` has nothing or is
+    /// too slow.
     pub(crate) async fn find_or<E>(
         &self,
         find: impl FnOnce() -> Option<Bytes> + Send + 'static,
@@ -228,14 +234,14 @@ async fn race<E>(
 }
 
 /// Reads and decrypts a range of a cached plaintext. Returns `None` on a miss.
-fn read(files: &CacheFiles, pages: &PageCipher, range: &Range<usize>, wait: WaitMode) -> io::Result<Option<Bytes>> {
-    let found = files.find(pages.label, wait)?.filter(|(_, len)| *len <= PLAIN_LIMIT);
+fn read(files: &CacheFiles, cipher: &PageCipher, range: &Range<usize>, wait: WaitMode) -> io::Result<Option<Bytes>> {
+    let found = files.find(cipher.label, wait)?.filter(|(_, len)| *len <= PLAIN_LIMIT);
     let Some((offset, len)) = found else { return Ok(None) };
     let range = range.start..range.end.min(len);
     let span = PageCipher::span(len, &range);
     let mut sealed = vec![0; span.len()];
     files.read(&mut sealed, offset.saturating_add(span.start as u64), wait)?;
-    let opened = pages.open(len, &range, &sealed);
+    let opened = cipher.open(len, &range, &sealed);
     // Prefetch only after a page has decrypted, because the index still lists plaintexts that have been overwritten.
     if opened.is_some() && wait == WaitMode::AndPrefetch {
         files.prefetch(offset, PageCipher::sealed_len(len));
@@ -244,17 +250,17 @@ fn read(files: &CacheFiles, pages: &PageCipher, range: &Range<usize>, wait: Wait
 }
 
 /// The writer thread: processes the queue until the cache is dropped.
-fn write(files: &CacheFiles, queue: &mpsc::Receiver<QueuedWrite>) {
+fn run_writer(files: &CacheFiles, queue: &mpsc::Receiver<QueuedWrite>) {
     let buffers = BufferPool::for_disk(2 * MAX_BATCH_BYTES);
-    let mut failing = false;
+    let mut was_failing = false;
     loop {
-        let done = match queue.recv_timeout(SHRINK_INTERVAL) {
-            Ok(QueuedWrite { write: CacheWrite::All(plains, route), _permit }) => {
-                write_batch(files, &buffers, plains, route)
+        let result = match queue.recv_timeout(SHRINK_INTERVAL) {
+            Ok(QueuedWrite { write: CacheWrite::All(plaintexts, mode), _permit }) => {
+                write_batch(files, &buffers, plaintexts, mode)
             }
-            Ok(QueuedWrite { write: CacheWrite::IfAbsent(mut plains, route), _permit }) => {
-                plains.retain(|(pages, _)| !matches!(read(files, pages, &(0..1), WaitMode::Yes), Ok(Some(_))));
-                if plains.is_empty() { Ok(()) } else { write_batch(files, &buffers, plains, route) }
+            Ok(QueuedWrite { write: CacheWrite::IfAbsent(mut plaintexts, mode), _permit }) => {
+                plaintexts.retain(|(cipher, _)| !is_cached(files, cipher));
+                if plaintexts.is_empty() { Ok(()) } else { write_batch(files, &buffers, plaintexts, mode) }
             }
             Ok(QueuedWrite { write: CacheWrite::Other(write), _permit }) => {
                 write();
@@ -263,29 +269,35 @@ fn write(files: &CacheFiles, queue: &mpsc::Receiver<QueuedWrite>) {
             Err(RecvTimeoutError::Timeout) => files.shrink_to_fit().map(drop),
             Err(RecvTimeoutError::Disconnected) => return,
         };
-        if !failing && let Err(error) = &done {
+        if !was_failing && let Err(error) = &result {
             tracing::warn!(%error, "the cache on disk cannot be written");
         }
-        failing = done.is_err();
+        was_failing = result.is_err();
     }
 }
 
+/// Whether a plaintext's first page can be read and decrypted.
+fn is_cached(files: &CacheFiles, cipher: &PageCipher) -> bool {
+    matches!(read(files, cipher, &(0..1), WaitMode::Yes), Ok(Some(_)))
+}
+
+/// Encrypts plaintexts into one buffer, and appends that to the ring buffer.
 fn write_batch(
     files: &CacheFiles,
     buffers: &BufferPool,
-    plains: Vec<(PageCipher, Bytes)>,
-    route: WriteMode,
+    plaintexts: Vec<(PageCipher, Bytes)>,
+    mode: WriteMode,
 ) -> io::Result<()> {
-    let len: usize = plains.iter().map(|(_, plain)| PageCipher::sealed_len(plain.len())).sum();
-    let mut sealed = buffers.take(if route == WriteMode::Direct { len.next_multiple_of(PAGE) } else { len });
+    let len: usize = plaintexts.iter().map(|(_, plaintext)| PageCipher::sealed_len(plaintext.len())).sum();
+    let mut sealed = buffers.take(if mode == WriteMode::Direct { len.next_multiple_of(PAGE) } else { len });
     let mut items = Vec::new();
     let mut at = 0;
-    for (pages, plain) in plains {
-        items.push(BatchItem { label: pages.label, len: plain.len() as u32, at });
-        at += pages.seal(&plain, &mut sealed[at..]).ok_or_else(|| io::Error::other("the cipher failed"))?.len();
+    for (cipher, plaintext) in plaintexts {
+        items.push(BatchItem { label: cipher.label, len: plaintext.len() as u32, at });
+        at += cipher.seal(&plaintext, &mut sealed[at..]).ok_or_else(|| io::Error::other("the cipher failed"))?.len();
     }
     sealed[at..].fill(0);
-    files.add(&items, &sealed, route)
+    files.add(&items, &sealed, mode)
 }
 
 #[cfg(test)]

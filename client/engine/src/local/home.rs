@@ -1,35 +1,30 @@
 //! The client's data directory (`Home`), which has one `VaultFolder` per vault. That holds the device's keys and
-//! certificates, its settings (`profile.toml`), the cached member table, and the small state files that writers need.
+//! certificates, and the files that the submodules define.
 //!
 //! This module only handles files, and never contacts the cluster. Every file is replaced atomically, so a crash leaves
-//! the old or the new contents. `profile.toml` is written last: a folder without it is an interrupted setup, which can
-//! be resumed.
+//! the old or the new contents. The settings file, `profile.toml`, is written last: a folder without it is an
+//! interrupted setup, which can be resumed.
 //!
-//! A computer may have a second device for a vault: the *nightly device*, which runs the scheduled backups. Its folder
-//! is inside the owner's, and they share the caches. A *seat* is a locked slot that gives each concurrent writer its
-//! own version vector counter.
+//! Besides its *main device*, a computer may have a *nightly device* for a vault, which runs the scheduled backups. The
+//! nightly device's folder is inside the main device's, and they share the caches.
+
+mod chunk_generation;
+mod member_cache;
+mod settings;
+mod writer_state;
 
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
 
-use potluck_proto::capacity::planner::strength;
 use potluck_proto::cert::{DeviceCert, VaultCert};
-use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
-use potluck_proto::head::VersionVector;
-use potluck_proto::id::{ClusterId, DeviceId, VaultId};
-use potluck_proto::member::MemberTable;
-use potluck_proto::stripe::Scheme;
-use potluck_proto::text::{Text, TextError, bare, excerpt, expand_home, format_parse_error, same_name};
-use potluck_proto::wire;
+use potluck_proto::text::{bare, excerpt, expand_home, same_name};
 use potluck_sys::durable;
-use prost::Message;
-use serde::{Deserialize, Serialize};
 
-use super::catalog::chunks::IndexOwner;
-use crate::os::{FileAt, FileMetadata};
-use crate::vault::sheet::SheetNode;
+pub use self::settings::VaultSettings;
+use self::writer_state::seat_file_name;
+pub(crate) use self::writer_state::{MAX_WRITER_SEATS, SeenState, WriterCounter, WriterSeat};
+use crate::os::FileMetadata;
 
 /// Environment variable that names the home folder.
 pub const HOME_VARIABLE: &str = "POTLUCK_HOME";
@@ -50,31 +45,22 @@ const VAULT_CERT: &str = "vault.cert";
 const MEMBERS: &str = "members";
 const COUNTER: &str = "counter";
 const SEEN: &str = "seen";
-const SEEN_LOCK: &str = "seen.lock";
-const LIVE_SET_LOCK: &str = "sweep.lock";
-const CHUNKS: &str = "chunks";
-const LOCK: &str = "lock";
+
+/// The file that a running prune locks.
+const PRUNE_LOCK: &str = "sweep.lock";
+
+/// The file with the generation of the deduplication index.
+const GENERATION_FILE: &str = "chunks";
 const NIGHTLY: &str = "nightly";
-const WIDEST: &str = "widest.json";
 
 /// The folder of the catalog.
 pub(crate) const CATALOG: &str = "catalog";
-
-/// The magic number of the file `CHUNKS`. That file holds the *generation* of the deduplication index: a random value
-/// from which its keys are derived. Up to version 0.3, it was the index itself.
-const GENERATION_MAGIC: &[u8; 8] = b"potgener";
 
 /// The folder of the changes that mounts have not uploaded yet.
 pub const STAGING: &str = "staging";
 
 /// The folders that mounts fill with data of the vault itself.
 pub const MOUNT_DATA_FOLDERS: [&str; 2] = [STAGING, "cache"];
-
-/// Longest profile, in bytes.
-const PROFILE_LIMIT: u64 = 1 << 20;
-
-/// Newest format version of the small binary files.
-const STATE_VERSION: u16 = 1;
 
 /// Why a local folder cannot be used. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
@@ -105,7 +91,7 @@ pub enum HomeError {
     /// A vault with this name already exists.
     #[error("there is a vault {0:?} on this machine already: choose another with --name")]
     AlreadyExists(String),
-    /// All writer seats are taken. A guest has only one.
+    /// As many processes are writing as this device allows. A guest device allows only one.
     #[error("another process is writing to vault {0:?}: wait for it to end")]
     Busy(String),
     /// A file is damaged.
@@ -144,8 +130,8 @@ fn root_owned_advice(path: &Path, error: &io::Error) -> String {
     let folder = path.parent().unwrap_or(path);
     let user = crate::os::process::user();
     // The advice applies if root (0) owns the file and this user owns its folder.
-    let owner_folder = [path, folder].map(|path| fs::metadata(path).ok()?.owner().map(|(user, _)| user));
-    if error.kind() != io::ErrorKind::PermissionDenied || user == 0 || owner_folder != [Some(0), Some(user)] {
+    let owners = [path, folder].map(|path| fs::metadata(path).ok()?.owner().map(|(user, _)| user));
+    if error.kind() != io::ErrorKind::PermissionDenied || user == 0 || owners != [Some(0), Some(user)] {
         return String::new();
     }
     format!(". It belongs to root: take it back with: sudo chown -R {user} {folder:?}")
@@ -255,109 +241,6 @@ pub(crate) fn valid_name(name: &str) -> bool {
     letters && (1..=NAME_LIMIT).contains(&name.len()) && !name.starts_with('.')
 }
 
-/// A vault's local settings. Users may edit all but the ids.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VaultSettings {
-    /// The cluster that stores the vault.
-    #[serde(with = "text")]
-    pub cluster: ClusterId,
-    /// The vault.
-    #[serde(with = "text")]
-    pub vault: VaultId,
-    /// The scheme that the user chose for new stripes; `None` lets the cluster's size decide.
-    #[serde(default, with = "text_option", skip_serializing_if = "Option::is_none")]
-    pub scheme: Option<Scheme>,
-    /// The scheme choice that this device last recorded or found in the vault; empty if a new one is not recorded yet.
-    #[serde(rename = "noted_scheme", default, skip_serializing_if = "Option::is_none")]
-    pub(crate) noted: Option<String>,
-    /// The weakest scheme of the vault's data that this device is aware of.
-    #[serde(default, with = "text_option", skip_serializing_if = "Option::is_none")]
-    pub coded: Option<Scheme>,
-    /// The nodes on the recovery sheet that this device last showed.
-    #[serde(rename = "sheet_nodes", default, with = "text_list", skip_serializing_if = "Vec::is_empty")]
-    pub(crate) sheet: Vec<SheetNode>,
-}
-
-/// Serializes a value as a string.
-mod text {
-    use std::fmt::Display;
-    use std::str::FromStr;
-
-    use serde::de::Error;
-    use serde::{Deserialize, Deserializer, Serializer};
-
-    pub(crate) fn serialize<T: Display, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(value)
-    }
-
-    pub(crate) fn deserialize<'de, T: FromStr<Err: Display>, D: Deserializer<'de>>(source: D) -> Result<T, D::Error> {
-        String::deserialize(source)?.parse().map_err(D::Error::custom)
-    }
-}
-
-/// Serializes a list as strings.
-mod text_list {
-    use std::fmt::Display;
-    use std::str::FromStr;
-
-    use serde::de::Error;
-    use serde::{Deserialize, Deserializer, Serializer};
-
-    pub(crate) fn serialize<T: Display, S: Serializer>(values: &[T], serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_seq(values.iter().map(T::to_string))
-    }
-
-    pub(crate) fn deserialize<'de, T: FromStr<Err: Display>, D: Deserializer<'de>>(
-        source: D,
-    ) -> Result<Vec<T>, D::Error> {
-        let texts = Vec::<String>::deserialize(source)?;
-        texts.iter().map(|text| text.parse().map_err(D::Error::custom)).collect()
-    }
-}
-
-/// Serializes an optional value as a string.
-mod text_option {
-    use std::fmt::Display;
-    use std::str::FromStr;
-
-    use serde::de::Error;
-    use serde::{Deserialize, Deserializer, Serializer};
-
-    pub(crate) fn serialize<T: Display, S: Serializer>(value: &Option<T>, serializer: S) -> Result<S::Ok, S::Error> {
-        match value {
-            Some(value) => serializer.collect_str(value),
-            None => serializer.serialize_none(),
-        }
-    }
-
-    pub(crate) fn deserialize<'de, T: FromStr<Err: Display>, D: Deserializer<'de>>(
-        source: D,
-    ) -> Result<Option<T>, D::Error> {
-        Option::<String>::deserialize(source)?.map(|text| text.parse().map_err(D::Error::custom)).transpose()
-    }
-}
-
-/// A device's entry in version vectors.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct WriterCounter {
-    /// The number that identifies the writer in version vectors.
-    pub(crate) number: u64,
-    /// The last counter value that the writer may have sent.
-    pub(crate) counter: u64,
-    /// Whether every head that was sent has been acknowledged, so that none is in flight or stranded on too few
-    /// replicas.
-    pub(crate) clean: bool,
-}
-
-/// The newest state that this device has seen. It is used to detect a rollback of the vault.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct SeenState {
-    /// Its version vector.
-    pub(crate) vector: VersionVector,
-    /// When it was committed, milliseconds since 1970, by its writer's clock.
-    pub(crate) committed_ms: u64,
-}
-
 /// The local folder of one vault.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VaultFolder {
@@ -365,58 +248,6 @@ pub struct VaultFolder {
     path: PathBuf,
     /// Whether commits continue while the disk is full, without saving all state files.
     tolerate_full_disk: bool,
-}
-
-/// The most concurrent writers per vault on this computer. Each acts like a separate device.
-pub(crate) const MAX_WRITER_SEATS: usize = 8;
-
-/// A writer's exclusive slot, with its own counter.
-#[derive(Debug)]
-pub(crate) struct WriterSeat {
-    folder: VaultFolder,
-    number: usize,
-    _lock: File,
-}
-
-impl WriterSeat {
-    /// Returns the saved counter, or `None` if it is missing or damaged. The writer then picks a new number.
-    pub(crate) fn counter(&self) -> Result<Option<WriterCounter>, HomeError> {
-        Ok(self
-            .folder
-            .read(&seat_file_name(COUNTER, self.number))?
-            .and_then(|bytes| decode_checked(&bytes, decode_counter).ok()))
-    }
-
-    /// Saves the counter. It is durable when this returns.
-    pub(crate) fn set_counter(&self, counter: &WriterCounter) -> Result<(), HomeError> {
-        let mut encoder = Encoder::new();
-        encoder.u16(STATE_VERSION).u64(counter.number).u64(counter.counter).u8(counter.clean.into());
-        let file = seat_file_name(COUNTER, self.number);
-        let bytes = with_checksum(encoder);
-        match self.folder.replace(&file, &bytes) {
-            Err(error) if is_tolerated_full_disk(&self.folder, &error) => {
-                // The disk is full, so overwrite the file in place: its length does not change. If it ends up torn or
-                // missing, the next writer picks a new number.
-                let path = self.folder.path.join(file);
-                match File::options().write(true).open(&path) {
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-                    old => old.and_then(|old| old.write_all_at(&bytes, 0).and_then(|()| durable::sync_data(&old))),
-                }
-                .map_err(io_at(&path))
-            }
-            replaced => replaced,
-        }
-    }
-
-    /// See [`VaultFolder::reset_chunk_index`].
-    pub(crate) fn reset_chunk_index(&self) -> Result<(), HomeError> {
-        self.folder.reset_chunk_index()
-    }
-}
-
-/// Returns the name of a per-seat file.
-fn seat_file_name(file: &str, number: usize) -> String {
-    if number == 0 { file.into() } else { format!("{file}.{number}") }
 }
 
 impl VaultFolder {
@@ -456,27 +287,6 @@ impl VaultFolder {
     pub(crate) fn replace(&self, file: &str, contents: &[u8]) -> Result<(), HomeError> {
         let path = self.path.join(file);
         durable::replace(&path, contents).map_err(io_at(&path))
-    }
-
-    /// Reads the vault's settings. Fails with [`HomeError::NoVault`] if the vault is not set up.
-    pub fn profile(&self) -> Result<VaultSettings, HomeError> {
-        let path = self.path.join(PROFILE);
-        let text = match File::open(&path).map_err(TextError::Read).and_then(|file| Text::read(file, PROFILE_LIMIT)) {
-            Err(TextError::Read(error)) if error.kind() == io::ErrorKind::NotFound => {
-                Err(HomeError::NoVault(self.path.clone()))
-            }
-            Err(TextError::Read(source)) => Err(HomeError::Io { path, source }),
-            read => read.map_err(|error| damaged(self, PROFILE, error)),
-        }?;
-        let text = text.as_str().map_err(|error| damaged(self, PROFILE, error))?;
-        let why =
-            |error: toml::de::Error| format_parse_error(text, error.span().map(|span| span.start), error.message());
-        toml::from_str(text).map_err(|error| damaged(self, PROFILE, why(error)))
-    }
-
-    pub(crate) fn set_profile(&self, profile: &VaultSettings) -> Result<(), HomeError> {
-        let text = toml::to_string(profile).map_err(|error| damaged(self, PROFILE, error))?;
-        self.replace(PROFILE, text.as_bytes())
     }
 
     pub(crate) fn keyfile(&self) -> Result<Option<Vec<u8>>, HomeError> {
@@ -521,7 +331,7 @@ impl VaultFolder {
         Home(self.path.join(NIGHTLY))
     }
 
-    /// Returns the path of the profile for the scheduled backups.
+    /// Returns the path of the file that configures the scheduled backups.
     #[must_use]
     pub fn nightly_profile(&self) -> PathBuf {
         self.path.join("nightly.toml")
@@ -532,233 +342,43 @@ impl VaultFolder {
         self.nightly_home().vault(DEFAULT_VAULT).ok().filter(VaultFolder::is_set_up)
     }
 
-    /// Returns the weakest scheme, on a ring of `nodes`, that this device or its nightly device has recorded.
-    pub(crate) fn weakest_coded(&self, nodes: usize) -> Option<Scheme> {
-        let known = [self.clone()].into_iter().chain(self.nightly_device()).filter_map(|it| it.profile().ok()?.coded);
-        let too_wide = self.widest_coded().filter(|scheme| scheme.n() > nodes);
-        known.chain(too_wide).min_by_key(|scheme| strength(*scheme, nodes))
-    }
-
-    /// Returns the recorded scheme with the largest k. It becomes the weakest when the cluster shrinks.
-    pub(crate) fn widest_coded(&self) -> Option<Scheme> {
-        serde_json::from_slice::<String>(&self.shared_folder().read(WIDEST).ok()??).ok()?.parse().ok()
-    }
-
-    pub(crate) fn set_widest_coded(&self, scheme: Scheme) -> Result<(), HomeError> {
-        self.shared_folder().replace(WIDEST, format!("\"{scheme}\"").as_bytes())
-    }
-
-    /// Returns the cached member table merged with the nightly device's, because an owner's table may be years old.
-    /// Damaged tables are skipped.
-    pub(crate) fn all_members(&self) -> Result<wire::Table, HomeError> {
-        let nightly_table = self.nightly_home().vault(DEFAULT_VAULT)?.members();
-        let mut all = wire::Table::default();
-        for bytes in self.members()?.into_iter().chain(nightly_table.ok().flatten()) {
-            let mut more = all.clone();
-            if more.merge(&bytes[..]).is_ok() {
-                all = more;
-            }
-        }
-        Ok(all)
-    }
-
-    /// Returns the cached member table, verified.
-    pub fn known_members(&self) -> Result<MemberTable, HomeError> {
-        let mut table = MemberTable::new(self.profile()?.cluster);
-        table.merge(&self.all_members()?);
-        Ok(table)
-    }
-
-    /// Adds the valid records of a table to the cached one.
-    pub fn add_members(&self, more: &wire::Table) -> Result<(), HomeError> {
-        let mut table = self.known_members()?;
-        table.merge(more);
-        self.replace(MEMBERS, &table.to_wire().encode_to_vec())
-    }
-
-    /// Returns the cached member table, still encoded, or `None` if there is none.
-    pub(crate) fn members(&self) -> Result<Option<Vec<u8>>, HomeError> {
-        self.read(MEMBERS)
-    }
-
-    pub(crate) fn set_members(&self, bytes: &[u8]) -> Result<(), HomeError> {
-        // Every command saves the table, but it seldom changes. Skip the sync if it is the same.
-        if matches!(self.members(), Ok(Some(saved)) if saved == bytes) {
-            let path = self.path.join(MEMBERS);
-            let saved = File::options().append(true).open(&path);
-            return saved.and_then(|file| file.set_modified(SystemTime::now())).map_err(io_at(&path));
-        }
-        self.replace(MEMBERS, bytes)
-    }
-
-    /// Returns whether the cached member table was confirmed within `age`.
-    pub(crate) fn has_members_newer_than(&self, age: Duration) -> bool {
-        let saved = fs::metadata(self.path.join(MEMBERS)).and_then(|saved| saved.modified());
-        saved.is_ok_and(|at| at.elapsed().is_ok_and(|since| since < age))
-    }
-
-    /// Returns whether this device has ever written to the vault from this folder.
-    pub(crate) fn has_written(&self) -> bool {
-        self.path.join(COUNTER).is_file()
-    }
-
-    /// Locks the `seen` file against other local processes, which also update it. Dropping the file unlocks it.
-    pub(crate) fn lock_seen(&self) -> Result<File, HomeError> {
-        let path = self.path.join(SEEN_LOCK);
-        let file = durable::open(&path).map_err(io_at(&path))?;
-        file.lock().map_err(io_at(&path))?;
-        Ok(file)
-    }
-
     /// Takes a lock that asks this computer's gateways to pause their commits during a prune. A commit with a new live
     /// set must come after all other commits, and might otherwise never succeed. If the lock cannot be taken, the prune
     /// only risks losing that race.
     pub(crate) fn claim_live_set(&self) -> Option<File> {
-        durable::open(&self.path.join(LIVE_SET_LOCK)).ok().filter(|file| file.lock_shared().is_ok())
+        durable::open(&self.path.join(PRUNE_LOCK)).ok().filter(|file| file.lock_shared().is_ok())
     }
 
     /// Returns whether a prune on this computer holds the lock of `claim_live_set`.
     pub(crate) fn is_live_set_claimed(&self) -> bool {
-        File::open(self.path.join(LIVE_SET_LOCK))
+        File::open(self.path.join(PRUNE_LOCK))
             .is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
     }
 
-    /// Returns the newest state seen. Damage is an error, because it could hide the rollback that this file guards
-    /// against.
-    pub(crate) fn seen(&self) -> Result<SeenState, HomeError> {
-        let Some(bytes) = self.read(SEEN)? else { return Ok(SeenState::default()) };
-        decode_checked(&bytes, decode_seen).map_err(|error| damaged(self, SEEN, error))
-    }
-
-    /// Returns the owner's folder if this is the folder of its nightly device, and otherwise this folder.
+    /// Returns the main device's folder if this is the folder of its nightly device, and otherwise this folder.
     pub(crate) fn shared_folder(&self) -> Self {
         Self { path: self.shared_dir().into(), ..self.clone() }
     }
 
     /// Returns the directory of the files that this computer's devices of the vault share.
     pub(crate) fn shared_dir(&self) -> &Path {
-        owner_folder(self).unwrap_or(&self.path)
+        main_device_dir(self).unwrap_or(&self.path)
     }
 
-    /// Returns the catalog's directory. A nightly device shares its owner's.
+    /// Returns the catalog's directory. A nightly device shares the main device's.
     pub(crate) fn catalog(&self) -> PathBuf {
         self.shared_dir().join(CATALOG)
     }
-
-    /// Returns the identity of this device's chunk index. If it has none yet, `random` supplies a new generation.
-    pub(crate) fn index_owner(
-        &self,
-        device: DeviceId,
-        random: impl FnOnce() -> [u8; 32],
-    ) -> Result<IndexOwner, HomeError> {
-        let _lock = self.lock_seen()?;
-        let path = self.path.join(CHUNKS);
-        // The file has 8 bytes of magic, and then 32 of the generation.
-        let mut saved = [[0; 8]; 5];
-        let read = File::open(&path).and_then(|file| file.read_exact_at(saved.as_flattened_mut(), 0));
-        let mut generation = [0; 32];
-        if read.is_ok() && saved[0] == *GENERATION_MAGIC {
-            generation.copy_from_slice(saved[1..].as_flattened());
-        } else {
-            self.reset_chunk_index()?;
-            generation = random();
-            self.replace(CHUNKS, &[&GENERATION_MAGIC[..], &generation].concat())?;
-        }
-        Ok(IndexOwner { device, is_nightly: owner_folder(self).is_some(), generation })
-    }
-
-    /// Makes this device's chunk index unreadable by deleting its generation, and deletes the indexes of older
-    /// versions. A writer that has the index open keeps using it.
-    pub(crate) fn reset_chunk_index(&self) -> Result<(), HomeError> {
-        for path in (0..MAX_WRITER_SEATS).map(|number| self.path.join(seat_file_name(CHUNKS, number))) {
-            match fs::remove_file(&path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_at(&path)(error)),
-                Err(_) => {}
-                // Sync the deletion. An index that came back after a power cut would name chunks that are gone.
-                Ok(()) => durable::sync_name(&path).map_err(io_at(&path))?,
-            }
-        }
-        Ok(())
-    }
-
-    pub(crate) fn set_seen(&self, seen: &SeenState) -> Result<(), HomeError> {
-        let mut encoder = Encoder::new();
-        encoder.u16(STATE_VERSION).u64(seen.committed_ms);
-        seen.vector.encode(&mut encoder);
-        match self.replace(SEEN, &with_checksum(encoder)) {
-            // At worst, a rollback is detected later.
-            Err(error) if is_tolerated_full_disk(self, &error) => Ok(()),
-            result => result,
-        }
-    }
-
-    /// Takes the first free seat out of `seats`, or fails with [`HomeError::Busy`].
-    pub(crate) fn seat(&self, seats: usize) -> Result<WriterSeat, HomeError> {
-        for number in 0..seats {
-            let path = self.path.join(seat_file_name(LOCK, number));
-            let file = durable::open(&path).map_err(io_at(&path))?;
-            match file.try_lock() {
-                Ok(()) => return Ok(WriterSeat { folder: self.clone(), number, _lock: file }),
-                Err(TryLockError::WouldBlock) => {}
-                Err(TryLockError::Error(source)) => return Err(HomeError::Io { path, source }),
-            }
-        }
-        Err(HomeError::Busy(self.name.clone()))
-    }
-}
-
-/// Returns whether the error is a full disk, and the folder is set to tolerate that.
-fn is_tolerated_full_disk(folder: &VaultFolder, error: &HomeError) -> bool {
-    folder.tolerate_full_disk && matches!(error, HomeError::Io { source, .. } if is_full(source))
 }
 
 fn damaged(folder: &VaultFolder, file: &str, why: impl ToString) -> HomeError {
     HomeError::Damaged { path: folder.path.join(file), why: why.to_string() }
 }
 
-/// Returns the owner's folder, if this is the folder of its nightly device.
-fn owner_folder(folder: &VaultFolder) -> Option<&Path> {
+/// Returns the main device's folder, if this is the folder of its nightly device.
+fn main_device_dir(folder: &VaultFolder) -> Option<&Path> {
     let above = folder.path.parent().filter(|home| home.ends_with(NIGHTLY))?.parent()?;
     is_vault_folder(|file| above.join(file).is_file()).then_some(above)
-}
-
-const CHECKSUM_LEN: usize = 16;
-
-/// Appends a truncated BLAKE3 checksum.
-fn with_checksum(encoder: Encoder) -> Vec<u8> {
-    let mut bytes = encoder.into_bytes();
-    let sum = blake3::hash(&bytes);
-    bytes.extend_from_slice(&sum.as_bytes()[..CHECKSUM_LEN]);
-    bytes
-}
-
-/// Verifies the checksum and the version of a state file, and decodes the rest with `read`.
-fn decode_checked<T>(
-    bytes: &[u8],
-    read: impl FnOnce(&mut Decoder<'_>) -> Result<T, DecodeError>,
-) -> Result<T, DecodeError> {
-    let damaged = DecodeError::Invalid { field: "checksum", why: "does not match" };
-    let split = bytes.len().checked_sub(CHECKSUM_LEN).ok_or_else(|| damaged.clone())?;
-    let (body, sum) = bytes.split_at(split);
-    if blake3::hash(body).as_bytes()[..CHECKSUM_LEN] != *sum {
-        return Err(damaged);
-    }
-    let mut decoder = Decoder::new(body);
-    decoder.version("state file", STATE_VERSION)?;
-    let value = read(&mut decoder)?;
-    decoder.finish()?;
-    Ok(value)
-}
-
-fn decode_counter(decoder: &mut Decoder<'_>) -> Result<WriterCounter, DecodeError> {
-    let number = decoder.u64("device number")?;
-    let counter = decoder.u64("counter")?;
-    Ok(WriterCounter { number, counter, clean: decoder.u8("clean")? == 1 })
-}
-
-fn decode_seen(decoder: &mut Decoder<'_>) -> Result<SeenState, DecodeError> {
-    let committed_ms = decoder.u64("committed")?;
-    Ok(SeenState { vector: VersionVector::decode(decoder)?, committed_ms })
 }
 
 #[cfg(test)]

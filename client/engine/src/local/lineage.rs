@@ -73,7 +73,7 @@ impl ComputerLineage {
 
     /// Forgets the twin and the successor. Call this when the computer stops backing up with its former key.
     pub fn reset_for_new_key(vault: &VaultFolder) -> io::Result<()> {
-        // `trail` stays, because it shows a former twin that this computer has continued with another key.
+        // `trail` stays. From it, a former twin can see that this computer has continued with another key.
         vault.change_state(|saved: &mut Self| {
             saved.twin = None;
             saved.retired = None;

@@ -16,14 +16,17 @@ use crate::vault::gaps::Gaps;
 pub(crate) struct RecoveryStatus {
     /// When the recovery ended, in milliseconds since 1970; `None` while it is unfinished.
     pub(crate) ended_ms: Option<u64>,
-    /// When the plan was made, if a newer backup of the old computer may still appear.
+    /// Set if the recovery's plan is *provisional*, because a newer backup of the old computer may still appear. The
+    /// value is when the plan was made, in milliseconds since 1970.
     pub(crate) provisional_ms: Option<u64>,
     /// The files that it could not restore.
     pub(crate) gaps: Gaps,
-    /// Set while the recovery waits for the last backup of the computer that this one replaces.
+    /// Present while the recovery waits for the last backup of the computer that this one replaces. Its contents do not
+    /// matter here.
     pub(crate) handover: Option<serde::de::IgnoredAny>,
     pub(crate) plan: RecoveryPlanStatus,
-    /// The number of files from a later backup whose paths were already taken. They arrived in an unattended run.
+    /// The number of conflicts that arose when the recovery, running unattended, caught up with a newer backup of the
+    /// old computer. In each, a file already existed at the restored path, and one of the two versions was put aside.
     pub(crate) late_conflicts: u64,
 }
 
@@ -35,15 +38,18 @@ pub(crate) struct RecoveryPlanStatus {
     pub(crate) host: String,
     /// The ids of that computer's devices.
     devices: Vec<String>,
+    /// The user has reported that computer as stolen, so its devices are not trusted.
     is_stolen: bool,
     pub(crate) unasked_loss: Option<UnaskedLoss>,
 }
 
-/// A large loss of files in the backups, which the recovery restored without asking the user.
+/// Many files had disappeared from the old computer's backups, as after a mass deletion. The recovery has gone on from
+/// the backup that lacks them, without asking the user.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct UnaskedLoss {
+    /// The number of files that had disappeared.
     pub(crate) files: u64,
-    /// The id of the last backup before the loss.
+    /// The id of the last backup that still has them.
     pub(crate) before: String,
 }
 
@@ -59,8 +65,11 @@ pub(crate) fn shut_out_file(folder: &VaultFolder) -> PathBuf {
 /// Returns the recovery's status, or `None` if there has been no recovery. An unreadable file counts as an unfinished
 /// recovery, whose next run reports the error.
 pub(crate) fn recovery_status(folder: &VaultFolder) -> Option<RecoveryStatus> {
-    let bytes = durable::read(&recovery_file(folder)).transpose()?;
-    Some(bytes.ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default())
+    match durable::read(&recovery_file(folder)) {
+        Ok(None) => None,
+        Ok(Some(bytes)) => Some(serde_json::from_slice(&bytes).unwrap_or_default()),
+        Err(_) => Some(RecoveryStatus::default()),
+    }
 }
 
 /// Returns the devices of the computer whose files this one has taken over, unless that computer was stolen.

@@ -31,7 +31,7 @@ pub(in crate::cluster) struct ReadScheduler {
     state: Mutex<SchedulerState>,
     changed: Notify,
     /// The instant from which the schedule's times count.
-    origin: Instant,
+    started_at: Instant,
 }
 
 struct SchedulerState {
@@ -51,12 +51,12 @@ impl ReadScheduler {
     pub(in crate::cluster) fn new(download_limit: Option<u64>) -> Self {
         let schedule = ReadSchedule::new(download_limit);
         let state = Mutex::new(SchedulerState { schedule, waiting: BTreeMap::new(), has_driver: false });
-        Self { state, changed: Notify::new(), origin: Instant::now() }
+        Self { state, changed: Notify::new(), started_at: Instant::now() }
     }
 
-    /// Returns a read's position in the queue, for a caller that will consume `lead` other bytes first.
-    pub(super) fn ticket(&self, lead: u64) -> ReadTicket {
-        self.state.lock().schedule.ticket(lead)
+    /// Returns a read's position in the queue, for a caller that will consume `lead_bytes` other bytes first.
+    pub(super) fn ticket(&self, lead_bytes: u64) -> ReadTicket {
+        self.state.lock().schedule.ticket(lead_bytes)
     }
 
     /// Caches the verified first block of a shard, which arrived with the stripe's header.
@@ -66,12 +66,12 @@ impl ReadScheduler {
 
     /// Estimates how long a node would take to send one more block.
     pub(in crate::cluster) fn block_delay(&self, node: &NodeId) -> Duration {
-        self.state.lock().schedule.block_delay(node, self.origin.elapsed())
+        self.state.lock().schedule.block_delay(node, self.started_at.elapsed())
     }
 
     /// Applies an event to the schedule, and wakes the driver.
     fn update(&self, event: impl FnOnce(&mut ReadSchedule, Duration)) {
-        event(&mut self.state.lock().schedule, self.origin.elapsed());
+        event(&mut self.state.lock().schedule, self.started_at.elapsed());
         self.changed.notify_one();
     }
 }
@@ -105,6 +105,7 @@ impl StripeReader<'_> {
         let (result, finished) = oneshot::channel();
         let needs_driver = {
             let mut state = self.cluster.scheduler.state.lock();
+            // The schedule returns the segments at once if all their rows are cached.
             if let Some(segments) = state.schedule.add(ticket, &WantedRange { stripe, layout, range, may_search }) {
                 return Ok(segments);
             }
@@ -145,13 +146,14 @@ async fn run_request(cluster: Cluster, call: CallId, header: SignedHeader, reque
     call
 }
 
-/// Searches the nodes in the scope `circle`, and passes each holder to the schedule as soon as it is found.
-async fn run_search(cluster: Cluster, call: CallId, header: SignedHeader, circle: SearchScope) -> CallId {
-    let mut answers = cluster.reader().search_holders(&header, circle);
+/// Searches the nodes within `scope`, and passes each holder to the schedule as soon as it is found.
+async fn run_search(cluster: Cluster, call: CallId, header: SignedHeader, scope: SearchScope) -> CallId {
+    let mut answers = cluster.reader().search_holders(&header, scope);
     while let Some(holders) = answers.next().await {
         let damaged = cluster.cache.damaged(&header.id());
         cluster.scheduler.update(|schedule, _| {
-            schedule.add_damaged_holders(&header.id(), holders.iter().copied().filter(|it| damaged.contains(it)));
+            schedule
+                .add_damaged_holders(&header.id(), holders.iter().copied().filter(|holder| damaged.contains(holder)));
             schedule.add_holders(&header.id(), holders);
         });
     }
@@ -192,7 +194,7 @@ impl ReadDriver {
     fn step(&mut self, state: &mut SchedulerState) {
         let cluster = &self.cluster;
         for action in
-            state.schedule.plan(cluster.scheduler.origin.elapsed(), &|node| cluster.calls.connection_info(node))
+            state.schedule.plan(cluster.scheduler.started_at.elapsed(), &|node| cluster.calls.connection_info(node))
         {
             match action {
                 ReadAction::Fetch(call, ticket, request) => {
@@ -200,10 +202,10 @@ impl ReadDriver {
                     let header = state.waiting[&ticket].header.clone();
                     self.calls.insert(call, self.tasks.spawn(run_request(cluster.clone(), call, header, request)));
                 }
-                ReadAction::Search(call, ticket, circle) => {
+                ReadAction::Search(call, ticket, scope) => {
                     let header = state.waiting[&ticket].header.clone();
-                    tracing::trace!(call, stripe = %header.id().short(), ?circle, "searching");
-                    self.calls.insert(call, self.tasks.spawn(run_search(cluster.clone(), call, header, circle)));
+                    tracing::trace!(call, stripe = %header.id().short(), circle = ?scope, "searching");
+                    self.calls.insert(call, self.tasks.spawn(run_search(cluster.clone(), call, header, scope)));
                 }
                 ReadAction::Cancel(call) => {
                     tracing::trace!(call, "cancelled");

@@ -1,8 +1,14 @@
 //! Gets a vault policy accepted by a quorum of the vault's head replicas. Every later read of the heads then finds it.
 //!
-//! A policy has a *rank*, a version number, and the highest wins. As in Paxos, an *issuer* (a device that has the
-//! recovery phrase) first reserves a rank, for which the replicas store a signed *promise*, and then publishes the
-//! policy with that rank. Each step is one *round* of calls to all replicas.
+//! A policy has a *rank*, a version number, and the highest wins. An *issuer* (a device that has the recovery phrase)
+//! changes the policy in three *rounds* of calls to all replicas, much as in Paxos:
+//!
+//! 1. *Share:* make sure that a quorum has the current policy, and learn of any newer one.
+//! 2. *Reserve* a higher rank. The replicas store a signed *promise* for it.
+//! 3. *Publish* the new policy with that rank.
+//!
+//! There is no RPC for these rounds. A policy is a record in the member table, so an exchange of member tables delivers
+//! it. A `ReadHeads` request then carries the promise, and its reply says what the replica has.
 
 use std::time::Duration;
 
@@ -30,13 +36,48 @@ pub(crate) enum PolicyVote {
 /// One step of changing a vault policy.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum PolicyRound<'a> {
-    /// Exchanges member tables until a quorum has the policy that this client knows, or a newer one.
+    /// Exchanges member tables until a quorum has the policy that this client knows, or a newer one. It claims no rank,
+    /// so it cannot be outbid.
     Share,
-    /// Asks a quorum to reserve the promise's rank. A replica disagrees if its stored promise has at least the rank in
-    /// the second field.
+    /// Asks a quorum to reserve the promise's rank. The number is the lowest conflicting rank: a replica disagrees if
+    /// it has already promised that rank or a higher one.
+    ///
+    /// That is usually the promise's own rank. For a new epoch it is the epoch's lowest rank, so that two attempts
+    /// never hand out the same new keys.
     Reserve(&'a RankPromise, u64),
     /// Sends a quorum the policy of the promised rank. A replica refuses if it has promised a greater rank.
     Publish(&'a RankPromise),
+}
+
+impl PolicyRound<'_> {
+    /// Whether a replica agrees, given the ranks of its policy and of its stored promise. `known_rank` is that of this
+    /// client's policy.
+    fn is_agreed_by(self, policy_rank: u64, promised_rank: u64, known_rank: u64) -> bool {
+        match self {
+            Self::Share => policy_rank >= known_rank,
+            Self::Reserve(_, conflicting_rank) => promised_rank < conflicting_rank && policy_rank <= known_rank,
+            Self::Publish(promise) => promised_rank <= promise.rank && policy_rank == promise.rank,
+        }
+    }
+}
+
+/// Returns the rank that a replica has promised for the vault, or 0. A replica may lie, so only a promise that the
+/// recovery phrase has signed counts.
+fn promised_rank(reply: &wire::HeadsReply, vault: VaultId) -> u64 {
+    match RankPromise::decode(&reply.promised) {
+        Ok(promise) if promise.vault == vault => promise.rank,
+        _ => 0,
+    }
+}
+
+/// Builds the request that a round sends to each replica. `known_rank` is the rank of this client's policy.
+fn round_request(vault: VaultId, round: PolicyRound<'_>, known_rank: u64) -> request::Kind {
+    let promise = match round {
+        PolicyRound::Share => Bytes::new(),
+        PolicyRound::Reserve(promise, _) | PolicyRound::Publish(promise) => promise.bytes.clone(),
+    };
+    let vault = Bytes::copy_from_slice(vault.as_bytes());
+    request::Kind::ReadHeads(wire::ReadHeads { vault, vault_policy: Some(known_rank), promise, ..Default::default() })
 }
 
 impl HeadClient<'_> {
@@ -60,62 +101,49 @@ impl HeadClient<'_> {
         vault: VaultId,
         round: PolicyRound<'_>,
     ) -> Result<PolicyVote, StaleReason> {
-        let list = self.cluster.members().view().head_list(&vault);
-        let rank = self.vault_policy_rank(vault);
-        let mut call = wire::ReadHeads {
-            vault: Bytes::copy_from_slice(vault.as_bytes()),
-            vault_policy: Some(rank),
-            ..Default::default()
-        };
-        if let PolicyRound::Reserve(promise, _) | PolicyRound::Publish(promise) = round {
-            call.promise = promise.bytes.clone();
-        }
+        let replica_list = self.cluster.members().view().head_list(&vault);
+        let known_rank = self.vault_policy_rank(vault);
+        let request = round_request(vault, round, known_rank);
         let ask = async |node| {
+            // The exchange delivers this client's policy.
             if !matches!(round, PolicyRound::Reserve(..)) {
                 self.cluster.exchange_members(node).await?;
             }
-            self.cluster.calls.call(node, request::Kind::ReadHeads(call.clone()), Bytes::new(), REPLICA_TIMEOUT).await
+            self.cluster.calls.call(node, request.clone(), Bytes::new(), REPLICA_TIMEOUT).await
         };
-        let mut answers = FuturesUnordered::from_iter(list.members().map(ask));
-        let down = list.members().filter(|node| self.cluster.members().is_down(node)).count();
-        let needed = list.quorum();
-        let replicas = list.len();
-        let mut agreed = 0;
-        let mut refused = 0;
-        let mut greatest = 0;
+        let mut answers = FuturesUnordered::from_iter(replica_list.members().map(ask));
+        let down = replica_list.members().filter(|node| self.cluster.members().is_down(node)).count();
+        let needed = replica_list.quorum();
+        let replicas = replica_list.len();
+        let mut agreed_count = 0;
+        let mut refused_count = 0;
+        let mut highest_promise = 0;
         while let Some(answer) = answers.next().await {
             let Ok((reply::Kind::Heads(reply), _)) = answer else { continue };
             self.merge_vault_policy(&reply);
-            // A replica may lie. So only promises signed by the recovery phrase count, and `Outbid` needs replies from
-            // a quorum.
-            let promised =
-                RankPromise::decode(&reply.promised).ok().filter(|it| it.vault == vault).map_or(0, |it| it.rank);
-            let Some(theirs) = reply.vault_policy_rank else { continue };
-            let agrees = match round {
-                PolicyRound::Share => theirs >= rank,
-                PolicyRound::Reserve(_, taken) => promised < taken && theirs <= rank,
-                PolicyRound::Publish(promise) => promised <= promise.rank && theirs == promise.rank,
-            };
-            if agrees {
-                agreed += 1;
+            let Some(policy_rank) = reply.vault_policy_rank else { continue };
+            let promised = promised_rank(&reply, vault);
+            if round.is_agreed_by(policy_rank, promised, known_rank) {
+                agreed_count += 1;
             } else {
-                refused += 1;
-                greatest = greatest.max(promised);
+                refused_count += 1;
+                highest_promise = highest_promise.max(promised);
             }
 
-            if agreed >= needed {
+            if agreed_count >= needed {
                 return Ok(PolicyVote::Carried);
             }
-            let cannot_carry = refused + down > replicas - needed;
-            if agreed + refused >= needed && cannot_carry {
+            let is_quorum_impossible = refused_count + down > replicas - needed;
+            if agreed_count + refused_count >= needed && is_quorum_impossible {
                 break;
             }
         }
 
-        if agreed + refused >= needed && !matches!(round, PolicyRound::Share) {
-            Ok(PolicyVote::Outbid(greatest))
+        // A single replica may lie, so `Outbid` needs replies from a quorum.
+        if agreed_count + refused_count >= needed && !matches!(round, PolicyRound::Share) {
+            Ok(PolicyVote::Outbid(highest_promise))
         } else {
-            Err(StaleReason::TooFew { answered: agreed, needed, replicas, down })
+            Err(StaleReason::TooFew { answered: agreed_count, needed, replicas, down })
         }
     }
 }

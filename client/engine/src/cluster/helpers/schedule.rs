@@ -21,6 +21,10 @@ const MAX_STRIPES_AT_HELPERS: usize = 4;
 /// A helper may take this many times as long as sending directly. Slower helpers would block the faster ones' slots.
 const MAX_HELPER_SLOWDOWN: u32 = 3;
 
+/// A helper is skipped for a while if handing a stripe over has taken this many times as long as sending directly,
+/// while a later stripe overtook it.
+const MAX_SLOWDOWN_IF_OVERTAKEN: f64 = 1.5;
+
 /// The next stripe starts after this fraction of the previous one's time, which hides the round trips between them.
 const OVERLAP: f64 = 0.9;
 
@@ -39,8 +43,11 @@ const HELPER_SLACK: Duration = Duration::from_secs(2);
 /// How long a helper that has declined is skipped.
 const DECLINE_BACKOFF: Duration = Duration::from_secs(60);
 
+/// A helper's measured rate expires this long after its last stripe.
+const RATE_EXPIRY: Duration = Duration::from_secs(600);
+
 /// How long a helper that has failed is skipped. Each try costs an upload, so the time doubles with each failure, up to
-/// `MAX_DOUBLINGS` times. A helper's measured rate expires after the same time.
+/// `MAX_DOUBLINGS` times.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(600);
 const MAX_DOUBLINGS: u32 = 5;
 
@@ -82,16 +89,21 @@ struct RateMeter {
     bytes: f64,
     seconds: f64,
     /// The time that the link has been busy since the last stripe ended.
-    running: Duration,
+    busy_time: Duration,
 }
 
 impl RateMeter {
+    /// Accounts for a period of `elapsed` time. A period without work restarts the measurement.
+    fn advance(&mut self, elapsed: Duration, was_busy: bool) {
+        self.busy_time = if was_busy { self.busy_time + elapsed } else { Duration::ZERO };
+    }
+
     /// Ends a stripe's measurement. With `None`, the sample is discarded.
-    fn end(&mut self, bytes: Option<usize>) {
-        let running = std::mem::take(&mut self.running).as_secs_f64().max(1e-3);
+    fn finish_sample(&mut self, bytes: Option<usize>) {
+        let busy_time = std::mem::take(&mut self.busy_time).as_secs_f64().max(1e-3);
         if let Some(bytes) = bytes {
             self.bytes = self.bytes * HISTORY_WEIGHT + bytes as f64;
-            self.seconds = self.seconds * HISTORY_WEIGHT + running;
+            self.seconds = self.seconds * HISTORY_WEIGHT + busy_time;
         }
     }
 
@@ -105,7 +117,7 @@ impl RateMeter {
 #[derive(Debug, Default)]
 struct HelperStats {
     meter: RateMeter,
-    /// When the helper should be done with its stripes.
+    /// When the helper is expected to finish its stripes, or when it finished the last one.
     due: Option<Instant>,
     /// The helper is skipped until this time.
     backoff_until: Option<Instant>,
@@ -119,15 +131,20 @@ enum UploadStage {
     Uploading(Option<HelperAssignment>),
     /// A helper has the stripe, and forwards its shards.
     AtHelper(HelperAssignment),
-    /// The helper was given up, because the idle uplink would finish sooner.
+    /// The helper was given up before it was late, because the idle uplink would finish sooner.
     Recalled(HelperAssignment),
     /// The shards that a helper has not delivered are on the uplink.
     Resending,
     Done,
 }
 
-/// A stripe's helper, and the number of shards that it has to forward.
-type HelperAssignment = (NodeId, usize);
+/// The helper that a stripe was given to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct HelperAssignment {
+    node: NodeId,
+    /// The number of shards that it has to forward.
+    shards: usize,
+}
 
 impl UploadStage {
     fn uses_uplink(self) -> bool {
@@ -136,7 +153,7 @@ impl UploadStage {
 
     fn helper(self) -> Option<NodeId> {
         match self {
-            Self::Uploading(Some((node, _))) | Self::AtHelper((node, _)) => Some(node),
+            Self::Uploading(Some(helper)) | Self::AtHelper(helper) => Some(helper.node),
             _ => None,
         }
     }
@@ -147,7 +164,8 @@ struct ScheduledStripe {
     load: StripeLoad,
     stage: UploadStage,
     since: Instant,
-    /// The uplink was idle when the stripe was added, so a helper would save no time.
+    /// The uplink was idle when the stripe was added. The uplink is then not the bottleneck, so a helper would save no
+    /// time.
     found_idle: bool,
 }
 
@@ -159,33 +177,33 @@ pub(super) type UploadTicket = u64;
 pub(super) struct WriteSchedule {
     stripes: BTreeMap<UploadTicket, ScheduledStripe>,
     /// The last ticket that was issued.
-    tickets: UploadTicket,
+    last_ticket: UploadTicket,
     /// The newest stripe that has finished using the uplink.
     newest_uploaded: UploadTicket,
     /// The member table's limit bounds this.
     helpers: BTreeMap<NodeId, HelperStats>,
     uplink: RateMeter,
     /// When a stripe last changed its stage.
-    changed: Option<Instant>,
+    stage_changed_at: Option<Instant>,
     /// When a stripe last began or ceased to use the uplink.
-    uplink_changed: Option<Instant>,
+    uplink_changed_at: Option<Instant>,
 }
 
 impl WriteSchedule {
     /// Adds a stripe at the end of the queue.
     pub(super) fn add(&mut self, load: StripeLoad, now: Instant) -> UploadTicket {
         let stripe = ScheduledStripe { load, stage: UploadStage::Waiting, since: now, found_idle: self.is_idle(now) };
-        self.tickets += 1;
-        self.stripes.insert(self.tickets, stripe);
-        self.tickets
+        self.last_ticket += 1;
+        self.stripes.insert(self.last_ticket, stripe);
+        self.last_ticket
     }
 
     /// Whether a stripe may start now: it is first in the queue, and the uplink is free or nearly so. A stripe that no
     /// helper could speed up never waits.
     pub(super) fn may_start(&self, ticket: UploadTicket, offers: &[HelperOffer], now: Instant) -> bool {
         let Some(ScheduledStripe { load, .. }) = self.stripes.get(&ticket) else { return true };
-        let is_first = self.stripes.range(..ticket).all(|(_, it)| it.stage != UploadStage::Waiting);
-        let is_free = match Vec::from_iter(self.stripes.values().filter(|it| it.stage.uses_uplink()))[..] {
+        let is_first = self.stripes.range(..ticket).all(|(_, stripe)| stripe.stage != UploadStage::Waiting);
+        let is_free = match Vec::from_iter(self.stripes.values().filter(|stripe| stripe.stage.uses_uplink()))[..] {
             [] => true,
             [only] => {
                 let bytes = if only.stage.helper().is_some() { only.load.data } else { only.load.direct_bytes() };
@@ -200,10 +218,10 @@ impl WriteSchedule {
     pub(super) fn start(&mut self, ticket: UploadTicket, offers: &[HelperOffer], now: Instant) -> Option<NodeId> {
         self.set_stage(ticket, UploadStage::Uploading(None), now);
         let (due, HelperOffer { node, shards, .. }) = self.best_offer(ticket, offers, now)?;
-        self.set_stage(ticket, UploadStage::Uploading(Some((node, shards))), now);
+        self.set_stage(ticket, UploadStage::Uploading(Some(HelperAssignment { node, shards })), now);
         let helper = self.helpers.entry(node).or_default();
         // Discard a rate that was measured long ago.
-        if helper.due.is_some_and(|due| due + FAILURE_BACKOFF < now) {
+        if helper.due.is_some_and(|due| due + RATE_EXPIRY < now) {
             helper.meter = RateMeter::default();
         }
         helper.due = Some(due);
@@ -224,56 +242,64 @@ impl WriteSchedule {
             return;
         };
         self.set_stage(ticket, helper.map_or(UploadStage::Done, UploadStage::AtHelper), now);
-        // Skip a helper for a while if its downlink is slower than this uplink. But all stripes are slow while they
-        // share the uplink, or if its rate was overestimated. So the strict factor applies only if a later stripe has
-        // overtaken this one.
         self.newest_uploaded = self.newest_uploaded.max(ticket);
-        let allowed = if ticket < self.newest_uploaded { 1.5 } else { MAX_HELPER_SLOWDOWN.into() };
-        let is_slow =
-            self.uplink.time_for(load.direct_bytes()).is_some_and(|direct| now - since > direct.mul_f64(allowed));
-        if is_slow && let Some((node, _)) = helper {
-            self.back_off(node, now);
+
+        // A slow handover may mean that the helper's downlink is slow, or only that this uplink is busy or
+        // overestimated. If a later stripe has overtaken this one, the uplink is not the cause, so less slowdown is
+        // tolerated.
+        let was_overtaken = ticket < self.newest_uploaded;
+        let max_slowdown = if was_overtaken { MAX_SLOWDOWN_IF_OVERTAKEN } else { MAX_HELPER_SLOWDOWN.into() };
+        let direct_time = self.uplink.time_for(load.direct_bytes());
+        let is_slow = direct_time.is_some_and(|direct_time| now - since > direct_time.mul_f64(max_slowdown));
+        if is_slow && let Some(helper) = helper {
+            self.back_off(helper.node, now);
         }
-        self.uplink.end(Some(if helper.is_some() { load.data } else { load.direct_bytes() }));
+        self.uplink.finish_sample(Some(if helper.is_some() { load.data } else { load.direct_bytes() }));
     }
 
-    /// Returns the longest time that a helper gets for a stripe.
+    /// Returns the longest time that a helper gets for a stripe: half as much again as the slowest acceptable helper
+    /// would need, plus `HELPER_SLACK`.
     pub(super) fn time_limit(&self, load: &StripeLoad) -> Duration {
-        HELPER_SLACK + self.uplink.time_for(load.direct_bytes()).unwrap_or_default() * MAX_HELPER_SLOWDOWN * 3 / 2
+        let slowest_acceptable = self.uplink.time_for(load.direct_bytes()).unwrap_or_default() * MAX_HELPER_SLOWDOWN;
+        HELPER_SLACK + slowest_acceptable * 3 / 2
     }
 
-    /// Whether to stop waiting for a stripe's helper, because the uplink is idle and would finish sooner. A helper that
-    /// is late is assumed to need as long again.
-    pub(super) fn should_recall(&mut self, ticket: UploadTicket, now: Instant) -> bool {
-        let Some(&ScheduledStripe { load, stage: UploadStage::AtHelper(offered), .. }) = self.stripes.get(&ticket)
+    /// Recalls a stripe from its helper if the uplink is idle and would finish sooner. Returns whether it has done so.
+    pub(super) fn recall_if_faster(&mut self, ticket: UploadTicket, now: Instant) -> bool {
+        let Some(&ScheduledStripe { load, stage: UploadStage::AtHelper(assignment), .. }) = self.stripes.get(&ticket)
         else {
             return false;
         };
-        let due = self.helpers.get(&offered.0).and_then(|helper| helper.due).unwrap_or(now);
-        let remains = due.saturating_duration_since(now).max(now.saturating_duration_since(due));
-        let recalls =
-            self.is_idle(now) && self.uplink.time_for(load.direct_bytes()).is_some_and(|direct| remains > direct);
-        // `Recalled` marks a helper that was not late yet, so that it does not count as having failed.
-        if recalls && now < due {
-            self.set_stage(ticket, UploadStage::Recalled(offered), now);
+        let due = self.helpers.get(&assignment.node).and_then(|helper| helper.due).unwrap_or(now);
+        let is_late = now >= due;
+        // A helper that is late is assumed to need as long again.
+        let remaining_time = if is_late { now - due } else { due - now };
+        let direct_time = self.uplink.time_for(load.direct_bytes());
+        let is_recalled = self.is_idle(now) && direct_time.is_some_and(|direct_time| remaining_time > direct_time);
+        // A late helper stays in the stage `AtHelper`, so that its missing shards count as a failure.
+        if is_recalled && !is_late {
+            self.set_stage(ticket, UploadStage::Recalled(assignment), now);
         }
-        recalls
+        is_recalled
     }
 
     /// Records that a helper has finished with a stripe, of which `missing` shards were not delivered.
     pub(super) fn on_helper_finished(&mut self, ticket: UploadTicket, missing: usize, now: Instant) {
         let Some(&ScheduledStripe { load, stage, .. }) = self.stripes.get(&ticket) else { return };
-        let (UploadStage::Uploading(Some((node, shards)))
-        | UploadStage::AtHelper((node, shards))
-        | UploadStage::Recalled((node, shards))) = stage
+        let (UploadStage::Uploading(Some(assignment))
+        | UploadStage::AtHelper(assignment)
+        | UploadStage::Recalled(assignment)) = stage
         else {
             return;
         };
+        let HelperAssignment { node, shards } = assignment;
         self.set_stage(ticket, if missing > 0 { UploadStage::Resending } else { UploadStage::Done }, now);
-        let has_more = self.stripes_of(node) > 0;
+        let has_other_stripes = self.stripe_count_of(node) > 0;
         let helper = self.helpers.entry(node).or_default();
-        helper.meter.end((missing == 0).then_some(shards * load.shard));
-        helper.due = helper.due.filter(|_| has_more).or(Some(now));
+        helper.meter.finish_sample((missing == 0).then_some(shards * load.shard));
+        if !has_other_stripes || helper.due.is_none() {
+            helper.due = Some(now);
+        }
         // If only one of several shards is missing, its holder is more likely at fault.
         let is_excused = matches!(stage, UploadStage::Recalled(_)) || (missing == 1 && shards > 1);
         if missing == 0 && helper.backoff_until.is_none_or(|until| until <= now) {
@@ -291,67 +317,90 @@ impl WriteSchedule {
     /// Returns the offer that would finish first and its finishing time, if it makes the whole job faster.
     fn best_offer(&self, ticket: UploadTicket, offers: &[HelperOffer], now: Instant) -> Option<(Instant, HelperOffer)> {
         let ScheduledStripe { load, found_idle, .. } = self.stripes.get(&ticket)?;
-        if *found_idle
-            || self.stripes.values().filter(|it| it.stage.helper().is_some()).count() >= MAX_STRIPES_AT_HELPERS
-        {
+        let stripes_at_helpers = self.stripes.values().filter(|stripe| stripe.stage.helper().is_some()).count();
+        if *found_idle || stripes_at_helpers >= MAX_STRIPES_AT_HELPERS {
             return None;
         }
-        let handed_over = now + self.uplink.time_for(load.data)?;
-        let direct = self.uplink.time_for(load.direct_bytes())?;
-        let mut latest = handed_over + direct * MAX_HELPER_SLOWDOWN;
-        // Near the end of the job, a helper must finish no later than the uplink alone would.
-        let mut bytes = 0;
-        for (_, stripe) in
-            self.stripes.range(ticket..).filter(|(at, it)| **at == ticket || it.stage == UploadStage::Waiting)
-        {
-            bytes += stripe.load.direct_bytes();
+        let handed_over_at = now + self.uplink.time_for(load.data)?;
+        let deadline = self.helper_deadline(ticket, load, handed_over_at, now)?;
+        offers
+            .iter()
+            .filter(|offer| self.is_useful(offer, load, now))
+            .filter_map(|offer| Some((self.estimated_finish(offer, load, handed_over_at, now)?, *offer)))
+            .filter(|(finish, _)| *finish <= deadline)
+            .min_by_key(|(finish, _)| *finish)
+    }
+
+    /// Returns the time by which a helper must have forwarded a stripe to be worth using.
+    fn helper_deadline(
+        &self,
+        ticket: UploadTicket,
+        load: &StripeLoad,
+        handed_over_at: Instant,
+        now: Instant,
+    ) -> Option<Instant> {
+        let deadline = handed_over_at + self.uplink.time_for(load.direct_bytes())? * MAX_HELPER_SLOWDOWN;
+        // If the job's last stripe is queued, a helper must also finish no later than the uplink alone would.
+        let mut queued_bytes = 0;
+        for (queued_ticket, stripe) in self.stripes.range(ticket..) {
+            if *queued_ticket != ticket && stripe.stage != UploadStage::Waiting {
+                continue;
+            }
+            queued_bytes += stripe.load.direct_bytes();
             if !stripe.load.has_more_stripes {
-                latest = latest.min(now + self.uplink.time_for(bytes)?);
-                break;
+                return Some(deadline.min(now + self.uplink.time_for(queued_bytes)?));
             }
         }
-        let end = |offer: &HelperOffer| {
-            let bytes = offer.shards * load.shard;
-            let stripes = self.stripes_of(offer.node);
-            let busy_until = self.helpers.get(&offer.node).and_then(|it| it.due).filter(|_| stripes > 0);
-            // A helper gets its next stripe while it forwards one. Assume that an unmeasured helper is as fast as this
-            // uplink.
-            let takes = match (self.measured_time(offer.node, bytes, now), stripes) {
-                (Some(takes), 0 | 1) => takes,
-                (None, 0) => self.uplink.time_for(bytes)?,
-                _ => return None,
-            };
-            Some((busy_until.unwrap_or(now).max(handed_over) + takes, *offer))
+        Some(deadline)
+    }
+
+    /// Estimates when a helper would have forwarded a stripe. Returns `None` if it is too busy to take the stripe.
+    fn estimated_finish(
+        &self,
+        offer: &HelperOffer,
+        load: &StripeLoad,
+        handed_over_at: Instant,
+        now: Instant,
+    ) -> Option<Instant> {
+        let bytes = offer.shards * load.shard;
+        let stripe_count = self.stripe_count_of(offer.node);
+        let forwarding_time = match self.measured_time(offer.node, bytes, now) {
+            // A measured helper may receive its next stripe while it forwards one.
+            Some(measured) if stripe_count <= 1 => measured,
+            // An unmeasured helper gets one stripe at a time, and is assumed to be as fast as this uplink.
+            None if stripe_count == 0 => self.uplink.time_for(bytes)?,
+            _ => return None,
         };
-        let useful = offers.iter().filter(|offer| self.is_useful(offer, load, now));
-        useful.filter_map(end).filter(|(end, _)| *end <= latest).min_by_key(|(end, _)| *end)
+        let due = self.helpers.get(&offer.node).and_then(|helper| helper.due);
+        let free_at = if stripe_count > 0 { due.unwrap_or(now) } else { now };
+        Some(free_at.max(handed_over_at) + forwarding_time)
     }
 
     /// Whether a helper could save time on such a stripe, once it is free. On a fast uplink, no helper can.
     fn is_useful(&self, offer: &HelperOffer, load: &StripeLoad, now: Instant) -> bool {
-        let is_backing_off =
-            self.helpers.get(&offer.node).and_then(|it| it.backoff_until).is_some_and(|until| now < until);
-        let saved = self.uplink.time_for(load.direct_bytes().saturating_sub(load.data));
-        let takes = self.measured_time(offer.node, offer.shards * load.shard, now);
-        let pays_for_detour =
-            saved.is_none_or(|saved| saved >= offer.round_trip * HELPER_ROUND_TRIPS + HELPER_CODING_TIME);
+        let backoff_until = self.helpers.get(&offer.node).and_then(|helper| helper.backoff_until);
+        let is_backing_off = backoff_until.is_some_and(|until| now < until);
+        let saved_time = self.uplink.time_for(load.direct_bytes().saturating_sub(load.data));
+        let forwarding_time = self.measured_time(offer.node, offer.shards * load.shard, now);
+        let pays_for_detour = saved_time
+            .is_none_or(|saved_time| saved_time >= offer.round_trip * HELPER_ROUND_TRIPS + HELPER_CODING_TIME);
         let direct = self.uplink.time_for(load.direct_bytes());
-        let is_fast_enough = takes.zip(direct).is_none_or(|(takes, direct)| takes <= direct * MAX_HELPER_SLOWDOWN);
+        let is_fast_enough = forwarding_time
+            .zip(direct)
+            .is_none_or(|(forwarding_time, direct)| forwarding_time <= direct * MAX_HELPER_SLOWDOWN);
         !is_backing_off && pays_for_detour && is_fast_enough
     }
 
     /// Estimates how long a helper needs to forward `bytes`. Returns `None` without a recent measurement.
     fn measured_time(&self, node: NodeId, bytes: usize, now: Instant) -> Option<Duration> {
-        self.helpers
-            .get(&node)
-            .filter(|it| it.due.is_some_and(|due| now <= due + FAILURE_BACKOFF))?
-            .meter
-            .time_for(bytes)
+        let helper = self.helpers.get(&node)?;
+        let is_recent = helper.due.is_some_and(|due| now <= due + RATE_EXPIRY);
+        if is_recent { helper.meter.time_for(bytes) } else { None }
     }
 
     /// Counts the stripes that are at a helper or on their way to it.
-    fn stripes_of(&self, node: NodeId) -> usize {
-        self.stripes.values().filter(|it| it.stage.helper() == Some(node)).count()
+    fn stripe_count_of(&self, node: NodeId) -> usize {
+        self.stripes.values().filter(|stripe| stripe.stage.helper() == Some(node)).count()
     }
 
     /// Skips a helper for a time that doubles with each failure.
@@ -362,28 +411,32 @@ impl WriteSchedule {
     }
 
     fn uplink_unchanged_for(&self, now: Instant) -> Duration {
-        self.uplink_changed.map_or(Duration::MAX, |changed| now - changed)
+        self.uplink_changed_at.map_or(Duration::MAX, |stage_changed_at| now - stage_changed_at)
     }
 
     fn is_idle(&self, now: Instant) -> bool {
         self.uplink_unchanged_for(now) >= IDLE_AFTER
-            && self.stripes.values().all(|it| !it.stage.uses_uplink() && it.stage != UploadStage::Waiting)
+            && self.stripes.values().all(|stripe| !stripe.stage.uses_uplink() && stripe.stage != UploadStage::Waiting)
     }
 
-    /// Changes a stripe's stage, and charges the time since the last change to the links that were busy.
-    fn set_stage(&mut self, ticket: UploadTicket, stage: UploadStage, now: Instant) {
-        let passed = now - self.changed.replace(now).unwrap_or(now);
-        let any = |holds: &dyn Fn(UploadStage) -> bool| self.stripes.values().any(|it| holds(it.stage));
-        let run = |meter: &mut RateMeter, has_work| {
-            meter.running = if has_work { meter.running + passed } else { Duration::ZERO };
-        };
-        run(&mut self.uplink, any(&|stage| matches!(stage, UploadStage::Uploading(_))));
+    /// Charges the time since the last change of any stage to the meters of the links that were busy.
+    fn charge_busy_time(&mut self, now: Instant) {
+        let elapsed = now - self.stage_changed_at.replace(now).unwrap_or(now);
+        let stages = || self.stripes.values().map(|stripe| stripe.stage);
+        let was_uploading = stages().any(|stage| matches!(stage, UploadStage::Uploading(_)));
+        self.uplink.advance(elapsed, was_uploading);
         for (node, helper) in &mut self.helpers {
-            run(&mut helper.meter, any(&|stage| matches!(stage, UploadStage::AtHelper((with, _)) if with == *node)));
+            let was_forwarding =
+                stages().any(|stage| matches!(stage, UploadStage::AtHelper(assignment) if assignment.node == *node));
+            helper.meter.advance(elapsed, was_forwarding);
         }
+    }
+
+    fn set_stage(&mut self, ticket: UploadTicket, stage: UploadStage, now: Instant) {
+        self.charge_busy_time(now);
         let Some(stripe) = self.stripes.get_mut(&ticket) else { return };
         if stripe.stage.uses_uplink() != stage.uses_uplink() {
-            self.uplink_changed = Some(now);
+            self.uplink_changed_at = Some(now);
         }
         stripe.stage = stage;
         stripe.since = now;

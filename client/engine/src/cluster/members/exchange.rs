@@ -2,7 +2,9 @@
 //!
 //! In an *exchange*, the client and a node send each other the records that the other lacks, and the node reports which
 //! members it can reach. A session does this when it opens, and whenever its view may be outdated.
-//! A node that was *voted lost* has been removed from the ring by the other nodes, after a long absence.
+//!
+//! A node that was *voted lost* has been removed from the ring by the other nodes, after a long absence. An *extra
+//! address* is one that does not come from the member table, for example because the user has named it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,10 +17,10 @@ use potluck_proto::id::NodeId;
 use potluck_proto::member::TableSync;
 use potluck_proto::wire::{Code, reply, request};
 use rand::seq::SliceRandom;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
-use super::{ClusterView, Disconnected};
-use crate::cluster::Cluster;
+use super::{ClusterView, Disconnected, EarlierReports};
+use crate::cluster::{Cluster, Members};
 
 /// How many nodes are asked for their members at the start.
 const NODES_ASKED: usize = 3;
@@ -41,122 +43,177 @@ const MIN_WAIT_FOR_OTHERS: Duration = Duration::from_millis(50);
 /// The upper bound of that wait.
 const MAX_WAIT_FOR_OTHERS: Duration = Duration::from_secs(1);
 
+/// A node's answer to an exchange.
+struct LivenessReport {
+    reporter: NodeId,
+    /// The ids of the members that the reporter can reach.
+    up: Vec<Bytes>,
+}
+
+/// The progress of one attempt to connect to the cluster. It decides which nodes are asked, and when to stop.
+struct ConnectAttempt {
+    member_count: usize,
+    /// The members that have not been asked, the most promising first.
+    untried: std::vec::IntoIter<NodeId>,
+    /// The members that have been asked, and have neither answered nor failed.
+    pending: BTreeSet<NodeId>,
+    tried_count: usize,
+    reports: Vec<LivenessReport>,
+    last_error: String,
+    /// A node has said that this device's certificate was revoked.
+    is_revoked: bool,
+}
+
+impl ConnectAttempt {
+    fn new(members: Vec<NodeId>) -> Self {
+        Self {
+            member_count: members.len(),
+            untried: members.into_iter(),
+            pending: BTreeSet::new(),
+            tried_count: 0,
+            reports: Vec::new(),
+            last_error: "no node is known".to_string(),
+            is_revoked: false,
+        }
+    }
+
+    /// Returns up to `count` more members to ask, and marks them as pending.
+    fn next_members(&mut self, count: usize) -> Vec<NodeId> {
+        let members = Vec::from_iter(self.untried.by_ref().take(count));
+        self.pending.extend(&members);
+        self.tried_count += members.len();
+        members
+    }
+
+    /// Whether all members have been asked, and none has answered or reported a revocation.
+    fn has_run_out_of_members(&self) -> bool {
+        self.reports.is_empty() && !self.is_revoked && self.tried_count >= self.member_count
+    }
+
+    /// Whether there is no reason to wait for more answers. Pending nodes that are reported down are not awaited, but
+    /// only if a reporter reaches a majority and so is not cut off itself.
+    fn has_enough_reports(&self) -> bool {
+        let has_majority_report = self.reports.iter().any(|report| 2 * report.up.len() > self.member_count);
+        let is_reported_up =
+            |node: &NodeId| self.reports.iter().flat_map(|report| &report.up).any(|id| id[..] == node.0);
+        self.reports.len() >= NODES_ASKED || (has_majority_report && !self.pending.iter().any(is_reported_up))
+    }
+
+    /// Records a failed exchange. A revocation stays the error, even if other nodes fail later for other reasons. If no
+    /// node has answered, `members` learns of it at once.
+    fn record_error(&mut self, error: &CallError, members: &Members) {
+        if self.is_revoked {
+            return;
+        }
+        self.last_error = error.to_string();
+        self.is_revoked = error.code() == Some(Code::Revoked);
+        if self.is_revoked && self.reports.is_empty() {
+            members.state.lock().disconnection = Some(self.disconnection());
+        }
+    }
+
+    fn disconnection(&self) -> Disconnected {
+        Disconnected {
+            known: self.member_count,
+            tried: self.tried_count,
+            last: self.last_error.clone(),
+            revoked: self.is_revoked,
+        }
+    }
+
+    /// Stores the liveness reports in `members`. Without any, marks this client as offline and fails.
+    fn finish(self, members: &Members) -> Result<ClusterView, Disconnected> {
+        let Some((first, others)) = self.reports.split_first() else {
+            let mut state = members.state.lock();
+            state.is_offline = true;
+            state.disconnection = Some(self.disconnection());
+            return Err(self.disconnection());
+        };
+        members.record_report(&first.up, first.reporter, EarlierReports::Discard);
+        for report in others {
+            members.record_report(&report.up, report.reporter, EarlierReports::Keep);
+        }
+        Ok(members.view())
+    }
+}
+
 impl Cluster {
     /// Exchanges member tables with up to three nodes. Call it at the start, and when the view may be outdated.
     pub fn connect(&self) -> BoxFuture<'_, Result<ClusterView, Disconnected>> {
         Box::pin(self.exchange_with_some())
     }
 
-    /// Exchanges with a few nodes at first, and with ever more until one answers.
-    async fn exchange_with_some(&self) -> Result<ClusterView, Disconnected> {
-        let view = self.members().view();
+    /// Lists the members in the order in which they are asked: first those that are up, among them those with an extra
+    /// address, and then those that are not behind NAT. Ties are broken at random.
+    fn members_by_preference(&self, view: &ClusterView) -> Vec<NodeId> {
         let mut nodes: Vec<NodeId> = view.table.members().map(|record| record.node()).collect();
-        let known = nodes.len();
         self.calls.with_rng(|rng| nodes.shuffle(rng));
-        // Prefer nodes that seem up, and among them those that need no rendezvous node.
         let has_extra_address = |node: &NodeId| self.members().state.lock().extra_addresses_of(*node).next().is_some();
         nodes.sort_by_cached_key(|node| {
             (!view.up.contains(node), !has_extra_address(node), view.table.routes().reachability(node).is_behind_nat())
         });
-        let mut voted_lost: Vec<NodeId> = view
-            .table
-            .members_ignoring_votes()
-            .filter(|node| !nodes.contains(node))
-            .take(MAX_CONCURRENT_EXCHANGES)
-            .collect();
-        let mut nodes = nodes.into_iter();
-        let mut pending = BTreeSet::new();
-        let exchange = |node| async move { (node, self.exchange_members(node).await) };
-        let mut ask = |count: usize, exchanges: &mut FuturesUnordered<_>, pending: &mut BTreeSet<NodeId>| {
-            for node in nodes.by_ref().take(count) {
-                pending.insert(node);
-                exchanges.push(exchange(node));
-            }
-        };
+        nodes
+    }
 
-        let mut exchanges = FuturesUnordered::new();
-        ask(NODES_ASKED, &mut exchanges, &mut pending);
-        let mut answers = Vec::new();
-        let mut last = "no node is known".to_string();
-        let mut revoked = false;
-        let mut tried = exchanges.len();
-        let mut wait_until = None;
-        let mut hedge = Instant::now() + HEDGE_INTERVAL;
+    /// Exchanges with a few nodes at first, and with ever more until one answers. The others then get a little more
+    /// time.
+    async fn exchange_with_some(&self) -> Result<ClusterView, Disconnected> {
+        let view = self.members().view();
+        let members = self.members_by_preference(&view);
+        let former_members = view.table.members_ignoring_votes().filter(|node| !members.contains(node));
+        let mut voted_lost = Vec::from_iter(former_members.take(MAX_CONCURRENT_EXCHANGES));
+        let mut attempt = ConnectAttempt::new(members);
+        let exchange = |node| async move { (node, self.exchange_members(node).await) };
+        let mut exchanges = FuturesUnordered::from_iter(attempt.next_members(NODES_ASKED).into_iter().map(exchange));
+
         let begun = Instant::now();
-        let stop = begun + START_TIMEOUT;
+        let no_new_exchanges_after = begun + START_TIMEOUT;
+        let mut next_doubling_at = begun + HEDGE_INTERVAL;
+        // The first answer sets the time at which the attempt ends.
+        let mut finish_at = None;
         loop {
-            // Once all members have been tried, also try those voted lost. One may be back, and be the only publicly
-            // reachable node.
-            if answers.is_empty()
-                && !revoked
-                && tried >= known
-                && (exchanges.is_empty() || begun.elapsed() >= HEDGE_INTERVAL)
-            {
+            // A node that was voted lost may be back, and be the only publicly reachable one.
+            if attempt.has_run_out_of_members() && (exchanges.is_empty() || begun.elapsed() >= HEDGE_INTERVAL) {
                 exchanges.extend(voted_lost.drain(..).map(exchange));
             }
-            let until = wait_until.unwrap_or(hedge);
-            let next = match tokio::time::timeout_at(until, exchanges.next()).await {
-                Ok(next) => next,
-                Err(_) if wait_until.is_some() => None,
+            let (node, result) = match timeout_at(finish_at.unwrap_or(next_doubling_at), exchanges.next()).await {
+                Ok(Some(ended)) => ended,
+                Ok(None) => break,
+                Err(_) if finish_at.is_some() => break,
                 // No node has answered for `HEDGE_INTERVAL`: double the number of exchanges.
                 Err(_) => {
-                    hedge = Instant::now() + HEDGE_INTERVAL;
-                    let free_slots = MAX_CONCURRENT_EXCHANGES.saturating_sub(exchanges.len()).min(exchanges.len());
-                    let before = exchanges.len();
-                    ask(if hedge < stop { free_slots } else { 0 }, &mut exchanges, &mut pending);
-                    tried += exchanges.len() - before;
+                    next_doubling_at = Instant::now() + HEDGE_INTERVAL;
+                    if next_doubling_at < no_new_exchanges_after {
+                        let count = MAX_CONCURRENT_EXCHANGES.saturating_sub(exchanges.len()).min(exchanges.len());
+                        exchanges.extend(attempt.next_members(count).into_iter().map(exchange));
+                    }
                     continue;
                 }
             };
-            let before = exchanges.len();
-            let Some((node, answer)) = next else { break };
-            pending.remove(&node);
-            match answer {
+
+            attempt.pending.remove(&node);
+            match result {
                 Ok((_, up)) => {
-                    answers.push((node, up));
-                    wait_until.get_or_insert_with(|| {
-                        Instant::now() + begun.elapsed().clamp(MIN_WAIT_FOR_OTHERS, MAX_WAIT_FOR_OTHERS)
-                    });
+                    attempt.reports.push(LivenessReport { reporter: node, up });
+                    let wait_for_others = begun.elapsed().clamp(MIN_WAIT_FOR_OTHERS, MAX_WAIT_FOR_OTHERS);
+                    finish_at.get_or_insert(Instant::now() + wait_for_others);
                 }
-                // Keep a revocation as the error, even if other nodes fail later for other reasons.
-                Err(_) if revoked => {}
-                Err(error) => {
-                    last = error.to_string();
-                    revoked = error.code() == Some(Code::Revoked);
-                    if revoked && answers.is_empty() {
-                        let why = Disconnected { known, tried, last: last.clone(), revoked };
-                        self.members().state.lock().disconnection = Some(why);
-                    }
-                }
+                Err(error) => attempt.record_error(&error, self.members()),
             }
 
-            if answers.is_empty() && Instant::now() < stop {
-                ask(MAX_CONCURRENT_EXCHANGES.saturating_sub(exchanges.len()), &mut exchanges, &mut pending);
-            } else if !answers.is_empty() {
-                ask(NODES_ASKED.saturating_sub(answers.len() + exchanges.len()), &mut exchanges, &mut pending);
-                // Stop waiting for nodes that are reported down, but only if a reporter reaches a majority and so is
-                // not cut off itself.
-                let sees_most = answers.iter().any(|(_, up)| 2 * up.len() > known);
-                let is_up = |node: &NodeId| answers.iter().any(|(_, up)| up.iter().any(|up| up[..] == node.0));
-                if answers.len() >= NODES_ASKED || (sees_most && !pending.iter().any(is_up)) {
+            if !attempt.reports.is_empty() {
+                let count = NODES_ASKED.saturating_sub(attempt.reports.len() + exchanges.len());
+                exchanges.extend(attempt.next_members(count).into_iter().map(exchange));
+                if attempt.has_enough_reports() {
                     break;
                 }
+            } else if Instant::now() < no_new_exchanges_after {
+                // After a failure, ask as many nodes as the limit allows.
+                let count = MAX_CONCURRENT_EXCHANGES.saturating_sub(exchanges.len());
+                exchanges.extend(attempt.next_members(count).into_iter().map(exchange));
             }
-            tried += exchanges.len() - before;
         }
-
-        if answers.is_empty() {
-            let why = Disconnected { known, tried, last, revoked };
-            let mut state = self.members().state.lock();
-            state.is_offline = true;
-            state.disconnection = Some(why.clone());
-            return Err(why);
-        }
-        // The first report replaces the old ones, and the others add to it.
-        for (number, (node, up)) in answers.iter().enumerate() {
-            self.members().record_report(up, *node, number == 0);
-        }
-        Ok(self.members().view())
+        attempt.finish(self.members())
     }
 
     /// Like [`Cluster::connect`], unless an exchange succeeded moments ago.
@@ -171,29 +228,31 @@ impl Cluster {
         }
     }
 
-    /// Synchronises the member table with a node, and returns the nodes that it reports up.
+    /// Synchronises the member table with a node, page by page. Returns that node, and the ids of the nodes that it
+    /// reports up.
     pub(crate) async fn exchange_members(&self, node: NodeId) -> Result<(NodeId, Vec<Bytes>), CallError> {
         let mut sync = TableSync::new(None);
         let mut paging_guard = None;
         loop {
             let view = self.members().view();
             let call = request::Kind::Members(sync.call(view.digest, view.table.exchange().entry_hashes(&view.digest)));
-            let is_named = view.table.advertisement(&node).is_some_and(|signed| !signed.content.names.is_empty());
-            let looks_up = is_named && !self.calls.is_connected(&node);
-            let deadline = if looks_up { EXCHANGE_TIMEOUT + LOOKUP_TIMEOUT } else { EXCHANGE_TIMEOUT };
+            let has_dns_name = view.table.advertisement(&node).is_some_and(|signed| !signed.content.names.is_empty());
+            let needs_dns_lookup = has_dns_name && !self.calls.is_connected(&node);
+            let timeout = if needs_dns_lookup { EXCHANGE_TIMEOUT + LOOKUP_TIMEOUT } else { EXCHANGE_TIMEOUT };
             let began = Instant::now();
-            let (reply, _) = self.calls.call(node, call, Bytes::new(), deadline).await?;
+            let (reply, _) = self.calls.call(node, call, Bytes::new(), timeout).await?;
             let reply::Kind::Members(reply) = reply else {
                 return Err(CallError::BadReply("not an answer to an exchange of members".into()));
             };
-            if let Some(theirs) = &reply.table {
-                self.members().merge(theirs);
+            if let Some(their_table) = &reply.table {
+                self.members().merge(their_table);
             }
             self.members().clocks.record(node, reply.time_ms, began.elapsed());
             let view = self.members().view();
             if sync.is_over(&view.table, view.digest, &reply)? {
                 return Ok((node, reply.up));
             }
+            // Let only one exchange at a time fetch further pages, so that no page is fetched twice.
             if reply.more && paging_guard.is_none() {
                 paging_guard = Some(self.members().paging.lock().await);
             }

@@ -1,8 +1,16 @@
 //! Model-checks the real decision code of nodes and clients. Within small bounds, it tries every order in which
-//! replicas join, settle and fail while a head is written.
+//! replicas join, catch up and fail while a head is written.
 //!
-//! The ring follows a scenario, and each node learns of changes in its own time. No settled quorum of any list may lack
-//! an acknowledged head unless it reports the vault as behind. It must never report that after orderly departures.
+//! A vault's heads are kept by the nodes of its *replica list*, and a write needs a quorum of them. When the list
+//! changes, a replica must *settle*: it exchanges heads with the other nodes until it has heard from enough of the
+//! earlier lists. If too many of those are lost for good, it settles as *behind*, which warns that heads may be gone.
+//!
+//! A *scenario* is a sequence of replica lists, and the *founders* are the nodes of the first list. Each node learns of
+//! the next list in its own time, and then *follows* it: it switches its replica to that list. The model checks two
+//! invariants:
+//!
+//! - No settled quorum of any list lacks an acknowledged head, unless it reports that it is behind.
+//! - No replica is behind if nodes only leave in an orderly way.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{LazyLock, Mutex, MutexGuard};
@@ -13,366 +21,451 @@ use stateright::{Checker, Model, Property};
 use super::tests::{head, node};
 use super::{QuorumTally, ReplicaAnswer, ReplicaList, ReplicaReply, SignedHead, WriteOutcome};
 
-/// Most nodes in a story.
+/// Most nodes in a scenario.
 const NODES: usize = 6;
+
+/// A node of the scenario, below `NODES`.
+type NodeIndex = usize;
+
+/// A position in `Scenario::lists`.
+type ListIndex = usize;
+
+/// A position in `Interner::replicas`.
+type ReplicaId = u16;
+
+/// A position in `Interner::answers`.
+type AnswerId = u16;
+
+/// How nodes drop out of the replica list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Departure {
+    /// A node stops only after a quorum of a list without it has settled.
+    Orderly,
+    /// A node fails first, and is removed afterwards.
+    Sudden,
+}
 
 /// How the ring changes.
 #[derive(Debug)]
 struct Scenario {
     /// The successive replica lists.
     lists: &'static [&'static [u8]],
-    /// Nodes leave only after a quorum of a list without them has settled. If false, they fail before removal.
-    leave: bool,
+    departure: Departure,
 }
 
-/// One joins, then the first is lost for good.
-const ONE_GOES: Scenario = Scenario { lists: &[&[0, 1, 2], &[0, 1, 2, 3], &[1, 2, 3]], leave: false };
+/// One node joins, then the first is lost for good.
+const ONE_GOES: Scenario = Scenario { lists: &[&[0, 1, 2], &[0, 1, 2, 3], &[1, 2, 3]], departure: Departure::Sudden };
 
 /// The ring never changes.
-const ALL_STAY: Scenario = Scenario { lists: &[&[0, 1, 2]], leave: false };
+const ALL_STAY: Scenario = Scenario { lists: &[&[0, 1, 2]], departure: Departure::Sudden };
 
 /// A whole quorum is lost at once and replaced.
-const TWO_ARE_LOST: Scenario = Scenario { lists: &[&[0, 1, 2], &[2, 3, 4]], leave: false };
+const TWO_ARE_LOST: Scenario = Scenario { lists: &[&[0, 1, 2], &[2, 3, 4]], departure: Departure::Sudden };
 
 /// Two nodes leave in order and are replaced.
-const TWO_LEAVE: Scenario = Scenario { lists: &[&[0, 1, 2, 3], &[1, 3, 4, 5]], leave: true };
+const TWO_LEAVE: Scenario = Scenario { lists: &[&[0, 1, 2, 3], &[1, 3, 4, 5]], departure: Departure::Orderly };
 
 /// Three nodes join at once.
-const THREE_JOIN: Scenario = Scenario { lists: &[&[0, 1, 2], &[0, 1, 2, 3, 4, 5]], leave: false };
+const THREE_JOIN: Scenario = Scenario { lists: &[&[0, 1, 2], &[0, 1, 2, 3, 4, 5]], departure: Departure::Sudden };
 
 impl Scenario {
-    /// The first list that a node knows of; `None` if it is not in the story.
-    fn first(&self, number: usize) -> Option<usize> {
-        self.lists.iter().position(|list| list.contains(&(number as u8)))
+    /// Returns the first list that includes a node, or `None` if the node is not in the scenario.
+    fn first_list_of(&self, node: NodeIndex) -> Option<ListIndex> {
+        self.lists.iter().position(|list| list.contains(&(node as u8)))
     }
 
-    fn nodes(&self) -> impl Iterator<Item = usize> {
-        (0..NODES).filter(|number| self.first(*number).is_some())
+    fn nodes(&self) -> impl Iterator<Item = NodeIndex> {
+        (0..NODES).filter(|node| self.first_list_of(*node).is_some())
     }
 
     /// Whether a node was in an earlier list but is not in this one.
-    fn is_left_out(&self, view: usize, number: usize) -> bool {
-        self.first(number).is_some_and(|first| first < view) && !self.lists[view].contains(&(number as u8))
+    fn is_removed_in(&self, list: ListIndex, node: NodeIndex) -> bool {
+        self.first_list_of(node).is_some_and(|first| first < list) && !self.lists[list].contains(&(node as u8))
     }
 
     /// Whether a node is missing from the last list.
-    fn goes(&self, number: usize) -> bool {
-        self.is_left_out(self.lists.len() - 1, number)
+    fn departs(&self, node: NodeIndex) -> bool {
+        self.is_removed_in(self.lists.len() - 1, node)
     }
 }
 
 /// The invariants.
-const REMEMBERED: &str = "an acknowledged head is known to every settled quorum";
+const HEAD_SURVIVES: &str = "an acknowledged head is known to every settled quorum";
 const NEVER_BEHIND: &str = "nobody is behind without a loss";
 
 /// Search depth where an exhaustive search would take hours.
-const EVENTS: usize = 9;
+const MAX_DEPTH: usize = 9;
 
 static HEAD: LazyLock<SignedHead> = LazyLock::new(|| head(1));
 
-/// Each node's answer, as an index into [`Interner::answers`].
-type Answers = [Option<u16>; NODES];
+/// The answer that was received from each node, if any.
+type Answers = [Option<AnswerId>; NODES];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Node {
-    /// The number of its replica.
-    replica: u16,
+    replica: ReplicaId,
     /// The newest list that it has learned of.
-    view: usize,
-    up: bool,
+    known_list: ListIndex,
+    is_up: bool,
 }
 
-/// A replica that settles step by step, interleaved with other events. The others settle atomically.
+/// One replica's attempt to settle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct SlowSettle {
-    me: usize,
-    before: u16,
-    view: usize,
+struct SettleAttempt {
+    node: NodeIndex,
+    replica_at_start: ReplicaId,
+    list: ListIndex,
     answers: Answers,
 }
 
 /// A client that writes the head, under one list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Writer {
-    list: usize,
-    took: Answers,
+    list: ListIndex,
+    /// The answers of the replicas that have accepted the head.
+    acceptances: Answers,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct ModelState {
     nodes: [Node; NODES],
-    slow: Option<SlowSettle>,
+    /// An attempt that proceeds step by step, interleaved with other events. All other attempts are atomic.
+    slow_settle: Option<SettleAttempt>,
     writer: Option<Writer>,
-    acknowledged: bool,
-    left: FaultBudget,
+    is_acknowledged: bool,
+    budget: FaultBudget,
 }
 
-/// The remaining budget for each kind of event.
+/// How often each kind of event may still happen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct FaultBudget {
-    /// Nodes fail, and may come back.
+    /// A node fails, and may come back.
     failures: u8,
-    /// Replicas settle step by step.
-    slow: u8,
-    /// An answer gets lost.
-    losses: u8,
-    /// A node is restored from a copy older than the head.
-    copies: u8,
+    /// A replica settles step by step.
+    slow_settles: u8,
+    lost_answers: u8,
+    /// A founder's data is restored from a backup that is older than the head.
+    rollbacks: u8,
 }
 
-/// A replica's state transition.
+/// A change of one replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Transition {
-    Follow { me: usize, view: usize },
-    Learn,
-    Write,
-    Settle { view: usize, behind: bool },
+    /// The replica of `node` switches to `list`.
+    Follow { node: NodeIndex, list: ListIndex },
+    /// It receives the head from another replica.
+    LearnHead,
+    /// It receives the head from the client.
+    WriteHead,
+    /// It has caught up with `list`.
+    Settle { list: ListIndex, is_behind: bool },
+    /// It has restarted, and must settle again.
     Unsettle,
-    Forget { me: usize },
+    /// It is notified that `node`, its own, was rolled back.
+    MarkRolledBack { node: NodeIndex },
 }
 
 /// Cached properties of a replica.
 #[derive(Clone, Copy, Debug)]
 struct ReplicaFacts {
-    /// The index of its list in the story, if any.
-    list: Option<usize>,
-    settled: bool,
-    knows: bool,
-    behind: bool,
-    /// The nodes in its list, or in an earlier one that it must still hear from.
+    /// `None` if its list is not one of the scenario's.
+    list: Option<ListIndex>,
+    is_settled: bool,
+    has_head: bool,
+    is_behind: bool,
+    /// Which nodes are in its list, or in an earlier one that it must still hear from.
     members: [bool; NODES],
 }
 
 impl ReplicaFacts {
-    fn of(replica: &Replica, all: &[ReplicaList]) -> Self {
-        let lists = || replica.past().iter().chain([replica.list()]);
+    fn of(replica: &Replica, scenario_lists: &[ReplicaList]) -> Self {
+        let is_member =
+            |index: NodeIndex| replica.past().iter().chain([replica.list()]).any(|list| list.contains(&node_id(index)));
         Self {
-            list: all.iter().position(|list| list == replica.list()),
-            settled: replica.settled(),
-            knows: replica.heads().contains(&HEAD.id()),
-            behind: replica.behind(),
-            members: std::array::from_fn(|number| number as u8)
-                .map(|number| lists().any(|list| list.contains(&node(number)))),
+            list: scenario_lists.iter().position(|list| list == replica.list()),
+            is_settled: replica.settled(),
+            has_head: replica.heads().contains(&HEAD.id()),
+            is_behind: replica.behind(),
+            members: std::array::from_fn(is_member),
         }
     }
 
-    fn has_settled(&self, view: usize) -> bool {
-        self.settled && self.list == Some(view)
+    fn has_settled(&self, list: ListIndex) -> bool {
+        self.is_settled && self.list == Some(list)
     }
 }
 
-/// Interns replicas and answers, so that a state takes a few bytes. Also memoises transitions, so that the checked code
-/// runs once per case.
+fn node_id(index: NodeIndex) -> super::NodeId {
+    node(index as u8)
+}
+
+fn node_index(id: &super::NodeId) -> NodeIndex {
+    usize::from(id.0[0])
+}
+
+/// The result of an attempt to settle.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SettleOutcome {
+    CaughtUp,
+    Behind,
+    TooFewAnswers,
+}
+
+/// Stores each distinct replica and answer once, so that a state holds only their ids and takes a few bytes. Also
+/// memoises the checked code, so that it runs once per case.
 #[derive(Debug, Default)]
 struct Interner {
     lists: Vec<ReplicaList>,
     /// Lists that the founders see after the first one. They pass too fast for any replica to settle.
-    churn: Vec<ReplicaList>,
-    /// The replica that a founder has a copy of.
-    copy: u16,
+    transient_lists: Vec<ReplicaList>,
+    /// A founder's replica before the head was written. A rollback restores it.
+    backed_up_replica: ReplicaId,
     replicas: Vec<Replica>,
+    /// The facts of each of the `replicas`.
     facts: Vec<ReplicaFacts>,
     answers: Vec<ReplicaAnswer>,
-    /// Memoised transitions, by replica.
-    changed: Vec<Vec<(Transition, u16)>>,
-    told: HashMap<u16, u16>,
-    settled: HashMap<(SlowSettle, usize, [bool; NODES]), Option<bool>>,
-    written: HashMap<Writer, bool>,
+    /// The memoised results of `apply`, for each of the `replicas`.
+    transition_cache: Vec<Vec<(Transition, ReplicaId)>>,
+    answer_cache: HashMap<ReplicaId, AnswerId>,
+    /// The memoised results of `settle_outcome`, by its arguments.
+    settle_cache: HashMap<(SettleAttempt, usize, [bool; NODES]), SettleOutcome>,
+    write_cache: HashMap<Writer, bool>,
 }
 
-/// Interns a value and returns its index.
-fn number_of<T>(all: &mut Vec<T>, one: T, is_same: impl Fn(&T, &T) -> bool) -> u16 {
-    let known = all.iter().position(|other| is_same(other, &one));
-    let number = known.unwrap_or_else(|| {
-        all.push(one);
-        all.len() - 1
+/// Returns the position of `value`, and appends it first if it is new.
+fn intern<T: PartialEq>(values: &mut Vec<T>, value: T) -> u16 {
+    let position = values.iter().position(|known| *known == value).unwrap_or_else(|| {
+        values.push(value);
+        values.len() - 1
     });
-    u16::try_from(number).unwrap()
+    u16::try_from(position).unwrap()
 }
 
 impl Interner {
-    fn list(&self, number: usize) -> ReplicaList {
-        self.lists[number].clone()
+    fn replica(&self, id: ReplicaId) -> &Replica {
+        &self.replicas[usize::from(id)]
     }
 
-    fn replica(&self, number: u16) -> &Replica {
-        &self.replicas[usize::from(number)]
+    fn facts(&self, replica: ReplicaId) -> ReplicaFacts {
+        self.facts[usize::from(replica)]
     }
 
-    fn facts(&self, of: Node) -> ReplicaFacts {
-        self.facts[usize::from(of.replica)]
+    fn intern_replica(&mut self, replica: Replica) -> ReplicaId {
+        let id = intern(&mut self.replicas, replica);
+        let new_replicas = &self.replicas[self.facts.len()..];
+        self.facts.extend(new_replicas.iter().map(|replica| ReplicaFacts::of(replica, &self.lists)));
+        self.transition_cache.resize(self.replicas.len(), Vec::new());
+        id
     }
 
-    fn number(&mut self, replica: Replica) -> u16 {
-        let number = number_of(&mut self.replicas, replica, Replica::eq);
-        self.facts
-            .extend(self.replicas[self.facts.len()..].iter().map(|replica| ReplicaFacts::of(replica, &self.lists)));
-        self.changed.resize(self.replicas.len(), Vec::new());
-        number
-    }
-
-    fn change(&mut self, number: u16, change: Transition) -> u16 {
-        if let Some((_, changed)) = self.changed[usize::from(number)].iter().find(|(known, _)| *known == change) {
-            return *changed;
+    /// Returns the replica that results from a transition.
+    fn apply(&mut self, id: ReplicaId, transition: Transition) -> ReplicaId {
+        let cached = &self.transition_cache[usize::from(id)];
+        if let Some((_, result)) = cached.iter().find(|(known, _)| *known == transition) {
+            return *result;
         }
-        let mut replica = self.replica(number).clone();
-        match change {
-            // A node follows the ring before it does anything else.
-            Transition::Follow { me, view } => {
-                let list = self.list(view);
-                if view > 0 && *replica.list() == self.lists[0] {
-                    self.churn.iter().for_each(|passing| _ = replica.switch_list(passing, None));
-                }
-                let before = ReplicaList::new(list.members().filter(|member| *member != node(me as u8)));
-                let before = replica.list().is_empty().then_some(&before);
-                replica.switch_list(&list, before);
-            }
-            Transition::Learn => _ = replica.learn([HEAD.clone()]),
-            Transition::Write => _ = replica.write(HEAD.clone()),
-            Transition::Settle { view, behind } => _ = replica.settle(&self.list(view), behind),
+        let mut replica = self.replica(id).clone();
+        match transition {
+            Transition::Follow { node, list } => self.switch_list(&mut replica, node, list),
+            Transition::LearnHead => _ = replica.learn([HEAD.clone()]),
+            Transition::WriteHead => _ = replica.write(HEAD.clone()),
+            Transition::Settle { list, is_behind } => _ = replica.settle(&self.lists[list], is_behind),
             Transition::Unsettle => replica.unsettle(),
-            Transition::Forget { me } => replica.mark_forgotten(node(me as u8)),
+            Transition::MarkRolledBack { node } => replica.mark_forgotten(node_id(node)),
         }
-        let changed = self.number(replica);
-        self.changed[usize::from(number)].push((change, changed));
-        changed
+        let result = self.intern_replica(replica);
+        self.transition_cache[usize::from(id)].push((transition, result));
+        result
     }
 
-    /// A replica's answer about itself.
-    fn describe(&mut self, number: u16) -> u16 {
-        if let Some(told) = self.told.get(&number) {
-            return *told;
+    /// Switches the replica of `node` to a list. A founder passes through the transient lists on the way.
+    fn switch_list(&self, replica: &mut Replica, node: NodeIndex, list_index: ListIndex) {
+        if list_index > 0 && *replica.list() == self.lists[0] {
+            for transient_list in &self.transient_lists {
+                replica.switch_list(transient_list, None);
+            }
         }
-        let replica = self.replica(number);
-        let list = replica.list().id();
-        let settled = replica.settled();
-        let past = replica.past().to_vec();
-        let heard = ReplicaAnswer { list, settled, past, loss: replica.loss(), forgotten: replica.forgotten() };
-        let told = number_of(&mut self.answers, heard, ReplicaAnswer::eq);
-        self.told.insert(number, told);
-        told
+        // A new replica must catch up with the list as it was without its own node.
+        let list = &self.lists[list_index];
+        let list_without_node = ReplicaList::new(list.members().filter(|member| *member != node_id(node)));
+        let earlier_list = replica.list().is_empty().then_some(&list_without_node);
+        replica.switch_list(list, earlier_list);
     }
 
-    fn heard(&self, answers: &Answers) -> BTreeMap<usize, ReplicaAnswer> {
-        let told = answers.iter().enumerate().filter_map(|(from, told)| Some((from, (*told)?)));
-        told.map(|(from, told)| (from, self.answers[usize::from(told)].clone())).collect()
-    }
-
-    /// `Some(behind)` if the replica has heard enough to settle. `gone` marks nodes that are lost for good.
-    fn settles(&mut self, slow: SlowSettle, unheard: usize, gone: [bool; NODES]) -> Option<bool> {
-        if let Some(settled) = self.settled.get(&(slow, unheard, gone)) {
-            return *settled;
+    /// Returns a replica's answer about itself.
+    fn answer_of(&mut self, id: ReplicaId) -> AnswerId {
+        if let Some(answer_id) = self.answer_cache.get(&id) {
+            return *answer_id;
         }
-        let answers = self.heard(&slow.answers).into_iter().map(|(from, heard)| (node(from as u8), heard)).collect();
-        let is_gone = |id: &super::NodeId| gone[usize::from(id.0[0])];
-        let settled = match self.replica(slow.before).settling(node(slow.me as u8), &answers, is_gone, unheard) {
-            SettleProgress::Done => Some(false),
-            SettleProgress::Behind => Some(true),
-            SettleProgress::Missing { .. } => None,
+        let replica = self.replica(id);
+        let answer = ReplicaAnswer {
+            list: replica.list().id(),
+            settled: replica.settled(),
+            past: replica.past().to_vec(),
+            loss: replica.loss(),
+            forgotten: replica.forgotten(),
         };
-        self.settled.insert((slow, unheard, gone), settled);
-        settled
+        let answer_id = intern(&mut self.answers, answer);
+        self.answer_cache.insert(id, answer_id);
+        answer_id
+    }
+
+    /// Turns the ids of answers into the answers, by their senders.
+    fn resolve(&self, answers: &Answers) -> BTreeMap<super::NodeId, ReplicaAnswer> {
+        let received = answers.iter().enumerate().filter_map(|(sender, id)| Some((sender, (*id)?)));
+        received.map(|(sender, id)| (node_id(sender), self.answers[usize::from(id)].clone())).collect()
+    }
+
+    /// Decides an attempt to settle. `unheard_count` running nodes have not answered, and `is_lost` marks the nodes
+    /// that are lost for good.
+    fn settle_outcome(
+        &mut self,
+        attempt: SettleAttempt,
+        unheard_count: usize,
+        is_lost: [bool; NODES],
+    ) -> SettleOutcome {
+        let key = (attempt, unheard_count, is_lost);
+        if let Some(outcome) = self.settle_cache.get(&key) {
+            return *outcome;
+        }
+        let answers = self.resolve(&attempt.answers);
+        let is_lost_node = |id: &super::NodeId| is_lost[node_index(id)];
+        let replica = self.replica(attempt.replica_at_start);
+        let outcome = match replica.settling(node_id(attempt.node), &answers, is_lost_node, unheard_count) {
+            SettleProgress::Done => SettleOutcome::CaughtUp,
+            SettleProgress::Behind => SettleOutcome::Behind,
+            SettleProgress::Missing { .. } => SettleOutcome::TooFewAnswers,
+        };
+        self.settle_cache.insert(key, outcome);
+        outcome
     }
 
     /// Whether a client with these answers considers the head acknowledged.
-    fn is_written(&mut self, writer: Writer) -> bool {
-        if let Some(written) = self.written.get(&writer) {
-            return *written;
+    fn is_acknowledged(&mut self, writer: Writer) -> bool {
+        if let Some(is_acknowledged) = self.write_cache.get(&writer) {
+            return *is_acknowledged;
         }
-        let mut tally = QuorumTally::new(self.list(writer.list));
-        for (from, heard) in self.heard(&writer.took) {
+        let mut tally = QuorumTally::new(self.lists[writer.list].clone());
+        for (sender, status) in self.resolve(&writer.acceptances) {
             let heads = vec![HEAD.clone()];
-            let told = ReplicaReply::Heads { heard, heads, revoked: Vec::new(), accepted: true };
-            tally.record(node(from as u8), told);
+            tally.record(sender, ReplicaReply::Heads { status, heads, revoked: Vec::new(), accepted: true });
         }
-        let written = matches!(tally.write_outcome(&HEAD), WriteOutcome::Acknowledged { .. });
-        self.written.insert(writer, written);
-        written
+        let is_acknowledged = matches!(tally.write_outcome(&HEAD), WriteOutcome::Acknowledged { .. });
+        self.write_cache.insert(writer, is_acknowledged);
+        is_acknowledged
     }
 }
 
+/// What becomes of the answer to a message. The message itself always arrives.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum AnswerFate {
+    Delivered,
+    Lost,
+}
+
 impl ModelState {
-    fn change(&mut self, interner: &mut Interner, of: usize, change: Transition) {
-        self.nodes[of].replica = interner.change(self.nodes[of].replica, change);
+    fn apply(&mut self, interner: &mut Interner, node: NodeIndex, transition: Transition) {
+        self.nodes[node].replica = interner.apply(self.nodes[node].replica, transition);
     }
 
-    fn follow(&mut self, interner: &mut Interner, me: usize) {
-        self.change(interner, me, Transition::Follow { me, view: self.nodes[me].view });
+    /// Switches a node's replica to the newest list that the node knows. A node does this before anything else.
+    fn follow(&mut self, interner: &mut Interner, node: NodeIndex) {
+        self.apply(interner, node, Transition::Follow { node, list: self.nodes[node].known_list });
     }
 
-    /// One replica sends its heads to another and gets the other's back, unless the answer is lost.
-    fn exchange(&mut self, interner: &mut Interner, slow: &mut SlowSettle, other: usize, is_lost: bool) {
-        self.follow(interner, other);
-        if interner.facts[usize::from(slow.before)].knows {
-            self.change(interner, other, Transition::Learn);
+    fn begin_settle(&mut self, interner: &mut Interner, node: NodeIndex) -> SettleAttempt {
+        self.follow(interner, node);
+        let Node { replica, known_list, .. } = self.nodes[node];
+        SettleAttempt { node, replica_at_start: replica, list: known_list, answers: [None; NODES] }
+    }
+
+    /// The settling replica sends its heads to `peer`, and gets the peer's back unless the answer is lost.
+    fn exchange(&mut self, interner: &mut Interner, attempt: &mut SettleAttempt, peer: NodeIndex, fate: AnswerFate) {
+        self.follow(interner, peer);
+        if interner.facts(attempt.replica_at_start).has_head {
+            self.apply(interner, peer, Transition::LearnHead);
         }
-        if is_lost {
+        if fate == AnswerFate::Lost {
+            self.budget.lost_answers -= 1;
             return;
         }
-        slow.answers[other] = Some(interner.describe(self.nodes[other].replica));
-        if interner.facts(self.nodes[other]).knows {
-            self.change(interner, slow.me, Transition::Learn);
+        attempt.answers[peer] = Some(interner.answer_of(self.nodes[peer].replica));
+        if interner.facts(self.nodes[peer].replica).has_head {
+            self.apply(interner, attempt.node, Transition::LearnHead);
         }
     }
 
-    /// Settles a replica if it has heard enough.
-    fn settle(&mut self, interner: &mut Interner, scenario: &Scenario, slow: SlowSettle) {
-        let known = scenario.nodes().filter(|of| scenario.first(*of) <= Some(slow.view));
-        let unheard = known.filter(|of| *of != slow.me && self.nodes[*of].up && slow.answers[*of].is_none());
-        let gone = std::array::from_fn(|of| !self.nodes[of].up && scenario.is_left_out(slow.view, of));
-        if let Some(behind) = interner.settles(slow, unheard.count(), gone) {
-            self.change(interner, slow.me, Transition::Settle { view: slow.view, behind });
+    /// Ends an attempt, and settles the replica if it has enough answers.
+    fn finish_settle(&mut self, interner: &mut Interner, scenario: &Scenario, attempt: SettleAttempt) {
+        let known_nodes = scenario.nodes().filter(|node| scenario.first_list_of(*node) <= Some(attempt.list));
+        let unheard = known_nodes
+            .filter(|node| *node != attempt.node && self.nodes[*node].is_up && attempt.answers[*node].is_none());
+        let is_lost = std::array::from_fn(|node| !self.nodes[node].is_up && scenario.is_removed_in(attempt.list, node));
+        let outcome = interner.settle_outcome(attempt, unheard.count(), is_lost);
+        if outcome != SettleOutcome::TooFewAnswers {
+            let is_behind = outcome == SettleOutcome::Behind;
+            self.apply(interner, attempt.node, Transition::Settle { list: attempt.list, is_behind });
         }
     }
 
-    fn put(&mut self, interner: &mut Interner, to: usize, is_lost: bool) {
+    /// Drops the step-by-step attempt if it is this node's.
+    fn abort_settle(&mut self, node: NodeIndex) {
+        self.slow_settle.take_if(|attempt| attempt.node == node);
+    }
+
+    /// The client sends the head to a node, which accepts it only under the client's list.
+    fn send_head(&mut self, interner: &mut Interner, node: NodeIndex, fate: AnswerFate) {
+        self.budget.lost_answers -= u8::from(fate == AnswerFate::Lost);
         let Some(mut writer) = self.writer else { return };
-        self.follow(interner, to);
-        let taker = interner.facts(self.nodes[to]);
-        if taker.list != Some(writer.list) || !taker.members[to] {
+        self.follow(interner, node);
+        let receiver = interner.facts(self.nodes[node].replica);
+        if receiver.list != Some(writer.list) || !receiver.members[node] {
             return;
         }
-        self.change(interner, to, Transition::Write);
-        if !is_lost {
-            writer.took[to] = Some(interner.describe(self.nodes[to].replica));
-            self.acknowledged |= interner.is_written(writer);
+        self.apply(interner, node, Transition::WriteHead);
+        if fate == AnswerFate::Delivered {
+            writer.acceptances[node] = Some(interner.answer_of(self.nodes[node].replica));
+            self.is_acknowledged |= interner.is_acknowledged(writer);
             self.writer = Some(writer);
         }
     }
 
-    /// Whether a quorum of settled replicas of a list has never heard of the head.
-    fn forgotten(&self, interner: &Interner, number: usize) -> bool {
+    /// Whether a quorum of a list's replicas has settled on it and meets the `condition`.
+    fn has_settled_quorum(&self, interner: &Interner, list: ListIndex, condition: fn(&ReplicaFacts) -> bool) -> bool {
         let members =
-            interner.lists[number].members().map(|member| interner.facts(self.nodes[usize::from(member.0[0])]));
-        let blind = members.filter(|facts| facts.has_settled(number) && !facts.behind && !facts.knows);
-        blind.count() >= interner.lists[number].quorum()
-    }
-
-    fn has_settled(&self, interner: &Interner, number: usize) -> bool {
-        let members =
-            interner.lists[number].members().map(|member| interner.facts(self.nodes[usize::from(member.0[0])]));
-        members.filter(|facts| facts.has_settled(number)).count() >= interner.lists[number].quorum()
+            interner.lists[list].members().map(|member| interner.facts(self.nodes[node_index(&member)].replica));
+        members.filter(|facts| facts.has_settled(list) && condition(facts)).count() >= interner.lists[list].quorum()
     }
 }
 
+/// An event that the checker may choose next.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Action {
     /// A node learns of the next list.
-    Learn(usize),
+    LearnList(NodeIndex),
     /// A replica settles atomically with all reachable nodes.
-    Settle(usize),
-    /// The steps of a slow settle: begin, ask another replica (whose answer may be lost), decide.
-    Begin(usize),
-    Hear(usize, bool),
-    Decide,
-    /// A client starts a write under a list, and sends the head to a replica, whose answer may be lost.
-    Write(usize),
-    Put(usize, bool),
-    /// A node fails, and comes back.
-    Fail(usize),
-    Return(usize),
-    /// A node's folder is restored from an older copy, and the others tell it so.
-    SetBack(usize),
+    Settle(NodeIndex),
+    /// A replica begins to settle step by step.
+    BeginSlowSettle(NodeIndex),
+    /// That replica exchanges heads with this node.
+    AskPeer(NodeIndex, AnswerFate),
+    /// That replica decides whether it has enough answers.
+    FinishSlowSettle,
+    /// A client starts a write under a list.
+    BeginWrite(ListIndex),
+    /// The client sends the head to this node.
+    SendHead(NodeIndex, AnswerFate),
+    Fail(NodeIndex),
+    Restart(NodeIndex),
+    /// A node's data is restored from an older backup, and the others notify it of that.
+    RollBack(NodeIndex),
+}
+
+/// A deliberate bug, which shows that the checker finds violations.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum InjectedBug {
+    SettlesWithoutAsking,
+    MissesRollback,
 }
 
 #[derive(Debug)]
@@ -380,30 +473,107 @@ struct Replicas {
     scenario: Scenario,
     bounds: FaultBudget,
     /// The head starts out acknowledged by a minimal quorum, so that few events suffice to lose it.
-    written: bool,
-    /// An injected bug: replicas settle without asking any other.
-    hasty: bool,
-    /// An injected bug: a node does not learn that it was restored.
-    unaware: bool,
+    starts_acknowledged: bool,
+    bug: Option<InjectedBug>,
     interner: Mutex<Interner>,
 }
 
 impl Replicas {
     fn of(scenario: Scenario) -> Self {
-        let made = |members: &&[u8]| ReplicaList::new(members.iter().map(|number| node(*number)));
-        let interner = Interner { lists: scenario.lists.iter().map(made).collect(), ..Interner::default() };
+        let to_list = |members: &&[u8]| ReplicaList::new(members.iter().copied().map(node));
+        let interner = Interner { lists: scenario.lists.iter().map(to_list).collect(), ..Interner::default() };
         Self {
             scenario,
             bounds: FaultBudget::default(),
-            written: false,
-            hasty: false,
-            unaware: false,
+            starts_acknowledged: false,
+            bug: None,
             interner: Mutex::new(interner),
         }
     }
 
     fn interner(&self) -> MutexGuard<'_, Interner> {
         self.interner.lock().unwrap()
+    }
+
+    /// Whether a node may learn of the next list. A running node is never declared lost, so after sudden departures a
+    /// list appears only once the nodes that it removes are down.
+    fn may_learn_next_list(&self, state: &ModelState, node: NodeIndex) -> bool {
+        let scenario = &self.scenario;
+        let next_list = state.nodes[node].known_list + 1;
+        let removes_running_node =
+            || scenario.nodes().any(|peer| scenario.is_removed_in(next_list, peer) && state.nodes[peer].is_up);
+        next_list < scenario.lists.len() && (scenario.departure == Departure::Orderly || !removes_running_node())
+    }
+
+    /// Whether a running node may stop now. Permanent departures do not use the budget.
+    fn may_fail(&self, interner: &Interner, state: &ModelState, node: NodeIndex) -> bool {
+        let scenario = &self.scenario;
+        if !scenario.departs(node) {
+            return state.budget.failures > 0;
+        }
+        let has_settled_without_node =
+            |list| scenario.is_removed_in(list, node) && state.has_settled_quorum(interner, list, |_| true);
+        scenario.departure == Departure::Sudden || (0..scenario.lists.len()).any(has_settled_without_node)
+    }
+
+    /// Adds the possible actions that involve a running node.
+    fn add_node_actions(&self, interner: &Interner, state: &ModelState, node: NodeIndex, actions: &mut Vec<Action>) {
+        if self.may_learn_next_list(state, node) {
+            actions.push(Action::LearnList(node));
+        }
+        if self.may_fail(interner, state, node) {
+            actions.push(Action::Fail(node));
+        }
+        let is_founder = self.scenario.first_list_of(node) == Some(0);
+        if is_founder && state.budget.rollbacks > 0 {
+            actions.push(Action::RollBack(node));
+        }
+
+        let Node { replica, known_list, .. } = state.nodes[node];
+        if !self.scenario.is_removed_in(known_list, node) && !interner.facts(replica).has_settled(known_list) {
+            actions.push(Action::Settle(node));
+            if state.slow_settle.is_none() && state.budget.slow_settles > 0 {
+                actions.push(Action::BeginSlowSettle(node));
+            }
+        }
+
+        let fates: &[AnswerFate] = if state.budget.lost_answers > 0 {
+            &[AnswerFate::Delivered, AnswerFate::Lost]
+        } else {
+            &[AnswerFate::Delivered]
+        };
+        if state.slow_settle.is_some_and(|attempt| attempt.node != node && attempt.answers[node].is_none()) {
+            actions.extend(fates.iter().map(|fate| Action::AskPeer(node, *fate)));
+        }
+        if !state.is_acknowledged && state.writer.is_some_and(|writer| writer.acceptances[node].is_none()) {
+            actions.extend(fates.iter().map(|fate| Action::SendHead(node, *fate)));
+        }
+    }
+
+    /// Lets a replica exchange heads with all running nodes and decide, in one step.
+    fn settle_atomically(&self, interner: &mut Interner, state: &mut ModelState, node: NodeIndex) {
+        let mut attempt = state.begin_settle(interner, node);
+        if self.bug == Some(InjectedBug::SettlesWithoutAsking) {
+            state.apply(interner, node, Transition::Settle { list: attempt.list, is_behind: false });
+            return;
+        }
+        for peer in 0..NODES {
+            if peer != node && state.nodes[peer].is_up {
+                state.exchange(interner, &mut attempt, peer, AnswerFate::Delivered);
+            }
+        }
+        state.finish_settle(interner, &self.scenario, attempt);
+    }
+
+    fn roll_back(&self, interner: &mut Interner, state: &mut ModelState, node: NodeIndex) {
+        state.nodes[node].replica = interner.backed_up_replica;
+        state.apply(interner, node, Transition::Unsettle);
+        if self.bug != Some(InjectedBug::MissesRollback) {
+            state.follow(interner, node);
+            state.apply(interner, node, Transition::MarkRolledBack { node });
+        }
+        state.budget.rollbacks -= 1;
+        state.abort_settle(node);
     }
 }
 
@@ -413,165 +583,114 @@ impl Model for Replicas {
 
     fn init_states(&self) -> Vec<ModelState> {
         let mut interner = self.interner();
-        let empty = interner.number(Replica::default());
-        let nodes = std::array::from_fn(|number| {
-            let first = self.scenario.first(number);
-            Node { replica: empty, view: first.unwrap_or(0), up: first.is_some() }
+        let empty = interner.intern_replica(Replica::default());
+        let nodes = std::array::from_fn(|node| {
+            let first_list = self.scenario.first_list_of(node);
+            Node { replica: empty, known_list: first_list.unwrap_or(0), is_up: first_list.is_some() }
         });
-        let mut state = ModelState { nodes, slow: None, writer: None, acknowledged: false, left: self.bounds };
+        let mut state =
+            ModelState { nodes, slow_settle: None, writer: None, is_acknowledged: false, budget: self.bounds };
         for founder in 0..self.scenario.lists[0].len() {
             state.follow(&mut interner, founder);
-            state.change(&mut interner, founder, Transition::Settle { view: 0, behind: false });
+            state.apply(&mut interner, founder, Transition::Settle { list: 0, is_behind: false });
         }
-        interner.copy = state.nodes[0].replica;
-        if self.written {
-            (0..interner.list(0).quorum()).for_each(|founder| state.change(&mut interner, founder, Transition::Write));
-            state.acknowledged = true;
+        interner.backed_up_replica = state.nodes[0].replica;
+        if self.starts_acknowledged {
+            for founder in 0..interner.lists[0].quorum() {
+                state.apply(&mut interner, founder, Transition::WriteHead);
+            }
+            state.is_acknowledged = true;
         }
         vec![state]
     }
 
     fn actions(&self, state: &ModelState, actions: &mut Vec<Action>) {
         let interner = self.interner();
-        let scenario = &self.scenario;
-        for (number, node) in scenario.nodes().map(|number| (number, &state.nodes[number])) {
-            // A running node is never declared lost, and a lost one never returns.
-            let may_leave_out = |view| {
-                scenario.leave
-                    || scenario.nodes().all(|other| !scenario.is_left_out(view, other) || !state.nodes[other].up)
-            };
-            let may_learn = node.view + 1 < scenario.lists.len() && may_leave_out(node.view + 1);
-            if !node.up {
-                if !scenario.goes(number) {
-                    actions.push(Action::Return(number));
-                }
-                continue;
-            }
-            if may_learn {
-                actions.push(Action::Learn(number));
-            }
-            // Permanent departures do not use the budget.
-            let may_go = match scenario.goes(number) {
-                true if scenario.leave => (0..scenario.lists.len())
-                    .any(|view| scenario.is_left_out(view, number) && state.has_settled(&interner, view)),
-                true => true,
-                false => state.left.failures > 0,
-            };
-            if may_go {
-                actions.push(Action::Fail(number));
-            }
-            if state.left.copies > 0 && scenario.first(number) == Some(0) {
-                actions.push(Action::SetBack(number));
-            }
-            if !scenario.is_left_out(node.view, number) && !interner.facts(*node).has_settled(node.view) {
-                actions.push(Action::Settle(number));
-                if state.slow.is_none() && state.left.slow > 0 {
-                    actions.push(Action::Begin(number));
-                }
-            }
-            let answers = [false, true].into_iter().filter(|is_lost| !is_lost || state.left.losses > 0);
-            if state.slow.is_some_and(|slow| slow.me != number && slow.answers[number].is_none()) {
-                actions.extend(answers.clone().map(|is_lost| Action::Hear(number, is_lost)));
-            }
-            if !state.acknowledged && state.writer.is_some_and(|writer| writer.took[number].is_none()) {
-                actions.extend(answers.map(|is_lost| Action::Put(number, is_lost)));
+        for node in self.scenario.nodes() {
+            if state.nodes[node].is_up {
+                self.add_node_actions(&interner, state, node, actions);
+            } else if !self.scenario.departs(node) {
+                actions.push(Action::Restart(node));
             }
         }
-        if state.slow.is_some() {
-            actions.push(Action::Decide);
+        if state.slow_settle.is_some() {
+            actions.push(Action::FinishSlowSettle);
         }
-        let next = state.writer.map_or(0, |writer| writer.list + 1);
-        let known = state.nodes.iter().map(|node| node.view).max().unwrap_or(0);
-        actions.extend((next..=known).filter(|_| !state.acknowledged).map(Action::Write));
+        // Until it succeeds, the client may start over under any newer list that some node knows.
+        if !state.is_acknowledged {
+            let next_list = state.writer.map_or(0, |writer| writer.list + 1);
+            let newest_list = state.nodes.iter().map(|node| node.known_list).max().unwrap_or(0);
+            actions.extend((next_list..=newest_list).map(Action::BeginWrite));
+        }
     }
 
     fn next_state(&self, state: &ModelState, action: Action) -> Option<ModelState> {
         let interner = &mut *self.interner();
         let mut next = *state;
         match action {
-            Action::Learn(number) => next.nodes[number].view += 1,
-            Action::Fail(number) => {
-                next.nodes[number].up = false;
-                next.left.failures -= u8::from(!self.scenario.goes(number));
-                next.slow = next.slow.filter(|slow| slow.me != number);
+            Action::LearnList(node) => next.nodes[node].known_list += 1,
+            Action::Fail(node) => {
+                next.nodes[node].is_up = false;
+                next.budget.failures -= u8::from(!self.scenario.departs(node));
+                next.abort_settle(node);
             }
-            Action::Return(number) => {
-                next.nodes[number].up = true;
-                next.change(interner, number, Transition::Unsettle);
+            Action::Restart(node) => {
+                next.nodes[node].is_up = true;
+                next.apply(interner, node, Transition::Unsettle);
             }
-            Action::SetBack(number) => {
-                next.nodes[number].replica = interner.copy;
-                next.change(interner, number, Transition::Unsettle);
-                if !self.unaware {
-                    next.follow(interner, number);
-                    next.change(interner, number, Transition::Forget { me: number });
-                }
-                next.left.copies -= 1;
-                next.slow = next.slow.filter(|slow| slow.me != number);
+            Action::RollBack(node) => self.roll_back(interner, &mut next, node),
+            Action::Settle(node) => self.settle_atomically(interner, &mut next, node),
+            Action::BeginSlowSettle(node) => {
+                next.slow_settle = Some(next.begin_settle(interner, node));
+                next.budget.slow_settles -= 1;
             }
-            Action::Settle(me) | Action::Begin(me) => {
-                next.follow(interner, me);
-                let Node { replica: before, view, .. } = next.nodes[me];
-                let mut slow = SlowSettle { me, before, view, answers: [None; NODES] };
-                if action == Action::Begin(me) {
-                    (next.slow, next.left.slow) = (Some(slow), next.left.slow - 1);
-                } else if self.hasty {
-                    next.change(interner, me, Transition::Settle { view, behind: false });
-                } else {
-                    for other in (0..NODES).filter(|other| *other != me && state.nodes[*other].up) {
-                        next.exchange(interner, &mut slow, other, false);
-                    }
-                    next.settle(interner, &self.scenario, slow);
-                }
+            Action::AskPeer(peer, fate) => {
+                let mut attempt = next.slow_settle?;
+                next.exchange(interner, &mut attempt, peer, fate);
+                next.slow_settle = Some(attempt);
             }
-            Action::Hear(other, is_lost) => {
-                let mut slow = next.slow?;
-                next.exchange(interner, &mut slow, other, is_lost);
-                next.slow = Some(slow);
-                next.left.losses -= u8::from(is_lost);
+            Action::FinishSlowSettle => {
+                let attempt = next.slow_settle.take()?;
+                next.finish_settle(interner, &self.scenario, attempt);
             }
-            Action::Decide => {
-                let slow = next.slow.take()?;
-                next.settle(interner, &self.scenario, slow);
-            }
-            Action::Write(list) => next.writer = Some(Writer { list, took: [None; NODES] }),
-            Action::Put(number, is_lost) => {
-                next.put(interner, number, is_lost);
-                next.left.losses -= u8::from(is_lost);
-            }
+            Action::BeginWrite(list) => next.writer = Some(Writer { list, acceptances: [None; NODES] }),
+            Action::SendHead(node, fate) => next.send_head(interner, node, fate),
         }
         (next != *state).then_some(next)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always(REMEMBERED, |model: &Self, state: &ModelState| {
-                let lists = 0..model.scenario.lists.len();
-                !state.acknowledged || !lists.into_iter().any(|list| state.forgotten(&model.interner(), list))
+            Property::always(HEAD_SURVIVES, |model: &Self, state: &ModelState| {
+                let lacks_head_silently = |facts: &ReplicaFacts| !facts.has_head && !facts.is_behind;
+                let has_lost_head = |list| state.has_settled_quorum(&model.interner(), list, lacks_head_silently);
+                !state.is_acknowledged || !(0..model.scenario.lists.len()).any(has_lost_head)
             }),
             Property::always(NEVER_BEHIND, |model: &Self, state: &ModelState| {
                 let interner = model.interner();
-                !model.scenario.leave || !state.nodes.iter().any(|node| interner.facts(*node).behind)
+                let is_any_behind = state.nodes.iter().any(|node| interner.facts(node.replica).is_behind);
+                model.scenario.departure == Departure::Sudden || !is_any_behind
             }),
             Property::sometimes(
                 "the head is acknowledged and the last list has settled",
                 |model: &Self, state: &ModelState| {
-                    let (interner, last) = (model.interner(), model.scenario.lists.len() - 1);
-                    let settled = |node: &&Node| interner.facts(**node).has_settled(last);
-                    state.acknowledged && state.nodes.iter().filter(settled).count() == interner.lists[last].len()
+                    let interner = model.interner();
+                    let last_list = model.scenario.lists.len() - 1;
+                    let settled = state.nodes.iter().filter(|node| interner.facts(node.replica).has_settled(last_list));
+                    state.is_acknowledged && settled.count() == interner.lists[last_list].len()
                 },
             ),
         ]
     }
 }
 
-const ONCE: FaultBudget = FaultBudget { failures: 1, slow: 1, losses: 1, copies: 0 };
+const ONE_FAULT_EACH: FaultBudget = FaultBudget { failures: 1, slow_settles: 1, lost_answers: 1, rollbacks: 0 };
 
 /// One node fails and returns, and one answer is lost.
 #[test]
 #[ignore = "slow"]
-fn no_order_of_events_makes_replicas_forget_an_acknowledged_head() {
-    let bounds = FaultBudget { slow: 0, ..ONCE };
+fn an_acknowledged_head_survives_a_failure_and_a_lost_answer() {
+    let bounds = FaultBudget { slow_settles: 0, ..ONE_FAULT_EACH };
     let all = Replicas { bounds, ..Replicas::of(ONE_GOES) }.checker().spawn_bfs().join();
     println!("{} states", all.unique_state_count());
     all.assert_properties();
@@ -579,62 +698,73 @@ fn no_order_of_events_makes_replicas_forget_an_acknowledged_head() {
 
 #[test]
 #[ignore = "slow"]
-fn no_order_of_events_makes_a_replica_that_settles_step_by_step_forget() {
-    let bounds = FaultBudget { losses: 0, ..ONCE };
-    let all = Replicas { bounds, written: true, ..Replicas::of(ONE_GOES) }.checker().spawn_bfs().join();
+fn an_acknowledged_head_survives_settling_step_by_step() {
+    let bounds = FaultBudget { lost_answers: 0, ..ONE_FAULT_EACH };
+    let all = Replicas { bounds, starts_acknowledged: true, ..Replicas::of(ONE_GOES) }.checker().spawn_bfs().join();
     println!("{} states", all.unique_state_count());
     all.assert_properties();
     // Combining all faults with a concurrent write needs a depth limit.
-    let some =
-        Replicas { bounds: ONCE, ..Replicas::of(ONE_GOES) }.checker().target_max_depth(EVENTS).spawn_bfs().join();
-    println!("{} states within {EVENTS} events", some.unique_state_count());
-    some.assert_no_discovery(REMEMBERED);
+    let some = Replicas { bounds: ONE_FAULT_EACH, ..Replicas::of(ONE_GOES) }
+        .checker()
+        .target_max_depth(MAX_DEPTH)
+        .spawn_bfs()
+        .join();
+    println!("{} states within {MAX_DEPTH} events", some.unique_state_count());
+    some.assert_no_discovery(HEAD_SURVIVES);
 }
 
 /// A loss stays known until it is accepted, even if all other replicas have joined since.
 #[test]
-fn no_order_of_events_hides_that_too_many_were_lost() {
+fn the_loss_of_a_quorum_is_always_reported() {
     let bounds = FaultBudget { failures: 1, ..FaultBudget::default() };
-    let all = Replicas { bounds, written: true, ..Replicas::of(TWO_ARE_LOST) }.checker().spawn_bfs().join();
+    let all = Replicas { bounds, starts_acknowledged: true, ..Replicas::of(TWO_ARE_LOST) }.checker().spawn_bfs().join();
     println!("{} states", all.unique_state_count());
     all.assert_properties();
 }
 
 /// One other node is away in the meantime.
 #[test]
-fn no_order_of_events_makes_a_loss_of_nodes_that_leave_in_good_order() {
+fn orderly_departures_are_never_reported_as_a_loss() {
     let bounds = FaultBudget { failures: 1, ..FaultBudget::default() };
-    let all = Replicas { bounds, written: true, ..Replicas::of(TWO_LEAVE) }.checker().spawn_bfs().join();
+    let all = Replicas { bounds, starts_acknowledged: true, ..Replicas::of(TWO_LEAVE) }.checker().spawn_bfs().join();
     println!("{} states", all.unique_state_count());
     all.assert_properties();
 }
 
 #[test]
 #[ignore = "slow"]
-fn no_order_of_events_hides_a_head_from_which_a_node_was_set_back() {
-    let bounds = FaultBudget { failures: 1, copies: 1, ..FaultBudget::default() };
+fn an_acknowledged_head_survives_the_rollback_of_a_node() {
+    let bounds = FaultBudget { failures: 1, rollbacks: 1, ..FaultBudget::default() };
     for scenario in [ALL_STAY, ONE_GOES] {
-        let all = Replicas { bounds, written: true, ..Replicas::of(scenario) }.checker().spawn_bfs().join();
+        let all = Replicas { bounds, starts_acknowledged: true, ..Replicas::of(scenario) }.checker().spawn_bfs().join();
         println!("{} states", all.unique_state_count());
         all.assert_properties();
     }
-    let unaware = Replicas { bounds, written: true, unaware: true, ..Replicas::of(ALL_STAY) };
-    unaware.checker().spawn_bfs().join().assert_any_discovery(REMEMBERED);
+    let unaware = Replicas {
+        bounds,
+        starts_acknowledged: true,
+        bug: Some(InjectedBug::MissesRollback),
+        ..Replicas::of(ALL_STAY)
+    };
+    unaware.checker().spawn_bfs().join().assert_any_discovery(HEAD_SURVIVES);
 }
 
 /// The founders see more lists than they can keep. Each of those has a quorum without the two nodes that hold the head.
 #[test]
 #[ignore = "slow"]
-fn no_order_of_events_hides_a_head_behind_more_lists_than_a_replica_keeps() {
+fn an_acknowledged_head_survives_more_list_changes_than_a_replica_keeps() {
+    // A set of nodes is a bit mask, in which bits 0 and 1 are the two nodes that hold the head.
     let subset = |bits: u8| ReplicaList::new((0..NODES as u8).filter(|number| bits >> number & 1 == 1).map(node));
-    let is_blind = |bits: &u8| (bits >> 2).count_ones() as usize >= subset(*bits).quorum();
+    let has_quorum_without_head = |bits: &u8| (bits >> 2).count_ones() as usize >= subset(*bits).quorum();
     let model = Replicas {
         bounds: FaultBudget { failures: 2, ..FaultBudget::default() },
-        written: true,
+        starts_acknowledged: true,
         ..Replicas::of(THREE_JOIN)
     };
-    model.interner().churn = (1..63).rev().filter(is_blind).take(PAST_LIMIT).map(subset).collect();
-    assert_eq!(model.interner().churn.len(), PAST_LIMIT);
+    let proper_subsets = 1..(1u8 << NODES) - 1;
+    model.interner().transient_lists =
+        proper_subsets.rev().filter(has_quorum_without_head).take(PAST_LIMIT).map(subset).collect();
+    assert_eq!(model.interner().transient_lists.len(), PAST_LIMIT);
     let all = model.checker().spawn_bfs().join();
     println!("{} states", all.unique_state_count());
     all.assert_properties();
@@ -643,9 +773,9 @@ fn no_order_of_events_hides_a_head_behind_more_lists_than_a_replica_keeps() {
 #[test]
 #[ignore = "slow"]
 fn replicas_that_settle_without_asking_are_found_to_forget() {
-    let hasty = || Replicas { hasty: true, ..Replicas::of(ONE_GOES) };
-    hasty().checker().spawn_bfs().join().assert_any_discovery(REMEMBERED);
+    let hasty = || Replicas { bug: Some(InjectedBug::SettlesWithoutAsking), ..Replicas::of(ONE_GOES) };
+    hasty().checker().spawn_bfs().join().assert_any_discovery(HEAD_SURVIVES);
     // The depth-limited search finds the bug too.
-    let hasty = Replicas { bounds: ONCE, written: true, ..hasty() };
-    hasty.checker().target_max_depth(EVENTS).spawn_bfs().join().assert_any_discovery(REMEMBERED);
+    let hasty = Replicas { bounds: ONE_FAULT_EACH, starts_acknowledged: true, ..hasty() };
+    hasty.checker().target_max_depth(MAX_DEPTH).spawn_bfs().join().assert_any_discovery(HEAD_SURVIVES);
 }

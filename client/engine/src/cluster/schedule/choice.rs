@@ -20,6 +20,11 @@ pub(super) type ShardSet = u128;
 
 const _: () = assert!(potluck_proto::stripe::SHARDS_LIMIT <= ShardSet::BITS as usize);
 
+/// Whether the set includes the shard with this index.
+pub(super) fn has_shard(set: ShardSet, index: usize) -> bool {
+    set >> index & 1 == 1
+}
+
 /// The kind of network path between this device and a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::cluster) enum Distance {
@@ -62,18 +67,18 @@ pub(super) struct ColumnNeed {
 
 impl ColumnNeed {
     /// The wanted shards that are not covered.
-    fn missing(self) -> ShardSet {
+    fn uncovered_wanted(self) -> ShardSet {
         self.wanted & !self.covered
     }
 
     /// How many more shards a rebuild needs.
-    fn lacking(self) -> usize {
+    fn shards_short_of_k(self) -> usize {
         self.k.saturating_sub(self.covered.count_ones() as usize)
     }
 
     /// Whether the covered shards give all wanted ones, directly or by decoding.
     pub(super) fn is_met(self) -> bool {
-        self.missing() == 0 || self.lacking() == 0
+        self.uncovered_wanted() == 0 || self.shards_short_of_k() == 0
     }
 
     pub(super) fn is_met_by(self, chosen: &[ShardOffer]) -> bool {
@@ -81,31 +86,46 @@ impl ColumnNeed {
         Self { covered, ..self }.is_met()
     }
 
-    /// Chooses among one offer for each shard that is not covered. Takes all if they are too few.
+    /// Chooses which offers to accept, given one for each shard that is not covered. Takes all if they are too few.
     ///
-    /// With `awaits_search`, no extra bytes are fetched to replace a shard whose holder may be found in a moment.
-    pub(super) fn choose(self, mut offers: Vec<ShardOffer>, awaits_search: bool) -> Vec<ShardOffer> {
+    /// `is_holder_search_running` says that nodes are being asked which shards they hold. No extra bytes are then
+    /// fetched to replace a shard whose holder may be found in a moment.
+    pub(super) fn choose(self, mut offers: Vec<ShardOffer>, is_holder_search_running: bool) -> Vec<ShardOffer> {
         offers.sort_by_key(ShardOffer::rank);
-        let direct = Vec::from_iter(offers.iter().copied().filter(|offer| self.missing() >> offer.index & 1 == 1));
-        // With too few offers to decode, only the direct way can succeed.
-        let Some(fastest) = offers.get(..self.lacking()) else {
+        let direct =
+            Vec::from_iter(offers.iter().copied().filter(|offer| has_shard(self.uncovered_wanted(), offer.index)));
+        // With too few offers to decode, only fetching directly can succeed.
+        let Some(for_decoding) = offers.get(..self.shards_short_of_k()) else {
             return if self.is_met_by(&direct) { direct } else { offers };
         };
-        // A wanted shard has no known holder, so it must be decoded.
-        if direct.len() < self.missing().count_ones() as usize {
-            let costs_extra = fastest.len() > self.missing().count_ones() as usize;
-            return if awaits_search && costs_extra { direct } else { fastest.to_vec() };
-        }
 
-        // An unconnected node may be on the LAN too, unless the cluster is known to extend beyond it.
-        let has_remote_nodes =
-            offers.iter().any(|offer| matches!(offer.distance, Distance::Internet | Distance::Relayed));
-        let remote_count =
-            |offers: &[ShardOffer]| offers.iter().filter(|it| has_remote_nodes && it.distance != Distance::Lan).count();
-        let delay = |offers: &[ShardOffer]| offers.iter().map(|offer| offer.delay).max().unwrap_or_default();
-        let costs_no_more = remote_count(&direct) > 0 && remote_count(fastest) <= remote_count(&direct);
-        let is_much_sooner = delay(&direct) > 2 * delay(fastest) + MIN_SAVING_FOR_EXTRA_BYTES;
-        // Decode if that needs fewer shards, no more remote ones, or much less time.
-        if fastest.len() < direct.len() || costs_no_more || is_much_sooner { fastest.to_vec() } else { direct }
+        let wanted_count = self.uncovered_wanted().count_ones() as usize;
+        let decodes = if direct.len() < wanted_count {
+            // A wanted shard has no known holder, so it must be decoded unless the search finds one.
+            let costs_extra_bytes = for_decoding.len() > wanted_count;
+            !(is_holder_search_running && costs_extra_bytes)
+        } else {
+            is_decoding_better(&direct, for_decoding, &offers)
+        };
+        if decodes { for_decoding.to_vec() } else { direct }
     }
+}
+
+/// Whether to accept the offers `for_decoding` although the `direct` ones would do: because they are fewer, cost no
+/// more internet traffic, or arrive much sooner.
+fn is_decoding_better(direct: &[ShardOffer], for_decoding: &[ShardOffer], all_offers: &[ShardOffer]) -> bool {
+    // Bytes from the LAN count as free. An unconnected node may be on the LAN too, unless the cluster is known to
+    // extend beyond it.
+    let has_remote_nodes =
+        all_offers.iter().any(|offer| matches!(offer.distance, Distance::Internet | Distance::Relayed));
+    let remote_count = |offers: &[ShardOffer]| {
+        offers.iter().filter(|offer| has_remote_nodes && offer.distance != Distance::Lan).count()
+    };
+    // If all direct offers are on the LAN, there is no traffic to save, and decoding would only cost processor time.
+    let costs_no_more_traffic = remote_count(direct) > 0 && remote_count(for_decoding) <= remote_count(direct);
+
+    let longest_delay = |offers: &[ShardOffer]| offers.iter().map(|offer| offer.delay).max().unwrap_or_default();
+    let is_much_sooner = longest_delay(direct) > 2 * longest_delay(for_decoding) + MIN_SAVING_FOR_EXTRA_BYTES;
+
+    for_decoding.len() < direct.len() || costs_no_more_traffic || is_much_sooner
 }

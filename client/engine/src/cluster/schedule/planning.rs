@@ -4,6 +4,13 @@
 //! a run of adjacent rows that need the same shards. A *holder* is a node that may have a shard, and a *link* is the
 //! connection to one node. A row's need is *met* once enough of its blocks have arrived or are in flight.
 //!
+//! ```text
+//!            shard 0   shard 1   shard 2
+//!   row 0    [block]   [block]   [block]   \  one column: each shard that is chosen
+//!   row 1    [block]   [block]   [block]   /  for it costs one request
+//!   row 2    [block]   [block]   [block]
+//! ```
+//!
 //! The plan covers all waiting reads in their order, but only its first requests on each link are sent. So a slow link
 //! gets a column that is not needed until that link can deliver it, and near the end it gets none. A second holder is
 //! asked only for a request that is *late*: it takes far longer than predicted.
@@ -15,9 +22,11 @@ use std::time::Duration;
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::placement::link_estimate::{ASSUMED_UPLINK_RATE, LinkEstimate};
 
-use super::choice::{ColumnNeed, Distance, ShardOffer};
+use super::choice::{ColumnNeed, Distance, ShardOffer, ShardSet, has_shard};
 use super::rows::{ROW_LEN, overlap, rows_of};
-use super::{ConnectionInfo, ReadAction, ReadSchedule, ReadTicket, SentRequest, ShardRequest, TooFewShards};
+use super::{
+    ConnectionInfo, Ending, ReadAction, ReadSchedule, ReadTicket, SentRequest, ShardRequest, Timeliness, TooFewShards,
+};
 
 /// A link gets requests until it has work for this long beyond its round trip. An urgent read waits about as long.
 const LINK_QUEUE_TIME: Duration = Duration::from_millis(300);
@@ -57,30 +66,30 @@ const BYTES_PER_OVERHEAD_BYTE: u64 = 25;
 
 /// A node's link during one planning pass.
 struct PlannedLink {
-    facts: ConnectionInfo,
+    connection: ConnectionInfo,
     estimate: LinkEstimate,
     requests: usize,
     /// The node leaves packets unanswered, or one of its requests is late.
     is_stalled: bool,
     /// The bytes that this plan has assigned to the link without sending their requests.
-    queued: u64,
+    queued_bytes: u64,
 }
 
 impl PlannedLink {
     /// Returns when `bytes` more would arrive, counted from `now`, plus any penalty.
     fn delay(&self, bytes: u64, now: Duration) -> Duration {
-        let penalty = match self.facts.distance {
+        let penalty = match self.connection.distance {
             _ if self.is_stalled => STALLED_PENALTY,
             Distance::Relayed => RELAYED_PENALTY,
             _ => Duration::ZERO,
         };
-        self.estimate.delivery_time(self.queued + bytes, now) + penalty
+        self.estimate.delivery_time(self.queued_bytes + bytes, now) + penalty
     }
 
     /// Whether the link is about to fall idle, and so should get another request now.
     fn has_capacity(&self, now: Duration) -> bool {
-        let lead = LINK_QUEUE_TIME + self.facts.round_trip.unwrap_or_default();
-        self.requests < MAX_REQUESTS_PER_NODE && self.estimate.backlog(now) < lead
+        let target_backlog = LINK_QUEUE_TIME + self.connection.round_trip.unwrap_or_default();
+        self.requests < MAX_REQUESTS_PER_NODE && self.estimate.backlog(now) < target_backlog
     }
 }
 
@@ -88,7 +97,7 @@ impl PlannedLink {
 struct Column {
     stripe: StripeId,
     rows: Range<u64>,
-    /// The range of each shard.
+    /// The byte range that these rows cover in each shard.
     span: Range<u64>,
     need: ColumnNeed,
 }
@@ -96,35 +105,41 @@ struct Column {
 /// One plan while it is being made.
 struct Planner<'a> {
     schedule: &'a mut ReadSchedule,
-    facts: &'a dyn Fn(&NodeId) -> ConnectionInfo,
+    connection_of: &'a dyn Fn(&NodeId) -> ConnectionInfo,
     now: Duration,
-    /// This plan's number. A row whose `planned` equals it has been dealt with.
-    number: u64,
+    /// A row whose `planned_in` has this number has been dealt with.
+    plan_number: u64,
     links: BTreeMap<NodeId, PlannedLink>,
     late: Vec<ShardRequest>,
     /// The bytes that this plan has covered so far.
-    bytes: u64,
+    planned_bytes: u64,
 }
 
 impl ReadSchedule {
     /// The longest time between two plans while reads wait. Links drain and requests become late without any event.
     pub(in crate::cluster) const INTERVAL: Duration = Duration::from_millis(50);
 
-    /// Makes a new plan, and returns the actions that are due now. `facts` returns the state of the connection to a
-    /// node.
+    /// Makes a new plan, and returns the actions that are due now.
     pub(in crate::cluster) fn plan(
         &mut self,
         now: Duration,
-        facts: &dyn Fn(&NodeId) -> ConnectionInfo,
+        connection_of: &dyn Fn(&NodeId) -> ConnectionInfo,
     ) -> Vec<ReadAction> {
         self.cancel_unneeded(now);
-        let number = self.next_number();
+        let plan_number = self.next_number();
         let tickets = Vec::from_iter(self.reads.keys().copied());
-        let mut planner =
-            Planner { schedule: self, facts, now, number, links: BTreeMap::new(), late: Vec::new(), bytes: 0 };
+        let mut planner = Planner {
+            schedule: self,
+            connection_of,
+            now,
+            plan_number,
+            links: BTreeMap::new(),
+            late: Vec::new(),
+            planned_bytes: 0,
+        };
         planner.review_requests();
         for ticket in tickets {
-            if planner.bytes >= MAX_PLANNED_BYTES {
+            if planner.planned_bytes >= MAX_PLANNED_BYTES {
                 break;
             }
             if let Err(failure) = planner.plan_read(ticket) {
@@ -132,8 +147,8 @@ impl ReadSchedule {
                 planner.schedule.withdraw(ticket);
             }
         }
-        let lines = planner.links;
-        self.links.extend(lines.into_iter().map(|(node, link)| (node, link.estimate)));
+        let planned_links = planner.links;
+        self.links.extend(planned_links.into_iter().map(|(node, link)| (node, link.estimate)));
         if self.reads.is_empty() {
             self.cancel_unneeded(now);
         }
@@ -149,33 +164,34 @@ impl ReadSchedule {
         };
         let unneeded = self.requests.iter().filter(|(_, sent)| !is_awaited(&sent.request)).map(|(call, _)| *call);
         for call in Vec::from_iter(unneeded) {
-            self.end_request(call, false, now);
+            self.end_request(call, Ending::Abandoned, now);
             self.actions.push(ReadAction::Cancel(call));
         }
     }
 
     /// Charges `bytes` to the download limit. Returns false if the limit allows no request yet.
-    fn spend(&mut self, bytes: u64, now: Duration) -> bool {
+    fn charge_download_limit(&mut self, bytes: u64, now: Duration) -> bool {
         let Some(limit) = self.download_limit else { return true };
-        if self.spent_until > now {
+        if self.throttled_until > now {
             return false;
         }
         // Unused allowance carries over from the last plan, but not from a longer pause.
-        let from = self.spent_until.max(now.saturating_sub(2 * Self::INTERVAL));
-        self.spent_until =
+        let from = self.throttled_until.max(now.saturating_sub(2 * Self::INTERVAL));
+        self.throttled_until =
             from + Duration::from_secs_f64((bytes + bytes / BYTES_PER_OVERHEAD_BYTE) as f64 / limit as f64);
         true
     }
 }
 
 impl Planner<'_> {
+    /// Returns a node's link, which is added to this plan on first use.
     fn link(&mut self, node: NodeId) -> &mut PlannedLink {
         self.links.entry(node).or_insert_with(|| {
-            let facts = (self.facts)(&node);
+            let connection = (self.connection_of)(&node);
             let mut estimate = self.schedule.links.get(&node).copied().unwrap_or_default();
-            let rate = if facts.distance == Distance::Lan { LAN_RATE } else { ASSUMED_UPLINK_RATE };
-            estimate.set_baseline(facts.round_trip.unwrap_or(DEFAULT_ROUND_TRIP), rate);
-            PlannedLink { facts, estimate, requests: 0, is_stalled: facts.is_silent, queued: 0 }
+            let rate = if connection.distance == Distance::Lan { LAN_RATE } else { ASSUMED_UPLINK_RATE };
+            estimate.set_baseline(connection.round_trip.unwrap_or(DEFAULT_ROUND_TRIP), rate);
+            PlannedLink { connection, estimate, requests: 0, is_stalled: connection.is_silent, queued_bytes: 0 }
         })
     }
 
@@ -183,13 +199,15 @@ impl Planner<'_> {
     fn review_requests(&mut self) {
         let now = self.now;
         let mut requests = std::mem::take(&mut self.schedule.requests);
-        for SentRequest { request, late_at } in requests.values_mut() {
+        for SentRequest { request, timeliness } in requests.values_mut() {
             let link = self.link(request.node);
-            // `late_at` is `None` for a request that is late.
-            let turns_late = late_at.take_if(|at| *at <= now || link.facts.is_silent).is_some();
             link.requests += 1;
-            link.is_stalled |= late_at.is_none();
-            if late_at.is_none() {
+            let turns_late = matches!(*timeliness, Timeliness::OnTimeUntil(deadline) if deadline <= now || link.connection.is_silent);
+            if turns_late {
+                *timeliness = Timeliness::Late;
+            }
+            if *timeliness == Timeliness::Late {
+                link.is_stalled = true;
                 self.late.push(request.clone());
             }
             if turns_late && let Some(stripe) = self.schedule.stripes.get_mut(&request.stripe) {
@@ -205,14 +223,16 @@ impl Planner<'_> {
         let stripe = read.stripe;
         let parts = read.parts.clone();
         if self.schedule.stripes[&stripe].holders.are_outdated() {
-            self.search(ticket, stripe, true);
+            // The holders that are left may still be enough.
+            let may_succeed = true;
+            self.widen_search(ticket, stripe, may_succeed);
         }
-        let mut width = None;
+        let mut rows_per_request = None;
         for (index, part) in parts {
             let mut rows = rows_of(&part);
             while let Some(first) = self.first_unmet(stripe, rows.clone()) {
-                let width = *width.get_or_insert_with(|| self.survey_holders(stripe));
-                let column = self.column(stripe, first, width);
+                let rows_per_request = *rows_per_request.get_or_insert_with(|| self.survey_holders(stripe));
+                let column = self.column(stripe, first, rows_per_request);
                 rows.start = column.rows.end.min(rows.end);
                 self.plan_column(ticket, index, &column)?;
             }
@@ -224,21 +244,22 @@ impl Planner<'_> {
     fn first_unmet(&mut self, stripe: StripeId, rows: Range<u64>) -> Option<u64> {
         let stripe = self.schedule.stripes.get_mut(&stripe)?;
         let k = stripe.layout.scheme.k();
-        for (number, row) in stripe.rows.range_mut(rows) {
-            if row.planned == self.number {
+        for (row_number, row) in stripe.rows.range_mut(rows) {
+            if row.planned_in == Some(self.plan_number) {
                 continue;
             }
             let need = row.need(k);
             if !need.is_met() {
-                return Some(*number);
+                return Some(*row_number);
             }
-            row.planned = self.number;
-            self.bytes += u64::from(need.covered.count_ones()) * ROW_LEN;
+            row.planned_in = Some(self.plan_number);
+            self.planned_bytes += u64::from(need.covered.count_ones()) * ROW_LEN;
         }
         None
     }
 
-    /// Loads the links of a stripe's holders. Returns the number of rows per request that suits the k fastest of them.
+    /// Adds the links of a stripe's holders to this plan, and records whether all its data shards are on the LAN.
+    /// Returns the number of rows per request that suits the k fastest holders.
     fn survey_holders(&mut self, id: StripeId) -> u64 {
         let now = self.now;
         let stripe = &self.schedule.stripes[&id];
@@ -248,26 +269,30 @@ impl Planner<'_> {
         for (index, node) in Vec::from_iter(stripe.holders.usable()) {
             let link = self.link(node);
             rates.push(link.estimate.rate(now) as u64);
-            is_on_lan[index] |= link.facts.distance == Distance::Lan && !link.is_stalled;
+            is_on_lan[index] |= link.connection.distance == Distance::Lan && !link.is_stalled;
         }
-        self.schedule.stripes.entry(id).and_modify(|stripe| stripe.is_local = !is_on_lan[..k].contains(&false));
+        if let Some(stripe) = self.schedule.stripes.get_mut(&id) {
+            stripe.is_data_on_lan = !is_on_lan[..k].contains(&false);
+        }
         rates.sort_unstable();
-        let rate = rates.get(rates.len().saturating_sub(k)).copied().unwrap_or(0);
-        let rate = rate.min(self.schedule.download_limit.unwrap_or(u64::MAX));
+        let kth_fastest_rate = rates.get(rates.len().saturating_sub(k)).copied().unwrap_or(0);
+        let rate = kth_fastest_rate.min(self.schedule.download_limit.unwrap_or(u64::MAX));
         let rows = (rate as f64 * REQUEST_TIME.as_secs_f64()) as u64 / ROW_LEN;
         // Powers of two keep the columns' edges in place while the rates change.
         1 << rows.clamp(MIN_REQUEST_ROWS, MAX_REQUEST_ROWS).ilog2()
     }
 
-    /// The column from the row `first` up to the next multiple of `width`, or to the first row that differs.
-    fn column(&self, id: StripeId, first: u64, width: u64) -> Column {
+    /// Returns the column from the row `first` up to the next multiple of `rows_per_request`, or to the first row that
+    /// differs.
+    fn column(&self, id: StripeId, first: u64, rows_per_request: u64) -> Column {
         let stripe = &self.schedule.stripes[&id];
         let k = stripe.layout.scheme.k();
         let need = stripe.rows[&first].need(k);
         let damaged = &stripe.rows[&first].damaged;
         let mut rows = first..first;
-        for (number, row) in stripe.rows.range(first..(first + 1).next_multiple_of(width)) {
-            if *number != rows.end || row.planned == self.number || row.need(k) != need || row.damaged != *damaged {
+        for (row_number, row) in stripe.rows.range(first..(first + 1).next_multiple_of(rows_per_request)) {
+            let is_alike = row.need(k) == need && row.damaged == *damaged;
+            if *row_number != rows.end || row.planned_in == Some(self.plan_number) || !is_alike {
                 break;
             }
             rows.end += 1;
@@ -285,7 +310,7 @@ impl Planner<'_> {
         let stripe = &self.schedule.stripes[&column.stripe];
         let damaged = &stripe.rows[&column.rows.start].damaged;
         for (index, node) in stripe.holders.usable().filter(|holder| !damaged.contains(holder)) {
-            let is_covered = column.need.covered >> index & 1 == 1;
+            let is_covered = has_shard(column.need.covered, index);
             if is_covered || self.late_requests(column).any(|late| late.index == index && late.node == node) {
                 continue;
             }
@@ -294,7 +319,7 @@ impl Planner<'_> {
             if stripe.holders.is_damaged(index, node) {
                 delay += DAMAGED_PENALTY;
             }
-            let offer = ShardOffer { index, node, distance: link.facts.distance, delay };
+            let offer = ShardOffer { index, node, distance: link.connection.distance, delay };
             match offers.iter_mut().find(|other| other.index == index) {
                 Some(other) => *other = std::cmp::min_by_key(*other, offer, ShardOffer::rank),
                 None => offers.push(offer),
@@ -303,63 +328,79 @@ impl Planner<'_> {
         offers
     }
 
-    /// Plans a column for a read that wants its shard `index`.
+    /// Plans a column for a read that wants its shard `index`. Searches for more holders if the known ones are too few,
+    /// and fails if nothing is left to wait for.
     fn plan_column(&mut self, ticket: ReadTicket, index: usize, column: &Column) -> Result<(), TooFewShards> {
         let awaits_search = self.schedule.stripes[&column.stripe].holders.is_worth_waiting(self.now);
         let chosen = column.need.choose(self.offers(column), awaits_search);
-        let shards = u64::from(column.need.covered.count_ones()) + chosen.len() as u64;
-        self.bytes += shards * (column.span.end - column.span.start);
-        let mut sent = 0;
-        for offer in &chosen {
-            if self.assign(ticket, column, offer) {
-                sent |= 1 << offer.index;
-            }
-        }
-        let is_met = column.need.is_met_by(&chosen);
-        let mut may_succeed = !chosen.is_empty() || self.late_requests(column).next().is_some();
-        let Some(stripe) = self.schedule.stripes.get_mut(&column.stripe) else { return Ok(()) };
-        for (_, row) in stripe.rows.range_mut(column.rows.clone()) {
-            row.in_flight |= sent;
-            may_succeed |= row.in_flight != 0;
-            // Leave a row without holders unmarked (0), so that every read that needs it gets here and fails.
-            row.planned = if may_succeed { self.number } else { 0 };
-        }
+        let sent_shards = self.assign_all(ticket, column, &chosen);
+        let has_candidates = !chosen.is_empty() || self.late_requests(column).next().is_some();
+        let Some(may_succeed) = self.mark_rows(column, sent_shards, has_candidates) else { return Ok(()) };
 
         // A stalled node is a last resort, so other holders are looked for meanwhile.
-        if is_met && chosen.iter().all(|offer| offer.delay < STALLED_PENALTY) {
+        let relies_on_stalled_node = chosen.iter().any(|offer| offer.delay >= STALLED_PENALTY);
+        if column.need.is_met_by(&chosen) && !relies_on_stalled_node {
             return Ok(());
         }
-        let is_searching = self.search(ticket, column.stripe, may_succeed);
-        if may_succeed || is_searching || column.need.covered >> index & 1 == 1 {
+        let is_searching = self.widen_search(ticket, column.stripe, may_succeed);
+        if may_succeed || is_searching || has_shard(column.need.covered, index) {
             return Ok(());
         }
         Err(TooFewShards { reachable: column.need.covered.count_ones() as usize })
+    }
+
+    /// Assigns the `chosen` shards of a column to their links. Returns those whose requests are sent now.
+    fn assign_all(&mut self, ticket: ReadTicket, column: &Column, chosen: &[ShardOffer]) -> ShardSet {
+        let shard_count = u64::from(column.need.covered.count_ones()) + chosen.len() as u64;
+        self.planned_bytes += shard_count * (column.span.end - column.span.start);
+        let mut sent_shards = 0;
+        for offer in chosen {
+            if self.assign(ticket, column, offer) {
+                sent_shards |= 1 << offer.index;
+            }
+        }
+        sent_shards
+    }
+
+    /// Marks a column's rows as planned, with `sent_shards` in flight. `has_candidates` says that a holder was chosen,
+    /// or that a late request is running. Returns whether any block may still arrive, or `None` if the stripe is no
+    /// longer being read.
+    fn mark_rows(&mut self, column: &Column, sent_shards: ShardSet, has_candidates: bool) -> Option<bool> {
+        let stripe = self.schedule.stripes.get_mut(&column.stripe)?;
+        let mut may_succeed = has_candidates;
+        for (_, row) in stripe.rows.range_mut(column.rows.clone()) {
+            row.in_flight |= sent_shards;
+            may_succeed |= row.in_flight != 0;
+            // Leave a row without holders unmarked, so that every read that needs it is planned and fails.
+            row.planned_in = may_succeed.then_some(self.plan_number);
+        }
+        Some(may_succeed)
     }
 
     /// Assigns one shard of a column to a link. Returns whether its request is sent now.
     fn assign(&mut self, ticket: ReadTicket, column: &Column, &ShardOffer { index, node, .. }: &ShardOffer) -> bool {
         let now = self.now;
         let bytes = column.span.end - column.span.start;
-        if !self.link(node).has_capacity(now) || !self.schedule.spend(bytes, now) {
-            self.link(node).queued += bytes;
+        if !self.link(node).has_capacity(now) || !self.schedule.charge_download_limit(bytes, now) {
+            self.link(node).queued_bytes += bytes;
             return false;
         }
         let link = self.link(node);
         let expected = link.estimate.delivery_time(bytes, now);
         let allowed = (LATE_FACTOR * expected).max(Duration::from_secs_f64(bytes as f64 / NEVER_LATE_RATE));
-        let late_at = Some(now + link.facts.usual_latency + allowed);
+        let timeliness = Timeliness::OnTimeUntil(now + link.connection.usual_latency + allowed);
         link.estimate.on_request(bytes, now);
         link.requests += 1;
         let request = ShardRequest { stripe: column.stripe, index, node, range: column.span.clone(), expected };
         let call = self.schedule.next_number();
-        self.schedule.requests.insert(call, SentRequest { request: request.clone(), late_at });
+        self.schedule.requests.insert(call, SentRequest { request: request.clone(), timeliness });
         self.schedule.actions.push(ReadAction::Fetch(call, ticket, request));
         true
     }
 
     /// Widens the search for a stripe's holders if it can. `may_succeed` says that pending requests could still
     /// complete the read. Returns whether a search is running.
-    fn search(&mut self, ticket: ReadTicket, id: StripeId, may_succeed: bool) -> bool {
+    fn widen_search(&mut self, ticket: ReadTicket, id: StripeId, may_succeed: bool) -> bool {
         let call = self.schedule.next_number();
         let Some(stripe) = self.schedule.stripes.get_mut(&id) else { return false };
         if self.schedule.reads[&ticket].may_search

@@ -1,7 +1,8 @@
 //! Holds the fetched bytes of a stripe while reads wait for them, by *row*: the 64 KiB *blocks* at the same offset in
 //! all its shards. Any k blocks of a row give all its data, whichever read has fetched them.
 //!
-//! A `ShardSet` is a bit mask with one bit for each shard index.
+//! A `ShardSet` is a bit mask with one bit for each shard index. A request is *late* once it has taken far longer than
+//! predicted, and a *planning pass* is one run of `planning` over all waiting reads.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -11,7 +12,7 @@ use potluck_proto::coding::block_tree::BLOCK_LEN;
 use potluck_proto::id::NodeId;
 use potluck_proto::stripe::{Scheme, SignedHeader};
 
-use super::choice::{ColumnNeed, ShardSet};
+use super::choice::{ColumnNeed, ShardSet, has_shard};
 
 /// The bytes of each shard in one row.
 pub(super) const ROW_LEN: u64 = BLOCK_LEN as u64;
@@ -89,7 +90,7 @@ pub(in crate::cluster) enum DataSegment {
     /// The same range of k other shards, each with its index.
     Coded {
         index: usize,
-        siblings: Vec<(usize, Bytes)>,
+        other_shards: Vec<(usize, Bytes)>,
     },
 }
 
@@ -106,9 +107,9 @@ pub(super) struct Row {
     /// A shard's index for each read that waits for it.
     pub(super) wanted: Vec<usize>,
     /// The bytes of data that reads have taken.
-    pub(super) served: u64,
+    pub(super) served_bytes: u64,
     /// The number of the last planning pass that has dealt with the row, so that each pass does so only once.
-    pub(super) planned: u64,
+    pub(super) planned_in: Option<u64>,
 }
 
 impl Row {
@@ -125,11 +126,36 @@ impl Row {
 
     /// Whether the block of shard `index` has arrived or can be decoded.
     pub(super) fn can_serve(&self, index: usize, k: usize) -> bool {
-        self.received >> index & 1 == 1 || self.slices.len() >= k
+        has_shard(self.received, index) || self.slices.len() >= k
+    }
+
+    /// Whether any block has arrived.
+    pub(super) fn has_blocks(&self) -> bool {
+        self.received != 0
+    }
+
+    /// Stops counting on the block of shard `index` that is in flight.
+    pub(super) fn stop_expecting(&mut self, index: usize) {
+        self.in_flight &= !(1 << index);
+    }
+
+    /// Records that one read no longer waits for shard `index`, and has taken `served_bytes` from this row.
+    pub(super) fn remove_reader(&mut self, index: usize, served_bytes: u64) {
+        if let Some(position) = self.wanted.iter().position(|wanted| *wanted == index) {
+            self.wanted.swap_remove(position);
+        }
+        self.served_bytes += served_bytes;
+    }
+
+    /// Forgets the requests in flight, and also the damage, because repair may replace those blocks before the next
+    /// read.
+    pub(super) fn reset_for_cache(&mut self) {
+        self.in_flight = 0;
+        self.damaged.clear();
     }
 
     /// Adds a shard's bytes, unless they are no longer needed.
-    pub(super) fn put(&mut self, slice: ShardSlice, k: usize) {
+    pub(super) fn add_slice(&mut self, slice: ShardSlice, k: usize) {
         if !self.can_serve(slice.index, k) {
             self.received |= 1 << slice.index;
             self.slices.push(slice);
@@ -144,13 +170,13 @@ impl Row {
             return (DataSegment::Fetched(slice.slice(&(range.start..end))), end);
         }
         let end = self.slices.iter().map(ShardSlice::end).fold(range.end, u64::min);
-        let siblings = self.slices.iter().map(|slice| (slice.index, slice.slice(&(range.start..end)))).collect();
-        (DataSegment::Coded { index, siblings }, end)
+        let other_shards = self.slices.iter().map(|slice| (slice.index, slice.slice(&(range.start..end)))).collect();
+        (DataSegment::Coded { index, other_shards }, end)
     }
 
     /// Copies the row's bytes, `span` of each shard, out of the larger replies that hold them, so that those can be
     /// freed. Returns their size.
-    pub(super) fn detach(&mut self, span: &Range<u64>) -> usize {
+    pub(super) fn copy_out_of_replies(&mut self, span: &Range<u64>) -> usize {
         for slice in self.slices.iter_mut().filter(|slice| !slice.is_detached) {
             let bytes = Bytes::copy_from_slice(&slice.slice(span));
             *slice = ShardSlice { index: slice.index, start: span.start, bytes, is_detached: true };

@@ -93,13 +93,13 @@ impl Model {
         for segment in segments {
             let (index, len) = match segment {
                 DataSegment::Fetched(bytes) => (usize::from(bytes[0]), bytes.len()),
-                DataSegment::Coded { index, siblings } => {
-                    let distinct = BTreeMap::from_iter(siblings.iter().map(|(_, bytes)| (bytes[0], bytes.len())));
+                DataSegment::Coded { index, other_shards } => {
+                    let distinct = BTreeMap::from_iter(other_shards.iter().map(|(_, bytes)| (bytes[0], bytes.len())));
                     assert_eq!(
                         Vec::from_iter(distinct.into_values()),
-                        vec![siblings[0].1.len(); self.layout.scheme.k()]
+                        vec![other_shards[0].1.len(); self.layout.scheme.k()]
                     );
-                    (*index, siblings[0].1.len())
+                    (*index, other_shards[0].1.len())
                 }
             };
             assert_eq!(index as u64, at / self.layout.shard_len);

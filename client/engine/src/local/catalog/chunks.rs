@@ -1,10 +1,16 @@
 //! The chunk index, which writers use for deduplication. It maps chunk ids to their locations in the vault, so that
 //! data which was renamed, copied or sent before a crash is not uploaded again.
 //!
-//! A *pack* is an encrypted record of some chunks of one stripe. The *lookup table* (`chunks`) maps each chunk's
-//! *name*, a keyed hash of its id, to its packs. Each pack records under which live set its stripe was alive, and every
-//! lookup checks that against the newest live set that the writer knows (that it *follows*). So a record that should
-//! have been deleted is never used.
+//! - A *pack* is an encrypted (*sealed*) record of some chunks of one stripe, with a number. Packs are in the table
+//!   `packs`.
+//! - The *lookup table*, `chunks`, maps a chunk's *lookup key* (a keyed hash of its id; `name` in the SQL) to its
+//!   packs.
+//! - The table `covered` lists the tree nodes and chunk lists below which all chunks are indexed.
+//! - The table `uncommitted` lists the stripes that were stored, but that no commit references yet.
+//! - The table `roles` has a row for each device, with its generation and its last pack in the lookup table.
+//!
+//! A prune may delete an indexed stripe. So each pack records under which live set its stripe was alive, and every
+//! lookup checks that against the newest live set that the writer knows (that it *follows*).
 //!
 //! An index is reset by starting a new *generation*: a random value from which its encryption keys are derived.
 
@@ -39,14 +45,23 @@ const ROWS_PER_TRANSACTION: usize = 50_000;
 /// The most packs that `stripes_after` examines, which keeps it to about a millisecond.
 const LOOKAHEAD_PACKS: i64 = 2048;
 
+/// A keyed hash under which a chunk or a location is found in the database.
+type LookupKey = i64;
+
+/// A pack's row in `packs`. Numbers begin at 1 and only grow.
+type PackNumber = i64;
+
+/// A row of the lookup table.
+type LookupRow = (LookupKey, PackNumber);
+
 /// Why a stripe was known to be alive when its chunks were indexed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LivenessBasis {
     /// This device stored the stripe while the live set with this number was the newest.
     Born(u64),
-    /// The stripe is needed by a state that follows the live set with this hash.
+    /// The stripe is referenced by a commit that names the live set with this hash.
     Needed(Digest),
-    /// The stripe is needed by a merged state whose parts follow different live sets.
+    /// The stripe is referenced by a merge of commits that name different live sets.
     Unknown,
 }
 
@@ -65,12 +80,13 @@ pub(crate) struct FollowedLiveSet(pub(crate) (u64, Digest), pub(crate) Option<Li
 impl FollowedLiveSet {
     /// Returns whether a stripe that was indexed on this basis is still alive under the live set.
     fn keeps(&self, stripe: &StripeId, basis: LivenessBasis) -> bool {
-        let Self((number, list), live_set) = self;
-        let is_younger = matches!(basis, LivenessBasis::Born(born) if born >= *number);
-        // Number 0 means that the vault has never been pruned.
-        *number == 0
-            || is_younger
-            || basis == LivenessBasis::Needed(*list)
+        let Self((number, hash), live_set) = self;
+        let was_never_pruned = *number == 0;
+        let is_stored_after_prune = matches!(basis, LivenessBasis::Born(stored_under) if stored_under >= *number);
+        let is_referenced_after_prune = basis == LivenessBasis::Needed(*hash);
+        was_never_pruned
+            || is_stored_after_prune
+            || is_referenced_after_prune
             || live_set.as_ref().is_some_and(|live_set| live_set.contains(stripe))
     }
 }
@@ -81,14 +97,15 @@ pub(crate) struct ChunkIndex {
     sealing: RecordCipher,
     /// Selects this device's rows: 1 for the device that runs scheduled backups, and otherwise 0.
     role: i64,
+    /// A hash of the index's keys, which shows whether the rows belong to this generation.
     generation: i64,
     followed: FollowedLiveSet,
-    /// Maps the names of chunks that may not be in the lookup table yet to their packs.
-    recent: Mutex<HashMap<i64, i64>>,
+    /// The packs of the chunks that may not be in the lookup table yet.
+    recent: Mutex<HashMap<LookupKey, PackNumber>>,
     is_table_empty: AtomicBool,
     /// The uncommitted stripes that this writer may use: it has stored them, or the nodes have proved that they hold
     /// them.
-    own: Mutex<HashSet<StripeId>>,
+    usable_uncommitted: Mutex<HashSet<StripeId>>,
 }
 
 struct Pack {
@@ -103,11 +120,16 @@ impl Pack {
         match basis {
             LivenessBasis::Unknown => encoder.u8(0),
             LivenessBasis::Born(live_set) => encoder.u8(1).varint(live_set),
-            LivenessBasis::Needed(list) => encoder.u8(2).raw(list.as_bytes()),
+            LivenessBasis::Needed(live_set_hash) => encoder.u8(2).raw(live_set_hash.as_bytes()),
         };
         encoder.raw(stripe.as_bytes());
-        for (chunk, at) in chunks {
-            encoder.raw(chunk.id.as_bytes()).varint(chunk.size).u32(at.offset).u32(at.len).raw(at.hash.as_bytes());
+        for (chunk, location) in chunks {
+            encoder
+                .raw(chunk.id.as_bytes())
+                .varint(chunk.size)
+                .u32(location.offset)
+                .u32(location.len)
+                .raw(location.hash.as_bytes());
         }
         encoder.into_bytes()
     }
@@ -148,15 +170,15 @@ impl ChunkIndex {
             followed,
             recent: Mutex::default(),
             is_table_empty: AtomicBool::default(),
-            own: Mutex::default(),
+            usable_uncommitted: Mutex::default(),
         };
-        if index.catalog.read(|connection| index.last_indexed_pack(connection)).is_none() {
+        let has_generation = index.catalog.read(|connection| index.last_indexed_pack(connection)).is_some();
+        if !has_generation {
             index.start_generation()?;
         }
         index.flush_lookup_table();
-        index
-            .is_table_empty
-            .store(index.catalog.read(|connection| index.last_indexed_pack(connection))? == 0, Ordering::Relaxed);
+        let last_pack = index.catalog.read(|connection| index.last_indexed_pack(connection))?;
+        index.is_table_empty.store(last_pack == 0, Ordering::Relaxed);
         Some(index)
     }
 
@@ -176,17 +198,17 @@ impl ChunkIndex {
 
     /// Returns the last pack whose chunks are in the lookup table. Fails once another writer has started a new
     /// generation.
-    fn last_indexed_pack(&self, connection: &Connection) -> rusqlite::Result<i64> {
+    fn last_indexed_pack(&self, connection: &Connection) -> rusqlite::Result<PackNumber> {
         let mut query = connection.prepare_cached("SELECT indexed FROM roles WHERE role = ? AND generation = ?")?;
         query.query_row([self.role, self.generation], |row| row.get(0))
     }
 
-    fn name(&self, id: &ChunkId) -> i64 {
+    fn chunk_key(&self, id: &ChunkId) -> LookupKey {
         self.sealing.name(&[id.as_bytes()])
     }
 
-    fn name_of_location(&self, at: &Pointer) -> i64 {
-        self.sealing.name(&[at.stripe.as_bytes(), &at.offset.to_le_bytes(), at.hash.as_bytes()])
+    fn location_key(&self, location: &Pointer) -> LookupKey {
+        self.sealing.name(&[location.stripe.as_bytes(), &location.offset.to_le_bytes(), location.hash.as_bytes()])
     }
 
     fn open_pack(&self, sealed: &[u8]) -> Option<Pack> {
@@ -202,45 +224,47 @@ impl ChunkIndex {
             return None;
         }
 
-        let packs: Vec<i64> = self.catalog.read(|connection| {
+        let packs: Vec<PackNumber> = self.catalog.read(|connection| {
             let mut query = connection.prepare_cached("SELECT pack FROM chunks WHERE name = ? ORDER BY pack DESC")?;
-            query.query_map([self.name(id)], |row| row.get(0))?.collect()
+            query.query_map([self.chunk_key(id)], |row| row.get(0))?.collect()
         })?;
         packs.into_iter().find_map(|pack| self.find_in(pack, id, wanted))
     }
 
     /// Like `find`, but only among the chunks that this writer has stored recently. A miss costs no query.
     pub(crate) fn find_recent(&self, id: &ChunkId, wanted: &dyn Fn(&StripeId) -> bool) -> Option<ChunkRef> {
-        let name = self.name(id);
-        let pack = *self.recent.lock().get(&name)?;
+        let key = self.chunk_key(id);
+        let pack = *self.recent.lock().get(&key)?;
         self.find_in(pack, id, wanted)
     }
 
     /// Looks for a chunk in one pack, and returns it if its stripe is usable and `wanted`.
-    fn find_in(&self, pack: i64, id: &ChunkId, wanted: &dyn Fn(&StripeId) -> bool) -> Option<ChunkRef> {
+    fn find_in(&self, pack: PackNumber, id: &ChunkId, wanted: &dyn Fn(&StripeId) -> bool) -> Option<ChunkRef> {
         let (sealed, is_uncommitted): (Vec<u8>, bool) = self.catalog.read(|connection| {
             let sql = "SELECT sealed, stripe IN (SELECT stripe FROM uncommitted) FROM packs WHERE pack = ?";
             connection.prepare_cached(sql)?.query_row([pack], |row| row.try_into())
         })?;
         let Pack { stripe, basis, chunks } = self.open_pack(&sealed)?;
-        let is_usable = self.followed.keeps(&stripe, basis) && (!is_uncommitted || self.own.lock().contains(&stripe));
+        let is_usable = self.followed.keeps(&stripe, basis)
+            && (!is_uncommitted || self.usable_uncommitted.lock().contains(&stripe));
         let chunk = chunks.into_iter().find(|chunk| chunk.id == *id)?;
         (is_usable && wanted(&stripe)).then_some(chunk)
     }
 
     /// Returns whether all chunks below the tree node or chunk list at this location have been indexed.
     pub(crate) fn covers(&self, object: &PendingPointer) -> bool {
-        let found = object.sealed().ok().and_then(|at| {
-            let name = self.name_of_location(&at);
-            self.catalog
-                .read(|connection| connection.prepare_cached("SELECT 1 FROM covered WHERE name = ?")?.exists([name]))
-        });
+        // An object that has no location in a stripe yet cannot have been indexed.
+        let Ok(location) = object.sealed() else { return false };
+        let key = self.location_key(&location);
+        let found = self
+            .catalog
+            .read(|connection| connection.prepare_cached("SELECT 1 FROM covered WHERE name = ?")?.exists([key]));
         found == Some(true)
     }
 
     /// Returns the stripes that hold the indexed chunks.
     pub(crate) fn stripes(&self) -> BTreeSet<StripeId> {
-        self.stripes_of("packs")
+        self.stripes_in_table("packs")
     }
 
     /// Returns some of the stripes that were indexed after this one, in that order. Data that is stored a second time
@@ -260,10 +284,10 @@ impl ChunkIndex {
 
     /// Returns the stripes that were stored but never committed. Their loss would have gone unnoticed.
     pub(crate) fn uncommitted(&self) -> BTreeSet<StripeId> {
-        self.stripes_of("uncommitted")
+        self.stripes_in_table("uncommitted")
     }
 
-    fn stripes_of(&self, table: &str) -> BTreeSet<StripeId> {
+    fn stripes_in_table(&self, table: &str) -> BTreeSet<StripeId> {
         let sql = format!("SELECT id FROM stripes WHERE stripe IN (SELECT stripe FROM {table} WHERE role = ?)");
         let all = self.catalog.read(|connection| {
             connection.prepare(&sql)?.query_map([self.role], |row| row.get(0).map(StripeId))?.collect()
@@ -277,30 +301,29 @@ impl ChunkIndex {
     /// Indexes chunks that the vault has, and marks the `covered` tree nodes and chunk lists as completely indexed.
     /// Returns whether that succeeded.
     pub(crate) fn add(&self, basis: LivenessBasis, chunks: &mut [(ChunkRef, Pointer)], covered: &[Pointer]) -> bool {
-        chunks.sort_unstable_by_key(|(_, at)| (at.stripe, at.offset));
+        chunks.sort_unstable_by_key(|(_, location)| (location.stripe, location.offset));
         self.catalog.add(|connection| self.insert(connection, basis, chunks, covered)).is_some()
     }
 
-    /// Like `add`, for a stripe that this writer has just stored under the live set number `born`. The stripe is marked
-    /// as uncommitted.
-    pub(crate) fn add_own(&self, born: u64, chunks: &[(ChunkRef, Pointer)], covered: &[Pointer]) {
-        let stripe = chunks.first().map(|(_, at)| at.stripe);
+    /// Like `add`, for a stripe that this writer has just stored under the live set number `stored_under`. The stripe
+    /// is marked as uncommitted.
+    pub(crate) fn add_own(&self, stored_under: u64, chunks: &[(ChunkRef, Pointer)], covered: &[Pointer]) {
+        let stripe = chunks.first().map(|(_, location)| location.stripe);
         let packs = self.catalog.add(|connection| {
             let mut insert = connection.prepare_cached("INSERT OR REPLACE INTO uncommitted VALUES (?, ?)")?;
             if let Some(stripe) = &stripe {
                 insert.execute([stripe_key(stripe), self.role])?;
             }
-            self.insert(connection, LivenessBasis::Born(born), chunks, covered)
+            self.insert(connection, LivenessBasis::Born(stored_under), chunks, covered)
         });
-        self.own.lock().extend(stripe);
-        let names = chunks
-            .chunks(PACK_SIZE)
-            .zip(packs.unwrap_or_default())
-            .flat_map(|(chunks, pack)| chunks.iter().map(move |(chunk, _)| (self.name(&chunk.id), pack)));
-        let names = Vec::from_iter(names);
+        self.usable_uncommitted.lock().extend(stripe);
+        let mut rows: Vec<LookupRow> = Vec::new();
+        for (pack_chunks, pack) in chunks.chunks(PACK_SIZE).zip(packs.unwrap_or_default()) {
+            rows.extend(pack_chunks.iter().map(|(chunk, _)| (self.chunk_key(&chunk.id), pack)));
+        }
         let is_full = {
             let mut recent = self.recent.lock();
-            recent.extend(names);
+            recent.extend(rows);
             recent.len() >= MAX_RECENT_CHUNKS
         };
         if is_full {
@@ -315,7 +338,7 @@ impl ChunkIndex {
         basis: LivenessBasis,
         chunks: &[(ChunkRef, Pointer)],
         covered: &[Pointer],
-    ) -> rusqlite::Result<Vec<i64>> {
+    ) -> rusqlite::Result<Vec<PackNumber>> {
         // Fails if this index's generation has been replaced.
         self.last_indexed_pack(connection)?;
         let mut insert = connection.prepare_cached("INSERT INTO packs VALUES (NULL, ?, ?, ?)")?;
@@ -329,88 +352,85 @@ impl ChunkIndex {
             }
         }
         let mut cover = connection.prepare_cached("INSERT OR IGNORE INTO covered VALUES (?, ?, ?)")?;
-        for at in covered {
-            cover.execute([self.name_of_location(at), self.role, stripe_key(&at.stripe)])?;
+        for location in covered {
+            cover.execute([self.location_key(location), self.role, stripe_key(&location.stripe)])?;
         }
         Ok(packs)
     }
 
     /// Brings the lookup table up to date with all packs, including those of a process that was killed.
     pub(crate) fn flush_lookup_table(&self) {
-        let last = self.recent.lock().values().copied().max().unwrap_or(0);
-        while let Some((mut rows, through)) = self
-            .catalog
-            .read(|connection| self.last_indexed_pack(connection))
-            .and_then(|last_pack| self.rows_after(last_pack))
-        {
-            rows.sort_unstable();
-            let insert = |connection: &Connection, batch: &[(i64, i64)]| {
+        let newest_recent_pack = self.recent.lock().values().copied().max().unwrap_or(0);
+        while self.index_next_batch().is_some() {}
+        self.is_table_empty.store(false, Ordering::Relaxed);
+        self.recent.lock().retain(|_, pack| *pack > newest_recent_pack);
+    }
+
+    /// Adds the next batch of packs to the lookup table. Returns `None` if there are no more, or if the catalog fails.
+    fn index_next_batch(&self) -> Option<()> {
+        let last_indexed_pack = self.catalog.read(|connection| self.last_indexed_pack(connection))?;
+        let (mut rows, last_pack) = self.rows_after(last_indexed_pack)?;
+        rows.sort_unstable();
+        for batch in rows.chunks(ROWS_PER_TRANSACTION) {
+            self.catalog.add(|connection| {
                 let mut insert = connection.prepare_cached("INSERT OR IGNORE INTO chunks VALUES (?, ?)")?;
                 batch.iter().try_for_each(|row| insert.execute(*row).map(drop))
-            };
-            let advance = "UPDATE roles SET indexed = max(indexed, ?) WHERE role = ? AND generation = ?";
-            let inserted = rows
-                .chunks(ROWS_PER_TRANSACTION)
-                .try_for_each(|batch| self.catalog.add(|connection| insert(connection, batch)));
-            if inserted.is_none() {
-                break;
-            }
-            if self
-                .catalog
-                .write(|connection| connection.execute(advance, [through, self.role, self.generation]))
-                .is_none()
-            {
-                break;
-            }
+            })?;
         }
-        self.is_table_empty.store(false, Ordering::Relaxed);
-        self.recent.lock().retain(|_, pack| *pack > last);
+        let sql = "UPDATE roles SET indexed = max(indexed, ?) WHERE role = ? AND generation = ?";
+        self.catalog.write(|connection| connection.execute(sql, [last_pack, self.role, self.generation]).map(drop))
     }
 
-    /// Returns the lookup table's rows for a batch of the packs after `after`, and the last pack of that batch. Returns
-    /// `None` if there are no more packs.
-    fn rows_after(&self, after: i64) -> Option<(Vec<(i64, i64)>, i64)> {
+    /// Returns the lookup table's rows for a batch of the packs after `previous_pack`, and the last pack of that batch.
+    /// Returns `None` if there are no more packs.
+    fn rows_after(&self, previous_pack: PackNumber) -> Option<(Vec<LookupRow>, PackNumber)> {
         let mut rows = Vec::new();
-        let mut through = after;
+        let mut last_pack = previous_pack;
         while rows.len() < SORT_BATCH {
             // Read in small steps, because lookups wait meanwhile.
-            let packs: Vec<(i64, Vec<u8>)> = self.catalog.read(|connection| {
+            let packs: Vec<(PackNumber, Vec<u8>)> = self.catalog.read(|connection| {
                 let sql = "SELECT pack, sealed FROM packs WHERE pack > ? AND role = ? ORDER BY pack LIMIT 256";
-                connection.prepare_cached(sql)?.query_map([through, self.role], |row| row.try_into())?.collect()
+                connection.prepare_cached(sql)?.query_map([last_pack, self.role], |row| row.try_into())?.collect()
             })?;
-            let Some((last, _)) = packs.last().filter(|(last, _)| *last > through) else { break };
-            through = *last;
-            for (number, pack) in packs.iter().filter_map(|(number, sealed)| Some((*number, self.open_pack(sealed)?))) {
-                rows.extend(pack.chunks.iter().map(|chunk| (self.name(&chunk.id), number)));
+            match packs.last() {
+                Some((number, _)) if *number > last_pack => last_pack = *number,
+                _ => break,
+            }
+            for (number, sealed) in &packs {
+                let Some(pack) = self.open_pack(sealed) else { continue };
+                rows.extend(pack.chunks.iter().map(|chunk| (self.chunk_key(&chunk.id), *number)));
             }
         }
-        (through > after).then_some((rows, through))
+        (last_pack > previous_pack).then_some((rows, last_pack))
     }
 
-    /// Lets this writer use uncommitted stripes that the nodes have proved.
+    /// Lets this writer use uncommitted stripes that the nodes have proved to hold.
     pub(crate) fn adopt(&self, stripes: impl IntoIterator<Item = StripeId>) {
-        self.own.lock().extend(stripes);
+        self.usable_uncommitted.lock().extend(stripes);
     }
 
     /// Drops the chunks of stripes that the nodes do not have.
     pub(crate) fn erase(&self, stripes: &[StripeId]) {
-        self.delete(stripes, &["DELETE FROM packs WHERE stripe = ?", "DELETE FROM uncommitted WHERE stripe = ?"]);
+        self.execute_for_stripes(
+            stripes,
+            &["DELETE FROM packs WHERE stripe = ?", "DELETE FROM uncommitted WHERE stripe = ?"],
+        );
     }
 
     /// Records that this writer's stripes have been committed.
     pub(crate) fn set_committed(&self) {
-        let own = Vec::from_iter(self.own.lock().iter().copied());
-        if self.delete(&own, &["DELETE FROM uncommitted WHERE stripe = ?"]).is_some() {
-            let mut all = self.own.lock();
-            for stripe in &own {
-                all.remove(stripe);
+        let committed = Vec::from_iter(self.usable_uncommitted.lock().iter().copied());
+        if self.execute_for_stripes(&committed, &["DELETE FROM uncommitted WHERE stripe = ?"]).is_some() {
+            let mut usable = self.usable_uncommitted.lock();
+            for stripe in &committed {
+                usable.remove(stripe);
             }
         }
         self.flush_lookup_table();
     }
 
     /// Runs each statement for each stripe. Returns `None` if that fails or there are no stripes.
-    fn delete(&self, stripes: &[StripeId], statements: &[&str]) -> Option<()> {
+    fn execute_for_stripes(&self, stripes: &[StripeId], statements: &[&str]) -> Option<()> {
         if stripes.is_empty() {
             return None;
         }
@@ -425,24 +445,26 @@ impl Catalog {
     /// Removes the lookup table's rows whose packs are gone. It takes sixteen transactions, so that other processes can
     /// write in between.
     pub(crate) fn remove_orphaned_chunks(&self) {
-        let live: Option<Vec<i64>> = self.read(|connection| {
+        let existing_packs: Option<Vec<i64>> = self.read(|connection| {
             connection
                 .prepare("SELECT pack FROM packs INDEXED BY packs_by_stripe")?
                 .query_map([], |row| row.get(0))?
                 .collect()
         });
-        let Some(mut live) = live else { return };
-        live.sort_unstable();
-        // Divide the range of `i64` names into sixteen equal parts.
-        for from in (-8..8).map(|part: i64| part << 60) {
+        let Some(mut existing_packs) = existing_packs else { return };
+        existing_packs.sort_unstable();
+        // Divide the range of `i64` lookup keys into sixteen equal parts.
+        for first_key in (-8..8).map(|part: i64| part << 60) {
             self.write(|connection| {
                 let mut query =
                     connection.prepare_cached("SELECT name, pack FROM chunks WHERE name BETWEEN ? AND ?")?;
-                let rows = query.query_map([from, from + ((1 << 60) - 1)], |row| <(i64, i64)>::try_from(row))?;
-                let dead: Vec<_> =
-                    rows.filter(|row| !matches!(row, Ok((_, pack)) if live.binary_search(pack).is_ok())).collect();
+                let rows =
+                    query.query_map([first_key, first_key + ((1 << 60) - 1)], |row| <(i64, i64)>::try_from(row))?;
+                let orphans: Vec<_> = rows
+                    .filter(|row| !matches!(row, Ok((_, pack)) if existing_packs.binary_search(pack).is_ok()))
+                    .collect();
                 let sql = "DELETE FROM chunks WHERE name = ?1 AND pack = ?2 AND ?2 NOT IN (SELECT pack FROM packs)";
-                dead.into_iter().try_for_each(|row| connection.prepare_cached(sql)?.execute(row?).map(drop))
+                orphans.into_iter().try_for_each(|row| connection.prepare_cached(sql)?.execute(row?).map(drop))
             });
         }
     }

@@ -1,7 +1,15 @@
-//! The catalog's table of stripes. The cached metadata and chunk locations each belong to a stripe.
+//! The catalog's table of stripes. Everything else that the catalog caches belongs to a stripe, and is deleted with it.
 //!
-//! After a prune, the catalog *follows* the new live set: it saves it, and deletes the records of the stripes that it
-//! omits. In the SQL, `sweep` is the stored name for a live set.
+//! After a prune, the catalog *follows* the new live set: it saves the set, and deletes the records of the stripes that
+//! the set omits. `sweep` is the SQL's name for a live set.
+//!
+//! | table | contents |
+//! |---|---|
+//! | `stripes` | `stripe` (the key), `id`, `sweep` (the number of a live set under which the stripe was alive) and `facts` (encrypted header fields) |
+//! | `sweep` | one row, with the `number` and the encrypted `live_set_hash` of the live set that the catalog follows |
+//! | `objects`, `footprints` | cached tree nodes, and the stripe ranges that each subtree references |
+//! | `packs`, `covered`, `uncommitted` | the deduplication index (see `chunks.rs`) |
+//! | `spared` | temporary: the stripes whose objects stay although the live set omits them |
 
 use std::collections::BTreeSet;
 
@@ -55,34 +63,67 @@ impl StripeFacts {
 
 /// Returns a stripe's key in the tables: the first eight bytes of its id.
 pub(crate) fn stripe_key(stripe: &StripeId) -> i64 {
-    i64::from_be_bytes(stripe.0.as_chunks().0[0])
+    let [b0, b1, b2, b3, b4, b5, b6, b7, ..] = stripe.0;
+    i64::from_be_bytes([b0, b1, b2, b3, b4, b5, b6, b7])
 }
 
 /// Inserts or updates a stripe's row. The row stays until it is omitted by a live set that is newer than both
-/// `live_set` and the one that the catalog follows.
+/// `live_set_number` and the one that the catalog follows.
 pub(crate) fn upsert_stripe(
     connection: &Connection,
     id: &StripeId,
-    live_set: u64,
+    live_set_number: u64,
     facts: Option<&[u8]>,
 ) -> rusqlite::Result<()> {
     let mut insert = connection.prepare_cached(
-        "INSERT INTO stripes VALUES (?, ?, max(?, coalesce((SELECT number FROM sweep), 0)), ?) ON CONFLICT DO
-         UPDATE SET sweep = max(sweep, excluded.sweep), facts = coalesce(excluded.facts, facts)",
+        "INSERT INTO stripes (stripe, id, sweep, facts)
+             VALUES (?, ?, max(?, coalesce((SELECT number FROM sweep), 0)), ?)
+             ON CONFLICT DO UPDATE SET sweep = max(sweep, excluded.sweep), facts = coalesce(excluded.facts, facts)",
     )?;
-    insert.execute(params![stripe_key(id), id.0, live_set.cast_signed(), facts]).map(drop)
+    insert.execute(params![stripe_key(id), id.0, live_set_number.cast_signed(), facts]).map(drop)
+}
+
+/// Deletes the rows of the stripes that are older than `live_set` and not in it.
+fn delete_omitted_stripes(connection: &Connection, live_set: &LiveSet) -> rusqlite::Result<()> {
+    let mut omitted = Vec::new();
+    let mut older_stripes = connection.prepare("SELECT id FROM stripes WHERE sweep < ?")?;
+    for id in older_stripes.query_map([live_set.number().cast_signed()], |row| row.get(0))? {
+        let id = StripeId(id?);
+        if !live_set.contains(&id) {
+            omitted.push(stripe_key(&id));
+        }
+    }
+    let mut delete = connection.prepare("DELETE FROM stripes WHERE stripe = ?")?;
+    for stripe in omitted {
+        delete.execute([stripe])?;
+    }
+    Ok(())
+}
+
+/// Deletes the records whose stripes have no row, except for the objects in `spared` stripes. Returns how many packs of
+/// the deduplication index it has deleted.
+fn delete_orphans(connection: &Connection, spared: &BTreeSet<StripeId>) -> rusqlite::Result<u64> {
+    connection.execute_batch("CREATE TEMP TABLE IF NOT EXISTS spared (stripe INTEGER); DELETE FROM spared")?;
+    let mut insert = connection.prepare("INSERT INTO spared VALUES (?)")?;
+    for stripe in spared {
+        insert.execute([stripe_key(stripe)])?;
+    }
+    connection.execute_batch(REMOVE_ORPHANS)?;
+    // This counts the rows of the last statement, which deletes the packs.
+    Ok(connection.changes())
 }
 
 impl Catalog {
     /// Returns the cached header fields of a stripe.
     pub(crate) fn facts(&self, stripe: &StripeId) -> Option<StripeFacts> {
-        let sealed: Option<Vec<u8>> = self.read(|connection| {
+        let encrypted: Option<Vec<u8>> = self.read(|connection| {
             let mut query = connection.prepare_cached("SELECT facts FROM stripes WHERE stripe = ?")?;
             query.query_row([stripe_key(stripe)], |row| row.get(0))
         })?;
-        StripeFacts::decode(&self.sealing.open(&stripe.0, &sealed?)?)
+        StripeFacts::decode(&self.sealing.open(&stripe.0, &encrypted?)?)
     }
 
+    /// Inserts or updates a stripe's row, with its header fields encrypted.
     pub(crate) fn upsert_with_facts(
         &self,
         connection: &Connection,
@@ -92,54 +133,39 @@ impl Catalog {
         upsert_stripe(connection, stripe, facts.born, Some(&self.sealing.seal(&stripe.0, &facts.encode())))
     }
 
-    pub(crate) fn store_facts(&self, all: &[(StripeId, StripeFacts)]) {
+    /// Caches the header fields of stripes, unless the disk is nearly full.
+    pub(crate) fn store_facts(&self, stripes: &[(StripeId, StripeFacts)]) {
         self.add(|connection| {
-            all.iter().try_for_each(|(stripe, facts)| self.upsert_with_facts(connection, stripe, facts))
+            stripes.iter().try_for_each(|(stripe, facts)| self.upsert_with_facts(connection, stripe, facts))
         });
     }
 
     /// Returns the live set with this hash, if it is the one that the catalog follows.
-    pub(crate) fn live_set(&self, list: &Digest) -> Option<LiveSet> {
-        let sealed: Vec<u8> =
+    pub(crate) fn live_set(&self, live_set_hash: &Digest) -> Option<LiveSet> {
+        let encrypted: Vec<u8> =
             self.read(|connection| connection.query_row("SELECT list FROM sweep", [], |row| row.get(0)))?;
-        LiveSet::decode(&self.sealing.within(&[b"sweep"]).open(&list.0, &sealed)?).ok()
+        let encoded = self.sealing.within(&[b"sweep"]).open(&live_set_hash.0, &encrypted)?;
+        LiveSet::decode(&encoded).ok()
     }
 
-    /// Stores a live set, whose hash is `list`, and deletes the records of the stripes that it omits. The tree nodes in
-    /// the `spared` stripes stay, for offline mounts. They do not imply that the cluster has those stripes: only the
-    /// table of stripes does.
-    pub(crate) fn follow_live_set(&self, list: &Digest, live_set: &LiveSet, spared: &BTreeSet<StripeId>) {
+    /// Stores a live set, and deletes the records of the stripes that it omits.
+    ///
+    /// The tree nodes in the `spared` stripes stay, because offline mounts still read them. Those stripes lose their
+    /// rows in `stripes` all the same, so nothing assumes that the cluster still has them.
+    pub(crate) fn follow_live_set(&self, live_set_hash: &Digest, live_set: &LiveSet, spared: &BTreeSet<StripeId>) {
         let number = live_set.number().cast_signed();
-        let sealed = self.sealing.within(&[b"sweep"]).seal(&list.0, &live_set.encode());
+        let encrypted = self.sealing.within(&[b"sweep"]).seal(&live_set_hash.0, &live_set.encode());
         let deleted_packs = self.write(|connection| {
-            let mut dead = Vec::new();
-            for id in
-                connection.prepare("SELECT id FROM stripes WHERE sweep < ?")?.query_map([number], |row| row.get(0))?
-            {
-                let id = StripeId(id?);
-                if !live_set.contains(&id) {
-                    dead.push(stripe_key(&id));
-                }
-            }
-            let mut delete = connection.prepare("DELETE FROM stripes WHERE stripe = ?")?;
-            for stripe in dead {
-                delete.execute([stripe])?;
-            }
-            connection.execute("INSERT OR REPLACE INTO sweep VALUES (1, ?, ?)", params![number, sealed])?;
-            connection.execute_batch("CREATE TEMP TABLE IF NOT EXISTS spared (stripe INTEGER); DELETE FROM spared")?;
-            let mut insert = connection.prepare("INSERT INTO spared VALUES (?)")?;
-            for stripe in spared {
-                insert.execute([stripe_key(stripe)])?;
-            }
-            connection.execute_batch(REMOVE_ORPHANS)?;
-            // This counts the rows of the last statement, which deletes the chunk index's records.
-            Ok(connection.changes())
+            delete_omitted_stripes(connection, live_set)?;
+            connection.execute("INSERT OR REPLACE INTO sweep VALUES (1, ?, ?)", params![number, encrypted])?;
+            delete_orphans(connection, spared)
         });
-        if deleted_packs > Some(0) {
+        if deleted_packs.is_some_and(|count| count > 0) {
             self.remove_orphaned_chunks();
         }
+        // Return the freed pages to the file system. The pragma does its work as its rows are read.
         self.write(|connection| {
-            connection.prepare("PRAGMA incremental_vacuum")?.query_map([], |_| Ok(()))?.try_for_each(|it| it)
+            connection.prepare("PRAGMA incremental_vacuum")?.query_map([], |_| Ok(()))?.try_for_each(|row| row)
         });
     }
 }

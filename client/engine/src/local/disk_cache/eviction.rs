@@ -26,12 +26,12 @@ impl Eviction {
         Ok(CacheFiles::lock_existing(folder)?.map(|files| Self { files, kept: Vec::new() }))
     }
 
-    /// Keeps the chunk that `pages` identifies, if the cache has it.
-    pub(crate) fn keep(&mut self, pages: &PageCipher) {
+    /// Keeps the chunk whose label and key `cipher` has, if the cache has that chunk.
+    pub(crate) fn keep(&mut self, cipher: &PageCipher) {
         // The index still lists chunks that have been overwritten. Reading the first page detects that, because it is
         // overwritten first.
-        if let Ok(Some((offset, len))) = self.files.find(pages.label, WaitMode::Yes)
-            && let Ok(Some(_)) = read(&self.files, pages, &(0..1), WaitMode::Yes)
+        if let Ok(Some((offset, len))) = self.files.find(cipher.label, WaitMode::Yes)
+            && let Ok(Some(_)) = read(&self.files, cipher, &(0..1), WaitMode::Yes)
         {
             self.kept.push(offset..offset + PageCipher::sealed_len(len) as u64);
         }

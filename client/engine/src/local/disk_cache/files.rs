@@ -175,16 +175,16 @@ impl CacheFiles {
 
     /// Writes the pages of `items` over the oldest ones, if they fit at all. For [`WriteMode::Direct`], the address and
     /// the length of `sealed` must be multiples of [`PAGE`].
-    pub(crate) fn add(&self, items: &[BatchItem], sealed: &[u8], route: WriteMode) -> io::Result<()> {
+    pub(crate) fn add(&self, items: &[BatchItem], sealed: &[u8], mode: WriteMode) -> io::Result<()> {
         self.index.lock()?;
-        let added = self.add_locked(items, sealed, route);
+        let added = self.add_locked(items, sealed, mode);
         self.index.unlock().and(added)
     }
 
-    fn add_locked(&self, items: &[BatchItem], sealed: &[u8], route: WriteMode) -> io::Result<()> {
+    fn add_locked(&self, items: &[BatchItem], sealed: &[u8], mode: WriteMode) -> io::Result<()> {
         let (filled, capacity) = self.shrink_to_fit()?;
         let Some(last) = capacity.checked_sub(sealed.len() as u64) else { return Ok(()) };
-        let direct = if route == WriteMode::Direct { self.direct.as_ref() } else { None };
+        let direct = if mode == WriteMode::Direct { self.direct.as_ref() } else { None };
 
         // The index starts with the ring buffer's write position.
         let mut next = [0; 8];

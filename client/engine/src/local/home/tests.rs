@@ -1,8 +1,10 @@
 //! Tests of vault folders: names, damaged or half-written files, and the writers' seats.
 
-use potluck_proto::id::NodeId;
+use potluck_proto::id::{ClusterId, NodeId, VaultId};
+use potluck_proto::stripe::Scheme;
 
 use super::*;
+use crate::vault::sheet::SheetNode;
 
 #[test]
 fn vault_names_are_validated_and_resolved() {

@@ -49,7 +49,7 @@ fn time_relative_to_direct(stripes: usize, helpers: &[f64]) -> f64 {
             let sharers = lines.iter().filter(|other| **other == line).count() as f64;
             let left = left - line.map_or(20.0, |helper| helpers[helper]) * MBIT * STEP.as_secs_f64() / sharers;
             it.left = Some(left);
-            if line.is_some() && left > 0.0 && (it.until < Some(now) || schedule.should_recall(it.ticket, now)) {
+            if line.is_some() && left > 0.0 && (it.until < Some(now) || schedule.recall_if_faster(it.ticket, now)) {
                 schedule.on_helper_finished(it.ticket, 2, now);
                 (it.left, it.helper) = (Some(2.0 * SHARD as f64), None);
             } else if left <= 0.0 && line.is_none() && it.helper.is_some() {

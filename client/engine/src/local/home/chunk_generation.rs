@@ -1,0 +1,63 @@
+//! The file that holds the *generation* of a device's deduplication index: a random value from which the index's keys
+//! are derived. Deleting the file makes the whole index, which is in the catalog, unreadable.
+//!
+//! The file has a magic number and then the generation. Up to version 0.3 it was the index itself, and each writer's
+//! seat had one.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+
+use potluck_proto::id::DeviceId;
+use potluck_sys::durable;
+
+use super::writer_state::seat_file_name;
+use super::{GENERATION_FILE, HomeError, MAX_WRITER_SEATS, VaultFolder, io_at, main_device_dir};
+use crate::local::catalog::chunks::IndexOwner;
+use crate::os::FileAt;
+
+const GENERATION_MAGIC: &[u8; 8] = b"potgener";
+const GENERATION_LEN: usize = 32;
+
+/// Reads the generation. Returns `None` if the file is missing, unreadable or in the old format.
+fn read_generation(path: &Path) -> Option<[u8; GENERATION_LEN]> {
+    let mut contents = [0; GENERATION_MAGIC.len() + GENERATION_LEN];
+    File::open(path).ok()?.read_exact_at(&mut contents, 0).ok()?;
+    contents.strip_prefix(GENERATION_MAGIC)?.try_into().ok()
+}
+
+impl VaultFolder {
+    /// Returns the identity of this device's chunk index. If it has none yet, `random` supplies a new generation.
+    pub(crate) fn index_owner(
+        &self,
+        device: DeviceId,
+        random: impl FnOnce() -> [u8; 32],
+    ) -> Result<IndexOwner, HomeError> {
+        // Borrow the lock of the `seen` file, so that two processes do not each create a generation.
+        let _lock = self.lock_seen()?;
+        let generation = match read_generation(&self.path.join(GENERATION_FILE)) {
+            Some(generation) => generation,
+            None => {
+                self.reset_chunk_index()?;
+                let generation = random();
+                self.replace(GENERATION_FILE, &[&GENERATION_MAGIC[..], &generation].concat())?;
+                generation
+            }
+        };
+        Ok(IndexOwner { device, is_nightly: main_device_dir(self).is_some(), generation })
+    }
+
+    /// Makes this device's chunk index unreadable by deleting its generation, and deletes the indexes of older
+    /// versions. A writer that has the index open keeps using it.
+    pub(crate) fn reset_chunk_index(&self) -> Result<(), HomeError> {
+        for path in (0..MAX_WRITER_SEATS).map(|number| self.path.join(seat_file_name(GENERATION_FILE, number))) {
+            match fs::remove_file(&path) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_at(&path)(error)),
+                Err(_) => {}
+                // Sync the deletion. An index that came back after a power cut would name chunks that are gone.
+                Ok(()) => durable::sync_name(&path).map_err(io_at(&path))?,
+            }
+        }
+        Ok(())
+    }
+}
