@@ -1,11 +1,17 @@
 //! Lists the computers that back up into a vault, for `status`, retention and recovery. Nothing here deletes a
 //! snapshot.
 //!
-//! A computer has one or two devices: its own key, and a guest key for nightly backups. What is known about it comes
-//! from two sources. Each scheduled backup carries its settings (*facts*), which a stolen guest key can forge. The
-//! snapshot tree has small trusted records about it (*notes*), which only a device that may prune can write. A backup
-//! belongs to the device that signed it, whatever host name it gives. A *series* is the backups with the same signer,
-//! paths and tags. Layout: FORMAT.md, "Computers".
+//! A computer has one or two devices: its own key, and a guest key for nightly backups. A backup belongs to the device
+//! that signed it, whatever host name it gives. A *series* is the backups with the same signer, paths and tags.
+//!
+//! What is known about a computer comes from two sources (layout: FORMAT.md, "Computers"):
+//!
+//! - *Facts* are the settings that each scheduled backup carries. A thief with a guest key can forge them.
+//! - *Notes* are small trusted records in the snapshot tree, which only a device that may prune can write. An agent
+//!   that may prune records its settings in such a note.
+//!
+//! A computer's *retention preference* says whether its user consents to the automatic deletion of old backups, and how
+//! many daily, weekly, monthly and yearly ones are kept.
 
 mod baselines;
 pub(crate) mod comparison;
@@ -124,7 +130,7 @@ impl ComputerRecord {
         signer_of(listed).is_some_and(|signer| self.devices.contains(&signer))
     }
 
-    /// Fills in the fields that come from its backups and its notes.
+    /// Fills in the fields that come from the computer's backups and its notes.
     async fn add_backups(
         &mut self,
         session: &Session,
@@ -133,43 +139,57 @@ impl ComputerRecord {
         notes: &ComputerNotes,
     ) -> Result<(), SessionError> {
         let now_ms = session.now_ms();
-        // A backup with `--host` does not record its device, so only a note can assign it to a computer.
-        let noted = notes.series(&self.devices);
-        let is_noted = |it: &ListedSnapshot| signer_of(it).is_none() && noted.contains_key(&series_of(it));
-        let mut backups = Vec::from_iter(snapshots.iter().filter(|it| self.has_signed(it) || is_noted(it)));
-        backups.retain(|it| !it.snapshot.is_of_live_files() && !it.snapshot.is_ahead(now_ms));
-        let ends = backups.iter().filter(|it| it.snapshot.complete).map(|it| {
-            let made_ms = it.snapshot.made_ms(now_ms);
-            // A forged duration must not make a backup look recent indefinitely.
-            made_ms.checked_add(it.snapshot.took_ms).filter(|ms| *ms <= now_ms + DAY_MS).unwrap_or(made_ms)
-        });
-        self.backed_up_ms = ends.max();
-        if let Some(name) = notes.name(&self.devices).or(backups.last().map(|it| it.snapshot.host.as_str())) {
+        let backups = self.select_backups(snapshots, notes, now_ms);
+        self.backed_up_ms = last_backup_end_ms(&backups, now_ms);
+        let last_host_name = backups.last().map(|listed| listed.snapshot.host.as_str());
+        if let Some(name) = notes.name(&self.devices).or(last_host_name) {
             self.name = sanitize_host_name(name);
         }
 
-        // Only an agent that may prune writes a rule, the note with its settings.
-        let rule = notes.rule(&self.devices);
-        self.signed_retention = rule.map(|rule| rule.retention);
-        self.is_scheduled = rule.is_some_and(|rule| rule.backs_up);
-        self.may_prune = rule.is_some();
-        if let Some((last, facts)) = last_scheduled(session, state, &backups).await? {
-            self.folders.clone_from(&last.snapshot.paths);
-            self.is_scheduled |= rule.is_none();
-            self.retention = facts.retention;
-            self.signed_retention = match self.signed_retention {
-                // If the agent applies no retention itself, its note lacks its periods and its profile's `forget` rule.
-                // So combine the note with the backup's facts, keeping whichever retains more.
-                Some(rule) if rule.consent != RetentionConsent::Given => Some(rule.longer(facts.retention)),
-                // Without a note, the facts count as signed if the owner's key, rather than a guest's, made the backup.
-                rule => rule.or(last.by.is_none().then_some(facts.retention)),
-            };
-            // Once a computer's key has a passphrase, its agent cannot remove its note. So its backup can override
-            // that.
-            self.may_prune = self.signed_retention.is_some() && facts.prunes != Some(false);
+        let noted_settings = notes.rule(&self.devices);
+        match last_scheduled(session, state, &backups).await? {
+            Some((backup, facts)) => self.add_scheduled_backup(backup, facts, noted_settings),
+            None => {
+                self.signed_retention = noted_settings.map(|settings| settings.retention);
+                self.retention = self.signed_retention.unwrap_or(self.retention);
+                self.is_scheduled = noted_settings.is_some_and(|settings| settings.backs_up);
+                // Only an agent that may prune can note its settings.
+                self.may_prune = noted_settings.is_some();
+            }
         }
-        self.retention = self.signed_retention.unwrap_or(self.retention);
         Ok(())
+    }
+
+    /// Returns the computer's backups, except those that are dated in the future. Snapshots of the vault's live files
+    /// (those that a mount shows) are not backups.
+    fn select_backups<'a>(
+        &self,
+        snapshots: &'a [ListedSnapshot],
+        notes: &ComputerNotes,
+        now_ms: u64,
+    ) -> Vec<&'a ListedSnapshot> {
+        // A backup that was made with `--host` does not record its device, so only a note can assign it to a computer.
+        let noted_series = notes.series(&self.devices);
+        let is_noted =
+            |listed: &ListedSnapshot| signer_of(listed).is_none() && noted_series.contains_key(&series_of(listed));
+        let mut backups = Vec::from_iter(snapshots.iter().filter(|listed| self.has_signed(listed) || is_noted(listed)));
+        backups.retain(|listed| !listed.snapshot.is_of_live_files() && !listed.snapshot.is_ahead(now_ms));
+        backups
+    }
+
+    /// Fills in the computer's settings from its last scheduled backup, and from its agent's note if there is one.
+    fn add_scheduled_backup(&mut self, backup: &ListedSnapshot, facts: BackupFacts, noted_settings: Option<AgentRule>) {
+        self.folders.clone_from(&backup.snapshot.paths);
+        // The backup shows that there was a schedule. Only the note can say that the schedule has been turned off
+        // since.
+        self.is_scheduled = noted_settings.is_none_or(|settings| settings.backs_up);
+        self.signed_retention = trusted_retention(backup, facts, noted_settings);
+        self.retention = self.signed_retention.unwrap_or(facts.retention);
+
+        // When the user protects the key with a passphrase, the agent can neither prune nor remove its old note. So a
+        // backup that denies the right to prune overrides the note.
+        let backup_denies_pruning = facts.prunes == Some(false);
+        self.may_prune = self.signed_retention.is_some() && !backup_denies_pruning;
     }
 
     /// Fills in the fields that come from the vault's list of devices.
@@ -200,20 +220,53 @@ impl ComputerRecord {
         let is_revoked =
             self.devices.iter().any(|device| table.vault_states().has_revoked(session.vault_id(), *device));
         let backups = losses::complete_backups(snapshots, &self.devices, session.now_ms());
-        let made_since = |since_ms| backups.iter().filter(|it| it.snapshot.time_ms > since_ms).count();
-        match notes.successor(session, &self.devices) {
+        if let Some((successor, replaced_ms)) = notes.successor(session, &self.devices) {
             // A replaced computer that continues to back up is in use after all.
-            Some((by, since_ms)) if is_revoked || made_since(since_ms) <= MAX_BACKUPS_AFTER_REPLACEMENT => {
-                ComputerStatus::Replaced { by }
+            let later_backup_count = backups.iter().filter(|listed| listed.snapshot.time_ms > replaced_ms).count();
+            if is_revoked || later_backup_count <= MAX_BACKUPS_AFTER_REPLACEMENT {
+                return ComputerStatus::Replaced { by: successor };
             }
-            _ if self.devices.iter().any(|device| table.vault_states().distrusts(session.vault_id(), *device)) => {
-                ComputerStatus::Revoked
-            }
+        }
+        let is_distrusted =
+            self.devices.iter().any(|device| table.vault_states().distrusts(session.vault_id(), *device));
+        if is_distrusted {
+            ComputerStatus::Revoked
+        } else if is_revoked {
             // The key is revoked, but not as a stolen one.
-            _ if is_revoked => ComputerStatus::Retired,
-            _ => self.status,
+            ComputerStatus::Retired
+        } else {
+            self.status
         }
     }
+}
+
+/// Returns when the last complete one of these backups ended.
+fn last_backup_end_ms(backups: &[&ListedSnapshot], now_ms: u64) -> Option<u64> {
+    let end_times = backups.iter().filter(|listed| listed.snapshot.complete).map(|listed| {
+        let made_ms = listed.snapshot.made_ms(now_ms);
+        // A forged duration must not make a backup look recent indefinitely.
+        made_ms.checked_add(listed.snapshot.took_ms).filter(|end_ms| *end_ms <= now_ms + DAY_MS).unwrap_or(made_ms)
+    });
+    end_times.max()
+}
+
+/// Returns a computer's retention preference, if it comes from a source that a guest cannot forge. `facts` are those of
+/// `backup`, the computer's last scheduled backup.
+fn trusted_retention(
+    backup: &ListedSnapshot,
+    facts: BackupFacts,
+    noted_settings: Option<AgentRule>,
+) -> Option<RetentionPreference> {
+    let Some(AgentRule { retention: noted_retention, .. }) = noted_settings else {
+        let is_signed_by_owner = backup.by.is_none();
+        return is_signed_by_owner.then_some(facts.retention);
+    };
+    if noted_retention.consent == RetentionConsent::Given {
+        return Some(noted_retention);
+    }
+    // An agent that applies no retention itself does not note how much the user wants to keep. The facts have that, so
+    // keep everything that either source keeps.
+    Some(noted_retention.longer(facts.retention))
 }
 
 /// Returns the vault's computers, this one first. `snapshots` must be those of `state`, sorted by time. Notes that
@@ -236,16 +289,20 @@ pub(crate) async fn list_with_notes(
 ) -> Result<Vec<ComputerRecord>, SessionError> {
     let now_ms = session.now_ms();
     let admitted = session.devices().list(state).await?;
-    let writers = admitted.iter().filter(|it| it.cert.rights().contains(Rights::WRITE)).map(|it| it.cert.device());
-    let singles = writers.chain(snapshots.iter().filter_map(signer_of)).map(|device| BTreeSet::from([device]));
-    let groups = Vec::from_iter([own_devices(session)].into_iter().chain(notes.computers()).chain(singles));
+    let writers = admitted
+        .iter()
+        .filter(|device| device.cert.rights().contains(Rights::WRITE))
+        .map(|device| device.cert.device());
+    let single_devices = writers.chain(snapshots.iter().filter_map(signer_of)).map(|device| BTreeSet::from([device]));
+    let groups = Vec::from_iter([own_devices(session)].into_iter().chain(notes.computers()).chain(single_devices));
 
-    // Each device belongs to the first group that has it.
+    // Each device belongs to the first group that has it: this computer, then a computer that the notes describe, and
+    // otherwise a computer of its own.
     let mut assigned = BTreeSet::new();
     let mut computers = Vec::new();
     for mut devices in groups {
         devices.retain(|device| assigned.insert(*device));
-        let Some(first) = devices.first().copied() else { continue };
+        let Some(first_device) = devices.first().copied() else { continue };
         let mut computer = ComputerRecord { devices, is_this: computers.is_empty(), ..ComputerRecord::default() };
         computer.add_backups(session, state, snapshots, notes).await?;
         for device in &admitted {
@@ -254,7 +311,7 @@ pub(crate) async fn list_with_notes(
             }
         }
         if computer.name.is_empty() {
-            computer.name = if computer.is_this { sanitize_host_name(session.host()) } else { first.short() };
+            computer.name = if computer.is_this { sanitize_host_name(session.host()) } else { first_device.short() };
         }
         if computer.is_this {
             computer.may_prune = session.folder().shared_folder().can_prune_unattended()?;
@@ -285,9 +342,9 @@ pub async fn note_successor(session: &Session, old: &BTreeSet<DeviceId>) -> Resu
 /// Removes the note that [`note_successor`] has written.
 pub async fn withdraw_successor(session: &Session, old: &BTreeSet<DeviceId>) -> Result<(), SessionError> {
     let mut notes = ComputerNotes::read(session, &session.state().await?).await?;
-    let own = session.device().to_string();
+    let this_device = session.device().to_string();
     notes.remove(|about, note| {
-        old.contains(&about) && matches!(note, ComputerNote::Successor { device, .. } if *device == own)
+        old.contains(&about) && matches!(note, ComputerNote::Successor { device, .. } if *device == this_device)
     });
     Box::pin(notes.commit(session)).await
 }

@@ -1,13 +1,22 @@
 //! Restores a lost or replaced computer's files onto this one. A recovery may take days, and survives restarts.
 //!
-//! A `Recovery` is a plan and its progress, saved in the vault's local folder. A plan consists of *parts*, each one
-//! backed-up path from one snapshot. While a recovery is *pending*, the nightly run continues it instead of making a
-//! backup. It ends by comparing this computer with the backup. Whatever is missing then becomes a gap, which each
-//! nightly run tries to fill. It never overwrites the user's files: a file whose path is occupied is *put aside*, that
-//! is, restored into a separate folder. Layout: LOCAL-STATE.md, "Recovery".
+//! A `Recovery` is a plan and its progress, saved in the vault's local folder (layout: LOCAL-STATE.md, "Recovery"). A
+//! plan consists of *parts*, each one backed-up path from one snapshot. A recovery never overwrites the user's files: a
+//! file whose path is occupied is *put aside*, that is, restored into a separate folder.
 //!
-//! If the old computer still works, there is a *handover*: it makes a last backup, which the recovery *catches up*
-//! with. Its devices are then *retired*: they lose access, but their backups stay trusted.
+//! | state | meaning |
+//! |---|---|
+//! | *pending* | It has not ended. The nightly run continues it instead of making a backup. |
+//! | *ended* | Backups run again. Files that are still missing are gaps, which each nightly run tries to fill. |
+//! | *provisional* | Pending or ended, but a newer backup of the old computer may still appear. |
+//! | *unfinished* | It is pending or provisional, or has gaps that the user has not accepted. |
+//!
+//! When a newer backup appears, a provisional recovery *catches up*: it switches to a new plan, and the parts of the
+//! old one become *superseded*. A *final* plan never catches up, because the user has chosen its backup or the computer
+//! was stolen.
+//!
+//! If the old computer still works, there is a *handover*: it makes a last backup, which the recovery catches up with.
+//! Its devices are then *retired*: they lose access, but their backups stay trusted.
 //!
 //! `computers` finds the lost computer, `plan` chooses its snapshots, and `attempt` does one run of the work.
 
@@ -81,7 +90,8 @@ pub struct Recovery {
     #[serde(default)]
     gaps: Gaps,
     /// The days (counted from 1970) on which the recovery has waited for nodes or a disk, since the last file arrived.
-    waited: BTreeSet<u64>,
+    #[serde(rename = "waited")]
+    days_without_progress: BTreeSet<u64>,
     #[serde(default)]
     progress: RecoveryProgress,
 }
@@ -97,15 +107,18 @@ struct RecoveryProgress {
     /// The result for each part, by its index in the plan.
     parts: BTreeMap<usize, PartResult>,
     /// The parts whose first comparison is done. Only that one reads the contents of every local file.
-    read_parts: BTreeSet<usize>,
+    #[serde(rename = "read_parts")]
+    fully_compared_parts: BTreeSet<usize>,
     /// The recovery has ended at least once. From then on, a restored file that the user deletes is not restored again.
-    is_handed_over: bool,
+    #[serde(rename = "is_handed_over")]
+    has_ended_once: bool,
     /// The last run was not waiting for any node.
     waits_only_for_disk: bool,
     /// A later backup has replaced one whose files were already restored, and may have deleted some of them.
     has_leftovers: bool,
     /// The number of files that were put aside when the recovery first caught up with a later backup after its end.
-    aside_before: Option<u64>,
+    #[serde(rename = "aside_before")]
+    put_aside_before_catch_up: Option<u64>,
 }
 
 impl Recovery {
@@ -113,6 +126,7 @@ impl Recovery {
     #[must_use]
     pub fn new(plan: RecoveryPlan) -> Self {
         Self {
+            // A plan that was made from an outdated view of the vault may have missed the newest backup.
             provisional_ms: plan.stale_ms.filter(|_| !plan.is_final()),
             handover: None,
             late_conflicts: 0,
@@ -121,7 +135,7 @@ impl Recovery {
             ended_ms: None,
             new_folders: Vec::new(),
             gaps: Gaps::default(),
-            waited: BTreeSet::new(),
+            days_without_progress: BTreeSet::new(),
             progress: RecoveryProgress::default(),
         }
     }
@@ -138,7 +152,7 @@ impl Recovery {
     /// Returns whether some files are waiting for offline nodes.
     #[must_use]
     pub fn waits_for_nodes(&self) -> bool {
-        !self.waited.is_empty() && !self.progress.waits_only_for_disk
+        !self.days_without_progress.is_empty() && !self.progress.waits_only_for_disk
     }
 
     /// Returns whether a newer backup than the plan's may still appear, for example because nodes were offline when it
@@ -201,9 +215,13 @@ impl Recovery {
 
     /// Cancels the recovery and gives up the missing files, so that backups can begin.
     pub fn cancel(vault: &VaultFolder) -> std::io::Result<()> {
-        let is_open = Self::is_pending(vault) || Self::unfinished(vault).is_some();
+        let has_work_left = Self::is_pending(vault) || Self::unfinished(vault).is_some();
+        if !has_work_left {
+            return Ok(());
+        }
         let file = recovery::recovery_file(vault);
-        if is_open { std::fs::remove_file(&file).and_then(|()| durable::sync_name(&file)) } else { Ok(()) }
+        std::fs::remove_file(&file)?;
+        durable::sync_name(&file)
     }
 
     /// Switches to another plan for the same computer and home folder. The local paths stay the same. A file that is
@@ -227,12 +245,14 @@ impl Recovery {
             // were replaced since. So start a new ledger.
             self.progress.ledger_id = None;
         }
+        // Only a switch to a later backup can show that restored files were deleted since. A final plan may be an
+        // earlier one.
         self.progress.has_leftovers = !plan.is_final();
         self.plan.replace_with(plan);
         self.ended_ms = None;
-        self.waited.clear();
+        self.days_without_progress.clear();
         self.progress.parts.clear();
-        self.progress.read_parts.clear();
+        self.progress.fully_compared_parts.clear();
     }
 
     /// Updates a provisional plan to the lost computer's newest backup. It needs a quorum, and does not save the
@@ -252,33 +272,16 @@ impl Recovery {
         if let Some(lost) = lost
             && !self.plan.is_chosen
         {
-            let places = &self.plan.locations;
-            let mut plan =
-                RecoveryPlan::of((session, &state), lost, (&places.home, places.is_untrusted), may_write).await?;
-            plan.adopt_surviving_disks(&self.plan);
+            let locations = &self.plan.locations;
+            let mut newer_plan =
+                RecoveryPlan::of((session, &state), lost, (&locations.home, locations.is_untrusted), may_write).await?;
+            newer_plan.adopt_surviving_disks(&self.plan);
             // After a mass deletion or rewrite, the newer backup may be encrypted by ransomware. So first finish
             // restoring the older backup.
-            let is_suspect = plan.losses.iter().any(|loss| loss.before_ms >= self.plan.backup_ms);
-            if is_suspect && self.ended_ms.is_none() {
+            if self.ended_ms.is_none() && self.has_large_loss_until(&newer_plan) {
                 return Ok(());
             }
-            if is_suspect {
-                plan.add_note(Message::plain(
-                    "The files from before stay here, and their newer versions are put aside.",
-                ));
-            }
-            let paths = lost.main_backup().snapshot.paths.iter();
-            let new =
-                Vec::from_iter(paths.filter(|path| !self.plan.covers(path) && !self.plan.is_on_surviving_disk(path)));
-            if self.ended_ms.is_some() {
-                self.progress.aside_before.get_or_insert(self.tally.put_aside);
-            }
-            self.switch_plan(plan);
-            if is_suspect {
-                // Without the superseded parts, the older files count as the user's own, and are not replaced.
-                self.plan.superseded.clear();
-            }
-            self.new_folders.extend(new.into_iter().map(|path| self.plan.locations.local_path(path)));
+            self.adopt_newer_plan(newer_plan, lost);
         }
 
         if state.freshness == Freshness::Current {
@@ -290,18 +293,48 @@ impl Recovery {
         Ok(())
     }
 
+    /// Returns whether many files were deleted or rewritten between the current plan's backup and that of `newer_plan`.
+    fn has_large_loss_until(&self, newer_plan: &RecoveryPlan) -> bool {
+        newer_plan.losses.iter().any(|loss| loss.before_ms >= self.plan.backup_ms)
+    }
+
+    /// Switches to the plan for a newer backup of the `lost` computer, and records the folders that this backup adds.
+    fn adopt_newer_plan(&mut self, mut newer_plan: RecoveryPlan, lost: &LostComputer) {
+        let keeps_older_files = self.has_large_loss_until(&newer_plan);
+        if keeps_older_files {
+            newer_plan
+                .add_note(Message::plain("The files from before stay here, and their newer versions are put aside."));
+        }
+        // A folder on a disk that has survived was left out of the plan on purpose, so it is not new.
+        let paths = lost.main_backup().snapshot.paths.iter();
+        let added_paths =
+            Vec::from_iter(paths.filter(|path| !self.plan.covers(path) && !self.plan.is_on_surviving_disk(path)));
+        if self.ended_ms.is_some() {
+            self.progress.put_aside_before_catch_up.get_or_insert(self.tally.put_aside);
+        }
+        self.switch_plan(newer_plan);
+        if keeps_older_files {
+            // Without the superseded parts, the older files count as the user's own, and are not replaced.
+            self.plan.superseded.clear();
+        }
+        self.new_folders.extend(added_paths.into_iter().map(|path| self.plan.locations.local_path(path)));
+    }
+
     /// Retires the `old` computer if it has made its last backup, or if that backup is no longer expected.
     async fn end_handover(&mut self, session: &Session, old: Option<&LostComputer>) -> Result<(), SessionError> {
         let Some(handover) = &self.handover else { return Ok(()) };
-        let has_ended = old.is_some_and(LostComputer::has_made_last_backup);
+        let has_made_final_backup = old.is_some_and(LostComputer::has_made_last_backup);
         let is_overdue = handover.is_overdue(session).await;
-        if !has_ended && !is_overdue && !old.is_some_and(|old| old.is_revoked) {
+        let is_revoked = old.is_some_and(|old| old.is_revoked);
+        let must_keep_waiting = !has_made_final_backup && !is_overdue && !is_revoked;
+        if must_keep_waiting {
             return Ok(());
         }
         let name = human::name(self.plan.host.as_bytes());
-        if !handover.retire(session).await? {
+        let are_all_retired = handover.retire(session).await?;
+        if !are_all_retired {
             // Some of the old computer's last writes are not merged yet. A key that may prune retries at the next run.
-            // A nightly key can never merge them, so it asks the user to revoke the computer.
+            // The guest key for nightly backups can never merge them, so it asks the user to revoke the computer.
             if session.may_remove().is_ok() && !is_overdue {
                 return Ok(());
             }
@@ -310,7 +343,7 @@ impl Recovery {
                 format!("{name} is not shut out: see 'potluck device list', and revoke it."),
             ));
         }
-        if !has_ended {
+        if !has_made_final_backup {
             self.plan.is_partial = true;
             let date = human::date(self.plan.backup_ms);
             self.plan.add_note(Message::plain(format!("What has changed on {name} since {date} is only there.")));
@@ -328,28 +361,34 @@ impl Recovery {
         (home, vault): (&Home, &VaultFolder),
         reporter: &dyn Reporter,
     ) -> Result<(), RestoreError> {
-        let failed = |source| RestoreError { restored: 0, key: None, source };
-        // On a plan's first run, record the target disks and recreate the folders that were erased from the backup.
-        if self.progress.parts.is_empty() {
-            for (_, local_path) in self.plan.path_mappings() {
-                self.progress.disks.record(&local_path);
-            }
-            for local_path in self.plan.emptied.iter().map(|path| self.plan.locations.local_path(path)) {
-                // An error is ignored: the files are restored anyway, and the next backup reports the missing folder.
-                _ = durable::make_plain_folder(&local_path);
-            }
+        let to_restore_error = |source| RestoreError { restored: 0, key: None, source };
+        let is_first_run_of_plan = self.progress.parts.is_empty();
+        if is_first_run_of_plan {
+            self.prepare_targets();
         }
 
         let ledger_id = *self.progress.ledger_id.get_or_insert(session.now_ms());
-        self.write(vault).map_err(|error| failed(FileError::Write(recovery::recovery_file(vault), error)))?;
-        let ledger = RecoveryLedger::open(vault, ledger_id).map_err(|error| failed(FileError::Read(error)))?;
+        self.write(vault).map_err(|error| to_restore_error(FileError::Write(recovery::recovery_file(vault), error)))?;
+        let ledger =
+            RecoveryLedger::open(vault, ledger_id).map_err(|error| to_restore_error(FileError::Read(error)))?;
         let attempt =
             RecoveryAttempt { recovery: self, session, home, vault, reporter, ledger, choices: UserChoices::of(vault) };
         let run: BoxFuture<'_, _> = Box::pin(attempt.run());
-        run.await.map_err(failed)?;
+        run.await.map_err(to_restore_error)?;
 
-        let Some(before) = self.progress.aside_before else { return Ok(()) };
-        self.late_conflicts = self.tally.put_aside.saturating_sub(before);
-        self.write(vault).map_err(|error| failed(FileError::Write(recovery::recovery_file(vault), error)))
+        let Some(put_aside_before) = self.progress.put_aside_before_catch_up else { return Ok(()) };
+        self.late_conflicts = self.tally.put_aside.saturating_sub(put_aside_before);
+        self.write(vault).map_err(|error| to_restore_error(FileError::Write(recovery::recovery_file(vault), error)))
+    }
+
+    /// Records the disks that the plan restores to, and recreates the folders that were erased from the backup.
+    fn prepare_targets(&mut self) {
+        for (_, local_path) in self.plan.path_mappings() {
+            self.progress.disks.record(&local_path);
+        }
+        for local_path in self.plan.emptied.iter().map(|path| self.plan.locations.local_path(path)) {
+            // An error is ignored: the files are restored anyway, and the next backup reports the missing folder.
+            _ = durable::make_plain_folder(&local_path);
+        }
     }
 }

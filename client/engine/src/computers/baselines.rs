@@ -1,8 +1,9 @@
-//! Chooses the *baselines* for loss detection: the earlier backups with which a new backup is compared.
+//! Chooses the *baselines*: the earlier backups with which a new backup is compared, to detect mass deletion and
+//! ransomware.
 //!
 //! Each file must be compared with the last backup that *covered* it: the file was within that backup's paths, and not
 //! excluded. Usually that is the previous backup. After the user has added a folder or removed an exclusion, it may be
-//! an older one. A folder is *reopened* if an exclusion in it has been removed.
+//! an older one. A folder is *reopened* if an exclusion in it has been removed. A *key* is a path as a tree stores it.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +15,7 @@ use crate::session::{ListedSnapshot, Reader, SessionError};
 use crate::vault::attributes::{ExcludedNames, Provenance};
 use crate::vault::path::{self, is_within};
 
-/// The maximum number of additional baselines for one folder, for each of those two reasons.
+/// The maximum number of baselines that each of the two searches adds: that for subfolders, and that for exclusions.
 const MAX_EXTRA_BASELINES: usize = 8;
 
 /// The maximum number of folders with changed exclusions that are traced back through earlier backups.
@@ -27,24 +28,34 @@ pub(super) fn has_folder(listed: &ListedSnapshot, folder: &[u8]) -> bool {
 
 /// Returns the indexes of the `earlier` backups with which a backed-up folder is compared, the newest first.
 ///
-/// That is the last backup of the whole folder. If there is none, or it is more than `CURRENT_BACKUP_AGE_MS` older than
-/// the newest backup, the user has widened the selection. The recent backups of the folder's subfolders then come
-/// first.
+/// Usually that is only the last backup of the whole folder. But if the user has backed up just `~/Photos` and now
+/// backs up `~`, the whole folder has no recent backup. The recent backups of its subfolders then come first.
 pub(super) fn baselines_by_paths(earlier: &[&ListedSnapshot], folder: &[u8]) -> Vec<usize> {
-    let whole = earlier.iter().rposition(|listed| has_folder(listed, folder));
-    let last_ms = earlier.last().map_or(0, |last| last.snapshot.time_ms);
-    let is_current = |index: &usize| earlier[*index].snapshot.time_ms.saturating_add(CURRENT_BACKUP_AGE_MS) >= last_ms;
-    let mut found = Vec::new();
-    if !whole.as_ref().is_some_and(is_current) {
-        let mut seen = BTreeSet::new();
-        let has_part = |index: &usize| {
-            let paths = &earlier[*index].snapshot.paths;
-            paths.iter().any(|path| path.starts_with(b"/") && is_within(path, folder)) && seen.insert(paths)
-        };
-        found.extend((0..earlier.len()).rev().take_while(is_current).filter(has_part).take(MAX_EXTRA_BASELINES));
+    let newest_ms = earlier.last().map_or(0, |newest| newest.snapshot.time_ms);
+    let is_recent =
+        |listed: &ListedSnapshot| listed.snapshot.time_ms.saturating_add(CURRENT_BACKUP_AGE_MS) >= newest_ms;
+    let whole_folder_index = earlier.iter().rposition(|listed| has_folder(listed, folder));
+    if let Some(index) = whole_folder_index
+        && is_recent(earlier[index])
+    {
+        return vec![index];
     }
-    found.extend(whole);
-    found
+
+    // Take the newest backup of each set of paths that includes a subfolder.
+    let mut baselines = Vec::new();
+    let mut seen_path_sets = BTreeSet::new();
+    for (index, listed) in earlier.iter().enumerate().rev() {
+        if !is_recent(listed) || baselines.len() == MAX_EXTRA_BASELINES {
+            break;
+        }
+        let paths = &listed.snapshot.paths;
+        let has_subfolder = paths.iter().any(|path| path.starts_with(b"/") && is_within(path, folder));
+        if has_subfolder && seen_path_sets.insert(paths) {
+            baselines.push(index);
+        }
+    }
+    baselines.extend(whole_folder_index);
+    baselines
 }
 
 /// A folder in which the new backup includes something that the last one excluded.
@@ -65,52 +76,71 @@ pub(super) async fn reopened_folders(
     while reopened.len() < MAX_TRACED_FOLDERS
         && let Some(difference) = differences.next().await?
     {
-        let [before, now] = [&difference.left, &difference.right]
-            .map(|it| it.as_ref().map(Provenance::of).unwrap_or_default().excluded);
-        if !before.is_subset(&now) && folders.iter().any(|folder| is_within(&difference.key, folder)) {
-            reopened.push(ReopenedFolder { key: difference.key, excluded: before });
+        let excluded_before = difference.left.as_ref().map(Provenance::of).unwrap_or_default().excluded;
+        let excluded_now = difference.right.as_ref().map(Provenance::of).unwrap_or_default().excluded;
+        let has_lost_exclusion = !excluded_before.is_subset(&excluded_now);
+        if has_lost_exclusion && folders.iter().any(|folder| is_within(&difference.key, folder)) {
+            reopened.push(ReopenedFolder { key: difference.key, excluded: excluded_before });
         }
     }
     Ok(reopened)
 }
 
-/// For each `reopened` folder, finds the last `earlier` backup that still had the files which were then excluded for a
-/// while. Returns the indexes of those backups. `coverage` is that of the new backup.
+/// Returns the indexes of the `earlier` backups that last had the excluded files of the `reopened` folders.
+///
+/// For example, Monday's backup has `~/Videos`, Tuesday's excludes it, and Wednesday's includes it again. Wednesday's
+/// videos must then be compared with Monday's. `coverage` says which paths the new backup covers.
 pub(super) async fn baselines_before_exclusions(
     earlier: &[&ListedSnapshot],
-    reader: impl Fn(&ListedSnapshot) -> Reader,
+    open_reader: impl Fn(&ListedSnapshot) -> Reader,
     reopened: &[ReopenedFolder],
     coverage: &mut Coverage,
 ) -> Result<BTreeSet<usize>, SessionError> {
-    let last_ms = earlier.last().map_or(0, |last| last.snapshot.time_ms);
-    let mut found = BTreeSet::new();
+    let mut baselines = BTreeSet::new();
     for folder in reopened {
-        let mut searched = folder.excluded.clone();
-        // Go back in time, and examine a backup only where the folder's exclusions have changed.
-        for (index, listed) in earlier.iter().enumerate().rev().filter(|(_, it)| has_folder(it, &folder.key)) {
-            if found.len() == MAX_EXTRA_BASELINES
-                || listed.snapshot.time_ms.saturating_add(DELETED_FILE_RETENTION_MS) < last_ms
-            {
-                break;
-            }
-            let reader = reader(listed);
-            let Some(entry) = reader.get(&folder.key).await? else { break };
-            let excluded = Provenance::of(&entry).excluded;
-            let has_same_exclusions = excluded == searched;
-            searched = excluded;
-            if has_same_exclusions {
-                continue;
-            }
-            if has_reopened_child(&reader, folder, coverage).await? {
-                found.insert(index);
-                break;
-            }
-            if searched.is_empty() {
-                break;
-            }
+        if baselines.len() == MAX_EXTRA_BASELINES {
+            break;
         }
+        baselines.extend(last_backup_before_exclusion(earlier, &open_reader, folder, coverage).await?);
     }
-    Ok(found)
+    Ok(baselines)
+}
+
+/// Goes back in time through the `earlier` backups, and returns the index of the first that has a formerly excluded
+/// child of `folder`.
+async fn last_backup_before_exclusion(
+    earlier: &[&ListedSnapshot],
+    open_reader: &impl Fn(&ListedSnapshot) -> Reader,
+    folder: &ReopenedFolder,
+    coverage: &mut Coverage,
+) -> Result<Option<usize>, SessionError> {
+    let newest_ms = earlier.last().map_or(0, |newest| newest.snapshot.time_ms);
+    let mut later_exclusions = folder.excluded.clone();
+    for (index, listed) in earlier.iter().enumerate().rev() {
+        if !has_folder(listed, &folder.key) {
+            continue;
+        }
+        let is_too_old = listed.snapshot.time_ms.saturating_add(DELETED_FILE_RETENTION_MS) < newest_ms;
+        if is_too_old {
+            return Ok(None);
+        }
+        let reader = open_reader(listed);
+        let Some(folder_entry) = reader.get(&folder.key).await? else { return Ok(None) };
+        let exclusions = Provenance::of(&folder_entry).excluded;
+        // A backup with the same exclusions as the one after it lacks the same children.
+        if exclusions == later_exclusions {
+            continue;
+        }
+        if has_reopened_child(&reader, folder, coverage).await? {
+            return Ok(Some(index));
+        }
+        // This backup excluded nothing in the folder, so the excluded children did not exist at that time.
+        if exclusions.is_empty() {
+            return Ok(None);
+        }
+        later_exclusions = exclusions;
+    }
+    Ok(None)
 }
 
 /// Returns whether a backup has a child of this folder that was excluded later, and is now covered again.

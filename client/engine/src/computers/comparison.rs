@@ -2,6 +2,15 @@
 //!
 //! A large loss may be an accident or ransomware, so it triggers a warning and protects the earlier backup from
 //! retention. `loss_rule` says how many files make a loss large. Nothing here changes the vault.
+//!
+//! Not every changed file is lost. These do not count: a file that has moved, a file that every backup finds rewritten,
+//! and a picture in which only the metadata (EXIF tags) was edited. Two terms describe files that the user was not
+//! working on:
+//!
+//! - A *settled* file had the same content in the two backups before the loss.
+//! - A *dormant* file was last modified more than 30 days ago.
+//!
+//! A *key* is a path as a snapshot's tree stores it. A *precious* file is a photo, a video or a document.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -28,20 +37,23 @@ const MAX_CHANGED_FILES: usize = 500_000;
 /// A version older than this is *dormant*, and any change to it counts as a rewrite. A file in daily use never is.
 const DORMANT_MS: u64 = 30 * DAY_MS;
 
+/// If a folder had more than this many files for each lost one, their exact number no longer affects the loss rule.
+const MAX_COUNTED_FILES_PER_LOST_FILE: u64 = 4;
+
 /// Returns the ids of a file's first `MAX_COMPARED_CHUNKS` chunks.
 async fn chunk_ids(reader: &Reader, entry: &Entry) -> Result<HashSet<ChunkId>, SessionError> {
-    let mut pieces = FileParts::whole(entry);
+    let mut file_parts = FileParts::whole(entry);
     let mut ids = HashSet::new();
     for _ in 0..MAX_COMPARED_CHUNKS {
-        let Some(FilePart::Chunk { chunk, .. }) = pieces.next(reader, reader.keys()).await? else { break };
+        let Some(FilePart::Chunk { chunk, .. }) = file_parts.next(reader, reader.keys()).await? else { break };
         ids.insert(chunk.id);
     }
     Ok(ids)
 }
 
-/// Two backups of one computer.
+/// Two backups of one computer that are compared.
 pub(crate) struct BackupPair {
-    /// The backup before the older one, if there is one.
+    /// The backup before the older one, if there is one. It shows which files were changing already before the pair.
     pub(crate) previous: Option<Reader>,
     pub(crate) older: Reader,
     pub(crate) newer: Reader,
@@ -98,7 +110,8 @@ pub(super) struct LossScope<'a> {
     /// The paths that the newer backup covers, that is, was asked to back up and did not exclude. A missing file
     /// outside them does not count as deleted.
     pub(super) coverage: &'a mut Coverage,
-    /// The coverage of the backups between the two. A path that one of them covers is compared with that one instead.
+    /// A file is compared with the last backup that covered it, so the pair need not be adjacent. This is the coverage
+    /// of the backups between them, whose paths are skipped here.
     pub(super) between: &'a mut [Coverage],
 }
 
@@ -110,8 +123,8 @@ pub(super) struct OutdatedVersions {
 
 impl OutdatedVersions {
     pub(super) fn of(gaps: &Gaps, made_ms: u64) -> Self {
-        let named = gaps.all().iter().filter(|gap| gap.kind == GapKind::Room && gap.earlier_versions > 0);
-        Self { keys: named.flat_map(|gap| path::file(&gap.path)).collect(), made_ms }
+        let space_gaps = gaps.all().iter().filter(|gap| gap.kind == GapKind::Room && gap.earlier_versions > 0);
+        Self { keys: space_gaps.flat_map(|gap| path::file(&gap.path)).collect(), made_ms }
     }
 
     /// Returns whether one of these files was modified again after that backup, which shows that it is in regular use.
@@ -123,16 +136,16 @@ impl OutdatedVersions {
 /// A file that the newer backup has deleted or rewritten, unless it turns out to have moved.
 struct LostFile {
     /// A hash of its old content, by which a move is recognised.
-    content: u64,
+    content_hash: u64,
     /// The index of its backed-up folder.
-    folder: usize,
+    folder_index: usize,
     /// It is a photo, a video or a document.
     is_precious: bool,
     /// The file was not in active use: the two backups before the loss had the same version.
     is_settled: bool,
     is_deleted: bool,
     /// It is a picture of about its old size, so perhaps only its metadata has changed.
-    may_be_tagged: bool,
+    may_be_metadata_edit: bool,
 }
 
 impl LostFile {
@@ -144,118 +157,199 @@ impl LostFile {
     }
 }
 
+/// The files that one backed-up folder has lost, counted in two ways.
+#[derive(Clone, Copy, Default)]
+struct FolderLoss {
+    all_files: LossCounts,
+    /// Without the pictures in which perhaps only the metadata was edited.
+    without_edited_pictures: LossCounts,
+}
+
 /// Returns the number of files that the newer backup has lost, in those folders whose loss is large.
-///
-/// A file that has moved is not lost, and neither is one that is rewritten all the time. Well-known folders, such as
-/// the trash, are ignored. `stand_ins` are the files of which the older backup has only an outdated version.
 pub(super) async fn large_loss(
     session: &Session,
     pair: &BackupPair,
-    stand_ins: &OutdatedVersions,
+    outdated: &OutdatedVersions,
     scope: LossScope<'_>,
 ) -> Result<u64, SessionError> {
-    let BackupPair { previous, older, newer, .. } = pair;
-    let folders = Vec::from_iter(scope.folders.iter().flat_map(path::dir));
-    let content = |entry: &Entry| content_hash(session, entry);
-    let mut differences = older.differences(newer);
-    let mut lost = Vec::new();
-    // How many files have each content that is new in the newer backup. These may be the targets of moves.
-    let mut new_contents = HashMap::<u64, u64>::new();
-    let mut pictures = vec![RewrittenPictures::default(); folders.len()];
-    // A file that the older backup had rewritten too is normally in regular use, and so not lost. Pictures are the
-    // exception if that earlier change only gave them new tags, so collect those.
-    let mut rewritten_before = RewrittenPictures::default();
-    let mut rewritten_twice = Vec::new();
-    while let Some(difference) =
-        differences.next().await?.filter(|_| lost.len() + rewritten_twice.len() < MAX_CHANGED_FILES)
-    {
-        let Difference { key, left, right } = &difference;
-        let folder = folders.iter().position(|folder| key.starts_with(folder));
-        if is_ignored(&difference, folder.map_or(&[], |at| &folders[at])) {
-            continue;
-        }
-        let is_new = |new: &&Entry| {
-            new.kind != EntryKind::Dir
-                && left.as_ref().is_none_or(|old| !session.snapshot_list().same_content(old, new))
-        };
-        if let Some(new) = right.as_ref().filter(is_new).filter(|_| new_contents.len() < MAX_CHANGED_FILES) {
-            *new_contents.entry(content(new)).or_default() += 1;
-        }
-        let (Some(old), Some(folder)) = (left, folder) else {
-            continue;
-        };
+    let folder_keys = Vec::from_iter(scope.folders.iter().flat_map(path::dir));
+    let mut search = LossSearch {
+        session,
+        pair,
+        outdated,
+        folder_keys: &folder_keys,
+        lost_files: Vec::new(),
+        new_content_counts: HashMap::new(),
+        pictures_by_folder: vec![RewrittenPictures::default(); folder_keys.len()],
+        twice_rewritten_pictures: Vec::new(),
+        first_rewrites: RewrittenPictures::default(),
+    };
+    search.collect_lost_files(scope).await?;
+    search.add_twice_rewritten_pictures().await?;
+    let losses = search.count_by_folder();
 
-        let is_in_use = right.as_ref().is_some_and(|new| stand_ins.has_changed_again(key, new));
-        if is_in_use
-            || (right.is_none() && !scope.coverage.covers(key).await?)
-            || any_covers(scope.between, key).await?
-            || !pair.is_deleted_or_rewritten(session, &difference).await?
-        {
-            continue;
+    let mut lost_file_count = 0;
+    for ((folder_key, loss), pictures) in folder_keys.iter().zip(losses).zip(search.pictures_by_folder) {
+        lost_file_count += count_if_large(pair, folder_key, loss, &pictures).await?;
+    }
+    Ok(lost_file_count)
+}
+
+/// The search for the files that the newer backup of a pair has lost.
+struct LossSearch<'a> {
+    session: &'a Session,
+    pair: &'a BackupPair,
+    /// The files of which the older backup has only an outdated version.
+    outdated: &'a OutdatedVersions,
+    /// The backed-up folders that are compared.
+    folder_keys: &'a [Bytes],
+    lost_files: Vec<LostFile>,
+    /// By content hash, the number of files that are new or changed in the newer backup. They may be the targets of
+    /// moves.
+    new_content_counts: HashMap<u64, u64>,
+    /// For each folder, a sample of its rewritten pictures.
+    pictures_by_folder: Vec<RewrittenPictures>,
+    /// The pictures that both backups of the pair have rewritten.
+    twice_rewritten_pictures: Vec<LostFile>,
+    /// A sample of the older backup's changes to those pictures.
+    first_rewrites: RewrittenPictures,
+}
+
+impl LossSearch<'_> {
+    /// Goes through the differences between the two backups, and records the lost files and the new contents.
+    async fn collect_lost_files(&mut self, scope: LossScope<'_>) -> Result<(), SessionError> {
+        let pair = self.pair;
+        let mut differences = pair.older.differences(&pair.newer);
+        while let Some(difference) = differences.next().await? {
+            if self.lost_files.len() + self.twice_rewritten_pictures.len() >= MAX_CHANGED_FILES {
+                break;
+            }
+            let Difference { key, left: old, right: new } = &difference;
+            let folder_index = self.folder_keys.iter().position(|folder_key| key.starts_with(folder_key));
+            if is_ignored(&difference, folder_index.map_or(&[], |index| &self.folder_keys[index])) {
+                continue;
+            }
+            self.record_new_content(&difference);
+            let (Some(old), Some(folder_index)) = (old, folder_index) else { continue };
+
+            let is_expected_change = match new {
+                Some(new) => self.outdated.has_changed_again(key, new),
+                None => !scope.coverage.covers(key).await?,
+            };
+            if is_expected_change || any_covers(scope.between, key).await? {
+                continue;
+            }
+            if pair.is_deleted_or_rewritten(self.session, &difference).await? {
+                self.record_lost_file(key, old, new.as_ref(), folder_index).await?;
+            }
         }
-        let earlier = match previous {
+        Ok(())
+    }
+
+    /// Counts a file's content if the newer backup has added or changed it.
+    fn record_new_content(&mut self, difference: &Difference) {
+        let Some(new) = difference.right.as_ref().filter(|new| new.kind != EntryKind::Dir) else { return };
+        let is_unchanged =
+            difference.left.as_ref().is_some_and(|old| self.session.snapshot_list().same_content(old, new));
+        if !is_unchanged && self.new_content_counts.len() < MAX_CHANGED_FILES {
+            *self.new_content_counts.entry(content_hash(self.session, new)).or_default() += 1;
+        }
+    }
+
+    /// Records a deleted or rewritten file, unless it is in regular use. `new` is `None` if the file was deleted.
+    async fn record_lost_file(
+        &mut self,
+        key: &Bytes,
+        old: &Entry,
+        new: Option<&Entry>,
+        folder_index: usize,
+    ) -> Result<(), SessionError> {
+        let previous_version = match &self.pair.previous {
             Some(previous) => previous.get(key).await?,
             None => None,
         };
-        let is_settled = earlier.as_ref().is_some_and(|earlier| session.snapshot_list().same_content(earlier, old));
-        // Choose the list for this file: `lost`, `rewritten_twice`, or none if it is rewritten all the time.
-        let list = match &earlier {
-            Some(earlier) if right.is_some() && !is_settled => {
-                rewritten_before.add(key, earlier, old).then_some(&mut rewritten_twice)
+        let is_settled =
+            previous_version.as_ref().is_some_and(|version| self.session.snapshot_list().same_content(version, old));
+        let destination = match &previous_version {
+            // Both backups have rewritten the file, so it is in regular use. Only pictures get a second check.
+            Some(version) if new.is_some() && !is_settled => {
+                let is_similar_picture = self.first_rewrites.add(key, version, old);
+                if !is_similar_picture {
+                    return Ok(());
+                }
+                &mut self.twice_rewritten_pictures
             }
-            _ => Some(&mut lost),
+            _ => &mut self.lost_files,
         };
-        if let Some(list) = list {
-            list.push(LostFile {
-                content: content(old),
-                folder,
-                is_precious: is_precious(&key[folders[folder].len()..]),
-                is_settled,
-                is_deleted: right.is_none(),
-                may_be_tagged: right.as_ref().is_some_and(|new| pictures[folder].add(key, old, new)),
-            });
-        }
-    }
-    if let Some(previous) = previous
-        && rewritten_twice.len() as u64 >= MIN_LOST_FILES
-        && Box::pin(rewritten_before.have_only_new_tags(previous, older)).await?
-    {
-        lost.append(&mut rewritten_twice);
+        // Offering a file for the sample also shows whether it is a picture of about its old size.
+        let may_be_metadata_edit = new.is_some_and(|new| self.pictures_by_folder[folder_index].add(key, old, new));
+        destination.push(LostFile {
+            content_hash: content_hash(self.session, old),
+            folder_index,
+            is_precious: is_precious(&key[self.folder_keys[folder_index].len()..]),
+            is_settled,
+            is_deleted: new.is_none(),
+            may_be_metadata_edit,
+        });
+        Ok(())
     }
 
-    // Count each folder's loss twice: with the pictures that may only have new tags, and without them.
-    let mut losses = vec![[LossCounts::default(); 2]; folders.len()];
-    for file in lost {
-        // A file whose content has appeared under another name was moved.
-        if let Some(count @ 1..) = new_contents.get_mut(&file.content) {
-            *count -= 1;
-            continue;
-        }
-        let [with_pictures, without_pictures] = &mut losses[file.folder];
-        file.count_in(with_pictures);
-        if !file.may_be_tagged {
-            file.count_in(without_pictures);
-        }
-    }
-    let mut files = 0;
-    for ((folder, [mut loss, without_pictures]), pictures) in folders.into_iter().zip(losses).zip(pictures) {
-        if loss.files == 0 {
-            continue;
-        }
-        // Count the folder's former files, but only as far as that can change the result.
-        let mut scan = older.scan(folder.clone());
-        let mut former_files = 0;
-        while former_files <= 4 * loss.files
-            && let Some((key, entry)) = scan.next().await?
+    /// Counts the twice rewritten pictures as lost if the first rewrite only edited their metadata. Otherwise, tagging
+    /// an album would hide its encryption by ransomware on the next day.
+    async fn add_twice_rewritten_pictures(&mut self) -> Result<(), SessionError> {
+        if let Some(previous) = &self.pair.previous
+            && self.twice_rewritten_pictures.len() as u64 >= MIN_LOST_FILES
+            && Box::pin(self.first_rewrites.have_only_new_tags(previous, &self.pair.older)).await?
         {
-            former_files += u64::from(entry.kind != EntryKind::Dir && !is_expendable(&key, &folder));
+            self.lost_files.append(&mut self.twice_rewritten_pictures);
         }
-        if loss.is_large(former_files) && Box::pin(pictures.have_only_new_tags(older, newer)).await? {
-            loss = without_pictures;
-        }
-        files += if loss.is_large(former_files) { loss.files } else { 0 };
+        Ok(())
     }
-    Ok(files)
+
+    /// Counts the lost files of each folder. A file whose content has appeared under another name was moved, and does
+    /// not count.
+    fn count_by_folder(&mut self) -> Vec<FolderLoss> {
+        let mut losses = vec![FolderLoss::default(); self.folder_keys.len()];
+        for file in std::mem::take(&mut self.lost_files) {
+            if let Some(move_target_count) = self.new_content_counts.get_mut(&file.content_hash)
+                && *move_target_count > 0
+            {
+                *move_target_count -= 1;
+                continue;
+            }
+            let loss = &mut losses[file.folder_index];
+            file.count_in(&mut loss.all_files);
+            if !file.may_be_metadata_edit {
+                file.count_in(&mut loss.without_edited_pictures);
+            }
+        }
+        losses
+    }
+}
+
+/// Returns the number of files that a folder has lost if that loss is large, and otherwise 0. `pictures` is a sample of
+/// the folder's rewritten pictures, which is downloaded only if the loss seems large.
+async fn count_if_large(
+    pair: &BackupPair,
+    folder_key: &Bytes,
+    loss: FolderLoss,
+    pictures: &RewrittenPictures,
+) -> Result<u64, SessionError> {
+    let mut counts = loss.all_files;
+    if counts.files == 0 {
+        return Ok(0);
+    }
+    let mut scan = pair.older.scan(folder_key.clone());
+    let mut former_file_count = 0;
+    while former_file_count <= MAX_COUNTED_FILES_PER_LOST_FILE * counts.files
+        && let Some((key, entry)) = scan.next().await?
+    {
+        former_file_count += u64::from(entry.kind != EntryKind::Dir && !is_expendable(&key, folder_key));
+    }
+    if counts.is_large(former_file_count) && Box::pin(pictures.have_only_new_tags(&pair.older, &pair.newer)).await? {
+        counts = loss.without_edited_pictures;
+    }
+    Ok(if counts.is_large(former_file_count) { counts.files } else { 0 })
 }
 
 fn content_hash(session: &Session, entry: &Entry) -> u64 {
@@ -264,30 +358,39 @@ fn content_hash(session: &Session, entry: &Entry) -> u64 {
     hasher.finish()
 }
 
+/// One folder in one backup.
+pub(super) struct BackupFolder {
+    pub(super) reader: Reader,
+    pub(super) key: Bytes,
+}
+
 /// Like `large_loss`, for a folder that has another path in the `newer` backup, as when its disk has a new mount point.
 /// It compares only contents, not paths.
 pub(super) async fn large_loss_in_move(
     session: &Session,
-    (older, old_key): (&Reader, Bytes),
-    (newer, new_key): (&Reader, Bytes),
+    older: BackupFolder,
+    newer: BackupFolder,
     coverage: &mut Coverage,
 ) -> Result<u64, SessionError> {
-    let mut unseen = HashMap::new();
+    let BackupFolder { reader: older, key: old_key } = older;
+    let BackupFolder { reader: newer, key: new_key } = newer;
+    // The old contents that the newer backup has not shown yet, each with whether its file is precious.
+    let mut missing_contents = HashMap::new();
     let mut scan = older.scan(old_key.clone());
-    while let Some((key, entry)) = scan.next().await?.filter(|_| unseen.len() < MAX_CHANGED_FILES) {
+    while let Some((key, entry)) = scan.next().await?.filter(|_| missing_contents.len() < MAX_CHANGED_FILES) {
         let moved_key = [&new_key, &key[old_key.len()..]].concat();
         if entry.kind != EntryKind::Dir && !is_expendable(&key, &old_key) && coverage.covers(&moved_key).await? {
-            unseen.insert(content_hash(session, &entry), is_precious(&key[old_key.len()..]));
+            missing_contents.insert(content_hash(session, &entry), is_precious(&key[old_key.len()..]));
         }
     }
-    let former_files = unseen.len() as u64;
+    let former_file_count = missing_contents.len() as u64;
     let mut scan = newer.scan(new_key.clone());
     while let Some((key, entry)) = scan.next().await? {
         if !is_expendable(&key, &new_key) {
-            unseen.remove(&content_hash(session, &entry));
+            missing_contents.remove(&content_hash(session, &entry));
         }
     }
-    let precious = unseen.values().filter(|is_precious| **is_precious).count() as u64;
-    let loss = LossCounts { files: unseen.len() as u64, precious, ..LossCounts::default() };
-    Ok(if loss.is_large(former_files) { loss.files } else { 0 })
+    let precious = missing_contents.values().filter(|is_precious| **is_precious).count() as u64;
+    let loss = LossCounts { files: missing_contents.len() as u64, precious, ..LossCounts::default() };
+    Ok(if loss.is_large(former_file_count) { loss.files } else { 0 })
 }

@@ -2,6 +2,12 @@
 //! it belongs to, and its *setup record*, the copy of the computer's settings that each scheduled backup carries.
 //!
 //! Only the signer is certain. A thief with a guest's key can forge the rest.
+//!
+//! A backup that is made with `--host NAME` is stored under that host name, and records no device.
+//!
+//! A setup record includes a *trail*: the times of the computer's recent scheduled backups. A computer that was cloned
+//! or restored from a disk image shares its key with the original, but their trails *diverge*, as each has backups that
+//! the other lacks.
 
 use std::collections::BTreeSet;
 
@@ -17,17 +23,19 @@ use crate::vault::setup::{BackupTimes, ComputerSetup, selection_id};
 /// The maximum number of entries that are searched for a snapshot's first folder.
 const MAX_SEARCHED_ENTRIES: usize = 256;
 
-/// Returns the device that made a snapshot, or `None` for an owner's backup with `--host`. `by` is set if a guest
-/// signed the snapshot, and takes priority over the device that the snapshot claims.
+/// Returns the device that made a snapshot, or `None` for an owner's backup with `--host`.
 pub(crate) fn signer_of(listed: &ListedSnapshot) -> Option<DeviceId> {
-    listed.by.or(listed.snapshot.device)
+    // A guest's signature takes priority over the device that the snapshot itself claims.
+    let guest_signer = listed.by;
+    guest_signer.or(listed.snapshot.device)
 }
 
 /// Returns the id of a snapshot's *series*: the snapshots with the same signer, paths and tags. The host name counts
 /// only if it was set with `--host`.
-pub(crate) fn series_of(ListedSnapshot { by, snapshot, .. }: &ListedSnapshot) -> String {
+pub(crate) fn series_of(listed: &ListedSnapshot) -> String {
+    let ListedSnapshot { by: guest_signer, snapshot, .. } = listed;
     let mut encoder = Encoder::new();
-    for device in [by, &snapshot.device] {
+    for device in [guest_signer, &snapshot.device] {
         encoder.bytes(device.as_ref().map_or(&[][..], |device| &device.as_bytes()[..]));
     }
     encoder.bytes(if snapshot.device.is_none() { snapshot.host.as_bytes() } else { &[] });
@@ -35,20 +43,23 @@ pub(crate) fn series_of(ListedSnapshot { by, snapshot, .. }: &ListedSnapshot) ->
     blake3::hash(encoder.as_slice()).to_hex()[..32].into()
 }
 
-/// Returns a backup's *lineage*: an identifier that stays the same when tagging, erasing or undoing rewrites the
-/// snapshot. It proves nothing about the files.
+/// Returns an identifier of one backup that, unlike the snapshot's id, stays the same when the snapshot is rewritten:
+/// by changing its tags, by erasing a path from it, or by undoing that. It proves nothing about the files.
 pub(crate) fn lineage_of(listed: &ListedSnapshot) -> String {
     let signer = signer_of(listed).map_or_else(|| listed.snapshot.host.clone(), |device| device.to_string());
     format!("{signer} {} {}", listed.snapshot.time_ms, selection_id(&listed.snapshot.paths, &[]))
 }
 
-/// Returns whether a quoted string in the recorded `nightly.toml` ends in this path's last name. Records of version
-/// 0.4.0 have no better hint at the paths that they were made for. A false "no" is safe: the backups of that path are
-/// then merely kept.
-fn profile_mentions(setup: &ComputerSetup, path: &[u8]) -> bool {
-    let name = String::from_utf8_lossy(path.rsplit(|byte| *byte == b'/').next().unwrap_or_default());
+/// Guesses whether a setup record of version 0.4.0, which does not list its paths, was made for this path.
+///
+/// It searches the recorded `nightly.toml` for a quoted string that ends in the path's last component. For example,
+/// `"~/Photos/"` matches `/home/ann/Photos`. A false "no" is safe, because retention then deletes no backups of that
+/// path.
+fn legacy_profile_mentions_path(setup: &ComputerSetup, path: &[u8]) -> bool {
+    let last_component = String::from_utf8_lossy(path.rsplit(|byte| *byte == b'/').next().unwrap_or_default());
     let profile = setup.profile.as_deref().unwrap_or_default();
-    profile.split(&*name).skip(1).any(|rest| rest.trim_start_matches(['/', '\\']).starts_with(['"', '\'']))
+    let mut texts_after_matches = profile.split(&*last_component).skip(1);
+    texts_after_matches.any(|text| text.trim_start_matches(['/', '\\']).starts_with(['"', '\'']))
 }
 
 /// What a scheduled backup records about its computer.
@@ -66,13 +77,21 @@ impl BackupFacts {
         state: &State,
         listed: &ListedSnapshot,
     ) -> Result<Option<Self>, SessionError> {
+        let Some(setup) = read_setup(session, state, listed).await? else { return Ok(None) };
+
+        // The record is attached to a folder's entry, which a manual or retagged backup may reuse from a scheduled one.
+        // So check that the record was made for this snapshot's paths and tags.
         let snapshot = &listed.snapshot;
-        // A manual or retagged backup can inherit the record, so check that it was made for these paths and tags.
-        let setup = read_setup(session, state, listed).await?.filter(|setup| match &setup.selection {
+        let is_for_this_snapshot = match &setup.selection {
             Some(id) => *id == selection_id(&snapshot.paths, &snapshot.tags),
-            None => snapshot.tags.is_empty() && snapshot.paths.iter().all(|path| profile_mentions(setup, path)),
-        });
-        Ok(setup.map(|setup| Self { retention: RetentionPreference::of(&setup), prunes: setup.prunes }))
+            None => {
+                snapshot.tags.is_empty() && snapshot.paths.iter().all(|path| legacy_profile_mentions_path(&setup, path))
+            }
+        };
+        if !is_for_this_snapshot {
+            return Ok(None);
+        }
+        Ok(Some(Self { retention: RetentionPreference::of(&setup), prunes: setup.prunes }))
     }
 }
 
@@ -93,34 +112,35 @@ pub(crate) async fn read_setup(
     Ok(None)
 }
 
-/// A backup that has a computer's signature, but comes from a clone or from an abandoned state of that computer.
+/// A backup that has a computer's signature, but was made by a clone of it, or before it was reset to a disk image.
 pub(crate) struct DivergedBackup<'a> {
     pub(crate) listed: &'a ListedSnapshot,
     /// Its *trail*: the times of the recent scheduled backups of the computer that made it.
     pub(crate) trail: BackupTimes,
 }
 
-/// Returns the recent backups by these devices whose trails have diverged from this computer's `own` trail, the newest
-/// first.
+/// Returns the recent backups by these devices whose trails have diverged from `own_trail`, which is this computer's.
+/// The newest comes first.
 pub(crate) async fn diverged_backups<'a>(
     session: &Session,
     state: &State,
     snapshots: &'a [ListedSnapshot],
     devices: &BTreeSet<DeviceId>,
-    own: &BackupTimes,
+    own_trail: &BackupTimes,
 ) -> Vec<DivergedBackup<'a>> {
-    let is_unknown =
-        |it: &&ListedSnapshot| own.lacks(it.snapshot.time_ms) && signer_of(it).is_some_and(|by| devices.contains(&by));
-    let unknown = Vec::from_iter(snapshots.iter().rev().filter(is_unknown).take(BackupTimes::LIMIT));
-    let mut strangers = Vec::new();
-    for listed in unknown {
+    let is_missing_from_own_trail = |listed: &&ListedSnapshot| {
+        own_trail.lacks(listed.snapshot.time_ms) && signer_of(listed).is_some_and(|signer| devices.contains(&signer))
+    };
+    let candidates = Vec::from_iter(snapshots.iter().rev().filter(is_missing_from_own_trail).take(BackupTimes::LIMIT));
+    let mut diverged = Vec::new();
+    for listed in candidates {
         match read_setup(session, state, listed).await {
-            Ok(Some(ComputerSetup { trail, .. })) if trail.has_diverged_from(own) => {
-                strangers.push(DivergedBackup { listed, trail })
+            Ok(Some(ComputerSetup { trail, .. })) if trail.has_diverged_from(own_trail) => {
+                diverged.push(DivergedBackup { listed, trail })
             }
             Ok(_) => {}
             Err(error) => tracing::warn!(%error, "cannot tell whether a backup is of a copy of its computer"),
         }
     }
-    strangers
+    diverged
 }

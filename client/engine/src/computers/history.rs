@@ -4,6 +4,10 @@
 //! computer that was recovered from another's backups continues the history of that predecessor; each computer in such
 //! a chain is a *generation*. A backup can forge its host name and its *setup record* (its computer's settings), so a
 //! history decides only what is shown together, and never what is deleted. A file's *key* is its path in a snapshot.
+//!
+//! A computer may have two devices: its own key, and a guest key for nightly backups. A backup that was made with
+//! `--host NAME` records no device, and is grouped by that name. *Notes* are the vault's trusted records about its
+//! computers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -22,6 +26,9 @@ use crate::vault::setup::ComputerSetup;
 
 /// For each computer, the last backups of this many sets of paths are searched for its setup record.
 const MAX_SEARCHED_PATH_SETS: usize = 8;
+
+/// A setup record names the computer's own device and its nightly device.
+const MAX_DEVICES_PER_COMPUTER: usize = 2;
 
 /// How a recovery on this computer has mapped the paths of its predecessor.
 pub struct RecoveredPaths {
@@ -90,13 +97,31 @@ impl Generation {
     /// after a reinstallation. The name does not count if both made nightly backups during the same period.
     fn is_continued_by(&self, other: &Self) -> bool {
         let are_concurrent = match (&self.active_ms, &other.active_ms) {
-            (Some(own), Some(others)) => {
-                self.home.is_some() && other.home.is_some() && own.start() < others.end() && others.start() < own.end()
+            (Some(period), Some(other_period)) => {
+                let both_back_up_nightly = self.home.is_some() && other.home.is_some();
+                both_back_up_nightly && period.start() < other_period.end() && other_period.start() < period.end()
             }
             _ => false,
         };
         self.successor.is_some_and(|by| other.devices.contains(&by))
             || (!self.host.is_empty() && self.host == other.host && !are_concurrent)
+    }
+
+    /// Returns the maps from this generation's paths to those of its history's current computer. `recovered` is the
+    /// mapping of that computer's recovery, if it is known.
+    fn path_maps(&self, current_home: &str, recovered: Option<&RecoveredPaths>) -> Vec<PathMap> {
+        if self.is_this {
+            return Vec::new();
+        }
+        let home = self.home.as_deref().unwrap_or_default();
+        if let Some(recovered) = recovered
+            && self.successor.is_some()
+        {
+            // The recovery maps only the paths of the last predecessor. So if that had `/home/anna` and this generation
+            // had `/home/ann`, first map `/home/ann` to `/home/anna`.
+            return vec![PathMap::of_homes(home, &recovered.old_home), recovered.map.clone()];
+        }
+        vec![PathMap::of_homes(home, current_home)]
     }
 }
 
@@ -112,91 +137,34 @@ impl Histories {
         snapshots: &[ListedSnapshot],
         recovered: Option<&RecoveredPaths>,
     ) -> Result<Self, SessionError> {
-        let mut generations = Vec::<Generation>::new();
-        let notes = ComputerNotes::readable(session, state).await?;
-        for record in Box::pin(list_with_notes(session, state, snapshots, &notes)).await? {
-            let setup = last_setup(session, state, snapshots, &record).await;
-            // The setup record names the computer's own device and its nightly device.
-            let named = setup.iter().flat_map(|setup| setup.devices.iter().take(2)).flat_map(|id| id.parse());
-            let mut new = Generation {
-                devices: record.devices.iter().copied().chain(named).collect(),
-                is_this: record.is_this,
-                successor: successor_of(&record, &notes),
-                home: setup.map(|setup| setup.home),
-                ..Generation::default()
-            };
-            // Merge the generations that share a device with this one.
-            let devices = new.devices.clone();
-            for same in generations.extract_if(.., |other| !other.devices.is_disjoint(&devices)) {
-                new.devices.extend(same.devices);
-                new.is_this |= same.is_this;
-                new.successor = same.successor.or(new.successor);
-                new.home = same.home.or(new.home);
-            }
-            generations.push(new);
-        }
-
-        // Assign each backup to its generation. One that was made with `--host` may start a new generation.
-        for listed in snapshots.iter().filter(|listed| !listed.snapshot.is_of_live_files()) {
-            let index = generations.iter().position(|it| it.has_made(listed)).unwrap_or_else(|| {
-                generations.push(Generation::default());
-                generations.len() - 1
-            });
-            let generation = &mut generations[index];
-            let made_ms = listed.snapshot.made_ms(session.now_ms());
-            let first_ms = generation.active_ms.as_ref().map_or(made_ms, |times| *times.start());
-            generation.active_ms = Some(first_ms..=made_ms);
-            generation.host.clone_from(&listed.snapshot.host);
-        }
-        for own in generations.iter_mut().filter(|it| it.is_this && it.host.is_empty()) {
-            own.host = session.host().into();
-        }
+        let mut generations = read_generations(session, state, snapshots).await?;
+        record_backups(session, &mut generations, snapshots);
         Ok(Self::of(generations, recovered))
     }
 
-    /// Joins the generations that continue each other into histories.
+    /// Joins the generations that continue each other into histories, and maps their paths.
     fn of(generations: Vec<Generation>, recovered: Option<&RecoveredPaths>) -> Self {
-        // Give each generation a history number, and merge the numbers wherever one continues another.
-        let mut numbers = Vec::from_iter(0..generations.len());
-        for (one, earlier) in generations.iter().enumerate() {
-            for (other, _) in generations.iter().enumerate().filter(|(_, later)| earlier.is_continued_by(later)) {
-                let joined = numbers[one];
-                let target = numbers[other];
-                for number in numbers.iter_mut().filter(|number| **number == joined) {
-                    *number = target;
-                }
-            }
-        }
-        let mut histories = BTreeMap::<usize, Vec<Generation>>::new();
-        for (generation, number) in generations.into_iter().zip(numbers) {
-            histories.entry(number).or_default().push(generation);
-        }
+        let histories = group_into_histories(generations);
+        let this_computer = histories.values().flatten().find(|generation| generation.is_this);
+        let local_home = this_computer.and_then(|generation| generation.home.clone()).unwrap_or_else(local_home_folder);
 
-        // Map each generation's paths to those of its history's current computer.
-        let own = histories.values().flatten().find(|it| it.is_this);
-        let own_home = own.and_then(|it| it.home.clone()).unwrap_or_else(local_home_folder);
-        let mut all = Vec::new();
-        for (history, mut members) in histories {
-            members.sort_by_key(|it| (it.is_this, it.last_ms()));
-            let is_this = members.iter().any(|it| it.is_this);
-            let name = members.last().map(|it| it.host.clone()).unwrap_or_default();
-            let last_home = members.iter().rev().find_map(|it| it.home.clone());
-            let home = if is_this { own_home.clone() } else { last_home.unwrap_or_default() };
-            let has_foreign_home = !home.is_empty() && home != own_home;
-            for generation in members {
-                let old_home = generation.home.as_deref().unwrap_or_default();
-                let maps = match recovered {
-                    _ if generation.is_this => Vec::new(),
-                    Some(recovered) if is_this && generation.successor.is_some() => {
-                        vec![PathMap::of_homes(old_home, &recovered.old_home), recovered.map.clone()]
-                    }
-                    _ => vec![PathMap::of_homes(old_home, &home)],
-                };
+        let mut origins = Vec::new();
+        for (history, mut generations) in histories {
+            // The history's current computer sorts last.
+            generations.sort_by_key(|generation| (generation.is_this, generation.last_ms()));
+            let is_this = generations.iter().any(|generation| generation.is_this);
+            let name = generations.last().map(|generation| generation.host.clone()).unwrap_or_default();
+            let last_home = generations.iter().rev().find_map(|generation| generation.home.clone());
+            let current_home = if is_this { local_home.clone() } else { last_home.unwrap_or_default() };
+            let has_foreign_home = !current_home.is_empty() && current_home != local_home;
+            let recovered = if is_this { recovered } else { None };
+            for generation in generations {
+                let maps = generation.path_maps(&current_home, recovered);
                 let origin = SnapshotOrigin { history, name: name.clone(), is_this, has_foreign_home, maps };
-                all.push((generation, Arc::new(origin)));
+                origins.push((generation, Arc::new(origin)));
             }
         }
-        Self(all)
+        Self(origins)
     }
 
     /// Returns a snapshot's origin, or `None` for a snapshot of the live files. A forgotten snapshot by an unknown
@@ -207,14 +175,91 @@ impl Histories {
             return None;
         }
         let host = &listed.snapshot.host;
-        let by_key = self.0.iter().find(|(generation, _)| generation.has_made(listed));
-        let known = by_key.or_else(|| self.0.iter().find(|(generation, _)| generation.host == *host));
+        let by_signer = self.0.iter().find(|(generation, _)| generation.has_made(listed));
+        let known = by_signer.or_else(|| self.0.iter().find(|(generation, _)| generation.host == *host));
         Some(known.map(|(_, origin)| origin.clone()).unwrap_or_else(|| {
             let history = self.0.len();
             let maps = Vec::new();
             Arc::new(SnapshotOrigin { history, name: host.clone(), is_this: false, has_foreign_home: true, maps })
         }))
     }
+}
+
+/// Returns a generation for each of the vault's computers, still without its host name and the times of its backups.
+async fn read_generations(
+    session: &Session,
+    state: &State,
+    snapshots: &[ListedSnapshot],
+) -> Result<Vec<Generation>, SessionError> {
+    let mut generations = Vec::<Generation>::new();
+    let notes = ComputerNotes::readable(session, state).await?;
+    for computer in Box::pin(list_with_notes(session, state, snapshots, &notes)).await? {
+        let setup = last_setup(session, state, snapshots, &computer).await;
+        let setup_devices = setup
+            .iter()
+            .flat_map(|setup| setup.devices.iter().take(MAX_DEVICES_PER_COMPUTER))
+            .flat_map(|id| id.parse());
+        let mut generation = Generation {
+            devices: computer.devices.iter().copied().chain(setup_devices).collect(),
+            is_this: computer.is_this,
+            successor: successor_of(&computer, &notes),
+            home: setup.map(|setup| setup.home),
+            ..Generation::default()
+        };
+        // Generations that share a device are the same computer, so merge them.
+        let devices = generation.devices.clone();
+        for duplicate in generations.extract_if(.., |earlier| !earlier.devices.is_disjoint(&devices)) {
+            generation.devices.extend(duplicate.devices);
+            generation.is_this |= duplicate.is_this;
+            generation.successor = duplicate.successor.or(generation.successor);
+            generation.home = duplicate.home.or(generation.home);
+        }
+        generations.push(generation);
+    }
+    Ok(generations)
+}
+
+/// Records each backup's time and host name in its generation. A backup that belongs to none starts a new generation.
+fn record_backups(session: &Session, generations: &mut Vec<Generation>, snapshots: &[ListedSnapshot]) {
+    for listed in snapshots.iter().filter(|listed| !listed.snapshot.is_of_live_files()) {
+        let index = generations.iter().position(|generation| generation.has_made(listed)).unwrap_or(generations.len());
+        if index == generations.len() {
+            generations.push(Generation::default());
+        }
+        let generation = &mut generations[index];
+        let made_ms = listed.snapshot.made_ms(session.now_ms());
+        let first_ms = generation.active_ms.as_ref().map_or(made_ms, |times| *times.start());
+        generation.active_ms = Some(first_ms..=made_ms);
+        generation.host.clone_from(&listed.snapshot.host);
+    }
+    for generation in generations {
+        if generation.is_this && generation.host.is_empty() {
+            generation.host = session.host().into();
+        }
+    }
+}
+
+/// Groups the generations that continue each other, directly or through others. The result is keyed by history number.
+fn group_into_histories(generations: Vec<Generation>) -> BTreeMap<usize, Vec<Generation>> {
+    // This is a simple union-find: each generation starts in a history of its own, and joining two histories renumbers
+    // one of them.
+    let mut history_numbers = Vec::from_iter(0..generations.len());
+    for (earlier_index, earlier) in generations.iter().enumerate() {
+        for (later_index, later) in generations.iter().enumerate() {
+            if earlier.is_continued_by(later) {
+                let old_number = history_numbers[earlier_index];
+                let new_number = history_numbers[later_index];
+                for number in history_numbers.iter_mut().filter(|number| **number == old_number) {
+                    *number = new_number;
+                }
+            }
+        }
+    }
+    let mut histories = BTreeMap::<usize, Vec<Generation>>::new();
+    for (generation, number) in generations.into_iter().zip(history_numbers) {
+        histories.entry(number).or_default().push(generation);
+    }
+    histories
 }
 
 fn successor_of(computer: &ComputerRecord, notes: &ComputerNotes) -> Option<DeviceId> {
@@ -246,15 +291,14 @@ async fn last_setup(
     computer: &ComputerRecord,
 ) -> Option<ComputerSetup> {
     let mut seen = BTreeSet::new();
-    let own = snapshots.iter().rev().filter(|it| computer.has_signed(it) && !it.snapshot.is_of_live_files());
-    let newest = Vec::from_iter(own.filter(|it| seen.insert(&it.snapshot.paths)).take(MAX_SEARCHED_PATH_SETS));
+    let backups =
+        snapshots.iter().rev().filter(|listed| computer.has_signed(listed) && !listed.snapshot.is_of_live_files());
+    let newest =
+        Vec::from_iter(backups.filter(|listed| seen.insert(&listed.snapshot.paths)).take(MAX_SEARCHED_PATH_SETS));
     for listed in newest {
         if let Ok(Some(setup)) = read_setup(session, state, listed).await {
-            return Some(if listed.by.is_none() || session.snapshot_list().owns(listed) {
-                setup
-            } else {
-                ComputerSetup::default()
-            });
+            let is_trusted = listed.by.is_none() || session.snapshot_list().owns(listed);
+            return Some(if is_trusted { setup } else { ComputerSetup::default() });
         }
     }
     None

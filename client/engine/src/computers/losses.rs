@@ -2,6 +2,10 @@
 //!
 //! A large loss means that many files were deleted or rewritten between two backups. This file chooses the pairs of
 //! backups and sums up the results; `comparison` compares one pair. Nothing here changes the vault.
+//!
+//! Each file of a new backup is compared with its *baseline*: the last earlier backup that *covered* the file, which
+//! means that it included the file's path and did not exclude it. So one new backup may have several baselines. A loss
+//! refers to the baseline that still has the files, and protects that backup from retention for 90 days.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +15,7 @@ use potluck_proto::time_units::DAY_MS;
 
 use super::DELETED_FILE_RETENTION_MS;
 use super::baselines::{baselines_before_exclusions, baselines_by_paths, has_folder, reopened_folders};
-use super::comparison::{BackupPair, LossScope, OutdatedVersions, large_loss, large_loss_in_move};
+use super::comparison::{BackupFolder, BackupPair, LossScope, OutdatedVersions, large_loss, large_loss_in_move};
 use super::coverage::Coverage;
 use super::facts::{lineage_of, read_setup, signer_of};
 use super::notes::{ComputerNotes, LargeLoss};
@@ -40,19 +44,23 @@ pub(crate) struct LossDescription {
 impl LargeLoss {
     /// Describes the last of one computer's losses, if it was found within this many days.
     pub(crate) fn describe(losses: &[Self], days: u64, now_ms: u64) -> Option<LossDescription> {
-        let recent = losses.iter().filter(|it| now_ms.abs_diff(it.found_ms) < days * DAY_MS);
-        let found_ms = recent.clone().map(|it| it.found_ms).max()?;
-        // One run may have compared several backups.
-        let (last, earlier): (Vec<_>, Vec<_>) = recent.partition(|it| it.found_ms == found_ms);
-        let first = *last.iter().min_by_key(|it| it.before_ms)?;
-        let text = format!("{} deleted or rewritten since {}", files_were(last), human::date(first.before_ms));
+        let recent_losses = losses.iter().filter(|loss| now_ms.abs_diff(loss.found_ms) < days * DAY_MS);
+        let found_ms = recent_losses.clone().map(|loss| loss.found_ms).max()?;
+        // One run may have compared several backups, and so found several losses at the same time.
+        let (latest_losses, earlier): (Vec<_>, Vec<_>) = recent_losses.partition(|loss| loss.found_ms == found_ms);
+        let with_oldest_baseline = *latest_losses.iter().min_by_key(|loss| loss.before_ms)?;
+        let text = format!(
+            "{} deleted or rewritten since {}",
+            files_were(latest_losses),
+            human::date(with_oldest_baseline.before_ms)
+        );
         let mut advice =
             String::from("If that was not meant, put them back from that day's backup. It stays for at least 90 days.");
-        if let Some(id) = first.before.as_deref().map(human::short) {
+        if let Some(id) = with_oldest_baseline.before.as_deref().map(human::short) {
             advice += &format!(" 'potluck restore {id} --target FOLDER' gets them.");
         }
         // After an earlier loss, that backup may itself contain files that ransomware has encrypted.
-        if let Some(oldest) = earlier.iter().copied().min_by_key(|it| it.before_ms) {
+        if let Some(oldest) = earlier.iter().copied().min_by_key(|loss| loss.before_ms) {
             let id = oldest.before.as_deref().map(|id| format!(" ({})", human::short(id))).unwrap_or_default();
             let files = files_were(earlier);
             let date = human::date(oldest.before_ms);
@@ -82,18 +90,21 @@ pub(crate) async fn recent_losses(
     let backups = complete_backups(snapshots, devices, now_ms);
     let last_ms = backups.last().map_or(0, |last| last.snapshot.made_ms(now_ms));
     let mut losses = ComputerNotes::readable(session, state).await?.losses(devices);
+    // Look up the current id of each noted loss's baseline, and drop the losses whose baseline is gone or no longer
+    // protected.
     losses.retain_mut(|loss| {
         loss.before = backups.iter().rfind(|listed| loss.follows(listed)).map(|listed| listed.id.clone());
         loss.before.is_some() && loss.is_protected(last_ms)
     });
 
-    for at in backups.len().saturating_sub(MAX_COMPARED_BACKUPS)..backups.len() {
-        let made_ms = backups[at].snapshot.made_ms(now_ms);
+    for index in backups.len().saturating_sub(MAX_COMPARED_BACKUPS)..backups.len() {
+        let made_ms = backups[index].snapshot.made_ms(now_ms);
         if last_ms.saturating_sub(made_ms) >= DELETED_FILE_RETENTION_MS {
             continue;
         }
-        let mut found = match Box::pin(losses_of(session, state, &backups[..at], backups[at], made_ms)).await {
+        let mut found = match Box::pin(losses_of(session, state, &backups[..index], backups[index], made_ms)).await {
             Err(error) if is_loss(&error) => {
+                // The cluster has lost data of one of these backups. The other backups can still be compared.
                 tracing::warn!(%error, "a backup cannot be compared with the one before");
                 continue;
             }
@@ -112,9 +123,10 @@ pub(crate) fn complete_backups<'a>(
     devices: &BTreeSet<DeviceId>,
     now_ms: u64,
 ) -> Vec<&'a ListedSnapshot> {
-    let signed = snapshots.iter().filter(|it| signer_of(it).is_some_and(|signer| devices.contains(&signer)));
-    let complete =
-        signed.filter(|it| it.snapshot.complete && !it.snapshot.is_of_live_files() && !it.snapshot.is_ahead(now_ms));
+    let signed = snapshots.iter().filter(|listed| signer_of(listed).is_some_and(|signer| devices.contains(&signer)));
+    let complete = signed.filter(|listed| {
+        listed.snapshot.complete && !listed.snapshot.is_of_live_files() && !listed.snapshot.is_ahead(now_ms)
+    });
     fullest_versions(&Vec::from_iter(complete))
 }
 
@@ -122,12 +134,16 @@ pub(crate) fn complete_backups<'a>(
 /// undone, and the partly erased one must not look like a loss. All of a guest's backups are kept, because a thief can
 /// give a backup any time.
 pub(crate) fn fullest_versions<'a>(sorted: &[&'a ListedSnapshot]) -> Vec<&'a ListedSnapshot> {
-    let versions = sorted.chunk_by(|one, other| one.by.or(other.by).is_none() && lineage_of(one) == lineage_of(other));
+    let are_versions_of_one_backup = |left: &&ListedSnapshot, right: &&ListedSnapshot| {
+        let are_both_by_owner = left.by.is_none() && right.by.is_none();
+        are_both_by_owner && lineage_of(left) == lineage_of(right)
+    };
+    let versions = sorted.chunk_by(are_versions_of_one_backup);
     versions.filter_map(|versions| versions.last().copied()).collect()
 }
 
-/// Returns the large losses of a `new` backup, dated `found_ms`. Each file is compared with its *baseline*: the last
-/// `earlier` backup that included its path and did not exclude it.
+/// Returns the large losses of a `new` backup, dated `found_ms`, with one loss for each baseline among the `earlier`
+/// backups.
 pub(crate) async fn losses_of(
     session: &Session,
     state: &State,
@@ -135,73 +151,125 @@ pub(crate) async fn losses_of(
     new: &ListedSnapshot,
     found_ms: u64,
 ) -> Result<Vec<LargeLoss>, SessionError> {
-    let moves = match earlier.last() {
-        Some(last) if last.snapshot.paths != new.snapshot.paths => {
-            Box::pin(moved_folders(session, state, last, new)).await?
-        }
-        Some(_) => BTreeMap::new(),
-        None => return Ok(Vec::new()),
+    let Some(&last_backup) = earlier.last() else { return Ok(Vec::new()) };
+    let former_paths = if last_backup.snapshot.paths == new.snapshot.paths {
+        BTreeMap::new()
+    } else {
+        Box::pin(moved_folders(session, state, last_backup, new)).await?
     };
-
-    // Group the folders that have the same baselines.
-    let mut groups = BTreeMap::<_, Vec<Bytes>>::new();
-    for folder in new.snapshot.paths.iter().filter(|path| path.starts_with(b"/") && !moves.contains_key(*path)) {
-        groups.entry(baselines_by_paths(earlier, folder)).or_default().push(folder.clone());
+    let mut folders_by_baselines = BTreeMap::<_, Vec<Bytes>>::new();
+    for folder in new.snapshot.paths.iter().filter(|path| path.starts_with(b"/") && !former_paths.contains_key(*path)) {
+        folders_by_baselines.entry(baselines_by_paths(earlier, folder)).or_default().push(folder.clone());
     }
-    let state = state.with_catalog();
-    let reader = |listed: &ListedSnapshot| session.reader(&state.at(&listed.snapshot));
-    let mut coverage = Coverage::of(&new.snapshot, reader(new));
-    let mut losses = Vec::<LargeLoss>::new();
-    // Adds lost files to the loss that refers to this older backup, so that there is one loss for each.
-    let mut add = |older: &ListedSnapshot, files| match losses.iter_mut().find(|known| known.follows(older)) {
-        Some(known) => known.files += files,
-        _ if files == 0 => {}
-        _ => losses.push(LargeLoss {
-            found_ms,
-            before_ms: older.snapshot.time_ms,
-            before: Some(older.id.clone()),
-            files,
-        }),
-    };
 
-    for (mut baselines, folders) in groups {
-        let Some(&last) = baselines.first() else { continue };
-        let reopened = reopened_folders(&reader(earlier[last]), &reader(new), &folders).await?;
-        baselines.extend(baselines_before_exclusions(&earlier[..last], reader, &reopened, &mut coverage).await?);
+    let state = state.with_catalog();
+    let new_coverage = Coverage::of(&new.snapshot, session.reader(&state.at(&new.snapshot)));
+    let mut finder = LossFinder { session, state: &state, earlier, new, new_coverage, found_ms, losses: Vec::new() };
+    for (mut baselines, folders) in folders_by_baselines {
+        finder.add_baselines_before_exclusions(&mut baselines, &folders).await?;
+        finder.compare_with_baselines(baselines, &folders).await?;
+    }
+    for (path, former_path) in former_paths {
+        finder.compare_moved_folder(last_backup, former_path, path).await?;
+    }
+    finder.losses.sort_by_key(|loss| loss.before_ms);
+    Ok(finder.losses)
+}
+
+/// Compares one new backup with its baselines, and collects the losses. Baselines are given as indexes into `earlier`,
+/// the newest first.
+struct LossFinder<'a> {
+    session: &'a Session,
+    state: &'a State,
+    earlier: &'a [&'a ListedSnapshot],
+    new: &'a ListedSnapshot,
+    /// The paths that the new backup covers.
+    new_coverage: Coverage,
+    found_ms: u64,
+    losses: Vec<LargeLoss>,
+}
+
+impl LossFinder<'_> {
+    /// Adds the baselines of the files that the newest baseline excluded, but that the new backup includes again.
+    async fn add_baselines_before_exclusions(
+        &mut self,
+        baselines: &mut Vec<usize>,
+        folders: &[Bytes],
+    ) -> Result<(), SessionError> {
+        let Some(&newest_index) = baselines.first() else { return Ok(()) };
+        let Self { session, state, earlier, new, .. } = *self;
+        let open_reader = |listed: &ListedSnapshot| session.reader(&state.at(&listed.snapshot));
+        let reopened = reopened_folders(&open_reader(earlier[newest_index]), &open_reader(new), folders).await?;
+        baselines.extend(
+            baselines_before_exclusions(&earlier[..newest_index], open_reader, &reopened, &mut self.new_coverage)
+                .await?,
+        );
         baselines.sort_by_key(|index| std::cmp::Reverse(*index));
         baselines.dedup();
-        let mut between = Vec::new();
-        for index in baselines {
-            let older = earlier[index];
-            let stand_ins = OutdatedVersions::of(
-                &session.snapshot_list().gaps(&state, &older.snapshot).await,
-                older.snapshot.time_ms,
-            );
-            for (previous, folders) in by_previous_backup(&earlier[..index], older, &folders) {
-                let pair = BackupPair {
-                    previous: previous.map(|index| reader(earlier[index])),
-                    older: reader(older),
-                    newer: reader(new),
-                    newer_ms: new.snapshot.made_ms(session.now_ms()),
-                };
-                let scope = LossScope { folders: &folders, coverage: &mut coverage, between: &mut between };
-                add(older, large_loss(session, &pair, &stand_ins, scope).await?);
-            }
-            between.push(Coverage::of(&older.snapshot, reader(older)));
-        }
+        Ok(())
     }
 
-    // A folder whose disk has a new mount point is compared with its former path.
-    for (folder, former) in moves {
-        let (Some(older), Ok(old_key), Ok(new_key)) = (earlier.last(), path::dir(former), path::dir(folder)) else {
-            continue;
-        };
-        let files =
-            large_loss_in_move(session, (&reader(older), old_key), (&reader(new), new_key), &mut coverage).await?;
-        add(older, files);
+    /// Compares these folders of the new backup with each baseline. A file counts only against the newest baseline that
+    /// covers it.
+    async fn compare_with_baselines(&mut self, baselines: Vec<usize>, folders: &[Bytes]) -> Result<(), SessionError> {
+        let Self { session, state, earlier, new, .. } = *self;
+        let open_reader = |listed: &ListedSnapshot| session.reader(&state.at(&listed.snapshot));
+        let mut newer_baseline_coverages = Vec::new();
+        for index in baselines {
+            let baseline = earlier[index];
+            let outdated = OutdatedVersions::of(
+                &session.snapshot_list().gaps(state, &baseline.snapshot).await,
+                baseline.snapshot.time_ms,
+            );
+            // The backup before the baseline shows which files change all the time, and so are not lost.
+            for (previous_index, folders) in by_previous_backup(&earlier[..index], baseline, folders) {
+                let pair = BackupPair {
+                    previous: previous_index.map(|index| open_reader(earlier[index])),
+                    older: open_reader(baseline),
+                    newer: open_reader(new),
+                    newer_ms: new.snapshot.made_ms(session.now_ms()),
+                };
+                let scope = LossScope {
+                    folders: &folders,
+                    coverage: &mut self.new_coverage,
+                    between: &mut newer_baseline_coverages,
+                };
+                let file_count = large_loss(session, &pair, &outdated, scope).await?;
+                self.add_lost_files(baseline, file_count);
+            }
+            newer_baseline_coverages.push(Coverage::of(&baseline.snapshot, open_reader(baseline)));
+        }
+        Ok(())
     }
-    losses.sort_by_key(|loss| loss.before_ms);
-    Ok(losses)
+
+    /// Compares a folder whose disk has a new mount point with its former path in `baseline`.
+    async fn compare_moved_folder(
+        &mut self,
+        baseline: &ListedSnapshot,
+        former_path: Bytes,
+        new_path: Bytes,
+    ) -> Result<(), SessionError> {
+        let (Ok(old_key), Ok(new_key)) = (path::dir(former_path), path::dir(new_path)) else { return Ok(()) };
+        let older = BackupFolder { reader: self.session.reader(&self.state.at(&baseline.snapshot)), key: old_key };
+        let newer = BackupFolder { reader: self.session.reader(&self.state.at(&self.new.snapshot)), key: new_key };
+        let file_count = large_loss_in_move(self.session, older, newer, &mut self.new_coverage).await?;
+        self.add_lost_files(baseline, file_count);
+        Ok(())
+    }
+
+    /// Adds files to the loss that refers to this baseline, creating that loss if necessary.
+    fn add_lost_files(&mut self, baseline: &ListedSnapshot, file_count: u64) {
+        if let Some(loss) = self.losses.iter_mut().find(|loss| loss.follows(baseline)) {
+            loss.files += file_count;
+        } else if file_count > 0 {
+            self.losses.push(LargeLoss {
+                found_ms: self.found_ms,
+                before_ms: baseline.snapshot.time_ms,
+                before: Some(baseline.id.clone()),
+                files: file_count,
+            });
+        }
+    }
 }
 
 /// Groups folders by the index of their backup before `older`: the last `earlier` one that has the whole folder, or the
@@ -213,8 +281,9 @@ fn by_previous_backup(
 ) -> BTreeMap<Option<usize>, Vec<Bytes>> {
     let mut groups = BTreeMap::<_, Vec<Bytes>>::new();
     for folder in folders {
-        let has_as_much = |it: &&ListedSnapshot| has_folder(it, folder) || it.snapshot.paths == older.snapshot.paths;
-        groups.entry(earlier.iter().rposition(has_as_much)).or_default().push(folder.clone());
+        let is_comparable =
+            |listed: &&ListedSnapshot| has_folder(listed, folder) || listed.snapshot.paths == older.snapshot.paths;
+        groups.entry(earlier.iter().rposition(is_comparable)).or_default().push(folder.clone());
     }
     groups
 }
@@ -226,13 +295,15 @@ async fn moved_folders(
     last: &ListedSnapshot,
     new: &ListedSnapshot,
 ) -> Result<BTreeMap<Bytes, Bytes>, SessionError> {
-    let before = read_setup(session, state, last).await?.unwrap_or_default().disks;
-    let now = read_setup(session, state, new).await?.unwrap_or_default().disks;
-    let arrived =
-        now.iter().filter(|(path, _)| !before.contains_key(*path) && new.snapshot.paths.iter().any(|it| it == *path));
-    let with_former = arrived.filter_map(|(path, disk)| {
-        let (former, _) = before.iter().find(|(_, other)| other.is_same_as(disk))?;
-        Some((path.clone().into(), former.clone().into()))
-    });
-    Ok(with_former.collect())
+    let old_disks = read_setup(session, state, last).await?.unwrap_or_default().disks;
+    let new_disks = read_setup(session, state, new).await?.unwrap_or_default().disks;
+    let mut former_paths = BTreeMap::new();
+    for (path, disk) in &new_disks {
+        let is_new_path = !old_disks.contains_key(path) && new.snapshot.paths.iter().any(|backed_up| backed_up == path);
+        if is_new_path && let Some((former_path, _)) = old_disks.iter().find(|(_, old_disk)| old_disk.is_same_as(disk))
+        {
+            former_paths.insert(path.clone().into(), former_path.clone().into());
+        }
+    }
+    Ok(former_paths)
 }

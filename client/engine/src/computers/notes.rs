@@ -1,5 +1,8 @@
-//! *Notes*: the trusted records about a vault's computers. They are small entries in the snapshot tree, which no guest
-//! can write.
+//! *Notes*: the records about a vault's computers. They are small entries in the snapshot tree, and can be trusted
+//! because a guest (a device that only reads or adds snapshots) cannot write them.
+//!
+//! Each note is about one device. A computer may have two devices, its main key and a guest key for nightly backups, so
+//! the getters take the set of a computer's devices.
 //!
 //! A note's key in that tree ends in the hash of its text, so concurrent writers never collide. Where their notes
 //! disagree, the reader chooses the one that keeps more data. Layout: FORMAT.md, "Computers".
@@ -118,7 +121,7 @@ impl DeviceNote {
 pub(crate) struct ComputerNotes {
     by_key: BTreeMap<Bytes, DeviceNote>,
     /// The keys that are already committed.
-    stored: BTreeSet<Bytes>,
+    committed_keys: BTreeSet<Bytes>,
 }
 
 impl ComputerNotes {
@@ -133,37 +136,57 @@ impl ComputerNotes {
     }
 
     async fn list(session: &Session, state: &State, skips_unreadable: bool) -> Result<Self, SessionError> {
-        let read = |key: &Bytes, entry: &Entry| Ok(DeviceNote::of(key, entry).map(|filed| (key.clone(), filed)));
+        let read =
+            |key: &Bytes, entry: &Entry| Ok(DeviceNote::of(key, entry).map(|device_note| (key.clone(), device_note)));
         let by_key =
             BTreeMap::from_iter(session.snapshot_list().list_records(state, FOLDER, skips_unreadable, read).await?.0);
-        Ok(Self { stored: by_key.keys().cloned().collect(), by_key })
+        Ok(Self { committed_keys: by_key.keys().cloned().collect(), by_key })
     }
 
     /// Applies `pick` to the notes about these devices, and collects its results.
-    fn picked<'a, T>(&'a self, devices: &BTreeSet<DeviceId>, pick: impl Fn(&'a ComputerNote) -> Option<T>) -> Vec<T> {
-        self.by_key.values().filter(|it| devices.contains(&it.about)).filter_map(|it| pick(&it.note)).collect()
+    fn collect_notes<'a, T>(
+        &'a self,
+        devices: &BTreeSet<DeviceId>,
+        pick: impl Fn(&'a ComputerNote) -> Option<T>,
+    ) -> Vec<T> {
+        self.by_key
+            .values()
+            .filter(|device_note| devices.contains(&device_note.about))
+            .filter_map(|device_note| pick(&device_note.note))
+            .collect()
     }
 
     /// Returns the devices that have notes.
     pub(crate) fn devices(&self) -> BTreeSet<DeviceId> {
-        self.by_key.values().map(|it| it.about).collect()
+        self.by_key.values().map(|device_note| device_note.about).collect()
     }
 
     /// Returns the devices of each computer that has noted its agent's settings.
     pub(crate) fn computers(&self) -> Vec<BTreeSet<DeviceId>> {
-        let nightly =
-            |note: &ComputerNote| if let ComputerNote::Nightly(id) = note { id.parse::<DeviceId>().ok() } else { None };
-        let owners = self.by_key.values().filter(|it| matches!(it.note, ComputerNote::Rule(_))).map(|it| it.about);
-        owners.map(|owner| self.picked(&[owner].into(), nightly).into_iter().chain([owner]).collect()).collect()
+        let nightly_device = |note: &ComputerNote| match note {
+            ComputerNote::Nightly(id) => id.parse::<DeviceId>().ok(),
+            _ => None,
+        };
+        let mut computers = Vec::new();
+        for DeviceNote { about: main_device, note } in self.by_key.values() {
+            if matches!(note, ComputerNote::Rule(_)) {
+                let nightly_devices = self.collect_notes(&[*main_device].into(), nightly_device);
+                computers.push(nightly_devices.into_iter().chain([*main_device]).collect());
+            }
+        }
+        computers
     }
 
+    /// Returns the computer's host name.
     pub(super) fn name(&self, devices: &BTreeSet<DeviceId>) -> Option<&str> {
-        self.picked(devices, |note| if let ComputerNote::Name(name) = note { Some(name.as_str()) } else { None }).pop()
+        self.collect_notes(devices, |note| if let ComputerNote::Name(name) = note { Some(name.as_str()) } else { None })
+            .pop()
     }
 
     /// Returns the agent's settings. Concurrent notes are merged so that the most data is kept.
     pub(super) fn rule(&self, devices: &BTreeSet<DeviceId>) -> Option<AgentRule> {
-        let rules = self.picked(devices, |note| if let ComputerNote::Rule(rule) = note { Some(*rule) } else { None });
+        let rules =
+            self.collect_notes(devices, |note| if let ComputerNote::Rule(rule) = note { Some(*rule) } else { None });
         rules.into_iter().reduce(|one, other| AgentRule {
             retention: one.retention.longer(other.retention),
             backs_up: one.backs_up || other.backs_up,
@@ -172,7 +195,7 @@ impl ComputerNotes {
 
     /// Returns the id of each series, with its end if it has one. Of concurrent notes, the earliest end counts.
     pub(crate) fn series(&self, devices: &BTreeSet<DeviceId>) -> BTreeMap<String, Option<u64>> {
-        let noted = self.picked(devices, |note| match note {
+        let noted = self.collect_notes(devices, |note| match note {
             ComputerNote::Series { id, until_ms } => Some((id.clone(), *until_ms)),
             _ => None,
         });
@@ -187,8 +210,8 @@ impl ComputerNotes {
     /// Returns the large losses, oldest first. One that two computers have found counts once, with the longer
     /// protection.
     pub(crate) fn losses(&self, devices: &BTreeSet<DeviceId>) -> Vec<LargeLoss> {
-        let mut losses =
-            self.picked(devices, |note| if let ComputerNote::Loss(it) = note { Some(it.clone()) } else { None });
+        let mut losses = self
+            .collect_notes(devices, |note| if let ComputerNote::Loss(loss) = note { Some(loss.clone()) } else { None });
         losses.sort_by_key(|loss| (loss.before_ms, std::cmp::Reverse(loss.found_ms)));
         losses.dedup_by_key(|loss| loss.before_ms);
         losses
@@ -196,7 +219,7 @@ impl ComputerNotes {
 
     /// Returns the noted successors, each with the time at which it took over.
     pub(super) fn successors(&self, devices: &BTreeSet<DeviceId>) -> Vec<(DeviceId, u64)> {
-        self.picked(devices, |note| match note {
+        self.collect_notes(devices, |note| match note {
             ComputerNote::Successor { device, since_ms } => Some((device.parse().ok()?, *since_ms)),
             _ => None,
         })
@@ -213,11 +236,12 @@ impl ComputerNotes {
 
     /// Returns when the user was last notified that retention will be applied to this computer's backups.
     pub(crate) fn announced_ms(&self, devices: &BTreeSet<DeviceId>) -> Option<u64> {
-        self.picked(devices, |note| if let ComputerNote::Announced(ms) = note { Some(*ms) } else { None })
+        self.collect_notes(devices, |note| if let ComputerNote::Announced(ms) = note { Some(*ms) } else { None })
             .into_iter()
             .max()
     }
 
+    /// Adds a note about a device. Like the other changes, it is stored only by `commit`.
     pub(crate) fn add(&mut self, about: DeviceId, note: ComputerNote) {
         let key = format!("{FOLDER}{about}/{}", &blake3::hash(&note.text()).to_hex()[..16]);
         self.by_key.insert(key.into(), DeviceNote { about, note });
@@ -230,16 +254,19 @@ impl ComputerNotes {
     }
 
     pub(crate) fn remove(&mut self, should_remove: impl Fn(DeviceId, &ComputerNote) -> bool) {
-        self.by_key.retain(|_, it| !should_remove(it.about, &it.note));
+        self.by_key.retain(|_, device_note| !should_remove(device_note.about, &device_note.note));
     }
 
     /// Returns the uncommitted removals and additions, as changes of the snapshot tree.
     fn changes(&self) -> Vec<TreeChange> {
-        let removed = self.stored.iter().filter(|key| !self.by_key.contains_key(*key)).map(|key| (key.clone(), None));
-        let added = self.by_key.iter().filter(|(key, _)| !self.stored.contains(*key));
-        removed
-            .chain(added.map(|(key, it)| (key.clone(), Some(Entry::inline(EntryKind::File, it.note.text())))))
-            .collect()
+        let mut changes = Vec::new();
+        for key in self.committed_keys.iter().filter(|key| !self.by_key.contains_key(*key)) {
+            changes.push((key.clone(), None));
+        }
+        for (key, added) in self.by_key.iter().filter(|(key, _)| !self.committed_keys.contains(*key)) {
+            changes.push((key.clone(), Some(Entry::inline(EntryKind::File, added.note.text()))));
+        }
+        changes
     }
 
     /// Commits the changes, if there are any.
@@ -289,9 +316,9 @@ mod tests {
         ] {
             let entry = Entry::inline(EntryKind::File, text);
             let key = format!("computer/{DEVICE}/{}", &blake3::hash(text.as_bytes()).to_hex()[..16]);
-            let filed = DeviceNote::of(key.as_bytes(), &entry).unwrap();
+            let device_note = DeviceNote::of(key.as_bytes(), &entry).unwrap();
             let mut notes = ComputerNotes::default();
-            notes.add(filed.about, filed.note);
+            notes.add(device_note.about, device_note.note);
             assert_eq!(notes.changes(), [(Bytes::from(key), Some(entry))]);
         }
     }

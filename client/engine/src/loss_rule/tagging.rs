@@ -50,7 +50,7 @@ impl RewrittenPictures {
     /// Returns whether the sample is not empty, and only its tags have changed. This downloads the chunks that differ.
     pub(crate) async fn have_only_new_tags(&self, older: &Reader, newer: &Reader) -> Result<bool, SessionError> {
         for (old, new) in self.sample.values() {
-            match is_tagged((older, old), (newer, new)).await {
+            match only_tags_changed((older, old), (newer, new)).await {
                 Ok(true) => {}
                 Err(error) if !is_loss(&error) => return Err(error),
                 _ => return Ok(false),
@@ -61,11 +61,11 @@ impl RewrittenPictures {
 }
 
 /// Returns whether two versions of a picture differ only in their tags.
-async fn is_tagged(old: (&Reader, &Entry), new: (&Reader, &Entry)) -> Result<bool, SessionError> {
-    let mut lists = [Vec::new(), Vec::new()];
-    for ((reader, entry), list) in [old, new].into_iter().zip(&mut lists) {
-        let mut pieces = FileParts::whole(entry);
-        while let Some(FilePart::Chunk { chunk, .. }) = pieces.next(reader, reader.keys()).await? {
+async fn only_tags_changed(old: (&Reader, &Entry), new: (&Reader, &Entry)) -> Result<bool, SessionError> {
+    let mut chunk_lists = [Vec::new(), Vec::new()];
+    for ((reader, entry), list) in [old, new].into_iter().zip(&mut chunk_lists) {
+        let mut file_parts = FileParts::whole(entry);
+        while let Some(FilePart::Chunk { chunk, .. }) = file_parts.next(reader, reader.keys()).await? {
             list.push((chunk.id, chunk.size));
             if list.len() > MAX_CHUNKS {
                 return Ok(false);
@@ -74,11 +74,14 @@ async fn is_tagged(old: (&Reader, &Entry), new: (&Reader, &Entry)) -> Result<boo
     }
 
     // Tags are near the start, so skip the chunks that both versions have at their end.
-    let same_end = lists[0].iter().rev().zip(lists[1].iter().rev()).take_while(|(old, new)| old == new);
+    let same_end = chunk_lists[0].iter().rev().zip(chunk_lists[1].iter().rev()).take_while(|(old, new)| old == new);
     let same_bytes = same_end.map(|((_, size), _)| *size).fold(0, u64::saturating_add);
     let mut starts = Vec::new();
     for (reader, entry) in [old, new] {
-        let length @ ..=MAX_FETCHED_BYTES = entry.size.saturating_sub(same_bytes) else { return Ok(false) };
+        let length = entry.size.saturating_sub(same_bytes);
+        if length > MAX_FETCHED_BYTES {
+            return Ok(false);
+        }
         starts.push(reader.open(entry.clone()).read_at(0, length as usize).await?);
     }
     Ok(differ_only_in_tags(&starts[0], &starts[1]))

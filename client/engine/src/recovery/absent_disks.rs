@@ -28,9 +28,10 @@ impl AbsentFolder {
     /// Returns the folder for a path of the computer's nightly backup, if it was on a disk that is absent here.
     pub(super) fn of(computer: &LostComputer, path: &[u8], bytes: u64) -> Option<Self> {
         let recorded = computer.setup.as_ref().and_then(|(setup, _)| setup.disks.get(str::from_utf8(path).ok()?));
-        let is_on_desktop = DESKTOP_MOUNT_FOLDERS.iter().any(|folder| relative_to(path, folder.as_bytes()).is_some());
-        let mut disk = recorded.cloned().or(is_on_desktop.then(FolderOnDisk::default))?;
-        disk.is_external |= is_on_desktop;
+        let is_under_mount_folder =
+            DESKTOP_MOUNT_FOLDERS.iter().any(|folder| relative_to(path, folder.as_bytes()).is_some());
+        let mut disk = recorded.cloned().or(is_under_mount_folder.then(FolderOnDisk::default))?;
+        disk.is_external |= is_under_mount_folder;
         // Until the disk is attached, this computer's backups take the folder's files from the old snapshot.
         disk.predecessor_snapshot = Some(computer.main_backup().id.clone());
         // Skip Windows network paths. In a forged backup, even checking one could contact a thief's server.

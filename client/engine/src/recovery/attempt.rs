@@ -4,6 +4,12 @@
 //! A plan consists of *parts*, each one backed-up path from one snapshot. Files are downloaded in four *waves*, the
 //! small and recent ones first. A *round* runs all waves of all parts once. Only a comparison decides what counts as
 //! restored, never the result of a wave. A file whose path is occupied is *put aside*: restored into a separate folder.
+//!
+//! A recovery is *pending* until it *ends*. Meanwhile no backup runs, as it would record the missing files as deleted.
+//! After the end, runs continue, to fetch the files that are still missing.
+//!
+//! If the old computer still works, it may make a later backup. The recovery then switches to a new plan, and the parts
+//! of the earlier plan are *superseded*. Files that only those parts have are *leftovers*.
 
 use std::io;
 use std::io::ErrorKind;
@@ -19,7 +25,8 @@ use super::comparison::{PartComparison, PartDifference, WAVE_COUNT};
 use super::disks::POLL_INTERVAL;
 use super::ledger::RecoveryLedger;
 use super::leftovers::{DELETED_FOLDER, LeftoverCleaner, LeftoverTally};
-use super::source::{AvailableBackups, PartSource};
+use super::plan::PlanPart;
+use super::source::{AvailableBackups, Destination, PartSource};
 use super::tally::{PartResult, RecoveryTally, gap_at};
 use crate::archive::{Event, FileError, RecoveryWave, Reporter, Restore, RestoreError, RestoreOptions};
 use crate::human;
@@ -27,7 +34,7 @@ use crate::local::choices::UserChoices;
 use crate::local::home::{Home, VaultFolder};
 use crate::local::recovery;
 use crate::message::Message;
-use crate::session::{Session, is_loss};
+use crate::session::{Session, SessionError, is_loss};
 use crate::vault::entry::EntryKind;
 
 /// How long one wave waits for offline nodes, and one run for an absent disk. The next run tries again.
@@ -48,7 +55,7 @@ struct Obstacles {
 /// A part of the plan that can be read, and how it differs from the disk.
 struct OpenPart<'a> {
     /// Its index in the plan.
-    number: usize,
+    index: usize,
     source: PartSource<'a>,
     difference: PartDifference,
     /// The reasons for which this round's waves have left files out.
@@ -58,11 +65,26 @@ struct OpenPart<'a> {
 /// When a part is compared.
 #[derive(Clone, Copy, PartialEq)]
 enum ComparisonPhase {
-    /// Before the waves of a round, or after a wave that failed.
+    /// Before the waves of a round, or after a wave that failed. The files that are found may not be durable yet.
     Start,
+    /// After a wave that succeeded, and so has synced its files.
     AfterWave,
     /// The recovery is about to end, so the files that were restored earlier are checked again.
     End,
+}
+
+/// Whether a run is still at work when it saves its totals.
+#[derive(Clone, Copy, PartialEq)]
+enum RunState {
+    Running,
+    Finished,
+}
+
+/// The result of a wave that has run to its end.
+#[derive(Clone, Copy)]
+struct WaveOutcome {
+    /// Some files could not be restored, because nodes are offline.
+    needs_offline_nodes: bool,
 }
 
 /// The context of one run.
@@ -81,22 +103,50 @@ fn unmounted(folder: &Path) -> FileError {
     FileError::Write(folder.into(), io::Error::other("its disk is not mounted"))
 }
 
-/// Creates a part's target folder. Returns false if all of its files must be put aside instead.
-fn make_target(source: &PartSource<'_>) -> Result<bool, FileError> {
+/// Creates a part's target folder, and returns the target. Returns `None` if all of its files must be put aside
+/// instead.
+fn create_target<'s>(source: &'s PartSource<'_>) -> Result<Option<&'s Destination>, FileError> {
     let (key, entry) = &source.root;
     if entry.kind != EntryKind::Dir && source.is_always_put_aside(key) {
-        return Ok(false);
+        return Ok(None);
     }
     let folder = &source.target.folder;
-    let Err(error) = std::fs::create_dir_all(folder) else { return Ok(true) };
-    let is_taken = match error.kind() {
+    let Err(error) = std::fs::create_dir_all(folder) else { return Ok(Some(&source.target)) };
+    let is_occupied = match error.kind() {
         // A file or a dead link is in the way.
         ErrorKind::AlreadyExists | ErrorKind::NotADirectory => true,
         // Outside the home folder, this error usually means that a disk is not mounted.
         ErrorKind::PermissionDenied => folder.starts_with(&source.places.home) && source.places.home.is_dir(),
         _ => false,
     };
-    if is_taken && source.aside.is_some() { Ok(false) } else { Err(FileError::Write(folder.clone(), error)) }
+    if is_occupied && source.aside.is_some() { Ok(None) } else { Err(FileError::Write(folder.clone(), error)) }
+}
+
+/// What the removal of one part's leftovers needs.
+struct PartCleanup<'a> {
+    session: &'a Session,
+    backups: &'a AvailableBackups<'a>,
+    part: &'a PlanPart,
+    source: &'a PartSource<'a>,
+    /// The sources of all parts of the plan.
+    sources: &'a [&'a PartSource<'a>],
+}
+
+impl PartCleanup<'_> {
+    /// Removes the files that only the `superseded` part has. Returns false if the two backups cannot be compared
+    /// safely.
+    async fn remove_leftovers_of(
+        &self,
+        superseded: &PlanPart,
+        tally: &mut LeftoverTally,
+    ) -> Result<bool, SessionError> {
+        let Self { session, backups, part, source, sources } = *self;
+        let Some(gaps) = backups.gaps_since(superseded, part).await? else { return Ok(false) };
+        let Some((older, _)) = backups.open(superseded) else { return Ok(false) };
+        let Some(coverage) = backups.coverage_of(part) else { return Ok(false) };
+        LeftoverCleaner { session, source, sources, older: &older, gaps: &gaps }.clear(coverage, tally).await?;
+        Ok(true)
+    }
 }
 
 impl RecoveryAttempt<'_> {
@@ -105,41 +155,48 @@ impl RecoveryAttempt<'_> {
         let plan = self.recovery.plan.clone();
         let backups = AvailableBackups::list(self.session, &plan).await?;
         let mut parts = Vec::new();
-        let mut lacks_backups = false;
-        for (number, part) in plan.parts.iter().enumerate() {
+        let mut lacks_needed_backup = false;
+        for (index, part) in plan.parts.iter().enumerate() {
             let local_path = plan.locations.local_path(&part.path);
-            match PartSource::open(&plan, number, &backups, self.home).await {
+            match PartSource::open(&plan, index, &backups, self.home).await {
                 Ok(Some(source)) => {
                     let failures = Mutex::new(RecoveryTally::default());
-                    parts.push(OpenPart { number, source, difference: PartDifference::default(), failures });
+                    parts.push(OpenPart { index, source, difference: PartDifference::default(), failures });
                 }
                 Ok(None) => {
                     let cause =
                         if backups.may_lack_some { "its backup cannot be found now" } else { "its backup is gone" };
-                    lacks_backups |= self.record_unreadable_part(number, &local_path, &io::Error::other(cause))
-                        && backups.may_lack_some;
+                    let has_missing_files = self.record_unreadable_part(index, &local_path, &io::Error::other(cause));
+                    lacks_needed_backup |= has_missing_files && backups.may_lack_some;
                 }
+                // The cluster cannot provide the snapshot's data.
                 Err(cause) if is_loss(&cause) => {
-                    lacks_backups |= self.record_unreadable_part(number, &local_path, &cause)
+                    let has_missing_files = self.record_unreadable_part(index, &local_path, &cause);
+                    lacks_needed_backup |= has_missing_files;
                 }
                 Err(cause) => return Err(cause.into()),
             }
         }
-
         // A backup that cannot be found is worth waiting for only while some node is offline.
-        let lacks_backups = lacks_backups && !self.session.connection().unreachable_nodes().await.is_empty();
+        let waits_for_backup = lacks_needed_backup && self.has_offline_nodes().await;
+
         let mut obstacles = self.round_with_disk_retry(&mut parts, ComparisonPhase::Start).await?;
-        obstacles.nodes_offline |= lacks_backups;
-        if self.recovery.ended_ms.is_none() && !self.must_wait(&obstacles) {
+        obstacles.nodes_offline |= waits_for_backup;
+        let is_about_to_end = self.recovery.ended_ms.is_none() && !self.must_wait(&obstacles);
+        if is_about_to_end {
             obstacles = self.round_with_disk_retry(&mut parts, ComparisonPhase::End).await?;
         }
 
-        // Keep the files of earlier plans while any file is missing, because one of them may be its only version.
-        let is_whole = self.recovery.progress.parts.values().all(|part| part.tally.left_out == 0);
-        if is_whole && self.recovery.progress.has_leftovers {
+        // Keep the leftovers while any file is missing, because one of them may be its only version.
+        let is_all_restored = self.recovery.progress.parts.values().all(|part| part.tally.left_out == 0);
+        if is_all_restored && self.recovery.progress.has_leftovers {
             Box::pin(self.clear_leftovers(&backups, &parts)).await?;
         }
         self.conclude(obstacles)
+    }
+
+    async fn has_offline_nodes(&self) -> bool {
+        !self.session.connection().unreachable_nodes().await.is_empty()
     }
 
     /// Removes the files that an earlier plan has restored, and that the old computer has since deleted or moved.
@@ -152,21 +209,18 @@ impl RecoveryAttempt<'_> {
         let plan = &mut self.recovery.plan;
         let sources = &Vec::from_iter(parts.iter().map(|part| &part.source));
         let mut tally = LeftoverTally::default();
-        let mut was_checked = true;
-        for OpenPart { number, source, .. } in parts {
-            let part = &plan.parts[*number];
-            for earlier in plan.superseded.iter().filter(|it| it.path == part.path && it.snapshot != part.snapshot) {
-                let cleared = async {
-                    // The result is false if the two backups cannot be compared safely.
-                    let found = backups.open(earlier).zip(backups.gaps_since(earlier, part).await?);
-                    let Some(((older, _), gaps)) = &found else { return Ok(false) };
-                    let Some(coverage) = backups.coverage_of(part) else { return Ok(false) };
-                    LeftoverCleaner { session, source, sources, older, gaps }
-                        .clear(coverage, &mut tally)
-                        .await
-                        .map(|()| true)
-                };
-                was_checked &= cleared.await.or_else(|cause| if is_loss(&cause) { Ok(false) } else { Err(cause) })?;
+        let mut were_all_compared = true;
+        for OpenPart { index, source, .. } in parts {
+            let part = &plan.parts[*index];
+            for earlier in
+                plan.superseded.iter().filter(|earlier| earlier.path == part.path && earlier.snapshot != part.snapshot)
+            {
+                let cleanup = PartCleanup { session, backups, source, sources, part };
+                match cleanup.remove_leftovers_of(earlier, &mut tally).await {
+                    Ok(was_compared) => were_all_compared &= was_compared,
+                    Err(cause) if is_loss(&cause) => were_all_compared = false,
+                    Err(cause) => return Err(cause.into()),
+                }
             }
         }
 
@@ -175,7 +229,7 @@ impl RecoveryAttempt<'_> {
             let files = human::count(tally.put_aside, "file");
             plan.add_note(Message::plain(format!("Deleted there since, and now in {folder}: {files}.")));
         }
-        if tally.not_removed > 0 || !was_checked {
+        if tally.not_removed > 0 || !were_all_compared {
             plan.add_note(Message::plain("Some files that were deleted or moved there since may still be here."));
         }
         self.recovery.progress.has_leftovers = false;
@@ -183,11 +237,12 @@ impl RecoveryAttempt<'_> {
     }
 
     /// Records why a part cannot be read. Returns whether any of its files is missing.
-    fn record_unreadable_part(&mut self, number: usize, local_path: &Path, cause: &dyn std::error::Error) -> bool {
-        let result = self.recovery.progress.parts.entry(number).or_insert_with(|| {
-            let mut unknown = PartResult::default();
-            unknown.add_missing(gap_at(local_path, 1, 0));
-            unknown
+    fn record_unreadable_part(&mut self, index: usize, local_path: &Path, cause: &dyn std::error::Error) -> bool {
+        let result = self.recovery.progress.parts.entry(index).or_insert_with(|| {
+            // The part was never compared, so the number of its files is unknown. Count it as one missing file.
+            let mut result = PartResult::default();
+            result.add_missing(gap_at(local_path, 1, 0));
+            result
         });
         if result.tally.left_out > 0 {
             result.tally.reasons.clear();
@@ -198,7 +253,7 @@ impl RecoveryAttempt<'_> {
 
     /// Returns whether the recovery should stay pending because of these obstacles.
     fn must_wait(&self, obstacles: &Obstacles) -> bool {
-        let may_wait = self.recovery.ended_ms.is_none() && self.recovery.waited.len() < MAX_WAITING_DAYS;
+        let may_wait = self.recovery.ended_ms.is_none() && self.recovery.days_without_progress.len() < MAX_WAITING_DAYS;
         may_wait && (obstacles.nodes_offline || obstacles.disk.is_some())
     }
 
@@ -207,32 +262,32 @@ impl RecoveryAttempt<'_> {
         let now_ms = self.session.now_ms();
         let must_wait = self.must_wait(&obstacles);
         if must_wait {
-            self.recovery.waited.insert(now_ms / DAY_MS);
+            self.recovery.days_without_progress.insert(now_ms / DAY_MS);
         } else {
-            self.recovery.waited.clear();
+            self.recovery.days_without_progress.clear();
             self.recovery.ended_ms.get_or_insert(now_ms);
-            self.recovery.progress.is_handed_over = true;
+            self.recovery.progress.has_ended_once = true;
         }
         self.recovery.progress.waits_only_for_disk = !obstacles.nodes_offline;
-        self.save(true)?;
+        self.save(RunState::Finished)?;
         match obstacles.disk {
             Some(error) if must_wait => Err(error),
             _ => Ok(()),
         }
     }
 
-    /// Saves the totals of all parts. Until the run has ended (`were_tried`), missing files are not shown as left out.
-    fn save(&mut self, were_tried: bool) -> Result<(), FileError> {
-        let mut sum = PartResult::default();
+    /// Saves the totals of all parts. While a pending recovery is running, missing files are not yet shown as failures.
+    fn save(&mut self, run_state: RunState) -> Result<(), FileError> {
+        let mut totals = PartResult::default();
         for part in self.recovery.progress.parts.values() {
-            sum.add(part);
+            totals.add(part);
         }
         if self.recovery.ended_ms.is_some() {
-            self.recovery.gaps = sum.gaps;
-        } else if !were_tried {
-            sum.tally.left_out = 0;
+            self.recovery.gaps = totals.gaps;
+        } else if run_state == RunState::Running {
+            totals.tally.left_out = 0;
         }
-        self.recovery.tally = sum.tally;
+        self.recovery.tally = totals.tally;
         self.recovery.write(self.vault).map_err(|error| FileError::Write(recovery::recovery_file(self.vault), error))
     }
 
@@ -244,16 +299,18 @@ impl RecoveryAttempt<'_> {
     ) -> Result<Obstacles, FileError> {
         let mut deadline = None;
         loop {
-            let bytes = self.recovery.tally.bytes;
+            let restored_bytes_before = self.recovery.tally.bytes;
             let obstacles = self.round(parts, phase).await?;
-            if self.recovery.tally.bytes > bytes {
+            if self.recovery.tally.bytes > restored_bytes_before {
                 deadline = None;
             }
-            let lasting = [ErrorKind::StorageFull, ErrorKind::QuotaExceeded, ErrorKind::ReadOnlyFilesystem];
-            let may_return =
-                matches!(&obstacles.disk, Some(FileError::Write(_, cause)) if !lasting.contains(&cause.kind()));
+            let permanent_errors = [ErrorKind::StorageFull, ErrorKind::QuotaExceeded, ErrorKind::ReadOnlyFilesystem];
+            let disk_may_return = matches!(&obstacles.disk, Some(FileError::Write(_, cause)) if !permanent_errors.contains(&cause.kind()));
+            if !disk_may_return || !self.must_wait(&obstacles) {
+                return Ok(obstacles);
+            }
             let now = Instant::now();
-            if !may_return || !self.must_wait(&obstacles) || now >= *deadline.get_or_insert(now + WAIT_TIMEOUT) {
+            if now >= *deadline.get_or_insert(now + WAIT_TIMEOUT) {
                 return Ok(obstacles);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -271,10 +328,10 @@ impl RecoveryAttempt<'_> {
         let mut obstacles = Obstacles::default();
         for wave in 0..WAVE_COUNT {
             for part in parts.iter_mut().filter(|part| part.difference.waves.contains(&wave)) {
-                let fetched = self.fetch(part, wave).await;
+                let fetched = self.run_wave(part, wave).await;
                 let phase = if fetched.is_ok() { ComparisonPhase::AfterWave } else { ComparisonPhase::Start };
                 match fetched {
-                    Ok(waits) => obstacles.nodes_offline |= waits,
+                    Ok(outcome) => obstacles.nodes_offline |= outcome.needs_offline_nodes,
                     // The other parts may lie on other disks.
                     Err(error @ FileError::Write(..)) => {
                         part.failures.lock().explain(&part.source.target.folder, &error);
@@ -282,18 +339,17 @@ impl RecoveryAttempt<'_> {
                     }
                     Err(error) => return Err(error),
                 }
-                let missing = part.difference.result.tally.left_out;
+                let missing_before = part.difference.result.tally.left_out;
                 self.compare(part, phase).await?;
-                if part.difference.result.tally.left_out < missing {
-                    self.recovery.waited.clear();
+                if part.difference.result.tally.left_out < missing_before {
+                    self.recovery.days_without_progress.clear();
                 }
             }
         }
 
         for OpenPart { difference, .. } in parts {
             obstacles.disk = difference.needed_disk.as_deref().map(unmounted).or(obstacles.disk);
-            obstacles.nodes_offline |=
-                difference.is_incomplete && !self.session.connection().unreachable_nodes().await.is_empty();
+            obstacles.nodes_offline |= difference.is_incomplete && self.has_offline_nodes().await;
         }
         Ok(obstacles)
     }
@@ -306,28 +362,30 @@ impl RecoveryAttempt<'_> {
             ledger: &mut self.ledger,
             choices: &self.choices,
             reporter: self.reporter,
-            trusts_times: progress.read_parts.contains(&part.number),
-            rechecks_restored: phase == ComparisonPhase::End && !progress.is_handed_over,
+            trusts_times: progress.fully_compared_parts.contains(&part.index),
+            rechecks_restored: phase == ComparisonPhase::End && !progress.has_ended_once,
             follows_wave: phase == ComparisonPhase::AfterWave,
             needs_syncs: phase != ComparisonPhase::AfterWave || !part.failures.lock().reasons.is_empty(),
             unsynced: Vec::new(),
             repository: None,
-            is_handed_over: progress.is_handed_over,
+            has_ended_once: progress.has_ended_once,
         };
+        // Free the last result first, as it can be large.
         part.difference = PartDifference::default();
-        part.difference = comparison.run(progress.disks.absent().into_iter().map(PathBuf::from).collect()).await?;
+        let unmounted_folders = progress.disks.absent().into_iter().map(PathBuf::from).collect();
+        part.difference = comparison.run(unmounted_folders).await?;
 
         let mut result = part.difference.result.clone();
-        match &part.difference.needed_disk {
-            Some(folder) => result.tally.explain(folder, &unmounted(folder)),
-            None if part.difference.is_incomplete => {}
-            None => _ = progress.read_parts.insert(part.number),
+        if let Some(folder) = &part.difference.needed_disk {
+            result.tally.explain(folder, &unmounted(folder));
+        } else if !part.difference.is_incomplete {
+            progress.fully_compared_parts.insert(part.index);
         }
         if result.tally.left_out > 0 {
             result.tally.add_reasons(&part.failures.lock().reasons);
         }
-        progress.parts.insert(part.number, result);
-        self.save(false)
+        progress.parts.insert(part.index, result);
+        self.save(RunState::Running)
     }
 
     /// Resets the progress display to the bytes that are known to be restored.
@@ -336,8 +394,19 @@ impl RecoveryAttempt<'_> {
         self.reporter.report(Event::Advanced(self.recovery.tally.bytes));
     }
 
-    /// Restores one wave of a part. Returns whether some files need offline nodes.
-    async fn fetch(&self, part: &OpenPart<'_>, wave: u8) -> Result<bool, FileError> {
+    /// Restores one wave of a part. It stops as soon as a disk is unmounted, so that no files are written into its
+    /// empty mount point.
+    async fn run_wave(&self, part: &OpenPart<'_>, wave: u8) -> Result<WaveOutcome, FileError> {
+        let restore = Box::pin(self.restore_wave(part, wave));
+        tokio::select! {
+            biased;
+            folder = self.recovery.progress.disks.wait_for_unmount(&part.difference.unmounted) => Err(unmounted(folder)),
+            outcome = restore => outcome,
+        }
+    }
+
+    /// Downloads the files of one wave, and records the reasons for any failures in the part.
+    async fn restore_wave(&self, part: &OpenPart<'_>, wave: u8) -> Result<WaveOutcome, FileError> {
         let OpenPart { source, difference, failures, .. } = part;
         let reporter = &|event: Event<'_>| {
             match &event {
@@ -348,41 +417,33 @@ impl RecoveryAttempt<'_> {
             }
             self.reporter.report(event);
         };
-        let restore = Box::pin(async {
-            let options =
-                RestoreOptions { preserve_all: true, keep: true, wait: WAIT_TIMEOUT, ..RestoreOptions::default() };
-            let restore = Restore { session: self.session, reader: &source.reader, home: self.home, options, reporter };
-            let wave = RecoveryWave {
-                root: &source.root,
-                target: make_target(source)?.then(|| source.target.for_wave()),
-                aside: source.aside.as_ref().map(|aside| aside.for_wave()),
-                is_due: &|key| difference.is_due(key, wave),
-                diverts: &|key| source.is_always_put_aside(key),
-                outdated: &source.outdated,
-            };
-            match restore.wave(wave).await {
-                // The failure of a single file must not block the others.
-                Err(RestoreError { key: Some(key), source: cause, .. }) => {
-                    failures.lock().explain(&source.target.local_path(&key), &cause);
-                    Ok(matches!(cause, FileError::Session(_))
-                        && !self.session.connection().unreachable_nodes().await.is_empty())
-                }
-                Err(error) => Err(error.source),
-                Ok(outcome) => {
-                    if outcome.lacks_free_paths {
-                        let cause = io::Error::other("a file cannot be put aside, as others have its place here too");
-                        failures.lock().explain(&source.places.aside, &cause);
-                    }
-                    Ok(outcome.needs_offline_nodes)
-                }
+        // `keep` leaves existing local files as they are.
+        let options =
+            RestoreOptions { preserve_all: true, keep: true, wait: WAIT_TIMEOUT, ..RestoreOptions::default() };
+        let restore = Restore { session: self.session, reader: &source.reader, home: self.home, options, reporter };
+        let wave = RecoveryWave {
+            root: &source.root,
+            target: create_target(source)?.map(Destination::for_wave),
+            aside: source.aside.as_ref().map(Destination::for_wave),
+            is_due: &|key| difference.is_due(key, wave),
+            diverts: &|key| source.is_always_put_aside(key),
+            outdated: &source.outdated,
+        };
+        match restore.wave(wave).await {
+            // The failure of a single file must not block the others.
+            Err(RestoreError { key: Some(key), source: cause, .. }) => {
+                failures.lock().explain(&source.target.local_path(&key), &cause);
+                let needs_offline_nodes = matches!(cause, FileError::Session(_)) && self.has_offline_nodes().await;
+                Ok(WaveOutcome { needs_offline_nodes })
             }
-        });
-
-        // Stop as soon as a disk is unmounted, so that no files are written into its empty mount point.
-        tokio::select! {
-            biased;
-            folder = self.recovery.progress.disks.wait_for_unmount(&difference.unmounted) => Err(unmounted(folder)),
-            waits = restore => waits,
+            Err(error) => Err(error.source),
+            Ok(outcome) => {
+                if outcome.lacks_free_paths {
+                    let cause = io::Error::other("a file cannot be put aside, as others have its place here too");
+                    failures.lock().explain(&source.places.aside, &cause);
+                }
+                Ok(WaveOutcome { needs_offline_nodes: outcome.needs_offline_nodes })
+            }
         }
     }
 }

@@ -5,6 +5,10 @@
 //! path, and among the files that were *put aside*: restored into a separate folder, because their paths were occupied.
 //! A missing file is assigned to one of four *waves* of downloads, so that small and recent files are restored first. A
 //! *key* is a path in the snapshot.
+//!
+//! A part is compared before the waves, after each wave, and once more when the recovery is about to end. The waves
+//! then restore the keys that the comparison has marked as *due*. A file and its SQLite journals, or the files of a Git
+//! repository, are the *members* of a group, and are only restored together.
 
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -16,7 +20,7 @@ use super::local_file::LocalFile;
 use super::occupant::{GroupMember, Occupant};
 use super::repositories::{MatchBy, RepositoryAction, RepositoryPlan};
 use super::source::PartSource;
-use super::tally::{PartResult, gap_at};
+use super::tally::{PartResult, RecoveryTally, gap_at};
 use crate::archive::syncer::Syncer;
 use crate::archive::{FileError, Reporter, UnreadableParts, databases};
 use crate::file_group::FileGroup;
@@ -25,6 +29,7 @@ use crate::os::{FileMetadata, NameBytes};
 use crate::session::{SessionError, is_loss};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, EntryKind};
+use crate::vault::gaps::Gap;
 use crate::vault::path;
 
 /// The number of waves.
@@ -51,6 +56,14 @@ fn wave_of(entry: &Entry, time_ms: u64) -> u8 {
     }
 }
 
+/// The waves in which a key is restored.
+#[derive(Clone, Copy)]
+enum DueWaves {
+    /// For a folder, which any wave may have to create.
+    All,
+    Only(u8),
+}
+
 /// The result of a comparison.
 #[derive(Default)]
 pub(super) struct PartDifference {
@@ -61,15 +74,24 @@ pub(super) struct PartDifference {
     pub(super) needed_disk: Option<PathBuf>,
     /// Some files could not be compared, as a part of the backup cannot be read.
     pub(super) is_incomplete: bool,
-    /// The keys to restore, each with its wave. A folder is in all waves.
-    due: HashMap<ShortHash, Option<u8>>,
+    /// The keys to restore, each with the waves that restore it.
+    due: HashMap<ShortHash, DueWaves>,
     /// The waves that have anything to restore.
     pub(super) waves: HashSet<u8>,
 }
 
 impl PartDifference {
+    /// Returns whether this wave must restore the key.
     pub(super) fn is_due(&self, key: &[u8], wave: u8) -> bool {
-        self.due.get(&short_hash(key)).is_some_and(|own| own.is_none_or(|own| own == wave))
+        match self.due.get(&short_hash(key)) {
+            Some(DueWaves::All) => true,
+            Some(DueWaves::Only(due_wave)) => *due_wave == wave,
+            None => false,
+        }
+    }
+
+    fn mark_due(&mut self, key: &[u8], waves: DueWaves) {
+        self.due.insert(short_hash(key), waves);
     }
 
     fn record_unreadable(&mut self, local_path: &Path, error: &SessionError) {
@@ -84,17 +106,20 @@ pub(super) struct PartComparison<'a> {
     pub(super) ledger: &'a mut RecoveryLedger,
     pub(super) choices: &'a UserChoices,
     pub(super) reporter: &'a dyn Reporter,
-    /// Whether a file with the right size and time is accepted without reading it. That is safe after a wave's sync.
+    /// Whether a file with the right size and time is accepted without reading it. This is set once the part has been
+    /// fully compared.
     pub(super) trusts_times: bool,
-    /// Whether files that the ledger lists as restored are checked again.
+    /// Whether files that the ledger lists as restored are checked again. This is set just before the recovery first
+    /// ends.
     pub(super) rechecks_restored: bool,
     /// Whether a wave has just ended, and has set the folders' modes and times.
     pub(super) follows_wave: bool,
     /// The recovery has ended once, so the user may have reorganised the files. Waves must then not touch what was
     /// restored.
-    pub(super) is_handed_over: bool,
+    pub(super) has_ended_once: bool,
     /// Whether a file that is found may not be durable yet: the user copied it in, or its wave was interrupted.
     pub(super) needs_syncs: bool,
+    /// The files that were found, and that wait for a sync.
     pub(super) unsynced: Vec<UnsyncedSighting>,
     /// The Git repository that the current key is in.
     pub(super) repository: Option<RepositoryPlan>,
@@ -102,7 +127,7 @@ pub(super) struct PartComparison<'a> {
 
 /// A sighting that is entered into the ledger once these paths are synced.
 pub(super) struct UnsyncedSighting {
-    name: ShortHash,
+    ledger_key: ShortHash,
     sighting: FileLocation,
     paths: Vec<PathBuf>,
 }
@@ -112,43 +137,52 @@ impl PartComparison<'_> {
     pub(super) async fn run(mut self, unmounted: Vec<PathBuf>) -> Result<PartDifference, FileError> {
         let source = self.source;
         let (root, entry) = &source.root;
-        let mut found = PartDifference { unmounted, ..PartDifference::default() };
-        let mut journals = HashSet::new();
+        let mut difference = PartDifference { unmounted, ..PartDifference::default() };
         if entry.kind == EntryKind::Dir {
-            let mut scan = source.reader.scan_whole(root.clone());
-            let mut unlisted = UnreadableParts::default();
-            let mut folders = PartResult::default();
-            while let Some((key, entry)) = unlisted.next_entry(&mut scan).await? {
-                // Yield now and then, so that a long run of files without network requests does not delay a signal.
-                tokio::task::consume_budget().await;
-                if journals.remove(&key) || source.skips(&key) {
-                    continue;
-                }
-                self.enter_repository(&key).await?;
-                match entry.kind {
-                    _ if self.repository_action() == Some(RepositoryAction::Skip) => {}
-                    EntryKind::Dir => self.check_folder(&key, &mut found, &mut folders),
-                    _ => self.check_file(&key, &entry, &mut found, &mut journals).await?,
-                }
-                if self.unsynced.len() >= MAX_UNSYNCED_FILES {
-                    self.sync()?;
-                }
-                self.ledger.save_if_due()?;
-            }
-            if let Some(error) = &unlisted.last_error {
-                found.record_unreadable(&source.target.folder, error);
-                found.result.add_missing(gap_at(&source.target.folder, unlisted.files, unlisted.bytes));
-            }
-            // Count missing folders only if no file is missing. Otherwise they would inflate the count.
-            if found.result.tally.left_out == 0 {
-                found.result.add(&folders);
-            }
+            self.check_tree(root, &mut difference).await?;
         } else if !source.skips(root) {
-            self.check_file(root, entry, &mut found, &mut journals).await?;
+            self.check_file(root, entry, &mut difference, &mut HashSet::new()).await?;
         }
         self.sync()?;
         self.ledger.save()?;
-        Ok(found)
+        Ok(difference)
+    }
+
+    /// Checks the folder with the key `root`, and everything below it.
+    async fn check_tree(&mut self, root: &Bytes, difference: &mut PartDifference) -> Result<(), FileError> {
+        let source = self.source;
+        let mut scan = source.reader.scan_whole(root.clone());
+        let mut unreadable = UnreadableParts::default();
+        let mut missing_folders = PartResult::default();
+        // The journals that were already checked together with their databases.
+        let mut checked_journals = HashSet::new();
+        while let Some((key, entry)) = unreadable.next_entry(&mut scan).await? {
+            // Yield now and then, so that a long run of files without network requests does not delay a signal.
+            tokio::task::consume_budget().await;
+            if checked_journals.remove(&key) || source.skips(&key) {
+                continue;
+            }
+            self.enter_repository(&key).await?;
+            if self.repository_action() != Some(RepositoryAction::Skip) {
+                match entry.kind {
+                    EntryKind::Dir => self.check_folder(&key, difference, &mut missing_folders),
+                    _ => self.check_file(&key, &entry, difference, &mut checked_journals).await?,
+                }
+            }
+            if self.unsynced.len() >= MAX_UNSYNCED_FILES {
+                self.sync()?;
+            }
+            self.ledger.save_if_due()?;
+        }
+        if let Some(error) = &unreadable.last_error {
+            difference.record_unreadable(&source.target.folder, error);
+            difference.result.add_missing(gap_at(&source.target.folder, unreadable.files, unreadable.bytes));
+        }
+        // Count missing folders only if no file is missing. Otherwise they would inflate the count.
+        if difference.result.tally.left_out == 0 {
+            difference.result.add(&missing_folders);
+        }
+        Ok(())
     }
 
     /// Decides what to do with a Git repository when the scan enters it.
@@ -174,66 +208,83 @@ impl PartComparison<'_> {
         let paths = self.unsynced.iter().flat_map(|unsynced| &unsynced.paths).map(PathBuf::as_path);
         let folders = HashSet::<&Path>::from_iter(paths.clone().filter_map(Path::parent));
         // Opening a cloud's placeholder would download it.
-        let files = paths.filter(|path| path.symlink_metadata().is_ok_and(|it| it.is_file() && !it.is_placeholder()));
+        let files = paths.filter(|path| {
+            path.symlink_metadata().is_ok_and(|metadata| metadata.is_file() && !metadata.is_placeholder())
+        });
         let mut syncer = Syncer::default();
         let synced = files.chain(folders).try_for_each(|path| syncer.add_path(path)).and_then(|()| syncer.sync());
         synced.map_err(|error| FileError::Write(self.source.target.folder.clone(), error))?;
-        for UnsyncedSighting { name, sighting, .. } in self.unsynced.drain(..) {
-            self.ledger.set(name, Some(sighting));
+        for UnsyncedSighting { ledger_key, sighting, .. } in self.unsynced.drain(..) {
+            self.ledger.set(ledger_key, Some(sighting));
         }
         Ok(())
     }
 
     /// Checks one folder, and adds it to `missing` if it should exist but does not. It also marks the folder as due if
     /// the waves must create it or set its metadata.
-    fn check_folder(&mut self, key: &[u8], found: &mut PartDifference, missing: &mut PartResult) {
-        let target = &self.source.target;
-        let local_path = target.local_path(key);
-        let name = short_hash(local_path.as_os_str().as_bytes());
-        let was_made = self.ledger.get(name).is_some();
-        let is_unmounted = found.unmounted.iter().any(|folder| local_path.starts_with(folder));
+    fn check_folder(&mut self, key: &[u8], difference: &mut PartDifference, missing: &mut PartResult) {
+        let local_path = self.source.target.local_path(key);
+        let is_unmounted = difference.unmounted.iter().any(|folder| local_path.starts_with(folder));
         if is_unmounted || self.repository_action() == Some(RepositoryAction::Leave) {
             return;
         }
-        if self.repository.as_ref().is_some_and(|plan| !plan.was_restored) {
-            // Git needs its empty folders too. They are created with the files of any wave.
-            found.due.insert(short_hash(key), None);
+        // Git needs its empty folders too.
+        let is_in_unrestored_repository = self.repository.as_ref().is_some_and(|plan| !plan.was_restored);
+        let is_due = if self.source.is_always_put_aside(key) {
+            // Empty folders are put aside too, but only until the recovery first ends.
+            !self.has_ended_once
+        } else {
+            self.check_folder_in_place(&local_path, difference, missing)
+        };
+        if is_due || is_in_unrestored_repository {
+            difference.mark_due(key, DueWaves::All);
         }
-        if was_made && self.is_handed_over {
-            return;
+    }
+
+    /// Checks a folder that belongs at its own path, and updates the ledger. Returns whether the waves must handle it.
+    fn check_folder_in_place(
+        &mut self,
+        local_path: &Path,
+        difference: &mut PartDifference,
+        missing: &mut PartResult,
+    ) -> bool {
+        let ledger_key = short_hash(local_path.as_os_str().as_bytes());
+        let was_restored = self.ledger.get(ledger_key).is_some();
+        if was_restored && self.has_ended_once {
+            return false;
         }
-        if self.source.is_always_put_aside(key) {
-            // Empty folders are put aside with the files of any wave.
-            if !self.is_handed_over {
-                found.due.insert(short_hash(key), None);
-            }
-            return;
+        let exists = local_path.is_dir();
+        let was_deleted_by_user = was_restored && !exists;
+        if was_deleted_by_user && !self.rechecks_restored {
+            return false;
         }
 
-        let is_there = local_path.is_dir();
+        // A folder counts as one entry of no bytes.
+        let folder_gap = || gap_at(local_path, 1, 0);
         // If something else blocks the folder's path, its files are put aside and the folder is not missing.
+        let target = &self.source.target;
         let is_blocked = || {
-            local_path.symlink_metadata().is_ok() || !target.folder.is_dir() || !target.has_no_link_above(&local_path)
+            local_path.symlink_metadata().is_ok() || !target.folder.is_dir() || !target.has_no_link_above(local_path)
         };
-        // The user has deleted a folder that was restored.
-        if !is_there && was_made && !self.rechecks_restored {
-            return;
-        }
-        if !is_there && !is_blocked() {
-            let gap = gap_at(&local_path, 1, 0);
-            missing.add_missing(gap.clone());
-            if self.choices.apply_to_gap(gap).accepted {
-                return;
+        if !exists && !is_blocked() {
+            missing.add_missing(folder_gap());
+            if self.has_user_accepted(folder_gap()) {
+                return false;
             }
-            self.ledger.set(name, None);
-        } else if self.follows_wave && is_there {
-            self.ledger.set(name, Some(FileLocation::InPlace));
+            self.ledger.set(ledger_key, None);
+        } else if self.follows_wave && exists {
+            self.ledger.set(ledger_key, Some(FileLocation::InPlace));
         }
-        found.due.insert(short_hash(key), None);
         // Make sure that at least the last wave runs, even if no file is missing.
-        if self.ledger.get(name).is_none() && !self.choices.apply_to_gap(gap_at(&local_path, 1, 0)).accepted {
-            found.waves.insert(WAVE_COUNT - 1);
+        if self.ledger.get(ledger_key).is_none() && !self.has_user_accepted(folder_gap()) {
+            difference.waves.insert(WAVE_COUNT - 1);
         }
+        true
+    }
+
+    /// Returns whether the user has accepted that these files are missing. They are then not downloaded.
+    fn has_user_accepted(&self, gap: Gap) -> bool {
+        self.choices.apply_to_gap(gap).accepted
     }
 
     /// Checks one file. If it is a database, this also checks its journals, and adds their keys to `journals`.
@@ -241,51 +292,60 @@ impl PartComparison<'_> {
         &mut self,
         key: &Bytes,
         entry: &Entry,
-        found: &mut PartDifference,
+        difference: &mut PartDifference,
         journals: &mut HashSet<Bytes>,
     ) -> Result<(), SessionError> {
         let local_path = self.source.target.local_path(key);
         let wave = wave_of(entry, self.source.time_ms);
-        let absent_disk = found.unmounted.iter().find(|folder| local_path.starts_with(folder)).cloned();
+        let absent_disk = difference.unmounted.iter().find(|folder| local_path.starts_with(folder)).cloned();
         let mut members = vec![GroupMember { key: key.clone(), entry: Some(entry.clone()) }];
-        // `Ok(true)` means that another part restores a newer version of this file.
-        let sighting = match self.add_journals(&mut members, journals).await.and(self.source.has_newer(key).await) {
-            Ok(true) => return Ok(()),
-            Ok(false) => self.find(&members, &local_path, absent_disk.is_some()).await,
-            Err(error) => Err(error),
+        let added_journals = self.add_journals(&mut members, journals).await;
+        let is_restored_by_newer_part = self.source.has_newer(key).await;
+        let sighting = match (added_journals, is_restored_by_newer_part) {
+            (Err(error), _) | (_, Err(error)) => Err(error),
+            (Ok(()), Ok(true)) => return Ok(()),
+            (Ok(()), Ok(false)) => self.find(&members, &local_path, absent_disk.is_some()).await,
         };
         let entries = members.iter().filter_map(|member| member.entry.as_ref());
-        let count = entries.clone().count() as u64;
+        let file_count = entries.clone().count() as u64;
         let bytes = entries.map(|entry| entry.size).fold(0, u64::saturating_add);
-        match sighting {
-            Ok(Some(sighting @ (FileLocation::InPlace | FileLocation::Aside))) => {
-                let tally = &mut found.result.tally;
-                if sighting == FileLocation::Aside {
-                    tally.put_aside += count;
-                } else {
-                    tally.files += count;
-                }
-                tally.bytes = tally.bytes.saturating_add(bytes);
-                // Mark a restored hard link as due too: a wave can link further names only to a file that it has
-                // processed.
-                let is_linked = !self.is_handed_over && Attributes::of(entry).is_ok_and(|it| it.linked.is_some());
-                if is_linked && LocalFile::at(&local_path).is_some_and(|local| local.has_size_and_time_of(entry)) {
-                    found.due.insert(short_hash(key), Some(wave));
+
+        let read_error = match sighting {
+            Ok(Some(location @ (FileLocation::InPlace | FileLocation::Aside))) => {
+                count_restored(&mut difference.result.tally, location, file_count, bytes);
+                if self.is_restored_hard_link(entry, &local_path) {
+                    // A wave can link further names only to a file that it has processed.
+                    difference.mark_due(key, DueWaves::Only(wave));
                 }
                 return Ok(());
             }
-            Err(error) if !is_loss(&error) => return Err(error),
-            // The user has accepted that this file is missing, so it is not downloaded.
-            _ if self.choices.apply_to_gap(gap_at(&local_path, count, bytes)).accepted => {}
-            Err(error) => found.record_unreadable(&local_path, &error),
-            Ok(_) if absent_disk.is_some() => found.needed_disk = absent_disk,
-            Ok(_) => {
-                found.due.insert(short_hash(key), Some(wave));
-                found.waves.insert(wave);
+            Ok(_) => None,
+            // The cluster cannot provide this file's data, but the other files can still be compared.
+            Err(error) if is_loss(&error) => Some(error),
+            Err(error) => return Err(error),
+        };
+
+        // The file is missing. Download it unless something prevents that.
+        if !self.has_user_accepted(gap_at(&local_path, file_count, bytes)) {
+            if let Some(error) = read_error {
+                difference.record_unreadable(&local_path, &error);
+            } else if absent_disk.is_some() {
+                difference.needed_disk = absent_disk;
+            } else {
+                difference.mark_due(key, DueWaves::Only(wave));
+                difference.waves.insert(wave);
             }
         }
-        found.result.add_missing(gap_at(&local_path, count, bytes));
+        difference.result.add_missing(gap_at(&local_path, file_count, bytes));
         Ok(())
+    }
+
+    /// Returns whether a restored file is an unmodified hard link, whose other names the waves may still have to
+    /// create.
+    fn is_restored_hard_link(&self, entry: &Entry, local_path: &Path) -> bool {
+        !self.has_ended_once
+            && Attributes::of(entry).is_ok_and(|attributes| attributes.linked.is_some())
+            && LocalFile::at(local_path).is_some_and(|local| local.has_size_and_time_of(entry))
     }
 
     /// Adds the journals to `members`, if its first member may be a database.
@@ -294,8 +354,8 @@ impl PartComparison<'_> {
         members: &mut Vec<GroupMember>,
         journals: &mut HashSet<Bytes>,
     ) -> Result<(), SessionError> {
-        let may_have_some = |entry: &Entry| entry.kind == EntryKind::File && databases::may_be_database(entry.size);
-        if members[0].entry.as_ref().is_some_and(may_have_some) {
+        let may_have_journals = |entry: &Entry| entry.kind == EntryKind::File && databases::may_be_database(entry.size);
+        if members[0].entry.as_ref().is_some_and(may_have_journals) {
             for key in FileGroup::Database(members[0].key.clone()).companions().collect::<Vec<_>>() {
                 let entry = self.source.reader.get(&key).await?.filter(|entry| entry.kind == EntryKind::File);
                 if entry.is_some() {
@@ -308,10 +368,10 @@ impl PartComparison<'_> {
     }
 
     /// Returns the ledger key for this version of a file and its journals.
-    fn ledger_name(&self, members: &[GroupMember]) -> ShortHash {
+    fn ledger_key(&self, members: &[GroupMember]) -> ShortHash {
         let GroupMember { key, entry } = &members[0];
         if let Some((plan, entry)) = self.repository.as_ref().zip(entry.as_ref()) {
-            return plan.ledger_name(self.source, key, entry);
+            return plan.ledger_key(self.source, key, entry);
         }
         let versions = members.iter().flat_map(|member| &member.entry).flat_map(Entry::identity);
         short_hash(&Vec::from_iter(key.iter().copied().chain([0]).chain(versions)))
@@ -332,63 +392,99 @@ impl PartComparison<'_> {
             return Ok(None);
         }
 
-        let name = self.ledger_name(members);
-        let mut before = self.ledger.get(name);
+        let ledger_key = self.ledger_key(members);
+        let mut recorded = self.ledger.get(ledger_key);
         match self.repository_action() {
             Some(RepositoryAction::Leave) => return Ok(Some(FileLocation::InPlace)),
             // The members that were restored before the local repository changed must be put aside too.
-            Some(RepositoryAction::Aside) if before == Some(FileLocation::InPlace) => before = None,
+            Some(RepositoryAction::Aside) if recorded == Some(FileLocation::InPlace) => recorded = None,
             _ => {}
         }
-        let was_back = matches!(before, Some(FileLocation::InPlace | FileLocation::Aside));
-        if is_unmounted || (was_back && !self.rechecks_restored) {
-            return Ok(before);
+        if is_unmounted || (is_restored(recorded) && !self.rechecks_restored) {
+            return Ok(recorded);
         }
+        self.find_on_disk(members, ledger_key, recorded).await
+    }
 
-        let trusts_times = was_back || (self.trusts_times && before.is_none());
+    /// Looks for a file first at its own path and then among the files put aside, and records the result in the ledger.
+    /// `recorded` is what the ledger has said so far.
+    async fn find_on_disk(
+        &mut self,
+        members: &[GroupMember],
+        ledger_key: ShortHash,
+        recorded: Option<FileLocation>,
+    ) -> Result<Option<FileLocation>, SessionError> {
+        let source = self.source;
+        let key = &members[0].key;
         let mut sighting = None;
         let target = if source.is_always_put_aside(key) { None } else { Some(&source.target) };
         for (destination, location) in [(target, FileLocation::InPlace), (source.aside.as_ref(), FileLocation::Aside)] {
             let Some(destination) = destination else { continue };
-            // If the file was put aside, the file at its own path is known to be a different one.
-            let trusts_times = trusts_times && before.is_none_or(|before| before == location);
-            let mut occupant = source.occupant(members, destination, trusts_times, self.reporter).await?;
-            // Let a wave replace a Git index that `git status` has rewritten. That is not a change by the user, and the
-            // index would not match the repository's new state.
-            if occupant == Occupant::Other
-                && !was_back
-                && location == FileLocation::InPlace
-                && let Some(local) = LocalFile::at(local_path)
-                && self.repository.as_ref().is_some_and(|plan| !plan.group.is_significant(key, local.metadata.len()))
-                && source.aside.is_some()
-            {
-                source.outdated.add(local_path, &local.metadata);
-                occupant = Occupant::Nothing;
+            let was_restored_here = recorded == Some(location);
+            // If the ledger names another location, the file here is known to differ, whatever its size and time.
+            let trusts_times = was_restored_here || (self.trusts_times && recorded.is_none());
+            let match_by = if trusts_times { MatchBy::SizeAndTime } else { MatchBy::Contents };
+            let mut occupant = source.clear_and_inspect(members, destination, match_by, self.reporter).await?;
+            if occupant == Occupant::DifferentFile && location == FileLocation::InPlace && !is_restored(recorded) {
+                occupant = self.allow_replacing_git_index(key);
             }
-            if occupant == Occupant::Expected && self.needs_syncs && before != Some(location) {
-                let paths = members.iter().map(|member| destination.local_path(&member.key)).collect();
-                self.unsynced.push(UnsyncedSighting { name, sighting: location, paths });
-                return Ok(Some(location));
-            }
-            // A file that was restored here and differs now has been edited by the user.
-            if occupant == Occupant::Expected || (occupant == Occupant::Other && before == Some(location)) {
-                sighting = Some(location);
-                break;
-            }
-            if occupant == Occupant::Other {
-                sighting = Some(FileLocation::Other);
-                continue;
-            }
-            // If the file's own path is free, restore it there even if a copy was put aside: a truncated file, now
-            // deleted, may have caused that. Only a copy that the ledger lists is enough.
-            let is_free = destination.folder.is_dir() && destination.has_no_link_above(&destination.local_path(key));
-            if is_free && before != Some(FileLocation::Aside) {
-                break;
+
+            match occupant {
+                Occupant::Expected if self.needs_syncs && !was_restored_here => {
+                    let paths = members.iter().map(|member| destination.local_path(&member.key)).collect();
+                    self.unsynced.push(UnsyncedSighting { ledger_key, sighting: location, paths });
+                    return Ok(Some(location));
+                }
+                Occupant::DifferentFile if !was_restored_here => sighting = Some(FileLocation::Other),
+                // A file that was restored here and differs now has been edited by the user, and still counts as
+                // restored.
+                Occupant::Expected | Occupant::DifferentFile => {
+                    sighting = Some(location);
+                    break;
+                }
+                // If the file's own path is free, restore it there even if a copy was put aside: a truncated file, now
+                // deleted, may have caused that. Only a copy that the ledger lists is enough.
+                Occupant::Free => {
+                    let is_writable =
+                        destination.folder.is_dir() && destination.has_no_link_above(&destination.local_path(key));
+                    if is_writable && recorded != Some(FileLocation::Aside) {
+                        break;
+                    }
+                }
             }
         }
-        self.ledger.set(name, sighting);
+        self.ledger.set(ledger_key, sighting);
         Ok(sighting)
     }
+
+    /// Lets a wave replace the differing file at a key's own path if it is one that Git rewrites while it only reads,
+    /// such as the index. That is not a change by the user. Returns how the path counts now.
+    fn allow_replacing_git_index(&self, key: &Bytes) -> Occupant {
+        let local_path = self.source.target.local_path(key);
+        if let Some(local) = LocalFile::at(&local_path)
+            && self.repository.as_ref().is_some_and(|plan| !plan.group.is_significant(key, local.metadata.len()))
+            && self.source.aside.is_some()
+        {
+            self.source.outdated.add(&local_path, &local.metadata);
+            return Occupant::Free;
+        }
+        Occupant::DifferentFile
+    }
+}
+
+/// Returns whether a sighting says that the file was restored, at its own path or aside.
+fn is_restored(sighting: Option<FileLocation>) -> bool {
+    matches!(sighting, Some(FileLocation::InPlace | FileLocation::Aside))
+}
+
+/// Adds files that were found at this location to a tally.
+fn count_restored(tally: &mut RecoveryTally, location: FileLocation, file_count: u64, bytes: u64) {
+    if location == FileLocation::Aside {
+        tally.put_aside += file_count;
+    } else {
+        tally.files += file_count;
+    }
+    tally.bytes = tally.bytes.saturating_add(bytes);
 }
 
 #[cfg(test)]

@@ -4,6 +4,10 @@
 //! which belong together. Without notes, as with version 0.4.0, the *setup records* are used instead: the copies of a
 //! computer's settings in its scheduled backups. Those can be forged, so they are trusted only here, where the user
 //! sees the result before acting on it. A *path set* is the list of paths of one backup.
+//!
+//! The nightly key is a guest, so a backup that a guest has signed (`ListedSnapshot::by`) is either a nightly backup or
+//! a friend's. The *successor* is the computer that replaces the lost one. This file also builds this computer's own
+//! setup record, for a later recovery.
 
 mod twins;
 
@@ -38,7 +42,7 @@ const MAX_RECORDED_DISKS: usize = 20;
 /// Builds this computer's setup record for its next snapshot. Passwords are masked, as all devices can read the record.
 #[must_use]
 pub fn local_setup_record(vault: &VaultFolder) -> ComputerSetup {
-    let text = |name: &str| {
+    let read_text = |name: &str| {
         let file = std::fs::File::open(vault.path().join(name)).ok()?;
         Some(potluck_proto::text::Text::read(file, 1 << 20).ok()?.as_str().ok()?.to_owned())
     };
@@ -52,8 +56,8 @@ pub fn local_setup_record(vault: &VaultFolder) -> ComputerSetup {
         devices: devices_of(vault).map(|device| device.to_string()).collect(),
         prunes: vault.can_prune_unattended().ok(),
         agent: settings.and_then(|settings| toml::to_string(&settings).ok()),
-        choices: text("choices.json").map(crate::local::choices::UserChoices::abridge),
-        profile: text("nightly.toml"),
+        choices: read_text("choices.json").map(crate::local::choices::UserChoices::abridge),
+        profile: read_text("nightly.toml"),
         copies: RegisteredCopies::of(vault)
             .all
             .into_iter()
@@ -105,57 +109,77 @@ pub struct LostComputer {
 async fn readable_setup(
     session: &Session,
     state: &State,
-    kept: &ListedSnapshot,
+    backup: &ListedSnapshot,
 ) -> Result<Option<ComputerSetup>, SessionError> {
-    match read_setup(session, state, kept).await {
+    match read_setup(session, state, backup).await {
         Err(error) if is_loss(&error) && session.connection().unreachable_nodes().await.is_empty() => Ok(None),
         setup => setup,
     }
 }
 
+/// Returns whether a snapshot is a backup of valid absolute paths, and is not dated in the future.
+fn is_recoverable(backup: &ListedSnapshot, now_ms: u64) -> bool {
+    let is_absolute_path = |path: &Bytes| path.starts_with(b"/") && path::dir(path).is_ok();
+    backup.snapshot.paths.iter().all(is_absolute_path) && !backup.snapshot.is_ahead(now_ms)
+}
+
+fn is_by_guest(backup: &ListedSnapshot) -> bool {
+    backup.by.is_some()
+}
+
 impl LostComputer {
-    /// Returns the other computers that have made the snapshots `kept`, which must be sorted by time. The one that has
+    /// Returns the other computers that have made the `snapshots`, which must be sorted by time. The one that has
     /// backed up last comes first.
-    pub async fn all(session: &Session, state: &State, kept: &[ListedSnapshot]) -> Result<Vec<Self>, SessionError> {
-        let own = own_devices(session);
-        let noted = ComputerNotes::readable(session, state).await?.computers();
+    pub async fn all(
+        session: &Session,
+        state: &State,
+        snapshots: &[ListedSnapshot],
+    ) -> Result<Vec<Self>, SessionError> {
+        let local_devices = own_devices(session);
+        let noted_computers = ComputerNotes::readable(session, state).await?.computers();
         let table = session.cluster().members().table();
-        let is_of_files = |kept: &&ListedSnapshot| {
-            let is_place = |path: &Bytes| path.starts_with(b"/") && path::dir(path).is_ok();
-            kept.snapshot.paths.iter().all(is_place) && !kept.snapshot.is_ahead(session.now_ms())
-        };
         // With `--erase`, a thief can rewrite other computers' backups, which are then signed by the stolen device.
         // They must not count as the stolen computer's backups.
-        let is_rewritten_by_thief = |kept: &ListedSnapshot| {
-            kept.by
-                .zip(kept.snapshot.device)
-                .is_some_and(|(by, maker)| by != maker && table.vault_states().distrusts(session.vault_id(), by))
+        let is_rewritten_by_thief = |backup: &ListedSnapshot| {
+            let (Some(signer), Some(original_device)) = (backup.by, backup.snapshot.device) else { return false };
+            signer != original_device && table.vault_states().distrusts(session.vault_id(), signer)
         };
 
-        let mut all = Vec::<Self>::new();
-        for kept in kept.iter().rev().filter(|kept| is_of_files(kept) && !is_rewritten_by_thief(kept)) {
-            let signer = signer_of(kept);
-            let has_made = |it: &Self| signer.map_or(it.host() == kept.snapshot.host, |by| it.devices.contains(&by));
-            let number = all.iter().position(has_made).unwrap_or(all.len());
-            if signer.is_some_and(|by| own.contains(&by)) || number == MAX_COMPUTERS {
+        let mut computers = Vec::<Self>::new();
+        for backup in snapshots.iter().rev() {
+            let signer = signer_of(backup);
+            let is_local = signer.is_some_and(|signer| local_devices.contains(&signer));
+            if is_local || !is_recoverable(backup, session.now_ms()) || is_rewritten_by_thief(backup) {
                 continue;
             }
-            if number == all.len() {
-                let devices = noted.iter().find(|devices| signer.is_some_and(|by| devices.contains(&by)));
-                let devices = devices.map_or_else(|| signer.into_iter().collect(), |devices| devices - &own);
-                let is_revoked = signer.is_some_and(|by| table.vault_states().has_revoked(session.vault_id(), by));
-                all.push(Self::without_backups(
-                    devices,
-                    is_revoked,
-                    kept.by.is_none() || session.snapshot_list().owns(kept),
-                ));
+            let index = computers.iter().position(|computer| computer.has_made(backup)).unwrap_or(computers.len());
+            if index == MAX_COMPUTERS {
+                continue;
             }
-            all[number].add_older(session, state, kept).await?;
+            if index == computers.len() {
+                let noted_devices =
+                    noted_computers.iter().find(|devices| signer.is_some_and(|signer| devices.contains(&signer)));
+                let devices =
+                    noted_devices.map_or_else(|| signer.into_iter().collect(), |devices| devices - &local_devices);
+                let is_revoked =
+                    signer.is_some_and(|signer| table.vault_states().has_revoked(session.vault_id(), signer));
+                let is_owners = !is_by_guest(backup) || session.snapshot_list().owns(backup);
+                computers.push(Self::without_backups(devices, is_revoked, is_owners));
+            }
+            computers[index].add_older(session, state, backup).await?;
         }
-        for computer in &mut all {
+        for computer in &mut computers {
             computer.backups.reverse();
         }
-        Box::pin(twins::separate_twins(session, state, Self::joined(all, &own))).await
+        Box::pin(twins::separate_twins(session, state, Self::merge_devices(computers, &local_devices))).await
+    }
+
+    /// Returns whether a backup is this computer's. One that records no device is matched by its host name.
+    fn has_made(&self, backup: &ListedSnapshot) -> bool {
+        match signer_of(backup) {
+            Some(signer) => self.devices.contains(&signer),
+            None => self.host() == backup.snapshot.host,
+        }
     }
 
     fn without_backups(devices: BTreeSet<DeviceId>, is_revoked: bool, is_owners: bool) -> Self {
@@ -174,14 +198,19 @@ impl LostComputer {
     }
 
     /// Adds a backup that is older than all added so far. The caller must reverse `backups` at the end.
-    async fn add_older(&mut self, session: &Session, state: &State, kept: &ListedSnapshot) -> Result<(), SessionError> {
-        self.backups.push(kept.clone());
-        if self.add(kept, kept.snapshot.complete)
+    async fn add_older(
+        &mut self,
+        session: &Session,
+        state: &State,
+        backup: &ListedSnapshot,
+    ) -> Result<(), SessionError> {
+        self.backups.push(backup.clone());
+        if self.add(backup, backup.snapshot.complete)
             && self.setup.is_none()
-            && let Some(setup) = readable_setup(session, state, kept).await?
+            && let Some(setup) = readable_setup(session, state, backup).await?
         {
             self.trail = setup.trail.clone();
-            self.setup = Some((setup, kept.snapshot.paths.clone()));
+            self.setup = Some((setup, backup.snapshot.paths.clone()));
         }
         Ok(())
     }
@@ -194,8 +223,8 @@ impl LostComputer {
         backups: Vec<&ListedSnapshot>,
     ) -> Result<Self, SessionError> {
         let mut computer = Self::without_backups(self.devices.clone(), self.is_revoked, self.is_owners);
-        for kept in backups.into_iter().rev() {
-            computer.add_older(session, state, kept).await?;
+        for backup in backups.into_iter().rev() {
+            computer.add_older(session, state, backup).await?;
         }
         computer.backups.reverse();
         Ok(computer)
@@ -203,10 +232,16 @@ impl LostComputer {
 
     /// Returns the computer as it was at the backup that the user has `chosen`.
     pub async fn as_of(&self, session: &Session, state: &State, chosen: &ListedSnapshot) -> Result<Self, SessionError> {
-        let earlier = self.backups.iter().take_while(|kept| kept.id != chosen.id).chain([chosen]).collect();
-        let then = self.with_backups(session, state, earlier).await?;
+        let earlier = self.backups.iter().take_while(|backup| backup.id != chosen.id).chain([chosen]).collect();
+        let earlier_computer = self.with_backups(session, state, earlier).await?;
         let skipped_backup = Some(self.last_backup().id.clone()).filter(|last| *last != chosen.id);
-        Ok(Self { is_chosen: true, skipped_backup, has_twin: self.has_twin, trail: self.trail.clone(), ..then })
+        Ok(Self {
+            is_chosen: true,
+            skipped_backup,
+            has_twin: self.has_twin,
+            trail: self.trail.clone(),
+            ..earlier_computer
+        })
     }
 
     /// Returns the devices that its setup record names. Only the owner's computers are trusted to name any.
@@ -217,51 +252,69 @@ impl LostComputer {
 
     /// Returns whether these are the own key and the nightly key of one computer. Any setup record must name both.
     fn is_same_computer(&self, other: &Self) -> bool {
-        let admits = |one: &Self, other: &Self| one.setup.is_none() || other.devices.is_subset(&one.devices_in_setup());
-        let are_two_kinds =
-            self.last_backup().by.is_some() != other.last_backup().by.is_some() && self.is_owners && other.is_owners;
-        are_two_kinds && self.host() == other.host() && admits(self, other) && admits(other, self)
+        let is_consistent = |computer: &Self, partner: &Self| {
+            computer.setup.is_none() || partner.devices.is_subset(&computer.devices_in_setup())
+        };
+        let is_exactly_one_guest = is_by_guest(self.last_backup()) != is_by_guest(other.last_backup());
+        let are_both_owners = self.is_owners && other.is_owners;
+        is_exactly_one_guest
+            && are_both_owners
+            && self.host() == other.host()
+            && is_consistent(self, other)
+            && is_consistent(other, self)
     }
 
-    /// Merges single devices into computers. This computer's `own` devices are never added to one.
-    fn joined(devices: Vec<Self>, own: &BTreeSet<DeviceId>) -> Vec<Self> {
-        let known = BTreeSet::from_iter(devices.iter().flat_map(|it| &it.devices).chain(own).copied());
-        let mut all = Vec::<Self>::new();
-        for older in devices {
-            let Some(newer) = all.iter_mut().find(|it| it.devices.len() == 1 && it.is_same_computer(&older)) else {
-                all.push(older);
-                continue;
-            };
-            let mut lists = [std::mem::take(&mut newer.path_sets), older.path_sets].concat();
-            lists.sort_by_key(|list| std::cmp::Reverse(list.listed.snapshot.time_ms));
-            for list in &lists {
-                newer.add(&list.listed, list.was_completed);
+    /// Merges the `candidates` that are two devices of one computer. They must be sorted by their last backups, the
+    /// newest first. This computer's `local_devices` are never added to one.
+    fn merge_devices(candidates: Vec<Self>, local_devices: &BTreeSet<DeviceId>) -> Vec<Self> {
+        let assigned_devices = BTreeSet::from_iter(
+            candidates.iter().flat_map(|candidate| &candidate.devices).chain(local_devices).copied(),
+        );
+        let mut computers = Vec::<Self>::new();
+        for candidate in candidates {
+            match computers
+                .iter_mut()
+                .find(|computer| computer.devices.len() == 1 && computer.is_same_computer(&candidate))
+            {
+                Some(computer) => computer.absorb(candidate),
+                None => computers.push(candidate),
             }
-            newer.backups.extend(older.backups);
-            newer.backups.sort_by_key(|kept| kept.snapshot.time_ms);
-            if newer.setup.is_none() {
-                newer.trail = older.trail;
-            }
-            newer.devices.extend(older.devices);
-            newer.setup = newer.setup.take().or(older.setup);
         }
         // A key that the setup record names belongs to the computer even if it has never backed up.
-        for computer in &mut all {
-            computer.devices.extend(computer.devices_in_setup().difference(&known));
+        for computer in &mut computers {
+            computer.devices.extend(computer.devices_in_setup().difference(&assigned_devices));
         }
-        all
+        computers
+    }
+
+    /// Takes over the devices and backups of the same computer's other key, whose last backup is `older`.
+    fn absorb(&mut self, older: Self) {
+        let mut path_sets = [std::mem::take(&mut self.path_sets), older.path_sets].concat();
+        path_sets.sort_by_key(|path_set| std::cmp::Reverse(path_set.listed.snapshot.time_ms));
+        for path_set in &path_sets {
+            self.add(&path_set.listed, path_set.was_completed);
+        }
+        self.backups.extend(older.backups);
+        self.backups.sort_by_key(|backup| backup.snapshot.time_ms);
+        self.devices.extend(older.devices);
+        if self.setup.is_none() {
+            self.trail = older.trail;
+            self.setup = older.setup;
+        }
     }
 
     /// Adds a snapshot, which must be older than those added before, to `path_sets`. Returns whether it is the newest
     /// one of its path set.
-    pub(super) fn add(&mut self, kept: &ListedSnapshot, was_completed: bool) -> bool {
-        if let Some(newer) = self.path_sets.iter_mut().find(|list| list.listed.snapshot.paths == kept.snapshot.paths) {
+    pub(super) fn add(&mut self, backup: &ListedSnapshot, was_completed: bool) -> bool {
+        if let Some(newer) =
+            self.path_sets.iter_mut().find(|path_set| path_set.listed.snapshot.paths == backup.snapshot.paths)
+        {
             newer.was_completed |= was_completed;
             return false;
         }
         let has_capacity = self.path_sets.len() < MAX_PATH_SETS;
         if has_capacity {
-            self.path_sets.push(PathSetBackup { listed: kept.clone(), was_completed });
+            self.path_sets.push(PathSetBackup { listed: backup.clone(), was_completed });
         }
         has_capacity
     }
@@ -276,7 +329,7 @@ impl LostComputer {
     #[must_use]
     pub fn backup(&self, digits: &str) -> Option<&ListedSnapshot> {
         let digits = digits.to_ascii_lowercase();
-        let mut matching = self.backups.iter().filter(|kept| digits.len() >= 4 && kept.id.starts_with(&digits));
+        let mut matching = self.backups.iter().filter(|backup| digits.len() >= 4 && backup.id.starts_with(&digits));
         matching.next().filter(|_| matching.next().is_none())
     }
 
@@ -286,10 +339,10 @@ impl LostComputer {
         let last_ms = self.last_backup().snapshot.time_ms;
         let recorded = self.setup.iter().flat_map(|(setup, _)| &setup.copies).take(MAX_COPIES);
         // A date in the future would postpone the reminder to update a copy indefinitely.
-        recorded.map(|it| RecordedCopy { updated_ms: it.updated_ms.min(Some(last_ms)), ..it.clone() }).collect()
+        recorded.map(|copy| RecordedCopy { updated_ms: copy.updated_ms.min(Some(last_ms)), ..copy.clone() }).collect()
     }
 
-    /// Returns whether it has seen that it has a successor, and has made a backup without gaps since.
+    /// Returns whether it has made its final backup: one without gaps, after it has learnt that it has a successor.
     pub(super) fn has_made_last_backup(&self) -> bool {
         let last = &self.main_backup().snapshot;
         last.complete && last.left_out == 0 && self.setup.as_ref().is_some_and(|(setup, _)| setup.is_last)
@@ -301,13 +354,14 @@ impl LostComputer {
         &self.last_backup().snapshot.host
     }
 
-    /// Returns the newest snapshot of its nightly backup, or else its largest. Its successor backs up the same folders.
+    /// Returns the newest snapshot of its nightly backup, or else its largest snapshot. Its successor backs up the same
+    /// folders.
     #[must_use]
     pub fn main_backup(&self) -> &ListedSnapshot {
-        let mut all = self.path_sets.iter().map(|list| &list.listed);
+        let mut newest_backups = self.path_sets.iter().map(|path_set| &path_set.listed);
         let main = match &self.setup {
-            Some((_, paths)) => all.find(|kept| kept.snapshot.paths == *paths),
-            None => all.rev().max_by_key(|kept| kept.snapshot.size()),
+            Some((_, paths)) => newest_backups.find(|backup| backup.snapshot.paths == *paths),
+            None => newest_backups.rev().max_by_key(|backup| backup.snapshot.size()),
         };
         main.unwrap_or(self.last_backup())
     }
@@ -339,7 +393,7 @@ mod tests {
     }
 
     fn joined(devices: Vec<LostComputer>) -> Vec<Vec<u8>> {
-        let all = LostComputer::joined(devices, &BTreeSet::new());
+        let all = LostComputer::merge_devices(devices, &BTreeSet::new());
         all.iter().map(|it| it.devices.iter().map(|id| id.0[0]).collect()).collect()
     }
 

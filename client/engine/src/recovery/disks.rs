@@ -33,11 +33,14 @@ impl TargetDisks {
     pub(super) fn record(&mut self, path: &Path) {
         let real = resolve_links(path);
         let points = mount_points();
-        let own = points.iter().filter(|point| real.starts_with(point)).max().map(|point| (path.into(), point));
-        let inner = points.iter().filter_map(|point| Some((path.join(point.strip_prefix(&real).ok()?), point)));
-        // JSON holds only names that are UTF-8.
-        for (folder, point) in own.into_iter().chain(inner).filter(|(a, b)| a.to_str().and(b.to_str()).is_some()) {
-            self.0.entry(folder).or_insert_with(|| point.clone());
+        let deepest_containing_point = points.iter().filter(|point| real.starts_with(point)).max();
+        let containing_disk = deepest_containing_point.map(|point| (path.into(), point));
+        let inner_disks = points.iter().filter_map(|point| Some((path.join(point.strip_prefix(&real).ok()?), point)));
+        for (folder, point) in containing_disk.into_iter().chain(inner_disks) {
+            // JSON holds only names that are UTF-8.
+            if folder.to_str().is_some() && point.to_str().is_some() {
+                self.0.entry(folder).or_insert_with(|| point.clone());
+            }
         }
     }
 
@@ -47,10 +50,12 @@ impl TargetDisks {
         self.0.iter().filter(|(_, point)| !points.contains(point)).map(|(folder, _)| folder.as_path()).collect()
     }
 
-    /// Waits until a folder that is not among the `known` ones loses its disk, and returns that folder.
-    pub(super) async fn wait_for_unmount(&self, known: &[PathBuf]) -> &Path {
+    /// Waits until a folder that is not `already_absent` loses its disk, and returns that folder.
+    pub(super) async fn wait_for_unmount(&self, already_absent: &[PathBuf]) -> &Path {
         loop {
-            if let Some(folder) = self.absent().into_iter().find(|folder| known.iter().all(|other| other != folder)) {
+            if let Some(folder) =
+                self.absent().into_iter().find(|folder| already_absent.iter().all(|other| other != folder))
+            {
                 return folder;
             }
             tokio::time::sleep(POLL_INTERVAL).await;

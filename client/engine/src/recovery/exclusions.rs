@@ -31,7 +31,7 @@ pub(super) async fn recent_exclusions<'a>(
     let state = state.with_catalog();
     let reader = |listed: &ListedSnapshot| session.reader(&state.at(&listed.snapshot));
     let mut nightly = Vec::from_iter(&computer.backups);
-    nightly.retain(|it| it.snapshot.complete && it.snapshot.paths == main.paths);
+    nightly.retain(|backup| backup.snapshot.complete && backup.snapshot.paths == main.paths);
     let Some(newest) = nightly.last() else { return Ok(Vec::new()) };
     let mut coverage = Coverage::of(&newest.snapshot, reader(newest));
 
@@ -41,8 +41,12 @@ pub(super) async fn recent_exclusions<'a>(
         let mut differences = older.differences(&reader(pair[1]));
         while let Some(difference) = differences.next().await? {
             let key = difference.key;
-            let is_named = found.iter().any(|outer| path::is_within(&key, &outer.key));
-            if difference.right.is_some() || is_named || is_expendable(&key, b"") || coverage.covers(&key).await? {
+            let is_inside_found_path = found.iter().any(|outer| path::is_within(&key, &outer.key));
+            if difference.right.is_some()
+                || is_inside_found_path
+                || is_expendable(&key, b"")
+                || coverage.covers(&key).await?
+            {
                 continue;
             }
             found.push(ExcludedPath { key, last: pair[0] });

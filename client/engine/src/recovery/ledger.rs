@@ -54,23 +54,23 @@ impl RecoveryLedger {
         let bytes = durable::read(&path)?.unwrap_or_default();
         // The file has the id, and then records of an 8-byte hash and a 1-byte `FileLocation`.
         let (records, _) = bytes.strip_prefix(&id.to_le_bytes()).unwrap_or_default().as_chunks::<9>();
-        let sightings = records.iter().map(|&[name @ .., code]| match code {
-            0 => (name, FileLocation::InPlace),
-            1 => (name, FileLocation::Aside),
-            _ => (name, FileLocation::Other),
+        let sightings = records.iter().map(|&[file_hash @ .., code]| match code {
+            0 => (file_hash, FileLocation::InPlace),
+            1 => (file_hash, FileLocation::Aside),
+            _ => (file_hash, FileLocation::Other),
         });
         Ok(Self { path, id, sightings: sightings.collect(), unsaved_since: None })
     }
 
-    pub(super) fn get(&self, name: ShortHash) -> Option<FileLocation> {
-        self.sightings.get(&name).copied()
+    pub(super) fn get(&self, file_hash: ShortHash) -> Option<FileLocation> {
+        self.sightings.get(&file_hash).copied()
     }
 
     /// Records where a file was found. `None` removes its record.
-    pub(super) fn set(&mut self, name: ShortHash, sighting: Option<FileLocation>) {
+    pub(super) fn set(&mut self, file_hash: ShortHash, sighting: Option<FileLocation>) {
         let before = match sighting {
-            Some(sighting) => self.sightings.insert(name, sighting),
-            None => self.sightings.remove(&name),
+            Some(sighting) => self.sightings.insert(file_hash, sighting),
+            None => self.sightings.remove(&file_hash),
         };
         if before != sighting {
             self.unsaved_since.get_or_insert_with(Instant::now);
@@ -85,7 +85,8 @@ impl RecoveryLedger {
         if self.unsaved_since.take().is_none() {
             return Ok(());
         }
-        let records = self.sightings.iter().flat_map(|(name, sighting)| name.iter().copied().chain([*sighting as u8]));
+        let records =
+            self.sightings.iter().flat_map(|(file_hash, sighting)| file_hash.iter().copied().chain([*sighting as u8]));
         let bytes = Vec::from_iter(self.id.to_le_bytes().into_iter().chain(records));
         durable::replace(&self.path, &bytes).map_err(|error| FileError::Write(self.path.clone(), error))
     }

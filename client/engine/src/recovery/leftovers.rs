@@ -7,6 +7,9 @@
 //!
 //! A Git repository is only put aside as a whole. If the old computer still has the repository, its obsolete files are
 //! deleted here, just as its changed ones were replaced.
+//!
+//! A *key* is a path as a snapshot stores it. A repository's *significant* files are all but those that Git rewrites
+//! while it only reads.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -43,10 +46,15 @@ pub(super) struct LeftoverTally {
 }
 
 impl LeftoverTally {
-    /// Counts an attempt to remove a path, which puts this number of files aside if it succeeds.
-    fn count(&mut self, local_path: &Path, put_aside: u64, result: io::Result<()>) {
+    /// Records an attempt to delete a path.
+    fn record_deletion(&mut self, local_path: &Path, result: io::Result<()>) {
+        self.record_put_aside(local_path, 0, result);
+    }
+
+    /// Records an attempt to put aside a path with this number of files.
+    fn record_put_aside(&mut self, local_path: &Path, file_count: u64, result: io::Result<()>) {
         match result {
-            Ok(()) => self.put_aside += put_aside,
+            Ok(()) => self.put_aside += file_count,
             Err(error) => {
                 tracing::warn!(%error, place = ?local_path, "a file that the old computer has deleted stays");
                 self.not_removed += 1;
@@ -55,19 +63,26 @@ impl LeftoverTally {
     }
 }
 
-/// The keys of the files that only the newer backup has, by their contents.
-type NewFilesByContent = HashMap<Digest, Bytes>;
+/// The keys of the files that are new or changed in the newer backup. They may be the targets of moves.
+#[derive(Default)]
+struct NewFiles {
+    by_content: HashMap<Digest, Bytes>,
+    /// By their spelling without regard to case and Unicode normalization.
+    by_folded_key: HashMap<String, Bytes>,
+}
 
-/// What to do with the files of a repository that the newer backup lacks.
+/// What is left to do with the files of a repository that the newer backup lacks.
 #[derive(Clone, Copy, PartialEq)]
 enum ObsoleteMembers {
-    Keep,
+    /// The repository must stay as it is, or was already removed as a whole.
+    NothingToDo,
     Delete,
 }
 
 /// Removes the leftovers of one earlier backup in one part of the plan.
 pub(super) struct LeftoverCleaner<'a> {
     pub(super) session: &'a Session,
+    /// The part in the newer backup.
     pub(super) source: &'a PartSource<'a>,
     /// The sources of all parts of the plan.
     pub(super) sources: &'a [&'a PartSource<'a>],
@@ -82,75 +97,107 @@ fn folded(key: &[u8]) -> String {
     composed(&String::from_utf8_lossy(key)).to_lowercase()
 }
 
+fn enclosing_repository(key: &Bytes) -> Option<FileGroup> {
+    FileGroup::of(key).filter(|group| matches!(group, FileGroup::Repository(_)))
+}
+
 impl LeftoverCleaner<'_> {
-    /// Removes the leftovers. `coverage` is that of the newer backup.
+    /// Removes the leftovers. `coverage` says which paths the newer backup was asked to back up and did not exclude.
     pub(super) async fn clear(&self, mut coverage: Coverage, tally: &mut LeftoverTally) -> Result<(), SessionError> {
-        let source = self.source;
-
-        // First collect the new and changed files, which may be the targets of moves.
-        let mut new_files = HashMap::new();
-        let mut spellings = HashMap::new();
-        let mut differences = self.older.differences(&source.reader);
+        let Some(new_files) = self.index_new_files().await? else {
+            tally.not_removed += 1;
+            return Ok(());
+        };
+        let mut deleted_folders = Vec::new();
+        let mut repository_decisions = HashMap::new();
+        let mut differences = self.older.differences(&self.source.reader);
         while let Some(difference) = differences.next().await? {
-            let Some(new) = difference.right.filter(|_| self.is_managed(&difference.key)) else { continue };
-            if spellings.len() >= MAX_NEW_FILES {
-                tally.not_removed += 1;
-                return Ok(());
-            }
-            spellings.insert(folded(&difference.key), difference.key.clone());
-            if new.kind == EntryKind::File {
-                new_files.insert(self.session.snapshot_list().content_id(&new), difference.key);
-            }
-        }
-
-        // Then handle each path that only the older backup has.
-        let inode = |key: &Bytes| lstat(&self.destination(key).local_path(key)).ok().map(|it| (it.dev(), it.ino()));
-        let mut folders = Vec::new();
-        let mut repositories = HashMap::new();
-        let mut differences = self.older.differences(&source.reader);
-        while let Some(difference) = differences.next().await? {
+            // Only a path that the older backup has and the newer one lacks can be a leftover.
             let (key, Some(old), None) = (difference.key, difference.left, difference.right) else { continue };
-            // On a case-insensitive disk, the old and the new spelling are the same file.
-            let is_respelled = || spellings.get(&folded(&key)).is_some_and(|new| inode(new) == inode(&key));
-            if !self.is_managed(&key)
-                || is_respelled()
-                || !coverage.covers(&key).await?
-                || !self.was_deleted(&key).await?
-            {
+            if !self.is_leftover(&key, &new_files, &mut coverage).await? {
                 continue;
             }
-            let repository = FileGroup::of(&key).filter(|group| matches!(group, FileGroup::Repository(_)));
-            if let Some(group) = &repository {
-                if !repositories.contains_key(group) {
-                    repositories.insert(group.clone(), self.clear_repository(group, &new_files, tally).await?);
+            if let Some(repository) = enclosing_repository(&key) {
+                if !repository_decisions.contains_key(&repository) {
+                    let decision = self.clear_repository(&repository, &new_files, tally).await?;
+                    repository_decisions.insert(repository.clone(), decision);
                 }
-                if repositories[group] == ObsoleteMembers::Keep {
+                if repository_decisions[&repository] == ObsoleteMembers::NothingToDo {
                     continue;
                 }
             }
-            let local_path = self.destination(&key).local_path(&key);
             if old.kind == EntryKind::Dir {
-                folders.push(local_path);
-                continue;
-            }
-            let Some(local) = LocalFile::at(&local_path) else { continue };
-            if self.is_needed_by_database(&key).await? || !local.is_untouched(self.older, &old).await? {
-                continue;
-            }
-            let may_delete = repository.is_some() || self.exists_at_new_path(&old, &new_files).await?;
-            if !local.is_unchanged() {
-                continue;
-            }
-            if may_delete {
-                tally.count(&local_path, 0, fs::remove_file(&local_path));
+                deleted_folders.push(self.destination(&key).local_path(&key));
             } else {
-                tally.count(&local_path, 1, self.put_aside(&key, &local_path));
+                self.remove_file(&key, &old, &new_files, tally).await?;
             }
         }
 
         // Remove the emptied folders, children first. This fails for a folder that still has a file.
-        for folder in folders.iter().rev() {
+        for folder in deleted_folders.iter().rev() {
             _ = fs::remove_dir(folder);
+        }
+        Ok(())
+    }
+
+    /// Collects the new and changed files of the newer backup. Returns `None` if there are too many.
+    async fn index_new_files(&self) -> Result<Option<NewFiles>, SessionError> {
+        let mut new_files = NewFiles::default();
+        let mut differences = self.older.differences(&self.source.reader);
+        while let Some(difference) = differences.next().await? {
+            let Some(new) = difference.right else { continue };
+            if !self.is_managed(&difference.key) {
+                continue;
+            }
+            if new_files.by_folded_key.len() >= MAX_NEW_FILES {
+                return Ok(None);
+            }
+            new_files.by_folded_key.insert(folded(&difference.key), difference.key.clone());
+            if new.kind == EntryKind::File {
+                new_files.by_content.insert(self.session.snapshot_list().content_id(&new), difference.key);
+            }
+        }
+        Ok(Some(new_files))
+    }
+
+    /// Returns whether a key that only the older backup has was really deleted or moved on the old computer.
+    async fn is_leftover(
+        &self,
+        key: &Bytes,
+        new_files: &NewFiles,
+        coverage: &mut Coverage,
+    ) -> Result<bool, SessionError> {
+        // On a case-insensitive disk, the old and the new spelling are the same file.
+        let inode = |key: &Bytes| {
+            lstat(&self.destination(key).local_path(key)).ok().map(|metadata| (metadata.dev(), metadata.ino()))
+        };
+        let is_respelled =
+            || new_files.by_folded_key.get(&folded(key)).is_some_and(|new_key| inode(new_key) == inode(key));
+        Ok(self.is_managed(key) && !is_respelled() && coverage.covers(key).await? && self.was_deleted(key).await?)
+    }
+
+    /// Deletes a leftover file or puts it aside, unless it differs from `old`, the version that was restored.
+    async fn remove_file(
+        &self,
+        key: &Bytes,
+        old: &Entry,
+        new_files: &NewFiles,
+        tally: &mut LeftoverTally,
+    ) -> Result<(), SessionError> {
+        let local_path = self.destination(key).local_path(key);
+        let Some(local) = LocalFile::at(&local_path) else { return Ok(()) };
+        if self.is_needed_by_database(key).await? || !local.is_untouched(self.older, old).await? {
+            return Ok(());
+        }
+        let may_delete = enclosing_repository(key).is_some() || self.exists_at_new_path(old, new_files).await?;
+        // The user may have written to the file during these checks.
+        if !local.is_unchanged() {
+            return Ok(());
+        }
+        if may_delete {
+            tally.record_deletion(&local_path, fs::remove_file(&local_path));
+        } else {
+            tally.record_put_aside(&local_path, 1, self.put_aside(key, &local_path));
         }
         Ok(())
     }
@@ -169,18 +216,20 @@ impl LeftoverCleaner<'_> {
         let (root, _) = &self.source.root;
         let target = self.destination(key);
         let name = key.strip_suffix(b"/").unwrap_or(key);
-        root.ends_with(b"/")
-            && key.starts_with(root)
-            && path::file(name).is_ok_and(|plain| plain == name)
-            && !self.source.skips(key)
-            && (!self.source.is_always_put_aside(key) || self.source.repository_of(key).is_some())
-            && target.has_no_link_above(&target.local_path(key))
+        let is_in_part = root.ends_with(b"/") && key.starts_with(root);
+        // A forged backup can have keys with `..`.
+        let is_normalized = path::file(name).is_ok_and(|normalized| normalized == name);
+        if !is_in_part || !is_normalized || self.source.skips(key) {
+            return false;
+        }
+        let is_kept_up_to_date = !self.source.is_always_put_aside(key) || self.source.repository_of(key).is_some();
+        is_kept_up_to_date && target.has_no_link_above(&target.local_path(key))
     }
 
     /// Returns whether a key is missing from the newer backups because it was deleted, and not because of a gap.
     async fn was_deleted(&self, key: &Bytes) -> Result<bool, SessionError> {
         // Only the parts that restore this path count. Another part's backup may be older, and still have the file.
-        for source in self.sources.iter().filter(|it| key.starts_with(&it.root.0) && !it.skips(key)) {
+        for source in self.sources.iter().filter(|source| key.starts_with(&source.root.0) && !source.skips(key)) {
             if source.reader.get(key).await?.is_some() {
                 return Ok(false);
             }
@@ -194,29 +243,29 @@ impl LeftoverCleaner<'_> {
     async fn clear_repository(
         &self,
         group: &FileGroup,
-        new_files: &NewFilesByContent,
+        new_files: &NewFiles,
         tally: &mut LeftoverTally,
     ) -> Result<ObsoleteMembers, SessionError> {
         let root = group.root();
         let destination = self.destination(root);
         if !self.is_managed(root) || self.source.is_repository_changed(group, destination, MatchBy::SizeAndTime).await?
         {
-            return Ok(ObsoleteMembers::Keep);
+            return Ok(ObsoleteMembers::NothingToDo);
         }
         if !self.was_deleted(root).await? {
             return Ok(ObsoleteMembers::Delete);
         }
         let local_path = destination.local_path(root);
-        if !local_path.symlink_metadata().is_ok_and(|it| it.is_dir()) {
-            return Ok(ObsoleteMembers::Keep);
+        if !local_path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
+            return Ok(ObsoleteMembers::NothingToDo);
         }
         let local = LocalRepository::list(group, &local_path);
         if self.was_moved(group, &local, new_files).await? {
-            tally.count(&local_path, 0, fs::remove_dir_all(&local_path));
+            tally.record_deletion(&local_path, fs::remove_dir_all(&local_path));
         } else {
-            tally.count(&local_path, local.paths.len() as u64, self.put_aside(root, &local_path));
+            tally.record_put_aside(&local_path, local.paths.len() as u64, self.put_aside(root, &local_path));
         }
-        Ok(ObsoleteMembers::Keep)
+        Ok(ObsoleteMembers::NothingToDo)
     }
 
     /// Returns whether each significant file of a local repository is unmodified, and also exists at a new path.
@@ -224,7 +273,7 @@ impl LeftoverCleaner<'_> {
         &self,
         group: &FileGroup,
         repository: &LocalRepository,
-        new_files: &NewFilesByContent,
+        new_files: &NewFiles,
     ) -> Result<bool, SessionError> {
         for (key, local_path) in repository.significant(group) {
             let Some((old, local)) = self.older.get(key).await?.zip(LocalFile::at(local_path)) else {
@@ -243,7 +292,7 @@ impl LeftoverCleaner<'_> {
         let destination = self.destination(key);
         if key != group.root() {
             let database = destination.local_path(group.root()).metadata();
-            return Ok(database.is_ok_and(|it| it.is_file() && group.allows_root_size(it.len())));
+            return Ok(database.is_ok_and(|metadata| metadata.is_file() && group.allows_root_size(metadata.len())));
         }
         for journal in Vec::from_iter(group.companions()) {
             if let Some(local) = LocalFile::at(&destination.local_path(&journal))
@@ -259,11 +308,10 @@ impl LeftoverCleaner<'_> {
     }
 
     /// Returns whether the same content exists on this computer under a name that the newer backup has added.
-    async fn exists_at_new_path(&self, old: &Entry, new_files: &NewFilesByContent) -> Result<bool, SessionError> {
-        let new_place = new_files
-            .get(&self.session.snapshot_list().content_id(old))
-            .map(|key| self.destination(key).local_path(key));
-        match new_place.as_deref().and_then(LocalFile::at) {
+    async fn exists_at_new_path(&self, old: &Entry, new_files: &NewFiles) -> Result<bool, SessionError> {
+        let new_key = new_files.by_content.get(&self.session.snapshot_list().content_id(old));
+        let new_path = new_key.map(|key| self.destination(key).local_path(key));
+        match new_path.as_deref().and_then(LocalFile::at) {
             Some(moved) => moved.has_content_of(self.older, old).await,
             None => Ok(false),
         }

@@ -2,6 +2,9 @@
 //!
 //! The old home folder becomes this one. Other folders keep their paths if the user may write there. Everything else is
 //! *put aside*, in a folder such as `From laptop 2027-01-05`.
+//!
+//! A snapshot's *path* is absolute, such as `/home/ann/a.jpg`. A *key* is the same without the leading slash, as the
+//! snapshot's tree stores it.
 
 use std::path::{Path, PathBuf};
 
@@ -14,6 +17,12 @@ use crate::known_paths::{PROGRAM_PARENT_FOLDERS, STARTUP_FOLDERS};
 use crate::os::names;
 use crate::vault::path;
 
+/// The maximum number of characters of the host name in the name of the folder for files that are put aside.
+const MAX_HOST_CHARS: usize = 60;
+
+/// The length of a date without its time, such as `2027-01-05`.
+const DATE_CHARS: usize = 10;
+
 /// Maps the paths of a snapshot to local ones.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RecoveryLocations {
@@ -24,18 +33,32 @@ pub struct RecoveryLocations {
     /// The folder for files whose own paths are occupied, or do not exist on this system.
     pub aside: PathBuf,
     /// The backed-up paths outside the home folder that keep their paths here.
-    staying: Vec<Vec<u8>>,
+    #[serde(rename = "staying")]
+    unmoved_paths: Vec<Vec<u8>>,
     /// The settings folders of programs that were already used on this computer, relative to the home folder. Old files
     /// must not be mixed into them.
-    in_use: Vec<String>,
+    #[serde(rename = "in_use")]
+    used_settings_folders: Vec<String>,
     /// A thief may have made the backup. All settings are then put aside, because they could start malicious programs.
     #[serde(rename = "is_doubted")]
     pub is_untrusted: bool,
 }
 
+/// The computer and the backup that a recovery restores.
+#[derive(Clone, Copy)]
+pub(super) struct BackupOrigin<'a> {
+    /// The computer's home folder, as a snapshot stores it.
+    pub(super) old_home: &'a str,
+    /// The host name and the backup's time, which name the folder for files that are put aside.
+    pub(super) host: &'a str,
+    pub(super) time_ms: u64,
+    /// A thief may have made the backup.
+    pub(super) is_untrusted: bool,
+}
+
 /// Returns the non-empty settings folders of programs in this home folder.
 fn folders_in_use(home: &Path) -> Vec<String> {
-    let mut all = Vec::new();
+    let mut folders = Vec::new();
     for parent in ["", "Pictures"].into_iter().chain(PROGRAM_PARENT_FOLDERS) {
         for entry in home.join(parent).read_dir().into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
@@ -45,13 +68,13 @@ fn folders_in_use(home: &Path) -> Vec<String> {
                 _ => true,
             };
             let folder = format!("{parent}/{name}").trim_start_matches('/').to_owned();
-            let has_files = || entry.path().read_dir().is_ok_and(|mut all| all.next().is_some());
+            let has_files = || entry.path().read_dir().is_ok_and(|mut folders| folders.next().is_some());
             if belongs_to_program && !PROGRAM_PARENT_FOLDERS.contains(&&folder[..]) && has_files() {
-                all.push(folder);
+                folders.push(folder);
             }
         }
     }
-    all
+    folders
 }
 
 /// Returns a path relative to a folder, if it is that folder or lies inside it.
@@ -87,30 +110,40 @@ pub(super) fn stored_path(text: &str) -> Option<Vec<u8>> {
     path::file(&stored).is_ok().then(|| stored.into_bytes())
 }
 
+/// Returns the name of the folder for files that are put aside, such as `From laptop 2027-01-05`.
+fn aside_folder_name(host: &str, backup_ms: u64) -> String {
+    let is_safe = |letter: &char| letter.is_alphanumeric() || " -_".contains(*letter);
+    let host_without_domain = host.split('.').next().unwrap_or(host);
+    let host = String::from_iter(host_without_domain.chars().filter(is_safe).take(MAX_HOST_CHARS));
+    let date = String::from_iter(crate::human::date(backup_ms).chars().take(DATE_CHARS));
+    format!("From {host} {date}")
+}
+
+/// Returns whether a backed-up path can be restored to the same path on this computer.
+fn can_keep_path(path: &[u8], may_write: impl Fn(&Path) -> bool) -> bool {
+    let Some(local_path) = names::local(path.strip_prefix(b"/").unwrap_or(path)) else { return false };
+    // Never restore onto the root of a file system.
+    let Some(parent) = local_path.parent() else { return false };
+    if local_path.is_dir() { may_write(&local_path) } else { may_write(parent) }
+}
+
 impl RecoveryLocations {
-    /// Plans the local paths for the backed-up `paths`. A path outside the old home stays the same if this user
-    /// `may_write` there. `host` and `time_ms` name the folder for files that are put aside.
+    /// Plans the local paths for the backed-up `paths`, with `home` as the new home folder. A path outside the old home
+    /// stays the same if this user `may_write` there.
     pub(super) fn new<'a>(
-        (old_home, host, time_ms): (&str, &str, u64),
-        (home, is_untrusted): (&Path, bool),
+        origin: BackupOrigin<'_>,
+        home: &Path,
         paths: impl Iterator<Item = &'a Vec<u8>>,
         may_write: impl Fn(&Path) -> bool,
     ) -> Self {
-        let is_plain = |letter: &char| letter.is_alphanumeric() || " -_".contains(*letter);
-        let host = String::from_iter(host.split('.').next().unwrap_or(host).chars().filter(is_plain).take(60));
-        let keeps_path = |path: &&Vec<u8>| {
-            names::local(path.strip_prefix(b"/").unwrap_or(path)).is_some_and(|place| {
-                place.parent().is_some() && may_write(place.parent().filter(|_| !place.is_dir()).unwrap_or(&place))
-            })
-        };
+        let BackupOrigin { old_home, host, time_ms, is_untrusted } = origin;
         Self {
             old_home: if path::file(old_home).is_ok() { old_home.into() } else { String::new() },
-            aside: home
-                .join(format!("From {host} {}", String::from_iter(crate::human::date(time_ms).chars().take(10)))),
-            in_use: folders_in_use(home),
+            aside: home.join(aside_folder_name(host, time_ms)),
+            used_settings_folders: folders_in_use(home),
             is_untrusted,
             home: home.into(),
-            staying: paths.filter(|path| !is_untrusted && keeps_path(path)).cloned().collect(),
+            unmoved_paths: paths.filter(|path| !is_untrusted && can_keep_path(path, &may_write)).cloned().collect(),
         }
     }
 
@@ -118,55 +151,60 @@ impl RecoveryLocations {
     /// files restored since would make their folders look in use, and a disk may be absent right now.
     pub(super) fn continue_from(&mut self, earlier: &Self, covers: impl Fn(&[u8]) -> bool) {
         self.aside.clone_from(&earlier.aside);
-        self.in_use.clone_from(&earlier.in_use);
+        self.used_settings_folders.clone_from(&earlier.used_settings_folders);
         if self.is_untrusted == earlier.is_untrusted {
-            self.staying.retain(|path| !covers(path));
-            self.staying.extend_from_slice(&earlier.staying);
+            self.unmoved_paths.retain(|path| !covers(path));
+            self.unmoved_paths.extend_from_slice(&earlier.unmoved_paths);
         }
     }
 
     /// Makes a backed-up path go into the folder for files that are put aside.
     pub(super) fn put_aside(&mut self, path: &[u8]) {
-        self.staying.retain(|other| other != path);
+        self.unmoved_paths.retain(|other| other != path);
     }
 
-    fn in_home<'a>(&self, path: &'a [u8]) -> Option<&'a [u8]> {
-        relative_to(path, self.old_home.as_bytes()).filter(|_| !self.old_home.is_empty())
+    /// Returns a path relative to the old home folder, if it lies in that folder.
+    fn relative_to_old_home<'a>(&self, path: &'a [u8]) -> Option<&'a [u8]> {
+        if self.old_home.is_empty() {
+            return None;
+        }
+        relative_to(path, self.old_home.as_bytes())
     }
 
     /// Returns whether the file with this key is put aside even if its own path is free.
     pub(super) fn is_always_put_aside(&self, key: &[u8]) -> bool {
         let Some(rest) = relative_to(key, self.old_home.trim_start_matches('/').as_bytes()) else { return false };
-        let first = rest.split(|byte| *byte == b'/').next().unwrap_or_default();
-        let is_setting =
-            first.starts_with(b".") || STARTUP_FOLDERS.iter().any(|name| first.eq_ignore_ascii_case(name.as_bytes()));
+        let first_component = rest.split(|byte| *byte == b'/').next().unwrap_or_default();
+        let is_setting = first_component.starts_with(b".")
+            || STARTUP_FOLDERS.iter().any(|name| first_component.eq_ignore_ascii_case(name.as_bytes()));
         (self.is_untrusted && is_setting)
-            || self.in_use.iter().any(|folder| relative_to(rest, folder.as_bytes()).is_some())
+            || self.used_settings_folders.iter().any(|folder| relative_to(rest, folder.as_bytes()).is_some())
     }
 
-    fn stays(&self, path: &[u8]) -> bool {
-        self.staying.iter().any(|folder| relative_to(path, folder).is_some())
+    fn keeps_its_path(&self, path: &[u8]) -> bool {
+        self.unmoved_paths.iter().any(|folder| relative_to(path, folder).is_some())
     }
 
     /// Returns the local path for a path of a snapshot, which must not contain `..`.
     #[must_use]
     pub fn local_path(&self, path: &[u8]) -> PathBuf {
         let rest = path.strip_prefix(b"/").unwrap_or(path);
-        let place = match (self.in_home(path), names::local(rest)) {
+        let local_path = match (self.relative_to_old_home(path), names::local(rest)) {
             (Some(rest), _) => self.home.join(names::to_safe_name(rest)),
-            (None, Some(place)) if self.stays(path) => place,
+            (None, Some(local_path)) if self.keeps_its_path(path) => local_path,
             _ => self.aside.join(names::to_safe_name(rest)),
         };
-        place.components().collect()
+        local_path.components().collect()
     }
 
     /// Returns the whole mapping, so that the lost computer's backups can be shown in this computer's history.
     #[must_use]
     pub fn recovered_paths(&self) -> RecoveredPaths {
-        let tops = [&b"/"[..], self.old_home.as_bytes()].into_iter().chain(self.staying.iter().map(Vec::as_slice));
-        let moves = tops.filter(|top| !top.is_empty()).map(|top| PathMove {
-            from: Bytes::copy_from_slice(top),
-            to: Bytes::copy_from_slice(&names::stored(&self.local_path(top))),
+        let mapped_roots =
+            [&b"/"[..], self.old_home.as_bytes()].into_iter().chain(self.unmoved_paths.iter().map(Vec::as_slice));
+        let moves = mapped_roots.filter(|root| !root.is_empty()).map(|root| PathMove {
+            from: Bytes::copy_from_slice(root),
+            to: Bytes::copy_from_slice(&names::stored(&self.local_path(root))),
         });
         RecoveredPaths { old_home: self.old_home.clone(), map: PathMap(moves.collect()) }
     }
@@ -178,12 +216,18 @@ impl RecoveryLocations {
         stored_path(text).map(|path| self.local_path(&path))
     }
 
-    /// Returns where the files below a path are put aside: a folder's key, and the local folder that it maps to.
-    /// Returns `None` if the whole path is put aside anyway.
+    /// Returns how the files below a backed-up path are put aside if their own paths are occupied: the key of a folder
+    /// in the snapshot, and the local folder that stands for it.
+    ///
+    /// For a path in the old home, that key is the home's, so `home/ann/a.jpg` becomes `From laptop 2027-01-05/a.jpg`.
+    /// Returns `None` if the path's normal location is already in that folder, so that there is no second choice.
     pub(super) fn aside_of(&self, path: &[u8]) -> Option<(Bytes, &Path)> {
-        match self.in_home(path) {
-            Some(_) => Some((path::dir(&self.old_home).ok()?, &self.aside)),
-            None => self.stays(path).then_some((Bytes::new(), &self.aside)),
+        if self.relative_to_old_home(path).is_some() {
+            Some((path::dir(&self.old_home).ok()?, &self.aside))
+        } else if self.keeps_its_path(path) {
+            Some((Bytes::new(), &self.aside))
+        } else {
+            None
         }
     }
 }
@@ -202,11 +246,15 @@ mod tests {
             std::fs::create_dir_all(home.path().join(folder)).unwrap();
         }
         let keys = [".config/browser/a", ".config/empty/a", ".bashrc", "Photos/.a"].map(|it| format!("people/a/{it}"));
-        for (is_doubted, diverted) in [(false, [true, false, false, false]), (true, [true, true, true, false])] {
-            let places =
-                RecoveryLocations::new(("/people/a", "pc", NOON), (home.path(), is_doubted), [].iter(), |_| true);
-            assert_eq!(keys.each_ref().map(|key| places.is_always_put_aside(key.as_bytes())), diverted);
-            assert!(places.is_always_put_aside(b"people/a/snap/browser/common/a"));
+        for (is_untrusted, diverted) in [(false, [true, false, false, false]), (true, [true, true, true, false])] {
+            let locations = RecoveryLocations::new(
+                BackupOrigin { old_home: "/people/a", host: "pc", time_ms: NOON, is_untrusted },
+                home.path(),
+                [].iter(),
+                |_| true,
+            );
+            assert_eq!(keys.each_ref().map(|key| locations.is_always_put_aside(key.as_bytes())), diverted);
+            assert!(locations.is_always_put_aside(b"people/a/snap/browser/common/a"));
         }
     }
 
@@ -217,17 +265,17 @@ mod tests {
             let setting = &format!("{setting}/ann/Photos/");
             let photos = format!("{old}/Photos").into_bytes();
             assert_eq!(usual_home(&photos).as_deref(), Some(old));
-            let places = RecoveryLocations::new(
-                (old, "laptop.local", NOON),
-                (Path::new("/people/anna"), false),
+            let locations = RecoveryLocations::new(
+                BackupOrigin { old_home: old, host: "laptop.local", time_ms: NOON, is_untrusted: false },
+                Path::new("/people/anna"),
                 [].iter(),
                 |_| true,
             );
-            assert_eq!(places.local_path(&photos), Path::new("/people/anna/Photos"));
-            assert_eq!(places.local_path_of_setting(setting), Some(places.local_path(&photos)));
-            assert_eq!(places.local_path(old.as_bytes()), Path::new("/people/anna"));
+            assert_eq!(locations.local_path(&photos), Path::new("/people/anna/Photos"));
+            assert_eq!(locations.local_path_of_setting(setting), Some(locations.local_path(&photos)));
+            assert_eq!(locations.local_path(old.as_bytes()), Path::new("/people/anna"));
             assert_eq!(
-                places.local_path(format!("{old}e").as_bytes()),
+                locations.local_path(format!("{old}e").as_bytes()),
                 Path::new(&format!("/people/anna/From laptop 1970-01-01{old}e"))
             );
         }
@@ -237,14 +285,21 @@ mod tests {
     fn other_paths_stay_only_where_the_user_may_write() {
         let paths = ["/srv/films", "/etc", "/"].map(|path| path.as_bytes().to_vec());
         let may_write = |path: &Path| path.starts_with("/srv") || path == Path::new("/");
-        let places =
-            RecoveryLocations::new(("/people/../etc", "../x", NOON), (Path::new("/h"), false), paths.iter(), may_write);
-        let all = ["/srv/films/a", "/etc", "/", "/people/ann"].map(|path| places.local_path(path.as_bytes()));
+        let locations = RecoveryLocations::new(
+            BackupOrigin { old_home: "/people/../etc", host: "../x", time_ms: NOON, is_untrusted: false },
+            Path::new("/h"),
+            paths.iter(),
+            may_write,
+        );
+        let all = ["/srv/films/a", "/etc", "/", "/people/ann"].map(|path| locations.local_path(path.as_bytes()));
         assert_eq!(
             all,
             ["/srv/films/a", "/h/From  1970-01-01/etc", "/h/From  1970-01-01", "/h/From  1970-01-01/people/ann"]
                 .map(PathBuf::from)
         );
-        assert_eq!([places.local_path_of_setting("/srv/../etc"), places.local_path_of_setting("*.tmp")], [None, None]);
+        assert_eq!(
+            [locations.local_path_of_setting("/srv/../etc"), locations.local_path_of_setting("*.tmp")],
+            [None, None]
+        );
     }
 }

@@ -1,14 +1,21 @@
 //! Finds out what is at the local path of a file that a recovery wants to restore, and deletes obsolete files there.
 //!
-//! Two kinds of files are *obsolete*. A *remnant*, what a power cut has left of a restored file, is deleted so that the
-//! file can be restored again. The other kind is an unmodified file from a *superseded* backup, which the recovery was
-//! restoring before it switched to a later one. That stays until a *wave* (a batch of downloads) replaces it, except
-//! for a database with journals, whose files cannot be replaced in one step. The vault has every byte of what is
-//! deleted. In a recovery, only this module and `leftovers` delete files.
+//! Two kinds of files are *obsolete*:
+//!
+//! - A *remnant* is what a power cut has left of a restored file. It is deleted, so that the file can be restored
+//!   again.
+//! - An unmodified file from a *superseded* backup, which the recovery was restoring before it switched to a later one.
+//!   The download replaces such a file. Only a database with journals is deleted first, as its files cannot be replaced
+//!   in one step.
+//!
+//! The vault has every byte of what is deleted. A `PartSource` reads one backed-up path from one snapshot.
+
+use std::path::PathBuf;
 
 use bytes::Bytes;
 
 use super::local_file::LocalFile;
+use super::repositories::MatchBy;
 use super::source::{Destination, PartSource};
 use crate::archive::{Event, Reporter};
 use crate::file_group::FileGroup;
@@ -25,87 +32,141 @@ pub(super) struct GroupMember {
 /// What is at a file's local path.
 #[derive(PartialEq)]
 pub(super) enum Occupant {
-    /// Nothing, or a file that a wave may replace.
-    Nothing,
+    /// Nothing, or a file that the download may replace.
+    Free,
     /// The file from the backup.
     Expected,
     /// A different file, which must be kept.
-    Other,
+    DifferentFile,
+}
+
+/// What is on the disk for a file and its journals.
+#[derive(Default)]
+struct LocalGroup<'a> {
+    /// The members that exist.
+    files: Vec<(&'a PathBuf, LocalFile<'a>)>,
+    /// A member that the backup has is missing here.
+    lacks_member: bool,
+    has_obsolete_member: bool,
+    /// There is a journal that no backup has, so the database was written on this computer.
+    has_local_journal: bool,
 }
 
 impl PartSource<'_> {
     /// Returns what is at the path of a file and its journals, after deleting any obsolete files there. `members`
-    /// starts with the file itself. With `trusts_times`, a file with the right size and time is accepted without
-    /// reading it.
-    pub(super) async fn occupant(
+    /// starts with the file itself.
+    pub(super) async fn clear_and_inspect(
         &self,
         members: &[GroupMember],
         destination: &Destination,
-        trusts_times: bool,
+        match_by: MatchBy,
         reporter: &dyn Reporter,
     ) -> Result<Occupant, SessionError> {
-        let reader = &self.reader;
         let paths = Vec::from_iter(members.iter().map(|member| destination.local_path(&member.key)));
-        let group = FileGroup::Database(members[0].key.clone());
-        let mut present = Vec::new();
-        let mut is_complete = true;
-        let mut is_obsolete = false;
-        let mut has_local_journal = false;
-        for (member, path) in members.iter().zip(&paths) {
-            // A reader trace is a file that SQLite creates even when it only reads, such as an empty journal.
-            let is_needed = member.entry.as_ref().is_some_and(|entry| !group.is_reader_trace(&member.key, entry.size));
+        let Some(local_group) = self.compare_members(members, &paths, match_by, reporter).await? else {
+            return Ok(Occupant::DifferentFile);
+        };
+        if local_group.has_obsolete_member {
+            self.clear_obsolete(&members[0], &paths[0], &local_group, destination).await
+        } else if local_group.files.is_empty() {
+            Ok(Occupant::Free)
+        } else if local_group.lacks_member {
+            Ok(Occupant::DifferentFile)
+        } else {
+            Ok(Occupant::Expected)
+        }
+    }
+
+    /// Compares each member with the local file at its path. Returns `None` as soon as a member has content that is
+    /// neither the backup's nor obsolete.
+    async fn compare_members<'p>(
+        &self,
+        members: &[GroupMember],
+        paths: &'p [PathBuf],
+        match_by: MatchBy,
+        reporter: &dyn Reporter,
+    ) -> Result<Option<LocalGroup<'p>>, SessionError> {
+        let database = FileGroup::Database(members[0].key.clone());
+        let mut local_group = LocalGroup::default();
+        for (GroupMember { key, entry }, path) in members.iter().zip(paths) {
+            // A reader trace is a file that SQLite creates even when it only reads, such as an empty journal. It holds
+            // no data.
+            let is_needed = entry.as_ref().is_some_and(|entry| !database.is_reader_trace(key, entry.size));
             let Some(local) = LocalFile::at(path) else {
-                is_complete &= !is_needed;
+                local_group.lacks_member |= is_needed;
                 continue;
             };
-            match &member.entry {
-                _ if local.metadata.is_file() && group.is_reader_trace(&member.key, local.metadata.len()) => {
-                    is_complete &= !is_needed;
-                    // A power cut can leave an empty journal too.
-                    is_obsolete |= is_needed && self.is_obsolete(&member.key, member.entry.as_ref(), &local).await?;
+            if local.metadata.is_file() && database.is_reader_trace(key, local.metadata.len()) {
+                local_group.lacks_member |= is_needed;
+                // A power cut can leave an empty journal too.
+                local_group.has_obsolete_member |= is_needed && self.is_obsolete(key, entry.as_ref(), &local).await?;
+            } else if !self.matches_backup(entry.as_ref(), &local, match_by, reporter).await? {
+                if self.is_obsolete(key, entry.as_ref(), &local).await? {
+                    local_group.has_obsolete_member = true;
+                } else if entry.is_none() {
+                    local_group.has_local_journal = true;
+                } else {
+                    return Ok(None);
                 }
-                Some(entry) if trusts_times && local.has_size_and_time_of(entry) => {}
-                Some(entry) if local.has_content_of(reader, entry).await? => {
-                    reporter.report(Event::Advanced(entry.size))
-                }
-                _ if self.is_obsolete(&member.key, member.entry.as_ref(), &local).await? => is_obsolete = true,
-                Some(_) => return Ok(Occupant::Other),
-                None => has_local_journal = true,
             }
-            present.push((path, local));
+            local_group.files.push((path, local));
         }
-        if !is_obsolete {
-            return Ok(if present.is_empty() {
-                Occupant::Nothing
-            } else if is_complete {
-                Occupant::Expected
-            } else {
-                Occupant::Other
-            });
-        }
+        Ok(Some(local_group))
+    }
 
+    /// Returns whether a local file is the backup's `entry`. The bytes that it reads for a match are reported as
+    /// progress.
+    async fn matches_backup(
+        &self,
+        entry: Option<&Entry>,
+        local: &LocalFile<'_>,
+        match_by: MatchBy,
+        reporter: &dyn Reporter,
+    ) -> Result<bool, SessionError> {
+        let Some(entry) = entry else { return Ok(false) };
+        if match_by == MatchBy::SizeAndTime && local.has_size_and_time_of(entry) {
+            return Ok(true);
+        }
+        let has_same_content = local.has_content_of(&self.reader, entry).await?;
+        if has_same_content {
+            reporter.report(Event::Advanced(entry.size));
+        }
+        Ok(has_same_content)
+    }
+
+    /// Frees the paths of a group with an obsolete member, if that is safe. `main_file` is the file or database itself,
+    /// at `main_path`.
+    async fn clear_obsolete(
+        &self,
+        main_file: &GroupMember,
+        main_path: &PathBuf,
+        local_group: &LocalGroup<'_>,
+        destination: &Destination,
+    ) -> Result<Occupant, SessionError> {
         // Do not touch a database with a journal that was written here, or anything behind a link.
-        let is_ours = !has_local_journal && destination.has_no_link_above(&paths[0]);
-        // Let a wave replace a single old version. A remnant must be deleted: it has the entry's time, so a later
+        let may_touch = !local_group.has_local_journal && destination.has_no_link_above(main_path);
+        // Let the download replace a single old version. A remnant must be deleted: it has the entry's time, so a later
         // comparison might take it for the correct file.
-        if let ([(path, local)], Some(entry)) = (&present[..], &members[0].entry)
-            && is_ours
-            && **path == paths[0]
+        if let ([(path, local)], Some(entry)) = (&local_group.files[..], &main_file.entry)
+            && may_touch
+            && *path == main_path
             && !local.has_time_of(entry)
         {
             self.outdated.add(path, &local.metadata);
-            return Ok(Occupant::Nothing);
+            return Ok(Occupant::Free);
         }
         if !self.superseded.is_empty()
-            && let Some(entry) = &members[0].entry
+            && let Some(entry) = &main_file.entry
         {
             // Read one byte, and so fail if the newer version is unreachable: an older version is better than none.
-            reader.open(entry.clone()).read_at(0, 1).await?;
+            self.reader.open(entry.clone()).read_at(0, 1).await?;
         }
-        let may_delete = is_ours && present.iter().all(|(_, local)| local.is_unchanged());
-        // If it cannot be deleted, it counts as `Other`, and the correct file is restored into a separate folder.
-        let is_deleted = may_delete && present.iter().rev().all(|(path, _)| std::fs::remove_file(path).is_ok());
-        Ok(if is_deleted { Occupant::Nothing } else { Occupant::Other })
+        // The user may have written to a file while it was being compared.
+        let may_delete = may_touch && local_group.files.iter().all(|(_, local)| local.is_unchanged());
+        // If the files cannot be deleted, the correct ones are restored into a separate folder.
+        let is_deleted =
+            may_delete && local_group.files.iter().rev().all(|(path, _)| std::fs::remove_file(path).is_ok());
+        Ok(if is_deleted { Occupant::Free } else { Occupant::DifferentFile })
     }
 
     /// Returns whether a local file is an unmodified version from a superseded backup, or a remnant of the `entry`.

@@ -4,6 +4,10 @@
 //! older backups add the files that it lacks. The exception is the nightly backup: it *hides* older backups of its
 //! paths, so that deleted files stay deleted. A *note* is a sentence for the user, and a *large loss* is a mass
 //! deletion or rewrite between two backups.
+//!
+//! A *path set* is the list of paths of one backup, and each path set is represented by its newest backup. The *main
+//! backup* is the nightly one, or the largest if the computer had no schedule. A *gap* is a file that a backup should
+//! have but lacks.
 
 use std::path::Path;
 
@@ -13,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::absent_disks::AbsentFolder;
 use super::computers::{LostComputer, PathSetBackup};
 use super::exclusions::{ExcludedPath, recent_exclusions};
-use super::locations::{RecoveryLocations, relative_to, stored_path, usual_home};
+use super::locations::{BackupOrigin, RecoveryLocations, relative_to, stored_path, usual_home};
 use crate::archive::size_of;
 use crate::computers::facts::lineage_of;
 use crate::computers::{CURRENT_BACKUP_AGE_MS, LargeLoss, recent_losses};
@@ -101,8 +105,8 @@ pub struct RecoveryPlan {
 
 /// Returns a snapshot's outermost paths. The home folder is listed separately even if it lies inside one of them,
 /// because it may be restored to another location.
-fn roots(list: &PathSetBackup, home: &[u8]) -> Vec<Vec<u8>> {
-    let mut paths = Vec::from_iter(list.listed.snapshot.paths.iter().map(|path| path.to_vec()));
+fn outermost_paths(backup: &PathSetBackup, home: &[u8]) -> Vec<Vec<u8>> {
+    let mut paths = Vec::from_iter(backup.listed.snapshot.paths.iter().map(|path| path.to_vec()));
     paths.sort_by(|left, right| left.split(|byte| *byte == b'/').cmp(right.split(|byte| *byte == b'/')));
     paths.dedup_by(|path, outer| relative_to(path, outer).is_some());
     if !home.is_empty() && paths.iter().any(|path| relative_to(home, path).is_some_and(|rest| !rest.is_empty())) {
@@ -119,7 +123,7 @@ async fn erased_folders(
 ) -> Result<Vec<Vec<u8>>, SessionError> {
     let main = computer.main_backup();
     let mut emptied = Vec::new();
-    if !computer.path_sets.iter().any(|list| list.listed == *main && list.was_completed) {
+    if !computer.path_sets.iter().any(|backup| backup.listed == *main && backup.was_completed) {
         return Ok(emptied);
     }
     let reader = session.reader(&state.at(&main.snapshot));
@@ -142,7 +146,7 @@ fn chosen_folders(computer: &LostComputer) -> Vec<Vec<u8>> {
 }
 
 /// Returns a computer's recent large losses, and adds a sentence about each to `notes`.
-async fn losses_of(
+async fn report_recent_losses(
     session: &Session,
     state: &State,
     computer: &LostComputer,
@@ -172,11 +176,11 @@ async fn exclusion_notes(
 ) -> Vec<Message> {
     // Errors are ignored, because the search for losses has read the same backups and has reported them.
     let mut excluded = recent_exclusions(session, state, computer).await.unwrap_or_default();
-    let others = Vec::from_iter(parts.iter().filter(|part| part.snapshot != computer.main_backup().id));
-    excluded.retain(|it| !others.iter().any(|part| path::is_within(&it.key, &part.path)));
+    let parts_of_other_backups = Vec::from_iter(parts.iter().filter(|part| part.snapshot != computer.main_backup().id));
+    excluded.retain(|exclusion| !parts_of_other_backups.iter().any(|part| path::is_within(&exclusion.key, &part.path)));
     let note = |ExcludedPath { key, last }: ExcludedPath<'_>| {
         let name = human::name(&[b"/", key.strip_suffix(b"/").unwrap_or(&key)].concat());
-        left_in_backup(&name, &human::date(last.snapshot.time_ms), human::short(&last.id))
+        not_restored_note(&name, &human::date(last.snapshot.time_ms), human::short(&last.id))
     };
     excluded.into_iter().map(note).collect()
 }
@@ -198,7 +202,7 @@ fn loss_note(loss: &LargeLoss) -> Option<Message> {
 }
 
 /// Returns the note for a path that is not restored, and that only an older backup has.
-fn left_in_backup(name: &str, date: &str, id: &str) -> Message {
+fn not_restored_note(name: &str, date: &str, id: &str) -> Message {
     let fact = format!("{name} was last backed up on {date}, and stays there");
     Message::new(
         format!("{fact}. “Find files” has it."),
@@ -207,9 +211,145 @@ fn left_in_backup(name: &str, date: &str, id: &str) -> Message {
 }
 
 /// Returns the note that the user has chosen an earlier backup than the `newest`, which is a snapshot id.
-fn passed_over(newest: &str) -> Message {
+fn skipped_backup_note(newest: &str) -> Message {
     const FACT: &str = "Later changes do not come back. The newest backup has them";
     Message::new(format!("{FACT}."), format!("{FACT}: 'potluck restore {}'.", human::short(newest)))
+}
+
+/// Chooses the parts of a plan, by visiting the newest backup of each path set, the newest first.
+struct PartChooser<'a> {
+    session: &'a Session,
+    state: &'a State,
+    computer: &'a LostComputer,
+    /// The lost computer's home folder. It is empty if unknown.
+    old_home: &'a [u8],
+    /// The main backup, once it has been visited and if it was completed. It hides the older backups of its paths.
+    hiding_backup: Option<&'a PathSetBackup>,
+    parts: Vec<PlanPart>,
+    notes: Vec<Message>,
+    total_bytes: u64,
+    is_partial: bool,
+    absent_folders: Vec<AbsentFolder>,
+}
+
+impl<'a> PartChooser<'a> {
+    /// Chooses the parts that restore a computer.
+    async fn choose(
+        session: &'a Session,
+        state: &'a State,
+        computer: &'a LostComputer,
+        old_home: &'a [u8],
+    ) -> Result<Self, SessionError> {
+        let mut chooser = Self {
+            session,
+            state,
+            computer,
+            old_home,
+            hiding_backup: None,
+            parts: Vec::new(),
+            notes: Vec::new(),
+            total_bytes: 0,
+            is_partial: false,
+            absent_folders: Vec::new(),
+        };
+        for backup in &computer.path_sets {
+            let newer_part_count = chooser.parts.len();
+            for path in outermost_paths(backup, old_home) {
+                chooser.add_path(backup, path, newer_part_count).await?;
+            }
+            let is_main = backup.listed == *computer.main_backup();
+            let is_used = chooser.parts.len() > newer_part_count;
+            if is_used || is_main {
+                chooser.add_gap_notes(backup).await;
+            }
+            if is_main && backup.was_completed {
+                chooser.hiding_backup.get_or_insert(backup);
+            }
+        }
+        Ok(chooser)
+    }
+
+    /// Adds a part for one path of a backup, unless the main backup makes that unnecessary. The first
+    /// `newer_part_count` parts are from newer backups.
+    async fn add_path(
+        &mut self,
+        backup: &PathSetBackup,
+        path: Vec<u8>,
+        newer_part_count: usize,
+    ) -> Result<(), SessionError> {
+        let listed = &backup.listed;
+        let main_backup = self.computer.main_backup();
+        let hidden_paths =
+            self.hiding_backup.map(|hiding_backup| outermost_paths(hiding_backup, b"")).unwrap_or_default();
+        if let Some(hiding_backup) = self.hiding_backup {
+            let is_hidden = hidden_paths.iter().any(|hidden_path| relative_to(&path, hidden_path).is_some());
+            if is_hidden && self.size_in(hiding_backup, &path).await?.is_some() {
+                return Ok(());
+            }
+            // The user stopped backing up this path long ago. Do not restore it, but say where it is.
+            if listed.snapshot.time_ms.saturating_add(CURRENT_BACKUP_AGE_MS) < main_backup.snapshot.time_ms {
+                self.notes.push(not_restored_note(
+                    &human::name(&path),
+                    &human::date(listed.snapshot.time_ms),
+                    human::short(&listed.id),
+                ));
+                return Ok(());
+            }
+        }
+        let Some(mut bytes) = self.size_in(backup, &path).await? else { return Ok(()) };
+
+        // Leave out the subfolders that the main backup or another part of this backup restores.
+        let (newer_parts, sibling_parts) = self.parts.split_at(newer_part_count);
+        let paths_of_other_parts = sibling_parts.iter().map(|part| part.path.clone()).chain(hidden_paths);
+        let is_subfolder = |other_path: &Vec<u8>| relative_to(other_path, &path).is_some_and(|rest| !rest.is_empty());
+        let without = Vec::from_iter(paths_of_other_parts.filter(is_subfolder));
+        for subfolder in &without {
+            bytes = bytes.saturating_sub(self.size_in(backup, subfolder).await?.unwrap_or(0));
+        }
+        let overlaps =
+            |part: &&PlanPart| relative_to(&path, &part.path).is_some() || relative_to(&part.path, &path).is_some();
+        let newer = newer_parts.iter().filter(overlaps).map(|part| part.path.clone()).collect();
+
+        let is_in_home = !self.old_home.is_empty() && relative_to(&path, self.old_home).is_some();
+        if listed == main_backup && !is_in_home {
+            self.absent_folders.extend(AbsentFolder::of(self.computer, &path, bytes));
+        }
+        self.parts.push(PlanPart { snapshot: listed.id.clone(), lineage: lineage_of(listed), path, without, newer });
+        self.total_bytes += bytes;
+        Ok(())
+    }
+
+    /// Returns the size of a path in a backup, in bytes, or `None` if the backup lacks it.
+    async fn size_in(&self, backup: &PathSetBackup, path: &[u8]) -> Result<Option<u64>, SessionError> {
+        let reader = self.session.reader(&self.state.at(&backup.listed.snapshot));
+        let Some((key, entry)) = reader.lookup(path).await? else { return Ok(None) };
+        size_of(&reader, &key, &entry).await.map(Some)
+    }
+
+    /// Adds notes about the files that a backup lacks.
+    async fn add_gap_notes(&mut self, backup: &PathSetBackup) {
+        let snapshot = &backup.listed.snapshot;
+        let date = human::date(snapshot.time_ms);
+        let gaps = self.session.snapshot_list().gaps(self.state, snapshot).await;
+        // For some files of a gap, the backup has an earlier version instead.
+        let lacks_files_entirely = gaps.open().any(|gap| gap.earlier_versions < gap.count);
+        self.is_partial |= !backup.was_completed || lacks_files_entirely;
+        if !backup.was_completed {
+            self.notes
+                .push(Message::plain(format!("The backup of {date} never finished, so some files are not in it.")));
+        }
+        if let Some(gaps) = gaps.text(|_| true) {
+            self.notes.push(Message::plain(format!("The backup of {date} has a gap: {gaps}.")));
+        }
+    }
+}
+
+/// Returns a computer's home folder: the recorded one, or else a guess from its paths. It is empty if unknown.
+fn home_folder_of(computer: &LostComputer) -> String {
+    match &computer.setup {
+        Some((setup, _)) => setup.home.clone(),
+        None => computer.main_backup().snapshot.paths.iter().find_map(|path| usual_home(path)).unwrap_or_default(),
+    }
 }
 
 impl RecoveryPlan {
@@ -221,91 +361,26 @@ impl RecoveryPlan {
     /// Returns the notes, with wording for both the terminal and the web UI.
     #[must_use]
     pub fn messages(&self) -> Vec<Message> {
-        let known = |note: &String| self.messages.iter().find(|message| message.text == *note).cloned();
-        let older = |note: &String| Message::new("Not all may come back as it was.", note);
-        self.notes.iter().map(|note| known(note).unwrap_or_else(|| older(note))).collect()
+        let stored_message = |note: &String| self.messages.iter().find(|message| message.text == *note).cloned();
+        let fallback_message = |note: &String| Message::new("Not all may come back as it was.", note);
+        self.notes.iter().map(|note| stored_message(note).unwrap_or_else(|| fallback_message(note))).collect()
     }
 
     /// Plans the recovery of a computer's files into this `home`. Other folders keep their paths if the user
-    /// `may_write` there. `is_doubted` means that a thief may have made the computer's last backups.
+    /// `may_write` there. `is_untrusted` means that a thief may have made the computer's last backups.
     pub async fn of(
         (session, state): (&Session, &State),
         computer: &LostComputer,
-        (home, is_doubted): (&Path, bool),
+        (home, is_untrusted): (&Path, bool),
         may_write: impl Fn(&Path) -> bool,
     ) -> Result<Self, SessionError> {
-        let main = computer.main_backup();
-        let recorded = computer.setup.as_ref().map(|(setup, _)| setup.home.clone());
-        let old_home =
-            recorded.or_else(|| main.snapshot.paths.iter().find_map(|it| usual_home(it))).unwrap_or_default();
-        let size = async |list: &PathSetBackup, path: &[u8]| {
-            let reader = session.reader(&state.at(&list.listed.snapshot));
-            let Some((key, entry)) = reader.lookup(path).await? else { return Ok(None) };
-            size_of(&reader, &key, &entry).await.map(Some)
-        };
+        let old_home = home_folder_of(computer);
+        let PartChooser { parts, mut notes, total_bytes, is_partial, absent_folders, .. } =
+            PartChooser::choose(session, state, computer, old_home.as_bytes()).await?;
 
-        let mut parts = Vec::<PlanPart>::new();
-        let mut notes = Vec::new();
-        let mut total = 0;
-        let mut is_partial = false;
-        let mut absent = Vec::new();
-        // The loop visits the last backup of each set of paths, the newest first. `hiding` is set to the nightly backup
-        // once the loop has passed it, if it was completed.
-        let mut hiding: Option<&PathSetBackup> = None;
-        for list @ PathSetBackup { listed, was_completed } in &computer.path_sets {
-            let id = human::short(&listed.id);
-            let date = human::date(listed.snapshot.time_ms);
-            // The parts before this index are from newer backups.
-            let newer = parts.len();
-            for path in roots(list, old_home.as_bytes()) {
-                let name = human::name(&path);
-                let hidden = hiding.map(|it| roots(it, b"")).unwrap_or_default();
-                // Skip a path that the newer nightly backup has.
-                if let Some(main) = hiding.filter(|_| hidden.iter().any(|other| relative_to(&path, other).is_some()))
-                    && size(main, &path).await?.is_some()
-                {
-                    continue;
-                }
-                // Only mention a path whose last backup is much older than the nightly one.
-                if hiding.is_some()
-                    && listed.snapshot.time_ms.saturating_add(CURRENT_BACKUP_AGE_MS) < main.snapshot.time_ms
-                {
-                    notes.push(left_in_backup(&name, &date, id));
-                    continue;
-                }
-                let Some(mut bytes) = size(list, &path).await? else { continue };
-                let others = parts[newer..].iter().map(|part| part.path.clone()).chain(hidden);
-                let without =
-                    Vec::from_iter(others.filter(|other| relative_to(other, &path).is_some_and(|it| !it.is_empty())));
-                for other in &without {
-                    bytes = bytes.saturating_sub(size(list, other).await?.unwrap_or(0));
-                }
-                let overlaps =
-                    |other: &&PlanPart| relative_to(&path, &other.path).or(relative_to(&other.path, &path)).is_some();
-                let newer = parts[..newer].iter().filter(overlaps).map(|part| part.path.clone()).collect();
-                let is_in_home = !old_home.is_empty() && relative_to(&path, old_home.as_bytes()).is_some();
-                if listed == main && !is_in_home {
-                    absent.extend(AbsentFolder::of(computer, &path, bytes));
-                }
-                parts.push(PlanPart { snapshot: listed.id.clone(), lineage: lineage_of(listed), path, without, newer });
-                total += bytes;
-            }
-
-            // Mention the gaps of each backup that is used.
-            if parts.len() > newer || listed == main {
-                let gaps = session.snapshot_list().gaps(state, &listed.snapshot).await;
-                let unfinished = (!was_completed)
-                    .then(|| format!("The backup of {date} never finished, so some files are not in it."));
-                is_partial |= !was_completed || gaps.open().any(|gap| gap.earlier_versions < gap.count);
-                let gaps = gaps.text(|_| true).map(|gaps| format!("The backup of {date} has a gap: {gaps}."));
-                notes.extend(unfinished.into_iter().chain(gaps).map(Message::plain));
-            }
-            hiding = hiding.or((listed == main && *was_completed).then_some(list));
-        }
-
-        let losses = Box::pin(losses_of(session, state, computer, &mut notes)).await;
+        let losses = Box::pin(report_recent_losses(session, state, computer, &mut notes)).await;
         notes.extend(Box::pin(exclusion_notes(session, state, computer, &parts)).await);
-        notes.extend(computer.skipped_backup.as_deref().map(passed_over));
+        notes.extend(computer.skipped_backup.as_deref().map(skipped_backup_note));
         let emptied = Box::pin(erased_folders(session, state, computer)).await?;
         notes.extend(emptied.iter().map(|path| {
             let name = human::name(path);
@@ -313,17 +388,18 @@ impl RecoveryPlan {
         }));
 
         // Choose the local paths, also for the nightly backup's folders that no part restores.
-        let mut others = chosen_folders(computer);
-        others.retain(|path| parts.iter().all(|part| relative_to(path, &part.path).is_none()));
-        let paths = parts.iter().map(|it| &it.path).chain(&others);
+        let mut unrestored_folders = chosen_folders(computer);
+        unrestored_folders.retain(|path| parts.iter().all(|part| relative_to(path, &part.path).is_none()));
+        let paths = parts.iter().map(|part| &part.path).chain(&unrestored_folders);
         let host = computer.host();
         let backup_ms = computer.last_backup().snapshot.time_ms;
-        let locations = RecoveryLocations::new((&old_home, host, backup_ms), (home, is_doubted), paths, may_write);
+        let origin = BackupOrigin { old_home: &old_home, host, time_ms: backup_ms, is_untrusted };
+        let locations = RecoveryLocations::new(origin, home, paths, may_write);
         Ok(Self {
             host: host.into(),
             backup_ms,
             locations,
-            total,
+            total: total_bytes,
             notes: notes.iter().map(Message::to_string).collect(),
             messages: notes,
             is_partial,
@@ -334,7 +410,7 @@ impl RecoveryPlan {
             trail: computer.trail.clone(),
             parts,
             emptied,
-            absent,
+            absent: absent_folders,
             survivors: Vec::new(),
             superseded: Vec::new(),
             devices: computer.devices.iter().map(ToString::to_string).collect(),
@@ -368,9 +444,9 @@ impl RecoveryPlan {
 
     /// Removes the notes about large losses, after the user has been asked about them.
     pub fn drop_loss_notes(&mut self) {
-        let settled = Vec::from_iter(self.losses.iter().filter_map(loss_note));
-        self.notes.retain(|note| settled.iter().all(|it| it.text != *note));
-        self.messages.retain(|message| !settled.contains(message));
+        let loss_notes = Vec::from_iter(self.losses.iter().filter_map(loss_note));
+        self.notes.retain(|note| loss_notes.iter().all(|message| message.text != *note));
+        self.messages.retain(|message| !loss_notes.contains(message));
     }
 
     /// Returns whether a path of a snapshot lies in one of the parts.

@@ -4,6 +4,9 @@
 //! A repository's *members* are the files in its `.git` folder. All are *significant* except those that Git rewrites
 //! while it only reads, such as locks and the index. A difference in a significant member means that the repository has
 //! changed. The *ledger* is the recovery's record of the files that it has already restored.
+//!
+//! A `PartSource` reads one backed-up path from one snapshot. Its `target` is the files' normal location, and its
+//! `aside` is the separate folder.
 
 use std::path::Path;
 
@@ -17,7 +20,7 @@ use crate::file_group::FileGroup;
 use crate::session::{SessionError, is_loss};
 use crate::vault::entry::{Entry, EntryKind};
 
-/// What a comparison does with the members of one stored repository.
+/// What the recovery does with the members of one stored repository.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RepositoryAction {
     /// Restore them at their own paths. The local repository has nothing that the backups lack.
@@ -49,60 +52,72 @@ pub(super) struct RepositoryPlan {
 }
 
 impl RepositoryPlan {
-    /// Compares a stored repository with the ledger and the local one, and decides what to do.
+    /// Compares a stored repository with the ledger and the local one, and decides what to do. A decision to put it
+    /// aside is recorded in the ledger and in `source`.
     pub(super) async fn new(
         source: &PartSource<'_>,
         group: FileGroup,
         ledger: &mut RecoveryLedger,
         match_by: MatchBy,
     ) -> Result<Self, SessionError> {
-        let mut plan =
-            Self { group, action: RepositoryAction::Skip, was_restored: true, version: ShortHash::default() };
-        let root = plan.group.root().clone();
+        let root = group.root().clone();
         if source.has_newer_repository(&root).await? {
-            return Ok(plan);
+            return Ok(Self {
+                group,
+                action: RepositoryAction::Skip,
+                was_restored: true,
+                version: ShortHash::default(),
+            });
         }
 
-        let members = significant_members(source, &plan.group).await?;
-        plan.version = members.iter().fold(short_hash(&root), |version, (key, entry)| {
-            short_hash(&[&version[..], &content_name(source, key, entry)].concat())
-        });
-        let sightings =
-            Vec::from_iter(members.iter().map(|(key, entry)| ledger.get(plan.ledger_name(source, key, entry))));
-        let was_in_place = sightings.iter().all(|sighting| *sighting == Some(FileLocation::InPlace));
-        // An earlier comparison has decided to put this version aside, and that decision stands.
-        if ledger.get(plan.version) == Some(FileLocation::Aside) {
+        let members = significant_members(source, &group).await?;
+        let mut version = short_hash(&root);
+        for (key, entry) in &members {
+            version = short_hash(&[&version[..], &member_hash(source, key, entry)].concat());
+        }
+        let locations = Vec::from_iter(
+            members.iter().map(|(key, entry)| ledger.get(member_ledger_key(source, version, key, entry))),
+        );
+        let was_restored_in_place = locations.iter().all(|location| *location == Some(FileLocation::InPlace));
+        let was_restored_aside = locations.iter().all(|location| *location == Some(FileLocation::Aside));
+
+        // An earlier run has decided to put this version aside. Adding the conflict again makes `is_always_put_aside`
+        // true.
+        if ledger.get(version) == Some(FileLocation::Aside) {
             source.add_conflict(&root);
         }
-
-        plan.action = if source.is_always_put_aside(&root) {
+        let action = if source.is_always_put_aside(&root) {
             RepositoryAction::Aside
-        } else if !source.is_repository_changed(&plan.group, &source.target, match_by).await? {
+        } else if !source.is_repository_changed(&group, &source.target, match_by).await? {
             RepositoryAction::InPlace
-        } else if was_in_place {
+        } else if was_restored_in_place {
             RepositoryAction::Leave
         } else if source.aside.is_some() {
             // Record the decision, so that the rest is put aside too even if the local repository is deleted meanwhile.
-            ledger.set(plan.version, Some(FileLocation::Aside));
+            ledger.set(version, Some(FileLocation::Aside));
             source.add_conflict(&root);
             RepositoryAction::Aside
         } else {
-            // The target is already in the folder for files that are put aside.
+            // A part has no `aside` if its target already lies in the separate folder.
             RepositoryAction::InPlace
         };
-        plan.was_restored = sightings.iter().all(|sighting| *sighting == Some(FileLocation::Aside))
-            || (was_in_place && plan.action != RepositoryAction::Aside);
-        Ok(plan)
+        let was_restored = was_restored_aside || (was_restored_in_place && action != RepositoryAction::Aside);
+        Ok(Self { group, action, was_restored, version })
     }
 
-    /// Returns a member's ledger key. It depends on the repository's version, so that each version is restored in full.
-    pub(super) fn ledger_name(&self, source: &PartSource<'_>, key: &[u8], entry: &Entry) -> ShortHash {
-        short_hash(&[&content_name(source, key, entry)[..], &self.version].concat())
+    /// Returns the key under which the ledger records a member.
+    pub(super) fn ledger_key(&self, source: &PartSource<'_>, key: &[u8], entry: &Entry) -> ShortHash {
+        member_ledger_key(source, self.version, key, entry)
     }
 }
 
+/// Returns a member's ledger key. It depends on the repository's `version`, so that each version is restored in full.
+fn member_ledger_key(source: &PartSource<'_>, version: ShortHash, key: &[u8], entry: &Entry) -> ShortHash {
+    short_hash(&[&member_hash(source, key, entry)[..], &version].concat())
+}
+
 /// Returns a hash of a member's path and content.
-fn content_name(source: &PartSource<'_>, key: &[u8], entry: &Entry) -> ShortHash {
+fn member_hash(source: &PartSource<'_>, key: &[u8], entry: &Entry) -> ShortHash {
     short_hash(&[key, b"\0", &entry.content_id(source.reader.keys()).0[..]].concat())
 }
 
@@ -133,11 +148,12 @@ impl PartSource<'_> {
             match self.is_from_backup(key, local_path, match_by).await {
                 Ok(true) => {}
                 Ok(false) => return Ok(true),
-                // The comparison of that member reports it.
+                // The cluster cannot provide this member. That is reported later, when the member itself is checked.
                 Err(error) if is_loss(&error) => {}
                 Err(error) => return Err(error),
             }
         }
+        // Files that could not be listed may have changed.
         Ok(local.is_incomplete)
     }
 

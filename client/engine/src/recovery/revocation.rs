@@ -3,6 +3,8 @@
 //! Both steps need a quorum, and the revocation needs the phrase. So the task is saved in a file until a nightly run
 //! can do it. Nothing is revoked without a quorum: a revocation must be followed by new vault keys, or all devices'
 //! backups would stop.
+//!
+//! A task without devices only rotates the vault's keys, which finishes a revocation that was interrupted.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -34,8 +36,9 @@ impl PendingRevocation {
     /// Loads the saved task. If a revocation was left half done, as by version 0.4.0, it first saves a task to finish
     /// it.
     pub fn of(session: &Session, vault: &VaultFolder) -> io::Result<Option<Self>> {
-        let is_half_done =
-            session.access().lock_status().has_secret && matches!(session.devices().revoked_key_holder(), Ok(Some(_)));
+        let has_phrase = session.access().lock_status().has_secret;
+        // The revocation is half done if a revoked device still has the current vault keys.
+        let is_half_done = has_phrase && matches!(session.devices().revoked_key_holder(), Ok(Some(_)));
         if is_half_done && !recovery::shut_out_file(vault).exists() {
             Self::default().write(vault)?;
         }
@@ -60,10 +63,13 @@ impl PendingRevocation {
         }
     }
 
-    /// Revokes the devices in a way that keeps their snapshots trusted, and returns their names. Returns `None` if the
-    /// last backup of one of them cannot be read now. It also rotates the keys if an earlier revocation stopped before
-    /// that.
+    /// Revokes the devices, records this computer as their successor, and returns their names. It also rotates the keys
+    /// if an earlier revocation stopped before that.
+    ///
+    /// Returns `None` if a guest's last backup cannot be read now. Revoking the guest would lose that backup, so the
+    /// task must be tried again later.
     pub async fn revoke(&self, session: &Session) -> Result<Option<Vec<String>>, SessionError> {
+        // This fails without a quorum.
         let state = session.history().confirmed_state().await?;
         // A revoked device still has the current vault keys. Revoking it again rotates them.
         if let Some(name) = session.devices().revoked_key_holder()? {
@@ -73,11 +79,15 @@ impl PendingRevocation {
         let mut devices = session.devices().list(&state).await?;
         devices.retain(|device| self.devices.contains(&device.cert.device().to_string()));
         for device in devices.iter().filter(|device| !device.revoked) {
-            // A guest is retired: it loses access, but its snapshots stay trusted.
-            match device.cert.guest_number() {
-                Some(_) if !session.devices().retire(device.cert.device()).await? => return Ok(None),
-                Some(_) => {}
-                None => session.devices().revoke(&device.name).await?,
+            let is_guest = device.cert.guest_number().is_some();
+            if is_guest {
+                // A guest is retired instead: it loses access, but its snapshots stay trusted.
+                let is_retired = session.devices().retire(device.cert.device()).await?;
+                if !is_retired {
+                    return Ok(None);
+                }
+            } else {
+                session.devices().revoke(&device.name).await?;
             }
         }
         if !self.devices.is_empty() {

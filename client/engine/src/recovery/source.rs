@@ -3,6 +3,8 @@
 //!
 //! A file goes to the part's *target*, its normal location. If that is occupied, it is put *aside* in a separate
 //! folder. Files are named by their *keys*, which are their paths in the snapshot. A *wave* is one batch of downloads.
+//!
+//! `AvailableBackups` finds the snapshots that the plan names, and `PartSource` reads one part from them.
 
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -39,9 +41,9 @@ impl<'a> AvailableBackups<'a> {
     /// Lists the snapshots. If one that the plan needs was forgotten, this searches the vault's history for it.
     pub(super) async fn list(session: &'a Session, plan: &RecoveryPlan) -> Result<Self, SessionError> {
         let state = session.state().await?;
-        let (mut all, unlisted) = session.snapshot_list().readable(&state).await?;
-        let mut may_lack_some = unlisted.lost > 0 || state.freshness != Freshness::Current;
-        if plan.parts.iter().chain(&plan.superseded).any(|part| all.iter().all(|kept| kept.id != part.snapshot)) {
+        let (mut all, unreadable) = session.snapshot_list().readable(&state).await?;
+        let mut may_lack_some = unreadable.lost > 0 || state.freshness != Freshness::Current;
+        if plan.parts.iter().chain(&plan.superseded).any(|part| all.iter().all(|listed| listed.id != part.snapshot)) {
             match session.history().past().await.forgotten(&state).await {
                 Ok(forgotten) => all.extend(forgotten),
                 // The part that needs it becomes a gap, and the other parts are still restored.
@@ -56,8 +58,8 @@ impl<'a> AvailableBackups<'a> {
 
     /// Returns the part's snapshot, or else a retagged or partly erased version of the same backup.
     fn snapshot_of(&self, part: &PlanPart) -> Option<&ListedSnapshot> {
-        let exact = self.all.iter().find(|kept| kept.id == part.snapshot);
-        exact.or_else(|| self.all.iter().rfind(|kept| lineage_of(kept) == part.lineage))
+        let exact = self.all.iter().find(|listed| listed.id == part.snapshot);
+        exact.or_else(|| self.all.iter().rfind(|listed| lineage_of(listed) == part.lineage))
     }
 
     /// Returns a reader of the part's snapshot, and that snapshot's time.
@@ -66,18 +68,21 @@ impl<'a> AvailableBackups<'a> {
         Some((self.session.reader(&self.state.at(snapshot)).with_catalog(), snapshot.time_ms))
     }
 
+    /// Returns which paths the part's snapshot was asked to back up and did not exclude.
     pub(super) fn coverage_of(&self, part: &PlanPart) -> Option<Coverage> {
         Some(Coverage::of(&self.snapshot_of(part)?.snapshot, self.open(part)?.0))
     }
 
-    /// Returns the gaps of the `newer` part's backup, if a file that it lacks without a gap was certainly deleted. That
-    /// requires a complete nightly backup with the same exclusion settings as the `older` one, since backups from
-    /// before version 0.7 have no other record of what they excluded.
+    /// Checks whether a file that only the `older` part's backup has can be taken as deleted. If so, it returns the
+    /// gaps of the `newer` backup, which are the exceptions.
+    ///
+    /// It returns `None` unless the newer backup is a complete nightly one with the same exclusion settings. Otherwise
+    /// the file may just have been excluded, which backups from before version 0.7 do not record.
     pub(super) async fn gaps_since(&self, older: &PlanPart, newer: &PlanPart) -> Result<Option<Gaps>, SessionError> {
         let (Some(older), Some(newer)) = (self.snapshot_of(older), self.snapshot_of(newer)) else { return Ok(None) };
         let exclusions = self.exclusions_of(newer).await?;
-        let follows = newer.snapshot.complete && newer.snapshot.time_ms > older.snapshot.time_ms;
-        if !follows || exclusions.is_none() || exclusions != self.exclusions_of(older).await? {
+        let is_later_and_complete = newer.snapshot.complete && newer.snapshot.time_ms > older.snapshot.time_ms;
+        if !is_later_and_complete || exclusions.is_none() || exclusions != self.exclusions_of(older).await? {
             return Ok(None);
         }
         let recorded = self.session.snapshot_list().recorded_gaps(&self.state, &newer.snapshot).await?;
@@ -89,14 +94,25 @@ impl<'a> AvailableBackups<'a> {
         let text = read_setup(self.session, &self.state, listed).await?.and_then(|setup| setup.profile);
         let Some(mut profile) = text.and_then(|text| text.parse::<toml::Table>().ok()) else { return Ok(None) };
         let Some(toml::Value::Table(backup)) = profile.remove("backup") else { return Ok(None) };
-        // These are the settings `exclude…` and `one-file-system`.
-        let excludes = |key: &str| ["exclude", "one"].iter().any(|start| key.to_lowercase().starts_with(start));
-        let all = Vec::from_iter(profile.into_iter().chain(backup).filter(|(key, _)| excludes(key)));
-        // With `exclude-file`, `exclude-if-present` or `exclude-larger-than`, the same setting can exclude other files.
-        let is_dynamic = |key: &str| ["file", "present", "than"].iter().any(|end| key.to_lowercase().ends_with(end));
-        if all.iter().any(|(key, _)| is_dynamic(key)) { Ok(None) } else { Ok(Some(all)) }
+        let mut exclusions = Vec::new();
+        for (setting, value) in profile.into_iter().chain(backup) {
+            // Match loosely, so that every spelling of `exclude…` and `one-file-system` is found.
+            let name = setting.to_lowercase();
+            if !name.starts_with("exclude") && !name.starts_with("one") {
+                continue;
+            }
+            // With `exclude-file`, `exclude-if-present` or `exclude-larger-than`, the same setting can exclude other
+            // files each time.
+            let depends_on_files = ["file", "present", "than"].iter().any(|ending| name.ends_with(ending));
+            if depends_on_files {
+                return Ok(None);
+            }
+            exclusions.push((setting, value));
+        }
+        Ok(Some(exclusions))
     }
 
+    /// Opens a reader for the snapshot of each of these parts.
     fn readers<'p>(&self, parts: impl Iterator<Item = &'p PlanPart>) -> Vec<Reader> {
         let mut parts = Vec::from_iter(parts);
         parts.dedup_by_key(|part| &part.snapshot);
@@ -107,38 +123,44 @@ impl<'a> AvailableBackups<'a> {
 /// A folder of the snapshot, and the local folder that it is restored to.
 pub(super) struct Destination {
     /// The key of the snapshot's folder.
-    top: Bytes,
+    root_key: Bytes,
     pub(super) folder: PathBuf,
     /// The local folder, with links resolved.
-    real: PathBuf,
+    resolved_folder: PathBuf,
     /// The keys whose names the disk has refused, with the paths that they got instead.
     renamed: Mutex<HashMap<Vec<u8>, PathBuf>>,
 }
 
 impl Destination {
-    fn new(top: Bytes, folder: &Path) -> Self {
-        Self { top, folder: folder.into(), real: resolve_links(folder), renamed: Mutex::new(HashMap::new()) }
+    fn new(root_key: Bytes, folder: &Path) -> Self {
+        Self {
+            root_key,
+            folder: folder.into(),
+            resolved_folder: resolve_links(folder),
+            renamed: Mutex::new(HashMap::new()),
+        }
     }
 
     /// Returns the mapping in the form that `RecoveryWave` takes.
     pub(super) fn for_wave(&self) -> (Bytes, &Path) {
-        (self.top.clone(), &self.folder)
+        (self.root_key.clone(), &self.folder)
     }
 
-    /// Returns the local path of a key at or below `top`.
+    /// Returns the local path of a key at or below `root_key`.
     pub(super) fn local_path(&self, key: &[u8]) -> PathBuf {
         let renamed = self.renamed.lock();
-        let mut ends = (1..=key.len()).rev().filter(|end| *end == key.len() || key[end - 1] == b'/');
-        let nearest = ends.find_map(|end| Some((end, renamed.get(&key[..end])?)));
-        let (end, above) = nearest.unwrap_or((self.top.len(), &self.folder));
-        above.join(names::to_safe_name(&key[end..])).components().collect()
+        // Start from the renamed file or folder that is closest to the key, or else from the destination itself.
+        let mut prefix_lengths = (1..=key.len()).rev().filter(|length| *length == key.len() || key[length - 1] == b'/');
+        let closest_renamed = prefix_lengths.find_map(|length| Some((length, renamed.get(&key[..length])?)));
+        let (prefix_length, base_path) = closest_renamed.unwrap_or((self.root_key.len(), &self.folder));
+        base_path.join(names::to_safe_name(&key[prefix_length..])).components().collect()
     }
 
     /// Returns whether only real folders lead from the destination to this path. Anything behind a link is the user's
     /// own.
     pub(super) fn has_no_link_above(&self, path: &Path) -> bool {
-        let mut between = path.ancestors().skip(1).take_while(|above| *above != self.folder);
-        between.all(|above| above.symlink_metadata().ok().is_none_or(|there| there.is_dir()))
+        let mut parents = path.ancestors().skip(1).take_while(|parent| *parent != self.folder);
+        parents.all(|parent| parent.symlink_metadata().ok().is_none_or(|metadata| metadata.is_dir()))
     }
 }
 
@@ -160,11 +182,11 @@ pub(super) struct PartSource<'a> {
     /// The keys of the repositories that are put aside, because this computer has another state of them.
     conflicts: Mutex<HashSet<Bytes>>,
     /// The snapshots of the newer parts that overlap this one.
-    newer: Vec<Reader>,
+    newer_part_readers: Vec<Reader>,
     /// Keys that only other parts restore, with everything below them.
-    without: Vec<Bytes>,
+    keys_of_other_parts: Vec<Bytes>,
     /// The folder of this computer's vaults, without links and in lower case.
-    own_folder: PathBuf,
+    potluck_folder: PathBuf,
 }
 
 /// Converts a path to lower case, for comparisons on disks that may be case-insensitive.
@@ -176,11 +198,11 @@ impl<'a> PartSource<'a> {
     /// Opens the part with this index. Returns `None` if no backup has it any more.
     pub(super) async fn open(
         plan: &'a RecoveryPlan,
-        number: usize,
+        index: usize,
         backups: &AvailableBackups<'_>,
         home: &Home,
     ) -> Result<Option<Self>, SessionError> {
-        let part = &plan.parts[number];
+        let part = &plan.parts[index];
         let Some((reader, time_ms)) = backups.open(part) else { return Ok(None) };
         let Some((key, entry)) = reader.lookup(&part.path).await? else { return Ok(None) };
         let local_path = plan.locations.local_path(&part.path);
@@ -195,28 +217,37 @@ impl<'a> PartSource<'a> {
             time_ms,
             root: (key, entry),
             target,
-            aside: plan.locations.aside_of(&part.path).map(|(top, folder)| Destination::new(top, folder)),
+            aside: plan.locations.aside_of(&part.path).map(|(root_key, folder)| Destination::new(root_key, folder)),
             superseded: backups.readers(plan.superseded.iter()),
             outdated: ReplaceableFiles::default(),
             conflicts: Mutex::default(),
-            newer: backups.readers(plan.parts[..number].iter().filter(is_newer)),
-            without: part.without.iter().flat_map(|it| [path::file(it), path::dir(it)]).flatten().collect(),
-            own_folder: lowercase_path(&resolve_links(home.path())),
+            newer_part_readers: backups.readers(plan.parts[..index].iter().filter(is_newer)),
+            keys_of_other_parts: part
+                .without
+                .iter()
+                .flat_map(|subpath| [path::file(subpath), path::dir(subpath)])
+                .flatten()
+                .collect(),
+            potluck_folder: lowercase_path(&resolve_links(home.path())),
         }))
     }
 
     /// Returns whether this part must not restore a key.
     pub(super) fn skips(&self, key: &[u8]) -> bool {
-        let holds = |other: &Bytes| key == other || (other.ends_with(b"/") && key.starts_with(other));
-        let real = self.target.real.join(names::to_safe_name(&key[self.target.top.len()..]));
+        let contains_key =
+            |other_key: &Bytes| key == other_key || (other_key.ends_with(b"/") && key.starts_with(other_key));
+        let belongs_to_other_part = self.keys_of_other_parts.iter().any(contains_key);
+        let resolved_path = self.target.resolved_folder.join(names::to_safe_name(&key[self.target.root_key.len()..]));
         // Never restore into Potluck's own folder: the agent would take a new folder there for a vault, and run its
         // profile.
-        self.without.iter().any(holds) || lowercase_path(&real).starts_with(&self.own_folder) || is_agent_launcher(key)
+        belongs_to_other_part
+            || lowercase_path(&resolved_path).starts_with(&self.potluck_folder)
+            || is_agent_launcher(key)
     }
 
     /// Returns whether another part restores a newer version of this file.
     pub(super) async fn has_newer(&self, key: &[u8]) -> Result<bool, SessionError> {
-        for reader in &self.newer {
+        for reader in &self.newer_part_readers {
             if reader.get(key).await?.is_some() {
                 return Ok(true);
             }
@@ -227,9 +258,11 @@ impl<'a> PartSource<'a> {
     /// Returns whether another part restores a newer version of the `.git` folder with this key. A backup of only
     /// something inside that folder does not count.
     pub(super) async fn has_newer_repository(&self, root: &[u8]) -> Result<bool, SessionError> {
-        for reader in &self.newer {
+        for reader in &self.newer_part_readers {
             match reader.get(root).await {
-                Ok(Some(folder)) if !Attributes::of(&folder).is_ok_and(|it| it.is_ancestor_only) => return Ok(true),
+                Ok(Some(folder)) if !Attributes::of(&folder).is_ok_and(|attributes| attributes.is_ancestor_only) => {
+                    return Ok(true);
+                }
                 Err(error) if !is_loss(&error) => return Err(error),
                 _ => {}
             }

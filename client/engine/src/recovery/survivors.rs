@@ -1,6 +1,10 @@
 //! Adjusts the plan of a lost computer's recovery for its separate disks, such as USB disks, which may have survived.
 //!
 //! The user is asked about each such disk. The files of a surviving disk are not downloaded, and stay in the backups.
+//!
+//! An absent disk is *expected* while this computer waits for it to be plugged in at its old path. Until then, the
+//! nightly backups keep its files from the lost computer's snapshot. A backup is *untrusted* if a thief may have made
+//! it.
 
 use std::io;
 
@@ -24,36 +28,46 @@ impl RecoveryPlan {
 
     /// Records whether a folder's disk has survived. With `None` (unknown), its files are downloaded anyway.
     pub fn decide_on_disk(&mut self, folder: &AbsentFolder, has_survived: Option<bool>) {
+        match has_survived {
+            Some(true) => self.skip_surviving_disk(folder),
+            Some(false) => self.stop_expecting_disk(folder),
+            None => self.restore_disk_of_unknown_fate(folder),
+        }
+    }
+
+    /// Removes a folder from the files to download. Its disk stays expected.
+    fn skip_surviving_disk(&mut self, folder: &AbsentFolder) {
+        self.parts.retain(|part| relative_to(&part.path, &folder.path).is_none());
+        self.total = self.total.saturating_sub(folder.bytes);
+        self.survivors.push(folder.path.clone());
         let name = human::path(&folder.place);
+        self.add_note(Message::plain(format!("{name} is not fetched. It stays in your backups: plug its disk in.")));
+    }
+
+    fn stop_expecting_disk(&mut self, folder: &AbsentFolder) {
+        self.absent.retain(|absent_folder| absent_folder.path != folder.path);
+    }
+
+    /// Chooses where to restore a folder whose disk may still turn up, and whether to keep expecting that disk.
+    fn restore_disk_of_unknown_fate(&mut self, folder: &AbsentFolder) {
         // Do not restore into an empty mount point, since files there would hide that the disk is absent. Restore them
         // into a separate folder instead.
-        let is_bare = MountedDisks::now().separate_mount(&folder.place, &self.locations.home).is_none();
-        if has_survived.is_none() && folder.is_external() && is_bare {
+        let is_empty_mount_point = MountedDisks::now().separate_mount(&folder.place, &self.locations.home).is_none();
+        if folder.is_external() && is_empty_mount_point {
             self.locations.put_aside(&folder.path);
         }
-        match has_survived {
-            Some(true) => {
-                self.parts.retain(|part| relative_to(&part.path, &folder.path).is_none());
-                self.total = self.total.saturating_sub(folder.bytes);
-                self.survivors.push(folder.path.clone());
-                self.add_note(Message::plain(format!(
-                    "{name} is not fetched. It stays in your backups: plug its disk in."
-                )));
-            }
-            // The files go to another path, so the disk is still expected at its old one.
-            None if !self.locations.is_untrusted && self.locations.local_path(&folder.path) != folder.place => self
-                .add_note(Message::plain(format!(
-                    "The disk of {name} stays in your backups too. Plug it in, or untick it on your page if it is lost."
-                ))),
-            // The disk is no longer expected: it is lost, its files go to their old paths, or the backup is not
-            // trusted.
-            _ => {
-                self.absent.retain(|other| other.path != folder.path);
-                let note = format!("If the disk of {name} has survived and gets another path, tick it on your page.");
-                if has_survived.is_none() {
-                    self.add_note(Message::plain(note));
-                }
-            }
+
+        let name = human::path(&folder.place);
+        let old_path_stays_free = self.locations.local_path(&folder.path) != folder.place;
+        if old_path_stays_free && !self.locations.is_untrusted {
+            self.add_note(Message::plain(format!(
+                "The disk of {name} stays in your backups too. Plug it in, or untick it on your page if it is lost."
+            )));
+        } else {
+            self.stop_expecting_disk(folder);
+            self.add_note(Message::plain(format!(
+                "If the disk of {name} has survived and gets another path, tick it on your page."
+            )));
         }
     }
 
@@ -77,13 +91,16 @@ impl RecoveryPlan {
 
     /// Adds the expected disks, and those that the `lost` computer had recorded, to this computer's known disks.
     pub fn save_known_disks(&self, vault: &VaultFolder, lost: &LostComputer) -> io::Result<()> {
-        let recorded = lost.setup.iter().filter(|_| !self.locations.is_untrusted).flat_map(|(setup, _)| &setup.disks);
-        let recorded =
-            recorded.filter_map(|(path, disk)| Some((names::local(path.strip_prefix('/')?.as_bytes())?, disk.clone())));
-        let awaited = self.absent.iter().map(|folder| (folder.place.clone(), folder.disk.clone()));
-        disks::change_known_disks(vault, |known| {
-            for (place, disk) in awaited.chain(recorded) {
-                known.0.entry(place).or_insert(disk);
+        let trusted_setup = if self.locations.is_untrusted { None } else { lost.setup.as_ref() };
+        let recorded_disks =
+            trusted_setup.into_iter().flat_map(|(setup, _)| &setup.disks).filter_map(|(path, disk)| {
+                let local_path = names::local(path.strip_prefix('/')?.as_bytes())?;
+                Some((local_path, disk.clone()))
+            });
+        let expected_disks = self.absent.iter().map(|folder| (folder.place.clone(), folder.disk.clone()));
+        disks::change_known_disks(vault, |known_disks| {
+            for (local_path, disk) in expected_disks.chain(recorded_disks) {
+                known_disks.0.entry(local_path).or_insert(disk);
             }
         })
     }

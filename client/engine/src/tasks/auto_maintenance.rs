@@ -23,7 +23,7 @@ pub(crate) use self::state::PendingRetention;
 use super::{Observer, TaskError};
 #[doc(inline)]
 pub use crate::computers::RetentionPeriods;
-use crate::session::{ClockStatus, Session};
+use crate::session::{ClockStatus, Session, TreeRepairReport};
 
 /// Slightly less than a day and a week, so that a run that starts a little early does not skip a step.
 const DAILY_MS: u64 = DAY_MS * 5 / 6;
@@ -50,10 +50,43 @@ pub struct AutoMaintenance<'a> {
     pub observer: &'a dyn Observer,
 }
 
+/// The result of one step: a sentence for the log if the step has anything to report, or an error.
+type StepResult = Result<Option<String>, TaskError>;
+
+/// Collects the results of a run's steps.
+#[derive(Default)]
+struct RunLog {
+    sentences: Vec<String>,
+    has_failed_step: bool,
+}
+
+impl RunLog {
+    /// Logs a step's result. An error is logged as "`failure_prefix`: error."
+    fn add(&mut self, failure_prefix: &str, result: StepResult) {
+        match result {
+            Ok(sentence) => self.sentences.extend(sentence),
+            Err(error) => {
+                self.has_failed_step = true;
+                self.sentences.push(format!("{failure_prefix}: {error}."));
+            }
+        }
+    }
+}
+
+/// What a run knows once its first step, the repair of trees, is done.
+struct RunConditions {
+    clock: ClockStatus,
+    backup_succeeded: bool,
+    repair_succeeded: bool,
+    /// The result of the repair, if data was lost.
+    repair_report: Option<TreeRepairReport>,
+}
+
 impl AutoMaintenance<'_> {
     /// Runs the steps that are due after a successful backup. Returns sentences for the log.
     pub async fn run(&self, saved_state: &mut MaintenanceState) -> Vec<String> {
-        self.run_after(true, saved_state).await
+        let backup_succeeded = true;
+        self.run_after(backup_succeeded, saved_state).await
     }
 
     /// Like `run`, but also for a failed backup. After a failure, old snapshots may hold the only copy of a file, so
@@ -78,75 +111,100 @@ impl AutoMaintenance<'_> {
         saved_state: &mut MaintenanceState,
     ) -> Vec<String> {
         saved_state.begin(self.started_ms);
-        let repair = Box::pin(self.repair_trees(saved_state)).await;
-        // Retention needs the list of damaged snapshots, which the repair produces.
-        let may_apply_retention = backup_succeeded && repair.is_ok();
-        let (repair_summary, repaired) = match repair {
-            Ok(repaired) => (Ok(repaired.as_ref().and_then(|repaired| self.describe_repair(repaired))), repaired),
-            Err(why) => (Err(why), None),
-        };
-        // Each result is a sentence for the log, if there is one, or an error. The text introduces the error.
-        let mut results = vec![("Lost data was not mended", repair_summary)];
-        let repaired = repaired.as_ref();
+        let mut log = RunLog::default();
+        let mut conditions = RunConditions { clock, backup_succeeded, repair_succeeded: false, repair_report: None };
+        let repair_result = Box::pin(self.repair_trees(saved_state)).await.map(|report| {
+            conditions.repair_succeeded = true;
+            conditions.repair_report = report;
+            conditions.repair_report.as_ref().and_then(|report| self.describe_repair(report))
+        });
+        log.add("Lost data was not mended", repair_result);
 
-        results
-            .push(("The backup was not compared with the last", Box::pin(self.detect_own_losses(saved_state)).await));
+        self.run_checks(&conditions, saved_state, &mut log).await;
+        if let Some(periods) = self.retention
+            && self.session.may_remove().is_ok()
+        {
+            self.run_cleanup(periods, &conditions, saved_state, &mut log).await;
+        }
+
+        // A sample that is still due counts as a failure, even if its attempt gave no error.
+        let is_sample_overdue = self.is_due(saved_state.sampled_ms, WEEKLY_MS);
+        saved_state.record_result(!log.has_failed_step && !is_sample_overdue, self.started_ms);
+        if !log.has_failed_step {
+            // The maintenance is finished, so it can no longer count as stalled.
+            saved_state.last_progress_ms = None;
+        }
+        log.sentences
+    }
+
+    /// Runs the steps that delete no snapshot: the search for large losses, the update of this computer's notes, and
+    /// the sample.
+    async fn run_checks(&self, conditions: &RunConditions, saved_state: &mut MaintenanceState, log: &mut RunLog) {
+        let result = Box::pin(self.detect_own_losses(saved_state)).await;
+        log.add("The backup was not compared with the last", result);
         if self.session.may_remove().is_ok() {
-            results.push((
-                "This computer's record was not updated",
-                Box::pin(self.record(clock, backup_succeeded, saved_state)).await,
-            ));
-            // A possibly wrong time must not start the 90 days for which a deleted file is kept.
-            if clock != ClockStatus::Uncertain {
-                results.push((
-                    "Another computer's backup was not compared",
-                    Box::pin(self.detect_losses_of_others(saved_state)).await,
-                ));
+            let result = Box::pin(self.update_notes(conditions.clock, conditions.backup_succeeded, saved_state)).await;
+            // This step has nothing to report unless it fails.
+            log.add("This computer's record was not updated", result.map(|()| None));
+            // The next step records when it first saw each backup, and deleted files are kept for 90 days from then. So
+            // it needs the right time.
+            if conditions.clock != ClockStatus::Uncertain {
+                let result = Box::pin(self.detect_losses_of_others(saved_state)).await;
+                log.add("Another computer's backup was not compared", result);
             }
         }
         if self.is_due(saved_state.sampled_ms, WEEKLY_MS) && self.is_due(saved_state.sample_attempted_ms, DAILY_MS) {
             saved_state.sample_attempted_ms = self.started_ms;
-            results.push(("No sample was read back", Box::pin(self.verify_sample(saved_state, repaired)).await));
+            let result = Box::pin(self.verify_sample(saved_state, conditions.repair_report.as_ref())).await;
+            log.add("No sample was read back", result);
         }
+    }
 
-        let may_delete = self.retention.is_some() && self.session.may_remove().is_ok();
-        if may_delete && self.is_due(saved_state.live_snapshot_ms, DAILY_MS) {
-            let taken = Box::pin(self.snapshot_live_files(saved_state)).await;
-            results.push(("No snapshot of the live files was taken", taken));
+    /// Snapshots the live files, applies retention, and prunes.
+    async fn run_cleanup(
+        &self,
+        periods: RetentionPeriods,
+        conditions: &RunConditions,
+        saved_state: &mut MaintenanceState,
+        log: &mut RunLog,
+    ) {
+        if self.is_due(saved_state.live_snapshot_ms, DAILY_MS) {
+            let result = Box::pin(self.snapshot_live_files(saved_state)).await;
+            log.add("No snapshot of the live files was taken", result);
         }
         // Delete nothing while the last sample shows damage: old snapshots may then have the only good data.
-        if let Some(keep) = self.retention
-            && may_delete
-            && saved_state.damaged_sample_seed.is_none()
-        {
-            let is_crowded = Box::pin(self.is_low_on_space(saved_state)).await;
-            if may_apply_retention
-                && saved_state.corrected_time_ms.is_none()
-                && self.is_due(saved_state.retention_applied_ms, DAILY_MS)
-            {
-                let mut failure = None;
-                let retention = match clock {
-                    ClockStatus::Correct => {
-                        Box::pin(self.apply_retention(keep, saved_state, is_crowded, repaired, &mut failure)).await
-                    }
-                    _ => Err(TaskError::ClockUncertain),
-                };
-                results.push(("Nothing was thinned out", retention));
-                results.extend(failure.map(|why| ("Another computer's backups were not thinned out", Err(why))));
-            }
-            results.push(("No space was freed", Box::pin(self.prune(saved_state, is_crowded, repaired)).await));
+        let has_damaged_sample = saved_state.damaged_sample_seed.is_some();
+        if has_damaged_sample {
+            return;
         }
 
-        let all_succeeded = results.iter().all(|(_, result)| result.is_ok());
-        // A sample that is still due counts as a failure, even if its attempt gave no error.
-        saved_state.record_result(all_succeeded && !self.is_due(saved_state.sampled_ms, WEEKLY_MS), self.started_ms);
-        if all_succeeded {
-            saved_state.last_progress_ms = None;
+        let repair_report = conditions.repair_report.as_ref();
+        let is_low_on_space = Box::pin(self.is_low_on_space(saved_state)).await;
+        // Retention needs the list of damaged snapshots, which the repair produces.
+        let may_apply_retention = conditions.backup_succeeded && conditions.repair_succeeded;
+        let is_clock_wrong = saved_state.corrected_time_ms.is_some();
+        if may_apply_retention && !is_clock_wrong && self.is_due(saved_state.retention_applied_ms, DAILY_MS) {
+            let mut other_computer_error = None;
+            let result = match conditions.clock {
+                ClockStatus::Correct => {
+                    Box::pin(self.apply_retention(
+                        periods,
+                        saved_state,
+                        is_low_on_space,
+                        repair_report,
+                        &mut other_computer_error,
+                    ))
+                    .await
+                }
+                _ => Err(TaskError::ClockUncertain),
+            };
+            log.add("Nothing was thinned out", result);
+            if let Some(error) = other_computer_error {
+                log.add("Another computer's backups were not thinned out", Err(error));
+            }
         }
-        let sentences = results
-            .into_iter()
-            .map(|(failure_prefix, result)| result.unwrap_or_else(|why| Some(format!("{failure_prefix}: {why}."))));
-        sentences.flatten().collect()
+        let result = Box::pin(self.prune(saved_state, is_low_on_space, repair_report)).await;
+        log.add("No space was freed", result);
     }
 
     fn is_due(&self, last_ms: u64, interval_ms: u64) -> bool {

@@ -3,6 +3,9 @@
 //! A *source* is a snapshot or the vault's live files. A *history* is the sequence of sources of one computer and of
 //! its predecessors, the computers that it has replaced. A predecessor's files may have had other paths, so a file has
 //! a *stored key* (its path in one snapshot) and a *current key* (its path on today's computer).
+//!
+//! A backup *covers* a path if it was asked to back it up and did not exclude it. A file counts as deleted only if a
+//! later backup covers its path and lacks it.
 
 mod put_back;
 
@@ -94,10 +97,10 @@ impl BrowseSources {
 
 /// Groups the sources by history, keeping their order. The history with the newest source comes first.
 pub(super) fn group_by_history(sources: &[BrowseSource]) -> Vec<Vec<&BrowseSource>> {
-    let members = BTreeMap::from_iter(sources.iter().map(|source| (source.history(), source)));
-    let mut all = Vec::from_iter(members.into_values().map(|member| member.history_in(sources)));
-    all.sort_by_key(|history| std::cmp::Reverse(history[0].time_ms));
-    all
+    let one_source_per_history = BTreeMap::from_iter(sources.iter().map(|source| (source.history(), source)));
+    let mut histories = Vec::from_iter(one_source_per_history.into_values().map(|source| source.history_in(sources)));
+    histories.sort_by_key(|history| std::cmp::Reverse(history[0].time_ms));
+    histories
 }
 
 impl BrowseSource {
@@ -139,13 +142,13 @@ impl BrowseSource {
         history
     }
 
-    /// See `SnapshotOrigin::current_key`.
+    /// Returns the key that a file of this source has on the current computer of its history.
     #[must_use]
     pub fn current_key(&self, stored: &Bytes) -> Bytes {
         self.origin.as_ref().map_or_else(|| stored.clone(), |origin| origin.current_key(stored))
     }
 
-    /// See `SnapshotOrigin::stored_key`.
+    /// Returns the key in this source of a file on the current computer, or `None` if no key maps to it.
     #[must_use]
     pub fn stored_key(&self, current: &Bytes) -> Option<Bytes> {
         self.origin.as_ref().map_or_else(|| Some(current.clone()), |origin| origin.stored_key(current))
@@ -162,13 +165,14 @@ impl BrowseSource {
     pub async fn common_folder(&self) -> Result<Bytes, SessionError> {
         let paths = self.snapshot.iter().flat_map(|listed| &listed.snapshot.paths);
         let folders = Vec::from_iter(paths.filter(|path| path.starts_with(b"/")).flat_map(path::dir));
-        let mut top = folders.first().cloned().unwrap_or_default();
-        while !top.is_empty()
-            && (folders.iter().any(|it| !it.starts_with(&top)) || self.reader.get(&top).await?.is_none())
+        let mut common_key = folders.first().cloned().unwrap_or_default();
+        while !common_key.is_empty()
+            && (folders.iter().any(|folder| !folder.starts_with(&common_key))
+                || self.reader.get(&common_key).await?.is_none())
         {
-            top.truncate(path::parent(&top).len());
+            common_key.truncate(path::parent(&common_key).len());
         }
-        Ok(top)
+        Ok(common_key)
     }
 }
 
@@ -196,17 +200,16 @@ fn case_folded(name: &[u8]) -> String {
     text::composed(&String::from_utf8_lossy(name)).to_lowercase()
 }
 
-/// Returns whether `name` contains `part`, which must already be case-folded.
-fn name_contains(name: &[u8], part: &str) -> bool {
-    if name.is_ascii() && !part.is_empty() {
-        name.windows(part.len()).any(|window| window.eq_ignore_ascii_case(part.as_bytes()))
+/// Returns whether `name` contains `needle`, which must already be case-folded.
+fn name_contains(name: &[u8], needle: &str) -> bool {
+    if name.is_ascii() && !needle.is_empty() {
+        name.windows(needle.len()).any(|window| window.eq_ignore_ascii_case(needle.as_bytes()))
     } else {
-        case_folded(name).contains(part)
+        case_folded(name).contains(needle)
     }
 }
 
 /// The status of a file according to the later backups of its computer.
-#[derive(PartialEq)]
 enum FileStatus {
     StillExists,
     Deleted,
@@ -214,88 +217,124 @@ enum FileStatus {
     Unknown,
 }
 
+/// A backup that is newer than the one being searched, with the paths that it covers.
+struct LaterBackup<'a> {
+    source: &'a BrowseSource,
+    coverage: Coverage,
+}
+
 /// Determines whether a file of the backup `found_in` still exists in the `later` backups, which are sorted newest
-/// first. A backup that is unreadable at that path is ignored.
+/// first.
+///
+/// The newest backup that covers the file decides, and one that is unreadable at that path is ignored. There is one
+/// exception. A recovery does not restore excluded files, so a file is not deleted if only a successor lacks it and its
+/// own computer had excluded it.
 async fn status_in_later_backups(
     found_in: &BrowseSource,
     current_key: &Bytes,
-    later: &mut [(&BrowseSource, Coverage)],
+    later: &mut [LaterBackup<'_>],
 ) -> FileStatus {
-    let mut status = FileStatus::Unknown;
-    for (source, coverage) in later {
-        // Once a successor's backup lacks the file, only the backups of the file's own computer can change that status.
+    let mut is_missing_on_successor = false;
+    for LaterBackup { source, coverage } in later {
         let is_same_computer = source.origin.as_ref().map(Arc::as_ptr) == found_in.origin.as_ref().map(Arc::as_ptr);
-        if status == FileStatus::Deleted && !is_same_computer {
+        // Once a successor lacks the file, only the file's own computer can still show that it was excluded.
+        if is_missing_on_successor && !is_same_computer {
             continue;
         }
         let Some(key) = source.stored_key(current_key) else { continue };
-        match coverage.covers(&key).await {
-            Ok(true) => match source.reader.get(&key).await {
-                Ok(Some(_)) if status == FileStatus::Unknown => return FileStatus::StillExists,
-                Ok(None) if !is_same_computer => status = FileStatus::Deleted,
-                Ok(_) => return FileStatus::Deleted,
-                Err(_) => {}
-            },
-            // A recovery does not restore excluded files. So if this computer had excluded the file, its absence on the
-            // successor is no deletion.
-            Ok(false) if status == FileStatus::Deleted && coverage.has_in_paths(&key) => return FileStatus::Unknown,
-            Ok(false) | Err(_) => {}
+        let Ok(is_covered) = coverage.covers(&key).await else { continue };
+        if !is_covered {
+            if is_missing_on_successor && coverage.has_in_paths(&key) {
+                // The path is within the backed-up folders but not covered, so it was excluded.
+                return FileStatus::Unknown;
+            }
+            continue;
         }
+        let Ok(entry) = source.reader.get(&key).await else { continue };
+        if is_missing_on_successor {
+            return FileStatus::Deleted;
+        } else if entry.is_some() {
+            return FileStatus::StillExists;
+        } else if is_same_computer {
+            return FileStatus::Deleted;
+        }
+        is_missing_on_successor = true;
     }
-    status
+    if is_missing_on_successor { FileStatus::Deleted } else { FileStatus::Unknown }
 }
 
-/// Calls `found` once for each matching path, newest source first, until it returns `Break`. Returns the parts of the
+/// Calls `on_hit` once for each matching path, newest source first, until it returns `Break`. Returns the parts of the
 /// trees that could not be read.
 pub async fn search(
     sources: &[BrowseSource],
     query: &SearchQuery,
-    mut found: impl FnMut(SearchHit<'_>) -> ControlFlow<()>,
+    mut on_hit: impl FnMut(SearchHit<'_>) -> ControlFlow<()>,
 ) -> Result<UnreadableParts, SessionError> {
-    let part = case_folded(query.part.trim().as_bytes());
-    let mut unlisted = UnreadableParts::default();
+    let needle = case_folded(query.part.trim().as_bytes());
+    let mut unreadable = UnreadableParts::default();
     for history in group_by_history(sources) {
-        let mut seen = HashSet::new();
-        let mut later = Vec::new();
-        let mut searches = BTreeMap::new();
+        let mut filter =
+            HitFilter { only_deleted: query.deleted, reported_keys: HashSet::new(), later_backups: Vec::new() };
+        // A search remembers the subtrees of newer sources and skips them, so there is one for each starting folder.
+        let mut tree_searches = BTreeMap::new();
         for source in history {
-            let below = source.stored_key(&query.below).unwrap_or_else(|| query.below.clone());
-            let is_match = |key: &[u8]| key != below && name_contains(path::name(key), &part);
-            let sieve = searches.entry(below.clone()).or_insert_with(|| TreeSearch::new(below.clone()));
+            let folder_key = source.stored_key(&query.below).unwrap_or_else(|| query.below.clone());
+            let is_match = |key: &[u8]| key != folder_key && name_contains(path::name(key), &needle);
+            let tree_search =
+                tree_searches.entry(folder_key.clone()).or_insert_with(|| TreeSearch::new(folder_key.clone()));
             let reader = &source.reader;
-            // The search skips subtrees that it has seen in a newer source. The newest source has no deleted files.
-            sieve.begin(&reader.root, !later.is_empty() || !query.deleted);
-            while let Some(batch) = sieve.next(reader, reader.keys(), &is_match).await {
-                for sifted in batch {
-                    let (key, entry) = match sifted {
-                        Ok(candidate) => candidate,
-                        Err((part, why)) => {
-                            unlisted.add(Some(part), why.into())?;
-                            continue;
+            // The newest source has no deleted files.
+            let may_have_hits = !filter.later_backups.is_empty() || !query.deleted;
+            tree_search.begin(&reader.root, may_have_hits);
+            while let Some(batch) = tree_search.next(reader, reader.keys(), &is_match).await {
+                for result in batch {
+                    match result {
+                        Ok((key, entry)) => {
+                            if let Some(hit) = filter.accept(source, key, entry).await
+                                && on_hit(hit).is_break()
+                            {
+                                return Ok(unreadable);
+                            }
                         }
-                    };
-                    let current = source.current_key(&key);
-                    // The folders above a predecessor's home folder do not exist on its successor.
-                    let is_above = || current != key && Attributes::of(&entry).is_ok_and(|it| it.is_ancestor_only);
-                    if seen.contains(&current) || is_above() {
-                        continue;
-                    }
-                    let status = status_in_later_backups(source, &current, &mut later).await;
-                    let is_deleted = status == FileStatus::Deleted;
-                    // A file that still exists is reported from the newer source that has it.
-                    if is_deleted || (status == FileStatus::Unknown && !query.deleted) {
-                        seen.insert(Bytes::copy_from_slice(&current));
-                        if found(SearchHit { source, key, entry, is_deleted }).is_break() {
-                            return Ok(unlisted);
-                        }
+                        Err((subtree, error)) => unreadable.add(Some(subtree), error.into())?,
                     }
                 }
                 tokio::task::consume_budget().await;
             }
-            later.push((source, source.coverage()));
+            filter.later_backups.push(LaterBackup { source, coverage: source.coverage() });
         }
     }
-    Ok(unlisted)
+    Ok(unreadable)
+}
+
+/// Decides which of the matching files in one history are reported. The sources must be searched newest first.
+struct HitFilter<'a> {
+    only_deleted: bool,
+    /// The current keys of the files that were reported.
+    reported_keys: HashSet<Bytes>,
+    later_backups: Vec<LaterBackup<'a>>,
+}
+
+impl<'a> HitFilter<'a> {
+    /// Returns the hit for a matching file, unless the file is not to be reported from this source.
+    async fn accept(&mut self, source: &'a BrowseSource, key: Bytes, entry: Entry) -> Option<SearchHit<'a>> {
+        let current_key = source.current_key(&key);
+        // The folders above a predecessor's home folder do not exist on its successor.
+        let is_above_old_home =
+            || current_key != key && Attributes::of(&entry).is_ok_and(|attributes| attributes.is_ancestor_only);
+        if self.reported_keys.contains(&current_key) || is_above_old_home() {
+            return None;
+        }
+        let is_deleted = match status_in_later_backups(source, &current_key, &mut self.later_backups).await {
+            // The file is reported from the newer source that has it.
+            FileStatus::StillExists => return None,
+            FileStatus::Unknown if self.only_deleted => return None,
+            FileStatus::Unknown => false,
+            FileStatus::Deleted => true,
+        };
+        self.reported_keys.insert(Bytes::copy_from_slice(&current_key));
+        Some(SearchHit { source, key, entry, is_deleted })
+    }
 }
 
 /// One version of a file's content.
@@ -323,10 +362,10 @@ pub async fn versions<'a>(
         let entry = source.reader.get(&key).await?;
         Ok::<_, SessionError>(entry.map(|entry| FileVersion { source, key, entry }))
     }));
-    let found: Vec<_> = stream::iter(lookups).buffered(CONCURRENT_LOOKUPS).collect().await;
-    let unread = found.iter().filter(|version| version.is_err()).count();
-    let mut all = Vec::from_iter(found.into_iter().flatten().flatten());
-    all.retain(|version| version.entry.kind != EntryKind::Dir);
-    all.dedup_by(|older, newer| session.snapshot_list().same_content(&older.entry, &newer.entry));
-    (all, unread)
+    let results: Vec<_> = stream::iter(lookups).buffered(CONCURRENT_LOOKUPS).collect().await;
+    let unreadable_count = results.iter().filter(|version| version.is_err()).count();
+    let mut versions = Vec::from_iter(results.into_iter().flatten().flatten());
+    versions.retain(|version| version.entry.kind != EntryKind::Dir);
+    versions.dedup_by(|older, newer| session.snapshot_list().same_content(&older.entry, &newer.entry));
+    (versions, unreadable_count)
 }

@@ -45,27 +45,30 @@ impl VaultDeletion {
     pub async fn plan(session: &Session, state: &State) -> Result<Self, TaskError> {
         Self::check_is_owner(session)?;
         let snapshots = session.snapshots(state).await?.len() as u64;
-        let (devices, unlisted) = session.devices().list_readable(state).await?;
+        let (devices, unreadable) = session.devices().list_readable(state).await?;
         let admitted = devices.iter().filter(|device| !device.revoked && device.cert.device() != session.device());
-        let nightlies = admitted.clone().filter(|device| device.is_nightly());
+        let nightly_devices = admitted.clone().filter(|device| device.is_nightly());
         Ok(Self {
             name: session.folder().name().into(),
             files: state.files,
             bytes: state.bytes,
             snapshots,
-            devices: admitted.map(|device| device.name.clone()).chain(unlisted.devices()).collect(),
-            nightly_devices: nightlies.map(|device| (device.name.clone(), device.cert.device())).collect(),
+            devices: admitted.map(|device| device.name.clone()).chain(unreadable.devices()).collect(),
+            nightly_devices: nightly_devices.map(|device| (device.name.clone(), device.cert.device())).collect(),
         })
     }
 
     /// Revokes the devices, and then commits an empty state. Returns the options for the prune that follows.
     pub async fn run(&self, session: &Session, observer: &dyn Observer) -> Result<PruneOptions, TaskError> {
         for device in &self.devices {
-            match self.nightly_devices.get(device) {
-                // Retire a nightly device instead. It loses access too, but its snapshots stay trusted, so they count
-                // for "latest" after an undelete.
-                Some(nightly) if session.devices().retire(*nightly).await? => {}
-                _ => session.devices().revoke(device).await?,
+            // Retire a nightly device instead. It loses access too, but its snapshots stay trusted, so they count for
+            // "latest" after an undelete.
+            let is_retired = match self.nightly_devices.get(device) {
+                Some(nightly_device) => session.devices().retire(*nightly_device).await?,
+                None => false,
+            };
+            if !is_retired {
+                session.devices().revoke(device).await?;
             }
         }
 

@@ -3,9 +3,13 @@
 //! Health checks use it to raise an alarm, and `undelete` and `theft` to decide what to undo. It compares the trees of
 //! sampled commits and uses the times that the nodes recorded, so it relies on nothing that the committing device says.
 //! A *step* is the change from one sampled state to a later one.
+//!
+//! Files are compared by content, so a moved file is not lost. `loss_rule` says how many lost files are a large loss,
+//! and gives more weight to *precious* ones: photos, videos and documents.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use potluck_proto::id::Digest;
 use potluck_proto::records::vault_policy::DEFAULT_DELAY;
 use potluck_proto::time_units::DAY_MS;
 use serde::Serialize;
@@ -25,6 +29,12 @@ const EXTRA_SAMPLES: usize = 8;
 /// Counting stops at this many lost files, which is a large loss in any vault.
 const MAX_COUNTED_FILES: usize = 5000;
 
+/// A larger vault is treated as having this many files, so that a count that has stopped still amounts to half of it.
+const MAX_ASSUMED_VAULT_FILES: u64 = 2 * MAX_COUNTED_FILES as u64;
+
+/// The maximum number of different contents that a comparison remembers before it ignores added files.
+const MAX_TRACKED_CONTENTS: usize = 20 * MAX_COUNTED_FILES;
+
 /// The snapshots and files that a vault had at an earlier time and no longer has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[cfg_attr(test, derive(Default))]
@@ -35,7 +45,7 @@ pub struct LargeDeletion {
     pub(crate) snapshots: u64,
     /// The number of live files that were deleted or rewritten. The count stops at 5,000.
     pub files: u64,
-    /// The loss is large enough to report.
+    /// The loss is large enough to report. This is false only for the intermediate results in this file.
     #[serde(skip)]
     is_large: bool,
     /// Many files were rewritten, or no snapshot is left. An owner rarely does either.
@@ -50,126 +60,103 @@ pub struct LargeDeletion {
 #[derive(Clone)]
 struct Sample {
     state: State,
-    complete: BTreeSet<SnapshotIdentity>,
+    complete_snapshots: BTreeSet<SnapshotIdentity>,
 }
 
 impl Sample {
     async fn of(session: &Session, state: State) -> Result<Self, SessionError> {
-        Ok(Self { complete: session.snapshot_list().complete_snapshots(&state).await?, state })
+        Ok(Self { complete_snapshots: session.snapshot_list().complete_snapshots(&state).await?, state })
     }
 }
 
 impl LargeDeletion {
     /// Returns the large deletions that have not been undone, earliest first. Searches the deletion grace period or the
     /// last 30 days, whichever is longer.
-    pub async fn find(session: &Session, past: &CommitLog, now: &State) -> Result<Vec<Self>, SessionError> {
-        let delay = session.access().lock_status().grace_period;
-        let from_ms = session.now_ms().saturating_sub(delay.max(DEFAULT_DELAY).as_millis() as u64);
-        // Skip pruned states if the vault has a grace period. They can then only have been pruned early by the owner,
-        // with the recovery phrase.
-        let mut all = Vec::from_iter(past.moments().iter().filter(|it| delay.is_zero() || !it.is_pruned));
-        // Keep the last commit before the searched period as its starting point.
-        all.drain(..all.partition_point(|it| it.time_ms < from_ms).saturating_sub(1));
-        let loads = Vec::from_iter(sampled_times(&all).into_iter().map(|time_ms| past.at(time_ms)));
-        let mut states = Vec::from_iter(futures_util::future::join_all(loads).await.into_iter().flatten());
-        let mut last = now.clone();
-        last.committed_ms = all.last().map_or(0, |moment| moment.time_ms);
-        states.push(last);
-        let mut samples = Vec::new();
-        for state in states {
-            samples.push(Sample::of(session, state).await?);
-        }
+    pub async fn find(
+        session: &Session,
+        commit_log: &CommitLog,
+        current_state: &State,
+    ) -> Result<Vec<Self>, SessionError> {
+        let samples = load_samples(session, commit_log, current_state).await?;
+        let deletions = find_sudden_losses(session, commit_log, &samples).await?;
 
+        // Files may also have been rewritten slowly, so compare the first state with the current one.
         let first = &samples[0];
-        let now = &samples[samples.len() - 1];
-        let mut found = BTreeMap::new();
-        for (at, before) in samples.iter().enumerate() {
-            // Retention forgets a few snapshots each day. So compare only with the next sample, and with the last one
-            // within a day.
-            let end_ms = before.state.committed_ms.saturating_add(DAY_MS);
-            let day = samples[at..].iter().skip(2).rfind(|it| it.state.committed_ms <= end_ms);
-            for after in samples.get(at + 1).into_iter().chain(day) {
-                let step = Self::between(session, before, after).await?;
-                // Report a large step only if it has not been undone since.
-                if step.is_large && Self::between(session, before, now).await?.is_large {
-                    let loss =
-                        Self::between(session, &last_intact_state(session, past, before.clone()).await?, now).await?;
-                    let new = Self { is_suspicious: false, is_rewrite: false, ..loss };
-                    let known = found.entry(loss.since_ms).or_insert(new);
-                    known.is_suspicious |= step.is_suspicious;
-                    known.is_rewrite |= step.is_rewrite;
-                }
-            }
+        let total_loss = Self::between(session, first, &samples[samples.len() - 1]).await?;
+        let is_half_lost = 2 * total_loss.files >= first.state.files.min(MAX_ASSUMED_VAULT_FILES);
+        if deletions.is_empty() && total_loss.files >= MIN_LOST_FILES && is_half_lost {
+            return Ok(vec![Self { is_suspicious: false, ..total_loss }]);
         }
 
-        // Files may also have been rewritten slowly.
-        let slow = Self::between(session, first, now).await?;
-        if found.is_empty()
-            && slow.files >= MIN_LOST_FILES
-            // At least half of the files are gone or rewritten.
-            && 2 * slow.files >= first.state.files.min(2 * MAX_COUNTED_FILES as u64)
-        {
-            return Ok(vec![Self { is_suspicious: false, ..slow }]);
-        }
+        let mut deletions = deletions;
+        deletions.dedup_by(|later, earlier| later.is_remainder_of(earlier));
+        Ok(deletions)
+    }
 
-        // Drop a later loss that is only the remainder of an earlier one: within a day, no larger, and no more
-        // suspicious.
-        let mut found = Vec::from_iter(found.into_values());
-        found.dedup_by(|later, earlier| {
-            let is_remainder = later.since_ms < earlier.since_ms.saturating_add(DAY_MS)
-                && (earlier.is_suspicious || !later.is_suspicious);
-            is_remainder && later.files <= earlier.files && later.snapshots <= earlier.snapshots
-        });
-        Ok(found)
+    /// Returns whether this loss is only the rest of an `earlier` one: within a day, no larger, and no more suspicious.
+    fn is_remainder_of(&self, earlier: &Self) -> bool {
+        let is_within_day = self.since_ms < earlier.since_ms.saturating_add(DAY_MS);
+        let is_no_larger = self.files <= earlier.files && self.snapshots <= earlier.snapshots;
+        let is_more_suspicious = self.is_suspicious && !earlier.is_suspicious;
+        is_within_day && is_no_larger && !is_more_suspicious
     }
 
     /// Returns whether a detected mass rewrite has changed the files that the vault had at `since_ms`.
     pub(crate) async fn has_mass_rewrite_since(
         session: &Session,
-        past: &CommitLog,
+        commit_log: &CommitLog,
         since_ms: u64,
     ) -> Result<bool, SessionError> {
-        let Some(first_ms) = past.begins_ms() else { return Ok(false) };
-        let then = Sample { state: past.at(since_ms.max(first_ms)).await?, complete: BTreeSet::new() };
-        let now = Sample { state: session.state().await?, complete: BTreeSet::new() };
+        let Some(first_ms) = commit_log.begins_ms() else { return Ok(false) };
+        let then = Sample { state: commit_log.at(since_ms.max(first_ms)).await?, complete_snapshots: BTreeSet::new() };
+        let now = Sample { state: session.state().await?, complete_snapshots: BTreeSet::new() };
         // Ordinary edits also add up over a long time, so the history must show a rewrite too.
         Ok(Self::between(session, &then, &now).await?.is_rewrite
-            && Self::find(session, past, &now.state).await?.iter().any(|found| found.is_rewrite))
+            && Self::find(session, commit_log, &now.state).await?.iter().any(|found| found.is_rewrite))
     }
 
     /// Measures what was lost between two states, and classifies the loss.
     async fn between(session: &Session, before: &Sample, after: &Sample) -> Result<Self, SessionError> {
-        let old = &before.complete;
-        let new = &after.complete;
-        let before = &before.state;
-        let after = &after.state;
         let erasures = Erasures::of(session.folder());
         // A snapshot that `--erase` has rewritten on this computer is not deleted.
-        let snapshots = old.difference(new).filter(|gone| !erasures.has_replaced(gone)).count() as u64;
+        let deleted_snapshot_count = before
+            .complete_snapshots
+            .difference(&after.complete_snapshots)
+            .filter(|identity| !erasures.has_replaced(identity))
+            .count() as u64;
+        let are_all_snapshots_gone = deleted_snapshot_count > 0 && after.complete_snapshots.is_empty();
+        let are_most_snapshots_gone =
+            deleted_snapshot_count > 1 && 2 * deleted_snapshot_count >= before.complete_snapshots.len() as u64;
 
+        let before = &before.state;
+        let after = &after.state;
         let mut lost = LostFiles::between(session, before, after, PictureRewrites::Count).await?;
-        let had = before.files.saturating_sub(lost.ignored).min(2 * MAX_COUNTED_FILES as u64);
-        if lost.loss.is_large(had) {
+        let former_file_count = before.files.saturating_sub(lost.ignored).min(MAX_ASSUMED_VAULT_FILES);
+        if lost.loss.is_large(former_file_count) {
             let [older, newer] = [before, after].map(|state| session.reader(state));
             // A photo manager that only adds tags rewrites many pictures without destroying them.
             if Box::pin(lost.pictures.have_only_new_tags(&older, &newer)).await? {
                 lost = LostFiles::between(session, before, after, PictureRewrites::Ignore).await?;
             }
         }
-        let files = if after.files == 0 {
+        // If no file is left at all, even the normally ignored ones count.
+        let is_vault_empty = after.files == 0;
+        let lost_file_count = if is_vault_empty {
             (lost.loss.files + lost.ignored).min(MAX_COUNTED_FILES as u64)
         } else {
             lost.loss.files
         };
-        let is_rewrite = lost.rewritten.is_large(had);
-        let are_all_gone = (snapshots > 0 && new.is_empty()) || (files > 0 && after.files == 0);
-        let is_large = are_all_gone || (snapshots > 1 && 2 * snapshots >= old.len() as u64) || lost.loss.is_large(had);
+        let are_all_files_gone = lost_file_count > 0 && is_vault_empty;
+        let is_rewrite = lost.rewritten.is_large(former_file_count);
         Ok(Self {
             since_ms: before.committed_ms,
-            snapshots,
-            files,
-            is_large,
-            is_suspicious: is_rewrite || (snapshots > 0 && new.is_empty()),
+            snapshots: deleted_snapshot_count,
+            files: lost_file_count,
+            is_large: are_all_snapshots_gone
+                || are_most_snapshots_gone
+                || are_all_files_gone
+                || lost.loss.is_large(former_file_count),
+            is_suspicious: is_rewrite || are_all_snapshots_gone,
             is_rewrite,
         })
     }
@@ -194,28 +181,109 @@ impl LargeDeletion {
     }
 }
 
+/// Loads a sample of the states in the searched period, oldest first. The last one is always `current_state`.
+async fn load_samples(
+    session: &Session,
+    commit_log: &CommitLog,
+    current_state: &State,
+) -> Result<Vec<Sample>, SessionError> {
+    let grace_period = session.access().lock_status().grace_period;
+    let from_ms = session.now_ms().saturating_sub(grace_period.max(DEFAULT_DELAY).as_millis() as u64);
+    // Skip pruned states if the vault has a grace period. They can then only have been pruned early by the owner, with
+    // the recovery phrase.
+    let mut commits =
+        Vec::from_iter(commit_log.moments().iter().filter(|commit| grace_period.is_zero() || !commit.is_pruned));
+    // Keep the last commit before the searched period as its starting point.
+    commits.drain(..commits.partition_point(|commit| commit.time_ms < from_ms).saturating_sub(1));
+
+    let loads = Vec::from_iter(sampled_times(&commits).into_iter().map(|time_ms| commit_log.at(time_ms)));
+    let mut states = Vec::from_iter(futures_util::future::join_all(loads).await.into_iter().flatten());
+    let mut last_state = current_state.clone();
+    last_state.committed_ms = commits.last().map_or(0, |commit| commit.time_ms);
+    states.push(last_state);
+    let mut samples = Vec::new();
+    for state in states {
+        samples.push(Sample::of(session, state).await?);
+    }
+    Ok(samples)
+}
+
+/// Returns the large losses that happened in one step and have not been undone since, earliest first.
+async fn find_sudden_losses(
+    session: &Session,
+    commit_log: &CommitLog,
+    samples: &[Sample],
+) -> Result<Vec<LargeDeletion>, SessionError> {
+    let current = &samples[samples.len() - 1];
+    let mut deletions_by_time = BTreeMap::new();
+    for (index, before) in samples.iter().enumerate() {
+        // Retention forgets a few snapshots each day. So compare only with the next sample, and with the last one
+        // within a day.
+        let day_end_ms = before.state.committed_ms.saturating_add(DAY_MS);
+        let last_within_day = samples[index..].iter().skip(2).rfind(|sample| sample.state.committed_ms <= day_end_ms);
+        for after in samples.get(index + 1).into_iter().chain(last_within_day) {
+            let step_loss = LargeDeletion::between(session, before, after).await?;
+            let is_lasting_large_loss =
+                step_loss.is_large && LargeDeletion::between(session, before, current).await?.is_large;
+            if !is_lasting_large_loss {
+                continue;
+            }
+            // The extent is measured up to now, but only the steps themselves decide how suspicious the loss is.
+            let last_intact = last_intact_state(session, commit_log, before.clone()).await?;
+            let loss = LargeDeletion::between(session, &last_intact, current).await?;
+            let deletion = deletions_by_time.entry(loss.since_ms).or_insert(LargeDeletion {
+                is_suspicious: false,
+                is_rewrite: false,
+                ..loss
+            });
+            deletion.is_suspicious |= step_loss.is_suspicious;
+            deletion.is_rewrite |= step_loss.is_rewrite;
+        }
+    }
+    Ok(deletions_by_time.into_values().collect())
+}
+
 /// Chooses the commit times whose states are compared: the first, the last of each day, the newest, and those that
 /// lasted longest.
-fn sampled_times(all: &[&PastCommit]) -> BTreeSet<u64> {
-    let mut steps = Vec::from_iter(all.windows(2).map(|pair| (pair[0].time_ms, pair[1].time_ms)));
-    let mut times = BTreeSet::from_iter(steps.iter().rev().take(EXTRA_SAMPLES).chain(steps.first()).map(|step| step.0));
-    times.extend(steps.iter().filter(|(start_ms, end_ms)| start_ms / DAY_MS != end_ms / DAY_MS).map(|step| step.0));
-    steps.sort_by_key(|(start_ms, end_ms)| end_ms - start_ms);
-    times.extend(steps.iter().rev().take(EXTRA_SAMPLES).map(|step| step.0));
+fn sampled_times(commits: &[&PastCommit]) -> BTreeSet<u64> {
+    // Each state lasts from its commit until the next one.
+    let mut lifetimes = Vec::from_iter(commits.windows(2).map(|pair| pair[0].time_ms..pair[1].time_ms));
+    let mut times = BTreeSet::from_iter(lifetimes.first().map(|lifetime| lifetime.start));
+    times.extend(lifetimes.iter().rev().take(EXTRA_SAMPLES).map(|lifetime| lifetime.start));
+    times.extend(
+        lifetimes
+            .iter()
+            .filter(|lifetime| lifetime.start / DAY_MS != lifetime.end / DAY_MS)
+            .map(|lifetime| lifetime.start),
+    );
+    lifetimes.sort_by_key(|lifetime| lifetime.end - lifetime.start);
+    times.extend(lifetimes.iter().rev().take(EXTRA_SAMPLES).map(|lifetime| lifetime.start));
     times
 }
 
-/// Finds, by binary search, the last state that still has everything in the sample `intact`.
-async fn last_intact_state(session: &Session, past: &CommitLog, mut intact: Sample) -> Result<Sample, SessionError> {
-    let mut later = &past.moments()[past.moments().partition_point(|it| it.time_ms <= intact.state.committed_ms)..];
-    while let (first, [middle, rest @ ..]) = later.split_at(later.len() / 2) {
-        later = first;
-        if let Ok(state) = past.at(middle.time_ms).await
-            && let sample = Sample::of(session, state).await?
-            && let LargeDeletion { snapshots: 0, files: 0, .. } =
-                LargeDeletion::between(session, &intact, &sample).await?
-        {
-            (intact, later) = (sample, rest);
+/// Finds, by binary search, the last state that still has everything in the sample `intact`. An unreadable state counts
+/// as not intact.
+async fn last_intact_state(
+    session: &Session,
+    commit_log: &CommitLog,
+    mut intact: Sample,
+) -> Result<Sample, SessionError> {
+    let commits = commit_log.moments();
+    let mut low = commits.partition_point(|commit| commit.time_ms <= intact.state.committed_ms);
+    let mut high = commits.len();
+    while low < high {
+        let middle = low + (high - low) / 2;
+        let Ok(state) = commit_log.at(commits[middle].time_ms).await else {
+            high = middle;
+            continue;
+        };
+        let sample = Sample::of(session, state).await?;
+        let loss = LargeDeletion::between(session, &intact, &sample).await?;
+        if loss.snapshots == 0 && loss.files == 0 {
+            intact = sample;
+            low = middle + 1;
+        } else {
+            high = middle;
         }
     }
     Ok(intact)
@@ -248,62 +316,118 @@ impl LostFiles {
         after: &State,
         picture_rewrites: PictureRewrites,
     ) -> Result<Self, SessionError> {
-        let mut found = Self::default();
+        let mut lost = Self::default();
         if before.files == 0 {
-            return Ok(found);
+            return Ok(lost);
         }
         let [before, after] = [before, after].map(|state| session.reader(state));
         let choices = UserChoices::of(session.folder());
         let mut differences = before.differences(&after);
-        // For each content id: how many more files had it before than after, and whether one of those was a photo,
-        // video or document.
-        let mut balance = BTreeMap::<_, (i64, bool)>::new();
-        let mut unread = 0_u64;
-        let mut lost = 0;
-        while lost < MAX_COUNTED_FILES as i64 {
-            let Difference { key, left, right } = match differences.next().await {
-                Ok(None) => break,
-                Ok(Some(it)) if it.key.ends_with(b"/") || choices.is_in_rotating_folder(&it.key) => continue,
-                Ok(Some(it)) if is_ignored(&it, &[]) => {
-                    found.ignored += u64::from(it.left.is_some());
-                    continue;
-                }
+        let mut balances = ContentBalances::default();
+        let mut unreadable_count = 0_u64;
+        while balances.lost_file_count < MAX_COUNTED_FILES as u64 {
+            let difference = match differences.next().await {
                 Ok(Some(difference)) => difference,
+                Ok(None) => break,
                 // Offline nodes may have this part, so it must not count as lost.
                 Err(error @ SessionError::Read(_)) if !session.cluster().unresponsive_nodes().is_empty() => {
                     return Err(error);
                 }
                 Err(error) => {
-                    unread = unread.saturating_add(differences.skip().ok_or(error)?.entries);
+                    unreadable_count = unreadable_count.saturating_add(differences.skip().ok_or(error)?.entries);
                     continue;
                 }
             };
-            if let (Some(old), Some(new)) = (&left, &right)
-                && !session.snapshot_list().same_content(old, new)
-            {
-                if found.pictures.add(&key, old, new) && picture_rewrites == PictureRewrites::Ignore {
-                    continue;
-                }
-                found.rewritten.files += 1;
-                found.rewritten.precious += u64::from(is_precious(&key));
-            }
-            // The old entry adds to its content's balance, and the new one subtracts. `lost` sums the positive
-            // balances.
-            for (entry, step) in [(left, 1), (right.filter(|_| balance.len() < 20 * MAX_COUNTED_FILES), -1)] {
-                let Some(entry) = entry else { continue };
-                let (count, was_precious) = balance.entry(session.snapshot_list().content_id(&entry)).or_default();
-                lost += (*count + step).max(0) - (*count).max(0);
-                *count += step;
-                *was_precious |= step > 0 && is_precious(&key);
+            let is_folder = difference.key.ends_with(b"/");
+            if !is_folder && !choices.is_in_rotating_folder(&difference.key) {
+                lost.add_changed_file(session, difference, picture_rewrites, &mut balances);
             }
         }
 
-        let with_unread = |files: u64| unread.saturating_add(files).min(MAX_COUNTED_FILES as u64);
-        let precious = balance.into_values().filter(|(_, was_precious)| *was_precious);
-        found.loss.precious = precious.map(|(count, _)| count.max(0) as u64).sum();
-        found.loss.files = with_unread(lost as u64);
-        found.rewritten.files = with_unread(found.rewritten.files.min(lost as u64));
-        found.rewritten.precious = found.rewritten.precious.min(found.loss.precious);
-        Ok(found)
+        let with_unreadable =
+            |file_count: u64| unreadable_count.saturating_add(file_count).min(MAX_COUNTED_FILES as u64);
+        lost.loss.precious = balances.lost_precious_count();
+        lost.loss.files = with_unreadable(balances.lost_file_count);
+        // A rewritten file is not lost if its old content still exists elsewhere.
+        lost.rewritten.files = with_unreadable(lost.rewritten.files.min(balances.lost_file_count));
+        lost.rewritten.precious = lost.rewritten.precious.min(lost.loss.precious);
+        Ok(lost)
+    }
+
+    /// Counts one file that was added, deleted or changed.
+    fn add_changed_file(
+        &mut self,
+        session: &Session,
+        difference: Difference,
+        picture_rewrites: PictureRewrites,
+        balances: &mut ContentBalances,
+    ) {
+        if is_ignored(&difference, &[]) {
+            self.ignored += u64::from(difference.left.is_some());
+            return;
+        }
+        let Difference { key, left: old, right: new } = difference;
+        if let (Some(old), Some(new)) = (&old, &new)
+            && !session.snapshot_list().same_content(old, new)
+        {
+            let is_similar_picture = self.pictures.add(&key, old, new);
+            if is_similar_picture && picture_rewrites == PictureRewrites::Ignore {
+                return;
+            }
+            self.rewritten.files += 1;
+            self.rewritten.precious += u64::from(is_precious(&key));
+        }
+        let has_capacity = balances.by_content.len() < MAX_TRACKED_CONTENTS;
+        if let Some(old) = old {
+            balances.add_old_file(session.snapshot_list().content_id(&old), &key);
+        }
+        if let Some(new) = new
+            && has_capacity
+        {
+            balances.add_new_file(session.snapshot_list().content_id(&new));
+        }
+    }
+}
+
+/// Counts lost files by content, so that a file which appears under another name cancels its own deletion.
+#[derive(Default)]
+struct ContentBalances {
+    by_content: BTreeMap<Digest, ContentBalance>,
+    /// The sum of all positive surpluses.
+    lost_file_count: u64,
+}
+
+#[derive(Default)]
+struct ContentBalance {
+    /// How many more files had this content before than after.
+    surplus: i64,
+    /// One of the earlier files was precious.
+    was_precious: bool,
+}
+
+impl ContentBalances {
+    fn add_old_file(&mut self, content_id: Digest, key: &[u8]) {
+        let balance = self.by_content.entry(content_id).or_default();
+        balance.surplus += 1;
+        balance.was_precious |= is_precious(key);
+        if balance.surplus > 0 {
+            self.lost_file_count += 1;
+        }
+    }
+
+    fn add_new_file(&mut self, content_id: Digest) {
+        let balance = self.by_content.entry(content_id).or_default();
+        if balance.surplus > 0 {
+            self.lost_file_count -= 1;
+        }
+        balance.surplus -= 1;
+    }
+
+    fn lost_precious_count(&self) -> u64 {
+        self.by_content
+            .values()
+            .filter(|balance| balance.was_precious)
+            .map(|balance| balance.surplus.max(0) as u64)
+            .sum()
     }
 }

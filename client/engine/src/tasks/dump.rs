@@ -1,9 +1,12 @@
 //! Implements `potluck dump` and the web UI's downloads: streams one file as it is, or a folder as a tar or zip
 //! archive.
 //!
-//! A lost file is omitted from an archive, so a file must be known to be readable before its header is written. A
-//! small file is buffered in memory for that. A large file is read twice, but only if there is a sign of data loss. If
-//! it fails without such a sign, its lost bytes are replaced by zeros, and a note next to it in the archive lists them.
+//! A lost file is omitted from an archive, so a file must be known to be readable before its header is written. A small
+//! file is buffered in memory for that. A large file is read twice, but only if the nodes may have lost some of its
+//! data, or an earlier file was lost. If it fails unexpectedly, its lost bytes are replaced by zeros, and a note next
+//! to it in the archive lists them.
+//!
+//! A *key* is a path in the vault. That of a folder ends in `/`.
 
 mod contents;
 mod formats;
@@ -66,52 +69,53 @@ pub async fn dump(
     to: Box<dyn Write + Send>,
     observer: &dyn Observer,
 ) -> Result<DumpReport, TaskError> {
-    let mut dumper = Dumper { reader, observer, dumped: DumpReport::default(), lost_files: HashSet::new() };
+    let mut dumper = Dumper { reader, observer, report: DumpReport::default(), lost_files: HashSet::new() };
     let out = BufWriter::with_capacity(1 << 20, to);
     let mut out = match (entry.kind, format) {
-        (EntryKind::Dir, ArchiveFormat::Tar) => dumper.archive(key, Tar::new(out)).await?,
-        (EntryKind::Dir, ArchiveFormat::Zip) => dumper.archive(key, Zip::new(out)).await?,
-        _ => dumper.file(entry, out).await?,
+        (EntryKind::Dir, ArchiveFormat::Tar) => dumper.write_archive(key, Tar::new(out)).await?,
+        (EntryKind::Dir, ArchiveFormat::Zip) => dumper.write_archive(key, Zip::new(out)).await?,
+        _ => dumper.write_file(entry, out).await?,
     };
+    // This is tokio's `block_in_place`, in a form that also works in simulations.
     simulated::block_in_place(|| out.flush())?;
-    Ok(dumper.dumped)
+    Ok(dumper.report)
 }
 
 /// Writes files and folders, each with its own reader, into one zip. Member names are relative to the common parent
 /// folder. An item inside another selected folder is skipped.
 pub async fn zip(
-    mut parts: Vec<(Reader, Bytes)>,
+    mut items: Vec<(Reader, Bytes)>,
     to: Box<dyn Write + Send>,
     observer: &dyn Observer,
 ) -> Result<DumpReport, TaskError> {
-    parts.sort_by(|left, right| left.1.cmp(&right.1));
-    parts.dedup_by(|(_, key), (_, before)| key == before || (before.ends_with(b"/") && key.starts_with(before)));
-    let mut common_parent = parts.first().map_or(&[][..], |(_, key)| path::parent(key));
-    while !parts.iter().all(|(_, key)| key.starts_with(common_parent)) {
+    items.sort_by(|(_, left_key), (_, right_key)| left_key.cmp(right_key));
+    items.dedup_by(|(_, key), (_, before)| key == before || (before.ends_with(b"/") && key.starts_with(before)));
+    let mut common_parent = items.first().map_or(&[][..], |(_, key)| path::parent(key));
+    while !items.iter().all(|(_, key)| key.starts_with(common_parent)) {
         common_parent = path::parent(common_parent);
     }
     let mut archive = Zip::new(BufWriter::with_capacity(1 << 20, to));
-    let mut dumped = DumpReport::default();
-    for (reader, key) in &parts {
-        let mut dumper = Dumper { reader, observer, dumped, lost_files: HashSet::new() };
-        dumper.add(key.clone(), common_parent.len(), &mut archive).await?;
-        dumped = dumper.dumped;
+    let mut report = DumpReport::default();
+    for (reader, key) in &items {
+        let mut dumper = Dumper { reader, observer, report, lost_files: HashSet::new() };
+        dumper.add_tree(key.clone(), common_parent.len(), &mut archive).await?;
+        report = dumper.report;
     }
     simulated::block_in_place(|| archive.finish()?.flush())?;
-    Ok(dumped)
+    Ok(report)
 }
 
 /// The state of a running dump.
 struct Dumper<'a> {
     reader: &'a Reader,
     observer: &'a dyn Observer,
-    dumped: DumpReport,
+    report: DumpReport,
     /// The keys of the lost files that may have hard links.
     lost_files: HashSet<Bytes>,
 }
 
 impl Dumper<'_> {
-    async fn file(&mut self, entry: Entry, mut out: ArchiveOutput) -> Result<ArchiveOutput, TaskError> {
+    async fn write_file(&mut self, entry: Entry, mut out: ArchiveOutput) -> Result<ArchiveOutput, TaskError> {
         let mut stream = self.reader.open(entry).stream(0..u64::MAX);
         while let Some(bytes) = stream.next().await {
             let bytes = bytes?;
@@ -121,82 +125,95 @@ impl Dumper<'_> {
         Ok(out)
     }
 
-    async fn archive(&mut self, key: Bytes, mut archive: impl Archive) -> Result<ArchiveOutput, TaskError> {
-        self.add(key, 0, &mut archive).await?;
+    async fn write_archive(&mut self, key: Bytes, mut archive: impl Archive) -> Result<ArchiveOutput, TaskError> {
+        self.add_tree(key, 0, &mut archive).await?;
         Ok(simulated::block_in_place(|| archive.finish())?)
     }
 
-    /// Adds the file or folder at `top`, in key order, stripping `prefix_len` bytes from each path. Fetches
+    /// Adds the file or folder at `root_key`, in key order, stripping `prefix_len` bytes from each path. Fetches
     /// neighbouring files together.
-    async fn add(&mut self, top: Bytes, prefix_len: usize, archive: &mut impl Archive) -> Result<(), TaskError> {
-        let is_folder = top.is_empty() || top.ends_with(b"/");
-        let mut scan = self.reader.scan(top.clone());
+    async fn add_tree(
+        &mut self,
+        root_key: Bytes,
+        prefix_len: usize,
+        archive: &mut impl Archive,
+    ) -> Result<(), TaskError> {
+        let is_folder = root_key.is_empty() || root_key.ends_with(b"/");
+        let mut scan = self.reader.scan(root_key.clone());
         let mut batch = Vec::new();
-        let mut bytes = 0;
-        loop {
-            let next = self.dumped.unlisted.next_entry(&mut scan).await?.filter(|(key, _)| is_folder || *key == top);
-            let ended = next.is_none();
-            if let Some((key, entry)) = next.filter(|(key, _)| !key.is_empty()) {
-                let attributes =
-                    Attributes::of(&entry).map_err(|why| TaskError::Attributes(key.clone(), why.to_string()))?;
-                let target = match link_target(self.reader, &entry).await {
-                    Ok(target) => target,
-                    Err(why) => {
-                        self.leave_out(&key.slice(prefix_len..), contents::loss(why)?);
-                        continue;
-                    }
-                };
-                let link = target.or_else(|| archive.hard_link_target(&key, &entry, &attributes));
-                let member = ArchiveMember { key: key.slice(prefix_len..), entry, attributes, link };
-                bytes += member.bytes();
-                batch.push(member);
+        let mut batch_bytes = 0;
+        while let Some((key, entry)) = self.report.unlisted.next_entry(&mut scan).await? {
+            // The scan of a single file also finds the files whose names begin with its name.
+            if !is_folder && key != root_key {
+                break;
             }
-            if ended || bytes >= MAX_BATCH_BYTES || batch.len() >= MAX_BATCH_FILES {
-                self.write(archive, std::mem::take(&mut batch)).await?;
-                bytes = 0;
+            if key.is_empty() {
+                continue;
             }
-            if ended {
-                return Ok(());
+            let attributes =
+                Attributes::of(&entry).map_err(|why| TaskError::Attributes(key.clone(), why.to_string()))?;
+            let symlink_target = match link_target(self.reader, &entry).await {
+                Ok(target) => target,
+                Err(why) => {
+                    self.report_lost_file(&key.slice(prefix_len..), contents::loss(why)?);
+                    continue;
+                }
+            };
+            let link = symlink_target.or_else(|| archive.hard_link_target(&key, &entry, &attributes));
+            let member = ArchiveMember { key: key.slice(prefix_len..), entry, attributes, link };
+            batch_bytes += member.bytes();
+            batch.push(member);
+            if batch_bytes >= MAX_BATCH_BYTES || batch.len() >= MAX_BATCH_FILES {
+                self.write_batch(archive, std::mem::take(&mut batch)).await?;
+                batch_bytes = 0;
             }
         }
+        self.write_batch(archive, batch).await
     }
 
     /// Writes a batch of members to the archive, omitting the files that are lost.
-    async fn write(&mut self, archive: &mut impl Archive, batch: Vec<ArchiveMember>) -> Result<(), TaskError> {
+    async fn write_batch(&mut self, archive: &mut impl Archive, batch: Vec<ArchiveMember>) -> Result<(), TaskError> {
         let files = || batch.iter().filter(|member| member.bytes() > 0).map(|member| member.entry.clone());
-        let may_have_lost =
+        let may_have_lost_large_file =
             self.reader.may_have_lost(files().filter(|file| file.size > MAX_BUFFERED_BYTES).collect()).await;
         let mut contents = ContentReader::new(self.reader.stream_all(files()));
         for member in batch {
-            let truncated = |error| TaskError::ArchiveTruncated(member.key.clone(), error);
-            contents.begin_file(member.bytes()).await.map_err(truncated)?;
-            // Find out whether the file is lost, before its header is written.
-            let loss = if self.is_link_to_lost_file(&member) {
-                self.first_loss(&member).await.map_err(truncated)?
-            } else if member.bytes() <= MAX_BUFFERED_BYTES {
-                contents.buffer_file().await.map_err(truncated)?
-            } else if may_have_lost || self.dumped.lost > 0 {
-                self.first_loss(&member).await.map_err(truncated)?
+            let loss = self.begin_member(&member, &mut contents, may_have_lost_large_file).await;
+            if let Some(why) = loss.map_err(|error| TaskError::ArchiveTruncated(member.key.clone(), error))? {
+                self.report_lost_file(&member.key, why);
+                self.observer.report(Event::Advanced(member.bytes()));
+                self.record_lost_link_target(&member);
+            } else if self.is_link_to_lost_file(&member) {
+                // The data is readable again, but the hard link's target was omitted, so store the content here.
+                let member = ArchiveMember { link: None, ..member };
+                let mut own_contents = ContentReader::new(self.reader.stream_all([member.entry.clone()]));
+                own_contents.begin_file(member.bytes()).await?;
+                self.write_member(archive, member, &mut own_contents)?;
             } else {
-                None
-            };
-            match loss {
-                Some(why) => {
-                    self.leave_out(&member.key, why);
-                    self.observer.report(Event::Advanced(member.bytes()));
-                    self.record_lost_link_target(&member);
-                }
-                None if self.is_link_to_lost_file(&member) => {
-                    // The data is readable again, but the hard link's target was omitted, so store the content here.
-                    let member = ArchiveMember { link: None, ..member };
-                    let mut own_contents = ContentReader::new(self.reader.stream_all([member.entry.clone()]));
-                    own_contents.begin_file(member.bytes()).await?;
-                    self.write_member(archive, member, &mut own_contents)?;
-                }
-                None => self.write_member(archive, member, &mut contents)?,
+                self.write_member(archive, member, &mut contents)?;
             }
         }
         Ok(())
+    }
+
+    /// Advances `contents` to a member, and checks whether its data is lost before its header is written. Returns the
+    /// cause of the loss, or `None` if the member seems readable.
+    async fn begin_member(
+        &self,
+        member: &ArchiveMember,
+        contents: &mut ContentReader,
+        may_have_lost_large_file: bool,
+    ) -> Result<Option<SessionError>, SessionError> {
+        contents.begin_file(member.bytes()).await?;
+        if self.is_link_to_lost_file(member) {
+            self.first_loss(member).await
+        } else if member.bytes() <= MAX_BUFFERED_BYTES {
+            contents.buffer_file().await
+        } else if may_have_lost_large_file || self.report.lost > 0 {
+            self.first_loss(member).await
+        } else {
+            Ok(None)
+        }
     }
 
     /// Returns whether this is a hard link to a file that was omitted or zero-filled.
@@ -222,11 +239,11 @@ impl Dumper<'_> {
         }
     }
 
-    fn leave_out(&mut self, key: &[u8], why: SessionError) {
-        self.dumped.lost += 1;
+    fn report_lost_file(&mut self, key: &[u8], why: SessionError) {
+        self.report.lost += 1;
         let name = OsStr::from_bytes(key);
         let reason = FileError::Session(why);
-        self.observer.report(Event::LeftOut { path: Path::new(&name), reason, nth: self.dumped.lost });
+        self.observer.report(Event::LeftOut { path: Path::new(&name), reason, nth: self.report.lost });
     }
 
     /// Writes one member, followed by a damage note if some of its bytes were replaced by zeros.
@@ -236,11 +253,13 @@ impl Dumper<'_> {
         member: ArchiveMember,
         contents: &mut ContentReader,
     ) -> Result<(), TaskError> {
-        let added = simulated::block_in_place(|| archive.add(&member, &mut contents.by_ref().take(member.bytes())));
-        match (added, contents.take_error()) {
+        let was_supported =
+            simulated::block_in_place(|| archive.add(&member, &mut contents.by_ref().take(member.bytes())));
+        match (was_supported, contents.take_error()) {
             (Ok(true), _) => self.observer.report(Event::Advanced(member.bytes())),
+            // The format cannot represent this kind of entry.
             (Ok(false), _) => {
-                self.dumped.left_out += 1;
+                self.report.left_out += 1;
                 self.observer.notice(Notice::NotPackable(&member.key));
             }
             (Err(_), Some(error)) => return Err(TaskError::ArchiveTruncated(member.key, error)),
@@ -248,7 +267,7 @@ impl Dumper<'_> {
         }
 
         let Some(note) = contents.damage_note() else { return Ok(()) };
-        self.dumped.lost += 1;
+        self.report.lost += 1;
         self.record_lost_link_target(&member);
         self.observer.notice(Notice::PackedWithZeros { key: &member.key, note_suffix: DAMAGE_NOTE_SUFFIX });
         let key = [&member.key[..], DAMAGE_NOTE_SUFFIX.as_bytes()].concat().into();

@@ -61,14 +61,15 @@ pub enum TaskError {
         "too many nodes were lost at once, and commits that this device does not know may come back: nothing was pruned"
     )]
     Behind,
-    /// The state that was committed at `committed_ms` is unreadable. The `absent` nodes may hold it.
+    /// The state that was committed at `committed_ms` is unreadable. The `absent` nodes may hold it. `is_partial` means
+    /// that the loss only keeps states from being merged, so accepting it keeps all that can be read.
     #[error("nothing was pruned: the vault's newest state, of {}, cannot be read", human::date(*committed_ms))]
     LostState { committed_ms: u64, absent: UnavailableNodes, is_partial: bool },
     /// Data that was unreadable while the prune was planned has become readable again.
     #[error("some of that can be read by now: nothing was pruned")]
     LossWasTemporary,
-    /// Parts of the vault are unreadable, and the `absent` nodes may have them. To go ahead, a prune must accept the
-    /// losses with the names in `accept`.
+    /// Parts of the vault are unreadable, and the `absent` nodes may have them. To go ahead, the user must pass the
+    /// names in `accept`, such as a damaged snapshot's id, to `--accept-loss`.
     #[error("nothing was pruned")]
     Losses { accept: Vec<String>, absent: UnavailableNodes },
     /// Too few nodes answer to tell whether the vault was rolled back.
@@ -77,10 +78,10 @@ pub enum TaskError {
     /// There is not enough free space to repack the live data.
     #[error("the machines' disks are too full to prune. Nothing is lost")]
     TooFullToPrune,
-    /// The `snapshot` has no file for a drill, as all are empty or exceed `largest`.
+    /// The `snapshot` has no file for a drill (a test restore of random files), as all are empty or exceed `largest`.
     #[error("snapshot {snapshot} has no file of at most {largest}")]
     NoSample { snapshot: String, largest: ByteSize },
-    /// The local disk is too full for a drill's file.
+    /// The local disk is too full for a file of that test restore.
     #[error(transparent)]
     ScratchDiskFull(Box<RestoreError>),
     /// No other device has this name.
@@ -104,10 +105,10 @@ pub enum TaskError {
     /// The attributes of this path are malformed.
     #[error("{}: {}", human::name(.0), .1)]
     Attributes(Bytes, String),
-    /// The contents of this path cannot be read, so the archive is incomplete.
+    /// The contents of this path cannot be read, so the tar or zip file that `dump` writes is incomplete.
     #[error("the archive ends before {}", human::name(.0))]
     ArchiveTruncated(Bytes, #[source] SessionError),
-    /// Writing to the archive's destination failed.
+    /// `dump` cannot write its tar or zip file.
     #[error("cannot write the archive")]
     ArchiveWrite(#[source] io::Error),
 }

@@ -3,6 +3,9 @@
 //! A *series* is a sequence of states of the same files: the snapshots of one host and set of paths, or the commits of
 //! the live files. Only the first state of a series is read in full, and each later one as a diff. Reads go through
 //! the local catalog, so a search downloads only metadata that this computer has not cached.
+//!
+//! A version of a file is found in a range of states: from the state whose diff adds it, up to the one whose diff
+//! changes or removes it.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::Range;
@@ -34,7 +37,7 @@ pub struct FindMatch {
     /// The version is only in forgotten snapshots, which the nodes keep until the deletion grace period ends.
     pub forgotten: bool,
     /// The snapshot ids of the series in which the version was found.
-    series: Arc<[String]>,
+    snapshot_ids: Arc<[String]>,
     /// The indexes of the series' states that contain the version.
     states: Range<usize>,
 }
@@ -43,7 +46,7 @@ impl FindMatch {
     /// Returns the ids of the snapshots that contain this version, oldest first. A live file has none.
     #[must_use]
     pub fn snapshots(&self) -> &[String] {
-        self.series.get(self.states.clone()).unwrap_or_default()
+        self.snapshot_ids.get(self.states.clone()).unwrap_or_default()
     }
 }
 
@@ -65,32 +68,56 @@ impl Serialize for FindMatch {
 struct StateSeries {
     states: Vec<State>,
     /// The snapshot id of each state. Empty for the live files.
-    ids: Arc<[String]>,
+    snapshot_ids: Arc<[String]>,
     /// A state that has already been searched. The first state is read as a diff against it.
-    searched: State,
+    diff_base: State,
 }
 
-fn series_key(one: &ListedSnapshot) -> (&String, &[Bytes]) {
-    (&one.snapshot.host, &one.snapshot.paths)
-}
-
-/// Groups the `listed` snapshots into series. Each is diffed against the newest `searched` snapshot of its series.
-fn group_into_series(state: &State, listed: &[ListedSnapshot], searched: &[ListedSnapshot]) -> Vec<StateSeries> {
-    let mut by_key: BTreeMap<_, (Vec<State>, Vec<String>)> = BTreeMap::new();
-    for one in listed {
-        let (states, ids) = by_key.entry(series_key(one)).or_default();
-        states.push(state.at(&one.snapshot));
-        ids.push(one.id.clone());
+impl StateSeries {
+    fn is_of_live_files(&self) -> bool {
+        self.snapshot_ids.is_empty()
     }
-    let all_series = by_key.into_iter().map(|(key, (states, ids))| {
-        let base = searched.iter().rfind(|one| series_key(one) == key);
-        StateSeries {
-            states,
-            ids: ids.into(),
-            searched: state.at(base.map_or(&Snapshot::default(), |one| &one.snapshot)),
-        }
-    });
-    all_series.collect()
+
+    /// Creates the match for a version that the states in `state_range` contain.
+    fn match_for(&self, key: Bytes, entry: Entry, state_range: Range<usize>) -> FindMatch {
+        let is_former_live_file = self.is_of_live_files() && state_range.end < self.states.len();
+        let at_ms = is_former_live_file.then(|| self.states[state_range.end - 1].committed_ms);
+        FindMatch { key, entry, at_ms, forgotten: false, snapshot_ids: self.snapshot_ids.clone(), states: state_range }
+    }
+}
+
+/// A matching version whose range of states has begun, but not yet ended.
+struct OpenMatch {
+    entry: Entry,
+    first_state: usize,
+}
+
+fn series_key(listed: &ListedSnapshot) -> (&String, &[Bytes]) {
+    (&listed.snapshot.host, &listed.snapshot.paths)
+}
+
+/// Groups the `snapshots` into series. Each series is diffed against its newest snapshot among those
+/// `already_searched`.
+fn group_into_series(
+    state: &State,
+    snapshots: &[ListedSnapshot],
+    already_searched: &[ListedSnapshot],
+) -> Vec<StateSeries> {
+    let mut groups = BTreeMap::<_, Vec<&ListedSnapshot>>::new();
+    for listed in snapshots {
+        groups.entry(series_key(listed)).or_default().push(listed);
+    }
+    let empty_snapshot = Snapshot::default();
+    let mut all_series = Vec::new();
+    for (key, members) in groups {
+        let base = already_searched.iter().rfind(|listed| series_key(listed) == key);
+        all_series.push(StateSeries {
+            states: members.iter().map(|listed| state.at(&listed.snapshot)).collect(),
+            snapshot_ids: members.iter().map(|listed| listed.id.clone()).collect(),
+            diff_base: state.at(base.map_or(&empty_snapshot, |listed| &listed.snapshot)),
+        });
+    }
+    all_series
 }
 
 /// Returns the matches, sorted by path and time, and the parts of the vault that could not be read. The live files are
@@ -104,33 +131,47 @@ pub async fn find(
 ) -> Result<(Vec<FindMatch>, UnreadableParts), TaskError> {
     let listed = filter.apply(&readable_snapshots(session, state, observer).await?)?;
     let state = &state.with_catalog();
-    let past = session.history().past().await.with_catalog();
+    let commit_log = session.history().past().await.with_catalog();
     let mut all_series = group_into_series(state, &listed, &[]);
     if filter.matches_all() {
-        let mut states = past.versions().await;
+        let mut states = commit_log.versions().await;
         states.push(state.clone());
-        all_series.push(StateSeries { states, ids: Arc::default(), searched: state.at(&Snapshot::default()) });
+        all_series.push(StateSeries {
+            states,
+            snapshot_ids: Arc::default(),
+            diff_base: state.at(&Snapshot::default()),
+        });
     }
-    // A trial search shows which meaning of an ambiguous pattern matches anything.
+    // If a pattern can be read in several ways, make a trial search. `patterns` remembers what has matched, and
+    // `resolve` chooses by that.
     if patterns.are_ambiguous() {
         search_all(session, &all_series, patterns).await?;
         patterns.resolve();
     }
-    let (mut found, unlisted) = search_all(session, &all_series, patterns).await?;
+    let (mut matches, unreadable) = search_all(session, &all_series, patterns).await?;
 
     // Add the versions that only forgotten snapshots have. Their unreadable parts are not a loss, and so are not
     // reported.
-    let forgotten = filter.apply(&past.forgotten(state).await?).unwrap_or_default();
-    let forgotten = group_into_series(state, &forgotten, if unlisted.last_error.is_none() { &listed } else { &[] });
-    let (mut in_forgotten, _) = search_all(session, &forgotten, patterns).await?;
-    let version = |one: &FindMatch| (one.key.clone(), one.entry.size, one.entry.mtime_ns);
-    let known: HashSet<_> = if in_forgotten.is_empty() { HashSet::new() } else { found.iter().map(version).collect() };
-    in_forgotten.retain(|one| !known.contains(&version(one)));
-    found.extend(
-        in_forgotten.into_iter().map(|one| FindMatch { forgotten: true, ..one }).take(MAX_MATCHES - found.len()),
-    );
-    found.sort_by(|left, right| (&left.key, left.entry.mtime_ns).cmp(&(&right.key, right.entry.mtime_ns)));
-    Ok((found, unlisted))
+    let forgotten = filter.apply(&commit_log.forgotten(state).await?).unwrap_or_default();
+    // A diff against a partly unreadable snapshot would hide matches, so use diffs only if everything could be read.
+    let diff_bases = if unreadable.last_error.is_none() { &listed[..] } else { &[] };
+    let (forgotten_matches, _) =
+        search_all(session, &group_into_series(state, &forgotten, diff_bases), patterns).await?;
+    add_forgotten_matches(&mut matches, forgotten_matches);
+    matches.sort_by(|left, right| (&left.key, left.entry.mtime_ns).cmp(&(&right.key, right.entry.mtime_ns)));
+    Ok((matches, unreadable))
+}
+
+/// Adds the matches in forgotten snapshots, except for the versions that were already found elsewhere.
+fn add_forgotten_matches(matches: &mut Vec<FindMatch>, mut forgotten_matches: Vec<FindMatch>) {
+    if forgotten_matches.is_empty() {
+        return;
+    }
+    let version_of = |hit: &FindMatch| (hit.key.clone(), hit.entry.size, hit.entry.mtime_ns);
+    let known_versions: HashSet<_> = matches.iter().map(version_of).collect();
+    forgotten_matches.retain(|hit| !known_versions.contains(&version_of(hit)));
+    forgotten_matches.truncate(MAX_MATCHES - matches.len());
+    matches.extend(forgotten_matches.into_iter().map(|hit| FindMatch { forgotten: true, ..hit }));
 }
 
 /// Returns the matches in all series, and the parts that could not be read.
@@ -139,77 +180,72 @@ async fn search_all(
     all_series: &[StateSeries],
     patterns: &Patterns,
 ) -> Result<(Vec<FindMatch>, UnreadableParts), SessionError> {
-    let mut found = Vec::new();
-    let mut unlisted = UnreadableParts::default();
+    let mut matches = Vec::new();
+    let mut unreadable = UnreadableParts::default();
     for series in all_series {
-        let before = found.len();
-        let mut gaps = UnreadableParts::default();
-        search(session, series, 0..series.states.len(), patterns, &mut found, &mut gaps).await?;
-        if gaps.last_error.is_some() {
+        let earlier_match_count = matches.len();
+        let mut unreadable_in_series = UnreadableParts::default();
+        search(session, series, 0..series.states.len(), patterns, &mut matches, &mut unreadable_in_series).await?;
+        if unreadable_in_series.last_error.is_some() {
             // An unreadable part of one state also hides that part of its neighbours' diffs, so read each state alone.
-            found.truncate(before);
+            matches.truncate(earlier_match_count);
             // Skip the earlier states of the live files: they overlap too much, and their unreadable parts are no loss.
-            let first = if series.ids.is_empty() { series.states.len() - 1 } else { 0 };
-            for index in first..series.states.len() {
-                search(session, series, index..index + 1, patterns, &mut found, &mut unlisted).await?;
+            let first_state = if series.is_of_live_files() { series.states.len() - 1 } else { 0 };
+            for index in first_state..series.states.len() {
+                search(session, series, index..index + 1, patterns, &mut matches, &mut unreadable).await?;
             }
         }
     }
-    Ok((found, unlisted))
+    Ok((matches, unreadable))
 }
 
-/// Appends to `found` the matches in the states of a series whose indexes are in `range`.
+/// Appends to `matches` the matches in the states of a series whose indexes are in `range`.
 async fn search(
     session: &Session,
     series: &StateSeries,
     range: Range<usize>,
     patterns: &Patterns,
-    found: &mut Vec<FindMatch>,
-    unlisted: &mut UnreadableParts,
+    matches: &mut Vec<FindMatch>,
+    unreadable: &mut UnreadableParts,
 ) -> Result<(), SessionError> {
-    // The matches in the previous state, each with the index of the first state that had it.
-    let mut open_matches: BTreeMap<Bytes, (Entry, usize)> = BTreeMap::new();
-    let mut add = |key: Bytes, entry: Entry, states: Range<usize>| {
-        if found.len() < MAX_MATCHES {
-            // This is a version of a live file that a later state has replaced or deleted.
-            let at_ms = (series.ids.is_empty() && states.end < series.states.len())
-                .then(|| series.states[states.end - 1].committed_ms);
-            found.push(FindMatch { key, entry, at_ms, forgotten: false, series: series.ids.clone(), states });
+    let mut open_matches = BTreeMap::<Bytes, OpenMatch>::new();
+    let mut close_match = |key: Bytes, open_match: OpenMatch, end_state: usize| {
+        if matches.len() < MAX_MATCHES {
+            matches.push(series.match_for(key, open_match.entry, open_match.first_state..end_state));
         }
     };
-    let mut before = session.reader(&series.searched);
+    let mut previous_reader = session.reader(&series.diff_base);
     for (index, state) in range.clone().zip(&series.states[range.clone()]) {
         let reader = session.reader(state);
-        let mut differences = before.differences(&reader);
-        while let Some(difference) = unlisted.next_difference(&mut differences).await? {
+        let mut differences = previous_reader.differences(&reader);
+        while let Some(difference) = unreadable.next_difference(&mut differences).await? {
             if !patterns.matches(&difference.key) {
                 continue;
             }
-            if let (Some(left), Some(right)) = (&difference.left, &difference.right)
-                && left.mtime_ns == right.mtime_ns
-                && session.snapshot_list().same_content(left, right)
+            // A change of other attributes does not make a new version.
+            if let (Some(old), Some(new)) = (&difference.left, &difference.right)
+                && old.mtime_ns == new.mtime_ns
+                && session.snapshot_list().same_content(old, new)
             {
                 continue;
             }
-            if let Some((entry, since)) = open_matches.remove(&difference.key) {
-                add(difference.key.clone(), entry, since..index);
+            if let Some(open_match) = open_matches.remove(&difference.key) {
+                close_match(difference.key.clone(), open_match, index);
             }
-            if let Some(entry) = difference.right.filter(|_| open_matches.len() < MAX_MATCHES) {
+            if let Some(new) = difference.right
+                && open_matches.len() < MAX_MATCHES
+            {
                 // There may be thousands, so keep only the fields that are shown.
-                let shown = Entry {
-                    size: entry.size,
-                    mode: entry.mode,
-                    mtime_ns: entry.mtime_ns,
-                    ..Entry::inline(entry.kind, "")
-                };
-                open_matches.insert(difference.key, (shown, index));
+                let entry =
+                    Entry { size: new.size, mode: new.mode, mtime_ns: new.mtime_ns, ..Entry::inline(new.kind, "") };
+                open_matches.insert(difference.key, OpenMatch { entry, first_state: index });
             }
         }
         drop(differences);
-        before = reader;
+        previous_reader = reader;
     }
-    for (key, (entry, since)) in open_matches {
-        add(key, entry, since..range.end);
+    for (key, open_match) in open_matches {
+        close_match(key, open_match, range.end);
     }
     Ok(())
 }

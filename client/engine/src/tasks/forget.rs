@@ -2,6 +2,9 @@
 //!
 //! A policy is applied to each group of snapshots separately, and never removes the last snapshot of a group.
 //! Forgetting frees no space until the next prune.
+//!
+//! A snapshot has two times. `time_ms` is the date that its device stated. `made_ms` is corrected so that it follows
+//! the snapshots that the vault already had, which defeats backdating and wrong clocks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -110,58 +113,87 @@ pub async fn forget(
         pruning::commit_pending_merge(&mut writer).await?;
     }
     observer.notice(Notice::BuildsOn(writer.base()));
-    let all = readable_snapshots(session, writer.base(), observer).await?;
+    let snapshots = readable_snapshots(session, writer.base(), observer).await?;
 
-    let chosen;
     let mut exit = ExitCode::Success;
-    let (keep_reasons, groups) = if ids.is_empty() {
-        chosen = filter.apply(&all).unwrap_or_else(|why| {
-            exit = why.exit();
-            observer.notice(Notice::NoMatch(why));
+    let matching;
+    let (keep_reasons, group_count) = if ids.is_empty() {
+        matching = filter.apply(&snapshots).unwrap_or_else(|error| {
+            exit = error.exit();
+            observer.notice(Notice::NoMatch(error));
             Vec::new()
         });
-        for tag in policy.tags() {
-            if !all.iter().any(|listed| has_tag(&listed.snapshot.tags, tag)) {
-                observer.notice(Notice::UnknownTag(tag));
-            }
-        }
+        warn_of_unknown_tags(policy, &snapshots, observer);
         // Spare incomplete snapshots, so that their backups can resume.
-        let complete: Vec<&ListedSnapshot> = chosen.iter().filter(|listed| listed.snapshot.complete).collect();
+        let complete: Vec<&ListedSnapshot> = matching.iter().filter(|listed| listed.snapshot.complete).collect();
         apply_policy(&complete, policy, group_by, session.now_ms())?
     } else {
-        let mut named = BTreeSet::new();
-        let picked = ids.iter().map(|id| pick(observer, session, &all, id)).collect::<Result<Vec<_>, _>>()?;
-        (picked.into_iter().filter(|listed| named.insert(&listed.key)).map(|listed| (listed, Vec::new())).collect(), 1)
+        let group_count = 1;
+        (select_by_ids(session, &snapshots, ids, observer)?, group_count)
     };
 
-    let forgotten: Vec<&ListedSnapshot> =
-        keep_reasons.iter().filter(|(_, why)| why.is_empty()).map(|(listed, _)| *listed).collect();
+    let to_forget: Vec<&ListedSnapshot> =
+        keep_reasons.iter().filter(|(_, reasons)| reasons.is_empty()).map(|(listed, _)| *listed).collect();
     if !dry_run {
-        writer.forget_snapshots(Vec::from_iter(forgotten.iter().map(|listed| listed.key.clone()))).await?;
+        writer.forget_snapshots(Vec::from_iter(to_forget.iter().map(|listed| listed.key.clone()))).await?;
         observer.notice(Notice::Conflicts(&writer.commit().await?.conflicts));
     }
 
-    let stays = |other: &&ListedSnapshot| !forgotten.iter().any(|listed| listed.key == other.key);
-    let is_last = |one: &&ListedSnapshot| {
-        !all.iter().filter(|other| other.snapshot.paths == one.snapshot.paths).any(|other| stays(&other))
-    };
-    let last_of_paths =
-        if ids.is_empty() || *dry_run { None } else { forgotten.iter().copied().rev().find(is_last).cloned() };
     let to_decision = |(snapshot, kept_as): (&ListedSnapshot, Vec<_>)| ForgetDecision {
         snapshot: snapshot.clone(),
         forgotten: kept_as.is_empty() && !dry_run,
         kept_as,
     };
-    let forgotten_count = forgotten.len();
-    let decisions = keep_reasons.into_iter().map(to_decision).collect();
     Ok(ForgetOutcome {
-        decisions,
-        forgotten_count,
-        remaining_count: all.len() - forgotten_count,
-        groups,
-        last_of_paths,
+        forgotten_count: to_forget.len(),
+        remaining_count: snapshots.len() - to_forget.len(),
+        groups: group_count,
+        last_of_paths: if ids.is_empty() || *dry_run {
+            None
+        } else {
+            find_last_of_paths(&snapshots, &to_forget).cloned()
+        },
+        decisions: keep_reasons.into_iter().map(to_decision).collect(),
         exit,
     })
+}
+
+/// Warns about each tag that the policy keeps but no snapshot has, since it is probably misspelt.
+fn warn_of_unknown_tags(policy: &RetentionPolicy, snapshots: &[ListedSnapshot], observer: &dyn Observer) {
+    for tag in policy.tags() {
+        if !snapshots.iter().any(|listed| has_tag(&listed.snapshot.tags, tag)) {
+            observer.notice(Notice::UnknownTag(tag));
+        }
+    }
+}
+
+/// Returns each named snapshot once, with no reason to keep it.
+fn select_by_ids<'k>(
+    session: &Session,
+    snapshots: &'k [ListedSnapshot],
+    ids: &[String],
+    observer: &dyn Observer,
+) -> Result<KeepReasons<'k>, TaskError> {
+    let mut selected_keys = BTreeSet::new();
+    let mut selected = Vec::new();
+    for id in ids {
+        let listed = pick(observer, session, snapshots, id)?;
+        if selected_keys.insert(&listed.key) {
+            selected.push((listed, Vec::new()));
+        }
+    }
+    Ok(selected)
+}
+
+/// Returns a `forgotten` snapshot whose paths no remaining snapshot has.
+fn find_last_of_paths<'k>(
+    snapshots: &[ListedSnapshot],
+    forgotten: &[&'k ListedSnapshot],
+) -> Option<&'k ListedSnapshot> {
+    let remains = |listed: &ListedSnapshot| forgotten.iter().all(|removed| removed.key != listed.key);
+    let has_remaining_snapshot =
+        |paths: &[Bytes]| snapshots.iter().any(|listed| listed.snapshot.paths == paths && remains(listed));
+    forgotten.iter().copied().rfind(|listed| !has_remaining_snapshot(&listed.snapshot.paths))
 }
 
 /// The properties that the snapshots of one group share. A property that is not grouped by is `None`.
@@ -186,30 +218,33 @@ fn apply_policy<'k>(
     now_ms: u64,
 ) -> Result<(KeepReasons<'k>, usize), TaskError> {
     let mut groups: BTreeMap<GroupKey<'_>, Vec<&'k ListedSnapshot>> = BTreeMap::new();
-    let (ahead, current): (Vec<&ListedSnapshot>, Vec<&ListedSnapshot>) =
+    let (future_dated, current): (Vec<&ListedSnapshot>, Vec<&ListedSnapshot>) =
         snapshots.iter().partition(|listed| listed.snapshot.is_ahead(now_ms));
     for listed in current {
         let Snapshot { host, device, paths, tags, .. } = &listed.snapshot;
-        let by = |group| group_by.contains(&group);
+        let groups_by = |property| group_by.contains(&property);
         let key = GroupKey {
             guest: listed.by,
-            host: by(GroupBy::Host).then_some((&host[..], *device)),
-            paths: by(GroupBy::Paths).then_some(&paths[..]),
-            tags: by(GroupBy::Tags).then_some(&tags[..]),
+            host: groups_by(GroupBy::Host).then_some((&host[..], *device)),
+            paths: groups_by(GroupBy::Paths).then_some(&paths[..]),
+            tags: groups_by(GroupBy::Tags).then_some(&tags[..]),
         };
         groups.entry(key).or_default().push(listed);
     }
 
-    let mut keep_reasons: Vec<_> = ahead.into_iter().map(|listed| (listed, vec!["dated in the future"])).collect();
-    let count = groups.len();
+    let mut keep_reasons: Vec<_> =
+        future_dated.into_iter().map(|listed| (listed, vec!["dated in the future"])).collect();
+    let group_count = groups.len();
     let zone = TimeZone::system();
     for mut group in groups.into_values() {
         let made_ms = |listed: &ListedSnapshot| listed.snapshot.made_ms(now_ms);
         group.sort_by_key(|listed| made_ms(listed));
-        // Trust the dates of the owner's devices. Their `made_ms` would be the same for all snapshots that follow one
-        // from a fast clock.
-        let time_ms =
-            |listed: &ListedSnapshot| if listed.by.is_some() { made_ms(listed) } else { listed.snapshot.time_ms };
+        // A guest may be a thief, so it gets the corrected date. The owner's devices keep their stated dates: after one
+        // snapshot from a fast clock, the corrected dates of all later ones would fall on the same day.
+        let time_ms = |listed: &ListedSnapshot| {
+            let is_by_guest = listed.by.is_some();
+            if is_by_guest { made_ms(listed) } else { listed.snapshot.time_ms }
+        };
         let dated: Vec<DatedSnapshot<'_>> = group
             .iter()
             .map(|listed| DatedSnapshot { time_ms: time_ms(listed), tags: &listed.snapshot.tags })
@@ -221,7 +256,7 @@ fn apply_policy<'k>(
         }
         keep_reasons.extend(group.iter().copied().zip(reasons));
     }
-    Ok((keep_reasons, count))
+    Ok((keep_reasons, group_count))
 }
 
 #[cfg(test)]

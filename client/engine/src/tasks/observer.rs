@@ -44,13 +44,14 @@ impl Observer for Unobserved {
 #[derive(Debug)]
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum Notice<'a> {
-    /// The task will change this state, which may be stale or lack commits.
+    /// The task will build its change on this state. The front end warns if the state may be stale or lack commits.
     BuildsOn(&'a State),
     /// The commit has kept both versions of these files.
     Conflicts(&'a [Conflict]),
     /// The backup of the snapshot that was picked did not finish.
     Incomplete(&'a ListedSnapshot),
-    /// "latest" is `picked`, because the snapshot that is `ahead` is dated in the future.
+    /// The user has asked for the snapshot "latest". It is `picked`, because the newer one that is `ahead` is dated in
+    /// the future.
     PassedOver { ahead: &'a ListedSnapshot, picked: &'a ListedSnapshot },
     /// This snapshot is newer than "latest", and does not count because its device is revoked.
     ByRevoked(&'a ListedSnapshot),
@@ -62,7 +63,7 @@ pub enum Notice<'a> {
     UnknownTag(&'a str),
     /// This tag was to be removed, and the snapshot does not have it.
     NotTagged(&'a ListedSnapshot, &'a str),
-    /// A recode has stored its data, and commits now.
+    /// A recode, which re-encodes stripes with a stronger scheme, has stored its data and commits now.
     Committing,
     /// A prune found lost data. The text says what it has repaired, and what remains damaged.
     TreesRepaired(&'a str),
@@ -72,12 +73,12 @@ pub enum Notice<'a> {
     GiftHolds { gift: &'a str, until_ms: u64 },
     /// A prune has published its live set, and waits for the nodes to apply it.
     LiveSetPublished,
-    /// The archive's format cannot hold this path.
+    /// The format of the archive that `dump` writes (tar or zip) cannot represent this path.
     NotPackable(&'a [u8]),
-    /// A file proved partly lost while it was being packed, so the archive has zeros in place of those bytes. A member
-    /// whose name is the `key` followed by the `note_suffix` lists them.
+    /// The file `key` proved partly lost while `dump` was writing it, so the archive has zeros in place of those bytes.
+    /// An extra file in the archive lists them. Its name is `key` followed by `note_suffix`.
     PackedWithZeros { key: &'a [u8], note_suffix: &'a str },
-    /// A drill could not restore `key`.
+    /// A drill, which is a test restore of random files, could not restore `key`.
     NotRestored { key: &'a [u8], why: Option<RestoreError> },
     /// A drill has restored this path, and it differs from its unchanged original.
     Differs(&'a [u8]),
@@ -88,7 +89,7 @@ pub async fn waiting<T>(observer: &dyn Observer, what: &str, work: impl Future<O
     notify_if_slow(SLOW_WAIT_THRESHOLD, work, || observer.waiting_for(what)).await
 }
 
-/// The description of the wait for a writer, for [`waiting`].
+/// What a task is waiting for while it opens a `Writer`, as an argument for [`waiting`].
 pub(crate) const NEWEST_STATE: &str = "the vault's newest state from enough nodes";
 
 /// Awaits `work`. After `delay`, calls `notice` and holds its result until the work is done.

@@ -22,7 +22,7 @@ use crate::session::{
     Progress, PrunePlan, Session, SessionError, State, TreeLoss, UnavailableNodes, VaultLosses, Writer, is_loss,
 };
 
-/// The default of [`PruneOptions::max_unused`].
+/// The default of [`PruneOptions::max_unused`], in percent.
 pub const MAX_UNUSED: u8 = 30;
 
 /// The name that accepts the loss of commits that are stored only on lost nodes, and might reappear.
@@ -72,12 +72,23 @@ impl PruneOptions {
 /// A planned prune, whose losses have not been accepted yet.
 pub struct Prune {
     plan: PrunePlan,
+    /// Its *base* is the state that the plan was made for.
     writer: Writer,
     /// The writer's state is uncommitted, and may refer to stripes that the last live set has moved to the trash. The
     /// nodes must then be asked to keep those.
     must_hold_stripes: bool,
     now: bool,
     accept_loss: Vec<String>,
+}
+
+/// The state from which a prune starts.
+enum PruneStart {
+    /// The normal case: the heads of all devices are merged and committed.
+    Committed,
+    /// The newest state is lost, and the user has agreed to go on without it.
+    AbandonedState,
+    /// The merge of other devices' heads has met lost data. It can be committed only after those losses are accepted.
+    FailedMerge(SessionError),
 }
 
 /// A prune that may run, because the user has accepted all of its losses, if any.
@@ -121,52 +132,39 @@ impl PruneOutcome {
 impl Prune {
     /// Opens a writer and plans on the newest state. If data is lost, first repairs and commits what it can.
     pub async fn plan(session: &Session, options: &PruneOptions, observer: &dyn Observer) -> Result<Self, TaskError> {
-        let (mut writer, abandons_state) = open_writer(session, options, observer).await?;
-
-        // Commit the merge of other devices' heads. After another device's prune, that merge reads all trees, and so
-        // fails on lost data. It can then be committed only after those losses are accepted.
-        let merge_error = if abandons_state { None } else { pruning::commit_pending_merge(&mut writer).await.err() };
-        let blocking_loss = match merge_error {
-            Some(error) if !is_loss(&error) => return Err(error.into()),
-            loss => loss,
-        };
-        let is_merging = blocking_loss.is_some();
-        if is_merging {
-            // Start with a fresh writer. The failed one may have merged heads that its base state lacks, and the plan
-            // names the lost files by their paths in that base.
-            drop(writer);
-            writer = waiting(observer, NEWEST_STATE, session.writer()).await?;
-        }
-
+        let (mut writer, start) = open_writer(session, options, observer).await?;
         let mut plan = options.plan(session, writer.base(), observer).await?;
-        // Try to repair lost data. That commits, so it is skipped while a lost state or a failed merge still needs the
-        // user's acceptance.
-        if plan.lacks_data && !abandons_state && !is_merging {
-            let repaired = repair_step::repair_trees(&mut writer, observer).await?;
-            if let Some(text) = repair_step::describe_repair(&repaired) {
+
+        // Try to repair lost data. That commits, so it is skipped while a loss still needs the user's acceptance.
+        let is_committed = matches!(start, PruneStart::Committed);
+        if plan.lacks_data && is_committed {
+            let report = repair_step::repair_trees(&mut writer, observer).await?;
+            if let Some(text) = repair_step::describe_repair(&report) {
                 observer.notice(Notice::TreesRepaired(&text));
                 plan = options.plan(session, writer.base(), observer).await?;
             }
         }
 
-        // `behind` means that lost nodes may have had newer commits.
-        if writer.base().behind {
-            if !abandons_state && !options.accepts(COMMITS) {
+        let may_lack_commits_of_lost_nodes = writer.base().behind;
+        if may_lack_commits_of_lost_nodes {
+            let is_accepted = matches!(start, PruneStart::AbandonedState) || options.accepts(COMMITS);
+            if !is_accepted {
                 return Err(TaskError::Behind);
             }
             writer.accept_loss();
         }
-        // Give up unless dropping lost data can make the merge succeed: the plan must have found some, and the writer's
-        // files must be those that the plan examined.
-        if let Some(error) = blocking_loss
-            && (plan.losses.all.is_empty() || !pruning::has_files_of_base(&writer))
-        {
-            return Err(error.into());
+        if let PruneStart::FailedMerge(error) = start {
+            // Dropping lost data can make the merge succeed only if the plan has found some, and has examined the same
+            // files that the writer has.
+            let can_drop_losses = !plan.losses.all.is_empty() && pruning::has_files_of_base(&writer);
+            if !can_drop_losses {
+                return Err(error.into());
+            }
         }
         Ok(Self {
             plan,
             writer,
-            must_hold_stripes: abandons_state || is_merging,
+            must_hold_stripes: !is_committed,
             now: options.now,
             accept_loss: options.accept_loss.clone(),
         })
@@ -223,20 +221,12 @@ impl AcceptedPrune {
         }
 
         observer.notice(Notice::LiveSetPublished);
-        let started = Instant::now();
-        let (replies, done) = loop {
-            let replies = session.liveness().follow_live_set(pruned.live_set).await;
-            // With `now`, a node is not done while it still reports a running grace period.
-            let done = replies.iter().all(|reply| {
-                reply.live_set >= pruned.live_set && reply.done && !(now && reply.delay_elapsed.is_some())
-            });
-            if done || started.elapsed() >= APPLY_TIMEOUT {
-                break (replies, done);
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
+        let is_node_done = |reply: &FollowLiveSetReply| {
+            let is_grace_period_running = reply.delay_elapsed.is_some();
+            reply.live_set >= pruned.live_set && reply.done && !(now && is_grace_period_running)
         };
-
-        let sum = |of: fn(&FollowLiveSetReply) -> u64| replies.iter().map(of).fold(0, u64::saturating_add);
+        let (replies, done) = wait_for_nodes(&session, pruned.live_set, is_node_done).await;
+        let sum = |field: fn(&FollowLiveSetReply) -> u64| replies.iter().map(field).fold(0, u64::saturating_add);
         Ok(PruneOutcome {
             stripes: plan.stripes,
             needed_bytes: plan.needed,
@@ -252,25 +242,70 @@ impl AcceptedPrune {
     }
 }
 
-/// Opens the writer for a prune. The flag is true if the writer abandons a lost newest state, as the options allow.
+/// Announces a live set to the nodes until each reply `is_done`, or until the timeout. Returns the last replies, and
+/// whether all nodes are done.
+async fn wait_for_nodes(
+    session: &Session,
+    live_set: u64,
+    is_done: impl Fn(&FollowLiveSetReply) -> bool,
+) -> (Vec<FollowLiveSetReply>, bool) {
+    let started = Instant::now();
+    loop {
+        let replies = session.liveness().follow_live_set(live_set).await;
+        let are_all_done = replies.iter().all(&is_done);
+        if are_all_done || started.elapsed() >= APPLY_TIMEOUT {
+            return (replies, are_all_done);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Opens the writer for a prune, and commits the merge of other devices' heads if that is possible.
 async fn open_writer(
     session: &Session,
     options: &PruneOptions,
     observer: &dyn Observer,
-) -> Result<(Writer, bool), TaskError> {
+) -> Result<(Writer, PruneStart), TaskError> {
     session.may_remove()?;
-    let error = match waiting(observer, NEWEST_STATE, session.writer()).await {
-        Err(error @ (SessionError::Read(_) | SessionError::RolledBack { .. })) => error,
-        writer => return Ok((writer?, false)),
+    let mut writer = match waiting(observer, NEWEST_STATE, session.writer()).await {
+        Ok(writer) => writer,
+        Err(error @ (SessionError::Read(_) | SessionError::RolledBack { .. })) => {
+            let writer = abandon_lost_state(session, options, observer, error).await?;
+            return Ok((writer, PruneStart::AbandonedState));
+        }
+        Err(error) => return Err(error.into()),
     };
-    let Some(lost) = session.history().lost_state().await? else { return Err(error.into()) };
+
+    // After another device's prune, this merge reads all trees, and so fails on lost data.
+    let Some(error) = pruning::commit_pending_merge(&mut writer).await.err() else {
+        return Ok((writer, PruneStart::Committed));
+    };
+    if !is_loss(&error) {
+        return Err(error.into());
+    }
+    // Start with a fresh writer. The failed one may have merged heads that its base state lacks, and the plan names the
+    // lost files by their paths in that base.
+    drop(writer);
+    let writer = waiting(observer, NEWEST_STATE, session.writer()).await?;
+    Ok((writer, PruneStart::FailedMerge(error)))
+}
+
+/// Opens a writer without the vault's newest state, if that state is lost and the options accept its loss. `open_error`
+/// is why the normal writer could not be opened.
+async fn abandon_lost_state(
+    session: &Session,
+    options: &PruneOptions,
+    observer: &dyn Observer,
+    open_error: SessionError,
+) -> Result<Writer, TaskError> {
+    let Some(lost) = session.history().lost_state().await? else { return Err(open_error.into()) };
     let absent = UnavailableNodes::of(session, lost.absent_nodes);
     if matches!(absent, UnavailableNodes::Unreachable(_)) || !options.accepts(STATE) {
         return Err(TaskError::LostState { committed_ms: lost.committed_ms, absent, is_partial: lost.is_partial() });
     }
     let mut writer = waiting(observer, "the vault's other states", writer::writer_abandoning(session, &lost)).await?;
     writer.record_abandoned_data();
-    Ok((writer, true))
+    Ok(writer)
 }
 
 /// Fails unless every loss was `accepted`.

@@ -115,9 +115,10 @@ impl<'a> Recode<'a> {
         observer.notice(Notice::Committing);
         let committed = writer.commit().await?;
         observer.notice(Notice::Conflicts(&committed.conflicts));
-        // Scan again, because another device may have written with the old scheme meanwhile.
-        *self = Self::plan_within(self.session, &self.session.state().await?, self.is_nightly.then_some(0), observer)
-            .await?;
+        // Scan again, because another device may have written with the old scheme meanwhile. A nightly recode does no
+        // more work tonight, so its budget is zero.
+        let budget = if self.is_nightly { Some(0) } else { None };
+        *self = Self::plan_within(self.session, &self.session.state().await?, budget, observer).await?;
         Ok(RecodeOutcome {
             chunks,
             left,

@@ -87,27 +87,28 @@ impl RetentionPolicy {
     pub(super) fn reasons(&self, snapshots: &[DatedSnapshot<'_>], zone: &TimeZone) -> Vec<Vec<&'static str>> {
         let mut reasons = vec![Vec::new(); snapshots.len()];
         for PeriodRule { count, name, period_of } in self.period_rules() {
-            let mut left = count.unwrap_or(0);
-            let mut before = BTreeSet::new();
+            let mut remaining_count = count.unwrap_or(0);
+            let mut seen_periods = BTreeSet::new();
             for (index, snapshot) in snapshots.iter().enumerate().rev() {
-                let is_new_period = name == "last" || before.insert(period_of(local_time_ms(snapshot.time_ms, zone)));
-                if left > 0 && is_new_period {
-                    left -= 1;
+                let is_new_period =
+                    name == "last" || seen_periods.insert(period_of(local_time_ms(snapshot.time_ms, zone)));
+                if remaining_count > 0 && is_new_period {
+                    remaining_count -= 1;
                     reasons[index].push(name);
                 }
             }
         }
 
-        let mut newer = None;
-        let mut since = u64::MAX;
+        let mut newer_ms = None;
+        let mut window_start_ms = u64::MAX;
         for (index, snapshot) in snapshots.iter().enumerate().rev() {
             if let Some(within) = self.keep_within {
                 // Restart the window after a clock jump, so that a wrong clock cannot push out the recent snapshots.
-                if newer.is_none_or(|newer| snapshot.time_ms + CLOCK_JUMP_MS < newer) {
-                    since = within.before(snapshot.time_ms);
+                if newer_ms.is_none_or(|newer_ms| snapshot.time_ms + CLOCK_JUMP_MS < newer_ms) {
+                    window_start_ms = within.before(snapshot.time_ms);
                 }
-                newer = Some(snapshot.time_ms);
-                if snapshot.time_ms >= since {
+                newer_ms = Some(snapshot.time_ms);
+                if snapshot.time_ms >= window_start_ms {
                     reasons[index].push("within");
                 }
             }

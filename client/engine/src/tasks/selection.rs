@@ -3,11 +3,16 @@
 //! All commands that take a snapshot use these functions, so "latest" means the same everywhere. It prefers complete
 //! snapshots of trusted devices that are not dated in the future. A *predecessor* is a lost computer from whose backups
 //! this one was recovered.
+//!
+//! A snapshot is *trusted* (`owns`) if one of the owner's own or nightly devices made it. `ListedSnapshot::by` is set
+//! if a guest signed it, and `signer_of` returns that guest or else the owner's device. A snapshot's *roots* are the
+//! paths that it was made of.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 
+use potluck_proto::id::DeviceId;
 use potluck_proto::text;
 
 use super::tags::each_tag;
@@ -58,16 +63,19 @@ impl SnapshotFilter {
             criteria.push(format!("the tag \"{}\"", text::excerpt(tag)));
         }
         for path in &self.path {
-            // The absolute path as it was written, and with its symbolic links followed.
+            // Try the path as typed (a backup of standard input has only a name), as an absolute path, and with its
+            // symbolic links followed. All are compared in Unicode's composed form (NFC).
             let [written, followed] = absolute(path);
-            // A backup of standard input has a name instead of a path.
-            let forms = [path, &written, &followed].map(|form| as_stored(form));
-            let forms = forms.each_ref().map(|form| composed(form.as_os_str().as_bytes()));
-            let has =
-                |listed: &ListedSnapshot, form: &[u8]| listed.snapshot.paths.iter().any(|path| composed(path) == form);
-            // Use only the most literal form that occurs, so that `forget` does not affect a second group.
-            let meant = forms.iter().find(|form| matching.iter().any(|listed| has(listed, form)));
-            matching.retain(|listed| meant.is_some_and(|form| has(listed, form)));
+            let stored_paths = [path, &written, &followed].map(|candidate| as_stored(candidate));
+            let spellings = stored_paths.each_ref().map(|stored_path| composed(stored_path.as_os_str().as_bytes()));
+            let has_root = |listed: &ListedSnapshot, spelling: &[u8]| {
+                listed.snapshot.paths.iter().any(|root| composed(root) == spelling)
+            };
+            // Use only the first spelling that occurs. If `/link` points to `/data` and both were backed up, `forget
+            // --path /link` must not touch the backups of `/data`.
+            let matched_spelling =
+                spellings.iter().find(|spelling| matching.iter().any(|listed| has_root(listed, spelling)));
+            matching.retain(|listed| matched_spelling.is_some_and(|spelling| has_root(listed, spelling)));
             criteria.push(format!("the path {}", human::path(&followed)));
         }
 
@@ -95,34 +103,39 @@ fn name_predicate(
 
 /// Whether `path` is inside one of the snapshot's paths.
 fn covers(snapshot: &Snapshot, path: &Path) -> bool {
-    snapshot.paths.iter().any(|own| is_within(path.as_os_str().as_bytes(), own))
+    snapshot.paths.iter().any(|root| is_within(path.as_os_str().as_bytes(), root))
 }
 
-/// Returns whether `path` is or lies in `folder`, in any spelling.
+/// Returns whether `path` is or lies in `folder`, ignoring the differences in spelling that this system ignores.
 fn is_within(path: &[u8], folder: &[u8]) -> bool {
     let [path, folder] = [path, folder].map(|it| Path::new("/").join(OsStr::from_bytes(&folded(it))));
     path.starts_with(folder)
 }
 
 /// Returns the two meanings of a typed path: relative to the root, and relative to the working directory.
-fn forms(path: &OsString) -> [PathBuf; 2] {
+fn interpretations(path: &OsString) -> [PathBuf; 2] {
     let [_, followed] = absolute(Path::new(path));
     [Path::new("/").join(path), as_stored(&followed)]
 }
 
-/// Whether a snapshot overlaps each of the typed paths, which are given by their [`forms`].
-fn overlaps_all(snapshot: &Snapshot, typed: &[[PathBuf; 2]]) -> bool {
+/// Whether a snapshot overlaps each of the typed paths, in at least one of that path's two interpretations.
+fn overlaps_all(snapshot: &Snapshot, typed_paths: &[[PathBuf; 2]]) -> bool {
     let overlaps = |path: &PathBuf| {
-        covers(snapshot, path) || snapshot.paths.iter().any(|own| is_within(own, path.as_os_str().as_bytes()))
+        covers(snapshot, path) || snapshot.paths.iter().any(|root| is_within(root, path.as_os_str().as_bytes()))
     };
-    typed.iter().all(|forms| forms.iter().any(overlaps))
+    typed_paths.iter().all(|alternatives| alternatives.iter().any(overlaps))
+}
+
+/// Like `overlaps_all`, but each path must lie completely inside the snapshot.
+fn covers_all(snapshot: &Snapshot, typed_paths: &[[PathBuf; 2]]) -> bool {
+    typed_paths.iter().all(|alternatives| alternatives.iter().any(|path| covers(snapshot, path)))
 }
 
 /// If `name` is "latest", keeps only the snapshots that overlap each of `paths`, unless there are none.
 pub fn narrow_latest_to_paths(snapshots: &mut Vec<ListedSnapshot>, name: &str, paths: &[OsString]) {
-    let forms: Vec<_> = paths.iter().map(forms).collect();
-    if name == "latest" && snapshots.iter().any(|listed| overlaps_all(&listed.snapshot, &forms)) {
-        snapshots.retain(|listed| overlaps_all(&listed.snapshot, &forms));
+    let typed_paths: Vec<_> = paths.iter().map(interpretations).collect();
+    if name == "latest" && snapshots.iter().any(|listed| overlaps_all(&listed.snapshot, &typed_paths)) {
+        snapshots.retain(|listed| overlaps_all(&listed.snapshot, &typed_paths));
     }
 }
 
@@ -147,53 +160,56 @@ pub fn pick_for<'k>(
     snapshots.iter().find(|listed| listed.key == picked.key).ok_or(TaskError::NoSnapshot)
 }
 
-/// Returns this computer's backups of `paths`, or else its predecessors'. Returns none if those backups have stopped.
+/// Returns this computer's backups of `paths`, or else its predecessors'. Returns none if those backups are all stale.
 fn current_backups(session: &Session, snapshots: &[ListedSnapshot], paths: &[OsString]) -> Vec<ListedSnapshot> {
     let now_ms = session.now_ms();
     let devices = own_devices(session);
-    let table = session.cluster().members().table();
+    let own_snapshots =
+        Vec::from_iter(snapshots.iter().filter(|listed| is_by_this_computer(session, &devices, listed)));
     let predecessors = recovery::predecessors(session.folder());
-    let is_own = |listed: &ListedSnapshot| match signer_of(listed) {
-        Some(signer) if devices.contains(&signer) => true,
-        // A revoked key with this host name may be this computer's former nightly key.
-        Some(signer) => {
-            table.vault_states().has_revoked(session.vault_id(), signer)
-                && session.snapshot_list().owns(listed)
-                && listed.snapshot.host == session.host()
-        }
-        None => hosts::has_used_host_name(session, &listed.snapshot.host),
-    };
-    let is_inherited = |listed: &ListedSnapshot| {
-        session.snapshot_list().owns(listed) && signer_of(listed).is_some_and(|it| predecessors.contains(&it))
-    };
-    let made_ms = |listed: &ListedSnapshot| {
-        let snapshot = &listed.snapshot;
-        (snapshot.complete && !snapshot.is_ahead(now_ms) && !snapshot.is_of_live_files())
-            .then(|| snapshot.made_ms(now_ms))
-    };
+    let inherited_snapshots = Vec::from_iter(snapshots.iter().filter(|listed| {
+        session.snapshot_list().owns(listed) && signer_of(listed).is_some_and(|signer| predecessors.contains(&signer))
+    }));
 
-    // With a schedule, a backup that is much older than the computer's newest has stopped. Without one, any backup
-    // counts as current.
-    let mut current_since_ms = 0;
+    // With a schedule, a backup is stale if it is much older than the computer's newest. Without one, no backup is.
+    let mut stale_before_ms = 0;
     if session.folder().shared_folder().nightly_profile().exists() {
-        let last_ms = snapshots.iter().filter(|listed| is_own(listed)).filter_map(made_ms).max();
-        current_since_ms = last_ms.unwrap_or(0).saturating_sub(CURRENT_BACKUP_AGE_MS);
+        let newest_ms = own_snapshots.iter().filter_map(|listed| complete_backup_time_ms(listed, now_ms)).max();
+        stale_before_ms = newest_ms.unwrap_or(0).saturating_sub(CURRENT_BACKUP_AGE_MS);
     }
 
-    let forms: Vec<_> = paths.iter().map(forms).collect();
-    let covers_all =
-        |listed: &ListedSnapshot| forms.iter().all(|forms| forms.iter().any(|path| covers(&listed.snapshot, path)));
+    let typed_paths: Vec<_> = paths.iter().map(interpretations).collect();
     // A backup of only part of the paths must not win over another computer's backup of all of them.
-    let any_covers_all = snapshots.iter().any(covers_all);
-    for has_author in [&is_own as &dyn Fn(&ListedSnapshot) -> bool, &is_inherited] {
-        let backups =
-            Vec::from_iter(snapshots.iter().filter(|it| has_author(it) && overlaps_all(&it.snapshot, &forms)).cloned());
-        let fitting = backups.iter().filter(|it| !any_covers_all || covers_all(it));
-        if fitting.filter_map(made_ms).any(|made_ms| made_ms >= current_since_ms) {
-            return backups;
+    let must_cover_all = snapshots.iter().any(|listed| covers_all(&listed.snapshot, &typed_paths));
+    let is_current = |listed: &ListedSnapshot| {
+        let covers_enough = !must_cover_all || covers_all(&listed.snapshot, &typed_paths);
+        covers_enough && complete_backup_time_ms(listed, now_ms).is_some_and(|made_ms| made_ms >= stale_before_ms)
+    };
+    for mut backups in [own_snapshots, inherited_snapshots] {
+        backups.retain(|listed| overlaps_all(&listed.snapshot, &typed_paths));
+        if backups.iter().copied().any(is_current) {
+            return backups.into_iter().cloned().collect();
         }
     }
     Vec::new()
+}
+
+/// Returns whether this computer, which has these `devices`, has made a snapshot.
+fn is_by_this_computer(session: &Session, devices: &BTreeSet<DeviceId>, listed: &ListedSnapshot) -> bool {
+    let Some(signer) = signer_of(listed) else { return hosts::has_used_host_name(session, &listed.snapshot.host) };
+    if devices.contains(&signer) {
+        return true;
+    }
+    // A revoked key with this host name may be this computer's former nightly key.
+    let is_revoked = session.cluster().members().table().vault_states().has_revoked(session.vault_id(), signer);
+    is_revoked && session.snapshot_list().owns(listed) && listed.snapshot.host == session.host()
+}
+
+/// Returns when a backup was made. Returns `None` if it is incomplete, is dated in the future, or is a snapshot of the
+/// live files.
+fn complete_backup_time_ms(listed: &ListedSnapshot, now_ms: u64) -> Option<u64> {
+    let snapshot = &listed.snapshot;
+    (snapshot.complete && !snapshot.is_ahead(now_ms) && !snapshot.is_of_live_files()).then(|| snapshot.made_ms(now_ms))
 }
 
 /// Finds `name` among snapshots sorted by time. It is "latest", or the first digits of an id.
@@ -269,7 +285,7 @@ fn pick_by_id<'k>(snapshots: &'k [ListedSnapshot], name: &str) -> Result<&'k Lis
     })
 }
 
-/// Finds a forgotten snapshot by name. 'latest' prefers complete snapshots to checkpoints.
+/// Finds a forgotten snapshot by name. 'latest' prefers complete snapshots to those of interrupted backups.
 pub(crate) fn pick_forgotten<'k>(
     forgotten: &'k [ListedSnapshot],
     name: &str,
@@ -294,33 +310,35 @@ pub fn other_latest_snapshots<'k>(
     asked: &[OsString],
 ) -> Vec<&'k ListedSnapshot> {
     const MAX_HINTS: usize = 5;
-    if !asked.is_empty() && asked.iter().all(|path| forms(path).iter().any(|path| covers(&picked.snapshot, path))) {
+    let lies_in_picked = |path: &OsString| interpretations(path).iter().any(|path| covers(&picked.snapshot, path));
+    if !asked.is_empty() && asked.iter().all(lies_in_picked) {
         return Vec::new();
     }
-    let mut mentioned = vec![picked];
-    let mut seen = HashSet::from([(picked.snapshot.device, &picked.snapshot.paths)]);
-    for other in snapshots.iter().rev().filter(|other| other.snapshot.complete) {
-        let is_newest = seen.insert((other.snapshot.device, &other.snapshot.paths));
-        let is_much_smaller = |mentioned: &Snapshot| {
-            is_newest && mentioned.device != other.snapshot.device && mentioned.size() < other.snapshot.size() / 2
+    let mut hints = Vec::<&ListedSnapshot>::new();
+    let mut seen_series = HashSet::from([(picked.snapshot.device, &picked.snapshot.paths)]);
+    for listed in snapshots.iter().rev().filter(|listed| listed.snapshot.complete) {
+        let candidate = &listed.snapshot;
+        let is_newest_of_series = seen_series.insert((candidate.device, &candidate.paths));
+        // A snapshot that the user already knows of makes a hint at this path unnecessary, unless the candidate is far
+        // larger.
+        let replaces_hint = |known: &Snapshot, path: &[u8]| {
+            let is_far_larger =
+                is_newest_of_series && known.device != candidate.device && known.size() < candidate.size() / 2;
+            !is_far_larger && known.host == candidate.host && covers(known, Path::new(&OsStr::from_bytes(path)))
         };
-        let is_mentioned = |path: &[u8]| {
-            mentioned.iter().filter(|mentioned| !is_much_smaller(&mentioned.snapshot)).any(|mentioned| {
-                mentioned.snapshot.host == other.snapshot.host
-                    && covers(&mentioned.snapshot, Path::new(&OsStr::from_bytes(path)))
-            })
+        let is_known_path = |path: &[u8]| {
+            replaces_hint(&picked.snapshot, path) || hints.iter().any(|hint| replaces_hint(&hint.snapshot, path))
         };
-        if mentioned.len() <= MAX_HINTS && !other.snapshot.paths.iter().all(|path| is_mentioned(path)) {
-            mentioned.push(other);
+        if hints.len() < MAX_HINTS && !candidate.paths.iter().all(|path| is_known_path(path)) {
+            hints.push(listed);
         }
     }
-    mentioned.split_off(1)
+    hints
 }
 
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use potluck_proto::id::DeviceId;
 
     use super::*;
 

@@ -1,7 +1,7 @@
 //! Breaks down a vault's space usage for the web UI: by computer, by folder, and into current, old and deleted data.
 //!
-//! Folder sizes come from the subtotals in the tree, so no file is visited. A `BrowseSource` is a snapshot or the live
-//! files.
+//! Folder sizes come from the subtotals in the tree, so no file is visited. A *source* (`BrowseSource`) is a snapshot
+//! or the live files. A *history* is all sources of one computer and of the computers that it has replaced.
 
 mod computer;
 
@@ -33,11 +33,11 @@ impl BrowseSource {
 
 /// Returns the latest backups of each computer, and the live files.
 pub async fn computers(sources: &[BrowseSource]) -> Result<Vec<LastBackups<'_>>, SessionError> {
-    let mut all = Vec::new();
+    let mut backups_by_computer = Vec::new();
     for history in group_by_history(sources) {
-        all.extend(LastBackups::of(&history).await?);
+        backups_by_computer.extend(LastBackups::of(&history).await?);
     }
-    Ok(all)
+    Ok(backups_by_computer)
 }
 
 /// Returns the latest backups of the computer that made the source `selected`.
@@ -51,23 +51,39 @@ pub async fn computer_of<'a>(
 /// Computes how much of the vault's space is current, old and deleted data.
 pub async fn space_breakdown(session: &Session, sources: &[BrowseSource]) -> Result<SpaceBreakdown, SessionError> {
     let state = session.state().await?;
-    let root =
+    let tree_root =
         |source: &BrowseSource| source.snapshot.as_ref().map_or(&state.root, |listed| &listed.snapshot.files).clone();
-    let last = computers(sources).await?.iter().flat_map(LastBackups::sources).map(root).collect();
-    let all = sources.iter().map(root).collect();
-    let present = session.liveness().stored_bytes(&state, last).await?;
-    let old_versions = session.liveness().stored_bytes(&state, all).await?.saturating_sub(present);
-
-    // Ask the nodes how many bytes wait for the grace period, and for how long. Live set 0 asks only for their status.
-    let mut replies = session.liveness().follow_live_set(0).await;
-    replies.retain(|reply| reply.waiting > 0);
-    let shard_bytes = replies.iter().map(|reply| reply.waiting).fold(0, u64::saturating_add);
-    let left_s =
-        replies.iter().map(|reply| reply.waits_s.min(session.access().lock_status().grace_period.as_secs())).max();
+    let current_roots = computers(sources).await?.iter().flat_map(LastBackups::sources).map(tree_root).collect();
+    let all_roots = sources.iter().map(tree_root).collect();
+    let current_bytes = session.liveness().stored_bytes(&state, current_roots).await?;
+    let total_bytes = session.liveness().stored_bytes(&state, all_roots).await?;
+    let pending = PendingDeletions::query(session).await;
     Ok(SpaceBreakdown {
-        present,
-        old_versions,
-        deleted: shard_bytes / session.scheme().n() as u64 * session.scheme().k() as u64,
-        deleted_until_ms: left_s.map(|left_s| session.now_ms() + 1000 * left_s),
+        present: current_bytes,
+        old_versions: total_bytes.saturating_sub(current_bytes),
+        deleted: pending.shard_bytes / session.scheme().n() as u64 * session.scheme().k() as u64,
+        deleted_until_ms: pending.remaining_seconds.map(|seconds| session.now_ms() + 1000 * seconds),
     })
+}
+
+/// The pruned data that the nodes keep until the deletion grace period is over.
+struct PendingDeletions {
+    /// Its size, including parity.
+    shard_bytes: u64,
+    /// The time until the last of it is deleted, or `None` if there is none.
+    remaining_seconds: Option<u64>,
+}
+
+impl PendingDeletions {
+    async fn query(session: &Session) -> Self {
+        // Asking the nodes to follow live set 0 changes nothing, and only returns their status.
+        const STATUS_ONLY: u64 = 0;
+        let mut replies = session.liveness().follow_live_set(STATUS_ONLY).await;
+        replies.retain(|reply| reply.waiting > 0);
+        let grace_seconds = session.access().lock_status().grace_period.as_secs();
+        Self {
+            shard_bytes: replies.iter().map(|reply| reply.waiting).fold(0, u64::saturating_add),
+            remaining_seconds: replies.iter().map(|reply| reply.waits_s.min(grace_seconds)).max(),
+        }
+    }
 }

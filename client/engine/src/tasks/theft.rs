@@ -4,6 +4,9 @@
 //!
 //! A *locked* computer has only a device key, and not the recovery phrase or the master secret that it encodes. Only
 //! such a computer can be shut out by rotating the keys.
+//!
+//! A *nightly* device is the guest key with which a computer makes its scheduled backups. A computer has one whether or
+//! not it is locked.
 
 mod exposure;
 
@@ -80,36 +83,19 @@ impl<'a> TheftResponse<'a> {
             return Err(TaskError::UnknownDevice(unknown.to_string()));
         }
         waiting(observer, "nodes to take the new keys", session.devices().revoke_and_rekey(&names)).await?;
-        let past = session.history().past().await;
-        let undone = match waiting(observer, "the vault's history", undo(session, &past, since_ms)).await {
+        let commit_log = session.history().past().await;
+        let undone = match waiting(observer, "the vault's history", undo(session, &commit_log, since_ms)).await {
+            // No node keeps a history of this vault.
             Err(SessionError::NoHistory(None)) => None,
             undone => Some(undone?),
         };
 
-        // The thief may have the master secret if a device that is not in the vault's list has committed. The same
-        // holds if no stolen device other than a nightly one is listed, because locking a computer lists it.
-        let listed =
-            BTreeSet::from_iter(self.devices.iter().map(|device| device.cert.device()).chain([session.device()]));
-        let has_unlisted = past.moments().iter().any(|it| !it.is_guests() && !listed.contains(&it.device()));
-        let is_stolen = |device: &&Device| revoked.contains(&device.name);
-        // A second run finds the stolen devices revoked.
-        let was_stolen =
-            |it: &&Device| is_stolen(it) || (revoked.is_empty() && it.revoked && Self::is_likely_owners(it));
-        let was_locked = self.devices.iter().filter(was_stolen).any(|device| !device.is_nightly());
-
-        let left = waiting(observer, "the vault's history", remaining_losses(session)).await.ok();
-        let (still_missing, still_lost) = left.unzip();
-        let table = session.cluster().members().table();
-        let node = table.admin_records().owner(&session.vault_id()).and_then(|owner| owner.node);
-        let node = node.filter(|node| table.status(node) != Some(MemberStatus::Evicted));
-        let mut labels = table.names().labels();
-        let admitted = node
-            .iter()
-            .flat_map(|node| table.delegations().admitted_by(*node))
-            .flat_map(|it| labels.remove(&it))
-            .collect();
-        let node = node.and_then(|node| Some((labels.remove(&node)?, node.short())));
-        let remaining = self.devices().filter(|device| !is_stolen(device)).map(|device| device.name.clone()).collect();
+        let secret_exposed = self.may_thief_have_secret(&commit_log, &revoked);
+        let losses = waiting(observer, "the vault's history", remaining_losses(session)).await.ok();
+        let (still_missing, still_lost) = losses.unzip();
+        let MemberNode { node, admitted } = MemberNode::look_up(session);
+        let remaining =
+            self.devices().filter(|device| !revoked.contains(&device.name)).map(|device| device.name.clone()).collect();
         Ok(LockOutReport {
             remaining,
             revoked,
@@ -117,32 +103,80 @@ impl<'a> TheftResponse<'a> {
             undone,
             still_missing,
             still_lost: still_lost.unwrap_or_default(),
-            secret_exposed: has_unlisted || !was_locked,
+            secret_exposed,
             node,
             admitted,
         })
+    }
+
+    /// Returns whether the stolen computer may have been unlocked, and so have the vault's master secret. Locking a
+    /// computer adds its main device to the vault's list.
+    fn may_thief_have_secret(&self, commit_log: &CommitLog, stolen_names: &[String]) -> bool {
+        // A device that commits as the owner, but is not listed, must have the secret.
+        let listed_devices =
+            BTreeSet::from_iter(self.devices.iter().map(|device| device.cert.device()).chain([self.session.device()]));
+        let has_unlisted_owner_device =
+            commit_log.moments().iter().any(|commit| !commit.is_guests() && !listed_devices.contains(&commit.device()));
+
+        let is_stolen = |device: &Device| {
+            // A second run names no devices, and finds the stolen ones already revoked.
+            let was_revoked_by_earlier_run =
+                stolen_names.is_empty() && device.revoked && Self::is_likely_owners(device);
+            stolen_names.contains(&device.name) || was_revoked_by_earlier_run
+        };
+        // If only its nightly device is listed, the stolen computer was never locked.
+        let was_locked = self.devices.iter().any(|device| is_stolen(device) && !device.is_nightly());
+        has_unlisted_owner_device || !was_locked
+    }
+}
+
+/// The member's own storage node, which may have been stolen too. The fields are those of `LockOutReport`.
+#[derive(Default)]
+struct MemberNode {
+    node: Option<(String, String)>,
+    admitted: Vec<String>,
+}
+
+impl MemberNode {
+    fn look_up(session: &Session) -> Self {
+        let table = session.cluster().members().table();
+        let Some(node_id) = table.admin_records().owner(&session.vault_id()).and_then(|owner| owner.node) else {
+            return Self::default();
+        };
+        if table.status(&node_id) == Some(MemberStatus::Evicted) {
+            return Self::default();
+        }
+        let mut labels = table.names().labels();
+        let mut admitted = Vec::new();
+        for admitted_id in table.delegations().admitted_by(node_id) {
+            admitted.extend(labels.remove(&admitted_id));
+        }
+        Self { node: labels.remove(&node_id).map(|label| (label, node_id.short())), admitted }
     }
 }
 
 /// Returns the number of snapshots that are still forgotten, and the large deletions that are still in effect.
 async fn remaining_losses(session: &Session) -> Result<(u64, Vec<LargeDeletion>), SessionError> {
-    let past = session.history().past().await;
-    let now = session.state().await?;
-    Ok((past.forgotten(&now).await?.len() as u64, LargeDeletion::find(session, &past, &now).await?))
+    let commit_log = session.history().past().await;
+    let newest_state = session.state().await?;
+    let forgotten_count = commit_log.forgotten(&newest_state).await?.len() as u64;
+    Ok((forgotten_count, LargeDeletion::find(session, &commit_log, &newest_state).await?))
 }
 
-/// Undoes the thief's changes. Without `since_ms`, reverts to just before the first suspicious deletion, if any.
-async fn undo(session: &Session, past: &CommitLog, since_ms: Option<u64>) -> Result<UndoReport, SessionError> {
-    let mut undo = UndoOptions { distrust: true, ..UndoOptions::since(since_ms.unwrap_or(0)) };
+/// Undoes the thief's changes. Without `since_ms`, reverts to just before the first suspicious deletion, if any, and
+/// restores all that was deleted within the grace period.
+async fn undo(session: &Session, commit_log: &CommitLog, since_ms: Option<u64>) -> Result<UndoReport, SessionError> {
+    let mut options = UndoOptions { distrust: true, ..UndoOptions::since(since_ms.unwrap_or(0)) };
     if since_ms.is_none() {
-        let now = match past.last_readable().await {
-            Some(now) => now,
-            None => past.at(u64::MAX).await?,
+        let newest_state = match commit_log.last_readable().await {
+            Some(state) => state,
+            None => commit_log.at(u64::MAX).await?,
         };
-        let large = LargeDeletion::find(session, past, &now).await?;
-        undo.since_ms = large.iter().find(|large| large.is_suspicious).map_or(now.committed_ms, |large| large.since_ms);
-        undo.deleted_since_ms =
-            Some(session.now_ms().saturating_sub(session.access().lock_status().grace_period.as_millis() as u64));
+        let deletions = LargeDeletion::find(session, commit_log, &newest_state).await?;
+        let first_suspicious = deletions.iter().find(|deletion| deletion.is_suspicious);
+        options.since_ms = first_suspicious.map_or(newest_state.committed_ms, |deletion| deletion.since_ms);
+        let grace_ms = session.access().lock_status().grace_period.as_millis() as u64;
+        options.deleted_since_ms = Some(session.now_ms().saturating_sub(grace_ms));
     }
-    session.maintenance().undo(past, &undo).await
+    session.maintenance().undo(commit_log, &options).await
 }

@@ -14,11 +14,11 @@ const MAX_TWINS: usize = 4;
 async fn split(session: &Session, state: &State, shared: LostComputer) -> Result<Vec<LostComputer>, SessionError> {
     // The last backup of each twin.
     let mut last_backups = vec![DivergedBackup { listed: shared.main_backup(), trail: shared.trail.clone() }];
-    for stranger in diverged_backups(session, state, &shared.backups, &shared.devices, &shared.trail).await {
+    for diverged in diverged_backups(session, state, &shared.backups, &shared.devices, &shared.trail).await {
         if last_backups.len() < MAX_TWINS
-            && last_backups.iter().all(|last| last.trail.has_diverged_from(&stranger.trail))
+            && last_backups.iter().all(|last| last.trail.has_diverged_from(&diverged.trail))
         {
-            last_backups.push(stranger);
+            last_backups.push(diverged);
         }
     }
     if last_backups.len() == 1 {
@@ -58,10 +58,10 @@ pub(super) async fn separate_twins(
         let is_continuation =
             |other: &LostComputer| other.is_owners && !other.has_twin && other.trail.continues(&all[index].trail);
         if all[index].has_twin
-            && let Some(renewed) = all.iter().position(is_continuation)
+            && let Some(continuation_index) = all.iter().position(is_continuation)
         {
             let earlier = std::mem::take(&mut all[index].backups);
-            all[renewed].backups.splice(..0, earlier);
+            all[continuation_index].backups.splice(..0, earlier);
             all.remove(index);
         }
     }

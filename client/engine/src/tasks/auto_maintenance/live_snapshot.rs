@@ -6,7 +6,7 @@
 use super::{AutoMaintenance, MaintenanceState};
 use crate::local::choices::UserChoices;
 use crate::session::maintenance::pruning;
-use crate::session::{ListedSnapshot, SnapshotDraft, State, Writer};
+use crate::session::{ListedSnapshot, Reader, SnapshotDraft, State, Writer};
 use crate::tasks::TaskError;
 use crate::vault::snapshot::{LIVE_FILES, Snapshot};
 
@@ -18,11 +18,12 @@ impl AutoMaintenance<'_> {
     ) -> Result<Option<String>, TaskError> {
         let mut has_changed = false;
         // Most vaults hold only backups, and those need no writer here.
-        if self.session.state().await?.files > 0 {
+        let live_file_count = self.session.state().await?.files;
+        if live_file_count > 0 {
             let mut writer = self.session.writer().await?;
             let state = pruning::commit_pending_merge(&mut writer).await?.with_catalog();
-            let all = self.session.snapshots(&state).await?;
-            has_changed = self.add_snapshot_if_changed(&mut writer, &state, &all).await?;
+            let snapshots = self.session.snapshots(&state).await?;
+            has_changed = self.add_snapshot_if_changed(&mut writer, &state, &snapshots).await?;
             if has_changed {
                 writer.commit().await?;
             }
@@ -38,22 +39,18 @@ impl AutoMaintenance<'_> {
         &self,
         writer: &mut Writer,
         state: &State,
-        all: &[ListedSnapshot],
+        snapshots: &[ListedSnapshot],
     ) -> Result<bool, TaskError> {
         let session = self.session;
         let choices = UserChoices::of(self.session.folder());
-        let last = all.iter().rfind(|listed| listed.snapshot.is_of_live_files() && listed.by.is_none());
-        let before = session.reader(&state.at(last.map_or(&Snapshot::default(), |listed| &listed.snapshot)));
         let live = session.reader(state);
-        let mut has_changed = false;
-        let mut differences = before.differences(&live);
-        while state.files > 0
-            && !has_changed
-            && let Some(difference) = differences.next().await?
-        {
-            has_changed = !choices.is_in_rotating_folder(&difference.key);
-        }
-        if !has_changed {
+        // Only the owner's snapshots count. `by` is set if a guest has signed one.
+        let last_listed = snapshots.iter().rfind(|listed| listed.snapshot.is_of_live_files() && listed.by.is_none());
+        let empty_snapshot = Snapshot::default();
+        let last_snapshot = last_listed.map_or(&empty_snapshot, |listed| &listed.snapshot);
+        let last_reader = session.reader(&state.at(last_snapshot));
+        let has_live_files = state.files > 0;
+        if !has_live_files || !differs_outside_rotating_folders(&last_reader, &live, &choices).await? {
             return Ok(false);
         }
 
@@ -71,10 +68,25 @@ impl AutoMaintenance<'_> {
         for folder in choices.rotating.iter().filter(|folder| !folder.is_empty()) {
             let mut scan = live.scan(folder.clone().into());
             while let Some((key, _)) = scan.next().await? {
+                // Setting no entry removes the path from the snapshot.
                 writer.set_in_draft(&mut draft, key, None).await?;
             }
         }
         writer.save_snapshot(&mut draft, snapshot_record, None).await?;
         Ok(true)
     }
+}
+
+async fn differs_outside_rotating_folders(
+    older: &Reader,
+    newer: &Reader,
+    choices: &UserChoices,
+) -> Result<bool, TaskError> {
+    let mut differences = older.differences(newer);
+    while let Some(difference) = differences.next().await? {
+        if !choices.is_in_rotating_folder(&difference.key) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }

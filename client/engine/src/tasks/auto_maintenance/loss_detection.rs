@@ -2,14 +2,17 @@
 //! before. A loss raises an alarm, and protects the earlier backup from retention for 90 days.
 //!
 //! Other computers' backups are compared here too, because a stolen guest key cannot be trusted to report a loss.
+//! A compared backup is recorded as *seen*, and retention leaves a guest's backup alone until then. The losses of other
+//! computers are stored as *notes*, the vault's trusted records about its computers.
 
 use super::policy::applies_own_retention;
+use super::state::FirstSeenTimes;
 use super::{AutoMaintenance, MaintenanceState};
 use crate::computers::facts::signer_of;
 use crate::computers::losses::{complete_backups, files_were, fullest_versions, losses_of};
 use crate::computers::notes::ComputerNotes;
-use crate::computers::{self, ComputerNote, DELETED_FILE_RETENTION_MS, own_devices};
-use crate::session::ListedSnapshot;
+use crate::computers::{self, ComputerNote, DELETED_FILE_RETENTION_MS, LargeLoss, own_devices};
+use crate::session::{ListedSnapshot, Session, SessionError, State};
 use crate::tasks::TaskError;
 
 /// The maximum number of large losses that are remembered for one computer.
@@ -24,7 +27,8 @@ const MAX_OTHER_COMPARISONS: usize = 100;
 const MAX_TRACKED_BACKUPS: usize = 16_000;
 
 impl AutoMaintenance<'_> {
-    /// Searches this computer's new backups for large losses. Returns a sentence for the log if it finds any.
+    /// Searches this computer's new backups for large losses, and reports the backup's time to the nodes. Returns a
+    /// sentence for the log if it finds any loss.
     pub(crate) async fn detect_own_losses(
         &self,
         saved_state: &mut MaintenanceState,
@@ -32,56 +36,66 @@ impl AutoMaintenance<'_> {
         let session = self.session;
         let state = self.session.state().await?;
         let now_ms = self.started_ms;
-        saved_state.large_losses.retain(|it| it.is_protected(now_ms));
-        let all = session.snapshots(&state).await?;
-        let Some(last) = all.iter().rfind(|listed| self.new_snapshots.contains(&listed.id) && listed.snapshot.complete)
+        saved_state.large_losses.retain(|loss| loss.is_protected(now_ms));
+        let snapshots = session.snapshots(&state).await?;
+        let Some(newest) = snapshots.iter().rfind(|listed| self.is_from_this_run(listed) && listed.snapshot.complete)
         else {
             return Ok(None);
         };
-        // Report the time of this backup to the nodes.
         session.maintenance().exchange_last_backups(Some(now_ms)).await;
-        let devices = own_devices(session);
-        let is_own_backup = |listed: &&ListedSnapshot| {
-            let is_signed = signer_of(listed).is_some_and(|signer| devices.contains(&signer));
-            let is_named_alike = listed.by == last.by && listed.snapshot.is_of_same_computer(&last.snapshot);
-            listed.snapshot.complete && !listed.snapshot.is_of_live_files() && (is_signed || is_named_alike)
-        };
-        // A backup that a fast clock has dated in the future must not count as the newest.
-        let is_in_order =
-            |listed: &&ListedSnapshot| self.new_snapshots.contains(&listed.id) || !listed.snapshot.is_ahead(now_ms);
-        let mut own = Vec::from_iter(all.iter().filter(is_own_backup).filter(is_in_order));
-        own.sort_by_key(|listed| (self.new_snapshots.contains(&listed.id), listed.snapshot.made_ms(now_ms)));
-        let mut own = fullest_versions(&own);
 
         // Besides this run's backups, compare those since the last comparison: manual ones, and those of a killed run.
-        // `compared_ms` is 0 before the first comparison, which covers only this run's.
-        let is_new = |listed: &ListedSnapshot| {
-            self.new_snapshots.contains(&listed.id)
-                || (1..listed.snapshot.made_ms(now_ms)).contains(&saved_state.compared_ms)
+        let last_compared_ms = saved_state.compared_ms;
+        let has_compared_before = last_compared_ms > 0;
+        let needs_comparison = |listed: &ListedSnapshot| {
+            self.is_from_this_run(listed) || (has_compared_before && listed.snapshot.made_ms(now_ms) > last_compared_ms)
         };
-        // Skip the oldest new backups beyond the limit. A loss in one of them then shows in the next backup's
-        // comparison.
-        let surplus = own.iter().filter(|listed| is_new(listed)).count().saturating_sub(MAX_OWN_COMPARISONS);
-        own.extract_if(.., |listed| is_new(listed)).take(surplus).for_each(drop);
-        let new = Vec::from_iter((0..own.len()).filter(|index| is_new(own[*index])));
-        let known = saved_state.large_losses.len();
-        for index in new {
-            let mut found = losses_of(session, &state, &own[..index], own[index], now_ms).await?;
-            found.retain(|loss| !loss.is_among(&saved_state.large_losses));
-            saved_state.large_losses.append(&mut found);
+        let mut backups = self.own_backups(&snapshots, newest);
+        drop_surplus_backups(&mut backups, needs_comparison);
+
+        let earlier_loss_count = saved_state.large_losses.len();
+        for (index, backup) in backups.iter().enumerate() {
+            if needs_comparison(backup) {
+                let mut losses = losses_of(session, &state, &backups[..index], backup, now_ms).await?;
+                losses.retain(|loss| !loss.is_among(&saved_state.large_losses));
+                saved_state.large_losses.append(&mut losses);
+            }
         }
 
-        let found = &saved_state.large_losses[known..];
-        let summary = (!found.is_empty())
-            .then(|| format!("Since the backup before, {} deleted or rewritten.", files_were(found)));
+        let new_losses = &saved_state.large_losses[earlier_loss_count..];
+        let summary = (!new_losses.is_empty())
+            .then(|| format!("Since the backup before, {} deleted or rewritten.", files_were(new_losses)));
         saved_state.large_losses.drain(..saved_state.large_losses.len().saturating_sub(MAX_LOSSES));
-        saved_state.compared_ms = last.snapshot.made_ms(now_ms).min(session.now_ms());
+        saved_state.compared_ms = newest.snapshot.made_ms(now_ms).min(session.now_ms());
         Ok(summary)
     }
 
-    /// Searches the new backups of computers that do not apply their own retention, and records their losses in the
-    /// vault. Each compared backup is marked as *seen* in `first_seen`. One that cannot be compared stays unseen, so
-    /// retention skips it.
+    fn is_from_this_run(&self, listed: &ListedSnapshot) -> bool {
+        self.new_snapshots.contains(&listed.id)
+    }
+
+    /// Returns this computer's complete backups, oldest first and with this run's at the end. `newest` is this run's
+    /// last one.
+    fn own_backups<'s>(&self, snapshots: &'s [ListedSnapshot], newest: &ListedSnapshot) -> Vec<&'s ListedSnapshot> {
+        let now_ms = self.started_ms;
+        let devices = own_devices(self.session);
+        let mut backups = Vec::new();
+        for listed in snapshots.iter().filter(|listed| listed.snapshot.complete && !listed.snapshot.is_of_live_files())
+        {
+            let is_signed_here = signer_of(listed).is_some_and(|signer| devices.contains(&signer));
+            let has_same_origin = listed.by == newest.by && listed.snapshot.is_of_same_computer(&newest.snapshot);
+            // A backup that a fast clock has dated in the future must not count as the newest.
+            let has_plausible_date = self.is_from_this_run(listed) || !listed.snapshot.is_ahead(now_ms);
+            if (is_signed_here || has_same_origin) && has_plausible_date {
+                backups.push(listed);
+            }
+        }
+        backups.sort_by_key(|listed| (self.is_from_this_run(listed), listed.snapshot.made_ms(now_ms)));
+        fullest_versions(&backups)
+    }
+
+    /// Searches the new backups of the computers that do not apply retention themselves, and records their losses in
+    /// the vault. A backup that cannot be compared stays unseen, and the error is returned at the end.
     pub(crate) async fn detect_losses_of_others(
         &self,
         saved_state: &mut MaintenanceState,
@@ -89,62 +103,106 @@ impl AutoMaintenance<'_> {
         let session = self.session;
         let now_ms = self.started_ms;
         let state = session.state().await?.with_catalog();
-        let all = session.snapshots(&state).await?;
+        let snapshots = session.snapshots(&state).await?;
         let mut notes = ComputerNotes::read(session, &state).await?;
-        let mut others = computers::list_with_notes(session, &state, &all, &notes).await?;
-        others.retain(|it| {
-            !it.is_this && (it.is_scheduled || it.signed_retention.is_some()) && !applies_own_retention(it, now_ms)
+        let mut other_computers = computers::list_with_notes(session, &state, &snapshots, &notes).await?;
+        other_computers.retain(|computer| {
+            let has_agent = computer.is_scheduled || computer.signed_retention.is_some();
+            !computer.is_this && has_agent && !applies_own_retention(computer, now_ms)
         });
 
-        let mut sightings = saved_state.first_seen.clone();
-        let since_ms = *sightings.since_ms.get_or_insert(now_ms);
-        let mut watched = Vec::new();
-        let mut summary = Vec::new();
-        let mut failure = None;
-        for computer in &others {
+        let mut first_seen = saved_state.first_seen.clone();
+        let tracking_since_ms = *first_seen.since_ms.get_or_insert(now_ms);
+        let mut search =
+            UnseenBackupSearch { session, state: &state, now_ms, tracking_since_ms, first_seen, last_error: None };
+        let mut tracked_backups = Vec::new();
+        let mut sentences = Vec::new();
+        for computer in &other_computers {
             let Some(device) = computer.devices.first().copied() else { continue };
-            let mut backups = complete_backups(&all, &computer.devices, now_ms);
-            backups.truncate(MAX_TRACKED_BACKUPS / others.len());
-            let unseen =
-                Vec::from_iter((0..backups.len()).filter(|index| sightings.seen_ms(backups[*index]).is_none()));
-            let mut losses = computer.losses.clone();
-            for index in unseen.into_iter().take(MAX_OTHER_COMPARISONS) {
-                let backup = backups[index];
-                let made_ms = backup.snapshot.made_ms(now_ms);
-                // A guest must not be able to backdate a new loss, so its loss counts from now. Only backups from
-                // before this computer began to watch keep their dates.
-                let found_ms = if backup.by.is_some() && made_ms >= since_ms { now_ms } else { made_ms };
-                if now_ms.saturating_sub(found_ms) < DELETED_FILE_RETENTION_MS {
-                    let mut found = match losses_of(session, &state, &backups[..index], backup, found_ms).await {
-                        Ok(found) => found,
-                        Err(why) => {
-                            failure = Some(why);
+            let mut backups = complete_backups(&snapshots, &computer.devices, now_ms);
+            backups.truncate(MAX_TRACKED_BACKUPS / other_computers.len());
+            let new_losses = search.find_new_losses(&backups, &computer.losses).await;
+            if !new_losses.is_empty() {
+                sentences.push(format!("On {:?}, {} deleted or rewritten.", computer.name, files_were(&new_losses)));
+            }
+            for loss in new_losses {
+                notes.add(device, ComputerNote::Loss(loss));
+            }
+            tracked_backups.append(&mut backups);
+        }
+
+        // The backups count as seen only once their losses are safely in the vault.
+        notes.commit(session).await?;
+        search.first_seen.keep_only(tracked_backups);
+        saved_state.first_seen = search.first_seen;
+        match search.last_error {
+            Some(error) => Err(error.into()),
+            None => Ok((!sentences.is_empty()).then(|| sentences.join(" "))),
+        }
+    }
+}
+
+/// Drops the oldest backups that need a comparison, until at most `MAX_OWN_COMPARISONS` remain. A loss in a dropped
+/// backup shows in the comparison of the next one.
+fn drop_surplus_backups(backups: &mut Vec<&ListedSnapshot>, needs_comparison: impl Fn(&ListedSnapshot) -> bool) {
+    let mut surplus =
+        backups.iter().filter(|listed| needs_comparison(listed)).count().saturating_sub(MAX_OWN_COMPARISONS);
+    backups.retain(|listed| {
+        let is_dropped = surplus > 0 && needs_comparison(listed);
+        if is_dropped {
+            surplus -= 1;
+        }
+        !is_dropped
+    });
+}
+
+/// One run's search through the unseen backups of the other computers.
+struct UnseenBackupSearch<'a> {
+    session: &'a Session,
+    state: &'a State,
+    now_ms: u64,
+    /// When this computer began to record the backups that it sees.
+    tracking_since_ms: u64,
+    first_seen: FirstSeenTimes,
+    last_error: Option<SessionError>,
+}
+
+impl UnseenBackupSearch<'_> {
+    /// Compares the unseen ones of a computer's `backups`, and marks them as seen. Returns the losses that are not yet
+    /// among `noted_losses`.
+    async fn find_new_losses(&mut self, backups: &[&ListedSnapshot], noted_losses: &[LargeLoss]) -> Vec<LargeLoss> {
+        let unseen_indexes =
+            Vec::from_iter((0..backups.len()).filter(|index| self.first_seen.seen_ms(backups[*index]).is_none()));
+        let mut losses = noted_losses.to_vec();
+        for index in unseen_indexes.into_iter().take(MAX_OTHER_COMPARISONS) {
+            let backup = backups[index];
+            let found_ms = self.loss_time_ms(backup);
+            let is_recent = self.now_ms.saturating_sub(found_ms) < DELETED_FILE_RETENTION_MS;
+            if is_recent {
+                let mut new_losses =
+                    match losses_of(self.session, self.state, &backups[..index], backup, found_ms).await {
+                        Ok(new_losses) => new_losses,
+                        Err(error) => {
+                            self.last_error = Some(error);
                             continue;
                         }
                     };
-                    found.retain(|loss| !loss.is_among(&losses));
-                    // A flood of losses must not evict the first one, which points to the undamaged files.
-                    found.truncate(MAX_LOSSES.saturating_sub(losses.len()));
-                    losses.append(&mut found);
-                }
-                sightings.add(backup, now_ms);
+                new_losses.retain(|loss| !loss.is_among(&losses));
+                // A flood of losses must not evict the first one, which points to the undamaged files.
+                new_losses.truncate(MAX_LOSSES.saturating_sub(losses.len()));
+                losses.append(&mut new_losses);
             }
-            let found = losses.split_off(computer.losses.len());
-            if !found.is_empty() {
-                summary.push(format!("On {:?}, {} deleted or rewritten.", computer.name, files_were(&found)));
-            }
-            for loss in found {
-                notes.add(device, ComputerNote::Loss(loss));
-            }
-            watched.append(&mut backups);
+            self.first_seen.add(backup, self.now_ms);
         }
+        losses.split_off(noted_losses.len())
+    }
 
-        notes.commit(session).await?;
-        sightings.keep_only(watched);
-        saved_state.first_seen = sightings;
-        match failure {
-            Some(why) => Err(why.into()),
-            None => Ok((!summary.is_empty()).then(|| summary.join(" "))),
-        }
+    /// Returns the time from which a loss in this backup counts.
+    fn loss_time_ms(&self, backup: &ListedSnapshot) -> u64 {
+        let made_ms = backup.snapshot.made_ms(self.now_ms);
+        let is_by_guest = backup.by.is_some();
+        // A guest must not be able to backdate a new loss. Only its backups from before the tracking began keep their
+        // dates.
+        if is_by_guest && made_ms >= self.tracking_since_ms { self.now_ms } else { made_ms }
     }
 }

@@ -1,16 +1,19 @@
 //! The retention policy of automatic maintenance: a pure function that proposes which backups of one computer to
 //! forget.
 //!
-//! A *series* is the sequence of one computer's backups of the same paths. A *preference* says whether retention may
-//! be applied, and how many daily, weekly, monthly and yearly backups to keep. Each scheduled backup carries one.
-//! One backup can have several *versions* with the same time, as after an `--erase` was undone.
+//! A *series* is the sequence of one computer's backups of the same paths. A *preference* has the user's *consent* to
+//! retention, and the *periods*: how many daily, weekly, monthly and yearly backups to keep. Of two preferences, the
+//! *longer* is the one that keeps more, so refusing consent is longer than giving it. Each scheduled backup carries a
+//! preference. One backup can have several *versions* with the same time, as after an `--erase` was undone.
 //!
-//! Another computer's guest key may have been stolen, so nothing that it writes may endanger its earlier backups:
+//! A backup is *untrusted* if another computer's guest key has signed it. That key may have been stolen, so nothing
+//! that it writes may endanger its earlier backups:
 //!
-//! - Its preference can only lengthen retention, for that backup and all earlier ones. Its consent (`--thin on`) does
-//!   not apply to earlier backups.
+//! - Its preference can only lengthen retention, for that backup and all earlier ones. For example, if Monday's backup
+//!   asks for 7 daily backups and Tuesday's for 30, both get 30. If Tuesday's asks for 1, Monday's still gets 7.
 //! - Its backups age from the time at which this computer first saw them, regardless of their dates.
-//! - An exclusion raises no alarm, so the last backup before one is kept forever, as after a change of the folders.
+//! - An exclusion raises no alarm, so the last backup before one is kept forever. `versions` checks that for each
+//!   untrusted candidate.
 //! - None of its backups is removed early to free space, or at all after the guest was revoked.
 
 #[cfg(test)]
@@ -77,7 +80,7 @@ pub(super) struct RetentionContext<'a> {
     pub(super) zone: TimeZone,
 }
 
-/// Which files keep a candidate from being forgotten, if the next backup of its series lacks them.
+/// The files of a candidate that must not be lost. If the next backup of its series lacks one, the candidate is kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ProtectedFiles {
     /// None, because the next backup is older than 90 days.
@@ -100,7 +103,7 @@ pub(super) struct ForgetCandidate {
     pub(super) series: usize,
     pub(super) position: usize,
     pub(super) protected: ProtectedFiles,
-    /// The next backup may have been made with a stolen guest key.
+    /// The backup is untrusted, so the next one may have been made by a thief.
     pub(super) is_untrusted: bool,
 }
 
@@ -128,103 +131,106 @@ struct EligibleBackup<'a> {
     known_ms: u64,
 }
 
+impl EligibleBackup<'_> {
+    /// Returns the date that the snapshot states.
+    fn time_ms(&self) -> u64 {
+        self.listed.snapshot.time_ms
+    }
+}
+
 impl RetentionContext<'_> {
     /// Proposes which of the `backups`, sorted oldest first, to forget.
     pub(super) fn propose<'b>(&self, backups: &[KnownBackup<'b>]) -> RetentionProposal<'b> {
         let mut proposal = RetentionProposal::default();
         for series in self.eligible_series(backups) {
-            // All versions of one backup have the same time, and are kept together.
-            let time_ms = |backup: &EligibleBackup<'_>| backup.listed.snapshot.time_ms;
-            // The calendar keeps some backups as daily, weekly, monthly or yearly ones.
-            let kept =
-                BTreeSet::from_iter(self.kept_by_calendar(&series).iter().map(|position| time_ms(&series[*position])));
-            for (position, (backup, next)) in series.iter().zip(&series[1..]).enumerate() {
-                let listed = backup.listed;
-                let age_from_ms = if self.is_untrusted(listed) { backup.known_ms } else { listed.snapshot.time_ms };
-                let is_young = self.now_ms.saturating_sub(age_from_ms) <= MIN_AGE_MS;
-                let is_spared = self.losses.iter().any(|loss| loss.follows(listed) && loss.is_protected(self.now_ms));
-                let has_fuller_version = time_ms(next) == time_ms(backup);
-                let is_kept = kept.contains(&time_ms(backup)) || is_young;
-                // A kept backup is still a candidate if a more complete, trusted version of it follows.
-                if is_spared || (is_kept && (!has_fuller_version || self.is_untrusted(listed))) {
-                    continue;
-                }
-
-                proposal.awaits_notification |= backup.preference.consent == RetentionConsent::Undecided;
-                if backup.preference.consent == RetentionConsent::Given && !backup.carries_longer_preference {
-                    let later = series[position..].iter().find(|it| time_ms(it) != time_ms(backup)).unwrap_or(next);
-                    let protected = if is_kept { ProtectedFiles::OwnFiles } else { self.protected(backup, later) };
-                    let is_untrusted = self.is_untrusted(listed);
-                    proposal.candidates.push(ForgetCandidate {
-                        series: proposal.series.len(),
-                        position,
-                        protected,
-                        is_untrusted,
-                    });
-                }
-            }
-            proposal.series.push(series.iter().map(|it| it.listed).collect());
+            self.add_series(&series, &mut proposal);
         }
         proposal.daily_limit = proposal.series.iter().map(Vec::len).sum::<usize>() / DAILY_REMOVAL_DIVISOR;
-        proposal.candidates.sort_by_key(|it| proposal.series[it.series][it.position].snapshot.made_ms(self.now_ms));
+        proposal.candidates.sort_by_key(|candidate| {
+            proposal.series[candidate.series][candidate.position].snapshot.made_ms(self.now_ms)
+        });
         proposal
+    }
+
+    /// Adds a series and its candidates to the proposal. The last backup of a series is never a candidate.
+    fn add_series<'b>(&self, series: &[EligibleBackup<'b>], proposal: &mut RetentionProposal<'b>) {
+        // All versions of one backup have the same time, and are kept together.
+        let calendar_times =
+            BTreeSet::from_iter(self.kept_by_calendar(series).iter().map(|position| series[*position].time_ms()));
+        for (position, (backup, next)) in series.iter().zip(&series[1..]).enumerate() {
+            let is_untrusted = self.is_untrusted(backup.listed);
+            let is_kept = calendar_times.contains(&backup.time_ms()) || self.is_young(backup);
+            // A kept backup can still go if a more complete, trusted version of it follows.
+            let has_trusted_fuller_version = next.time_ms() == backup.time_ms() && !is_untrusted;
+            if self.precedes_large_loss(backup.listed) || (is_kept && !has_trusted_fuller_version) {
+                continue;
+            }
+
+            proposal.awaits_notification |= backup.preference.consent == RetentionConsent::Undecided;
+            if backup.preference.consent != RetentionConsent::Given || backup.carries_longer_preference {
+                continue;
+            }
+            let protected = if is_kept {
+                ProtectedFiles::OwnFiles
+            } else {
+                let next_distinct_backup =
+                    series[position..].iter().find(|later| later.time_ms() != backup.time_ms()).unwrap_or(next);
+                self.protected_files(backup, next_distinct_backup)
+            };
+            proposal.candidates.push(ForgetCandidate {
+                series: proposal.series.len(),
+                position,
+                protected,
+                is_untrusted,
+            });
+        }
+        proposal.series.push(series.iter().map(|backup| backup.listed).collect());
+    }
+
+    fn is_young(&self, backup: &EligibleBackup<'_>) -> bool {
+        let age_from_ms = if self.is_untrusted(backup.listed) { backup.known_ms } else { backup.time_ms() };
+        self.now_ms.saturating_sub(age_from_ms) <= MIN_AGE_MS
+    }
+
+    /// Returns whether this backup still has the files of a recent mass deletion or rewrite.
+    fn precedes_large_loss(&self, listed: &ListedSnapshot) -> bool {
+        self.losses.iter().any(|loss| loss.follows(listed) && loss.is_protected(self.now_ms))
     }
 
     /// Returns whether the backup was signed by another computer's guest key, which may have been stolen.
     fn is_untrusted(&self, listed: &ListedSnapshot) -> bool {
-        !self.computer.is_this && listed.by.is_some()
+        let is_by_guest = listed.by.is_some();
+        is_by_guest && !self.computer.is_this
     }
 
     /// Groups the scheduled backups into series, oldest first, and determines the preference in effect for each backup.
     fn eligible_series<'b>(&self, backups: &[KnownBackup<'b>]) -> Vec<Vec<EligibleBackup<'b>>> {
-        // `rule` is the preference that can be trusted: this agent's own, or one that the other computer has signed.
-        let own = self
-            .computer
-            .is_this
-            .then_some(RetentionPreference { consent: RetentionConsent::Given, keep: self.periods });
-        let undecided = RetentionPreference { consent: RetentionConsent::Undecided, keep: self.periods };
-        let rule = own.or(self.computer.signed_retention).unwrap_or(undecided);
-        let is_agreed = rule.consent == RetentionConsent::Given
-            || self.announced_ms.is_some_and(|ms| self.now_ms.saturating_sub(ms) >= NOTIFICATION_PERIOD_MS);
-        // Notifying the member, and 30 days without an objection, count as consent.
-        let with_implied_consent = |preference: RetentionPreference| match preference.consent {
-            RetentionConsent::Undecided if is_agreed => {
-                RetentionPreference { consent: RetentionConsent::Given, ..preference }
-            }
-            _ => preference,
+        let trusted_preference = self.trusted_preference();
+        // The backups are visited newest first. Each gets at least the longest preference of the later ones.
+        let is_refused = trusted_preference.consent == RetentionConsent::Refused;
+        let mut longest_later = RetentionPreference {
+            consent: if is_refused { RetentionConsent::Refused } else { RetentionConsent::Given },
+            keep: self.periods.longer(trusted_preference.keep),
         };
-
-        // The backups are visited newest first. This is the longest preference of those visited so far.
-        let mut later = RetentionPreference {
-            consent: if rule.consent == RetentionConsent::Refused {
-                RetentionConsent::Refused
-            } else {
-                RetentionConsent::Given
-            },
-            keep: self.periods.longer(rule.keep),
-        };
-        let mut all = BTreeMap::<String, Vec<EligibleBackup<'b>>>::new();
-        for backup in backups.iter().rev().filter(|it| !it.is_suspect && !it.listed.snapshot.is_ahead(self.now_ms)) {
+        let mut series_by_id = BTreeMap::<String, Vec<EligibleBackup<'b>>>::new();
+        for backup in backups.iter().rev() {
             let listed = backup.listed;
-            let id = series_of(listed);
-            if !self.is_scheduled(backup, &id, all.contains_key(&id)) {
+            let is_dated_in_future = listed.snapshot.is_ahead(self.now_ms);
+            if backup.is_suspect || is_dated_in_future {
+                continue;
+            }
+            let series_id = series_of(listed);
+            if !self.is_scheduled(backup, &series_id, series_by_id.contains_key(&series_id)) {
                 continue;
             }
             let made_ms = listed.snapshot.made_ms(self.now_ms);
-            later.keep = self.rules_of_agents(made_ms).fold(later.keep, RetentionPeriods::longer);
-            let is_doubted = self.is_untrusted(listed);
-            let preference = later.longer(with_implied_consent(if is_doubted {
-                backup.preference.unwrap_or(undecided)
-            } else {
-                rule
-            }));
-            let carries_longer_preference = is_doubted && preference != later;
-            later = preference;
-            // A guest's backup that has not been searched for losses is left out of the series. So it is not forgotten,
-            // and cannot take another backup's place in the calendar.
-            let known_ms = if is_doubted { backup.seen_ms.map(|ms| ms.max(made_ms)) } else { Some(made_ms) };
-            if let Some(known_ms) = known_ms {
-                all.entry(id).or_default().push(EligibleBackup {
+            longest_later.keep =
+                self.periods_of_other_agents(made_ms).fold(longest_later.keep, RetentionPeriods::longer);
+            let preference = longest_later.longer(self.requested_preference(backup));
+            let carries_longer_preference = self.is_untrusted(listed) && preference != longest_later;
+            longest_later = preference;
+            if let Some(known_ms) = self.known_since_ms(backup) {
+                series_by_id.entry(series_id).or_default().push(EligibleBackup {
                     listed,
                     preference,
                     carries_longer_preference,
@@ -232,40 +238,88 @@ impl RetentionContext<'_> {
                 });
             }
         }
-        for series in all.values_mut() {
+        for series in series_by_id.values_mut() {
             series.reverse();
         }
-        all.into_values().collect()
+        series_by_id.into_values().collect()
     }
 
-    /// Returns the retention periods of the other agents that are responsible for another computer's backup made at
-    /// `made_ms`. An agent that no longer applies retention still counts for the time before its last backup.
-    fn rules_of_agents(&self, made_ms: u64) -> impl Iterator<Item = RetentionPeriods> {
-        let agents = self.all_computers.iter().filter(|it| !self.computer.is_this && !it.is_this);
-        let responsible =
-            agents.filter(move |it| it.applies_retention() || it.backed_up_ms.is_none_or(|last_ms| made_ms <= last_ms));
-        responsible
-            .filter_map(|it| it.signed_retention)
-            .filter(|rule| rule.consent == RetentionConsent::Given)
-            .map(|rule| rule.keep)
+    /// Returns the computer's preference from a source that no guest can forge: this agent's own settings, or those
+    /// that the other computer has signed.
+    fn trusted_preference(&self) -> RetentionPreference {
+        if self.computer.is_this {
+            return RetentionPreference { consent: RetentionConsent::Given, keep: self.periods };
+        }
+        self.computer.signed_retention.unwrap_or(self.undecided_preference())
+    }
+
+    fn undecided_preference(&self) -> RetentionPreference {
+        RetentionPreference { consent: RetentionConsent::Undecided, keep: self.periods }
+    }
+
+    /// Returns the preference for one backup, before later backups have lengthened it.
+    fn requested_preference(&self, backup: &KnownBackup<'_>) -> RetentionPreference {
+        let trusted_preference = self.trusted_preference();
+        let mut preference = if self.is_untrusted(backup.listed) {
+            backup.preference.unwrap_or(self.undecided_preference())
+        } else {
+            trusted_preference
+        };
+        // Notifying the member, and 30 days without an objection, count as consent.
+        let has_implied_consent = self
+            .announced_ms
+            .is_some_and(|announced_ms| self.now_ms.saturating_sub(announced_ms) >= NOTIFICATION_PERIOD_MS);
+        let has_consent = trusted_preference.consent == RetentionConsent::Given || has_implied_consent;
+        if preference.consent == RetentionConsent::Undecided && has_consent {
+            preference.consent = RetentionConsent::Given;
+        }
+        preference
+    }
+
+    /// Returns since when a backup has certainly been in the vault.
+    ///
+    /// It returns `None` for an untrusted backup that has not been searched for losses yet. Such a backup is left out
+    /// of its series, so it is not forgotten, and cannot take another backup's place in the calendar.
+    fn known_since_ms(&self, backup: &KnownBackup<'_>) -> Option<u64> {
+        let made_ms = backup.listed.snapshot.made_ms(self.now_ms);
+        if self.is_untrusted(backup.listed) {
+            backup.seen_ms.map(|seen_ms| seen_ms.max(made_ms))
+        } else {
+            Some(made_ms)
+        }
+    }
+
+    /// Returns the periods of the other agents that also apply retention to another computer's backup made at
+    /// `made_ms`. This agent must not forget what they keep.
+    ///
+    /// An agent that no longer applies retention still counts for the time before its last backup.
+    fn periods_of_other_agents(&self, made_ms: u64) -> impl Iterator<Item = RetentionPeriods> {
+        let other_agents = self.all_computers.iter().filter(|agent| !self.computer.is_this && !agent.is_this);
+        other_agents
+            .filter(move |agent| {
+                agent.applies_retention() || agent.backed_up_ms.is_none_or(|last_ms| made_ms <= last_ms)
+            })
+            .filter_map(|agent| agent.signed_retention)
+            .filter(|preference| preference.consent == RetentionConsent::Given)
+            .map(|preference| preference.keep)
     }
 
     /// Returns whether a backup appears to be scheduled. `has_later` means that its series has later scheduled backups.
     fn is_scheduled(&self, backup: &KnownBackup<'_>, series: &str, has_later: bool) -> bool {
-        let ListedSnapshot { by, snapshot, .. } = backup.listed;
+        let ListedSnapshot { by: guest_signer, snapshot, .. } = backup.listed;
         match self.series.get(series) {
             // The computer has recorded this series as scheduled.
             Some(until_ms) => until_ms.is_none_or(|until_ms| snapshot.time_ms <= until_ms),
             None if backup.preference.is_some() => true,
             // The owner's key made it, and it stores no preference.
-            None if by.is_none() => has_later || snapshot.is_of_live_files(),
+            None if guest_signer.is_none() => has_later || snapshot.is_of_live_files(),
             // Before version 0.4.0, only the device showed that a schedule had made a backup.
-            None => !self.computer.is_this && *by == self.computer.nightly && snapshot.tags.is_empty(),
+            None => !self.computer.is_this && *guest_signer == self.computer.nightly && snapshot.tags.is_empty(),
         }
     }
 
     /// Decides which of a candidate's files must survive in the `next` backup.
-    fn protected(&self, backup: &EligibleBackup<'_>, next: &EligibleBackup<'_>) -> ProtectedFiles {
+    fn protected_files(&self, backup: &EligibleBackup<'_>, next: &EligibleBackup<'_>) -> ProtectedFiles {
         if self.now_ms.saturating_sub(backup.known_ms.max(next.known_ms)) >= DELETED_FILE_RETENTION_MS {
             ProtectedFiles::Nothing
         } else if self.is_untrusted(backup.listed) {
@@ -279,36 +333,51 @@ impl RetentionContext<'_> {
 
     /// Returns the positions of the backups that are kept as daily, weekly, monthly or yearly backups.
     fn kept_by_calendar(&self, series: &[EligibleBackup<'_>]) -> BTreeSet<usize> {
+        let mut kept_positions = self.apply_calendar(series, &Vec::from_iter(0..series.len()));
+        for host_positions in concurrent_hosts(series) {
+            kept_positions.extend(self.apply_calendar(series, &host_positions));
+        }
+        kept_positions
+    }
+
+    /// Returns those of these `positions` in a series that the calendar keeps if it sees no other backups.
+    ///
+    /// The backups' periods may differ. For example, the first ten may keep 30 daily backups and the rest 7. Each such
+    /// group is judged by its own periods, and the later backups count towards them too.
+    fn apply_calendar(&self, series: &[EligibleBackup<'_>], positions: &[usize]) -> BTreeSet<usize> {
         // Agents in two time zones end a month with different backups, and each would forget the other's choice. So for
         // another computer, the choice in UTC is kept as well.
         let zones = [Some(self.zone.clone()), (!self.computer.is_this).then_some(TimeZone::UTC)];
-        let mut kept = BTreeSet::new();
-        for positions in concurrent_hosts(series).into_iter().chain([Vec::from_iter(0..series.len())]) {
-            let dated = Vec::from_iter(positions.iter().map(|place| {
-                let ListedSnapshot { by, snapshot, .. } = series[*place].listed;
-                // Trust the dates of the owner's devices. Their `made_ms` would be the same for all snapshots that
-                // follow one from a fast clock.
-                DatedSnapshot {
-                    time_ms: if by.is_some() { snapshot.made_ms(self.now_ms) } else { snapshot.time_ms },
-                    tags: &[],
+        let dated = Vec::from_iter(
+            positions
+                .iter()
+                .map(|position| DatedSnapshot { time_ms: self.calendar_time_ms(series[*position].listed), tags: &[] }),
+        );
+        let periods_at = |position: &usize| series[*position].preference.keep;
+
+        let mut kept_positions = BTreeSet::new();
+        let mut group_start = 0;
+        for group in positions.chunk_by(|left, right| periods_at(left) == periods_at(right)) {
+            let policy = calendar_policy(periods_at(&group[0]));
+            for zone in zones.iter().flatten() {
+                for (position, reasons_to_keep) in group.iter().zip(policy.reasons(&dated[group_start..], zone)) {
+                    if !reasons_to_keep.is_empty() {
+                        kept_positions.insert(*position);
+                    }
                 }
-            }));
-            // Apply each run of equal periods to its own backups, counting the later backups too.
-            let mut first = 0;
-            for same_periods in
-                positions.chunk_by(|one, other| series[*one].preference.keep == series[*other].preference.keep)
-            {
-                for zone in zones.iter().flatten() {
-                    let reasons =
-                        calendar_policy(series[same_periods[0]].preference.keep).reasons(&dated[first..], zone);
-                    kept.extend(
-                        same_periods.iter().zip(reasons).filter(|(_, why)| !why.is_empty()).map(|(place, _)| *place),
-                    );
-                }
-                first += same_periods.len();
             }
+            group_start += group.len();
         }
-        kept
+        kept_positions
+    }
+
+    /// Returns the date under which the calendar files a backup.
+    ///
+    /// The owner's devices are trusted to state it. A guest gets `made_ms`, the corrected date, which is less exact:
+    /// after one snapshot from a fast clock, it can be the same for all later ones.
+    fn calendar_time_ms(&self, listed: &ListedSnapshot) -> u64 {
+        let is_by_guest = listed.by.is_some();
+        if is_by_guest { listed.snapshot.made_ms(self.now_ms) } else { listed.snapshot.time_ms }
     }
 }
 
@@ -328,17 +397,17 @@ fn calendar_policy(keep: RetentionPeriods) -> RetentionPolicy {
 /// computer.
 fn concurrent_hosts(series: &[EligibleBackup<'_>]) -> Vec<Vec<usize>> {
     let mut hosts = BTreeMap::<&str, Vec<usize>>::new();
-    for (place, backup) in series.iter().enumerate() {
-        hosts.entry(&backup.listed.snapshot.host).or_default().push(place);
+    for (position, backup) in series.iter().enumerate() {
+        hosts.entry(&backup.listed.snapshot.host).or_default().push(position);
     }
     let mut hosts = Vec::from_iter(hosts.into_values());
     hosts.sort();
-    let mut reached = 0;
+    let mut last_earlier_position = 0;
     hosts.retain(|positions| {
         let last = positions[positions.len() - 1];
         // A name is concurrent if it begins before an earlier name has ended, or if its backups are not consecutive.
-        let is_concurrent = positions[0] < reached || last - positions[0] >= positions.len();
-        reached = reached.max(last);
+        let is_concurrent = positions[0] < last_earlier_position || last - positions[0] >= positions.len();
+        last_earlier_position = last_earlier_position.max(last);
         is_concurrent
     });
     hosts

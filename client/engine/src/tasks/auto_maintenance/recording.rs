@@ -1,9 +1,13 @@
 //! The maintenance step that records this computer's state in the vault, so that another computer can take over its
 //! maintenance.
 //!
-//! It writes *notes*, small trusted records in the snapshot tree. They have the retention settings, the scheduled
-//! *series* (backups with the same signer, paths and tags), and the *large losses* (mass deletions or rewrites). It
-//! commits only if a note has changed, which is rare.
+//! It writes *notes*, small trusted records in the snapshot tree, and commits only if one has changed. They record:
+//!
+//! - the agent's retention settings, the host name, and the guest device that makes the nightly backups;
+//! - the *series* (backups with the same signer, paths and tags) that the agent makes, since retention deletes only
+//!   those;
+//! - the *large losses* (mass deletions or rewrites), each of which protects the backup before it for 90 days;
+//! - when the member was notified that this computer will start to delete another computer's old backups.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,106 +23,116 @@ use crate::tasks::TaskError;
 
 impl AutoMaintenance<'_> {
     /// Updates this computer's notes. Also migrates what older versions stored only in the local state.
-    pub(super) async fn record(
+    pub(super) async fn update_notes(
         &self,
         clock: ClockStatus,
         backup_succeeded: bool,
         saved_state: &mut MaintenanceState,
-    ) -> Result<Option<String>, TaskError> {
+    ) -> Result<(), TaskError> {
         let session = self.session;
         let state = session.state().await?.with_catalog();
-        let all = session.snapshots(&state).await?;
-        if all.is_empty() {
-            return Ok(None);
+        let snapshots = session.snapshots(&state).await?;
+        if snapshots.is_empty() {
+            return Ok(());
         }
         let mut notes = ComputerNotes::read(session, &state).await?;
         self.record_settings(&mut notes, backup_succeeded);
-        self.record_series(&mut notes, &all, backup_succeeded, &saved_state.series);
+        self.record_series(&mut notes, &snapshots, backup_succeeded, &saved_state.series);
         self.sync_losses(&mut notes, saved_state);
-        // Remove expired losses, and record for which other computers the member was notified of retention.
+        // These two changes allow backups to be deleted, so they need the right time.
         if clock == ClockStatus::Correct {
             notes.remove(|_, note| matches!(note, ComputerNote::Loss(loss) if !loss.is_protected(self.started_ms)));
-            for device in saved_state
-                .pending_retentions
-                .iter()
-                .filter(|it| it.notified_ms.is_some())
-                .flat_map(|it| it.device.parse())
-            {
-                if notes.announced_ms(&[device].into()).is_none() {
-                    notes.add(device, ComputerNote::Announced(self.started_ms));
-                }
-            }
+            self.record_notifications(&mut notes, saved_state);
         }
         notes.commit(session).await?;
         saved_state.series = self.new_snapshots.to_vec();
-        Ok(None)
+        Ok(())
+    }
+
+    /// Records each notification that retention will begin for another computer. The member has 30 days from then to
+    /// object, whichever agent applies the retention.
+    fn record_notifications(&self, notes: &mut ComputerNotes, saved_state: &MaintenanceState) {
+        for pending in saved_state.pending_retentions.iter().filter(|pending| pending.notified_ms.is_some()) {
+            let Ok(device) = pending.device.parse() else { continue };
+            if notes.announced_ms(&BTreeSet::from([device])).is_none() {
+                notes.add(device, ComputerNote::Announced(self.started_ms));
+            }
+        }
     }
 
     /// Records this computer's retention preference, its name and its nightly devices.
     fn record_settings(&self, notes: &mut ComputerNotes, backup_succeeded: bool) {
         let session = self.session;
-        let own = session.device();
+        let this_device = session.device();
         let consent = RetentionConsent::of(self.retention.is_some(), &UserChoices::of(session.folder()));
         let retention = RetentionPreference { consent, keep: self.retention.unwrap_or_default() };
         // A run succeeds without making a snapshot only if no folders are configured.
-        let backs_up = !backup_succeeded || !self.new_snapshots.is_empty();
-        notes.set(own, ComputerNote::Rule(AgentRule { retention, backs_up }));
-        notes.set(own, ComputerNote::Name(sanitize_host_name(session.host())));
-        notes.remove(|device, note| device == own && matches!(note, ComputerNote::Nightly(_)));
+        let has_folders = !backup_succeeded || !self.new_snapshots.is_empty();
+        notes.set(this_device, ComputerNote::Rule(AgentRule { retention, backs_up: has_folders }));
+        notes.set(this_device, ComputerNote::Name(sanitize_host_name(session.host())));
+        notes.remove(|device, note| device == this_device && matches!(note, ComputerNote::Nightly(_)));
         let table = session.cluster().members().table();
-        for nightly in own_devices(session) {
-            if nightly != own && !table.vault_states().has_revoked(session.vault_id(), nightly) {
-                notes.add(own, ComputerNote::Nightly(nightly.to_string()));
+        for nightly_device in own_devices(session) {
+            if nightly_device != this_device && !table.vault_states().has_revoked(session.vault_id(), nightly_device) {
+                notes.add(this_device, ComputerNote::Nightly(nightly_device.to_string()));
             }
         }
     }
 
-    /// Records the series that this agent has made. A series ends when a successful run no longer adds to it, but stays
-    /// recorded so that its deleted files still expire after 90 days. `inherited` are the ids of the last run's
-    /// snapshots.
+    /// Records the series that this agent has made, each with its end time, or `None` while it is open.
+    ///
+    /// For example, the user replaces `~/Photos` by `~` in the nightly backup. The series of `~/Photos` then ends at
+    /// its last scheduled snapshot, and that of `~` is open. An ended series stays recorded, so that its deleted files
+    /// still expire after 90 days.
     fn record_series(
         &self,
         notes: &mut ComputerNotes,
-        all: &[ListedSnapshot],
+        snapshots: &[ListedSnapshot],
         backup_succeeded: bool,
-        inherited: &[String],
+        last_run_snapshot_ids: &[String],
     ) {
-        let own = self.session.device();
+        let this_device = self.session.device();
         let devices = own_devices(self.session);
         // A guest can copy a snapshot including its id, so prefer the one that this computer signed.
-        let is_foreign = |listed: &&ListedSnapshot| listed.by.is_some_and(|by| !devices.contains(&by));
-        let with_id = |id: &String| all.iter().filter(|listed| listed.id == *id).min_by_key(is_foreign);
-        let mut newest_ms = BTreeMap::<String, u64>::new();
-        for listed in all {
-            let time_ms = newest_ms.entry(series_of(listed)).or_default();
+        let is_foreign = |listed: &&ListedSnapshot| listed.by.is_some_and(|guest| !devices.contains(&guest));
+        let find_snapshot = |id: &String| snapshots.iter().filter(|listed| listed.id == *id).min_by_key(is_foreign);
+        let mut newest_ms_by_series = BTreeMap::<String, u64>::new();
+        for listed in snapshots {
+            let time_ms = newest_ms_by_series.entry(series_of(listed)).or_default();
             *time_ms = listed.snapshot.time_ms.max(*time_ms);
         }
 
-        let mut series = notes.series(&BTreeSet::from([own]));
+        let mut series = notes.series(&BTreeSet::from([this_device]));
         // End all series here. Those that this run has added to are opened again below.
         if backup_succeeded {
             for (id, until_ms) in &mut series {
-                *until_ms = until_ms.or(newest_ms.get(id).copied());
+                *until_ms = until_ms.or(newest_ms_by_series.get(id).copied());
             }
         }
         // End the last run's series at its snapshot, since any later backups in them were started by hand.
-        series.extend(inherited.iter().filter_map(with_id).map(|last| (series_of(last), Some(last.snapshot.time_ms))));
-        series.extend(self.new_snapshots.iter().filter_map(with_id).map(|made| (series_of(made), None)));
+        for listed in last_run_snapshot_ids.iter().filter_map(find_snapshot) {
+            series.insert(series_of(listed), Some(listed.snapshot.time_ms));
+        }
+        // Open the series that this run has added to.
+        for listed in self.new_snapshots.iter().filter_map(find_snapshot) {
+            series.insert(series_of(listed), None);
+        }
 
-        notes.remove(|device, note| device == own && matches!(note, ComputerNote::Series { .. }));
-        for (id, until_ms) in series.into_iter().filter(|(id, _)| newest_ms.contains_key(id)) {
-            notes.add(own, ComputerNote::Series { id, until_ms });
+        notes.remove(|device, note| device == this_device && matches!(note, ComputerNote::Series { .. }));
+        // Leave out the series that have no snapshots any more.
+        for (id, until_ms) in series.into_iter().filter(|(id, _)| newest_ms_by_series.contains_key(id)) {
+            notes.add(this_device, ComputerNote::Series { id, until_ms });
         }
     }
 
     /// Merges this computer's large losses both ways between the vault's notes and the local state.
     fn sync_losses(&self, notes: &mut ComputerNotes, saved_state: &mut MaintenanceState) {
-        let mut noted = notes.losses(&own_devices(self.session));
-        for loss in saved_state.large_losses.iter().filter(|loss| !loss.is_among(&noted)) {
+        let mut noted_losses = notes.losses(&own_devices(self.session));
+        for loss in saved_state.large_losses.iter().filter(|loss| !loss.is_among(&noted_losses)) {
             notes.add(self.session.device(), ComputerNote::Loss(loss.clone()));
         }
-        noted.retain(|loss| loss.is_protected(self.started_ms) && !loss.is_among(&saved_state.large_losses));
-        saved_state.large_losses.append(&mut noted);
+        noted_losses.retain(|loss| loss.is_protected(self.started_ms) && !loss.is_among(&saved_state.large_losses));
+        saved_state.large_losses.append(&mut noted_losses);
         saved_state.large_losses.sort_by_key(|loss| loss.found_ms);
     }
 }

@@ -5,6 +5,9 @@
 //!
 //! A *series* is the backups with the same signer, paths and tags. *Notes* are the trusted records about each computer
 //! in the vault. A *preference* is a computer's retention setting.
+//!
+//! If nobody has turned retention on for another computer, its retention is *pending*: the member is notified first,
+//! and has 30 days to object.
 
 use jiff::tz::TimeZone;
 use potluck_proto::time_units::DAY_MS;
@@ -24,7 +27,7 @@ use crate::{computers, human};
 /// The vault's contents at the start of a retention run, after all heads have been merged.
 struct RetentionInputs {
     state: State,
-    all: Vec<ListedSnapshot>,
+    snapshots: Vec<ListedSnapshot>,
     notes: ComputerNotes,
     /// The snapshots with lost data. Only the member may forget them, and the policy never keeps one instead of an
     /// intact snapshot.
@@ -32,43 +35,46 @@ struct RetentionInputs {
 }
 
 impl AutoMaintenance<'_> {
-    /// Applies retention, and returns sentences for the log. `is_crowded` means that the vault is low on space. If
-    /// another computer's backups cannot be read, they are skipped and the error is stored in `failure`.
+    /// Applies retention, and returns sentences for the log. If another computer's backups cannot be read, they are
+    /// skipped. That error goes into `other_computer_error`, so that it is reported even if this function fails later.
     pub(crate) async fn apply_retention(
         &self,
         periods: RetentionPeriods,
         saved_state: &mut MaintenanceState,
-        is_crowded: bool,
-        repaired: Option<&TreeRepairReport>,
-        failure: &mut Option<TaskError>,
+        is_low_on_space: bool,
+        repair_report: Option<&TreeRepairReport>,
+        other_computer_error: &mut Option<TaskError>,
     ) -> Result<Option<String>, TaskError> {
         let session = self.session;
         let now_ms = session.now_ms();
         let mut writer = session.writer().await?;
         let state = pruning::commit_pending_merge(&mut writer).await?.with_catalog();
-        let vault = RetentionInputs {
-            all: session.snapshots(&state).await?,
+        let inputs = RetentionInputs {
+            snapshots: session.snapshots(&state).await?,
             notes: ComputerNotes::read(session, &state).await?,
-            damaged: repaired.map(|repaired| repaired.damaged.clone()).unwrap_or_default(),
+            damaged: repair_report.map(|repair_report| repair_report.damaged.clone()).unwrap_or_default(),
             state,
         };
-        let RetentionInputs { state, all, notes, .. } = &vault;
-        let computers = computers::list_with_notes(session, state, all, notes).await?;
+        let RetentionInputs { state, snapshots, notes, .. } = &inputs;
+        let computers = computers::list_with_notes(session, state, snapshots, notes).await?;
         // If this computer has a clone with the same key (a twin), its backups are skipped. The two share a series, in
         // which one's backups would be kept instead of the other's.
         let has_twin = ComputerLineage::of(session.folder()).twin(now_ms).is_some();
-        let is_due = |it: &&ComputerRecord| if it.is_this { !has_twin } else { !applies_own_retention(it, now_ms) };
-        let due = Vec::from_iter(computers.iter().filter(is_due));
+        let is_handled_here = |computer: &&ComputerRecord| {
+            if computer.is_this { !has_twin } else { !applies_own_retention(computer, now_ms) }
+        };
+        let handled_computers = Vec::from_iter(computers.iter().filter(is_handled_here));
+        // The backup before each mass deletion or rewrite is protected.
         let losses = [notes.losses(&notes.devices()), saved_state.large_losses.clone()].concat();
-        let needs_space =
-            is_crowded && saved_state.warned_ms.is_some_and(|ms| ms + WARNING_DAYS * DAY_MS <= self.started_ms);
+        let has_warning_expired =
+            saved_state.warned_ms.is_some_and(|warned_ms| warned_ms + WARNING_DAYS * DAY_MS <= self.started_ms);
+        let needs_space = is_low_on_space && has_warning_expired;
 
-        // The other computers whose retention waits for the member to be notified.
-        let mut adoptions = Vec::new();
-        let mut gone = Vec::new();
+        let mut pending_retentions = Vec::new();
+        let mut keys_to_forget = Vec::new();
         let mut summaries = Vec::new();
-        for computer in due {
-            let terms = RetentionContext {
+        for computer in handled_computers {
+            let context = RetentionContext {
                 computer,
                 all_computers: &computers,
                 periods,
@@ -79,106 +85,121 @@ impl AutoMaintenance<'_> {
                 now_ms,
                 zone: TimeZone::system(),
             };
-            let mut outcome = match self.plan(&vault, &terms, saved_state, &mut adoptions).await {
-                Err(why) if !computer.is_this => {
-                    *failure = Some(why.into());
-                    continue;
-                }
-                outcome => outcome?,
-            };
-            // Track since when backups of deleted files have been using scarce space. Health checks warn about that.
+            let mut outcome =
+                match self.select_backups_to_forget(&inputs, &context, saved_state, &mut pending_retentions).await {
+                    Err(error) if !computer.is_this => {
+                        *other_computer_error = Some(error.into());
+                        continue;
+                    }
+                    outcome => outcome?,
+                };
             if computer.is_this {
-                let is_at_stake =
-                    is_crowded && (outcome.has_vanished_files || saved_state.low_space_since_ms.is_some());
-                saved_state.low_space_since_ms =
-                    is_at_stake.then(|| saved_state.low_space_since_ms.unwrap_or(self.started_ms));
-                saved_state.warned_ms.take_if(|_| !is_at_stake);
+                self.track_low_space(saved_state, is_low_on_space, &outcome);
             }
-            summaries.extend(summary(&terms, &outcome));
-            gone.append(&mut outcome.to_forget);
+            summaries.extend(summary(&context, &outcome));
+            keys_to_forget.append(&mut outcome.to_forget);
         }
 
-        saved_state.pending_retentions = adoptions;
+        saved_state.pending_retentions = pending_retentions;
         if !summaries.is_empty() {
-            writer.forget_snapshots(gone).await?;
+            writer.forget_snapshots(keys_to_forget).await?;
             writer.commit().await?;
         }
         saved_state.retention_applied_ms = self.started_ms;
         Ok((!summaries.is_empty()).then(|| summaries.join(" ")))
     }
 
+    /// Tracks since when the backups of this computer's deleted files have been using scarce space. Health checks warn
+    /// about that, and the warning allows their early removal.
+    fn track_low_space(&self, saved_state: &mut MaintenanceState, is_low_on_space: bool, outcome: &RetentionOutcome) {
+        if !is_low_on_space {
+            saved_state.low_space_since_ms = None;
+        } else if outcome.has_vanished_files {
+            saved_state.low_space_since_ms.get_or_insert(self.started_ms);
+        }
+        if saved_state.low_space_since_ms.is_none() {
+            saved_state.warned_ms = None;
+        }
+    }
+
     /// Selects the backups of one computer to forget today. Adds the computer to `pending` if more backups await the
     /// member's notification.
-    async fn plan(
+    async fn select_backups_to_forget(
         &self,
-        vault: &RetentionInputs,
-        terms: &RetentionContext<'_>,
+        inputs: &RetentionInputs,
+        context: &RetentionContext<'_>,
         saved_state: &MaintenanceState,
         pending: &mut Vec<PendingRetention>,
     ) -> Result<RetentionOutcome, SessionError> {
-        let proposal = terms.propose(&self.backups(vault, terms, saved_state).await?);
+        let proposal = context.propose(&self.backups(inputs, context, saved_state).await?);
         if proposal.awaits_notification
-            && let Some(device) = terms.computer.devices.first()
+            && let Some(device) = context.computer.devices.first()
         {
             let device = device.to_string();
-            let known = saved_state.pending_retentions.iter().find(|it| it.device == device);
+            let earlier_record = saved_state.pending_retentions.iter().find(|record| record.device == device);
             pending.push(PendingRetention {
-                name: terms.computer.name.clone(),
-                found_ms: known.map_or(self.started_ms, |it| it.found_ms),
-                notified_ms: terms.announced_ms.or(known.and_then(|it| it.notified_ms)),
+                name: context.computer.name.clone(),
+                found_ms: earlier_record.map_or(self.started_ms, |record| record.found_ms),
+                notified_ms: context.announced_ms.or(earlier_record.and_then(|record| record.notified_ms)),
                 device,
             });
         }
-        LastVersionCheck { session: self.session, state: &vault.state }.select_forgettable(&proposal).await
+        LastVersionCheck { session: self.session, state: &inputs.state }.select_forgettable(&proposal).await
     }
 
     /// Returns the complete snapshots of one computer, including recorded series that it made under a former key.
     async fn backups<'v>(
         &self,
-        vault: &'v RetentionInputs,
-        terms: &RetentionContext<'_>,
+        inputs: &'v RetentionInputs,
+        context: &RetentionContext<'_>,
         saved_state: &MaintenanceState,
     ) -> Result<Vec<KnownBackup<'v>>, SessionError> {
         let session = self.session;
-        let computer = terms.computer;
+        let computer = context.computer;
         let table = session.cluster().members().table();
-        let noted_by_any = vault.notes.series(&vault.notes.devices());
+        let series_of_all_computers = inputs.notes.series(&inputs.notes.devices());
         let mut backups = Vec::new();
-        for listed in vault.all.iter().filter(|listed| listed.snapshot.complete) {
-            // Only for another computer's guest is the preference recorded nowhere but in the backup.
-            let needs_preference = !computer.is_this && listed.by.is_some();
-            let is_damaged = vault.damaged.contains(&TreeLabel::Snapshot(listed.id.as_str().into()));
-            if is_damaged && !needs_preference {
+        for listed in inputs.snapshots.iter().filter(|listed| listed.snapshot.complete) {
+            // A guest cannot write notes, so another computer's guest states its preference only in its backups.
+            let is_by_other_guest = !computer.is_this && listed.by.is_some();
+            let is_damaged = inputs.damaged.contains(&TreeLabel::Snapshot(listed.id.as_str().into()));
+            if is_damaged && !is_by_other_guest {
                 continue;
             }
+            // A backup belongs to the computer whose notes list its series, and otherwise to the one that signed it.
             let series = series_of(listed);
-            let is_noted = terms.series.contains_key(&series);
-            // Skip a series that another computer has recorded, and a backup that this one has not signed.
-            if !is_noted && (noted_by_any.contains_key(&series) || !computer.has_signed(listed)) {
+            let is_in_noted_series = context.series.contains_key(&series);
+            let belongs_to_computer =
+                is_in_noted_series || (!series_of_all_computers.contains_key(&series) && computer.has_signed(listed));
+            if !belongs_to_computer {
                 continue;
             }
-            let is_suspect = listed.by.is_some_and(|by| table.vault_states().distrusts(session.vault_id(), by));
+
+            let is_by_revoked_guest =
+                listed.by.is_some_and(|guest| table.vault_states().distrusts(session.vault_id(), guest));
             let mut preference = None;
-            if !is_suspect && (needs_preference || !is_noted) {
-                preference = match BackupFacts::read(session, &vault.state, listed).await {
-                    Err(why) if is_loss(&why) && !needs_preference => None,
+            if !is_by_revoked_guest && (is_by_other_guest || !is_in_noted_series) {
+                preference = match BackupFacts::read(session, &inputs.state, listed).await {
+                    // The cluster has lost the record. That is tolerable unless it is the only source of the
+                    // preference.
+                    Err(error) if is_loss(&error) && !is_by_other_guest => None,
                     facts => facts?.map(|facts| facts.retention),
                 };
             }
-            // A guest's damaged backup counts as not yet seen. The policy then ignores it, except for its preference.
-            let seen_ms = saved_state.first_seen.seen_ms(listed).filter(|_| !is_damaged);
-            backups.push(KnownBackup { listed, preference, seen_ms, is_suspect });
+            // A guest's damaged backup counts as not yet searched for losses. The policy then uses only its preference.
+            let seen_ms = if is_damaged { None } else { saved_state.first_seen.seen_ms(listed) };
+            backups.push(KnownBackup { listed, preference, seen_ms, is_suspect: is_by_revoked_guest });
         }
         Ok(backups)
     }
 }
 
 /// Describes one computer's forgotten backups for the log, if there are any.
-fn summary(terms: &RetentionContext<'_>, outcome: &RetentionOutcome) -> Option<String> {
+fn summary(context: &RetentionContext<'_>, outcome: &RetentionOutcome) -> Option<String> {
     let count = human::count(outcome.to_forget.len() as u64, "old backup");
-    let detail = if !terms.computer.is_this {
-        format!(" of {:?}", terms.computer.name)
-    } else if terms.needs_space && outcome.has_vanished_files {
+    let detail = if !context.computer.is_this {
+        format!(" of {:?}", context.computer.name)
+    } else if context.needs_space && outcome.has_vanished_files {
         ", some with deleted files, as room is short".into()
     } else {
         String::new()

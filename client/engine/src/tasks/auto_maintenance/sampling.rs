@@ -10,18 +10,24 @@ use crate::tasks::{TaskError, check};
 /// The approximate size of the weekly sample, in bytes of shards.
 const SAMPLE_BYTES: f64 = 200e6;
 
+/// The share of the vault that is sampled if its size is unknown.
+const DEFAULT_SAMPLE_FRACTION: f64 = 0.001;
+
 impl AutoMaintenance<'_> {
-    /// Verifies a sample, records the result in `state`, and returns a sentence for the log.
+    /// Verifies a sample, records the result in `saved_state`, and returns a sentence for the log.
     pub(super) async fn verify_sample(
         &self,
-        state: &mut MaintenanceState,
+        saved_state: &mut MaintenanceState,
         repaired: Option<&TreeRepairReport>,
     ) -> Result<Option<String>, TaskError> {
         let session = self.session;
-        // After damage, read the same sample again. If the vault's size is unknown, sample 0.1 % of it.
-        let seed = state.damaged_sample_seed.unwrap_or(self.started_ms);
-        let fraction =
-            session.capacity().used_on_nodes().await.map_or(0.001, |bytes| (SAMPLE_BYTES / bytes as f64).min(1.0));
+        // After damage, read the same sample again.
+        let seed = saved_state.damaged_sample_seed.unwrap_or(self.started_ms);
+        let fraction = session
+            .capacity()
+            .used_on_nodes()
+            .await
+            .map_or(DEFAULT_SAMPLE_FRACTION, |bytes| (SAMPLE_BYTES / bytes as f64).min(1.0));
         let progress = Arc::default();
         let _shown = self.observer.working_on(CHECKING, &progress, session);
         let mut report = session
@@ -38,13 +44,13 @@ impl AutoMaintenance<'_> {
             || report.degraded.iter().any(|it| it.tolerated_losses().is_none());
         Ok(Some(match check::severity(&report) {
             ExitCode::Damaged => {
-                state.damaged_sample_seed = Some(seed);
+                saved_state.damaged_sample_seed = Some(seed);
                 "A sample came back damaged: 'potluck check --read-data' names the files.".into()
             }
             _ if is_partly_unreadable => "A part of the sample is on machines that are away.".into(),
             _ => {
-                state.sampled_ms = self.started_ms;
-                state.damaged_sample_seed = None;
+                saved_state.sampled_ms = self.started_ms;
+                saved_state.damaged_sample_seed = None;
                 let has_lost = repaired.is_some_and(|repaired| !repaired.damaged.is_empty());
                 format!("Read a sample back: it is sound{}.", if has_lost { ", apart from the lost data" } else { "" })
             }

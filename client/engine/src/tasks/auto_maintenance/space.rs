@@ -1,11 +1,15 @@
 //! The maintenance steps that manage space: forecasting whether the vault will run out of it, and pruning when that
 //! frees enough.
+//!
+//! *Stored bytes* include parity, and *file bytes* do not. What a prune releases stays on the nodes until the deletion
+//! grace period is over.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use potluck_proto::time_units::DAY_MS;
 
+use super::state::SizeRecord;
 use super::{AutoMaintenance, DAILY_MS, MaintenanceState, PRUNING, WARNING_DAYS, WEEKLY_MS};
 use crate::human;
 use crate::session::{Progress, Quota, TreeRepairReport};
@@ -15,11 +19,13 @@ use crate::tasks::prune::{Prune, PruneOptions};
 /// The typical daily growth is the median over this many days.
 const GROWTH_DAYS: usize = 7;
 
-/// Space is short unless it suffices for the growth of this many days plus the deletion grace period.
+/// Space is short unless it suffices for the growth of this many days plus the deletion grace period. That covers the
+/// week until the next prune, and the warning before backups are removed early.
 const FORECAST_DAYS: u64 = 7 + WARNING_DAYS;
 
-/// A prune is worthwhile if it frees one in this many stored bytes.
+/// A prune is worthwhile if it frees one in this many stored bytes: normally, and when space is short.
 const MIN_GAIN_DIVISOR: u64 = 10;
+const LOW_SPACE_MIN_GAIN_DIVISOR: u64 = 100;
 
 /// Offline nodes hide garbage from the estimate, so a prune runs at least this often.
 const MAX_PRUNE_INTERVAL_MS: u64 = 30 * DAY_MS;
@@ -27,23 +33,22 @@ const MAX_PRUNE_INTERVAL_MS: u64 = 30 * DAY_MS;
 impl MaintenanceState {
     /// Records the vault's stored bytes, at most once a day.
     fn record_size(&mut self, bytes: u64, now_ms: u64) {
-        if self.sizes.last().is_none_or(|(ms, _)| now_ms.abs_diff(*ms) >= DAILY_MS) {
+        if self.sizes.last().is_none_or(|last| now_ms.abs_diff(last.time_ms) >= DAILY_MS) {
             self.sizes.drain(..self.sizes.len().saturating_sub(GROWTH_DAYS));
-            self.sizes.push((now_ms, bytes));
+            self.sizes.push(SizeRecord { time_ms: now_ms, bytes });
         }
     }
 
     /// Returns the median daily growth of the vault's stored bytes, which a single large day does not affect.
     fn daily_growth(&self) -> u64 {
-        let per_day = |pair: &[(u64, u64)]| {
-            let (earlier_ms, earlier_bytes) = pair[0];
-            let (later_ms, later_bytes) = pair[1];
-            later_bytes.saturating_sub(earlier_bytes) / (later_ms.abs_diff(earlier_ms) / DAY_MS).max(1)
+        let growth_per_day = |pair: &[SizeRecord]| {
+            let days = (pair[1].time_ms.abs_diff(pair[0].time_ms) / DAY_MS).max(1);
+            pair[1].bytes.saturating_sub(pair[0].bytes) / days
         };
-        let mut days = Vec::from_iter(self.sizes.windows(2).map(per_day));
-        days.resize(GROWTH_DAYS, 0);
-        days.sort_unstable();
-        days[GROWTH_DAYS / 2]
+        let mut growths = Vec::from_iter(self.sizes.windows(2).map(growth_per_day));
+        growths.resize(GROWTH_DAYS, 0);
+        growths.sort_unstable();
+        growths[GROWTH_DAYS / 2]
     }
 }
 
@@ -56,79 +61,87 @@ impl AutoMaintenance<'_> {
             state.record_size(bytes, self.started_ms);
         }
         let days = session.access().lock_status().grace_period.as_millis() as u64 / DAY_MS + FORECAST_DAYS;
-        // Convert from stored bytes to file bytes.
-        let without_parity = |bytes| Quota { limit: bytes, used: 0 }.free_bytes(scheme);
-        let growth = without_parity(state.daily_growth().saturating_mul(days));
-        let waiting = self.bytes_in_grace_period().await;
-        match session.capacity().quota().await {
-            Some(quota) => {
-                let soon = Quota { used: quota.used.saturating_sub(waiting), ..quota };
-                soon.free_bytes(scheme) < growth.max(2 * quota.reserve(scheme))
-            }
-            None => session.capacity().free_for_puts(None).saturating_add(without_parity(waiting)) < growth,
-        }
+        let to_file_bytes = |stored_bytes| Quota { limit: stored_bytes, used: 0 }.free_bytes(scheme);
+        let expected_growth = to_file_bytes(state.daily_growth().saturating_mul(days));
+        let grace_period_bytes = self.bytes_in_grace_period().await;
+        let Some(quota) = session.capacity().quota().await else {
+            // Without a quota, only the nodes' free space limits the vault.
+            let free_bytes = session.capacity().free_for_puts(None).saturating_add(to_file_bytes(grace_period_bytes));
+            return free_bytes < expected_growth;
+        };
+        let quota_after_release = Quota { used: quota.used.saturating_sub(grace_period_bytes), ..quota };
+        // Even a vault that does not grow counts as short of space when it comes close to the quota's reserve.
+        let min_free_bytes = 2 * quota.reserve(scheme);
+        quota_after_release.free_bytes(scheme) < expected_growth.max(min_free_bytes)
     }
 
     /// Returns the stored bytes that earlier prunes have released, but that the deletion grace period still holds.
     async fn bytes_in_grace_period(&self) -> u64 {
-        // Live set 0 asks only for the nodes' status.
-        let replies = self.session.liveness().follow_live_set(0).await;
+        // Asking the nodes to follow live set 0 changes nothing, and only returns their status.
+        const STATUS_ONLY: u64 = 0;
+        let replies = self.session.liveness().follow_live_set(STATUS_ONLY).await;
         replies.iter().map(|reply| reply.waiting).fold(0, u64::saturating_add)
     }
-    /// Plans a prune if one is due, and runs it if it is worthwhile. Planning is due weekly, or daily if the vault has
-    /// grown by half or space is short (`is_crowded`). An interrupted prune stays due. `repaired` is the result of this
-    /// run's tree repair, if data was lost.
+
+    /// Plans a prune if one is due, and runs it if it is worthwhile. An interrupted prune stays due. `repair_report` is
+    /// set if this run has found lost data, and has tried to point the snapshots to other copies of it.
     pub(crate) async fn prune(
         &self,
         state: &mut MaintenanceState,
-        is_crowded: bool,
-        repaired: Option<&TreeRepairReport>,
+        is_low_on_space: bool,
+        repair_report: Option<&TreeRepairReport>,
     ) -> Result<Option<String>, TaskError> {
         let session = self.session;
-        let (last_plan_ms, last_needed_bytes) = state.last_prune_plan;
-        let waiting = self.bytes_in_grace_period().await;
-        let bytes = session.capacity().used_on_nodes().await.unwrap_or(0).saturating_sub(waiting);
+        let grace_period_bytes = self.bytes_in_grace_period().await;
+        let stored_bytes = session.capacity().used_on_nodes().await.unwrap_or(0).saturating_sub(grace_period_bytes);
         // Prune soon after a repair: the nodes report a lost stripe until a live set leaves it out, even if nothing
         // needs it any more.
-        let has_repaired = repaired.is_some_and(|repaired| repaired.bytes > 0);
-        let may_end_loss = repaired.is_some_and(|repaired| repaired.damaged.is_empty());
-        let has_grown_by_half = bytes / 3 > last_needed_bytes / 2;
-        let is_urgent = is_crowded || may_end_loss || has_grown_by_half;
-        if !has_repaired && !self.is_due(last_plan_ms, if is_urgent { DAILY_MS } else { WEEKLY_MS }) {
+        let has_repaired = repair_report.is_some_and(|report| report.bytes > 0);
+        let is_lost_data_unused = repair_report.is_some_and(|report| report.damaged.is_empty());
+        let has_grown_by_half = stored_bytes / 3 > state.last_prune_plan.bytes / 2;
+        let is_urgent = is_low_on_space || is_lost_data_unused || has_grown_by_half;
+        let planning_interval_ms = if is_urgent { DAILY_MS } else { WEEKLY_MS };
+        if !has_repaired && !self.is_due(state.last_prune_plan.time_ms, planning_interval_ms) {
             return Ok(None);
         }
 
         let prune = Prune::plan(session, &PruneOptions::default(), self.observer).await?.accept().await?;
-        let needed = prune.planned().on_nodes;
-        let freed = prune.planned().freed;
-        let waste = bytes.saturating_sub(needed).saturating_add(freed);
-        let min_waste = bytes / if is_crowded { 10 * MIN_GAIN_DIVISOR } else { MIN_GAIN_DIVISOR };
-        let is_worth_it = has_repaired
-            || (may_end_loss && !prune.planned().lacks_data)
-            || waste > min_waste
-            || self.is_due(
-                state.pruned_ms.max(*state.first_prune_plan_ms.get_or_insert(self.started_ms)),
-                MAX_PRUNE_INTERVAL_MS,
-            );
-        if is_worth_it {
+        // The prune releases the stripes that nothing needs, plus what it frees by repacking the others.
+        let needed_bytes = prune.planned().on_nodes;
+        let releasable_bytes = stored_bytes.saturating_sub(needed_bytes).saturating_add(prune.planned().freed);
+        let gain_divisor = if is_low_on_space { LOW_SPACE_MIN_GAIN_DIVISOR } else { MIN_GAIN_DIVISOR };
+        let ends_loss_report = has_repaired || (is_lost_data_unused && !prune.planned().lacks_data);
+        let is_worthwhile =
+            ends_loss_report || releasable_bytes > stored_bytes / gain_divisor || self.check_prune_overdue(state);
+        if is_worthwhile {
             let progress = Arc::<Progress>::default();
             let _shown = self.observer.working_on(PRUNING, &progress, session);
-            let pruned = prune.run(&progress, self.observer).await;
+            let result = prune.run(&progress, self.observer).await;
             if progress.bytes_sent.load(Ordering::Relaxed) > 0 {
                 state.record_progress(PRUNING, session.now_ms());
             }
-            pruned?;
+            result?;
             state.pruned_ms = self.started_ms;
         }
-        state.last_prune_plan = (self.started_ms, needed);
+        state.last_prune_plan = SizeRecord { time_ms: self.started_ms, bytes: needed_bytes };
+        Ok(is_worthwhile.then(|| self.describe_prune(releasable_bytes)))
+    }
 
-        let grace_ms = session.access().lock_status().grace_period.as_millis() as u64;
+    /// Returns whether the last prune is too long ago. The first call starts that period, for a vault that was never
+    /// pruned.
+    fn check_prune_overdue(&self, state: &mut MaintenanceState) -> bool {
+        let first_plan_ms = *state.first_prune_plan_ms.get_or_insert(self.started_ms);
+        self.is_due(state.pruned_ms.max(first_plan_ms), MAX_PRUNE_INTERVAL_MS)
+    }
+
+    /// Returns the sentence about a finished prune for the log.
+    fn describe_prune(&self, released_bytes: u64) -> String {
+        let grace_ms = self.session.access().lock_status().grace_period.as_millis() as u64;
         let release_note = if grace_ms > 0 {
-            format!(" That room returns on {}.", human::date(session.now_ms() + grace_ms))
+            format!(" That room returns on {}.", human::date(self.session.now_ms() + grace_ms))
         } else {
             String::new()
         };
-        Ok(is_worth_it
-            .then(|| format!("Released about {} that no backup needs any more.{release_note}", human::size(waste))))
+        format!("Released about {} that no backup needs any more.{release_note}", human::size(released_bytes))
     }
 }

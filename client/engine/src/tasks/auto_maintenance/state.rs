@@ -2,6 +2,9 @@
 //!
 //! It records when each step last ran, and the pending warnings that health checks report. The serde names are a
 //! file format. All times are in milliseconds since 1970.
+//!
+//! A *sample* is the random part of the vault that is read back each week to detect damage. A *large loss* is a mass
+//! deletion or rewrite of files.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,7 +49,7 @@ pub struct MaintenanceState {
     /// The ids of the snapshots that the last run made. Older versions stored here the last snapshot of each set of
     /// paths under retention.
     pub(crate) series: Vec<String>,
-    /// The backups of other computers that were searched for large losses.
+    /// When this computer first saw each backup of the other computers, and searched it for large losses.
     #[serde(rename = "sightings")]
     pub(crate) first_seen: FirstSeenTimes,
     /// The other computers for which retention waits for a notification, or for the 30 days after it.
@@ -57,8 +60,8 @@ pub struct MaintenanceState {
     pub(crate) low_space_since_ms: Option<u64>,
     /// When the member was warned that those backups will be removed early.
     pub(crate) warned_ms: Option<u64>,
-    /// The time and the vault's stored bytes for each of the last days.
-    pub(crate) sizes: Vec<(u64, u64)>,
+    /// The vault's size on each of the last days.
+    pub(crate) sizes: Vec<SizeRecord>,
     /// The time of the last run by the nodes' clocks, if this computer's clock was wrong.
     #[serde(rename = "true_ms")]
     pub(crate) corrected_time_ms: Option<u64>,
@@ -70,15 +73,56 @@ pub struct MaintenanceState {
     pub(crate) first_prune_plan_ms: Option<u64>,
     /// When a prune was last planned, and the stored bytes that the vault needed then.
     #[serde(rename = "weighed")]
-    pub(crate) last_prune_plan: (u64, u64),
-    /// The last day (since 1970) on which a step failed, and the number of consecutive such days.
-    failed: (u64, u32),
+    pub(crate) last_prune_plan: SizeRecord,
+    #[serde(rename = "failed")]
+    failure_streak: FailureStreak,
     /// The seed of a sample that showed damage. The same sample is read again until it passes.
     #[serde(rename = "damaged")]
     pub(crate) damaged_sample_seed: Option<u64>,
     /// While maintenance is unfinished, when it began or last made progress.
     #[serde(rename = "advanced_ms")]
     pub(crate) last_progress_ms: Option<u64>,
+}
+
+/// A number of stored bytes at one time. It is saved as a pair of numbers.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(from = "(u64, u64)", into = "(u64, u64)")]
+pub(crate) struct SizeRecord {
+    pub(super) time_ms: u64,
+    pub(super) bytes: u64,
+}
+
+impl From<(u64, u64)> for SizeRecord {
+    fn from((time_ms, bytes): (u64, u64)) -> Self {
+        Self { time_ms, bytes }
+    }
+}
+
+impl From<SizeRecord> for (u64, u64) {
+    fn from(record: SizeRecord) -> Self {
+        (record.time_ms, record.bytes)
+    }
+}
+
+/// The days on which a step has failed since the last successful run. It is saved as a pair of numbers.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(from = "(u64, u32)", into = "(u64, u32)")]
+struct FailureStreak {
+    /// The last such day, counted from 1970.
+    last_day: u64,
+    day_count: u32,
+}
+
+impl From<(u64, u32)> for FailureStreak {
+    fn from((last_day, day_count): (u64, u32)) -> Self {
+        Self { last_day, day_count }
+    }
+}
+
+impl From<FailureStreak> for (u64, u32) {
+    fn from(streak: FailureStreak) -> Self {
+        (streak.last_day, streak.day_count)
+    }
 }
 
 /// Another computer whose backups this one will apply retention to, although nobody has asked for that there. The
@@ -116,21 +160,22 @@ pub(crate) struct FirstSeenTimes {
 
 impl FirstSeenTimes {
     /// Returns the map key for a snapshot. It hashes the snapshot's key, which, unlike its id, includes the signer.
-    fn name(listed: &ListedSnapshot) -> String {
+    fn map_key(listed: &ListedSnapshot) -> String {
         blake3::hash(&listed.key).to_hex()[..16].into()
     }
 
     pub(crate) fn seen_ms(&self, listed: &ListedSnapshot) -> Option<u64> {
-        self.seen_ms.get(&Self::name(listed)).copied()
+        self.seen_ms.get(&Self::map_key(listed)).copied()
     }
 
     pub(crate) fn add(&mut self, listed: &ListedSnapshot, now_ms: u64) {
-        self.seen_ms.insert(Self::name(listed), now_ms);
+        self.seen_ms.insert(Self::map_key(listed), now_ms);
     }
 
+    /// Forgets the times of all other snapshots.
     pub(crate) fn keep_only<'a>(&mut self, snapshots: impl IntoIterator<Item = &'a ListedSnapshot>) {
-        let names = BTreeSet::from_iter(snapshots.into_iter().map(Self::name));
-        self.seen_ms.retain(|name, _| names.contains(name));
+        let keys = BTreeSet::from_iter(snapshots.into_iter().map(Self::map_key));
+        self.seen_ms.retain(|key, _| keys.contains(key));
     }
 }
 
@@ -152,7 +197,7 @@ impl MaintenanceState {
     }
 
     pub(crate) fn is_stuck(&self) -> bool {
-        self.failed.1 >= STUCK_DAYS
+        self.failure_streak.day_count >= STUCK_DAYS
     }
 
     /// Returns the computers for which retention waits for a notification, or for the 30 days after it.
@@ -161,10 +206,11 @@ impl MaintenanceState {
         &self.pending_retentions
     }
 
-    /// Records that the member was notified of the pending retentions that were found up to `event_ms`.
-    pub fn record_retention_notification(&mut self, event_ms: u64, now_ms: u64) {
-        for adoption in self.pending_retentions.iter_mut().filter(|it| it.found_ms <= event_ms) {
-            adoption.notified_ms.get_or_insert(now_ms);
+    /// Records that the member was notified at `now_ms`. The notification covers the pending retentions that were found
+    /// up to `found_until_ms`.
+    pub fn record_retention_notification(&mut self, found_until_ms: u64, now_ms: u64) {
+        for pending in self.pending_retentions.iter_mut().filter(|pending| pending.found_ms <= found_until_ms) {
+            pending.notified_ms.get_or_insert(now_ms);
         }
     }
 
@@ -173,10 +219,12 @@ impl MaintenanceState {
         self.last_progress_ms.get_or_insert(now_ms);
     }
 
-    /// Records progress in the named step, which counts even if the run is killed later.
+    /// Records progress in the named step, which counts even if the run is killed later. Only the steps that can take
+    /// longer than one run count.
     pub fn record_progress(&mut self, step: &str, now_ms: u64) {
-        if [REPAIR_STEP, CHECKING, PRUNING].contains(&step) {
-            self.last_progress_ms = self.last_progress_ms.map(|_| now_ms);
+        let is_unfinished = self.last_progress_ms.is_some();
+        if is_unfinished && [REPAIR_STEP, CHECKING, PRUNING].contains(&step) {
+            self.last_progress_ms = Some(now_ms);
         }
     }
 
@@ -187,14 +235,23 @@ impl MaintenanceState {
 
     /// Records that the member was warned that backups of deleted files will be removed early.
     pub fn record_space_warning(&mut self, now_ms: u64) {
-        // Keep the time of the first warning, and record none unless space is short.
-        self.warned_ms = self.low_space_since_ms.and(self.warned_ms.or(Some(now_ms)));
+        if self.low_space_since_ms.is_some() {
+            // Keep the time of the first warning.
+            self.warned_ms.get_or_insert(now_ms);
+        } else {
+            self.warned_ms = None;
+        }
     }
 
     /// Records whether all steps of a run succeeded.
     pub fn record_result(&mut self, succeeded: bool, now_ms: u64) {
-        let day = now_ms / DAY_MS;
-        let (last, days) = self.failed;
-        self.failed = if succeeded { (0, 0) } else { (day, days.saturating_add((day != last).into())) };
+        let today = now_ms / DAY_MS;
+        let streak = &mut self.failure_streak;
+        if succeeded {
+            *streak = FailureStreak::default();
+        } else if today != streak.last_day {
+            streak.last_day = today;
+            streak.day_count = streak.day_count.saturating_add(1);
+        }
     }
 }

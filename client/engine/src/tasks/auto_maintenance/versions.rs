@@ -3,10 +3,14 @@
 //! Such a *candidate* is kept after all if it holds the last version of a file that the policy *protects*, such as one
 //! that was deleted within 90 days. It is also kept if it holds the last good version of a *suspect* file: one that
 //! changed while it was read, or that is marked as *altered* because its change may be corruption.
+//!
+//! A candidate's neighbours are the backups before and after it in its *series*, the backups with the same signer,
+//! paths and tags. After an `--erase` was undone, a series has the same backup twice: first without the erased files,
+//! and then a *fuller* version with them.
 
 use bytes::Bytes;
 
-use super::policy::{ProtectedFiles, RetentionProposal};
+use super::policy::{ForgetCandidate, ProtectedFiles, RetentionProposal};
 use crate::computers::DELETED_FILE_RETENTION_MS;
 use crate::computers::comparison::BackupPair;
 use crate::computers::coverage::Coverage;
@@ -31,6 +35,17 @@ pub(super) struct RetentionOutcome {
     pub(super) has_vanished_files: bool,
 }
 
+/// What the check decides for one candidate.
+#[derive(Clone, Copy)]
+enum Decision {
+    Keep,
+    /// Keep it, but only because it has deleted or replaced files.
+    KeepForVanishedFiles,
+    /// Forget it although it has such files, because space is short.
+    ForgetForSpace,
+    Forget,
+}
+
 impl LastVersionCheck<'_> {
     /// Selects the candidates that are safe to forget, up to the proposal's daily limit.
     pub(super) async fn select_forgettable(
@@ -40,58 +55,86 @@ impl LastVersionCheck<'_> {
         let choices = UserChoices::of(self.session.folder());
         let mut outcome = RetentionOutcome::default();
         for candidate in &proposal.candidates {
+            if outcome.to_forget.len() >= proposal.daily_limit {
+                break;
+            }
             let series = &proposal.series[candidate.series];
-            let backup = series[candidate.position];
-            // The later backups of the same paths. Where an undone `--erase` has left several versions of one backup,
-            // take the last.
-            let versions =
-                series[candidate.position + 1..].chunk_by(|one, other| one.snapshot.time_ms == other.snapshot.time_ms);
-            let later = &Vec::from_iter(versions.filter_map(|versions| versions.last().copied()));
-            let next = later[0];
-            if outcome.to_forget.len() >= proposal.daily_limit
-                || self.has_last_good_version(backup, next, later).await?
-            {
-                continue;
+            let decision = self.decide(candidate, series, &choices).await?;
+            if matches!(decision, Decision::KeepForVanishedFiles | Decision::ForgetForSpace) {
+                outcome.has_vanished_files = true;
             }
-            // Keep a backup with files that were excluded afterwards, if a thief may have excluded them, or if it is
-            // removed only for space. The warning about early removal mentions only deleted files.
-            let keeps_excluded = candidate.is_untrusted || candidate.protected == ProtectedFiles::SacrificedForSpace;
-            if keeps_excluded && self.has_excluded_files(backup, next).await? {
-                continue;
-            }
-
-            let is_needed = match candidate.protected {
-                ProtectedFiles::Nothing => false,
-                ProtectedFiles::OwnFiles if self.has_unique_files(backup, next).await? => continue,
-                ProtectedFiles::OwnFiles => false,
-                ProtectedFiles::VanishedFiles | ProtectedFiles::SacrificedForSpace => {
-                    let previous = series[..candidate.position].last();
-                    let pair = BackupPair {
-                        previous: previous.map(|previous| self.reader(previous)),
-                        older: self.reader(backup),
-                        newer: self.reader(next),
-                        newer_ms: next.snapshot.made_ms(self.session.now_ms()),
-                    };
-                    self.has_last_version(backup, &pair, &choices).await?
-                }
-                ProtectedFiles::EveryVersion => match series[..candidate.position].last() {
-                    Some(earlier) => {
-                        self.has_unique_content(backup, next).await? || self.has_unique_content(backup, earlier).await?
-                    }
-                    None => true,
-                },
-            };
-            outcome.has_vanished_files |= is_needed;
-            if !is_needed || candidate.protected == ProtectedFiles::SacrificedForSpace {
-                outcome.to_forget.push(backup.key.clone());
+            if matches!(decision, Decision::Forget | Decision::ForgetForSpace) {
+                outcome.to_forget.push(series[candidate.position].key.clone());
             }
         }
         Ok(outcome)
     }
 
+    /// Compares a candidate with its neighbours in its `series`, and decides whether it may be forgotten.
+    async fn decide(
+        &self,
+        candidate: &ForgetCandidate,
+        series: &[&ListedSnapshot],
+        choices: &UserChoices,
+    ) -> Result<Decision, SessionError> {
+        let backup = series[candidate.position];
+        let previous = series[..candidate.position].last().copied();
+        // Of each later backup, take only its fullest version.
+        let versions =
+            series[candidate.position + 1..].chunk_by(|left, right| left.snapshot.time_ms == right.snapshot.time_ms);
+        let later = &Vec::from_iter(versions.filter_map(|versions| versions.last().copied()));
+        let next = later[0];
+        if self.has_last_good_version(backup, next, later).await? {
+            return Ok(Decision::Keep);
+        }
+        // Keep a backup with files that were excluded afterwards, if a thief may have excluded them, or if it is
+        // removed only for space. The warning about early removal mentions only deleted files.
+        let is_removed_for_space = candidate.protected == ProtectedFiles::SacrificedForSpace;
+        if (candidate.is_untrusted || is_removed_for_space) && self.has_excluded_files(backup, next).await? {
+            return Ok(Decision::Keep);
+        }
+
+        let has_vanished_files = match candidate.protected {
+            ProtectedFiles::Nothing => false,
+            // `next` is the fuller version of this backup, and must have all of its files.
+            ProtectedFiles::OwnFiles => {
+                let is_needed = self.has_files_missing_from(backup, next).await?;
+                return Ok(if is_needed { Decision::Keep } else { Decision::Forget });
+            }
+            ProtectedFiles::VanishedFiles | ProtectedFiles::SacrificedForSpace => {
+                let pair = BackupPair {
+                    previous: previous.map(|previous| self.reader(previous)),
+                    older: self.reader(backup),
+                    newer: self.reader(next),
+                    newer_ms: next.snapshot.made_ms(self.session.now_ms()),
+                };
+                self.has_deleted_or_rewritten_file(backup, &pair, choices).await?
+            }
+            // Keep both the first and the last backup with each version of a file.
+            ProtectedFiles::EveryVersion => match previous {
+                Some(previous) => {
+                    self.has_content_missing_from(backup, next).await?
+                        || self.has_content_missing_from(backup, previous).await?
+                }
+                None => true,
+            },
+        };
+        Ok(if !has_vanished_files {
+            Decision::Forget
+        } else if is_removed_for_space {
+            Decision::ForgetForSpace
+        } else {
+            Decision::KeepForVanishedFiles
+        })
+    }
+
     /// Returns whether `other` lacks the stored content of some file of `backup`. Equal chunk ids are not enough,
     /// because a thief can point them at garbage.
-    async fn has_unique_content(&self, backup: &ListedSnapshot, other: &ListedSnapshot) -> Result<bool, SessionError> {
+    async fn has_content_missing_from(
+        &self,
+        backup: &ListedSnapshot,
+        other: &ListedSnapshot,
+    ) -> Result<bool, SessionError> {
         let reader = self.reader(backup);
         let mut differences = reader.differences(&self.reader(other));
         while let Some(difference) = differences.next().await? {
@@ -101,17 +144,25 @@ impl LastVersionCheck<'_> {
                 return Ok(true);
             }
         }
+        // The diff omits files whose chunks are the same but are stored elsewhere, and only records that there were
+        // some.
         Ok(differences.has_moved())
     }
 
     /// Returns whether `backup` has a file that is missing from, or different in, its `fuller` version.
-    async fn has_unique_files(&self, backup: &ListedSnapshot, fuller: &ListedSnapshot) -> Result<bool, SessionError> {
+    async fn has_files_missing_from(
+        &self,
+        backup: &ListedSnapshot,
+        fuller: &ListedSnapshot,
+    ) -> Result<bool, SessionError> {
         let reader = self.reader(backup);
         let mut differences = reader.differences(&self.reader(fuller));
         while let Some(difference) = differences.next().await? {
-            if difference.left.is_some_and(|own| {
-                difference.right.is_none_or(|it| !self.session.snapshot_list().same_content(&own, &it))
-            }) {
+            let Some(entry) = difference.left else { continue };
+            let is_in_fuller = difference
+                .right
+                .is_some_and(|fuller_entry| self.session.snapshot_list().same_content(&entry, &fuller_entry));
+            if !is_in_fuller {
                 return Ok(true);
             }
         }
@@ -122,14 +173,14 @@ impl LastVersionCheck<'_> {
         self.session.reader(&self.state.at(&backup.snapshot))
     }
 
-    /// Returns whether the files whose deletion this snapshot first shows must still be kept.
+    /// Returns whether a backup is younger than the time for which deleted files are kept.
     fn is_recent(&self, backup: &ListedSnapshot) -> bool {
         let now_ms = self.session.now_ms();
         now_ms.saturating_sub(backup.snapshot.made_ms(now_ms)) < DELETED_FILE_RETENTION_MS
     }
 
     /// Returns whether the older backup of `pair` has a file that the newer one has deleted, replaced or excluded.
-    async fn has_last_version(
+    async fn has_deleted_or_rewritten_file(
         &self,
         backup: &ListedSnapshot,
         pair: &BackupPair,
@@ -137,8 +188,9 @@ impl LastVersionCheck<'_> {
     ) -> Result<bool, SessionError> {
         let mut differences = pair.older.differences(&pair.newer);
         while let Some(difference) = differences.next().await? {
-            let rotates = backup.snapshot.is_of_live_files() && choices.is_in_rotating_folder(&difference.key);
-            if !rotates && pair.is_deleted_or_rewritten(self.session, &difference).await? {
+            // In a rotating folder, another program expires its own backups, so its deletions are intended.
+            let is_rotating = backup.snapshot.is_of_live_files() && choices.is_in_rotating_folder(&difference.key);
+            if !is_rotating && pair.is_deleted_or_rewritten(self.session, &difference).await? {
                 return Ok(true);
             }
         }
@@ -168,11 +220,11 @@ impl LastVersionCheck<'_> {
         let gaps = self.session.snapshot_list().recorded_gaps(self.state, &next.snapshot).await?.unwrap_or_default();
         // Skip the diff unless the gaps mention a suspect file. One may also have been carried over as the earlier
         // version of a file that could not be read.
-        if gaps
+        let may_have_suspect_file = gaps
             .all()
             .iter()
-            .all(|gap| !matches!(gap.kind, GapKind::Changed | GapKind::Altered) && gap.earlier_versions == 0)
-        {
+            .any(|gap| matches!(gap.kind, GapKind::Changed | GapKind::Altered) || gap.earlier_versions > 0);
+        if !may_have_suspect_file {
             return Ok(false);
         }
         let older = self.reader(backup);
@@ -182,16 +234,15 @@ impl LastVersionCheck<'_> {
             let Some(new) = &difference.right else { continue };
             // An altered file that has also moved has its good version under another key.
             let old = difference.left.as_ref();
-            let altered_ns = |entry: &Entry| Provenance::of(entry).altered_ns;
-            // The old version was read cleanly, and the new one is the first that changed while it was read.
-            let changed_while_read = old.map(Attributes::changed_while_read) == Some(None)
-                && Attributes::changed_while_read(new) == Some(true);
-            let is_altered = altered_ns(new).is_some() && altered_ns(new) != old.and_then(altered_ns);
-            if (changed_while_read || is_altered)
-                && let Some(last) = self.last_version(&difference.key, later).await?
-                && ((changed_while_read && Attributes::changed_while_read(&last).is_some())
-                    || (is_altered && altered_ns(&last).is_some()))
-            {
+            let became_inconsistent = old.is_some_and(was_read_cleanly) && is_unclean_after_clean_version(new);
+            let became_altered = altered_ns(new).is_some() && altered_ns(new) != old.and_then(altered_ns);
+            if !became_inconsistent && !became_altered {
+                continue;
+            }
+            let Some(newest) = self.newest_version_of(&difference.key, later).await? else { continue };
+            let is_still_inconsistent = became_inconsistent && !was_read_cleanly(&newest);
+            let is_still_altered = became_altered && altered_ns(&newest).is_some();
+            if is_still_inconsistent || is_still_altered {
                 return Ok(true);
             }
         }
@@ -199,7 +250,7 @@ impl LastVersionCheck<'_> {
     }
 
     /// Returns a file's last version in a series, if the file still exists or was deleted recently.
-    async fn last_version(&self, key: &[u8], series: &[&ListedSnapshot]) -> Result<Option<Entry>, SessionError> {
+    async fn newest_version_of(&self, key: &[u8], series: &[&ListedSnapshot]) -> Result<Option<Entry>, SessionError> {
         for backup in series.iter().rev() {
             match self.reader(backup).get(key).await? {
                 None if self.is_recent(backup) => {}
@@ -208,4 +259,19 @@ impl LastVersionCheck<'_> {
         }
         Ok(None)
     }
+}
+
+/// Returns whether a file stayed the same while the backup read it.
+fn was_read_cleanly(entry: &Entry) -> bool {
+    Attributes::changed_while_read(entry).is_none()
+}
+
+/// Returns whether a file changed while the backup read it, and an earlier snapshot has a clean version.
+fn is_unclean_after_clean_version(entry: &Entry) -> bool {
+    Attributes::changed_while_read(entry) == Some(true)
+}
+
+/// Returns the time with which a file is marked as altered, if it is.
+fn altered_ns(entry: &Entry) -> Option<i64> {
+    Provenance::of(entry).altered_ns
 }

@@ -25,24 +25,32 @@ pub struct ReclaimableSpace {
 }
 
 impl ReclaimableSpace {
-    /// Returns `None` if the amount is insignificant, or cannot be computed in time. `uploading` is the number of file
-    /// bytes that may be on the nodes for a future commit, and must not count as deleted.
-    pub(crate) async fn estimate(session: &Session, state: &State, uploading: u64) -> Option<Self> {
-        let plan = Box::pin(session.maintenance().plan_prune(state, f64::from(MAX_UNUSED) / 100.0));
-        let both = async { tokio::join!(plan, session.capacity().used_on_nodes()) };
-        let (plan, on_nodes) = tokio::time::timeout(ESTIMATE_TIMEOUT, both).await.ok()?;
+    /// Returns `None` if the amount is insignificant, or cannot be computed in time. `uncommitted_bytes` is the number
+    /// of file bytes that may be on the nodes for a future commit, and must not count as deleted.
+    pub(crate) async fn estimate(session: &Session, state: &State, uncommitted_bytes: u64) -> Option<Self> {
+        let max_unused_fraction = f64::from(MAX_UNUSED) / 100.0;
+        let plan = Box::pin(session.maintenance().plan_prune(state, max_unused_fraction));
+        let queries = async { tokio::join!(plan, session.capacity().used_on_nodes()) };
+        let (plan, used_shard_bytes) = tokio::time::timeout(ESTIMATE_TIMEOUT, queries).await.ok()?;
         let plan = plan.ok()?;
         // The data that an unreadable part refers to is unknown, and would count as deleted.
-        if !plan.losses.all.is_empty() {
+        let has_unreadable_parts = !plan.losses.all.is_empty();
+        if has_unreadable_parts {
             return None;
         }
+
+        // A prune deletes the stripes that nothing refers to, and frees more by repacking partly used ones.
         let scheme = session.scheme();
         let without_parity = |shard_bytes: u64| shard_bytes / scheme.n() as u64 * scheme.k() as u64;
-        let stored = without_parity(on_nodes?);
-        let unneeded = stored.saturating_sub(without_parity(plan.on_nodes));
-        let bytes = unneeded.saturating_sub(uploading).saturating_add(plan.freed);
-        (bytes > stored / SIGNIFICANCE_DIVISOR)
-            .then(|| Self { bytes, has_grace_period: !session.access().lock_status().grace_period.is_zero() })
+        let stored_bytes = without_parity(used_shard_bytes?);
+        let referenced_bytes = without_parity(plan.on_nodes);
+        let unreferenced_bytes = stored_bytes.saturating_sub(referenced_bytes).saturating_sub(uncommitted_bytes);
+        let freed_by_repacking = plan.freed;
+        let bytes = unreferenced_bytes.saturating_add(freed_by_repacking);
+        if bytes <= stored_bytes / SIGNIFICANCE_DIVISOR {
+            return None;
+        }
+        Some(Self { bytes, has_grace_period: !session.access().lock_status().grace_period.is_zero() })
     }
 
     /// Returns the amount and the command that frees it, as a sentence fragment.

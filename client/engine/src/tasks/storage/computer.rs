@@ -3,6 +3,8 @@
 //! A computer may back up different paths at different times, so each path is taken from its newest backup. Its backups
 //! include those of the lost computers that it has replaced, whose files may have had other paths. So a file has a
 //! *stored key*, its path in one snapshot, and a *current key*, its path on today's computer.
+//!
+//! A *source* (`BrowseSource`) is one backup, or the live files if it has no snapshot. A *root* is one backed-up path.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -61,12 +63,24 @@ async fn size_in(source: &BrowseSource, key: &Bytes) -> Result<u64, SessionError
     }
 }
 
+/// Returns the inner one of two nested keys, which is all that they have in common. Returns `None` if they are not
+/// nested.
+fn intersection<'k>(root: &'k Bytes, key: &'k Bytes) -> Option<&'k Bytes> {
+    if path::is_within(root, key) {
+        Some(root)
+    } else if path::is_within(key, root) {
+        Some(key)
+    } else {
+        None
+    }
+}
+
 impl<'a> LastBackups<'a> {
     /// Selects the latest backups from one computer's `history`, sorted newest first. Returns `None` if it has no
     /// files.
     pub(super) async fn of(history: &[&'a BrowseSource]) -> Result<Option<Self>, SessionError> {
         let mut roots = Vec::<BackupRoot<'a>>::new();
-        let mut seen = Vec::<Bytes>::new();
+        let mut covered_folders = Vec::<Bytes>::new();
         for source in history {
             let paths = match &source.snapshot {
                 Some(listed) if listed.snapshot.is_of_live_files() => continue,
@@ -75,10 +89,10 @@ impl<'a> LastBackups<'a> {
             };
             for stored in paths {
                 let Ok(folder) = path::dir(stored).map(|folder| source.current_key(&folder)) else { continue };
-                if seen.iter().any(|newer| path::is_within(&folder, newer)) {
+                if covered_folders.iter().any(|newer| path::is_within(&folder, newer)) {
                     continue;
                 }
-                seen.push(folder);
+                covered_folders.push(folder);
                 if let Some((key, _)) = reader_of(source).lookup(stored).await? {
                     roots.push(BackupRoot { source, root: source.current_key(&key) });
                 }
@@ -97,34 +111,40 @@ impl<'a> LastBackups<'a> {
     /// Returns the deepest folder that contains all files.
     pub async fn common_folder(&self) -> Result<SizedPath<'a>, SessionError> {
         let newest = &self.roots[0];
-        let is_top = |key: &Bytes| {
+        let contains_all_roots = |key: &Bytes| {
             (key.is_empty() || key.ends_with(b"/")) && self.roots.iter().all(|backup| backup.root.starts_with(key))
         };
-        let mut top = newest.root.clone();
-        while !is_top(&top) {
-            top.truncate(path::parent(&top).len());
+        let mut common_key = newest.root.clone();
+        while !contains_all_roots(&common_key) {
+            common_key.truncate(path::parent(&common_key).len());
         }
-        Ok(SizedPath { source: newest.source, bytes: self.size(&top).await?, key: top })
+        Ok(SizedPath { source: newest.source, bytes: self.size(&common_key).await?, key: common_key })
     }
 
     /// Returns the bytes at or below a current key. Where backups overlap, only the newest counts.
+    ///
+    /// For example, with a new backup of `/home/a` and an old one of `/home`, the size of `/home` is that of the new
+    /// backup, plus the old one without its own `/home/a`.
     async fn size(&self, key: &Bytes) -> Result<u64, SessionError> {
-        let mut total = 0_u64;
-        let mut counted = Vec::<&Bytes>::new();
+        let mut total_bytes = 0_u64;
+        // The keys whose sizes newer backups have contributed. None of them lies inside another.
+        let mut counted_keys = Vec::<&Bytes>::new();
         for BackupRoot { source, root } in &self.roots {
-            // Of two nested paths, the inner one is the overlap. Subtract the parts of it that newer backups have.
-            let overlap = if path::is_within(root, key) { root } else { key };
-            if !path::is_within(overlap, root) || counted.iter().any(|newer| path::is_within(overlap, newer)) {
+            let Some(shared_key) = intersection(root, key) else { continue };
+            let is_already_counted = counted_keys.iter().any(|counted_key| path::is_within(shared_key, counted_key));
+            if is_already_counted {
                 continue;
             }
-            let mut bytes = size_in(source, overlap).await?;
-            for newer in Vec::from_iter(counted.extract_if(.., |newer| path::is_within(newer, overlap))) {
-                bytes = bytes.saturating_sub(size_in(source, newer).await?);
+            let mut bytes = size_in(source, shared_key).await?;
+            let counted_inside =
+                Vec::from_iter(counted_keys.extract_if(.., |counted_key| path::is_within(counted_key, shared_key)));
+            for counted_key in counted_inside {
+                bytes = bytes.saturating_sub(size_in(source, counted_key).await?);
             }
-            counted.push(overlap);
-            total = total.saturating_add(bytes);
+            counted_keys.push(shared_key);
+            total_bytes = total_bytes.saturating_add(bytes);
         }
-        Ok(total)
+        Ok(total_bytes)
     }
 
     /// Returns the largest children of the folder with this current key.
@@ -137,8 +157,9 @@ impl<'a> LastBackups<'a> {
                 break;
             }
             // The backup's path lies below the folder. Add the child that leads to it.
-            let Some(rest) = root.strip_prefix(&folder[..]) else { continue };
-            let name_len = rest.iter().position(|byte| *byte == b'/').map_or(rest.len(), |slash| slash + 1);
+            let Some(relative_root) = root.strip_prefix(&folder[..]) else { continue };
+            let name_len =
+                relative_root.iter().position(|byte| *byte == b'/').map_or(relative_root.len(), |slash| slash + 1);
             let child = root.slice(..folder.len() + name_len);
             if !children.contains_key(&child) {
                 let bytes = self.size(&child).await?;

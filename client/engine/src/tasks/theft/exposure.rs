@@ -99,32 +99,34 @@ async fn locate(
     entry: &Entry,
 ) -> ExposedFile {
     // A snapshot that cannot be read now may have it.
-    let has = async |state: &State| match session.reader(state).with_catalog().get(key).await {
+    let has_version = async |state: &State| match session.reader(state).with_catalog().get(key).await {
         Ok(stored) => stored.is_some_and(|stored| session.snapshot_list().same_content(&stored, entry)),
         Err(_) => true,
     };
     let mut snapshots = Vec::new();
-    for one in all_snapshots {
-        if has(&state.at(&one.snapshot)).await {
-            snapshots.push(one.id.clone());
+    for listed_snapshot in all_snapshots {
+        if has_version(&state.at(&listed_snapshot.snapshot)).await {
+            snapshots.push(listed_snapshot.id.clone());
         }
     }
-    ExposedFile { path: human::name(key).to_string(), snapshots, present: has(state).await }
+    ExposedFile { path: human::name(key).to_string(), snapshots, present: has_version(state).await }
 }
 
 impl PhraseExposure {
     /// Searches the small files of all snapshots and the live files. Gives up after about four minutes.
     pub async fn search(session: &Session) -> Result<Self, SessionError> {
         let state = session.state().await?;
-        let (mut all_snapshots, unlisted) = session.snapshot_list().readable(&state).await?;
+        let (mut all_snapshots, unreadable) = session.snapshot_list().readable(&state).await?;
         // With this order, the diffs between neighbours are small.
-        all_snapshots.sort_by_key(|one| (one.snapshot.device, one.snapshot.paths.clone()));
+        all_snapshots
+            .sort_by_key(|listed_snapshot| (listed_snapshot.snapshot.device, listed_snapshot.snapshot.paths.clone()));
+        // The first state is an empty tree, so that the first diff lists all live files.
         let mut states = vec![state.at(&Snapshot::default()), state.clone()];
-        states.extend(all_snapshots.iter().map(|one| state.at(&one.snapshot)));
+        states.extend(all_snapshots.iter().map(|listed_snapshot| state.at(&listed_snapshot.snapshot)));
         let mut candidates = Candidates::new();
         let listed =
             timeout_at(Instant::now() + PHASE_TIMEOUT, collect_candidates(session, &states, &mut candidates)).await;
-        let mut complete = unlisted.lost == 0 && matches!(listed, Ok(Ok(true)));
+        let mut complete = unreadable.lost == 0 && matches!(listed, Ok(Ok(true)));
 
         let reader = session.reader(&state);
         let secrets = SecretFinder::of(session);
@@ -133,11 +135,11 @@ impl PhraseExposure {
             let file = reader.open(entry.clone());
             async move { (file.read_at(0, entry.size as usize).await, key, entry) }
         };
-        let mut left = candidates.len();
+        let mut unread_count = candidates.len();
         let mut found = Vec::new();
         let mut reads = stream::iter(candidates).map(read).buffer_unordered(CONCURRENT_READS);
         while let Ok(Some((bytes, key, entry))) = timeout_at(deadline, reads.next()).await {
-            left -= 1;
+            unread_count -= 1;
             complete &= bytes.is_ok();
             let is_known =
                 found.iter().any(|(other, known)| *other == key && session.snapshot_list().same_content(known, &entry));
@@ -151,6 +153,6 @@ impl PhraseExposure {
         for (key, entry) in &found {
             files.push(locate(session, &state, &all_snapshots, key, entry).await);
         }
-        Ok(Self { files, complete: complete && left == 0 })
+        Ok(Self { files, complete: complete && unread_count == 0 })
     }
 }
