@@ -9,7 +9,7 @@
 //!
 //! 1. Devices A and B prune at the same time, so each publishes its own live set with the number 5.
 //! 2. A's head reaches a quorum first, and most nodes begin to enforce A's live set.
-//! 3. B's head is now late, as is a head that is still based on live set 4. A head that has merged A's is timely.
+//! 3. B's head is now late, as is a head that is still based on live set 4. A head that merges both is timely.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;

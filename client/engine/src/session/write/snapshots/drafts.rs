@@ -138,7 +138,7 @@ impl Writer {
         self.insert_snapshot(by, replaced, Snapshot { files: draft.files.clone(), ..description }).await
     }
 
-    /// Replaces the snapshot `replaced`, keeping its author.
+    /// Puts `snapshot` in the place of `replaced`, and keeps the author.
     pub(crate) async fn replace_snapshot(
         &mut self,
         replaced: &ListedSnapshot,
@@ -148,7 +148,7 @@ impl Writer {
         self.insert_snapshot(replaced.by, Some(replaced.key.clone()), snapshot.clipped()).await
     }
 
-    /// Inserts a snapshot, replacing `replaced` if given. `by` is the guest that made it.
+    /// Inserts a snapshot, and removes the one with the key `replaced`, if given. `by` is the guest that made it.
     pub(in crate::session) async fn insert_snapshot(
         &mut self,
         by: Option<DeviceId>,

@@ -88,7 +88,7 @@ impl Upload {
         appended.map(|_| chunks.stored)
     }
 
-    /// Like `append`, but should_pause soon after `until`, and then returns the rest of the source.
+    /// Like `append`, but pauses soon after `until`, and then returns the rest of the source.
     pub(in crate::session::write) async fn append_until<R: Read + Send + 'static>(
         &mut self,
         source: PreparedSource<R>,
