@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::staging::Staging;
+use super::staging::{Staging, StagingUsage};
 use super::{Volume, VolumeError};
 use crate::session::{Quota, Session, free_on_nodes};
 
@@ -274,7 +274,7 @@ impl SpaceMonitor<'_> {
     /// Decides whether `len` bytes can be staged now. Also requests an upload once the staging is more than half full.
     fn admit(&self, len: u64) -> Result<Admission, VolumeError> {
         let usage = self.volume.view().overlay.staging.as_ref().ok_or(VolumeError::ReadOnly)?.usage();
-        let (used, limit) = usage.map_err(|error| self.volume.notifier.disk_failed(&error))?;
+        let StagingUsage { used, limit } = usage.map_err(|error| self.volume.notifier.disk_failed(&error))?;
         if padded(len) >= self.writable_bytes() {
             return Ok(Admission::VaultFull);
         }

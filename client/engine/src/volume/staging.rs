@@ -202,6 +202,13 @@ pub enum UploadScope {
     NoData,
 }
 
+/// How full a staging is, in bytes.
+pub(super) struct StagingUsage {
+    pub(super) used: u64,
+    /// The maximum that the configured limit and the disk allow.
+    pub(super) limit: u64,
+}
+
 /// An open and locked staging folder.
 pub struct Staging {
     pub(super) folder: PathBuf,
@@ -286,14 +293,14 @@ impl Staging {
         self.journal.end
     }
 
-    /// Returns the bytes in use, and the maximum that the configured limit and the disk allow.
-    pub(super) fn usage(&self) -> io::Result<(u64, u64)> {
+    /// Returns how full the staging is. It asks the disk for its free space.
+    pub(super) fn usage(&self) -> io::Result<StagingUsage> {
         let used = self.journal.bytes;
         let disk_limit = self.journal.disk.free()?.saturating_add(used).saturating_sub(DISK_RESERVE);
         // Changes without data take no disk space after a checkpoint. To bound them too, their memory above
         // `MEMORY_LIMIT` counts against the limit.
         let excess_memory = self.changes.memory.saturating_sub(MEMORY_LIMIT) as u64;
-        Ok((used, self.limit.saturating_sub(excess_memory).min(disk_limit)))
+        Ok(StagingUsage { used, limit: self.limit.saturating_sub(excess_memory).min(disk_limit) })
     }
 
     /// Whether the changes that an upload could commit have reached `MEMORY_LIMIT`.
@@ -394,13 +401,13 @@ impl Staging {
             let staged_change = self.changes().get(&key);
             let since_ms = match &unfinished {
                 Some(unfinished) => self.unfinished_since(unfinished),
-                None => staged_change.map(|staged_change| staged_change.since_ms),
+                None => staged_change.map(|change| change.since_ms),
             };
             for draft in draft.iter_mut().chain(&mut unfinished).filter(|draft| !draft.is_staged()) {
                 Arc::make_mut(draft).id = next_id;
                 next_id += 1;
             }
-            let base_version = staged_change.map_or(previous_version, |staged_change| staged_change.base_version);
+            let base_version = staged_change.map_or(previous_version, |change| change.base_version);
             let since_ms = since_ms.unwrap_or(now_ms);
             records.push((
                 key,

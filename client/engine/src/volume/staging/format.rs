@@ -38,8 +38,16 @@ const SET_UNFINISHED: u8 = 6;
 const FINISH: u8 = 7;
 const MOVE: u8 = 8;
 
-/// The versions that commits have sent, by key. Each has the journal position at which its commit copied the changes.
-pub(super) type SentVersions = BTreeMap<Bytes, Vec<(ContentVersion, u64)>>;
+/// The versions that commits have sent, by key.
+pub(super) type SentVersions = BTreeMap<Bytes, Vec<SentVersion>>;
+
+/// One version of a file that a commit has sent.
+#[derive(Clone, Copy)]
+pub(super) struct SentVersion {
+    pub(super) version: ContentVersion,
+    /// The journal position at which that commit copied the changes.
+    pub(super) commit_position: u64,
+}
 
 type Decoded<T> = Result<T, DecodeError>;
 
@@ -140,7 +148,7 @@ pub(super) fn encode_sent(keys_position: u64, sent: &SentVersions) -> Vec<u8> {
     with_checksum(|out| {
         out.varint(keys_position);
         for (key, versions) in sent {
-            for (version, commit_position) in versions {
+            for SentVersion { version, commit_position } in versions {
                 out.bytes(key).u64(version.0).varint(*commit_position);
             }
         }
@@ -153,7 +161,9 @@ pub(super) fn decode_sent(bytes: &[u8]) -> Decoded<(u64, SentVersions)> {
     let keys_position = if *format_version >= 2 { decode_position(input)? } else { 0 };
     let mut sent = SentVersions::new();
     while input.left() > 0 {
-        sent.entry(decode_key(input)?).or_default().push((decode_version(input)?, decode_position(input)?));
+        let key = decode_key(input)?;
+        let sent_version = SentVersion { version: decode_version(input)?, commit_position: decode_position(input)? };
+        sent.entry(key).or_default().push(sent_version);
     }
     Ok((keys_position, sent))
 }

@@ -45,7 +45,7 @@ impl Staging {
         let torn = journal.end.saturating_sub(replay_end);
         journal.preserve_tail(replay_end).map_err(io_error(path))?;
         // Continue after every position that a commit has seen, so that no position is used twice.
-        let commit_positions = sent.values().flatten().map(|(_, position)| *position);
+        let commit_positions = sent.values().flatten().map(|sent_version| sent_version.commit_position);
         journal.resume_after(commit_positions.chain(move_attempts.last_position()).fold(replay_end, u64::max));
         forget_versions_sent_after(&mut sent, replay_end);
 
@@ -106,7 +106,7 @@ fn load_checkpoint(journal: &Journal, path: &Path) -> Result<(u64, ChangeSet), S
 /// They are newer than the recovered changes, so the next commit must treat them as another device's and keep them.
 fn forget_versions_sent_after(sent: &mut SentVersions, replay_end: u64) {
     sent.retain(|_, versions| {
-        versions.retain(|(_, commit_position)| *commit_position <= replay_end);
+        versions.retain(|sent_version| sent_version.commit_position <= replay_end);
         !versions.is_empty()
     });
 }

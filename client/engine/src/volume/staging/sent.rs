@@ -14,7 +14,7 @@ use std::io;
 
 use bytes::Bytes;
 
-use super::format::SentVersions;
+use super::format::{SentVersion, SentVersions};
 use super::{ContentVersion, FrozenChanges, SENT_FILE, StagedChange, Staging, format};
 use crate::local::home::is_full;
 
@@ -28,7 +28,8 @@ pub(in crate::volume) fn unpublished_key(record_key: &[u8]) -> Bytes {
 
 /// If a commit has sent this version for `key`, returns the position at which it copied the changes.
 fn commit_position_of(sent: &SentVersions, key: &[u8], version: ContentVersion) -> Option<u64> {
-    sent.get(key)?.iter().find(|(sent_version, _)| *sent_version == version).map(|(_, position)| *position)
+    let sent_version = sent.get(key)?.iter().find(|sent_version| sent_version.version == version)?;
+    Some(sent_version.commit_position)
 }
 
 impl FrozenChanges {
@@ -48,8 +49,8 @@ impl FrozenChanges {
     pub(in crate::volume) fn unpublished(&self) -> impl Iterator<Item = (Bytes, ContentVersion)> {
         let records = self.sent.iter().take_while(|(key, _)| key.starts_with(UNPUBLISHED_PREFIX));
         records.filter_map(|(key, versions)| {
-            let (version, _) = versions.first()?;
-            Some((key.slice(UNPUBLISHED_PREFIX.len()..), *version))
+            let record_key = key.slice(UNPUBLISHED_PREFIX.len()..);
+            Some((record_key, versions.first()?.version))
         })
     }
 }
@@ -72,7 +73,7 @@ impl Staging {
         self.sent.clone_from(&frozen.sent);
         for (key, version) in versions {
             if !self.has_sent(&key, version) {
-                self.sent.entry(key).or_default().push((version, frozen.position));
+                self.sent.entry(key).or_default().push(SentVersion { version, commit_position: frozen.position });
             }
         }
         let bytes = format::encode_sent(frozen.position, &self.sent);

@@ -307,7 +307,7 @@ fn a_removed_file_that_is_still_written_keeps_no_segment() {
             .edit_unnamed(&mut draft, DraftEdit::Write(RangeUpdate { range: at..at + 1, size: 2, now_ns: 0 }, byte))
             .unwrap();
     }
-    assert_eq!((bytes_of(&draft), staging.usage().unwrap().0), (b"xy".into(), 0));
+    assert_eq!((bytes_of(&draft), staging.usage().unwrap().used), (b"xy".into(), 0));
 }
 
 #[test]

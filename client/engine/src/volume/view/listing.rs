@@ -33,7 +33,7 @@ pub(super) const FULL_LISTINGS_AFTER_LOOKUP: u8 = 64;
 
 /// The key, relative to its folder, at which a listing starts. It skips the folder's own entry, whose relative key is
 /// empty, and the hidden folder of snapshots, whose key begins with a zero byte.
-const FIRST_KEY: Bytes = Bytes::from_static(b"\x01");
+const FIRST_KEY: &[u8] = b"\x01";
 
 /// The longest name that the kernel accepts, in bytes. A longer one would fail its whole folder's listing.
 const NAME_LIMIT: usize = 1024;
@@ -60,7 +60,7 @@ impl ListCursor {
     /// Returns the last known point at or before `offset`, or else the start of the folder.
     fn point_before(&self, offset: u64) -> ResumePoint {
         let known_point = self.resume_points.iter().rfind(|point| point.offset <= offset);
-        known_point.cloned().unwrap_or(ResumePoint { offset: OFFSET_AFTER_DOTS, key: FIRST_KEY })
+        known_point.cloned().unwrap_or(ResumePoint { offset: OFFSET_AFTER_DOTS, key: Bytes::from_static(FIRST_KEY) })
     }
 
     /// Remembers a point. Only the points from the request's `start_offset` on are kept, one for each offset, so the
