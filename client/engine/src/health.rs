@@ -9,6 +9,7 @@
 mod answer;
 mod dismissals;
 mod facts;
+mod findings;
 mod legacy;
 mod notifications;
 mod policy;
@@ -25,7 +26,8 @@ pub use self::facts::{
     ComputerBackups, HealthStatus, LatestBackups, LocalFacts, NodeReports, ScheduledBackup, TheftProtection,
     staleness_warnings,
 };
-pub use self::notifications::{HealthFindings, NotificationState, PendingNotification};
+pub use self::findings::HealthFindings;
+pub use self::notifications::{NotificationState, PendingNotification};
 pub use self::policy::{Effect, Policy, ProblemKind};
 pub use self::problem::Problem;
 pub use self::web_ui::{SpaceUsage, WebUiStatus};

@@ -6,7 +6,7 @@
 //! `sheet` or in a `token`. This module does no I/O and reads no clock: all storage goes through [`NodeStore`].
 //!
 //! A *pointer* locates a chunk in a stripe. A stripe is *open* while it is being filled, and has no id until it is
-//! coded.
+//! coded. A `PendingPointer` may lead into such a stripe. A *chunk list* is a stored list of a large file's chunks.
 
 pub mod attributes;
 pub mod chunker;
@@ -86,7 +86,7 @@ pub enum VaultError {
     /// Changes must be sorted by path, without duplicates. The tree is unchanged.
     #[error("changes are not sorted by path: {0:?} comes after a path that is not smaller")]
     Unsorted(String),
-    /// A pointer leads into an open stripe, but only finished ones can be read here.
+    /// A pointer leads into a stripe that has no id yet, but only coded stripes can be read here.
     #[error(transparent)]
     Unsealed(#[from] Unsealed),
     /// The underlying store failed.
@@ -101,12 +101,12 @@ pub trait StoredObject: Sync {
     /// Computes the object's id.
     fn id(&self, keys: &VaultKeys) -> ChunkId;
 
-    /// Encodes the object for the stripe `place`. Fails with [`Unsealed`] if it points into another stripe that has no
-    /// id yet: wait for that stripe and retry.
-    fn encode(&self, place: &dyn EncodingTarget) -> Result<Vec<u8>, Unsealed>;
+    /// Encodes the object for the stripe that will hold it, because pointers into that stripe are stored without its
+    /// id. Fails if the object points into another stripe that has no id yet: wait for that stripe and retry.
+    fn encode(&self, target: &dyn EncodingTarget) -> Result<Vec<u8>, Unsealed>;
 
-    /// Checks that the output of [`StoredObject::encode`] decodes in the stripe `container`.
-    fn read_back(&self, plain: &[u8], container: StripeRef) -> Result<(), VaultError>;
+    /// Checks that the output of [`StoredObject::encode`] can be decoded when it is read from `stripe`.
+    fn read_back(&self, encoded: &[u8], stripe: StripeRef) -> Result<(), VaultError>;
 
     /// Whether so much depends on the object that it needs more parity than file data (`pack::metadata_scheme`).
     fn needs_extra_parity(&self) -> bool {

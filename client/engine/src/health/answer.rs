@@ -3,13 +3,16 @@
 //!
 //! The nodes give a *verdict* on the stored data: Yes, Careful, No or Unknown. A *concern* is a problem that they
 //! cannot see, such as an overdue backup. Concerns can make the answer worse, but never better.
+//!
+//! The answer exists in two scopes. The one for this member's vault is shown to the user. The one for the whole cluster
+//! decides the exit code.
 
 use potluck_proto::verdict::{SafetyAnswer, Verdict};
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
 use super::facts::{HealthStatus, NodeReports, TheftProtection};
-use super::policy::{Effect, ProblemKind};
+use super::policy::Effect;
 use super::problem::Problem;
 use crate::exit::ExitCode;
 use crate::local::home::VaultFolder;
@@ -25,37 +28,35 @@ pub struct Concern {
     pub advice: String,
 }
 
-/// Returns the index of the worst concern, if it overrides the verdict on the `stored` data. A loss turns any verdict
-/// into No. Other concerns only override a Yes, because any other verdict is worse or may hide something worse.
-fn overriding_concern(stored: SafetyAnswer, problems: &[Problem]) -> Option<usize> {
-    let worst = problems.iter().position(|problem| problem.kind.policy().concern.is_some())?;
-    let is_new_loss = problems[worst].effect == Effect::No && stored != SafetyAnswer::No;
-    (is_new_loss || stored == SafetyAnswer::Yes).then_some(worst)
+/// Returns the index of the worst concern in `problems`, if it overrides the nodes' answer. A concern with the effect
+/// No, such as a lost backup, overrides any other answer. The remaining concerns only override a Yes, because any other
+/// answer is worse or may hide something worse.
+fn overriding_concern(nodes_answer: SafetyAnswer, problems: &[Problem]) -> Option<usize> {
+    let worst_index = problems.iter().position(|problem| problem.kind.is_concern())?;
+    let worsens_to_no = problems[worst_index].effect == Effect::No && nodes_answer != SafetyAnswer::No;
+    (worsens_to_no || nodes_answer == SafetyAnswer::Yes).then_some(worst_index)
 }
 
-/// Combines the verdict on the stored data with the concerns.
-fn verdict(stored: Verdict, problems: &[Problem]) -> Verdict {
-    let Some(worst) = overriding_concern(stored.answer, problems).map(|index| &problems[index]) else { return stored };
-    let advice = Some(worst.guidance());
-    match worst.effect {
-        Effect::No => Verdict {
-            answer: SafetyAnswer::No,
-            text: format!("No: {}.", worst.text),
-            advice,
-            may_fail: None,
-            counting: false,
-        },
-        _ => Verdict { answer: SafetyAnswer::Careful, text: format!("Careful: {}.", worst.text), advice, ..stored },
+/// Returns the nodes' verdict, made worse by the concern that overrides it, if there is one.
+fn apply_concerns(nodes_verdict: Verdict, problems: &[Problem]) -> Verdict {
+    let Some(index) = overriding_concern(nodes_verdict.answer, problems) else { return nodes_verdict };
+    let concern = &problems[index];
+    let advice = Some(concern.guidance());
+    if concern.effect == Effect::No {
+        let text = format!("No: {}.", concern.text);
+        Verdict { answer: SafetyAnswer::No, text, advice, may_fail: None, counting: false }
+    } else {
+        let text = format!("Careful: {}.", concern.text);
+        Verdict { answer: SafetyAnswer::Careful, text, advice, ..nodes_verdict }
     }
 }
 
 impl HealthStatus {
     /// Returns a line for each thing that waits for a person or for the cluster. This is the JSON field `waiting`.
     fn pending_lines(&self) -> Vec<String> {
-        use ProblemKind::{Behind, NodeDown, Room, Sheet, Thinning};
-
-        let is_pending = |problem: &&Problem| matches!(problem.kind, NodeDown | Room | Thinning | Sheet | Behind);
-        self.problems().iter().filter(is_pending).map(Problem::line).chain(self.unfinished_work()).collect()
+        let problems = self.problems();
+        let waiting_problems = problems.iter().filter(|problem| problem.kind.is_listed_as_waiting());
+        waiting_problems.map(Problem::line).chain(self.unfinished_work()).collect()
     }
 
     /// Returns the concerns, worst first.
@@ -70,23 +71,20 @@ impl HealthStatus {
     /// Returns the answer to "is the data safe?" for this computer and this member's vault.
     #[must_use]
     pub fn answer(&self) -> Verdict {
-        verdict(self.answer_on_stored(), &self.problems())
+        apply_concerns(self.answer_on_stored(), &self.problems())
     }
 
     /// Returns the index of the problem that [`HealthStatus::answer`] names.
     #[must_use]
     pub fn leading_problem(&self, problems: &[Problem]) -> Option<usize> {
-        // These three kinds of problems only restate the nodes' verdict.
-        let is_on_stored =
-            |problem: &Problem| matches!(problem.kind, ProblemKind::No | ProblemKind::Careful | ProblemKind::Unknown);
-        overriding_concern(self.answer_on_stored().answer, problems).or_else(|| problems.iter().position(is_on_stored))
+        let concern_index = overriding_concern(self.answer_on_stored().answer, problems);
+        concern_index.or_else(|| problems.iter().position(|problem| problem.kind.restates_verdict()))
     }
 
-    /// Returns the worse of [`HealthStatus::answer`] and the verdict on the whole cluster. The exit code is based on
-    /// this.
+    /// Like [`HealthStatus::answer`], but for the data of all members. The exit code is based on this.
     #[must_use]
     pub(crate) fn verdict(&self) -> Verdict {
-        verdict(self.verdict_on_stored(), &self.problems())
+        apply_concerns(self.verdict_on_stored(), &self.problems())
     }
 
     /// Returns the exit code of `potluck status`. `failure` is the error's code, if gathering the facts has failed.
@@ -96,7 +94,7 @@ impl HealthStatus {
         match (verdict.answer, failure) {
             (SafetyAnswer::Unknown, Some(code)) => code,
             (SafetyAnswer::Unknown, None) if self.rolled_back => ExitCode::Damaged,
-            // A verdict that is only pending exits with 0, which must not hide a concern.
+            // The nodes are still counting their stripes. That alone exits with 0, which must not hide a concern.
             (SafetyAnswer::Unknown, None) if verdict.counting && !self.concerns().is_empty() => ExitCode::Careful,
             _ => ExitCode::of_verdict(&verdict),
         }
@@ -107,14 +105,19 @@ impl TheftProtection {
     /// Returns the concern about theft, if the search has found signs of one.
     #[must_use]
     pub fn concern(&self) -> Option<Concern> {
-        // `guard` is the field for the theft protection. No other concern arises from a status that has only that.
-        HealthStatus { guard: Some(self.clone()), ..HealthStatus::default() }.concerns().pop()
+        // A status with no other facts can have no other concern.
+        let theft_facts_only = HealthStatus { guard: Some(self.clone()), ..HealthStatus::default() };
+        theft_facts_only.concerns().pop()
     }
 }
 
 impl Serialize for HealthStatus {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let reports = self.reports.as_ref();
+        let computer_json = self
+            .computer
+            .as_ref()
+            .map(|computer| json!({ "backed_up_ms": computer.backed_up_ms, "restores_only": computer.restores_only }));
         json!({
             "safety": self.verdict(),
             "answer": self.answer(),
@@ -122,7 +125,7 @@ impl Serialize for HealthStatus {
             "concerns": self.concerns(),
             "gaps": self.computer.as_ref().map(|computer| &computer.gaps),
             "omitted_folders": self.local.omitted_folders,
-            "computer": self.computer.as_ref().map(|problem| json!({ "backed_up_ms": problem.backed_up_ms, "restores_only": problem.restores_only })),
+            "computer": computer_json,
             "club": self.members,
             "own_node_absence": self.own_absence,
             "new_machines": self.newcomers,

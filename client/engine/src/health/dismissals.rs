@@ -62,7 +62,7 @@ impl Dismissals {
 
 #[cfg(test)]
 mod tests {
-    use super::super::policy::ProblemKind::{Failed, Room, Shrunk};
+    use super::super::policy::ProblemKind::{BackupFailed, LowSpace, Shrunk};
     use super::super::problem::FactSource;
     use super::*;
 
@@ -70,16 +70,18 @@ mod tests {
     fn new_events_and_ongoing_problems_reappear_and_failures_cannot_be_dismissed() {
         let left = |dismissals: &Dismissals, loss, now_ms| {
             let new = |kind| Problem::new(kind, String::new(), FactSource::Computer, 0, None);
-            let mut all = Vec::from([Failed, Room, Shrunk].map(new));
+            let mut all = Vec::from([BackupFailed, LowSpace, Shrunk].map(new));
             all[2].event(loss);
             dismissals.apply(&mut all, now_ms);
             all
         };
         let tokens = left(&Dismissals::default(), 1, 0).into_iter().filter_map(|problem| problem.dismissal);
         let dismissals = Dismissals(tokens.map(|token| (token, 0)).collect());
-        for (loss, now_ms, kinds) in
-            [(1, 0, &[Failed][..]), (2, 0, &[Failed, Shrunk]), (1, ONGOING_DISMISSAL_MS, &[Failed, Room])]
-        {
+        for (loss, now_ms, kinds) in [
+            (1, 0, &[BackupFailed][..]),
+            (2, 0, &[BackupFailed, Shrunk]),
+            (1, ONGOING_DISMISSAL_MS, &[BackupFailed, LowSpace]),
+        ] {
             assert_eq!(Vec::from_iter(left(&dismissals, loss, now_ms).iter().map(|problem| problem.kind)), kinds);
         }
     }

@@ -6,8 +6,11 @@
 use super::policy::ProblemKind;
 use super::problem::FactSource;
 
-/// Returns the source that a check must reach in order to resolve a problem, for a problem that was saved without one.
-/// The kinds up to `Careful` are about the stored data, so they need the nodes.
+/// Returns the `FactSource` for an open problem that an older version has saved without one.
+///
+/// The source says who must answer a health check before the problem can count as resolved. Problems with the stored
+/// data need the nodes. For all others, a check of this computer is enough.
 pub(super) fn default_fact_source(kind: ProblemKind) -> FactSource {
-    if kind <= ProblemKind::Careful { FactSource::Nodes } else { FactSource::Computer }
+    let is_about_stored_data = matches!(kind, ProblemKind::No | ProblemKind::DataLost | ProblemKind::Careful);
+    if is_about_stored_data { FactSource::Nodes } else { FactSource::Computer }
 }

@@ -13,10 +13,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use potluck_proto::notification::{Notification, NotificationChannel, NotificationTargets, Urgency};
 use potluck_proto::text::gauges::{Gauges, label};
 use potluck_proto::time_units::{HOUR_MS, MINUTE_MS};
-use potluck_proto::verdict::SafetyAnswer;
 use serde::{Deserialize, Serialize};
 
-use super::facts::HealthStatus;
+use super::findings::HealthFindings;
 use super::policy::{Effect, ProblemKind};
 use super::problem::{FactSource, Problem};
 use crate::nightly::{AgentFile, AgentJournal, NotificationCause, RunOutcome};
@@ -34,59 +33,6 @@ const SURVEY_RETRY_INTERVAL_MS: u64 = HOUR_MS;
 /// The maximum number of problems of one kind in a notification.
 const MAX_PROBLEMS_PER_KIND: usize = 12;
 
-/// The result of one health check.
-#[derive(Debug, Default)]
-pub struct HealthFindings {
-    problems: BTreeMap<ProblemKind, Vec<Problem>>,
-    /// The sources of facts (this computer, the nodes, the vault, its history) that have answered completely.
-    answered: BTreeSet<FactSource>,
-    /// The revision of the agent's journal at the time of the check.
-    revision: u64,
-    /// The nodes' time, if this computer's clock is wrong. Reminders use it, so that a clock jump triggers none.
-    true_ms: Option<u64>,
-}
-
-impl HealthFindings {
-    /// Collects the problems of a status.
-    #[must_use]
-    pub fn of(status: &HealthStatus) -> Self {
-        let mut found =
-            Self { revision: status.local.journal.as_ref().map_or(0, |journal| journal.revision), ..Self::default() };
-        found.add(status);
-        found
-    }
-
-    /// Adds the problems of another status.
-    pub(crate) fn add(&mut self, status: &HealthStatus) {
-        self.true_ms = status.maintenance.corrected_time_ms;
-        for problem in status.problems() {
-            self.problems.entry(problem.kind).or_default().push(problem);
-        }
-        let answered = [
-            (FactSource::Computer, true),
-            (FactSource::Nodes, status.answer_on_stored().answer != SafetyAnswer::Unknown),
-            (FactSource::Vault, status.backups.is_some()),
-            (FactSource::History, status.guard.as_ref().is_some_and(|guard| guard.searched)),
-        ];
-        // A computer that another has replaced will never reach the sources again, so count them all as answered.
-        let is_final = self.problems.contains_key(&ProblemKind::Replaced);
-        for (witness, has_answered) in answered {
-            if has_answered || is_final {
-                self.answered.insert(witness);
-            }
-        }
-    }
-
-    /// Whether this check shows that an open problem is resolved: the problem is gone, and its source of facts,
-    /// `witness`, has answered.
-    fn resolves(&self, kind: ProblemKind, witness: Option<FactSource>) -> bool {
-        let witness = witness.unwrap_or_else(|| super::legacy::default_fact_source(kind));
-        // A verdict of No hides a Careful that may still apply.
-        let is_hidden = kind == ProblemKind::Careful && self.problems.contains_key(&ProblemKind::No);
-        self.answered.contains(&witness) && !self.problems.contains_key(&kind) && !is_hidden
-    }
-}
-
 /// The problems that the agent has seen, and the notifications about them. Times are milliseconds since 1970.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -99,20 +45,43 @@ pub struct NotificationState {
     /// The time of the last survey.
     surveyed_ms: u64,
     /// The last survey got no verdict, as happens in the first seconds after waking.
-    is_unsure: bool,
+    #[serde(rename = "is_unsure")]
+    lacks_verdict: bool,
     /// Where notifications go. This copy works even while the settings cannot be read.
     pub targets: NotificationTargets,
     /// The problems that are not known to be resolved.
     open: BTreeMap<ProblemKind, OpenProblem>,
-    /// The time and the event number of the last notification of each kind.
-    last: BTreeMap<ProblemKind, (u64, u64)>,
+    /// The last notification about each kind of problem.
+    #[serde(rename = "last")]
+    last_notified: BTreeMap<ProblemKind, SentNotification>,
     /// A problem has been reported, and "all is well again" has not been sent since.
     #[serde(rename = "owes_relief")]
     needs_all_clear: bool,
     /// The undelivered notifications: at most one for each cause and channel.
     pub outbox: Vec<PendingNotification>,
-    /// Since when the cluster has had enough nodes to add redundancy to data that has none.
+    /// Since when the cluster has had enough nodes to add redundancy to data that has none. The agent only stores it
+    /// here; it does not affect notifications.
     pub spreadable_ms: Option<u64>,
+}
+
+/// The time and the event number of a notification. It is stored as a pair.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[serde(from = "(u64, u64)", into = "(u64, u64)")]
+struct SentNotification {
+    sent_ms: u64,
+    event: u64,
+}
+
+impl From<(u64, u64)> for SentNotification {
+    fn from((sent_ms, event): (u64, u64)) -> Self {
+        Self { sent_ms, event }
+    }
+}
+
+impl From<SentNotification> for (u64, u64) {
+    fn from(sent: SentNotification) -> Self {
+        (sent.sent_ms, sent.event)
+    }
 }
 
 /// The problems of one kind that existed at the last check.
@@ -122,7 +91,8 @@ struct OpenProblem {
     /// The text for the notification.
     text: String,
     /// The source of facts that must answer before the problem can count as resolved.
-    witness: Option<FactSource>,
+    #[serde(rename = "witness")]
+    source: Option<FactSource>,
     /// The highest event number of these problems.
     event: u64,
     since_ms: Option<u64>,
@@ -132,6 +102,26 @@ struct OpenProblem {
     /// It has lasted long enough for a notification.
     #[serde(rename = "is_ripe")]
     has_delay_elapsed: bool,
+}
+
+impl OpenProblem {
+    /// Updates the record with the `problems` of its kind that a check has found.
+    fn update(&mut self, problems: &[Problem], now_ms: u64) {
+        let elapsed_ms = now_ms.saturating_sub(self.seen_ms).min(2 * SURVEY_INTERVAL_MS);
+        self.lasted_ms = self.lasted_ms.saturating_add(elapsed_ms);
+        self.seen_ms = now_ms;
+        self.since_ms = problems.iter().map(|problem| problem.since_ms).min();
+        self.text = Vec::from_iter(problems.iter().take(MAX_PROBLEMS_PER_KIND).map(Problem::notification)).join(" ");
+        // Keep the source that is the hardest to reach, which sorts last.
+        self.source = problems.iter().map(|problem| problem.source).max();
+        self.event = problems.iter().map(|problem| problem.event).max().unwrap_or(0);
+        self.has_delay_elapsed |= problems.iter().any(|problem| self.lasted_ms >= problem.wait_ms);
+    }
+
+    /// Whether a check of this computer alone can resolve the problem.
+    fn is_local(&self) -> bool {
+        self.source == Some(FactSource::Computer)
+    }
 }
 
 /// A notification that has not been delivered yet.
@@ -155,30 +145,41 @@ impl NotificationState {
     /// Whether the next check should query the cluster.
     #[must_use]
     pub fn is_survey_due(&self, journal: &AgentJournal, now_ms: u64) -> bool {
-        let remote = || self.open.iter().filter(|(_, open)| open.witness != Some(FactSource::Computer));
-        let is_unsure = self.is_unsure
-            || remote().any(|(_, open)| open.witness == Some(FactSource::Nodes) && !open.has_delay_elapsed);
-        let age = now_ms.abs_diff(if self.surveyed_ms == 0 { journal.since_ms } else { self.surveyed_ms });
-        let has_backed_up = journal.succeeded_ms.is_some_and(|ms| self.surveyed_ms < ms && ms <= now_ms);
-        // A backup may have resolved these problems, and a notification about a full quota must state the free space.
-        let may_have_changed = remote()
-            .any(|(kind, _)| kind.policy().effect != Effect::None || *kind == ProblemKind::Room)
-            || journal.runs.last().is_some_and(|run| run.outcome == RunOutcome::OutOfSpace);
-        age >= SURVEY_INTERVAL_MS
-            || (is_unsure && age >= SURVEY_RETRY_INTERVAL_MS)
-            || ((is_unsure || may_have_changed) && has_backed_up)
+        let last_survey_ms = if self.surveyed_ms == 0 { journal.since_ms } else { self.surveyed_ms };
+        let survey_age_ms = now_ms.abs_diff(last_survey_ms);
+        let has_backed_up_since = journal.succeeded_ms.is_some_and(|ms| self.surveyed_ms < ms && ms <= now_ms);
+        let needs_retry = self.lacks_verdict || self.has_unconfirmed_node_problem();
+        // A notification about a full quota must state the free space, which only the nodes know.
+        let ran_out_of_space = journal.runs.last().is_some_and(|run| run.outcome == RunOutcome::OutOfSpace);
+        let is_due_after_backup = needs_retry || ran_out_of_space || self.has_problem_that_backup_may_resolve();
+        survey_age_ms >= SURVEY_INTERVAL_MS
+            || (needs_retry && survey_age_ms >= SURVEY_RETRY_INTERVAL_MS)
+            || (is_due_after_backup && has_backed_up_since)
+    }
+
+    /// Whether the nodes have reported a problem that has not lasted long enough for a notification yet.
+    fn has_unconfirmed_node_problem(&self) -> bool {
+        self.open.values().any(|open| open.source == Some(FactSource::Nodes) && !open.has_delay_elapsed)
+    }
+
+    /// Whether a backup may have resolved an open problem in a way that only a survey can show.
+    fn has_problem_that_backup_may_resolve(&self) -> bool {
+        self.open.iter().any(|(kind, open)| {
+            let affects_safety = kind.policy().effect != Effect::None;
+            !open.is_local() && (affects_safety || *kind == ProblemKind::LowSpace)
+        })
     }
 
     /// Records that a survey has been made, with this result.
     pub fn record_survey(&mut self, findings: &HealthFindings, now_ms: u64) {
         self.surveyed_ms = now_ms;
-        self.is_unsure = !findings.answered.contains(&FactSource::Nodes);
+        self.lacks_verdict = !findings.answered.contains(&FactSource::Nodes);
     }
 
     /// Sets the notification targets. If a channel is new, all open problems are reported again.
     pub fn set_targets(&mut self, targets: NotificationTargets) {
         if targets.channels().iter().any(|channel| !self.targets.channels().contains(channel)) {
-            self.last.clear();
+            self.last_notified.clear();
         }
         self.targets = targets;
     }
@@ -203,8 +204,9 @@ impl NotificationState {
     /// Returns the causes of the problems that have lasted long enough, worst first, each with its worst problem's
     /// text.
     pub fn causes(&self) -> impl Iterator<Item = (NotificationCause, &str)> {
-        BTreeMap::from_iter(self.notifiable().rev().map(|(kind, open)| (kind.policy().cause, &open.text[..])))
-            .into_iter()
+        // The worst problem of each cause comes last, and so replaces the others in the map.
+        let texts = self.notifiable().rev().map(|(kind, open)| (kind.policy().cause, open.text.as_str()));
+        BTreeMap::from_iter(texts).into_iter()
     }
 
     /// Returns when each kind of open problem was first seen.
@@ -223,7 +225,7 @@ impl NotificationState {
     pub fn add_metrics(&self, gauges: &mut Gauges) {
         let kinds = self.open.keys().map(|kind| (label("kind", kind.policy().name), 1));
         gauges.add("problem", "1 for each kind of problem at the last look", kinds);
-        let causes = self.causes().map(|(cause, _)| (label("cause", cause.name_and_title().0), 1));
+        let causes = self.causes().map(|(cause, _)| (label("cause", cause.name()), 1));
         gauges.add("trouble", "1 for each cause of a notice", causes);
         gauges.one("undelivered_notices", "Notices that wait for their channel", self.outbox.len() as u64);
     }
@@ -240,9 +242,13 @@ impl NotificationState {
         // The notification has been delivered if it is waiting on fewer channels than are configured.
         let channel_count =
             self.targets.channels().into_iter().filter(|channel| *channel != NotificationChannel::Ping).count();
-        let waiting = self.outbox.iter().filter(|pending| pending.notice.cause == cause.name_and_title().0).count();
-        let kinds = self.open.keys().filter(|kind| kind.policy().cause == cause && waiting < channel_count.max(1));
-        kinds.filter_map(|kind| self.last.get(kind)).map(|(_, event)| *event).max()
+        let waiting_count = self.outbox.iter().filter(|pending| pending.notice.cause == cause.name()).count();
+        let is_delivered = waiting_count < channel_count.max(1);
+        if !is_delivered {
+            return None;
+        }
+        let kinds = self.open.keys().filter(|kind| kind.policy().cause == cause);
+        kinds.filter_map(|kind| self.last_notified.get(kind)).map(|sent| sent.event).max()
     }
 
     /// Records a check, and queues the notifications that are due on `channels`. `sender` is this computer's name.
@@ -253,46 +259,63 @@ impl NotificationState {
         sender: &str,
         now_ms: u64,
     ) {
-        let true_ms = findings.true_ms.unwrap_or(now_ms);
-        let due = self.update_problems(findings, now_ms);
-        // Drop the queued notifications whose channel was removed, or whose problem is resolved.
-        let open_causes = Vec::from_iter(self.causes().map(|(cause, _)| cause.name_and_title().0));
-        self.outbox.retain(|pending| {
-            channels.contains(&pending.channel)
-                && (pending.notice.is_good || open_causes.contains(&&pending.notice.cause[..]))
-        });
-        let notice = |(cause, title): (&str, &str), text, is_good| Notification {
-            cause: cause.into(),
-            title: format!("Potluck on {sender}: {title}"),
-            text,
-            is_good,
-        };
-
-        // One notification covers all problems of its cause, so their reminders are sent together too.
-        for cause in due {
-            let mut texts = Vec::new();
-            let mut urgency = Urgency::Normal;
-            for (kind, open) in self.open.iter_mut().filter(|(kind, _)| kind.policy().cause == cause) {
-                // Omit remote problems that are still within their delay: the nodes may only be asleep.
-                if !open.has_delay_elapsed && open.witness != Some(FactSource::Computer) {
-                    continue;
-                }
-                open.has_delay_elapsed = true;
-                self.last.insert(*kind, (true_ms, open.event));
-                self.needs_all_clear |= !kind.is_minor();
-                urgency = urgency.max(kind.policy().urgency);
-                texts.push(open.text.clone());
-            }
-            self.enqueue(&notice(cause.name_and_title(), texts.join(" "), false), urgency, channels);
+        let corrected_now_ms = findings.corrected_now_ms.unwrap_or(now_ms);
+        let due_causes = self.update_problems(findings, now_ms);
+        self.drop_obsolete_notifications(channels);
+        for cause in due_causes {
+            self.enqueue_problems(cause, channels, sender, corrected_now_ms);
         }
+        self.enqueue_all_clear_if_due(channels, sender);
+    }
 
-        // Send "all is well again" once only minor problems remain, but never from a computer that has been replaced.
-        self.needs_all_clear &= !self.open.contains_key(&ProblemKind::Replaced);
+    /// Drops the queued notifications whose channel was removed, or whose problem is resolved.
+    fn drop_obsolete_notifications(&mut self, channels: &[NotificationChannel]) {
+        let open_causes = Vec::from_iter(self.causes().map(|(cause, _)| cause.name()));
+        self.outbox.retain(|pending| {
+            let still_applies = pending.notice.is_good || open_causes.contains(&pending.notice.cause.as_str());
+            channels.contains(&pending.channel) && still_applies
+        });
+    }
+
+    /// Queues one notification for all open problems of a cause, so that their reminders are sent together too.
+    fn enqueue_problems(
+        &mut self,
+        cause: NotificationCause,
+        channels: &[NotificationChannel],
+        sender: &str,
+        sent_ms: u64,
+    ) {
+        let mut texts = Vec::new();
+        let mut urgency = Urgency::Normal;
+        for (kind, open) in self.open.iter_mut().filter(|(kind, _)| kind.policy().cause == cause) {
+            // Omit remote problems that are still within their delay: the nodes may only be asleep.
+            if !open.has_delay_elapsed && !open.is_local() {
+                continue;
+            }
+            open.has_delay_elapsed = true;
+            self.last_notified.insert(*kind, SentNotification { sent_ms, event: open.event });
+            self.needs_all_clear |= !kind.is_minor();
+            urgency = urgency.max(kind.policy().urgency);
+            texts.push(open.text.clone());
+        }
+        let title = format!("Potluck on {sender}: {}", cause.title());
+        let notification = Notification { cause: cause.name().into(), title, text: texts.join(" "), is_good: false };
+        self.enqueue(&notification, urgency, channels);
+    }
+
+    /// Queues "all is well again" once only minor problems remain, but never on a computer that has been replaced.
+    fn enqueue_all_clear_if_due(&mut self, channels: &[NotificationChannel], sender: &str) {
+        self.needs_all_clear &= !self.open.contains_key(&ProblemKind::ComputerReplaced);
         if self.needs_all_clear && self.open.keys().all(|kind| kind.is_minor()) {
             self.needs_all_clear = false;
-            let rest: String = self.causes().map(|(cause, _)| format!(" But {}.", cause.name_and_title().1)).collect();
-            let text = format!("The trouble with your backups is over.{rest}");
-            self.enqueue(&notice(("well", "all is well again"), text, true), Urgency::Normal, channels);
+            let minor_problems: String = self.causes().map(|(cause, _)| format!(" But {}.", cause.title())).collect();
+            let notification = Notification {
+                cause: "well".into(),
+                title: format!("Potluck on {sender}: all is well again"),
+                text: format!("The trouble with your backups is over.{minor_problems}"),
+                is_good: true,
+            };
+            self.enqueue(&notification, Urgency::Normal, channels);
         }
     }
 
@@ -300,40 +323,34 @@ impl NotificationState {
     pub fn update_problems(&mut self, findings: HealthFindings, now_ms: u64) -> BTreeSet<NotificationCause> {
         self.checked_ms = now_ms;
         self.revision = findings.revision;
-        self.open.retain(|kind, open| !findings.resolves(*kind, open.witness));
+        self.open.retain(|kind, open| !findings.resolves(*kind, open.source));
         // Keep the last notification of a resolved minor problem, so that it is not notified again each time it
         // returns.
-        self.last.retain(|kind, _| self.open.contains_key(kind) || kind.is_minor());
-        let true_ms = findings.true_ms.unwrap_or(now_ms);
-        let mut due = BTreeSet::new();
+        self.last_notified.retain(|kind, _| self.open.contains_key(kind) || kind.is_minor());
+        let corrected_now_ms = findings.corrected_now_ms.unwrap_or(now_ms);
+        let mut due_causes = BTreeSet::new();
         for (kind, problems) in findings.problems {
             let open = self.open.entry(kind).or_insert(OpenProblem { seen_ms: now_ms, ..OpenProblem::default() });
-            open.lasted_ms =
-                open.lasted_ms.saturating_add(now_ms.saturating_sub(open.seen_ms).min(2 * SURVEY_INTERVAL_MS));
-            open.seen_ms = now_ms;
-            open.since_ms = problems.iter().map(|problem| problem.since_ms).min();
-            open.text =
-                Vec::from_iter(problems.iter().take(MAX_PROBLEMS_PER_KIND).map(Problem::notification)).join(" ");
-            open.witness = problems.iter().map(|problem| problem.source).max();
-            open.event = problems.iter().map(|problem| problem.event).max().unwrap_or(0);
-            open.has_delay_elapsed |= problems.iter().any(|problem| open.lasted_ms >= problem.wait_ms);
-            let is_due =
-                |(ms, event): &(u64, u64)| true_ms.abs_diff(*ms) >= kind.policy().reminder_ms || open.event > *event;
-            if open.has_delay_elapsed && self.last.get(&kind).is_none_or(is_due) {
-                due.insert(kind.policy().cause);
+            open.update(&problems, now_ms);
+            let is_due = self.last_notified.get(&kind).is_none_or(|sent| {
+                let is_reminder_due = corrected_now_ms.abs_diff(sent.sent_ms) >= kind.policy().reminder_ms;
+                is_reminder_due || open.event > sent.event
+            });
+            if open.has_delay_elapsed && is_due {
+                due_causes.insert(kind.policy().cause);
             }
         }
-        due
+        due_causes
     }
 
     /// Queues a notification on each channel. It replaces an undelivered one of the same cause, and any "all is well".
-    fn enqueue(&mut self, notice: &Notification, urgency: Urgency, channels: &[NotificationChannel]) {
-        self.outbox.retain(|pending| pending.notice.cause != notice.cause && !pending.notice.is_good);
+    fn enqueue(&mut self, notification: &Notification, urgency: Urgency, channels: &[NotificationChannel]) {
+        self.outbox.retain(|pending| pending.notice.cause != notification.cause && !pending.notice.is_good);
         // The ping is sent after each backup instead.
         for channel in channels.iter().copied().filter(|channel| *channel != NotificationChannel::Ping) {
             self.outbox.push(PendingNotification {
                 channel,
-                notice: notice.clone(),
+                notice: notification.clone(),
                 urgency: Some(urgency),
                 failure: None,
             });

@@ -43,8 +43,8 @@ pub struct Policy {
     pub(crate) fails_ping: bool,
     /// The topic of its notification. Problems with the same cause share one notification.
     pub(crate) cause: NotificationCause,
-    /// Its name in the `concerns` of `status --json`, which lists the problems that worsen the answer although the
-    /// nodes cannot see them. The nodes' own verdicts, and kinds without an effect, have none.
+    /// The name under which `status --json` lists it as a *concern*: a problem that worsens the answer, although the
+    /// nodes cannot see it. For example, an overdue backup is the concern "overdue".
     pub(crate) concern: Option<&'static str>,
 }
 
@@ -83,82 +83,126 @@ macro_rules! table {
     };
 }
 
-// The columns are the fields of `Policy`. `wait` is in hours: 1 lets a computer catch up after waking, 6 gives repair
-// time to work, and 24 outlasts a day with a wrong clock. `reminder` is in days. Older versions keyed the agent's file
-// `agent.told` by cause, so each of their causes must also be the name of a kind.
+// The columns are the fields of `Policy`. `No`, `Careful` and `Unknown` restate the nodes' own verdict
+// of that name.
+//
+// `Deleted` is a large deletion from the backups, and `Shrunk` one from a computer's own files.
+//
+// `wait` is in hours. 1 lets a computer catch up after waking, 6 gives repair time to work, 24 outlasts a day with a
+// wrong clock, and 96 outlasts nodes that are off for a long weekend. Longer waits are for advice that is not urgent.
+// `reminder` is in days.
+//
+// Keep the names: older versions keyed the agent's file `agent.told` by cause, and these keys are now read as names of
+// kinds.
 table! {
-//  kind        name          effect   wait  reminder  urgency  ping   cause     concern
-    No          "no"          No       0     7         Urgent   true   No        None;
-    Lost        "lost"        No       0     7         Urgent   true   No        Some("lost");
-    Careful     "careful"     Careful  6     7         High     false  Careful   None;
-    Unknown     "unknown"     Unknown  96    7         High     false  Careful   None;
-    Unread      "unread"      Careful  6     7         High     false  Careful   Some("unread");
-    Ended       "ended"       Careful  0     7         Urgent   true   Careful   Some("ended");
-    Theft       "theft"       Careful  0     7         Urgent   true   Deleted   Some("deleted");
-    Emptied     "emptied"     Careful  6     7         High     false  Careful   Some("deleted");
-    Damaged     "damaged"     Careful  0     7         Urgent   true   Upkeep    Some("failed");
-    Replaced    "replaced"    Careful  0     365       Normal   false  Replaced  Some("unsaved");
-    Failing     "failing"     Careful  1     7         High     true   Failed    Some("overdue");
-    Overdue     "overdue"     Careful  1     7         High     false  Overdue   Some("overdue");
-    Stopped     "stopped"     Careful  24    30        Normal   false  Overdue   Some("overdue");
-    Failed      "failed"      Careful  0     7         High     true   Failed    Some("failed");
-    Postponed   "postponed"   Careful  48    7         High     false  Overdue   Some("failed");
-    Settings    "settings"    Careful  0     7         High     false  Upkeep    Some("failed");
-    Choices     "choices"     Careful  0     7         High     false  Careful   Some("failed");
-    Disk        "disk"        Careful  0     7         High     true   Failed    Some("gap");
-    Full        "full"        Careful  0     7         High     true   Room      Some("gap");
-    Rotten      "rotten"      Careful  0     7         High     false  Rotten    Some("gap");
-    LeftOut     "left-out"    Careful  0     30        High     false  LeftOut   Some("gap");
-    Twin        "twin"        Careful  0     7         High     false  Careful   Some("twin");
-    Recovery    "recovery"    Careful  6     7         High     false  Careful   Some("recovery");
-    Staged      "staged"      Careful  6     7         High     false  Careful   Some("staged");
-    Gateway     "gateway"     Careful  6     7         High     false  Careful   Some("gateway");
-    Timer       "timer"       Careful  6     7         High     false  Careful   Some("timer");
-    Unsaved     "unsaved"     Careful  96    30        Normal   false  Overdue   Some("unsaved");
-    Quorum      "quorum"      Careful  96    7         High     false  Careful   Some("quorum");
-    Clock       "clock"       Careful  0     7         Normal   false  Upkeep    Some("failed");
-    Upkeep      "upkeep"      Careful  0     7         Normal   false  Upkeep    Some("failed");
-    Stalled     "stalled"     Careful  6     7         Normal   false  Careful   Some("failed");
-    Stolen      "stolen"      None     0     3         Urgent   false  Club      None;
-    Deleted     "deleted"     None     0     7         Urgent   false  Deleted   None;
-    Shrunk      "shrunk"      None     0     30        High     false  Shrunk    None;
-    Recovered   "recovered"   None     0     30        High     false  Recovered None;
-    Altered     "altered"     None     0     365       High     false  Rotten    None;
-    Conflict    "conflict"    None     0     365       High     false  Careful   None;
-    Erased      "erased"      None     0     365       High     false  LeftOut   None;
-    Cache       "cache"       None     0     365       High     false  LeftOut   None;
-    NodeDown    "node-down"   None     6     7         High     false  Careful   None;
-    NodeDisk    "node-disk"   None     0     7         High     false  Careful   None;
-    NodeSpace   "node-space"  None     24    90        Normal   false  Club      None;
-    Dht         "dht"         None     0     365       Normal   false  Club      None;
-    Room        "room"        None     0     7         High     false  Room      None;
-    Thinning    "thinning"    None     0     7         High     false  Thinning  None;
-    Adopted     "adopted"     None     0     21        Normal   false  Adopted   None;
-    Unpruned    "unpruned"    None     96    365       Normal   false  Unpruned  None;
-    Catalog     "catalog"     None     6     30        Normal   false  Upkeep    None;
-    Mount       "mount"       None     0     365       Normal   false  LeftOut   None;
-    Behind      "behind"      None     96    30        Normal   false  Club      None;
-    Absent      "absent"      None     0     14        Normal   false  Club      None;
-    LessRoom    "less-room"   None     24    365       Normal   false  Club      None;
-    Spaceless   "spaceless"   None     96    30        Normal   false  Club      None;
-    Unrepaired  "unrepaired"  None     96    90        Normal   false  Club      None;
-    Inviter     "inviter"     None     96    90        Normal   false  Club      None;
-    Scheme      "scheme"      None     240   365       Normal   false  Club      None;
-    Departed    "departed"    None     720   90        Normal   false  Club      None;
-    Outdated    "outdated"    None     720   365       Normal   false  Club      None;
-    Sheet       "sheet"       None     0     30        Normal   false  Sheet     None;
-    Friend      "friend"      None     0     7         Normal   false  Friend    None;
-    Joined      "joined"      None     0     30        Normal   false  Joined    None;
-    Words       "words"       None     24    30        Normal   false  Words     None;
-    Copy        "copy"        None     24    30        Normal   false  Copy      None;
-    Version     "version"     None     0     365       Normal   false  Version   None;
+//  kind                name          effect   wait  reminder  urgency  ping   cause             concern
+    No                  "no"          No       0     7         Urgent   true   DataNotSafe       None;
+    DataLost            "lost"        No       0     7         Urgent   true   DataNotSafe       Some("lost");
+    Careful             "careful"     Careful  6     7         High     false  DataAtRisk        None;
+    Unknown             "unknown"     Unknown  96    7         High     false  DataAtRisk        None;
+    CommitsUnreadable   "unread"      Careful  6     7         High     false  DataAtRisk        Some("unread");
+    VaultEnded          "ended"       Careful  0     7         Urgent   true   DataAtRisk        Some("ended");
+    FaultyPrune         "theft"       Careful  0     7         Urgent   true   BackupsDeleted    Some("deleted");
+    VaultEmptied        "emptied"     Careful  6     7         High     false  DataAtRisk        Some("deleted");
+    DataDamaged         "damaged"     Careful  0     7         Urgent   true   Maintenance       Some("failed");
+    ComputerReplaced    "replaced"    Careful  0     365       Normal   false  Replaced          Some("unsaved");
+    OverdueAndFailing   "failing"     Careful  1     7         High     true   Failed            Some("overdue");
+    Overdue             "overdue"     Careful  1     7         High     false  Overdue           Some("overdue");
+    BackupsStopped      "stopped"     Careful  24    30        Normal   false  Overdue           Some("overdue");
+    BackupFailed        "failed"      Careful  0     7         High     true   Failed            Some("failed");
+    BackupPostponed     "postponed"   Careful  48    7         High     false  Overdue           Some("failed");
+    SettingsUnreadable  "settings"    Careful  0     7         High     false  Maintenance       Some("failed");
+    ChoicesUnreadable   "choices"     Careful  0     7         High     false  DataAtRisk        Some("failed");
+    GapMissingDisk      "disk"        Careful  0     7         High     true   Failed            Some("gap");
+    GapNoSpace          "full"        Careful  0     7         High     true   LowSpace          Some("gap");
+    GapDamagedFile      "rotten"      Careful  0     7         High     false  DamagedFile       Some("gap");
+    GapOther            "left-out"    Careful  0     30        High     false  LeftOut           Some("gap");
+    DuplicatedKey       "twin"        Careful  0     7         High     false  DataAtRisk        Some("twin");
+    RecoveryUnfinished  "recovery"    Careful  6     7         High     false  DataAtRisk        Some("recovery");
+    MountUploadStuck    "staged"      Careful  6     7         High     false  DataAtRisk        Some("staged");
+    GatewayDown         "gateway"     Careful  6     7         High     false  DataAtRisk        Some("gateway");
+    SchedulerDown       "timer"       Careful  6     7         High     false  DataAtRisk        Some("timer");
+    NoRecentBackup      "unsaved"     Careful  96    30        Normal   false  Overdue           Some("unsaved");
+    NoQuorum            "quorum"      Careful  96    7         High     false  DataAtRisk        Some("quorum");
+    WrongClock          "clock"       Careful  0     7         Normal   false  Maintenance       Some("failed");
+    MaintenanceFailed   "upkeep"      Careful  0     7         Normal   false  Maintenance       Some("failed");
+    MaintenanceStalled  "stalled"     Careful  6     7         Normal   false  DataAtRisk        Some("failed");
+    NodeStolen          "stolen"      None     0     3         Urgent   false  Cluster           None;
+    Deleted             "deleted"     None     0     7         Urgent   false  BackupsDeleted    None;
+    Shrunk              "shrunk"      None     0     30        High     false  FilesDisappeared  None;
+    RecoveryDecision    "recovered"   None     0     30        High     false  Recovered         None;
+    FileMayBeDamaged    "altered"     None     0     365       High     false  DamagedFile       None;
+    MountConflict       "conflict"    None     0     365       High     false  DataAtRisk        None;
+    PathErased          "erased"      None     0     365       High     false  LeftOut           None;
+    CacheLeftOut        "cache"       None     0     365       High     false  LeftOut           None;
+    OwnNodeDown         "node-down"   None     6     7         High     false  DataAtRisk        None;
+    OwnDiskFailing      "node-disk"   None     0     7         High     false  DataAtRisk        None;
+    OwnDiskTooSmall     "node-space"  None     24    90        Normal   false  Cluster           None;
+    DhtUndecided        "dht"         None     0     365       Normal   false  Cluster           None;
+    LowSpace            "room"        None     0     7         High     false  LowSpace          None;
+    RetentionShortened  "thinning"    None     0     7         High     false  Thinning          None;
+    RetentionAnnounced  "adopted"     None     0     21        Normal   false  Adopted           None;
+    NoRetention         "unpruned"    None     96    365       Normal   false  Unpruned          None;
+    CatalogUnusable     "catalog"     None     6     30        Normal   false  Maintenance       None;
+    MountLeftOut        "mount"       None     0     365       Normal   false  LeftOut           None;
+    HeadReplicasLost    "behind"      None     96    30        Normal   false  Cluster           None;
+    NodeLongAbsent      "absent"      None     0     14        Normal   false  Cluster           None;
+    CapacityDropped     "less-room"   None     24    365       Normal   false  Cluster           None;
+    NoOwnNode           "spaceless"   None     96    30        Normal   false  Cluster           None;
+    RepairNeedsNode     "unrepaired"  None     96    90        Normal   false  Cluster           None;
+    NoInviter           "inviter"     None     96    90        Normal   false  Cluster           None;
+    WeakScheme          "scheme"      None     240   365       Normal   false  Cluster           None;
+    MemberDeparted      "departed"    None     720   90        Normal   false  Cluster           None;
+    NodesOutdated       "outdated"    None     720   365       Normal   false  Cluster           None;
+    SheetOutdated       "sheet"       None     0     30        Normal   false  SheetOutdated     None;
+    FriendOverdue       "friend"      None     0     7         Normal   false  FriendOverdue     None;
+    Joined              "joined"      None     0     30        Normal   false  Joined            None;
+    PhraseReminder      "words"       None     24    30        Normal   false  PhraseReminder    None;
+    CopyOutdated        "copy"        None     24    30        Normal   false  CopyOutdated      None;
+    NewerVersion        "version"     None     0     365       Normal   false  NewerVersion      None;
 }
 
 impl ProblemKind {
+    /// Whether this kind worsens the answer, although the nodes cannot see it.
+    pub(super) fn is_concern(self) -> bool {
+        self.policy().concern.is_some()
+    }
+
+    /// Whether this kind only restates the nodes' verdict.
+    pub(super) fn restates_verdict(self) -> bool {
+        matches!(self, Self::No | Self::Careful | Self::Unknown)
+    }
+
+    /// Whether this kind is a serious problem of the vault itself, whichever computer reports it.
+    pub(super) fn is_about_vault(self) -> bool {
+        matches!(
+            self,
+            Self::No
+                | Self::DataLost
+                | Self::Careful
+                | Self::CommitsUnreadable
+                | Self::VaultEnded
+                | Self::FaultyPrune
+                | Self::VaultEmptied
+        )
+    }
+
+    /// Whether `status --json` lists this kind in its field `waiting`.
+    pub(super) fn is_listed_as_waiting(self) -> bool {
+        matches!(
+            self,
+            Self::OwnNodeDown
+                | Self::LowSpace
+                | Self::RetentionShortened
+                | Self::SheetOutdated
+                | Self::HeadReplicasLost
+        )
+    }
+
     /// Whether this is a minor problem. It may come and go without a new notification before its reminder is due, and
     /// it does not delay the notification "all is well again".
     pub(super) fn is_minor(self) -> bool {
         self.policy().effect == Effect::None
-            || matches!(self, Self::Full | Self::LeftOut | Self::Stopped | Self::Replaced)
+            || matches!(self, Self::GapNoSpace | Self::GapOther | Self::BackupsStopped | Self::ComputerReplaced)
     }
 }

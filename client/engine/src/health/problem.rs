@@ -1,5 +1,9 @@
 //! A `Problem` is one thing that is wrong, with what to do about it. The rules create problems with the builder methods
-//! here. Each problem is worded three ways: for the terminal, for the web UI, and for a notification.
+//! here. Each problem is worded three ways. For example:
+//!
+//! - For the terminal, `text` and `advice`: "the agent's settings cannot be read: FILE: …. Correct that file."
+//! - For the web UI, `summary`: "Potluck's settings cannot be read. Until they are corrected, …"
+//! - For a notification, which never names a file: "The agent's settings cannot be read."
 //!
 //! A problem's *remedy* is the action that fixes it. The terminal shows it as a command, and the web UI as a button.
 
@@ -23,7 +27,7 @@ pub struct Problem {
     /// Further explanation for the terminal, in full sentences.
     pub(crate) advice: String,
     /// The headline and the advice for the web UI, in full sentences.
-    pub(super) summary: [String; 2],
+    pub(super) summary: UiSummary,
     /// The token that dismisses it, if it can be dismissed.
     pub(super) dismissal: Option<String>,
     /// What to do.
@@ -51,7 +55,21 @@ pub struct Problem {
     pub(super) source: FactSource,
 }
 
-/// Where the facts behind a problem come from. Only a check that has reached that source can resolve the problem.
+/// A problem's wording for the web UI. The JSON has it as an array of two strings.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct UiSummary {
+    pub(super) headline: String,
+    pub(super) advice: String,
+}
+
+impl Serialize for UiSummary {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        [&self.headline, &self.advice].serialize(serializer)
+    }
+}
+
+/// Where the facts behind a problem come from, ordered from the easiest to reach to the hardest. Only a check that has
+/// reached that source can resolve the problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum FactSource {
@@ -69,13 +87,14 @@ impl Problem {
     /// Creates a problem with the defaults of its kind. `vault` is the vault's name, unless it is the default vault.
     pub(super) fn new(kind: ProblemKind, text: String, source: FactSource, since_ms: u64, vault: Option<&str>) -> Self {
         let policy = kind.policy();
+        let [headline, advice] = kind.summary().map(String::from);
         Self {
             kind,
             subject: String::new(),
             since_ms,
             text,
             advice: String::new(),
-            summary: kind.summary().map(String::from),
+            summary: UiSummary { headline, advice },
             dismissal: None,
             remedy: Remedy::ByHand,
             step: None,
@@ -89,21 +108,25 @@ impl Problem {
         }
     }
 
+    /// Sets the subject, which distinguishes this problem from others of its kind.
     pub(super) fn about(&mut self, subject: impl Into<String>) -> &mut Self {
         self.subject = subject.into();
         self
     }
 
+    /// Sets when the problem began.
     pub(super) fn since(&mut self, ms: u64) -> &mut Self {
         self.since_ms = ms;
         self
     }
 
+    /// Sets the event number. A higher number than before triggers a new notification.
     pub(super) fn event(&mut self, event: u64) -> &mut Self {
         self.event = event;
         self
     }
 
+    /// Sets the advice for the terminal.
     pub(super) fn advise(&mut self, advice: impl Into<String>) -> &mut Self {
         self.advice = advice.into();
         self
@@ -111,13 +134,13 @@ impl Problem {
 
     /// Sets the web UI's headline, instead of the kind's generic one.
     pub(super) fn ui_headline(&mut self, sentence: impl Into<String>) -> &mut Self {
-        self.summary[0] = sentence.into();
+        self.summary.headline = sentence.into();
         self
     }
 
     /// Sets the web UI's advice, instead of the kind's generic one.
     pub(super) fn ui_advice(&mut self, sentences: impl Into<String>) -> &mut Self {
-        self.summary[1] = sentences.into();
+        self.summary.advice = sentences.into();
         self
     }
 
@@ -143,10 +166,13 @@ impl Problem {
     }
 
     /// Lengthens the notification delay if nodes are down, since they may only be asleep.
-    pub(super) fn delay_if_nodes_down(&mut self, are_some_away: bool) -> &mut Self {
-        if are_some_away {
-            self.wait_ms = OFFLINE_NOTIFICATION_DELAY_MS;
-        }
+    pub(super) fn delay_if_nodes_down(&mut self, are_nodes_down: bool) -> &mut Self {
+        if are_nodes_down { self.with_long_delay() } else { self }
+    }
+
+    /// Lengthens the notification delay to what a node or a computer may plausibly be switched off for.
+    pub(super) fn with_long_delay(&mut self) -> &mut Self {
+        self.wait_ms = OFFLINE_NOTIFICATION_DELAY_MS;
         self
     }
 
@@ -172,14 +198,14 @@ impl Problem {
     /// Returns the headline and the advice for the web UI.
     #[must_use]
     pub fn ui_text(&self) -> String {
-        self.summary.join(" ").trim_end().into()
+        format!("{} {}", self.summary.headline, self.summary.advice).trim_end().into()
     }
 
     /// Returns the web UI's headline, followed by the remedy as a command.
     #[must_use]
     pub fn short_line(&self) -> String {
         let command = self.step.as_ref().map(|step| format!(" {}: '{}'.", step.label, step.line));
-        self.summary[0].clone() + &command.unwrap_or_default()
+        self.summary.headline.clone() + &command.unwrap_or_default()
     }
 
     /// Returns the text for a notification: full sentences without any file name.

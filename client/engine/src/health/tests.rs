@@ -17,7 +17,7 @@ use potluck_proto::wire::{Shortfall, StatusReply};
 use serde_json::{Value, json};
 
 use super::facts::capacity_drop::{CapacityDrop, CapacityDropCause};
-use super::facts::outlook::{DepartedMember, DhtChoice, FailingDisk, OfflineNode, SmallDisk, StolenNode};
+use super::facts::outlook::{DepartedMember, DhtChoice, FailingDisk, NodeNames, OfflineNode, SmallDisk, StolenNode};
 use super::facts::{MemberOverview, NewNode, StateFault};
 use super::{ProblemKind as Kind, *};
 use crate::cluster::NodeStatus;
@@ -86,8 +86,12 @@ fn deletion_of(snapshots: u64) -> LargeDeletion {
     deletion
 }
 
+fn names() -> NodeNames {
+    NodeNames { terminal: format!("{NAME:?}"), web_ui: shown() }
+}
+
 fn absent_for(days: u64) -> OfflineNode {
-    OfflineNode { node: NodeId([3; 32]), label: format!("{NAME:?}"), name: shown(), away_ms: days * DAY_MS }
+    OfflineNode { node: NodeId([3; 32]), names: names(), away_ms: days * DAY_MS }
 }
 
 fn troubled(kind: Kind) -> HealthStatus {
@@ -97,99 +101,104 @@ fn troubled(kind: Kind) -> HealthStatus {
     let guard = facts.guard.as_mut().unwrap();
     let job = &mut facts.scheduled[0];
     let local = &mut facts.local;
-    let [label, name] = [format!("{NAME:?}"), shown()];
+    let names = names();
+    let name = shown();
     let gap = |kind| {
         read(json!([{ "kind": kind, "path": "/secret", "count": 1, "bytes": 0, "stand_ins": 0, "accepted": false }]))
     };
     match kind {
         Kind::No => reports.overview.verdict.answer = SafetyAnswer::No,
-        Kind::Lost => facts.faults.push(StateFault::CommitsLost),
+        Kind::DataLost => facts.faults.push(StateFault::CommitsLost),
         Kind::Careful => reports.overview.verdict.answer = SafetyAnswer::Careful,
         Kind::Unknown => reports.overview.verdict.answer = SafetyAnswer::Unknown,
-        Kind::Unread => facts.faults.push(StateFault::CommitsUnread),
-        Kind::Ended => facts.faults.push(StateFault::Ended { kept_until_ms: NOW }),
-        Kind::Theft => guard.misled_since_ms = Some(NOW),
-        Kind::Conflict => {
+        Kind::CommitsUnreadable => facts.faults.push(StateFault::CommitsUnread),
+        Kind::VaultEnded => facts.faults.push(StateFault::Ended { kept_until_ms: NOW }),
+        Kind::FaultyPrune => guard.misled_since_ms = Some(NOW),
+        Kind::MountConflict => {
             let copy = format!("{name} (conflict desk 2027-01-05)");
             facts.conflicts.push(read(json!({ "path": name, "copy": copy, "key": [], "found_ms": NOW })));
         }
-        Kind::Emptied => facts.faults.push(StateFault::Emptied),
-        Kind::Damaged => facts.maintenance.damaged_sample_seed = Some(1),
-        Kind::Replaced => local.lineage.retired = read(json!({ "successor": NAME, "since_ms": NOW })),
-        Kind::Failing => job.record = Some(record(LAST_WEEK, Some("cannot read /secret"))),
+        Kind::VaultEmptied => facts.faults.push(StateFault::Emptied),
+        Kind::DataDamaged => facts.maintenance.damaged_sample_seed = Some(1),
+        Kind::ComputerReplaced => local.lineage.retired = read(json!({ "successor": NAME, "since_ms": NOW })),
+        Kind::OverdueAndFailing => job.record = Some(record(LAST_WEEK, Some("cannot read /secret"))),
         Kind::Overdue => job.record = Some(record(LAST_WEEK, None)),
-        Kind::Stopped => facts.computers[0].backed_up_ms = Some(LAST_WEEK),
-        Kind::Failed => job.profile_error = Some("/secret.toml has a slip".into()),
-        Kind::Postponed => job.record = Some(record(NOW, Some("too few machines answered"))),
-        Kind::Settings => local.settings_error = Some("/secret/agent.toml has a slip".into()),
-        Kind::Choices => local.lost_decisions.push(("/secret".into(), "which copies it should update")),
-        Kind::Disk => computer.gaps = gap("disk"),
-        Kind::Full => computer.gaps = gap("room"),
-        Kind::Rotten => computer.gaps = gap("damaged"),
-        Kind::LeftOut => computer.gaps = gap("link"),
-        Kind::Twin => local.lineage.twin = read(json!({ "host": NAME, "since_ms": NOW, "last_ms": NOW })),
-        Kind::Recovery => local.is_revoking_lost_computer = true,
-        Kind::Staged => facts.is_staging_stuck = true,
-        Kind::Gateway => facts.is_gateway_down = true,
-        Kind::Timer => job.lacks_agent = true,
-        Kind::Unsaved => local.recovery = Some(RecoveryStatus::default()),
-        Kind::Quorum => reports.missing_quorum = Some(MissingQuorum { up: 4, needed: 5, away: vec![NodeId([3; 32])] }),
-        Kind::Clock => facts.maintenance.corrected_time_ms = Some(LAST_WEEK),
-        Kind::Upkeep => local.journal.as_mut().unwrap().stuck.push(StuckStep {
+        Kind::BackupsStopped => facts.computers[0].backed_up_ms = Some(LAST_WEEK),
+        Kind::BackupFailed => job.profile_error = Some("/secret.toml has a slip".into()),
+        Kind::BackupPostponed => job.record = Some(record(NOW, Some("too few machines answered"))),
+        Kind::SettingsUnreadable => local.settings_error = Some("/secret/agent.toml has a slip".into()),
+        Kind::ChoicesUnreadable => local.lost_decisions.push(("/secret".into(), "which copies it should update")),
+        Kind::GapMissingDisk => computer.gaps = gap("disk"),
+        Kind::GapNoSpace => computer.gaps = gap("room"),
+        Kind::GapDamagedFile => computer.gaps = gap("damaged"),
+        Kind::GapOther => computer.gaps = gap("link"),
+        Kind::DuplicatedKey => local.lineage.twin = read(json!({ "host": NAME, "since_ms": NOW, "last_ms": NOW })),
+        Kind::RecoveryUnfinished => local.is_revoking_lost_computer = true,
+        Kind::MountUploadStuck => facts.is_staging_stuck = true,
+        Kind::GatewayDown => facts.is_gateway_down = true,
+        Kind::SchedulerDown => job.lacks_agent = true,
+        Kind::NoRecentBackup => local.recovery = Some(RecoveryStatus::default()),
+        Kind::NoQuorum => {
+            reports.missing_quorum = Some(MissingQuorum { up: 4, needed: 5, away: vec![NodeId([3; 32])] })
+        }
+        Kind::WrongClock => facts.maintenance.corrected_time_ms = Some(LAST_WEEK),
+        Kind::MaintenanceFailed => local.journal.as_mut().unwrap().stuck.push(StuckStep {
             step: StepKind::Prune,
             why: "It has failed.".into(),
             has_met_damage: false,
             since_ms: NOW,
         }),
-        Kind::Stalled => facts.maintenance.begin(LAST_WEEK),
-        Kind::Stolen => facts.outlook.stolen.push(StolenNode { node: NodeId([3; 32]), label, name }),
+        Kind::MaintenanceStalled => facts.maintenance.begin(LAST_WEEK),
+        Kind::NodeStolen => facts.outlook.stolen.push(StolenNode { node: NodeId([3; 32]), names }),
         Kind::Deleted => guard.large_deletions.push(deletion_of(30)),
         Kind::Shrunk => facts.computers[0].losses = read(json!([{ "found_ms": NOW, "before_ms": 1, "files": 300 }])),
-        Kind::Recovered => {
+        Kind::RecoveryDecision => {
             local.recovery = read(json!({ "plan": { "host": NAME }, "ended_ms": NOW, "late_conflicts": 1 }))
         }
-        Kind::Altered => local.remarks = gap("altered"),
-        Kind::Erased => local.remarks = gap("erased"),
-        Kind::Cache => local.remarks = gap("cache"),
-        Kind::NodeDown => facts.own_absence = Some("the folder of this machine's own node is gone: /secret".into()),
-        Kind::NodeDisk => facts.outlook.failing_disks.push(FailingDisk { label, name, is_own: true }),
-        Kind::Dht => facts.outlook.dht_choices.push(DhtChoice { label, name, publishes: true }),
-        Kind::NodeSpace => facts.outlook.small_disks.push(SmallDisk { label, name, holds_bytes: 1 }),
-        Kind::Room => facts.quota = Some(Quota { limit: 1, used: 1 }),
-        Kind::Thinning => facts.maintenance.low_space_since_ms = Some(NOW),
-        Kind::Adopted => facts.maintenance = read(json!({ "adoptions": [{ "name": NAME, "found_ms": NOW }] })),
-        Kind::Unpruned => facts.computers.iter_mut().for_each(|computer| computer.may_prune = false),
-        Kind::Catalog => facts.catalog_fault = Some(CatalogFault::DiskFull { folder: "/secret".into() }),
-        Kind::Mount => local.omitted_mounts.push("/secret".into()),
-        Kind::Behind => facts.faults.push(StateFault::Behind),
-        Kind::Absent => facts.outlook.offline.push(absent_for(7)),
-        Kind::LessRoom => {
+        Kind::FileMayBeDamaged => local.remarks = gap("altered"),
+        Kind::PathErased => local.remarks = gap("erased"),
+        Kind::CacheLeftOut => local.remarks = gap("cache"),
+        Kind::OwnNodeDown => facts.own_absence = Some("the folder of this machine's own node is gone: /secret".into()),
+        Kind::OwnDiskFailing => facts.outlook.failing_disks.push(FailingDisk { names, is_own: true }),
+        Kind::DhtUndecided => facts.outlook.dht_choices.push(DhtChoice { names, publishes: true }),
+        Kind::OwnDiskTooSmall => facts.outlook.small_disks.push(SmallDisk { names, holds_bytes: 1 }),
+        Kind::LowSpace => facts.quota = Some(Quota { limit: 1, used: 1 }),
+        Kind::RetentionShortened => facts.maintenance.low_space_since_ms = Some(NOW),
+        Kind::RetentionAnnounced => {
+            facts.maintenance = read(json!({ "adoptions": [{ "name": NAME, "found_ms": NOW }] }))
+        }
+        Kind::NoRetention => facts.computers.iter_mut().for_each(|computer| computer.may_prune = false),
+        Kind::CatalogUnusable => facts.catalog_fault = Some(CatalogFault::DiskFull { folder: "/secret".into() }),
+        Kind::MountLeftOut => local.omitted_mounts.push("/secret".into()),
+        Kind::HeadReplicasLost => facts.faults.push(StateFault::Behind),
+        Kind::NodeLongAbsent => facts.outlook.offline.push(absent_for(7)),
+        Kind::CapacityDropped => {
             facts.capacity_drop =
                 Some(CapacityDrop { before: 2, now: 1, since_ms: NOW, cause: CapacityDropCause::Disks })
         }
-        Kind::Spaceless => facts.outlook.has_no_node = true,
-        Kind::Unrepaired => reports
+        Kind::NoOwnNode => facts.outlook.has_no_node = true,
+        Kind::RepairNeedsNode => reports
             .overview
             .stripes
             .shortfalls
             .push(Shortfall { reason: Reason::TooFewNodes.into(), ..Shortfall::default() }),
-        Kind::Inviter => facts.outlook.lacks_inviter = true,
-        Kind::Scheme => facts.outlook.misses_goal = true,
-        Kind::Departed => {
+        Kind::NoInviter => facts.outlook.lacks_inviter = true,
+        Kind::WeakScheme => facts.outlook.misses_goal = true,
+        Kind::MemberDeparted => {
             facts.outlook.departed.push(DepartedMember { name: NAME.into(), vault: VaultId([2; 32]), taken_bytes: 1 })
         }
-        Kind::Outdated => facts.outlook.outdated.push("attic".into()),
-        Kind::Sheet => facts.outdated_sheet = Some("the sheet is old".into()),
-        Kind::Friend => facts.members.push(MemberOverview {
+        Kind::NodesOutdated => facts.outlook.outdated.push("attic".into()),
+        Kind::SheetOutdated => facts.outdated_sheet = Some("the sheet is old".into()),
+        Kind::FriendOverdue => facts.members.push(MemberOverview {
             name,
             tells_club: true,
             last_backup_ms: Some(LAST_WEEK),
             ..MemberOverview::default()
         }),
         Kind::Joined => facts.newcomers.push(NewNode { plain_name: name, seen_ms: NOW, ..NewNode::default() }),
-        Kind::Words => local.phrase_checked_ms = Some(1),
-        Kind::Copy => local.copies = read(json!({ "/secret": { "updated_ms": 1 } })),
-        Kind::Version => local.node_versions = vec!["potluck 9.0.0".into(); 2],
+        Kind::PhraseReminder => local.phrase_checked_ms = Some(1),
+        Kind::CopyOutdated => local.copies = read(json!({ "/secret": { "updated_ms": 1 } })),
+        Kind::NewerVersion => local.node_versions = vec!["potluck 9.0.0".into(); 2],
     }
     facts
 }
@@ -223,11 +232,11 @@ fn every_kind_reaches_status_page_notices_ping_and_metrics_and_leaves_them_again
         assert_eq!(shown["concerns"][0]["kind"], json!(policy.concern));
 
         // A failure is reported immediately, together with the fact that the backup is overdue.
-        let wait = if kind == Kind::Failing { 0 } else { policy.wait_ms / HOUR_MS };
+        let wait = if kind == Kind::OverdueAndFailing { 0 } else { policy.wait_ms / HOUR_MS };
         let mut state = NotificationState::default();
         assert!((0..wait).all(|hours| check(&mut state, &facts, hours).is_empty()));
         let [letter] = &check(&mut state, &facts, wait)[..] else { panic!("not one notice") };
-        assert_eq!(letter.notice.cause, policy.cause.name_and_title().0);
+        assert_eq!(letter.notice.cause, policy.cause.name());
         assert_eq!(letter.urgency, Some(policy.urgency));
         assert!(!letter.notice.text.contains("secret"), "{letter:?}");
         assert_eq!(state.fails_ping(), policy.fails_ping);
@@ -259,7 +268,7 @@ fn the_manual_has_the_table() {
             wait_ms / HOUR_MS,
             reminder_ms / DAY_MS,
             if fails_ping { "fails" } else { "-" },
-            cause.name_and_title().0,
+            cause.name(),
             concern.unwrap_or("-")
         );
         assert!(rows[at].starts_with(&format!("| `{name}` |")), "{name}");
@@ -271,12 +280,12 @@ fn the_manual_has_the_table() {
 fn an_absence_is_a_question_after_a_week_or_after_a_day_that_blocks_backups() {
     let asks = |mut facts: HealthStatus, days| {
         facts.outlook.offline.push(absent_for(days));
-        facts.problems().iter().any(|problem| problem.kind == Kind::Absent)
+        facts.problems().iter().any(|problem| problem.kind == Kind::NodeLongAbsent)
     };
     assert!(!asks(healthy(), 6) && asks(healthy(), 7));
-    assert!(!asks(troubled(Kind::Quorum), 0) && asks(troubled(Kind::Quorum), 1));
-    let mut blocked = troubled(Kind::Quorum);
-    blocked.local.first_seen_ms.insert(Kind::Quorum, NOW - DAY_MS);
+    assert!(!asks(troubled(Kind::NoQuorum), 0) && asks(troubled(Kind::NoQuorum), 1));
+    let mut blocked = troubled(Kind::NoQuorum);
+    blocked.local.first_seen_ms.insert(Kind::NoQuorum, NOW - DAY_MS);
     assert!(asks(blocked, 0));
 }
 
@@ -301,7 +310,7 @@ fn a_problem_improves_no_answer() {
 #[test]
 fn a_second_problem_of_one_cause_is_also_reported() {
     let mut state = NotificationState::default();
-    let mut facts = troubled(Kind::Upkeep);
+    let mut facts = troubled(Kind::MaintenanceFailed);
     check(&mut state, &facts, 0);
     facts.maintenance.damaged_sample_seed = Some(1);
     assert!(check(&mut state, &facts, 1)[0].notice.text.contains("damaged"));
@@ -344,7 +353,7 @@ fn a_newer_version_is_reported_once_two_nodes_run_it() {
 #[test]
 fn a_name_stays_text_in_a_command() {
     let line = |name: &str| {
-        let mut facts = troubled(Kind::Stopped);
+        let mut facts = troubled(Kind::BackupsStopped);
         facts.computers[0].device_name = Some(name.into());
         json!(facts.problems())[0]["remedy"]["line"].clone()
     };
@@ -385,7 +394,7 @@ fn room_on_an_absent_machine_does_not_hide_that_the_others_are_full() {
         let answer = Some(Ok(StatusReply { full, ..Default::default() }));
         NodeStatus { node, record, standing: MemberStatus::Member, answer }
     };
-    for (is_full, kinds) in [(false, vec![]), (true, vec![Kind::Room])] {
+    for (is_full, kinds) in [(false, vec![]), (true, vec![Kind::LowSpace])] {
         let mut facts = healthy();
         facts.reports.as_mut().unwrap().nodes = vec![machine(1, false), machine(2, is_full)];
         assert_eq!(Vec::from_iter(facts.problems().iter().map(|problem| problem.kind)), kinds);
@@ -397,6 +406,6 @@ fn a_run_that_failed_under_a_fast_clock_does_not_outlast_a_later_success() {
     for (ended_ms, problems) in [(NOW + 1, 1), (NOW + 400 * DAY_MS, 0)] {
         let mut facts = healthy();
         facts.local.journal = Some(read(json!({ "runs": [{ "ended_ms": ended_ms, "outcome": "partial" }] })));
-        assert_eq!(facts.problems().iter().filter(|problem| problem.kind == Kind::Failed).count(), problems);
+        assert_eq!(facts.problems().iter().filter(|problem| problem.kind == Kind::BackupFailed).count(), problems);
     }
 }

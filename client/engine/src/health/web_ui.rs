@@ -52,33 +52,39 @@ pub struct SpaceUsage {
 }
 
 /// Converts bytes of shards to the bytes of files that they hold.
-fn files_in(shards: u64, scheme: Scheme) -> u64 {
-    shards / scheme.n() as u64 * scheme.k() as u64
+fn file_bytes_of(shard_bytes: u64, scheme: Scheme) -> u64 {
+    shard_bytes / scheme.n() as u64 * scheme.k() as u64
 }
 
 impl HealthStatus {
     /// Returns the member's used and free space, or `None` if the cluster is unreachable.
     #[must_use]
     pub fn space_usage(&self) -> Option<SpaceUsage> {
-        let left = self.free_space()?;
+        let free_bytes = self.free_space()?;
         let reports = self.reports.as_ref()?;
-        let files = |shards: u64| files_in(shards, reports.scheme);
-        let taken = self.quota.map(|quota| quota.used).or(self.account().map(|account| account.taken_bytes));
+        let to_file_bytes = |shard_bytes: u64| file_bytes_of(shard_bytes, reports.scheme);
+        let used_shard_bytes = self.quota.map(|quota| quota.used).or(self.account().map(|account| account.taken_bytes));
         // Data that still lacks some parity uses less disk space now than it eventually will.
-        let used = taken.map(|taken| files(taken).max(self.stored_bytes()));
-        let share = self.account().and_then(|account| account.share_bytes);
-        let sure = share.map_or(left, |share| files(share).saturating_sub(used.unwrap_or(0)).min(left));
-        Some(SpaceUsage { used, sure, borrowed: left - sure })
+        let used = used_shard_bytes.map(|used_shard_bytes| to_file_bytes(used_shard_bytes).max(self.stored_bytes()));
+        let share_bytes = self.account().and_then(|account| account.share_bytes);
+        let sure = share_bytes.map_or(free_bytes, |share_bytes| {
+            to_file_bytes(share_bytes).saturating_sub(used.unwrap_or(0)).min(free_bytes)
+        });
+        Some(SpaceUsage { used, sure, borrowed: free_bytes - sure })
     }
 
     /// Returns the size of the vault's stripes without parity, as the median of the nodes' counts.
     fn stored_bytes(&self) -> u64 {
         let (Some(reports), Some(vault)) = (&self.reports, &self.id) else { return 0 };
-        let counts = reports.replies().filter_map(|(_, reply)| reply.count.as_ref());
-        let own = counts.filter_map(|count| count.vaults.iter().find(|counted| counted.vault == vault_prefix(vault)));
-        let mut sums = Vec::from_iter(own.map(|own| own.sets.iter().map(|set| set.bytes).fold(0, u64::saturating_add)));
-        sums.sort_unstable();
-        sums.get(sums.len() / 2).copied().unwrap_or(0)
+        // Each node's inventory counts the bytes of each vault, grouped by the set of nodes that hold the stripes.
+        let inventories = reports.replies().filter_map(|(_, reply)| reply.count.as_ref());
+        let vault_counts = inventories
+            .filter_map(|inventory| inventory.vaults.iter().find(|count| count.vault == vault_prefix(vault)));
+        let mut totals = Vec::from_iter(
+            vault_counts.map(|count| count.sets.iter().map(|set| set.bytes).fold(0, u64::saturating_add)),
+        );
+        totals.sort_unstable();
+        totals.get(totals.len() / 2).copied().unwrap_or(0)
     }
 
     /// Returns the web UI's additions. The indexes of problems refer to [`HealthStatus::problems`].
@@ -86,7 +92,7 @@ impl HealthStatus {
     pub fn for_web_ui(&self) -> WebUiStatus {
         let headline = self.headline();
         // Progress must never hide a loss.
-        let under_way = if headline.answer == SafetyAnswer::No { None } else { self.long_work() };
+        let under_way = if headline.answer == SafetyAnswer::No { None } else { self.long_running_work() };
         WebUiStatus {
             under_way,
             headline,
@@ -99,13 +105,13 @@ impl HealthStatus {
     /// otherwise from the nodes' verdict.
     fn headline(&self) -> Headline {
         let problems = self.problems();
-        let leading = self.leading_problem(&problems);
+        let leading_index = self.leading_problem(&problems);
         let answer = self.answer().answer;
-        let concern = leading.map(|at| &problems[at]).filter(|problem| problem.kind.policy().concern.is_some());
+        let concern = leading_index.map(|index| &problems[index]).filter(|problem| problem.kind.is_concern());
         if let Some(concern) = concern {
-            let reason = concern.summary[0].clone();
-            let advice = concern.summary[1].clone();
-            return Headline { answer, reason, advice, remedy: concern.step.clone(), problem: leading };
+            let reason = concern.summary.headline.clone();
+            let advice = concern.summary.advice.clone();
+            return Headline { answer, reason, advice, remedy: concern.step.clone(), problem: leading_index };
         }
         let (reason, advice) = self.ui_text_on_stored();
         let remedy = match advice.and_then(|advice| advice.remedy) {
@@ -115,16 +121,19 @@ impl HealthStatus {
             _ => Remedy::ByHand,
         };
         let advice = advice.map(|advice| advice.text.clone()).unwrap_or_default();
-        Headline { answer, reason, advice, remedy: remedy.step(None), problem: leading }
+        Headline { answer, reason, advice, remedy: remedy.step(None), problem: leading_index }
     }
 
-    fn long_work(&self) -> Option<LongRunningWork> {
+    fn long_running_work(&self) -> Option<LongRunningWork> {
         if self.local.is_recovering() {
             return Some(LongRunningWork::Recovery);
         }
-        let is_unsaved = self.computer.as_ref().is_some_and(|computer| computer.backed_up_ms.is_none());
-        let is_due =
-            self.problems().iter().any(|problem| matches!(problem.kind, ProblemKind::Unsaved | ProblemKind::Overdue));
-        (is_unsaved && is_due && !self.scheduled.is_empty()).then_some(LongRunningWork::FirstBackup)
+        // A first backup is under way if one is scheduled, none has finished, and a problem reports that it is missing.
+        let has_no_backup = self.computer.as_ref().is_some_and(|computer| computer.backed_up_ms.is_none());
+        let is_reported_missing = self
+            .problems()
+            .iter()
+            .any(|problem| matches!(problem.kind, ProblemKind::NoRecentBackup | ProblemKind::Overdue));
+        (has_no_backup && is_reported_missing && !self.scheduled.is_empty()).then_some(LongRunningWork::FirstBackup)
     }
 }

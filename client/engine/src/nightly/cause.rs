@@ -1,76 +1,124 @@
-//! The topics of the agent's notifications. Each kind of health problem belongs to one *cause*, and all open problems
-//! of a cause are sent as one notification.
+//! The topics of the agent's notifications. Each kind of health problem belongs to one topic, a `NotificationCause`.
+//! All open problems of a topic are sent as one notification.
 
 use serde::{Deserialize, Serialize};
 
 use crate::vault::gaps::GapKind;
 
-/// The topic of a notification. The variants are ordered by importance.
+/// The topic of a notification, the most important first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[expect(missing_docs, reason = "their titles describe them")]
 pub enum NotificationCause {
-    No,
-    Deleted,
-    Shrunk,
+    /// Data is lost or cannot be read.
+    #[serde(rename = "no")]
+    DataNotSafe,
+    /// Much was deleted from the backups.
+    #[serde(rename = "deleted")]
+    BackupsDeleted,
+    /// Many files have disappeared from one of the member's computers.
+    #[serde(rename = "shrunk")]
+    FilesDisappeared,
+    /// The backup fails.
     Failed,
+    /// The backup is overdue.
     Overdue,
-    Careful,
-    Upkeep,
-    Room,
+    /// The data is readable, but something puts it at risk.
+    #[serde(rename = "careful")]
+    DataAtRisk,
+    /// Retention, pruning or verification cannot do its work.
+    #[serde(rename = "upkeep")]
+    Maintenance,
+    /// The free space is running out.
+    #[serde(rename = "room")]
+    LowSpace,
+    /// The backup lacks some files.
     LeftOut,
-    Sheet,
+    /// The addresses on the printed recovery sheet are out of date.
+    #[serde(rename = "sheet")]
+    SheetOutdated,
+    /// Deleted files will be kept for a shorter time, because space is low.
     Thinning,
-    Friend,
+    /// Another member's backups have stopped.
+    #[serde(rename = "friend")]
+    FriendOverdue,
+    /// A node has joined the cluster.
     Joined,
-    Words,
-    Copy,
-    Version,
+    /// The member should check that they still have the recovery phrase.
+    #[serde(rename = "words")]
+    PhraseReminder,
+    /// A copy of the vault in a local folder is old.
+    #[serde(rename = "copy")]
+    CopyOutdated,
+    /// Other nodes run a newer version.
+    #[serde(rename = "version")]
+    NewerVersion,
+    /// This computer will apply retention to another computer's backups.
     Adopted,
+    /// Another computer has replaced this one.
     Replaced,
+    /// No computer applies retention, so old backups accumulate.
     Unpruned,
+    /// A recovery of a lost computer's files has made a decision that the member should review.
     Recovered,
-    Club,
-    Rotten,
+    /// The cluster's nodes, members or scheme need attention.
+    #[serde(rename = "club")]
+    Cluster,
+    /// A file on this computer looks damaged.
+    #[serde(rename = "rotten")]
+    DamagedFile,
 }
 
 impl NotificationCause {
-    /// Returns the cause under which a gap in a backup is reported.
+    /// Returns the topic under which a gap (something that a backup lacks) is reported.
     pub(crate) fn of_gap(kind: GapKind) -> Self {
         match kind {
+            // A disk that is missing, or was exchanged for another, leaves out so much that the backup counts as
+            // failed.
             GapKind::Disk | GapKind::Exchanged => Self::Failed,
-            GapKind::Room => Self::Room,
-            GapKind::Damaged => Self::Rotten,
+            GapKind::Room => Self::LowSpace,
+            GapKind::Damaged => Self::DamagedFile,
             _ => Self::LeftOut,
         }
+    }
+
+    /// Returns the name that scripts see.
+    pub(crate) fn name(self) -> &'static str {
+        let (name, _title) = self.name_and_title();
+        name
+    }
+
+    /// Returns the title of the notification.
+    pub(crate) fn title(self) -> &'static str {
+        let (_name, title) = self.name_and_title();
+        title
     }
 
     /// Returns the name that scripts see, and the title of the notification.
     #[must_use]
     pub fn name_and_title(self) -> (&'static str, &'static str) {
         match self {
-            Self::No => ("no", "your files are not safe"),
-            Self::Deleted => ("deleted", "much was deleted"),
-            Self::Shrunk => ("shrunk", "many of your files have gone"),
+            Self::DataNotSafe => ("no", "your files are not safe"),
+            Self::BackupsDeleted => ("deleted", "much was deleted"),
+            Self::FilesDisappeared => ("shrunk", "many of your files have gone"),
             Self::Failed => ("failed", "the backup fails"),
             Self::Overdue => ("overdue", "the backup is overdue"),
-            Self::Careful => ("careful", "your backups need care"),
-            Self::Upkeep => ("upkeep", "old backups cannot be looked after"),
-            Self::Room => ("room", "room runs short"),
+            Self::DataAtRisk => ("careful", "your backups need care"),
+            Self::Maintenance => ("upkeep", "old backups cannot be looked after"),
+            Self::LowSpace => ("room", "room runs short"),
             Self::LeftOut => ("left-out", "files were left out"),
-            Self::Sheet => ("sheet", "your recovery sheet is out of date"),
+            Self::SheetOutdated => ("sheet", "your recovery sheet is out of date"),
             Self::Thinning => ("thinning", "deleted files will be kept for less than 90 days"),
-            Self::Friend => ("friend", "a friend's backups have stopped"),
+            Self::FriendOverdue => ("friend", "a friend's backups have stopped"),
             Self::Joined => ("joined", "a machine has joined"),
-            Self::Words => ("words", "do you still have your recovery sheet?"),
-            Self::Copy => ("copy", "your copy is old"),
-            Self::Version => ("version", "your friends run a newer Potluck"),
+            Self::PhraseReminder => ("words", "do you still have your recovery sheet?"),
+            Self::CopyOutdated => ("copy", "your copy is old"),
+            Self::NewerVersion => ("version", "your friends run a newer Potluck"),
             Self::Adopted => ("adopted", "old backups will be thinned out"),
             Self::Replaced => ("replaced", "this computer has been replaced"),
             Self::Unpruned => ("unpruned", "old backups are not thinned out"),
             Self::Recovered => ("recovered", "look at the files that came back"),
-            Self::Rotten => ("rotten", "a file on this computer looks damaged"),
-            Self::Club => ("club", "your club has changed"),
+            Self::DamagedFile => ("rotten", "a file on this computer looks damaged"),
+            Self::Cluster => ("club", "your club has changed"),
         }
     }
 }

@@ -16,6 +16,13 @@ use crate::vault::gaps::{GapKind, Gaps};
 /// The maximum number of runs in the journal.
 const MAX_RUNS: usize = 50;
 
+/// How long the time of a successful run is kept. It is a day more than the 30 days that are shown.
+const SUCCESS_HISTORY_MS: u64 = 31 * DAY_MS;
+
+/// A log line is shortened to this length, and in any case cut off after `MAX_DETAIL_CHARS`.
+const SHORTENED_DETAIL_LEN: usize = 400;
+const MAX_DETAIL_CHARS: usize = 500;
+
 /// What the agent has done for one vault. Times are milliseconds since 1970.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -33,15 +40,15 @@ pub struct AgentJournal {
     /// The end times of the successful runs of the last 30 days, at most one for each hour.
     #[serde(default)]
     pub good_ms: Vec<u64>,
-    /// Whether any step is stuck. It is only kept for older versions; see `legacy`.
+    /// Whether any step is stuck. Older versions read this instead of `stuck`.
     pub(crate) has_failed_step: bool,
     /// The state of the maintenance.
     pub chores: MaintenanceState,
     /// The gaps of the last complete backup: the files that it lacks.
     pub gaps: Gaps,
-    /// When the gaps last grew, for each topic of notifications under which they are reported.
+    /// When the gaps last grew, by the notification that reports them. A later time triggers that notification again.
     pub(crate) grown_ms: BTreeMap<NotificationCause, u64>,
-    /// When each kind of remark (a gap that is accepted automatically) last grew.
+    /// The same for each kind of gap that is accepted automatically.
     pub(crate) remarked_ms: BTreeMap<GapKind, u64>,
     /// The steps, other than the backup, that need the user's help. A step is removed once it succeeds.
     pub(crate) stuck: Vec<StuckStep>,
@@ -106,22 +113,37 @@ pub enum RunOutcome {
 }
 
 impl RunOutcome {
-    /// Derives the outcome from the steps that are `done`. Only the backups and the steps that prepare them count. If
-    /// none of those has run, the outcome is `Postponed`.
+    /// Derives the outcome from the finished steps. Only the backups and the steps that prepare them count. If none of
+    /// those has run, the outcome is `Postponed`.
     #[must_use]
-    pub(crate) fn of(done: &[FinishedStep]) -> Self {
-        let counts = |done: &&FinishedStep| done.step.kind.decides_outcome();
-        let endings = done.iter().filter(counts).map(|done| done.ending).filter(|ending| !ending.is_success());
-        // A lack of space is the mildest failure, so any other one decides. `false` sorts first. `lacks_root` means
-        // that a whole folder or disk was missing.
-        match endings.min_by_key(|ending| ending.is_out_of_space() && !ending.lacks_root) {
-            None if done.iter().any(|done| counts(&done)) => Self::Done,
-            None => Self::Postponed,
-            Some(ending) if ending.is_out_of_space() && !ending.lacks_root => Self::OutOfSpace,
-            Some(ending) if ending.is_finished => Self::Partial,
-            Some(ending) if ending.code == ExitCode::Interrupted => Self::Postponed,
-            Some(ending) if matches!(ending.code, ExitCode::Unavailable | ExitCode::Busy) => Self::NodesUnavailable,
-            Some(_) => Self::Failed,
+    pub(crate) fn of(finished_steps: &[FinishedStep]) -> Self {
+        let deciding_steps = finished_steps.iter().filter(|finished| finished.step.kind.decides_outcome());
+        let mut outcome = Self::Postponed;
+        for finished in deciding_steps {
+            let result = finished.ending;
+            let is_folder_missing = result.lacks_root;
+            if result.is_success() {
+                if outcome != Self::OutOfSpace {
+                    outcome = Self::Done;
+                }
+            } else if result.is_out_of_space() && !is_folder_missing {
+                // A lack of space is the mildest failure, so go on: any other failure decides.
+                outcome = Self::OutOfSpace;
+            } else {
+                return Self::of_failure(result);
+            }
+        }
+        outcome
+    }
+
+    /// Classifies a step that has failed for another reason than just a lack of space.
+    fn of_failure(result: super::StepResult) -> Self {
+        match result.code {
+            // The step ran to its end, and so has stored all that it could find.
+            _ if result.is_finished => Self::Partial,
+            ExitCode::Interrupted => Self::Postponed,
+            ExitCode::Unavailable | ExitCode::Busy => Self::NodesUnavailable,
+            _ => Self::Failed,
         }
     }
 
@@ -154,7 +176,8 @@ impl AgentFile for AgentJournal {
 impl AgentJournal {
     /// Records that a run begins. It counts as a failure until it ends.
     pub fn begin(&mut self, now_ms: u64) {
-        if !(1..=now_ms).contains(&self.since_ms) {
+        let is_unset_or_in_future = self.since_ms == 0 || self.since_ms > now_ms;
+        if is_unset_or_in_future {
             self.since_ms = now_ms;
         }
         self.failures = self.failures.saturating_add(1);
@@ -175,8 +198,8 @@ impl AgentJournal {
             self.failures = self.failures.saturating_sub(1);
         }
         if outcome.is_good() && outcome != RunOutcome::Nothing {
-            self.good_ms
-                .retain(|ms| now_ms.abs_diff(*ms) < 31 * DAY_MS && ms / super::HOUR_MS != now_ms / super::HOUR_MS);
+            let is_same_hour = |ms: u64| ms / super::HOUR_MS == now_ms / super::HOUR_MS;
+            self.good_ms.retain(|ms| now_ms.abs_diff(*ms) < SUCCESS_HISTORY_MS && !is_same_hour(*ms));
             self.good_ms.push(now_ms);
         }
         // Replace the previous run if it has failed in the same way.
@@ -186,14 +209,13 @@ impl AgentJournal {
 
     /// Records the gaps of a completed backup.
     pub(crate) fn record_gaps(&mut self, gaps: Gaps, now_ms: u64) {
-        // The time also serves as the problem's event number, whose increase triggers a notification. So it must
-        // increase even if the clock is wrong.
-        let renew = |ms: &mut u64| *ms = now_ms.max(ms.saturating_add(1));
+        // A notification is only repeated if this time increases, so it must increase even if the clock is wrong.
+        let advance = |ms: &mut u64| *ms = now_ms.max(ms.saturating_add(1));
         for gap in gaps.grown_since(&self.gaps) {
-            renew(self.grown_ms.entry(NotificationCause::of_gap(gap.kind)).or_default());
+            advance(self.grown_ms.entry(NotificationCause::of_gap(gap.kind)).or_default());
         }
-        for remark in gaps.auto_accepted().grown_since(&self.gaps.auto_accepted()) {
-            renew(self.remarked_ms.entry(remark.kind).or_default());
+        for gap in gaps.auto_accepted().grown_since(&self.gaps.auto_accepted()) {
+            advance(self.remarked_ms.entry(gap.kind).or_default());
         }
         self.gaps = gaps;
     }
@@ -202,8 +224,10 @@ impl AgentJournal {
     pub fn add_details(&mut self, sentences: impl IntoIterator<Item = String>) {
         self.revision += 1;
         if let Some(run) = self.runs.last_mut() {
-            run.details
-                .extend(sentences.into_iter().map(|text| crate::human::within(&text, 400).chars().take(500).collect()));
+            let shorten = |text: String| {
+                crate::human::within(&text, SHORTENED_DETAIL_LEN).chars().take(MAX_DETAIL_CHARS).collect()
+            };
+            run.details.extend(sentences.into_iter().map(shorten));
         }
     }
 }

@@ -22,18 +22,21 @@ pub(super) fn write(
     gaps: &[Gap],
     now_s: u64,
 ) -> std::io::Result<()> {
-    let before = std::fs::read_to_string(path).unwrap_or_default();
+    let old_text = std::fs::read_to_string(path).unwrap_or_default();
     // The collector runs as another user.
-    durable::replace_public(path, text(&before, profile, done, gaps, now_s).as_bytes())
+    durable::replace_public(path, text(&old_text, profile, done, gaps, now_s).as_bytes())
 }
 
-/// Returns the new contents of the file. `before` is its old contents, which have the time of the last success.
-fn text(before: &str, profile: &str, done: &[FinishedStep], gaps: &[Gap], now_s: u64) -> String {
+/// Returns the new contents of the file. `old_text` is its old contents, which have the time of the last success.
+fn text(old_text: &str, profile: &str, done: &[FinishedStep], gaps: &[Gap], now_s: u64) -> String {
     let mut gauges = Gauges::new(PREFIX, label("profile", profile));
     // Another profile's success in the same file does not count.
-    let own = [gauges.series(SUCCESS, &Labels::default()) + " ", super::legacy::UNLABELLED_SUCCESS_SERIES.into()];
-    let before = before.lines().find_map(|line| own.iter().find_map(|start| line.strip_prefix(start)?.parse().ok()));
-    let success = if done.iter().all(|done| done.ending.is_success()) { Some(now_s) } else { before };
+    let success_prefixes =
+        [gauges.series(SUCCESS, &Labels::default()) + " ", super::legacy::UNLABELLED_SUCCESS_SERIES.into()];
+    let previous_success_s = old_text
+        .lines()
+        .find_map(|line| success_prefixes.iter().find_map(|prefix| line.strip_prefix(prefix)?.parse().ok()));
+    let success = if done.iter().all(|done| done.ending.is_success()) { Some(now_s) } else { previous_success_s };
     gauges.one("end_time_seconds", "When the last run ended, in seconds since 1970", now_s);
     gauges.one(SUCCESS, "When a run last succeeded, in seconds since 1970", success);
     let left_out: u64 = done.iter().map(|done| done.ending.left_out).sum();

@@ -20,22 +20,26 @@ use crate::vault::gaps::Gap;
 const NO_KEY: &str = "This computer has no key that opens without a passphrase. 'potluck join' makes one.";
 const NO_SNAPSHOT: &str = "No backup is made: its profile, nightly.toml, has no [backup], or only a dry run.";
 
-/// Why a step needs the user's help.
+/// What a run has found out about whether a step needs the user's help.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Obstacle {
+enum StepHealth {
+    /// The step has succeeded, or had nothing to do.
+    Healthy,
     /// Every device key on this computer needs a passphrase.
     NoKey,
     /// The step has failed with this exit code.
-    Ended(ExitCode),
+    Failed(ExitCode),
 }
 
-impl Obstacle {
-    fn of_step(self, step: StepKind, since_ms: u64) -> StuckStep {
+impl StepHealth {
+    /// Returns the journal's record of the step, unless it is healthy.
+    fn to_stuck_step(self, step: StepKind, since_ms: u64) -> Option<StuckStep> {
         let why = match self {
+            Self::Healthy => return None,
             Self::NoKey => NO_KEY.into(),
-            Self::Ended(code) => format!("It has ended with code {code}: {}.", code.meaning()),
+            Self::Failed(code) => format!("It has ended with code {code}: {}.", code.meaning()),
         };
-        StuckStep { step, why, has_met_damage: self == Self::Ended(ExitCode::Damaged), since_ms }
+        Some(StuckStep { step, why, has_met_damage: self == Self::Failed(ExitCode::Damaged), since_ms })
     }
 }
 
@@ -53,16 +57,16 @@ pub struct RunReport {
     /// No folder is selected, so the profile has no work.
     pub is_idle: bool,
     done: Vec<FinishedStep>,
-    /// For each step, why it needs the user's help, or `None` if it does not. The state of an unlisted step is unknown.
-    stuck: BTreeMap<StepKind, Option<Obstacle>>,
+    /// The health of each kind of step that this run has learned something about.
+    step_health: BTreeMap<StepKind, StepHealth>,
     retry_budget: RetryBudget,
 }
 
 impl RunReport {
-    /// Starts a run that may spend a total of `retry` waiting for enough nodes.
+    /// Starts a run that may spend a total of `max_wait` waiting for enough nodes.
     #[must_use]
-    pub fn new(retry: Duration) -> Self {
-        Self { retry_budget: RetryBudget::new(retry), ..Self::default() }
+    pub fn new(max_wait: Duration) -> Self {
+        Self { retry_budget: RetryBudget::new(max_wait), ..Self::default() }
     }
 
     /// Like `plan`, for a step that is known to have work.
@@ -72,29 +76,39 @@ impl RunReport {
 
     /// Begins a step, or returns why it is skipped.
     pub fn plan(&mut self, kind: StepKind, facts: StepFacts) -> Result<StepId, SkipReason> {
-        let decision = plan::decide(kind, facts, &self.done);
-        match decision {
-            Ok(()) => self.retry_budget.begin_step(),
-            Err(SkipReason::NoWork) => self.record_step_health(kind, ExitCode::Success),
-            Err(SkipReason::NeedsPassphrase) => _ = self.stuck.insert(kind, Some(Obstacle::NoKey)),
-            Err(_) => {}
+        match plan::decide(kind, facts, &self.done) {
+            Ok(()) => {
+                self.retry_budget.begin_step();
+                let earlier_count = self.done.iter().filter(|finished| finished.step.kind == kind).count();
+                Ok(StepId { kind, number: earlier_count + 1 })
+            }
+            Err(reason) => {
+                if reason == SkipReason::NoWork {
+                    self.record_step_health(kind, ExitCode::Success);
+                } else if reason == SkipReason::NeedsPassphrase {
+                    self.step_health.insert(kind, StepHealth::NoKey);
+                }
+                Err(reason)
+            }
         }
-        decision.map(|()| StepId { kind, number: 1 + self.done.iter().filter(|done| done.step.kind == kind).count() })
     }
 
     /// Returns how long to wait before the step is retried, or `None` if its result is final.
-    pub fn retry(&mut self, ending: &StepResult) -> Option<Duration> {
-        if ending.is_finished { None } else { self.retry_budget.pause_after(ending.code) }
+    pub fn retry(&mut self, result: &StepResult) -> Option<Duration> {
+        if result.is_finished { None } else { self.retry_budget.pause_after(result.code) }
     }
 
     /// Records a step's result. The step that recodes old data runs without being asked for. So if it fails for lack of
     /// nodes, it is not recorded and does not fail the run.
-    pub fn end(&mut self, done: FinishedStep) {
-        if !done.step.kind.decides_outcome() {
-            self.record_step_health(done.step.kind, done.ending.code);
+    pub fn end(&mut self, finished: FinishedStep) {
+        // A failure of a backup, or of a step that prepares one, shows in the run's outcome instead.
+        if !finished.step.kind.decides_outcome() {
+            self.record_step_health(finished.step.kind, finished.ending.code);
         }
-        if (done.step.kind, done.ending.code) != (StepKind::Recode, ExitCode::Unavailable) {
-            self.done.push(done);
+        let is_postponed_recoding =
+            finished.step.kind == StepKind::Recode && finished.ending.code == ExitCode::Unavailable;
+        if !is_postponed_recoding {
+            self.done.push(finished);
         }
     }
 
@@ -104,9 +118,10 @@ impl RunReport {
         match code {
             // A temporary failure says nothing about the step, so its state in the journal stays.
             ExitCode::Unavailable | ExitCode::Busy | ExitCode::Interrupted => {}
-            // A success clears the step's state, unless another step of the same kind has failed in this run.
-            ExitCode::Success | ExitCode::LeftOut => _ = self.stuck.entry(kind).or_default(),
-            _ => _ = self.stuck.insert(kind, Some(Obstacle::Ended(code))),
+            // The step has completed, perhaps without some files. That counts as healthy, unless another step of the
+            // same kind has failed in this run.
+            ExitCode::Success | ExitCode::LeftOut => _ = self.step_health.entry(kind).or_insert(StepHealth::Healthy),
+            _ => _ = self.step_health.insert(kind, StepHealth::Failed(code)),
         }
     }
 
@@ -133,18 +148,19 @@ impl RunReport {
         }
     }
 
-    /// Writes the profile's metrics, and its record in each of `backups`, the vaults of its backup steps. A new record
-    /// is created only if the run `is_scheduled`. Returns a warning for each failure.
+    /// Writes the profile's metrics, and its record in each of `vaults`. That has the vault of each backup step, or
+    /// `None` where the vault is not known. A new record is created only if the run `is_scheduled`. Returns a warning
+    /// for each failure.
     #[must_use]
     pub fn write(
         &self,
         profile: &Profile,
-        backups: &[Option<VaultFolder>],
+        vaults: &[Option<VaultFolder>],
         is_scheduled: bool,
         now_ms: u64,
     ) -> Vec<String> {
         let event = ProfileEvent::Ran { done: &self.done, is_scheduled, errors: &self.errors };
-        let mut failures = ProfileRecord::update_all(&profile.path, backups, event, now_ms);
+        let mut failures = ProfileRecord::update_all(&profile.path, vaults, event, now_ms);
         if let Some(path) = &profile.metrics
             && let Err(error) = metrics::write(path, &profile.name, &self.done, &self.gaps, now_ms / 1000)
         {
@@ -165,15 +181,18 @@ impl RunReport {
         self.record_findings(journal, now_ms);
     }
 
-    /// Saves the maintenance state and the runs from the agent's `own` copy of the journal, with the maintenance's exit
-    /// `code`. The other fields are read from the disk again, because a manual run may have changed them.
+    /// Saves the maintenance state and the runs from the agent's `agent_journal` copy of the journal, with the
+    /// maintenance's exit `code`. The other fields are read from the disk again, because a manual run may have changed
+    /// them.
     pub fn save_maintenance(
         vault: &VaultFolder,
-        own: AgentJournal,
+        agent_journal: AgentJournal,
         code: ExitCode,
         now_ms: u64,
     ) -> Result<(), AgentError> {
-        let mut journal = AgentJournal { chores: own.chores, runs: own.runs, ..AgentJournal::read(vault) };
+        let mut journal =
+            AgentJournal { chores: agent_journal.chores, runs: agent_journal.runs, ..AgentJournal::read(vault) };
+        // Record the maintenance like a run whose only step it is.
         let mut report = Self::default();
         report.record_step_health(StepKind::Housekeeping, code);
         report.record_findings(&mut journal, now_ms);
@@ -187,12 +206,13 @@ impl RunReport {
             journal.record_gaps(self.gaps.iter().cloned().collect(), now_ms);
         }
 
-        for (&step, why) in &self.stuck {
+        for (&step, health) in &self.step_health {
             let since_ms = old.stuck.iter().find(|stuck| stuck.step == step).map_or(now_ms, |stuck| stuck.since_ms);
             journal.stuck.retain(|stuck| stuck.step != step);
-            journal.stuck.extend(why.map(|why| why.of_step(step, since_ms)));
+            journal.stuck.extend(health.to_stuck_step(step, since_ms));
         }
         journal.update_failed_step_flag(&old, self.outcome());
+        // A new revision makes the agent run a health check.
         journal.revision += 1;
         journal.stuck != old.stuck || journal.gaps != old.gaps || journal.has_failed_step != old.has_failed_step
     }

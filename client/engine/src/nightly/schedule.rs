@@ -31,19 +31,18 @@ const FIRST_STEP_RETRY_DELAY: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub(super) struct RetryBudget {
     /// The remaining time for all steps together.
-    budget: Duration,
-    /// The next delay.
-    pause: Duration,
+    remaining: Duration,
+    next_delay: Duration,
 }
 
 impl RetryBudget {
     pub(super) fn new(budget: Duration) -> Self {
-        Self { budget, pause: FIRST_STEP_RETRY_DELAY }
+        Self { remaining: budget, next_delay: FIRST_STEP_RETRY_DELAY }
     }
 
     /// Resets the delay for a new step. The remaining budget carries over.
     pub(super) fn begin_step(&mut self) {
-        self.pause = FIRST_STEP_RETRY_DELAY;
+        self.next_delay = FIRST_STEP_RETRY_DELAY;
     }
 
     /// Returns the delay before a step that ended with `code` is repeated, or `None` if it is not repeated.
@@ -51,18 +50,18 @@ impl RetryBudget {
         if code != ExitCode::Unavailable {
             return None;
         }
-        let pause = self.pause;
-        self.budget = self.budget.checked_sub(pause)?;
+        let delay = self.next_delay;
+        self.remaining = self.remaining.checked_sub(delay)?;
         // Add jitter, because other clients wait for the same nodes.
-        self.pause = pause.mul_f64(simulated::jitter(1.5..2.0)).min(Duration::from_millis(MAX_UNREACHED_RETRY_MS));
-        Some(pause)
+        self.next_delay = delay.mul_f64(simulated::jitter(1.5..2.0)).min(Duration::from_millis(MAX_UNREACHED_RETRY_MS));
+        Some(delay)
     }
 }
 
 /// The conditions on this computer that affect the schedule.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RunConditions {
-    /// The end of a pause, in milliseconds since 1970.
+    /// The end of a pause that the user has asked for, in milliseconds since 1970.
     pub paused_until_ms: u64,
     /// The network connection is metered.
     pub is_metered: bool,
@@ -70,7 +69,7 @@ pub struct RunConditions {
     pub is_battery_low: bool,
     /// A lost computer's files are being recovered. That ignores the configured hours.
     pub is_recovering: bool,
-    /// Since when enough nodes have joined to add redundancy to data that has none.
+    /// Since when the cluster has had enough nodes to give redundancy to data that was stored without any.
     pub spreadable_ms: Option<u64>,
     /// When the selection of folders was changed, if that requires a backup.
     pub selection_changed_ms: Option<u64>,
@@ -79,12 +78,16 @@ pub struct RunConditions {
 /// Why the agent does not start work now, even if work is due.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[expect(missing_docs, reason = "`text` describes them")]
 pub enum HoldReason {
+    /// The user has paused the agent.
     Paused,
+    /// The network connection is metered.
     Metered,
+    /// The battery is low.
     Battery,
+    /// It is outside the configured hours.
     Hours,
+    /// A lost computer's files are being recovered. The schedule itself never gives this reason.
     Recovery,
 }
 
@@ -123,56 +126,89 @@ impl NextRun {
         journal: &AgentJournal,
         conditions: RunConditions,
     ) -> Self {
-        let is_in_hours = |ms| {
-            let minute = ms_of_day(ms, zone) / MINUTE_MS;
-            settings.hours.contain(((minute / 60) as u8, (minute % 60) as u8))
-        };
-        let holds = [
-            (now_ms < conditions.paused_until_ms, HoldReason::Paused),
-            (conditions.is_metered && !settings.metered, HoldReason::Metered),
-            (conditions.is_battery_low, HoldReason::Battery),
-            (!is_in_hours(now_ms) && !conditions.is_recovering, HoldReason::Hours),
-        ];
-        let hold = holds.into_iter().find_map(|(holds, why)| holds.then_some(why));
-
-        let (last_ms, outcome) =
-            journal.runs.last().map_or((journal.since_ms, RunOutcome::Done), |run| (run.ended_ms, run.outcome));
-        let retry = |limit: u64| {
-            let delay = (FIRST_RETRY_MS << journal.failures.saturating_sub(1).min(10)).min(limit);
-            // Add up to a quarter as jitter, because other members wait for the same nodes. The milliseconds of the
-            // last run's time serve as the random number.
-            last_ms + delay + delay * (last_ms % 1000) / 4000
-        };
-        let is_since_last_run = |ms: u64| ms <= now_ms && journal.runs.last().is_none_or(|run| run.begun_ms < ms);
-        let due_ms = match outcome {
-            // Nodes have joined since the last run, so data without redundancy can get it now.
-            _ if conditions.spreadable_ms.is_some_and(is_since_last_run) => now_ms,
-            // The clock was set back.
-            _ if last_ms > now_ms + MINUTE_MS => now_ms,
-            RunOutcome::Postponed => last_ms,
-            // During a recovery, the next run follows at once.
-            RunOutcome::Done | RunOutcome::Nothing | RunOutcome::Partial | RunOutcome::OutOfSpace
-                if conditions.is_recovering =>
-            {
-                last_ms
-            }
-            // Each attempt with a missing disk makes a snapshot, so it is not retried before the next scheduled time.
-            RunOutcome::Done | RunOutcome::Nothing | RunOutcome::Partial | RunOutcome::OutOfSpace => {
-                slot_after(last_ms, zone, settings)
-            }
-            RunOutcome::NodesUnavailable => retry(MAX_UNREACHED_RETRY_MS),
-            RunOutcome::Failed | RunOutcome::Unfinished => {
-                retry(MAX_FAILED_RETRY_MS).min(slot_after(last_ms, zone, settings))
-            }
-        };
+        let regular_due_ms = due_ms(now_ms, zone, settings, journal, conditions);
         let due_ms = match conditions.selection_changed_ms {
-            Some(changed_ms) if is_since_last_run(changed_ms) => due_ms.min(changed_ms + SELECTION_DELAY_MS),
-            _ => due_ms,
+            Some(changed_ms) if is_since_last_run(changed_ms, journal, now_ms) => {
+                regular_due_ms.min(changed_ms + SELECTION_DELAY_MS)
+            }
+            _ => regular_due_ms,
         };
-
-        let mut times = (0..DAY_MS).step_by(MINUTE_MS as usize).map(|later| due_ms + later);
-        Self { due_ms, hold, start_ms: times.find(|ms| is_in_hours(*ms)).unwrap_or(due_ms) }
+        let mut following_minutes = (0..DAY_MS).step_by(MINUTE_MS as usize).map(|offset_ms| due_ms + offset_ms);
+        let start_ms = following_minutes.find(|ms| is_in_hours(*ms, zone, settings)).unwrap_or(due_ms);
+        Self { due_ms, start_ms, hold: hold_reason(now_ms, zone, settings, conditions) }
     }
+}
+
+/// Returns what would prevent a run from starting now.
+fn hold_reason(
+    now_ms: u64,
+    zone: &TimeZone,
+    settings: &AgentSettings,
+    conditions: RunConditions,
+) -> Option<HoldReason> {
+    let allows_metered = settings.metered;
+    if now_ms < conditions.paused_until_ms {
+        Some(HoldReason::Paused)
+    } else if conditions.is_metered && !allows_metered {
+        Some(HoldReason::Metered)
+    } else if conditions.is_battery_low {
+        Some(HoldReason::Battery)
+    } else if !is_in_hours(now_ms, zone, settings) && !conditions.is_recovering {
+        Some(HoldReason::Hours)
+    } else {
+        None
+    }
+}
+
+/// Returns when the next run is due, given how the last one has ended.
+fn due_ms(
+    now_ms: u64,
+    zone: &TimeZone,
+    settings: &AgentSettings,
+    journal: &AgentJournal,
+    conditions: RunConditions,
+) -> u64 {
+    let last_run = journal.runs.last();
+    let last_ms = last_run.map_or(journal.since_ms, |run| run.ended_ms);
+    let can_add_redundancy = conditions.spreadable_ms.is_some_and(|ms| is_since_last_run(ms, journal, now_ms));
+    let was_clock_set_back = last_ms > now_ms + MINUTE_MS;
+    if can_add_redundancy || was_clock_set_back {
+        return now_ms;
+    }
+    match last_run.map_or(RunOutcome::Done, |run| run.outcome) {
+        // The run was stopped, for example by a pause, so it is still due.
+        RunOutcome::Postponed => last_ms,
+        // These outcomes are not retried. That includes a `Partial` run, which lacked a disk, because each attempt
+        // would make another snapshot. But during a recovery, the next run follows at once.
+        RunOutcome::Done | RunOutcome::Nothing | RunOutcome::Partial | RunOutcome::OutOfSpace => {
+            if conditions.is_recovering { last_ms } else { slot_after(last_ms, zone, settings) }
+        }
+        RunOutcome::NodesUnavailable => retry_time_ms(last_ms, journal.failures, MAX_UNREACHED_RETRY_MS),
+        RunOutcome::Failed | RunOutcome::Unfinished => {
+            retry_time_ms(last_ms, journal.failures, MAX_FAILED_RETRY_MS).min(slot_after(last_ms, zone, settings))
+        }
+    }
+}
+
+/// Returns when to retry a run that failed at `failed_ms`. The delay doubles with each failure, up to `max_delay_ms`.
+fn retry_time_ms(failed_ms: u64, failure_count: u32, max_delay_ms: u64) -> u64 {
+    let doublings = failure_count.saturating_sub(1).min(10);
+    let delay_ms = (FIRST_RETRY_MS << doublings).min(max_delay_ms);
+    // Add up to a quarter as jitter, because other members wait for the same nodes. The milliseconds of the failure's
+    // time serve as the random number.
+    let jitter_ms = delay_ms * (failed_ms % 1000) / 4000;
+    failed_ms + delay_ms + jitter_ms
+}
+
+/// Whether a time lies between the start of the last run and now.
+fn is_since_last_run(time_ms: u64, journal: &AgentJournal, now_ms: u64) -> bool {
+    time_ms <= now_ms && journal.runs.last().is_none_or(|run| run.begun_ms < time_ms)
+}
+
+/// Whether a time is within the hours in which the agent may work.
+fn is_in_hours(time_ms: u64, zone: &TimeZone, settings: &AgentSettings) -> bool {
+    let minute_of_day = ms_of_day(time_ms, zone) / MINUTE_MS;
+    settings.hours.contain(((minute_of_day / 60) as u8, (minute_of_day % 60) as u8))
 }
 
 /// Returns the milliseconds since local midnight.
@@ -181,14 +217,19 @@ fn ms_of_day(ms: u64, zone: &TimeZone) -> u64 {
     ms.saturating_add_signed(i64::from(offset) * 1000) % DAY_MS
 }
 
-/// Returns the next scheduled time after `last_ms`. The times are `every` apart, starting each day at `time`. One that
-/// is less than a twelfth of the interval away is skipped.
-fn slot_after(last_ms: u64, zone: &TimeZone, AgentSettings { every, time, .. }: &AgentSettings) -> u64 {
-    let every = (every.as_millis() as u64).clamp(HOUR_MS, DAY_MS);
-    let from = last_ms + every / 12;
-    let anchor = u64::from(time.0) * HOUR_MS + u64::from(time.1) * MINUTE_MS;
-    let since_anchor = (ms_of_day(from, zone) + DAY_MS - anchor % DAY_MS) % DAY_MS;
-    from + since_anchor.next_multiple_of(every).min(DAY_MS) - since_anchor
+/// Returns the next *slot* (scheduled time) after `last_ms`. Each day's slots start at the setting `time`, and are
+/// `every` apart.
+///
+/// A slot that is less than a twelfth of the interval away is skipped, because a run has only just been made. For
+/// example, with one slot a day at 03:00, a run that ends at 02:00 also stands for that night's.
+fn slot_after(last_ms: u64, zone: &TimeZone, settings: &AgentSettings) -> u64 {
+    let interval_ms = (settings.every.as_millis() as u64).clamp(HOUR_MS, DAY_MS);
+    let earliest_ms = last_ms + interval_ms / 12;
+    let (hour, minute) = settings.time;
+    let first_slot_of_day_ms = u64::from(hour) * HOUR_MS + u64::from(minute) * MINUTE_MS;
+    let since_first_slot_ms = (ms_of_day(earliest_ms, zone) + DAY_MS - first_slot_of_day_ms % DAY_MS) % DAY_MS;
+    let next_slot_offset_ms = since_first_slot_ms.next_multiple_of(interval_ms).min(DAY_MS);
+    earliest_ms + next_slot_offset_ms - since_first_slot_ms
 }
 
 #[cfg(test)]

@@ -115,7 +115,8 @@ impl AgentSettings {
 pub fn mask_password(smtp: &str) -> String {
     let has_scheme = ["smtp://", "smtps://"].iter().any(|scheme| smtp.to_ascii_lowercase().starts_with(scheme));
     // The password follows the first colon, not counting the scheme's.
-    let colon = |login: &str| Some(login.match_indices(':').nth(has_scheme.into())?.0);
+    let scheme_colon_count = usize::from(has_scheme);
+    let colon = |login: &str| login.match_indices(':').nth(scheme_colon_count).map(|(index, _)| index);
     let parts = smtp.rsplit_once('@').and_then(|(login, host)| Some((colon(login)?, host)));
     parts.map_or(smtp.into(), |(colon, host)| format!("{}:***@{host}", &smtp[..colon]))
 }

@@ -34,7 +34,7 @@ const XATTR_NAME_LIMIT: usize = 255;
 /// What a backup has found out about a path, and passes on to the next backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Provenance {
-    /// Set if the file's bytes have changed in a way that may be damage: its modification time at that point.
+    /// The modification time that the file had when a backup found its bytes changed in a way that may be damage.
     pub(crate) altered_ns: Option<i64>,
     /// For a mount point, a hash of the identity of the disk whose files were backed up there.
     pub(crate) disk: Option<Bytes>,

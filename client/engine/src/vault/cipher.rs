@@ -23,6 +23,7 @@ impl Cipher {
     }
 
     /// Encrypts `message` and the byte `last` into `sealed` and appends the tag. `sealed` must fit them exactly.
+    /// The last byte is passed separately, so that a caller can append it without copying the message.
     pub(crate) fn encrypt_into(
         &self,
         nonce: [u8; NONCE_LEN],

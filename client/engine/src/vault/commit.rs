@@ -6,6 +6,9 @@
 //!
 //! An *epoch* is a generation of the vault's keys. Revoking a device starts a new one, and epoch 0 has the original
 //! keys.
+//!
+//! A commit's encoding depends on the stripe that holds it, because pointers into that stripe are stored without its
+//! id. The commit's own id covers its contents, but no locations.
 
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::head::VersionVector;
@@ -69,36 +72,37 @@ pub struct RootPointer {
     pub pointer: Pointer,
 }
 
-fn write_root(encoder: &mut Encoder, root: &Root, place: &dyn EncodingTarget) -> Result<(), Unsealed> {
+/// Encodes the root of a tree, which may be empty.
+fn write_root(encoder: &mut Encoder, root: &Root, target: &dyn EncodingTarget) -> Result<(), Unsealed> {
     match root {
         None => {
             encoder.u8(0);
             Ok(())
         }
-        Some(subtree) => subtree.encode(encoder.u8(1), place),
+        Some(subtree) => subtree.encode(encoder.u8(1), target),
     }
 }
 
-fn read_root(decoder: &mut Decoder<'_>, container: StripeRef) -> Result<Root, DecodeError> {
+fn read_root(decoder: &mut Decoder<'_>, stripe: StripeRef) -> Result<Root, DecodeError> {
     match decoder.u8("tree root")? {
         0 => Ok(None),
-        1 => Subtree::decode(decoder, container).map(Some),
+        1 => Subtree::decode(decoder, stripe).map(Some),
         _ => Err(DecodeError::Invalid { field: "tree root", why: "neither 0 nor 1" }),
     }
 }
 
 impl Commit {
-    /// Decodes a commit that is stored in the stripe `container`.
-    pub fn decode(bytes: &[u8], container: StripeRef) -> Result<Self, DecodeError> {
+    /// Decodes a commit that is stored in `stripe`.
+    pub fn decode(bytes: &[u8], stripe: StripeRef) -> Result<Self, DecodeError> {
         let mut decoder = Decoder::new(bytes);
         decoder.version("commit", COMMIT_VERSION)?;
-        let files = read_root(&mut decoder, container)?;
-        let snapshots = read_root(&mut decoder, container)?;
+        let files = read_root(&mut decoder, stripe)?;
+        let snapshots = read_root(&mut decoder, stripe)?;
         let mut parents = Vec::new();
         for _ in 0..decoder.count("parents", PARENTS_LIMIT)? {
             let head = decoder.id("parent head")?;
             let id = decoder.id("parent commit")?;
-            let pointer = PendingPointer::decode(&mut decoder, container)?
+            let pointer = PendingPointer::decode(&mut decoder, stripe)?
                 .sealed()
                 .map_err(|_| DecodeError::Invalid { field: "parent commit", why: "in an open stripe" })?;
             parents.push(CommitParent { head, commit: RootPointer { id, pointer } });
@@ -110,7 +114,7 @@ impl Commit {
         Ok(Self { files, snapshots, parents, vector, time_ms, host })
     }
 
-    /// Loads the commit that a head names.
+    /// Loads the commit that a head names from the store of metadata objects, and verifies its id.
     pub async fn load<S: NodeStore>(store: &S, keys: &VaultKeys, root: &RootPointer) -> Result<Self, VaultError> {
         let pointer = PendingPointer::from(root.pointer);
         let bytes = store.load(&pointer).await?;
@@ -141,23 +145,24 @@ impl StoredObject for Commit {
         ChunkId(*blake3::keyed_hash(&keys.tree_id, encoder.as_slice()).as_bytes())
     }
 
-    fn encode(&self, place: &dyn EncodingTarget) -> Result<Vec<u8>, Unsealed> {
+    fn encode(&self, target: &dyn EncodingTarget) -> Result<Vec<u8>, Unsealed> {
         let mut encoder = Encoder::new();
         encoder.u16(COMMIT_VERSION);
-        write_root(&mut encoder, &self.files, place)?;
-        write_root(&mut encoder, &self.snapshots, place)?;
+        write_root(&mut encoder, &self.files, target)?;
+        write_root(&mut encoder, &self.snapshots, target)?;
         encoder.varint(self.parents.len() as u64);
         for CommitParent { head, commit } in &self.parents {
             encoder.raw(head.as_bytes()).raw(commit.id.as_bytes());
-            PendingPointer::from(commit.pointer).encode(&mut encoder, place)?;
+            PendingPointer::from(commit.pointer).encode(&mut encoder, target)?;
         }
         self.vector.encode(&mut encoder);
         encoder.u64(self.time_ms).bytes(clip(&self.host, HOST_LIMIT).as_bytes());
         Ok(encoder.into_bytes())
     }
 
-    fn read_back(&self, plain: &[u8], container: StripeRef) -> Result<(), VaultError> {
-        Self::decode(plain, container).map(drop).map_err(unwritable("a commit"))
+    /// Checks that the encoding can be decoded, before it is stored.
+    fn read_back(&self, plain: &[u8], stripe: StripeRef) -> Result<(), VaultError> {
+        Self::decode(plain, stripe).map(drop).map_err(unwritable("a commit"))
     }
 }
 
@@ -171,18 +176,11 @@ impl RootPointer {
     /// Encrypts the pointer for a head's `root` field, so that nodes cannot read it.
     pub(crate) fn seal(&self, keys: &VaultKeys) -> Result<Vec<u8>, super::seal::SealError> {
         let keys = &keys.newest_epoch();
-        let mut plain = Encoder::new();
-        let (version, epoch) = match keys.epoch {
+        let mut plain = self.encode_plaintext();
+        let (version, epoch_bytes) = match keys.epoch {
             0 => (ROOT_VERSION, Vec::new()),
             epoch => (EPOCH_ROOT_VERSION, epoch.to_le_bytes().to_vec()),
         };
-        plain
-            .raw(self.id.as_bytes())
-            .raw(self.pointer.stripe.as_bytes())
-            .u32(self.pointer.offset)
-            .u32(self.pointer.len)
-            .raw(self.pointer.hash.as_bytes());
-        let mut plain = plain.into_bytes();
 
         // The nonce is a keyed hash of the plaintext, so different pointers never share one.
         let hash = blake3::keyed_hash(&keys.root_pointer, &[&b"nonce"[..], &plain].concat());
@@ -190,45 +188,52 @@ impl RootPointer {
         nonce.copy_from_slice(&hash.as_bytes()[..NONCE_LEN]);
         let tag = cipher::encrypt(&root_key(keys, &nonce), nonce, &[version], &mut plain)
             .map_err(|_| super::seal::SealError::Library("cipher"))?;
-        Ok([&[version][..], &nonce, &epoch, &plain, &tag].concat())
+        Ok([&[version][..], &nonce, &epoch_bytes, &plain, &tag].concat())
+    }
+
+    fn encode_plaintext(&self) -> Vec<u8> {
+        let Pointer { stripe, offset, len, hash } = self.pointer;
+        let mut encoder = Encoder::new();
+        encoder.raw(self.id.as_bytes()).raw(stripe.as_bytes()).u32(offset).u32(len).raw(hash.as_bytes());
+        encoder.into_bytes()
+    }
+
+    fn decode_plaintext(plain: &[u8]) -> Result<Self, DecodeError> {
+        let mut decoder = Decoder::new(plain);
+        let id = decoder.id("commit id")?;
+        let stripe: StripeId = decoder.id("stripe")?;
+        let offset = decoder.u32("offset")?;
+        let len = decoder.u32("length")?;
+        let hash = decoder.id("hash")?;
+        decoder.finish()?;
+        Ok(Self { id, pointer: Pointer { stripe, offset, len, hash } })
     }
 
     /// Returns the key epoch that an encrypted pointer names, unless that is epoch 0.
-    pub(crate) fn epoch(sealed: &[u8]) -> Option<u16> {
-        let number = sealed.strip_prefix(&[EPOCH_ROOT_VERSION])?.get(NONCE_LEN..)?.first_chunk()?;
+    pub(crate) fn epoch(encrypted: &[u8]) -> Option<u16> {
+        let number = encrypted.strip_prefix(&[EPOCH_ROOT_VERSION])?.get(NONCE_LEN..)?.first_chunk()?;
         Some(u16::from_le_bytes(*number))
     }
 
     /// Decrypts and decodes a head's `root` field.
-    pub fn open(keys: &VaultKeys, sealed: &[u8]) -> Result<Self, VaultError> {
+    pub fn open(keys: &VaultKeys, encrypted: &[u8]) -> Result<Self, VaultError> {
         let malformed = unreadable("a head's root pointer");
-        let mut decoder = Decoder::new(sealed);
+        let mut decoder = Decoder::new(encrypted);
         let version = decoder.u8("version").map_err(&malformed)?;
         // Every version has a nonce, so anything shorter is malformed rather than new.
         let nonce = decoder.array("nonce").map_err(&malformed)?;
-        let newer = |what, found, known| malformed(DecodeError::Version { what, found, known });
+        let too_new_error = |what, found, known| malformed(DecodeError::Version { what, found, known });
         let epoch = match version {
             ROOT_VERSION => 0,
             EPOCH_ROOT_VERSION => decoder.u16("epoch").map_err(&malformed)?,
-            _ => return Err(newer("root pointer", version.into(), EPOCH_ROOT_VERSION.into())),
+            _ => return Err(too_new_error("root pointer", version.into(), EPOCH_ROOT_VERSION.into())),
         };
         // An unknown epoch is reported as a newer version and not as damage, so that no prune skips the commit.
-        let keys = &keys.of_epoch(epoch).ok_or_else(|| newer("key epoch", epoch, keys.newest_epoch().epoch))?;
-        let rest = decoder.raw("root pointer", decoder.left()).map_err(&malformed)?;
-        let plain = cipher::decrypt(&root_key(keys, &nonce), nonce, &[version], rest)
+        let keys = &keys.of_epoch(epoch).ok_or_else(|| too_new_error("key epoch", epoch, keys.newest_epoch().epoch))?;
+        let ciphertext = decoder.raw("root pointer", decoder.left()).map_err(&malformed)?;
+        let plain = cipher::decrypt(&root_key(keys, &nonce), nonce, &[version], ciphertext)
             .map_err(|_| VaultError::Open(super::seal::OpenError::Tag))?;
-
-        let mut decoder = Decoder::new(&plain);
-        let mut read = || -> Result<Self, DecodeError> {
-            let id = decoder.id("commit id")?;
-            let stripe: StripeId = decoder.id("stripe")?;
-            let offset = decoder.u32("offset")?;
-            let len = decoder.u32("length")?;
-            Ok(Self { id, pointer: Pointer { stripe, offset, len, hash: decoder.id("hash")? } })
-        };
-        let root = read().map_err(&malformed)?;
-        decoder.finish().map_err(&malformed)?;
-        Ok(root)
+        Self::decode_plaintext(&plain).map_err(&malformed)
     }
 }
 

@@ -1,9 +1,9 @@
 //! A file's sequence of chunks: collects them into an *entry* (the file's record in the tree) for writing, and finds
 //! those of a byte range for reading.
 //!
-//! A file with more than a few chunks refers to them through nested *chunk lists*, each stored as a chunk. Memory stays
-//! bounded for any file size, and finding a range takes one step per level. Only references pass through here, never
-//! file data. Layout: FORMAT.md, "Chunk list".
+//! An entry holds up to `DIRECT_LIMIT` references to chunks. A larger file refers to its chunks through nested *chunk
+//! lists*, each stored as a chunk. Memory stays bounded for any file size, and finding a range takes one step per
+//! level. Only references pass through here, never file data. Layout: FORMAT.md, "Chunk list".
 //!
 //! A list's *depth* is 1 if it refers to chunks, and otherwise one more than that of its lists. A chunk has depth 0.
 
@@ -34,12 +34,13 @@ struct ChunkList {
 }
 
 impl ChunkList {
-    fn decode(bytes: &[u8], container: StripeRef) -> Result<Self, DecodeError> {
+    /// Decodes a list that is stored in `stripe`. Pointers into that stripe are stored without its id.
+    fn decode(bytes: &[u8], stripe: StripeRef) -> Result<Self, DecodeError> {
         let mut decoder = Decoder::new(bytes);
         decoder.version("chunk list", LIST_VERSION)?;
         let depth = decoder.u8("list depth")?;
         let count = decoder.count("list", LIST_LEN)?;
-        let refs = (0..count).map(|_| ChunkRef::decode(&mut decoder, container)).collect::<Result<Vec<_>, _>>()?;
+        let refs = (0..count).map(|_| ChunkRef::decode(&mut decoder, stripe)).collect::<Result<Vec<_>, _>>()?;
         decoder.finish()?;
         total_size(&refs)?;
         Ok(Self { depth, refs })
@@ -67,15 +68,15 @@ impl StoredObject for ChunkList {
         ChunkId(*hasher.finalize().as_bytes())
     }
 
-    fn encode(&self, place: &dyn EncodingTarget) -> Result<Vec<u8>, Unsealed> {
+    fn encode(&self, target: &dyn EncodingTarget) -> Result<Vec<u8>, Unsealed> {
         let mut encoder = Encoder::new();
         encoder.u16(LIST_VERSION).u8(self.depth).varint(self.refs.len() as u64);
-        self.refs.iter().try_for_each(|item| item.encode(&mut encoder, place))?;
+        self.refs.iter().try_for_each(|item| item.encode(&mut encoder, target))?;
         Ok(encoder.into_bytes())
     }
 
-    fn read_back(&self, plain: &[u8], container: StripeRef) -> Result<(), VaultError> {
-        Self::decode(plain, container).map(drop).map_err(unwritable("a chunk list"))
+    fn read_back(&self, encoded: &[u8], stripe: StripeRef) -> Result<(), VaultError> {
+        Self::decode(encoded, stripe).map(drop).map_err(unwritable("a chunk list"))
     }
 }
 
@@ -158,9 +159,9 @@ impl ContentBuilder {
         let mut depth = 0;
         loop {
             // Store each level as a list, from the bottom up, until a single list remains at the top.
-            let top = depth + 1 == self.levels.len();
+            let is_top_level = depth + 1 == self.levels.len();
             match self.levels[depth].len() {
-                1 if top && depth > 0 => break,
+                1 if is_top_level && depth > 0 => break,
                 0 => {}
                 _ => self.flush(store, depth).await?,
             }
@@ -219,13 +220,23 @@ impl FilePart {
     }
 }
 
+/// A chunk or a chunk list that `FileParts` has yet to visit.
+#[derive(Debug, Clone)]
+struct UnvisitedRef {
+    item: ChunkRef,
+    /// The list's depth, or 0 for a chunk.
+    depth: u8,
+    /// The offset of its first byte in the file.
+    start: u64,
+}
+
 /// Iterates over the parts of a file's byte range in order, and loads chunk lists as they are needed.
 #[derive(Debug, Clone)]
 pub(crate) struct FileParts {
     range: Range<u64>,
     inline: Option<Bytes>,
-    /// Pending references, next on top, each with its depth (0 for a chunk) and file offset.
-    stack: Vec<(ChunkRef, u8, u64)>,
+    /// The references that remain, the next on top.
+    stack: Vec<UnvisitedRef>,
 }
 
 impl FileParts {
@@ -233,20 +244,22 @@ impl FileParts {
     #[must_use]
     pub(crate) fn new(entry: &Entry, range: Range<u64>) -> Self {
         let range = range.start.min(entry.size)..range.end.min(entry.size);
-        let mut pieces = Self { range: range.clone(), inline: None, stack: Vec::new() };
+        let mut parts = Self { range: range.clone(), inline: None, stack: Vec::new() };
         if range.is_empty() {
-            return pieces;
+            return parts;
         }
         match &entry.content {
             // An entry's size was checked against its inline bytes when it was read.
             Content::Inline(bytes) => {
                 let end = bytes.len().min(range.end as usize);
-                pieces.inline = Some(bytes.slice(end.min(range.start as usize)..end));
+                parts.inline = Some(bytes.slice(end.min(range.start as usize)..end));
             }
-            Content::Chunks(chunks) => pieces.push_all(chunks, 0, 0),
-            Content::List { list, depth } => pieces.stack.push((list.clone(), *depth, 0)),
+            Content::Chunks(chunks) => parts.push_all(chunks, 0, 0),
+            Content::List { list, depth } => {
+                parts.stack.push(UnvisitedRef { item: list.clone(), depth: *depth, start: 0 })
+            }
         }
-        pieces
+        parts
     }
 
     /// Covers the whole file.
@@ -264,7 +277,7 @@ impl FileParts {
         if let Some(bytes) = self.inline.take() {
             return Ok(Some(FilePart::Inline(bytes)));
         }
-        while let Some((item, depth, start)) = self.stack.last().cloned() {
+        while let Some(UnvisitedRef { item, depth, start }) = self.stack.last().cloned() {
             if depth == 0 {
                 self.stack.pop();
                 let from = self.range.start.saturating_sub(start);
@@ -283,18 +296,19 @@ impl FileParts {
 
     /// After an error, skips the unreadable list. Returns how many bytes of the range it covers.
     pub(crate) fn skip(&mut self) -> u64 {
-        let Some((list, _, start)) = self.stack.pop() else { return 0 };
+        let Some(UnvisitedRef { item: list, start, .. }) = self.stack.pop() else { return 0 };
         start.saturating_add(list.size).min(self.range.end) - start.max(self.range.start)
     }
 
-    /// Returns the next chunk list and its depth without loading it, if it lies wholly in the range. The range's last
-    /// list is never returned, so that appended chunks can join it.
+    /// Returns the next chunk list and its depth without loading it, if it lies wholly in the range. A file that is
+    /// partly rewritten can reuse such a list as it is. The range's last list is never returned, so that appended
+    /// chunks can join it.
     pub(crate) async fn next_list<S: NodeStore>(
         &mut self,
         store: &S,
         keys: &VaultKeys,
     ) -> Result<Option<(ChunkRef, u8)>, VaultError> {
-        while let Some((item, depth @ 1.., start)) = self.stack.last().cloned() {
+        while let Some(UnvisitedRef { item, depth: depth @ 1.., start }) = self.stack.last().cloned() {
             if start >= self.range.start && start.saturating_add(item.size) < self.range.end {
                 self.stack.pop();
                 return Ok(Some((item, depth)));
@@ -309,15 +323,15 @@ impl FileParts {
     /// Pushes the references that overlap the range, the first on top. `start` is the file offset of the first of
     /// `refs`.
     fn push_all(&mut self, refs: &[ChunkRef], depth: u8, mut start: u64) {
-        let begin = self.stack.len();
+        let first_pushed = self.stack.len();
         for item in refs {
             let end = start.saturating_add(item.size);
             if start < self.range.end && end > self.range.start {
-                self.stack.push((item.clone(), depth, start));
+                self.stack.push(UnvisitedRef { item: item.clone(), depth, start });
             }
             start = end;
         }
-        self.stack[begin..].reverse();
+        self.stack[first_pushed..].reverse();
     }
 }
 
@@ -331,7 +345,8 @@ pub(crate) async fn list_items<S: NodeStore>(
     Ok(ChunkList::load(store, keys, list, depth).await?.refs)
 }
 
-/// Iterates over all chunk lists and chunks of a file, in pre-order.
+/// Iterates over all chunk lists and chunks of a file, each list before its contents. It holds the remaining references
+/// with their depths, the next one last.
 #[derive(Debug, Clone)]
 pub struct ContentRefs(Vec<(ChunkRef, u8)>);
 
@@ -346,21 +361,21 @@ impl ContentRefs {
         })
     }
 
-    /// Returns the next reference for which `known` is false, with its depth (0 for a chunk). Skips the contents of
-    /// known and unreadable lists.
+    /// Returns the next reference for which `should_skip` is false, with its depth (0 for a chunk). Skips the contents
+    /// of known and unreadable lists.
     pub async fn next_new<S: NodeStore>(
         &mut self,
         store: &S,
         keys: &VaultKeys,
-        mut known: impl FnMut(&ChunkRef, u8) -> bool,
+        mut should_skip: impl FnMut(&ChunkRef, u8) -> bool,
     ) -> Result<Option<(ChunkRef, u8)>, VaultError> {
         while let Some((item, depth)) = self.0.pop() {
-            if known(&item, depth) {
+            if should_skip(&item, depth) {
                 continue;
             }
             if depth > 0 {
                 let list = ChunkList::load(store, keys, &item, depth).await?;
-                self.0.extend(list.refs.into_iter().rev().map(|below| (below, depth - 1)));
+                self.0.extend(list.refs.into_iter().rev().map(|child| (child, depth - 1)));
             }
             return Ok(Some((item, depth)));
         }
@@ -374,7 +389,8 @@ pub(super) async fn relocate_chunks<S: Relocate + Send>(
     store: &mut S,
     chunks: &mut [&mut ChunkRef],
 ) -> Result<bool, VaultError> {
-    let to_move: Vec<usize> = (0..chunks.len()).filter(|index| store.leaves(&chunks[*index].pointer)).collect();
+    let must_move = |index: &usize| store.leaves(&chunks[*index].pointer);
+    let to_move: Vec<usize> = (0..chunks.len()).filter(must_move).collect();
     if to_move.is_empty() {
         return Ok(false);
     }
@@ -395,22 +411,24 @@ pub(super) fn relocate_list<'a, S: Relocate + Send>(
     depth: u8,
 ) -> BoxFuture<'a, Result<bool, VaultError>> {
     async move {
-        let mut inner = match ChunkList::load(&*store, keys, list, depth).await {
-            Ok(inner) => inner,
-            Err(why) => return store.leave(why).map(|()| false),
+        let mut loaded_list = match ChunkList::load(&*store, keys, list, depth).await {
+            Ok(loaded_list) => loaded_list,
+            // An unreadable list stays in place with everything below it, unless the store aborts the move.
+            Err(error) => return store.leave(error).map(|()| false),
         };
-        let mut moved = store.must_move_object(&list.pointer);
+        let mut has_moved = store.must_move_object(&list.pointer);
         if depth == 1 {
-            moved |= relocate_chunks(store, &mut inner.refs.iter_mut().collect::<Vec<_>>()).await?;
+            has_moved |= relocate_chunks(store, &mut loaded_list.refs.iter_mut().collect::<Vec<_>>()).await?;
         } else {
-            for below in &mut inner.refs {
-                moved |= relocate_list(store, keys, below, depth - 1).await?;
+            for child in &mut loaded_list.refs {
+                has_moved |= relocate_list(store, keys, child, depth - 1).await?;
             }
         }
-        if moved {
-            list.pointer = store.store(&inner).await?.1;
+        if has_moved {
+            let (_id, new_pointer) = store.store(&loaded_list).await?;
+            list.pointer = new_pointer;
         }
-        Ok(moved)
+        Ok(has_moved)
     }
     .boxed()
 }

@@ -1,9 +1,12 @@
 //! A snapshot's *gaps*: the paths that a backup lacks, or has stored in a doubtful state, each with the cause.
 //!
-//! Exit codes, `status`, notifications and `restore` all read this one record. A gap is *open* until the user accepts
-//! it. The record is an attribute of the snapshot's first folder, so it must be small: when it grows too long, gaps in
-//! the same folder are merged into one gap for that folder. The counts stay exact. Only gaps of one *class* are merged:
-//! they have the same kind, and are both open or both accepted. Layout: FORMAT.md, "Gaps".
+//! Exit codes, `status`, notifications and `restore` all read this one record. A gap is *open* until it is *accepted*:
+//! by the user, or automatically if it is harmless.
+//!
+//! The record is an attribute in the tree entry of the first folder that the snapshot backs up, so it must be small.
+//! When it grows too long, gaps in the same folder are merged into one gap for that folder. The counts stay exact. Only
+//! gaps of one *class* are merged: they have the same kind, and are both open or both accepted. Layout: FORMAT.md,
+//! "Gaps".
 
 use std::collections::BTreeMap;
 
@@ -12,7 +15,8 @@ use serde::{Deserialize, Serialize};
 
 use super::entry::{ENTRY_LIMIT, Entry};
 
-const TAG_GAPS: u64 = 23;
+/// The number of the entry's attribute that holds the record.
+const GAPS_ATTRIBUTE: u64 = 23;
 
 /// Most gaps in one record.
 const MAX_GAPS: usize = 64;
@@ -23,7 +27,7 @@ const GAP_OVERHEAD: usize = 34;
 /// Most bytes of the attribute besides its gaps.
 const RECORD_OVERHEAD: usize = 16;
 
-/// Why a backup lacks something. The worst comes first.
+/// Why a backup lacks something. Gaps are sorted in this order. The stored codes are in `KINDS`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum GapKind {
@@ -69,6 +73,8 @@ pub enum GapKind {
     /// A new file or folder has the name of an erased one, which is still excluded.
     Excluded,
     /// Another version of Potluck made the snapshot, and the cause is not known.
+    ///
+    /// Serde needs this variant to be the last. The two explicit numbers make it sort just before `Unrecovered`.
     #[serde(other)]
     Unknown = 8,
 }
@@ -111,7 +117,7 @@ pub struct Gap {
     /// How many of them the snapshot has in an earlier version instead.
     #[serde(rename = "stand_ins")]
     pub(crate) earlier_versions: u64,
-    /// The user has accepted the gap permanently.
+    /// The gap was accepted, by the user or automatically, and is no longer a problem.
     pub accepted: bool,
 }
 
@@ -122,6 +128,14 @@ pub(crate) fn is_within(path: &str, folder: &str) -> bool {
 
 fn parent(path: &str) -> &str {
     path.rsplit_once('/').map(|(above, _)| above).filter(|above| !above.is_empty()).unwrap_or("/")
+}
+/// Returns a gap of the class of `first` that counts nothing yet, for the deepest folder that contains both gaps.
+fn empty_gap_above(first: &Gap, second: &Gap) -> Gap {
+    let mut folder = first.path.as_str();
+    while folder != "/" && !is_within(&second.path, folder) {
+        folder = parent(folder);
+    }
+    Gap { path: folder.into(), count: 0, bytes: 0, earlier_versions: 0, ..*first }
 }
 
 impl Gap {
@@ -171,14 +185,13 @@ impl Gaps {
         self.0.iter().filter(|gap| !gap.accepted)
     }
 
-    /// Returns the gaps that a backup has accepted automatically, marked as open. The user is notified of each once.
+    /// Returns the automatically accepted gaps that the user is notified of once. They are returned as open, so that
+    /// they can be counted and compared like other open gaps.
     #[must_use]
     pub fn auto_accepted(&self) -> Self {
-        let remarks = self
-            .0
-            .iter()
-            .filter(|gap| gap.accepted && matches!(gap.kind, GapKind::Altered | GapKind::Erased | GapKind::Cache));
-        remarks.map(|gap| Gap { accepted: false, ..gap.clone() }).collect()
+        let is_notified_once = |kind| matches!(kind, GapKind::Altered | GapKind::Erased | GapKind::Cache);
+        let gaps = self.0.iter().filter(|gap| gap.accepted && is_notified_once(gap.kind));
+        gaps.map(|gap| Gap { accepted: false, ..gap.clone() }).collect()
     }
 
     /// Returns the number of paths and their bytes for each kind of open gap.
@@ -195,50 +208,56 @@ impl Gaps {
 
     /// Returns the open gaps that are new since the record `before`, or have more paths than in it.
     pub(crate) fn grown_since<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = &'a Gap> {
-        // The two records may name different folders for the same paths.
         self.open().filter(move |gap| {
-            let old = before.0.iter().find(|old| old.covers(gap));
-            let folder = old.unwrap_or(gap);
-            let count =
-                |gaps: &Self| gaps.0.iter().filter(|it| folder.covers(it)).map(|it| u128::from(it.count)).sum::<u128>();
-            count(self) > count(before) || (old.is_none() && gap.count == 1)
+            // The two records may have merged the same paths into different folders, so compare the number of paths
+            // below the wider of the two gaps.
+            let old_gap = before.0.iter().find(|old_gap| old_gap.covers(gap));
+            let scope = old_gap.unwrap_or(gap);
+            // A single path that no old gap covers is new, even if it replaces old gaps below it.
+            let is_new_path = old_gap.is_none() && gap.count == 1;
+            is_new_path || self.path_count_in(scope) > before.path_count_in(scope)
         })
+    }
+
+    /// Counts the paths of the gaps that `scope` covers.
+    fn path_count_in(&self, scope: &Gap) -> u128 {
+        self.0.iter().filter(|gap| scope.covers(gap)).map(|gap| u128::from(gap.count)).sum()
     }
 
     /// Adds a gap, and merges gaps if the record then has too many.
     pub(crate) fn add(&mut self, mut gap: Gap) {
-        if let Some(folder) = self.0.iter_mut().find(|known| known.covers(&gap)) {
-            return folder.absorb(&gap);
+        if let Some(covering_gap) = self.0.iter_mut().find(|existing| existing.covers(&gap)) {
+            return covering_gap.absorb(&gap);
         }
-        let inside = Vec::from_iter(self.0.extract_if(.., |known| gap.covers(known)));
-        for known in &inside {
-            gap.absorb(known);
+        let covered_gaps = Vec::from_iter(self.0.extract_if(.., |existing| gap.covers(existing)));
+        for existing in &covered_gaps {
+            gap.absorb(existing);
         }
-        let at = self.0.partition_point(|it| (it.accepted, it.kind, &it.path) < (gap.accepted, gap.kind, &gap.path));
-        self.0.insert(at, gap);
+        let index = self.0.partition_point(|existing| {
+            (existing.accepted, existing.kind, &existing.path) < (gap.accepted, gap.kind, &gap.path)
+        });
+        self.0.insert(index, gap);
         while self.0.len() > MAX_GAPS && self.merge_nearest() {}
     }
 
     /// Merges the two gaps of one class that share the deepest folder into that folder. Returns false if no class has
     /// two.
     fn merge_nearest(&mut self) -> bool {
-        let shared = |pair: &[Gap]| {
-            let mut folders = std::iter::successors(Some(&pair[0].path[..]), |it| (*it != "/").then(|| parent(it)));
-            let path = folders.find(|folder| is_within(&pair[1].path, folder)).unwrap_or("/").into();
-            Gap { path, count: 0, bytes: 0, earlier_versions: 0, ..pair[0] }
-        };
-        let folders = self.0.windows(2).filter(|pair| pair[0].has_same_class(&pair[1])).map(shared);
-        let Some(folder) = folders.max_by_key(|folder| folder.path.split_terminator('/').count()) else { return false };
-        let before = self.0.len();
-        self.add(folder);
-        self.0.len() < before
+        let mergeable_pairs = self.0.windows(2).filter(|pair| pair[0].has_same_class(&pair[1]));
+        let folder_gaps = mergeable_pairs.map(|pair| empty_gap_above(&pair[0], &pair[1]));
+        let Some(deepest) = folder_gaps.max_by_key(|gap| gap.path.split_terminator('/').count()) else { return false };
+        let old_len = self.0.len();
+        // The folder's gap absorbs all gaps of its class below it.
+        self.add(deepest);
+        self.0.len() < old_len
     }
 
     /// Stores the record in a folder's entry, for the snapshot of this time. Gaps are merged until the record fits.
     pub(crate) fn write_to(&self, entry: &mut Entry, time_ms: u64) {
-        entry.other.retain(|(tag, _)| *tag != TAG_GAPS);
+        entry.other.retain(|(tag, _)| *tag != GAPS_ATTRIBUTE);
         let mut gaps = self.clone();
-        let available = ENTRY_LIMIT.saturating_sub(entry.identity().len() + RECORD_OVERHEAD);
+        let entry_len = entry.identity().len();
+        let available = ENTRY_LIMIT.saturating_sub(entry_len + RECORD_OVERHEAD);
         let fits = |gaps: &Self| gaps.0.iter().map(|gap| GAP_OVERHEAD + gap.path.len()).sum::<usize>() <= available;
         while !fits(&gaps) && gaps.merge_nearest() {}
         if !fits(&gaps) {
@@ -253,7 +272,7 @@ impl Gaps {
             encoder.varint(*count).varint(*bytes).varint(*earlier_versions).bytes(path.as_bytes());
         }
         if fits(&gaps) {
-            entry.other.push((TAG_GAPS, encoder.into_bytes().into()));
+            entry.other.push((GAPS_ATTRIBUTE, encoder.into_bytes().into()));
         }
         entry.other.sort_by_key(|(tag, _)| *tag);
     }
@@ -261,14 +280,15 @@ impl Gaps {
     /// Whether a folder's entry has a record that names this path or one below it, even an earlier snapshot's record.
     pub(crate) fn mentions(entry: &Entry, path: &str) -> bool {
         // The first 8 bytes are the snapshot's time.
-        let record = entry.other.iter().find(|(tag, _)| *tag == TAG_GAPS).and_then(|(_, value)| value.get(8..));
-        record.and_then(|it| Self::decode(it).ok()).is_some_and(|it| it.0.iter().any(|gap| is_within(&gap.path, path)))
+        let record = entry.other.iter().find(|(tag, _)| *tag == GAPS_ATTRIBUTE).and_then(|(_, value)| value.get(8..));
+        let Some(gaps) = record.and_then(|bytes| Self::decode(bytes).ok()) else { return false };
+        gaps.0.iter().any(|gap| is_within(&gap.path, path))
     }
 
     /// Returns the record in a folder's entry, if it belongs to the snapshot of this time. A later snapshot without
     /// gaps inherits the entry unchanged.
     pub(crate) fn of(entry: &Entry, time_ms: u64) -> Option<Self> {
-        let (_, value) = entry.other.iter().find(|(tag, _)| *tag == TAG_GAPS)?;
+        let (_, value) = entry.other.iter().find(|(tag, _)| *tag == GAPS_ATTRIBUTE)?;
         Self::decode(value.strip_prefix(&time_ms.to_le_bytes())?).ok()
     }
 
@@ -307,7 +327,6 @@ impl FromIterator<Gap> for Gaps {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-
     use proptest::prelude::*;
 
     use super::*;

@@ -22,7 +22,7 @@ pub(crate) const MAGIC: [u8; 8] = *b"potluckK";
 pub(crate) const KEYFILE_VERSION: u16 = 2;
 
 /// Format version of a key file with the vault's secret. A file with only the content keys has `KEYFILE_VERSION`.
-const OWNER_VERSION: u16 = 1;
+const VERSION_WITH_SECRET: u16 = 1;
 
 /// Longest key file, in bytes.
 pub(crate) const KEYFILE_LIMIT: usize = 4096;
@@ -232,7 +232,7 @@ pub fn write(
     let version = match &secrets.vault {
         KeyAccess::Owner(vault) => {
             secret.extend_from_slice(vault.as_bytes());
-            OWNER_VERSION
+            VERSION_WITH_SECRET
         }
         KeyAccess::Keys(keys) => {
             secret.extend_from_slice(&*keys.to_bytes());
@@ -270,7 +270,7 @@ fn split_verified(file: &[u8]) -> Result<(KeyfileHeader, &[u8], &[u8]), KeyfileE
     let mut decoder = Decoder::new(&body[MAGIC.len()..]);
     let header = KeyfileHeader::decode(&mut decoder)?;
     let (head, sealed) = body.split_at(body.len() - decoder.left());
-    let vault_len = if header.version == OWNER_VERSION { KEY_LEN } else { KEYS_LEN };
+    let vault_len = if header.version == VERSION_WITH_SECRET { KEY_LEN } else { KEYS_LEN };
     if sealed.len() != KEY_LEN + vault_len + TAG_LEN {
         return Err(damaged("of the wrong length"));
     }
@@ -295,7 +295,7 @@ pub fn read(file: &[u8], passphrase: Option<&str>) -> Result<DeviceSecrets, Keyf
 
     let mut device = Zeroizing::new([0; KEY_LEN]);
     device.copy_from_slice(&secret[..KEY_LEN]);
-    let vault = if header.version == OWNER_VERSION {
+    let vault = if header.version == VERSION_WITH_SECRET {
         let mut vault = Zeroizing::new([0; KEY_LEN]);
         vault.copy_from_slice(&secret[KEY_LEN..]);
         KeyAccess::Owner(VaultSecret::from_bytes(*vault))

@@ -1,7 +1,7 @@
 //! Three-way merge of two devices' concurrent changes, path by path.
 //!
 //! The two states are the *sides*, ours and theirs, and the *base* is their common ancestor. A *key* is a path; a
-//! directory's ends in `/`. `keys` are the vault's secret keys.
+//! directory's ends in `/`.
 //!
 //! A change on one side applies, and a change beats a deletion. If both sides changed a path, the later version stays
 //! and the other is renamed to a *conflict copy*. Without a common ancestor, everything counts as changed. If a file
@@ -15,6 +15,7 @@
 //! either; with conflicts, the names may differ. Merging a state with itself, or with its own ancestor as both side and
 //! base, changes nothing.
 
+mod copy_names;
 mod groups;
 mod history;
 mod renames;
@@ -24,26 +25,16 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
+use self::copy_names::{CONFLICT_MARKER, free_name};
+pub(crate) use self::copy_names::{copy_name, copy_prefix, is_free, name_with_suffix, original_of};
 use self::groups::GroupMerger;
 pub(crate) use self::history::{CommitHistory, UNKNOWN_WRITER};
 use self::renames::OrphanedEdit;
 pub(crate) use self::renames::RenameSearch;
 use super::entry::Entry;
+use super::tree::{Diff, Difference, Root, TreeChange, get};
 use super::keys::VaultKeys;
-use super::path::{self, PATH_LIMIT};
-use super::tree::{Diff, Difference, Root, Scan, TreeChange, get};
-use super::{NodeStore, VaultError};
-use crate::dates::utc;
-use crate::file_group::FileGroup;
-
-/// Longest file name on common file systems, in bytes.
-const NAME_LIMIT: usize = 255;
-
-/// Longest device label in the name of a conflict copy, in bytes.
-const LABEL_LIMIT: usize = 64;
-
-/// What follows the stem in the name of a conflict copy.
-const CONFLICT_MARKER: &str = " (conflict ";
+use super::{NodeStore, VaultError, path};
 
 /// One of the two states that are merged.
 #[derive(Debug, Clone)]
@@ -61,8 +52,8 @@ pub(crate) struct MergeSide {
 pub(crate) enum MergeBase {
     /// One commit's tree. The empty tree stands for no common ancestor.
     Tree(Root),
-    /// Two common ancestors of which neither includes the other, followed by their own base. Both sides have merged
-    /// them, so either one alone would make the other's changes look new.
+    /// Two common ancestors of which neither includes the other, and their own base: `[left, right, base]`. Both sides
+    /// have merged the two, so either one alone would make the other's changes look new.
     Merged(Box<[MergeBase; 3]>),
 }
 
@@ -78,21 +69,27 @@ impl MergeBase {
     fn get<'a, S: NodeStore>(
         &'a self,
         store: &'a S,
-        keys: &'a VaultKeys,
+        vault_keys: &'a VaultKeys,
         key: &'a [u8],
     ) -> BoxFuture<'a, Result<Option<Entry>, VaultError>> {
         Box::pin(async move {
             let [left, right, base] = match self {
-                Self::Tree(root) => return get(store, keys, root, key).await,
+                Self::Tree(root) => return get(store, vault_keys, root, key).await,
                 Self::Merged(parts) => &**parts,
             };
-            let left = left.get(store, keys, key).await?;
-            let right = right.get(store, keys, key).await?;
+            let left = left.get(store, vault_keys, key).await?;
+            let right = right.get(store, vault_keys, key).await?;
             if left == right {
                 return Ok(left);
             }
-            let old = base.get(store, keys, key).await?;
-            Ok(if decide(keys, old.as_ref(), (left.as_ref(), 0), (right.as_ref(), 0)).is_ours() { left } else { right })
+            let base_entry = base.get(store, vault_keys, key).await?;
+            let left_version = Version { entry: left.as_ref(), commit_ms: 0 };
+            let right_version = Version { entry: right.as_ref(), commit_ms: 0 };
+            Ok(if decide(vault_keys, base_entry.as_ref(), left_version, right_version).is_ours() {
+                left
+            } else {
+                right
+            })
         })
     }
 }
@@ -165,12 +162,12 @@ pub(crate) struct MergeResult {
 #[cfg(test)]
 pub(crate) async fn merge<S: NodeStore>(
     store: &S,
-    keys: &VaultKeys,
+    vault_keys: &VaultKeys,
     base: impl Into<MergeBase>,
     ours: &MergeSide,
     theirs: &MergeSide,
 ) -> Result<MergeResult, VaultError> {
-    merge_with_history(store, keys, base.into(), [ours, theirs], None).await
+    merge_with_history(store, vault_keys, base.into(), [ours, theirs], None).await
 }
 
 /// Merges two descendants of `base`. Pass the empty tree if they have no common ancestor.
@@ -178,99 +175,136 @@ pub(crate) async fn merge<S: NodeStore>(
 /// Given the sides' `history`, a conflict copy is named after the file's writer instead of its side.
 pub(crate) async fn merge_with_history<S: NodeStore>(
     store: &S,
-    keys: &VaultKeys,
+    vault_keys: &VaultKeys,
     base: MergeBase,
     [ours, theirs]: [&MergeSide; 2],
     history: Option<&CommitHistory<'_>>,
 ) -> Result<MergeResult, VaultError> {
-    let mut copies: Vec<(Bytes, Entry, &MergeSide)> = Vec::new();
-    let mut changes: Vec<TreeChange> = Vec::new();
-    // Result files whose keys are prefixes of the current key, shortest first. Neither side has a file and a directory
-    // of one name, so both halves of such a clash appear in the diff.
-    let mut files: Vec<ResultEntry<'_>> = Vec::new();
-    let mut displaced: BTreeSet<Bytes> = BTreeSet::new();
-    // Directories above the current key that one side has removed, each with the side that still has it.
-    let mut removed_dirs: Vec<ResultEntry<'_>> = Vec::new();
-    let mut groups = GroupMerger::new(store, keys, &base, [ours, theirs]);
+    let mut plan = MergePlan::default();
+    let mut groups = GroupMerger::new(store, vault_keys, &base, [ours, theirs]);
     // Files that one side has edited and the other no longer has. They may have been renamed there.
     let mut orphaned_edits = Vec::new();
-    let mut diff = Diff::new(keys, &ours.files, &theirs.files);
+    let mut diff = Diff::new(vault_keys, &ours.files, &theirs.files);
     while let Some(difference) = diff.next(store).await? {
-        let old = base.get(store, keys, &difference.key).await?;
-        orphaned_edits.extend(OrphanedEdit::of(keys, old.as_ref(), &difference));
-        let Difference { left: our, right: their, .. } = &difference;
-        let winner = decide(keys, old.as_ref(), (our.as_ref(), ours.time_ms), (their.as_ref(), theirs.time_ms));
-        let winner = groups.overrule(winner, &difference).await?;
-
-        let Difference { key, left: our, right: their } = difference;
-        let ours_stays = winner.is_ours();
-        let ((kept_entry, kept_side), (lost_entry, lost_side)) =
-            if ours_stays { ((our, ours), (their, theirs)) } else { ((their, theirs), (our, ours)) };
-        // In a conflict, both entries exist.
-        if let (Winner::Both { .. }, Some(entry)) = (winner, &lost_entry) {
-            copies.push((key.clone(), entry.clone(), lost_side));
-        }
-        removed_dirs.retain(|dir| key.starts_with(&dir.key));
-        if kept_entry.is_none()
-            && key.ends_with(b"/")
-            && let Some(entry) = lost_entry
-        {
-            removed_dirs.push(ResultEntry { key: key.clone(), entry, side: lost_side });
-        }
-        if !ours_stays {
-            changes.push((key.clone(), kept_entry.clone()));
-        }
-        let Some(entry) = kept_entry else { continue };
-
-        // This entry stays, so the removed directories above it must stay too.
-        for dir in removed_dirs.extract_if(.., |dir| std::ptr::eq(dir.side, kept_side)) {
-            // Undo the planned removal, or restore the directory if it is our side that has removed it.
-            match changes.iter().rposition(|(key, _)| *key == dir.key) {
-                Some(removal) => _ = changes.remove(removal),
-                None => changes.push((dir.key, Some(dir.entry))),
-            }
-        }
-
-        // A file whose name is also a directory's becomes a conflict copy.
-        files.retain(|file| key.starts_with(&file.key));
-        for file in files.extract_if(.., |file| key.get(file.key.len()) == Some(&b'/')) {
-            displaced.insert(file.key.clone());
-            copies.push((file.key, file.entry, file.side));
-        }
-        if !key.ends_with(b"/") {
-            files.push(ResultEntry { key, entry, side: kept_side });
-        }
+        let base_entry = base.get(store, vault_keys, &difference.key).await?;
+        orphaned_edits.extend(OrphanedEdit::of(vault_keys, base_entry.as_ref(), &difference));
+        let our_version = Version { entry: difference.left.as_ref(), commit_ms: ours.time_ms };
+        let their_version = Version { entry: difference.right.as_ref(), commit_ms: theirs.time_ms };
+        let winner_as_single_file = decide(vault_keys, base_entry.as_ref(), our_version, their_version);
+        let winner = groups.winner_for(winner_as_single_file, &difference).await?;
+        plan.add(difference, winner, [ours, theirs]);
     }
-    changes.retain(|(key, _)| !displaced.contains(key));
-    changes.extend(displaced.into_iter().map(|key| (key, None)));
-
-    // Give each conflict copy a free name.
-    copies.sort_by(|a, b| a.0.cmp(&b.0));
-    let mut conflicts = Vec::new();
-    let mut taken = BTreeSet::new();
-    for (path, entry, side) in copies {
-        let mut side = side.clone();
-        if let Some(history) = history {
-            side.device = history.writer_of(store, keys, &path, &entry).await;
-        }
-        let copy = free_name(store, keys, &path, &entry, &side, [&ours.files, &theirs.files], &taken).await?;
-        taken.insert(copy.clone());
-        changes.push((copy.clone(), Some(entry)));
-        conflicts.push(Conflict { path, copy });
-    }
+    let trees = [&ours.files, &theirs.files];
+    let MergeResult { mut changes, mut conflicts } = plan.finish(store, vault_keys, trees, history).await?;
 
     // Add the conflicts of file groups and of renames.
-    orphaned_edits.append(&mut groups.orphans);
-    for displaced in groups.displaced {
-        let (copy, members) = displaced.conflict_copy(store, keys, [&ours.files, &theirs.files], history).await?;
-        conflicts.push(copy);
+    orphaned_edits.append(&mut groups.orphaned_edits);
+    for losing_group in groups.displaced {
+        let (conflict, members) = losing_group.conflict_copy(store, vault_keys, trees, history).await?;
+        conflicts.push(conflict);
         changes.extend(members.into_iter().map(|(key, entry)| (key, Some(entry))));
     }
-    conflicts.extend(renames::conflicts(store, keys, &base, [ours, theirs], orphaned_edits).await?);
+    conflicts.extend(renames::conflicts(store, vault_keys, &base, [ours, theirs], orphaned_edits).await?);
 
     conflicts.sort_by(|a, b| (&a.path, &a.copy).cmp(&(&b.path, &b.copy)));
-    changes.sort_by(|a, b| a.0.cmp(&b.0));
+    changes.sort_by(|(a, _), (b, _)| a.cmp(b));
     Ok(MergeResult { changes, conflicts })
+}
+
+/// Collects the changes to our tree, while the differences between the sides are added in key order.
+#[derive(Default)]
+struct MergePlan<'s> {
+    changes: Vec<TreeChange>,
+    /// The entries that become conflict copies, still under their original keys.
+    copies: Vec<ResultEntry<'s>>,
+    /// The files of the result whose keys are prefixes of the current key, shortest first. One of them may turn out to
+    /// have the name of a directory.
+    prefix_files: Vec<ResultEntry<'s>>,
+    /// The files that must give their name up to a directory.
+    clashing_files: BTreeSet<Bytes>,
+    /// The directories above the current key that one side has removed, each with the side that still has it.
+    removed_dirs: Vec<ResultEntry<'s>>,
+}
+
+impl<'s> MergePlan<'s> {
+    /// Plans the outcome for one key at which the sides differ.
+    fn add(&mut self, difference: Difference, winner: Winner, [ours, theirs]: [&'s MergeSide; 2]) {
+        let Difference { key, left: our_entry, right: their_entry } = difference;
+        let (winning_entry, losing_entry) =
+            if winner.is_ours() { (our_entry, their_entry) } else { (their_entry, our_entry) };
+        let (winning_side, losing_side) = if winner.is_ours() { (ours, theirs) } else { (theirs, ours) };
+        // In a conflict, both entries exist.
+        if let (Winner::Conflict { .. }, Some(entry)) = (winner, &losing_entry) {
+            self.copies.push(ResultEntry { key: key.clone(), entry: entry.clone(), side: losing_side });
+        }
+        self.removed_dirs.retain(|dir| key.starts_with(&dir.key));
+        if winning_entry.is_none()
+            && key.ends_with(b"/")
+            && let Some(entry) = losing_entry
+        {
+            self.removed_dirs.push(ResultEntry { key: key.clone(), entry, side: losing_side });
+        }
+        if !winner.is_ours() {
+            self.changes.push((key.clone(), winning_entry.clone()));
+        }
+        if let Some(entry) = winning_entry {
+            self.keep_removed_parents(winning_side);
+            self.displace_clashing_file(&key);
+            if !key.ends_with(b"/") {
+                self.prefix_files.push(ResultEntry { key, entry, side: winning_side });
+            }
+        }
+    }
+
+    /// Keeps the removed directories above the current key, because an entry of `side` stays in them.
+    fn keep_removed_parents(&mut self, side: &MergeSide) {
+        for dir in self.removed_dirs.extract_if(.., |dir| std::ptr::eq(dir.side, side)) {
+            // Undo the planned removal, or restore the directory if it is our side that has removed it.
+            match self.changes.iter().rposition(|(key, _)| *key == dir.key) {
+                Some(removal) => _ = self.changes.remove(removal),
+                None => self.changes.push((dir.key, Some(dir.entry))),
+            }
+        }
+    }
+
+    /// Turns a file into a conflict copy if `key` needs a directory of that name, as `a/b` does with the file `a`.
+    /// Neither side has a file and a directory of one name, so both appear among the differences.
+    fn displace_clashing_file(&mut self, key: &[u8]) {
+        self.prefix_files.retain(|file| key.starts_with(&file.key));
+        for file in self.prefix_files.extract_if(.., |file| key.get(file.key.len()) == Some(&b'/')) {
+            self.clashing_files.insert(file.key.clone());
+            self.copies.push(file);
+        }
+    }
+
+    /// Removes the clashing files, and gives each conflict copy a name that neither of the `trees` uses. The result is
+    /// not sorted yet.
+    async fn finish<S: NodeStore>(
+        self,
+        store: &S,
+        vault_keys: &VaultKeys,
+        trees: [&Root; 2],
+        history: Option<&CommitHistory<'_>>,
+    ) -> Result<MergeResult, VaultError> {
+        let Self { mut changes, mut copies, clashing_files, .. } = self;
+        changes.retain(|(key, _)| !clashing_files.contains(key));
+        changes.extend(clashing_files.into_iter().map(|key| (key, None)));
+
+        copies.sort_by(|a, b| a.key.cmp(&b.key));
+        let mut conflicts = Vec::new();
+        let mut taken_names = BTreeSet::new();
+        for ResultEntry { key: path, entry, side } in copies {
+            let mut side = side.clone();
+            if let Some(history) = history {
+                side.device = history.writer_of(store, vault_keys, &path, &entry).await;
+            }
+            let copy = free_name(store, vault_keys, &path, &entry, &side, trees, &taken_names).await?;
+            taken_names.insert(copy.clone());
+            changes.push((copy.clone(), Some(entry)));
+            conflicts.push(Conflict { path, copy });
+        }
+        Ok(MergeResult { changes, conflicts })
+    }
 }
 
 /// Which side's entry keeps a path.
@@ -278,153 +312,51 @@ pub(crate) async fn merge_with_history<S: NodeStore>(
 enum Winner {
     Ours,
     Theirs,
-    /// The sides conflict. Ours keeps the path if `ours_first`, and the loser becomes a conflict copy.
-    Both {
-        ours_first: bool,
+    /// Both sides have changed the contents. The losing entry becomes a conflict copy.
+    Conflict {
+        ours_keeps_path: bool,
     },
 }
 
 impl Winner {
     fn is_ours(self) -> bool {
-        matches!(self, Self::Ours | Self::Both { ours_first: true })
+        matches!(self, Self::Ours | Self::Conflict { ours_keeps_path: true })
     }
 }
 
-/// Chooses between two differing entries for a path, each with the time of its commit. `old` is the base's entry.
-fn decide(
-    keys: &VaultKeys,
-    old: Option<&Entry>,
-    (our, ours): (Option<&Entry>, u64),
-    (their, theirs): (Option<&Entry>, u64),
-) -> Winner {
-    let same = |a: Option<&Entry>, b: Option<&Entry>| a.map(Entry::identity) == b.map(Entry::identity);
-    let (our_entry, their_entry) = match (our, their) {
-        _ if same(our, old) => return Winner::Theirs,
-        _ if same(their, old) => return Winner::Ours,
-        (None, _) => return Winner::Theirs,
-        (_, None) => return Winner::Ours,
-        (Some(our), Some(their)) => (our, their),
-    };
-    let our_content = our_entry.content_id(keys);
-    let their_content = their_entry.content_id(keys);
-    let rank = |entry: &Entry, content, time_ms| (entry.mtime_ns, time_ms, content, entry.identity());
+/// What one side has at a path, and when that side was committed.
+#[derive(Clone, Copy)]
+struct Version<'a> {
+    entry: Option<&'a Entry>,
+    commit_ms: u64,
+}
+
+/// Chooses between the two sides' differing versions of a path.
+fn decide(vault_keys: &VaultKeys, base_entry: Option<&Entry>, ours: Version<'_>, theirs: Version<'_>) -> Winner {
+    let is_unchanged = |entry: Option<&Entry>| entry.map(Entry::identity) == base_entry.map(Entry::identity);
+    if is_unchanged(ours.entry) {
+        return Winner::Theirs;
+    }
+    if is_unchanged(theirs.entry) {
+        return Winner::Ours;
+    }
+    // Both sides have changed the path. A change beats a deletion.
+    let Some(our_entry) = ours.entry else { return Winner::Theirs };
+    let Some(their_entry) = theirs.entry else { return Winner::Ours };
+    let our_content = our_entry.content_id(vault_keys);
+    let their_content = their_entry.content_id(vault_keys);
+    let rank = |entry: &Entry, content, commit_ms| (entry.mtime_ns, commit_ms, content, entry.identity());
     // The later change wins. The other fields break ties, so that both sides get the same result.
-    let ours_first = rank(our_entry, our_content, ours) > rank(their_entry, their_content, theirs);
+    let ours_keeps_path =
+        rank(our_entry, our_content, ours.commit_ms) > rank(their_entry, their_content, theirs.commit_ms);
     if our_content != their_content {
-        Winner::Both { ours_first }
-    } else if ours_first {
+        Winner::Conflict { ours_keeps_path }
+    } else if ours_keeps_path {
         // The bytes are equal. Only times or permissions differ, and a copy would save nothing.
         Winner::Ours
     } else {
         Winner::Theirs
     }
-}
-
-/// Finds a name for a conflict copy that no file or directory on either side uses, and no other copy.
-async fn free_name<S: NodeStore>(
-    store: &S,
-    keys: &VaultKeys,
-    path: &[u8],
-    entry: &Entry,
-    side: &MergeSide,
-    sides: [&Root; 2],
-    taken: &BTreeSet<Bytes>,
-) -> Result<Bytes, VaultError> {
-    let mut number = 1u64;
-    loop {
-        let name = copy_name(path, entry, side, number);
-        let mut free = !taken.contains(&name);
-        for root in sides {
-            free = free && is_free(store, keys, root, &name).await?;
-        }
-        if free {
-            return Ok(name);
-        }
-        number += 1;
-    }
-}
-
-/// Whether a tree has no file and no directory of this name, and no SQLite journal that would belong to such a file.
-pub(crate) async fn is_free<S: NodeStore>(
-    store: &S,
-    keys: &VaultKeys,
-    root: &Root,
-    key: &Bytes,
-) -> Result<bool, VaultError> {
-    let name = key.slice(..key.len() - usize::from(key.ends_with(b"/")));
-    for file in FileGroup::Database(name.clone()).companions().chain([name.clone()]) {
-        if get(store, keys, root, &file).await?.is_some() {
-            return Ok(false);
-        }
-    }
-    Ok(Scan::new(keys, root, path::dir_of(&name)).next(store).await?.is_none())
-}
-
-/// Returns `dir/name (conflict DEVICE DATE).ext`, numbered from the second copy on.
-pub(crate) fn copy_name(path: &[u8], entry: &Entry, side: &MergeSide, number: u64) -> Bytes {
-    let changed_ms = if entry.mtime_ns > 0 { entry.mtime_ns as u64 / 1_000_000 } else { side.time_ms };
-    let count = if number > 1 { format!(" {number}") } else { String::new() };
-    let suffix = format!("{CONFLICT_MARKER}{} {}{count})", label(&side.device), utc(changed_ms).date());
-    name_with_suffix(path, &suffix)
-}
-
-/// Inserts a suffix before a path's extension, and shortens the name if necessary.
-pub(crate) fn name_with_suffix(path: &[u8], suffix: &str) -> Bytes {
-    let dir = path::parent(path);
-    let slash = if path.ends_with(b"/") { &b"/"[..] } else { b"" };
-    let name = path::name(path);
-    let (stem, extension) = name.split_at(stem_len(name));
-    let max_stem_len = NAME_LIMIT.saturating_sub(suffix.len() + extension.len());
-    let file = [clip(stem, max_stem_len), suffix.as_bytes(), extension, slash].concat();
-    // If the path is still too long, put the copy in the root.
-    let dir = if dir.len() + file.len() > PATH_LIMIT { b"" } else { dir };
-    [dir, &file].concat().into()
-}
-
-/// Returns the length of a name without its extension. A leading dot or a very long suffix is no extension.
-fn stem_len(name: &[u8]) -> usize {
-    let dot = name.iter().rposition(|&byte| byte == b'.').filter(|&dot| dot > 0 && name.len() - dot <= 16);
-    dot.unwrap_or(name.len())
-}
-
-/// Returns how the names of a file's conflict copies begin, unless they had to be shortened.
-pub(crate) fn copy_prefix(name: &[u8]) -> Vec<u8> {
-    [&name[..stem_len(name)], CONFLICT_MARKER.as_bytes()].concat()
-}
-
-/// Returns the path of which a key is a conflict copy, judging by its name.
-pub(crate) fn original_of(copy: &[u8]) -> Option<Bytes> {
-    let dir = path::parent(copy);
-    let name = path::name(copy);
-    let start = name.windows(CONFLICT_MARKER.len()).rposition(|part| part == CONFLICT_MARKER.as_bytes())?;
-    let end = start + name[start..].iter().rposition(|&byte| byte == b')')?;
-    let is_dated = name[start..end]
-        .split(|&byte| byte == b' ')
-        .any(|word| word.len() == "2000-01-01".len() && word.iter().all(|byte| byte.is_ascii_digit() || *byte == b'-'));
-    let slash = if copy.ends_with(b"/") { &b"/"[..] } else { b"" };
-    is_dated.then(|| [dir, &name[..start], &name[end + 1..], slash].concat().into())
-}
-
-/// Returns the longest prefix of `bytes` within `limit` that does not split a UTF-8 character.
-fn clip(bytes: &[u8], limit: usize) -> &[u8] {
-    let mut end = bytes.len().min(limit);
-    while end > 0 && end < bytes.len() && bytes[end] & 0xc0 == 0x80 {
-        end -= 1;
-    }
-    &bytes[..end]
-}
-
-/// Makes a device's name safe for use in a file name.
-fn label(device: &str) -> String {
-    let clean = |letter: char| if letter.is_control() || matches!(letter, '/' | '\\' | ':') { '-' } else { letter };
-    let mut label = String::new();
-    for letter in device.chars().map(clean) {
-        if label.len() + letter.len_utf8() > LABEL_LIMIT {
-            break;
-        }
-        label.push(letter);
-    }
-    label
 }
 
 #[cfg(test)]

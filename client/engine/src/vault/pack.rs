@@ -2,9 +2,11 @@
 //! a tree node, that has pointers to other chunks.
 //!
 //! A stripe is *open* while it takes chunks, *closed* once it is full, and *sealed* when it is coded and has an id.
-//! Until then it has only a sequence number. The packer never waits: its results say when to close a stripe or to wait
-//! for an id. A closed stripe is an owned value, so any thread can seal it. Chunks are encrypted straight into the
-//! shards' buffer.
+//! Until then, pointers name it by its sequence number (`StripeRef::Open`, even once it is closed). A `Sealer` is
+//! unrelated to that: it prepares a single chunk for encryption.
+//!
+//! The packer never waits: its results say when to close a stripe or to wait for an id. A closed stripe is an owned
+//! value, so any thread can code it. Chunks are encrypted straight into the shards' buffer.
 
 use std::collections::BTreeMap;
 
@@ -42,7 +44,7 @@ pub(crate) struct Packer {
     chunks: PackedChunks,
     buffers: BufferPool,
     /// The ids of the sealed stripes, by sequence number.
-    record_id: BTreeMap<u64, StripeId>,
+    stripe_ids: BTreeMap<u64, StripeId>,
 }
 
 /// The result of packing an object.
@@ -62,18 +64,20 @@ impl Packer {
     pub(crate) fn new(scheme: Scheme) -> Self {
         let chunks = PackedChunks::default();
         let buffers = BufferPool::new(POOL_LIMIT);
-        Self { scheme, sequence: 0, step: 1, chunks, buffers, record_id: BTreeMap::new() }
+        Self { scheme, sequence: 0, step: 1, chunks, buffers, stripe_ids: BTreeMap::new() }
     }
 
-    /// Creates two packers with disjoint sequence numbers, so that objects in one can point into the other's stripes.
+    /// Creates a packer for file data and one for metadata. Their sequence numbers are disjoint, so that objects in one
+    /// can point into the other's stripes.
     #[must_use]
-    pub(crate) fn pair(first: Scheme, second: Scheme) -> [Self; 2] {
-        let first = Self { step: 2, ..Self::new(first) };
-        let second = Self { step: 2, sequence: 1, buffers: first.buffers.clone(), ..Self::new(second) };
-        [first, second]
+    pub(crate) fn pair(data_scheme: Scheme, metadata_scheme: Scheme) -> [Self; 2] {
+        let data = Self { step: 2, ..Self::new(data_scheme) };
+        let metadata = Self { step: 2, sequence: 1, buffers: data.buffers.clone(), ..Self::new(metadata_scheme) };
+        [data, metadata]
     }
 
-    /// Swaps open stripes with the other packer of a pair. Each stripe is then coded with its new packer's scheme.
+    /// Swaps open stripes with the other packer of a pair. Each stripe is then coded with its new packer's scheme. An
+    /// upload uses this to let a little file data share one stripe with its metadata.
     pub(crate) fn swap_open(&mut self, other: &mut Self) {
         std::mem::swap(&mut self.sequence, &mut other.sequence);
         std::mem::swap(&mut self.chunks, &mut other.chunks);
@@ -142,13 +146,13 @@ impl Packer {
 
     /// Records the id of a closed and sealed stripe.
     pub(crate) fn record_id(&mut self, sequence: u64, id: StripeId) {
-        self.record_id.insert(sequence, id);
+        self.stripe_ids.insert(sequence, id);
     }
 
     /// Returns the id of the stripe with this sequence number, if it is known.
     #[must_use]
     pub(crate) fn resolve(&self, sequence: u64) -> Option<StripeId> {
-        self.record_id.get(&sequence).copied()
+        self.stripe_ids.get(&sequence).copied()
     }
 }
 
@@ -185,19 +189,21 @@ struct PackedChunks {
 
 impl PackedChunks {
     fn push(&mut self, chunk: ReadyChunk) {
-        let begin = self.len;
+        let offset = self.len;
         self.len += chunk.stored_len();
-        self.placed.push((begin, chunk));
+        self.placed.push((offset, chunk));
     }
 
-    fn at(&self, begin: usize) -> Option<&ReadyChunk> {
-        let place = self.placed.binary_search_by_key(&begin, |(begin, _)| *begin).ok()?;
-        Some(&self.placed[place].1)
+    fn at(&self, offset: usize) -> Option<&ReadyChunk> {
+        let index = self.placed.binary_search_by_key(&offset, |(offset, _)| *offset).ok()?;
+        Some(&self.placed[index].1)
     }
 
     /// Encrypts the chunks into `data`, which must fit them exactly, freeing each in turn.
     fn write(self, data: &mut [u8]) -> Result<(), SealError> {
-        self.placed.into_iter().try_for_each(|(begin, chunk)| chunk.write(&mut data[begin..begin + chunk.stored_len()]))
+        self.placed
+            .into_iter()
+            .try_for_each(|(offset, chunk)| chunk.write(&mut data[offset..offset + chunk.stored_len()]))
     }
 }
 
@@ -241,25 +247,26 @@ impl ClosedStripe {
     }
 
     /// Encrypts, pads, codes, hashes and signs, in milliseconds of CPU time. `created_ms` is only for display.
-    pub(crate) fn seal(self, writer: &StripeSigner, created_ms: u64) -> Result<SealedStripe, CloseError> {
+    pub(crate) fn seal(self, signer: &StripeSigner, created_ms: u64) -> Result<SealedStripe, CloseError> {
         let Self { sequence, scheme, chunks, buffers } = self;
-        let (header, shards) = code(scheme, &buffers, chunks.len, |buffer| chunks.write(buffer), writer, created_ms)?;
+        let (header, shards) = code(scheme, &buffers, chunks.len, |buffer| chunks.write(buffer), signer, created_ms)?;
         Ok(SealedStripe { sequence, header, shards })
     }
 }
 
-/// Codes up to [`DATA_LIMIT`] bytes without encryption. Returns the header and the shards.
+/// Codes up to [`DATA_LIMIT`] bytes without encryption, for data that the nodes must read, such as a live set. Returns
+/// the header and the shards.
 pub fn plain_stripe(
     scheme: Scheme,
     data: &[u8],
-    writer: &StripeSigner,
+    signer: &StripeSigner,
     created_ms: u64,
 ) -> Result<(SignedHeader, Vec<Bytes>), CloseError> {
     let write = |buffer: &mut [u8]| {
         buffer.copy_from_slice(data);
         Ok(())
     };
-    code(scheme, &BufferPool::new(0), data.len(), write, writer, created_ms)
+    code(scheme, &BufferPool::new(0), data.len(), write, signer, created_ms)
 }
 
 /// Pads, codes, hashes and signs the `len` bytes that `write` produces.
@@ -268,39 +275,42 @@ fn code(
     buffers: &BufferPool,
     len: usize,
     write: impl FnOnce(&mut [u8]) -> Result<(), SealError>,
-    writer: &StripeSigner,
+    signer: &StripeSigner,
     created_ms: u64,
 ) -> Result<(SignedHeader, Vec<Bytes>), CloseError> {
     let data_len = padded_len(len);
-    let shard = shard_len(data_len, scheme.k());
-    // With one data shard, all others are copies of it, and can share its memory and its hash.
-    let distinct = Scheme::new(1, 0).ok().filter(|_| scheme.k() == 1).unwrap_or(scheme);
-    let mut buffer = buffers.take(shard * distinct.n());
-    let (data, parity) = buffer.split_at_mut(shard * scheme.k());
+    let shard_bytes = shard_len(data_len, scheme.k());
+    // With one data shard, all others are copies of it. Only that shard is then computed, and the others share its
+    // memory and its hash.
+    let computed_scheme = if scheme.k() == 1 { Scheme::new(1, 0).unwrap_or(scheme) } else { scheme };
+    let mut buffer = buffers.take(shard_bytes * computed_scheme.n());
+    let (data, parity) = buffer.split_at_mut(shard_bytes * scheme.k());
     let (packed, padding) = data.split_at_mut(len);
     write(packed)?;
     padding.fill(0);
 
-    let mut trees = vec![BlockTreeBuilder::new(shard as u64); distinct.n()];
+    let mut trees = vec![BlockTreeBuilder::new(shard_bytes as u64); computed_scheme.n()];
     // Hash the blocks while they are in the CPU cache.
-    Codec::new(distinct).encode_stepwise(data, parity, BLOCK_LEN, |index, block| trees[index].push(block))?;
+    Codec::new(computed_scheme).encode_stepwise(data, parity, BLOCK_LEN, |index, block| trees[index].push(block))?;
     let buffer = buffer.freeze();
     let roots = Vec::from_iter(trees.into_iter().map(|tree| tree.finish().root()));
-    let places = (0..distinct.n()).cycle().take(scheme.n());
-    let shards: Vec<Bytes> = places.clone().map(|at| buffer.slice(at * shard..(at + 1) * shard)).collect();
+    // For each of the n shards, the index of the computed shard that has its bytes.
+    let buffer_indexes = (0..computed_scheme.n()).cycle().take(scheme.n());
+    let shards: Vec<Bytes> =
+        buffer_indexes.clone().map(|index| buffer.slice(index * shard_bytes..(index + 1) * shard_bytes)).collect();
 
     let header = StripeHeader {
-        vault: writer.cert.vault(),
-        device: writer.cert.clone(),
-        born: writer.born,
+        vault: signer.cert.vault(),
+        device: signer.cert.clone(),
+        born: signer.born,
         created_ms,
         scheme,
         // Both fit: a stripe's data is at most 16 MiB.
-        shard_len: shard as u32,
+        shard_len: shard_bytes as u32,
         data_len: data_len as u32,
-        shards: places.map(|at| roots[at]).collect(),
+        shards: buffer_indexes.map(|index| roots[index]).collect(),
     };
-    Ok((header.sign(&writer.key), shards))
+    Ok((header.sign(&signer.key), shards))
 }
 
 #[cfg(test)]

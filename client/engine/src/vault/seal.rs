@@ -4,8 +4,8 @@
 //! a key, and encrypted with a key and nonce derived from the hash. Equal inputs give equal stored bytes, and different
 //! inputs never share a key. Opening returns exactly the original bytes or an error. Layout: FORMAT.md, "Chunk".
 //!
-//! An incompressible data chunk is hashed only once: its hash covers its id, which is already a keyed hash of every
-//! byte. Chunks are not copied, but encrypted straight into their destination.
+//! An incompressible data chunk is hashed only once: the hash is computed over its id instead of its bytes, as the id
+//! is already a keyed hash of every byte. Chunks are not copied, but encrypted straight into their destination.
 //!
 //! A *data chunk* is a part of a file, and an *object* is metadata, such as a tree node. The chunk's *pointer* stores
 //! the hash. It also names the *epoch*, the generation of the vault's keys that encrypted the chunk.

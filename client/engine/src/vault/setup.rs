@@ -1,7 +1,10 @@
 //! Records how the computer that made a snapshot was set up, so that a replacement can be set up the same way.
 //!
-//! The nightly backup writes the record, as JSON in an attribute of the snapshot's first folder, and recovery reads it.
+//! The nightly backup writes the record, and recovery reads it. It is JSON, in an attribute of the tree entry of the
+//! first folder that the snapshot backs up. A later snapshot that reuses that entry unchanged *inherits* the record.
 //! Layout: FORMAT.md, "A computer's set-up".
+
+mod backup_times;
 
 use std::collections::BTreeMap;
 
@@ -9,9 +12,11 @@ use bytes::Bytes;
 use potluck_proto::encoding::Encoder;
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::backup_times::BackupTimes;
 use super::entry::{ENTRY_LIMIT, Entry};
 
-const TAG_SETUP: u64 = 25;
+/// The number of the entry's attribute that holds the record.
+const SETUP_ATTRIBUTE: u64 = 25;
 
 /// Longest record, in bytes. The snapshot's list of missing files needs the rest of the folder's entry.
 const RECORD_LIMIT: usize = 10 << 10;
@@ -19,62 +24,7 @@ const RECORD_LIMIT: usize = 10 << 10;
 /// Bytes of an entry that its own fields and the attribute's frame may take.
 const ENTRY_OVERHEAD: usize = 64;
 
-/// The start times of one computer's last nightly backups, in milliseconds since 1970, in ascending order.
-///
-/// They detect a cloned computer. A clone has the same key, and perhaps the same name, but from then on each of the two
-/// lacks the other's times.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(transparent)]
-pub(crate) struct BackupTimes(Vec<u64>);
-
-impl BackupTimes {
-    /// Most times that are kept.
-    pub(crate) const LIMIT: usize = 32;
-
-    /// Most bytes that the times add to a record: the JSON key, and 20 digits and a comma for each.
-    const MAX_ENCODED_LEN: usize = 16 + 21 * Self::LIMIT;
-
-    fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    /// Appends a backup's start time, and drops the oldest times beyond the limit.
-    pub(crate) fn push(&mut self, time_ms: u64) {
-        // If the clock was set back, continue after the last time. The milliseconds keep two clones' numbers different.
-        let after_last = self.0.last().filter(|last| **last >= time_ms).map(|it| it.saturating_add(1 + time_ms % 1000));
-        self.0.push(after_last.unwrap_or(time_ms));
-        self.0.drain(..self.0.len().saturating_sub(Self::LIMIT));
-    }
-
-    pub(crate) fn has(&self, time_ms: u64) -> bool {
-        self.0.contains(&time_ms)
-    }
-
-    /// Whether the list reaches back to this time, but does not contain it.
-    pub(crate) fn lacks(&self, time_ms: u64) -> bool {
-        self.0.first().is_some_and(|first| *first < time_ms) && !self.has(time_ms)
-    }
-
-    /// Whether this list contains the other's last backup.
-    pub(crate) fn continues(&self, other: &Self) -> bool {
-        other.0.last().is_some_and(|last| self.has(*last))
-    }
-
-    /// Whether the other computer has backed up after the two diverged. A computer that was restored from a disk image
-    /// also diverges from its former self, but that one never backs up again.
-    pub(crate) fn is_active_clone(&self, other: &Self) -> bool {
-        let Some(&last) = other.0.last() else { return false };
-        self.lacks(last) && self.0.iter().any(|own| *own < last && other.lacks(*own))
-    }
-
-    /// Whether each list has a backup that the other lacks.
-    pub(crate) fn has_diverged_from(&self, other: &Self) -> bool {
-        let is_unknown_to = |one: &Self, other: &Self| one.0.last().is_some_and(|last| other.lacks(*last));
-        is_unknown_to(self, other) && is_unknown_to(other, self)
-    }
-}
-
-/// A copy of the vault that a computer keeps up to date.
+/// A copy of the vault in a local folder, such as on an external disk, that a computer keeps up to date.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RecordedCopy {
@@ -114,12 +64,13 @@ pub struct ComputerSetup {
     /// The folders and copies that are not on the computer's own disk, by their paths in the form of a snapshot's.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) disks: BTreeMap<String, FolderOnDisk>,
-    /// When the computer's last nightly backups began.
+    /// When the computer's last nightly backups began. They reveal a cloned computer.
     #[serde(skip_serializing_if = "BackupTimes::is_empty")]
     pub(crate) trail: BackupTimes,
-    /// This is the final backup of a computer that has been replaced. The computer stops backing up if this backup is
-    /// complete and has no gap that the user has not accepted. The run sets the flag in advance, and the backup clears
-    /// it if it finds no successor.
+    /// This is the final backup of a computer that another one replaces.
+    ///
+    /// The nightly run sets the flag before it backs up, and the backup clears it if it finds no successor. After a
+    /// complete final backup without any unaccepted gap, the computer stops backing up.
     #[serde(rename = "last", skip_serializing_if = "std::ops::Not::not")]
     pub is_last: bool,
 }
@@ -130,7 +81,7 @@ pub struct ComputerSetup {
 pub(crate) struct FolderOnDisk {
     /// The folder's path from the top of the disk.
     pub(crate) inside: std::path::PathBuf,
-    /// The identities of the disks that take turns holding it, the latest first. Not every disk has one.
+    /// The identities of the disks that are used in rotation for it, the latest first. Not every disk has one.
     pub(crate) ids: Vec<String>,
     /// The disk is not built into the computer, so it has probably survived the computer's loss.
     pub(crate) is_external: bool,
@@ -148,30 +99,36 @@ impl FolderOnDisk {
 }
 
 impl ComputerSetup {
-    /// Encodes the record, and returns whether it is complete. If it would be too long, the longest texts are left out.
+    /// Encodes the record, and returns whether it is complete. Parts are left out until it is short enough.
     #[must_use]
     pub fn encode(mut self) -> (Bytes, bool) {
         let mut is_complete = true;
         loop {
             let record = serde_json::to_vec(&self).unwrap_or_default();
-            let texts = [&mut self.agent, &mut self.choices, &mut self.profile].into_iter().filter(|it| it.is_some());
-            let is_too_long = record.len() + BackupTimes::MAX_ENCODED_LEN > RECORD_LIMIT;
-            match texts.max_by_key(|text| text.as_ref().map(String::len)) {
-                Some(longest) if is_too_long => {
-                    *longest = None;
-                    is_complete = false;
-                }
-                None if is_too_long && self.disks.pop_last().is_some() => is_complete = false,
-                None if is_too_long && self.copies.pop().is_some() => is_complete = false,
-                _ => return (record.into(), is_complete),
+            let fits = record.len() + BackupTimes::MAX_ENCODED_LEN <= RECORD_LIMIT;
+            if fits || !self.drop_one_part() {
+                return (record.into(), is_complete);
             }
+            is_complete = false;
         }
+    }
+
+    /// Drops the longest of the files' texts, or else one disk, or else one copy. Returns false if none is left.
+    fn drop_one_part(&mut self) -> bool {
+        let texts = [&mut self.agent, &mut self.choices, &mut self.profile].into_iter().filter(|text| text.is_some());
+        if let Some(longest_text) = texts.max_by_key(|text| text.as_ref().map(String::len)) {
+            *longest_text = None;
+            return true;
+        }
+        self.disks.pop_last().is_some() || self.copies.pop().is_some()
     }
 
     /// Adds to an encoded record which paths and tags it was made for.
     pub(crate) fn with_selection(record: Bytes, paths: &[Bytes], tags: &[String]) -> Bytes {
         let selection = Some(selection_id(paths, tags));
-        serde_json::from_slice(&record).map_or(record, |setup| Self { selection, ..setup }.encode().0)
+        let Ok(setup) = serde_json::from_slice(&record) else { return record };
+        let (new_record, _is_complete) = Self { selection, ..setup }.encode();
+        new_record
     }
 
     /// Encodes the record with the backup times, for which [`ComputerSetup::encode`] has left space.
@@ -181,7 +138,7 @@ impl ComputerSetup {
 
     /// Returns the encoded record in a folder's entry.
     pub(crate) fn record_in(entry: &Entry) -> Option<&Bytes> {
-        entry.other.iter().find(|(tag, _)| *tag == TAG_SETUP).map(|(_, record)| record)
+        entry.other.iter().find(|(tag, _)| *tag == SETUP_ATTRIBUTE).map(|(_, record)| record)
     }
 
     /// Returns the set-up in a folder's entry, if it has one that can be read.
@@ -192,9 +149,10 @@ impl ComputerSetup {
 
     /// Stores an encoded record in an entry, if it fits.
     pub(crate) fn write_to(record: Bytes, entry: &mut Entry) {
-        entry.other.retain(|(tag, _)| *tag != TAG_SETUP);
-        if entry.identity().len() + record.len() + ENTRY_OVERHEAD <= ENTRY_LIMIT {
-            entry.other.push((TAG_SETUP, record));
+        entry.other.retain(|(tag, _)| *tag != SETUP_ATTRIBUTE);
+        let entry_len = entry.identity().len();
+        if entry_len + record.len() + ENTRY_OVERHEAD <= ENTRY_LIMIT {
+            entry.other.push((SETUP_ATTRIBUTE, record));
             entry.other.sort_by_key(|(tag, _)| *tag);
         }
     }

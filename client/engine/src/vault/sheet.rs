@@ -57,6 +57,7 @@ fn node_name(text: &str) -> Option<Address> {
     let Address::Named(host, _) = &address else { return None };
     let is_label = |label: &str| label.starts_with(char::is_alphanumeric) && label.ends_with(char::is_alphanumeric);
     let (_, last) = host.rsplit_once('.')?;
+    // A mistyped numeric address, such as `192.0.2.1O` with the letter O, must not pass for a name.
     let has_letters = last.len() > 1 && parse::digits(host).chars().filter(char::is_ascii_alphabetic).count() > 1;
     (host.is_ascii() && host.split('.').all(is_label) && has_letters).then_some(address)
 }

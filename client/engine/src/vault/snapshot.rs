@@ -2,6 +2,12 @@
 //!
 //! A commit has a tree of snapshots, in which each is one entry. The entry's content is the root of the file tree, and
 //! an attribute holds the metadata. Listing all snapshots is therefore one short scan. Layout: FORMAT.md, "Snapshot".
+//!
+//! A snapshot has three names. Its *id* is a hash that users type. Its *key* is its place in the tree of snapshots.
+//! Both change with its tags, whereas its *identity* does not.
+//!
+//! A *guest* is a device that may only read or add snapshots. Unlike the *owner*'s devices, it is not trusted to state
+//! the time.
 
 use bytes::Bytes;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
@@ -15,9 +21,10 @@ use super::keys::VaultKeys;
 use super::path::PATH_LIMIT;
 use super::subtree::{HEIGHT_LIMIT, Root, Subtree};
 
-const TAG_SNAPSHOT: u64 = 16;
-const TAG_DEVICE: u64 = 17;
-const TAG_AFTER: u64 = 18;
+// The numbers of the entry's attributes that hold the metadata, `device` and `after_ms`.
+const METADATA_ATTRIBUTE: u64 = 16;
+const DEVICE_ATTRIBUTE: u64 = 17;
+const TIME_BOUND_ATTRIBUTE: u64 = 18;
 
 /// The [`Snapshot::after_ms`] of a snapshot dated in the future, whose time is never trusted.
 pub(crate) const NEVER: u64 = u64::MAX;
@@ -59,9 +66,11 @@ pub struct Snapshot {
     pub took_ms: u64,
     /// A lower bound on the snapshot's time that does not depend on its author's clock, in milliseconds since 1970.
     ///
-    /// For a guest's snapshot, it is a time when the owner had not seen the snapshot yet, or `NEVER` if it was dated
-    /// in the future. For other snapshots, it is just after the newest earlier one, or 0 if `time_ms` is later than
-    /// that anyway.
+    /// - For the owner's snapshot, it is normally 0, which means no bound. If the clock was set back, it is just after
+    ///   the newest earlier snapshot.
+    /// - For a guest's snapshot, it is a time when the owner had not seen the snapshot yet. If the owner first sees it
+    ///   on Tuesday, and had last checked on Monday, the guest cannot date it to last year. It is `NEVER` if the guest
+    ///   has dated the snapshot in the future.
     pub after_ms: u64,
 }
 
@@ -99,18 +108,17 @@ impl Snapshot {
         for tag in &self.tags {
             metadata.bytes(tag.as_bytes());
         }
-        let root = self.files.iter().map(|root| ChunkRef { id: root.id, size: root.size, pointer: root.pointer });
-        let content = match self.files {
+        let content = match &self.files {
             None => Content::Inline(Bytes::new()),
-            Some(_) => Content::Chunks(root.collect()),
+            Some(root) => Content::Chunks(vec![ChunkRef { id: root.id, size: root.size, pointer: root.pointer }]),
         };
         let size = self.size();
-        let mut other = vec![(TAG_SNAPSHOT, metadata.into_bytes().into())];
+        let mut other = vec![(METADATA_ATTRIBUTE, metadata.into_bytes().into())];
         if let Some(device) = self.device {
-            other.push((TAG_DEVICE, Bytes::copy_from_slice(device.as_bytes())));
+            other.push((DEVICE_ATTRIBUTE, Bytes::copy_from_slice(device.as_bytes())));
         }
         if self.after_ms > 0 {
-            other.push((TAG_AFTER, Bytes::copy_from_slice(&self.after_ms.to_le_bytes())));
+            other.push((TIME_BOUND_ATTRIBUTE, Bytes::copy_from_slice(&self.after_ms.to_le_bytes())));
         }
         Entry { size, content, other, ..Entry::inline(EntryKind::Snapshot, Bytes::new()) }
     }
@@ -118,7 +126,7 @@ impl Snapshot {
     /// Like `entry`, but keeps the attributes of `old` that this version does not know.
     pub(crate) fn entry_like(&self, old: &Entry) -> Entry {
         let mut entry = self.entry();
-        entry.other.extend(old.other.iter().filter(|(tag, _)| *tag > TAG_AFTER).cloned());
+        entry.other.extend(old.other.iter().filter(|(tag, _)| *tag > TIME_BOUND_ATTRIBUTE).cloned());
         entry
     }
 
@@ -148,7 +156,7 @@ impl Snapshot {
     pub fn of(entry: &Entry) -> Result<Self, DecodeError> {
         let value = |wanted| entry.other.iter().find(|(tag, _)| *tag == wanted).map(|(_, value)| Decoder::new(value));
         let missing = || DecodeError::Invalid { field: "snapshot", why: "missing" };
-        let mut metadata = value(TAG_SNAPSHOT).ok_or_else(missing)?;
+        let mut metadata = value(METADATA_ATTRIBUTE).ok_or_else(missing)?;
         let height = metadata.u8("height")?;
         let count = metadata.varint("count")?;
         let files = match &entry.content {
@@ -173,8 +181,8 @@ impl Snapshot {
             .collect::<Result<_, DecodeError>>()?;
         metadata.finish()?;
 
-        let device = value(TAG_DEVICE).map(|mut value| value.id("device")).transpose()?;
-        let after_ms = value(TAG_AFTER).map_or(Ok(0), |mut value| value.u64("heard of after"))?;
+        let device = value(DEVICE_ATTRIBUTE).map(|mut value| value.id("device")).transpose()?;
+        let after_ms = value(TIME_BOUND_ATTRIBUTE).map_or(Ok(0), |mut value| value.u64("heard of after"))?;
         Ok(Self { files, time_ms, host, device, paths, tags, complete, left_out, new_bytes, took_ms, after_ms })
     }
 
@@ -191,29 +199,35 @@ impl Snapshot {
     /// Whether the snapshot is dated in the future. A clock was then wrong, and it does not count as newer than others.
     #[must_use]
     pub fn is_ahead(&self, now_ms: u64) -> bool {
-        self.after_ms == NEVER || is_ahead(self.time_ms, now_ms)
+        self.after_ms == NEVER || is_in_future(self.time_ms, now_ms)
     }
 
     /// Returns the best estimate of when the snapshot was made, in milliseconds since 1970.
     #[must_use]
     pub fn made_ms(&self, now_ms: u64) -> u64 {
         // Ignore a bound that came from a wrong clock on an owner's device.
-        if is_ahead(self.after_ms, now_ms) { self.time_ms } else { self.time_ms.max(self.after_ms) }
+        if is_in_future(self.after_ms, now_ms) { self.time_ms } else { self.time_ms.max(self.after_ms) }
     }
 
     /// Sets `after_ms` so that the snapshot sorts after all `older` ones, even if the clock was set back. Retention
     /// would otherwise drop the newest snapshot.
     pub(crate) fn order_after<'a>(&mut self, older: impl IntoIterator<Item = &'a Self>) {
-        let made = older.into_iter().map(|older| older.made_ms(NEVER)).filter(|&made_ms| made_ms < NEVER - 1);
-        self.after_ms = made.max().filter(|&made_ms| made_ms >= self.time_ms).map_or(0, |made_ms| made_ms + 1);
+        // No current time is known here, so accept every bound, however late.
+        let times = older.into_iter().map(|snapshot| snapshot.time_ms.max(snapshot.after_ms));
+        // Skip the times for which the new bound would be `NEVER` or overflow.
+        let newest_ms = times.filter(|&time_ms| time_ms < NEVER - 1).max();
+        self.after_ms = match newest_ms {
+            Some(newest_ms) if newest_ms >= self.time_ms => newest_ms + 1,
+            _ => 0,
+        };
     }
 
     /// Returns the id: a keyed hash of all fields that the author sets, as 64 hex digits. Users give a short prefix of
     /// it.
     #[must_use]
     pub fn id(&self, keys: &VaultKeys) -> String {
-        let bytes = [&b"snapshot"[..], &Self { after_ms: 0, ..self.clone() }.entry().identity()].concat();
-        blake3::keyed_hash(&keys.tree_id, &bytes).to_hex().to_string()
+        let encoding = Self { after_ms: 0, ..self.clone() }.entry().identity();
+        blake3::keyed_hash(&keys.tree_id, &[&b"snapshot"[..], &encoding].concat()).to_hex().to_string()
     }
 
     /// Returns the key in the tree of snapshots. Keys sort by time, and different snapshots have different keys.
@@ -223,7 +237,7 @@ impl Snapshot {
     }
 }
 
-fn is_ahead(time_ms: u64, now_ms: u64) -> bool {
+fn is_in_future(time_ms: u64, now_ms: u64) -> bool {
     time_ms > now_ms.saturating_add(MAX_CLOCK_LEAD_MS)
 }
 

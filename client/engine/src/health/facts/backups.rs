@@ -30,7 +30,7 @@ pub(super) fn prune_advice(listed: &[ListedSnapshot], is_locked: bool) -> Option
 /// The latest backups in a vault.
 #[derive(Debug, Default)]
 pub struct LatestBackups {
-    /// The snapshot that "latest" refers to.
+    /// The snapshot that commands call "latest": usually the newest complete backup by a trusted device.
     pub last: Option<ListedSnapshot>,
     /// The latest snapshot of each other computer. The oldest comes first, as it is the most likely to be overdue.
     pub others: Vec<ListedSnapshot>,
@@ -46,9 +46,11 @@ impl LatestBackups {
         let computer = |listed: &ListedSnapshot| (listed.snapshot.host.clone(), listed.by);
         let last = latest(listed, &is_trusted, now_ms).cloned();
         let mut groups: BTreeMap<_, Vec<ListedSnapshot>> = BTreeMap::new();
-        for other in listed.iter().filter(|listed| {
-            !listed.snapshot.is_of_live_files() && Some(computer(listed)) != last.as_ref().map(computer)
-        }) {
+        let last_computer = last.as_ref().map(computer);
+        for other in listed {
+            if other.snapshot.is_of_live_files() || Some(computer(other)) == last_computer {
+                continue;
+            }
             groups.entry(computer(other)).or_default().push(other.clone());
         }
         let mut others: Vec<ListedSnapshot> =

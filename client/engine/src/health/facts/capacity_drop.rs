@@ -1,7 +1,7 @@
 //! Detects that the capacity of this member's *share* (how much the member may store) has dropped, and determines why.
 //!
 //! Each health check compares the current capacity with a *baseline*, the capacity that earlier checks have seen. The
-//! baseline is kept in `room.json`.
+//! baseline is kept in `capacity.json`.
 
 use potluck_proto::time_units::{DAY_MS, HOUR_MS};
 use serde::{Deserialize, Serialize};
@@ -23,22 +23,26 @@ const SETTLE_TIME_MS: u64 = HOUR_MS;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct ShareCapacity {
     /// Bytes of files.
-    files: u64,
+    #[serde(rename = "files")]
+    file_bytes: u64,
     scheme: String,
     /// Bytes that the scheme can use on all disks.
     disks: u64,
     /// Bytes that the member contributes.
     #[serde(default)]
-    given: u64,
+    #[serde(rename = "given")]
+    contributed_bytes: u64,
 }
 
 /// The baseline, and any current deviation from it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct CapacityBaseline {
     /// The baseline itself.
-    room: ShareCapacity,
+    #[serde(rename = "room")]
+    capacity: ShareCapacity,
     /// Since when the capacity has been below the baseline, in milliseconds since 1970.
-    fell_ms: Option<u64>,
+    #[serde(rename = "fell_ms")]
+    below_since_ms: Option<u64>,
     /// A larger capacity that has not lasted long enough to become the baseline.
     #[serde(default)]
     rise: Option<CapacityRise>,
@@ -46,13 +50,15 @@ struct CapacityBaseline {
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 struct CapacityRise {
-    room: ShareCapacity,
+    #[serde(rename = "room")]
+    capacity: ShareCapacity,
     /// In milliseconds since 1970.
     since_ms: u64,
 }
 
 impl StateFile for CapacityBaseline {
     const NAME: &str = "room.json";
+    // The file holds no decision of the user, so a damaged one is simply rebuilt.
     const IS_DECISION: bool = false;
 }
 
@@ -78,58 +84,75 @@ pub(crate) enum CapacityDropCause {
 }
 
 impl CapacityBaseline {
-    /// Updates the baseline with the current capacity, and returns the drop that should be reported.
-    fn update(&mut self, now: ShareCapacity, now_ms: u64) -> Option<CapacityDrop> {
-        if let Some(rise) = self.rise.take_if(|rise| now_ms.abs_diff(rise.since_ms) >= SETTLE_TIME_MS) {
-            self.room = rise.room;
+    /// Updates the baseline with the `current` capacity, and returns the drop that should be reported.
+    fn update(&mut self, current: ShareCapacity, now_ms: u64) -> Option<CapacityDrop> {
+        if let Some(settled_rise) = self.rise.take_if(|rise| now_ms.abs_diff(rise.since_ms) >= SETTLE_TIME_MS) {
+            self.capacity = settled_rise.capacity;
         }
-        let baseline = &self.room;
-        if now.files > baseline.files + baseline.files / TOLERANCE_DIVISOR {
-            let same =
-                self.rise.as_ref().filter(|rise| rise.room.files.abs_diff(now.files) <= now.files / TOLERANCE_DIVISOR);
-            self.rise = Some(CapacityRise { since_ms: same.map_or(now_ms, |rise| rise.since_ms), room: now });
-            self.fell_ms = None;
+        let baseline_bytes = self.capacity.file_bytes;
+        let tolerance = baseline_bytes / TOLERANCE_DIVISOR;
+        if current.file_bytes > baseline_bytes + tolerance {
+            self.record_rise(current, now_ms);
             return None;
         }
 
         self.rise = None;
-        let has_fallen = now.files < baseline.files - baseline.files / TOLERANCE_DIVISOR;
-        self.fell_ms = has_fallen.then(|| self.fell_ms.unwrap_or(now_ms));
-        if let Some(since_ms) = self.fell_ms.filter(|ms| now_ms.abs_diff(*ms) < REPORT_PERIOD_MS) {
-            let cause = if now.scheme != baseline.scheme {
-                CapacityDropCause::Scheme(baseline.scheme.clone())
-            } else if now.given < baseline.given {
-                CapacityDropCause::OwnOffer
-            } else if now.disks < baseline.disks {
-                CapacityDropCause::Disks
-            } else {
-                CapacityDropCause::Service
-            };
-            return Some(CapacityDrop { before: baseline.files, now: now.files, since_ms, cause });
+        let has_fallen = current.file_bytes < baseline_bytes - tolerance;
+        if has_fallen {
+            let since_ms = *self.below_since_ms.get_or_insert(now_ms);
+            if now_ms.abs_diff(since_ms) < REPORT_PERIOD_MS {
+                let cause = drop_cause(&self.capacity, &current);
+                return Some(CapacityDrop { before: baseline_bytes, now: current.file_bytes, since_ms, cause });
+            }
         }
-        // Small decreases leave the baseline unchanged, so that a slow decline adds up.
-        let files = if has_fallen { now.files } else { now.files.max(baseline.files) };
-        *self = Self { room: ShareCapacity { files, ..now }, fell_ms: None, rise: None };
+        // A drop that has been reported long enough becomes the baseline. Small decreases leave the baseline unchanged,
+        // so that a slow decline adds up.
+        let file_bytes = if has_fallen { current.file_bytes } else { current.file_bytes.max(baseline_bytes) };
+        *self = Self { capacity: ShareCapacity { file_bytes, ..current }, below_since_ms: None, rise: None };
         None
+    }
+
+    /// Records a capacity above the baseline. A rise keeps its start time while the capacity stays about the same.
+    fn record_rise(&mut self, current: ShareCapacity, now_ms: u64) {
+        let tolerance = current.file_bytes / TOLERANCE_DIVISOR;
+        let since_ms = match &self.rise {
+            Some(rise) if rise.capacity.file_bytes.abs_diff(current.file_bytes) <= tolerance => rise.since_ms,
+            _ => now_ms,
+        };
+        self.rise = Some(CapacityRise { since_ms, capacity: current });
+        self.below_since_ms = None;
+    }
+}
+
+/// Determines why the `current` capacity is below the `baseline`.
+fn drop_cause(baseline: &ShareCapacity, current: &ShareCapacity) -> CapacityDropCause {
+    if current.scheme != baseline.scheme {
+        CapacityDropCause::Scheme(baseline.scheme.clone())
+    } else if current.contributed_bytes < baseline.contributed_bytes {
+        CapacityDropCause::OwnOffer
+    } else if current.disks < baseline.disks {
+        CapacityDropCause::Disks
+    } else {
+        CapacityDropCause::Service
     }
 }
 
 impl CapacityDrop {
     /// Compares the share in the nodes' `reports` with the saved baseline, and updates the baseline's file.
-    pub(super) fn find(session: &Session, reports: &NodeReports) -> Option<Self> {
+    pub(super) fn detect_and_record(session: &Session, reports: &NodeReports) -> Option<Self> {
         let account = reports.shares.of_vault(&session.vault_id())?;
-        let share = account.share_bytes?;
+        let share_bytes = account.share_bytes?;
         let scheme = reports.club.scheme();
-        let files = share / scheme.n() as u64 * scheme.k() as u64;
-        let now = ShareCapacity {
-            files,
+        let file_bytes = share_bytes / scheme.n() as u64 * scheme.k() as u64;
+        let current = ShareCapacity {
+            file_bytes,
             scheme: scheme.to_string(),
             disks: reports.club.disks().total(),
-            given: account.given_bytes,
+            contributed_bytes: account.given_bytes,
         };
-        let found =
-            session.folder().change_state(|baseline: &mut CapacityBaseline| baseline.update(now, session.now_ms()));
-        found.inspect_err(|error| tracing::debug!(%error, "cannot note the room")).ok()?
+        let update_result =
+            session.folder().change_state(|baseline: &mut CapacityBaseline| baseline.update(current, session.now_ms()));
+        update_result.inspect_err(|error| tracing::debug!(%error, "cannot note the room")).ok()?
     }
 }
 
@@ -140,9 +163,14 @@ mod tests {
     #[test]
     fn a_drop_is_reported_with_its_cause_for_two_weeks_and_a_slow_one_adds_up() {
         let mut baseline = CapacityBaseline::default();
-        let mut see = |day: u64, files, scheme: &str, disks| {
+        let mut see = |day: u64, file_bytes, scheme: &str, disks| {
             let loss = baseline.update(
-                ShareCapacity { files, scheme: scheme.into(), disks, given: if day < 40 { 50 } else { 30 } },
+                ShareCapacity {
+                    file_bytes,
+                    scheme: scheme.into(),
+                    disks,
+                    contributed_bytes: if day < 40 { 50 } else { 30 },
+                },
                 day * DAY_MS,
             );
             loss.map(|loss| (loss.before, loss.cause))
@@ -160,9 +188,9 @@ mod tests {
     #[test]
     fn only_a_peak_that_lasts_an_hour_becomes_the_baseline() {
         let mut baseline = CapacityBaseline::default();
-        let mut see = |minute: u64, files| {
+        let mut see = |minute: u64, file_bytes| {
             baseline
-                .update(ShareCapacity { files, ..ShareCapacity::default() }, minute * 60_000)
+                .update(ShareCapacity { file_bytes, ..ShareCapacity::default() }, minute * 60_000)
                 .map(|loss| loss.before)
         };
         assert_eq!([see(0, 1000), see(5, 1100), see(10, 700)], [None; 3]);

@@ -2,7 +2,7 @@
 //! have. The health rules use this to report overdue and incomplete backups.
 //!
 //! A *nightly* backup is one that the agent makes on schedule, possibly with a device key of its own. Any other is
-//! *manual*. A parameter `own` holds this computer's complete snapshots, oldest first.
+//! *manual*. The user can *accept* a gap, which then no longer counts as a problem.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -17,9 +17,9 @@ use crate::local::choices::UserChoices;
 use crate::local::recovery;
 use crate::nightly::{Profile, SelectionLog};
 use crate::session::{ListedSnapshot, Session, State};
-use crate::vault::gaps::{GapKind, Gaps, is_within};
+use crate::vault::gaps::{Gap, GapKind, Gaps, is_within};
 
-/// How long a manual backup counts as recent, in milliseconds.
+/// How long a backup counts as recent, in milliseconds. It allows for a manual backup once a week.
 pub(crate) const MANUAL_BACKUP_VALIDITY_MS: u64 = 8 * DAY_MS;
 
 /// The state of this computer's own backups.
@@ -36,15 +36,15 @@ pub struct ComputerBackups {
 }
 
 /// Returns the folders that were selected after the last nightly backup, unless a recent manual backup has them.
-fn unsaved_folders(session: &Session, own: &[&ListedSnapshot]) -> Vec<PathBuf> {
+fn unsaved_folders(session: &Session, own_backups: &[&ListedSnapshot]) -> Vec<PathBuf> {
     let vault = session.folder().shared_folder();
-    let log = SelectionLog::of(&vault);
-    let since_ms = log.saved_ms.max(session.now_ms().saturating_sub(MANUAL_BACKUP_VALIDITY_MS));
-    let manual = own.iter().filter(|listed| listed.snapshot.time_ms > since_ms);
-    let covered =
-        Vec::from_iter(manual.flat_map(|listed| &listed.snapshot.paths).map(|path| String::from_utf8_lossy(path)));
-    let mut folders = log.unsaved(&vault);
-    folders.retain(|folder| !covered.iter().any(|path| is_within(&as_stored(folder).to_string_lossy(), path)));
+    let selection_log = SelectionLog::of(&vault);
+    let last_nightly_ms = selection_log.saved_ms;
+    let since_ms = last_nightly_ms.max(session.now_ms().saturating_sub(MANUAL_BACKUP_VALIDITY_MS));
+    let manual_backups = own_backups.iter().filter(|listed| listed.snapshot.time_ms > since_ms);
+    let covered_paths = Vec::from_iter(manual_backups.flat_map(|listed| paths_of(listed)));
+    let mut folders = selection_log.unsaved(&vault);
+    folders.retain(|folder| !covered_paths.iter().any(|path| is_within(&as_stored(folder).to_string_lossy(), path)));
     folders
 }
 
@@ -53,18 +53,18 @@ async fn has_superseded_paths(
     session: &Session,
     state: &State,
     listed: &ListedSnapshot,
-    own: &[&ListedSnapshot],
+    own_backups: &[&ListedSnapshot],
 ) -> bool {
     // With several `[backup]` sections, nightly backups have different paths without replacing each other.
-    let has_one_list =
+    let has_single_backup_section =
         Profile::nightly(&session.folder().shared_folder()).is_ok_and(|profile| profile.backup().is_ok());
-    if !has_one_list || !is_nightly(session, state, listed).await {
+    if !has_single_backup_section || !is_nightly(session, state, listed).await {
         return false;
     }
     // Manual backups may have followed the last nightly one.
-    let mut seen = BTreeSet::new();
-    for later in own.iter().rev().take_while(|later| later.snapshot.paths != listed.snapshot.paths) {
-        if seen.insert(&later.snapshot.paths) && is_nightly(session, state, later).await {
+    let mut checked_path_sets = BTreeSet::new();
+    for later in own_backups.iter().rev().take_while(|later| later.snapshot.paths != listed.snapshot.paths) {
+        if checked_path_sets.insert(&later.snapshot.paths) && is_nightly(session, state, later).await {
             return true;
         }
     }
@@ -76,68 +76,102 @@ async fn is_nightly(session: &Session, state: &State, listed: &ListedSnapshot) -
     matches!(Box::pin(BackupFacts::read(session, state, listed)).await, Ok(Some(_)))
 }
 
+/// Returns the paths that a snapshot has backed up, as text.
+fn paths_of(listed: &ListedSnapshot) -> Vec<String> {
+    listed.snapshot.paths.iter().map(|path| String::from_utf8_lossy(path).into_owned()).collect()
+}
+
+/// Returns when a backup ended, in milliseconds since 1970.
+fn ended_ms(listed: &ListedSnapshot, now_ms: u64) -> u64 {
+    listed.snapshot.made_ms(now_ms).saturating_add(listed.snapshot.took_ms)
+}
+
+/// Selects this computer's complete backups from `snapshots`, in the same order. Those dated in the future are left
+/// out.
+fn own_backups<'a>(session: &Session, snapshots: &'a [ListedSnapshot], now_ms: u64) -> Vec<&'a ListedSnapshot> {
+    let nightly_device = session.folder().nightly_device().and_then(|nightly| nightly.device().ok());
+    let own_devices = [Some(session.device()), nightly_device];
+    let mut backups = Vec::new();
+    for listed in snapshots {
+        let snapshot = &listed.snapshot;
+        let author_device = listed.by.or(snapshot.device);
+        // The host name decides only for a backup with `--host`, which has no device ID, because a new computer may
+        // reuse a lost one's name.
+        let is_own = match author_device {
+            Some(_) => own_devices.contains(&author_device),
+            None => hosts::has_used_host_name(session, &snapshot.host),
+        };
+        if is_own && snapshot.complete && !snapshot.is_of_live_files() && !snapshot.is_ahead(now_ms) {
+            backups.push(listed);
+        }
+    }
+    backups
+}
+
+/// Collects the gaps of the recent backups among `own_backups`, which are sorted oldest first. A gap counts only if no
+/// newer backup covers its path.
+async fn recent_gaps(
+    session: &Session,
+    state: &State,
+    own_backups: &[&ListedSnapshot],
+    choices: &UserChoices,
+    now_ms: u64,
+) -> Vec<Gap> {
+    let newest_ms = own_backups.iter().map(|listed| ended_ms(listed, now_ms)).max().unwrap_or(0);
+    let mut covered_paths = Vec::<String>::new();
+    let mut gaps = Vec::new();
+    for listed in own_backups.iter().rev() {
+        let backup_ms = ended_ms(listed, now_ms);
+        let is_recent = backup_ms.saturating_add(MANUAL_BACKUP_VALIDITY_MS) > newest_ms;
+        if !is_recent {
+            continue;
+        }
+        let paths = paths_of(listed);
+        let is_covered = |path: &str| covered_paths.iter().any(|newer_path| is_within(path, newer_path));
+        // If `/a` and `/b` were last backed up together days ago, and `/a` alone since then, the user has dropped `/b`.
+        // Its old gaps no longer matter.
+        let shares_path_with_newer = paths.iter().any(|path| covered_paths.contains(path));
+        let is_abandoned = shares_path_with_newer && backup_ms.saturating_add(OVERDUE_MS) < newest_ms;
+        let has_unaccepted_gaps = listed.snapshot.left_out > 0;
+        let is_obsolete =
+            is_abandoned || (has_unaccepted_gaps && has_superseded_paths(session, state, listed, own_backups).await);
+        if is_obsolete || paths.iter().all(|path| is_covered(path)) {
+            continue;
+        }
+        // Read the recorded gaps only if there may be any. Accepted gaps come from the user, or from a nightly backup
+        // that has skipped a mount.
+        let may_have_gaps = has_unaccepted_gaps
+            || !choices.accepted.is_empty()
+            || session.folder().shared_folder().nightly_profile().exists();
+        if may_have_gaps {
+            let recorded_gaps = session.snapshot_list().gaps(state, &listed.snapshot).await;
+            gaps.extend(recorded_gaps.all().iter().filter(|gap| !is_covered(&gap.path)).cloned());
+        }
+        covered_paths.extend(paths);
+    }
+    gaps
+}
+
 impl ComputerBackups {
-    /// Derives the facts from the vault's snapshots, which are sorted by time.
-    pub async fn among(session: &Session, state: &State, listed: &[ListedSnapshot]) -> Self {
-        let folder = session.folder();
+    /// Derives the facts from the vault's `snapshots`, which are sorted by time.
+    pub async fn among(session: &Session, state: &State, snapshots: &[ListedSnapshot]) -> Self {
         let now_ms = session.now_ms();
         let choices = UserChoices::of(session.folder());
-        let devices = [Some(session.device()), folder.nightly_device().and_then(|nightly| nightly.device().ok())];
-        // A snapshot belongs to this computer if one of its devices has made it. The host name decides only for a
-        // backup with `--host`, which has no device ID, because a new computer may reuse a lost one's name.
-        let is_own = |listed: &&ListedSnapshot| match listed.by.or(listed.snapshot.device) {
-            None => hosts::has_used_host_name(session, &listed.snapshot.host),
-            device => devices.contains(&device),
-        };
-        let mut own = Vec::from_iter(listed.iter().filter(is_own));
-        own.retain(|listed| {
-            listed.snapshot.complete && !listed.snapshot.is_of_live_files() && !listed.snapshot.is_ahead(now_ms)
-        });
-        let ended_ms =
-            |listed: &ListedSnapshot| listed.snapshot.made_ms(now_ms).saturating_add(listed.snapshot.took_ms);
-        let backed_up_ms = own.iter().map(|listed| ended_ms(listed)).max();
+        let own_backups = own_backups(session, snapshots, now_ms);
+        let mut gaps = recent_gaps(session, state, &own_backups, &choices, now_ms).await;
 
-        // Go from the newest backup to the oldest, and collect the gaps in paths that no newer backup covers.
-        let mut covered = Vec::<String>::new();
-        let mut gaps = Vec::new();
-        for listed in own
-            .iter()
-            .rev()
-            .filter(|listed| Some(ended_ms(listed).saturating_add(MANUAL_BACKUP_VALIDITY_MS)) > backed_up_ms)
-        {
-            let paths =
-                Vec::from_iter(listed.snapshot.paths.iter().map(|path| String::from_utf8_lossy(path).into_owned()));
-            let is_covered = |path: &str| covered.iter().any(|newer| is_within(path, newer));
-            // Ignore a backup whose set of paths is obsolete: a newer backup has one of the same paths, and this set
-            // has not been backed up for `OVERDUE_MS` before the newest backup.
-            let is_replaced = paths.iter().any(|path| covered.contains(path))
-                && Some(ended_ms(listed).saturating_add(OVERDUE_MS)) < backed_up_ms;
-            let is_replaced = is_replaced
-                || (listed.snapshot.left_out > 0 && has_superseded_paths(session, state, listed, &own).await);
-            if is_replaced || paths.iter().all(|path| is_covered(path)) {
-                continue;
-            }
-            // Read the recorded gaps only if there may be any. The count `left_out` omits accepted gaps, which the user
-            // may have chosen, and which a nightly backup creates automatically for skipped mounts.
-            if listed.snapshot.left_out > 0
-                || !choices.accepted.is_empty()
-                || folder.shared_folder().nightly_profile().exists()
-            {
-                let recorded = session.snapshot_list().gaps(state, &listed.snapshot).await;
-                gaps.extend(recorded.all().iter().filter(|gap| !is_covered(&gap.path)).cloned());
-            }
-            covered.extend(paths);
+        // The files that a recovery could not restore count as gaps even before a backup has recorded them. The current
+        // list replaces the recorded one.
+        let unrecovered = recovery::unrecovered(session.folder());
+        if !unrecovered.all().is_empty() {
+            gaps.retain(|gap| gap.kind != GapKind::Unrecovered);
+            gaps.extend_from_slice(unrecovered.all());
         }
-
-        // The files that a recovery could not restore count as gaps even before a backup has recorded them.
-        let unrecovered = recovery::unrecovered(folder);
-        gaps.retain(|gap| gap.kind != GapKind::Unrecovered || unrecovered.all().is_empty());
-        gaps.extend_from_slice(unrecovered.all());
         Self {
-            backed_up_ms,
+            backed_up_ms: own_backups.iter().map(|listed| ended_ms(listed, now_ms)).max(),
             gaps: choices.apply(&gaps.into_iter().collect()),
             restores_only: choices.restores_only,
-            unsaved_folders: unsaved_folders(session, &own),
+            unsaved_folders: unsaved_folders(session, &own_backups),
         }
     }
 }

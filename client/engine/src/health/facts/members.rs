@@ -65,11 +65,32 @@ fn record_last_seen(session: &Session, overview: &ClusterOverview) -> BTreeMap<S
         let seen_ms = if up.contains(&node) { hour_ms } else { *old.get(&node.short())? };
         Some((node.short(), seen_ms))
     };
-    let new = BTreeMap::from_iter(overview.members.iter().filter_map(|machine| seen(machine.id)));
+    let new = BTreeMap::from_iter(overview.members.iter().filter_map(|node| seen(node.id)));
     if let Err(error) = session.folder().change_state(|LastSeen(saved)| saved.clone_from(&new)) {
         tracing::debug!(%error, "cannot note which machines are up");
     }
     new
+}
+
+/// What a vault's devices have reported to the nodes about their backups.
+#[derive(Default)]
+struct BackupReport {
+    /// The latest backup time, or 0 if there is none.
+    backup_ms: u64,
+    /// Whether the latest report allows notifying the other members when the backups stop.
+    notifies_members: bool,
+}
+
+/// Merges the reports about each vault. Those with a malformed vault ID end up under `None`.
+fn merge_reports(mut reports: Vec<wire::LastBackup>) -> BTreeMap<Option<VaultId>, BackupReport> {
+    reports.sort_by_key(|report| report.told_ms);
+    let mut by_vault = BTreeMap::<_, BackupReport>::new();
+    for report in reports {
+        let merged = by_vault.entry(VaultId::from_slice(&report.vault)).or_default();
+        merged.backup_ms = merged.backup_ms.max(report.made_ms);
+        merged.notifies_members = report.tells_club;
+    }
+    by_vault
 }
 
 /// Lists the members, sorted by zone. A vault without a known owner, or a zone without a vault, counts as a member.
@@ -77,54 +98,63 @@ fn record_last_seen(session: &Session, overview: &ClusterOverview) -> BTreeMap<S
 pub(super) fn members(
     session: &Session,
     overview: &ClusterOverview,
-    mut last_backups: Vec<wire::LastBackup>,
+    last_backups: Vec<wire::LastBackup>,
 ) -> Vec<MemberOverview> {
+    let mut members = vault_owners(session, overview, last_backups);
+    add_nodes(&mut members, session, overview);
+    members.into_values().collect()
+}
+
+/// Returns the members who have a vault, by zone, and still without their nodes.
+fn vault_owners(
+    session: &Session,
+    overview: &ClusterOverview,
+    last_backups: Vec<wire::LastBackup>,
+) -> BTreeMap<String, MemberOverview> {
     let table = session.cluster().members().table();
     let mut members = BTreeMap::<String, MemberOverview>::new();
-    // For each vault, keep the latest backup time, and the value of `tells_club` from the latest report.
-    last_backups.sort_by_key(|last| last.told_ms);
-    let mut known = BTreeMap::<Option<VaultId>, (u64, bool)>::new();
-    for last in last_backups {
-        let (made_ms, tells_club) = known.entry(VaultId::from_slice(&last.vault)).or_default();
-        *made_ms = last.made_ms.max(*made_ms);
-        *tells_club = last.tells_club;
-    }
+    let mut reports = merge_reports(last_backups);
 
     let has_left = |vault: &VaultId| {
-        let is_listed = |zone: &str| overview.members.iter().any(|machine| machine.zone == zone);
+        let has_node = |zone: &str| overview.members.iter().any(|node| node.zone == zone);
         table.admin_records().has_departed(vault)
-            && table.admin_records().owner(vault).is_some_and(|owner| !is_listed(&owner.zone))
+            && table.admin_records().owner(vault).is_some_and(|owner| !has_node(&owner.zone))
     };
     let is_member =
         |vault: &VaultId| !table.vault_states().has_ended(vault) && (*vault == session.vault_id() || !has_left(vault));
     for vault in table.vaults().map(|cert| cert.vault()).filter(is_member) {
         let zone = table.admin_records().owner(&vault).map_or_else(|| vault.short(), |owner| owner.zone.clone());
         let member = members.entry(zone).or_default();
-        let (made_ms, tells_club) = known.remove(&Some(vault)).unwrap_or_default();
+        let report = reports.remove(&Some(vault)).unwrap_or_default();
         member.name =
             table.admin_records().owner_name(&vault).map_or_else(|| format!("vault {}", vault.short()), String::from);
         member.vaults.push(vault.to_string());
-        member.last_backup_ms = member.last_backup_ms.max(Some(made_ms).filter(|ms| *ms > 0));
+        if report.backup_ms > 0 {
+            member.last_backup_ms = member.last_backup_ms.max(Some(report.backup_ms));
+        }
         member.own |= vault == session.vault_id();
-        member.tells_club |= tells_club;
+        member.tells_club |= report.notifies_members;
     }
+    members
+}
 
+/// Adds each node in the overview to the member of its zone.
+fn add_nodes(members: &mut BTreeMap<String, MemberOverview>, session: &Session, overview: &ClusterOverview) {
     let seen_ms = record_last_seen(session, overview);
-    let club = session.cluster().members().cluster_plan();
-    for machine in &overview.members {
-        let new = || MemberOverview { name: machine.zone.clone(), ..MemberOverview::default() };
-        let member = members.entry(machine.zone.clone()).or_insert_with(new);
-        member.machines.push((machine.label.clone(), machine.state.name()));
+    let capacity_model = session.cluster().members().cluster_plan();
+    for node in &overview.members {
+        let new_member = || MemberOverview { name: node.zone.clone(), ..MemberOverview::default() };
+        let member = members.entry(node.zone.clone()).or_insert_with(new_member);
+        member.machines.push((node.label.clone(), node.state.name()));
         member.nodes.push(MemberNode {
-            id: machine.id.short(),
-            name: machine.name.clone(),
-            state: machine.state.name(),
-            used_bytes: machine.used_bytes,
-            capacity_bytes: machine.capacity_bytes,
-            invites: club.inviters().any(|inviter| inviter == machine.id),
-            vetted: session.cluster().members().is_vetted(&machine.id),
-            seen_ms: seen_ms.get(&machine.id.short()).copied(),
+            id: node.id.short(),
+            name: node.name.clone(),
+            state: node.state.name(),
+            used_bytes: node.used_bytes,
+            capacity_bytes: node.capacity_bytes,
+            invites: capacity_model.inviters().any(|inviter| inviter == node.id),
+            vetted: session.cluster().members().is_vetted(&node.id),
+            seen_ms: seen_ms.get(&node.id.short()).copied(),
         });
     }
-    members.into_values().collect()
 }

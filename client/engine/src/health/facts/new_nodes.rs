@@ -1,6 +1,6 @@
 //! Lists the nodes that have joined the cluster recently and who invited them, so that members notice strangers.
 //!
-//! A new node is *vetted* after 30 days, or when the founder confirms it.
+//! A new node is *vetted* after 30 days, or when the founder confirms it. A node's *zone* is its owner's name.
 
 use potluck_proto::member::VETTING_PERIOD;
 use serde::Serialize;
@@ -40,13 +40,15 @@ impl NewNode {
             Some((record, arrivals.joined_ms(&record.node()).filter(|seen_ms| *seen_ms > since_ms)?))
         }));
         recent.sort_by_key(|(_, seen_ms)| std::cmp::Reverse(*seen_ms));
-        let own = table.admin_records().owner(&session.vault_id()).map(|owner| owner.zone.as_str());
-        let here = shortcuts::local_node(session.folder());
+        let own_zone = table.admin_records().owner(&session.vault_id()).map(|owner| owner.zone.as_str());
+        let local_node = shortcuts::local_node(session.folder());
         let name = |node| table.names().name(&node).map_or_else(|| node.short(), String::from);
         Vec::from_iter(recent.into_iter().map(|(record, seen_ms)| Self {
             name: name(record.node()),
             plain_name: match (table.names().name(&record.node()), record.cert.zone()) {
-                (Some(name), owner) if Some(owner) == own => human::name(format!("your machine {name}").as_bytes()),
+                (Some(name), owner) if Some(owner) == own_zone => {
+                    human::name(format!("your machine {name}").as_bytes())
+                }
                 (Some(name), owner) if name != owner => human::name(format!("{owner}'s machine {name}").as_bytes()),
                 (_, owner) => human::name(format!("{owner}'s machine").as_bytes()),
             },
@@ -54,41 +56,43 @@ impl NewNode {
             admitted_by: record.cert.delegation().map(|delegation| name(delegation.node())),
             seen_ms,
             vetted: members.is_vetted(&record.node()),
-            is_here: Some(record.node()) == here,
+            is_here: Some(record.node()) == local_node,
         }))
     }
 
     /// Names the first few nodes, for the terminal.
-    pub(crate) fn names(all: &[&Self]) -> String {
+    pub(crate) fn names(nodes: &[&Self]) -> String {
         let describe = |newcomer: &&Self| {
-            let by =
-                newcomer.admitted_by.as_deref().map_or("the cluster's key".into(), |by| human::name(by.as_bytes()));
+            let inviter = newcomer
+                .admitted_by
+                .as_deref()
+                .map_or("the cluster's key".into(), |inviter| human::name(inviter.as_bytes()));
             format!(
-                "{} ({}) on {}, admitted by {by}",
+                "{} ({}) on {}, admitted by {inviter}",
                 human::name(newcomer.name.as_bytes()),
                 newcomer.id,
                 human::date(newcomer.seen_ms)
             )
         };
-        let mut named = Vec::from_iter(all.iter().take(MAX_NAMED_NODES).map(describe));
-        if all.len() > MAX_NAMED_NODES {
-            named.push(format!("and {} more", all.len() - MAX_NAMED_NODES));
+        let mut named = Vec::from_iter(nodes.iter().take(MAX_NAMED_NODES).map(describe));
+        if nodes.len() > MAX_NAMED_NODES {
+            named.push(format!("and {} more", nodes.len() - MAX_NAMED_NODES));
         }
         named.join("; ")
     }
 
     /// Names the first few nodes, for the web UI.
-    pub(crate) fn ui_names(all: &[&Self]) -> String {
-        let mut named = Vec::from_iter(all.iter().take(MAX_NAMED_NODES).map(|newcomer| newcomer.plain_name.clone()));
-        if all.len() > MAX_NAMED_NODES {
-            named.push(format!("and {} more", all.len() - MAX_NAMED_NODES));
+    pub(crate) fn ui_names(nodes: &[&Self]) -> String {
+        let mut named = Vec::from_iter(nodes.iter().take(MAX_NAMED_NODES).map(|newcomer| newcomer.plain_name.clone()));
+        if nodes.len() > MAX_NAMED_NODES {
+            named.push(format!("and {} more", nodes.len() - MAX_NAMED_NODES));
         }
         named.join(", ")
     }
 
     /// Returns advice on what to do about unknown new nodes.
-    pub(crate) fn advice(all: &[&Self]) -> String {
-        let vetting = if all.iter().all(|newcomer| newcomer.vetted) {
+    pub(crate) fn advice(nodes: &[&Self]) -> String {
+        let vetting = if nodes.iter().all(|newcomer| newcomer.vetted) {
             ""
         } else {
             " For their first 30 days, older machines keep a copy of what moves to them, unless the founder runs 'potluck node confirm'."

@@ -1,11 +1,11 @@
 //! Derives cluster-level facts from the nodes' reports and the member table: weak redundancy, failing disks, nodes that
 //! are down or stolen, and members who have left. `rules/cluster.rs` turns them into problems.
 //!
-//! In the structs here, `label` names a node for the terminal, and `name` for the web UI. A *member* is a person, whose
-//! nodes share a zone, and whose *share* is how much they may store. A node that is declared *lost* counts again if it
-//! returns, whereas an *evicted* one is expelled for good.
+//! A *member* is a person, whose nodes share a zone, and whose *share* is how much they may store. The *operator* is
+//! the member with the cluster key. A node that is declared *lost* counts again if it returns, whereas an *evicted* one
+//! is expelled for good.
 
-use potluck_proto::capacity::cluster::{CapacityModel, ClusterChange, NeededDisks, outdated_nodes};
+use potluck_proto::capacity::cluster::{ClusterChange, NeededDisks, outdated_nodes};
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::member::{MemberStatus, MemberTable, SignedRecord};
 use potluck_proto::stripe::Scheme;
@@ -56,18 +56,29 @@ pub(crate) struct ClusterOutlook {
     pub(crate) evicted: Vec<NodeId>,
 }
 
+/// The two names of a node.
+#[derive(Debug)]
+pub(crate) struct NodeNames {
+    pub(crate) terminal: String,
+    pub(crate) web_ui: String,
+}
+
+impl NodeNames {
+    fn of(reports: &NodeReports, node: NodeId) -> Self {
+        Self { terminal: reports.label(node), web_ui: reports.ui_label(node) }
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct StolenNode {
     pub(crate) node: NodeId,
-    pub(crate) label: String,
-    pub(crate) name: String,
+    pub(crate) names: NodeNames,
 }
 
 /// A node of this member for which the member must decide whether it publishes its address on the DHT.
 #[derive(Debug)]
 pub(crate) struct DhtChoice {
-    pub(crate) label: String,
-    pub(crate) name: String,
+    pub(crate) names: NodeNames,
     /// It already publishes, by the founder's choice under version 0.5. If false, no reachable node publishes.
     pub(crate) publishes: bool,
 }
@@ -75,8 +86,7 @@ pub(crate) struct DhtChoice {
 /// A node of this member whose disk is smaller than the capacity that it offers.
 #[derive(Debug)]
 pub(crate) struct SmallDisk {
-    pub(crate) label: String,
-    pub(crate) name: String,
+    pub(crate) names: NodeNames,
     /// The bytes that the disk really has space for.
     pub(crate) holds_bytes: u64,
 }
@@ -84,24 +94,19 @@ pub(crate) struct SmallDisk {
 #[derive(Debug)]
 pub(crate) struct OfflineNode {
     pub(crate) node: NodeId,
-    pub(crate) label: String,
-    pub(crate) name: String,
+    pub(crate) names: NodeNames,
     /// The shortest absence that any reachable node reports for it; 0 if there is no report.
     pub(crate) away_ms: u64,
 }
 
 impl OfflineNode {
     fn all(reports: &NodeReports) -> Vec<Self> {
-        let away = reports.overview.members.iter().filter(|member| member.state == MemberState::Away);
-        Vec::from_iter(away.map(|member| {
+        let down_nodes = reports.overview.members.iter().filter(|node| node.state == MemberState::Away);
+        Vec::from_iter(down_nodes.map(|node| {
             let absences = reports.replies().flat_map(|(_, status)| &status.absences);
-            let times = absences.filter(|absence| absence.node == member.id.as_bytes()[..]).map(|absence| absence.ms);
-            Self {
-                node: member.id,
-                label: reports.label(member.id),
-                name: reports.ui_label(member.id),
-                away_ms: times.min().unwrap_or(0),
-            }
+            let own_absences = absences.filter(|absence| absence.node == node.id.as_bytes()[..]);
+            let away_ms = own_absences.map(|absence| absence.ms).min().unwrap_or(0);
+            Self { node: node.id, names: NodeNames::of(reports, node.id), away_ms }
         }))
     }
 }
@@ -109,8 +114,7 @@ impl OfflineNode {
 /// A node that cannot write to its disk.
 #[derive(Debug)]
 pub(crate) struct FailingDisk {
-    pub(crate) label: String,
-    pub(crate) name: String,
+    pub(crate) names: NodeNames,
     /// The node belongs to this member.
     pub(crate) is_own: bool,
 }
@@ -136,102 +140,144 @@ pub(crate) struct DepartedMember {
     pub(crate) taken_bytes: u64,
 }
 
-impl SchemeOffer {
-    /// Previews what `scheme` would mean for the vault `own`. `club` is the model of the cluster's capacity.
-    fn of(club: &CapacityModel, own: &VaultId, scheme: Scheme) -> Option<Self> {
-        let members = club.preview(&[ClusterChange::Choose(scheme)]).members;
-        Some(Self { scheme, price: members.iter().find(|member| member.vaults.contains(own))?.describe_change() })
+impl ClusterOutlook {
+    /// Derives the facts for the member with the vault `own_vault`.
+    pub(super) fn of(reports: &NodeReports, table: &MemberTable, own_vault: VaultId, now_ms: u64) -> Self {
+        let view = MemberView { reports, table, own_vault };
+        let capacity_model = &reports.club;
+        let misses_goal = capacity_model.misses_goal();
+        let is_operator = reports.inviters.iter().any(|node| view.is_own(node));
+        Self {
+            is_operator,
+            misses_goal,
+            safer_scheme: capacity_model.safer_scheme().and_then(|scheme| view.preview_scheme(scheme)),
+            needed_disks: if misses_goal { capacity_model.disks_for_more_parity() } else { None },
+            is_limited_by_others: !capacity_model.gains_by_giving(&own_vault),
+            higher_capacity_scheme: capacity_model
+                .scheme_with_more_capacity(&own_vault)
+                .and_then(|scheme| view.preview_scheme(scheme)),
+            outdated: outdated_nodes(table).map(|node| reports.label(node)).collect(),
+            // Conclude this only if all nodes have answered, since an absent one may have the cluster key.
+            lacks_inviter: reports.inviters.is_empty() && reports.down_node_count() == 0,
+            has_no_node: view.has_departed(&own_vault),
+            departed: view.departed_members(now_ms),
+            failing_disks: view.failing_disks(),
+            small_disks: view.small_disks(),
+            on_dht: view.own_nodes_on_dht(),
+            dht_choices: view.dht_choices(),
+            offline: if is_operator { OfflineNode::all(reports) } else { Vec::new() },
+            stolen: view.stolen_nodes(is_operator),
+            evicted: view.evicted_nodes(),
+        }
     }
 }
 
-impl ClusterOutlook {
-    /// Derives the facts for the member with the vault `own`.
-    pub(super) fn of(reports: &NodeReports, table: &MemberTable, own: VaultId, now_ms: u64) -> Self {
-        let club = &reports.club;
-        let offer = |scheme| SchemeOffer::of(club, &own, scheme);
-        let misses_goal = club.misses_goal();
-        let has_departed = |vault: &VaultId| {
-            table.admin_records().has_departed(vault)
-                && table.admin_records().has_share(vault)
-                && !table.vault_states().has_ended(vault)
-        };
-        let others = reports.shares.accounts().iter().filter(|account| !account.vaults.contains(&own));
-        let is_recovering = |vault: &VaultId| {
-            let zone = table.admin_records().owner(vault).map(|owner| owner.zone.as_str());
-            let mut recent =
-                table.losses().reported_lost().filter(|report| report.issued_ms.abs_diff(now_ms) < RECOVERING_MS);
-            recent.any(|report| Some(report.record.cert.zone()) == zone)
-        };
-        let departed = others.filter_map(|account| {
-            let vault = account.vaults.iter().copied().find(|vault| has_departed(vault) && !is_recovering(vault))?;
+/// The nodes' reports and the member table, as the owner of `own_vault` sees them. Each method computes a field of
+/// `ClusterOutlook`, or helps with that.
+struct MemberView<'a> {
+    reports: &'a NodeReports,
+    table: &'a MemberTable,
+    own_vault: VaultId,
+}
+
+impl MemberView<'_> {
+    /// Whether a node is in this member's zone.
+    fn is_own(&self, node: &NodeId) -> bool {
+        let Some(owner) = self.table.admin_records().owner(&self.own_vault) else { return false };
+        self.table.record(node).is_some_and(|record| owner.zone == record.cert.zone())
+    }
+
+    /// Previews what `scheme` would mean for this member's capacity.
+    fn preview_scheme(&self, scheme: Scheme) -> Option<SchemeOffer> {
+        let members = self.reports.club.preview(&[ClusterChange::Choose(scheme)]).members;
+        let own_preview = members.iter().find(|member| member.vaults.contains(&self.own_vault))?;
+        Some(SchemeOffer { scheme, price: own_preview.describe_change() })
+    }
+
+    /// Whether a vault still has a share, although its owner no longer has a node.
+    fn has_departed(&self, vault: &VaultId) -> bool {
+        self.table.admin_records().has_departed(vault)
+            && self.table.admin_records().has_share(vault)
+            && !self.table.vault_states().has_ended(vault)
+    }
+
+    /// Whether a node of the vault's owner has recently been reported lost.
+    fn is_recovering(&self, vault: &VaultId, now_ms: u64) -> bool {
+        let zone = self.table.admin_records().owner(vault).map(|owner| owner.zone.as_str());
+        let mut recent_reports =
+            self.table.losses().reported_lost().filter(|report| report.issued_ms.abs_diff(now_ms) < RECOVERING_MS);
+        recent_reports.any(|report| Some(report.record.cert.zone()) == zone)
+    }
+
+    fn departed_members(&self, now_ms: u64) -> Vec<DepartedMember> {
+        let other_accounts =
+            self.reports.shares.accounts().iter().filter(|account| !account.vaults.contains(&self.own_vault));
+        Vec::from_iter(other_accounts.filter_map(|account| {
+            let vault =
+                *account.vaults.iter().find(|vault| self.has_departed(vault) && !self.is_recovering(vault, now_ms))?;
             Some(DepartedMember { name: account.name.clone(), vault, taken_bytes: account.taken_bytes })
-        });
+        }))
+    }
 
-        let is_own = |node: &NodeId| {
-            table
-                .admin_records()
-                .owner(&own)
-                .zip(table.record(node))
-                .is_some_and(|(owner, record)| owner.zone == record.cert.zone())
-        };
-        let failing_disks = reports.replies().filter(|(_, status)| has_failing_disk(status));
-        let failing_disks = failing_disks.map(|(node, _)| FailingDisk {
-            label: reports.label(node),
-            name: reports.ui_label(node),
-            is_own: is_own(&node),
-        });
-        let small_disks = reports.replies().filter(|(node, _)| is_own(node)).filter_map(|(node, status)| {
-            Some(SmallDisk {
-                label: reports.label(node),
-                name: reports.ui_label(node),
-                holds_bytes: status.disk_holds?,
-            })
-        });
+    fn failing_disks(&self) -> Vec<FailingDisk> {
+        let replies = self.reports.replies().filter(|(_, status)| has_failing_disk(status));
+        replies
+            .map(|(node, _)| FailingDisk { names: NodeNames::of(self.reports, node), is_own: self.is_own(&node) })
+            .collect()
+    }
 
-        let reachability = || reports.replies().filter_map(|(node, status)| Some((node, status.reach.as_ref()?)));
-        let on_dht = reachability().filter(|(node, reach)| is_own(node) && reach.is_on_dht);
-        let is_findable = reachability().any(|(_, reach)| reach.is_on_dht);
-        let dht_choices = reachability()
-            .filter(|(node, reach)| is_own(node) && reach.is_dht_undecided && (reach.is_on_dht || !is_findable))
-            .map(|(node, reach)| DhtChoice {
-                label: reports.label(node),
-                name: reports.ui_label(node),
-                publishes: reach.is_on_dht,
-            });
+    fn own_replies(&self) -> impl Iterator<Item = (NodeId, &StatusReply)> {
+        self.reports.replies().filter(|(node, _)| self.is_own(node))
+    }
 
-        let is_operator = reports.inviters.iter().any(is_own);
-        let should_report = |node: &NodeId| match table.status(node) {
-            Some(MemberStatus::Member) => is_operator || is_own(node),
-            // The thief can switch a lost node on, and it then counts as a member again.
+    fn small_disks(&self) -> Vec<SmallDisk> {
+        let mut disks = Vec::new();
+        for (node, status) in self.own_replies() {
+            // A node reports this figure only if its disk holds less than it offers.
+            if let Some(holds_bytes) = status.disk_holds {
+                disks.push(SmallDisk { names: NodeNames::of(self.reports, node), holds_bytes });
+            }
+        }
+        disks
+    }
+
+    fn own_nodes_on_dht(&self) -> Vec<String> {
+        self.own_replies().filter(|(_, status)| is_on_dht(status)).map(|(node, _)| self.reports.label(node)).collect()
+    }
+
+    /// Lists the member's undecided nodes for which the choice matters: the node publishes already, or no node does.
+    fn dht_choices(&self) -> Vec<DhtChoice> {
+        let is_any_node_on_dht = self.reports.replies().any(|(_, status)| is_on_dht(status));
+        let mut choices = Vec::new();
+        for (node, status) in self.own_replies() {
+            let is_undecided = status.reach.as_ref().is_some_and(|reachability| reachability.is_dht_undecided);
+            let publishes = is_on_dht(status);
+            if is_undecided && (publishes || !is_any_node_on_dht) {
+                choices.push(DhtChoice { names: NodeNames::of(self.reports, node), publishes });
+            }
+        }
+        choices
+    }
+
+    fn stolen_nodes(&self, is_operator: bool) -> Vec<StolenNode> {
+        let should_report = |node: &NodeId| match self.table.status(node) {
+            Some(MemberStatus::Member) => is_operator || self.is_own(node),
+            // The thief can switch a lost node on, and it is then back on the ring.
             Some(MemberStatus::Lost) => is_operator,
             _ => false,
         };
-        let stolen = table
-            .records()
-            .map(SignedRecord::node)
-            .filter(|node| table.losses().is_stolen(node) && should_report(node));
-        let is_evicted = |node: &NodeId| is_own(node) && table.status(node) == Some(MemberStatus::Evicted);
-        Self {
-            is_operator,
-            evicted: table.records().map(SignedRecord::node).filter(is_evicted).collect(),
-            misses_goal,
-            safer_scheme: club.safer_scheme().and_then(offer),
-            needed_disks: misses_goal.then(|| club.disks_for_more_parity()).flatten(),
-            is_limited_by_others: !club.gains_by_giving(&own),
-            higher_capacity_scheme: club.scheme_with_more_capacity(&own).and_then(offer),
-            outdated: outdated_nodes(table).map(|node| reports.label(node)).collect(),
-            // Conclude this only if all nodes have answered, since an absent one may have the cluster key.
-            lacks_inviter: reports.inviters.is_empty() && reports.overview.stripes.silent == 0,
-            has_no_node: has_departed(&own),
-            departed: departed.collect(),
-            failing_disks: failing_disks.collect(),
-            small_disks: small_disks.collect(),
-            on_dht: on_dht.map(|(node, _)| reports.label(node)).collect(),
-            dht_choices: dht_choices.collect(),
-            offline: if is_operator { OfflineNode::all(reports) } else { Vec::new() },
-            stolen: stolen
-                .map(|node| StolenNode { node, label: reports.label(node), name: reports.ui_label(node) })
-                .collect(),
-        }
+        let nodes = self.table.records().map(SignedRecord::node);
+        let stolen = nodes.filter(|node| self.table.losses().is_stolen(node) && should_report(node));
+        stolen.map(|node| StolenNode { node, names: NodeNames::of(self.reports, node) }).collect()
     }
+
+    fn evicted_nodes(&self) -> Vec<NodeId> {
+        let nodes = self.table.records().map(SignedRecord::node);
+        nodes.filter(|node| self.is_own(node) && self.table.status(node) == Some(MemberStatus::Evicted)).collect()
+    }
+}
+
+/// Whether a node publishes its address on the DHT.
+fn is_on_dht(status: &StatusReply) -> bool {
+    status.reach.as_ref().is_some_and(|reachability| reachability.is_on_dht)
 }

@@ -13,35 +13,36 @@ use crate::human;
 
 /// Returns how to declare a node lost, if nodes that are down put the data at risk.
 pub(super) fn offline_node_advice(overview: &ClusterOverview) -> Option<String> {
-    let away: Vec<_> = overview.members.iter().filter(|member| member.state == MemberState::Away).collect();
+    let down_nodes: Vec<_> = overview.members.iter().filter(|member| member.state == MemberState::Away).collect();
+    // There is no risk, or the nodes are still counting their stripes and cannot tell yet.
     if overview.verdict.answer == SafetyAnswer::Yes || overview.verdict.counting {
         return None;
     }
-    let (which, id) = match &away[..] {
+    let (name, id) = match &down_nodes[..] {
         [] => return None,
         [only] => (only.label.as_str(), only.id.short()),
         _ => ("a machine", "ID".into()),
     };
-    Some(format!("if {which} is gone for good, the founder says so with 'potluck node lost {id}'"))
+    Some(format!("if {name} is gone for good, the founder says so with 'potluck node lost {id}'"))
 }
 
 /// Returns advice if the network seems partitioned: no publicly reachable node answers, or only a minority does.
 pub(super) fn partition_advice(overview: &ClusterOverview) -> Option<String> {
-    let mut routes = overview.members.iter().filter_map(|member| member.reachability.as_deref());
-    let is_split = !overview.majority || routes.any(|way| way == Reachability::Nobody.name());
+    let mut reachabilities = overview.members.iter().filter_map(|member| member.reachability.as_deref());
+    let is_split = !overview.majority || reachabilities.any(|reachability| reachability == Reachability::Nobody.name());
     (is_split && overview.stripes.silent > 0).then(|| format!("some machines cannot be reached. {CUT_OFF_ADVICE}"))
 }
 
 /// Describes the repairs and shard moves that are pending, for all vaults.
 pub(super) fn cluster_work(stripes: &StripeTotals) -> Vec<String> {
     let span = |ms| human::span(Duration::from_millis(ms));
-    let repairs = stripes.shortfalls.iter().map(|short| {
-        let how = match short.reason() {
+    let repairs = stripes.shortfalls.iter().map(|shortfall| {
+        let progress = match shortfall.reason() {
             Reason::Repairing if stripes.repairing_ms == 0 => "is being planned",
             Reason::Repairing => "is under way",
-            Reason::Away if short.wait_ms < 1000 => "is about to begin",
-            Reason::Away if stripes.silent == 0 => &format!("begins in {} at the latest", span(short.wait_ms)),
-            Reason::Away => &format!("begins in {}, unless the machines come back", span(short.wait_ms)),
+            Reason::Away if shortfall.wait_ms < 1000 => "is about to begin",
+            Reason::Away if stripes.silent == 0 => &format!("begins in {} at the latest", span(shortfall.wait_ms)),
+            Reason::Away => &format!("begins in {}, unless the machines come back", span(shortfall.wait_ms)),
             Reason::TooFewShards if stripes.silent == 0 => {
                 "lacks pieces that are lost: 'potluck check' names the files"
             }
@@ -53,7 +54,7 @@ pub(super) fn cluster_work(stripes: &StripeTotals) -> Vec<String> {
             Reason::Malformed => "is impossible: 'potluck check' names the files",
             Reason::Unknown => "has stopped for a reason that this version does not know",
         };
-        format!("the repair of {} {how}", human::count(short.stripes, "block"))
+        format!("the repair of {} {progress}", human::count(shortfall.stripes, "block"))
     });
     let moving = stripes.moving_shards.saturating_add(stripes.leaving_shards);
     let mut pending: Vec<String> = repairs.collect();

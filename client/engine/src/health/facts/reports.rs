@@ -57,25 +57,28 @@ pub struct NodeReports {
 }
 
 impl NodeReports {
-    /// Evaluates the nodes' replies. `narrowest` is the smallest number of shards in any stripe of the vault.
+    /// Evaluates the nodes' replies. `min_shard_count` is the smallest number of shards in any stripe of the vault.
     #[must_use]
     pub fn new(
         table: &MemberTable,
         ring: &Ring,
         mut nodes: Vec<NodeStatus>,
         scheme: Scheme,
-        narrowest: Option<usize>,
+        min_shard_count: Option<usize>,
     ) -> Self {
         nodes.sort_by(|left, right| (left.record.cert.zone(), left.node).cmp(&(right.record.cert.zone(), right.node)));
-        let overview = ClusterOverview::of(table, replies(&nodes), narrowest);
+        let overview = ClusterOverview::of(table, replies(&nodes), min_shard_count);
         let few_zones = ring.has_few_zones(scheme);
-        let by_node: BTreeMap<_, _> = replies(&nodes).collect();
-        let room = FreeCapacity::of(table, scheme, |node| by_node.get(node).copied());
-        let odds = SchemePlanner::estimate_for_cluster(table, by_node.values().copied(), scheme);
+        let replies_by_node: BTreeMap<_, _> = replies(&nodes).collect();
+        let room = FreeCapacity::of(table, scheme, |node| replies_by_node.get(node).copied());
+        let odds = SchemePlanner::estimate_for_cluster(table, replies_by_node.values().copied(), scheme);
+        // No node is assumed to be vetted (known for 30 days) here. `query` corrects that.
         let club = CapacityModel::of(table, &AgedNodes::default()).with_status_replies(table, replies(&nodes));
         let shares = shares(table, &club, &nodes).without_departed(table, None);
         let inviters = club.inviters().collect();
         let public_nodes = table.routes().public_addresses();
+        let labelled_nodes = table.names().labels().into_keys();
+        let ui_labels = labelled_nodes.map(|node| (node, table.names().plain_label(&node))).collect();
         Self {
             cluster: table.cluster(),
             shares,
@@ -92,12 +95,7 @@ impl NodeReports {
             missing_quorum: None,
             room,
             club,
-            ui_labels: table
-                .names()
-                .labels()
-                .into_keys()
-                .map(|node| (node, table.names().plain_label(&node)))
-                .collect(),
+            ui_labels,
             labels: table.names().labels(),
         }
     }
@@ -108,41 +106,35 @@ impl NodeReports {
         let nodes = waiting(observer, "the nodes' reports", session.cluster().reports().status_for_verdict()).await;
         let mut reports =
             Self::new(&view.table, &view.ring, nodes, session.scheme(), Some(session.scheme_choice().fewest_shards()));
-
-        // Rebuild the model from the session's, because that knows which nodes this device has vetted (known for 30
-        // days).
-        reports.club = CapacityModel::clone(&session.cluster().members().cluster_plan())
-            .with_status_replies(&view.table, reports.replies());
-        reports.shares =
-            shares(&view.table, &reports.club, &reports.nodes).without_departed(&view.table, Some(session.vault_id()));
-        reports.own = ClusterOverview::for_owner(
-            &view.table,
-            reports.replies(),
-            Some(session.scheme_choice().fewest_shards()),
-            session.vault_id(),
-        );
-        reports.worded = Some(MemberVerdict::of(
-            &view.table,
-            reports.replies(),
-            Some(session.scheme_choice().fewest_shards()),
-            session.vault_id(),
-        ));
-        let replicas = view.ring.head_replicas(&session.vault_id());
-        reports.missing_quorum =
-            MissingQuorum::among(&replicas, |replica| reports.replies().any(|(node, _)| node == *replica));
-
-        // Report the worse of the figures for new data and for the weakest old data.
-        reports.weakest = session.scheme_choice().weakest_known();
-        let weakest_odds = SchemePlanner::estimate_for_cluster(
-            &view.table,
-            reports.replies().map(|(_, reply)| reply),
-            reports.weakest,
-        );
-        reports.odds.readable = reports.odds.readable.min(weakest_odds.readable);
-        reports.odds.yearly_loss = reports.odds.yearly_loss.max(weakest_odds.yearly_loss);
-        reports.odds.rebuild_ms = reports.odds.rebuild_ms.max(weakest_odds.rebuild_ms);
-        reports.odds.replacement_ms = reports.odds.replacement_ms.max(weakest_odds.replacement_ms);
+        reports.add_vault_figures(session, &view.table, &view.ring);
         Ok(reports)
+    }
+
+    /// Adds the figures that depend on the session's vault, or on what its device knows.
+    fn add_vault_figures(&mut self, session: &Session, table: &MemberTable, ring: &Ring) {
+        let vault = session.vault_id();
+        // The session's capacity model knows which nodes this device has vetted (known for 30 days).
+        self.club = CapacityModel::clone(&session.cluster().members().cluster_plan())
+            .with_status_replies(table, self.replies());
+        self.shares = shares(table, &self.club, &self.nodes).without_departed(table, Some(vault));
+
+        let min_shard_count = Some(session.scheme_choice().fewest_shards());
+        self.own = ClusterOverview::for_owner(table, self.replies(), min_shard_count, vault);
+        self.worded = Some(MemberVerdict::of(table, self.replies(), min_shard_count, vault));
+        let head_replicas = ring.head_replicas(&vault);
+        self.missing_quorum =
+            MissingQuorum::among(&head_replicas, |replica| self.replies().any(|(node, _)| node == *replica));
+
+        // Old data may have a weaker scheme than new data, so report the worse of the two estimates.
+        self.weakest = session.scheme_choice().weakest_known();
+        let weakest_estimate =
+            SchemePlanner::estimate_for_cluster(table, self.replies().map(|(_, reply)| reply), self.weakest);
+        keep_worse_figures(&mut self.odds, &weakest_estimate);
+    }
+
+    /// Returns the number of nodes that have not answered.
+    pub(in crate::health) fn down_node_count(&self) -> u64 {
+        self.overview.stripes.silent
     }
 
     /// Returns the replies of the nodes that answered.
@@ -201,12 +193,20 @@ impl NodeReports {
     }
 }
 
+/// Sets the availability, the probability of loss and the repair times in `estimate` to the worse of the two estimates.
+fn keep_worse_figures(estimate: &mut DurabilityEstimate, other_estimate: &DurabilityEstimate) {
+    estimate.readable = estimate.readable.min(other_estimate.readable);
+    estimate.yearly_loss = estimate.yearly_loss.max(other_estimate.yearly_loss);
+    estimate.rebuild_ms = estimate.rebuild_ms.max(other_estimate.rebuild_ms);
+    estimate.replacement_ms = estimate.replacement_ms.max(other_estimate.replacement_ms);
+}
+
 fn replies(nodes: &[NodeStatus]) -> impl Iterator<Item = (NodeId, &StatusReply)> {
     nodes.iter().filter_map(|node| Some((node.node, node.reply()?)))
 }
 
 /// Computes the members' shares from the usage reports in the nodes' replies.
-fn shares(table: &MemberTable, club: &CapacityModel, nodes: &[NodeStatus]) -> Shares {
-    let books = replies(nodes).filter_map(|(node, status)| Some((node, status.usage_report.as_ref()?)));
-    Shares::of(table, &club.disks(), books)
+fn shares(table: &MemberTable, capacity_model: &CapacityModel, nodes: &[NodeStatus]) -> Shares {
+    let usage_reports = replies(nodes).filter_map(|(node, status)| Some((node, status.usage_report.as_ref()?)));
+    Shares::of(table, &capacity_model.disks(), usage_reports)
 }

@@ -1,8 +1,8 @@
 //! Reports how a vault is protected against a stolen or infected device, and searches its history for signs of one.
 //!
 //! In a *locked* vault the devices do not have the recovery phrase (the vault's secret), and the nodes keep deleted
-//! data for a *grace period*. There are two signs of theft: a large deletion, and a prune that tells the nodes to
-//! delete data that is still in use, which only a tampered client does.
+//! data for a *grace period*. There are two signs of theft: a large deletion, and a *faulty prune*, which tells the
+//! nodes to delete data that is still in use. Only a tampered client makes one.
 
 use std::time::Duration;
 
@@ -14,6 +14,13 @@ use tokio::time::{Instant, timeout_at};
 use crate::human;
 use crate::session::{Session, SessionError, State};
 use crate::tasks::deletions::LargeDeletion;
+
+/// The time that is recorded for a faulty prune whose time is not known. The user is then advised to undo all that the
+/// nodes still keep.
+const UNKNOWN_TIME_MS: u64 = 0;
+
+/// No live set has this number, so announcing it changes nothing on a node.
+const NO_LIVE_SET: u64 = 0;
 
 /// The timeout of the search while a user is waiting.
 pub(super) const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,8 +42,8 @@ pub struct TheftProtection {
     pub(crate) waiting_until_ms: Option<u64>,
     /// Large deletions and rewrites that can be undone.
     pub large_deletions: Vec<LargeDeletion>,
-    /// Set if a prune has told the nodes to delete data in use. The value is the time of the last state before that
-    /// prune, in milliseconds since 1970, or 0 if it is unknown.
+    /// Set if a faulty prune was found. The value is the time of the last state before that prune, in milliseconds
+    /// since 1970, or 0 if it is unknown.
     pub misled_since_ms: Option<u64>,
     /// Both searches, for large deletions and for such prunes, have completed.
     pub searched: bool,
@@ -48,40 +55,33 @@ impl TheftProtection {
     /// Returns the facts that need no network.
     #[must_use]
     pub fn of(session: &Session) -> Self {
-        let guard = session.access().lock_status();
-        let locked = !guard.has_secret;
-        let delay_seconds = guard.grace_period.as_secs();
-        Self { locked, epoch: guard.epoch, delay_seconds, ..Self::default() }
+        let lock_status = session.access().lock_status();
+        let locked = !lock_status.has_secret;
+        let delay_seconds = lock_status.grace_period.as_secs();
+        Self { locked, epoch: lock_status.epoch, delay_seconds, ..Self::default() }
     }
 
     /// Searches for signs of theft until `timeout`. What has been found by then is kept.
     pub async fn search(&mut self, session: &Session, state: &State, timeout: Duration) {
         let deadline = Instant::now() + timeout;
         // Both searches need the vault's history. It is loaded once, on first use.
-        let past = OnceCell::new();
-        let past = || past.get_or_init(async || session.history().past().await.with_catalog());
-        let deletions = async { LargeDeletion::find(session, past().await, state).await };
-        let faulty_prunes = async {
-            if self.delay_seconds > 0 {
-                // Announcing live set 0 changes nothing. It only asks each node what it keeps for the grace period.
-                let replies = session.liveness().follow_live_set(0).await;
-                self.waiting_bytes = replies.iter().map(|reply| reply.waiting).fold(0, u64::saturating_add);
-                // After a prune or a restart, a node reports the date long before it has counted the bytes.
-                let keeping = replies.iter().filter(|reply| (reply.waiting > 0 || !reply.done) && reply.waits_s > 0);
-                let left_s = keeping.map(|reply| reply.waits_s).max();
-                self.waiting_until_ms = left_s.map(|left_s| session.now_ms() + 1000 * left_s.min(self.delay_seconds));
-            }
-            if session.maintenance().endangered_parts(state).await? > 0 {
-                // Record the finding before reading the history, which may time out. The time 0 results in the advice
-                // to undo all that the nodes still keep.
-                self.misled_since_ms = Some(0);
-                self.misled_since_ms = past().await.before_prunes_ms().or(Some(0));
+        let history_cell = OnceCell::new();
+        let history = || history_cell.get_or_init(async || session.history().past().await.with_catalog());
+        let deletion_search = async { LargeDeletion::find(session, history().await, state).await };
+        let prune_search = async {
+            // This query shares the search's deadline.
+            self.query_retained_data(session).await;
+            let is_needed_data_unlisted = session.maintenance().endangered_parts(state).await? > 0;
+            if is_needed_data_unlisted {
+                // Record the finding before reading the history, which may time out.
+                self.misled_since_ms = Some(UNKNOWN_TIME_MS);
+                self.misled_since_ms = Some(history().await.before_prunes_ms().unwrap_or(UNKNOWN_TIME_MS));
             }
             Ok::<_, SessionError>(())
         };
 
         let (deletions, faulty_prunes) =
-            tokio::join!(timeout_at(deadline, Box::pin(deletions)), timeout_at(deadline, Box::pin(faulty_prunes)));
+            tokio::join!(timeout_at(deadline, Box::pin(deletion_search)), timeout_at(deadline, Box::pin(prune_search)));
         self.unchecked.clear();
         match deletions {
             Ok(Ok(found)) => self.large_deletions = found,
@@ -93,13 +93,33 @@ impl TheftProtection {
         self.searched = self.unchecked.is_empty();
     }
 
+    /// Asks the nodes how much deleted data they keep because of the grace period, and until when.
+    async fn query_retained_data(&mut self, session: &Session) {
+        if self.delay_seconds == 0 {
+            return;
+        }
+        // A node's reply to the announcement of a live set has these figures.
+        let replies = session.liveness().follow_live_set(NO_LIVE_SET).await;
+        self.waiting_bytes = replies.iter().map(|reply| reply.waiting).fold(0, u64::saturating_add);
+        let mut longest_wait_s = 0;
+        for reply in &replies {
+            // After a prune or a restart, a node reports the date long before it has counted the bytes.
+            let may_retain_data = reply.waiting > 0 || !reply.done;
+            if may_retain_data {
+                longest_wait_s = longest_wait_s.max(reply.waits_s);
+            }
+        }
+        self.waiting_until_ms =
+            (longest_wait_s > 0).then(|| session.now_ms() + 1000 * longest_wait_s.min(self.delay_seconds));
+    }
+
     /// Describes the lock and the grace period in one line.
     #[must_use]
     pub fn text(&self) -> String {
-        let delay = Span(Duration::from_secs(self.delay_seconds));
+        let grace_period = Span(Duration::from_secs(self.delay_seconds));
         let mut text = match self.delay_seconds {
             0 => "deleting has no delay".into(),
-            _ => format!("what a device deletes is kept for {delay}"),
+            _ => format!("what a device deletes is kept for {grace_period}"),
         };
         if self.waiting_bytes > 0 {
             let until = self.waiting_until_ms.map(|ms| format!(", free again on {}", human::date(ms)));

@@ -2,8 +2,8 @@
 //! left. These problems ask a member to act, but do not change the answer to "is the data safe?".
 //!
 //! A member's *share* is how much they may store. The *founder* (`is_operator`) is the member with the cluster key.
-//! Each problem has a text and advice for the terminal, and `ui_*` or `plain` versions for the web UI, which say "club"
-//! for the cluster and "machine" for a node.
+//! Each problem has a text and advice for the terminal, and `ui_*` versions for the web UI, which say "club" for the
+//! cluster and "machine" for a node. `about` names a problem's subject, and `offer` its remedy.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use potluck_proto::verdict::shortfall::Reason;
 use super::{ProblemList, days};
 use crate::health::facts::HealthStatus;
 use crate::health::facts::capacity_drop::CapacityDropCause;
-use crate::health::facts::outlook::{DhtChoice, SchemeOffer, StolenNode};
+use crate::health::facts::outlook::{DhtChoice, NodeNames, SchemeOffer, StolenNode};
 use crate::health::policy::ProblemKind;
 use crate::human;
 use crate::message::Remedy;
@@ -31,53 +31,65 @@ pub(super) fn describe_scheme(SchemeOffer { scheme, price }: &SchemeOffer) -> St
 }
 
 /// Reports that this computer's own node is down.
-pub(super) fn own_node(facts: &HealthStatus, list: &mut ProblemList<'_>) {
+pub(super) fn report_own_node_down(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     let Some(absence) = &facts.own_absence else { return };
-    let problem = list.add(ProblemKind::NodeDown, absence);
+    let problem = list.add(ProblemKind::OwnNodeDown, absence);
     problem.notification_text("This computer has stopped serving the club, so your share will shrink.");
     if facts.local.can_start_node {
         problem.offer(Remedy::StartNode);
     }
 }
 
-/// Reports that the cluster could tolerate more failures, or needs another node for repairs.
-pub(super) fn redundancy(facts: &HealthStatus, list: &mut ProblemList<'_>) {
+/// Reports that the cluster could tolerate more failures, with another scheme or with more disks.
+pub(super) fn report_weak_scheme(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     let outlook = &facts.outlook;
-    if outlook.misses_goal || outlook.safer_scheme.is_some() {
-        let advice =
-            outlook.safer_scheme.iter().map(describe_scheme).chain(outlook.needed_disks.map(|disks| disks.to_string()));
-        let odds = facts.reports.as_ref().map(|reports| human::chance(reports.odds.yearly_loss));
-        let odds = odds.map(|odds| format!("The chance of a loss within a year is now {odds}."));
-        let problem =
-            list.add(ProblemKind::Scheme, "the club's data could survive more losses, but that would cost room");
-        problem.advise(Vec::from_iter(odds.into_iter().chain(advice)).join(" ")).offer(
-            outlook
-                .safer_scheme
-                .as_ref()
-                .map_or(Remedy::ReviewSchemes, |offer| Remedy::ChooseScheme { scheme: offer.scheme }),
-        );
-        if outlook.is_operator {
-            problem.ui_advice("That would cost room, so it is your choice.");
-        }
+    if !outlook.misses_goal && outlook.safer_scheme.is_none() {
+        return;
     }
+    let mut sentences = Vec::new();
+    let mut remedy = Remedy::ReviewSchemes;
+    if let Some(reports) = &facts.reports {
+        sentences
+            .push(format!("The chance of a loss within a year is now {}.", human::chance(reports.odds.yearly_loss)));
+    }
+    if let Some(offer) = &outlook.safer_scheme {
+        sentences.push(describe_scheme(offer));
+        remedy = Remedy::ChooseScheme { scheme: offer.scheme };
+    }
+    if let Some(disks) = outlook.needed_disks {
+        sentences.push(disks.to_string());
+    }
+    let problem =
+        list.add(ProblemKind::WeakScheme, "the club's data could survive more losses, but that would cost room");
+    problem.advise(sentences.join(" ")).offer(remedy);
+    if outlook.is_operator {
+        problem.ui_advice("That would cost room, so it is your choice.");
+    }
+}
 
-    let mut short = facts.reports.iter().flat_map(|reports| &reports.overview.stripes.shortfalls);
-    if let Some(short) = short.find(|short| short.reason() == Reason::TooFewNodes) {
+/// Reports that repair needs another node.
+pub(super) fn report_blocked_repair(facts: &HealthStatus, list: &mut ProblemList<'_>) {
+    let Some(reports) = &facts.reports else { return };
+    let shortfalls = &reports.overview.stripes.shortfalls;
+    if let Some(shortfall) = shortfalls.iter().find(|shortfall| shortfall.reason() == Reason::TooFewNodes) {
         // Shares fill only four fifths of a disk, so the new disk must be a quarter larger than the missing shards.
-        let disk = human::size(short.bytes.saturating_add(short.bytes / 4));
-        list.add(ProblemKind::Unrepaired, "repair needs another machine, as each one has a piece of that data already")
-            .advise(format!("Unless a machine comes back, somebody must bring one with at least {disk}."))
-            .offer(Remedy::Invite);
+        let disk = human::size(shortfall.bytes.saturating_add(shortfall.bytes / 4));
+        list.add(
+            ProblemKind::RepairNeedsNode,
+            "repair needs another machine, as each one has a piece of that data already",
+        )
+        .advise(format!("Unless a machine comes back, somebody must bring one with at least {disk}."))
+        .offer(Remedy::Invite);
     }
 }
 
 /// Reports this member's nodes whose disks are failing or too small.
-pub(super) fn own_disks(facts: &HealthStatus, list: &mut ProblemList<'_>) {
+pub(super) fn report_own_disks(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     let outlook = &facts.outlook;
     for disk in outlook.failing_disks.iter().filter(|disk| disk.is_own) {
-        list.add(ProblemKind::NodeDisk, format!("your machine {} cannot write to its disk", disk.label))
-            .ui_headline(format!("Your machine {} cannot write to its disk.", disk.name))
-            .about(&disk.label)
+        list.add(ProblemKind::OwnDiskFailing, format!("your machine {} cannot write to its disk", disk.names.terminal))
+            .ui_headline(format!("Your machine {} cannot write to its disk.", disk.names.web_ui))
+            .about(&disk.names.terminal)
             .advise(
                 "The disk may be failing, or other files have filled it. Check its cable and its free space, and \
                  restart that machine. If this comes back, replace the disk.",
@@ -85,64 +97,76 @@ pub(super) fn own_disks(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     }
     for disk in &outlook.small_disks {
         let holds = human::size(disk.holds_bytes);
-        list.add(ProblemKind::NodeSpace, format!("the disk of your machine {} has room for only {holds}", disk.label))
-            .ui_headline(format!(
-                "The disk of your machine {} has room for only {holds}, less than you offer.",
-                disk.name
-            ))
-            .about(&disk.label)
-            .advise("That is less than you offer, and only so much counts. Remove other files there, or offer less.");
+        list.add(
+            ProblemKind::OwnDiskTooSmall,
+            format!("the disk of your machine {} has room for only {holds}", disk.names.terminal),
+        )
+        .ui_headline(format!(
+            "The disk of your machine {} has room for only {holds}, less than you offer.",
+            disk.names.web_ui
+        ))
+        .about(&disk.names.terminal)
+        .advise("That is less than you offer, and only so much counts. Remove other files there, or offer less.");
     }
 }
 
-/// Reports open decisions about the DHT, a cluster without an inviter, and nodes that must be upgraded.
-pub(super) fn nodes(facts: &HealthStatus, list: &mut ProblemList<'_>) {
-    let outlook = &facts.outlook;
-    for DhtChoice { label, name, publishes } in &outlook.dht_choices {
-        let (text, plain) = if *publishes {
-            (
+/// Reports this member's nodes that need a decision about publishing their address on the DHT.
+pub(super) fn report_dht_choices(facts: &HealthStatus, list: &mut ProblemList<'_>) {
+    for DhtChoice { names: NodeNames { terminal: label, web_ui: ui_name }, publishes } in &facts.outlook.dht_choices {
+        let problem = if *publishes {
+            list.add(
+                ProblemKind::DhtUndecided,
                 format!("your machine {label} publishes its address on BitTorrent's DHT, by the founder's choice"),
-                format!(
-                    "Your machine {name} publishes your home's address in a public directory, by the founder's choice."
-                ),
             )
+            .ui_headline(format!(
+                "Your machine {ui_name} publishes your home's address in a public directory, by the founder's choice."
+            ))
         } else {
-            (
+            list.add(
+                ProblemKind::DhtUndecided,
                 format!("the club looks for its machines on BitTorrent's DHT, and your machine {label} is not there"),
-                format!(
-                    "Your club looks for its machines in a public directory, and your machine {name} is not in it."
-                ),
             )
+            .ui_headline(format!(
+                "Your club looks for its machines in a public directory, and your machine {ui_name} is not in it."
+            ))
         };
-        list.add(ProblemKind::Dht, text)
-            .ui_headline(plain)
+        problem
             .about(label)
             .advise("On that machine, --dht publishes its address, and --dht=off keeps it private.")
             .offer(Remedy::ChooseDht);
     }
-    if outlook.lacks_inviter {
-        list.add(ProblemKind::Inviter, "no machine of the club can invite")
+}
+
+/// Reports that no node can invite new members.
+pub(super) fn report_missing_inviter(facts: &HealthStatus, list: &mut ProblemList<'_>) {
+    if facts.outlook.lacks_inviter {
+        list.add(ProblemKind::NoInviter, "no machine of the club can invite")
             .advise("Use the founder's paper with the club's key, on a machine that gives space.")
             .offer(Remedy::TakeOver);
     }
+}
+
+/// Reports nodes that run an unsupported version.
+pub(super) fn report_outdated_nodes(facts: &HealthStatus, list: &mut ProblemList<'_>) {
+    let outlook = &facts.outlook;
     if !outlook.outdated.is_empty() {
         let names = outlook.outdated.join(", ");
-        list.add(ProblemKind::Outdated, format!("these machines run a Potluck before 0.6: {names}"))
+        list.add(ProblemKind::NodesOutdated, format!("these machines run a Potluck before 0.6: {names}"))
             .advise("Ask their owners to upgrade. Until then they cannot connect, and will be counted as lost.");
     }
 }
 
 /// Reports stolen nodes that have not been evicted yet.
-pub(super) fn thefts(facts: &HealthStatus, list: &mut ProblemList<'_>) {
-    let next = if facts.outlook.is_operator {
+pub(super) fn report_stolen_nodes(facts: &HealthStatus, list: &mut ProblemList<'_>) {
+    let ui_advice = if facts.outlook.is_operator {
         "Ask its owner whether that is true. Then shut it out, with the paper that has the club's key."
     } else {
         "The founder's page shows this too. If it stays, remind the founder to shut it out."
     };
-    for StolenNode { node, label, name } in &facts.outlook.stolen {
-        list.add(ProblemKind::Stolen, format!("the machine {label} is reported stolen, and is not shut out yet"))
+    for StolenNode { node, names: NodeNames { terminal: label, web_ui: name } } in &facts.outlook.stolen {
+        list.add(ProblemKind::NodeStolen, format!("the machine {label} is reported stolen, and is not shut out yet"))
             .ui_headline(format!("The machine {name} is reported stolen. Until it is shut out, the thief can use it in the club."))
-            .ui_advice(next)
+            .ui_advice(ui_advice)
             .about(label)
             .advise(
                 "Ask its owner whether that is true. The club relies on it whenever it runs. Evicting it needs the club's \
@@ -153,44 +177,44 @@ pub(super) fn thefts(facts: &HealthStatus, list: &mut ProblemList<'_>) {
 }
 
 /// Asks the founder about nodes that have been down for a long time.
-pub(super) fn absences(facts: &HealthStatus, list: &mut ProblemList<'_>) {
-    let quorum = facts.reports.as_ref().and_then(|reports| reports.missing_quorum.as_ref());
-    // If one of only two nodes is left, the problem `Quorum` already asks this question.
-    if quorum.is_some_and(|quorum| quorum.up == 1 && quorum.away.len() == 1) {
+pub(super) fn report_long_absences(facts: &HealthStatus, list: &mut ProblemList<'_>) {
+    let missing_quorum = facts.reports.as_ref().and_then(|reports| reports.missing_quorum.as_ref());
+    // If one of only two nodes is left, the problem `NoQuorum` already asks this question.
+    if missing_quorum.is_some_and(|missing_quorum| missing_quorum.up == 1 && missing_quorum.away.len() == 1) {
         return;
     }
     // Nodes do not measure absences while they lack a majority, so the duration of the missing quorum counts too.
-    let blocked_since_ms = quorum.and(facts.local.first_seen_ms.get(&ProblemKind::Quorum));
+    let blocked_since_ms = missing_quorum.and(facts.local.first_seen_ms.get(&ProblemKind::NoQuorum));
     let blocked_ms = blocked_since_ms.map_or(0, |ms| facts.now_ms.saturating_sub(*ms));
-    let threshold_ms = if quorum.is_some() { ASK_BLOCKED_AFTER_MS } else { ASK_AFTER_MS };
-    for machine in facts.outlook.offline.iter().filter(|machine| machine.away_ms.max(blocked_ms) >= threshold_ms) {
-        let time = human::span(Duration::from_millis(machine.away_ms));
-        let (text, plain) = if machine.away_ms >= threshold_ms {
+    let threshold_ms = if missing_quorum.is_some() { ASK_BLOCKED_AFTER_MS } else { ASK_AFTER_MS };
+    for node in facts.outlook.offline.iter().filter(|node| node.away_ms.max(blocked_ms) >= threshold_ms) {
+        let time = human::span(Duration::from_millis(node.away_ms));
+        let (text, ui_headline) = if node.away_ms >= threshold_ms {
             (
-                format!("the machine {} has been off for {time}", machine.label),
-                format!("The machine {} has been off for {}.", machine.name, days(machine.away_ms)),
+                format!("the machine {} has been off for {time}", node.names.terminal),
+                format!("The machine {} has been off for {}.", node.names.web_ui, days(node.away_ms)),
             )
         } else {
             (
-                format!("the machine {} is off, and too few are on for backups", machine.label),
-                format!("The machine {} is off, and too few are on for backups.", machine.name),
+                format!("the machine {} is off, and too few are on for backups", node.names.terminal),
+                format!("The machine {} is off, and too few are on for backups.", node.names.web_ui),
             )
         };
-        list.add(ProblemKind::Absent, text)
-            .ui_headline(plain)
-            .about(&machine.label)
+        list.add(ProblemKind::NodeLongAbsent, text)
+            .ui_headline(ui_headline)
+            .about(&node.names.terminal)
             .advise("Ask its owner whether it is gone for good. If it will come back, do nothing.")
-            .offer(Remedy::RetireMachine { node: machine.node });
+            .offer(Remedy::RetireMachine { node: node.node });
     }
 }
 
 /// Reports that the capacity of this member's share has dropped.
-pub(super) fn capacity_drop(facts: &HealthStatus, list: &mut ProblemList<'_>) {
-    let Some((loss, reports)) = facts.capacity_drop.as_ref().zip(facts.reports.as_ref()) else { return };
+pub(super) fn report_capacity_drop(facts: &HealthStatus, list: &mut ProblemList<'_>) {
+    let Some((capacity_drop, reports)) = facts.capacity_drop.as_ref().zip(facts.reports.as_ref()) else { return };
     if facts.outlook.has_no_node {
         return;
     }
-    let why = match &loss.cause {
+    let reason = match &capacity_drop.cause {
         CapacityDropCause::Scheme(before) => {
             let scheme = reports.cluster_scheme();
             let machines = human::count(scheme.m() as u64, "machine");
@@ -202,31 +226,31 @@ pub(super) fn capacity_drop(facts: &HealthStatus, list: &mut ProblemList<'_>) {
             "Your machine has been off more than the others, is full, or has failed checks.".into()
         }
     };
-    let [now, before] = [loss.now, loss.before].map(human::size);
-    let plain_why = match loss.cause {
+    let [now, before] = [capacity_drop.now, capacity_drop.before].map(human::size);
+    let ui_reason = match capacity_drop.cause {
         CapacityDropCause::Scheme(_) => "The club keeps more spare copies now.",
-        _ => &why,
+        _ => &reason,
     };
-    list.add(ProblemKind::LessRoom, format!("your share holds {now} of files instead of {before}"))
+    list.add(ProblemKind::CapacityDropped, format!("your share holds {now} of files instead of {before}"))
         .ui_headline(format!("The room that you can count on has fallen from {before} to {now}."))
-        .ui_advice(format!("{plain_why} All that is stored stays."))
-        .since(loss.since_ms)
-        .event(loss.since_ms)
-        .advise(format!("{why} All that is stored stays."));
+        .ui_advice(format!("{ui_reason} All that is stored stays."))
+        .since(capacity_drop.since_ms)
+        .event(capacity_drop.since_ms)
+        .advise(format!("{reason} All that is stored stays."));
 }
 
 /// Reports members, including this one, who no longer contribute a node.
-pub(super) fn members(facts: &HealthStatus, list: &mut ProblemList<'_>) {
+pub(super) fn report_departed_members(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     if facts.outlook.has_no_node && !facts.scheduled.is_empty() {
-        list.add(ProblemKind::Spaceless, "no machine of yours gives space any more, so your share runs out")
+        list.add(ProblemKind::NoOwnNode, "no machine of yours gives space any more, so your share runs out")
             .advise("If your machine is only off, switch it on. Otherwise ask for an invitation under your name.")
             .offer(Remedy::JoinAgain);
     }
     for member in &facts.outlook.departed {
         let taken = human::size(member.taken_bytes);
         let name = human::name(member.name.as_bytes());
-        let problem =
-            list.add(ProblemKind::Departed, format!("{:?} gives no space any more, and takes {taken}", member.name));
+        let problem = list
+            .add(ProblemKind::MemberDeparted, format!("{:?} gives no space any more, and takes {taken}", member.name));
         problem
             .ui_headline(format!(
                 "{name} gives no space any more, and {name}'s backups still take {taken} on the disks."

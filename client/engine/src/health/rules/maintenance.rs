@@ -2,8 +2,8 @@
 //! after each backup: what those steps have found, and which of them keep failing.
 //!
 //! Maintenance also detects *large losses*: many files that are missing from one backup to the next. A problem's
-//! *event* number triggers a new notification whenever it increases. The texts for users say "thin out" for applying
-//! retention.
+//! *event* number triggers a new notification whenever it increases; `about` names its subject, and `offer` its remedy.
+//! The texts for users say "thin out" for applying retention.
 
 use std::time::Duration;
 
@@ -24,22 +24,27 @@ const LOSS_REMINDER_MS: u64 = 7 * DAY_MS;
 
 const SEE_LOG: &str = "'potluck agent log' says why. Correct that first.";
 
-/// Reports damage, a wrong clock, steps that fail or make no progress, large losses, and announced changes of
-/// retention.
-pub(super) fn maintenance_steps(facts: &HealthStatus, list: &mut ProblemList<'_>) {
-    let chores = &facts.maintenance;
-    if chores.damaged_sample_seed.is_some() {
-        list.add(ProblemKind::Damaged, "some data came back damaged")
+/// Reports that the last verified sample was damaged, and that this computer's clock is wrong.
+pub(super) fn report_damage_and_wrong_clock(facts: &HealthStatus, list: &mut ProblemList<'_>) {
+    let was_sample_damaged = facts.maintenance.damaged_sample_seed.is_some();
+    if was_sample_damaged {
+        list.add(ProblemKind::DataDamaged, "some data came back damaged")
             .advise("No old backup is thinned out until that sample is sound.")
             .offer(Remedy::CheckData);
     }
-    if chores.corrected_time_ms.is_some() {
-        list.add(ProblemKind::Clock, "this computer's clock differs from the other machines' by more than a day")
+    let is_clock_wrong = facts.maintenance.corrected_time_ms.is_some();
+    if is_clock_wrong {
+        list.add(ProblemKind::WrongClock, "this computer's clock differs from the other machines' by more than a day")
             .advise("Set the clock. Until then, no old backup is thinned out.")
             .offer(Remedy::RunAgent);
     }
+}
+
+/// Reports steps of the nightly run that fail or make no progress.
+pub(super) fn report_failing_steps(facts: &HealthStatus, list: &mut ProblemList<'_>) {
+    // The journal lists the steps that cannot succeed without the user's help.
     for stuck in facts.local.journal.iter().flat_map(|journal| &journal.stuck) {
-        let kind = if stuck.has_met_damage { ProblemKind::Damaged } else { ProblemKind::Upkeep };
+        let kind = if stuck.has_met_damage { ProblemKind::DataDamaged } else { ProblemKind::MaintenanceFailed };
         list.add(kind, format!("the nightly step \"{}\" does not succeed", stuck.step.name()))
             .about(stuck.step.name())
             .since(stuck.since_ms)
@@ -47,26 +52,38 @@ pub(super) fn maintenance_steps(facts: &HealthStatus, list: &mut ProblemList<'_>
             .advise(format!("{} {SEE_LOG}", stuck.why))
             .offer(Remedy::RunAgent);
     }
+    // An older version has recorded a failure without naming the step.
     if facts.local.journal.as_ref().is_some_and(|journal| journal.has_unnamed_failure()) {
-        list.add(ProblemKind::Upkeep, "a step that follows the backup has failed")
+        list.add(ProblemKind::MaintenanceFailed, "a step that follows the backup has failed")
             .advise(SEE_LOG)
             .offer(Remedy::RunAgent);
     }
-    if chores.is_stuck() {
-        list.add(ProblemKind::Upkeep, "thinning or checking has failed for two weeks")
+    // The automatic maintenance tracks its own progress: it may keep failing, or just never get to finish.
+    if facts.maintenance.is_stuck() {
+        list.add(ProblemKind::MaintenanceFailed, "thinning or checking has failed for two weeks")
             .advise(SEE_LOG)
             .offer(Remedy::RunAgent);
     }
-    if let Some(ms) = chores.stalled_ms(facts.corrected_now_ms()) {
+    if let Some(ms) = facts.maintenance.stalled_ms(facts.corrected_now_ms()) {
         let time = human::span(Duration::from_millis(ms));
-        list.add(ProblemKind::Stalled, format!("checking or pruning the backups has made no progress for {time}"))
-            .advise(SEE_LOG)
-            .offer(Remedy::RunAgent);
+        list.add(
+            ProblemKind::MaintenanceStalled,
+            format!("checking or pruning the backups has made no progress for {time}"),
+        )
+        .advise(SEE_LOG)
+        .offer(Remedy::RunAgent);
     }
+}
 
-    add_losses(&chores.large_losses, None, list);
-    if let Some(since_ms) = chores.low_space_since_ms {
-        list.add(ProblemKind::Thinning, "room is short, so deleted files will be kept for less than 90 days")
+/// Reports recent large losses of files on this computer.
+pub(super) fn report_own_losses(facts: &HealthStatus, list: &mut ProblemList<'_>) {
+    report_losses(&facts.maintenance.large_losses, None, list);
+}
+
+/// Announces that retention is about to delete more: because space is low, or because it will cover another computer.
+pub(super) fn report_retention_changes(facts: &HealthStatus, list: &mut ProblemList<'_>) {
+    if let Some(since_ms) = facts.maintenance.low_space_since_ms {
+        list.add(ProblemKind::RetentionShortened, "room is short, so deleted files will be kept for less than 90 days")
             .since(since_ms)
             .event(since_ms)
             .advise(format!(
@@ -76,19 +93,19 @@ pub(super) fn maintenance_steps(facts: &HealthStatus, list: &mut ProblemList<'_>
             .offer(facts.space_remedy());
     }
     // This computer is about to apply retention to another computer's backups, and announces that in advance.
-    for adoption in chores.pending_retentions() {
-        let date = human::date(adoption.begins_ms(facts.now_ms));
+    for announcement in facts.maintenance.pending_retentions() {
+        let date = human::date(announcement.begins_ms(facts.now_ms));
         list.add(
-            ProblemKind::Adopted,
-            format!("the old backups of {:?} will be thinned out from {date}", adoption.name),
+            ProblemKind::RetentionAnnounced,
+            format!("the old backups of {:?} will be thinned out from {date}", announcement.name),
         )
         .ui_headline(format!(
             "The old backups of {} will be thinned out from {date}.",
-            human::name(adoption.name.as_bytes())
+            human::name(announcement.name.as_bytes())
         ))
-        .about(&adoption.name)
-        .since(adoption.found_ms)
-        .event(adoption.found_ms)
+        .about(&announcement.name)
+        .since(announcement.found_ms)
+        .event(announcement.found_ms)
         .advise(
             "To keep them all, update Potluck on that computer, run 'potluck agent set --thin off' there, and back up \
                  once. 'potluck tag' keeps single ones.",
@@ -96,25 +113,29 @@ pub(super) fn maintenance_steps(facts: &HealthStatus, list: &mut ProblemList<'_>
     }
 }
 
-/// Reports recent large losses of files on this computer, or on the computer named `other`.
-pub(super) fn add_losses(losses: &[LargeLoss], other: Option<&str>, list: &mut ProblemList<'_>) {
+/// Reports recent large losses of files on the computer named `other_computer`, or on this one if that is `None`.
+pub(super) fn report_losses(losses: &[LargeLoss], other_computer: Option<&str>, list: &mut ProblemList<'_>) {
     let now_ms = list.facts.corrected_now_ms();
     let Some(LossDescription { found_ms, text, advice }) = LargeLoss::describe(losses, LOSS_DAYS, now_ms) else {
         return;
     };
-    // The remedy compares with "latest", which only refers to this computer's backups.
-    let before =
-        losses.iter().find(|loss| loss.found_ms == found_ms && other.is_none()).and_then(|loss| loss.before.clone());
+    // The remedy compares the last snapshot before the loss with this computer's latest one, so it cannot help with
+    // another computer's loss.
+    let snapshot_before_loss =
+        losses.iter().find(|loss| loss.found_ms == found_ms).and_then(|loss| loss.before.clone());
+    let remedy = match snapshot_before_loss {
+        Some(before) if other_computer.is_none() => Remedy::ReviewLoss { before },
+        _ => Remedy::ByHand,
+    };
+    // Raising the event number for one day, a week after the loss, sends the single reminder.
     let reminder_ms = found_ms.saturating_add(LOSS_REMINDER_MS);
-    list.add(ProblemKind::Shrunk, other.map_or(text.clone(), |name| format!("on {name:?}, {text}")))
-        .ui_headline(format!(
-            "Many files have disappeared from {}: {text}.",
-            other.map_or("this computer".into(), |name| human::name(name.as_bytes()))
-        ))
-        .about(other.unwrap_or_default())
+    let is_reminder_day = (reminder_ms..reminder_ms.saturating_add(DAY_MS)).contains(&now_ms);
+    let ui_computer_name = other_computer.map_or("this computer".into(), |name| human::name(name.as_bytes()));
+    list.add(ProblemKind::Shrunk, other_computer.map_or(text.clone(), |name| format!("on {name:?}, {text}")))
+        .ui_headline(format!("Many files have disappeared from {ui_computer_name}: {text}."))
+        .about(other_computer.unwrap_or_default())
         .since(found_ms)
-        // Raising the event number for one day, a week after the loss, sends the single reminder.
-        .event(if (reminder_ms..reminder_ms.saturating_add(DAY_MS)).contains(&now_ms) { reminder_ms } else { found_ms })
+        .event(if is_reminder_day { reminder_ms } else { found_ms })
         .advise(advice)
-        .offer(before.map_or(Remedy::ByHand, |before| Remedy::ReviewLoss { before }));
+        .offer(remedy);
 }

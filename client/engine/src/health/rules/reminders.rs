@@ -6,9 +6,9 @@
 
 use potluck_proto::time_units::DAY_MS;
 
-use super::{ProblemList, overdue};
+use super::{ProblemList, age_if_overdue};
 use crate::health::facts::{HealthStatus, NewNode};
-use crate::health::policy::ProblemKind;
+use crate::health::policy::{OVERDUE_MS, ProblemKind};
 use crate::human;
 use crate::message::Remedy;
 
@@ -19,12 +19,12 @@ const SHEET_CHECK_INTERVAL_MS: u64 = 365 * DAY_MS;
 const NEW_NODE_REPORT_PERIOD_MS: u64 = 7 * DAY_MS;
 
 /// Reminds the member to check the recovery sheet, to update copies on external disks, and to upgrade.
-pub(super) fn own_reminders(facts: &HealthStatus, list: &mut ProblemList<'_>) {
+pub(super) fn report_due_reminders(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     let local = &facts.local;
     if let Some(checked_ms) =
         local.phrase_checked_ms.filter(|ms| facts.corrected_now_ms().saturating_sub(*ms) >= SHEET_CHECK_INTERVAL_MS)
     {
-        list.add(ProblemKind::Words, "you have not checked your recovery sheet for a year")
+        list.add(ProblemKind::PhraseReminder, "you have not checked your recovery sheet for a year")
             .since(checked_ms + SHEET_CHECK_INTERVAL_MS)
             .advise(
                 "Without its 24 words, nobody can get your files back once this computer is gone. If it is lost, \
@@ -42,12 +42,18 @@ pub(super) fn own_reminders(facts: &HealthStatus, list: &mut ProblemList<'_>) {
             Some(_) => "The last try failed: 'potluck status' says why.",
             None => "Plug its disk in for a while.",
         };
-        list.add(ProblemKind::Copy, "a copy of your backups has not been updated for a month")
+        list.add(ProblemKind::CopyOutdated, "a copy of your backups has not been updated for a month")
             .ui_headline(format!("The copy in {} has not been updated for a month.", human::path(folder)))
             .ui_advice(if copy.failure.is_some() { "The last try has failed." } else { advice })
             .about(human::path(folder))
             .advise(advice);
     }
+    report_newer_version(facts, list);
+}
+
+/// Reports that other nodes run a newer version than this computer.
+fn report_newer_version(facts: &HealthStatus, list: &mut ProblemList<'_>) {
+    let local = &facts.local;
     let mut versions = Vec::from_iter(local.node_versions.iter().filter_map(|text| version(text)));
     versions.sort_unstable();
     // Use the second highest version, since a single node may be lying.
@@ -55,7 +61,7 @@ pub(super) fn own_reminders(facts: &HealthStatus, list: &mut ProblemList<'_>) {
         && version(&local.version).is_some_and(|own| own < newer)
     {
         let text = format!("machines of your club run Potluck {major}.{minor}.{patch}, and this one {}", local.version);
-        list.add(ProblemKind::Version, text)
+        list.add(ProblemKind::NewerVersion, text)
             // Pack the version into the event number, so that each newer version is notified once.
             .event(newer.iter().fold(0, |rank, number| rank << 16 | u64::from(*number)))
             .advise("Upgrade it when you can.");
@@ -69,31 +75,40 @@ fn version(text: &str) -> Option<[u16; 3]> {
 }
 
 /// Reports an outdated recovery sheet, friends whose backups have stopped, and new nodes.
-pub(super) fn cluster_news(facts: &HealthStatus, list: &mut ProblemList<'_>) {
+pub(super) fn report_cluster_news(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     if let Some(text) = &facts.outdated_sheet {
-        list.add(ProblemKind::Sheet, text)
+        list.add(ProblemKind::SheetOutdated, text)
             .advise("If none of them is up, you must know another's address.")
             .offer(Remedy::PrintSheet);
     }
     for member in facts.members.iter().filter(|member| !member.own && member.tells_club) {
         // Wait one more day, so that the member's own agent notifies them first.
-        if let Some(last_ms) =
-            member.last_backup_ms.filter(|ms| overdue(*ms, DAY_MS, facts.corrected_now_ms()).is_some())
+        if let Some(last_ms) = member
+            .last_backup_ms
+            .filter(|ms| age_if_overdue(*ms, OVERDUE_MS + DAY_MS, facts.corrected_now_ms()).is_some())
         {
             let name = human::name(member.name.as_bytes());
-            list.add(ProblemKind::Friend, format!("no backup has been made for more than three days by: {name}"))
-                .ui_headline(format!("{name} has made no backup for more than three days."))
-                .about(name)
-                .event(last_ms)
-                .advise("They have asked that you are told.");
+            list.add(
+                ProblemKind::FriendOverdue,
+                format!("no backup has been made for more than three days by: {name}"),
+            )
+            .ui_headline(format!("{name} has made no backup for more than three days."))
+            .about(name)
+            .event(last_ms)
+            .advise("They have asked that you are told.");
         }
     }
+    report_new_nodes(facts, list);
+}
+
+/// Reports the nodes that have joined in the last week. The operator is asked to confirm those that are not vetted yet.
+fn report_new_nodes(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     let is_news = |node: &&NewNode| node.seen_ms + NEW_NODE_REPORT_PERIOD_MS > facts.now_ms && !node.is_here;
     let joined = Vec::from_iter(facts.newcomers.iter().filter(is_news));
     if let Some(newest) = joined.first() {
         let unconfirmed = Vec::from_iter(joined.iter().copied().filter(|node| !node.vetted));
         let needs_confirmation = facts.outlook.is_operator && !unconfirmed.is_empty();
-        let (plain, plain_advice) = if needs_confirmation {
+        let (ui_headline, ui_advice) = if needs_confirmation {
             (
                 format!("New in the club, and not confirmed yet: {}.", NewNode::ui_names(&unconfirmed)),
                 "Under Club, confirm each machine that you know, and remove any other.",
@@ -107,8 +122,8 @@ pub(super) fn cluster_news(facts: &HealthStatus, list: &mut ProblemList<'_>) {
             (format!("New in the club: {}.", NewNode::ui_names(&joined)), "If that surprises you, ask the founder.")
         };
         list.add(ProblemKind::Joined, format!("new in your cluster: {}", NewNode::names(&joined)))
-            .ui_headline(plain)
-            .ui_advice(plain_advice)
+            .ui_headline(ui_headline)
+            .ui_advice(ui_advice)
             .since(newest.seen_ms)
             .event(newest.seen_ms)
             .advise(NewNode::advice(&joined));

@@ -7,7 +7,7 @@ use crate::human;
 fn render(facts: &HealthStatus, kind: Kind) -> String {
     let problems = facts.problems();
     let problem = problems.iter().find(|problem| problem.kind == kind).unwrap();
-    let page = problem.summary.join(" ");
+    let page = format!("{} {}", problem.summary.headline, problem.summary.advice);
     for word in ["potluck ", " --", "vault", "cluster", "node", "shard", "snapshot", "device", "\u{202e}"] {
         assert!(!page.contains(word), "{kind:?} has {word:?} on the page: {page}");
     }
@@ -43,9 +43,17 @@ fn every_kind_is_worded_as_the_file_has_it() {
 
 #[test]
 fn the_page_names_whom_a_problem_is_about() {
-    for kind in [Kind::Stopped, Kind::Stolen, Kind::Absent, Kind::Departed, Kind::Friend, Kind::Joined, Kind::Shrunk] {
+    for kind in [
+        Kind::BackupsStopped,
+        Kind::NodeStolen,
+        Kind::NodeLongAbsent,
+        Kind::MemberDeparted,
+        Kind::FriendOverdue,
+        Kind::Joined,
+        Kind::Shrunk,
+    ] {
         let problems = troubled(kind).problems();
-        assert!(problems[0].summary[0].contains(&shown()), "{kind:?}");
+        assert!(problems[0].summary.headline.contains(&shown()), "{kind:?}");
     }
 }
 

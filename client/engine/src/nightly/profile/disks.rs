@@ -24,40 +24,33 @@ impl Profile {
         vault: &VaultFolder,
         last_gaps: &Gaps,
     ) -> Result<Vec<(PathBuf, PathBuf)>, ProfileError> {
-        // `paths` fails if the profile has several backups, and is then only edited manually. It also fails if the
-        // profile is invalid, which the run itself reports.
-        let Ok(folders) = self.paths("paths") else { return Ok(Vec::new()) };
-        let record_failed = |why: std::io::Error| ProfileError::File("the disks cannot be noted".into(), why.into());
+        // A profile with several backups is never edited automatically, and an invalid one is reported by the run
+        // itself. Reading the folders fails in both cases.
+        let Ok(folders) = self.backup_folders() else { return Ok(Vec::new()) };
         let mounted = MountedDisks::now();
-        let known = disks::known_disks(vault);
+        let known_disks = disks::known_disks(vault);
         let gaps = UserChoices::of(vault).apply(last_gaps);
         let mut moves = Vec::new();
-        for old in folders {
-            let name = as_stored(&old).to_string_lossy().into_owned();
-            // The last backup found a different disk at this folder's path.
-            let is_displaced = gaps.open().any(|gap| gap.kind == GapKind::Exchanged && is_within(&name, &gap.path));
-            let Some(new) = known.find_moved(&old, is_displaced, &mounted) else { continue };
-            if self.may_move(&old, &new)? {
-                self.move_folder(&old, &new)?;
+        for old_path in folders {
+            let path_in_backup = as_stored(&old_path).to_string_lossy().into_owned();
+            // If the last backup found another disk at this path, the folder may have moved although the path exists.
+            let has_other_disk =
+                gaps.open().any(|gap| gap.kind == GapKind::Exchanged && is_within(&path_in_backup, &gap.path));
+            let Some(new_path) = known_disks.find_moved(&old_path, has_other_disk, &mounted) else { continue };
+            if self.may_move(&old_path, &new_path)? {
+                self.move_folder(&old_path, &new_path)?;
                 self.save()?;
-                moves.push((old, new));
+                moves.push((old_path, new_path));
             }
         }
+        record_disks(vault, &self.backup_folders()?, &mounted)
+            .map_err(|error| ProfileError::File("the disks cannot be noted".into(), error.into()))?;
+        Ok(moves)
+    }
 
-        // Record the disks of the selected folders. Forget all others, except those that hold a copy of the vault.
-        let folders = self.paths("paths")?;
-        let copies = RegisteredCopies::of(vault).all;
-        let own = potluck_sys::os::canonical(vault.path()).map_err(record_failed)?;
-        let noted = disks::change_known_disks(vault, |known| {
-            known.0.retain(|path, _| folders.contains(path) || copies.contains_key(path));
-            for folder in &folders {
-                // Only the backup can decide whether a different disk may replace the known one.
-                if !known.is_on_other_disk(folder, &own, &mounted) {
-                    known.record(folder, &own, false, &mounted);
-                }
-            }
-        });
-        noted.map(|()| moves).map_err(record_failed)
+    /// Returns the folders that the profile's only backup includes.
+    fn backup_folders(&self) -> Result<Vec<PathBuf>, ProfileError> {
+        self.paths("paths")
     }
 
     /// Changes a folder's path, and the paths of its exclusions.
@@ -67,39 +60,64 @@ impl Profile {
                 |path: PathBuf| path.strip_prefix(old).map_or(path.clone(), |rest| new.iter().chain(rest).collect());
             self.set_paths(key, &Vec::from_iter(self.paths(key)?.into_iter().map(moved)))?;
         }
-        // Keep the old pattern as well, since it may apply to another folder.
-        let [old, new] = mount_points(old, new);
-        let given: Vec<String> = self.backup()?.all("exclude", str::parse)?;
+        // An exclude pattern below the old mount point gets a twin below the new one. The old pattern stays, since it
+        // may apply to another folder.
+        let [old_mount, new_mount] = mount_points(old, new);
+        let old_patterns: Vec<String> = self.backup()?.all("exclude", str::parse)?;
         let mut patterns = Vec::new();
-        for pattern in &given {
-            let moved = pattern.trim_start_matches('!').starts_with(&old).then(|| pattern.replacen(&old, &new, 1));
+        for pattern in &old_patterns {
             patterns.push(pattern.clone());
-            patterns.extend(moved.filter(|moved| !given.contains(moved)));
+            if pattern.trim_start_matches('!').starts_with(&old_mount) {
+                let moved_pattern = pattern.replacen(&old_mount, &new_mount, 1);
+                if !old_patterns.contains(&moved_pattern) {
+                    patterns.push(moved_pattern);
+                }
+            }
         }
         self.set_list("exclude", patterns)
     }
 
-    /// Whether a folder's path may be changed automatically. It may not if the new path overlaps another selected
-    /// folder, which would drop out, or if an exclude file mentions the old mount point. Backups then keep reporting
-    /// the folder as missing.
+    /// Whether a folder's path may be changed automatically. If not, backups keep reporting the folder as missing.
+    ///
+    /// The new path must not overlap another selected folder, because the inner one would then be dropped from the
+    /// selection. And no exclude file may mention the old mount point, because such files are not edited.
     fn may_move(&self, old: &Path, new: &Path) -> Result<bool, ProfileError> {
-        let is_taken =
-            self.paths("paths")?.iter().any(|selected| new.starts_with(selected) || selected.starts_with(new));
-        let [point, _] = mount_points(old, new);
-        let omits_mount_point = |file: &PathBuf| {
-            let text = File::open(file).ok().and_then(|file| Text::read(file, FILE_LIMIT).ok());
-            text.is_some_and(|text| !text.lossy().contains(&point))
+        if self.backup_folders()?.iter().any(|selected| new.starts_with(selected) || selected.starts_with(new)) {
+            return Ok(false);
+        }
+        let [old_mount, _] = mount_points(old, new);
+        let may_mention_old_mount = |exclude_file: &PathBuf| {
+            let text = File::open(exclude_file).ok().and_then(|file| Text::read(file, FILE_LIMIT).ok());
+            text.is_none_or(|text| text.lossy().contains(&old_mount))
         };
-        Ok(!is_taken && self.paths("exclude-file")?.iter().all(omits_mount_point))
+        Ok(!self.paths("exclude-file")?.iter().any(may_mention_old_mount))
     }
 }
 
-/// Returns the prefixes in which a folder's old and new path differ, spelled as in exclude patterns.
+/// Records which disk each of the selected `folders` is on. Forgets the disks of all other folders, except those that
+/// hold a copy of the vault.
+fn record_disks(vault: &VaultFolder, folders: &[PathBuf], mounted: &MountedDisks) -> std::io::Result<()> {
+    let copies = RegisteredCopies::of(vault).all;
+    let vault_path = potluck_sys::os::canonical(vault.path())?;
+    disks::change_known_disks(vault, |known_disks| {
+        known_disks.0.retain(|path, _| folders.contains(path) || copies.contains_key(path));
+        for folder in folders {
+            // Only the backup can decide whether a different disk may replace the known one.
+            if !known_disks.is_on_other_disk(folder, &vault_path, mounted) {
+                let are_disks_rotated = false;
+                known_disks.record(folder, &vault_path, are_disks_rotated, mounted);
+            }
+        }
+    })
+}
+
+/// Returns the prefixes in which a folder's old and new path differ, spelled as in exclude patterns. For
+/// `/media/usb0/photos` and `/media/usb1/photos`, they are `/media/usb0/` and `/media/usb1/`.
 fn mount_points(old: &Path, new: &Path) -> [String; 2] {
-    let same = old.iter().rev().zip(new.iter().rev()).take_while(|(old, new)| old == new).count();
+    let shared_suffix_len = old.iter().rev().zip(new.iter().rev()).take_while(|(old, new)| old == new).count();
     [old, new].map(|path| {
-        let point = as_stored(path.ancestors().nth(same).unwrap_or(path));
-        format!("{}/", point.to_string_lossy().trim_end_matches('/'))
+        let mount_point = as_stored(path.ancestors().nth(shared_suffix_len).unwrap_or(path));
+        format!("{}/", mount_point.to_string_lossy().trim_end_matches('/'))
     })
 }
 

@@ -97,6 +97,7 @@ impl OrphanedEdit {
         let edited = difference.left.as_ref().xor(difference.right.as_ref())?;
         let key = &difference.key;
         let old_contents = old?.content_id(keys);
+        // In a file group, only members that hold its data count, and not lock files and the like.
         let is_significant = FileGroup::of(key).is_some_and(|group| group.is_significant(key, edited.size));
         let is_edited = is_significant && edited.content_id(keys) != old_contents;
         is_edited.then(|| Self { key: key.clone(), old_contents, is_ours: difference.left.is_some() })

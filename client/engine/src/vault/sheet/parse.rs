@@ -1,5 +1,11 @@
 //! Parses a hand-copied *recovery sheet*: the paper with a vault's recovery phrase, the cluster's id and a few nodes as
-//! `KEY@ADDRESS`. The copy may lack headings and contain personal notes.
+//! `KEY@ADDRESS`. The copy may lack headings and contain personal notes. For example, with the keys shortened:
+//!
+//! ```text
+//! 1 abandon  2 ability  3 able ...
+//! cluster: 0007 0e15 1c23 ...
+//! 9f3a 77b2 c410 ... @ 192.0.2.7:4811
+//! ```
 //!
 //! A *key* is any 64 hex digits, perhaps written in *groups*: a node's public key if an address follows, and otherwise
 //! the cluster's id. The recovery phrase is in the remaining text. Error messages never quote a line, because it may
@@ -18,74 +24,95 @@ use crate::vault::keys::VaultSecret;
 /// A line with this many digits was meant to be a key.
 const MIN_KEY_LIKE_DIGITS: usize = 20;
 
+/// A group of at most this many characters may be the number of a word, and is not taken for part of a key.
+const MAX_WORD_NUMBER_LEN: usize = 2;
+
 /// Punctuation that may surround an address.
 const ADDRESS_DELIMITERS: &str = ",;\"'“”‘’`()<>|";
 
 /// Parses a sheet: first cuts out the keys and addresses, and then reads the recovery phrase from the rest.
 pub(super) fn read(text: &str) -> Result<RecoverySheet, SheetError> {
     let text = Zeroizing::new(plain(text).lines().map(uncommented).collect::<Vec<_>>().join("\n"));
-    let groups = groups(&text);
-    let mut cluster = None;
-    let mut nodes = Vec::new();
-    let mut cluster_has_heading = false;
-    // The text without keys and addresses, and the offset processed so far.
-    let mut rest = Zeroizing::new(String::with_capacity(text.len()));
-    let mut done = 0;
-    for (first, group) in groups.iter().enumerate() {
-        if group.start < done {
+    let groups = alphanumeric_groups(&text);
+    let mut found = SheetKeys::default();
+    // The text without keys and addresses, up to `parsed_len`.
+    let mut remaining_text = Zeroizing::new(String::with_capacity(text.len()));
+    let mut parsed_len = 0;
+    for (group_index, group) in groups.iter().enumerate() {
+        if group.start < parsed_len {
             continue;
         }
-        let Some((key, end)) = key_at(&text, &groups, first) else { continue };
-        let before = &text[done..group.start];
-        let mut after = &text[end..];
-        let after_at_sign = after.trim_start().strip_prefix('@');
-        match node(key, after_at_sign.unwrap_or(after)) {
-            Ok((node, left)) if after_at_sign.is_some() || cluster.is_some() => {
-                nodes.push(node);
-                after = left;
-            }
-            Err(error) if after_at_sign.is_some() => {
-                return Err(SheetError::Node(text[..end].lines().count(), error.into()));
-            }
-            _ => {
-                // A key without an address is the cluster's id. The first one counts, unless a later one has the
-                // heading.
-                let has_heading = before.split_whitespace().rev().take(3).any(|word| word.contains("cluster"));
-                if cluster.is_none() || (has_heading && !cluster_has_heading) {
-                    cluster = Some(ClusterId(key.0));
-                    cluster_has_heading = has_heading;
-                }
-            }
-        }
-        done = text.len() - after.len();
+        let Some((key, key_end)) = key_at(&text, &groups, group_index) else { continue };
+        let text_before = &text[parsed_len..group.start];
+        let text_after = found
+            .add(key, text_before, &text[key_end..])
+            .map_err(|error| SheetError::Node(text[..key_end].lines().count(), error.into()))?;
+        parsed_len = text.len() - text_after.len();
 
-        // Drop the heading, because "cluster" is also a valid word of a recovery phrase. Keep the line breaks, for line
-        // numbers in errors.
-        for part in before.split("cluster:") {
-            rest.extend([part, ":"]);
+        // Drop the heading, because "cluster" is also a valid word of a recovery phrase. A colon stands in for the
+        // heading and for the key, so that the words around them stay apart.
+        for part in text_before.split("cluster:") {
+            remaining_text.extend([part, ":"]);
         }
-        rest.extend(text[group.start..done].matches('\n'));
+        // Keep the line breaks, for line numbers in errors.
+        remaining_text.extend(text[group.start..parsed_len].matches('\n'));
     }
-    rest.push_str(&text[done..]);
+    remaining_text.push_str(&text[parsed_len..]);
 
-    check_for_mistyped_keys(&rest, cluster.is_some())?;
-    let secret = VaultSecret::from_words(&rest)?;
-    Ok(RecoverySheet { secret, cluster: cluster.ok_or(SheetError::NoCluster)?, nodes })
+    check_for_mistyped_keys(&remaining_text, found.cluster.is_some())?;
+    let secret = VaultSecret::from_words(&remaining_text)?;
+    Ok(RecoverySheet { secret, cluster: found.cluster.ok_or(SheetError::NoCluster)?, nodes: found.nodes })
+}
+
+/// The keys that have been found so far.
+#[derive(Default)]
+struct SheetKeys {
+    cluster: Option<ClusterId>,
+    /// Whether the word "cluster" came just before that id.
+    cluster_has_heading: bool,
+    nodes: Vec<SheetNode>,
+}
+
+impl SheetKeys {
+    /// Records a key as a node's or as the cluster's id, judging by the text around it. Returns the part of
+    /// `text_after` that follows the node's addresses. Fails if an `@` is not followed by an address.
+    fn add<'a>(&mut self, key: NodeId, text_before: &str, text_after: &'a str) -> Result<&'a str, ParseValueError> {
+        if let Some(addresses) = text_after.trim_start().strip_prefix('@') {
+            let (node, rest) = parse_node(key, addresses)?;
+            self.nodes.push(node);
+            return Ok(rest);
+        }
+        // The `@` may have been left out. But the first such key is the cluster's id, even if an address follows it.
+        if self.cluster.is_some()
+            && let Ok((node, rest)) = parse_node(key, text_after)
+        {
+            self.nodes.push(node);
+            return Ok(rest);
+        }
+        // Of several candidates for the cluster's id, the first one counts, unless only a later one has the heading.
+        let has_heading = text_before.split_whitespace().rev().take(3).any(|word| word.contains("cluster"));
+        if self.cluster.is_none() || (has_heading && !self.cluster_has_heading) {
+            self.cluster = Some(ClusterId(key.0));
+            self.cluster_has_heading = has_heading;
+        }
+        Ok(text_after)
+    }
 }
 
 /// Strips a line's comment. `#12` numbers a word, but `#12ab34cd` is a key that was struck out.
 fn uncommented(line: &str) -> &str {
-    let first = line.trim_start().strip_prefix('#').and_then(|rest| groups(rest).into_iter().next());
-    if first.is_some_and(|group| group.len() > 2) { "" } else { phrase::uncommented(line) }
+    let first_group = line.trim_start().strip_prefix('#').and_then(|rest| alphanumeric_groups(rest).into_iter().next());
+    if first_group.is_some_and(|group| group.len() > MAX_WORD_NUMBER_LEN) { "" } else { phrase::uncommented(line) }
 }
 
 /// Looks for mistyped keys in the remaining text.
 fn check_for_mistyped_keys(rest: &str, has_cluster: bool) -> Result<(), SheetError> {
     for (number, line) in (1..).zip(rest.lines()) {
         let (key, address) = line.split_once('@').map_or((line, None), |(key, address)| (key, Some(address)));
-        let is_group = |group: &&str| group.len() > 2 && group.contains(|letter: char| letter.is_ascii_digit());
-        let is_key = groups(key).into_iter().map(|group| &key[group]).filter(is_group).map(str::len).sum::<usize>()
-            >= MIN_KEY_LIKE_DIGITS;
+        let is_key_part =
+            |group: &&str| group.len() > MAX_WORD_NUMBER_LEN && group.contains(|letter: char| letter.is_ascii_digit());
+        let key_parts = alphanumeric_groups(key).into_iter().map(|group| &key[group]).filter(is_key_part);
+        let is_key = key_parts.map(str::len).sum::<usize>() >= MIN_KEY_LIKE_DIGITS;
         match address {
             Some(_) if is_key => return Err(SheetError::Node(number, NodeError::Key)),
             None if is_key && !has_cluster => return Err(SheetError::Cluster(number)),
@@ -96,12 +123,12 @@ fn check_for_mistyped_keys(rest: &str, has_cluster: bool) -> Result<(), SheetErr
 }
 
 /// Returns the ranges of all alphanumeric runs.
-fn groups(text: &str) -> Vec<Range<usize>> {
+fn alphanumeric_groups(text: &str) -> Vec<Range<usize>> {
     let mut groups: Vec<Range<usize>> = Vec::new();
-    for (at, letter) in text.match_indices(char::is_alphanumeric) {
+    for (index, letter) in text.match_indices(char::is_alphanumeric) {
         match groups.last_mut() {
-            Some(last) if last.end == at => last.end += letter.len(),
-            _ => groups.push(at..at + letter.len()),
+            Some(last) if last.end == index => last.end += letter.len(),
+            _ => groups.push(index..index + letter.len()),
         }
     }
     groups
@@ -120,36 +147,38 @@ pub(super) fn digits(text: &str) -> Zeroizing<String> {
 
 /// Parses a key that begins with the group `first`, and returns it with the offset of its end.
 fn key_at(text: &str, groups: &[Range<usize>], first: usize) -> Option<(NodeId, usize)> {
-    let is_hex = |at: &usize| digits(&text[groups[*at].clone()]).bytes().all(|digit| digit.is_ascii_hexdigit());
+    let is_hex = |index: &usize| digits(&text[groups[*index].clone()]).bytes().all(|digit| digit.is_ascii_hexdigit());
     let mut length = 0;
-    let last = (first..groups.len()).take_while(is_hex).find(|at| {
-        length += groups[*at].len();
+    let last = (first..groups.len()).take_while(is_hex).find(|index| {
+        length += groups[*index].len();
         length >= KEY_DIGITS
     })?;
-    // A key does not begin or end within a row of equally long groups. Otherwise a preceding word of hex letters, such
-    // as "face", would be taken for its start.
-    let cuts_row = |at: usize| {
-        groups[..at].last().zip(groups.get(at)).is_some_and(|(one, next)| {
-            let is_alike = one.len() == next.len() && one.len() < KEY_DIGITS && is_hex(&(at - 1)) && is_hex(&at);
-            is_alike && matches!(&text[one.end..next.start], " " | "-")
-        })
+    // A key does not begin or end between two hex groups of equal length. Otherwise, in "face 0007 0e15 …", the word
+    // "face" would be taken for the start of a key, which would then end one group early.
+    let is_between_like_groups = |index: usize| {
+        let (Some(previous), Some(next)) = (groups[..index].last(), groups.get(index)) else { return false };
+        let are_alike =
+            previous.len() == next.len() && previous.len() < KEY_DIGITS && is_hex(&(index - 1)) && is_hex(&index);
+        are_alike && matches!(&text[previous.end..next.start], " " | "-")
     };
     let written = &text[groups[first].start..groups[last].end];
-    if written.contains(['.', ')', '@']) || cuts_row(first) || cuts_row(last + 1) {
+    // These characters belong to an address or to a numbered list, and never separate the groups of a key.
+    let spans_other_text = written.contains(['.', ')', '@']);
+    if spans_other_text || is_between_like_groups(first) || is_between_like_groups(last + 1) {
         return None;
     }
     Some((digits(written).parse().ok()?, groups[last].end))
 }
 
 /// Parses a node's addresses from the start of a text, and returns the rest too. Only the first may be a name.
-fn node(key: NodeId, text: &str) -> Result<(SheetNode, &str), ParseValueError> {
-    let (first, mut rest) = address(text)?;
+fn parse_node(key: NodeId, text: &str) -> Result<(SheetNode, &str), ParseValueError> {
+    let (first, mut rest) = parse_address(text)?;
     let mut node = SheetNode::at(key, Vec::new());
     match first {
         Address::Numeric(address) => node.addresses.push(address),
         Address::Named(..) => node.name = Some(first),
     }
-    while let Ok((Address::Numeric(next), after)) = address(rest) {
+    while let Ok((Address::Numeric(next), after)) = parse_address(rest) {
         node.addresses.push(next);
         rest = after;
     }
@@ -157,7 +186,7 @@ fn node(key: NodeId, text: &str) -> Result<(SheetNode, &str), ParseValueError> {
 }
 
 /// Parses one address from the start of a text, and returns the rest too.
-fn address(text: &str) -> Result<(Address, &str), ParseValueError> {
+fn parse_address(text: &str) -> Result<(Address, &str), ParseValueError> {
     let is_delimiter = |letter: char| letter.is_whitespace() || ADDRESS_DELIMITERS.contains(letter);
     let text = text.trim_start_matches(is_delimiter);
     let (written, rest) = text.split_at(text.find(is_delimiter).unwrap_or(text.len()));
@@ -172,6 +201,7 @@ fn address(text: &str) -> Result<(Address, &str), ParseValueError> {
         rest.trim_start_matches([' ', '\t', ',', ';', ':']).trim_start_matches("port").trim_start_matches([' ', ':']);
     let (port, after) = port_text.split_at(port_text.find(is_delimiter).unwrap_or(port_text.len()));
     match port.trim_end_matches('.').parse() {
+        // The number is only a default. If the address has another port of its own, the number is not part of it.
         Ok(port) if parse_with_port(port)?.port() == port => Ok((parse_with_port(port)?, after)),
         _ => Ok((with_default_port, rest)),
     }

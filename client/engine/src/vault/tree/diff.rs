@@ -77,14 +77,13 @@ impl<'k> Diff<'k> {
                 (Some(TreeItem::Subtree(..)), _) => self.open(Side::Left, store).await?,
                 (_, Some(TreeItem::Subtree(..))) => self.open(Side::Right, store).await?,
                 (Some(TreeItem::Entry(left, _)), Some(TreeItem::Entry(right, _))) => {
-                    let order = left.cmp(right);
-                    let difference = self.step(order != Ordering::Greater, order != Ordering::Less);
+                    let difference = self.take_next_entries(left.cmp(right));
                     if difference.is_some() {
                         return Ok(difference);
                     }
                 }
-                (Some(TreeItem::Entry(..)), None) => return Ok(self.step(true, false)),
-                (None, Some(TreeItem::Entry(..))) => return Ok(self.step(false, true)),
+                (Some(TreeItem::Entry(..)), None) => return Ok(self.take_next_entries(Ordering::Less)),
+                (None, Some(TreeItem::Entry(..))) => return Ok(self.take_next_entries(Ordering::Greater)),
             }
         }
     }
@@ -115,10 +114,11 @@ impl<'k> Diff<'k> {
         }
     }
 
-    /// Takes the next entry of one side or of both. Returns `None` if they are equal.
-    fn step(&mut self, take_left: bool, take_right: bool) -> Option<Difference> {
-        let left = if take_left { self.left.pop().and_then(into_entry) } else { None };
-        let right = if take_right { self.right.pop().and_then(into_entry) } else { None };
+    /// Takes the entry with the smaller key, or both if the keys are equal. `key_order` compares the left key with the
+    /// right one. Returns `None` if the two entries are equal.
+    fn take_next_entries(&mut self, key_order: Ordering) -> Option<Difference> {
+        let left = if key_order.is_le() { self.left.pop().and_then(into_entry) } else { None };
+        let right = if key_order.is_ge() { self.right.pop().and_then(into_entry) } else { None };
         match (left, right) {
             (Some((key, left)), Some((_, right))) => {
                 let differs = left.identity() != right.identity();

@@ -1,5 +1,8 @@
 //! One node of a vault's search tree: its encoding, its id, and the hash that decides where nodes end.
 //!
+//! The tree is a *prolly tree*: a B-tree whose nodes end at keys that are chosen by their hash. Its shape thus depends
+//! only on its keys and not on the order of changes, so that equal parts of two trees have equal ids.
+//!
 //! A leaf holds entries. An inner node holds references to its children, each with the last key below it. Layout:
 //! FORMAT.md, "Tree node".
 //!

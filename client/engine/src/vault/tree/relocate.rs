@@ -26,8 +26,17 @@ use crate::vault::{Relocate, VaultError, unreadable};
 /// Maps the old location of each visited node, and of each moved list, to its new one.
 pub(crate) type Relocated = HashMap<PendingPointer, PendingPointer>;
 
-/// Relocates a tree and its snapshots' trees as needed, and returns the new root. `known` collects the moves, so that
-/// shared nodes are not moved twice.
+/// Which tree a node belongs to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TreeKind {
+    /// The tree that `relocate` was called for. It may be the tree of snapshots, whose leaves point to further trees.
+    Outer,
+    /// A snapshot's tree of files, whose leaves point only to chunks and lists.
+    SnapshotFiles,
+}
+
+/// Relocates a tree and its snapshots' trees as needed, and returns the new root. `new_locations` collects the moves,
+/// so that shared nodes are not moved twice.
 ///
 /// Once the store has moved enough for one round, nothing more is copied. The walk still continues, to point the other
 /// snapshots to the nodes that have moved. Each snapshot would otherwise get copies of its own in a later round.
@@ -35,52 +44,58 @@ pub(crate) async fn relocate<S: Relocate + Send>(
     store: &mut S,
     keys: &VaultKeys,
     root: &Root,
-    known: &mut Relocated,
+    new_locations: &mut Relocated,
 ) -> Result<Root, VaultError> {
     let Some(root) = root else { return Ok(None) };
-    let pointer = relocate_subtree(store, keys, root, false, known).await?;
+    let pointer = relocate_subtree(store, keys, root, TreeKind::Outer, new_locations).await?;
     Ok(Some(Subtree { pointer, ..root.clone() }))
 }
 
-/// Relocates one subtree, and returns its new location. `in_snapshot` says that it is in a snapshot's tree of files.
+/// Relocates one subtree, and returns its new location.
 fn relocate_subtree<'a, S: Relocate + Send>(
     store: &'a mut S,
     keys: &'a VaultKeys,
     old: &'a Subtree,
-    in_snapshot: bool,
-    known: &'a mut Relocated,
+    tree_kind: TreeKind,
+    new_locations: &'a mut Relocated,
 ) -> BoxFuture<'a, Result<PendingPointer, VaultError>> {
     async move {
-        if let Some(pointer) = known.get(&old.pointer) {
+        if let Some(pointer) = new_locations.get(&old.pointer) {
             return Ok(*pointer);
         }
-        let is_enough = store.is_enough();
-        // After the round's limit, a snapshot's leaf has nothing left to update.
-        if (is_enough && in_snapshot && old.height == 0) || store.stays(old) {
+        let is_round_full = store.is_enough();
+        // Once the round is full, only pointers to tree nodes are still updated, and a leaf of files has none.
+        let is_leaf_of_files = tree_kind == TreeKind::SnapshotFiles && old.height == 0;
+        let can_skip_subtree = (is_round_full && is_leaf_of_files) || store.stays(old);
+        if can_skip_subtree {
             return Ok(old.pointer);
         }
         let mut loaded = match TreeNode::load(&*store, keys, old).await {
             Ok(loaded) => loaded,
-            Err(why) => {
-                store.leave(why)?;
-                known.insert(old.pointer, old.pointer);
+            Err(error) => {
+                // An unreadable node stays in place with everything below it, unless the store aborts the move.
+                store.leave(error)?;
+                new_locations.insert(old.pointer, old.pointer);
                 return Ok(old.pointer);
             }
         };
 
-        let mut moved = !is_enough && store.must_move_object(&old.pointer);
+        let mut has_moved = !is_round_full && store.must_move_object(&old.pointer);
         match &mut loaded.items {
             NodeItems::Children(children) => {
                 for (_, child) in children {
-                    let pointer = relocate_subtree(store, keys, child, in_snapshot, known).await?;
-                    moved |= pointer != child.pointer;
+                    let pointer = relocate_subtree(store, keys, child, tree_kind, new_locations).await?;
+                    has_moved |= pointer != child.pointer;
                     child.pointer = pointer;
                 }
             }
-            NodeItems::Entries(items) => moved |= relocate_entries(store, keys, items, known).await?,
+            NodeItems::Entries(items) => has_moved |= relocate_entries(store, keys, items, new_locations).await?,
         }
-        let pointer = if moved { store.store(&loaded).await?.1 } else { old.pointer };
-        known.insert(old.pointer, pointer);
+        let mut pointer = old.pointer;
+        if has_moved {
+            (_, pointer) = store.store(&loaded).await?;
+        }
+        new_locations.insert(old.pointer, pointer);
         Ok(pointer)
     }
     .boxed()
@@ -91,44 +106,55 @@ async fn relocate_entries<S: Relocate + Send>(
     store: &mut S,
     keys: &VaultKeys,
     items: &mut [(Bytes, Entry)],
-    known: &mut Relocated,
+    new_locations: &mut Relocated,
 ) -> Result<bool, VaultError> {
-    let mut moved = false;
-    let is_enough = store.is_enough();
+    let mut has_moved = false;
+    let is_round_full = store.is_enough();
     let mut chunks: Vec<&mut ChunkRef> = Vec::new();
     for (_, entry) in items {
         if entry.kind == EntryKind::Snapshot {
-            let snapshot = match Snapshot::of(entry) {
-                Ok(snapshot) => snapshot,
-                Err(why) => {
-                    store.leave(unreadable("a snapshot")(why))?;
-                    continue;
-                }
-            };
-            let Some(root) = &snapshot.files else { continue };
-            let pointer = relocate_subtree(store, keys, root, true, known).await?;
-            if pointer != root.pointer {
-                moved = true;
-                *entry = Snapshot { files: Some(Subtree { pointer, ..root.clone() }), ..snapshot }.entry_like(entry);
-            }
+            has_moved |= relocate_snapshot(store, keys, entry, new_locations).await?;
             continue;
         }
         match &mut entry.content {
-            _ if is_enough => {}
+            _ if is_round_full => {}
             Content::Inline(_) => {}
-            Content::Chunks(own) => chunks.extend(own),
+            Content::Chunks(entry_chunks) => chunks.extend(entry_chunks),
             Content::List { list, depth } => {
                 let old = list.pointer;
-                if let Some(new) = known.get(&old) {
+                if let Some(new) = new_locations.get(&old) {
                     list.pointer = *new;
                 } else if relocate_list(store, keys, list, *depth).await? {
-                    known.insert(old, list.pointer);
+                    new_locations.insert(old, list.pointer);
                 }
-                moved |= list.pointer != old;
+                has_moved |= list.pointer != old;
             }
         }
     }
-    Ok(relocate_chunks(store, &mut chunks).await? || moved)
+    Ok(relocate_chunks(store, &mut chunks).await? || has_moved)
+}
+/// Relocates the tree of files that a snapshot's entry points to, and updates the entry. Returns whether it moved.
+async fn relocate_snapshot<S: Relocate + Send>(
+    store: &mut S,
+    keys: &VaultKeys,
+    entry: &mut Entry,
+    new_locations: &mut Relocated,
+) -> Result<bool, VaultError> {
+    let snapshot = match Snapshot::of(entry) {
+        Ok(snapshot) => snapshot,
+        Err(error) => {
+            store.leave(unreadable("a snapshot")(error))?;
+            return Ok(false);
+        }
+    };
+    let Some(root) = &snapshot.files else { return Ok(false) };
+    let pointer = relocate_subtree(store, keys, root, TreeKind::SnapshotFiles, new_locations).await?;
+    if pointer == root.pointer {
+        return Ok(false);
+    }
+    let moved_snapshot = Snapshot { files: Some(Subtree { pointer, ..root.clone() }), ..snapshot };
+    *entry = moved_snapshot.entry_like(entry);
+    Ok(true)
 }
 
 #[cfg(test)]
@@ -169,8 +195,8 @@ mod tests {
             self.new.len() >= self.most
         }
 
-        fn leave(&mut self, why: VaultError) -> Result<(), VaultError> {
-            Err(why)
+        fn leave(&mut self, error: VaultError) -> Result<(), VaultError> {
+            Err(error)
         }
 
         async fn relocate(&mut self, chunks: Vec<ChunkRef>) -> Result<Vec<ChunkRef>, VaultError> {

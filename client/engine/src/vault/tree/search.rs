@@ -96,7 +96,9 @@ impl TreeSearch {
                 Ok(NodeItems::Children(mut all)) => {
                     // Keep the children that can have keys with the prefix. That includes the first one that ends
                     // beyond them.
-                    all.truncate(all.partition_point(|(last, _)| *last < prefix || last.starts_with(&prefix)) + 1);
+                    let first_beyond_prefix =
+                        all.partition_point(|(last, _)| *last < prefix || last.starts_with(&prefix));
+                    all.truncate(first_beyond_prefix + 1);
                     for (_, child) in all.into_iter().rev().take_while(|(last, _)| *last >= prefix) {
                         self.push(child);
                     }

@@ -1,0 +1,119 @@
+//! The health rule about a lack of free space, and the advice on it that other rules use too.
+//!
+//! Two things limit the free space: the nodes' disks, and the member's quota or *share* (how much they may store). The
+//! advice depends on which limit is reached first.
+
+use potluck_proto::capacity::planner::narrow_scheme;
+
+use super::ProblemList;
+use super::stored::are_nodes_down;
+use crate::health::facts::HealthStatus;
+use crate::health::policy::ProblemKind;
+use crate::human;
+use crate::message::Remedy;
+
+/// Free space is low if it is at most `1 / LOW_SPACE_DIVISOR` of the last backup's size.
+const LOW_SPACE_DIVISOR: u64 = 20;
+
+/// Reports that the free space is used up, or soon will be.
+pub(super) fn report_low_space(facts: &HealthStatus, list: &mut ProblemList<'_>) {
+    let Some(free_bytes) = facts.free_space() else { return };
+    let days_left = facts.account().and_then(|account| account.days_left);
+    let last_backup_bytes = facts.last_backup().map_or(0, |last| last.snapshot.size());
+    let text = match days_left {
+        _ if facts.free_quota() == Some(0) => "the share or quota is used up".into(),
+        _ if free_bytes == 0 => "too few machines have room".into(),
+        Some(days_left) => format!("at the present growth, backups stop in about {}", human::count(days_left, "day")),
+        None if free_bytes <= last_backup_bytes / LOW_SPACE_DIVISOR => {
+            format!("only about {} are left", human::size(free_bytes))
+        }
+        None => return report_space_only_on_offline_nodes(facts, list),
+    };
+    let advice = facts.space_advice();
+    let ui_headline = match days_left {
+        _ if free_bytes == 0 => "Your room is used up.".into(),
+        Some(days_left) => {
+            format!("At the present growth, your room is used up in about {}.", human::count(days_left, "day"))
+        }
+        None => format!("Only about {} of your room are left.", human::size(free_bytes)),
+    };
+    list.add(ProblemKind::LowSpace, text)
+        .ui_headline(ui_headline)
+        .ui_advice(facts.ui_space_advice())
+        .advise(advice)
+        .delay_if_nodes_down(are_nodes_down(facts) && days_left.is_none())
+        .offer(facts.space_remedy());
+}
+
+/// Reports that backups cannot be stored because the nodes with free space are down.
+fn report_space_only_on_offline_nodes(facts: &HealthStatus, list: &mut ProblemList<'_>) {
+    let Some(reports) = &facts.reports else { return };
+    let (full, with_space): (Vec<_>, Vec<_>) = reports.replies().partition(|(_, status)| status.full);
+    // An upload may reduce its parity if nodes are missing, but only down to this number of nodes.
+    let min_upload_nodes = narrow_scheme(reports.scheme, with_space.len()).degraded_minimum();
+    if !full.is_empty() && with_space.len() < min_upload_nodes {
+        let names = Vec::from_iter(full.iter().map(|(node, _)| reports.label(*node))).join(", ");
+        list.add(ProblemKind::LowSpace, format!("too few of the machines that are on have room. Full: {names}"))
+            .ui_headline("Too few of the machines that are on have room.")
+            .ui_advice("Have the others switched on, or have the members with the smallest disks give more.")
+            .advise("Have the others switched on, or have the members with the smallest disks give more.")
+            .with_long_delay();
+    }
+}
+
+impl HealthStatus {
+    /// Whether the share or quota limits the free space, and not the nodes' disks.
+    fn is_limited_by_quota(&self) -> bool {
+        self.free_space() == self.free_quota()
+    }
+
+    /// Returns the remedy for low space. Contributing more only helps if the member's share is the limit, and the other
+    /// members' disks can match it.
+    pub(super) fn space_remedy(&self) -> Remedy {
+        let has_share = self.account().is_some_and(|account| account.share_bytes.is_some());
+        if has_share && self.is_limited_by_quota() && !self.outlook.is_limited_by_others {
+            Remedy::GiveSpace
+        } else if let Some(offer) = &self.outlook.higher_capacity_scheme {
+            Remedy::ChooseScheme { scheme: offer.scheme }
+        } else {
+            Remedy::ByHand
+        }
+    }
+
+    /// Describes `space_remedy` for the web UI.
+    pub(super) fn ui_space_advice(&self) -> &'static str {
+        match self.space_remedy() {
+            Remedy::GiveSpace => "Give more space, or keep less.",
+            Remedy::ChooseScheme { .. } if self.outlook.is_operator => {
+                "Keep less, or let the club keep fewer spare copies."
+            }
+            _ => "Keep less, or ask the members with the smallest disks to give more.",
+        }
+    }
+
+    /// Returns the terminal's advice on low space. It mentions space that will be freed without any action.
+    pub(super) fn space_advice(&self) -> String {
+        let is_limited_by_disks = !self.is_limited_by_quota();
+        if is_limited_by_disks && let Some(disk) = self.outlook.failing_disks.first() {
+            return format!(
+                "The machine {} cannot write to its disk: have its owner look at that.",
+                disk.names.terminal
+            );
+        }
+        let has_share = self.account().is_some_and(|account| account.share_bytes.is_some() && account.given_bytes > 0);
+        let mut advice = String::from(if has_share && (is_limited_by_disks || self.outlook.is_limited_by_others) {
+            "You can keep less, or have the members with the smallest disks give more."
+        } else {
+            "You can keep less, ask for a larger quota, or give more."
+        });
+        if let Some(grace_period_end_ms) =
+            self.guard.as_ref().and_then(|theft_protection| theft_protection.waiting_until_ms)
+        {
+            advice += &format!(" The room of pruned data returns by {}.", human::date(grace_period_end_ms));
+        }
+        if let Some(offer) = &self.outlook.higher_capacity_scheme {
+            advice += &format!(" {}", super::cluster::describe_scheme(offer));
+        }
+        advice
+    }
+}
