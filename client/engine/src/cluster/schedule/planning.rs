@@ -202,7 +202,10 @@ impl Planner<'_> {
         for SentRequest { request, timeliness } in requests.values_mut() {
             let link = self.link(request.node);
             link.requests += 1;
-            let turns_late = matches!(*timeliness, Timeliness::OnTimeUntil(deadline) if deadline <= now || link.connection.is_silent);
+            let turns_late = match *timeliness {
+                Timeliness::OnTimeUntil(deadline) => deadline <= now || link.connection.is_silent,
+                Timeliness::Late => false,
+            };
             if turns_late {
                 *timeliness = Timeliness::Late;
             }
