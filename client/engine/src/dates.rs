@@ -41,8 +41,8 @@ pub fn exact(ms: u64) -> String {
 
 fn format_in(ms: i64, zone: &TimeZone) -> String {
     let time = Timestamp::from_millisecond(ms).unwrap_or(if ms < 0 { Timestamp::MIN } else { Timestamp::MAX });
-    let form = if zone.to_offset(time).seconds() == 0 { "%Y-%m-%d %H:%M UTC" } else { "%Y-%m-%d %H:%M %:z" };
-    ZonedDateTime::new(time, zone.clone()).strftime(form).to_string()
+    let pattern = if zone.to_offset(time).seconds() == 0 { "%Y-%m-%d %H:%M UTC" } else { "%Y-%m-%d %H:%M %:z" };
+    ZonedDateTime::new(time, zone.clone()).strftime(pattern).to_string()
 }
 
 /// Parses `2026-12-19`, `2026-12-19 9:30`, `2026-12-19 10:30 UTC`, `2026-12-19T10:30:05+01:00` or
@@ -57,89 +57,155 @@ pub fn parse_end(text: &str) -> Result<u64, String> {
 }
 
 fn parse_in(text: &str, local_zone: &TimeZone, default_time: Time) -> Result<u64, String> {
-    let wrong = |why| format!("\"{}\" {why}", excerpt(text));
-    let time = parse_timestamp(bare(text), local_zone, default_time).map_err(wrong)?;
-    u64::try_from(time.as_millisecond()).map_err(|_| wrong("is before 1970"))
+    let error = |reason| format!("\"{}\" {reason}", excerpt(text));
+    let unquoted = bare(text);
+    let time = parse_timestamp(unquoted, local_zone, default_time).map_err(error)?;
+    u64::try_from(time.as_millisecond()).map_err(|_| error("is before 1970"))
 }
 
 /// Parses a date and time. `local_zone` and `default_time` apply if the text has no zone or no time of day.
 fn parse_timestamp(text: &str, local_zone: &TimeZone, default_time: Time) -> Result<Timestamp, &'static str> {
     const INVALID_FORMAT: &str = "is not a date: write year, month and day, for example 2026-12-24 10:30";
     const UNKNOWN_ZONE: &str = "has a time zone that is not known here: write for example 2026-12-24 10:30 +01:00";
-    let (standard, abbreviation) = match Pieces::parse(text) {
-        Ok(_) => (text.into(), ""),
-        Err(_) => standard(text, default_time).ok_or(INVALID_FORMAT)?,
+    let normalized = match Pieces::parse(text) {
+        Ok(_) => Rfc9557Text::without_abbreviation(text.into()),
+        Err(_) => date_to_rfc9557(text, default_time).ok_or(INVALID_FORMAT)?,
     };
-    let pieces = Pieces::parse(&standard).map_err(|_| INVALID_FORMAT)?;
-    let zone = match pieces.to_numeric_offset() {
+    let parsed = Pieces::parse(&normalized.text).map_err(|_| INVALID_FORMAT)?;
+    let zone = match parsed.to_numeric_offset() {
         Some(offset) => TimeZone::fixed(offset),
-        None => pieces.to_time_zone().map_err(|_| UNKNOWN_ZONE)?.unwrap_or_else(|| local_zone.clone()),
+        None => parsed.to_time_zone().map_err(|_| UNKNOWN_ZONE)?.unwrap_or_else(|| local_zone.clone()),
     };
-    let civil = DateTime::from_parts(pieces.date(), pieces.time().unwrap_or(default_time));
-    if abbreviation.is_empty() {
-        return zone.to_timestamp(civil).map_err(|_| INVALID_FORMAT);
+    let wall_time = DateTime::from_parts(parsed.date(), parsed.time().unwrap_or(default_time));
+    if normalized.zone_abbreviation.is_empty() {
+        zone.to_timestamp(wall_time).map_err(|_| INVALID_FORMAT)
+    } else {
+        timestamp_with_abbreviation(wall_time, &zone, normalized.zone_abbreviation).ok_or(UNKNOWN_ZONE)
     }
-    // Three zones are called CST, so accept only the local zone's abbreviation.
-    let both = [zone.to_ambiguous_timestamp(civil).earlier(), zone.to_ambiguous_timestamp(civil).later()];
-    let is_named = |time: &Timestamp| zone.to_offset_info(*time).abbreviation().eq_ignore_ascii_case(abbreviation);
-    both.into_iter().flatten().find(is_named).ok_or(UNKNOWN_ZONE)
 }
 
-/// Rewrites a date in RFC 9557 form, and splits off a trailing zone abbreviation.
-fn standard(text: &str, default_time: Time) -> Option<(String, &str)> {
+/// Converts a wall-clock time in `zone` to a timestamp, if the zone has this abbreviation at that time. Other zones'
+/// abbreviations are not accepted, because they are ambiguous: three zones are called CST.
+fn timestamp_with_abbreviation(wall_time: DateTime, zone: &TimeZone, abbreviation: &str) -> Option<Timestamp> {
+    // When summer time ends, an hour occurs twice, and the abbreviation says which one is meant.
+    let candidates = [zone.to_ambiguous_timestamp(wall_time).earlier(), zone.to_ambiguous_timestamp(wall_time).later()];
+    let has_abbreviation =
+        |time: &Timestamp| zone.to_offset_info(*time).abbreviation().eq_ignore_ascii_case(abbreviation);
+    candidates.into_iter().flatten().find(has_abbreviation)
+}
+
+/// A date, or its time zone alone, in the standard syntax of RFC 9557, which the `jiff` library parses.
+struct Rfc9557Text<'a> {
+    text: String,
+    /// An abbreviation such as `CET`, which that syntax cannot express. Empty if there is none.
+    zone_abbreviation: &'a str,
+}
+
+impl Rfc9557Text<'_> {
+    fn without_abbreviation(text: String) -> Self {
+        Self { text, zone_abbreviation: "" }
+    }
+}
+
+/// Rewrites a date in the standard syntax: `2026/12/2, 2:00 pm GMT+5:30` becomes `2026-12-02T14:00+05:30`.
+fn date_to_rfc9557(text: &str, default_time: Time) -> Option<Rfc9557Text<'_>> {
+    let (day, after_day) = split_calendar_day(text)?;
+    let time_and_zone = trimmed(after_day.strip_prefix(['T', 't', '_', ',']).unwrap_or(after_day));
+    let (written_time, after_time) = split_time(time_and_zone, &[':', '.', ',']);
+    let (time, written_zone) = if written_time.is_empty() {
+        (default_time.to_string(), after_time)
+    } else {
+        to_24_hours(written_time, trimmed(after_time))?
+    };
+    let zone = zone_to_rfc9557(written_zone)?;
+    Some(Rfc9557Text { text: format!("{day}T{time}{}", zone.text), zone_abbreviation: zone.zone_abbreviation })
+}
+
+/// Reads a leading day such as `2026/12/2`. Returns it as `2026-12-02`, and the text after it.
+fn split_calendar_day(text: &str) -> Option<(String, &str)> {
     const SEPARATORS: [char; 6] = ['-', '/', '.', '‐', '‑', '–'];
-    let (year, rest) = split_digits(text, "");
-    let (month, rest) = split_digits(rest.strip_prefix(SEPARATORS)?, "");
-    let (day, rest) = split_digits(rest.strip_prefix(SEPARATORS)?, "");
-    let (clock, rest) = split_digits(trimmed(rest.strip_prefix(['T', 't', '_', ',']).unwrap_or(rest)), ":.,");
-    let (clock, zone) =
-        if clock.is_empty() { (default_time.to_string(), rest) } else { to_24_hours(clock, trimmed(rest))? };
-    let from_utc = ["UTC", "utc", "GMT", "gmt", "Z", "z"].iter().find_map(|name| zone.strip_prefix(name));
-    let (zone, abbreviation) = match trimmed(from_utc.unwrap_or(zone)) {
-        "" if from_utc.is_some() => ("Z".into(), ""),
-        offset if offset.starts_with(['+', '-']) => {
-            let (hours, rest) = split_digits(&offset[1..], "");
-            // Some programs print the zone's name after its offset.
-            let minutes = rest.trim_end_matches(|letter: char| letter.is_ascii_uppercase() || is_blank(letter));
-            (format!("{}{:0>2}{minutes}", &offset[..1], Some(hours).filter(|hours| !hours.is_empty())?), "")
-        }
-        _ if from_utc.is_some() => return None,
-        name if name.contains(['/', '[']) => (format!("[{}]", name.trim_matches(['[', ']'])), ""),
-        name => (String::new(), name),
-    };
-    (year.len() == 4).then(|| (format!("{year}-{month:0>2}-{day:0>2}T{clock}{zone}"), abbreviation))
+    let (year, after_year) = split_digits(text);
+    let (month, after_month) = split_digits(after_year.strip_prefix(SEPARATORS)?);
+    let (day, after_day) = split_digits(after_month.strip_prefix(SEPARATORS)?);
+    (year.len() == 4).then(|| (format!("{year}-{month:0>2}-{day:0>2}"), after_day))
 }
 
-/// Parses `03:00`, `3.30`, `3:30 pm` or `3am` to hour and minute. A bare number is ambiguous and is rejected.
+/// Rewrites a time zone: `UTC` becomes `Z`, `GMT+5:30` becomes `+05:30`, and `Europe/Berlin` is put in brackets. Any
+/// other text counts as an abbreviation.
+fn zone_to_rfc9557(written: &str) -> Option<Rfc9557Text<'_>> {
+    let after_utc_prefix =
+        ["UTC", "utc", "GMT", "gmt", "Z", "z"].iter().find_map(|prefix| written.strip_prefix(prefix));
+    let zone = trimmed(after_utc_prefix.unwrap_or(written));
+    if zone.starts_with(['+', '-']) {
+        offset_to_rfc9557(zone).map(Rfc9557Text::without_abbreviation)
+    } else if after_utc_prefix.is_some() {
+        zone.is_empty().then(|| Rfc9557Text::without_abbreviation("Z".into()))
+    } else if zone.contains(['/', '[']) {
+        Some(Rfc9557Text::without_abbreviation(format!("[{}]", zone.trim_matches(['[', ']']))))
+    } else {
+        Some(Rfc9557Text { text: String::new(), zone_abbreviation: zone })
+    }
+}
+
+/// Rewrites an offset, which must start with its sign: `+5:30` becomes `+05:30`.
+fn offset_to_rfc9557(offset: &str) -> Option<String> {
+    let (sign, unsigned) = offset.split_at(1);
+    let (hours, after_hours) = split_digits(unsigned);
+    if hours.is_empty() {
+        return None;
+    }
+    // Some programs print the zone's name after its offset.
+    let minutes = after_hours.trim_end_matches(|letter: char| letter.is_ascii_uppercase() || is_blank(letter));
+    Some(format!("{sign}{hours:0>2}{minutes}"))
+}
+
+/// Parses `03:00`, `3.30`, `3:30 pm` or `3am` to hour and minute. A number alone is ambiguous and is rejected.
 pub fn time_of_day(text: &str) -> Result<(u8, u8), String> {
-    let read = || {
-        let (clock, meridiem) = split_digits(bare(text), ":.");
-        let (clock, "") = to_24_hours(clock, trimmed(meridiem))? else { return None };
-        let (hour, minute) = match clock.split([':', '.']).collect::<Vec<_>>()[..] {
-            [hour] if !meridiem.is_empty() => (hour, "0"),
-            [hour, minute] | [hour, minute, "00"] if minute.len() == 2 || clock.contains(':') => (hour, minute),
-            _ => return None,
-        };
-        Some((hour.parse().ok()?, minute.parse().ok()?)).filter(|(hour, minute)| *hour < 24 && *minute < 60)
-    };
-    read().ok_or_else(|| "a time of day is written like 03:00".into())
+    let unquoted = bare(text);
+    parse_hour_and_minute(unquoted).ok_or_else(|| "a time of day is written like 03:00".into())
 }
 
-/// Converts a time to 24-hour form, and returns the text after its `am` or `pm`.
-fn to_24_hours<'a>(clock: &str, rest: &'a str) -> Option<(String, &'a str)> {
-    let (hour, minutes) = split_digits(clock, "");
-    let (meridiem, behind) = rest.split_once(is_blank).unwrap_or((rest, ""));
-    let (hour, rest) = match (hour.parse::<u8>().ok()?, meridiem.to_lowercase().replace('.', "").as_str()) {
-        (hour @ 1..=12, "am") => (hour % 12, behind),
-        (hour @ 1..=12, "pm") => (hour % 12 + 12, behind),
-        (hour, _) => (hour, rest),
+fn parse_hour_and_minute(text: &str) -> Option<(u8, u8)> {
+    let (written_time, am_or_pm) = split_time(text, &[':', '.']);
+    let (time, unparsed) = to_24_hours(written_time, trimmed(am_or_pm))?;
+    if !unparsed.is_empty() {
+        return None;
+    }
+    let fields: Vec<&str> = time.split([':', '.']).collect();
+    let (hour, minute) = match fields[..] {
+        [hour] if !am_or_pm.is_empty() => (hour, "0"),
+        // After a dot the minute needs two digits, because `3.5` could mean half past three.
+        [hour, minute] | [hour, minute, "00"] if minute.len() == 2 || time.contains(':') => (hour, minute),
+        _ => return None,
     };
-    Some((format!("{hour:02}{minutes}"), trimmed(rest)))
+    let hour: u8 = hour.parse().ok()?;
+    let minute: u8 = minute.parse().ok()?;
+    (hour < 24 && minute < 60).then_some((hour, minute))
 }
 
-/// Splits a text after its leading run of digits and of the characters in `others`.
-fn split_digits<'a>(text: &'a str, others: &str) -> (&'a str, &'a str) {
-    text.split_at(text.find(|letter: char| !letter.is_ascii_digit() && !others.contains(letter)).unwrap_or(text.len()))
+/// Converts a time to 24-hour form, using the `am` or `pm` with which `after_time` may start. Also returns the
+/// remaining text: `2:00` and `pm UTC` give `14:00` and `UTC`.
+fn to_24_hours<'a>(time: &str, after_time: &'a str) -> Option<(String, &'a str)> {
+    let (written_hour, after_hour) = split_digits(time);
+    let (next_word, after_word) = after_time.split_once(is_blank).unwrap_or((after_time, ""));
+    let am_or_pm = next_word.to_lowercase().replace('.', "");
+    let (hour, remainder) = match (written_hour.parse::<u8>().ok()?, am_or_pm.as_str()) {
+        (hour @ 1..=12, "am") => (hour % 12, after_word),
+        (hour @ 1..=12, "pm") => (hour % 12 + 12, after_word),
+        (hour, _) => (hour, after_time),
+    };
+    Some((format!("{hour:02}{after_hour}"), trimmed(remainder)))
+}
+
+/// Splits a text after its leading digits.
+fn split_digits(text: &str) -> (&str, &str) {
+    text.split_at(text.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(text.len()))
+}
+
+/// Splits a text after a leading time, which consists of digits and these `separators`.
+fn split_time<'a>(text: &'a str, separators: &[char]) -> (&'a str, &'a str) {
+    let end = text.find(|letter: char| !letter.is_ascii_digit() && !separators.contains(&letter));
+    text.split_at(end.unwrap_or(text.len()))
 }
 
 /// A calendar duration in restic's syntax, where `m` means months.
@@ -150,8 +216,8 @@ impl FromStr for CalendarDuration {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let read = text.parse::<CalendarSpan>().map_err(|error| error.to_string())?;
-        let [months, days, hours] = [read.months, read.days, read.hours].map(i64::from);
+        let parsed = text.parse::<CalendarSpan>().map_err(|error| error.to_string())?;
+        let [months, days, hours] = [parsed.months, parsed.days, parsed.hours].map(i64::from);
         let span = Span::new().try_months(months).and_then(|span| span.try_days(days)?.try_hours(hours));
         span.map(Self).map_err(|_| format!("\"{}\" is too large", excerpt(text)))
     }
@@ -165,8 +231,8 @@ impl CalendarDuration {
     }
 
     fn before_in(self, time_ms: u64, zone: TimeZone) -> u64 {
-        let then = ZonedDateTime::new(timestamp(time_ms), zone).checked_sub(self.0);
-        then.map_or(0, |then| u64::try_from(then.timestamp().as_millisecond()).unwrap_or(0))
+        let earlier = ZonedDateTime::new(timestamp(time_ms), zone).checked_sub(self.0);
+        earlier.map_or(0, |earlier| u64::try_from(earlier.timestamp().as_millisecond()).unwrap_or(0))
     }
 }
 

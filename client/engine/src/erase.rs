@@ -4,15 +4,17 @@
 //! repacks the stripes that held its data or its name, and verifies the result. Like any forgotten snapshots, the old
 //! versions remain on the nodes for the vault's grace period. An interrupted run can be repeated.
 //!
-//! This has nothing to do with erasure coding. A *conflict copy* is the second version of a live file that a merge has
-//! kept under another name. A *gift* is a file or folder that is shared with another member; it is *open* until it
-//! expires or is ended.
+//! This has nothing to do with erasure coding. The path's *aliases* are the other paths that lead to the same file
+//! through symbolic links. A *conflict copy* is the second version of a live file that a merge has kept under another
+//! name. Both are erased too. A *gift* is a file or folder that is shared with another member; it is *open* until it
+//! expires or is ended. `Erasures` is this computer's record of the stripes that still have to be repacked.
 
 mod aliases;
 mod contents;
 mod duplicates;
 pub mod exclusions;
 mod live_path;
+mod preview;
 mod rewriting;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +29,8 @@ use self::contents::ErasedContents;
 pub use self::duplicates::DuplicatePaths;
 pub use self::live_path::LivePath;
 pub(crate) use self::live_path::is_version_of;
-use self::rewriting::{EraseExtent, EraseTarget};
+use self::preview::preview_path;
+use self::rewriting::{EraseTarget, Removal};
 use crate::archive::{databases, hosts};
 use crate::computers::facts::signer_of;
 use crate::computers::own_devices;
@@ -53,19 +56,27 @@ pub struct Erasure {
     /// The erasures of the other paths under which the same file is reachable through links.
     aliases: Vec<Self>,
     /// The index of the alias that contains no links, if the path itself does contain one.
-    real: Option<usize>,
+    link_free_alias: Option<usize>,
 }
 
 /// Which snapshots a path is erased from.
 #[derive(Clone, PartialEq, Eq)]
 enum EraseScope {
-    /// The live files and this computer's backups. Other computers' backups lose only contents that this one has had
-    /// too.
-    Everywhere,
+    /// The live files and this computer's backups lose the whole path. Other computers' backups lose only those files
+    /// whose contents this computer has also had at that path.
+    WholeVault,
     /// The backups of the computer with this name.
     Host(String),
     /// Only the live files and their snapshots. This is for conflict copies: in a backup, such a name is another file.
     LiveFiles,
+}
+
+/// How much of the path is removed from a snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum EraseExtent {
+    All,
+    /// Only the files whose contents the erasing computer has also had at that path.
+    SharedContents,
 }
 
 /// An erasure whose snapshots are rewritten, with the erased contents of the path and of each alias. Pass it to
@@ -176,20 +187,37 @@ impl ErasePreview {
     }
 }
 
+/// Fails with this explanation for the user.
 fn refuse<T>(reason: &str) -> Result<T, TaskError> {
     Err(io::Error::other(reason).into())
+}
+
+/// Returns this computer's last complete backup of each set of paths, the newest first.
+fn last_local_backups<'a>(session: &Session, snapshots: &'a [ListedSnapshot]) -> Vec<&'a ListedSnapshot> {
+    let devices = own_devices(session);
+    let mut seen_path_sets = BTreeSet::new();
+    let mut backups = Vec::new();
+    for listed in snapshots.iter().rev() {
+        if backups.len() == MAX_SEARCHED_PATH_SETS {
+            break;
+        }
+        let is_local = signer_of(listed).is_some_and(|signer| devices.contains(&signer));
+        if is_local && listed.snapshot.complete && seen_path_sets.insert(&listed.snapshot.paths) {
+            backups.push(listed);
+        }
+    }
+    backups
 }
 
 impl Erasure {
     /// Creates an erasure of `path`, in the form of a snapshot's paths. With a `host`, it affects only that computer's
     /// backups.
     pub fn of(path: &[u8], host: Option<String>) -> Result<Self, TaskError> {
-        Ok(Self {
-            target: EraseTarget::of(path)?,
-            scope: host.map_or(EraseScope::Everywhere, EraseScope::Host),
-            aliases: Vec::new(),
-            real: None,
-        })
+        Self::without_aliases(path, host.map_or(EraseScope::WholeVault, EraseScope::Host))
+    }
+
+    fn without_aliases(path: &[u8], scope: EraseScope) -> Result<Self, TaskError> {
+        Ok(Self { target: EraseTarget::new(path)?, scope, aliases: Vec::new(), link_free_alias: None })
     }
 
     /// Adds the aliases of the path: where the links above it lead on this computer, and the paths that lead to it
@@ -201,39 +229,35 @@ impl Erasure {
         {
             return Ok(self);
         }
-        let Some(typed) = names::local(self.target.file()) else { return Ok(self) };
-        let mut paths = aliases::through_local_links(&typed);
-        let real = paths.last().unwrap_or(&typed).clone();
+        let Some(given_path) = names::local(self.target.file_key()) else { return Ok(self) };
+        let mut alias_paths = aliases::through_local_links(&given_path);
+        let real_path = alias_paths.last().unwrap_or(&given_path).clone();
 
-        let devices = own_devices(session);
-        let mut lists = BTreeSet::new();
         let snapshots = session.snapshots(state).await?;
-        for listed in snapshots.iter().rev().filter(|it| signer_of(it).is_some_and(|by| devices.contains(&by))) {
-            if !listed.snapshot.complete
-                || lists.len() == MAX_SEARCHED_PATH_SETS
-                || !lists.insert(&listed.snapshot.paths)
-            {
-                continue;
-            }
+        for listed in last_local_backups(session, &snapshots) {
             let reader = session.reader(&state.at(&listed.snapshot)).with_catalog();
-            for path in aliases::through_stored_links(&reader, &real).await? {
-                if path != typed && !paths.contains(&path) {
-                    paths.push(path);
+            for path in aliases::through_stored_links(&reader, &real_path).await? {
+                if path != given_path && !alias_paths.contains(&path) {
+                    alias_paths.push(path);
                 }
             }
         }
 
-        for path in paths {
-            self.aliases.push(Self { scope: self.scope.clone(), ..Self::of(&names::stored(&path), None)? });
+        for path in alias_paths {
+            self.aliases.push(Self::without_aliases(&names::stored(&path), self.scope.clone())?);
         }
-        self.real = self.aliases.iter().position(|alias| names::local(alias.target.file()).as_ref() == Some(&real));
+        self.link_free_alias =
+            self.aliases.iter().position(|alias| names::local(alias.target.file_key()).as_ref() == Some(&real_path));
         Ok(self)
     }
 
     /// Returns the path at which a backup of this computer would now find the file, in the form of a snapshot's paths.
     #[must_use]
     pub fn real_path(&self) -> Vec<u8> {
-        self.real.map_or(self, |index| &self.aliases[index]).target.path()
+        match self.link_free_alias {
+            Some(index) => self.aliases[index].target.path(),
+            None => self.target.path(),
+        }
     }
 
     fn with_aliases(&self) -> impl Iterator<Item = &Self> {
@@ -243,7 +267,7 @@ impl Erasure {
     /// Returns the path among the live files, unless it is erased only from one computer's backups.
     #[must_use]
     pub fn live_path(&self) -> Option<LivePath> {
-        if self.scope == EraseScope::Everywhere { LivePath::new(self.target.file()).ok() } else { None }
+        if self.scope == EraseScope::WholeVault { LivePath::new(self.target.file_key()).ok() } else { None }
     }
 
     /// Returns whether an earlier erasure on this computer has left stripes to repack.
@@ -254,118 +278,9 @@ impl Erasure {
 
     /// Returns what the erasure would remove, without changing anything. It fails unless all backups can be read.
     pub async fn preview(&self, session: &Session, state: &State) -> Result<ErasePreview, TaskError> {
-        let mut preview = self.preview_after(session, state, ErasedContents::default()).await?;
+        let mut preview = preview_path(self, session, state, ErasedContents::default()).await?;
         for alias in &self.aliases {
-            preview.merge(Box::pin(alias.preview_after(session, state, ErasedContents::default())).await?);
-        }
-        Ok(preview)
-    }
-
-    /// Returns whether the path is removed from this snapshot regardless of its contents there.
-    fn erases_entirely(&self, session: &Session, listed: &ListedSnapshot) -> bool {
-        let snapshot = &listed.snapshot;
-        match (&self.scope, signer_of(listed)) {
-            (EraseScope::Host(host), _) => same_name(host, &snapshot.host),
-            // The live files belong to all computers.
-            _ if snapshot.is_of_live_files() => true,
-            (EraseScope::LiveFiles, _) => false,
-            // Both the key and the name must match: two computers can have one name, and a clone has its original's
-            // key.
-            (EraseScope::Everywhere, Some(device)) => {
-                own_devices(session).contains(&device) && same_name(session.host(), &snapshot.host)
-            }
-            (EraseScope::Everywhere, None) => hosts::has_used_host_name(session, &snapshot.host),
-        }
-    }
-
-    /// Builds the preview for one path. `contents` are the fingerprints of the files that were already removed from
-    /// this computer's snapshots. Other computers' snapshots lose only files with such contents.
-    async fn preview_after(
-        &self,
-        session: &Session,
-        state: &State,
-        contents: ErasedContents,
-    ) -> Result<ErasePreview, TaskError> {
-        let (all, unlisted) = session.snapshot_list().readable(state).await?;
-        if state.has_unmerged_owner || unlisted.lost > 0 || !unlisted.unreadable.is_empty() {
-            return refuse(
-                "some backups cannot be read now, and may have that path. Try again when more machines are on",
-            );
-        }
-
-        // The live files, and the conflict copies.
-        let tree_of = |listed: &ListedSnapshot| session.reader(&state.at(&listed.snapshot)).with_catalog();
-        let mut preview = ErasePreview { contents, ..ErasePreview::default() };
-        let live = session.reader(state);
-        if !matches!(self.scope, EraseScope::Host(_))
-            && let Some(bytes) = self.target.bytes_in(&live).await?
-        {
-            preview.bytes = bytes;
-            preview.in_live_files = true;
-        }
-        if let Some(path) = self.live_path() {
-            preview.conflict_copies = path.copies_in(&live).await?;
-            for listed in all.iter().filter(|listed| listed.snapshot.is_of_live_files()) {
-                preview.conflict_copies.extend(path.copies_in(&tree_of(listed)).await?);
-            }
-        }
-
-        // The snapshots that have the path, and the contents that this computer has had there.
-        let mut affected = Vec::new();
-        for listed in all {
-            let is_entire = self.erases_entirely(session, &listed);
-            if (is_entire || self.scope == EraseScope::Everywhere)
-                && let Some(bytes) = self.target.bytes_in(&tree_of(&listed)).await?
-            {
-                affected.push((listed, bytes, is_entire));
-            }
-        }
-        if affected.iter().any(|(.., is_entire)| !is_entire) {
-            preview.contents.add(session, &self.target, &live).await?;
-            for (listed, ..) in affected.iter().filter(|(.., is_entire)| *is_entire) {
-                preview.contents.add(session, &self.target, &tree_of(listed)).await?;
-            }
-        }
-
-        // How much each of those snapshots loses.
-        let is_ours = preview.in_live_files || affected.iter().any(|(.., is_entire)| *is_entire);
-        let mut links = 0;
-        for (listed, mut bytes, is_entire) in affected {
-            let tree = tree_of(&listed);
-            let mut extent = EraseExtent::All;
-            if !is_entire {
-                let division = preview.contents.divide(session, &self.target, &tree).await?;
-                // The other computer keeps the files that this one has never had.
-                if division.kept > 0 || (division.erased.is_empty() && !is_ours) {
-                    let kept = preview.kept_files.entry(listed.snapshot.host.clone()).or_default();
-                    *kept = division.kept.max(*kept);
-                    if division.erased.is_empty() {
-                        continue;
-                    }
-                    extent = EraseExtent::SharedContents;
-                    bytes = division.erased_bytes;
-                }
-            }
-            links += usize::from(self.target.is_link_in(&tree).await?);
-            if preview.companions.is_empty() && self.target.is_database_in(&tree).await? {
-                preview.companions = &COMPANION_SUFFIXES;
-            }
-            preview.emptied += u64::from(extent == EraseExtent::All && self.target.is_all_of(&listed.snapshot));
-            preview.bytes = preview.bytes.max(bytes);
-            preview.hosts.insert(listed.snapshot.host.clone());
-            preview.ids.push(listed.id.clone());
-            preview.snapshots.push((listed, extent));
-        }
-        if self.scope != EraseScope::LiveFiles && links > 0 && links == preview.ids.len() {
-            return refuse("that is only a link. Name the file or folder that it leads to");
-        }
-
-        for gift in GiftRecord::list_open(session, state).await? {
-            let list = if gift.touches(self.target.file()) { &mut preview.gifts } else { &mut preview.other_gifts };
-            list.push(gift.label());
-        }
-        if !preview.is_empty() {
-            preview.paths.push(self.target.path());
+            preview.merge(Box::pin(preview_path(alias, session, state, ErasedContents::default())).await?);
         }
         Ok(preview)
     }
@@ -387,14 +302,9 @@ impl Erasure {
         let mut contents = Vec::new();
         for erasure in self.with_aliases() {
             let preview = Box::pin(erasure.rewrite_path(session, observer)).await?;
-            for copy in &preview.conflict_copies {
-                let copy = Self {
-                    target: EraseTarget::of(copy)?,
-                    scope: EraseScope::LiveFiles,
-                    aliases: Vec::new(),
-                    real: None,
-                };
-                Box::pin(copy.rewrite_path(session, observer)).await?;
+            for copy_key in &preview.conflict_copies {
+                let copy_erasure = Self::without_aliases(copy_key, EraseScope::LiveFiles)?;
+                Box::pin(copy_erasure.rewrite_path(session, observer)).await?;
             }
             contents.push(preview.contents);
         }
@@ -403,36 +313,37 @@ impl Erasure {
 
     /// Removes the data from this computer's caches and from the cluster, and verifies the result.
     ///
-    /// With `now`, it also ends the grace period of everything that was deleted. That needs the vault's recovery
+    /// With `ends_grace_period`, the nodes free everything that was deleted at once. That needs the vault's recovery
     /// phrase.
     pub async fn finish(
         &self,
         session: &Session,
         RewrittenErasure(contents): RewrittenErasure,
-        now: bool,
+        ends_grace_period: bool,
         progress: &Progress,
         observer: &dyn Observer,
     ) -> Result<EraseResult, TaskError> {
         Box::pin(session.maintenance().evict_erased_contents(&session.state().await?)).await?;
-        let prune = Box::pin(Prune::plan(session, &PruneOptions { now, ..PruneOptions::default() }, observer)).await?;
+        let options = PruneOptions { now: ends_grace_period, ..PruneOptions::default() };
+        let prune = Box::pin(Prune::plan(session, &options, observer)).await?;
         Box::pin(prune.accept().await?.run(progress, observer)).await?;
 
         // Verify that the path is gone, and keep only the stripes that still have to be repacked in the local record.
         let state = session.state().await?;
         for (erasure, contents) in self.with_aliases().zip(contents) {
-            if !erasure.preview_after(session, &state, contents).await?.is_empty() {
+            if !preview_path(erasure, session, &state, contents).await?.is_empty() {
                 return refuse("another computer has backed that path up meanwhile. Leave it out there, and try again");
             }
         }
         session.maintenance().evict_erased_names(&state).await?;
         let needed = session.liveness().needed_stripes(&state).await?;
-        Erasures::change(session.folder(), |it| {
-            it.stripes.retain(|id| id.parse().is_ok_and(|id| needed.contains(&id)))
+        Erasures::change(session.folder(), |erasures| {
+            erasures.stripes.retain(|id| id.parse().is_ok_and(|id| needed.contains(&id)))
         })?;
-        let delay_ms = session.access().lock_status().grace_period.as_millis() as u64;
+        let grace_period_ms = session.access().lock_status().grace_period.as_millis() as u64;
         Ok(EraseResult {
             blocks_left: Erasures::of(session.folder()).stripes.len() as u64,
-            kept_until_ms: (delay_ms > 0 && !now).then(|| session.now_ms() + delay_ms),
+            kept_until_ms: (grace_period_ms > 0 && !ends_grace_period).then(|| session.now_ms() + grace_period_ms),
         })
     }
 
@@ -450,7 +361,9 @@ impl Erasure {
         }
         let mut ended = Vec::new();
         for gift in gifts {
-            if gift.touches(self.target.file()) || !gift.stripes(&session).await.is_ok_and(|it| it.is_subset(&clean)) {
+            let must_end = gift.touches(self.target.file_key())
+                || !gift.stripes(&session).await.is_ok_and(|stripes| stripes.is_subset(&clean));
+            if must_end {
                 ended.push(gift);
             }
         }
@@ -463,27 +376,14 @@ impl Erasure {
     async fn rewrite_path(&self, session: &Session, observer: &dyn Observer) -> Result<ErasePreview, TaskError> {
         let mut writer = waiting(observer, NEWEST_STATE, session.writer()).await?;
         let state = pruning::commit_pending_merge(&mut writer).await?.clone();
-        let preview = self.preview_after(session, &state, ErasedContents::default()).await?;
+        let preview = preview_path(self, session, &state, ErasedContents::default()).await?;
         if !preview.changes_vault() {
             return Ok(preview);
         }
 
         let vault = session.folder();
         let mut journal = AgentJournal::read(vault);
-        for (old, extent) in &preview.snapshots {
-            let reader = session.reader(&state.at(&old.snapshot)).with_catalog();
-            let only = match extent {
-                EraseExtent::All => None,
-                EraseExtent::SharedContents => {
-                    Some(preview.contents.divide(session, &self.target, &reader).await?.erased)
-                }
-            };
-            let id = self.target.rewrite(&mut writer, &reader, old, only.as_deref()).await?;
-            // A record of a mass deletion names the snapshot before it by id, so update it to the rewritten version.
-            for loss in journal.chores.large_losses.iter_mut().filter(|loss| loss.before.as_ref() == Some(&old.id)) {
-                loss.before.clone_from(&id);
-            }
-        }
+        self.rewrite_snapshots(session, &mut writer, &state, &preview, &mut journal).await?;
         if preview.in_live_files {
             self.remove_live(&mut writer, &session.reader(&state)).await?;
         }
@@ -498,10 +398,12 @@ impl Erasure {
         })?;
         writer.commit().await?;
 
+        // This picks the last complete snapshot, or the last one if none is complete, since the oldest come first.
+        let newest_backup = preview.entirely_erased().max_by_key(|listed| listed.snapshot.complete);
         if self.scope != EraseScope::LiveFiles
-            && let Some(newest) = preview.entirely_erased().max_by_key(|it| it.snapshot.complete)
+            && let Some(newest_backup) = newest_backup
         {
-            exclusions::record_erased_backup(session, &self.target.name, newest)?;
+            exclusions::record_erased_backup(session, &self.target.absolute_path, newest_backup)?;
         }
         for gift in &ended {
             observer.notice(Notice::GiftEnded(&gift.label()));
@@ -512,16 +414,43 @@ impl Erasure {
         Ok(preview)
     }
 
+    /// Replaces each of the preview's snapshots with its rewritten version, and updates their ids in the agent's
+    /// `journal`.
+    async fn rewrite_snapshots(
+        &self,
+        session: &Session,
+        writer: &mut Writer,
+        state: &State,
+        preview: &ErasePreview,
+        journal: &mut AgentJournal,
+    ) -> Result<(), TaskError> {
+        for (old, extent) in &preview.snapshots {
+            let reader = session.reader(&state.at(&old.snapshot)).with_catalog();
+            let removal = match extent {
+                EraseExtent::All => Removal::WholePath,
+                EraseExtent::SharedContents => {
+                    Removal::Files(preview.contents.partition(session, &self.target, &reader).await?.erased)
+                }
+            };
+            let new_id = self.target.rewrite(writer, &reader, old, &removal).await?;
+            // A record of a mass deletion names the snapshot before it by id, so update it to the rewritten version.
+            for loss in journal.chores.large_losses.iter_mut().filter(|loss| loss.before.as_ref() == Some(&old.id)) {
+                loss.before.clone_from(&new_id);
+            }
+        }
+        Ok(())
+    }
     /// Removes the path from the `live` files, with its journals if it is a database.
     async fn remove_live(&self, writer: &mut Writer, live: &Reader) -> Result<(), TaskError> {
         if self.target.is_database_in(live).await? {
-            for journal in COMPANION_SUFFIXES.map(|suffix| databases::key_with_suffix(self.target.file(), suffix)) {
+            for journal in COMPANION_SUFFIXES.map(|suffix| databases::key_with_suffix(self.target.file_key(), suffix)) {
                 if live.get(&journal).await?.is_some() {
                     writer.remove_entry(journal).await?;
                 }
             }
         }
-        writer.remove(self.target.file(), true).await?;
+        let is_recursive = true;
+        writer.remove(self.target.file_key(), is_recursive).await?;
         Ok(())
     }
 }

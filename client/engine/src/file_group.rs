@@ -122,7 +122,7 @@ impl FileGroup {
         }
     }
 
-    /// Returns the keys that a database's journals would have. A repository has none.
+    /// Returns the keys that a database's journals and its `-shm` index would have. A repository has none.
     pub(crate) fn companions(&self) -> impl Iterator<Item = Bytes> {
         let suffixes = if matches!(self, Self::Database(_)) { &COMPANION_SUFFIXES[..] } else { &[] };
         suffixes.iter().map(|suffix| [self.root(), suffix.as_bytes()].concat().into())
@@ -142,9 +142,9 @@ impl FileGroup {
     /// Whether creating, changing or deleting a member of this size changes the group. Folders and reader traces do
     /// not. Nor does Git's index, which `git status` rewrites, although a repository needs it.
     pub(crate) fn is_significant(&self, member: &[u8], size: u64) -> bool {
-        let is_index = matches!(self, Self::Repository(root) if member.strip_prefix(&root[..]) == Some(b"index"))
+        let is_git_index = matches!(self, Self::Repository(root) if member.strip_prefix(&root[..]) == Some(b"index"))
             && !self.is_bare();
-        !member.ends_with(b"/") && !is_index && !self.is_reader_trace(member, size)
+        !member.ends_with(b"/") && !is_git_index && !self.is_reader_trace(member, size)
     }
 
     /// Whether a member of this size is a reader trace. Creating, changing or deleting one does not change the group.

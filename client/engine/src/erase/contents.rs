@@ -17,7 +17,7 @@ use crate::vault::entry::{Entry, EntryKind};
 /// The maximum number of contents that are remembered, in about 70 MB. Further ones stay in other computers' snapshots.
 pub(super) const CONTENTS_LIMIT: usize = 1_000_000;
 
-/// The fingerprints of the files at the erased path, in the trees from which it is erased entirely.
+/// The fingerprints of the files that the erasing computer's snapshots and the live files have at the erased path.
 #[derive(Debug, Default, Clone)]
 pub(super) struct ErasedContents(HashSet<Digest>);
 
@@ -27,7 +27,7 @@ pub(super) struct ErasedAndKept {
     pub(super) erased: Vec<Bytes>,
     pub(super) erased_bytes: u64,
     /// The number of files that stay.
-    pub(super) kept: u64,
+    pub(super) kept_count: u64,
 }
 
 /// Returns the hash by which two files count as the same. An empty file reveals only its name, so that is hashed
@@ -53,15 +53,16 @@ impl ErasedContents {
             .await
     }
 
-    /// Divides the files that another computer's tree has at the erased path.
-    pub(super) async fn divide(
+    /// Splits the files that another computer's tree has at the erased path into those that are erased and those that
+    /// stay.
+    pub(super) async fn partition(
         &self,
         session: &Session,
         target: &EraseTarget,
         tree: &Reader,
     ) -> Result<ErasedAndKept, SessionError> {
-        let mut division = ErasedAndKept::default();
-        let mut shared = Vec::new();
+        let mut files = ErasedAndKept::default();
+        let mut same_contents = Vec::new();
         let mut kept_groups = BTreeSet::new();
         target
             .each_entry(tree, |key, entry| {
@@ -69,24 +70,24 @@ impl ErasedContents {
                     return;
                 }
                 if self.0.contains(&fingerprint(session, key, entry)) {
-                    shared.push((key.clone(), entry.size));
+                    same_contents.push((key.clone(), entry.size));
                 } else {
-                    division.kept += 1;
+                    files.kept_count += 1;
                     kept_groups.extend(FileGroup::of(key));
                 }
             })
             .await?;
 
-        for (key, size) in shared {
+        for (key, size) in same_contents {
             // A file stays if another member of its group does. That includes members outside the erased path.
             let stays = |group: FileGroup| kept_groups.contains(&group) || !target.contains(group.root());
             if FileGroup::of(&key).is_some_and(stays) {
-                division.kept += 1;
+                files.kept_count += 1;
             } else {
-                division.erased.push(key);
-                division.erased_bytes = division.erased_bytes.saturating_add(size);
+                files.erased.push(key);
+                files.erased_bytes = files.erased_bytes.saturating_add(size);
             }
         }
-        Ok(division)
+        Ok(files)
     }
 }

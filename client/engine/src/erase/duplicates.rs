@@ -46,6 +46,16 @@ async fn each_file(
     Ok(())
 }
 
+/// Returns the input of `each_file`: an empty tree, the live files if they are given, and the snapshots.
+fn trees_to_diff(state: &State, live_files: Option<&State>, mut snapshots: Vec<ListedSnapshot>) -> Vec<State> {
+    // Put similar snapshots next to each other, so that the diffs are small.
+    snapshots.sort_by_cached_key(series_of);
+    let empty_tree = state.at(&Snapshot::default());
+    let mut trees = vec![empty_tree];
+    trees.extend(live_files.cloned());
+    trees.extend(snapshots.iter().map(|listed| state.at(&listed.snapshot)));
+    trees
+}
 /// Searches for the contents that the `targets` have in the trees of the `preview`.
 pub(super) async fn find(
     targets: &[&EraseTarget],
@@ -54,20 +64,12 @@ pub(super) async fn find(
     state: &State,
 ) -> Result<DuplicatePaths, SessionError> {
     let state = state.with_catalog();
-    // Put similar snapshots next to each other, so that the diffs are small.
-    let trees_of = |mut snapshots: Vec<ListedSnapshot>, with_live_files: bool| {
-        snapshots.sort_by_cached_key(series_of);
-        let mut trees = vec![state.at(&Snapshot::default())];
-        if with_live_files {
-            trees.push(state.clone());
-        }
-        trees.extend(snapshots.iter().map(|listed| state.at(&listed.snapshot)));
-        trees
-    };
 
     let is_erased = |key: &[u8]| targets.iter().any(|target| target.contains(key));
     let mut contents = HashSet::new();
-    each_file(session, &trees_of(preview.entirely_erased().cloned().collect(), preview.in_live_files), |key, file| {
+    let erased_snapshots = preview.entirely_erased().cloned().collect();
+    let erased_trees = trees_to_diff(&state, preview.in_live_files.then_some(&state), erased_snapshots);
+    each_file(session, &erased_trees, |key, file| {
         if is_erased(key) && contents.len() < CONTENTS_LIMIT {
             contents.insert(session.snapshot_list().content_id(file));
         }
@@ -75,7 +77,8 @@ pub(super) async fn find(
     .await?;
 
     let mut found = DuplicatePaths { paths: BTreeSet::new(), is_complete: contents.len() < CONTENTS_LIMIT };
-    each_file(session, &trees_of(session.snapshots(&state).await?, true), |key, file| {
+    let all_trees = trees_to_diff(&state, Some(&state), session.snapshots(&state).await?);
+    each_file(session, &all_trees, |key, file| {
         if !is_erased(key) && contents.contains(&session.snapshot_list().content_id(file)) {
             found.paths.insert([b"/", &key[..]].concat());
         }

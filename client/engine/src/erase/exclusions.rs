@@ -1,10 +1,14 @@
-//! Excludes a path that `--erase` has removed from all backups from the nightly backup too, so that it is not uploaded
-//! again, and ends that exclusion later.
+//! Keeps an erased path out of the nightly backup. `--erase` removes a path from all backups, but if the file is still
+//! on the disk, the next backup would upload it again.
 //!
-//! The exclusion is an edit of the *profile*, the nightly backup's settings: the path is added to `exclude-path`, or
-//! *dropped* from `paths` if it was listed there. The exclusion ends when the local file is deleted, or when the
-//! erasure is undone. An undo is detected from the backups themselves, so any computer and any version of Potluck can
-//! perform it.
+//! The exclusion is an edit of the *profile*, the nightly backup's settings. An `ErasedPath` records that edit:
+//! `excluded` has the paths that were added to `exclude-path`, and `dropped` has those that were removed from `paths`.
+//! There can be several, since links may lead to the file under other paths.
+//!
+//! The exclusion ends when the local file is deleted, or when the user undoes the erasure by undeleting the old
+//! backups. An undo is detected from the backups themselves, so any computer and any version of Potluck can perform it.
+//! For that, the record names the newest erased backup by its *lineage*: an identifier that, unlike a snapshot's id,
+//! stays the same when the snapshot is rewritten.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -38,10 +42,10 @@ const INCONCLUSIVE_GAPS: [GapKind; 7] = [
     GapKind::Unrecovered,
 ];
 
-/// Returns the paths that the setting `key` lists in one profile, but not in the other.
-fn only_in(one: &Profile, other: &Profile, key: &'static str) -> Result<Vec<PathBuf>, ProfileError> {
-    let others = other.paths(key)?;
-    Ok(one.paths(key)?.into_iter().filter(|path| !others.contains(path)).collect())
+/// Returns the paths that the setting `key` lists in `profile`, but not in `baseline`.
+fn only_in(profile: &Profile, baseline: &Profile, key: &'static str) -> Result<Vec<PathBuf>, ProfileError> {
+    let baseline_paths = baseline.paths(key)?;
+    Ok(profile.paths(key)?.into_iter().filter(|path| !baseline_paths.contains(path)).collect())
 }
 
 /// Saves the `edited` nightly profile, which excludes an erased `path`, after recording what the edit has changed.
@@ -49,56 +53,68 @@ pub fn exclude_erased(session: &Session, path: &[u8], edited: &Profile) -> io::R
     let before = Profile::nightly(session.folder()).map_err(io::Error::other)?;
     let excluded = only_in(edited, &before, "exclude-path").map_err(io::Error::other)?;
     let erased = ErasedPath {
-        path: EraseTarget::of(path).map_err(io::Error::other)?.name,
+        path: EraseTarget::new(path).map_err(io::Error::other)?.absolute_path,
         backup: None,
         dropped: only_in(&before, edited, "paths").map_err(io::Error::other)?,
         erased_ms: Some(session.now_ms()),
-        mount_point: excluded.first().and_then(|path| path.ancestors().find(|it| is_mount_point(it))).map(Into::into),
+        mount_point: excluded.first().and_then(|path| mount_point_of(path)),
         excluded,
     };
     if !erased.dropped.is_empty() || !erased.excluded.is_empty() {
         UserChoices::change(session.folder(), |choices| {
-            choices.erased.drain(..choices.erased.len().saturating_sub(MAX_ERASED_PATHS - 1));
+            let excess_count = choices.erased.len().saturating_sub(MAX_ERASED_PATHS - 1);
+            choices.erased.drain(..excess_count);
             choices.erased.push(erased);
         })?;
     }
     edited.save().map_err(io::Error::other)
 }
 
+fn mount_point_of(path: &Path) -> Option<PathBuf> {
+    path.ancestors().find(|folder| is_mount_point(folder)).map(Into::into)
+}
 /// Records the newest backup from which a path was erased. If that backup has the path again, the erasure was undone.
 pub(super) fn record_erased_backup(session: &Session, path: &str, newest: &ListedSnapshot) -> io::Result<()> {
     UserChoices::change(session.folder(), |choices| {
-        for erased in choices.erased.iter_mut().filter(|it| it.path == path) {
+        for erased in choices.erased.iter_mut().filter(|erased| erased.path == path) {
             erased.backup.get_or_insert_with(|| lineage_of(newest));
         }
     })
 }
 
-/// Returns whether a path was deleted, judging by the disk and by the `gaps` of a backup that has just ended.
-fn is_gone(path: &Path, gaps: &[Gap]) -> bool {
-    let name = String::from_utf8_lossy(&names::stored(path)).into_owned();
-    let is_inconclusive = gaps.iter().any(|gap| INCONCLUSIVE_GAPS.contains(&gap.kind) && gap.touches(&name));
+/// Returns whether a path does not exist now, and none of the `gaps` of the last backup could explain that.
+fn is_absent(path: &Path, gaps: &[Gap]) -> bool {
+    let stored_path = String::from_utf8_lossy(&names::stored(path)).into_owned();
+    let is_inconclusive = gaps.iter().any(|gap| INCONCLUSIVE_GAPS.contains(&gap.kind) && gap.touches(&stored_path));
     !is_inconclusive && lstat(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
 
-/// Returns whether an erased path was deleted from the disk. That is certain only if a backup of `folders` has read its
-/// parent folder: otherwise its disk may be absent, or its folder may have been moved away for a while.
-fn is_deleted(erased: &ErasedPath, folders: &[PathBuf], gaps: &[Gap]) -> bool {
-    let own_path = names::local(erased.path.trim_start_matches('/').as_bytes());
-    let is_selected = |above: &Path| {
-        let real = canonical(above).unwrap_or_else(|_| above.into());
-        folders.iter().any(|folder| above.starts_with(folder) || real.starts_with(folder))
-    };
-    let was_read = |path: &PathBuf| path.parent().is_some_and(|above| above.is_dir() && is_selected(above));
-    erased.mount_point.as_deref().is_none_or(is_mount_point)
-        && erased.excluded.iter().any(was_read)
-        && erased.excluded.iter().chain(&own_path).all(|path| is_gone(path, gaps))
+/// Returns whether a path's parent folder exists and is within one of the `backed_up_folders`.
+fn is_parent_backed_up(path: &Path, backed_up_folders: &[PathBuf]) -> bool {
+    let Some(parent) = path.parent() else { return false };
+    if !parent.is_dir() {
+        return false;
+    }
+    let real_parent = canonical(parent).unwrap_or_else(|_| parent.into());
+    backed_up_folders.iter().any(|folder| parent.starts_with(folder) || real_parent.starts_with(folder))
 }
 
-/// Ends the exclusions of the erased paths that are `chosen`, and returns their former records.
-fn end_exclusions(vault: &VaultFolder, chosen: impl Fn(&ErasedPath) -> bool) -> io::Result<Vec<ErasedPath>> {
+/// Returns whether the user has deleted an erased path from the disk.
+///
+/// Its absence is not enough: its disk may be unplugged, or its folder may have been moved away for a while. So its
+/// disk must still be mounted, and the backup must have read its parent folder.
+fn is_certainly_deleted(erased: &ErasedPath, backed_up_folders: &[PathBuf], gaps: &[Gap]) -> bool {
+    let local_path = names::local(erased.path.trim_start_matches('/').as_bytes());
+    let is_disk_mounted = erased.mount_point.as_deref().is_none_or(is_mount_point);
+    is_disk_mounted
+        && erased.excluded.iter().any(|path| is_parent_backed_up(path, backed_up_folders))
+        && erased.excluded.iter().chain(&local_path).all(|path| is_absent(path, gaps))
+}
+
+/// Ends the exclusions for which `should_end` is true, and returns their former records.
+fn end_exclusions(vault: &VaultFolder, should_end: impl Fn(&ErasedPath) -> bool) -> io::Result<Vec<ErasedPath>> {
     let mut ended = UserChoices::of(vault).erased;
-    ended.retain(|erased| !erased.excluded.is_empty() && chosen(erased));
+    ended.retain(|erased| !erased.excluded.is_empty() && should_end(erased));
     if ended.is_empty() {
         return Ok(Vec::new());
     }
@@ -128,8 +144,9 @@ pub fn end_deleted(vault: &VaultFolder, gaps: &[Gap]) -> io::Result<Vec<String>>
         return Ok(Vec::new());
     }
     let mut folders = Profile::nightly(vault).and_then(|profile| profile.folders()).map_err(io::Error::other)?;
-    folders.extend(Vec::from_iter(folders.iter().flat_map(|folder| canonical(folder))));
-    let ended = end_exclusions(vault, |erased| is_deleted(erased, &folders, gaps))?;
+    let real_folders = Vec::from_iter(folders.iter().filter_map(|folder| canonical(folder).ok()));
+    folders.extend(real_folders);
+    let ended = end_exclusions(vault, |erased| is_certainly_deleted(erased, &folders, gaps))?;
     let paths = Vec::from_iter(ended.iter().flat_map(|erased| erased.excluded.iter().cloned()));
     if !paths.is_empty() {
         SelectionLog::note_deleted(vault, &paths)?;
@@ -144,10 +161,10 @@ pub fn end_for(vault: &VaultFolder, path: &Path) -> io::Result<bool> {
 
 /// Returns whether the newest erased backup has the path again. Undeleting an older backup does not undo the erasure.
 async fn is_undone(session: &Session, state: &State, erased: &ErasedPath) -> Result<bool, SessionError> {
-    for listed in session.snapshot_list().readable(state).await?.0 {
-        // The lineage identifies a backup across rewrites, which change its id.
-        let is_meant = erased.backup == Some(lineage_of(&listed));
-        if is_meant && session.reader(&state.at(&listed.snapshot)).lookup(&erased.path).await?.is_some() {
+    let (snapshots, _) = session.snapshot_list().readable(state).await?;
+    for listed in snapshots {
+        let is_erased_backup = erased.backup == Some(lineage_of(&listed));
+        if is_erased_backup && session.reader(&state.at(&listed.snapshot)).lookup(&erased.path).await?.is_some() {
             return Ok(true);
         }
     }
@@ -173,16 +190,16 @@ fn revert_profile(session: &Session, erased: &ErasedPath) -> Result<(), ProfileE
 
 /// Ends the exclusions of the paths whose erasure was undone. Returns a sentence for the user about each.
 pub async fn end_undone(session: &Session) -> Result<Vec<String>, TaskError> {
-    let all = UserChoices::of(session.folder()).erased;
+    let erased_paths = UserChoices::of(session.folder()).erased;
     let mut messages = Vec::new();
-    if all.is_empty() {
+    if erased_paths.is_empty() {
         return Ok(messages);
     }
     let state = session.state().await?.with_catalog();
-    for erased in all {
+    for erased in erased_paths {
         if is_undone(session, &state, &erased).await? {
             revert_profile(session, &erased).map_err(io::Error::other)?;
-            UserChoices::change(session.folder(), |choices| choices.erased.retain(|other| *other != erased))?;
+            UserChoices::change(session.folder(), |choices| choices.erased.retain(|record| *record != erased))?;
             let name = human::name(erased.path.as_bytes());
             messages.push(format!("The erasure of {name} was undone, so the nightly backup has it again."));
         }

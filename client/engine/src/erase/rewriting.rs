@@ -1,8 +1,12 @@
-//! Rewrites one snapshot so that it lacks a path that `--erase` removes. Its author, its time, its *setup record* (its
-//! computer's settings) and its other gaps are preserved.
+//! Rewrites one snapshot so that it lacks a path that `--erase` removes.
 //!
-//! Its list of paths is preserved too, because retention groups snapshots by that list. Another computer's snapshot
-//! gets a gap at the folder above the path, so that `status` on that computer does not report a complete backup.
+//! The snapshot keeps its author and its time. It also keeps its list of backed-up paths, because retention groups
+//! snapshots by that list.
+//!
+//! The entry of a snapshot's *first folder*, in key order, carries two *records*: the computer's settings, and the
+//! snapshot's gaps. If that folder is erased, the records move to the first folder that remains. Another computer's
+//! snapshot also gets a new gap at the parent of the path, so that `status` on that computer does not report a complete
+//! backup.
 
 use bytes::Bytes;
 
@@ -21,60 +25,65 @@ use crate::vault::tree::Scan;
 /// The path to erase. It may be a file in one snapshot and a folder in another.
 pub(super) struct EraseTarget {
     /// Its key in a snapshot's tree if it is a file: the path without the leading slash.
-    file: Bytes,
+    file_key: Bytes,
     /// Its key as a folder, with a trailing slash.
-    folder: Bytes,
-    /// Its absolute path, as a gap records it.
-    pub(super) name: String,
+    folder_key: Bytes,
+    /// The path as a gap records it.
+    pub(super) absolute_path: String,
 }
 
-/// How much of the path is removed from a snapshot.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum EraseExtent {
-    All,
-    /// Only the files whose contents the erasing computer has had there too.
-    SharedContents,
+/// What is removed from one snapshot.
+pub(super) enum Removal {
+    WholePath,
+    /// Only the files with these keys. They lie at or below the path.
+    Files(Vec<Bytes>),
 }
 
 impl EraseTarget {
-    pub(super) fn of(path: &[u8]) -> Result<Self, SessionError> {
-        let file = path::file(path)?;
-        Ok(Self { folder: path::dir_of(&file), name: format!("/{}", String::from_utf8_lossy(&file)), file })
+    pub(super) fn new(path: &[u8]) -> Result<Self, SessionError> {
+        let file_key = path::file(path)?;
+        let absolute_path = format!("/{}", String::from_utf8_lossy(&file_key));
+        Ok(Self { folder_key: path::dir_of(&file_key), absolute_path, file_key })
     }
 
-    pub(super) fn file(&self) -> &[u8] {
-        &self.file
+    pub(super) fn file_key(&self) -> &[u8] {
+        &self.file_key
     }
 
     /// Returns the absolute path, in the form that a snapshot stores.
     pub(super) fn path(&self) -> Vec<u8> {
-        [b"/", &self.file[..]].concat()
+        [b"/", &self.file_key[..]].concat()
     }
 
     pub(super) fn contains(&self, key: &[u8]) -> bool {
-        key == self.file || key.starts_with(&self.folder)
+        key == self.file_key || key.starts_with(&self.folder_key)
     }
 
     /// Returns the path's size in a tree. It is 0 if only a gap mentions the path, and `None` if nothing does.
     pub(super) async fn bytes_in(&self, reader: &Reader) -> Result<Option<u64>, SessionError> {
-        Ok(match reader.lookup(&self.file).await? {
-            Some((_, entry)) => Some(entry.size.saturating_add(reader.size_below(&self.folder).await?)),
-            None => first_folder(reader, None).await?.filter(|(_, it)| Gaps::mentions(it, &self.name)).map(|_| 0),
-        })
+        if let Some((_, entry)) = reader.lookup(&self.file_key).await? {
+            return Ok(Some(entry.size.saturating_add(reader.size_below(&self.folder_key).await?)));
+        }
+        let Some(first) = first_folder(reader, None).await? else { return Ok(None) };
+        Ok(Gaps::mentions(&first.entry, &self.absolute_path).then_some(0))
     }
 
     pub(super) async fn is_link_in(&self, reader: &Reader) -> Result<bool, SessionError> {
-        Ok(reader.get(&self.file).await?.is_some_and(|entry| entry.kind == EntryKind::Symlink))
+        Ok(reader.get(&self.file_key).await?.is_some_and(|entry| entry.kind == EntryKind::Symlink))
     }
 
     /// Returns whether the path is a SQLite database. Its journals contain its newest rows, and must be erased too.
     pub(super) async fn is_database_in(&self, reader: &Reader) -> Result<bool, SessionError> {
-        let file = reader
-            .get(&self.file)
-            .await?
-            .filter(|it| it.kind == EntryKind::File && databases::may_be_database(it.size));
-        let Some(file) = file else { return Ok(false) };
-        Ok(reader.open(file).read_at(0, SQLITE_HEADER.len()).await? == SQLITE_HEADER)
+        let Some(entry) = reader.get(&self.file_key).await? else { return Ok(false) };
+        if entry.kind != EntryKind::File || !databases::may_be_database(entry.size) {
+            return Ok(false);
+        }
+        Ok(reader.open(entry).read_at(0, SQLITE_HEADER.len()).await? == SQLITE_HEADER)
+    }
+
+    /// Returns the keys that the path's journals would have if it is a database.
+    fn journal_keys(&self) -> [Bytes; COMPANION_SUFFIXES.len()] {
+        COMPANION_SUFFIXES.map(|suffix| databases::key_with_suffix(&self.file_key, suffix))
     }
 
     /// Visits all entries of a tree at and below the path, and a database's journals.
@@ -83,16 +92,16 @@ impl EraseTarget {
         reader: &Reader,
         mut visit: impl FnMut(&Bytes, &Entry),
     ) -> Result<(), SessionError> {
-        let mut files = vec![self.file.clone()];
+        let mut file_keys = vec![self.file_key.clone()];
         if self.is_database_in(reader).await? {
-            files.extend(COMPANION_SUFFIXES.map(|suffix| databases::key_with_suffix(&self.file, suffix)));
+            file_keys.extend(self.journal_keys());
         }
-        for key in files {
+        for key in file_keys {
             if let Some(entry) = reader.get(&key).await? {
                 visit(&key, &entry);
             }
         }
-        let mut scan = reader.scan(self.folder.clone());
+        let mut scan = reader.scan(self.folder_key.clone());
         while let Some((key, entry)) = scan.next().await? {
             visit(&key, &entry);
         }
@@ -101,88 +110,170 @@ impl EraseTarget {
 
     /// Returns whether a snapshot is a backup of nothing but this path.
     pub(super) fn is_all_of(&self, snapshot: &Snapshot) -> bool {
-        let is_erased = |named: &Bytes| path::dir(named).is_ok_and(|key| key.starts_with(&self.folder));
+        let is_erased = |backed_up: &Bytes| path::dir(backed_up).is_ok_and(|key| key.starts_with(&self.folder_key));
         !snapshot.paths.is_empty() && !snapshot.is_of_live_files() && snapshot.paths.iter().all(is_erased)
     }
 
-    /// Rewrites a snapshot without the whole path, or without `only` these files in it. Returns the new snapshot's id.
+    /// Replaces the snapshot `old`, whose tree `reader` reads, with a version that lacks the `removal`. Returns the new
+    /// snapshot's id.
     ///
-    /// A snapshot of nothing but the path is forgotten instead, and the result is `None`.
+    /// A snapshot that would lose everything is forgotten instead, and the result is `None`.
     pub(super) async fn rewrite(
         &self,
         writer: &mut Writer,
         reader: &Reader,
         old: &ListedSnapshot,
-        only: Option<&[Bytes]>,
+        removal: &Removal,
     ) -> Result<Option<String>, SessionError> {
-        let mut header = old.snapshot.clone();
-        if only.is_none() && self.is_all_of(&header) {
-            return writer.forget_snapshots([old.key.clone()]).await.map(|()| None);
+        if matches!(removal, Removal::WholePath) && self.is_all_of(&old.snapshot) {
+            writer.forget_snapshots([old.key.clone()]).await?;
+            return Ok(None);
         }
 
-        let mut draft = SnapshotDraft::based_on(Some(&header));
-        for key in only.unwrap_or_default() {
-            writer.set_in_draft(&mut draft, key.clone(), None).await?;
-        }
-        if only.is_none() && self.is_database_in(reader).await? {
-            for suffix in COMPANION_SUFFIXES {
-                writer.set_in_draft(&mut draft, databases::key_with_suffix(&self.file, suffix), None).await?;
-            }
-        }
-        if only.is_none() && reader.get(&self.file).await?.is_some() {
-            writer.set_in_draft(&mut draft, self.file.clone(), None).await?;
-        }
-        let removed_folder = only.is_none().then_some(&self.folder);
-        // Remove the folder's contents, and all entries for partly uploaded files. Those have no file name, so any of
-        // them may belong to the path.
-        for prefix in removed_folder.cloned().into_iter().chain([HALF_SENT_PREFIX.into()]) {
-            let mut scan = Scan::new(reader.keys(), &header.files, prefix);
-            while let Some((key, entry)) = scan.next(reader).await? {
-                if entry.kind == EntryKind::HALF_SENT || removed_folder.is_some_and(|folder| key.starts_with(folder)) {
-                    writer.set_in_draft(&mut draft, key, None).await?;
+        let draft = SnapshotDraft::based_on(Some(&old.snapshot));
+        let mut rewrite =
+            SnapshotRewrite { target: self, removal, writer, reader, old, draft, description: old.snapshot.clone() };
+        match removal {
+            Removal::WholePath => rewrite.remove_whole_path().await?,
+            Removal::Files(keys) => {
+                for key in keys {
+                    rewrite.remove(key.clone()).await?;
                 }
             }
         }
-
-        // The first folder carries the setup record and the gaps. Update them, and move them if that folder was
-        // removed.
-        let first_folders = first_folder(reader, None).await?.zip(first_folder(reader, removed_folder).await?);
-        if let Some(((old_key, old_first), (key, mut first))) = first_folders {
-            if key != old_key
-                && let Some(record) = ComputerSetup::record_in(&old_first)
-            {
-                ComputerSetup::write_to(record.clone(), &mut first);
-            }
-            let recorded = Gaps::of(&old_first, header.time_ms);
-            let above = [b"/", path::parent(&self.file).strip_suffix(b"/").unwrap_or_default()].concat();
-            let is_foreign = signer_of(old).is_some_and(|signer| !own_devices(writer.session()).contains(&signer));
-            let erased_gap =
-                (is_foreign && !header.is_of_live_files()).then(|| Gap::new(GapKind::Erased, &above, 0, false));
-            if erased_gap.is_some() || recorded.is_some() || Gaps::mentions(&first, &self.name) {
-                let all = recorded.unwrap_or_else(|| Gaps::from_count(header.left_out));
-                // Drop the gaps within the path, which would reveal its names.
-                let gaps = Gaps::from_iter(
-                    all.all()
-                        .iter()
-                        .filter(|gap| only.is_some() || !is_within(&gap.path, &self.name))
-                        .cloned()
-                        .chain(erased_gap),
-                );
-                header.left_out = gaps.open().map(|gap| gap.count).fold(0, u64::saturating_add);
-                gaps.write_to(&mut first, header.time_ms);
-            }
-            writer.set_in_draft(&mut draft, key, Some(first)).await?;
-        }
-        Ok(Some(writer.save_snapshot_as(old.by, &mut draft, header.clipped(), Some(old.key.clone())).await?.id))
+        // The entries for partly uploaded files have no file name, so any of them may belong to the path.
+        rewrite.remove_erased_below(HALF_SENT_PREFIX.into()).await?;
+        rewrite.update_records().await?;
+        rewrite.save().await.map(Some)
     }
 }
 
-/// Returns the first folder, which carries a snapshot's records. With `without`, it skips that folder and its contents.
-async fn first_folder(reader: &Reader, without: Option<&Bytes>) -> Result<Option<(Bytes, Entry)>, SessionError> {
+/// The rewrite of one snapshot, in progress.
+struct SnapshotRewrite<'a> {
+    target: &'a EraseTarget,
+    removal: &'a Removal,
+    writer: &'a mut Writer,
+    /// Reads the old snapshot's tree.
+    reader: &'a Reader,
+    old: &'a ListedSnapshot,
+    /// The new snapshot's tree.
+    draft: SnapshotDraft,
+    /// The new snapshot's time, host, paths and counts.
+    description: Snapshot,
+}
+
+impl<'a> SnapshotRewrite<'a> {
+    /// Returns the key of the folder that is removed with all its contents, if any is.
+    fn removed_folder(&self) -> Option<&'a Bytes> {
+        match self.removal {
+            Removal::WholePath => Some(&self.target.folder_key),
+            Removal::Files(_) => None,
+        }
+    }
+
+    async fn remove(&mut self, key: Bytes) -> Result<(), SessionError> {
+        self.writer.set_in_draft(&mut self.draft, key, None).await
+    }
+
+    /// Removes the path, whether it is a database with journals, another file or a folder.
+    async fn remove_whole_path(&mut self) -> Result<(), SessionError> {
+        let target = self.target;
+        if target.is_database_in(self.reader).await? {
+            for key in target.journal_keys() {
+                self.remove(key).await?;
+            }
+        }
+        if self.reader.get(&target.file_key).await?.is_some() {
+            self.remove(target.file_key.clone()).await?;
+        }
+        self.remove_erased_below(target.folder_key.clone()).await
+    }
+
+    /// Removes the entries with this key prefix that are in the removed folder or are partly uploaded files.
+    async fn remove_erased_below(&mut self, prefix: Bytes) -> Result<(), SessionError> {
+        let reader = self.reader;
+        let old = self.old;
+        let mut scan = Scan::new(reader.keys(), &old.snapshot.files, prefix);
+        while let Some((key, entry)) = scan.next(reader).await? {
+            let is_in_removed_folder = self.removed_folder().is_some_and(|folder| key.starts_with(folder));
+            if is_in_removed_folder || entry.kind == EntryKind::HALF_SENT {
+                self.remove(key).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the computer's settings and the updated gaps to the first folder that remains.
+    async fn update_records(&mut self) -> Result<(), SessionError> {
+        let old_first = first_folder(self.reader, None).await?;
+        let new_first = first_folder(self.reader, self.removed_folder()).await?;
+        let (Some(old_first), Some(mut new_first)) = (old_first, new_first) else { return Ok(()) };
+        if new_first.key != old_first.key
+            && let Some(settings) = ComputerSetup::record_in(&old_first.entry)
+        {
+            ComputerSetup::write_to(settings.clone(), &mut new_first.entry);
+        }
+        self.update_gaps(&old_first.entry, &mut new_first.entry);
+        self.writer.set_in_draft(&mut self.draft, new_first.key, Some(new_first.entry)).await
+    }
+
+    /// Copies the gaps from the old first folder to the new one, without those that would reveal erased names.
+    fn update_gaps(&mut self, old_first: &Entry, new_first: &mut Entry) {
+        let erased_path = &self.target.absolute_path;
+        let time_ms = self.description.time_ms;
+        let recorded_gaps = Gaps::of(old_first, time_ms);
+        let added_gap = self.gap_for_other_computer();
+        if added_gap.is_none() && recorded_gaps.is_none() && !Gaps::mentions(new_first, erased_path) {
+            return;
+        }
+
+        // A snapshot without a record of its gaps only states how many paths it has left out.
+        let old_gaps = recorded_gaps.unwrap_or_else(|| Gaps::from_count(self.description.left_out));
+        let is_erased = |gap: &Gap| matches!(self.removal, Removal::WholePath) && is_within(&gap.path, erased_path);
+        let remaining_gaps = old_gaps.all().iter().filter(|gap| !is_erased(gap)).cloned();
+        let new_gaps = Gaps::from_iter(remaining_gaps.chain(added_gap));
+        let unaccepted_gaps = new_gaps.open();
+        self.description.left_out = unaccepted_gaps.map(|gap| gap.count).fold(0, u64::saturating_add);
+        new_gaps.write_to(new_first, time_ms);
+    }
+
+    /// Returns the gap that marks the erasure, if the snapshot is another computer's backup.
+    fn gap_for_other_computer(&self) -> Option<Gap> {
+        let is_foreign =
+            signer_of(self.old).is_some_and(|signer| !own_devices(self.writer.session()).contains(&signer));
+        if !is_foreign || self.description.is_of_live_files() {
+            return None;
+        }
+        let parent = [b"/", path::parent(&self.target.file_key).strip_suffix(b"/").unwrap_or_default()].concat();
+        let bytes = 0;
+        let has_earlier_version = false;
+        Some(Gap::new(GapKind::Erased, &parent, bytes, has_earlier_version))
+    }
+
+    /// Saves the new snapshot in place of the old one, and returns its id.
+    async fn save(mut self) -> Result<String, SessionError> {
+        let guest_author = self.old.by;
+        let replaced_key = Some(self.old.key.clone());
+        let saved = self
+            .writer
+            .save_snapshot_as(guest_author, &mut self.draft, self.description.clipped(), replaced_key)
+            .await?;
+        Ok(saved.id)
+    }
+}
+
+/// A folder in a snapshot's tree.
+struct Folder {
+    key: Bytes,
+    entry: Entry,
+}
+
+/// Returns the first folder in key order, ignoring the `skipped_folder` and its contents.
+async fn first_folder(reader: &Reader, skipped_folder: Option<&Bytes>) -> Result<Option<Folder>, SessionError> {
     let mut scan = reader.scan(Bytes::new());
     while let Some((key, entry)) = scan.next().await? {
-        if entry.kind == EntryKind::Dir && without.is_none_or(|folder| !key.starts_with(folder)) {
-            return Ok(Some((key, entry)));
+        if entry.kind == EntryKind::Dir && skipped_folder.is_none_or(|folder| !key.starts_with(folder)) {
+            return Ok(Some(Folder { key, entry }));
         }
     }
     Ok(None)

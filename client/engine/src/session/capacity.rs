@@ -3,13 +3,16 @@
 //!
 //! Quotas and disks count *shard bytes*, which include parity. Most results here are *file bytes*, which do not. A
 //! vault's quota is either fixed in its certificate, or is its member's *share*: the space that the member earns by
-//! offering space to the others.
+//! offering space to the others. The *lasting* share excludes space that is only borrowed from other members.
+//!
+//! `session.scheme()` is the chosen or planned scheme, and `scheme_choice().effective()` is what a writer can use now.
+//! If too few nodes have space or are up, an upload stores fewer shards, down to the scheme's `degraded_minimum`.
 
 use potluck_proto::capacity::cluster::CapacityModel;
 use potluck_proto::capacity::planner::{SchemePlanner, capacity_for_stripes, free_shard_space};
 use potluck_proto::cert::VaultCert;
 use potluck_proto::id::{StripeId, VaultId};
-use potluck_proto::member::FILL_PARTS;
+use potluck_proto::member::{FILL_PARTS, MemberTable};
 use potluck_proto::stripe::Scheme;
 
 use crate::cluster::Cluster;
@@ -56,32 +59,42 @@ impl Quota {
 
     /// Returns the file bytes that are reserved for small files.
     pub(crate) fn reserve(self, scheme: Scheme) -> u64 {
-        Self { used: 0, ..self }.free_bytes(scheme) / SMALL_FILE_RESERVE_DIVISOR
+        self.total_file_bytes(scheme) / SMALL_FILE_RESERVE_DIVISOR
+    }
+
+    /// Returns the file bytes that the whole quota holds.
+    fn total_file_bytes(self, scheme: Scheme) -> u64 {
+        Self { used: 0, ..self }.free_bytes(scheme)
     }
 
     /// Returns the file bytes that a prune may move while their old copies stay for the deletion grace period, during
     /// which backups add `growth`.
     fn movable_during_grace_period(self, scheme: Scheme, growth: u64) -> u64 {
-        let room = self.free_bytes(scheme);
-        if room == 0 {
+        let free = self.free_bytes(scheme);
+        if free == 0 {
             // No backup fits anyway, so use the excess that the nodes allow.
             return PRUNE_QUOTA_EXCESS * scheme.k() as u64;
         }
         // Keep the expected growth free, but at least half of the free space and a tenth of the quota.
-        let kept_free = growth.max(room / 2).max(5 * self.reserve(scheme));
+        let tenth_of_quota = self.reserve(scheme) * (SMALL_FILE_RESERVE_DIVISOR / 10);
+        let headroom = growth.max(free / 2).max(tenth_of_quota);
         // Always move a little, so that stripes with hardly any live data are freed.
-        room.saturating_sub(kept_free).max(room / 10)
+        free.saturating_sub(headroom).max(free / 10)
     }
 
     /// Returns the file bytes that may be recoded automatically from the `old` scheme to the `new` one, while backups
     /// add `growth`. Less is kept free if the data does not grow, since it then needs the space only until the next
     /// prune, or if it has no parity, since that is urgent.
     fn recode_budget(self, old: Scheme, new: Scheme, growth: u64) -> u64 {
-        let grows = new.n() * old.k() > old.n() * new.k();
-        let kept = self.limit / if grows && old.m() > 0 { RECODE_HEADROOM_DIVISOR } else { MIN_HEADROOM_DIVISOR };
+        let takes_more_space = new.n() * old.k() > old.n() * new.k();
+        let has_parity = old.m() > 0;
+        let headroom_divisor =
+            if takes_more_space && has_parity { RECODE_HEADROOM_DIVISOR } else { MIN_HEADROOM_DIVISOR };
+        let leaving_headroom = Self { limit: self.limit - self.limit / headroom_divisor, ..self }.free_bytes(new);
         // Cap the growth, because a first backup that took many nights looks like fast growth.
-        let growth = growth.min(Self { used: 0, ..self }.free_bytes(new) / RECODE_HEADROOM_DIVISOR);
-        Self { limit: self.limit - kept, ..self }.free_bytes(new).min(self.free_bytes(new).saturating_sub(growth))
+        let growth = growth.min(self.total_file_bytes(new) / RECODE_HEADROOM_DIVISOR);
+        let leaving_growth = self.free_bytes(new).saturating_sub(growth);
+        leaving_headroom.min(leaving_growth)
     }
 }
 
@@ -92,11 +105,11 @@ async fn quota_of(cluster: &Cluster, vault: VaultId) -> Option<Quota> {
         let account = cluster.reports().account(vault).await?;
         return Some(Quota { limit: account.allowed_bytes?, used: account.taken_bytes });
     }
-    Some(Quota { limit: limit_of(cluster, vault)?, used: cluster.reports().used_bytes(vault).await? })
+    Some(Quota { limit: certificate_quota(cluster, vault)?, used: cluster.reports().used_bytes(vault).await? })
 }
 
 /// Returns the quota in the vault's certificate, in which 0 means unlimited.
-fn limit_of(cluster: &Cluster, vault: VaultId) -> Option<u64> {
+fn certificate_quota(cluster: &Cluster, vault: VaultId) -> Option<u64> {
     cluster.members().view().table.vault(&vault).map(VaultCert::quota).filter(|limit| *limit > 0)
 }
 
@@ -109,13 +122,13 @@ impl Capacity<'_> {
     /// Returns the file bytes that still fit on the nodes, judging by the member table alone, without any request.
     #[must_use]
     pub(crate) fn free_by_member_table(self) -> u64 {
-        fit_with_full_parity(self.free_per_member(), self.session.scheme())
+        fit_with_full_parity(self.shard_space_from_table(), self.session.scheme())
     }
 
     /// Whether the cluster has set a quota for the vault.
     #[must_use]
     pub fn has_quota(self) -> bool {
-        limit_of(self.session.cluster(), self.session.vault_id()).is_some()
+        certificate_quota(self.session.cluster(), self.session.vault_id()).is_some()
             || self.session.cluster().members().view().table.admin_records().has_share(&self.session.vault_id())
     }
 
@@ -127,7 +140,11 @@ impl Capacity<'_> {
     /// Returns the file bytes that the nodes can store before they refuse an upload, judging by the status replies in
     /// `nodes`, or else by the member table.
     pub(crate) fn free_for_puts(self, nodes: Option<&[NodeStatus]>) -> u64 {
-        room_for_puts(nodes.map_or_else(|| self.free_per_member(), free_per_node), self.session.scheme())
+        let shard_space = match nodes {
+            Some(nodes) => shard_space_from_replies(nodes),
+            None => self.shard_space_from_table(),
+        };
+        fit_with_reduced_parity(shard_space, self.session.scheme())
     }
 
     /// Returns the file bytes of disk space that large files must leave free for all members' small files.
@@ -136,7 +153,8 @@ impl Capacity<'_> {
             / SMALL_FILE_RESERVE_DIVISOR
     }
 
-    fn free_per_member(self) -> Vec<u64> {
+    /// Returns the free shard bytes of each node that is not leaving, according to the member table.
+    fn shard_space_from_table(self) -> Vec<u64> {
         let table = self.session.inner.cluster.members().view().table;
         let staying = table.members().filter(|record| !record.leaving);
         staying.map(|record| free_shard_space(record, None)).collect()
@@ -146,33 +164,42 @@ impl Capacity<'_> {
     /// for backups, which are expected to add `growth` bytes. Data with parity is not recoded while some nodes are too
     /// new to be trusted (*unvetted*) and the others suffice.
     pub(crate) async fn recode_budget(self, growth: u64) -> u64 {
-        let old = self.session.scheme_choice().weakest_known();
-        if old.m() > 0 && self.session.cluster().members().has_vetted_nodes() {
+        let old_scheme = self.session.scheme_choice().weakest_known();
+        let has_parity = old_scheme.m() > 0;
+        let uploads_avoid_unvetted_nodes = || self.session.cluster().members().has_vetted_nodes();
+        if has_parity && uploads_avoid_unvetted_nodes() {
             return 0;
         }
-        let scheme = self.session.scheme();
+        let new_scheme = self.session.scheme();
         let table = self.session.cluster().members().view().table;
         let (quota, nodes) = tokio::join!(self.quota(), self.session.inner.cluster.reports().status());
-        // The old stripes count against the share for another month. So use only the part of the share that lasts,
-        // without space that is borrowed from other members.
-        let is_charged_twice = old.m() > 0 && table.admin_records().has_share(&self.session.vault_id());
-        let lasting = if is_charged_twice {
+
+        // The old stripes count against a share until they are finally deleted, about a month later. Borrowed space may
+        // be gone by then, so use only the lasting share.
+        let has_share = table.admin_records().has_share(&self.session.vault_id());
+        let lasting_share = if has_parity && has_share {
             self.cluster_from_reports(&nodes).lasting_share(&self.session.vault_id())
         } else {
             u64::MAX
         };
-        // Stripes from a cluster of two get a third copy from repair once a third node has joined. Leave a third of the
-        // quota free for it.
-        let has_newcomer = table.members().any(|record| !self.session.cluster().members().is_vetted(&record.node()));
-        let keeps_third =
-            has_newcomer && scheme.n() == 2 && table.members().count() > 2 && table.admin_records().has_shares();
-        let limit = |quota: Quota| lasting.min(if keeps_third { quota.limit / 3 * 2 } else { quota.limit });
-        let quota = quota.map(|quota| Quota { limit: limit(quota), ..quota });
-        let by_quota = quota.map(|quota| quota.recode_budget(old, scheme, growth));
-        let kept = SchemePlanner::of(&table).capacity(scheme)
-            / if old.m() > 0 { RECODE_HEADROOM_DIVISOR } else { MIN_HEADROOM_DIVISOR };
-        let on_nodes = free_on_nodes(&nodes, scheme).saturating_sub(kept);
-        on_nodes.min(by_quota.unwrap_or(u64::MAX))
+        let expects_third_copy = self.expects_third_copy(&table, new_scheme);
+        let by_quota = quota.map_or(u64::MAX, |quota| {
+            let usable_limit = if expects_third_copy { quota.limit / 3 * 2 } else { quota.limit };
+            Quota { limit: usable_limit.min(lasting_share), ..quota }.recode_budget(old_scheme, new_scheme, growth)
+        });
+
+        let headroom_divisor = if has_parity { RECODE_HEADROOM_DIVISOR } else { MIN_HEADROOM_DIVISOR };
+        let disk_headroom = SchemePlanner::of(&table).capacity(new_scheme) / headroom_divisor;
+        let by_disks = free_on_nodes(&nodes, new_scheme).saturating_sub(disk_headroom);
+        by_disks.min(by_quota)
+    }
+
+    /// Returns whether a third of the share must stay free for repair. When a third node joins a cluster of two, new
+    /// stripes still get two copies while that node is unvetted, and repair adds the third copy.
+    fn expects_third_copy(self, table: &MemberTable, scheme: Scheme) -> bool {
+        let has_unvetted_node =
+            table.members().any(|record| !self.session.cluster().members().is_vetted(&record.node()));
+        has_unvetted_node && scheme.n() == 2 && table.members().count() > 2 && table.admin_records().has_shares()
     }
 
     /// Returns the cluster's capacity model, updated with these nodes' status replies.
@@ -183,18 +210,19 @@ impl Capacity<'_> {
         CapacityModel::clone(&members.cluster_plan()).with_status_replies(&members.view().table, reports)
     }
 
-    /// Returns the file bytes that fit on the nodes' disks now, or `None` if the member table shows that `new` bytes
-    /// clearly fit.
-    pub(crate) async fn free_if_tight(self, new: u64) -> Option<u64> {
+    /// Returns the file bytes that fit on the nodes' disks now, or `None` if the member table shows that `new_bytes`
+    /// bytes clearly fit.
+    pub(crate) async fn free_if_tight(self, new_bytes: u64) -> Option<u64> {
         let scheme = self.session.scheme_choice().effective();
         // The member table gives each node's usage only in steps of 1/`FILL_PARTS`, so allow for an error of two steps.
         let uncertainty =
             SchemePlanner::of(&self.session.cluster().members().table()).capacity(scheme) / FILL_PARTS * 2;
-        let after_waste = |free| room_for_puts(free, scheme) / OVERHEAD_DIVISOR * (OVERHEAD_DIVISOR - 1);
-        if new.saturating_add(uncertainty) <= after_waste(self.free_per_member()) {
+        let fit_after_overhead =
+            |free| fit_with_reduced_parity(free, scheme) / OVERHEAD_DIVISOR * (OVERHEAD_DIVISOR - 1);
+        if new_bytes.saturating_add(uncertainty) <= fit_after_overhead(self.shard_space_from_table()) {
             return None;
         }
-        Some(after_waste(free_per_node(&self.session.cluster().reports().status().await)))
+        Some(fit_after_overhead(shard_space_from_replies(&self.session.cluster().reports().status().await)))
     }
 
     /// Returns the file bytes that a prune can move before it has freed any. A prune that runs out of space frees
@@ -218,7 +246,7 @@ impl Capacity<'_> {
             }
         });
         let free = nodes.iter().filter_map(|node| Some(free_shard_space(&node.record, Some(node.reply()?))));
-        fit_in_half(free.collect(), scheme).min(by_quota.unwrap_or(u64::MAX))
+        fit_in_half_of_free_space(free.collect(), scheme).min(by_quota.unwrap_or(u64::MAX))
     }
 }
 
@@ -232,14 +260,14 @@ pub(crate) struct SparseStripe {
     pub(crate) dead: u64,
 }
 
-/// Picks the stripes that free the most per byte moved, moving at most `room` bytes in total.
-pub(crate) fn worth_moving(mut stripes: Vec<SparseStripe>, mut room: u64) -> impl Iterator<Item = SparseStripe> {
+/// Picks the stripes that free the most per byte moved, moving at most `budget` bytes in total.
+pub(crate) fn worth_moving(mut stripes: Vec<SparseStripe>, mut budget: u64) -> impl Iterator<Item = SparseStripe> {
     // The key is the ratio of live to dead bytes, as a fixed-point number.
     stripes.sort_by_key(|stripe| stripe.live.saturating_mul(1 << 20) / stripe.dead.max(1));
     stripes.into_iter().filter(move |stripe| {
-        let fits = stripe.live <= room;
+        let fits = stripe.live <= budget;
         if fits {
-            room -= stripe.live;
+            budget -= stripe.live;
         }
         fits
     })
@@ -249,20 +277,25 @@ pub(crate) fn worth_moving(mut stripes: Vec<SparseStripe>, mut room: u64) -> imp
 /// is used.
 #[must_use]
 pub(crate) fn free_on_nodes(nodes: &[NodeStatus], scheme: Scheme) -> u64 {
-    fit_with_full_parity(free_per_node(nodes), scheme)
+    fit_with_full_parity(shard_space_from_replies(nodes), scheme)
 }
 
-fn free_per_node(nodes: &[NodeStatus]) -> Vec<u64> {
+/// Returns the free shard bytes of each node that has answered and is not leaving.
+fn shard_space_from_replies(nodes: &[NodeStatus]) -> Vec<u64> {
     let staying = nodes.iter().filter(|node| !node.record.leaving && node.answer.is_some());
     staying.map(|node| free_shard_space(&node.record, node.reply())).collect()
 }
 
 /// Returns the file bytes that uploads can store in the nodes' `free` space. Once the small nodes are full, uploads
 /// continue with less parity.
-fn room_for_puts(free: Vec<u64>, scheme: Scheme) -> u64 {
-    let whole = fit_with_full_parity(free.clone(), scheme);
-    let left = free.into_iter().map(|free| free.saturating_sub(whole / scheme.k() as u64));
-    whole.saturating_add(capacity_for_stripes(left.collect(), scheme.k(), scheme.degraded_minimum()))
+fn fit_with_reduced_parity(free: Vec<u64>, scheme: Scheme) -> u64 {
+    let with_full_parity = fit_with_full_parity(free.clone(), scheme);
+    let remaining_space = free.into_iter().map(|free| free.saturating_sub(with_full_parity / scheme.k() as u64));
+    with_full_parity.saturating_add(capacity_for_stripes(
+        remaining_space.collect(),
+        scheme.k(),
+        scheme.degraded_minimum(),
+    ))
 }
 
 /// File bytes that fit into the nodes' `free` space. No node takes more than one shard of each stripe.
@@ -271,11 +304,11 @@ fn fit_with_full_parity(free: Vec<u64>, scheme: Scheme) -> u64 {
 }
 
 /// File bytes that fit into half of the nodes' `free` space. Each shard of a stripe needs its own node.
-fn fit_in_half(mut free: Vec<u64>, scheme: Scheme) -> u64 {
+fn fit_in_half_of_free_space(mut free: Vec<u64>, scheme: Scheme) -> u64 {
     free.sort_unstable();
     // Divide the nodes into groups that can each hold a stripe, the largest first. A group's smallest node limits it.
-    let least = free.rchunks_exact(scheme.degraded_minimum()).map(|nodes| nodes[0] / 2);
-    least.fold(0, u64::saturating_add).saturating_mul(scheme.k() as u64)
+    let usable_per_group = free.rchunks_exact(scheme.degraded_minimum()).map(|nodes| nodes[0] / 2);
+    usable_per_group.fold(0, u64::saturating_add).saturating_mul(scheme.k() as u64)
 }
 
 /// How much an upload may still store.
@@ -290,10 +323,11 @@ pub(crate) enum QuotaAllowance {
 }
 
 impl QuotaAllowance {
-    /// Asks the cluster for the quota, and subtracts `open`, the file bytes that are buffered but not sent yet.
-    pub(crate) async fn ask(cluster: &Cluster, vault: VaultId, scheme: Scheme, open: usize) -> Self {
+    /// Asks the cluster for the quota, and subtracts `buffered_bytes`, the file bytes that are buffered but not sent
+    /// yet.
+    pub(crate) async fn ask(cluster: &Cluster, vault: VaultId, scheme: Scheme, buffered_bytes: usize) -> Self {
         match quota_of(cluster, vault).await {
-            Some(quota) => Self::Left(quota.free_bytes(scheme).saturating_sub(open as u64), quota),
+            Some(quota) => Self::Left(quota.free_bytes(scheme).saturating_sub(buffered_bytes as u64), quota),
             None => Self::Any,
         }
     }
@@ -370,14 +404,14 @@ mod tests {
 
     #[test]
     fn one_full_node_does_not_stop_puts() {
-        let room = |free: &[u64]| room_for_puts(free.to_vec(), Scheme::new(2, 2).unwrap());
+        let room = |free: &[u64]| fit_with_reduced_parity(free.to_vec(), Scheme::new(2, 2).unwrap());
         assert_eq!([room(&[100; 6]), room(&[10, 100, 100, 100]), room(&[0, 100, 100, 100])], [300, 200, 200]);
         assert_eq!(room(&[0, 0, 100, 100]), 0);
     }
 
     #[test]
     fn one_large_disk_among_full_ones_adds_no_space() {
-        let room = |free: &[u64]| fit_in_half(free.to_vec(), Scheme::new(2, 2).unwrap());
+        let room = |free: &[u64]| fit_in_half_of_free_space(free.to_vec(), Scheme::new(2, 2).unwrap());
         assert_eq!([room(&[100; 6]), room(&[9000, 100, 10, 0]), room(&[9000, 9000])], [200, 10, 0]);
     }
 }

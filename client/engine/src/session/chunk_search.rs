@@ -2,7 +2,8 @@
 //! it opened or edited before the prune.
 //!
 //! A small file's entry references its chunks directly. A large file's entry references a *chunk list*, which is stored
-//! separately. The search reads trees and chunk lists, but no file data.
+//! separately. The search reads trees and chunk lists, but no file data. A *state* is the vault's live files and
+//! snapshots as of one read of its heads.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -25,21 +26,28 @@ impl ChunkLocations {
     /// Returns whether a search for these entries in `state` would find nothing more.
     #[must_use]
     pub(crate) fn covers(&self, state: &State, entries: &[&Entry]) -> bool {
+        let is_complete = self.live_set.is_some();
         let mut wanted = entries.iter().flat_map(|entry| top_level_refs(entry));
-        self.live_set.is_some() && self.live_set == state.live_set && wanted.all(|item| self.sought.contains(&item.id))
+        is_complete && self.live_set == state.live_set && wanted.all(|item| self.sought.contains(&item.id))
     }
 }
 
 /// A search in progress.
 struct ChunkSearch<'a> {
     reader: &'a Reader,
-    /// The result so far. Its `live_set` is cleared if a part cannot be read, which marks it as incomplete.
     found: ChunkLocations,
     missing: HashSet<ChunkId>,
     /// The tree nodes that were searched. Snapshots share most of theirs.
     visited: HashSet<ChunkId>,
-    /// Files that have chunk lists. Only the newest `MAX_SEARCHED_LISTS` are searched.
-    listed: Vec<Entry>,
+    /// Only the newest `MAX_SEARCHED_LISTS` of these are searched.
+    files_with_lists: Vec<Entry>,
+}
+
+/// A file's references, without the chunks that the search has found already.
+struct UnfoundRefs {
+    refs: Vec<ChunkRef>,
+    /// False if one of the file's chunk lists is lost.
+    is_complete: bool,
 }
 
 impl SnapshotList<'_> {
@@ -51,28 +59,32 @@ impl SnapshotList<'_> {
         let reader = &self.session.reader(state);
         let missing = sought.clone();
         let found = ChunkLocations { live_set: state.live_set, sought, by_id: HashMap::new() };
-        let mut search = ChunkSearch { reader, found, missing, visited: HashSet::new(), listed: Vec::new() };
+        let mut search = ChunkSearch { reader, found, missing, visited: HashSet::new(), files_with_lists: Vec::new() };
         // Files that a mount is still writing are not among the live files yet.
         for record in UnpublishedUpload::all(self.session, state).await? {
             search.record_found(top_level_refs(&record.entry));
         }
         // Search the live files for the entries' direct references. Read an entry's old chunk lists only if that fails,
         // because they may be deleted, and such a read is slow to fail.
-        search.tree(&state.root).await?;
+        search.search_tree(&state.root).await?;
         for entry in entries {
-            if search.found.entry(entry).is_none() {
-                let chunks = search.references(entry).await?.0;
-                search.missing.extend(chunks.iter().map(|chunk| chunk.id));
+            let is_located = search.found.entry(entry).is_some();
+            if !is_located {
+                let unfound = search.unfound_refs(entry).await?;
+                search.missing.extend(unfound.refs.iter().map(|chunk| chunk.id));
             }
         }
         search.search_lists().await?;
         if !search.missing.is_empty() {
-            let (listed, unlisted) = self.readable(state).await?;
-            if unlisted.lost > 0 {
-                search.found.live_set = None;
+            let (snapshots, unreadable) = self.readable(state).await?;
+            if unreadable.lost > 0 {
+                search.mark_incomplete();
             }
-            for kept in listed.iter().filter(|kept| kept.by.is_none() || self.trusts(kept)) {
-                search.tree(&kept.snapshot.files).await?;
+            for listed in &snapshots {
+                let is_by_guest = listed.by.is_some();
+                if !is_by_guest || self.trusts(listed) {
+                    search.search_tree(&listed.snapshot.files).await?;
+                }
             }
         }
         Ok(search.found)
@@ -80,6 +92,10 @@ impl SnapshotList<'_> {
 }
 
 impl ChunkSearch<'_> {
+    /// Records that lost data could not be searched. A result without a live set is never reused for a later search.
+    fn mark_incomplete(&mut self) {
+        self.found.live_set = None;
+    }
     /// Records the locations of those `items` that are still missing.
     fn record_found(&mut self, items: &[ChunkRef]) {
         for item in items.iter().filter(|item| self.missing.remove(&item.id)) {
@@ -88,67 +104,73 @@ impl ChunkSearch<'_> {
     }
 
     /// Searches the references in a tree's entries, and collects the files that have chunk lists.
-    async fn tree(&mut self, root: &Root) -> Result<(), SessionError> {
+    async fn search_tree(&mut self, root: &Root) -> Result<(), SessionError> {
         let reader = self.reader;
         let mut walk = Walk::new(&reader.shared.keys, root);
         while !self.missing.is_empty() {
-            let next = walk.next_new(reader, |node| !self.visited.insert(node.id)).await;
-            // The outer `None` is a lost subtree, and the inner one is the end of the tree.
-            match unless_lost(next.map_err(SessionError::from))? {
-                Some(None) => break,
-                Some(Some(TreeItem::Subtree(..))) => {}
-                Some(Some(TreeItem::Entry(_, entry))) => {
-                    self.record_found(top_level_refs(&entry));
-                    if matches!(entry.content, Content::List { .. }) {
-                        self.listed.push(entry);
-                    }
-                    if self.listed.len() >= 2 * MAX_SEARCHED_LISTS {
-                        self.keep_newest();
-                    }
-                }
-                None => {
-                    walk.skip();
-                    self.found.live_set = None;
-                }
+            let read = walk.next_new(reader, |node| !self.visited.insert(node.id)).await;
+            let Some(next_item) = unless_lost(read.map_err(SessionError::from))? else {
+                // The subtree is lost.
+                walk.skip();
+                self.mark_incomplete();
+                continue;
+            };
+            match next_item {
+                Some(TreeItem::Entry(_, entry)) => self.search_entry(entry),
+                Some(TreeItem::Subtree(..)) => {}
+                None => break,
             }
         }
         Ok(())
     }
 
-    fn keep_newest(&mut self) {
-        self.listed.sort_by_key(|entry| Reverse(entry.mtime_ns));
-        self.listed.truncate(MAX_SEARCHED_LISTS);
+    /// Searches an entry's direct references, and remembers the entry if it has a chunk list.
+    fn search_entry(&mut self, entry: Entry) {
+        self.record_found(top_level_refs(&entry));
+        if matches!(entry.content, Content::List { .. }) {
+            self.files_with_lists.push(entry);
+        }
+        // Let the collection grow to twice its limit, so that it is rarely sorted.
+        if self.files_with_lists.len() >= 2 * MAX_SEARCHED_LISTS {
+            self.keep_newest_files();
+        }
+    }
+
+    fn keep_newest_files(&mut self) {
+        self.files_with_lists.sort_by_key(|entry| Reverse(entry.mtime_ns));
+        self.files_with_lists.truncate(MAX_SEARCHED_LISTS);
     }
 
     /// Searches the chunk lists of the newest collected files.
     async fn search_lists(&mut self) -> Result<(), SessionError> {
-        self.keep_newest();
-        for entry in std::mem::take(&mut self.listed) {
+        self.keep_newest_files();
+        for entry in std::mem::take(&mut self.files_with_lists) {
             if self.missing.is_empty() {
                 break;
             }
-            let (items, is_complete) = self.references(&entry).await?;
-            self.record_found(&items);
-            if !is_complete {
-                self.found.live_set = None;
+            let unfound = self.unfound_refs(&entry).await?;
+            self.record_found(&unfound.refs);
+            if !unfound.is_complete {
+                self.mark_incomplete();
             }
         }
         Ok(())
     }
 
-    /// Returns a file's references that have not been found, and whether all its lists could be read.
-    async fn references(&self, entry: &Entry) -> Result<(Vec<ChunkRef>, bool), SessionError> {
+    /// Reads a file's chunk lists, and returns the references in them that have not been found.
+    async fn unfound_refs(&self, entry: &Entry) -> Result<UnfoundRefs, SessionError> {
         let mut references = ContentRefs::of(entry);
-        let mut items = Vec::new();
-        let mut is_complete = true;
+        let mut unfound = UnfoundRefs { refs: Vec::new(), is_complete: true };
         loop {
+            // A reference of depth 0 points to file data, and a deeper one to a chunk list, which is never skipped.
             let is_found = |item: &ChunkRef, depth| depth == 0 && self.found.by_id.contains_key(&item.id);
-            let next = references.next_new(self.reader, &self.reader.shared.keys, is_found).await;
-            match unless_lost(next.map_err(SessionError::from))? {
-                Some(Some((item, _))) => items.push(item),
-                Some(None) => return Ok((items, is_complete)),
-                None => is_complete = false,
-            }
+            let read = references.next_new(self.reader, &self.reader.shared.keys, is_found).await;
+            let Some(next_ref) = unless_lost(read.map_err(SessionError::from))? else {
+                unfound.is_complete = false;
+                continue;
+            };
+            let Some((item, _)) = next_ref else { return Ok(unfound) };
+            unfound.refs.push(item);
         }
     }
 }

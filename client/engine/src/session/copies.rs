@@ -31,9 +31,9 @@ impl Session {
     pub fn from_folders<'a>(
         env: &'a Environment,
         sources: FolderSources,
-        opener: FolderCredentials<'a>,
+        credentials: FolderCredentials<'a>,
     ) -> BoxFuture<'a, Result<Session, CopyUpdateError>> {
-        Box::pin(open::open(env, sources, opener))
+        Box::pin(open::open(env, sources, credentials))
     }
 }
 

@@ -45,8 +45,8 @@ pub struct Environment {
     pub speed: RateLimits,
     /// A node address from the user, for when the known addresses are missing or outdated.
     pub node: Option<NodeAddress>,
-    /// Set this if the session makes only a few requests. It then skips path MTU discovery, which costs both sides as
-    /// much as many replies.
+    /// Set this if the session makes only a few requests. It then skips path MTU discovery, whose probes would cost
+    /// both sides more than those requests do.
     pub brief: bool,
 }
 

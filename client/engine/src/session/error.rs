@@ -68,7 +68,7 @@ pub enum SessionError {
     /// Data could not be stored.
     #[error("{}", put_failure_message(.0))]
     Put(PutError),
-    /// Data is currently unavailable.
+    /// Data is currently unavailable. If no node was asked, the session reads only from local folders.
     #[error("{}: {}", .0, if matches!(.0, ReadError::NotFound { asked: 0, .. }) { FOLDERS_ADVICE } else { NODES_ADVICE })]
     Read(ReadError),
     /// Stored bytes are damaged or of another version, or changes break a limit.
@@ -191,7 +191,8 @@ pub enum SessionError {
     /// The vault's keys cannot change once more.
     #[error("this vault's keys cannot change any more: 'potluck vault move' leads into a new vault")]
     NoEpochLeft,
-    /// The nodes keep no state from before the given time.
+    /// The nodes keep no state from before the requested time. The field is when their history begins, in milliseconds
+    /// since 1970, or `None` if they keep none.
     #[error("{}", no_history_message(*.0))]
     NoHistory(Option<u64>),
     /// Another computer backs up with the same device token.

@@ -43,8 +43,8 @@ impl Keyring {
         let mut opened = self.opened.lock();
         let Some(vault_policy) = table.vault_states().vault_policy(&self.keys.vault()) else { return Ok(None) };
         if opened.as_ref().is_none_or(|(known, _)| known != vault_policy) {
-            let bearer = self.secret.get().map_or(RosterKey::Device(&self.device), RosterKey::Owner);
-            let read = Roster::open(&vault_policy.keys, vault_policy.epoch, bearer)
+            let roster_key = self.secret.get().map_or(RosterKey::Device(&self.device), RosterKey::Owner);
+            let read = Roster::open(&vault_policy.keys, vault_policy.epoch, roster_key)
                 .map_err(unreadable("the list of devices"))?;
             let (roster, seed) = read.ok_or(SessionError::NoKeysForDevice)?;
             self.keys.add_epoch(vault_policy.epoch, &seed);
@@ -57,14 +57,14 @@ impl Keyring {
     /// policy.
     pub(super) fn derive_keys_for(&self, heads: &[SignedHead]) {
         for head in heads {
-            let epoch =
-                RootPointer::epoch(&head.root).filter(|it| *it > self.keys.newest_epoch().epoch && *it <= LAST_EPOCH);
+            let epoch = RootPointer::epoch(&head.root)
+                .filter(|epoch| *epoch > self.keys.newest_epoch().epoch && *epoch <= LAST_EPOCH);
             // Accept the epoch only if the head really decrypts with its keys. A thief may name any epoch, and no other
             // device could read what this one then encrypted in it.
-            if let Some((words, epoch)) = self.secret.get().zip(epoch)
-                && RootPointer::open(&words.keys_until(epoch), &head.root).is_ok()
+            if let Some((secret, epoch)) = self.secret.get().zip(epoch)
+                && RootPointer::open(&secret.keys_until(epoch), &head.root).is_ok()
             {
-                self.keys.add_epoch(epoch, &words.epoch_seed(epoch));
+                self.keys.add_epoch(epoch, &secret.epoch_seed(epoch));
             }
         }
     }
@@ -72,14 +72,14 @@ impl Keyring {
     /// Returns the name of a revoked device that has this roster's keys.
     pub(super) fn revoked_key_holder<'a>(&self, roster: &'a Roster) -> Option<&'a String> {
         let table = self.cluster.members().table();
-        let leaks =
+        let is_revoked_holder =
             |device| roster.holders.contains_key(&device) && table.vault_states().distrusts(self.keys.vault(), device);
-        roster.devices.iter().find(|(_, cert)| leaks(cert.device())).map(|(name, _)| name)
+        roster.devices.iter().find(|(_, cert)| is_revoked_holder(cert.device())).map(|(name, _)| name)
     }
 
     /// Fails if a revoked device could decrypt new data.
     pub(super) fn may_seal(&self) -> Result<(), SessionError> {
-        let leak = self.load_roster()?.and_then(|roster| self.revoked_key_holder(&roster).cloned());
-        leak.map_or(Ok(()), |device| Err(SessionError::KeysExposed { device }))
+        let revoked_holder = self.load_roster()?.and_then(|roster| self.revoked_key_holder(&roster).cloned());
+        revoked_holder.map_or(Ok(()), |device| Err(SessionError::KeysExposed { device }))
     }
 }

@@ -1,8 +1,9 @@
-//! Determines which stripes a state references, for prunes and checks, and loads the live sets that list them.
+//! Determines which stripes are *live*, that is, referenced by a *state* (the vault's files and snapshots as of one
+//! read of its heads). Prunes and checks need that. This module also loads the live sets that list such stripes.
 //!
-//! A *survey* of some trees computes their *footprint*: the byte ranges that they reference in each stripe. The local
-//! catalog has nearly all of that information, and each stripe's *facts* (a summary of its header). The nodes are only
-//! asked whether they still have the stripes.
+//! A *survey* walks some trees and computes their *footprint*: the byte ranges that they reference in each stripe. The
+//! local catalog has nearly all of that information, and each stripe's *facts* (a summary of its header). The nodes are
+//! only asked whether they still have the stripes.
 
 pub mod footprints;
 
@@ -17,6 +18,7 @@ use potluck_proto::live_set::LiveSet;
 use potluck_proto::stripe::SignedHeader;
 
 use crate::cluster::ReadError;
+use crate::cluster::missing::MissingStripes;
 use crate::local::catalog::stripes::StripeFacts;
 use crate::session::read::footprint::Footprint;
 use crate::session::read::survey::TreeSurvey;
@@ -37,14 +39,14 @@ const CHECK_ALL_LIMIT: usize = 1024;
 /// pruning repeatedly.
 pub(crate) const MAX_RESTARTS: usize = 3;
 
-/// Finds the stripes that a state needs, and protects them from garbage collection.
+/// A handle for finding the stripes that a state needs, and for loading live sets.
 #[derive(Clone, Copy)]
 pub struct Liveness<'a> {
     pub(crate) session: &'a Session,
 }
 
 impl Session {
-    /// Returns the handle for finding and protecting the stripes that a state needs.
+    /// Returns the handle for finding the stripes that a state needs.
     #[must_use]
     pub fn liveness(&self) -> Liveness<'_> {
         Liveness { session: self }
@@ -58,7 +60,7 @@ pub(crate) struct NeededStripes {
     /// The tree nodes and chunk lists that cannot be read from the cluster now.
     pub(crate) broken: Vec<UnreadablePart>,
     /// The referenced stripes that no node has, among those that were checked.
-    vanished: HashSet<StripeId>,
+    on_no_node: HashSet<StripeId>,
     /// Some of the metadata cannot be read, or some stripe has too few shards on the nodes that answer.
     pub(crate) lacks_data: bool,
 }
@@ -69,11 +71,18 @@ impl<'a> Liveness<'a> {
     /// cannot be read.
     pub(crate) async fn pruned_since(self, state: &State) -> Option<State> {
         if self.session.copies().has_only_folders() {
+            // The session reads local folders instead of a cluster, so no prune can interfere.
             return None;
         }
-        let newest = self.session.state().await.ok().filter(|newest| !newest.has_unmerged_owner)?;
+        let newest = self.session.state().await.ok()?;
+        if newest.has_unmerged_owner {
+            // The commit of a device with full rights cannot be read, so this is not the whole newest state.
+            return None;
+        }
         let is_newer = newest.vector.compare(&state.vector) == Causality::After;
-        (is_newer && (newest.live_set.is_none() || newest.live_set != state.live_set)).then_some(newest)
+        // Each prune publishes a new live set. If the newest state's is unknown, assume that it is new.
+        let may_be_pruned = newest.live_set.is_none() || newest.live_set != state.live_set;
+        (is_newer && may_be_pruned).then_some(newest)
     }
 
     /// Returns the stripes that a state and its snapshots reference.
@@ -81,33 +90,48 @@ impl<'a> Liveness<'a> {
         self.needed_by(&self.session.reader(state).with_catalog(), all_trees(&state.root, &state.snapshots)).await
     }
 
-    /// Surveys trees, and asks the nodes about the stripes that hold their metadata. It asks about all stripes if there
-    /// are few, or if the nodes report any missing data.
+    /// Surveys trees, and asks the nodes whether they still have the referenced stripes.
     pub(crate) fn needed_by(self, reader: &'a Reader, trees: LabeledRoots) -> BoxFuture<'a, NeededStripes> {
         Box::pin(async move {
             let mut survey = reader.survey(trees.clone()).await;
-            let checks_all = survey.footprint.iter().len() <= CHECK_ALL_LIMIT
-                || self.session.cluster().auditor().has_lost_data(self.session.vault_id()).await;
-            let asked =
-                survey.footprint.iter().filter(|(_, used)| checks_all || used.has_objects).map(|(stripe, _)| *stripe);
-            let missing =
-                self.session.cluster().auditor().find_missing_on_reachable(&Vec::from_iter(asked)).await.stripes;
+            let missing = self.find_missing(&survey.footprint).await;
 
-            // The catalog may have supplied metadata that the cluster has lost. If so, survey again, bypassing the
-            // catalog for those stripes.
-            let hidden =
-                survey.footprint.iter().filter(|(stripe, used)| used.has_objects && missing.contains_key(stripe));
-            if self.session.inner.fetcher.mark_suspect(hidden.map(|(stripe, _)| *stripe)) {
+            // The catalog may have supplied metadata that the cluster has lost. If so, mark those stripes as suspect,
+            // which bypasses the catalog for them, and survey again.
+            let lost_metadata = survey
+                .footprint
+                .iter()
+                .filter(|(stripe, used)| used.has_objects && missing.stripes.contains_key(stripe));
+            let has_new_suspects = self.session.inner.fetcher.mark_suspect(lost_metadata.map(|(stripe, _)| *stripe));
+            if has_new_suspects {
+                // Free the first survey's memory before building the second.
                 drop(survey);
                 survey = reader.survey(trees).await;
             }
+
             let TreeSurvey { footprint, broken, .. } = survey;
-            let lacks_data = !missing.is_empty() || !broken.is_empty();
-            let vanished = missing.into_iter().filter_map(|(stripe, lacking)| lacking.is_none().then_some(stripe));
-            NeededStripes { footprint, broken, vanished: vanished.collect(), lacks_data }
+            let lacks_data = !missing.stripes.is_empty() || !broken.is_empty();
+            let mut on_no_node = HashSet::new();
+            for (stripe, lacking_shards) in missing.stripes {
+                // The number of lacking shards is unknown only if no node has any shard.
+                if lacking_shards.is_none() {
+                    on_no_node.insert(stripe);
+                }
+            }
+            NeededStripes { footprint, broken, on_no_node, lacks_data }
         })
     }
 
+    /// Asks the nodes about the footprint's stripes that hold metadata. It asks about all its stripes if there are few,
+    /// or if the nodes report any missing data.
+    async fn find_missing(self, footprint: &Footprint) -> MissingStripes {
+        let cluster = self.session.cluster();
+        let should_check_all =
+            footprint.iter().len() <= CHECK_ALL_LIMIT || cluster.auditor().has_lost_data(self.session.vault_id()).await;
+        let to_check =
+            footprint.iter().filter(|(_, used)| should_check_all || used.has_objects).map(|(stripe, _)| *stripe);
+        cluster.auditor().find_missing_on_reachable(&Vec::from_iter(to_check)).await
+    }
     /// Calls `visit` with each referenced stripe's live bytes and facts. The facts are `None` if no node has its
     /// header.
     pub(crate) async fn for_each_stripe(
@@ -116,15 +140,15 @@ impl<'a> Liveness<'a> {
         visit: &mut (dyn FnMut(StripeId, u64, Option<StripeFacts>) + Send),
     ) {
         let catalog = self.session.inner.fetcher.catalog();
-        let mut unknown = Vec::new();
+        let mut without_facts = Vec::new();
         for (stripe, used) in needed.footprint.iter() {
             tokio::task::consume_budget().await;
-            match catalog.facts(stripe).filter(|_| !needed.vanished.contains(stripe)) {
+            match catalog.facts(stripe).filter(|_| !needed.on_no_node.contains(stripe)) {
                 Some(facts) => visit(*stripe, used.bytes(), Some(facts)),
-                None => unknown.push(*stripe),
+                None => without_facts.push(*stripe),
             }
         }
-        let mut batches = self.headers(unknown).chunks(FACTS_BATCH_LEN);
+        let mut batches = self.headers(without_facts).chunks(FACTS_BATCH_LEN);
         while let Some(batch) = batches.next().await {
             let mut new_facts = Vec::new();
             for (stripe, header) in batch {
@@ -154,37 +178,38 @@ impl<'a> Liveness<'a> {
     /// Returns the `needed` stripes that a live set may let nodes delete: those that it does not list, and that are not
     /// known to be newer.
     pub(crate) fn unlisted_stripes(self, live_set: &LiveSet, needed: impl Iterator<Item = StripeId>) -> Vec<StripeId> {
-        // `born` is the number of the newest live set when the stripe was written. Only later live sets can free it.
-        let born = |stripe: &StripeId| self.session.inner.fetcher.catalog().facts(stripe).map_or(0, |facts| facts.born);
-        needed.filter(|stripe| !live_set.contains(stripe) && born(stripe) < live_set.number()).collect()
+        // A stripe's `born` is the number of the newest live set when it was written. Only later live sets can free it.
+        let live_set_at_write =
+            |stripe: &StripeId| self.session.inner.fetcher.catalog().facts(stripe).map_or(0, |facts| facts.born);
+        needed.filter(|stripe| !live_set.contains(stripe) && live_set_at_write(stripe) < live_set.number()).collect()
     }
 
-    /// Returns the live set that a head names by its number and hash. If it is new to the catalog, the catalog drops
-    /// the stripes that it omits.
-    pub(crate) async fn live_set_of(self, (_, list): (u64, Digest)) -> Result<LiveSet, SessionError> {
-        match self.session.inner.fetcher.catalog().live_set(&list) {
+    /// Returns the live set that a head names by its number and hash; the hash alone identifies it. If it is new to the
+    /// catalog, the catalog drops the stripes that it omits.
+    pub(crate) async fn live_set_of(self, (_number, hash): (u64, Digest)) -> Result<LiveSet, SessionError> {
+        match self.session.inner.fetcher.catalog().live_set(&hash) {
             Some(live_set) => Ok(live_set),
-            None => self.follow_in_catalog(list, self.fetch_live_set(list).await?).await,
+            None => self.follow_in_catalog(hash, self.fetch_live_set(hash).await?).await,
         }
     }
 
-    /// Saves a live set, whose hash is `list`, in the catalog. Drops from the catalog what it omits, except for the
+    /// Saves a live set, whose hash is `hash`, in the catalog. Drops from the catalog what it omits, except for the
     /// metadata that offline mounts need.
-    pub(crate) async fn follow_in_catalog(self, list: Digest, live_set: LiveSet) -> Result<LiveSet, SessionError> {
+    pub(crate) async fn follow_in_catalog(self, hash: Digest, live_set: LiveSet) -> Result<LiveSet, SessionError> {
         let catalog = self.session.inner.fetcher.catalog().clone();
-        let spared = self.session.offline().stripes_needed_offline().await;
-        let follow = move || {
-            catalog.follow_live_set(&list, &live_set, &spared);
+        let needed_offline = self.session.offline().stripes_needed_offline().await;
+        let save_and_evict = move || {
+            catalog.follow_live_set(&hash, &live_set, &needed_offline);
             live_set
         };
-        Ok(self.session.inner.executor.run(follow).await?)
+        Ok(self.session.inner.executor.run(save_and_evict).await?)
     }
 
-    /// Fetches a live set from the cluster. Its hash, `list`, is the id of the stripe that holds it.
-    pub(crate) async fn fetch_live_set(self, list: Digest) -> Result<LiveSet, SessionError> {
-        let list = StripeId(list.0);
-        let header = self.session.inner.cluster.reader().header(list).await?;
-        let data = self.session.inner.cluster.reader().read(list, 0..u64::from(header.data_len)).await?;
+    /// Fetches a live set from the cluster. Its `hash` is the id of the stripe that holds it.
+    pub(crate) async fn fetch_live_set(self, hash: Digest) -> Result<LiveSet, SessionError> {
+        let stripe = StripeId(hash.0);
+        let header = self.session.inner.cluster.reader().header(stripe).await?;
+        let data = self.session.inner.cluster.reader().read(stripe, 0..u64::from(header.data_len)).await?;
         Ok(LiveSet::decode(&data).map_err(unreadable("the list of the last prune"))?)
     }
 }

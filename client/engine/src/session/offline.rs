@@ -1,9 +1,14 @@
 //! Lets a mount work without the cluster, from the *offline state*: this computer's last commit of live files, or a
-//! newer state whose *names* (its tree nodes and chunk lists) are all in the catalog.
+//! newer state whose *metadata* (its tree nodes and chunk lists) is all in the catalog.
 //!
-//! The heads of that state are saved next to the disk cache. The catalog holds its commits and names, and keeps them
-//! even when a live set drops their stripes. A commit does not sync the saved heads, so a second file records the last
-//! state that is complete and survives a power cut.
+//! The heads of that state are saved next to the disk cache. The catalog holds its commits and metadata, and keeps them
+//! even when a live set drops their stripes. The heads are saved at these times:
+//!
+//! - when a mount first reads the vault (`save_initial_heads`);
+//! - after a commit of live files (`advance_offline_state`), and before a mount forgets the changes that it has
+//!   committed (`save_own_commit`). To keep commits fast, the file is not synced;
+//! - when all metadata of a state has been fetched (`save_durable_heads`). They then also go into a second file, which
+//!   survives a power cut.
 //!
 //! A mount's *staging* is the local folder with its uncommitted changes. Their *base* is the state on which they were
 //! made.
@@ -35,6 +40,11 @@ const NEWEST_HEADS_FILE: &str = "heads";
 /// The file in `cache/` with the heads of the last state that is complete and durable.
 const DURABLE_HEADS_FILE: &str = "durable-heads";
 
+/// The disk cache's index in `cache/`. It exists once this computer has mounted the vault.
+const CACHE_INDEX_FILE: &str = "index";
+
+/// The usual source of metadata. In a mount's session, which has a disk cache, it tries the catalog before the cluster.
+const CATALOG_THEN_CLUSTER: MetadataSource = MetadataSource::Cluster;
 /// The reason shown to users why a cached state may be stale.
 const CACHED_STATE_REASON: &str = "it is the last that this machine has read";
 
@@ -58,7 +68,8 @@ impl State {
         self.is_recalled
     }
 
-    /// Encodes the heads of the state's files, from which `Offline::files_of_heads` can rebuild them.
+    /// Encodes the heads that the state's live files come from. `Offline::files_of_heads` can rebuild the state from
+    /// them.
     pub(crate) fn encoded_heads(&self) -> Bytes {
         encode_heads(&self.file_heads).into()
     }
@@ -76,11 +87,11 @@ pub(crate) enum CommitEffect {
 fn encode_heads(heads: &[SignedHead]) -> Vec<u8> {
     let mut sorted: Vec<&Bytes> = heads.iter().map(SignedHead::bytes).collect();
     sorted.sort();
-    let mut all = Encoder::new();
+    let mut encoder = Encoder::new();
     for head in sorted {
-        all.bytes(head);
+        encoder.bytes(head);
     }
-    all.into_bytes()
+    encoder.into_bytes()
 }
 
 fn is_newer(left: &[SignedHead], right: &[SignedHead]) -> bool {
@@ -99,7 +110,7 @@ impl Offline<'_> {
     /// Returns the offline state, or `None` if the cache no longer has it.
     pub async fn last_state(self) -> Option<State> {
         for heads in self.offline_heads() {
-            if let Ok(state) = self.state_from_heads(heads, MetadataSource::Cluster).await {
+            if let Ok(state) = self.state_from_heads(heads, CATALOG_THEN_CLUSTER).await {
                 return Some(state);
             }
         }
@@ -108,7 +119,11 @@ impl Offline<'_> {
 
     /// Returns a state without files, on which a mount can show only its staged changes.
     pub async fn blank_state(self) -> Result<State, SessionError> {
-        self.state_from_heads(Vec::new(), MetadataSource::Cluster).await
+        self.state_from_heads(Vec::new(), CATALOG_THEN_CLUSTER).await
+    }
+
+    fn cache_folder(self) -> PathBuf {
+        self.cache_file("")
     }
 
     fn cache_file(self, name: &str) -> PathBuf {
@@ -122,19 +137,19 @@ impl Offline<'_> {
     /// Returns the sets of heads that a mount can start from, the newest first. After a power cut, the durable heads
     /// may be the newer ones.
     fn offline_heads(self) -> Vec<Vec<SignedHead>> {
-        let mut all = Vec::from_iter(
-            [NEWEST_HEADS_FILE, DURABLE_HEADS_FILE].into_iter().filter_map(|file| self.saved_heads(file)),
-        );
-        if matches!(&all[..], [newest, durable] if is_newer(durable, newest)) {
-            all.reverse();
+        let newest = self.saved_heads(NEWEST_HEADS_FILE);
+        let durable = self.saved_heads(DURABLE_HEADS_FILE);
+        match (newest, durable) {
+            (Some(newest), Some(durable)) if is_newer(&durable, &newest) => vec![durable, newest],
+            (newest, durable) => newest.into_iter().chain(durable).collect(),
         }
-        all
     }
 
     /// Returns whether this session keeps the offline state up to date. A computer that has never mounted has none, and
     /// a backup-only device needs one only for its own mount.
     pub(crate) fn has_offline_state(self) -> bool {
-        self.session.inner.fetcher.has_disk() || (!self.session.is_guest() && self.cache_file("index").exists())
+        let has_ever_mounted = || self.cache_file(CACHE_INDEX_FILE).exists();
+        self.session.inner.fetcher.has_disk() || (!self.session.is_guest() && has_ever_mounted())
     }
 
     /// Enables the encrypted disk cache for up to `bytes` of file contents, in `cache/` of the vault's folder, and
@@ -142,19 +157,20 @@ impl Offline<'_> {
     ///
     /// Only the first call has an effect, and 0 does nothing. After an error, reads work without the cache.
     pub fn cache_on_disk(self, bytes: u64) -> io::Result<()> {
+        // A session that reads only local folders, and no cluster, gains nothing from a cache.
         let bytes = if self.session.copies().has_only_folders() { 0 } else { bytes };
-        self.session.inner.fetcher.cache_on_disk(&self.cache_file(""), bytes)
+        self.session.inner.fetcher.cache_on_disk(&self.cache_folder(), bytes)
     }
 
     /// Like `cache_on_disk`, with the limit of the last mount. Does nothing if there is no cache.
     pub fn reopen_cache(self) -> io::Result<()> {
-        last_limit(&self.cache_file("")).map_or(Ok(()), |bytes| self.cache_on_disk(bytes))
+        last_limit(&self.cache_folder()).map_or(Ok(()), |bytes| self.cache_on_disk(bytes))
     }
 
     /// Rebuilds a state from the result of `State::encoded_heads`. Returns `None` if these are not heads of this vault.
     pub(crate) async fn files_of_heads(self, encoded: &[u8]) -> Result<Option<State>, SessionError> {
         let Some(heads) = self.decode_heads(encoded) else { return Ok(None) };
-        Ok(Some(self.state_from_heads(heads, MetadataSource::Cluster).await?))
+        Ok(Some(self.state_from_heads(heads, CATALOG_THEN_CLUSTER).await?))
     }
 
     fn decode_heads(self, bytes: &[u8]) -> Option<Vec<SignedHead>> {
@@ -170,14 +186,14 @@ impl Offline<'_> {
         Some(heads)
     }
 
-    /// Makes `state` the offline state if there is none yet. A state that lacks some names is better than none.
+    /// Makes `state` the offline state if there is none yet. A state that lacks some metadata is better than none.
     pub(crate) fn save_initial_heads(self, state: &State) {
         if self.session.inner.fetcher.has_disk() && !self.cache_file(NEWEST_HEADS_FILE).exists() {
             self.save_heads(&state.newest_heads);
         }
     }
 
-    /// Makes a state that contains this mount's commit the offline state, even if names from other devices are still
+    /// Makes a state that contains this mount's commit the offline state, even if metadata from other devices is still
     /// missing. The staging is about to forget the committed changes, and an older state would hide them.
     pub(crate) fn save_own_commit(self, state: &State) {
         if self.session.inner.fetcher.has_disk() {
@@ -192,7 +208,7 @@ impl Offline<'_> {
         self.session.inner.fetcher.has_disk().then(|| self.session.inner.executor.start(move || catalog.sync()))
     }
 
-    /// Advances the offline state to the heads of an acknowledged commit, and schedules fetching their names.
+    /// Advances the offline state to the heads of an acknowledged commit, and schedules fetching their metadata.
     pub(crate) fn advance_offline_state(self, heads: Vec<SignedHead>, effect: CommitEffect) {
         // A guest's head is not a whole state.
         if self.session.is_guest() || !self.has_offline_state() {
@@ -229,7 +245,7 @@ impl Offline<'_> {
         }
     }
 
-    /// Like `save_heads`, for a state whose names are all in the catalog. Also makes the state survive a power cut.
+    /// Like `save_heads`, for a state whose metadata is all in the catalog. Also makes the state survive a power cut.
     async fn save_durable_heads(self, heads: Vec<SignedHead>) -> Result<(), SessionError> {
         let session = self.session.clone();
         let save = move || {
@@ -237,7 +253,7 @@ impl Offline<'_> {
             let synced = catalog.sync();
             session.offline().save_heads(&heads);
             synced?;
-            // After a fault, such as a full disk, the catalog may lack some of the names.
+            // After a fault, such as a full disk, the catalog may lack some of the metadata.
             if catalog.first_fault().is_some() || !session.offline().is_behind(DURABLE_HEADS_FILE, &heads) {
                 return Ok(());
             }
@@ -255,9 +271,12 @@ impl Offline<'_> {
         heads: Vec<SignedHead>,
         source: MetadataSource,
     ) -> Result<State, SessionError> {
-        Ok(self.state_and_origin_from_heads(heads, source).await?.0)
+        let (state, _) = self.state_and_origin_from_heads(heads, source).await?;
+        Ok(state)
     }
 
+    /// Like `state_from_heads`, and also returns the state's *origin*: the heads and the commits' stripes that it came
+    /// from.
     async fn state_and_origin_from_heads(
         self,
         heads: Vec<SignedHead>,
@@ -267,9 +286,7 @@ impl Offline<'_> {
         let stale = Some(StaleReason::TooFew { answered: 0, needed: 1, replicas: 0, down: 0 });
         let heads = Heads { heads, stale, behind: false, rollback: None, drops_unreadable: false };
         let (state, origin) = Box::pin(self.session.history().state_and_origin(&heads, source)).await?;
-        Ok((
-            State { freshness: Freshness::PossiblyStale(CACHED_STATE_REASON.into()), is_recalled: true, ..state },
-            origin,
-        ))
+        let freshness = Freshness::PossiblyStale(CACHED_STATE_REASON.into());
+        Ok((State { freshness, is_recalled: true, ..state }, origin))
     }
 }

@@ -1,5 +1,8 @@
-//! Reads a vault's earlier states from the old heads that its replicas keep, for undo and for recovery after a theft.
-//! The nodes timestamp these heads, so no device can backdate one. A *moment* is one such head with its time.
+//! Reads a vault's *history*, the earlier commits whose heads its replicas keep, for undo and for recovery after a
+//! theft. The nodes timestamp these heads, so no device can backdate one.
+//!
+//! A *state* is the vault's files and snapshots as of some commits. A *guest* is a device whose commits contain only
+//! its own snapshots.
 
 use std::collections::BTreeSet;
 
@@ -42,7 +45,7 @@ impl PastCommit {
 #[derive(Clone)]
 pub struct CommitLog {
     session: Session,
-    moments: Vec<PastCommit>,
+    commits: Vec<PastCommit>,
     source: MetadataSource,
 }
 
@@ -53,17 +56,19 @@ impl VaultHistory<'_> {
     }
 }
 
+/// Implements `VaultHistory::past`.
 pub(crate) async fn past(session: &Session) -> CommitLog {
-    // `delay_elapsed` is the number of the newest live set whose grace period has elapsed.
-    let (heads, delay_elapsed) = session.cluster().heads().history(session.vault_id()).await;
-    let mut next_ms = 0;
-    let moments = heads.into_iter().map(|(time_ms, head)| {
+    // The second result is the number of the newest live set whose grace period has elapsed.
+    let (heads, last_expired_live_set) = session.cluster().heads().history(session.vault_id()).await;
+    let mut commits = Vec::with_capacity(heads.len());
+    let mut first_unused_ms = 0;
+    for (received_ms, head) in heads {
         // Make the times unique, so that each identifies one commit.
-        let time_ms = time_ms.max(next_ms);
-        next_ms = time_ms.saturating_add(1);
-        PastCommit { time_ms, is_pruned: head.live_set < delay_elapsed, head }
-    });
-    CommitLog { session: session.clone(), moments: moments.collect(), source: MetadataSource::Cluster }
+        let time_ms = received_ms.max(first_unused_ms);
+        first_unused_ms = time_ms.saturating_add(1);
+        commits.push(PastCommit { time_ms, is_pruned: head.live_set < last_expired_live_set, head });
+    }
+    CommitLog { session: session.clone(), commits, source: MetadataSource::Cluster }
 }
 
 impl CommitLog {
@@ -75,106 +80,125 @@ impl CommitLog {
     /// The commits that are kept, oldest first.
     #[must_use]
     pub fn moments(&self) -> &[PastCommit] {
-        &self.moments
+        &self.commits
     }
 
-    /// Returns the time of the oldest state that an owner's device committed.
+    /// Returns the commits that are not a guest's and whose data is not pruned, oldest first.
+    fn restorable_commits(&self) -> impl DoubleEndedIterator<Item = &PastCommit> {
+        self.commits.iter().filter(|commit| !commit.is_guests() && !commit.is_pruned)
+    }
+
+    /// Returns the time of the oldest commit that is not a guest's.
     #[must_use]
     pub(crate) fn begins_ms(&self) -> Option<u64> {
-        self.moments.iter().find(|moment| !moment.is_guests()).map(|moment| moment.time_ms)
+        self.commits.iter().find(|commit| !commit.is_guests()).map(|commit| commit.time_ms)
     }
 
-    /// Returns the time of the last state before the first prune whose deletion grace period is still running.
+    /// Returns the time to go back to in order to undo every prune that is still in its grace period. That is the time
+    /// of the last commit before the first such prune.
     #[must_use]
     pub(crate) fn before_prunes_ms(&self) -> Option<u64> {
-        let mut kept = self.moments.iter().filter(|it| !it.is_guests() && !it.is_pruned).peekable();
-        let live_set = kept.peek()?.head.live_set;
-        kept.take_while(|it| it.head.live_set == live_set).last().map(|it| it.time_ms)
+        // Each prune starts a new live set.
+        let oldest_live_set = self.restorable_commits().next()?.head.live_set;
+        let before_next_prune = self.restorable_commits().take_while(|commit| commit.head.live_set == oldest_live_set);
+        before_next_prune.last().map(|commit| commit.time_ms)
     }
 
     /// Returns the heads that were current at this time. Fails if the history begins later.
     pub(crate) fn heads_at(&self, time_ms: u64) -> Result<Vec<SignedHead>, SessionError> {
         let begins_ms = self.begins_ms();
-        if begins_ms.is_none_or(|first| first > time_ms) {
+        if begins_ms.is_none_or(|begins_ms| begins_ms > time_ms) {
             return Err(SessionError::NoHistory(begins_ms));
         }
-        let mut heads = HeadSet::default();
-        for moment in self.moments.iter().filter(|moment| moment.time_ms <= time_ms) {
-            let _ = heads.offer(moment.head.clone());
+        // The set keeps only the heads that no other head supersedes.
+        let mut current_heads = HeadSet::default();
+        for commit in self.commits.iter().filter(|commit| commit.time_ms <= time_ms) {
+            let _ = current_heads.offer(commit.head.clone());
         }
-        Ok(heads.iter().cloned().collect())
+        Ok(current_heads.iter().cloned().collect())
     }
 
     /// Returns the vault as it was at this time, or at the last earlier time that is kept.
     pub async fn at(&self, time_ms: u64) -> Result<State, SessionError> {
-        let committed_ms = self.moments.iter().map(|it| it.time_ms).rfind(|ms| *ms <= time_ms).unwrap_or(0);
-        self.state_of(self.heads_at(time_ms)?, committed_ms).await
+        let committed_ms = self.commits.iter().map(|commit| commit.time_ms).rfind(|ms| *ms <= time_ms).unwrap_or(0);
+        self.state_from_heads(self.heads_at(time_ms)?, committed_ms).await
     }
 
-    /// The state of one commit, without those that were concurrent with it.
-    pub(crate) async fn state(&self, moment: &PastCommit) -> Result<State, SessionError> {
-        self.state_of(vec![moment.head.clone()], moment.time_ms).await
+    /// Returns the state of one commit, without those that were concurrent with it.
+    pub(crate) async fn state(&self, commit: &PastCommit) -> Result<State, SessionError> {
+        self.state_from_heads(vec![commit.head.clone()], commit.time_ms).await
     }
 
-    async fn state_of(&self, heads: Vec<SignedHead>, committed_ms: u64) -> Result<State, SessionError> {
+    /// Merges these heads, of which the last was committed at `committed_ms`.
+    async fn state_from_heads(&self, heads: Vec<SignedHead>, committed_ms: u64) -> Result<State, SessionError> {
+        // Both calls load keys that the heads may need.
         self.session.inner.keyring.load_roster()?;
         self.session.inner.keyring.derive_keys_for(&heads);
         // Bypass the catalog for a pruned state. Only the nodes can show whether it is still in their trash.
-        let is_swept = self.moments.iter().any(|it| it.time_ms == committed_ms && it.is_pruned);
-        let source = if is_swept { MetadataSource::Cluster } else { self.source.clone() };
+        let is_pruned = self.commits.iter().any(|commit| commit.time_ms == committed_ms && commit.is_pruned);
+        let source = if is_pruned { MetadataSource::Cluster } else { self.source.clone() };
         let state = self.session.offline().state_from_heads(heads, source).await?;
+        // That call marks the state as built from heads saved on this computer, but these came from the nodes.
         let freshness = Freshness::PossiblyStale("it is from the vault's history".into());
         Ok(State { committed_ms, freshness, is_recalled: false, ..state })
     }
 
     /// Returns the states of these commits, in their order. Those that cannot be read are left out.
-    pub(crate) async fn states(&self, moments: Vec<&PastCommit>) -> Vec<State> {
-        let loads = Vec::from_iter(moments.into_iter().map(|moment| self.state(moment)));
-        stream::iter(loads).buffered(MAX_CONCURRENT_LOADS).collect::<Vec<_>>().await.into_iter().flatten().collect()
+    pub(crate) async fn states(&self, commits: Vec<&PastCommit>) -> Vec<State> {
+        let loads = Vec::from_iter(commits.into_iter().map(|commit| self.state(commit)));
+        let results: Vec<_> = stream::iter(loads).buffered(MAX_CONCURRENT_LOADS).collect().await;
+        results.into_iter().filter_map(Result::ok).collect()
     }
 
     /// Returns the versions of the live files, oldest first. Consecutive duplicates are left out.
     pub(crate) async fn versions(&self) -> Vec<State> {
-        self.readable_versions().await.0
+        let (versions, _) = self.readable_versions().await;
+        versions
     }
 
     /// Like `versions`, but also returns the number of commits that cannot be read.
     pub(crate) async fn readable_versions(&self) -> (Vec<State>, usize) {
-        let kept = Vec::from_iter(self.moments.iter().filter(|it| !it.is_guests() && !it.is_pruned));
-        let commits = kept.len();
-        let mut states = self.states(kept).await;
-        let unread = commits - states.len();
+        let commits = Vec::from_iter(self.restorable_commits());
+        let commit_count = commits.len();
+        let mut states = self.states(commits).await;
+        let unreadable_count = commit_count - states.len();
         states.dedup_by_key(|state| state.root.as_ref().map(|root| root.id));
-        (states, unread)
+        (states, unreadable_count)
     }
 
-    /// Returns the complete snapshots that were forgotten, but that the deletion grace period still keeps. The oldest
-    /// comes first.
-    pub async fn forgotten(&self, now: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
+    /// Returns the complete snapshots that the `current` state has forgotten, but that the deletion grace period still
+    /// keeps. The oldest comes first.
+    pub async fn forgotten(&self, current: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
         if self.session.access().lock_status().grace_period.is_zero() {
             return Ok(Vec::new());
         }
-        let listed = self.session.snapshot_list().readable(now).await?.0;
-        let mut known = BTreeSet::from_iter(listed.iter().map(ListedSnapshot::identity));
-        let mut trees = BTreeSet::from([now.snapshots.as_ref().map(|root| root.id)]);
+        let (current_snapshots, _) = self.session.snapshot_list().readable(current).await?;
+        let mut seen_snapshots = BTreeSet::from_iter(current_snapshots.iter().map(ListedSnapshot::identity));
+        let snapshot_tree_id = |state: &State| state.snapshots.as_ref().map(|root| root.id);
+        let mut seen_trees = BTreeSet::from([snapshot_tree_id(current)]);
         let mut forgotten = Vec::new();
         // Go from newest to oldest: the newest list that has a snapshot has the latest location of its data.
-        let newest_first = self.moments.iter().rev().filter(|it| !it.is_guests() && !it.is_pruned).collect();
+        let newest_first = self.restorable_commits().rev().collect();
         for state in self.states(newest_first).await {
-            if trees.insert(state.snapshots.as_ref().map(|root| root.id)) {
-                let then = self.session.snapshot_list().snapshots_except(&state, &known).await.unwrap_or_default();
-                forgotten
-                    .extend(then.into_iter().filter(|kept| kept.snapshot.complete && known.insert(kept.identity())));
+            if !seen_trees.insert(snapshot_tree_id(&state)) {
+                continue;
+            }
+            let unseen =
+                self.session.snapshot_list().snapshots_except(&state, &seen_snapshots).await.unwrap_or_default();
+            for listed in unseen {
+                if listed.snapshot.complete && seen_snapshots.insert(listed.identity()) {
+                    forgotten.push(listed);
+                }
             }
         }
-        forgotten.sort_by_key(|kept| kept.snapshot.made_ms(self.session.now_ms()));
+        forgotten.sort_by_key(|listed| listed.snapshot.made_ms(self.session.now_ms()));
         Ok(forgotten)
     }
 
     /// Returns the newest state whose commit and list of snapshots can be read.
     pub async fn last_readable(&self) -> Option<State> {
-        for moment in self.moments.iter().rev() {
-            if let Ok(state) = self.at(moment.time_ms).await
+        for commit in self.commits.iter().rev() {
+            if let Ok(state) = self.at(commit.time_ms).await
                 && self.session.snapshots(&state).await.is_ok()
             {
                 return Some(state);

@@ -1,15 +1,20 @@
 //! Adds, lists and revokes the guest devices of a vault, such as an append-only laptop or a read-only friend.
 //!
-//! The *snapshot tree* (the tree of snapshots and other records that each commit has) holds one entry per device, with
-//! its certificate. Once the vault has a vault policy, the policy's device list (the *roster*) is authoritative
-//! instead. A *token* is the text with a device's keys that sets it up on another computer. The device's key is derived
-//! from the vault's secret and the device's name, so the owner can show a token again.
+//! At first, each device's certificate is an entry in the *snapshot tree*, the tree of snapshots and other records that
+//! each commit has. The first change of the vault's keys creates a vault policy. From then on, the policy's *roster* is
+//! authoritative instead: its `devices` are all certificates by name, and its `holders` are the devices that get the
+//! current keys.
+//!
+//! A *token* is the text with a device's keys that sets it up on another computer. The device's key is derived from the
+//! vault's secret and the device's name, so the owner can show a token again.
 //!
 //! A *nightly device* is a guest that runs the scheduled backups on one of the owner's computers. It needs no
 //! passphrase and cannot delete. A *locked computer* is an owner's computer whose key file no longer has the vault's
 //! secret.
 //!
-//! *Revoking* a device shuts it out and distrusts its snapshots. *Retiring* it shuts it out, but keeps trusting them.
+//! Nodes refuse a *revoked* device. A revocation is of one of two kinds. A plain one also *distrusts* the device's
+//! snapshots, as after a theft. A *retirement* is for a device that is no longer needed, and its snapshots stay
+//! trusted.
 
 use std::time::Duration;
 
@@ -24,7 +29,7 @@ use rand::RngExt;
 use crate::cluster::Members;
 use crate::local::home::{DEFAULT_VAULT, VaultFolder, valid_name};
 use crate::session::write::snapshots::SnapshotList;
-use crate::session::{ListedSnapshot, Session, SessionError, State, UnreadableRecords};
+use crate::session::{ListedSnapshot, Session, SessionError, State, UnreadableRecords, Writer};
 use crate::vault::entry::{Content, Entry, EntryKind};
 use crate::vault::token::DeviceToken;
 use crate::vault::unwritable;
@@ -38,6 +43,8 @@ const NIGHTLY_PREFIX: &str = "nightly:";
 /// Most nightly devices that a vault can ever have.
 const MAX_NIGHTLY_DEVICES: usize = 256;
 
+/// The expiry time of a certificate that never expires.
+const NEVER_EXPIRES: u64 = 0;
 /// How long a node may take to store a key bundle, which is an encrypted token.
 const KEY_BUNDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -101,7 +108,8 @@ impl UnreadableRecords {
 impl VaultFolder {
     /// Returns the id of the device that is set up in this folder.
     pub fn device(&self) -> Result<DeviceId, SessionError> {
-        Ok(self.certs()?.0.device())
+        let (device_cert, _) = self.certs()?;
+        Ok(device_cert.device())
     }
 
     /// Returns whether the vault had revoked a device when this folder's last session ended. Contacts no node.
@@ -122,7 +130,7 @@ enum Rekey {
 
 impl<'a> Devices<'a> {
     /// Revokes a device permanently. Nodes refuse it from its next request on: some are notified now, and pass the
-    /// revocation on to the rest. If the vault's keys have ever changed, they change again.
+    /// revocation on to the rest. If the vault has a vault policy, its keys change too.
     pub async fn revoke(self, name: &str) -> Result<(), SessionError> {
         Box::pin(revoke(self.session, &[name], Rekey::IfVaultHasPolicy)).await
     }
@@ -135,7 +143,8 @@ impl<'a> Devices<'a> {
     /// Returns the locked computers and the devices admitted with tokens, sorted by name. Computers that hold the
     /// vault's secret are not listed.
     pub async fn list(self, state: &State) -> Result<Vec<Device>, SessionError> {
-        Ok(self.list_readable(state).await?.0)
+        let (devices, _) = self.list_readable(state).await?;
+        Ok(devices)
     }
 
     /// Like `list`, but also reports the unreadable part of the list.
@@ -150,12 +159,13 @@ impl<'a> Devices<'a> {
                 .collect();
             return Ok((devices, UnreadableRecords::default()));
         }
-        let read = |key: &Bytes, entry: &Entry| {
+        let decode_device = |key: &Bytes, entry: &Entry| {
             let Content::Inline(cert) = &entry.content else { return Ok(None) };
             let cert = DeviceCert::decode(cert)?;
             Ok(Some(Device { name: name_from_key(key), revoked: table.vault_states().is_revoked(&cert), cert }))
         };
-        self.session.snapshot_list().list_records(state, DEVICE_PREFIX, true, read).await
+        let skips_unreadable_parts = true;
+        self.session.snapshot_list().list_records(state, DEVICE_PREFIX, skips_unreadable_parts, decode_device).await
     }
 
     /// Admits a device until `expires_ms` (0: forever) and returns its token. Repeating the call returns it again.
@@ -169,35 +179,37 @@ impl<'a> Devices<'a> {
 
     /// Admits a new nightly device for one of the owner's computers.
     pub async fn add_nightly(self) -> Result<DeviceToken, SessionError> {
-        let known = self.list(&self.session.state().await?).await?;
+        let listed_devices = self.list(&self.session.state().await?).await?;
         let table = self.session.inner.cluster.members().view().table;
-        let is_free = |(_, id): &(usize, &DeviceId)| {
-            !known.iter().any(|device| device.cert.device() == **id)
-                && !table.vault_states().has_revoked(self.session.vault_id(), **id)
+        let is_unused = |id: &DeviceId| {
+            let is_listed = listed_devices.iter().any(|device| device.cert.device() == *id);
+            !is_listed && !table.vault_states().has_revoked(self.session.vault_id(), *id)
         };
+        // Fail here without the vault's secret, because `nightly_ids` would merely be empty.
         self.session.secret()?;
-        let all_taken =
-            SessionError::DeviceName { name: nightly_name(MAX_NIGHTLY_DEVICES), why: "this vault has no number left" };
-        let (number, _) = self.nightly_ids().iter().enumerate().find(is_free).ok_or(all_taken)?;
-        self.admit_device(&nightly_name(number), Rights::READ.union(Rights::WRITE), 0).await
+        let Some(number) = self.nightly_ids().iter().position(is_unused) else {
+            let name = nightly_name(MAX_NIGHTLY_DEVICES);
+            return Err(SessionError::DeviceName { name, why: "this vault has no number left" });
+        };
+        self.admit_device(&nightly_name(number), Rights::READ.union(Rights::WRITE), NEVER_EXPIRES).await
     }
 
-    /// Stores an encrypted token on up to two nodes, and returns the short token that fetches and decrypts it. Returns
-    /// `None` if no node accepts it.
+    /// Stores an encrypted token on the nodes that a new computer contacts first. Returns the short token, which has
+    /// the addresses of those nodes and the key for decrypting, or `None` if no node accepts it.
     pub async fn create_short_token(self, token: &DeviceToken) -> Option<ShortToken> {
         let view = self.session.inner.cluster.members().view();
         let sealed = token.seal(self.session.inner.with_rng(|rng| rng.random()))?.into();
         let key_bundle = wire::KeyBundle { name: token.short(Vec::new()).public_key().0.to_vec().into(), sealed };
-        let mut doors = Vec::new();
-        for (node, door) in view.table.routes().bootstrap_addresses(None, |node| view.up.contains(node)) {
+        let mut addresses = Vec::new();
+        for (node, address) in view.table.routes().bootstrap_addresses(None, |node| view.up.contains(node)) {
             let peer = view.table.routes().peer(&node)?;
             let call = wire::request::Kind::KeyBundle(key_bundle.clone());
             match self.session.inner.endpoint.call(&peer, call, Vec::new(), KEY_BUNDLE_TIMEOUT).await {
-                Ok(_) => doors.push(door),
+                Ok(_) => addresses.push(address),
                 Err(error) => tracing::debug!(node = %node.short(), %error, "a node does not take the parcel"),
             }
         }
-        (!doors.is_empty()).then(|| token.short(doors))
+        (!addresses.is_empty()).then(|| token.short(addresses))
     }
 
     /// Retires a device that is no longer needed. Nodes then refuse it, but its snapshots can still count as the
@@ -226,7 +238,8 @@ impl<'a> Devices<'a> {
             // Rebuild the chunk index, so that it includes the chunks that this computer inherits from the device.
             self.session.inner.folder.reset_chunk_index()?;
         }
-        self.publish(&[retirement]).await.map(|()| true)
+        self.publish(&[retirement]).await?;
+        Ok(true)
     }
 
     /// Returns the name of a revoked device that still has the newest keys. Nothing is written while there is one.
@@ -263,44 +276,40 @@ impl<'a> Devices<'a> {
     /// Issues or reuses the device's certificate, records it in the snapshot tree or the roster, and builds its token.
     async fn admit_device(self, name: &str, rights: Rights, expires_ms: u64) -> Result<DeviceToken, SessionError> {
         let secret = self.session.secret()?;
-        let refused = |why| SessionError::DeviceName { name: name.into(), why };
-        let device = secret.device(name);
-        let cert = DeviceCert::issue(
-            &secret.signing(),
-            DeviceId::from(device.public()),
-            rights,
-            self.session.now_ms(),
-            expires_ms,
-        );
-        if self.session.inner.cluster.members().view().table.vault_states().is_revoked(&cert) {
-            return Err(refused("a device with this name was revoked permanently"));
+        let refusal = |why| SessionError::DeviceName { name: name.into(), why };
+        let device_key = secret.device(name);
+        let device_id = DeviceId::from(device_key.public());
+        let new_cert = DeviceCert::issue(&secret.signing(), device_id, rights, self.session.now_ms(), expires_ms);
+        if self.session.inner.cluster.members().view().table.vault_states().is_revoked(&new_cert) {
+            return Err(refusal("a device with this name was revoked permanently"));
         }
 
-        let mut writer = self.session.writer().await?;
-        let known = self.list(writer.base()).await?.into_iter().find(|device| device.name == name);
-        let cert = match known {
-            Some(known) if known.cert.rights() == rights && known.cert.expires_ms() == expires_ms => known.cert,
-            Some(_) => return Err(refused("a device with this name has different rights or a different expiry")),
-            None if self.session.inner.keyring.load_roster()?.is_some() => cert,
-            None => {
-                DeviceCert::decode(cert.as_bytes()).map_err(unwritable("the device's certificate"))?;
-                let entry = Entry::inline(EntryKind::File, cert.as_bytes().clone());
-                writer.change_snapshots(vec![(entry_key(name), Some(entry))]).await?;
-                writer.commit().await?;
-                cert
+        let keyring = &self.session.inner.keyring;
+        let writer = self.session.writer().await?;
+        let existing = self.list(writer.base()).await?.into_iter().find(|device| device.name == name);
+        let cert = if let Some(existing) = existing {
+            if existing.cert.rights() != rights || existing.cert.expires_ms() != expires_ms {
+                return Err(refusal("a device with this name has different rights or a different expiry"));
             }
+            existing.cert
+        } else {
+            if keyring.load_roster()?.is_none() {
+                add_to_snapshot_tree(writer, name, &new_cert).await?;
+            }
+            new_cert
         };
-        if self.session.inner.keyring.load_roster()?.is_some_and(|roster| !roster.holders.contains_key(&cert.device()))
-        {
-            Box::pin(
-                self.session.access().amend_policy(&[], |_, roster| roster.admit(secret, name, &device, cert.clone())),
-            )
-            .await?;
+
+        let needs_roster_entry =
+            keyring.load_roster()?.is_some_and(|roster| !roster.holders.contains_key(&cert.device()));
+        if needs_roster_entry {
+            let access = self.session.access();
+            Box::pin(access.amend_policy(&[], |_, roster| roster.admit(secret, name, &device_key, cert.clone())))
+                .await?;
         }
 
         let keys = self.session.inner.keys.clone();
-        let vault_cert = self.session.inner.folder.certs()?.1;
-        Ok(DeviceToken { device, keys, cert, vault_cert, nodes: self.session.access().bootstrap_nodes() })
+        let (_, vault_cert) = self.session.inner.folder.certs()?;
+        Ok(DeviceToken { device: device_key, keys, cert, vault_cert, nodes: self.session.access().bootstrap_nodes() })
     }
 
     /// Adds revocations to the member table and sends them to the cluster.
@@ -314,32 +323,44 @@ impl<'a> Devices<'a> {
     }
 }
 
+/// Commits the entry with a device's certificate.
+async fn add_to_snapshot_tree(mut writer: Writer, name: &str, cert: &DeviceCert) -> Result<(), SessionError> {
+    // Never commit a record that cannot be read back.
+    DeviceCert::decode(cert.as_bytes()).map_err(unwritable("the device's certificate"))?;
+    let entry = Entry::inline(EntryKind::File, cert.as_bytes().clone());
+    writer.change_snapshots(vec![(entry_key(name), Some(entry))]).await?;
+    writer.commit().await?;
+    Ok(())
+}
 impl SnapshotList<'_> {
     /// Returns whether a snapshot counts as the user's own when the latest one is chosen. That is the case if this
-    /// device may build on it (see `trusts`), or if it was made by a nightly device that is not revoked. A device that
-    /// is merely retired still counts.
+    /// device may build on it (see `trusts`), or if it was made by a nightly device that is not distrusted.
     #[must_use]
-    pub fn owns(self, kept: &ListedSnapshot) -> bool {
-        let is_revoked = |by| {
-            self.session.inner.cluster.members().view().table.vault_states().distrusts(self.session.vault_id(), by)
+    pub fn owns(self, snapshot: &ListedSnapshot) -> bool {
+        if self.trusts(snapshot) {
+            return true;
+        }
+        let Some(guest) = snapshot.by else { return false };
+        let is_distrusted = || {
+            self.session.inner.cluster.members().view().table.vault_states().distrusts(self.session.vault_id(), guest)
         };
-        self.trusts(kept) || kept.by.is_some_and(|by| self.session.devices().is_nightly(by) && !is_revoked(by))
+        self.session.devices().is_nightly(guest) && !is_distrusted()
     }
 
-    /// Returns whether a snapshot was made by a nightly device whose work a locked computer has taken over.
-    pub(crate) fn inherits(self, kept: &ListedSnapshot) -> bool {
+    /// Returns whether a snapshot was made by a nightly device whose work a locked computer has taken over. Such a
+    /// device is retired: it is revoked, but its snapshots still count as the user's own.
+    pub(crate) fn inherits(self, snapshot: &ListedSnapshot) -> bool {
         let table = self.session.cluster().members().table();
         let vault = self.session.vault_id();
-        table.vault_states().vault_policy(&vault).is_some()
-            && kept.by.is_some_and(|by| table.vault_states().has_revoked(vault, by))
-            && self.owns(kept)
+        let has_vault_policy = table.vault_states().vault_policy(&vault).is_some();
+        let is_by_revoked_guest = snapshot.by.is_some_and(|guest| table.vault_states().has_revoked(vault, guest));
+        has_vault_policy && is_by_revoked_guest && self.owns(snapshot)
     }
 }
 
-/// Revokes the devices with these names, and changes the vault's keys if `rekey` requires it.
-async fn revoke(session: &Session, names: &[&str], rekey: Rekey) -> Result<(), SessionError> {
-    let secret = session.secret()?;
-    // Merge the devices' writes into our head first. Afterwards, their heads count only if several replicas have them.
+/// Merges the other devices' writes into this device's head before a revocation. Afterwards, a revoked device's head
+/// counts only if several replicas have it. A failure is only logged.
+async fn merge_last_writes(session: &Session) {
     let committed = async { session.writer().await?.force_commit().await };
     // The merge has a timeout, because a thief can use the device until it is revoked.
     match tokio::time::timeout(LAST_MERGE_TIMEOUT, committed).await {
@@ -351,11 +372,18 @@ async fn revoke(session: &Session, names: &[&str], rekey: Rekey) -> Result<(), S
             tracing::warn!("timed out merging the device's last writes before revoking it")
         }
     }
+}
+
+/// Revokes the devices with these names, and changes the vault's keys if `rekey` requires it.
+async fn revoke(session: &Session, names: &[&str], rekey: Rekey) -> Result<(), SessionError> {
+    let secret = session.secret()?;
+    merge_last_writes(session).await;
 
     let roster = session.inner.keyring.load_roster()?;
-    let listed = |name: &str| Some(roster.as_ref()?.devices.get(name)?.device());
-    let devices =
-        Vec::from_iter(names.iter().map(|name| listed(name).unwrap_or_else(|| secret.device(name).public().into())));
+    let id_in_roster = |name: &str| Some(roster.as_ref()?.devices.get(name)?.device());
+    let devices = Vec::from_iter(
+        names.iter().map(|name| id_in_roster(name).unwrap_or_else(|| secret.device(name).public().into())),
+    );
     if devices.contains(&session.device()) {
         return Err(SessionError::NoRight("revoke itself"));
     }
@@ -364,9 +392,11 @@ async fn revoke(session: &Session, names: &[&str], rekey: Rekey) -> Result<(), S
     if rekey == Rekey::IfVaultHasPolicy && roster.is_none() {
         return session.devices().publish(&revocations).await;
     }
-    match session.access().amend_policy(&revocations, |_, _| ()).await {
-        Ok(()) => session.access().lock_out_older_programs().await,
+    if let Err(error) = session.access().amend_policy(&revocations, |_, _| ()).await {
         // Publish the revocations anyway, so that at least the nodes that are up refuse the device.
-        Err(why) => session.devices().publish(&revocations).await.and(Err(SessionError::KeysUnchanged(Box::new(why)))),
+        session.devices().publish(&revocations).await?;
+        return Err(SessionError::KeysUnchanged(Box::new(error)));
     }
+    // Programs that predate key changes would go on writing with the keys that the revoked devices know.
+    session.access().lock_out_older_programs().await
 }

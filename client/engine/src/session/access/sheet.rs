@@ -26,8 +26,8 @@ impl VaultAccess<'_> {
         Ok(RecoverySheet { secret, cluster: self.session.cluster_id(), nodes })
     }
 
-    /// Returns a warning if the recovery sheet that this device last showed is outdated: one of its nodes has left the
-    /// cluster, or fewer than two still have the printed address.
+    /// Returns a warning if the recovery sheet that this device last showed is outdated: it lists too few of the
+    /// cluster's nodes at their current addresses. If the cluster has publicly reachable nodes, only those count.
     #[must_use]
     pub fn sheet_warning(self) -> Option<String> {
         let advice =
@@ -42,8 +42,10 @@ impl VaultAccess<'_> {
         let mut records: Vec<_> = view.table.members().filter(|record| !record.addresses.is_empty()).collect();
         self.session.inner.with_rng(|rng| records.shuffle(rng));
         // Include a node with a DNS name, since names outlast addresses.
-        if let Some(named) = records.iter().position(|record| name_of(&view.table, &record.node()).is_some()) {
-            records.swap(0, named);
+        if let Some(index_with_dns_name) =
+            records.iter().position(|record| name_of(&view.table, &record.node()).is_some())
+        {
+            records.swap(0, index_with_dns_name);
         }
         let mut zones = BTreeSet::new();
         // Nodes behind NAT come last, because a new computer has no rendezvous node yet. Then prefer nodes that are up,
@@ -82,31 +84,34 @@ impl VaultAccess<'_> {
 
 /// Returns why the last shown sheet is out of date, or `None` if it is current.
 pub(crate) fn outdated_sheet(session: &Session) -> Option<String> {
-    let named = session.inner.profile().sheet;
+    let printed_nodes = session.inner.profile().sheet;
     let members = session.inner.cluster.members();
     let ring = members.ring();
     let table = members.view().table;
-    if named.is_empty() {
+    if printed_nodes.is_empty() {
         return None;
     }
 
-    let in_ring: Vec<&SheetNode> = named.iter().filter(|named| ring.contains(&named.node)).collect();
-    let has_printed_address = |named: &&SheetNode| {
-        let record = table.record(&named.node);
-        (named.name.is_some() && named.name == name_of(&table, &named.node))
-            || record.is_some_and(|record| named.addresses.iter().any(|address| record.addresses.contains(address)))
+    let in_ring: Vec<&SheetNode> = printed_nodes.iter().filter(|printed| ring.contains(&printed.node)).collect();
+    let has_printed_address = |printed: &&SheetNode| {
+        let record = table.record(&printed.node);
+        (printed.name.is_some() && printed.name == name_of(&table, &printed.node))
+            || record.is_some_and(|record| printed.addresses.iter().any(|address| record.addresses.contains(address)))
     };
     let current: Vec<&SheetNode> = in_ring.iter().copied().filter(has_printed_address).collect();
-    let found = current.len();
+    let current_count = current.len();
 
     // From another LAN, only a publicly reachable node is of any use, so the sheet must list two of those if the
     // cluster has them. If it has none, any nodes count.
     let is_public = |node: &_| table.routes().reachability(node).is_public();
     let is_outdated = match table.members().filter(|record| is_public(&record.node())).count() {
-        0 => in_ring.len() < NODES_LIMIT.min(ring.len()) || found < 2.min(ring.len()),
-        public_nodes => current.iter().filter(|named| is_public(&named.node)).count() < public_nodes.min(2),
+        0 => in_ring.len() < NODES_LIMIT.min(ring.len()) || current_count < 2.min(ring.len()),
+        public_nodes => current.iter().filter(|printed| is_public(&printed.node)).count() < public_nodes.min(2),
     };
     is_outdated.then(|| {
-        format!("the recovery sheet names {found} of the cluster's {} nodes at their current addresses", ring.len())
+        format!(
+            "the recovery sheet names {current_count} of the cluster's {} nodes at their current addresses",
+            ring.len()
+        )
     })
 }

@@ -1,8 +1,9 @@
 //! Issues vault policies: the records, signed with the recovery phrase, that protect a vault against its own devices.
 //!
-//! A policy lists the devices that get the encryption keys (the *roster*), numbers the current keys (the *epoch*, which
-//! each key change increments) and sets the deletion grace period. *Locking* a computer adds it to the roster and
-//! removes the vault's secret from its key file.
+//! A policy's *terms* number the current keys (the *epoch*, which each key change increments) and set the deletion
+//! grace period (`delay`). Live sets up to the number `exempt_up_to` get no grace period. Its *roster* has the
+//! certificates of all `devices`, and the `holders`, which are the devices that get the current keys. *Locking* a
+//! computer adds it to the roster and removes the vault's secret (the recovery phrase) from its key file.
 //!
 //! Policies are ordered by *rank*: the epoch in the upper 32 bits, and a serial number in the lower. As in Paxos, an
 //! issuer first has a quorum of head replicas promise a rank to it, and then publishes the policy. It is *outbid* if
@@ -11,7 +12,7 @@
 use std::time::Duration;
 
 use potluck_proto::cert::{DeviceCert, Revocation, Rights};
-use potluck_proto::records::vault_policy::{DEFAULT_DELAY, PolicyTerms};
+use potluck_proto::records::vault_policy::{DEFAULT_DELAY, PolicyTerms, RankPromise, VaultPolicy};
 use potluck_proto::wire;
 use rand::RngExt;
 
@@ -82,19 +83,22 @@ impl VaultFolder {
 
     /// Returns whether this device may prune and needs no passphrase for that.
     pub fn can_prune_unattended(&self) -> Result<bool, SessionError> {
-        let may = unattended_cert(self)?.is_none_or(|cert| cert.rights().contains(Rights::PRUNE));
-        Ok(may && self.needs_passphrase()? == Some(false))
+        let has_right = unattended_cert(self)?.is_none_or(|cert| cert.rights().contains(Rights::PRUNE));
+        Ok(has_right && self.needs_passphrase()? == Some(false))
     }
 }
 
 /// Returns the device's certificate if its key file has neither a passphrase nor the vault's secret.
 fn unattended_cert(folder: &VaultFolder) -> Result<Option<DeviceCert>, SessionError> {
-    let is_bare = folder.is_set_up() && folder.needs_passphrase()? == Some(false);
-    let file = folder.keyfile()?;
-    let (Some(file), true) = (file, is_bare) else { return Ok(None) };
-    let lacks_secret = keyfile::read(&file, None)?.vault.secret().is_none();
-    let cert = folder.certs()?.0;
-    Ok(lacks_secret.then_some(cert))
+    let is_unprotected = folder.is_set_up() && folder.needs_passphrase()? == Some(false);
+    let Some(file) = folder.keyfile()? else { return Ok(None) };
+    if !is_unprotected {
+        return Ok(None);
+    }
+    let passphrase = None;
+    let lacks_secret = keyfile::read(&file, passphrase)?.vault.secret().is_none();
+    let (device_cert, _) = folder.certs()?;
+    Ok(lacks_secret.then_some(device_cert))
 }
 
 fn has_locked_computer(roster: &Roster) -> bool {
@@ -112,14 +116,14 @@ impl VaultAccess<'_> {
     }
 
     /// Sets the deletion grace period. This needs the recovery phrase, and locks out programs that predate key changes.
-    pub async fn set_grace_period(self, delay: Duration) -> Result<(), SessionError> {
-        Box::pin(set_delay(self.session, delay)).await
+    pub async fn set_grace_period(self, grace_period: Duration) -> Result<(), SessionError> {
+        Box::pin(set_grace_period(self.session, grace_period)).await
     }
 
     /// Ends the grace period of all live sets up to number `live_set`, so that the nodes free the pruned data now. If
     /// the vault has a grace period, this needs the recovery phrase.
     pub async fn end_grace_period(self, live_set: u64) -> Result<(), SessionError> {
-        Box::pin(free(self.session, live_set)).await
+        Box::pin(end_grace_period(self.session, live_set)).await
     }
 
     /// Returns whether this computer is locked, and which grace period applies.
@@ -129,7 +133,7 @@ impl VaultAccess<'_> {
         let (epoch, grace_period) = table
             .vault_states()
             .vault_policy(&self.session.vault_id())
-            .map(|it| (it.epoch, it.delay))
+            .map(|policy| (policy.epoch, policy.delay))
             .unwrap_or_default();
         let was_locked =
             self.session.inner.keyring.load_roster().ok().flatten().is_some_and(|roster| has_locked_computer(&roster));
@@ -142,11 +146,11 @@ impl VaultAccess<'_> {
     }
 
     /// Gives this session the recovery phrase. It is kept in memory only.
-    pub fn unlock(self, words: VaultSecret) -> Result<(), SessionError> {
-        if self.session.vault_id() != words.signing().public().into() {
+    pub fn unlock(self, secret: VaultSecret) -> Result<(), SessionError> {
+        if self.session.vault_id() != secret.signing().public().into() {
             return Err(SessionError::WrongPhrase);
         }
-        self.session.inner.keyring.secret.get_or_init(|| words);
+        self.session.inner.keyring.secret.get_or_init(|| secret);
         Ok(())
     }
 
@@ -160,89 +164,34 @@ impl VaultAccess<'_> {
         revocations: &[Revocation],
         change: impl Fn(&mut PolicyTerms, &mut Roster),
     ) -> Result<(), SessionError> {
-        let words = self.session.secret()?;
-        let members = self.session.cluster().members();
-        let vault = self.session.vault_id();
+        let secret = self.session.secret()?;
+        // Exchange the newest known policy with the replicas, so that the first draft builds on it.
         self.vote(PolicyRound::Share).await?;
 
-        // The highest rank that an attempt of ours or of another issuer is known to have asked for.
-        let mut promised = 0;
+        let mut issuer = PolicyIssuer { session: self.session, secret, revocations, highest_rank_seen: 0 };
         for attempt in 0..MAX_ATTEMPTS {
             let jitter = self.session.inner.with_rng(|rng| rng.random::<f64>());
             tokio::time::sleep(RETRY_PAUSE.mul_f64(jitter * f64::from(attempt))).await;
-            let base = members.table().vault_states().vault_policy(&vault).cloned();
-            let (mut terms, mut roster) = match base.as_ref().zip(self.session.inner.keyring.load_roster()?) {
-                Some((vault_policy, roster)) => (PolicyTerms::clone(vault_policy), Roster::clone(&roster)),
-                None => Box::pin(self.first_vault_policy()).await?,
-            };
-            change(&mut terms, &mut roster);
-            // Heads can name a later epoch whose vault policy is lost. It is then unknown who has that epoch's keys, so
-            // start a new one. A vault's first policy also starts one.
-            let known = self.session.inner.keys.newest_epoch().epoch;
-            let is_new_epoch = terms.epoch < known.max(1)
-                || !revocations.is_empty()
-                || self.session.inner.keyring.revoked_key_holder(&roster).is_some();
-            terms.epoch = terms.epoch.max(known);
-            terms.advance_past(promised, is_new_epoch);
-            if terms.epoch > LAST_EPOCH {
-                return Err(SessionError::NoEpochLeft);
-            }
-
-            let promise = terms.promise(&words.signing());
-            // Replicas refuse if they have promised `taken` or more. For a new epoch, that is the epoch's lowest rank,
-            // so that two attempts never hand out the same new keys.
-            let taken = if is_new_epoch { u64::from(terms.epoch) << 32 } else { promise.rank };
-            let outbid = self.vote(PolicyRound::Reserve(&promise, taken)).await?;
-            promised = promise.rank.max(outbid.unwrap_or(0));
-            // The vote may have brought a new revocation or a newer policy. If so, start again.
-            let is_leaked = !is_new_epoch && self.session.inner.keyring.revoked_key_holder(&roster).is_some();
-            if outbid.is_some() || is_leaked || members.table().vault_states().vault_policy(&vault) != base.as_ref() {
-                continue;
-            }
-
-            // Encrypt the keys for the devices that are still valid, and publish the policy.
-            let signed = revocations.iter().map(|revocation| revocation.as_bytes().clone()).collect();
-            members.merge(&wire::Table { revocations: signed, ..Default::default() });
-            let table = members.table();
-            let now_ms = self.session.now_ms().min(self.session.inner.clock.local_ms());
-            for invalid in
-                roster.devices.values().filter(|cert| table.vault_states().is_revoked(cert) || cert.is_expired(now_ms))
-            {
-                roster.holders.remove(&invalid.device());
-            }
-            terms.keys = roster.seal(words, terms.epoch);
-            let vault_policy = terms.sign(&words.signing()).map_err(unwritable("the list of devices"))?;
-            members.merge(&wire::Table { vault_policies: vec![vault_policy.as_bytes().clone()], ..Default::default() });
-            self.session.connection().save_members();
-            match self.vote(PolicyRound::Publish(&promise)).await? {
-                None if members.table().vault_states().vault_policy(&vault) == Some(&vault_policy) => {
-                    return self.session.inner.keyring.load_roster().map(drop);
-                }
-                outbid => promised = promised.max(outbid.unwrap_or(0)),
+            let draft = issuer.draft(&change).await?;
+            if issuer.try_reserve(&draft).await? && issuer.try_publish(draft).await? {
+                // Loading the new roster gives this session the new keys.
+                self.session.inner.keyring.load_roster()?;
+                return Ok(());
             }
         }
         Err(SessionError::Contended { attempts: MAX_ATTEMPTS })
     }
 
-    /// Runs one voting round. Returns the rank with which another issuer has outbid this one, if any.
-    async fn vote(self, round: PolicyRound<'_>) -> Result<Option<u64>, SessionError> {
-        match self
-            .session
-            .cluster()
-            .heads()
-            .vote_on_vault_policy(self.session.vault_id(), round)
-            .await
-            .map_err(SessionError::NoQuorum)?
-        {
-            PolicyVote::Carried => Ok(None),
-            PolicyVote::Outbid(rank) => Ok(Some(rank)),
-        }
+    /// Runs one voting round among the head replicas.
+    async fn vote(self, round: PolicyRound<'_>) -> Result<PolicyVote, SessionError> {
+        let vault = self.session.vault_id();
+        self.session.cluster().heads().vote_on_vault_policy(vault, round).await.map_err(SessionError::NoQuorum)
     }
 
     /// Returns the terms and the roster that describe a vault without a policy. Earlier prunes get no grace period,
     /// unless a lost vault policy may have given them one.
     async fn first_vault_policy(self) -> Result<(PolicyTerms, Roster), SessionError> {
-        let words = self.session.secret()?;
+        let secret = self.session.secret()?;
         let heads = read_quorum_heads(self.session, QUORUM_TIMEOUT).await?;
         let mut roster = Roster::default();
         if let Some(rollback) = &heads.rollback {
@@ -250,70 +199,180 @@ impl VaultAccess<'_> {
             return Err(SessionError::RolledBack { seen_ms: rollback.seen_ms });
         }
 
-        let own_nightly = self.session.devices().own_nightly();
+        // After a data loss, the vault may no longer list the device that runs this computer's scheduled backups.
+        let local_nightly_device = self.session.devices().own_nightly();
         let state = self.session.history().state_of(&heads).await?;
-        let listed = self.session.devices().list(&state).await?;
-        for device in own_nightly.into_iter().chain(listed) {
-            let key = words.device(&device.name);
+        let listed_devices = self.session.devices().list(&state).await?;
+        for device in local_nightly_device.into_iter().chain(listed_devices) {
+            let key = secret.device(&device.name);
             if device.cert.device() == key.public().into() && device.cert.vault() == self.session.vault_id() {
-                roster.admit(words, &device.name, &key, device.cert);
+                roster.admit(secret, &device.name, &key, device.cert);
             }
         }
-        let live_set =
-            heads.heads.iter().filter(|head| !head.is_from_guest()).map(|head| head.live_set).max().unwrap_or(0);
-        let exempt_up_to = if self.session.inner.keys.newest_epoch().epoch == 0 { live_set } else { 0 };
-        Ok((PolicyTerms { exempt_up_to, number: PolicyTerms::number_for(live_set), ..PolicyTerms::default() }, roster))
+        let non_guest_heads = heads.heads.iter().filter(|head| !head.is_from_guest());
+        let newest_live_set = non_guest_heads.map(|head| head.live_set).max().unwrap_or(0);
+        let has_had_policy = self.session.inner.keys.newest_epoch().epoch > 0;
+        let exempt_up_to = if has_had_policy { 0 } else { newest_live_set };
+        let serial_number = PolicyTerms::number_for(newest_live_set);
+        Ok((PolicyTerms { exempt_up_to, number: serial_number, ..PolicyTerms::default() }, roster))
     }
 
-    /// Commits a head with the new keys, unless an owner's head uses them already. A program that predates key changes
-    /// cannot open that head, so it neither writes with the initial keys nor prunes what a guest has written with the
-    /// new ones.
+    /// Commits a head with the new keys, unless a head that is not a guest's uses them already. A program that predates
+    /// key changes cannot open that head, so it neither writes with the initial keys nor prunes what a guest has
+    /// written with the new ones.
     pub(crate) async fn lock_out_older_programs(self) -> Result<(), SessionError> {
-        let first = self.session.secret()?.keys();
+        let initial_keys = self.session.secret()?.keys();
         let heads = self.session.history().read_heads().await?.heads;
-        let mut owners = heads.iter().filter(|head| !head.is_from_guest());
-        if owners.all(|head| RootPointer::open(&first, &head.root).is_ok()) {
-            unless_lost(async { self.session.writer().await?.force_commit().await }.await)?;
+        let mut non_guest_heads = heads.iter().filter(|head| !head.is_from_guest());
+        if non_guest_heads.all(|head| RootPointer::open(&initial_keys, &head.root).is_ok()) {
+            let committed = async { self.session.writer().await?.force_commit().await }.await;
+            // Ignore a failure that is due to lost data.
+            unless_lost(committed)?;
         }
         Ok(())
     }
 }
 
+/// The next vault policy, before its keys are encrypted and it is signed.
+struct PolicyDraft {
+    /// The policy that it amends, if the vault has one.
+    base: Option<VaultPolicy>,
+    terms: PolicyTerms,
+    roster: Roster,
+    is_new_epoch: bool,
+    /// The signed request for the draft's rank.
+    promise: RankPromise,
+}
+
+/// The state that the attempts of one `amend_policy` call share.
+struct PolicyIssuer<'a> {
+    session: &'a Session,
+    secret: &'a VaultSecret,
+    revocations: &'a [Revocation],
+    /// The highest rank that this issuer or another one is known to have asked for.
+    highest_rank_seen: u64,
+}
+
+impl PolicyIssuer<'_> {
+    /// Applies `change` to the newest known policy, and gives the result a rank above all that were seen.
+    async fn draft(&self, change: &impl Fn(&mut PolicyTerms, &mut Roster)) -> Result<PolicyDraft, SessionError> {
+        let session = self.session;
+        let base = session.cluster().members().table().vault_states().vault_policy(&session.vault_id()).cloned();
+        let (mut terms, mut roster) = match base.as_ref().zip(session.inner.keyring.load_roster()?) {
+            Some((vault_policy, roster)) => (PolicyTerms::clone(vault_policy), Roster::clone(&roster)),
+            None => Box::pin(session.access().first_vault_policy()).await?,
+        };
+        change(&mut terms, &mut roster);
+
+        // Heads can name a later epoch whose vault policy is lost. It is then unknown who has that epoch's keys, so
+        // start a new one. A vault's first policy also starts one.
+        let newest_epoch = session.inner.keys.newest_epoch().epoch;
+        let lacks_newest_policy = terms.epoch == 0 || terms.epoch < newest_epoch;
+        let is_new_epoch = lacks_newest_policy || !self.revocations.is_empty() || self.has_revoked_key_holder(&roster);
+        terms.epoch = terms.epoch.max(newest_epoch);
+        terms.advance_past(self.highest_rank_seen, is_new_epoch);
+        if terms.epoch > LAST_EPOCH {
+            return Err(SessionError::NoEpochLeft);
+        }
+        let promise = terms.promise(&self.secret.signing());
+        Ok(PolicyDraft { base, terms, roster, is_new_epoch, promise })
+    }
+
+    /// Has a quorum promise the draft's rank. Returns false if the draft was outbid or is out of date.
+    async fn try_reserve(&mut self, draft: &PolicyDraft) -> Result<bool, SessionError> {
+        // Replicas refuse if they have promised `conflict_rank` or more. For a new epoch, that is the epoch's lowest
+        // rank, so that two attempts never hand out the same new keys.
+        let conflict_rank = if draft.is_new_epoch { u64::from(draft.terms.epoch) << 32 } else { draft.promise.rank };
+        self.highest_rank_seen = draft.promise.rank;
+        if !self.wins_vote(PolicyRound::Reserve(&draft.promise, conflict_rank)).await? {
+            return Ok(false);
+        }
+        // The vote may have brought a new revocation or a newer policy.
+        let needs_new_epoch = !draft.is_new_epoch && self.has_revoked_key_holder(&draft.roster);
+        Ok(!needs_new_epoch && self.is_newest_policy(draft.base.as_ref()))
+    }
+
+    /// Encrypts the keys for the devices that are still valid, and publishes the policy with the revocations. Returns
+    /// false if another issuer's policy has won.
+    async fn try_publish(&mut self, draft: PolicyDraft) -> Result<bool, SessionError> {
+        let PolicyDraft { mut terms, mut roster, promise, .. } = draft;
+        let members = self.session.cluster().members();
+        let revocations = self.revocations.iter().map(|revocation| revocation.as_bytes().clone()).collect();
+        members.merge(&wire::Table { revocations, ..Default::default() });
+
+        let table = members.table();
+        let now_ms = self.session.now_ms().min(self.session.inner.clock.local_ms());
+        for cert in roster.devices.values() {
+            if table.vault_states().is_revoked(cert) || cert.is_expired(now_ms) {
+                roster.holders.remove(&cert.device());
+            }
+        }
+        terms.keys = roster.seal(self.secret, terms.epoch);
+
+        let vault_policy = terms.sign(&self.secret.signing()).map_err(unwritable("the list of devices"))?;
+        members.merge(&wire::Table { vault_policies: vec![vault_policy.as_bytes().clone()], ..Default::default() });
+        self.session.connection().save_members();
+        Ok(self.wins_vote(PolicyRound::Publish(&promise)).await? && self.is_newest_policy(Some(&vault_policy)))
+    }
+
+    /// Runs a voting round, and returns whether it was carried. If not, remembers the rank that has outbid it.
+    async fn wins_vote(&mut self, round: PolicyRound<'_>) -> Result<bool, SessionError> {
+        match self.session.access().vote(round).await? {
+            PolicyVote::Carried => Ok(true),
+            PolicyVote::Outbid(rank) => {
+                self.highest_rank_seen = self.highest_rank_seen.max(rank);
+                Ok(false)
+            }
+        }
+    }
+
+    fn has_revoked_key_holder(&self, roster: &Roster) -> bool {
+        self.session.inner.keyring.revoked_key_holder(roster).is_some()
+    }
+
+    fn is_newest_policy(&self, policy: Option<&VaultPolicy>) -> bool {
+        self.session.cluster().members().table().vault_states().vault_policy(&self.session.vault_id()) == policy
+    }
+}
+
+/// Returns the name that this computer gets in the roster.
+fn locked_computer_name(session: &Session) -> String {
+    let allowed_chars =
+        session.host().chars().filter(|letter| letter.is_ascii_alphanumeric() || "-_.".contains(*letter));
+    let host = String::from_iter(allowed_chars.take(MAX_HOST_CHARS));
+    format!("{LOCKED_COMPUTER_PREFIX}{host}-{}", session.device().short())
+}
 /// Implements `VaultAccess::lock`.
 async fn lock(session: &Session, protection: Protection<'_>) -> Result<(), SessionError> {
-    let words = session.secret()?;
+    let secret = session.secret()?;
     let inner = &session.inner;
     session.may_remove()?;
-    let letters = session.host().chars().filter(|it| it.is_ascii_alphanumeric() || "-_.".contains(*it));
-    let name = format!(
-        "{LOCKED_COMPUTER_PREFIX}{}-{}",
-        String::from_iter(letters.take(MAX_HOST_CHARS)),
-        session.device().short()
-    );
-    let list = |terms: &mut PolicyTerms, roster: &mut Roster| {
+    let name = locked_computer_name(session);
+    let add_to_roster = |terms: &mut PolicyTerms, roster: &mut Roster| {
         if terms.delay.is_zero() && !has_locked_computer(roster) {
             terms.delay = DEFAULT_DELAY;
         }
         if !roster.holders.contains_key(&session.device()) {
-            roster.admit(words, &name, &inner.secrets.device, inner.cert.clone());
+            roster.admit(secret, &name, &inner.secrets.device, inner.cert.clone());
         }
     };
-    session.access().amend_policy(&[], list).await?;
+    session.access().amend_policy(&[], add_to_roster).await?;
     session.access().lock_out_older_programs().await?;
     // The secret is removed last, and atomically. Until then, the lock can be repeated without the recovery sheet.
     inner.folder.set_members(&inner.cluster.members().table_bytes())?;
+    // Setting `locked` makes `protect` leave the secret out when it rewrites the key file.
     inner.locked.get_or_init(|| ());
     session.access().protect(protection).await
 }
 
 /// Implements `VaultAccess::set_grace_period`.
-async fn set_delay(session: &Session, delay: Duration) -> Result<(), SessionError> {
-    session.access().amend_policy(&[], |terms, _| terms.delay = delay).await?;
+async fn set_grace_period(session: &Session, grace_period: Duration) -> Result<(), SessionError> {
+    session.access().amend_policy(&[], |terms, _| terms.delay = grace_period).await?;
     session.access().lock_out_older_programs().await
 }
 
 /// Implements `VaultAccess::end_grace_period`.
-async fn free(session: &Session, live_set: u64) -> Result<(), SessionError> {
+async fn end_grace_period(session: &Session, live_set: u64) -> Result<(), SessionError> {
     if session.access().lock_status().grace_period.is_zero() {
         return Ok(());
     }

@@ -29,19 +29,19 @@ pub enum FolderCredentials<'a> {
 pub(crate) async fn open(
     env: &Environment,
     sources: FolderSources,
-    opener: FolderCredentials<'_>,
+    credentials: FolderCredentials<'_>,
 ) -> Result<Session, CopyUpdateError> {
-    let (secrets, cert) = match opener {
-        FolderCredentials::Phrase(words) => {
+    let (secrets, cert) = match credentials {
+        FolderCredentials::Phrase(secret) => {
             // Make up a device for this session. Its certificate never expires (0).
             let device = SecretKey::generate(&mut env.rng()?);
-            let cert = DeviceCert::issue(&words.signing(), device.public().into(), Rights::ALL, (env.clock)(), 0);
-            (DeviceSecrets { device, vault: KeyAccess::Owner(words) }, cert)
+            let cert = DeviceCert::issue(&secret.signing(), device.public().into(), Rights::ALL, (env.clock)(), 0);
+            (DeviceSecrets { device, vault: KeyAccess::Owner(secret) }, cert)
         }
         FolderCredentials::Device(folder, passphrase) => {
             let keyfile = folder.keyfile().map_err(SessionError::from)?;
             let keyfile = keyfile.ok_or(SessionError::Mismatch("the key file is missing"))?;
-            let secrets = decrypt_keyfile(env, keyfile, passphrase.map(|it| Zeroizing::new(it.into()))).await?;
+            let secrets = decrypt_keyfile(env, keyfile, passphrase.map(|text| Zeroizing::new(text.into()))).await?;
             (secrets, folder.certs().map_err(SessionError::from)?.0)
         }
     };

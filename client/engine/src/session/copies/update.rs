@@ -7,18 +7,20 @@
 //!
 //! Stripes that only earlier states need are *leftovers*. They are not deleted while the vault is missing data, since
 //! they may contain it.
+//!
+//! A session that `is_local_only` reads local folders and has no nodes. It can update a copy from those folders.
 
+mod fetching;
 mod freeing;
 pub(crate) mod reading;
 mod repair_vault;
 pub(crate) mod restore_cluster;
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::stream;
-use futures_util::stream::StreamExt;
 use potluck_proto::head::{ABANDONED_DATA_SLOT, SignedHead};
 use potluck_proto::id::StripeId;
 use rand::seq::IteratorRandom;
@@ -34,14 +36,8 @@ use crate::session::read::traversal::{TreeLabel, all_trees};
 use crate::session::{ClockStatus, Freshness, Progress, Session, SessionError, is_loss};
 use crate::vault::commit::{Commit, RootPointer};
 
-/// The number of stripes that are fetched concurrently.
-const CONCURRENT_FETCHES: usize = 4;
-
 /// The number of stripes that each update reads back to verify them: at most 512 MiB.
 const VERIFY_SAMPLE: usize = 32;
-
-/// After this many stripes in a row have failed, the update assumes that too few nodes are up, and stops.
-const MAX_CONSECUTIVE_FAILURES: u64 = 64;
 
 /// A copy keeps pruned stripes for at least as long as the nodes' trash does. A longer grace period extends this.
 const MIN_RETENTION: Duration = Duration::from_secs(7 * 86_400);
@@ -52,6 +48,8 @@ const STRIPE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long the disk may take for a pass over all files of the copy.
 const PASS_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
 
+/// The time limit for `CopyFolder::last_state` that excludes no state.
+const ANY_TIME: u64 = u64::MAX;
 /// Why an operation on a copy has failed.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the variants only wrap")]
@@ -107,7 +105,7 @@ pub struct CopyUpdateReport {
     /// Stripes that the cluster had lost and that were restored from the copy.
     #[serde(rename = "given_back")]
     pub restored_to_cluster: u64,
-    /// The stored bytes of lost data that were repaired from other sources, such as the copy's earlier states.
+    /// The stored bytes of lost chunks that were found elsewhere, such as in leftovers, and written to new stripes.
     pub salvaged_bytes: u64,
     /// Stripes that the cluster has lost and did not accept back.
     #[serde(rename = "not_taken")]
@@ -119,14 +117,32 @@ pub struct CopyUpdateReport {
 /// The state that an update brings the copy to, with everything that is needed to read it.
 struct UpdateTarget {
     heads: Vec<SignedHead>,
-    /// The heads that only the copy has.
-    lost_heads: Vec<SignedHead>,
+    /// The heads that only the copy has, because the cluster has lost them.
+    copy_only_heads: Vec<SignedHead>,
     /// The byte ranges in each stripe that the state's trees reference.
     footprint: Footprint,
     /// All stripes that the copy needs, including those of the commits and the live set.
-    stripes: BTreeSet<StripeId>,
+    needed: BTreeSet<StripeId>,
 }
 
+/// How the stripes in the copy compare with those that the new state needs.
+struct StripePlan {
+    /// Needed, and in the copy without known damage.
+    intact: BTreeSet<StripeId>,
+    /// Needed, and in the copy, but damaged or incomplete.
+    damaged: BTreeSet<StripeId>,
+    /// Needed, and absent or damaged.
+    to_fetch: BTreeSet<StripeId>,
+    /// In the copy, but not needed.
+    unneeded: BTreeSet<StripeId>,
+}
+
+/// A copy that is locked for an update.
+struct OpenedCopy {
+    _lock: File,
+    last_state: CopyState,
+    stripes: BTreeSet<StripeId>,
+}
 /// One run of an update.
 struct CopyUpdate<'a> {
     session: &'a Session,
@@ -153,10 +169,13 @@ pub(crate) async fn update(
         return first;
     }
 
-    let mended = Box::pin(update.repair_vault()).await;
-    let Ok(salvaged_bytes @ 1..) = mended.inspect_err(|error| tracing::warn!(%error, "a copy cannot mend its vault"))
-    else {
-        return first;
+    let salvaged_bytes = match Box::pin(update.repair_vault()).await {
+        Ok(0) => return first,
+        Ok(bytes) => bytes,
+        Err(error) => {
+            tracing::warn!(%error, "a copy cannot mend its vault");
+            return first;
+        }
     };
     let first = first.unwrap_or_default();
     let second = Box::pin(update_once(&update, CopyUpdateOptions { verify_all: false, ..options })).await?;
@@ -173,98 +192,68 @@ pub(crate) async fn update(
 
 /// Brings the copy to the vault's newest state.
 async fn update_once(update: &CopyUpdate<'_>, options: CopyUpdateOptions) -> Result<CopyUpdateReport, CopyUpdateError> {
-    let CopyUpdateOptions { verify_all, accept_loss, free_space } = options;
-    let CopyUpdate { session, copy, .. } = *update;
-    let vault = session.vault_id();
-    let mut report = CopyUpdateReport::default();
-    let (_lock, last, mut present, sources) = update
-        .on_disk(PASS_TIMEOUT, move |copy| {
-            let mut sources = FolderSources::new(vault);
-            sources.add_copy(copy.clone())?;
-            Ok((copy.lock_for_update()?, copy.last_state(u64::MAX)?.unwrap_or_default(), copy.stripes()?, sources))
-        })
-        .await?;
-    session.cluster().add_local_sources(sources);
+    let session = update.session;
+    let OpenedCopy { _lock, last_state, stripes: mut in_copy } = update.open_copy().await?;
     let has_nodes = !session.cluster().is_local_only();
     // The new state's time decides when its leftovers are deleted, so the clock must be right.
     if has_nodes && session.connection().check_clock().await == ClockStatus::Uncertain {
         return Err(CopyError::Uncertain("this computer's clock differs from the nodes' clocks".into()).into());
     }
 
-    let UpdateTarget { heads, lost_heads, footprint, mut stripes } = match update.target(&last).await {
-        Err(why @ CopyUpdateError::Session(_)) if has_nodes => {
+    let target = match update.load_target(&last_state).await {
+        Err(error @ CopyUpdateError::Session(_)) if has_nodes => {
             // The copy cannot be updated, but it can still restore older stripes to the cluster.
-            let live_set = newest_live_set(&session.history().read_heads().await?.heads);
-            present.retain(|stripe| !last.is_leftover(stripe));
-            return update.restore_to_cluster(present, (&[], live_set), &mut report).await.and(Err(why));
+            update.restore_last_state(in_copy, &last_state).await?;
+            return Err(error);
         }
         target => target?,
     };
-    if !accept_loss && !last.heads.is_empty() && dropped_loss_count(&heads) > dropped_loss_count(&last.heads) {
-        return Err(CopyError::LossAccepted(human::shell_word(copy.path())).into());
+    let has_dropped_lost_data =
+        !last_state.heads.is_empty() && dropped_loss_count(&target.heads) > dropped_loss_count(&last_state.heads);
+    if has_dropped_lost_data && !options.accept_loss {
+        return Err(CopyError::LossAccepted(human::shell_word(update.copy.path())).into());
     }
 
-    report.blocks = stripes.len() as u64;
-    // `kept` are the needed stripes that the copy has. Of a `partial` one it has only some blocks, because the cluster
-    // had lost the others.
-    let kept = &present & &stripes;
-    let partial = &update.on_disk(PASS_TIMEOUT, CopyFolder::partial_stripes).await? & &kept;
-    let damaged = &update.find_damaged(&(&kept - &partial), verify_all, &footprint, &mut report).await? | &partial;
-    let wanted = &(&stripes - &kept) | &damaged;
-    let unneeded = &present - &stripes;
-
-    // Delete expired leftovers first, because that may free the space for the new stripes. Do so only if the cluster
-    // has everything that the copy lacks.
-    if lost_heads.is_empty() && has_nodes && (unneeded.is_empty() || update.can_fetch(&wanted).await) {
-        let until_ms = session
-            .now_ms()
-            .saturating_sub(session.access().lock_status().grace_period.max(MIN_RETENTION).as_millis() as u64);
-        let expired = if free_space {
-            update.free_space(&stripes - &present, unneeded).await?
-        } else {
-            update.on_disk(PASS_TIMEOUT, move |copy| copy.expire(until_ms, &unneeded)).await?
-        };
-        report.deleted = expired.iter().filter(|stripe| present.remove(stripe)).count() as u64;
+    let mut report = CopyUpdateReport { blocks: target.needed.len() as u64, ..CopyUpdateReport::default() };
+    let plan = update.plan_stripes(&target, &in_copy, options, &mut report).await?;
+    // Delete leftovers first, because that may free the space for the new stripes. Do so only if the cluster has
+    // everything that the copy lacks.
+    if has_nodes
+        && target.copy_only_heads.is_empty()
+        && (plan.unneeded.is_empty() || update.can_fetch(&plan.to_fetch).await)
+    {
+        report.deleted = update.delete_leftovers(plan.unneeded, &target, &mut in_copy, options).await?;
     }
     if has_nodes {
-        update.restore_to_cluster(&kept - &damaged, (&lost_heads, newest_live_set(&heads)), &mut report).await?;
+        let live_set = newest_live_set(&target.heads);
+        update.restore_to_cluster(plan.intact, &target.copy_only_heads, live_set, &mut report).await?;
     }
 
-    let lost = match update.fetch(wanted, &footprint, &mut report).await {
-        Err(CopyUpdateError::Copy(why)) if free_space && report.deleted > 0 => {
-            return Err(CopyError::Freed(why.cause()).into());
-        }
-        Err(why) if free_space && report.deleted > 0 => return Err(CopyError::Freed(why.to_string()).into()),
+    let lost = match update.fetch(plan.to_fetch, &target.footprint, &mut report).await {
+        Err(error) if options.free_space && report.deleted > 0 => return Err(failure_after_freeing(error)),
         lost => lost?,
     };
     report.lost = lost.len() as u64;
-    report.repaired = damaged.difference(&lost).count() as u64;
-
-    // Leave the lost stripes out of the new state, unless the copy has a damaged file of them. Most chunks in such a
-    // file may be intact.
-    stripes.retain(|stripe| present.contains(stripe) || !lost.contains(stripe));
-    let table = vault_entries(&session.cluster().members().table().to_wire(), vault);
-    report.leftovers = present.difference(&stripes).count() as u64;
-    let next = last.next((heads, table), present.difference(&stripes), lost.is_empty(), session.now_ms());
-    update
-        .on_disk(PASS_TIMEOUT, move |copy| {
-            copy.write_help_files()?;
-            // Check that all stripes are still there. The disk may have been swapped, or someone may have deleted
-            // files.
-            match stripes.difference(&CopyFolder::open_for(copy.path(), vault)?.stripes()?).count() {
-                0 => next.map_or(Ok(()), |next| copy.commit(&next)),
-                lacking => Err(CopyError::StripesUnavailable(lacking as u64)),
-            }
-        })
-        .await?;
+    report.repaired = plan.damaged.difference(&lost).count() as u64;
+    update.save_state(target, &last_state, &in_copy, &lost, &mut report).await?;
     Ok(report)
+}
+
+/// Wraps an error so that the user learns that stripes were deleted to free space, which may have broken the last
+/// state.
+fn failure_after_freeing(error: CopyUpdateError) -> CopyUpdateError {
+    let cause = match error {
+        CopyUpdateError::Copy(error) => error.cause(),
+        CopyUpdateError::Session(error) => error.to_string(),
+    };
+    CopyError::Freed(cause).into()
 }
 
 fn newest_live_set(heads: &[SignedHead]) -> u64 {
     heads.iter().map(|head| head.live_set).max().unwrap_or(0)
 }
 
-/// Returns the counter that increases whenever the vault drops lost data.
+/// Returns how often the vault has dropped lost data. Heads count that in a reserved slot of their version vector.
 fn dropped_loss_count(heads: &[SignedHead]) -> u64 {
     heads
         .iter()
@@ -276,31 +265,73 @@ fn dropped_loss_count(heads: &[SignedHead]) -> u64 {
 
 impl CopyUpdate<'_> {
     /// Runs blocking work on the copy's disk, with a timeout in case the disk hangs.
-    async fn on_disk<T: Send + 'static>(
+    async fn run_on_disk<T: Send + 'static>(
         &self,
-        deadline: Duration,
+        timeout: Duration,
         work: impl FnOnce(&CopyFolder) -> Result<T, CopyError> + Send + 'static,
     ) -> Result<T, CopyUpdateError> {
         let copy = self.copy.clone();
-        let report = tokio::time::timeout(deadline, self.session.blocking(move || work(&copy))).await;
-        Ok(report.map_err(|_| CopyError::DiskUnresponsive(self.copy.path().into()))???)
+        let Ok(finished) = tokio::time::timeout(timeout, self.session.blocking(move || work(&copy))).await else {
+            return Err(CopyError::DiskUnresponsive(self.copy.path().into()).into());
+        };
+        let work_result = finished?;
+        Ok(work_result?)
     }
 
-    /// Returns the cluster's newest state, merged with any heads that only the copy's `last` state has.
-    async fn target(&self, last: &CopyState) -> Result<UpdateTarget, CopyUpdateError> {
+    /// Locks the copy and lists its contents. From now on, the session reads from the copy before it asks the nodes.
+    async fn open_copy(&self) -> Result<OpenedCopy, CopyUpdateError> {
+        let vault = self.session.vault_id();
+        let open = move |copy: &CopyFolder| {
+            let mut sources = FolderSources::new(vault);
+            sources.add_copy(copy.clone())?;
+            let opened = OpenedCopy {
+                _lock: copy.lock_for_update()?,
+                last_state: copy.last_state(ANY_TIME)?.unwrap_or_default(),
+                stripes: copy.stripes()?,
+            };
+            Ok((opened, sources))
+        };
+        let (opened, sources) = self.run_on_disk(PASS_TIMEOUT, open).await?;
+        self.session.cluster().add_local_sources(sources);
+        Ok(opened)
+    }
+
+    /// Restores the stripes of the copy's last state that the cluster has lost, but not its heads.
+    async fn restore_last_state(
+        &self,
+        mut in_copy: BTreeSet<StripeId>,
+        last_state: &CopyState,
+    ) -> Result<(), CopyUpdateError> {
+        let live_set = newest_live_set(&self.session.history().read_heads().await?.heads);
+        in_copy.retain(|stripe| !last_state.is_leftover(stripe));
+        self.restore_to_cluster(in_copy, &[], live_set, &mut CopyUpdateReport::default()).await
+    }
+
+    /// Returns the cluster's newest heads, merged with any that only the copy has, and those copy-only heads. Fails if
+    /// the result may be out of date.
+    async fn read_merged_heads(&self, last_state: &CopyState) -> Result<(Heads, Vec<SignedHead>), CopyUpdateError> {
         let session = self.session;
-        let read = session.history().read_heads().await?;
-        if let Some(stale) = &read.stale {
+        let cluster_heads = session.history().read_heads().await?;
+        if let Some(stale) = &cluster_heads.stale {
             return Err(CopyError::Uncertain(stale.to_string()).into());
         }
-        let (all, lost_heads) = self.merge_copy_heads(&read.heads, last)?;
-        session.inner.keyring.derive_keys_for(&lost_heads);
+        let merged = self.merge_copy_heads(&cluster_heads.heads, last_state)?;
+        session.inner.keyring.derive_keys_for(&merged.copy_only);
         let seen = session.inner.folder.seen().map_err(SessionError::from)?;
-        let heads = Heads { heads: all.iter().cloned().collect(), rollback: None, ..read };
-        if let Some(rollback) = read.rollback.filter(|_| heads.lacks(&seen)) {
+        let heads = Heads { heads: merged.newest.iter().cloned().collect(), rollback: None, ..cluster_heads };
+        // A rollback of the cluster does no harm if the copy has the heads that this device has seen before.
+        if let Some(rollback) = cluster_heads.rollback
+            && heads.lacks(&seen)
+        {
             return Err(SessionError::RolledBack { seen_ms: rollback.seen_ms }.into());
         }
+        Ok((heads, merged.copy_only))
+    }
 
+    /// Reads the state that the copy is brought to, and finds its stripes. Fails unless all its trees can be read.
+    async fn load_target(&self, last_state: &CopyState) -> Result<UpdateTarget, CopyUpdateError> {
+        let session = self.session;
+        let (heads, copy_only_heads) = self.read_merged_heads(last_state).await?;
         let (state, origin) = session.history().state_and_origin(&heads, MetadataSource::Cluster).await?;
         if let Freshness::PossiblyStale(why) = &state.freshness {
             return Err(CopyError::Uncertain(why.clone()).into());
@@ -310,141 +341,150 @@ impl CopyUpdate<'_> {
         let keys = &session.inner.keys;
         let mut trees = all_trees(&state.root, &state.snapshots);
         // With concurrent heads, also include the files of each, for a reader that cannot merge them.
-        let owners = Vec::from_iter(heads.heads.iter().filter(|head| !head.is_from_guest()));
-        let newest = owners.iter().map(|head| head.live_set).max();
-        for head in owners.iter().filter(|head| owners.len() > 1 && Some(head.live_set) == newest) {
-            let commit = async { Commit::load(&reader, keys, &RootPointer::open(keys, &head.root)?).await };
-            trees.push((TreeLabel::Files, commit.await.map_err(SessionError::from)?.files));
-        }
-        let survey = reader.survey(trees).await;
-        if let Some(broken) = survey.broken.into_iter().next() {
-            return Err(broken.error.into());
-        }
-        let mut stripes = origin.stripes;
-        stripes.extend(survey.footprint.stripes());
-        // A writer needs the live set's stripe. If no node has it, the copy is still complete for reading.
-        for list in owners.iter().filter(|head| head.live_set > 0).map(|head| StripeId(head.live_set_hash.0)) {
-            if session.cluster().reader().header(list).await.is_ok() {
-                stripes.insert(list);
+        let non_guest_heads = Vec::from_iter(heads.heads.iter().filter(|head| !head.is_from_guest()));
+        if non_guest_heads.len() > 1 {
+            let newest_live_set = non_guest_heads.iter().map(|head| head.live_set).max();
+            for head in non_guest_heads.iter().filter(|head| Some(head.live_set) == newest_live_set) {
+                let commit = async { Commit::load(&reader, keys, &RootPointer::open(keys, &head.root)?).await };
+                trees.push((TreeLabel::Files, commit.await.map_err(SessionError::from)?.files));
             }
         }
-        Ok(UpdateTarget { heads: origin.heads, lost_heads, footprint: survey.footprint, stripes })
+        let survey = reader.survey(trees).await;
+        if let Some(unreadable) = survey.broken.into_iter().next() {
+            return Err(unreadable.error.into());
+        }
+
+        let mut needed = origin.stripes;
+        needed.extend(survey.footprint.stripes());
+        // A writer needs the live set's stripe. If no node has it, the copy is still complete for reading.
+        for head in non_guest_heads.iter().filter(|head| head.live_set > 0) {
+            let live_set_stripe = StripeId(head.live_set_hash.0);
+            if session.cluster().reader().header(live_set_stripe).await.is_ok() {
+                needed.insert(live_set_stripe);
+            }
+        }
+        Ok(UpdateTarget { heads: origin.heads, copy_only_heads, footprint: survey.footprint, needed })
     }
 
-    /// Returns the damaged stripes among `kept`. Reads a sample back, and all of them if `verifies_all` is set or the
-    /// sample shows damage.
+    /// Compares the stripes `in_copy` with those that the target needs, and verifies them.
+    async fn plan_stripes(
+        &self,
+        target: &UpdateTarget,
+        in_copy: &BTreeSet<StripeId>,
+        options: CopyUpdateOptions,
+        report: &mut CopyUpdateReport,
+    ) -> Result<StripePlan, CopyUpdateError> {
+        // The copy has only some blocks of a partial stripe, because the cluster had lost the others.
+        let partial = self.run_on_disk(PASS_TIMEOUT, CopyFolder::partial_stripes).await?;
+        let (mut damaged, mut intact): (BTreeSet<_>, BTreeSet<_>) =
+            target.needed.intersection(in_copy).copied().partition(|stripe| partial.contains(stripe));
+        damaged.extend(self.find_damaged(&intact, options, &target.footprint, report).await?);
+        intact.retain(|stripe| !damaged.contains(stripe));
+
+        let to_fetch = target.needed.difference(&intact).copied().collect();
+        let unneeded = in_copy.difference(&target.needed).copied().collect();
+        Ok(StripePlan { intact, damaged, to_fetch, unneeded })
+    }
+
+    /// Returns the damaged ones among these stripes. Reads a sample back, and then the others if `options.verify_all`
+    /// is set or the sample shows damage.
     async fn find_damaged(
         &self,
-        kept: &BTreeSet<StripeId>,
-        verifies_all: bool,
+        stripes: &BTreeSet<StripeId>,
+        options: CopyUpdateOptions,
         footprint: &Footprint,
         report: &mut CopyUpdateReport,
     ) -> Result<BTreeSet<StripeId>, CopyUpdateError> {
-        let sample =
-            BTreeSet::from_iter(self.session.inner.with_rng(|rng| kept.iter().copied().sample(rng, VERIFY_SAMPLE)));
-        let mut damaged = BTreeSet::new();
-        for (stripes, is_wanted) in [(sample.clone(), true), (kept - &sample, verifies_all)] {
-            if !is_wanted && damaged.is_empty() {
-                break;
-            }
-            self.progress.total.fetch_add(stripes.iter().map(|it| footprint.bytes_in(it)).sum(), Ordering::Relaxed);
-            for stripe in stripes {
-                let is_sound = self.on_disk(STRIPE_TIMEOUT, move |copy| Ok(copy.load(&stripe).is_some())).await?;
-                if !is_sound {
-                    damaged.insert(stripe);
-                }
-                report.verified += 1;
-                Progress::add(&self.progress.bytes_read, footprint.bytes_in(&stripe));
-            }
+        let sample = self.session.inner.with_rng(|rng| stripes.iter().copied().sample(rng, VERIFY_SAMPLE));
+        let sample = BTreeSet::from_iter(sample);
+        let others = stripes - &sample;
+        let mut damaged = self.read_back(sample, footprint, report).await?;
+        if options.verify_all || !damaged.is_empty() {
+            damaged.extend(self.read_back(others, footprint, report).await?);
         }
         Ok(damaged)
     }
 
-    /// Fetches the `wanted` stripes into the copy, and returns those that are lost. Fails if any other stripe is
-    /// unavailable.
-    async fn fetch(
+    /// Reads these stripes from the copy, and returns the damaged ones.
+    async fn read_back(
         &self,
-        wanted: BTreeSet<StripeId>,
+        stripes: BTreeSet<StripeId>,
         footprint: &Footprint,
         report: &mut CopyUpdateReport,
     ) -> Result<BTreeSet<StripeId>, CopyUpdateError> {
-        self.progress.total.fetch_add(wanted.iter().map(|it| footprint.bytes_in(it)).sum(), Ordering::Relaxed);
-        let mut wanted = Vec::from_iter(wanted);
-        let mut failed = 0;
-        let mut lost = BTreeSet::new();
-        // Stripes with neighbouring ids have the same home nodes. Sort by the id's tail to spread the load over all
-        // uplinks.
-        wanted.sort_unstable_by(|left, right| left.0[16..].cmp(&right.0[16..]));
-        let all = wanted.len() as u64;
-        let mut fetches = stream::iter(wanted)
-            .map(|it| async move { (it, self.fetch_one(it).await) })
-            .buffer_unordered(CONCURRENT_FETCHES);
-        while failed < MAX_CONSECUTIVE_FAILURES
-            && let Some((stripe, fetched)) = fetches.next().await
-        {
-            match fetched? {
-                Some(bytes) => {
-                    report.fetched += 1;
-                    report.fetched_bytes += bytes;
-                    failed = 0;
-                }
-                None if self.is_lost(stripe).await => {
-                    lost.insert(stripe);
-                    self.fetch_partial(stripe).await?;
-                }
-                None => failed += 1,
+        self.add_to_progress_total(&stripes, footprint);
+        let mut damaged = BTreeSet::new();
+        for stripe in stripes {
+            let is_intact = self.run_on_disk(STRIPE_TIMEOUT, move |copy| Ok(copy.load(&stripe).is_some())).await?;
+            if !is_intact {
+                damaged.insert(stripe);
             }
+            report.verified += 1;
             Progress::add(&self.progress.bytes_read, footprint.bytes_in(&stripe));
         }
-        match all - report.fetched - lost.len() as u64 {
-            0 => Ok(lost),
-            lacking => Err(CopyError::StripesUnavailable(lacking).into()),
+        Ok(damaged)
+    }
+
+    fn add_to_progress_total(&self, stripes: &BTreeSet<StripeId>, footprint: &Footprint) {
+        self.progress.total.fetch_add(stripes.iter().map(|stripe| footprint.bytes_in(stripe)).sum(), Ordering::Relaxed);
+    }
+
+    /// Deletes the `unneeded` stripes that have expired, or more if the user has asked to free space. Removes them from
+    /// `in_copy`, and returns their number.
+    async fn delete_leftovers(
+        &self,
+        unneeded: BTreeSet<StripeId>,
+        target: &UpdateTarget,
+        in_copy: &mut BTreeSet<StripeId>,
+        options: CopyUpdateOptions,
+    ) -> Result<u64, CopyUpdateError> {
+        let now_ms = self.session.now_ms();
+        let retention = self.session.access().lock_status().grace_period.max(MIN_RETENTION);
+        let expired_until_ms = now_ms.saturating_sub(retention.as_millis() as u64);
+        let deleted = if options.free_space {
+            let absent = target.needed.difference(in_copy).copied().collect();
+            self.free_space(absent, unneeded).await?
+        } else {
+            self.run_on_disk(PASS_TIMEOUT, move |copy| copy.expire(expired_until_ms, &unneeded)).await?
+        };
+        let count_before = in_copy.len();
+        for stripe in &deleted {
+            in_copy.remove(stripe);
         }
+        Ok((count_before - in_copy.len()) as u64)
     }
 
-    /// Returns whether the nodes that are up have all of these stripes.
-    async fn can_fetch(&self, stripes: &BTreeSet<StripeId>) -> bool {
-        self.session
-            .cluster()
-            .auditor()
-            .find_missing_on_reachable(&Vec::from_iter(stripes.iter().copied()))
-            .await
-            .stripes
-            .is_empty()
-    }
+    /// Saves the target as the copy's new state. `in_copy` are the stripes that the copy had before fetching, and
+    /// `lost` those that could not be fetched.
+    async fn save_state(
+        &self,
+        target: UpdateTarget,
+        last_state: &CopyState,
+        in_copy: &BTreeSet<StripeId>,
+        lost: &BTreeSet<StripeId>,
+        report: &mut CopyUpdateReport,
+    ) -> Result<(), CopyUpdateError> {
+        let UpdateTarget { heads, mut needed, .. } = target;
+        let vault = self.session.vault_id();
+        // Leave the lost stripes out of the new state, unless the copy has a damaged file of them. Most chunks in such
+        // a file may be intact.
+        needed.retain(|stripe| in_copy.contains(stripe) || !lost.contains(stripe));
+        // A state includes the member table's records about this vault, so that the copy can be read without nodes.
+        let vault_records = vault_entries(&self.session.cluster().members().table().to_wire(), vault);
+        let leftovers = in_copy.difference(&needed);
+        report.leftovers = leftovers.clone().count() as u64;
+        let is_complete = lost.is_empty();
+        let changed_state = last_state.next((heads, vault_records), leftovers, is_complete, self.session.now_ms());
 
-    /// Returns whether an unreadable stripe would stay unreadable even if all offline nodes came back.
-    async fn is_lost(&self, stripe: StripeId) -> bool {
-        let cluster = self.session.cluster();
-        if cluster.is_local_only() {
-            return true;
-        }
-        let missing = cluster.auditor().find_missing_on_reachable(&[stripe]).await;
-        // The stripe is lost if it lacks more shards than there are nodes that did not answer.
-        missing.stripes.get(&stripe).is_some_and(|lacking| lacking.unwrap_or(1) > missing.silent.len())
-    }
-
-    /// Copies the blocks of a lost stripe that can still be decoded.
-    async fn fetch_partial(&self, stripe: StripeId) -> Result<(), CopyUpdateError> {
-        let blocks = self.session.cluster().reader().salvage_blocks(stripe).await;
-        let Some((header, blocks)) = blocks.filter(|(_, blocks)| !blocks.is_empty()) else { return Ok(()) };
-        self.on_disk(STRIPE_TIMEOUT, move |copy| copy.store_partial(&header, &blocks)).await
-    }
-
-    /// Fetches one stripe into the copy. Returns its size in bytes, or `None` if it is currently unavailable.
-    async fn fetch_one(&self, stripe: StripeId) -> Result<Option<u64>, CopyUpdateError> {
-        let cluster = self.session.cluster();
-        let Ok(header) = cluster.reader().header(stripe).await else { return Ok(None) };
-        let Ok(data) = cluster.reader().read(stripe, 0..u64::from(header.data_len)).await else { return Ok(None) };
-        self.on_disk(STRIPE_TIMEOUT, move |copy| {
-            let bytes = data.len() as u64;
-            let mut shards = Vec::from(data);
-            shards.resize(header.scheme.k() * header.shard_len as usize, 0);
-            if CopyFolder::is_intact(&header, &shards) {
-                copy.store(&header, &[shards.into()]).map(|()| Some(bytes))
-            } else {
-                Ok(None)
+        self.run_on_disk(PASS_TIMEOUT, move |copy| {
+            copy.write_help_files()?;
+            // Check that all stripes are still there. The disk may have been swapped, or someone may have deleted
+            // files.
+            let absent_count = needed.difference(&CopyFolder::open_for(copy.path(), vault)?.stripes()?).count();
+            if absent_count > 0 {
+                return Err(CopyError::StripesUnavailable(absent_count as u64));
             }
+            changed_state.map_or(Ok(()), |state| copy.commit(&state))
         })
         .await
     }

@@ -41,7 +41,7 @@ impl ReceivedGift {
     /// else afterwards.
     pub async fn open(session: &Session, code: &GiftCode) -> Result<Self, GiftError> {
         let table = session.cluster().members().table();
-        let own = table.admin_records().serving_zone(&session.vault_id()).ok_or(GiftError::NoNode)?;
+        let own_zone = table.admin_records().serving_zone(&session.vault_id()).ok_or(GiftError::NoNode)?;
         if session.now_ms() > code.until_ms() {
             return Err(GiftError::Expired(code.until_ms()));
         }
@@ -53,7 +53,7 @@ impl ReceivedGift {
             list => list?,
         };
         // The list names its recipient by the zone of that member's nodes.
-        if list.to != own {
+        if list.to != own_zone {
             let vault = table
                 .vaults()
                 .map(|cert| cert.vault())
@@ -80,7 +80,9 @@ impl ReceivedGift {
         let table = session.cluster().members().table();
         let needs = |(node, label): (NodeId, String)| match table.advertisement(&node) {
             _ if !session.cluster().members().ring().contains(&node) => None,
-            Some(said) if !said.capabilities.serves_gifts => Some(format!("{label} has Potluck 0.5 or later")),
+            Some(advertisement) if !advertisement.capabilities.serves_gifts => {
+                Some(format!("{label} has Potluck 0.5 or later"))
+            }
             _ => away.contains(&node).then(|| format!("{label} is on")),
         };
         let conditions = Vec::from_iter(table.names().labels().into_iter().filter_map(needs));

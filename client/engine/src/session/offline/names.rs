@@ -1,7 +1,8 @@
-//! Completes the *offline state*, which is the state that a mount shows while the cluster is unreachable. This fetches
-//! the *names* (tree nodes and chunk lists) of all live files into the catalog, and then makes that state durable.
+//! Caches the *metadata* (tree nodes and chunk lists) of all live files in the catalog, so that a mount can show them
+//! while the cluster is unreachable. Once that is done, their state becomes the durable *offline state*.
 //!
-//! A tree is fetched in *parts*: subtrees of about a thousand files, each identified by a hash (its *fingerprint*).
+//! A tree is fetched in *parts*: subtrees of about a thousand files, each identified by a hash (its *fingerprint*). To
+//! *survey* a part is to read all its metadata through the catalog, and to note which stripes it references.
 //!
 //! A mount does this for every state that it reads. Any other session does it after its own commits, in the background
 //! and when it closes. The cost is proportional to what has changed.
@@ -20,30 +21,31 @@ use tokio::task::JoinHandle;
 use super::Offline;
 use crate::session::read::fetch::MetadataSource;
 use crate::session::read::traversal::{Traversal, TreeLabel, Visit, node_fingerprint};
-use crate::session::{SessionError, State, is_loss};
+use crate::session::{Reader, SessionError, State, is_loss};
+use crate::vault::tree::Subtree;
 
 /// The number of tree parts that are fetched concurrently. A few saturate a slow link without starving programs that
 /// read from the mount.
 const CONCURRENT_PARTS: usize = 4;
 
-/// A run of commits completes the offline state at most this often, because that syncs the disk.
+/// During a run of commits, metadata is fetched at most this often, because each fetch ends with a sync of the disk.
 const FETCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a closing session keeps fetching names. The next commit or mount continues from there.
+/// How long a closing session keeps fetching metadata. The next commit or mount continues from there.
 const CLOSING_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A session's progress in fetching names.
+/// A session's progress in fetching metadata.
 #[derive(Default)]
 pub(crate) struct NameFetcher {
-    fetched: tokio::sync::Mutex<FetchedNames>,
-    pending: Mutex<PendingNames>,
-    /// Set if a mount fetches the names instead. It decides itself how long that may delay unmounting.
+    fetched: tokio::sync::Mutex<FetchedMetadata>,
+    pending: Mutex<PendingFetch>,
+    /// Set if a mount fetches the metadata instead. It decides itself how long that may delay unmounting.
     is_left_to_mount: AtomicBool,
 }
 
 /// What the catalog is known to contain.
 #[derive(Default)]
-struct FetchedNames {
+struct FetchedMetadata {
     /// The fingerprints of the completely fetched [parts](crate::session::read::survey).
     parts: HashSet<u128>,
     /// The heads of the last state that was fetched completely.
@@ -52,25 +54,25 @@ struct FetchedNames {
 
 /// The work that remains after this session's commits.
 #[derive(Default)]
-struct PendingNames {
+struct PendingFetch {
     /// The heads of this session's last commit.
     heads: Vec<SignedHead>,
-    /// The task that fetches their names, unless it has ended.
+    /// The task that fetches their metadata, unless it has ended.
     task: Option<JoinHandle<()>>,
 }
 
-fn are_same(left: &[SignedHead], right: &[SignedHead]) -> bool {
+fn are_same_heads(left: &[SignedHead], right: &[SignedHead]) -> bool {
     left.iter().map(SignedHead::id).eq(right.iter().map(SignedHead::id))
 }
 
 impl<'a> Offline<'a> {
-    /// Fetches the names of a state that was read from the cluster, and makes it the offline state. After an error, the
-    /// next call continues where this one stopped.
+    /// Fetches the metadata of a state that was read from the cluster, and makes it the offline state. After an error,
+    /// the next call continues where this one stopped.
     pub(crate) async fn fetch_names(self, state: &State) -> Result<(), SessionError> {
         if !self.has_offline_state() {
             return Ok(());
         }
-        self.fetch_names_of(&state.newest_heads).await
+        self.fetch_metadata_of(&state.newest_heads).await
     }
 
     /// Turns the background fetching off. The caller must then call `fetch_names` after this session's commits.
@@ -78,7 +80,7 @@ impl<'a> Offline<'a> {
         self.session.inner.names.is_left_to_mount.store(true, Ordering::Relaxed);
     }
 
-    /// Schedules fetching the names of these heads in the background.
+    /// Schedules fetching the metadata of these heads in the background.
     pub(super) fn fetch_names_soon(self, heads: Vec<SignedHead>) {
         let fetcher = &self.session.inner.names;
         if fetcher.is_left_to_mount.load(Ordering::Relaxed) {
@@ -88,46 +90,47 @@ impl<'a> Offline<'a> {
         pending.heads = heads;
         if pending.task.is_none() {
             let session = self.session.clone();
-            pending.task = Some(tokio::spawn(async move { session.offline().fetch_names_in_background().await }));
+            pending.task = Some(tokio::spawn(async move { session.offline().fetch_in_background().await }));
         }
     }
 
-    /// Fetches the names of the last commit after a pause, and repeats that for as long as further commits arrive.
-    async fn fetch_names_in_background(self) {
+    /// Fetches the metadata of the last commit after a pause, and repeats that for as long as further commits arrive.
+    async fn fetch_in_background(self) {
         loop {
             tokio::time::sleep(FETCH_INTERVAL).await;
             let heads = self.session.inner.names.pending.lock().heads.clone();
-            self.try_fetch_names_of(&heads).await;
+            self.try_fetch_metadata_of(&heads).await;
             let mut pending = self.session.inner.names.pending.lock();
-            if are_same(&pending.heads, &heads) {
+            if are_same_heads(&pending.heads, &heads) {
                 pending.task = None;
                 return;
             }
         }
     }
 
-    /// Fetches the names of this session's last commit, within a timeout. Called when the session closes.
+    /// Fetches the metadata of this session's last commit, within a timeout. Called when the session closes.
     pub(crate) async fn finish_names(self) {
-        let PendingNames { heads, task } = std::mem::take(&mut *self.session.inner.names.pending.lock());
+        let PendingFetch { heads, task } = std::mem::take(&mut *self.session.inner.names.pending.lock());
         if let Some(task) = task {
             task.abort();
         }
-        if !heads.is_empty() && tokio::time::timeout(CLOSING_TIMEOUT, self.try_fetch_names_of(&heads)).await.is_err() {
+        if !heads.is_empty() && tokio::time::timeout(CLOSING_TIMEOUT, self.try_fetch_metadata_of(&heads)).await.is_err()
+        {
             tracing::info!("no time is left to fetch all names for offline mounts");
         }
     }
 
-    async fn try_fetch_names_of(self, heads: &[SignedHead]) {
-        if let Err(error) = self.fetch_names_of(heads).await {
+    async fn try_fetch_metadata_of(self, heads: &[SignedHead]) {
+        if let Err(error) = self.fetch_metadata_of(heads).await {
             tracing::info!(%error, "cannot fetch all names for offline mounts");
         }
     }
 
-    /// Fetches the names of the state with these heads, and makes it the durable offline state.
-    fn fetch_names_of(self, heads: &'a [SignedHead]) -> BoxFuture<'a, Result<(), SessionError>> {
+    /// Fetches the metadata of the state with these heads, and makes it the durable offline state.
+    fn fetch_metadata_of(self, heads: &'a [SignedHead]) -> BoxFuture<'a, Result<(), SessionError>> {
         Box::pin(async move {
             let mut fetched = self.session.inner.names.fetched.lock().await;
-            if heads.is_empty() || are_same(heads, &fetched.heads) {
+            if heads.is_empty() || are_same_heads(heads, &fetched.heads) {
                 return Ok(());
             }
             let state = self.state_from_heads(heads.to_vec(), MetadataSource::Catalog).await?;
@@ -141,34 +144,44 @@ impl<'a> Offline<'a> {
     /// Fetches the parts of the state's file tree whose fingerprints are not in `fetched`, and updates that set.
     async fn fetch_tree(self, state: &State, fetched: &mut HashSet<u128>) -> Result<(), SessionError> {
         let reader = &self.session.reader(state);
-        let mut upper = Traversal::over(reader.keys(), vec![(TreeLabel::Files, state.root.clone())]).collecting_parts();
-        while let Some(visit) = upper.next(reader).await {
-            if let Visit::Unreadable(part) = visit {
-                self.ignore_permanent_loss(part.error)?;
-            }
-        }
-        let mut parts = upper.into_parts();
+        let mut parts = self.list_parts(reader, state).await?;
         let fingerprints = HashSet::<u128>::from_iter(parts.iter().map(|(_, part)| node_fingerprint(part)));
         fetched.retain(|fingerprint| fingerprints.contains(fingerprint));
         parts.retain(|(_, part)| !fetched.contains(&node_fingerprint(part)));
 
-        // Surveying a part fetches it. The catalog caches the result only after the part's objects, so a later session
-        // need not walk that part again.
+        // The catalog saves a survey only after the part's metadata, so a later session need not walk that part again.
         let surveys = Vec::from_iter(parts.into_iter().map(|part| reader.survey_part(part)));
         let mut surveys = stream::iter(surveys).buffer_unordered(CONCURRENT_PARTS);
-        let mut result = Ok(());
+        let mut last_error = None;
         while let Some((fingerprint, survey)) = surveys.next().await {
-            match survey.broken.into_iter().try_for_each(|part| self.ignore_permanent_loss(part.error)) {
-                Ok(()) => _ = fetched.insert(fingerprint),
-                Err(error) => result = Err(error),
+            let mut errors = survey.broken.into_iter().map(|unreadable| unreadable.error);
+            if let Some(error) = errors.find(|error| !self.is_permanent_loss(error)) {
+                last_error = Some(error);
+            } else {
+                fetched.insert(fingerprint);
             }
         }
-        result
+        last_error.map_or(Ok(()), Err)
     }
 
-    /// Ignores a loss while all nodes answer. Such a loss is permanent, and must not block the other names.
-    fn ignore_permanent_loss(self, why: SessionError) -> Result<(), SessionError> {
-        if is_loss(&why) && self.session.cluster().unresponsive_nodes().is_empty() { Ok(()) } else { Err(why) }
+    /// Reads the upper levels of the state's file tree, and returns the parts below them.
+    async fn list_parts(self, reader: &Reader, state: &State) -> Result<Vec<(TreeLabel, Subtree)>, SessionError> {
+        let mut upper_levels =
+            Traversal::over(reader.keys(), vec![(TreeLabel::Files, state.root.clone())]).collecting_parts();
+        while let Some(visit) = upper_levels.next(reader).await {
+            if let Visit::Unreadable(unreadable) = visit
+                && !self.is_permanent_loss(&unreadable.error)
+            {
+                return Err(unreadable.error);
+            }
+        }
+        Ok(upper_levels.into_parts())
+    }
+
+    /// Returns whether an error means that data is missing or damaged although all nodes answer. A retry would not
+    /// help, so such an error must not block the other metadata.
+    fn is_permanent_loss(self, error: &SessionError) -> bool {
+        is_loss(error) && self.session.cluster().unresponsive_nodes().is_empty()
     }
 
     /// Returns the stripes whose metadata must stay in the catalog even after a prune has dropped them: those of the
@@ -176,19 +189,21 @@ impl<'a> Offline<'a> {
     pub(crate) fn stripes_needed_offline(self) -> BoxFuture<'a, BTreeSet<StripeId>> {
         Box::pin(async move {
             let mut stripes = BTreeSet::new();
-            let mut trees = Vec::new();
+            let mut surveyed_roots = Vec::new();
             for heads in self.offline_heads().into_iter().chain(self.all_pinned_heads()) {
                 let Ok((state, origin)) = self.state_and_origin_from_heads(heads, MetadataSource::CatalogOnly).await
                 else {
                     continue;
                 };
-                stripes.extend(origin.stripes);
-                if trees.contains(&state.root) {
+                let commit_stripes = origin.stripes;
+                stripes.extend(commit_stripes);
+                if surveyed_roots.contains(&state.root) {
                     continue;
                 }
                 let survey = self.session.reader(&state).survey(vec![(TreeLabel::Files, state.root.clone())]).await;
-                stripes.extend(survey.footprint.iter().filter(|(_, used)| used.has_objects).map(|(stripe, _)| *stripe));
-                trees.push(state.root);
+                let metadata_stripes = survey.footprint.iter().filter(|(_, used)| used.has_objects);
+                stripes.extend(metadata_stripes.map(|(stripe, _)| *stripe));
+                surveyed_roots.push(state.root);
             }
             stripes
         })

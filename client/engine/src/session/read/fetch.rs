@@ -1,8 +1,15 @@
 //! Fetches stored chunks and *opens* (decrypts, decompresses and verifies) them. Every chunk that a session reads
 //! passes through here. An *object* is a chunk of metadata: a tree node, a chunk list or a commit.
 //!
-//! A bounded cache holds opened chunks under the keyed hash from their pointers: equal hashes mean equal plaintexts,
-//! wherever they are stored. Decryption and verification run on the executor. A session may add a cache on disk.
+//! A read tries these places in order, and each has its own method:
+//!
+//! - For an object (`object`): the memory cache; then the catalog, if the session has a disk cache (`load_object`);
+//!   then the cluster (`fetch_object`).
+//! - For file data (`chunk_range`): the memory cache; then the disk cache, if there is one; then one fetch that
+//!   concurrent readers share (`fetch_shared_chunk`). Streams call `fetch_chunks`, which caches nothing.
+//!
+//! The memory cache holds opened chunks under the keyed hash from their pointers: equal hashes mean equal plaintexts,
+//! wherever they are stored. Decryption and verification run on the executor.
 //!
 //! A *lead* is the number of bytes that the caller consumes before it needs the result of a read. Reads with less lead
 //! go first.
@@ -60,18 +67,31 @@ const SEARCH_PAUSE: Duration = Duration::from_secs(3);
 const MAX_FAILED_STRIPES: usize = 1024;
 
 /// Maximum number of stripes remembered whose objects could not be saved in the catalog.
-const MAX_OVERFLOWED_STRIPES: usize = 4096;
+const MAX_UNSAVED_STRIPES: usize = 4096;
 
-/// A plaintext, with the chunk id that it was verified against.
-type Plaintext = (Bytes, Option<ChunkId>);
+/// The lead of a read whose result is needed at once.
+const NO_LEAD: u64 = 0;
+/// A plaintext in the memory cache.
+struct CachedPlaintext {
+    bytes: Bytes,
+    /// The chunk id that it was verified against, if any.
+    verified_id: Option<ChunkId>,
+}
 
+/// An object that was read from the cluster and opened.
+struct FetchedObject {
+    pointer: Pointer,
+    /// The encrypted bytes, as the stripe and the catalog store them.
+    stored: Bytes,
+    plain: Bytes,
+}
 /// Reads chunks and objects from memory, the disk cache, the catalog or the cluster. Each session has one.
 pub(in crate::session) struct Fetcher {
     cluster: Cluster,
     executor: Executor,
     openers: Arc<OpenerPool>,
     /// Plaintexts by hash.
-    kept: Mutex<Lru<Digest, Plaintext>>,
+    memory_cache: Mutex<Lru<Digest, CachedPlaintext>>,
     /// Lets concurrent readers of a chunk share one fetch.
     slots: ChunkSlots,
     disk: OnceLock<Arc<DiskCache>>,
@@ -80,14 +100,14 @@ pub(in crate::session) struct Fetcher {
     /// The id of the all-zero chunk, of which holes in sparse files consist.
     zeros: ZerosId,
     /// When a read of each stripe last failed despite a search for holders.
-    failed: potluck_proto::sync::Mutex<Lru<StripeId, Instant>>,
+    last_failures: potluck_proto::sync::Mutex<Lru<StripeId, Instant>>,
     node_cache: NodeCache,
     outage: Arc<OutagePolicy>,
     catalog: Arc<Catalog>,
     /// Stripes that may be lost. The catalog is bypassed for their objects, so that the loss is noticed.
     suspect_stripes: potluck_proto::sync::Mutex<HashSet<StripeId>>,
     /// Recent stripes whose objects could not be saved in the catalog, and are cached in memory instead.
-    overflowed: potluck_proto::sync::Mutex<Lru<StripeId, ()>>,
+    unsaved_stripes: potluck_proto::sync::Mutex<Lru<StripeId, ()>>,
 }
 
 /// A pool of idle openers, which hold the state for decryption and decompression. Each thread needs its own.
@@ -95,11 +115,11 @@ struct OpenerPool {
     keys: VaultKeys,
     idle: Mutex<Vec<Opener>>,
     /// The keys of the chunks of a gift (files that another member has shared), by the hashes in their pointers.
-    given: OnceLock<HashMap<Digest, ChunkKey>>,
+    gift_keys: OnceLock<HashMap<Digest, ChunkKey>>,
 }
 
 impl OpenerPool {
-    fn with<T>(&self, work: impl FnOnce(&mut Opener) -> Result<T, OpenError>) -> Result<T, OpenError> {
+    fn with_opener<T>(&self, work: impl FnOnce(&mut Opener) -> Result<T, OpenError>) -> Result<T, OpenError> {
         let idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
         let mut opener = match idle {
             Some(opener) => opener,
@@ -122,22 +142,22 @@ impl Fetcher {
         outage: Arc<OutagePolicy>,
         catalog: Catalog,
     ) -> Self {
-        let openers = Arc::new(OpenerPool { keys, idle: Mutex::new(Vec::new()), given: OnceLock::new() });
+        let openers = Arc::new(OpenerPool { keys, idle: Mutex::new(Vec::new()), gift_keys: OnceLock::new() });
         Self {
             cluster,
             executor,
             openers,
-            kept: Mutex::new(Lru::new(CACHE_BYTES)),
+            memory_cache: Mutex::new(Lru::new(CACHE_BYTES)),
             slots: ChunkSlots::default(),
             disk: OnceLock::new(),
             coalescer: OnceLock::new(),
             zeros: ZerosId::default(),
-            failed: potluck_proto::sync::Mutex::new(Lru::new(MAX_FAILED_STRIPES)),
+            last_failures: potluck_proto::sync::Mutex::new(Lru::new(MAX_FAILED_STRIPES)),
             node_cache: NodeCache::default(),
             outage,
             catalog: Arc::new(catalog),
             suspect_stripes: Default::default(),
-            overflowed: potluck_proto::sync::Mutex::new(Lru::new(MAX_OVERFLOWED_STRIPES)),
+            unsaved_stripes: potluck_proto::sync::Mutex::new(Lru::new(MAX_UNSAVED_STRIPES)),
         }
     }
 
@@ -152,7 +172,7 @@ impl Fetcher {
     }
 
     pub(super) fn gift_keys(&self) -> &OnceLock<HashMap<Digest, ChunkKey>> {
-        &self.openers.given
+        &self.openers.gift_keys
     }
 
     pub(in crate::session) fn has_disk(&self) -> bool {
@@ -166,8 +186,8 @@ impl Fetcher {
         }
     }
 
-    fn plaintexts(&self) -> MutexGuard<'_, Lru<Digest, Plaintext>> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_memory_cache(&self) -> MutexGuard<'_, Lru<Digest, CachedPlaintext>> {
+        self.memory_cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(in crate::session) fn node_cache(&self) -> &NodeCache {
@@ -176,44 +196,48 @@ impl Fetcher {
 
     /// Caches a plaintext that is likely to be read again soon.
     pub(in crate::session) fn cache(&self, hash: Digest, plain: Bytes) {
-        self.keep_as(hash, plain, None);
+        self.cache_in_memory(hash, CachedPlaintext { bytes: plain, verified_id: None });
     }
 
-    fn keep_as(&self, hash: Digest, plain: Bytes, id: Option<ChunkId>) {
-        let cost = plain.len() + ENTRY_COST;
-        self.plaintexts().insert(hash, (plain, id), cost);
+    fn cache_in_memory(&self, hash: Digest, plaintext: CachedPlaintext) {
+        let cost = plaintext.bytes.len() + ENTRY_COST;
+        self.lock_memory_cache().insert(hash, plaintext, cost);
     }
 
     /// Offers the disk cache chunks that were verified against these ids.
     pub(super) fn cache_verified_on_disk<'a>(
         &self,
         chunks: impl IntoIterator<Item = (&'a ChunkId, &'a Bytes)>,
-        route: WriteMode,
+        write_mode: WriteMode,
     ) {
         if let Some(disk) = self.disk.get() {
             let keys = &self.openers.keys;
-            disk.keep(chunks.into_iter().map(|(id, plain)| (PageCipher::of_chunk(keys, id), plain.clone())), route);
+            disk.keep(
+                chunks.into_iter().map(|(id, plain)| (PageCipher::of_chunk(keys, id), plain.clone())),
+                write_mode,
+            );
         }
     }
 
-    /// Offers the disk cache chunks that are being stored, each with the id that was computed from it.
+    /// Offers the disk cache chunks that are being stored, each with the id that was computed from it. Chunks that are
+    /// cached already are skipped, so that a retried upload does not evict everything else.
     pub(in crate::session) fn cache_written<'a>(
         &self,
         chunks: impl IntoIterator<Item = (&'a ChunkId, &'a Bytes)>,
-        route: WriteMode,
+        write_mode: WriteMode,
     ) {
         if let Some(disk) = self.disk.get() {
             let keys = &self.openers.keys;
             disk.keep_once(
                 chunks.into_iter().map(|(id, plain)| (PageCipher::of_chunk(keys, id), plain.clone())),
-                route,
+                write_mode,
             );
         }
     }
 
     /// Returns the cached plaintext with this hash.
     pub(in crate::session) fn kept(&self, hash: &Digest) -> Option<Bytes> {
-        self.plaintexts().get(hash).map(|(plain, _)| plain.clone())
+        self.lock_memory_cache().get(hash).map(|cached| cached.bytes.clone())
     }
 
     /// Returns the plaintext of an object. The caller verifies the object's id.
@@ -221,38 +245,42 @@ impl Fetcher {
         if let Some(plain) = self.kept(&pointer.hash) {
             return Ok(plain);
         }
-        let plain = self.load(pointer).await?;
+        let plain = self.load_object(pointer).await?;
         self.cache(pointer.hash, plain.clone());
         Ok(plain)
     }
 
     /// Loads an object from the cluster. If the session has a disk cache, the catalog is tried first.
-    fn load<'a>(&'a self, pointer: &'a Pointer) -> BoxFuture<'a, Result<Bytes, VaultError>> {
-        let at = *pointer;
+    fn load_object<'a>(&'a self, pointer: &'a Pointer) -> BoxFuture<'a, Result<Bytes, VaultError>> {
+        let pointer = *pointer;
         let disk = self.disk.get();
-        let fetch = Box::pin(async move {
-            if let Some(neighbours) = self.coalescer.get() {
-                neighbours.report_whole_fetch(at.len.into());
+        let from_cluster = Box::pin(async move {
+            if let Some(coalescer) = self.coalescer.get() {
+                coalescer.report_whole_fetch(pointer.len.into());
             }
-            let (stored, plain) = self.read_object(&at).await?;
+            let FetchedObject { stored, plain, .. } = self.fetch_object(&pointer).await?;
             if let Some(disk) = disk {
-                // Queue the object for the catalog. Copy its bytes, so that the queue does not keep a whole block in
-                // memory.
+                // The disk cache's background thread saves the object in the catalog. Copy its bytes, so that the
+                // thread's queue does not keep a whole block in memory.
                 let catalog = self.catalog.clone();
-                let objects = [(at, Bytes::copy_from_slice(&stored))];
+                let objects = [(pointer, Bytes::copy_from_slice(&stored))];
                 disk.keep_other(stored.len(), move || _ = catalog.store_objects(&objects));
             }
             Ok(plain)
         });
-        let Some(disk) = disk.filter(|_| !self.is_suspect(&at.stripe)) else { return fetch };
+        let Some(disk) = disk.filter(|_| !self.is_suspect(&pointer.stripe)) else { return from_cluster };
         let catalog = self.catalog.clone();
         let openers = self.openers.clone();
-        let find = move || catalog.object(&at).and_then(|stored| openers.with(|it| it.open(&at.hash, &stored)).ok());
-        Box::pin(disk.find_or(find, fetch))
+        let from_catalog = move || {
+            let stored = catalog.object(&pointer)?;
+            openers.with_opener(|opener| opener.open(&pointer.hash, &stored)).ok()
+        };
+        Box::pin(disk.find_or(from_catalog, from_cluster))
     }
 
+    /// Returns whether a read of this stripe has failed within `SEARCH_PAUSE`.
     fn has_just_failed(&self, stripe: &StripeId) -> bool {
-        self.failed.lock().get(stripe).is_some_and(|since| since.elapsed() < SEARCH_PAUSE)
+        self.last_failures.lock().get(stripe).is_some_and(|since| since.elapsed() < SEARCH_PAUSE)
     }
 
     /// Returns whether any of these stripes has too few shards on the nodes that are up.
@@ -262,20 +290,20 @@ impl Fetcher {
     }
 
     /// Reads a range of a stripe from the cluster, retrying after an outage. With a disk cache, nearby reads are
-    /// coalesced. `proof` says whether the bytes must be verified against the stripe's hashes at once.
-    async fn read(
+    /// coalesced. `verify` says whether the bytes must be verified against the stripe's hashes at once.
+    async fn read_stripe(
         &self,
         stripe: StripeId,
         range: Range<u64>,
-        proof: VerifyWhen,
+        verify: VerifyWhen,
         lead: u64,
     ) -> Result<StripeBytes, ReadError> {
-        let Some(neighbours) = self.coalescer.get() else {
-            return self.read_directly(stripe, range, proof, lead).await;
+        let Some(coalescer) = self.coalescer.get() else {
+            return self.read_directly(stripe, range, verify, lead).await;
         };
-        let parts = neighbours.read(stripe, range, lead).await.into_iter().map(async |part| match part {
+        let parts = coalescer.read(stripe, range, lead).await.into_iter().map(async |part| match part {
             CoalescedRead::Cached(bytes) => Ok(bytes.into()),
-            CoalescedRead::Uncached(range) => self.read_directly(stripe, range, proof, lead).await,
+            CoalescedRead::Uncached(range) => self.read_directly(stripe, range, verify, lead).await,
         });
         Ok(Box::pin(try_join_all(Vec::from_iter(parts))).await?.into_iter().collect())
     }
@@ -285,18 +313,18 @@ impl Fetcher {
         &self,
         stripe: StripeId,
         range: Range<u64>,
-        proof: VerifyWhen,
+        verify: VerifyWhen,
         lead: u64,
     ) -> Result<StripeBytes, ReadError> {
         if self.has_just_failed(&stripe) {
-            return self.cluster.reader().read_after_failure(stripe, range, proof, lead).await;
+            return self.cluster.reader().read_after_failure(stripe, range, verify, lead).await;
         }
-        let mut until = RetryDeadline::default();
+        let mut retry_deadline = RetryDeadline::default();
         loop {
-            match self.cluster.reader().read_ahead(stripe, range.clone(), proof, lead).await {
+            match self.cluster.reader().read_ahead(stripe, range.clone(), verify, lead).await {
                 Err(error @ (ReadError::Unreadable { .. } | ReadError::NotFound { .. })) => {
-                    if !self.outage.wait_for_retry(&mut until).await {
-                        self.failed.lock().insert(stripe, Instant::now(), 1);
+                    if !self.outage.wait_for_retry(&mut retry_deadline).await {
+                        self.last_failures.lock().insert(stripe, Instant::now(), 1);
                         return Err(error);
                     }
                 }
@@ -305,24 +333,29 @@ impl Fetcher {
         }
     }
 
-    /// Fetches an object from the cluster, and returns its stored bytes and its plaintext.
-    async fn read_object(&self, at: &Pointer) -> Result<(Bytes, Bytes), VaultError> {
-        let stored = self.read(at.stripe, at.range(), VerifyWhen::Now, 0).await.map_err(SessionError::from)?.join();
-        let error = match self.open(at.hash, stored.clone()).await {
-            Ok(plain) => return Ok((stored, plain)),
+    /// Fetches an object from the cluster, and opens it.
+    async fn fetch_object(&self, pointer: &Pointer) -> Result<FetchedObject, VaultError> {
+        let read = self.read_stripe(pointer.stripe, pointer.range(), VerifyWhen::Now, NO_LEAD).await;
+        let stored = read.map_err(SessionError::from)?.join();
+        let error = match self.open(pointer.hash, stored.clone()).await {
+            Ok(plain) => return Ok(FetchedObject { pointer: *pointer, stored, plain }),
             Err(error) => error,
         };
         // The bytes may have been decoded from bad parity, so try again without parity.
-        let stored =
-            Box::pin(self.cluster.reader().read_without_parity(at.stripe, at.range())).await.ok_or(error)?.join();
-        Ok((stored.clone(), self.open(at.hash, stored).await?))
+        let stored = Box::pin(self.cluster.reader().read_without_parity(pointer.stripe, pointer.range()))
+            .await
+            .ok_or(error)?
+            .join();
+        let plain = self.open(pointer.hash, stored.clone()).await?;
+        Ok(FetchedObject { pointer: *pointer, stored, plain })
     }
 
     /// Opens an object's stored bytes.
     pub(in crate::session) async fn open(&self, hash: Digest, stored: Bytes) -> Result<Bytes, VaultError> {
         let openers = self.openers.clone();
         let len = stored.len();
-        let opened = self.executor.run_sized(len, move || openers.with(|opener| opener.open(&hash, &stored))).await;
+        let opened =
+            self.executor.run_sized(len, move || openers.with_opener(|opener| opener.open(&hash, &stored))).await;
         Ok(opened.map_err(SessionError::from)??)
     }
 
@@ -333,11 +366,12 @@ impl Fetcher {
         range: Range<usize>,
     ) -> Result<Bytes, SessionError> {
         let Range { start, end } = range;
-        if let Some(plain) = self.in_memory(chunk) {
+        if let Some(plain) = self.chunk_in_memory(chunk) {
             return slice_chunk(&plain, start, end);
         }
-        let fetch = async { slice_chunk(&self.chunk(chunk).await?, start, end) };
+        let fetch = async { slice_chunk(&self.fetch_shared_chunk(chunk).await?, start, end) };
         match self.disk.get() {
+            // If a reader holds the chunk's slot, the chunk is in memory or on its way, so the disk is skipped.
             Some(disk) if !self.slots.is_held(&chunk.id) => {
                 let part = disk.read_or(PageCipher::of_chunk(&self.openers.keys, &chunk.id), range, fetch).await?;
                 slice_chunk(&part, 0, end - start)
@@ -346,21 +380,22 @@ impl Fetcher {
         }
     }
 
-    fn in_memory(&self, chunk: &ChunkRef) -> Option<Bytes> {
+    /// Returns a data chunk that needs no I/O: a hole, or a verified chunk from the memory cache.
+    fn chunk_in_memory(&self, chunk: &ChunkRef) -> Option<Bytes> {
         let is_hole = chunk.size == ZEROS.len() as u64 && chunk.id == self.zeros.get(&self.openers.keys);
-        if is_hole { Some(ZEROS.clone()) } else { self.verified(chunk) }
+        if is_hole { Some(ZEROS.clone()) } else { self.cached_verified_chunk(chunk) }
     }
 
-    fn verified(&self, chunk: &ChunkRef) -> Option<Bytes> {
-        let mut plaintexts = self.plaintexts();
-        let (plain, id) = plaintexts.get(&chunk.pointer.hash)?;
-        (*id == Some(chunk.id)).then(|| plain.clone())
+    fn cached_verified_chunk(&self, chunk: &ChunkRef) -> Option<Bytes> {
+        let mut memory_cache = self.lock_memory_cache();
+        let cached = memory_cache.get(&chunk.pointer.hash)?;
+        (cached.verified_id == Some(chunk.id)).then(|| cached.bytes.clone())
     }
 
     /// Returns whether the chunk can probably be read without the cluster. If it is in the disk cache, it is
     /// prefetched.
     pub(super) async fn is_cached(&self, chunk: &ChunkRef) -> bool {
-        match (self.in_memory(chunk), self.disk.get()) {
+        match (self.chunk_in_memory(chunk), self.disk.get()) {
             (None, Some(disk)) => disk.prefetch(PageCipher::of_chunk(&self.openers.keys, &chunk.id)).await,
             (found, _) => found.is_some(),
         }
@@ -369,11 +404,11 @@ impl Fetcher {
     /// Reports that a program has started reading a file of `size` bytes, whose first chunk is `first`. Uncached small
     /// files make the coalescer prefetch their neighbours.
     pub(super) async fn report_file_start(&self, size: u64, first: &ChunkRef) {
-        if let Some(neighbours) = self.coalescer.get()
+        if let Some(coalescer) = self.coalescer.get()
             && size <= coalescing::SMALL_READ_LEN
             && !self.is_cached(first).await
         {
-            neighbours.report_whole_fetch(size);
+            coalescer.report_whole_fetch(size);
         }
     }
 
@@ -384,19 +419,19 @@ impl Fetcher {
 
     /// Returns the plaintext of a data chunk, verified against its id and cached. Concurrent callers share one fetch.
     /// The disk cache is not read.
-    async fn chunk(&self, chunk: &ChunkRef) -> Result<Bytes, SessionError> {
+    async fn fetch_shared_chunk(&self, chunk: &ChunkRef) -> Result<Bytes, SessionError> {
         let slot = self.slot(chunk.id);
         let mut slot = slot.lock().await;
-        if let Some(plain) = slot.clone().or_else(|| self.verified(chunk)) {
+        if let Some(plain) = slot.clone().or_else(|| self.cached_verified_chunk(chunk)) {
             return Ok(plain);
         }
-        let plain = self.fetch_uncached(chunk, 0).await?;
-        self.keep_as(chunk.pointer.hash, plain.clone(), Some(chunk.id));
+        let plain = self.fetch_uncached(chunk, NO_LEAD).await?;
+        self.cache_in_memory(chunk.pointer.hash, CachedPlaintext { bytes: plain.clone(), verified_id: Some(chunk.id) });
         self.cache_verified_on_disk([(&chunk.id, &plain)], WriteMode::Buffered);
         Ok(slot.insert(plain).clone())
     }
 
-    /// Fetches and verifies a data chunk without caching it, for a job that reads each chunk once.
+    /// Returns a verified data chunk without adding it to any cache, for a job that reads each chunk once.
     pub(in crate::session) fn fetch_uncached<'a>(
         &'a self,
         chunk: &'a ChunkRef,
@@ -407,8 +442,8 @@ impl Fetcher {
             if let Some(plain) = self.kept(&pointer.hash) {
                 // Equal hashes mean equal plaintexts, but the reference's id may still be wrong.
                 let openers = self.openers.clone();
-                let check = plain.clone();
-                let id = self.executor.run_sized(plain.len(), move || seal::chunk_id(&openers.keys, &check)).await?;
+                let to_hash = plain.clone();
+                let id = self.executor.run_sized(plain.len(), move || seal::chunk_id(&openers.keys, &to_hash)).await?;
                 return if id == chunk.id { Ok(plain) } else { Err(SessionError::Vault(OpenError::Id.into())) };
             }
             let mut opened =
@@ -428,19 +463,20 @@ impl Fetcher {
         self.fetch_chunks_in_turn(stripe, range, wanted, lead, async {}).await
     }
 
-    /// Like `fetch_chunks`, but opens the fetched bytes only once `turn` has resolved.
+    /// Like `fetch_chunks`, but opens the fetched bytes only once `may_open` has resolved. A stream uses this to limit
+    /// the memory that opened chunks take.
     pub(super) async fn fetch_chunks_in_turn(
         &self,
         stripe: StripeId,
         range: Range<u64>,
         wanted: Vec<(ChunkId, Pointer)>,
         lead: u64,
-        turn: impl Future<Output = ()>,
+        may_open: impl Future<Output = ()>,
     ) -> Result<Vec<Bytes>, SessionError> {
         let start = range.start;
         let wanted: Arc<[_]> = wanted.into();
-        let stored = self.read(stripe, range.clone(), VerifyWhen::Later, lead).await?;
-        turn.await;
+        let stored = self.read_stripe(stripe, range.clone(), VerifyWhen::Later, lead).await?;
+        may_open.await;
         // Opening verifies every byte, through the cipher's tag and the chunk's id.
         if let Ok(opened) = self.open_chunks(start, stored, wanted.clone()).await? {
             return Ok(opened);
@@ -453,7 +489,8 @@ impl Fetcher {
         Ok(self.open_chunks(start, stored, wanted).await?.map_err(VaultError::from)?)
     }
 
-    /// Opens data chunks; `stored` begins at `start` of their stripe.
+    /// Opens data chunks; `stored` begins at `start` of their stripe. The outer error is the executor's, and the inner
+    /// one means that the bytes are damaged.
     async fn open_chunks(
         &self,
         start: u64,
@@ -463,13 +500,13 @@ impl Fetcher {
         let openers = self.openers.clone();
         let len = wanted.iter().map(|(_, pointer)| pointer.len as usize).sum();
         let open = move || {
-            openers.with(|opener| {
+            openers.with_opener(|opener| {
                 let mut opened = Vec::with_capacity(wanted.len());
                 for (id, pointer) in wanted.iter() {
                     let begin = (u64::from(pointer.offset) - start) as usize;
                     // The cluster returns the full range. A short one would fail the tag.
                     let bytes = stored.get(begin..begin + pointer.len as usize).unwrap_or_default();
-                    opened.push(match openers.given.get().and_then(|keys| keys.get(&pointer.hash)) {
+                    opened.push(match openers.gift_keys.get().and_then(|keys| keys.get(&pointer.hash)) {
                         Some(key) => opener.open_gift_chunk(key, &bytes)?,
                         None => opener.open_chunk(id, &pointer.hash, &bytes)?,
                     });

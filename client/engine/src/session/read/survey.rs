@@ -4,6 +4,9 @@
 //! A tree is divided into *parts*: the subtrees of height 1, with about a thousand files each. A part is immutable, so
 //! its footprint is computed once and cached in the catalog, under a hash of its reference (its *fingerprint*). Parts
 //! that the catalog lacks are fetched several at a time.
+//!
+//! A stripe's *metadata* is its tree nodes and chunk lists, each of which is an *object*. A stripe is *suspect* if the
+//! cluster may have lost it.
 
 use std::collections::HashSet;
 
@@ -28,21 +31,21 @@ pub(in crate::session) struct TreeSurvey {
     pub(in crate::session) footprint: Footprint,
     /// The unreadable subtrees and lists. What lies below them is not in the footprint.
     pub(in crate::session) broken: Vec<UnreadablePart>,
-    /// The fingerprints of the readable parts that use no wanted stripe, which a later traversal can skip.
+    /// The fingerprints of the readable parts that use none of the stripes which the caller of `survey_for` is looking
+    /// for. A later traversal can skip them.
     pub(in crate::session) unwanted_parts: HashSet<u128>,
 }
 
 impl TreeSurvey {
+    /// Runs a traversal to its end, and adds what it visits.
     async fn add_all(&mut self, traversal: &mut Traversal<'_>, reader: &Reader) {
         while let Some(visit) = traversal.next(reader).await {
-            match visit {
-                Visit::Unreadable(part) => self.broken.push(part),
-                // Objects merged in memory are not in any stripe yet.
-                visit => {
-                    if let Some(at) = visit.location() {
-                        self.footprint.add(&at, matches!(visit, Visit::Object(_)));
-                    }
-                }
+            // An object that a merge has built in memory has no location yet.
+            if let Some(pointer) = visit.location() {
+                let is_metadata = matches!(visit, Visit::Object(_));
+                self.footprint.add(&pointer, is_metadata);
+            } else if let Visit::Unreadable(unreadable) = visit {
+                self.broken.push(unreadable);
             }
         }
     }
@@ -62,10 +65,11 @@ impl Reader {
     ) -> BoxFuture<'a, TreeSurvey> {
         Box::pin(async move {
             let mut survey = TreeSurvey::default();
-            let mut upper = Traversal::over(self.keys(), trees).collecting_parts();
-            survey.add_all(&mut upper, self).await;
-            let mut parts =
-                stream::iter(upper.into_parts()).map(|part| self.survey_part(part)).buffered(MAX_CONCURRENT_PARTS);
+            let mut upper_levels = Traversal::over(self.keys(), trees).collecting_parts();
+            survey.add_all(&mut upper_levels, self).await;
+            let mut parts = stream::iter(upper_levels.into_parts())
+                .map(|part| self.survey_part(part))
+                .buffered(MAX_CONCURRENT_PARTS);
             let mut reported = HashSet::new();
             while let Some((fingerprint, TreeSurvey { footprint, broken, .. })) = parts.next().await {
                 if broken.is_empty() && !footprint.stripes().any(|stripe| wanted(&stripe)) {
@@ -73,7 +77,11 @@ impl Reader {
                 }
                 survey.footprint.merge(&footprint);
                 // Several parts may share an unreadable chunk list, so report each location once.
-                survey.broken.extend(broken.into_iter().filter(|it| it.object.is_none_or(|at| reported.insert(at))));
+                for unreadable in broken {
+                    if unreadable.object.is_none_or(|pointer| reported.insert(pointer)) {
+                        survey.broken.push(unreadable);
+                    }
+                }
             }
             survey
         })
@@ -82,39 +90,44 @@ impl Reader {
     /// Surveys one part. Returns its fingerprint and its survey.
     pub(in crate::session) fn survey_part(
         &self,
-        (whose, part): (TreeLabel, Subtree),
+        (tree, part): (TreeLabel, Subtree),
     ) -> BoxFuture<'_, (u128, TreeSurvey)> {
         Box::pin(async move {
             tokio::task::consume_budget().await;
-            let fetcher = &self.shared.fetcher;
             let fingerprint = node_fingerprint(&part);
-            let place = part.pointer.sealed().ok();
-            let cached = place.and_then(|_| Footprint::decode(&fetcher.catalog().footprint(fingerprint)?).ok());
-            // Ignore a cached footprint with metadata in a stripe that may be lost, so that the caller learns of the
-            // loss.
-            let cached =
-                cached.filter(|it| !it.iter().any(|(stripe, used)| used.has_objects && fetcher.is_suspect(stripe)));
-            if cached.is_none() || matches!(self.source, MetadataSource::Recheck(_)) {
+            // A part that exists only in memory has no stored location, and is not cached.
+            let stored_location = part.pointer.sealed().ok();
+            let cached = stored_location.and_then(|_| self.cached_footprint(fingerprint));
+            // An integrity check must fetch a sample of the metadata from the nodes, even if the footprint is known.
+            let is_integrity_check = matches!(self.source, MetadataSource::Recheck(_));
+            if cached.is_none() || is_integrity_check {
                 self.prefetch_part(&part).await;
             }
             if let Some(footprint) = cached {
                 return (fingerprint, TreeSurvey { footprint, ..TreeSurvey::default() });
             }
+
             let mut survey = TreeSurvey::default();
-            survey.add_all(&mut Traversal::over(self.keys(), vec![(whose, Some(part))]), self).await;
-            if let Some(at) = place
+            survey.add_all(&mut Traversal::over(self.keys(), vec![(tree, Some(part))]), self).await;
+            if let Some(location) = stored_location
                 && survey.broken.is_empty()
             {
-                let catalog = fetcher.catalog().clone();
+                let catalog = self.shared.fetcher.catalog().clone();
                 let footprint = survey.footprint.encode();
-                let _ = self
-                    .shared
-                    .executor
-                    .run(move || catalog.store_footprint(fingerprint, &at.stripe, &footprint))
-                    .await;
+                let cache_footprint = move || catalog.store_footprint(fingerprint, &location.stripe, &footprint);
+                let _ = self.shared.executor.run(cache_footprint).await;
             }
             (fingerprint, survey)
         })
+    }
+
+    /// Returns a part's footprint from the catalog. Ignores one with metadata in a suspect stripe, so that the caller
+    /// reads that metadata and learns of the loss.
+    fn cached_footprint(&self, fingerprint: u128) -> Option<Footprint> {
+        let fetcher = &self.shared.fetcher;
+        let footprint = Footprint::decode(&fetcher.catalog().footprint(fingerprint)?).ok()?;
+        let may_be_lost = footprint.iter().any(|(stripe, used)| used.has_objects && fetcher.is_suspect(stripe));
+        (!may_be_lost).then_some(footprint)
     }
 
     /// Fetches a part's leaves, and then their chunk lists, in batches. The walk that follows reports any failure.
@@ -129,9 +142,15 @@ impl Reader {
                     }
                 }
                 Ok(Some(TreeItem::Subtree(..))) => {}
-                Err(_) if walk.skip().is_some() => {}
-                Ok(None) | Err(_) => return self.prefetch(&lists).await,
+                Ok(None) => break,
+                Err(_) => {
+                    let has_skipped_subtree = walk.skip().is_some();
+                    if !has_skipped_subtree {
+                        break;
+                    }
+                }
             }
         }
+        self.prefetch(&lists).await;
     }
 }

@@ -1,10 +1,13 @@
 //! Traverses whole trees of a vault, for prunes, checks and the deduplication index.
 //!
 //! Each reachable tree node and chunk list is visited once, however many trees and snapshots share it. A chunk is
-//! visited once for each leaf or list that references it. Unreadable parts are reported and skipped.
+//! visited once for each leaf or list that references it. Unreadable items are reported and skipped.
 //!
 //! A *chunk list* holds a large file's chunk references outside its entry. A *fingerprint* is a hash of a reference, by
 //! which visited items are recognized. A *key* is an entry's path.
+//!
+//! A *part* is a subtree of height 1 or less, with up to about a thousand files. A traversal can collect the parts
+//! instead of entering them, so that its caller can process them concurrently.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -15,7 +18,7 @@ use potluck_proto::id::ChunkId;
 
 use crate::session::error::{SessionError, is_loss};
 use crate::vault::content::ContentRefs;
-use crate::vault::entry::{ChunkRef, Content, EntryKind};
+use crate::vault::entry::{ChunkRef, Content, Entry, EntryKind};
 use crate::vault::keys::VaultKeys;
 use crate::vault::pointer::{PendingPointer, Pointer, StripeRef};
 use crate::vault::snapshot::Snapshot;
@@ -75,7 +78,7 @@ impl fmt::Display for TreeLabel {
     }
 }
 
-/// A part of a tree that a traversal could not read.
+/// A tree node, a chunk list or a snapshot's record that a traversal could not read.
 #[derive(Debug)]
 pub struct UnreadablePart {
     /// The tree in which it was found. Other trees may share it.
@@ -91,7 +94,8 @@ pub struct UnreadablePart {
 }
 
 impl UnreadablePart {
-    /// Whether it is a lost tree node or chunk list, and so also counts among the state's losses.
+    /// Whether it is a tree node or a chunk list whose bytes are missing or damaged, rather than, say, in an unknown
+    /// format.
     #[must_use]
     pub fn is_node(&self) -> bool {
         self.object.is_some() && is_loss(&self.error)
@@ -106,7 +110,7 @@ pub(in crate::session) enum Visit {
     Entry,
     /// A chunk, with the key of a file that uses it.
     Chunk(Bytes, ChunkRef),
-    /// An unreadable part. Anything below it is unknown.
+    /// An unreadable item. Anything below it is unknown.
     Unreadable(UnreadablePart),
 }
 
@@ -146,22 +150,30 @@ fn fingerprint(level: u8, id: &ChunkId, size: u64, pointer: &PendingPointer) -> 
     u128::from_le_bytes(first)
 }
 
+/// The file whose chunks and chunk lists are being visited.
+struct CurrentFile {
+    key: Bytes,
+    remaining_refs: ContentRefs,
+    /// Its topmost chunk list, if it has any.
+    top_list: Option<PendingPointer>,
+}
+
 /// A traversal of whole trees, including the trees of the snapshots in them.
 pub(in crate::session) struct Traversal<'k> {
     keys: &'k VaultKeys,
-    roots: Vec<(TreeLabel, Root)>,
+    /// The trees that have not been started.
+    roots: LabeledRoots,
+    /// The position in the current tree.
     walk: Walk<'k>,
-    /// The tree being walked.
-    whose: TreeLabel,
-    /// The current file: its key, its remaining references and its top chunk list.
-    file: Option<(Bytes, ContentRefs, Option<PendingPointer>)>,
+    current_tree: TreeLabel,
+    current_file: Option<CurrentFile>,
     /// The key of the last entry visited.
     last_key: Bytes,
     /// The fingerprints of the tree nodes and chunk lists already visited.
     visited: HashSet<u128>,
-    skips: SkipFilter<'k>,
-    /// If set, subtrees of height 1 or less are collected here instead of being visited.
-    parts: Option<Vec<(TreeLabel, Subtree)>>,
+    is_excluded: SkipFilter<'k>,
+    /// If set, parts are collected here instead of being visited.
+    collected_parts: Option<Vec<(TreeLabel, Subtree)>>,
 }
 
 type SkipFilter<'k> = Box<dyn Fn(&PendingPointer) -> bool + Send + Sync + 'k>;
@@ -174,9 +186,18 @@ impl<'k> Traversal<'k> {
 
     /// Covers these trees, the last one first.
     pub(in crate::session) fn over(keys: &'k VaultKeys, roots: LabeledRoots) -> Self {
-        let walk = Walk::new(keys, &None);
-        let (file, last_key, visited, parts) = Default::default();
-        Self { keys, roots, walk, whose: TreeLabel::Files, file, last_key, visited, skips: Box::new(|_| false), parts }
+        Self {
+            keys,
+            roots,
+            // Start with an empty tree, at whose end `next` takes the first of the `roots`.
+            walk: Walk::new(keys, &None),
+            current_tree: TreeLabel::Files,
+            current_file: None,
+            last_key: Bytes::new(),
+            visited: HashSet::new(),
+            is_excluded: Box::new(|_| false),
+            collected_parts: None,
+        }
     }
 
     /// Leaves out the subtrees with these fingerprints.
@@ -184,19 +205,18 @@ impl<'k> Traversal<'k> {
         Self { visited, ..self }
     }
 
-    /// Leaves out the tree nodes and chunk lists for which `skips` returns true, with everything below them.
-    pub(in crate::session) fn skipping(self, skips: impl Fn(&PendingPointer) -> bool + Send + Sync + 'k) -> Self {
-        Self { skips: Box::new(skips), ..self }
+    /// Leaves out the tree nodes and chunk lists for which `is_excluded` returns true, with everything below them.
+    pub(in crate::session) fn skipping(self, is_excluded: impl Fn(&PendingPointer) -> bool + Send + Sync + 'k) -> Self {
+        Self { is_excluded: Box::new(is_excluded), ..self }
     }
 
-    /// Collects the file trees' subtrees of height 1 or less for `into_parts`, instead of descending into them. The
-    /// caller can then process them concurrently.
+    /// Collects the parts of the file trees for `into_parts`, instead of entering them.
     pub(in crate::session) fn collecting_parts(self) -> Self {
-        Self { parts: Some(Vec::new()), ..self }
+        Self { collected_parts: Some(Vec::new()), ..self }
     }
 
     pub(in crate::session) fn into_parts(self) -> Vec<(TreeLabel, Subtree)> {
-        self.parts.unwrap_or_default()
+        self.collected_parts.unwrap_or_default()
     }
 
     /// Adds a snapshot's tree to those to be traversed.
@@ -206,100 +226,115 @@ impl<'k> Traversal<'k> {
 
     /// Returns the tree to which the last item belongs.
     pub(in crate::session) fn whose(&self) -> &TreeLabel {
-        &self.whose
+        &self.current_tree
     }
 
     /// Returns the next item, or `None` once all trees have been visited.
     pub(in crate::session) async fn next<S: NodeStore>(&mut self, store: &S) -> Option<Visit> {
-        let visited = &mut self.visited;
-        let skips = &self.skips;
+        if let Some(visit) = self.next_in_file(store).await {
+            return Some(visit);
+        }
         loop {
-            // Finish the references of the current file first.
-            if let Some((key, references, list)) = &mut self.file {
-                // Depth 0 is a chunk, and is never skipped. Anything else is a chunk list, which `insert` marks as
-                // visited.
-                let should_skip = |it: &ChunkRef, depth| {
-                    depth > 0 && (!visited.insert(chunk_fingerprint(it, depth)) || skips(&it.pointer))
-                };
-                match references.next_new(store, self.keys, should_skip).await {
-                    Ok(Some((chunk, 0))) => return Some(Visit::Chunk(key.clone(), chunk)),
-                    Ok(Some((list, _))) => return Some(Visit::Object(list.pointer)),
-                    Ok(None) => self.file = None,
-                    Err(error) => {
-                        let tree = self.whose.clone();
-                        let near = key.clone();
-                        return Some(Visit::Unreadable(UnreadablePart {
-                            tree,
-                            near,
-                            object: *list,
-                            entries: 1,
-                            error: error.into(),
-                        }));
-                    }
-                }
-                continue;
-            }
-            let should_skip = |node: &Subtree| {
-                if !visited.insert(node_fingerprint(node)) || skips(&node.pointer) {
-                    return true;
-                }
-                let is_part = node.height <= 1 && self.whose != TreeLabel::Snapshots;
-                if is_part && let Some(parts) = &mut self.parts {
-                    parts.push((self.whose.clone(), node.clone()));
-                    return true;
-                }
-                false
-            };
-            match self.walk.next_new(store, should_skip).await {
+            match self.next_in_tree(store).await {
                 Ok(Some(TreeItem::Subtree(_, node))) => return Some(Visit::Object(node.pointer)),
                 Ok(Some(TreeItem::Entry(key, entry))) if entry.kind == EntryKind::Snapshot => {
                     match Snapshot::of(&entry) {
-                        Ok(snapshot) => {
-                            self.roots.push((TreeLabel::Snapshot(snapshot.id(self.keys).into()), snapshot.files));
-                        }
+                        Ok(snapshot) => self.add(&snapshot),
                         Err(error) => {
-                            let why = SessionError::from(unreadable("a snapshot")(error));
-                            let tree = self.whose.clone();
-                            return Some(Visit::Unreadable(UnreadablePart {
-                                tree,
-                                near: key,
-                                object: None,
-                                entries: 1,
-                                error: why,
-                            }));
+                            return Some(self.unreadable_snapshot(key, unreadable("a snapshot")(error).into()));
                         }
                     }
                 }
                 Ok(Some(TreeItem::Entry(key, entry))) => {
-                    self.last_key.clone_from(&key);
-                    let list = match &entry.content {
-                        Content::List { list, .. } => Some(list.pointer),
-                        _ => None,
-                    };
-                    self.file = Some((key, ContentRefs::of(&entry), list));
+                    self.start_file(key, &entry);
                     return Some(Visit::Entry);
                 }
                 Ok(None) => {
                     let (tree, root) = self.roots.pop()?;
-                    self.whose = tree;
+                    self.current_tree = tree;
                     self.walk = Walk::new(self.keys, &root);
                     self.last_key = Bytes::new();
                 }
-                Err(error) => {
-                    let skipped = self.walk.skip();
-                    let (object, entries) = skipped.map_or((None, 0), |part| (Some(part.pointer), part.entries));
-                    let tree = self.whose.clone();
-                    let near = self.last_key.clone();
-                    return Some(Visit::Unreadable(UnreadablePart {
-                        tree,
-                        near,
-                        object,
-                        entries,
-                        error: error.into(),
-                    }));
-                }
+                Err(error) => return Some(self.skip_unreadable_subtree(error)),
             }
         }
+    }
+
+    /// Returns the next chunk or chunk list of the current file, or `None` if it has no more.
+    async fn next_in_file<S: NodeStore>(&mut self, store: &S) -> Option<Visit> {
+        let file = self.current_file.as_mut()?;
+        let should_skip = |reference: &ChunkRef, depth| {
+            // Depth 0 is a chunk, which is never skipped. Anything else is a chunk list.
+            if depth == 0 {
+                return false;
+            }
+            let is_first_visit = self.visited.insert(chunk_fingerprint(reference, depth));
+            !is_first_visit || (self.is_excluded)(&reference.pointer)
+        };
+        match file.remaining_refs.next_new(store, self.keys, should_skip).await {
+            Ok(Some((chunk, 0))) => Some(Visit::Chunk(file.key.clone(), chunk)),
+            Ok(Some((list, _))) => Some(Visit::Object(list.pointer)),
+            Ok(None) => {
+                self.current_file = None;
+                None
+            }
+            Err(error) => Some(Visit::Unreadable(UnreadablePart {
+                tree: self.current_tree.clone(),
+                near: file.key.clone(),
+                object: file.top_list,
+                entries: 1,
+                error: error.into(),
+            })),
+        }
+    }
+
+    /// Returns the next node or entry of the current tree. Passes over subtrees that are visited, excluded or
+    /// collected.
+    async fn next_in_tree<S: NodeStore>(&mut self, store: &S) -> Result<Option<TreeItem>, SessionError> {
+        let should_skip = |node: &Subtree| {
+            let is_first_visit = self.visited.insert(node_fingerprint(node));
+            if !is_first_visit || (self.is_excluded)(&node.pointer) {
+                return true;
+            }
+            let is_part = node.height <= 1 && self.current_tree != TreeLabel::Snapshots;
+            if is_part && let Some(parts) = &mut self.collected_parts {
+                parts.push((self.current_tree.clone(), node.clone()));
+                return true;
+            }
+            false
+        };
+        Ok(self.walk.next_new(store, should_skip).await?)
+    }
+
+    fn start_file(&mut self, key: Bytes, entry: &Entry) {
+        self.last_key.clone_from(&key);
+        let top_list = match &entry.content {
+            Content::List { list, .. } => Some(list.pointer),
+            _ => None,
+        };
+        self.current_file = Some(CurrentFile { key, remaining_refs: ContentRefs::of(entry), top_list });
+    }
+
+    fn unreadable_snapshot(&self, key: Bytes, error: SessionError) -> Visit {
+        Visit::Unreadable(UnreadablePart {
+            tree: self.current_tree.clone(),
+            near: key,
+            object: None,
+            entries: 1,
+            error,
+        })
+    }
+
+    /// Moves past the subtree whose read has just failed, and reports it.
+    fn skip_unreadable_subtree(&mut self, error: SessionError) -> Visit {
+        let skipped = self.walk.skip();
+        Visit::Unreadable(UnreadablePart {
+            tree: self.current_tree.clone(),
+            near: self.last_key.clone(),
+            object: skipped.as_ref().map(|subtree| subtree.pointer),
+            entries: skipped.map_or(0, |subtree| subtree.entries),
+            error,
+        })
     }
 }
 

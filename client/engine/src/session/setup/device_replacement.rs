@@ -1,10 +1,15 @@
-//! Replaces the device in a vault's local folder, when the old one was revoked, has expired or was copied. Everything
-//! else in the folder stays.
+//! Replaces the device in a vault's local folder. Everything else in the folder stays. There are two ways:
 //!
-//! The new device comes from a *device token* (a guest's keys, issued by the owner) or from the recovery phrase. It is
-//! first set up in a temporary folder, so a token that turns out to be unusable changes nothing.
+//! - A guest that was revoked or has expired is replaced with a *device token* (a guest's keys, issued by the owner).
+//! - The recovery phrase replaces any device, for example one whose keys were cloned to another computer. The former
+//!   device stays valid.
+//!
+//! The *successor* is first set up in a temporary folder, so a failed attempt changes nothing. `take_device` then moves
+//! its keys and certificates into the real folder.
 
-use super::{OwnedProtection, connect_new_device, fetch_members_with_token, owner_cert, prepare_owner};
+use super::connect_new_device;
+use super::contacts::fetch_members_with_token;
+use super::device_keys::{OwnedProtection, load_or_create_owner_keys, owner_cert};
 use crate::local::home::{Home, HomeError, VaultFolder};
 use crate::session::access::phrase_check;
 use crate::session::{Environment, RecoveredVault, Session, SessionError};
@@ -20,28 +25,30 @@ pub(crate) async fn replace_device(
     token: &DeviceToken,
     protection: Protection<'_>,
 ) -> Result<(Session, RecoveredVault), SessionError> {
-    let old = folder.certs()?.0;
-    let taken = HomeError::AlreadyExists(folder.name().into());
-    if old.vault() != token.cert.vault() || folder.profile()?.cluster != token.cluster() {
-        return Err(taken.into());
+    let (old_cert, _) = folder.certs()?;
+    let already_exists = HomeError::AlreadyExists(folder.name().into());
+    if old_cert.vault() != token.cert.vault() || folder.profile()?.cluster != token.cluster() {
+        return Err(already_exists.into());
     }
     let mut table = folder.known_members()?;
     table.merge(&fetch_members_with_token(env, token).await?);
-    if !table.vault_states().is_revoked(&old) && !old.is_expired((env.clock)()) {
-        return Err(taken.into());
+    let is_still_valid = !table.vault_states().is_revoked(&old_cert) && !old_cert.is_expired((env.clock)());
+    if is_still_valid {
+        return Err(already_exists.into());
     }
 
     let passphrase = match protection {
         Protection::Passphrase(passphrase, _) => Some(passphrase),
         Protection::Bare => None,
     };
-    let new = Home::at(folder.path().into()).vault(&format!("successor-{}", token.cert.device().short()))?;
-    // Reuse the result of an earlier attempt, because a backup token can be used only once.
-    if !new.is_set_up() {
-        Session::join_vault(env, new.clone(), token, protection).await?.0.close().await;
+    let successor = Home::at(folder.path().into()).vault(&format!("successor-{}", token.cert.device().short()))?;
+    // Reuse the result of an earlier attempt, because a token with the right to write can be used only once.
+    if !successor.is_set_up() {
+        let (setup_session, _) = Session::join_vault(env, successor.clone(), token, protection).await?;
+        setup_session.close().await;
     }
     folder.add_members(&table.to_wire())?;
-    folder.take_device(&new)?;
+    folder.take_device(&successor)?;
     let session = Session::open(env, folder, passphrase).await?;
     let state = session.state().await?;
     Ok((session, RecoveredVault { state }))
@@ -51,35 +58,49 @@ pub(crate) async fn replace_device(
 pub async fn renew_device(
     env: &Environment,
     folder: &VaultFolder,
-    words: VaultSecret,
+    secret: VaultSecret,
     protection: Protection<'_>,
 ) -> Result<(), SessionError> {
-    phrase_check::check_phrase(folder, &words, (env.clock)())?;
-    let new = Home::at(folder.path().into()).vault("successor")?;
-    let wrap = OwnedProtection::new(&protection);
-    let renewed = async {
-        let (secrets, _) = prepare_owner(env, &new, wrap.borrow(), Some(&words)).await?;
-        let certs = (owner_cert(env, &new, &secrets, &words), folder.certs()?.1);
-        let session = connect_new_device(env, new.clone(), secrets, certs, &folder.all_members()?, None).await?;
-        // In a vault whose computers keep no copy of its secret (a locked vault), remove the secret from the new key
-        // file too.
-        let locked =
-            if session.access().lock_status().was_locked { session.access().lock(protection).await } else { Ok(()) };
-        let table = session.cluster().members().table().to_wire();
-        session.close().await;
-        locked?;
-        folder.add_members(&table)?;
-        Ok::<_, SessionError>(folder.take_device(&new)?)
-    };
-    let remove_temporary_folder = || {
-        if !new.path().exists() {
-            return Ok(());
-        }
-        std::fs::remove_dir_all(new.path()).map_err(|source| HomeError::Io { path: new.path().into(), source })
-    };
-    // A failed or interrupted attempt may have left the vault's secret in the new key file.
-    remove_temporary_folder()?;
-    let renewed = renewed.await;
-    remove_temporary_folder()?;
-    renewed
+    phrase_check::check_phrase(folder, &secret, (env.clock)())?;
+    let successor = Home::at(folder.path().into()).vault("successor")?;
+    // Clean up before and after, because a failed or interrupted attempt may leave the vault's secret in the
+    // successor's key file.
+    remove_if_present(&successor)?;
+    let result = install_successor(env, folder, &successor, &secret, protection).await;
+    remove_if_present(&successor)?;
+    result
+}
+
+/// Sets up a new device in the `successor` folder, and moves it into `folder`.
+async fn install_successor(
+    env: &Environment,
+    folder: &VaultFolder,
+    successor: &VaultFolder,
+    secret: &VaultSecret,
+    protection: Protection<'_>,
+) -> Result<(), SessionError> {
+    let protection_copy = OwnedProtection::new(&protection);
+    let (secrets, _) = load_or_create_owner_keys(env, successor, protection_copy.borrow(), Some(secret)).await?;
+    let device_cert = owner_cert(env, successor, &secrets, secret);
+    let (_, vault_cert) = folder.certs()?;
+    let session =
+        connect_new_device(env, successor.clone(), secrets, (device_cert, vault_cert), &folder.all_members()?, None)
+            .await?;
+
+    // If the vault's computers are locked, that is, keep no copy of its secret, remove the secret from the new key file
+    // too.
+    let is_vault_locked = session.access().lock_status().was_locked;
+    let lock_result = if is_vault_locked { session.access().lock(protection).await } else { Ok(()) };
+    let table = session.cluster().members().table().to_wire();
+    session.close().await;
+    lock_result?;
+    folder.add_members(&table)?;
+    Ok(folder.take_device(successor)?)
+}
+
+fn remove_if_present(folder: &VaultFolder) -> Result<(), HomeError> {
+    if !folder.path().exists() {
+        return Ok(());
+    }
+    std::fs::remove_dir_all(folder.path()).map_err(|source| HomeError::Io { path: folder.path().into(), source })
 }

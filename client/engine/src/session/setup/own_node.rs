@@ -9,15 +9,17 @@ use std::time::Duration;
 
 use potluck_proto::id::NodeId;
 use potluck_proto::invite::ShortToken;
-use potluck_proto::member::{LossKind, LossReport, MemberStatus, NodeOfComputer, SignedRecord};
+use potluck_proto::member::{LossKind, LossReport, MemberStatus, MemberTable, NodeOfComputer, SignedRecord};
 use potluck_proto::records::loss_vote::witnesses;
 use potluck_proto::wire;
 use potluck_proto::wire::{reply, request};
 use tokio::time::Instant;
 
+use super::contacts::{token_with_user_address, vault_key_endpoint};
 use super::{OPTIONAL_WORK_TIMEOUT, RETRY_INTERVAL};
+use crate::cluster::join;
 use crate::cluster::join::JoinError;
-use crate::session::{Session, SessionError};
+use crate::session::{CLOSE_TIMEOUT, Environment, Session, SessionError};
 
 /// How long an inviter may take to answer. It has to write to its disk first.
 const INVITE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -40,8 +42,8 @@ impl Session {
 }
 
 impl OwnNode<'_> {
-    /// Returns which node ran on the computer `host`, whose last backup was at `last_ms`. See
-    /// `node_of_computer`.
+    /// Returns which node ran on the computer `host`, whose last backup was at `last_ms`. `has_node` is true if its
+    /// backups show that it ran a node.
     #[must_use]
     pub fn node_of_computer(self, host: &str, last_ms: u64, has_node: bool) -> NodeOfComputer {
         self.session.cluster().members().table().losses().node_of_computer(
@@ -134,5 +136,30 @@ impl OwnNode<'_> {
             };
         }
         Err(failure.into())
+    }
+
+    /// Makes the node that has joined with this invite the vault's own node, if the former one is offline. The former
+    /// node then counts as lost, and its label is returned.
+    pub async fn claim_replacement(
+        self,
+        env: &Environment,
+        invite: ShortToken,
+    ) -> Result<Option<String>, SessionError> {
+        let own_node = |table: &MemberTable| table.admin_records().owner(&self.session.vault_id())?.node;
+        let former = own_node(&self.session.cluster().members().view().table);
+        let endpoint = vault_key_endpoint(env, self.session.secret()?, invite.cluster)?;
+        let claimed = join::claim_replacement_node(&endpoint, &token_with_user_address(env, invite).await).await;
+        endpoint.close(CLOSE_TIMEOUT).await;
+        self.session.cluster().members().merge(&claimed?);
+        let table = self.session.cluster().members().view().table;
+        let is_replaced =
+            |node: &_| own_node(&table) != Some(*node) && table.record(node).is_some_and(|record| !record.left);
+        let Some(former) = former.filter(is_replaced) else { return Ok(None) };
+        // The members will shortly remove the former node from the ring. Until then, a write may lack its quorum.
+        let deadline = Instant::now() + OPTIONAL_WORK_TIMEOUT;
+        while self.session.cluster().connect().await?.ring.contains(&former) && Instant::now() < deadline {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+        Ok(table.names().labels().remove(&former))
     }
 }

@@ -42,11 +42,11 @@ struct MissingData {
 
 impl MissingData {
     /// Counts the entries below an unreadable tree node as missing.
-    fn add(&mut self, broken: &UnreadablePart) {
+    fn add(&mut self, unreadable: &UnreadablePart) {
         // An unknown format is not a loss, and no reason to read older files.
-        if is_loss(&broken.error) {
-            let count = if broken.tree == TreeLabel::Snapshots { &mut self.snapshots } else { &mut self.files };
-            *count = count.saturating_add(broken.entries.max(1));
+        if is_loss(&unreadable.error) {
+            let count = if unreadable.tree == TreeLabel::Snapshots { &mut self.snapshots } else { &mut self.files };
+            *count = count.saturating_add(unreadable.entries.max(1));
         }
     }
 
@@ -61,20 +61,27 @@ impl MissingData {
     }
 
     /// Returns whether the `earlier` state is missing at least the same data.
-    fn is_shared_by(&self, earlier: &Self) -> bool {
+    fn is_also_missing_in(&self, earlier: &Self) -> bool {
         (&self.heads, self.snapshots, self.files) == (&earlier.heads, earlier.snapshots, earlier.files)
             && self.stripes.is_subset(&earlier.stripes)
     }
 }
 
-/// A state of which only the upper tree levels have been read.
+/// A saved state of which only the upper tree levels have been read.
 struct StateOutline {
     time_ms: u64,
+    /// The files and snapshots that the saved heads merge to.
     state: State,
     /// The unread subtrees below those levels, each with about a thousand files.
-    parts: Vec<(TreeLabel, Subtree)>,
-    /// What is missing above the parts.
-    shortfall: MissingData,
+    subtrees: Vec<(TreeLabel, Subtree)>,
+    /// What is missing in the upper levels.
+    missing_above: MissingData,
+}
+
+impl StateOutline {
+    fn is_empty_vault(&self) -> bool {
+        self.subtrees.is_empty() && self.missing_above.is_empty()
+    }
 }
 
 /// Iterates over the copies' states, from the newest to the oldest.
@@ -84,28 +91,30 @@ struct StateSearch<'a> {
     /// The times of the states that have not been tried yet.
     times: BTreeSet<u64>,
     /// The heads of the last state that was tried.
-    heads: Vec<SignedHead>,
+    last_heads: Vec<SignedHead>,
 }
 
-/// Points the sources at their last complete state. Returns a warning if that is not the newest.
+/// Makes the `sources` present the state of which least is missing. Returns a warning if that is not the newest.
 pub(super) async fn choose_state(
     session: &Session,
     sources: &Arc<FolderSources>,
 ) -> Result<Option<String>, CopyUpdateError> {
-    let mut search = StateSearch { session, sources, times: BTreeSet::new(), heads: Vec::new() };
-    search.times = search.on_disk(FolderSources::times).await?;
+    let mut search = StateSearch { session, sources, times: BTreeSet::new(), last_heads: Vec::new() };
+    search.times = search.query_disks(FolderSources::times).await?;
     if search.times.len() <= 1 {
         return Ok(None);
     }
     let Some(&newest_ms) = search.times.last() else { return Ok(None) };
-    let first = search.next().await?;
-    let is_newest_readable = first.as_ref().is_some_and(|it| it.time_ms == newest_ms && it.shortfall.is_empty());
-    let chosen_ms = match first {
-        Some(first) => search.best_from(first).await?,
+    let newest_openable = search.open_next_older().await?;
+    let can_list_newest = newest_openable
+        .as_ref()
+        .is_some_and(|outline| outline.time_ms == newest_ms && outline.missing_above.is_empty());
+    let chosen_ms = match newest_openable {
+        Some(outline) => search.best_time(outline).await?,
         // No state can be opened. The command will then report what is missing from the newest.
         None => newest_ms,
     };
-    search.on_disk(move |sources| sources.select_time(chosen_ms)).await?;
+    search.select_state(chosen_ms).await?;
     if chosen_ms == newest_ms {
         return Ok(None);
     }
@@ -116,108 +125,140 @@ pub(super) async fn choose_state(
         human::date(newest_ms),
         human::date(chosen_ms)
     );
-    if is_newest_readable {
-        // Find a time for `--at` that includes all heads of the newest state. The history gives each of them a
-        // millisecond of its own.
-        let after_ms = session.history().past().await.moments().last().map_or(newest_ms, |moment| moment.time_ms);
-        warning += &format!(". 'potluck restore' with --at {} gets what is there of those", dates::exact(after_ms));
+    if can_list_newest {
+        warning += &partial_restore_advice(session, newest_ms).await;
     }
     Ok(Some(warning))
 }
 
+/// Tells the user how to restore what is present of the newest state.
+async fn partial_restore_advice(session: &Session, newest_ms: u64) -> String {
+    // The history moves commits with equal times apart by a millisecond each, so `--at newest_ms` could miss some of
+    // that state's heads. The time of the last commit includes them all.
+    let history = session.history().past().await;
+    let last_commit_ms = history.moments().last().map_or(newest_ms, |commit| commit.time_ms);
+    format!(". 'potluck restore' with --at {} gets what is there of those", dates::exact(last_commit_ms))
+}
+
 impl StateSearch<'_> {
     /// Returns the time of the state to read: that of `newest`, or of one of the remaining states.
-    async fn best_from(&mut self, newest: StateOutline) -> Result<u64, CopyUpdateError> {
+    async fn best_time(&mut self, newest: StateOutline) -> Result<u64, CopyUpdateError> {
         let mut best_ms = newest.time_ms;
-        let Some(mut earlier) = self.next().await? else { return Ok(best_ms) };
+        let Some(mut earlier) = self.open_next_older().await? else { return Ok(best_ms) };
         // Nearly every copy is complete. Checking only what has changed saves each command a walk of the whole vault.
-        let known = earlier.parts.iter().map(|(_, part)| node_fingerprint(part)).collect();
-        if self.shortfall(&newest, &known).await?.is_empty() {
+        if self.are_changes_complete(&newest, &earlier).await? {
             return Ok(best_ms);
         }
-        let mut best_shortfall = self.shortfall(&newest, &HashSet::new()).await?;
-        // Stop at an empty state: nothing of it is missing, but it is of no use.
-        while !earlier.parts.is_empty() || !earlier.shortfall.is_empty() {
-            let shortfall = self.shortfall(&earlier, &HashSet::new()).await?;
-            if best_shortfall.is_shared_by(&shortfall) {
+        let mut least_missing = self.find_missing(&newest, &HashSet::new()).await?;
+        // Nothing is missing from an empty vault, but it is of no use.
+        while !earlier.is_empty_vault() {
+            let missing = self.find_missing(&earlier, &HashSet::new()).await?;
+            if least_missing.is_also_missing_in(&missing) {
                 break;
             }
-            if shortfall.is_empty() {
+            if missing.is_empty() {
                 return Ok(earlier.time_ms);
             }
-            if shortfall.severity() < best_shortfall.severity() {
+            if missing.severity() < least_missing.severity() {
                 best_ms = earlier.time_ms;
-                best_shortfall = shortfall;
+                least_missing = missing;
             }
-            let Some(next) = self.next().await? else { break };
+            let Some(next) = self.open_next_older().await? else { break };
             earlier = next;
         }
         Ok(best_ms)
     }
 
-    /// Returns the next older state that has different heads and can be opened.
-    async fn next(&mut self) -> Result<Option<StateOutline>, CopyUpdateError> {
+    /// Returns whether nothing is missing from `newest`, apart from the subtrees that it shares with `earlier`.
+    async fn are_changes_complete(
+        &self,
+        newest: &StateOutline,
+        earlier: &StateOutline,
+    ) -> Result<bool, CopyUpdateError> {
+        let earlier_subtrees = earlier.subtrees.iter().map(|(_, subtree)| node_fingerprint(subtree)).collect();
+        Ok(self.find_missing(newest, &earlier_subtrees).await?.is_empty())
+    }
+
+    /// Makes the sources, and with them the whole session, present the heads of the state of this time.
+    async fn select_state(&self, time_ms: u64) -> Result<(), CopyUpdateError> {
+        self.query_disks(move |sources| sources.select_time(time_ms)).await
+    }
+
+    /// Selects and returns the next older state that has different heads and can be opened.
+    async fn open_next_older(&mut self) -> Result<Option<StateOutline>, CopyUpdateError> {
         while let Some(time_ms) = self.times.pop_last() {
-            self.on_disk(move |sources| sources.select_time(time_ms)).await?;
-            let read = self.session.history().read_heads().await?;
-            if read.heads.is_empty() || read.heads == self.heads {
+            self.select_state(time_ms).await?;
+            let saved = self.session.history().read_heads().await?;
+            if saved.heads.is_empty() || saved.heads == self.last_heads {
                 continue;
             }
-            self.heads.clone_from(&read.heads);
-            if let Some(state) = unless_lost(self.session.history().state_of(&read).await)? {
-                return Ok(Some(self.outline(time_ms, state).await));
+            self.last_heads.clone_from(&saved.heads);
+            if let Some(state) = unless_lost(self.session.history().state_of(&saved).await)? {
+                return Ok(Some(self.read_outline(time_ms, state).await));
             }
         }
         Ok(None)
     }
 
     /// Reads the upper levels of a state's trees, and records what is missing there.
-    async fn outline(&self, time_ms: u64, state: State) -> StateOutline {
+    async fn read_outline(&self, time_ms: u64, state: State) -> StateOutline {
+        // If some commits could not be read, their heads are those that the merged state does not include.
         let is_unmerged = |head: &&SignedHead| {
             state.lacks_commits()
                 && matches!(head.vector.compare(&state.vector), Causality::After | Causality::Concurrent)
         };
-        let heads = self.heads.iter().filter(is_unmerged).map(SignedHead::id).collect();
-        let mut shortfall = MissingData { heads, ..MissingData::default() };
+        let unmerged_heads = self.last_heads.iter().filter(is_unmerged).map(SignedHead::id).collect();
+        let mut missing_above = MissingData { heads: unmerged_heads, ..MissingData::default() };
+
+        // This traversal does not enter small subtrees, but collects them.
         let reader = self.session.reader(&state);
-        let mut upper =
+        let mut upper_levels =
             Traversal::of(&self.session.inner.keys, state.root.clone(), state.snapshots.clone()).collecting_parts();
-        while let Some(visit) = upper.next(&reader).await {
-            if let Visit::Unreadable(broken) = visit {
-                shortfall.add(&broken);
+        while let Some(visit) = upper_levels.next(&reader).await {
+            if let Visit::Unreadable(unreadable) = visit {
+                missing_above.add(&unreadable);
             }
         }
-        StateOutline { time_ms, state, parts: upper.into_parts(), shortfall }
+        StateOutline { time_ms, state, subtrees: upper_levels.into_parts(), missing_above }
     }
 
-    /// Returns what is missing from a state, ignoring the parts whose fingerprints are in `skipped`.
-    async fn shortfall(&self, outline: &StateOutline, skipped: &HashSet<u128>) -> Result<MissingData, CopyUpdateError> {
-        let parts = outline.parts.iter().filter(|(_, part)| !skipped.contains(&node_fingerprint(part)));
-        let trees = Vec::from_iter(parts.map(|(whose, part)| (whose.clone(), Some(part.clone()))));
-        let survey = self.session.reader(&outline.state).survey(trees).await;
-        let mut shortfall = outline.shortfall.clone();
-        for broken in &survey.broken {
-            shortfall.add(broken);
+    /// Returns what is missing from a state, ignoring the subtrees whose hashes (fingerprints) are in `skipped`.
+    async fn find_missing(
+        &self,
+        outline: &StateOutline,
+        skipped: &HashSet<u128>,
+    ) -> Result<MissingData, CopyUpdateError> {
+        let subtrees = outline.subtrees.iter().filter(|(_, subtree)| !skipped.contains(&node_fingerprint(subtree)));
+        let roots = Vec::from_iter(subtrees.map(|(label, subtree)| (label.clone(), Some(subtree.clone()))));
+        // The survey reads the subtrees. Its footprint has the bytes that they reference in each stripe.
+        let survey = self.session.reader(&outline.state).survey(roots).await;
+        let mut missing = outline.missing_above.clone();
+        for unreadable in &survey.broken {
+            missing.add(unreadable);
         }
         let needed = Vec::from_iter(survey.footprint.iter().map(|(stripe, used)| (*stripe, used.bytes())));
         for batch in needed.chunks(QUERY_BATCH) {
             let batch = batch.to_vec();
-            let missing = self.on_disk(move |sources| {
-                let missing = batch.into_iter().filter(|(stripe, bytes)| !sources.has(stripe, *bytes));
-                Ok(Vec::from_iter(missing.map(|(stripe, _)| stripe)))
+            let query = self.query_disks(move |sources| {
+                let absent = batch.into_iter().filter(|(stripe, bytes)| !sources.has(stripe, *bytes));
+                Ok(Vec::from_iter(absent.map(|(stripe, _)| stripe)))
             });
-            shortfall.stripes.extend(missing.await?);
+            missing.stripes.extend(query.await?);
         }
-        Ok(shortfall)
+        Ok(missing)
     }
 
     /// Runs a blocking query of the folders, with a timeout in case a disk hangs.
-    async fn on_disk<T: Send + 'static>(
+    async fn query_disks<T: Send + 'static>(
         &self,
-        ask: impl FnOnce(&FolderSources) -> Result<T, CopyError> + Send + 'static,
+        query: impl FnOnce(&FolderSources) -> Result<T, CopyError> + Send + 'static,
     ) -> Result<T, CopyUpdateError> {
         let sources = self.sources.clone();
-        let answer = tokio::time::timeout(QUERY_TIMEOUT, self.session.blocking(move || ask(&sources))).await;
-        Ok(answer.map_err(|_| CopyError::SourceUnresponsive)???)
+        let Ok(finished) = tokio::time::timeout(QUERY_TIMEOUT, self.session.blocking(move || query(&sources))).await
+        else {
+            return Err(CopyError::SourceUnresponsive.into());
+        };
+        let query_result = finished?;
+        Ok(query_result?)
     }
 }

@@ -34,7 +34,7 @@ impl CopyUpdate<'_> {
             bytes += u64::from(header.map_err(SessionError::from)?.data_len) + STRIPE_FILE_OVERHEAD;
         }
         let vault = self.session.folder().clone();
-        self.on_disk(PASS_TIMEOUT, move |copy| {
+        self.run_on_disk(PASS_TIMEOUT, move |copy| {
             if let lacking @ 1.. = copy.shortfall_without(bytes, unneeded.iter())? {
                 return Err(CopyError::TooSmall(copy.path().into(), lacking));
             }

@@ -18,7 +18,7 @@ pub(crate) async fn read_beside(session: &Session, sources: FolderSources) -> Re
     let copy_heads = sources.heads(&session.cluster().members().table());
     session.cluster().add_local_sources(sources);
     let read = session.history().read_heads().await?;
-    if !merge_heads(session, &read.heads, &copy_heads).1.is_empty() {
+    if !merge_heads(session, &read.heads, &copy_heads).copy_only.is_empty() {
         return Err(CopyError::Behind.into());
     }
     Ok(session.history().state_of(&read).await?.freshness)

@@ -16,7 +16,7 @@ impl CopyUpdate<'_> {
     /// bytes that were repaired.
     pub(super) async fn repair_vault(&self) -> Result<u64, CopyUpdateError> {
         let session = self.session;
-        let (mut states, stripes) = self.on_disk(PASS_TIMEOUT, |copy| Ok((copy.states(), copy.stripes()?))).await?;
+        let (mut states, stripes) = self.run_on_disk(PASS_TIMEOUT, |copy| Ok((copy.states(), copy.stripes()?))).await?;
         states.dedup_by(|later, earlier| later.heads == earlier.heads);
         let mut trees = Vec::new();
         for saved in states.into_iter().rev() {

@@ -12,105 +12,111 @@ use potluck_proto::head::{HeadSet, OfferOutcome, SignedHead};
 use potluck_proto::id::StripeId;
 use potluck_proto::stripe::SignedHeader;
 
-use super::{CopyUpdate, CopyUpdateError, CopyUpdateReport, PASS_TIMEOUT, STRIPE_TIMEOUT, newest_live_set};
+use super::{ANY_TIME, CopyUpdate, CopyUpdateError, CopyUpdateReport, PASS_TIMEOUT, STRIPE_TIMEOUT, newest_live_set};
 use crate::copy::{CopyError, CopyFolder, CopyState, FolderSources};
 use crate::session::{Progress, Session};
 
 /// Up to this many stripes are always checked on the nodes. More are checked only if the nodes report missing data.
 const ALWAYS_CHECKED_STRIPES: usize = 1024;
 
-/// Unites the heads of the cluster and a copy. Returns those that no other head supersedes, and the ones among them
-/// that only the copy has.
-pub(super) fn merge_heads(
-    session: &Session,
-    of_cluster: &[SignedHead],
-    of_copy: &[SignedHead],
-) -> (HeadSet, Vec<SignedHead>) {
-    let mut all = HeadSet::default();
-    let own = (session.vault_id(), session.cluster_id());
-    for head in of_cluster {
-        all.offer(head.clone());
+/// The heads of the cluster and of a copy together.
+pub(super) struct MergedHeads {
+    /// The heads that no other head supersedes.
+    pub(super) newest: HeadSet,
+    /// Those among them that only the copy has.
+    pub(super) copy_only: Vec<SignedHead>,
+}
+
+/// Unites the heads of the cluster and a copy. Ignores the copy's heads of another vault or cluster.
+pub(super) fn merge_heads(session: &Session, cluster_heads: &[SignedHead], copy_heads: &[SignedHead]) -> MergedHeads {
+    let mut newest = HeadSet::default();
+    for head in cluster_heads {
+        newest.offer(head.clone());
     }
-    // `offer` adds the head to `all`. A later head may supersede it there, so `retain` checks again.
-    let is_new =
-        |head: &&SignedHead| (head.vault(), head.cluster) == own && all.offer((*head).clone()) == OfferOutcome::New;
-    let mut lost = Vec::from_iter(of_copy.iter().filter(is_new).cloned());
-    lost.retain(|head| all.contains(&head.id()));
-    (all, lost)
+    let mut copy_only = Vec::new();
+    for head in copy_heads {
+        let is_of_this_vault = head.vault() == session.vault_id() && head.cluster == session.cluster_id();
+        if is_of_this_vault && newest.offer(head.clone()) == OfferOutcome::New {
+            copy_only.push(head.clone());
+        }
+    }
+    // One of the copy's heads may have been superseded by a later one.
+    copy_only.retain(|head| newest.contains(&head.id()));
+    MergedHeads { newest, copy_only }
 }
 
 /// Restores what the cluster has lost of a copy's last state. Returns whether that included heads.
 pub(crate) async fn restore_cluster_from(session: &Session, copy: &CopyFolder) -> Result<bool, CopyUpdateError> {
     let update = CopyUpdate { session, copy, progress: &Progress::default() };
-    let last = update.on_disk(STRIPE_TIMEOUT, |copy| copy.last_state(u64::MAX)).await?.unwrap_or_default();
-    let heads = session.history().read_heads().await?.heads;
-    let lost_heads = update.merge_copy_heads(&heads, &last)?.1;
-    // Do nothing if the cluster has a newer state, which may have pruned much of what the copy has.
-    if lost_heads.is_empty() && heads.iter().any(|head| !last.heads.contains(head)) {
+    let last_state = update.run_on_disk(STRIPE_TIMEOUT, |copy| copy.last_state(ANY_TIME)).await?.unwrap_or_default();
+    let cluster_heads = session.history().read_heads().await?.heads;
+    let copy_only_heads = update.merge_copy_heads(&cluster_heads, &last_state)?.copy_only;
+    let has_lost_heads = !copy_only_heads.is_empty();
+    if has_lost_heads {
+        update.ensure_readable(&last_state).await?;
+    } else if cluster_heads.iter().any(|head| !last_state.heads.contains(head)) {
+        // The cluster has a newer state, which may have pruned much of what the copy has.
         return Ok(false);
     }
 
-    // A copy may have received its last state without the stripes. Such heads would make the cluster unreadable too, so
-    // check that the state can be read.
-    if !lost_heads.is_empty() {
-        let mut sources = FolderSources::new(session.vault_id());
-        let open = move |copy: &CopyFolder| sources.add_copy(copy.clone()).map(|_| sources);
-        session.cluster().add_local_sources(update.on_disk(STRIPE_TIMEOUT, open).await?);
-        update.target(&last).await?;
-    }
-
-    let mut needed = update.on_disk(PASS_TIMEOUT, CopyFolder::stripes).await?;
-    needed.retain(|stripe| !last.is_leftover(stripe));
-    let live_set = newest_live_set(&heads).max(newest_live_set(&lost_heads));
-    update.restore_to_cluster(needed, (&lost_heads, live_set), &mut CopyUpdateReport::default()).await?;
-    Ok(!lost_heads.is_empty())
+    let mut needed = update.run_on_disk(PASS_TIMEOUT, CopyFolder::stripes).await?;
+    needed.retain(|stripe| !last_state.is_leftover(stripe));
+    let live_set = newest_live_set(&cluster_heads).max(newest_live_set(&copy_only_heads));
+    update.restore_to_cluster(needed, &copy_only_heads, live_set, &mut CopyUpdateReport::default()).await?;
+    Ok(has_lost_heads)
 }
 
 impl CopyUpdate<'_> {
-    /// Like `merge_heads`, but fails if a head that only the copy has belongs to a revoked device. The nodes would not
-    /// accept that head, and a state without it would drop its backups.
-    pub(super) fn merge_copy_heads(
-        &self,
-        heads: &[SignedHead],
-        last: &CopyState,
-    ) -> Result<(HeadSet, Vec<SignedHead>), CopyError> {
-        let (all, lost) = merge_heads(self.session, heads, &last.heads);
-        if lost.iter().any(|head| self.session.cluster().members().table().vault_states().is_revoked(&head.device)) {
-            return Err(CopyError::Ahead("the device that made them has been revoked".into()));
-        }
-        Ok((all, lost))
+    /// Fails unless the copy's last state can be read from the copy and the cluster together. A sync program may have
+    /// delivered that state without its stripes, and restoring such heads would make the cluster unreadable too.
+    async fn ensure_readable(&self, last_state: &CopyState) -> Result<(), CopyUpdateError> {
+        let mut sources = FolderSources::new(self.session.vault_id());
+        let open = move |copy: &CopyFolder| sources.add_copy(copy.clone()).map(|_| sources);
+        self.session.cluster().add_local_sources(self.run_on_disk(STRIPE_TIMEOUT, open).await?);
+        self.load_target(last_state).await?;
+        Ok(())
     }
 
-    /// Uploads the stripes among `kept` that the cluster has lost, even counting what offline nodes may hold. Then
-    /// writes the lost `heads`, unless a stripe was rejected. `live_set` is the number of the newest live set.
+    /// Like `merge_heads`, but fails if a head that only the copy has belongs to a revoked device. The nodes would not
+    /// accept that head, and a state without it would drop its backups. `CopyError::Ahead` means that the copy has
+    /// backups which the cluster lacks and does not take.
+    pub(super) fn merge_copy_heads(
+        &self,
+        cluster_heads: &[SignedHead],
+        last_state: &CopyState,
+    ) -> Result<MergedHeads, CopyError> {
+        let merged = merge_heads(self.session, cluster_heads, &last_state.heads);
+        let is_by_revoked_device =
+            |head: &SignedHead| self.session.cluster().members().table().vault_states().is_revoked(&head.device);
+        if merged.copy_only.iter().any(is_by_revoked_device) {
+            return Err(CopyError::Ahead("the device that made them has been revoked".into()));
+        }
+        Ok(merged)
+    }
+
+    /// Uploads the `needed` stripes that the cluster has lost. Then writes the `copy_only_heads`, unless a stripe was
+    /// rejected. `live_set` is the number of the newest live set.
     pub(super) async fn restore_to_cluster(
         &self,
-        kept: BTreeSet<StripeId>,
-        (heads, live_set): (&[SignedHead], u64),
+        needed: BTreeSet<StripeId>,
+        copy_only_heads: &[SignedHead],
+        live_set: u64,
         report: &mut CopyUpdateReport,
     ) -> Result<(), CopyUpdateError> {
         let cluster = self.session.cluster();
-        if heads.is_empty()
-            && kept.len() > ALWAYS_CHECKED_STRIPES
-            && !cluster.auditor().has_lost_data(self.session.vault_id()).await
-        {
+        let should_check = !copy_only_heads.is_empty()
+            || needed.len() <= ALWAYS_CHECKED_STRIPES
+            || cluster.auditor().has_lost_data(self.session.vault_id()).await;
+        if !should_check {
             return Ok(());
         }
 
-        let missing = cluster.auditor().find_missing_on_reachable(&Vec::from_iter(kept)).await;
-        let unavailable_nodes = missing.silent.len();
-        // `lacking` is the number of shards that a stripe is short of being readable, or `None` if no node knows the
-        // stripe. Such a stripe lacks k shards, which only its header in the copy shows.
-        for (stripe, lacking) in
-            missing.stripes.into_iter().filter(|(_, lacking)| lacking.is_none_or(|it| it > unavailable_nodes))
-        {
-            let code = move |copy: &CopyFolder| {
-                Ok(copy
-                    .load(&stripe)
-                    .filter(|it| lacking.is_some() || it.0.scheme.k() > unavailable_nodes)
-                    .and_then(encode_shards))
+        let missing = cluster.auditor().find_missing_on_reachable(&Vec::from_iter(needed)).await;
+        let offline_nodes = missing.silent.len();
+        for (stripe, lacking_shards) in missing.stripes {
+            let Some((header, shards)) = self.encode_if_lost(stripe, lacking_shards, offline_nodes).await? else {
+                continue;
             };
-            let Some((header, shards)) = self.on_disk(STRIPE_TIMEOUT, code).await? else { continue };
             Progress::add(&self.progress.bytes_sent, shards.iter().map(|shard| shard.len() as u64).sum());
             match cluster.writer().put_stripe(&header, shards, live_set).await {
                 Ok(_) => report.restored_to_cluster += 1,
@@ -120,7 +126,7 @@ impl CopyUpdate<'_> {
                 }
             }
         }
-        for head in heads {
+        for head in copy_only_heads {
             if let Some(why) = &report.refusal {
                 return Err(CopyError::Ahead(why.clone()).into());
             }
@@ -128,14 +134,38 @@ impl CopyUpdate<'_> {
         }
         Ok(())
     }
+
+    /// Loads a stripe from the copy and encodes it, if the cluster could not read it even with one more shard from each
+    /// of its `offline_nodes`.
+    ///
+    /// `lacking_shards` is how many shards the stripe is short of being readable. It is `None` if no node knows the
+    /// stripe, which then lacks k shards; only its header in the copy shows what k is.
+    async fn encode_if_lost(
+        &self,
+        stripe: StripeId,
+        lacking_shards: Option<usize>,
+        offline_nodes: usize,
+    ) -> Result<Option<(SignedHeader, Vec<Bytes>)>, CopyUpdateError> {
+        if lacking_shards.is_some_and(|count| count <= offline_nodes) {
+            return Ok(None);
+        }
+        self.run_on_disk(STRIPE_TIMEOUT, move |copy| {
+            let Some((header, data)) = copy.load(&stripe) else { return Ok(None) };
+            let is_lost = lacking_shards.unwrap_or(header.scheme.k()) > offline_nodes;
+            Ok(if is_lost { encode_shards(header, data) } else { None })
+        })
+        .await
+    }
 }
 
 /// Splits a stripe's data into shards and adds the parity shards.
-fn encode_shards((header, data): (SignedHeader, Bytes)) -> Option<(SignedHeader, Vec<Bytes>)> {
+fn encode_shards(header: SignedHeader, data: Bytes) -> Option<(SignedHeader, Vec<Bytes>)> {
     let scheme = header.scheme;
-    let len = header.shard_len as usize;
-    let mut parity = vec![0; scheme.m() * len];
+    let shard_len = header.shard_len as usize;
+    let mut parity = vec![0; scheme.m() * shard_len];
     Codec::new(scheme).encode(&data, &mut parity).ok()?;
-    let shards = |bytes: Bytes| (0..bytes.len() / len).map(move |index| bytes.slice(index * len..(index + 1) * len));
-    Some((header, shards(data).chain(shards(parity.into())).collect()))
+    let split_into_shards = |bytes: Bytes| {
+        (0..bytes.len() / shard_len).map(move |index| bytes.slice(index * shard_len..(index + 1) * shard_len))
+    };
+    Some((header, split_into_shards(data).chain(split_into_shards(parity.into())).collect()))
 }

@@ -1,8 +1,10 @@
 //! Reads *objects* (tree nodes, chunk lists and commits) through the catalog, and fills it in batches.
 //!
-//! The catalog is a local cache, so it can hide that the cluster has lost an object. That is harmless for a search. Any
-//! other job asks the nodes itself, and marks missing stripes as *suspect*. Their objects are then read from the
-//! cluster again, and fail as they would without the catalog.
+//! The catalog is a local cache, so it can hide that the cluster has lost an object. That is harmless for a job that
+//! only looks up files, such as `find`. Any other job asks the nodes itself, and marks missing stripes as *suspect*.
+//! Their objects are then read from the cluster again, and fail as they would without the catalog.
+//!
+//! An object's *stored* bytes are encrypted; to *open* them is to decrypt and verify them.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,7 +15,7 @@ use futures_util::stream::{self, StreamExt};
 use potluck_proto::coding::block_tree::BLOCK_LEN;
 use potluck_proto::id::StripeId;
 
-use super::Fetcher;
+use super::{FetchedObject, Fetcher, NO_LEAD};
 use crate::cluster::{ReadError, VerifyWhen};
 use crate::local::catalog::Catalog;
 use crate::local::catalog::journal::JobJournal;
@@ -30,13 +32,14 @@ const MAX_CONCURRENT_RUNS: usize = 32;
 /// Where a reader gets tree nodes and chunk lists.
 #[derive(Clone, Default)]
 pub(in crate::session) enum MetadataSource {
-    /// From the cluster. A session with a cache on disk tries the catalog first.
+    /// From the cluster, through the memory cache. Only a session with a disk cache, such as a mount, uses the catalog
+    /// too.
     #[default]
     Cluster,
-    /// From the catalog. Objects that it lacks are fetched and added.
+    /// From the catalog, in any session. Objects that it lacks are fetched and added.
     Catalog,
-    /// Like `Catalog`, but each object in the sampled stripes is fetched from the cluster once, which the journal
-    /// records. An integrity check uses this.
+    /// Like `Catalog`, but each object in the sampled stripes is fetched from the cluster once. An integrity check uses
+    /// this. Its journal, the record of its progress, lists the objects that were fetched.
     Recheck(Arc<(StripeSample, Arc<JobJournal>)>),
     /// From the catalog even if their stripe is suspect, for a job that stores lost objects again.
     Salvage,
@@ -57,14 +60,14 @@ impl fmt::Debug for MetadataSource {
 }
 
 impl MetadataSource {
-    /// Returns the journal and the key under which a fetch of this object must be recorded, if any.
-    fn journal_key(&self, at: &Pointer) -> Option<(&JobJournal, i64)> {
-        let Self::Recheck(again) = self else { return None };
-        let (portion, journal) = &**again;
-        if !portion.contains(&at.stripe) {
+    /// Returns the recheck's journal and this object's key in it, if the object is in a sampled stripe.
+    fn journal_key(&self, pointer: &Pointer) -> Option<(&JobJournal, i64)> {
+        let Self::Recheck(recheck) = self else { return None };
+        let (sample, journal) = &**recheck;
+        if !sample.contains(&pointer.stripe) {
             return None;
         }
-        Some((&**journal, journal.name(&[b"object", &at.stripe.0, &at.offset.to_le_bytes()])))
+        Some((&**journal, journal.name(&[b"object", &pointer.stripe.0, &pointer.offset.to_le_bytes()])))
     }
 }
 
@@ -87,64 +90,74 @@ impl Fetcher {
 
     /// Returns whether the catalog may supply an object. It may not if the stripe is suspect, or if a recheck has yet
     /// to fetch the object.
-    fn may_use_catalog(&self, at: &Pointer, source: &MetadataSource) -> bool {
-        let is_trusted =
-            matches!(source, MetadataSource::Salvage | MetadataSource::CatalogOnly) || !self.is_suspect(&at.stripe);
-        is_trusted && source.journal_key(at).is_none_or(|(journal, name)| journal.has(name))
+    fn may_use_catalog(&self, pointer: &Pointer, source: &MetadataSource) -> bool {
+        let is_trusted = matches!(source, MetadataSource::Salvage | MetadataSource::CatalogOnly)
+            || !self.is_suspect(&pointer.stripe);
+        let awaits_recheck = || source.journal_key(pointer).is_some_and(|(journal, key)| !journal.has(key));
+        is_trusted && !awaits_recheck()
     }
 
     /// Returns the plaintext of an object from `source`. The caller verifies the object's id.
     pub(in crate::session) fn object_from<'a>(
         &'a self,
         source: &'a MetadataSource,
-        at: &'a Pointer,
+        pointer: &'a Pointer,
     ) -> BoxFuture<'a, Result<Bytes, VaultError>> {
         Box::pin(async move {
             if matches!(source, MetadataSource::Cluster) {
-                return self.object(at).await;
+                return self.object(pointer).await;
             }
             // Yield to the runtime, so that a long traversal of the catalog does not delay timeouts and signals.
             tokio::task::consume_budget().await;
-            if self.may_use_catalog(at, source) {
-                if let Some(stored) = self.catalog.object(at).filter(|stored| stored.len() == at.len as usize)
-                    && let Ok(plain) = self.open(at.hash, stored).await
-                {
-                    return Ok(plain);
-                }
-                if let Some(plain) = self.kept(&at.hash).filter(|_| self.has_overflowed(at)) {
-                    return Ok(plain);
-                }
+            if self.may_use_catalog(pointer, source)
+                && let Some(plain) = self.local_object(pointer).await
+            {
+                return Ok(plain);
             }
             if matches!(source, MetadataSource::CatalogOnly) {
-                return Err(SessionError::from(ReadError::NotFound { stripe: at.stripe, asked: 0 }).into());
+                return Err(SessionError::from(ReadError::NotFound { stripe: pointer.stripe, asked: 0 }).into());
             }
-            let (stored, plain) = self.read_object(at).await?;
-            self.save_objects(source, vec![(*at, stored, plain.clone())]).await;
+            let object = self.fetch_object(pointer).await?;
+            let plain = object.plain.clone();
+            self.save_objects(source, vec![object]).await;
             Ok(plain)
         })
     }
 
-    /// Returns whether objects of this stripe were fetched but could not be saved in the catalog.
-    fn has_overflowed(&self, at: &Pointer) -> bool {
-        self.overflowed.lock().get(&at.stripe).is_some()
+    /// Returns an object's plaintext from the catalog, or from memory if the catalog could not save it.
+    async fn local_object(&self, pointer: &Pointer) -> Option<Bytes> {
+        if let Some(stored) = self.catalog.object(pointer)
+            && stored.len() == pointer.len as usize
+            && let Ok(plain) = self.open(pointer.hash, stored).await
+        {
+            return Some(plain);
+        }
+        self.kept(&pointer.hash).filter(|_| self.has_unsaved_objects(&pointer.stripe))
     }
 
-    /// Saves verified objects in the catalog, or in memory if that fails. Each has its stored bytes and its plaintext.
-    async fn save_objects(&self, source: &MetadataSource, objects: Vec<(Pointer, Bytes, Bytes)>) {
-        let stored = Vec::from_iter(objects.iter().map(|(at, stored, _)| (*at, stored.clone())));
+    /// Returns whether objects of this stripe were fetched but could not be saved in the catalog.
+    fn has_unsaved_objects(&self, stripe: &StripeId) -> bool {
+        self.unsaved_stripes.lock().get(stripe).is_some()
+    }
+
+    /// Saves verified objects in the catalog, or in memory if that fails. A recheck records them in its journal.
+    async fn save_objects(&self, source: &MetadataSource, objects: Vec<FetchedObject>) {
+        let stored = Vec::from_iter(objects.iter().map(|object| (object.pointer, object.stored.clone())));
         let catalog = self.catalog.clone();
         let is_saved = self.executor.run(move || catalog.store_objects(&stored)).await == Ok(true);
-        for (at, _, plain) in objects {
-            if let Some((journal, name)) = source.journal_key(&at) {
-                journal.set(name, &[]);
+        for FetchedObject { pointer, plain, .. } in objects {
+            if let Some((journal, key)) = source.journal_key(&pointer) {
+                journal.set(key, &[]);
             }
             if !is_saved {
-                self.overflowed.lock().insert(at.stripe, (), 1);
-                self.cache(at.hash, plain);
+                let lru_cost = 1;
+                self.unsaved_stripes.lock().insert(pointer.stripe, (), lru_cost);
+                self.cache(pointer.hash, plain);
             }
         }
-        if let MetadataSource::Recheck(again) = source {
-            again.1.save_if_due();
+        if let MetadataSource::Recheck(recheck) = source {
+            let (_, journal) = &**recheck;
+            journal.save_if_due();
         }
     }
 
@@ -158,53 +171,70 @@ impl Fetcher {
             if matches!(source, MetadataSource::CatalogOnly) {
                 return;
             }
-            let is_cached = |at: &Pointer| {
-                self.catalog.has_object(at) || (self.has_overflowed(at) && self.kept(&at.hash).is_some())
-            };
-            wanted.retain(|at| !(self.is_suspect(&at.stripe) || (self.may_use_catalog(at, source) && is_cached(at))));
-            let reads = runs(wanted).into_iter().map(|run| self.fetch_run(source, run));
+            wanted.retain(|pointer| self.should_prefetch(source, pointer));
+            let reads = group_into_runs(wanted).into_iter().map(|run| self.fetch_run(source, run));
             stream::iter(Vec::from_iter(reads)).buffer_unordered(MAX_CONCURRENT_RUNS).count().await;
         })
     }
 
-    /// Fetches a *run* (nearby objects of one stripe, sorted by offset) in one read, and saves the valid ones.
+    fn should_prefetch(&self, source: &MetadataSource, pointer: &Pointer) -> bool {
+        if self.is_suspect(&pointer.stripe) {
+            // The catalog is bypassed for this stripe, so filling it would not save a read.
+            return false;
+        }
+        if !self.may_use_catalog(pointer, source) {
+            return true;
+        }
+        let is_local = self.catalog.has_object(pointer)
+            || (self.has_unsaved_objects(&pointer.stripe) && self.kept(&pointer.hash).is_some());
+        !is_local
+    }
+
+    /// Fetches a *run* (nearby objects of one stripe, sorted by offset) in one read, and saves the valid ones. Returns
+    /// `None` if the read fails.
     async fn fetch_run(&self, source: &MetadataSource, run: Vec<Pointer>) -> Option<()> {
         let stripe = run.first()?.stripe;
         let start = run.first()?.range().start;
-        let end = run.iter().map(|at| at.range().end).max()?;
+        let end = run.iter().map(|pointer| pointer.range().end).max()?;
         // Fetch the stripe's header separately. A read that has to find the header would also fetch the first block,
-        // which is of no use here.
+        // which is of no use here. Right after a failure, that search would only fail slowly again.
         if start >= BLOCK_LEN as u64 && !self.has_just_failed(&stripe) {
             self.cluster.reader().header(stripe).await.ok()?;
         }
-        let bytes = self.read_directly(stripe, start..end, VerifyWhen::Now, 0).await.ok()?;
+        let bytes = self.read_directly(stripe, start..end, VerifyWhen::Now, NO_LEAD).await.ok()?;
         let mut objects = Vec::new();
-        for at in run {
-            let stored = bytes.get((at.range().start - start) as usize..(at.range().end - start) as usize)?;
-            objects.extend(self.open(at.hash, stored.clone()).await.ok().map(|plain| (at, stored, plain)));
+        for pointer in run {
+            let range = pointer.range();
+            let stored = bytes.get((range.start - start) as usize..(range.end - start) as usize)?;
+            if let Ok(plain) = self.open(pointer.hash, stored.clone()).await {
+                objects.push(FetchedObject { pointer, stored, plain });
+            }
         }
         self.save_objects(source, objects).await;
         Some(())
     }
 }
 
-/// Groups objects into reads. A gap of less than a block costs nothing, as nodes send whole blocks.
-fn runs(mut objects: Vec<Pointer>) -> Vec<Vec<Pointer>> {
+/// Groups objects into runs, each of which takes one read.
+fn group_into_runs(mut objects: Vec<Pointer>) -> Vec<Vec<Pointer>> {
     objects.sort_unstable();
     objects.dedup();
     let mut runs: Vec<Vec<Pointer>> = Vec::new();
-    for at in objects {
-        let extends = |run: &&mut Vec<Pointer>| {
-            let first = run[0];
-            let last = run[run.len() - 1];
-            first.stripe == at.stripe
-                && at.range().start <= last.range().end + BLOCK_LEN as u64
-                && at.range().end - first.range().start <= MAX_RUN_LEN
-        };
-        match runs.last_mut().filter(extends) {
-            Some(run) => run.push(at),
-            None => runs.push(vec![at]),
+    for pointer in objects {
+        match runs.last_mut() {
+            Some(run) if can_extend(run, &pointer) => run.push(pointer),
+            _ => runs.push(vec![pointer]),
         }
     }
     runs
+}
+
+/// Returns whether the `next` object can share the read of a run, which is not empty.
+fn can_extend(run: &[Pointer], next: &Pointer) -> bool {
+    let first = run[0];
+    let last = run[run.len() - 1];
+    // A gap of less than a block costs nothing, as nodes send whole blocks.
+    first.stripe == next.stripe
+        && next.range().start <= last.range().end + BLOCK_LEN as u64
+        && next.range().end - first.range().start <= MAX_RUN_LEN
 }

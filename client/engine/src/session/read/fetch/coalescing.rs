@@ -8,6 +8,9 @@
 //!
 //! Areas go into the disk cache, because `cp -r` reads files in no useful order. To avoid fetching bytes twice, an area
 //! is never fetched whole once much of it has been read directly.
+//!
+//! A read's *lead* is the number of bytes that its caller will consume before it needs the result. Reads with less lead
+//! go first.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -18,6 +21,7 @@ use potluck_proto::id::StripeId;
 use potluck_proto::sync::Mutex;
 use tokio::sync::OnceCell;
 
+use super::NO_LEAD;
 use crate::cluster::{Cluster, VerifyWhen};
 use crate::local::disk_cache::{DiskCache, WriteMode};
 use crate::lru::Lru;
@@ -44,10 +48,14 @@ const MAX_TRACKED_AREAS: usize = 8192;
 /// Bytes of credit earned for each byte of a small file or a tree node.
 const CREDIT_PER_BYTE: u64 = 6;
 const CREDIT_LIMIT: u64 = 16 * AREA_LEN;
+/// Bytes of credit earned for each byte that a read takes from a fetched area. More than one keeps the link busy.
+const CREDIT_PER_SERVED_BYTE: u64 = 2;
 
-/// A read that is needed only after this many bytes belongs to a long file, which has its own read-ahead.
+/// A read with at least this lead belongs to a long file, which has its own read-ahead.
 const STREAMING_LEAD: u64 = 4 * AREA_LEN;
 
+/// The cost of each entry in the policy's LRU tables, whose limits count entries.
+const ENTRY_COST: usize = 1;
 /// A stripe, and the number of an area in it.
 type AreaKey = (StripeId, u64);
 
@@ -62,65 +70,107 @@ pub(super) enum CoalescedRead {
     Uncached(Range<u64>),
 }
 
+impl CoalescedRead {
+    fn cached_len(&self) -> u64 {
+        match self {
+            Self::Cached(bytes) => bytes.len() as u64,
+            Self::Uncached(_) => 0,
+        }
+    }
+}
+
+/// Joins consecutive uncached parts, so that the caller reads them at once.
+fn join_uncached(parts: Vec<CoalescedRead>) -> Vec<CoalescedRead> {
+    let mut joined = Vec::new();
+    for part in parts {
+        match (joined.last_mut(), part) {
+            (Some(CoalescedRead::Uncached(previous)), CoalescedRead::Uncached(next)) => previous.end = next.end,
+            (_, part) => joined.push(part),
+        }
+    }
+    joined
+}
+
+/// The error for bytes that no fetch of an area supplies.
+struct NotCoalesced;
 /// How an area has been read.
 #[derive(Clone, Copy, Default)]
-struct AreaUse {
+struct AreaStats {
     small_reads: usize,
     /// Bytes that larger reads have fetched directly.
     fetched_directly: u64,
 }
 
+/// Why a whole area is fetched.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FetchReason {
+    ManySmallReads,
+    /// It may be needed soon. This costs credit.
+    Speculative,
+}
 /// Decides which areas to fetch. It does no I/O.
 struct AreaPolicy {
-    uses: Lru<AreaKey, AreaUse>,
+    stats: Lru<AreaKey, AreaStats>,
     fetches: Lru<AreaKey, AreaFetch>,
     /// Bytes that may be fetched before enough reads have asked for them.
     credit: u64,
-    /// A task is spending that credit.
+    /// Whether a task is spending that credit.
     is_spending: bool,
 }
 
 impl AreaPolicy {
     fn new() -> Self {
-        Self { uses: Lru::new(MAX_TRACKED_AREAS), fetches: Lru::new(MAX_CACHED_AREAS), credit: 0, is_spending: false }
+        Self { stats: Lru::new(MAX_TRACKED_AREAS), fetches: Lru::new(MAX_CACHED_AREAS), credit: 0, is_spending: false }
     }
 
-    fn use_of(&mut self, key: AreaKey) -> AreaUse {
-        self.uses.get(&key).copied().unwrap_or_default()
+    fn stats_of(&mut self, key: AreaKey) -> AreaStats {
+        self.stats.get(&key).copied().unwrap_or_default()
     }
 
-    /// Registers the fetch of an area that is not on disk, if it `is_wanted` or the credit pays for it. Returns `None`
-    /// otherwise, and if much of the area has been read directly.
-    fn begin(&mut self, key: AreaKey, is_wanted: bool) -> Option<AreaFetch> {
-        if self.use_of(key).fetched_directly > DIRECT_READ_LIMIT {
+    fn has_fetch(&mut self, key: AreaKey) -> bool {
+        self.fetches.get(&key).is_some()
+    }
+
+    /// Registers the fetch of an area that is not on disk. Returns `None` if much of the area has been read directly,
+    /// or if the credit cannot pay for a speculative fetch.
+    fn start_fetch(&mut self, key: AreaKey, reason: FetchReason) -> Option<AreaFetch> {
+        if self.stats_of(key).fetched_directly > DIRECT_READ_LIMIT {
             return None;
         }
-        if !is_wanted {
+        if reason == FetchReason::Speculative {
             self.credit = self.credit.checked_sub(AREA_LEN)?;
         }
-        let area = AreaFetch::default();
-        self.uses.remove(&key);
-        self.fetches.insert(key, area.clone(), 1);
-        Some(area)
+        let fetch = AreaFetch::default();
+        self.stats.remove(&key);
+        self.fetches.insert(key, fetch.clone(), ENTRY_COST);
+        Some(fetch)
     }
 
-    /// Returns the area from which to serve `len` bytes that are not on disk, or `None` to read them directly.
-    fn serve(&mut self, key: AreaKey, len: u64, kind: ReadKind) -> Option<AreaFetch> {
-        if let Some(area) = self.fetches.get(&key) {
-            return Some(area.clone());
+    /// Records a read of `len` bytes that are not on disk. Returns the fetch of the area from which to serve it, or
+    /// `None` to read the bytes directly.
+    fn fetch_for_read(&mut self, key: AreaKey, len: u64, kind: ReadKind) -> Option<AreaFetch> {
+        if let Some(fetch) = self.fetches.get(&key) {
+            return Some(fetch.clone());
         }
-        let mut used = self.use_of(key);
-        used.small_reads += usize::from(kind == ReadKind::Small);
+        let mut stats = self.stats_of(key);
+        if kind == ReadKind::Small {
+            stats.small_reads += 1;
+        } else {
+            stats.fetched_directly += len;
+        }
+        let reason = if stats.small_reads >= SMALL_READS_PER_FETCH {
+            FetchReason::ManySmallReads
+        } else {
+            FetchReason::Speculative
+        };
         if kind != ReadKind::Streamed
-            && let Some(area) = self.begin(key, used.small_reads >= SMALL_READS_PER_FETCH)
+            && let Some(fetch) = self.start_fetch(key, reason)
         {
-            return Some(area);
+            return Some(fetch);
         }
-        used.fetched_directly += if kind == ReadKind::Small { 0 } else { len };
-        self.uses.insert(key, used, 1);
+        self.stats.insert(key, stats, ENTRY_COST);
         None
     }
-
     fn earn(&mut self, bytes: u64) {
         self.credit = CREDIT_LIMIT.min(self.credit + bytes);
     }
@@ -138,10 +188,12 @@ enum ReadKind {
 
 impl ReadKind {
     fn of(len: u64, lead: u64) -> Self {
-        match len {
-            _ if lead >= STREAMING_LEAD => Self::Streamed,
-            ..=SMALL_READ_LEN => Self::Small,
-            _ => Self::Large,
+        if lead >= STREAMING_LEAD {
+            Self::Streamed
+        } else if len <= SMALL_READ_LEN {
+            Self::Small
+        } else {
+            Self::Large
         }
     }
 }
@@ -165,85 +217,86 @@ impl ReadCoalescer {
         self.areas.lock().earn(if len <= SMALL_READ_LEN { CREDIT_PER_BYTE * len } else { 0 });
     }
 
-    /// Reads a range of a stripe as far as whole areas cover it. The caller needs it after `lead` other bytes.
+    /// Reads a range of a stripe as far as whole areas cover it. Returns the range's parts in order.
     pub(super) async fn read(self: &Arc<Self>, stripe: StripeId, range: Range<u64>, lead: u64) -> Vec<CoalescedRead> {
         let kind = ReadKind::of(range.end.saturating_sub(range.start), lead);
-        let numbers = range.start / AREA_LEN..range.end.div_ceil(AREA_LEN);
-        let reads = numbers.map(|number| {
+        let area_numbers = range.start / AREA_LEN..range.end.div_ceil(AREA_LEN);
+        let reads = area_numbers.map(|number| {
             let part = range.start.max(number * AREA_LEN)..range.end.min((number + 1) * AREA_LEN);
             self.read_part((stripe, number), part, kind)
         });
-        let mut parts = Vec::new();
-        let mut served = 0;
-        for part in join_all(Vec::from_iter(reads)).await {
-            match (parts.last_mut(), part) {
-                (Some(CoalescedRead::Uncached(before)), CoalescedRead::Uncached(next)) => before.end = next.end,
-                (_, part) => {
-                    served += if let CoalescedRead::Cached(bytes) = &part { bytes.len() as u64 } else { 0 };
-                    parts.push(part);
-                }
-            }
-        }
-        if kind == ReadKind::Streamed {
-            return parts;
-        }
-        let mut areas = self.areas.lock();
-        // Prefetched bytes that were used earn twice their size, so the link stays busy.
-        areas.earn(2 * served);
-        // If there is credit for an area, start a task that spends it, unless one is running.
-        if areas.credit >= AREA_LEN && !std::mem::replace(&mut areas.is_spending, true) {
-            let this = self.clone();
-            let last = range.end / AREA_LEN;
-            tokio::spawn(async move {
-                this.fetch_around((stripe, last)).await;
-                this.areas.lock().is_spending = false;
-            });
+        let parts = join_uncached(join_all(Vec::from_iter(reads)).await);
+        if kind != ReadKind::Streamed {
+            let served_bytes = parts.iter().map(CoalescedRead::cached_len).sum();
+            self.earn_and_spend_credit(served_bytes, (stripe, range.end / AREA_LEN));
         }
         parts
     }
 
-    /// Reads a `range` of the stripe that lies within one area.
-    async fn read_part(&self, key @ (_, number): AreaKey, range: Range<u64>, kind: ReadKind) -> CoalescedRead {
+    /// Earns credit for the bytes that a read has taken from fetched areas. If the credit pays for an area, starts a
+    /// task that spends it around the area where the read has ended, unless such a task is running.
+    fn earn_and_spend_credit(self: &Arc<Self>, served_bytes: u64, read_end: AreaKey) {
+        let mut areas = self.areas.lock();
+        areas.earn(CREDIT_PER_SERVED_BYTE * served_bytes);
+        if areas.credit < AREA_LEN || areas.is_spending {
+            return;
+        }
+        areas.is_spending = true;
+        let coalescer = self.clone();
+        tokio::spawn(async move {
+            coalescer.fetch_around(read_end).await;
+            coalescer.areas.lock().is_spending = false;
+        });
+    }
+
+    /// Reads a `range` of the stripe that lies within one area, from the disk cache or else from a fetch of that area.
+    async fn read_part(&self, key: AreaKey, range: Range<u64>, kind: ReadKind) -> CoalescedRead {
+        let (_, number) = key;
         let len = range.end - range.start;
         let start = (range.start - number * AREA_LEN) as usize;
-        let within = start..start + len as usize;
-        let fetch = Box::pin(async {
-            let area = self.areas.lock().serve(key, len, kind).ok_or(())?;
-            let bytes = self.load(key, &area, 0).await.ok_or(())?;
-            Ok::<_, ()>(bytes.slice_ref(bytes.get(within.clone()).ok_or(())?))
+        let range_in_area = start..start + len as usize;
+        let from_fetched_area = Box::pin(async {
+            let fetch = self.areas.lock().fetch_for_read(key, len, kind).ok_or(NotCoalesced)?;
+            let area = self.load(key, &fetch, NO_LEAD).await.ok_or(NotCoalesced)?;
+            let bytes = area.get(range_in_area.clone()).ok_or(NotCoalesced)?;
+            Ok::<_, NotCoalesced>(area.slice_ref(bytes))
         });
-        match self.disk.read_or(self.pages(key), within.clone(), fetch).await {
+        match self.disk.read_or(self.cache_cipher(key), range_in_area.clone(), from_fetched_area).await {
             Ok(bytes) if bytes.len() as u64 == len => CoalescedRead::Cached(bytes),
             _ => CoalescedRead::Uncached(range),
         }
     }
 
     /// Returns the cipher that identifies and encrypts an area in the disk cache.
-    fn pages(&self, (stripe, number): AreaKey) -> PageCipher {
+    fn cache_cipher(&self, (stripe, number): AreaKey) -> PageCipher {
         PageCipher::of_area(&self.keys, &stripe, number)
     }
 
-    /// Begins to fetch the stripe's other areas, nearest first, as far as the credit goes.
-    async fn fetch_around(self: &Arc<Self>, (stripe, first): AreaKey) -> Option<()> {
-        let count = u64::from(self.cluster.reader().header(stripe).await.ok()?.data_len).div_ceil(AREA_LEN);
-        let mut numbers = Vec::from_iter(0..count);
-        // Most programs read forwards.
-        numbers.sort_by_key(|number| (*number < first, number.abs_diff(first)));
-        for (lead, number) in (1..).zip(numbers) {
+    /// Begins to fetch the stripe's areas, those nearest to the area `center` first, as far as the credit goes.
+    async fn fetch_around(self: &Arc<Self>, (stripe, center): AreaKey) {
+        let Ok(header) = self.cluster.reader().header(stripe).await else { return };
+        let area_count = u64::from(header.data_len).div_ceil(AREA_LEN);
+        let mut area_numbers = Vec::from_iter(0..area_count);
+        // The areas after the center come first, because most programs read forwards.
+        area_numbers.sort_by_key(|number| (*number < center, number.abs_diff(center)));
+        for (lead_in_areas, number) in (1..).zip(area_numbers) {
             let key = (stripe, number);
-            let is_known = |areas: &mut AreaPolicy| areas.fetches.get(&key).is_some();
-            if is_known(&mut self.areas.lock()) || self.disk.prefetch(self.pages(key)).await {
+            if self.areas.lock().has_fetch(key) {
                 continue;
             }
+            let is_on_disk = self.disk.prefetch(self.cache_cipher(key)).await;
+            if is_on_disk {
+                continue;
+            }
+            // A read may have started a fetch while the disk was checked.
             let mut areas = self.areas.lock();
-            if !is_known(&mut areas)
-                && let Some(area) = areas.begin(key, false)
+            if !areas.has_fetch(key)
+                && let Some(fetch) = areas.start_fetch(key, FetchReason::Speculative)
             {
-                let this = self.clone();
-                tokio::spawn(async move { this.load(key, &area, lead * AREA_LEN).await });
+                let coalescer = self.clone();
+                tokio::spawn(async move { coalescer.load(key, &fetch, lead_in_areas * AREA_LEN).await });
             }
         }
-        Some(())
     }
 
     /// Returns an area's bytes. The first caller fetches them and queues them for the disk cache.
@@ -252,7 +305,7 @@ impl ReadCoalescer {
             let len = u64::from(self.cluster.reader().header(stripe).await.ok()?.data_len);
             let range = number * AREA_LEN..len.min((number + 1) * AREA_LEN);
             let bytes = self.cluster.reader().read_ahead(stripe, range, VerifyWhen::Now, lead).await.ok()?.join();
-            self.disk.keep([(self.pages(key), bytes.clone())], WriteMode::Buffered);
+            self.disk.keep([(self.cache_cipher(key), bytes.clone())], WriteMode::Buffered);
             Some(bytes)
         };
         area.get_or_init(|| Box::pin(fetch())).await.clone()
@@ -265,7 +318,7 @@ mod tests {
     use super::*;
 
     fn serves(areas: &mut AreaPolicy, number: u64, len: u64, kind: ReadKind) -> bool {
-        areas.serve((StripeId([0; 32]), number), len, kind).is_some()
+        areas.fetch_for_read((StripeId([0; 32]), number), len, kind).is_some()
     }
 
     #[test]

@@ -144,7 +144,7 @@ impl Prefetcher {
 
     /// Starts fetching claimed chunks into their slots and the disk cache. The reader needs them after `lead` other
     /// bytes.
-    fn fetch(&mut self, group: Vec<ClaimedChunk>, lead: u64, route: WriteMode) {
+    fn fetch(&mut self, group: Vec<ClaimedChunk>, lead: u64, write_mode: WriteMode) {
         let (Some(first), Some(last)) = (group.first(), group.last()) else { return };
         let stripe = first.pointer.stripe;
         let range = first.pointer.range().start..last.pointer.range().end;
@@ -152,7 +152,7 @@ impl Prefetcher {
         self.fetches.spawn(async move {
             let wanted = group.iter().map(|claim| (claim.id, claim.pointer)).collect();
             let opened = shared.fetcher.fetch_chunks(stripe, range, wanted, lead).await.unwrap_or_default();
-            shared.fetcher.cache_verified_on_disk(group.iter().map(|claim| &claim.id).zip(&opened), route);
+            shared.fetcher.cache_verified_on_disk(group.iter().map(|claim| &claim.id).zip(&opened), write_mode);
             for (mut claim, plain) in group.into_iter().zip(opened) {
                 *claim.slot = Some(plain);
             }

@@ -2,14 +2,18 @@
 //! the lost one from the ring. Instead, the lost node's owner *retires* it: asks the survivor to remove it,
 //! authenticated by the recovery phrase.
 
+use potluck_proto::id::ClusterId;
+use potluck_proto::member::SignedRecord;
+use potluck_proto::wire;
+
 use super::OwnNode;
 use crate::cluster::join;
-use crate::session::setup::{CLOSE_TIMEOUT, initial_contacts, vault_key_endpoint};
-use crate::session::{Environment, SessionError};
+use crate::session::setup::contacts::{initial_contacts, vault_key_endpoint};
+use crate::session::{CLOSE_TIMEOUT, Environment, SessionError};
 
 impl OwnNode<'_> {
-    /// Retires this member's node if the cluster has two nodes and this one does not answer. Returns its label in that
-    /// case.
+    /// Retires this member's node if the cluster has two nodes and the member's does not answer. Returns the retired
+    /// node's label in that case.
     pub async fn retire_in_cluster_of_two(self, env: &Environment) -> Result<Option<String>, SessionError> {
         let table = self.session.cluster().members().table();
         if table.members().count() != 2 {
@@ -21,24 +25,38 @@ impl OwnNode<'_> {
         let nodes = self.session.cluster().reports().status_for_verdict().await;
         let is_silent = |id| nodes.iter().any(|node| node.node == id && node.reply().is_none());
         // A member's nodes are those in the member's zone.
-        let Some(lost) = table.members().find(|it| it.cert.zone() == owner.zone && is_silent(it.node())) else {
+        let Some(lost) = table.members().find(|record| record.cert.zone() == owner.zone && is_silent(record.node()))
+        else {
             return Ok(None);
         };
 
-        let mut survivor = self.session.access().bootstrap_nodes();
-        survivor.retain(|contact| contact.node != lost.node());
-        let endpoint = vault_key_endpoint(env, self.session.secret()?, table.cluster())?;
-        let asked = async {
-            let survivor = initial_contacts(env, &endpoint, &survivor).await?;
-            join::fetch_vault_without(&endpoint, table.cluster(), &survivor, Some(lost)).await
-        };
-        let asked = asked.await;
-        endpoint.close(CLOSE_TIMEOUT).await;
-        self.session.cluster().members().merge(&asked?.1);
+        let new_table = self.request_retirement(env, table.cluster(), lost).await?;
+        self.session.cluster().members().merge(&new_table);
+        // An old node ignores the request, and leaves the lost one in the ring.
         if self.session.cluster().connect().await?.ring.contains(&lost.node()) {
             return Err(join::JoinError::Refused("its Potluck is too old for this".into()).into());
         }
         self.wait_for_new_quorum().await;
         Ok(table.names().labels().remove(&lost.node()))
+    }
+
+    /// Asks the surviving node to remove the `lost` one, and returns the survivor's member table.
+    async fn request_retirement(
+        self,
+        env: &Environment,
+        cluster: ClusterId,
+        lost: &SignedRecord,
+    ) -> Result<wire::Table, SessionError> {
+        let mut known_contacts = self.session.access().bootstrap_nodes();
+        known_contacts.retain(|contact| contact.node != lost.node());
+        let endpoint = vault_key_endpoint(env, self.session.secret()?, cluster)?;
+        let reply = match initial_contacts(env, &endpoint, &known_contacts).await {
+            // The retirement is a part of the request with which a recovery fetches the vault's certificate.
+            Ok(contacts) => join::fetch_vault_without(&endpoint, cluster, &contacts, Some(lost)).await,
+            Err(error) => Err(error),
+        };
+        endpoint.close(CLOSE_TIMEOUT).await;
+        let (_vault_cert, table) = reply?;
+        Ok(table)
     }
 }
