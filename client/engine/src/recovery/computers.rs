@@ -182,6 +182,7 @@ impl LostComputer {
         }
     }
 
+    /// Creates a computer whose backups are still to be added. The parameters are the fields of the same names.
     fn without_backups(devices: BTreeSet<DeviceId>, is_revoked: bool, is_owners: bool) -> Self {
         Self {
             devices,

@@ -10,7 +10,7 @@
 //!
 //! The vault has every byte of what is deleted. A `PartSource` reads one backed-up path from one snapshot.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
@@ -139,7 +139,7 @@ impl PartSource<'_> {
     async fn clear_obsolete(
         &self,
         main_file: &GroupMember,
-        main_path: &PathBuf,
+        main_path: &Path,
         local_group: &LocalGroup<'_>,
         destination: &Destination,
     ) -> Result<Occupant, SessionError> {

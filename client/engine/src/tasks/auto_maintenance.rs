@@ -207,6 +207,8 @@ impl AutoMaintenance<'_> {
         log.add("No space was freed", result);
     }
 
+    /// Returns whether a step that last ran at `last_ms` must run again. A time far in the future, from a wrong clock,
+    /// also makes it due.
     fn is_due(&self, last_ms: u64, interval_ms: u64) -> bool {
         self.started_ms.abs_diff(last_ms) >= interval_ms
     }

@@ -78,7 +78,7 @@ impl LargeDeletion {
         current_state: &State,
     ) -> Result<Vec<Self>, SessionError> {
         let samples = load_samples(session, commit_log, current_state).await?;
-        let deletions = find_sudden_losses(session, commit_log, &samples).await?;
+        let mut deletions = find_sudden_losses(session, commit_log, &samples).await?;
 
         // Files may also have been rewritten slowly, so compare the first state with the current one.
         let first = &samples[0];
@@ -88,7 +88,6 @@ impl LargeDeletion {
             return Ok(vec![Self { is_suspicious: false, ..total_loss }]);
         }
 
-        let mut deletions = deletions;
         deletions.dedup_by(|later, earlier| later.is_remainder_of(earlier));
         Ok(deletions)
     }

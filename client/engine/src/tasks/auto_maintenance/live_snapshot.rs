@@ -72,7 +72,8 @@ impl AutoMaintenance<'_> {
                 writer.set_in_draft(&mut draft, key, None).await?;
             }
         }
-        writer.save_snapshot(&mut draft, snapshot_record, None).await?;
+        let snapshot_to_replace = None;
+        writer.save_snapshot(&mut draft, snapshot_record, snapshot_to_replace).await?;
         Ok(true)
     }
 }

@@ -74,6 +74,7 @@ pub struct MaintenanceState {
     /// When a prune was last planned, and the stored bytes that the vault needed then.
     #[serde(rename = "weighed")]
     pub(crate) last_prune_plan: SizeRecord,
+    /// For how many days steps have been failing.
     #[serde(rename = "failed")]
     failure_streak: FailureStreak,
     /// The seed of a sample that showed damage. The same sample is read again until it passes.
@@ -219,8 +220,8 @@ impl MaintenanceState {
         self.last_progress_ms.get_or_insert(now_ms);
     }
 
-    /// Records progress in the named step, which counts even if the run is killed later. Only the steps that can take
-    /// longer than one run count.
+    /// Records progress in the named step, which counts even if the run is killed later. Only the long
+    /// steps count: the repair, the check and the prune.
     pub fn record_progress(&mut self, step: &str, now_ms: u64) {
         let is_unfinished = self.last_progress_ms.is_some();
         if is_unfinished && [REPAIR_STEP, CHECKING, PRUNING].contains(&step) {
