@@ -11,6 +11,7 @@ mod links;
 mod lock;
 mod moves;
 mod parent;
+mod parent_scan;
 mod pass;
 mod recheck;
 mod related;
@@ -30,9 +31,9 @@ use tokio::time::Instant;
 use self::identity_check::IdentityCheck;
 use self::lock::BackupLock;
 use self::parent::find_parent;
-use self::pass::{BackupPass, LastNightly, SnapshotInProgress};
+use self::pass::{BackupPass, LastScheduledBackup, SnapshotInProgress, count_changes};
 use self::related::RelatedSnapshots;
-use self::screened::is_screened;
+use self::screened::was_searched_for_secrets;
 pub use self::source::Source;
 use super::error::StoreError;
 use super::report::{Event, Phase, Reporter};
@@ -124,14 +125,14 @@ pub struct BackupResult {
 
 /// A backup job. Call [`Backup::start`], then open a writer, then call [`Backup::run`].
 ///
-/// For a backup with default settings, `back_up` does all of this in one call.
+/// For a backup with default settings, `archive::back_up` does all of this in one call.
 pub struct Backup<'a> {
     session: &'a Session,
     source: &'a Source<'a>,
     options: BackupOptions,
     /// The encoded `ComputerSetup`: this computer's settings, from which a recovery sets up its replacement. Only
     /// scheduled (nightly) backups have one.
-    setup: Option<Bytes>,
+    setup_record: Option<Bytes>,
     /// Progress counters, which any thread may read.
     pub progress: Arc<Progress>,
     /// Set this to stop reading and commit an incomplete snapshot.
@@ -143,32 +144,38 @@ pub struct StartedBackup {
     _lock: Option<BackupLock>,
     started_at: Instant,
     /// The new snapshot's metadata, without files.
-    header: Snapshot,
+    metadata: Snapshot,
 }
 
 impl<'a> Backup<'a> {
     /// Sets up a backup of `source` into the session's vault.
     pub fn new(session: &'a Session, source: &'a Source<'a>, options: BackupOptions) -> Self {
-        Self { session, source, options, setup: None, progress: Arc::default(), stop: Arc::default() }
+        Self { session, source, options, setup_record: None, progress: Arc::default(), stop: Arc::default() }
     }
 
     /// Stores a record of this computer's setup in the snapshot, which marks this as a scheduled backup.
     #[must_use]
-    pub fn with_setup_record(self, setup: Option<Bytes>) -> Self {
-        let setup = setup.map(|record| ComputerSetup::with_selection(record, &self.source.paths, &self.options.tags));
-        Self { setup, ..self }
+    pub fn with_setup_record(self, record: Option<Bytes>) -> Self {
+        let setup_record =
+            record.map(|record| ComputerSetup::with_selection(record, &self.source.paths, &self.options.tags));
+        Self { setup_record, ..self }
+    }
+
+    /// Returns whether this backup runs on the agent's schedule, rather than at a user's command.
+    fn is_scheduled(&self) -> bool {
+        self.setup_record.is_some()
     }
 
     /// Counts what a backup on top of `state` would read. Stores nothing, and needs no [`Backup::start`].
     pub async fn dry_run(&self, state: &State, reporter: &dyn Reporter) -> Result<BackupStats, SessionError> {
         let session = self.session;
-        let header = self.header();
+        let metadata = self.new_metadata();
         let mut pass = BackupPass::new(self, reporter);
         let snapshots = readable_snapshots(session, state, reporter).await?;
-        let parent = find_parent(session, &snapshots, &header).map(|parent| parent.snapshot).unwrap_or_default();
-        pass.related = RelatedSnapshots::select(session, state, &snapshots, &header, &parent);
-        pass.is_parent_screened = is_screened(session, &parent);
-        pass.dry_run(&session.reader(&state.at(&parent)).with_catalog()).await?;
+        let parent = find_parent(session, &snapshots, &metadata).map(|parent| parent.snapshot).unwrap_or_default();
+        pass.related = RelatedSnapshots::select(session, state, &snapshots, &metadata, &parent);
+        pass.was_parent_searched_for_secrets = was_searched_for_secrets(session, &parent);
+        count_changes(&mut pass, &session.reader(&state.at(&parent)).with_catalog()).await?;
         check_quota(session, pass.recorder.stats.allocated, reporter).await;
         Ok(pass.recorder.stats)
     }
@@ -181,8 +188,8 @@ impl<'a> Backup<'a> {
             Some(_) => None,
         };
         self.session.connection().retry_outages_for(OUTAGE_TIMEOUT);
-        screened::begin(self.session, self.source);
-        Ok(StartedBackup { _lock: lock, started_at: Instant::now(), header: self.header() })
+        screened::record_search_start(self.session, self.source);
+        Ok(StartedBackup { _lock: lock, started_at: Instant::now(), metadata: self.new_metadata() })
     }
 
     /// Stores the source and commits the snapshot.
@@ -192,11 +199,11 @@ impl<'a> Backup<'a> {
         writer: Writer,
         reporter: &dyn Reporter,
     ) -> Result<BackupResult, StoreError> {
-        self.boxed(started, writer, reporter).await
+        self.store_boxed(started, writer, reporter).await
     }
 
     /// Boxes the future, so that the backup's loop is compiled in this crate. The caller's crate may be optimised less.
-    fn boxed<'s>(
+    fn store_boxed<'s>(
         &'s self,
         started: &'s StartedBackup,
         writer: Writer,
@@ -213,110 +220,44 @@ impl<'a> Backup<'a> {
         reporter: &dyn Reporter,
     ) -> Result<BackupResult, StoreError> {
         let session = self.session;
-        let mut header = started.header.clone();
+        let mut metadata = started.metadata.clone();
         let mut pass = BackupPass::new(self, reporter);
-
-        writer.set_compression_level(self.options.compression);
-        // Deduplicate against the whole vault, without asking the nodes whether they still have each chunk.
-        dedup::skip_reuse_checks(&writer);
-        reporter.report(Event::Phase(Phase::Indexing));
-        if self.options.reread {
-            writer.audit_known_chunks().await?;
-        } else {
-            writer.load_chunk_index(true).await?;
-        }
-        reporter.report(Event::Phase(Phase::Transferring));
+        self.prepare_writer(&mut writer, reporter).await?;
 
         let mut snapshots = readable_snapshots(session, writer.base(), reporter).await?;
-        // Correct the time if the local clock is wrong, and keep it after that of earlier snapshots.
         if self.options.time_ms.is_none() {
-            if let ClockStatus::Wrong(_) = session.connection().check_clock().await {
-                header.time_ms = session.now_ms().saturating_sub(started.started_at.elapsed().as_millis() as u64);
-            }
-            header.order_after(
-                snapshots.iter().filter(|listed| session.snapshot_list().trusts(listed)).map(|listed| &listed.snapshot),
-            );
+            self.correct_time(&mut metadata, started.started_at, &snapshots).await;
         }
-        let identity_check = match &self.setup {
-            Some(record) => {
-                Some(Box::pin(IdentityCheck::run(session, writer.base(), &mut snapshots, record, header.time_ms)).await)
-            }
-            None => None,
-        };
-        let setup = identity_check.as_ref().map(|identity_check| identity_check.record.clone());
-        pass.setup.clone_from(&setup);
+        // A scheduled backup checks whether this computer has been cloned or replaced.
+        let mut identity_check = None;
+        if let Some(record) = &self.setup_record {
+            let check =
+                Box::pin(IdentityCheck::run(session, writer.base(), &mut snapshots, record, metadata.time_ms)).await;
+            pass.setup_record = Some(check.setup_record.clone());
+            identity_check = Some(check);
+        }
 
-        // Choose the parent, and the other snapshots that may have some of the files.
-        let mut parent = find_parent(session, &snapshots, &header);
-        if self.options.reread
-            && let Some(last) = &parent
-            && let Err(error) = session.reader(&writer.base().at(&last.snapshot)).read_tree().await
-        {
-            reporter.report(Event::ParentUnreadable { id: &last.id, error });
-            parent = None;
-        }
+        let parent = self.choose_parent(writer.base(), &snapshots, &metadata, reporter).await;
         // An incomplete parent is an interrupted run of this backup, so the new snapshot replaces it.
-        let replaces = parent.as_ref().filter(|parent| !parent.snapshot.complete).map(|parent| parent.key.clone());
+        let replaced_key = parent.as_ref().filter(|parent| !parent.snapshot.complete).map(|parent| parent.key.clone());
         let parent = parent.map(|parent| parent.snapshot).unwrap_or_default();
-        pass.related = RelatedSnapshots::select(session, writer.base(), &snapshots, &header, &parent);
-        pass.is_parent_screened = is_screened(session, &parent);
-        if !self.options.reread {
-            dedup::avoid_lost(&mut writer, pass.related.trees().chain([parent.files.clone()]).collect()).await;
-        }
-        pass.recorder.parent_gaps = session.snapshot_list().gaps(writer.base(), &parent).await;
-        if self.setup.is_some() {
-            pass.last_nightly = Box::pin(LastNightly::find(session, writer.base(), &snapshots, &parent)).await;
-        }
-        pass.rechecks.set_parent(&parent, &pass.recorder.parent_gaps);
+        self.load_history(&mut pass, &mut writer, &snapshots, &metadata, &parent).await;
 
-        // Read the source into the draft.
         reporter.report(Event::Stoppable);
-        let mut work = SnapshotInProgress {
-            draft: SnapshotDraft::based_on(Some(&parent)),
-            header,
-            started_at: started.started_at,
-            replaces,
-        };
-        let reader = session.reader(&writer.base().at(&parent)).with_catalog();
-        let stored = pass.run(&mut writer, &mut work, &reader).await;
-        drop(reader);
-        match stored {
-            // Retry once on top of the readable part of the parent, so that only its lost files are read again.
-            Err(StoreError::Session(error)) if is_loss(&error) && !pass.has_opened_stream => {
-                let (rest, files) = losses::without_unreadable_parts(&mut writer, &parent).await?;
-                reporter.report(Event::ParentDamaged { files });
-                (pass, work.draft) = (BackupPass::new(self, reporter), SnapshotDraft::based_on(Some(&rest)));
-                pass.setup = setup;
-                let reader = session.reader(&writer.base().at(&rest)).with_catalog();
-                pass.run(&mut writer, &mut work, &reader).await?;
-            }
-            stored => stored?,
-        }
+        let draft = SnapshotDraft::based_on(Some(&parent));
+        let mut in_progress = SnapshotInProgress { draft, metadata, started_at: started.started_at, replaced_key };
+        self.read_source(&mut pass, &mut writer, &mut in_progress, &parent, reporter).await?;
 
-        let complete = !pass.stopped();
+        let complete = !pass.is_stopped();
         reporter.report(Event::Phase(Phase::Committing));
         // This copy of the snapshot may point into a stripe that has no id yet, so it is not returned.
-        let ListedSnapshot { id, snapshot, .. } = pass.write_snapshot(&mut writer, &mut work, complete).await?;
+        let ListedSnapshot { id, snapshot, .. } = pass.write_snapshot(&mut writer, &mut in_progress, complete).await?;
         let (entries, bytes) = snapshot.files.map_or((0, 0), |root| (root.count, root.size));
         let committed = writer.commit().await?;
-        // Update this computer's local records, now that the snapshot is safe.
-        pass.rechecks.save(complete, &pass.recorder.stats.gaps);
+
+        pass.rechecker.save(complete, &pass.recorder.stats.gaps);
         if complete {
-            pass.recorder.skipped.finish(reporter);
-            pass.journal.clear();
-            if self.setup.is_some()
-                && let Err(error) = pass.recorder.expire_acceptances().and_then(|()| pass.record_known_disks())
-            {
-                tracing::warn!(%error, "cannot note which disks and files were confirmed");
-            }
-            if snapshot.left_out == 0
-                && let Some(identity_check) = identity_check
-            {
-                identity_check.retire_if_replaced(session);
-            }
-            if let Some(host) = &self.options.host {
-                hosts::record_host_name(session, host);
-            }
+            self.update_local_records(&mut pass, identity_check, snapshot.left_out, reporter);
         }
         Ok(BackupResult {
             id,
@@ -329,8 +270,134 @@ impl<'a> Backup<'a> {
         })
     }
 
+    /// Sets the compression level, and loads the index of the vault's chunks for deduplication.
+    async fn prepare_writer(&self, writer: &mut Writer, reporter: &dyn Reporter) -> Result<(), SessionError> {
+        writer.set_compression_level(self.options.compression);
+        // Deduplicate against the whole vault, without asking the nodes whether they still have each chunk.
+        dedup::skip_reuse_checks(writer);
+        reporter.report(Event::Phase(Phase::Indexing));
+        if self.options.reread {
+            writer.audit_known_chunks().await?;
+        } else {
+            let index_all_trees = true;
+            writer.load_chunk_index(index_all_trees).await?;
+        }
+        reporter.report(Event::Phase(Phase::Transferring));
+        Ok(())
+    }
+
+    /// Corrects the new snapshot's time if the local clock is wrong, and keeps it after that of the earlier
+    /// `snapshots`.
+    async fn correct_time(&self, metadata: &mut Snapshot, started_at: Instant, snapshots: &[ListedSnapshot]) {
+        let session = self.session;
+        if let ClockStatus::Wrong(_) = session.connection().check_clock().await {
+            metadata.time_ms = session.now_ms().saturating_sub(started_at.elapsed().as_millis() as u64);
+        }
+        let trusted = snapshots.iter().filter(|listed| session.snapshot_list().trusts(listed));
+        metadata.order_after(trusted.map(|listed| &listed.snapshot));
+    }
+
+    /// Chooses the parent. With the option `reread`, a parent whose tree cannot be read is reported and not used.
+    async fn choose_parent(
+        &self,
+        state: &State,
+        snapshots: &[ListedSnapshot],
+        metadata: &Snapshot,
+        reporter: &dyn Reporter,
+    ) -> Option<ListedSnapshot> {
+        let parent = find_parent(self.session, snapshots, metadata)?;
+        if self.options.reread
+            && let Err(error) = self.session.reader(&state.at(&parent.snapshot)).read_tree().await
+        {
+            reporter.report(Event::ParentUnreadable { id: &parent.id, error });
+            return None;
+        }
+        Some(parent)
+    }
+
+    /// Gives the pass what it needs from earlier snapshots: the parent's gaps, and the other snapshots that may have
+    /// some of the files.
+    async fn load_history(
+        &self,
+        pass: &mut BackupPass<'_>,
+        writer: &mut Writer,
+        snapshots: &[ListedSnapshot],
+        metadata: &Snapshot,
+        parent: &Snapshot,
+    ) {
+        let session = self.session;
+        pass.related = RelatedSnapshots::select(session, writer.base(), snapshots, metadata, parent);
+        pass.was_parent_searched_for_secrets = was_searched_for_secrets(session, parent);
+        if !self.options.reread {
+            // Find out which data of these trees the cluster has lost, so that the backup does not reuse it.
+            dedup::avoid_lost(writer, pass.related.trees().chain([parent.files.clone()]).collect()).await;
+        }
+        pass.recorder.parent_gaps = session.snapshot_list().gaps(writer.base(), parent).await;
+        if self.is_scheduled() {
+            pass.last_scheduled = Box::pin(LastScheduledBackup::find(session, writer.base(), snapshots, parent)).await;
+        }
+        pass.rechecker.set_parent(parent, &pass.recorder.parent_gaps);
+    }
+
+    /// Reads the source into the draft. If a part of the parent turns out to be lost, a new pass retries once on top of
+    /// the readable part, so that only the lost files are read again.
+    async fn read_source<'p>(
+        &'p self,
+        pass: &mut BackupPass<'p>,
+        writer: &mut Writer,
+        in_progress: &mut SnapshotInProgress,
+        parent: &Snapshot,
+        reporter: &'p dyn Reporter,
+    ) -> Result<(), StoreError> {
+        // The pass consumes the setup record, and a retry needs it again.
+        let setup_record = pass.setup_record.clone();
+        let parent_reader = self.session.reader(&writer.base().at(parent)).with_catalog();
+        let result = pass.run(writer, in_progress, &parent_reader).await;
+        drop(parent_reader);
+        let is_parent_damaged = matches!(&result, Err(StoreError::Session(error)) if is_loss(error));
+        // A stream cannot be read a second time.
+        if !is_parent_damaged || pass.has_opened_stream {
+            return result;
+        }
+
+        let (readable_part, lost_files) = losses::without_unreadable_parts(writer, parent).await?;
+        reporter.report(Event::ParentDamaged { files: lost_files });
+        *pass = BackupPass::new(self, reporter);
+        pass.setup_record = setup_record;
+        in_progress.draft = SnapshotDraft::based_on(Some(&readable_part));
+        let parent_reader = self.session.reader(&writer.base().at(&readable_part)).with_catalog();
+        pass.run(writer, in_progress, &parent_reader).await
+    }
+
+    /// Updates this computer's local records, once a complete snapshot has been committed.
+    fn update_local_records(
+        &self,
+        pass: &mut BackupPass<'_>,
+        identity_check: Option<IdentityCheck>,
+        open_gap_count: u64,
+        reporter: &dyn Reporter,
+    ) {
+        pass.recorder.skipped.finish(reporter);
+        pass.resume_log.clear();
+        // The user's acceptance of a damaged file or of another disk applies only once, and this backup has used it.
+        if self.is_scheduled()
+            && let Err(error) = pass.recorder.expire_acceptances().and_then(|()| pass.record_known_disks())
+        {
+            tracing::warn!(%error, "cannot note which disks and files were confirmed");
+        }
+        // A computer that another has replaced stops its scheduled backups once nothing is left out.
+        if open_gap_count == 0
+            && let Some(identity_check) = identity_check
+        {
+            identity_check.retire_if_replaced(self.session);
+        }
+        if let Some(host) = &self.options.host {
+            hosts::record_host_name(self.session, host);
+        }
+    }
+
     /// Returns the new snapshot's metadata, without any files.
-    fn header(&self) -> Snapshot {
+    fn new_metadata(&self) -> Snapshot {
         let Self { session, options, .. } = self;
         Snapshot {
             time_ms: options.time_ms.unwrap_or_else(|| session.now_ms()),

@@ -70,7 +70,7 @@ impl DatabaseServerFolder {
     }
 
     /// Updates the newest modification time, if the file is in this folder.
-    pub(super) fn note_file(&mut self, path: &Path, metadata: &Stat) {
+    pub(super) fn record_file(&mut self, path: &Path, metadata: &Stat) {
         if path.starts_with(&self.path) {
             self.written_ms = self.written_ms.max((metadata.mtime_ns() / 1_000_000).try_into().unwrap_or(0));
         }

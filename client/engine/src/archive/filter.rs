@@ -75,6 +75,12 @@ pub(super) struct FileSystemImage {
     pub(super) mount_point: PathBuf,
 }
 
+/// The location of a path in an image.
+pub(super) struct ImagePath {
+    pub(super) path: PathBuf,
+    /// The device number of the original file system.
+    pub(super) original_device: u64,
+}
 impl WalkFilter {
     /// Returns the kind of a well-known path, if that kind is excluded. `key` is the same path as a snapshot stores it.
     /// The caller exempts named paths.
@@ -100,7 +106,7 @@ impl WalkFilter {
         match RequiredLocation::of(name.as_bytes()) {
             None => true,
             Some(RequiredLocation::TopOfDisk) => is_top(above) || self.images.iter().any(|image| image.folder == above),
-            // A share may be a plain folder at the top of its volume.
+            // A NAS may export a plain folder at the top of one of its disks as a network share.
             Some(RequiredLocation::TopOfShare) => self.roots.contains(above) || above.ancestors().take(2).any(is_top),
             Some(RequiredLocation::MacLibrary) => {
                 ["Preferences", "Application Support"].iter().any(|it| above.join(it).is_dir())
@@ -109,12 +115,12 @@ impl WalkFilter {
         }
     }
 
-    /// Returns where a path is found in an image, and the device number of the original file system.
-    pub(super) fn in_image(&self, path: &Path) -> Option<(PathBuf, u64)> {
+    /// Returns where a path is found in an image, if an image covers it.
+    pub(super) fn in_image(&self, path: &Path) -> Option<ImagePath> {
         self.images.iter().find_map(|FileSystemImage { folder, device, mount_point }| {
             let inside = path.strip_prefix(folder).ok()?;
             let nearest = path.ancestors().find_map(|above| lstat(above).ok())?;
-            (nearest.dev() == *device).then(|| (mount_point.join(inside), *device))
+            (nearest.dev() == *device).then(|| ImagePath { path: mount_point.join(inside), original_device: *device })
         })
     }
 

@@ -78,14 +78,15 @@ impl Read for BoundedReader {
 }
 
 impl SparseRead for BoundedReader {
-    fn skip_zeros(&mut self, block: usize, most: usize) -> io::Result<usize> {
+    fn skip_zeros(&mut self, block_len: usize, max_blocks: usize) -> io::Result<usize> {
         if !self.is_sparse {
             return Ok(0);
         }
         // Holes that the file system cannot report are read.
-        let Some(data) = hole_end(&self.file, self.position)? else { return Ok(0) };
-        let count = (data.min(self.length).saturating_sub(self.position) / block as u64).min(most as u64);
-        self.position += count * block as u64;
+        let Some(data_offset) = hole_end(&self.file, self.position)? else { return Ok(0) };
+        let count =
+            (data_offset.min(self.length).saturating_sub(self.position) / block_len as u64).min(max_blocks as u64);
+        self.position += count * block_len as u64;
         self.file.seek(io::SeekFrom::Start(self.position))?;
         Ok(count as usize)
     }
@@ -105,9 +106,9 @@ pub(super) fn open(path: &Path) -> io::Result<BoundedReader> {
 
 /// Returns whether `path` is a regular file that starts with these bytes.
 pub(super) fn file_starts_with(path: &Path, prefix: &[u8]) -> bool {
-    let mut begin = vec![0; prefix.len()];
+    let mut first_bytes = vec![0; prefix.len()];
     // Merely opening a device can have side effects.
-    path.is_file() && open(path).and_then(|mut file| file.read_exact(&mut begin)).is_ok() && begin == prefix
+    path.is_file() && open(path).and_then(|mut file| file.read_exact(&mut first_bytes)).is_ok() && first_bytes == prefix
 }
 
 pub(super) fn is_empty_folder(path: &Path) -> bool {
@@ -120,7 +121,9 @@ pub(crate) fn is_mount_point(folder: &Path) -> bool {
         return is_mounted;
     }
     let device = |path: &Path| stat(path).ok().map(|metadata| metadata.dev());
-    device(&folder.join(".")).zip(folder.parent().and_then(device)).is_some_and(|(own, above)| own != above)
+    device(&folder.join("."))
+        .zip(folder.parent().and_then(device))
+        .is_some_and(|(folder_device, parent_device)| folder_device != parent_device)
 }
 
 #[cfg(test)]

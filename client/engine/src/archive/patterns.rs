@@ -94,11 +94,12 @@ impl Patterns {
             if written.text.len() > PATH_LIMIT {
                 return Err(PatternError(format!("the pattern {} is longer than any path", written.shown())));
             }
-            let all = readings(written, folders, any_case);
-            let all = all.map_err(|error| {
+            let pattern_readings = readings(written, folders, any_case);
+            let pattern_readings = pattern_readings.map_err(|error| {
                 PatternError(format!("{} is not a valid pattern: {}", written.shown(), error.kind()))
             })?;
-            for (reading, reading_globs) in all.into_iter().take(if written.is_path { 1 } else { usize::MAX }) {
+            let max_readings = if written.is_path { 1 } else { usize::MAX };
+            for (reading, reading_globs) in pattern_readings.into_iter().take(max_readings) {
                 let too_many = || {
                     PatternError(format!("the patterns are too many from {} on: name whole folders", written.shown()))
                 };
@@ -137,10 +138,10 @@ impl Patterns {
     /// Gives each pattern its first reading that has matched, or its last if none has.
     pub(crate) fn resolve(&mut self) {
         for rules in self.rules.chunk_by_mut(|left, right| left.pattern == right.pattern) {
-            let meant =
+            let chosen_index =
                 rules.iter().position(|rule| rule.has_matched.load(Ordering::Relaxed)).unwrap_or(rules.len() - 1);
             for (index, rule) in rules.iter_mut().enumerate() {
-                rule.is_active = index == meant;
+                rule.is_active = index == chosen_index;
             }
         }
     }
@@ -198,9 +199,10 @@ impl Patterns {
             unmatched[rule.pattern] = None;
             brackets_as_class.extend(rule.reading.is_unlikely.then(|| &self.patterns[rule.pattern]));
         }
-        let unused =
+        // Of the patterns that are still unmatched, separate those whose inactive, unlikely reading would have matched.
+        let unlikely_matches =
             self.rules.iter().filter(|rule| rule.reading.is_unlikely && rule.has_matched.load(Ordering::Relaxed));
-        let brackets_as_name = unused.filter_map(|rule| unmatched[rule.pattern].take()).collect();
+        let brackets_as_name = unlikely_matches.filter_map(|rule| unmatched[rule.pattern].take()).collect();
         PatternWarnings { brackets_as_class, brackets_as_name, unmatched: unmatched.into_iter().flatten().collect() }
     }
 }

@@ -74,7 +74,7 @@ impl Put<'_> {
         let mut allocated = 0;
         for (input, _) in &self.inputs {
             let PutInput::Path(path) = input else { continue };
-            for file in Walk::for_copy(path, self.exclude).flatten().filter(|found| found.metadata.is_file()) {
+            for file in Walk::for_copy(path, self.exclude).flatten().filter(|local| local.metadata.is_file()) {
                 total += file.metadata.len();
                 allocated += allocated_len(&file.metadata);
             }
@@ -84,11 +84,11 @@ impl Put<'_> {
 
     /// Stores the inputs and commits.
     pub async fn run(&self, writer: Writer, reporter: &dyn Reporter) -> Result<(PutStats, CommitResult), StoreError> {
-        self.boxed(writer, reporter).await
+        self.store_boxed(writer, reporter).await
     }
 
     /// Boxes the future, so that the put's loop is compiled in this crate. The caller's crate may be optimised less.
-    fn boxed<'s>(
+    fn store_boxed<'s>(
         &'s self,
         writer: Writer,
         reporter: &'s dyn Reporter,
@@ -102,7 +102,8 @@ impl Put<'_> {
         if self.reread {
             writer.audit_known_chunks().await?;
         } else {
-            writer.load_chunk_index(false).await?;
+            let index_all_trees = false;
+            writer.load_chunk_index(index_all_trees).await?;
             let roots = vec![writer.base().root.clone()];
             dedup::avoid_lost(&mut writer, roots).await;
         }
@@ -112,8 +113,8 @@ impl Put<'_> {
             secrets: SecretFinder::of(writer.session()),
             stats: PutStats::default(),
             reading: VecDeque::new(),
-            lost: 0,
-            vanished: DeletionCheck::default(),
+            lost_file_count: 0,
+            deletion_check: DeletionCheck::default(),
             unmatched: self.exclude.iter().collect(),
         };
         for (input, key) in &self.inputs {
@@ -140,7 +141,7 @@ struct PendingFile {
     meta: Meta,
     path: PathBuf,
     /// The file was found inside a named folder.
-    is_inside: bool,
+    is_in_named_folder: bool,
     source: PendingSource<BoundedReader>,
 }
 
@@ -153,24 +154,24 @@ struct PutRun<'a> {
     /// Files that are being read, in order.
     reading: VecDeque<PendingFile>,
     /// The number of unchanged files whose data the cluster has lost.
-    lost: u64,
-    vanished: DeletionCheck,
+    lost_file_count: u64,
+    deletion_check: DeletionCheck,
     /// Excluded names that have matched nothing so far.
     unmatched: Vec<&'a OsString>,
 }
 
 impl PutRun<'_> {
-    /// Stores the file or folder at `start` under the key `top`.
-    async fn store_tree(&mut self, writer: &mut Writer, start: &Path, top: &[u8]) -> Result<(), SessionError> {
+    /// Stores the file or folder at `start` under the key `top_key`.
+    async fn store_tree(&mut self, writer: &mut Writer, start: &Path, top_key: &[u8]) -> Result<(), SessionError> {
         let mut walk = Walk::for_copy(start, self.put.exclude);
-        for found in &mut walk {
-            match found {
-                Ok(found) => {
-                    let key = join(top, &found.key);
-                    let is_inside = !found.key.is_empty();
-                    let path = found.path.clone();
-                    let done = self.found(writer, found, key).await;
-                    self.skip_file_error(done, is_inside, &path)?;
+        for local in &mut walk {
+            match local {
+                Ok(local) => {
+                    let key = join(top_key, &local.key);
+                    let is_in_named_folder = !local.key.is_empty();
+                    let path = local.path.clone();
+                    let result = self.process_entry(writer, local, key).await;
+                    self.skip_file_error(result, is_in_named_folder, &path)?;
                 }
                 Err(unreadable) => self.leave_out(&unreadable.path, FileError::Read(unreadable.error)),
             }
@@ -188,16 +189,15 @@ impl PutRun<'_> {
     }
 
     /// Reports an error that concerns only one file as a left-out path, and returns any other error. A file that
-    /// clashes with a folder in the vault is fatal if the user named it, that is, if it is not `is_inside` a named
-    /// folder.
+    /// clashes with a folder in the vault is fatal if the user named it, that is, if `is_in_named_folder` is false.
     fn skip_file_error(
         &mut self,
-        done: Result<(), SessionError>,
-        is_inside: bool,
+        result: Result<(), SessionError>,
+        is_in_named_folder: bool,
         path: &Path,
     ) -> Result<(), SessionError> {
-        match done {
-            Err(error @ SessionError::WrongKind { .. }) if is_inside => {
+        match result {
+            Err(error @ SessionError::WrongKind { .. }) if is_in_named_folder => {
                 self.leave_out(path, FileError::WrongKind(error));
                 Ok(())
             }
@@ -214,16 +214,18 @@ impl PutRun<'_> {
 
     /// Stores the oldest file that is being read.
     async fn store_next(&mut self, writer: &mut Writer) -> Result<(), SessionError> {
-        let Some(PendingFile { key, meta, path, is_inside, source }) = self.reading.pop_front() else { return Ok(()) };
+        let Some(PendingFile { key, meta, path, is_in_named_folder, source }) = self.reading.pop_front() else {
+            return Ok(());
+        };
         let stored = writer.put_prepared(key, meta, source, &self.put.progress).await;
-        let done = stored.map(|stored| self.count(&stored));
-        self.skip_file_error(done, is_inside, &path)
+        let result = stored.map(|stored| self.count(&stored));
+        self.skip_file_error(result, is_in_named_folder, &path)
     }
 
     /// Processes one path of the walk. A regular file is only queued for reading.
-    async fn found(&mut self, writer: &mut Writer, found: WalkEntry, key: Vec<u8>) -> Result<(), SessionError> {
-        let kind = found.metadata.file_type();
-        let meta = meta(&found.metadata);
+    async fn process_entry(&mut self, writer: &mut Writer, local: WalkEntry, key: Vec<u8>) -> Result<(), SessionError> {
+        let kind = local.metadata.file_type();
+        let meta = meta(&local.metadata);
         if kind.is_dir() {
             let key = path::dir(&key).map_err(SessionError::from)?;
             // The root has no entry of its own.
@@ -236,49 +238,49 @@ impl PutRun<'_> {
         let key = match path::file(&key) {
             Ok(key) => key,
             Err(error) => {
-                self.leave_out(&found.path, FileError::Session(error.into()));
+                self.leave_out(&local.path, FileError::Session(error.into()));
                 return Ok(());
             }
         };
         if kind.is_symlink() {
-            match std::fs::read_link(&found.path) {
+            match std::fs::read_link(&local.path) {
                 Ok(link) => {
                     let entry = Entry::symlink(names::slashed(&link).into_owned());
                     writer.put_entry(key, Entry { mode: meta.mode, mtime_ns: meta.mtime_ns, ..entry }).await?;
                 }
-                Err(error) if self.vanished.was_deleted(&found.path, found.origin, &error) => {}
-                Err(error) => self.leave_out(&found.path, FileError::Read(error)),
+                Err(error) if self.deletion_check.was_deleted(&local.path, local.origin, &error) => {}
+                Err(error) => self.leave_out(&local.path, FileError::Read(error)),
             }
             return Ok(());
         }
         if !kind.is_file() {
-            self.leave_out(&found.path, FileError::Unsupported("not a file, folder or link".into()));
+            self.leave_out(&local.path, FileError::Unsupported("not a file, folder or link".into()));
             return Ok(());
         }
 
         let old = if self.put.reread { None } else { writer.get(&key).await? };
-        if let Some(old) = old.filter(|old| is_unchanged(Some(old), &found.metadata)) {
+        if let Some(old) = old.filter(|old| is_unchanged(Some(old), &local.metadata)) {
             if !dedup::needs_lost_data(writer, &old).await {
                 self.stats.unchanged += 1;
-                self.put.progress.bytes_read.fetch_add(found.metadata.len(), Ordering::Relaxed);
+                self.put.progress.bytes_read.fetch_add(local.metadata.len(), Ordering::Relaxed);
                 return Ok(());
             }
-            self.lost += 1;
-            self.reporter.report(Event::Lost { path: &found.path, nth: self.lost });
+            self.lost_file_count += 1;
+            self.reporter.report(Event::Lost { path: &local.path, nth: self.lost_file_count });
         }
 
-        match File::open(&found.path)
+        match File::open(&local.path)
             .and_then(|file| file.metadata().map(|metadata| BoundedReader::new(file, &metadata)))
         {
             Ok(file) => {
                 // Search the file for the vault's secrets, unless the user has named it.
-                let file = file.screened((!found.is_named).then_some(self.secrets));
-                let is_inside = !found.key.is_empty();
+                let file = file.screened((!local.is_named).then_some(self.secrets));
+                let is_in_named_folder = !local.key.is_empty();
                 let source = writer.prepare_sparse(file);
-                self.reading.push_back(PendingFile { key, meta, path: found.path, is_inside, source });
+                self.reading.push_back(PendingFile { key, meta, path: local.path, is_in_named_folder, source });
             }
-            Err(error) if self.vanished.was_deleted(&found.path, found.origin, &error) => {}
-            Err(error) => self.leave_out(&found.path, FileError::Read(error)),
+            Err(error) if self.deletion_check.was_deleted(&local.path, local.origin, &error) => {}
+            Err(error) => self.leave_out(&local.path, FileError::Read(error)),
         }
         Ok(())
     }

@@ -2,6 +2,8 @@
 //!
 //! Events carry only facts. The front end chooses the wording. A backup's *parent* is the earlier snapshot that it
 //! starts from. A file's `key` is its path in the vault's tree. Nodes that are `away` are unreachable now.
+//!
+//! A *put* copies files into the vault's live files. A *checkpoint* is a commit in the middle of a long job.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Restores files from a vault to the local file system. This file has the public types; `rounds` drives the work.
+//! Restores files from a vault to the local file system. This file has the public types, and a `RestoreDriver` does the
+//! work.
 //!
 //! A file is written under a temporary name, and renamed once it is complete and synced. Only then is it counted or
 //! recorded. Nothing is written through a link below the target: links are created last, and parent folders are
@@ -32,7 +33,7 @@ use bytes::Bytes;
 pub use self::displaced::{DisplacedFiles, DisplacedFolder, Displacer};
 pub use self::metadata::MetadataErrors;
 pub(crate) use self::outdated::ReplaceableFiles;
-use self::rounds::{RestoreDriver, Wanted};
+use self::rounds::{JobLength, RestoreDriver, Wanted};
 pub(crate) use self::wave::RecoveryWave;
 use super::error::RestoreError;
 use super::patterns::Patterns;
@@ -46,8 +47,8 @@ use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::snapshot::Snapshot;
 
-/// A job that restores files from a snapshot or from the live files. For a whole snapshot with default settings, the
-/// function `restore` is simpler.
+/// A job that restores files from a snapshot or from the live files. For a whole snapshot with default settings,
+/// `archive::restore()` is simpler.
 ///
 /// Dropping the job's future keeps the finished files and removes the temporary one. A large temporary file whose
 /// progress was saved is kept, and the next restore to the same target resumes it.
@@ -72,19 +73,26 @@ impl Restore<'_> {
         self.below(Bytes::new(), selection, target).await
     }
 
-    /// Restores the selected files below `target`, with their paths relative to the key `above`. That folder must be or
-    /// contain everything that is selected.
-    pub async fn below(self, above: Bytes, selection: &Selection, target: &Path) -> Result<RestoreStats, RestoreError> {
+    /// Restores the selected files below `target`, with their paths relative to `base_key`. That folder must be or
+    /// contain everything that is selected. For example, with the base `home/ann/`, the file `home/ann/docs/a.txt`
+    /// becomes `TARGET/docs/a.txt`.
+    pub async fn below(
+        self,
+        base_key: Bytes,
+        selection: &Selection,
+        target: &Path,
+    ) -> Result<RestoreStats, RestoreError> {
         self.session.connection().retry_total_outages_for(self.options.wait);
         let reader = &self.reader.clone().with_catalog();
-        // The target keeps its owner and its mode.
-        let wanted = |key: &[u8], entry: &Entry| match selection.wants(key, entry) {
-            Wanted::Yes if *key == above => Wanted::Ancestor,
+        // The base folder maps to the target, which keeps its owner and its mode.
+        let wanted = |key: &[u8], entry: &Entry| match selection.classify(key, entry) {
+            Wanted::Yes if *key == base_key => Wanted::Ancestor,
             wanted => wanted,
         };
-        let displacer = Displacer::new(self.session, self.home, &selection.restored_paths(&above, target));
-        let rounds = RestoreDriver::new(Restore { reader, ..self }, above.clone(), target, true, &displacer);
-        rounds.restore_all(&selection.roots, &wanted).await
+        let displacer = Displacer::new(self.session, self.home, &selection.restored_paths(&base_key, target));
+        let driver =
+            RestoreDriver::new(Restore { reader, ..self }, base_key.clone(), target, JobLength::Long, &displacer);
+        driver.restore_all(&selection.roots, &wanted).await
     }
 
     /// Restores one file, or one folder with its contents, to exactly the path `target`.
@@ -102,15 +110,14 @@ impl Restore<'_> {
         displacer: &Displacer,
     ) -> Result<RestoreStats, RestoreError> {
         if entry.kind != EntryKind::Dir {
-            let is_long = entry.size > files::SMALL_FILE_LIMIT;
-            return RestoreDriver::new(self, key.clone(), target, is_long, displacer)
-                .restore_one(key, entry, target)
-                .await;
+            let length = if entry.size > files::SMALL_FILE_LIMIT { JobLength::Long } else { JobLength::Short };
+            let driver = RestoreDriver::new(self, key.clone(), target, length, displacer);
+            return driver.restore_one(key, entry, target).await;
         }
         let reader = &self.reader.clone().with_catalog();
-        RestoreDriver::new(Restore { reader, ..self }, key.clone(), target, true, displacer)
-            .restore_all(&[(key, entry)], &|_, _| Wanted::Yes)
-            .await
+        let driver = RestoreDriver::new(Restore { reader, ..self }, key.clone(), target, JobLength::Long, displacer);
+        let select_all = |_: &[u8], _: &Entry| Wanted::Yes;
+        driver.restore_all(&[(key, entry)], &select_all).await
     }
 }
 
@@ -185,25 +192,34 @@ pub struct Selection {
     roots: Vec<(Bytes, Entry)>,
     patterns: Patterns,
     /// Whether the patterns select files (true) or exclude them (false).
-    includes: bool,
-    /// The paths that were backed up.
-    paths: Vec<Bytes>,
+    keeps_matches: bool,
+    /// The absolute paths that were backed up.
+    backed_up_paths: Vec<Bytes>,
 }
 
 impl Selection {
     /// Selects these files and folders, as [`Reader::lookup`] returns them.
     pub fn new(snapshot: &Snapshot, mut roots: Vec<(Bytes, Entry)>) -> Self {
-        roots.sort_by(|left, right| left.0.cmp(&right.0));
-        roots.dedup_by(|(key, _), (other, entry)| {
-            key == other || (entry.kind == EntryKind::Dir && key.starts_with(other))
+        roots.sort_by(|(left_key, _), (right_key, _)| left_key.cmp(right_key));
+        // A folder's contents sort right after it, so this drops each root that lies inside another.
+        roots.dedup_by(|(key, _), (outer_key, outer_entry)| {
+            key == outer_key || (outer_entry.kind == EntryKind::Dir && key.starts_with(outer_key))
         });
-        Self { roots, patterns: Patterns::default(), includes: false, paths: snapshot.paths.clone() }
+        Self { roots, patterns: Patterns::default(), keeps_matches: false, backed_up_paths: snapshot.paths.clone() }
     }
 
-    /// Keeps only the matches of `patterns` if `includes` is set, and drops them otherwise. If a pattern is ambiguous,
-    /// this scans the tree to resolve it.
-    pub async fn filter(self, reader: &Reader, mut patterns: Patterns, includes: bool) -> Result<Self, SessionError> {
+    /// Keeps only the matches of `patterns` if `keeps_matches` is set, and drops them otherwise.
+    ///
+    /// A pattern is *ambiguous* if it can be read in several ways: `[old]` may be a name or a character class. This
+    /// then scans the tree to find out which reading matches something.
+    pub async fn filter(
+        self,
+        reader: &Reader,
+        mut patterns: Patterns,
+        keeps_matches: bool,
+    ) -> Result<Self, SessionError> {
         if patterns.are_ambiguous() {
+            // The results are not needed here. The patterns record which of their readings have matched.
             let reader = reader.clone().with_catalog();
             for (key, _) in &self.roots {
                 patterns.matches_with_parents(key);
@@ -214,14 +230,15 @@ impl Selection {
             }
         }
         patterns.resolve();
-        Ok(Self { patterns, includes, ..self })
+        Ok(Self { patterns, keeps_matches, ..self })
     }
 
     /// Returns the key of the folder that directly contains all selected paths, if there is one.
     #[must_use]
     pub fn folder(&self) -> Option<Bytes> {
         let mut parents = self.roots.iter().map(|(key, _)| crate::vault::path::parent(key));
-        parents.next().filter(|first| parents.all(|other| other == *first)).map(Bytes::copy_from_slice)
+        let first = parents.next()?;
+        parents.all(|parent| parent == first).then(|| Bytes::copy_from_slice(first))
     }
 
     /// Returns the patterns, which have recorded what they matched.
@@ -238,26 +255,31 @@ impl Selection {
         Ok(total)
     }
 
-    /// Returns the local paths of the selected files and folders, if the key `above` maps to `target`. For a selected
-    /// folder that is only an ancestor of backed-up paths, it returns those backed-up paths.
-    fn restored_paths(&self, above: &[u8], target: &Path) -> Vec<PathBuf> {
+    /// Returns the local paths of the selected files and folders, if the key `base_key` maps to `target`. For a
+    /// selected folder that is only an ancestor of backed-up paths, it returns those backed-up paths.
+    fn restored_paths(&self, base_key: &[u8], target: &Path) -> Vec<PathBuf> {
         let mut keys = Vec::new();
         for (root, entry) in &self.roots {
-            let backed_up = self.paths.iter().filter_map(|path| path.strip_prefix(b"/"));
-            let inside = Vec::from_iter(backed_up.filter(|path| path.starts_with(root)));
-            if is_above(root, entry, &self.paths) && !inside.is_empty() {
-                keys.extend(inside);
+            let backed_up_keys = self.backed_up_paths.iter().filter_map(|path| path.strip_prefix(b"/"));
+            let keys_inside = Vec::from_iter(backed_up_keys.filter(|key| key.starts_with(root)));
+            if is_only_ancestor(root, entry, &self.backed_up_paths) && !keys_inside.is_empty() {
+                keys.extend(keys_inside);
             } else {
                 keys.push(&root[..]);
             }
         }
-        keys.iter().map(|key| target.join(names::to_safe_name(key.strip_prefix(above).unwrap_or_default()))).collect()
+        keys.iter()
+            .map(|key| target.join(names::to_safe_name(key.strip_prefix(base_key).unwrap_or_default())))
+            .collect()
     }
 
-    fn wants(&self, key: &[u8], entry: &Entry) -> Wanted {
-        if self.patterns.matches_with_parents(key) != self.includes {
+    /// Returns whether the patterns select an entry, and in which role.
+    fn classify(&self, key: &[u8], entry: &Entry) -> Wanted {
+        let is_match = self.patterns.matches_with_parents(key);
+        let is_selected = if self.keeps_matches { is_match } else { !is_match };
+        if !is_selected {
             Wanted::No
-        } else if is_above(key, entry, &self.paths) {
+        } else if is_only_ancestor(key, entry, &self.backed_up_paths) {
             Wanted::Ancestor
         } else {
             Wanted::Yes
@@ -265,13 +287,19 @@ impl Selection {
     }
 }
 
-/// Returns whether this folder is only an ancestor of the backed-up paths. Older snapshots lack the flag for that.
-fn is_above(key: &[u8], entry: &Entry, paths: &[Bytes]) -> bool {
-    let leads_to = |path: &Bytes| path.strip_prefix(b"/").is_some_and(|path| path.starts_with(key));
-    let holds = |path: &Bytes| crate::vault::path::dir(path).is_ok_and(|folder| key.starts_with(&folder));
-    entry.kind == EntryKind::Dir
-        && (Attributes::of(entry).is_ok_and(|attributes| attributes.is_ancestor_only)
-            || (paths.iter().any(leads_to) && !paths.iter().any(holds)))
+/// Returns whether this folder is only an ancestor of the backed-up paths, as `home/` is in a backup of
+/// `/home/ann/docs`.
+fn is_only_ancestor(key: &[u8], entry: &Entry, backed_up_paths: &[Bytes]) -> bool {
+    if entry.kind != EntryKind::Dir {
+        return false;
+    }
+    if Attributes::of(entry).is_ok_and(|attributes| attributes.is_ancestor_only) {
+        return true;
+    }
+    // Older snapshots lack that flag, so compare the paths.
+    let is_inside_folder = |path: &Bytes| path.strip_prefix(b"/").is_some_and(|path| path.starts_with(key));
+    let contains_folder = |path: &Bytes| crate::vault::path::dir(path).is_ok_and(|path_key| key.starts_with(&path_key));
+    backed_up_paths.iter().any(is_inside_folder) && !backed_up_paths.iter().any(contains_folder)
 }
 
 /// Returns the size in bytes of a file, or of everything in a folder. It is 0 if the needed tree nodes are unreadable.

@@ -177,25 +177,27 @@ impl SecretFinder {
 
     /// Tries every 24 consecutive BIP-39 words of a run as a phrase, in every column layout.
     fn find_phrase_in_run(&self, candidates: &[&[u8]]) -> Option<SecretKind> {
-        let listed: Vec<Option<&str>> = candidates.iter().map(|word| listed(word)).collect();
+        let listed: Vec<Option<&str>> = candidates.iter().map(|word| bip39_word(word)).collect();
         let windows = listed.split(Option::is_none).flat_map(|run| run.windows(WORD_COUNT));
-        windows.flat_map(|words| COLUMNS.into_iter().filter_map(move |columns| seed(words, columns))).find_map(|seed| {
-            if VaultId::from(VaultSecret::from_bytes(*seed).signing().public()) == self.vault {
-                Some(SecretKind::RecoveryPhrase)
-            } else {
-                self.is_cluster_key(&seed).then_some(SecretKind::ClusterKey)
-            }
-        })
+        windows.flat_map(|words| COLUMNS.into_iter().filter_map(move |columns| decode_phrase(words, columns))).find_map(
+            |seed| {
+                if VaultId::from(VaultSecret::from_bytes(*seed).signing().public()) == self.vault {
+                    Some(SecretKind::RecoveryPhrase)
+                } else {
+                    self.is_cluster_key(&seed).then_some(SecretKind::ClusterKey)
+                }
+            },
+        )
     }
 }
 
-/// Returns whether a file that begins with `head` may be text, a PDF or a key file. Photos and other binary files fail
-/// this test, and are not searched.
-pub(super) fn may_contain_secret(head: &[u8]) -> bool {
-    head.starts_with(&keyfile::MAGIC)
-        || head.starts_with(PDF_MAGIC)
-        || !Decoded::new(head).as_str().chars().any(is_sign_of_binary)
-        || is_utf32_text(head)
+/// Returns whether a file that begins with `prefix` may be text, a PDF or a key file. Photos and other binary files
+/// fail this test, and are not searched.
+pub(super) fn may_contain_secret(prefix: &[u8]) -> bool {
+    prefix.starts_with(&keyfile::MAGIC)
+        || prefix.starts_with(PDF_MAGIC)
+        || !Decoded::new(prefix).as_str().chars().any(is_sign_of_binary)
+        || is_utf32_text(prefix)
 }
 
 /// Returns whether this is a control character that text does not contain. Terminal logs contain bells, backspaces and
@@ -204,10 +206,10 @@ fn is_sign_of_binary(character: char) -> bool {
     matches!(u32::from(character), 1..=6 | 14..=26)
 }
 
-/// Returns whether `head` is text in UTF-32. The single bytes of a Cyrillic letter or a dash look like control
+/// Returns whether `prefix` is text in UTF-32. The single bytes of a Cyrillic letter or a dash look like control
 /// characters, so whole characters must be tested. Most binary files fail at their first four bytes.
-fn is_utf32_text(head: &[u8]) -> bool {
-    let (units, _) = head.as_chunks::<4>();
+fn is_utf32_text(prefix: &[u8]) -> bool {
+    let (units, _) = prefix.as_chunks::<4>();
     let is_text = |code: u32| char::from_u32(code).is_some_and(|character| !is_sign_of_binary(character));
     units.iter().all(|unit| is_text(u32::from_le_bytes(*unit)))
         || units.iter().all(|unit| is_text(u32::from_be_bytes(*unit)))
@@ -224,15 +226,15 @@ fn ascii_without_nuls(bytes: &[u8]) -> Zeroizing<String> {
 }
 
 /// Returns the word from the BIP-39 list, whatever the case of its letters.
-fn listed(word: &[u8]) -> Option<&'static str> {
+fn bip39_word(word: &[u8]) -> Option<&'static str> {
     let list = Language::English.word_list();
-    let place = list.binary_search_by(|listed| listed.bytes().cmp(word.iter().map(u8::to_ascii_lowercase)));
-    place.ok().map(|place| list[place])
+    let index = list.binary_search_by(|listed| listed.bytes().cmp(word.iter().map(u8::to_ascii_lowercase)));
+    index.ok().map(|index| list[index])
 }
 
 /// Decodes 24 words that are laid out in this many `columns`, and read downwards. Returns `None` if their checksum is
 /// wrong.
-fn seed(words: &[Option<&str>], columns: usize) -> Option<Zeroizing<[u8; KEY_LEN]>> {
+fn decode_phrase(words: &[Option<&str>], columns: usize) -> Option<Zeroizing<[u8; KEY_LEN]>> {
     let down = (0..columns).flat_map(|column| words[column..].iter().step_by(columns));
     let phrase = Zeroizing::new(down.flatten().copied().collect::<Vec<_>>().join(" "));
     let entropy = Zeroizing::new(Mnemonic::parse_in_normalized(Language::English, &phrase).ok()?.to_entropy_array().0);
@@ -345,8 +347,8 @@ mod tests {
         let mp4 = b"\0\0\0\x18ftypmp42\0\0\0\0";
         let elf = b"\x7fELF\x02\x01\x01\0\0\0\0\0";
         let sqlite = b"SQLite format 3\0\x10\0\x01\x01";
-        for head in [jpeg, png, mp4, elf, sqlite] {
-            assert!(!may_contain_secret(head), "{head:?}");
+        for prefix in [jpeg, png, mp4, elf, sqlite] {
+            assert!(!may_contain_secret(prefix), "{prefix:?}");
         }
     }
 

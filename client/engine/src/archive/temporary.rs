@@ -60,10 +60,10 @@ impl TempFile {
         &self.name.path
     }
 
-    /// Takes over the temporary file that an earlier run has `left` behind. It is kept on drop.
-    pub(super) fn adopt(left: &Path, final_path: &Path) -> io::Result<Self> {
+    /// Takes over the temporary file that an earlier run has left behind. It is kept on drop.
+    pub(super) fn adopt(leftover: &Path, final_path: &Path) -> io::Result<Self> {
         let (path, folder) = files::shorten_path(own_path(final_path))?;
-        fs::rename(left, &path)?;
+        fs::rename(leftover, &path)?;
         let file = fs::File::options().read(true).write(true).open(&path)?;
         Ok(Self { file, name: TempName { path, is_kept: true, folder } })
     }
@@ -80,6 +80,10 @@ impl TempFile {
 }
 
 impl TempName {
+    pub(super) fn delete_on_drop(&mut self) {
+        self.is_kept = false;
+    }
+
     pub(super) fn keeps_folder_open(&self) -> bool {
         self.folder.is_some()
     }
@@ -120,13 +124,14 @@ fn own_path(final_path: &Path) -> PathBuf {
 
 /// Returns the temporary name for `final_path`, without the process id.
 fn prefix(final_path: &Path) -> Vec<u8> {
-    let own = final_path.file_name().unwrap_or_default();
+    let name = final_path.file_name().unwrap_or_default();
     // Some file systems refuse a partial UTF-8 character.
-    let is_between_letters = |at: &usize| own.to_str().is_none_or(|own| own.is_char_boundary(*at));
-    let kept = (0..=own.len().min(NAME_LIMIT)).rfind(is_between_letters).unwrap_or(0);
+    let is_between_letters = |len: &usize| name.to_str().is_none_or(|name| name.is_char_boundary(*len));
+    let kept_len = (0..=name.len().min(NAME_LIMIT)).rfind(is_between_letters).unwrap_or(0);
     // Two long names with the same start may be temporary at the same time.
-    let hash = if kept < own.len() { format!("{:.16}", blake3::hash(own.as_bytes()).to_hex()) } else { String::new() };
-    [b".", &own.as_bytes()[..kept], hash.as_bytes(), MARKER.as_bytes()].concat()
+    let hash =
+        if kept_len < name.len() { format!("{:.16}", blake3::hash(name.as_bytes()).to_hex()) } else { String::new() };
+    [b".", &name.as_bytes()[..kept_len], hash.as_bytes(), MARKER.as_bytes()].concat()
 }
 
 /// Tests whether a folder treats `name` as equal to one of the `others`, as a case-insensitive one may. It creates the
@@ -231,17 +236,19 @@ mod tests {
             .unwrap();
         let ended = short.id();
         short.wait().unwrap();
-        let left = format!(".a.potluck-{ended}");
+        let leftover = format!(".a.potluck-{ended}");
         let others = [format!("a.potluck-{ended}"), ".b.potluck-x".into()];
-        [&left, &others[0], &others[1]].into_iter().for_each(|name| fs::write(folder.path().join(name), "").unwrap());
+        [&leftover, &others[0], &others[1]]
+            .into_iter()
+            .for_each(|name| fs::write(folder.path().join(name), "").unwrap());
         // A restore can resume from the partial file.
         fs::write(folder.path().join("a"), "older").unwrap();
-        fs::write(folder.path().join(&left), "half of a newer").unwrap();
+        fs::write(folder.path().join(&leftover), "half of a newer").unwrap();
         let left_for = |final_path: &str| StaleTempFiles::default().longest_for(&folder.path().join(final_path));
-        assert_eq!([left_for("a"), left_for("b")], [Some(folder.path().join(&left)), None]);
+        assert_eq!([left_for("a"), left_for("b")], [Some(folder.path().join(&leftover)), None]);
         remove_stale(folder.path());
         assert_eq!(left_for("a"), None);
-        assert!(!folder.path().join(left).exists() && own.name.path.exists());
+        assert!(!folder.path().join(leftover).exists() && own.name.path.exists());
         assert!(others.iter().all(|name| folder.path().join(name).exists()));
     }
 

@@ -40,7 +40,7 @@ pub(super) struct DeletionCheck {
     folder: PathBuf,
     names: HashSet<OsString>,
     /// The number of listings of this folder that still contained the name in question.
-    misses: u32,
+    futile_relists: u32,
 }
 
 impl DeletionCheck {
@@ -52,12 +52,12 @@ impl DeletionCheck {
         let nearest = upwards.find_map(|(folder, name)| Some((folder, name, stat(folder).ok()?.dev())));
         let Some((folder, name, _)) = nearest.filter(|(.., device)| *device == origin.device) else { return false };
         // A cached listing that has the name may be out of date.
-        if self.folder != folder || (self.names.contains(name) && self.misses < RELIST_LIMIT) {
+        if self.folder != folder || (self.names.contains(name) && self.futile_relists < RELIST_LIMIT) {
             let names = fs::read_dir(folder).and_then(|all| all.map(|entry| Ok(entry?.file_name())).collect());
             let Ok(names) = names else { return false };
-            let misses = if self.folder == folder { self.misses } else { 0 };
-            *self = Self { folder: folder.into(), names, misses };
-            self.misses += u32::from(self.names.contains(name));
+            let futile_relists = if self.folder == folder { self.futile_relists } else { 0 };
+            *self = Self { folder: folder.into(), names, futile_relists };
+            self.futile_relists += u32::from(self.names.contains(name));
         }
         !self.names.contains(name)
     }
@@ -97,6 +97,6 @@ mod tests {
         fs::write(&path, "").unwrap();
         let origin = ListingOrigin::inside(None, stat(named.path()).unwrap().dev());
         assert!(!(0..2 * RELIST_LIMIT).any(|_| vanished.was_deleted(&path, Some(origin), &missing())));
-        assert_eq!(vanished.misses, RELIST_LIMIT);
+        assert_eq!(vanished.futile_relists, RELIST_LIMIT);
     }
 }

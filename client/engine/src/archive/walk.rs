@@ -1,25 +1,28 @@
-//! Walks local folders for `backup` and `put`, and applies the exclusions. A walk for `put` is called a *copy*.
+//! Walks local folders for `backup` and `put`, and applies the exclusions.
 //!
 //! The walk is depth-first, yields each folder before its contents, and keeps only one branch in memory. For a backup,
 //! paths come in the order of their *keys* (their paths in the snapshot), so that they can be merged with a scan of the
-//! previous snapshot. A *named* path is one that the user gave explicitly. A *well-known* path is one that
-//! `known_paths` lists, such as the trash.
+//! previous snapshot.
+//!
+//! A *named* path is one that the user gave explicitly, and it is *nested* if it lies inside another named one. A
+//! *well-known* path is one that `known_paths` lists, such as the trash. Those that a backup excludes are recorded as
+//! *omitted*. An *image* is a mounted file system snapshot (btrfs, ZFS, LVM) that a backup reads instead of the
+//! original folder.
+
+mod listing;
 
 use std::ffi::OsString;
 use std::io::{self};
 use std::path::{Path, PathBuf};
 
 use super::databases::{DatabaseServerFolder, path_with_suffix};
-use super::filter::{CACHE_TAG_FILE, SNAPSHOTS_FOLDER, WalkFilter, has_store, is_store_file};
-use super::local::is_mount_point;
-use super::paths::{composed, join};
 use super::vanished::{DeletionCheck, ListingOrigin};
-use crate::copy::{BLOCKS, is_copy};
+use super::filter::{ImagePath, WalkFilter};
+use super::local::is_mount_point;
 use crate::disks::{DiskKind, MountedDisks};
-use crate::known_paths::{DATABASES, PathKind};
-use crate::local::home::{CATALOG, MOUNT_DATA_FOLDERS, is_vault_folder};
+use crate::known_paths::PathKind;
 use crate::os::metadata::{Stat, lstat, stat};
-use crate::os::{FileIdentity, FileMetadata, NameBytes, files, mount_table, names, simulated};
+use crate::os::{FileIdentity, FileMetadata, NameBytes, mount_table, names, simulated};
 use crate::vault::attributes::{ExcludedNames, Provenance};
 
 /// The Windows attributes "hidden" and "system", as `FileMetadata::flags` returns them.
@@ -33,7 +36,7 @@ const OMITTED_LIMIT: usize = 10_000;
 pub struct WalkEntry {
     /// The local path.
     pub path: PathBuf,
-    /// For a backup, the path without its leading slash, and with a trailing one for a folder. For a copy, the path
+    /// For a backup, the path without its leading slash, and with a trailing one for a folder. For a put, the path
     /// relative to the start.
     pub key: Vec<u8>,
     /// The metadata. For a link, it describes the link itself.
@@ -50,7 +53,7 @@ pub struct WalkEntry {
     pub(super) origin: Option<ListingOrigin>,
     /// What the backup records for the next one. The walk fills in a folder's excluded names, and the backup the rest.
     pub(super) provenance: Provenance,
-    /// The corresponding path in a file system snapshot, if the backup reads from one.
+    /// The corresponding path in an image, if the backup reads from one.
     in_image: Option<PathBuf>,
 }
 
@@ -63,7 +66,7 @@ impl WalkEntry {
     /// Returns the entry for the file whose name has this suffix added. It still has this file's metadata.
     pub(super) fn with_suffix(&self, suffix: &str) -> Self {
         let path = path_with_suffix(&self.path, suffix);
-        let in_image = self.in_image.as_deref().map(|it| path_with_suffix(it, suffix));
+        let in_image = self.in_image.as_deref().map(|path| path_with_suffix(path, suffix));
         Self {
             path,
             in_image,
@@ -88,7 +91,14 @@ struct PendingPath {
     /// Whether to visit its contents. False for the ancestors of a named path.
     descends: bool,
     /// It is excluded, and is visited only because a named path lies below it.
-    is_only_on_the_way: bool,
+    is_excluded_ancestor: bool,
+}
+
+impl PendingPath {
+    /// Returns whether the walk has found this path in a folder, rather than starting at or below it.
+    fn was_listed(&self) -> bool {
+        self.origin.is_some()
+    }
 }
 
 /// The result of examining a path.
@@ -98,6 +108,8 @@ struct ExaminedPath {
     device: u64,
     /// For a folder, the names in it that are excluded.
     excluded: ExcludedNames,
+    /// It is a folder whose contents are excluded by its `CACHEDIR.TAG`.
+    is_tagged: bool,
 }
 
 /// Decides what a walk visits and how it forms keys.
@@ -106,7 +118,7 @@ enum WalkMode<'a> {
     /// Keys are those of a snapshot and come in order. No link is followed.
     Backup(&'a WalkFilter),
     /// Keys are relative to the start, which may be a link, and never end in a slash. Only these names are excluded.
-    Copy(&'a [OsString]),
+    Put(&'a [OsString]),
 }
 
 /// A path that cannot be examined or listed.
@@ -124,19 +136,17 @@ pub struct Walk<'a> {
     stack: Vec<PendingPath>,
     /// Visit only folders. Patterns still see every name.
     pub(super) only_folders: bool,
-    vanished: DeletionCheck,
+    deletion_check: DeletionCheck,
     /// The folders with a node's store or a vault's copy, which a backup skips. A vault that contained its own shards
     /// would grow every night.
     pub(super) skipped_stores: Vec<PathBuf>,
-    /// The excluded names that have not matched anything yet, for a copy.
+    /// The excluded names that have not matched anything yet, for a put.
     pub(super) unmatched: Vec<&'a OsString>,
     /// The well-known paths that were excluded, with their kinds.
     pub(super) omitted: Vec<(PathKind, PathBuf)>,
     /// The folders whose contents were excluded by their `CACHEDIR.TAG`.
     pub(super) tagged: Vec<PathBuf>,
-    /// Whether the folder that was listed last is tagged. It may be missing from `tagged` if that list is full.
-    is_last_tagged: bool,
-    /// The folders of database servers, unless they are read from a file system snapshot.
+    /// The folders of database servers, unless they are read from an image.
     pub(super) database_servers: Vec<DatabaseServerFolder>,
 }
 
@@ -157,27 +167,28 @@ impl<'a> Walk<'a> {
     /// Begins a walk over `roots`, which are sorted and not nested, and the folders above them.
     pub(super) fn for_backup(roots: &[PathBuf], filter: &'a WalkFilter) -> Self {
         let mut stack: Vec<PendingPath> = Vec::new();
-        let mut last: Vec<u8> = Vec::new();
+        let mut previous_root_key = Vec::new();
         for root in roots {
-            let metadata = lstat(root).ok();
-            let above = root.ancestors().skip(1).map(|path| (path, key_of(path, true)));
-            let mut above: Vec<_> = above.filter(|(_, key)| !key.is_empty() && !last.starts_with(key)).collect();
-            above.reverse();
-            let outside =
-                |(path, key): (&Path, Vec<u8>)| PendingPath { path: path.into(), key, ..PendingPath::default() };
-            stack.extend(above.into_iter().map(outside));
-            let key = key_of(root, metadata.is_some_and(|metadata| metadata.is_dir()));
-            last.clone_from(&key);
+            // Add the root's ancestors, outermost first, except those that it shares with the previous root.
+            for ancestor in Vec::from_iter(root.ancestors().skip(1)).into_iter().rev() {
+                let is_dir = true;
+                let key = key_of(ancestor, is_dir);
+                if !key.is_empty() && !previous_root_key.starts_with(&key) {
+                    stack.push(PendingPath { path: ancestor.into(), key, ..PendingPath::default() });
+                }
+            }
+            let key = key_of(root, lstat(root).is_ok_and(|metadata| metadata.is_dir()));
+            previous_root_key.clone_from(&key);
             stack.push(PendingPath { path: root.clone(), key, descends: true, ..PendingPath::default() });
         }
         stack.reverse();
         Self::new(WalkMode::Backup(filter), stack)
     }
 
-    /// Walks `start`, skipping the files and folders whose names are in `exclude`.
+    /// Begins a walk of `start` for a put, which skips the files and folders whose names are in `exclude`.
     pub fn for_copy(start: &Path, exclude: &'a [OsString]) -> Self {
         let start = PendingPath { path: start.into(), descends: true, ..PendingPath::default() };
-        Self { unmatched: exclude.iter().collect(), ..Self::new(WalkMode::Copy(exclude), vec![start]) }
+        Self { unmatched: exclude.iter().collect(), ..Self::new(WalkMode::Put(exclude), vec![start]) }
     }
 
     fn new(mode: WalkMode<'a>, stack: Vec<PendingPath>) -> Self {
@@ -185,12 +196,11 @@ impl<'a> Walk<'a> {
             mode,
             stack,
             only_folders: false,
-            vanished: DeletionCheck::default(),
+            deletion_check: DeletionCheck::default(),
             skipped_stores: Vec::new(),
             unmatched: Vec::new(),
             omitted: Vec::new(),
             tagged: Vec::new(),
-            is_last_tagged: false,
             database_servers: Vec::new(),
         }
     }
@@ -200,25 +210,10 @@ impl<'a> Walk<'a> {
         matches!(self.mode, WalkMode::Backup(filter) if filter.nested.contains(path))
     }
 
-    /// Returns whether a path is skipped, as a well-known path or as part of an excluded folder. Folders that lead to a
-    /// named path are still visited. This also updates `next.is_only_on_the_way` and `omitted`.
-    fn skips(&mut self, next: &mut PendingPath) -> bool {
-        let WalkMode::Backup(filter) = self.mode else { return false };
-        let kind = next.origin.and_then(|_| filter.excluded_kind(&next.path, &next.key));
-        next.is_only_on_the_way = (next.is_only_on_the_way || kind.is_some()) && !filter.nested.contains(&next.path);
-        if !next.is_only_on_the_way {
-            return false;
-        }
-        if let Some(kind) = kind
-            && (kind == PathKind::Mount || self.omitted.len() < OMITTED_LIMIT)
-        {
-            self.omitted.push((kind, next.path.clone()));
-        }
-        !filter.nested.iter().any(|named| named.starts_with(&next.path))
-    }
-
-    /// Returns whether a folder is skipped because a cloud or a decrypted view was mounted there during the backup.
-    fn skips_late_mount(&mut self, folder: &PendingPath) -> bool {
+    /// Checks whether cloud storage or the decrypted view of an encrypted folder was mounted at `folder` during the
+    /// backup. Such mounts are backed up only if named. Returns true if the folder is therefore omitted, and records
+    /// that.
+    fn omit_if_late_mount(&mut self, folder: &PendingPath) -> bool {
         let WalkMode::Backup(filter) = self.mode else { return false };
         let is_omitted = filter.kinds.contains(&PathKind::Mount)
             && !filter.nested.iter().any(|named| named.starts_with(&folder.path))
@@ -230,7 +225,7 @@ impl<'a> Walk<'a> {
     }
 
     /// Returns whether to descend into a folder. A mounted vault is never backed up.
-    fn enters(&mut self, folder: &PendingPath, device: u64) -> bool {
+    fn decide_to_enter(&mut self, folder: &PendingPath, device: u64) -> bool {
         let WalkMode::Backup(filter) = self.mode else { return true };
         if !folder.descends {
             return false;
@@ -239,153 +234,103 @@ impl<'a> Walk<'a> {
         if !is_other_file_system {
             return true;
         }
-        !(filter.excludes.other_file_systems || self.is_unwanted_mount(folder) || self.skips_late_mount(folder))
+        !(filter.excludes.other_file_systems || self.is_unwanted_mount(folder) || self.omit_if_late_mount(folder))
     }
 
     /// Returns whether an excluded file system is mounted here. Errors from such a mount are ignored: it may be dead,
     /// or belong to another user and be closed even to root.
     fn is_unwanted_mount(&self, next: &PendingPath) -> bool {
         let excludes_all = matches!(self.mode, WalkMode::Backup(filter) if filter.excludes.other_file_systems);
-        next.origin.is_some() && mount_table::at(&next.path).is_some_and(|mount| mount.is_vault || excludes_all)
+        next.was_listed() && mount_table::at(&next.path).is_some_and(|mount| mount.is_vault || excludes_all)
     }
 
-    /// Reads a path's metadata, and queues its children if it is a folder to descend into. `in_image` is its path in a
-    /// file system snapshot and its original device number, if it is read from one.
-    fn visit(&mut self, next: &PendingPath, in_image: Option<&(PathBuf, u64)>) -> io::Result<ExaminedPath> {
-        let is_copy = matches!(self.mode, WalkMode::Copy(_));
-        let place = in_image.map_or(&next.path, |(place, _)| place);
+    /// Reads a path's metadata, and queues its children if it is a folder to descend into.
+    fn examine(&mut self, next: &PendingPath, in_image: Option<&ImagePath>) -> io::Result<ExaminedPath> {
+        let is_put = matches!(self.mode, WalkMode::Put(_));
+        let read_path = in_image.map_or(&next.path, |image| &image.path);
         if let WalkMode::Backup(filter) = self.mode
             && next.key.ends_with(b"/")
         {
             filter.disks.check_responsive(&next.path)?;
         }
-        let metadata = if is_copy && next.origin.is_none() { stat(place) } else { lstat(place) }?;
-        let device = in_image.map_or(metadata.dev(), |(_, device)| *device);
-        if !is_copy && metadata.is_dir() != (next.key.ends_with(b"/") || next.key.is_empty()) {
+        let follows_link = is_put && !next.was_listed();
+        let metadata = if follows_link { stat(read_path) } else { lstat(read_path) }?;
+        let device = in_image.map_or(metadata.dev(), |image| image.original_device);
+        let has_folder_key = next.key.ends_with(b"/") || next.key.is_empty();
+        if !is_put && metadata.is_dir() != has_folder_key {
             return Err(io::Error::other("its kind changed during the backup"));
         }
-        let excluded = if metadata.is_dir() && self.enters(next, device) {
-            self.push_children(next, place, device)?
-        } else if metadata.is_dir() && next.descends {
-            ExcludedNames::all()
-        } else {
-            ExcludedNames::default()
+
+        if metadata.is_dir() && self.decide_to_enter(next, device) {
+            let listing::FolderExclusions { excluded, is_tagged } = self.push_children(next, read_path, device)?;
+            return Ok(ExaminedPath { metadata, device, excluded, is_tagged });
+        }
+        let is_skipped_mount = metadata.is_dir() && next.descends;
+        let excluded = if is_skipped_mount { ExcludedNames::all() } else { ExcludedNames::default() };
+        Ok(ExaminedPath { metadata, device, excluded, is_tagged: false })
+    }
+
+    /// Visits one path. Returns `None` if it yields no entry, because it is excluded or was deleted meanwhile.
+    fn visit(&mut self, next: PendingPath) -> Result<Option<WalkEntry>, UnreadablePath> {
+        let mut in_image = None;
+        if let WalkMode::Backup(filter) = self.mode {
+            // Do not back up the image itself.
+            if filter.images.iter().any(|image| image.mount_point == next.path) {
+                return Ok(None);
+            }
+            in_image = filter.in_image(&next.path);
+        }
+        let ExaminedPath { metadata, device, excluded, is_tagged } = match self.examine(&next, in_image.as_ref()) {
+            Ok(examined) => examined,
+            Err(error) => {
+                let is_harmless =
+                    self.deletion_check.was_deleted(&next.path, next.origin, &error) || self.is_unwanted_mount(&next);
+                return if is_harmless { Ok(None) } else { Err(UnreadablePath { path: next.path, error }) };
+            }
         };
-        Ok(ExaminedPath { metadata, device, excluded })
-    }
-
-    /// Puts a folder's children on the stack, and returns the names of those that a backup excludes. The folder is
-    /// listed at `place`, which differs from its path in a file system snapshot.
-    fn push_children(&mut self, folder: &PendingPath, place: &Path, device: u64) -> io::Result<ExcludedNames> {
-        let entries = files::list(place)?.map(|entry| {
-            let entry = entry?;
-            // An error with one entry shows up when that entry is visited.
-            Ok((entry.file_name(), entry.file_type().is_ok_and(|kind| kind.is_dir())))
-        });
-        let mut names: Vec<(OsString, bool)> = entries.collect::<io::Result<_>>()?;
-        self.add_named_snapshots(folder, &mut names);
-        let is_marked = self.exclude_by_name(folder, &mut names);
-        for database in DATABASES.iter().filter(|_| place == folder.path) {
-            if names.iter().any(|(name, _)| name == database.always) {
-                self.database_servers.push(DatabaseServerFolder::at(place, database));
-            }
+        if let WalkMode::Backup(filter) = self.mode
+            && gets_no_entry(filter, &next.key, &metadata)
+        {
+            return Ok(None);
         }
-
-        let origin = Some(ListingOrigin::inside(folder.origin, device));
-        let mut children = Vec::with_capacity(names.len());
-        let mut excluded = Vec::new();
-        for (name, is_dir) in names {
-            let key = join(&folder.key, name.as_bytes());
-            let mut child = PendingPath {
-                path: folder.path.join(&name),
-                key,
-                origin,
-                descends: true,
-                is_only_on_the_way: folder.is_only_on_the_way,
-            };
-            if let WalkMode::Backup(filter) = self.mode {
-                if is_dir {
-                    child.key.push(b'/');
-                }
-                let is_matched = filter.patterns.matches(&child.key);
-                // An excluded folder is still visited if a named path lies inside it.
-                if is_matched
-                    && filter.nested.iter().any(|named| named.starts_with(&child.path) && *named != child.path)
-                {
-                    child.is_only_on_the_way = true;
-                } else if is_matched || (!is_dir && (self.only_folders || filter.is_too_large(place, &name))) {
-                    excluded.push(name.as_bytes().to_vec());
-                    continue;
-                }
-            }
-            if self.skips(&mut child) {
-                excluded.push(name.as_bytes().to_vec());
-            } else {
-                children.push(child);
-            }
+        if metadata.is_file()
+            && let Some(server) = self.database_servers.last_mut()
+        {
+            server.record_file(&next.path, &metadata);
         }
-
-        let excludes_extension = |extension: &[u8]| match self.mode {
-            // Test a made-up name, which only a pattern for the whole extension can match.
-            WalkMode::Backup(filter) => filter.patterns.matches(&[&folder.key, &b"\x01"[..], extension].concat()),
-            WalkMode::Copy(_) => false,
-        };
-        let excluded = if is_marked { ExcludedNames::all() } else { ExcludedNames::new(&excluded, excludes_extension) };
-        // The smallest key ends up on top of the stack.
-        children.sort_by(|left, right| right.key.cmp(&left.key));
-        self.stack.extend(children);
-        Ok(excluded)
+        Ok(Some(WalkEntry {
+            is_mount_point: metadata.is_dir() && has_mounted_disk(&next, device),
+            is_named: next.descends && (!next.was_listed() || self.is_named_nested(&next.path)),
+            is_ancestor: !next.descends,
+            is_tagged,
+            path: next.path,
+            key: next.key,
+            metadata,
+            origin: next.origin,
+            provenance: Provenance { excluded, ..Provenance::default() },
+            in_image: in_image.map(|image| image.path),
+        }))
     }
+}
 
-    /// Adds the hidden `.snapshots` folder of a mounted vault to its listing, if the user has named that folder.
-    fn add_named_snapshots(&self, folder: &PendingPath, names: &mut Vec<(OsString, bool)>) {
-        let snapshots = folder.path.join(SNAPSHOTS_FOLDER);
-        if self.is_named_nested(&snapshots) && names.iter().all(|(name, _)| name != SNAPSHOTS_FOLDER) {
-            names.push((SNAPSHOTS_FOLDER.into(), true));
-        }
-    }
+/// Returns whether a backup leaves a path out because of its metadata, or because it is the root folder.
+fn gets_no_entry(filter: &WalkFilter, key: &[u8], metadata: &Stat) -> bool {
+    let is_too_large = metadata.is_file() && filter.excludes.larger_than.is_some_and(|limit| metadata.len() > limit);
+    // Windows makes hidden links like "My Documents" for old programs, and a user could not restore them.
+    let is_legacy_link = metadata.is_symlink() && metadata.flags() == Some(HIDDEN_SYSTEM);
+    is_too_large || is_legacy_link || key.is_empty()
+}
 
-    /// Removes the excluded entries from a folder's listing. Returns whether a marker file excludes all other entries.
-    fn exclude_by_name(&mut self, folder: &PendingPath, names: &mut Vec<(OsString, bool)>) -> bool {
-        match self.mode {
-            WalkMode::Backup(filter) => {
-                names.retain(|(name, _)| !files::is_system_file(&folder.path, name));
-                if folder.origin.is_some() && has_store(&folder.path, names) {
-                    self.skipped_stores.push(folder.path.clone());
-                    // The store's folder may be a whole disk that holds the user's files too.
-                    names.retain(|(name, _)| !is_store_file(name));
-                }
-                // In a vault's local folder, skip the caches and a mount's staged changes, which would be applied again
-                // after a restore.
-                if is_vault_folder(|wanted| names.iter().any(|(name, _)| name == wanted)) {
-                    names.retain(|(name, _)| name != CATALOG && !MOUNT_DATA_FOLDERS.iter().any(|own| name == own));
-                }
-                // Backing up a copy of a vault would make both grow with every run.
-                if folder.origin.is_some() && is_copy(|wanted| names.iter().any(|(name, _)| name == wanted)) {
-                    self.skipped_stores.push(folder.path.clone());
-                    names.retain(|(name, _)| name != BLOCKS);
-                }
-                if let Some(mark) = filter.exclusion_marker(&folder.path, names) {
-                    names.retain(|(name, _)| *name == mark);
-                    self.is_last_tagged = mark == CACHE_TAG_FILE;
-                    if self.is_last_tagged && self.tagged.len() < OMITTED_LIMIT {
-                        self.tagged.push(folder.path.clone());
-                    }
-                    return true;
-                }
-            }
-            WalkMode::Copy(exclude) => {
-                // A shell completes a folder's name with a slash.
-                let is = |name: &OsString, typed: &OsString| {
-                    composed(name.as_bytes())
-                        == composed(Path::new(typed).components().as_path().as_os_str().as_bytes())
-                };
-                self.unmatched.retain(|typed| !names.iter().any(|(name, _)| is(name, typed)));
-                names.retain(|(name, _)| !exclude.iter().any(|typed| is(name, typed)));
-            }
-        }
-        false
+/// Returns whether a folder, which is on the file system `device`, is a mount point.
+fn has_mounted_disk(folder: &PendingPath, device: u64) -> bool {
+    if let Some(is_mounted) = simulated::is_mount_point(&folder.path) {
+        return is_mounted;
     }
+    let has_own_device = match folder.origin {
+        Some(origin) => origin.device != device,
+        None => is_mount_point(&folder.path),
+    };
+    has_own_device && !is_subvolume(&folder.path)
 }
 
 impl Iterator for Walk<'_> {
@@ -394,55 +339,9 @@ impl Iterator for Walk<'_> {
     fn next(&mut self) -> Option<Self::Item> {
         loop {
             let next = self.stack.pop()?;
-            self.is_last_tagged = false;
-            let in_image = match self.mode {
-                // Do not back up the file system snapshot itself.
-                WalkMode::Backup(filter) if filter.images.iter().any(|image| image.mount_point == next.path) => {
-                    continue;
-                }
-                WalkMode::Backup(filter) => filter.in_image(&next.path),
-                WalkMode::Copy(_) => None,
-            };
-            let ExaminedPath { metadata, device, excluded } = match self.visit(&next, in_image.as_ref()) {
-                Ok(visited) => visited,
-                Err(error)
-                    if self.vanished.was_deleted(&next.path, next.origin, &error) || self.is_unwanted_mount(&next) =>
-                {
-                    continue;
-                }
-                Err(error) => return Some(Err(UnreadablePath { path: next.path, error })),
-            };
-            if let WalkMode::Backup(filter) = self.mode {
-                let too_large = filter.excludes.larger_than.is_some_and(|limit| metadata.len() > limit);
-                // Windows makes hidden links like "My Documents" for old programs, and a user could not restore them.
-                let is_legacy = metadata.is_symlink() && metadata.flags() == Some(HIDDEN_SYSTEM);
-                // The root has no entry of its own.
-                if (metadata.is_file() && too_large) || is_legacy || next.key.is_empty() {
-                    continue;
-                }
+            if let Some(item) = self.visit(next).transpose() {
+                return Some(item);
             }
-            if let Some(server) = self.database_servers.last_mut().filter(|_| metadata.is_file()) {
-                server.note_file(&next.path, &metadata);
-            }
-            let PendingPath { path, key, origin, descends, .. } = next;
-            let has_own_device = || origin.map_or_else(|| is_mount_point(&path), |origin| origin.device != device);
-            let mounted = metadata.is_dir()
-                && simulated::is_mount_point(&path).unwrap_or_else(|| has_own_device() && !is_subvolume(&path));
-            let is_named = descends && (origin.is_none() || self.is_named_nested(&path));
-            let in_image = in_image.map(|(place, _)| place);
-            let provenance = Provenance { excluded, ..Provenance::default() };
-            return Some(Ok(WalkEntry {
-                path,
-                key,
-                metadata,
-                is_mount_point: mounted,
-                is_named,
-                is_ancestor: !descends,
-                is_tagged: self.is_last_tagged,
-                origin,
-                provenance,
-                in_image,
-            }));
         }
     }
 }

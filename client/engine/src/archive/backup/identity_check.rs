@@ -4,6 +4,9 @@
 //! list of recent backup times that each snapshot records: the trails of two twins diverge. A *successor* is a new
 //! computer that has replaced this one. This one then makes a last backup and *retires*, that is, stops its scheduled
 //! backups. A failed check never stops the backup.
+//!
+//! The *setup record* is the encoded `ComputerSetup` that a scheduled backup stores: the computer's settings and its
+//! trail.
 
 use std::collections::BTreeSet;
 
@@ -25,22 +28,34 @@ pub(super) struct IdentityCheck {
     /// The name of the computer that has replaced this one.
     successor: Option<String>,
     /// The computer's setup record, with the updated trail, as this backup stores it.
-    pub(super) record: Bytes,
+    pub(super) setup_record: Bytes,
 }
 
-/// Returns whether a twin has since continued its backups under a key of its own.
+/// Returns whether a twin has since continued its backups under a device key of its own. It then no longer shares this
+/// computer's key, and so is no longer a twin.
 async fn has_new_key(
     session: &Session,
     state: &State,
     snapshots: &[ListedSnapshot],
-    twin: &DivergedBackup<'_>,
+    twin_backup: &DivergedBackup<'_>,
 ) -> bool {
-    let mut seen = own_devices(session);
-    let later = snapshots.iter().skip_while(|it| it.id != twin.listed.id);
-    let first_backups =
-        Vec::from_iter(later.filter(|it| signer_of(it).is_some_and(|by| seen.insert(by))).take(MAX_SEARCHED_DEVICES));
-    for first in first_backups {
-        if matches!(read_setup(session, state, first).await, Ok(Some(setup)) if setup.trail.continues(&twin.trail)) {
+    // Find the first backup of each other device since the twin's backup.
+    let mut seen_devices = own_devices(session);
+    let mut first_backups = Vec::new();
+    for listed in snapshots.iter().skip_while(|listed| listed.id != twin_backup.listed.id) {
+        if first_backups.len() == MAX_SEARCHED_DEVICES {
+            break;
+        }
+        if let Some(device) = signer_of(listed)
+            && seen_devices.insert(device)
+        {
+            first_backups.push(listed);
+        }
+    }
+    for backup in first_backups {
+        if let Ok(Some(setup)) = read_setup(session, state, backup).await
+            && setup.trail.continues(&twin_backup.trail)
+        {
             return true;
         }
     }
@@ -49,51 +64,69 @@ async fn has_new_key(
 
 /// Returns the name of the computer that has replaced this one, if there is one.
 async fn successor_name(session: &Session, state: &State, snapshots: &[ListedSnapshot]) -> Option<String> {
-    let recorded = successor(session, state, &own_devices(session)).await;
-    let (device, _) = recorded.inspect_err(|error| tracing::warn!(%error, "cannot look for a successor")).ok()??;
+    let (device, _) = match successor(session, state, &own_devices(session)).await {
+        Ok(successor) => successor?,
+        Err(error) => {
+            tracing::warn!(%error, "cannot look for a successor");
+            return None;
+        }
+    };
     let computers = list(session, state, snapshots).await.unwrap_or_default();
-    let named = computers.into_iter().find(|computer| computer.devices.contains(&device));
-    Some(named.map_or("another computer".into(), |computer| computer.name))
+    let computer = computers.into_iter().find(|computer| computer.devices.contains(&device));
+    Some(computer.map_or("another computer".into(), |computer| computer.name))
+}
+
+/// Searches for an active twin. If there is one, this records it in `lineage`, and removes its backups from
+/// `snapshots`. `time_ms` is the time of the new backup.
+async fn detect_twin(
+    session: &Session,
+    state: &State,
+    snapshots: &mut Vec<ListedSnapshot>,
+    lineage: &mut ComputerLineage,
+    time_ms: u64,
+) {
+    // These backups were signed with this computer's keys, but their trails differ from its own.
+    let diverged = diverged_backups(session, state, snapshots, &own_devices(session), &lineage.trail).await;
+    let Some(twin_backup) = diverged.iter().find(|backup| lineage.trail.is_active_clone(&backup.trail)) else { return };
+    let known_twin = lineage.twin(time_ms);
+    let twin = Twin {
+        host: sanitize_host_name(&twin_backup.listed.snapshot.host),
+        since_ms: known_twin.map_or(time_ms, |twin| twin.since_ms),
+        last_ms: twin_backup.listed.snapshot.time_ms,
+    };
+    lineage.twin = if has_new_key(session, state, snapshots, twin_backup).await { None } else { Some(twin) };
+    let diverged_ids = BTreeSet::from_iter(diverged.iter().map(|backup| backup.listed.id.clone()));
+    snapshots.retain(|listed| !diverged_ids.contains(&listed.id));
 }
 
 impl IdentityCheck {
-    /// Runs the check, and adds `time_ms`, the time of this backup, to the trail in the encoded setup `record`. A
-    /// twin's backups are removed from `snapshots`, so that the new snapshot is not based on one of them.
+    /// Runs the check, and adds `time_ms`, the time of this backup, to the trail in the `setup_record`. A twin's
+    /// backups are removed from `snapshots`, so that the new snapshot is not based on one of them.
     pub(super) async fn run(
         session: &Session,
         state: &State,
         snapshots: &mut Vec<ListedSnapshot>,
-        record: &Bytes,
+        setup_record: &Bytes,
         time_ms: u64,
     ) -> Self {
-        let saved = ComputerLineage::of(session.folder());
-        let mut lineage = saved.clone();
-        // Backups that were signed with this computer's keys, but whose trails differ from its own.
-        let strangers = diverged_backups(session, state, snapshots, &own_devices(session), &saved.trail).await;
-        if let Some(rival) = strangers.iter().find(|it| saved.trail.is_active_clone(&it.trail)) {
-            let twin = Twin {
-                host: sanitize_host_name(&rival.listed.snapshot.host),
-                since_ms: saved.twin(time_ms).map_or(time_ms, |twin| twin.since_ms),
-                last_ms: rival.listed.snapshot.time_ms,
-            };
-            lineage.twin = (!has_new_key(session, state, snapshots, rival).await).then_some(twin);
-            let twin_ids = BTreeSet::from_iter(strangers.iter().map(|it| it.listed.id.clone()));
-            snapshots.retain(|it| !twin_ids.contains(&it.id));
-        }
+        let saved_lineage = ComputerLineage::of(session.folder());
+        let mut lineage = saved_lineage.clone();
+        detect_twin(session, state, snapshots, &mut lineage, time_ms).await;
 
         lineage.trail.push(time_ms);
         if let Err(error) = lineage.write(session.folder()) {
             // If the time is not saved locally, this backup would later be mistaken for a twin's.
             tracing::warn!(%error, "cannot note that this computer has begun a backup");
-            lineage = saved;
+            lineage = saved_lineage;
         }
 
-        let setup: ComputerSetup = serde_json::from_slice(record).unwrap_or_default();
-        // The caller sets `is_last` for what it expects to be the final backup. It stays set only if a successor
-        // exists.
+        let setup: ComputerSetup = serde_json::from_slice(setup_record).unwrap_or_default();
+        // The caller sets `is_last` if it expects this to be the computer's final backup before it retires. The flag
+        // stays set only if a successor exists.
         let successor = if setup.is_last { successor_name(session, state, snapshots).await } else { None };
-        let record = ComputerSetup { is_last: successor.is_some(), ..setup }.with_backup_times(lineage.trail.clone());
-        Self { lineage, successor, record }
+        let setup_record =
+            ComputerSetup { is_last: successor.is_some(), ..setup }.with_backup_times(lineage.trail.clone());
+        Self { lineage, successor, setup_record }
     }
 
     /// Retires this computer if it has a successor. Call it only after a complete backup whose gaps are all accepted.

@@ -1,5 +1,5 @@
 //! Finds symbolic links that lead out of the backed-up folders. A backup stores only the link and not its target, so it
-//! records such a link as a gap.
+//! records such a link as a *gap*: a path whose data the snapshot lacks. These are *outward* links.
 //!
 //! A link is *hidden* if its path below the backed-up folder has a name that begins with a dot, and *visible*
 //! otherwise. Links that programs create are ignored: those into system folders, and most hidden ones. But users also
@@ -42,9 +42,9 @@ pub(super) struct OutwardLinkFinder<'a> {
     excluded: &'a Patterns,
     roots: HashSet<&'a Path>,
     /// The target of a visible link has timed out, so no further ones are examined.
-    is_visible_timed_out: bool,
+    skips_visible_links: bool,
     /// The target of a hidden link has timed out, so no further ones are examined.
-    is_hidden_timed_out: bool,
+    skips_hidden_links: bool,
 }
 
 fn is_in_mount_folder(path: &Path) -> bool {
@@ -60,7 +60,7 @@ fn is_in_system_folder(target: &Path, link: &Path) -> bool {
 
 /// Returns the absolute target that is written in a link, without touching any other file. The link is read at
 /// `read_path`, which differs from `link` if the backup reads from a file system snapshot.
-fn written_target(link: &Path, read_path: &Path) -> Option<PathBuf> {
+fn read_literal_target(link: &Path, read_path: &Path) -> Option<PathBuf> {
     let mut target = link.parent()?.to_owned();
     for part in read_path.read_link().ok()?.components() {
         match part {
@@ -73,15 +73,16 @@ fn written_target(link: &Path, read_path: &Path) -> Option<PathBuf> {
 }
 
 /// Returns the canonical path of a link's target, if that target has data to lose. If the link dangles, this returns
-/// its `written` target, provided that a removable disk may be mounted there.
-fn real_target(link: &Path, written: PathBuf) -> Option<PathBuf> {
-    let Ok(target) = canonical(link) else { return is_in_mount_folder(&written).then_some(written) };
+/// its `literal_target` target, provided that a removable disk may be mounted there.
+fn target_with_data(link: &Path, literal_target: PathBuf) -> Option<PathBuf> {
+    let Ok(target) = canonical(link) else { return is_in_mount_folder(&literal_target).then_some(literal_target) };
     let metadata = target.metadata().ok()?;
     let has_data = if metadata.is_dir() {
         !is_empty_folder(&target) || is_in_mount_folder(&target)
     } else {
         metadata.is_file() && metadata.len() > 0
     };
+    // A mounted vault is stored in Potluck already.
     let is_in_vault = target.ancestors().any(|folder| mount_table::at(folder).is_some_and(|mount| mount.is_vault));
     (has_data && !is_in_vault).then_some(target)
 }
@@ -89,70 +90,116 @@ fn real_target(link: &Path, written: PathBuf) -> Option<PathBuf> {
 /// Returns whether a user, rather than a program, has probably created a hidden link. `is_at_top` means that the link
 /// is directly in a backed-up folder.
 fn is_user_made(link: &Path, target: &Path, is_at_top: bool) -> bool {
-    let disk = |folder: &Path| stat(folder).ok().filter(|it| it.is_dir()).map(|it| it.dev());
+    let disk_of = |folder: &Path| stat(folder).ok().filter(|metadata| metadata.is_dir()).map(|metadata| metadata.dev());
+    let is_on_other_disk =
+        || disk_of(target).is_some_and(|target_disk| link.parent().and_then(disk_of) != Some(target_disk));
     let is_temporary = TEMPORARY_FOLDERS.iter().any(|folder| target.starts_with(folder) && !link.starts_with(folder));
-    !is_temporary && (is_at_top || disk(target).is_some_and(|other| link.parent().and_then(disk) != Some(other)))
+    !is_temporary && (is_at_top || is_on_other_disk())
+}
+
+/// Returns whether the previous snapshot recorded this link as a gap.
+///
+/// A snapshot with many gaps records only their folder, such as `/home/ann` for a thousand links in it. That counts for
+/// the visible links in the folder, but not for hidden ones, most of which are never gaps.
+fn was_gap(link: &Path, is_hidden: bool, previous_gaps: &Gaps) -> bool {
+    let path = String::from_utf8_lossy(&names::stored(link)).into_owned();
+    let covers_link = |gap: &Gap| if is_hidden { gap.path == path } else { is_within(&path, &gap.path) };
+    previous_gaps.all().iter().any(|gap| gap.kind == GapKind::Link && covers_link(gap))
+}
+
+/// The result of examining a link's target.
+enum TargetStatus {
+    /// The target, at this canonical path, has data that the user may lose.
+    UserData(PathBuf),
+    /// The target is absent, empty, or belongs to a program.
+    NoUserData,
+    /// The target has not responded in time.
+    Unresponsive,
 }
 
 impl<'a> OutwardLinkFinder<'a> {
     /// `roots` are the paths that the user asked to back up.
     pub(super) fn new(roots: HashSet<&'a Path>, excluded: &'a Patterns) -> Self {
-        Self { excluded, roots, is_visible_timed_out: false, is_hidden_timed_out: false }
+        Self { excluded, roots, skips_visible_links: false, skips_hidden_links: false }
     }
 
     /// Returns the backed-up path that is or contains `path`.
     fn root_of<'p>(&self, path: &'p Path) -> Option<&'p Path> {
-        path.ancestors().find(|above| self.roots.contains(above))
+        path.ancestors().find(|ancestor| self.roots.contains(ancestor))
     }
 
     /// Returns the target of a link if it is user data outside the backup. The link itself is read at `read_path`.
     ///
-    /// A link that is among the `earlier` gaps remains a gap while its target is absent.
-    pub(super) fn target_outside(&mut self, link: &Path, read_path: &Path, earlier: &Gaps) -> Option<PathBuf> {
-        let inside = link.strip_prefix(self.root_of(link)?).ok()?;
-        let is_hidden = inside.iter().any(|name| name.as_bytes().starts_with(b"."));
-        if is_hidden && PROGRAM_LINK_WORDS.iter().any(|word| inside.to_string_lossy().to_lowercase().contains(word)) {
+    /// A link that is among the `previous_gaps` remains a gap while its target is absent.
+    pub(super) fn target_outside(&mut self, link: &Path, read_path: &Path, previous_gaps: &Gaps) -> Option<PathBuf> {
+        let relative_path = link.strip_prefix(self.root_of(link)?).ok()?;
+        let is_hidden = relative_path.iter().any(|name| name.as_bytes().starts_with(b"."));
+        if is_hidden
+            && PROGRAM_LINK_WORDS.iter().any(|word| relative_path.to_string_lossy().to_lowercase().contains(word))
+        {
+            return None;
+        }
+        let literal_target = read_literal_target(link, read_path)?;
+        if !self.leads_outside(link, &literal_target) {
             return None;
         }
 
-        let is_outside = |own: &Self, it: &Path| {
-            own.root_of(it).is_none() && !link.starts_with(it) && !is_in_system_folder(it, link)
-        };
-        let written = written_target(link, read_path).filter(|target| is_outside(self, target))?;
-        let path = String::from_utf8_lossy(&names::stored(link)).into_owned();
-        // Many gaps can be summarised by their folder. Such a summary says nothing about the hidden links in it.
-        let is_named = |gap: &Gap| if is_hidden { gap.path == path } else { is_within(&path, &gap.path) };
-        let was_gap = earlier.all().iter().any(|gap| gap.kind == GapKind::Link && is_named(gap));
-
-        let is_at_top = inside.iter().count() == 1;
-        let asked = written.clone();
-        let examine =
-            move |link: &Path| real_target(link, asked).filter(|it| !is_hidden || is_user_made(link, it, is_at_top));
-        let is_timed_out = if is_hidden { &mut self.is_hidden_timed_out } else { &mut self.is_visible_timed_out };
-        let answer = if *is_timed_out { None } else { access_with_timeout(link, TARGET_TIMEOUT, examine) };
-        let Some(target) = answer else {
-            // The target does not respond. A visible link becomes a gap, and a hidden one only stays one.
-            *is_timed_out = true;
-            return (!is_hidden || was_gap).then_some(written);
-        };
-        target.or(was_gap.then_some(written)).filter(|target| is_outside(self, target))
+        let was_gap = was_gap(link, is_hidden, previous_gaps);
+        let is_at_top = relative_path.iter().count() == 1;
+        match self.examine_target(link, literal_target.clone(), is_hidden, is_at_top) {
+            TargetStatus::UserData(target) => self.leads_outside(link, &target).then_some(target),
+            TargetStatus::NoUserData => was_gap.then_some(literal_target),
+            // A visible link becomes a gap, and a hidden one only stays one.
+            TargetStatus::Unresponsive => (!is_hidden || was_gap).then_some(literal_target),
+        }
     }
 
-    /// Adds the outward links at `path`, or up to `levels` below it, to `found`. Each is paired with its target.
-    pub(super) fn search(&mut self, path: &Path, levels: usize, found: &mut Vec<(PathBuf, PathBuf)>) {
+    /// Returns whether a link's target is outside the backup. System folders do not count. Neither does a folder above
+    /// the link, such as `..`, which is only a shortcut for navigation.
+    fn leads_outside(&self, link: &Path, target: &Path) -> bool {
+        self.root_of(target).is_none() && !link.starts_with(target) && !is_in_system_folder(target, link)
+    }
+
+    /// Examines a link's target for at most `TARGET_TIMEOUT`. `is_at_top` means that the link is directly in a
+    /// backed-up folder.
+    fn examine_target(
+        &mut self,
+        link: &Path,
+        literal_target: PathBuf,
+        is_hidden: bool,
+        is_at_top: bool,
+    ) -> TargetStatus {
+        let skips_links = if is_hidden { &mut self.skips_hidden_links } else { &mut self.skips_visible_links };
+        if *skips_links {
+            return TargetStatus::Unresponsive;
+        }
+        let examine = move |link: &Path| match target_with_data(link, literal_target) {
+            Some(target) if !is_hidden || is_user_made(link, &target, is_at_top) => TargetStatus::UserData(target),
+            _ => TargetStatus::NoUserData,
+        };
+        let Some(status) = access_with_timeout(link, TARGET_TIMEOUT, examine) else {
+            *skips_links = true;
+            return TargetStatus::Unresponsive;
+        };
+        status
+    }
+
+    /// Adds the outward links at `path`, or up to `levels` below it, to `outward_links`. Each is paired with its
+    /// target.
+    pub(super) fn search(&mut self, path: &Path, levels: usize, outward_links: &mut Vec<(PathBuf, PathBuf)>) {
         let Ok(metadata) = path.symlink_metadata() else { return };
         if self.excluded.matches(&key_of(path, metadata.is_dir())) {
             return;
         }
         if metadata.is_symlink() {
-            found.extend(self.target_outside(path, path, &Gaps::default()).map(|target| (path.into(), target)));
+            outward_links.extend(self.target_outside(path, path, &Gaps::default()).map(|target| (path.into(), target)));
         }
         if !metadata.is_dir() || levels == 0 {
             return;
         }
         let Ok(entries) = fs::read_dir(path) else { return };
         for entry in entries.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| !kind.is_file())) {
-            self.search(&entry.path(), levels - 1, found);
+            self.search(&entry.path(), levels - 1, outward_links);
         }
     }
 }

@@ -1,47 +1,47 @@
-//! Compares files with their stored versions although their size and modification time are unchanged.
+//! *Rechecks* files: compares them with their stored versions although their size and modification time are unchanged.
 //!
 //! Some programs preserve the modification time, some file systems have no change time, and disks corrupt data. So
 //! scheduled backups work through the unchanged files in *rounds*. A round visits each file once, in path order, and
-//! may take many days, since it gets only one *slice* of five minutes per day. A comparison hashes the local chunks,
-//! and downloads only a chunk that differs. The *parent* is the last snapshot of the same paths.
+//! may take many days, since it gets only one *slice* of five minutes per day. Two rounds run side by side: a frequent
+//! one over the files whose edits the metadata may hide, and a monthly one over all others.
 //!
 //! Every backup, scheduled or not, also compares such a file before storing it again: after a change of its other
 //! metadata, after a move, and with `--reread`.
+//!
+//! A comparison hashes the local chunks, and downloads only a chunk that differs. A *suspect* is a file that has
+//! differed before. The *parent* is the last snapshot of the same paths, and `old_entry` is a file's entry in it.
 
+mod compare;
 mod damage;
 mod evidence;
 mod moved;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Read};
 use std::ops::Range;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
 use potluck_proto::time_units::{DAY_MS, HOUR_MS};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use self::compare::{ChunkComparison, CompareExtent, StoredChunk, compare};
 use self::damage::KnownDamage;
-use self::evidence::{WINDOW_LEN, WriteEvidence, classify_difference, is_amid_compressed_data};
+use self::evidence::{WriteEvidence, classify_difference};
 use super::Backup;
 use super::stat::{attributes_if_unchanged, ctime_and_inode, has_same_size_and_mtime, is_unmodified};
-use crate::archive::local::{allocated_len, open};
+use crate::archive::local::allocated_len;
 use crate::archive::walk::WalkEntry;
 use crate::disks::DiskKind;
 use crate::known_paths::is_precious;
 use crate::local::state_file::StateFile;
 use crate::os::metadata::{has_reliable_ctime, lstat, renumbers};
-use crate::os::{BAD_SECTOR, FileIdentity, FileMetadata, simulated};
-use crate::session::{Reader, SessionError, is_loss};
+use crate::os::{FileIdentity, FileMetadata, simulated};
+use crate::session::{Reader, is_loss};
 use crate::vault::attributes::{Attributes, Provenance};
-use crate::vault::chunker::CHUNK_MAX;
-use crate::vault::content::{FilePart, FileParts};
 use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::gaps::{GapKind, Gaps};
+use crate::vault::path;
 use crate::vault::snapshot::Snapshot;
-use crate::vault::{path, seal};
 
 /// How much time one backup may spend on each of the two rounds.
 const SLICE_DURATION: Duration = Duration::from_secs(300);
@@ -65,9 +65,6 @@ const MAX_UNSETTLED_PERIODS: usize = 64;
 
 /// A sparse file with more bytes of holes than this is too costly to compare in one go.
 const HOLES_LIMIT: u64 = 1 << 30;
-
-/// This many bytes at the start of a file identify its format. No metadata editor changes them.
-const MAGIC_LEN: u64 = 2;
 
 /// The result of comparing a file with its stored version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -111,7 +108,7 @@ impl RecheckRound {
     }
 
     /// Returns the offset from which a file should be compared now, or `None` if it is not due.
-    fn due(&self, key: &[u8]) -> Option<u64> {
+    fn due_offset(&self, key: &[u8]) -> Option<u64> {
         let next = self.next.as_ref().filter(|next| !self.time_left.is_zero() && *next.key <= *key)?;
         Some(if next.key == key { next.offset } else { 0 })
     }
@@ -129,12 +126,15 @@ impl RecheckRound {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct RecheckRecord {
     /// When the last slice began.
-    sliced_ms: Option<u64>,
-    /// The round over the files that are likely to differ: those on disks without a change time, except photos,
-    /// videos and documents.
-    likely: RecheckRound,
+    #[serde(rename = "sliced_ms")]
+    last_slice_ms: Option<u64>,
+    /// The round over the files whose edits the metadata may hide: those on disks without a change time. Photos, videos
+    /// and documents are excepted, because programs rarely edit them without setting the modification time.
+    #[serde(rename = "likely")]
+    frequent_round: RecheckRound,
     /// The round over all other files.
-    others: RecheckRound,
+    #[serde(rename = "others")]
+    monthly_round: RecheckRound,
     /// The path keys of the files that differed, each with the offset of the difference. Each backup compares them at
     /// that offset, until they match again.
     suspects: BTreeMap<String, u64>,
@@ -153,49 +153,18 @@ impl StateFile for RecheckRecord {
     const IS_DECISION: bool = false;
 }
 
-/// How a comparison of chunks ended. All offsets are chunk boundaries of the stored version.
-enum ChunkComparison {
-    /// No difference was found before this offset.
-    SameUntil(u64),
-    /// The chunk at `offset` differs, and has the bytes `local` on the disk.
-    Differs { offset: u64, local: Vec<u8> },
-    /// The disk cannot read the chunk at this offset.
-    BadSector(u64),
-}
-
-/// The stored bytes of a chunk that differs, with up to `WINDOW_LEN` bytes of context on either side.
-struct StoredChunk {
-    /// The chunk's offset in the file.
-    offset: u64,
-    bytes: Bytes,
-    /// The chunk's offset in `bytes`.
-    start: usize,
-}
-
-impl StoredChunk {
-    async fn read(reader: &Reader, entry: &Entry, offset: u64, len: usize) -> Result<Self, SessionError> {
-        let from = offset.saturating_sub(WINDOW_LEN as u64);
-        let start = (offset - from) as usize;
-        let bytes = reader.open(entry.clone()).read_at(from, start + len + WINDOW_LEN).await?;
-        Ok(Self { offset, bytes, start })
-    }
-
-    fn chunk(&self) -> &[u8] {
-        self.bytes.get(self.start..).unwrap_or_default()
-    }
-
-    /// Returns whether the first difference is in a place where no metadata editor writes.
-    fn looks_like_damage(&self, local: &[u8]) -> bool {
-        let Some(at) = self.chunk().iter().zip(local).position(|(old, new)| old != new) else { return false };
-        self.offset + (at as u64) < MAGIC_LEN || is_amid_compressed_data(&self.bytes, self.start + at)
-    }
+/// One of the two rounds.
+#[derive(Clone, Copy)]
+enum RoundKind {
+    Frequent,
+    Monthly,
 }
 
 /// The comparisons of one backup pass.
 pub(super) struct Rechecker<'a> {
     backup: &'a Backup<'a>,
     /// The record as it was loaded.
-    saved: RecheckRecord,
+    loaded_record: RecheckRecord,
     record: RecheckRecord,
     /// For each device number, whether a write can leave the metadata unchanged.
     hides_writes: BTreeMap<u64, bool>,
@@ -206,21 +175,23 @@ pub(super) struct Rechecker<'a> {
 impl<'a> Rechecker<'a> {
     /// Loads the saved state, and begins a slice if one is due.
     pub(super) fn load(backup: &'a Backup<'a>) -> Self {
-        let saved: RecheckRecord = backup.session.folder().read_state().unwrap_or_default();
-        let mut record = saved.clone();
+        let loaded_record: RecheckRecord = backup.session.folder().read_state().unwrap_or_default();
+        let mut record = loaded_record.clone();
         let now_ms = backup.session.now_ms();
-        if backup.setup.is_some() && saved.sliced_ms.is_none_or(|ms| now_ms.abs_diff(ms) >= SLICE_INTERVAL_MS) {
-            match record.sliced_ms.replace(now_ms) {
+        if backup.is_scheduled()
+            && loaded_record.last_slice_ms.is_none_or(|ms| now_ms.abs_diff(ms) >= SLICE_INTERVAL_MS)
+        {
+            match record.last_slice_ms.replace(now_ms) {
                 // A first backup reads everything anyway.
-                None => record.others.begun_ms = now_ms,
+                None => record.monthly_round.begun_ms = now_ms,
                 Some(_) => {
-                    // The round over the likely files restarts without a pause.
-                    record.likely.begin_slice(0, now_ms);
-                    record.others.begin_slice(ROUND_INTERVAL_MS, now_ms);
+                    // The frequent round restarts without a pause.
+                    record.frequent_round.begin_slice(0, now_ms);
+                    record.monthly_round.begin_slice(ROUND_INTERVAL_MS, now_ms);
                 }
             }
         }
-        Self { backup, saved, record, hides_writes: BTreeMap::new(), damaged_in_parent: BTreeSet::new() }
+        Self { backup, loaded_record, record, hides_writes: BTreeMap::new(), damaged_in_parent: BTreeSet::new() }
     }
 
     /// Takes over the parent's damaged files, and records the period whose files were not settled for that backup.
@@ -228,15 +199,15 @@ impl<'a> Rechecker<'a> {
         let damaged = parent_gaps.open().filter(|gap| gap.kind == GapKind::Damaged);
         self.damaged_in_parent = damaged.map(|gap| gap.path.trim_start_matches('/').into()).collect();
         if parent.files.is_some() {
-            let spans = &mut self.record.unsettled_ms;
-            spans.drain(..spans.len().saturating_sub(MAX_UNSETTLED_PERIODS));
-            spans.push(parent.time_ms.saturating_sub(SETTLE_TIME_MS)..parent.time_ms.saturating_add(parent.took_ms));
+            let periods = &mut self.record.unsettled_ms;
+            periods.drain(..periods.len().saturating_sub(MAX_UNSETTLED_PERIODS));
+            periods.push(parent.time_ms.saturating_sub(SETTLE_TIME_MS)..parent.time_ms.saturating_add(parent.took_ms));
         }
     }
 
     /// Ends the slice and saves the state. `gaps` are those of the new snapshot. A failure is only logged.
     pub(super) fn save(&mut self, is_complete: bool, gaps: &Gaps) {
-        if is_complete && self.backup.setup.is_some() {
+        if is_complete && self.backup.is_scheduled() {
             self.record.unsettled_ms.clear();
             // A damaged file within these folders that no longer has a gap was deleted.
             let folders = Vec::from_iter(self.backup.source.paths.iter().flat_map(path::dir));
@@ -245,113 +216,149 @@ impl<'a> Rechecker<'a> {
                 !is_inside || gaps.all().iter().any(|gap| gap.touches(&format!("/{key}")))
             });
         }
-        self.record.likely.end_slice(is_complete);
-        self.record.others.end_slice(is_complete);
-        let write =
-            || self.backup.session.folder().change_state(|saved: &mut RecheckRecord| saved.clone_from(&self.record));
-        if self.record != self.saved
+        self.record.frequent_round.end_slice(is_complete);
+        self.record.monthly_round.end_slice(is_complete);
+        let write = || {
+            self.backup
+                .session
+                .folder()
+                .change_state(|loaded_record: &mut RecheckRecord| loaded_record.clone_from(&self.record))
+        };
+        if self.record != self.loaded_record
             && let Err(error) = write()
         {
             tracing::warn!(%error, "cannot note which files were compared: the next backup repeats that");
         }
     }
 
-    /// Compares a file with its `old` entry in the `parent`, if that is due.
-    pub(super) async fn examine(&mut self, parent: &Reader, found: &WalkEntry, old: &Entry) -> RecheckResult {
-        if old.kind != EntryKind::File || old.size == 0 || Attributes::changed_while_read(old).is_some() {
+    /// Compares a file with its `old_entry` entry in the `parent`, if that is due.
+    pub(super) async fn recheck(&mut self, parent: &Reader, file: &WalkEntry, old_entry: &Entry) -> RecheckResult {
+        if old_entry.kind != EntryKind::File
+            || old_entry.size == 0
+            || Attributes::changed_while_read(old_entry).is_some()
+        {
             return RecheckResult::Inconclusive;
         }
-        let name = String::from_utf8_lossy(&found.key);
-        let suspect = self.record.suspects.remove(&*name);
-        if let Some(offset) = self.damaged_offset(&name, old) {
-            return Box::pin(self.examine_damaged(parent, found, old, offset)).await;
+        let name = String::from_utf8_lossy(&file.key);
+        let suspect_offset = self.record.suspects.remove(&*name);
+        if let Some(offset) = self.damaged_offset(&name, old_entry) {
+            return Box::pin(self.recheck_damaged(parent, file, old_entry, offset)).await;
         }
-        if !has_same_size_and_mtime(old, found) {
+        if !has_same_size_and_mtime(old_entry, file) {
             return RecheckResult::Inconclusive;
         }
-        let is_untouched = self.is_skipped_as_unchanged(found, old);
+        let is_skipped = self.is_skipped_as_unchanged(file, old_entry);
         // Only a scheduled backup spends time on the files that it would otherwise not open.
-        if is_untouched && self.backup.setup.is_none() && suspect.is_none() {
+        if is_skipped && !self.backup.is_scheduled() && suspect_offset.is_none() {
             return RecheckResult::Inconclusive;
         }
 
-        // Compare one chunk of a suspect, a part of a file that its round has reached, or else the whole file.
-        let compared = match suspect {
-            Some(offset) if is_untouched => Box::pin(self.compare(parent, found, old, offset, Duration::ZERO)).await,
-            _ if is_untouched && self.was_settled(old) => self.compare_if_due(parent, found, old).await,
-            _ if self.is_costly(found) => return RecheckResult::Inconclusive,
+        let compared = if is_skipped && let Some(offset) = suspect_offset {
+            Box::pin(compare(self.backup, parent, file, old_entry, CompareExtent::ChunkAt(offset))).await
+        } else if is_skipped && self.was_settled(old_entry) {
+            self.compare_if_due(parent, file, old_entry).await
+        } else if self.is_costly_to_compare(file) {
+            return RecheckResult::Inconclusive;
+        } else {
             // A `chmod` must not let corrupt bytes in, and a memory-mapped write must not later be taken for damage.
-            _ => Box::pin(self.compare(parent, found, old, 0, Duration::MAX)).await,
+            Box::pin(compare(self.backup, parent, file, old_entry, CompareExtent::WholeFile)).await
         };
-        let (offset, finding) = match (&compared, suspect) {
-            // The file was written during the comparison.
-            (Some(_), _) if !is_unmodified(found.read_path(), &found.metadata) => return RecheckResult::Inconclusive,
-            (Some(ChunkComparison::SameUntil(end)), _) if *end == old.size && !is_untouched => {
-                return RecheckResult::Same;
-            }
-            (Some(ChunkComparison::SameUntil(_)), _) | (None, None) => return RecheckResult::Inconclusive,
+        let Some(compared) = compared else {
             // A suspect that could not be compared stays a suspect.
-            (None, Some(offset)) => (offset, RecheckResult::Inconclusive),
-            (Some(ChunkComparison::BadSector(offset)), _) => (*offset, RecheckResult::Damaged),
-            (Some(ChunkComparison::Differs { offset, local }), _) => {
-                (*offset, Box::pin(self.download_and_classify(parent, found, old, *offset, local)).await)
+            if let Some(offset) = suspect_offset {
+                self.record_suspect(file, offset);
             }
+            return RecheckResult::Inconclusive;
         };
-        if let (RecheckResult::Damaged, Some(compared)) = (finding, &compared) {
-            self.record_damage(found, old, compared);
-        } else if self.record.suspects.len() < MAX_SUSPECTS {
-            self.record.suspects.insert(name.into(), offset);
-        }
-        finding
+        self.interpret(parent, file, old_entry, &compared, is_skipped).await
     }
 
-    /// Compares a file that is about to be stored again because the cluster has lost its `old` version. A copy of the
-    /// vault may still have that version, so a difference is reported as `Altered`, which makes retention keep both.
-    pub(super) async fn examine_lost(&self, parent: &Reader, found: &WalkEntry, old: &Entry) -> RecheckResult {
-        if Attributes::changed_while_read(old).is_some() || self.is_costly(found) {
+    /// Turns a comparison into a result, and remembers a file that differs. `is_skipped` means that the backup keeps
+    /// the `old_entry` entry unless there is a difference.
+    async fn interpret(
+        &mut self,
+        parent: &Reader,
+        file: &WalkEntry,
+        old_entry: &Entry,
+        compared: &ChunkComparison,
+        is_skipped: bool,
+    ) -> RecheckResult {
+        if !is_unmodified(file.read_path(), &file.metadata) {
+            // The file was written during the comparison.
             return RecheckResult::Inconclusive;
         }
-        match self.compare(parent, found, old, 0, Duration::MAX).await {
+        let (offset, result) = match compared {
+            ChunkComparison::SameUntil(end) if *end == old_entry.size && !is_skipped => return RecheckResult::Same,
+            ChunkComparison::SameUntil(_) => return RecheckResult::Inconclusive,
+            ChunkComparison::BadSector(offset) => (*offset, RecheckResult::Damaged),
+            ChunkComparison::Differs { offset, local } => {
+                (*offset, Box::pin(self.download_and_classify(parent, file, old_entry, *offset, local)).await)
+            }
+        };
+        if result == RecheckResult::Damaged {
+            self.record_damage(file, old_entry, compared);
+        } else {
+            self.record_suspect(file, offset);
+        }
+        result
+    }
+
+    /// Makes the next backup compare a file at this offset.
+    fn record_suspect(&mut self, file: &WalkEntry, offset: u64) {
+        if self.record.suspects.len() < MAX_SUSPECTS {
+            self.record.suspects.insert(String::from_utf8_lossy(&file.key).into(), offset);
+        }
+    }
+
+    /// Compares a file that is about to be stored again because the cluster has lost its `old_entry` version. A copy of
+    /// the vault may still have that version, so a difference is reported as `Altered`, which makes retention keep
+    /// both.
+    pub(super) async fn recheck_lost(&self, parent: &Reader, file: &WalkEntry, old_entry: &Entry) -> RecheckResult {
+        if Attributes::changed_while_read(old_entry).is_some() || self.is_costly_to_compare(file) {
+            return RecheckResult::Inconclusive;
+        }
+        match compare(self.backup, parent, file, old_entry, CompareExtent::WholeFile).await {
             Some(ChunkComparison::Differs { .. }) => RecheckResult::Altered,
             _ => RecheckResult::Inconclusive,
         }
     }
 
-    /// Returns whether the backup would keep the `old` entry, unless a comparison finds a difference.
-    fn is_skipped_as_unchanged(&self, found: &WalkEntry, old: &Entry) -> bool {
-        !self.backup.options.reread && attributes_if_unchanged(old, found).is_some()
+    /// Returns whether the backup would keep the `old_entry` entry, unless a comparison finds a difference.
+    fn is_skipped_as_unchanged(&self, file: &WalkEntry, old_entry: &Entry) -> bool {
+        !self.backup.options.reread && attributes_if_unchanged(old_entry, file).is_some()
     }
 
-    /// Returns whether the file was settled when its `old` version was read.
-    fn was_settled(&self, old: &Entry) -> bool {
-        !u64::try_from(old.mtime_ns / 1_000_000)
-            .is_ok_and(|ms| self.record.unsettled_ms.iter().any(|span| span.contains(&ms)))
+    /// Returns whether the file was settled when its `old_entry` version was read.
+    fn was_settled(&self, old_entry: &Entry) -> bool {
+        let Ok(mtime_ms) = u64::try_from(old_entry.mtime_ns / 1_000_000) else { return true };
+        !self.record.unsettled_ms.iter().any(|period| period.contains(&mtime_ms))
     }
 
-    fn is_in_cloud(&self, found: &WalkEntry) -> bool {
-        self.backup.source.filter.disks.kind_containing(&found.path) == Some(DiskKind::Cloud)
+    fn is_in_cloud(&self, file: &WalkEntry) -> bool {
+        self.backup.source.filter.disks.kind_containing(&file.path) == Some(DiskKind::Cloud)
     }
 
     /// Returns whether comparing the whole file would download it from a cloud, or would hash large holes.
-    fn is_costly(&self, found: &WalkEntry) -> bool {
-        self.is_in_cloud(found) || found.size().saturating_sub(allocated_len(&found.metadata)) > HOLES_LIMIT
+    fn is_costly_to_compare(&self, file: &WalkEntry) -> bool {
+        self.is_in_cloud(file) || file.size().saturating_sub(allocated_len(&file.metadata)) > HOLES_LIMIT
     }
 
-    /// Returns what the metadata reveals about writes since the `old` version was stored.
-    fn write_trace(&self, found: &WalkEntry, old: &Entry) -> WriteEvidence {
+    /// Returns what the metadata reveals about writes since the `old_entry` version was stored.
+    fn write_evidence(&self, file: &WalkEntry, old_entry: &Entry) -> WriteEvidence {
         // A program that preserves the modification time may have written since the walk examined the file.
-        let is_untouched = attributes_if_unchanged(old, found).is_some()
-            && lstat(found.read_path()).is_ok_and(|now| ctime_and_inode(&now) == ctime_and_inode(&found.metadata));
-        let old_owner = Attributes::of(old).ok().and_then(|attributes| attributes.owner);
-        let has_new_owner = old_owner.is_some() && old_owner != found.metadata.owner();
-        if has_new_owner || old.mode != found.metadata.mode() & 0o7777 {
+        let is_untouched = attributes_if_unchanged(old_entry, file).is_some()
+            && lstat(file.read_path()).is_ok_and(|now| ctime_and_inode(&now) == ctime_and_inode(&file.metadata));
+        let old_owner = Attributes::of(old_entry).ok().and_then(|attributes| attributes.owner);
+        let has_new_owner = old_owner.is_some() && old_owner != file.metadata.owner();
+        // A simulation test may override what the real file system can do.
+        let ctime_shows_writes =
+            || simulated::has_reliable_ctime(file.read_path()).unwrap_or_else(|| has_reliable_ctime(file.read_path()));
+        if has_new_owner || old_entry.mode != file.metadata.mode() & 0o7777 {
+            // A `chown` or `chmod` sets the change time too, and so hides whether there was also a write.
             WriteEvidence::Unknown
-        } else if !is_untouched || !self.was_settled(old) {
+        } else if !is_untouched || !self.was_settled(old_entry) {
             WriteEvidence::Likely
-        } else if simulated::has_reliable_ctime(found.read_path())
-            .unwrap_or_else(|| has_reliable_ctime(found.read_path()))
-            && !self.is_costly(found)
-        {
+        } else if ctime_shows_writes() && !self.is_costly_to_compare(file) {
             WriteEvidence::RuledOut
         } else {
             WriteEvidence::Unknown
@@ -362,105 +369,69 @@ impl<'a> Rechecker<'a> {
     async fn download_and_classify(
         &self,
         parent: &Reader,
-        found: &WalkEntry,
-        old: &Entry,
+        file: &WalkEntry,
+        old_entry: &Entry,
         offset: u64,
         local: &[u8],
     ) -> RecheckResult {
-        match StoredChunk::read(parent, old, offset, local.len()).await {
-            Ok(stored) => Self::classify_chunk(self.write_trace(found, old), found, old, &stored, local),
+        match StoredChunk::read(parent, old_entry, offset, local.len()).await {
+            Ok(stored) => Self::classify_chunk(self.write_evidence(file, old_entry), file, old_entry, &stored, local),
             // The stored chunk may only be on offline nodes. The file remains a suspect.
-            Err(error) if !is_loss(&error) && self.is_skipped_as_unchanged(found, old) => RecheckResult::Inconclusive,
+            Err(error) if !is_loss(&error) && self.is_skipped_as_unchanged(file, old_entry) => {
+                RecheckResult::Inconclusive
+            }
             Err(_) => RecheckResult::Altered,
         }
     }
 
-    /// Classifies the difference between a `stored` chunk of the `old` version and the `local` bytes.
+    /// Classifies the difference between a `stored` chunk of the `old_entry` version and the `local` bytes.
     fn classify_chunk(
-        trace: WriteEvidence,
-        found: &WalkEntry,
-        old: &Entry,
+        evidence: WriteEvidence,
+        file: &WalkEntry,
+        old_entry: &Entry,
         stored: &StoredChunk,
         local: &[u8],
     ) -> RecheckResult {
         // The stored version is marked as altered, so it may be the damaged one, and the user may have put the intact
         // one back.
-        if trace != WriteEvidence::RuledOut && Provenance::of(old).altered_ns == Some(old.mtime_ns) {
+        if evidence != WriteEvidence::RuledOut && Provenance::of(old_entry).altered_ns == Some(old_entry.mtime_ns) {
             return RecheckResult::Altered;
         }
-        classify_difference(trace, stored.looks_like_damage(local), &found.key)
+        classify_difference(evidence, stored.looks_like_damage(local), &file.key)
     }
 
-    fn round(&mut self, is_likely: bool) -> &mut RecheckRound {
-        if is_likely { &mut self.record.likely } else { &mut self.record.others }
+    fn round(&mut self, kind: RoundKind) -> &mut RecheckRound {
+        match kind {
+            RoundKind::Frequent => &mut self.record.frequent_round,
+            RoundKind::Monthly => &mut self.record.monthly_round,
+        }
     }
 
     /// Compares a file if its round has reached it and has time left.
-    async fn compare_if_due(&mut self, parent: &Reader, found: &WalkEntry, old: &Entry) -> Option<ChunkComparison> {
+    async fn compare_if_due(
+        &mut self,
+        parent: &Reader,
+        file: &WalkEntry,
+        old_entry: &Entry,
+    ) -> Option<ChunkComparison> {
         // File systems that renumber their inodes at each mount, such as FAT, have no usable change time either.
-        let hides_writes =
-            *self.hides_writes.entry(found.metadata.dev()).or_insert_with(|| renumbers(found.read_path()));
-        let is_likely = hides_writes && !is_precious(path::name(&found.key));
-        let from = self.round(is_likely).due(&found.key)?;
-        if self.is_in_cloud(found) {
+        let hides_writes = *self.hides_writes.entry(file.metadata.dev()).or_insert_with(|| renumbers(file.read_path()));
+        let kind =
+            if hides_writes && !is_precious(path::name(&file.key)) { RoundKind::Frequent } else { RoundKind::Monthly };
+        let start = self.round(kind).due_offset(&file.key)?;
+        if self.is_in_cloud(file) {
             return None;
         }
         let started_at = Instant::now();
-        let time_left = self.round(is_likely).time_left;
-        let compared = Box::pin(self.compare(parent, found, old, from, time_left)).await;
-        let offset = if let Some(ChunkComparison::SameUntil(end)) = compared { end } else { old.size };
-        let round = self.round(is_likely);
+        let time_left = self.round(kind).time_left;
+        let extent = CompareExtent::Timed { start, time_limit: time_left };
+        let compared = Box::pin(compare(self.backup, parent, file, old_entry, extent)).await;
+        let offset = if let Some(ChunkComparison::SameUntil(end)) = compared { end } else { old_entry.size };
+        let round = self.round(kind);
         round.time_left = time_left.saturating_sub(started_at.elapsed());
-        round.next = Some(RoundPosition { key: found.key.clone(), offset });
+        round.next = Some(RoundPosition { key: file.key.clone(), offset });
         compared
     }
-
-    /// Compares the chunk at the offset `from`, and the following ones for up to `time`. So `Duration::ZERO` compares
-    /// one chunk, and `Duration::MAX` the rest of the file. Returns `None` if either side cannot be read now.
-    async fn compare(
-        &self,
-        parent: &Reader,
-        found: &WalkEntry,
-        old: &Entry,
-        from: u64,
-        time: Duration,
-    ) -> Option<ChunkComparison> {
-        let started_at = Instant::now();
-        let mut file = open(found.read_path()).ok()?;
-        let mut offset = from.min(old.size);
-        let mut pieces = FileParts::new(old, offset..old.size);
-        let mut local = Vec::new();
-        while let Some(piece) = pieces.next(parent, parent.keys()).await.ok()? {
-            match &piece {
-                FilePart::Inline(bytes) => local.resize(bytes.len(), 0),
-                FilePart::Chunk { chunk, from, .. } => {
-                    // Go back to the start of the chunk, since only whole chunks can be hashed.
-                    offset = offset.checked_sub(*from as u64)?;
-                    local.resize(usize::try_from(chunk.size).ok().filter(|len| *len <= CHUNK_MAX)?, 0);
-                }
-            }
-            if let Err(error) = file.seek_to(offset).and_then(|()| file.read_exact(&mut local)) {
-                return is_bad_sector(&error).then_some(ChunkComparison::BadSector(offset));
-            }
-            let is_same = match &piece {
-                FilePart::Inline(bytes) => *bytes == local,
-                FilePart::Chunk { chunk, .. } => chunk.id == seal::chunk_id(parent.keys(), &local),
-            };
-            if !is_same {
-                return Some(ChunkComparison::Differs { offset, local });
-            }
-            offset += local.len() as u64;
-            if started_at.elapsed() >= time || self.backup.stop.load(Ordering::Relaxed) {
-                break;
-            }
-            tokio::task::yield_now().await;
-        }
-        Some(ChunkComparison::SameUntil(offset))
-    }
-}
-
-fn is_bad_sector(error: &io::Error) -> bool {
-    error.raw_os_error() == Some(BAD_SECTOR)
 }
 
 #[cfg(test)]
@@ -471,19 +442,19 @@ mod tests {
     fn a_round_resumes_where_its_time_ran_out_and_then_waits_for_its_interval() {
         let mut round = RecheckRound::default();
         round.begin_slice(ROUND_INTERVAL_MS, ROUND_INTERVAL_MS);
-        assert_eq!(round.due(b"a"), Some(0));
+        assert_eq!(round.due_offset(b"a"), Some(0));
         round.next = Some(RoundPosition { key: b"b".into(), offset: 7 });
         round.time_left = Duration::ZERO;
-        assert_eq!(round.due(b"c"), None);
+        assert_eq!(round.due_offset(b"c"), None);
         round.end_slice(true);
         for is_complete in [false, true] {
             round.begin_slice(ROUND_INTERVAL_MS, ROUND_INTERVAL_MS + SLICE_INTERVAL_MS);
-            assert_eq!([b"a", b"b", b"c"].map(|key| round.due(key)), [None, Some(7), Some(0)]);
+            assert_eq!([b"a", b"b", b"c"].map(|key| round.due_offset(key)), [None, Some(7), Some(0)]);
             round.end_slice(is_complete);
         }
-        for (early_ms, due) in [(1, None), (0, Some(0))] {
+        for (early_ms, due_offset) in [(1, None), (0, Some(0))] {
             round.begin_slice(ROUND_INTERVAL_MS, 2 * ROUND_INTERVAL_MS - early_ms);
-            assert_eq!(round.due(b"a"), due);
+            assert_eq!(round.due_offset(b"a"), due_offset);
         }
     }
 }

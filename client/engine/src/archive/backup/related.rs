@@ -9,7 +9,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::moves::MoveSource;
-use super::parent::{has_same_source, was_mount_point};
+use super::parent::has_same_source;
+use super::parent_scan::was_mount_point;
 use super::stat::attributes_if_unchanged;
 use crate::archive::walk::{WalkEntry, key_of};
 use crate::local::disks;
@@ -26,10 +27,10 @@ const MAX_RELATED_SNAPSHOTS: usize = 8;
 #[derive(Default)]
 pub(super) struct RelatedSnapshots {
     /// Newest first.
-    others: Vec<RelatedSnapshot>,
+    related: Vec<RelatedSnapshot>,
     /// This computer's last complete snapshot, whatever its paths. A disk may have had another mount point then.
-    last: Option<Reader>,
-    /// The snapshots that are searched for moved files: the parent, and `last` if that is a different one.
+    last_own_backup: Option<Reader>,
+    /// The snapshots that are searched for moved files: the parent, and `last_own_backup` if that is a different one.
     move_sources: Vec<MoveSource>,
 }
 
@@ -43,65 +44,124 @@ struct RelatedSnapshot {
     only_for: Option<Vec<u8>>,
 }
 
+/// Returns the related snapshots, newest first: the newest complete and the newest incomplete one of each set of paths
+/// that overlaps the new snapshot's. Only those count that were made since this backup last completed.
+fn find_overlapping<'s>(
+    session: &Session,
+    snapshots: &'s [ListedSnapshot],
+    new_snapshot: &Snapshot,
+    now_ms: u64,
+) -> Vec<&'s Snapshot> {
+    let overlaps =
+        |path: &Bytes| new_snapshot.paths.iter().any(|new_path| is_within(new_path, path) || is_within(path, new_path));
+    let mut seen_path_sets = BTreeSet::new();
+    let mut overlapping = Vec::new();
+    for listed in snapshots.iter().rev().filter(|listed| session.snapshot_list().trusts(listed)) {
+        let snapshot = &listed.snapshot;
+        let is_run_of_this_backup = has_same_source(snapshot, new_snapshot);
+        // A snapshot that is dated in the future was made with a wrong clock, and may not be the last.
+        let is_last_complete_run = is_run_of_this_backup && snapshot.complete && !snapshot.is_ahead(now_ms);
+        if is_last_complete_run || overlapping.len() == MAX_RELATED_SNAPSHOTS {
+            break;
+        }
+        let is_of_this_device =
+            snapshot.device.map_or(snapshot.host == new_snapshot.host, |device| device == session.device());
+        if is_run_of_this_backup || !is_of_this_device {
+            continue;
+        }
+        let is_newest_of_its_paths = seen_path_sets.insert((&snapshot.paths, snapshot.complete));
+        if is_newest_of_its_paths && snapshot.paths.iter().any(overlaps) {
+            overlapping.push(snapshot);
+        }
+    }
+    overlapping
+}
+
+/// Returns the snapshots of the computer that this one has replaced. After a recovery, only they have the folders whose
+/// disks were not connected here yet.
+fn find_inherited(session: &Session, state: &State, snapshots: &[ListedSnapshot]) -> Vec<RelatedSnapshot> {
+    let disks_by_folder = disks::known_disks(session.folder()).0;
+    let mut inherited = Vec::new();
+    for (folder, disk) in disks_by_folder {
+        let Some(listed) = snapshots.iter().find(|listed| Some(&listed.id) == disk.predecessor_snapshot.as_ref())
+        else {
+            continue;
+        };
+        let is_folder = true;
+        inherited.push(RelatedSnapshot {
+            tree: listed.snapshot.files.clone(),
+            reader: open_reader(session, state, &listed.snapshot),
+            outranks_parent: false,
+            only_for: Some(key_of(&folder, is_folder)),
+        });
+    }
+    inherited
+}
+
+/// Returns this computer's last complete backup, whatever its paths.
+fn find_last_own_backup<'s>(
+    session: &Session,
+    snapshots: &'s [ListedSnapshot],
+    new_snapshot: &Snapshot,
+) -> Option<&'s Snapshot> {
+    let is_own_backup = |snapshot: &Snapshot| {
+        snapshot.complete && snapshot.is_of_same_computer(new_snapshot) && !snapshot.is_of_live_files()
+    };
+    let listed =
+        snapshots.iter().rfind(|listed| session.snapshot_list().trusts(listed) && is_own_backup(&listed.snapshot))?;
+    Some(&listed.snapshot)
+}
+
+fn open_reader(session: &Session, state: &State, snapshot: &Snapshot) -> Reader {
+    session.reader(&state.at(snapshot)).with_catalog()
+}
+
+/// Returns whether a folder has any entry in the snapshot that `reader` reads.
+async fn has_entries(reader: &Reader, folder: &[u8]) -> bool {
+    let Ok(mut listing) = reader.list(folder) else { return false };
+    matches!(listing.next().await, Ok(Some(_)))
+}
+
 impl RelatedSnapshots {
-    /// Selects the newest snapshot of each set of paths, among those made since this backup last completed. `snapshots`
-    /// must be sorted by time, and `header` is the new snapshot's metadata.
+    /// Selects the snapshots that the backup of `new_snapshot` consults. `snapshots` must be sorted by time.
     pub(super) fn select(
         session: &Session,
         state: &State,
         snapshots: &[ListedSnapshot],
-        header: &Snapshot,
+        new_snapshot: &Snapshot,
         parent: &Snapshot,
     ) -> Self {
-        let overlaps = |path: &Bytes| header.paths.iter().any(|own| is_within(own, path) || is_within(path, own));
-        let mut lists = BTreeSet::new();
         let now_ms = session.now_ms();
-        let related = snapshots
-            .iter()
-            .rev()
-            .filter(|listed| session.snapshot_list().trusts(listed))
-            .map(|listed| &listed.snapshot)
-            .take_while(|other| !(other.complete && has_same_source(other, header) && !other.is_ahead(now_ms)))
-            .filter(|other| {
-                !has_same_source(other, header)
-                    && other.device.map_or(other.host == header.host, |device| device == session.device())
-            })
-            .filter(|other| lists.insert((&other.paths, other.complete)) && other.paths.iter().any(overlaps));
-        let other = |other: &Snapshot| RelatedSnapshot {
-            tree: other.files.clone(),
-            reader: session.reader(&state.at(other)).with_catalog(),
-            outranks_parent: other.complete && other.made_ms(now_ms) > parent.made_ms(now_ms),
-            only_for: None,
-        };
-        // After a recovery, only the old computer's snapshot has the folders whose disks were not connected here yet.
-        let inherited = disks::known_disks(session.folder()).0.into_iter().filter_map(|(folder, disk)| {
-            let listed = snapshots.iter().find(|listed| Some(&listed.id) == disk.predecessor_snapshot.as_ref())?;
-            Some(RelatedSnapshot {
-                outranks_parent: false,
-                only_for: Some(key_of(&folder, true)),
-                ..other(&listed.snapshot)
-            })
-        });
-        let is_own_backup = |it: &Snapshot| it.complete && it.is_of_same_computer(header) && !it.is_of_live_files();
-        let last =
-            snapshots.iter().rfind(|listed| session.snapshot_list().trusts(listed) && is_own_backup(&listed.snapshot));
-        let searched = [parent].into_iter().chain(last.map(|last| &last.snapshot).filter(|last| *last != parent));
-        let source = |it: &Snapshot| MoveSource::new(other(it).reader, it.made_ms(now_ms).saturating_add(it.took_ms));
-        Self {
-            move_sources: searched.filter(|snapshot| snapshot.files.is_some()).map(source).collect(),
-            others: related.take(MAX_RELATED_SNAPSHOTS).map(other).chain(inherited).collect(),
-            last: last.map(|last| other(&last.snapshot).reader),
+        let mut related = Vec::new();
+        for snapshot in find_overlapping(session, snapshots, new_snapshot, now_ms) {
+            related.push(RelatedSnapshot {
+                tree: snapshot.files.clone(),
+                reader: open_reader(session, state, snapshot),
+                outranks_parent: snapshot.complete && snapshot.made_ms(now_ms) > parent.made_ms(now_ms),
+                only_for: None,
+            });
         }
+        related.extend(find_inherited(session, state, snapshots));
+
+        let last_backup = find_last_own_backup(session, snapshots, new_snapshot);
+        let mut move_sources = Vec::new();
+        for snapshot in [parent].into_iter().chain(last_backup.filter(|backup| *backup != parent)) {
+            if snapshot.files.is_some() {
+                let ended_ms = snapshot.made_ms(now_ms).saturating_add(snapshot.took_ms);
+                move_sources.push(MoveSource::new(open_reader(session, state, snapshot), ended_ms));
+            }
+        }
+        Self { related, move_sources, last_own_backup: last_backup.map(|backup| open_reader(session, state, backup)) }
     }
 
-    pub(super) fn last(&self) -> Option<&Reader> {
-        self.last.as_ref()
+    pub(super) fn last_own_backup(&self) -> Option<&Reader> {
+        self.last_own_backup.as_ref()
     }
 
     /// Returns the entry that a moved file probably had, judging by its metadata, and the reader of that snapshot.
-    pub(super) async fn find_moved(&mut self, found: &WalkEntry, now_ms: u64) -> Option<(Reader, Entry)> {
+    pub(super) async fn find_moved(&mut self, file: &WalkEntry, now_ms: u64) -> Option<(Reader, Entry)> {
         for source in &mut self.move_sources {
-            if let Some(entry) = source.find_former_entry(found, now_ms).await {
+            if let Some(entry) = source.find_former_entry(file, now_ms).await {
                 return Some((source.reader.clone(), entry));
             }
         }
@@ -110,21 +170,21 @@ impl RelatedSnapshots {
 
     /// Returns the roots of the related snapshots' trees.
     pub(super) fn trees(&self) -> impl Iterator<Item = Root> {
-        self.others.iter().map(|other| other.tree.clone())
+        self.related.iter().map(|snapshot| snapshot.tree.clone())
     }
 
     /// Finds an entry that has the file's current content, judging by its metadata. A snapshot that cannot be read is
     /// dropped from the list.
-    pub(super) async fn find_unchanged(&mut self, found: &WalkEntry) -> Option<Entry> {
-        for (number, RelatedSnapshot { reader, .. }) in
-            self.others.iter().enumerate().filter(|(_, it)| it.only_for.is_none())
+    pub(super) async fn find_unchanged(&mut self, file: &WalkEntry) -> Option<Entry> {
+        for (index, RelatedSnapshot { reader, .. }) in
+            self.related.iter().enumerate().filter(|(_, snapshot)| snapshot.only_for.is_none())
         {
-            match reader.get(&found.key).await {
-                Ok(Some(entry)) if attributes_if_unchanged(&entry, found).is_some() => return Some(entry),
+            match reader.get(&file.key).await {
+                Ok(Some(entry)) if attributes_if_unchanged(&entry, file).is_some() => return Some(entry),
                 Ok(_) => {}
                 Err(error) => {
                     tracing::debug!(%error, "another snapshot cannot be read: its files are read from the disk");
-                    self.others.remove(number);
+                    self.related.remove(index);
                     break;
                 }
             }
@@ -135,12 +195,13 @@ impl RelatedSnapshots {
     /// Returns the snapshots whose version of a path takes priority over the parent's, the newest first. Unless the
     /// path `is_in_parent`, older and incomplete snapshots count too.
     pub(super) fn preferred_readers(&self, key: &[u8], is_in_parent: bool) -> Vec<&Reader> {
-        let all = self.others.iter().filter(|other| other.only_for.as_ref().is_none_or(|folder| folder == key));
-        all.filter(|other| other.outranks_parent || !is_in_parent).map(|other| &other.reader).collect()
+        let usable =
+            self.related.iter().filter(|snapshot| snapshot.only_for.as_ref().is_none_or(|folder| folder == key));
+        usable.filter(|snapshot| snapshot.outranks_parent || !is_in_parent).map(|snapshot| &snapshot.reader).collect()
     }
 
     /// Returns the first of the `preferred_readers` that has this key, with its entry.
-    pub(super) async fn newest(&self, key: &[u8], is_in_parent: bool) -> Option<(&Reader, Entry)> {
+    pub(super) async fn preferred_version(&self, key: &[u8], is_in_parent: bool) -> Option<(&Reader, Entry)> {
         for reader in self.preferred_readers(key, is_in_parent) {
             if let Ok(Some(entry)) = reader.get(key).await {
                 return Some((reader, entry));
@@ -149,26 +210,39 @@ impl RelatedSnapshots {
         None
     }
 
-    /// Returns the non-empty mount points below a folder, in the newest related snapshot that has the folder.
-    pub(super) async fn mount_points(&self, folder: &[u8]) -> Vec<Bytes> {
-        let Some((reader, _)) = self.newest(folder, false).await else { return Vec::new() };
-        let mut scan = reader.scan(Bytes::copy_from_slice(folder));
-        let mut last = None::<Bytes>;
-        let mut all = Vec::new();
-        while let Ok(Some((key, entry))) = scan.next().await {
-            // A mount point is not empty if the entry after it lies inside it.
-            all.extend(last.filter(|above| key.starts_with(above)));
-            last = was_mount_point(&entry).then_some(key);
-        }
-        all
+    /// Returns the newest version of a path that the parent lacks, with the reader of its snapshot.
+    pub(super) async fn newest_version(&self, key: &[u8]) -> Option<(&Reader, Entry)> {
+        let is_in_parent = false;
+        self.preferred_version(key, is_in_parent).await
     }
 
-    /// Returns whether a folder has files in the newest related snapshot that has it. With `must_be_mount_point`, the
-    /// folder must also have been a mount point.
-    pub(super) async fn had_files(&self, folder: &[u8], is_in_parent: bool, must_be_mount_point: bool) -> bool {
-        let newest =
-            self.newest(folder, is_in_parent).await.filter(|(_, entry)| !must_be_mount_point || was_mount_point(entry));
-        let Some(Ok(mut listing)) = newest.map(|(reader, _)| reader.list(folder)) else { return false };
-        matches!(listing.next().await, Ok(Some(_)))
+    /// Returns the non-empty mount points below a folder, in the newest related snapshot that has the folder.
+    pub(super) async fn mount_points(&self, folder: &[u8]) -> Vec<Bytes> {
+        let Some((reader, _)) = self.newest_version(folder).await else { return Vec::new() };
+        let mut scan = reader.scan(Bytes::copy_from_slice(folder));
+        let mut preceding_mount_point = None::<Bytes>;
+        let mut mount_points = Vec::new();
+        while let Ok(Some((key, entry))) = scan.next().await {
+            // A mount point is not empty if the entry after it lies inside it.
+            if let Some(mount_point) = preceding_mount_point
+                && key.starts_with(&mount_point)
+            {
+                mount_points.push(mount_point);
+            }
+            preceding_mount_point = was_mount_point(&entry).then_some(key);
+        }
+        mount_points
+    }
+
+    /// Returns whether the preferred version of a folder has files.
+    pub(super) async fn had_files(&self, folder: &[u8], is_in_parent: bool) -> bool {
+        let Some((reader, _)) = self.preferred_version(folder, is_in_parent).await else { return false };
+        has_entries(reader, folder).await
+    }
+
+    /// Returns whether the preferred version of a folder is a mount point with files.
+    pub(super) async fn had_mounted_files(&self, folder: &[u8], is_in_parent: bool) -> bool {
+        let Some((reader, entry)) = self.preferred_version(folder, is_in_parent).await else { return false };
+        was_mount_point(&entry) && has_entries(reader, folder).await
     }
 }

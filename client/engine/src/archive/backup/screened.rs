@@ -32,7 +32,7 @@ fn since_ms(session: &Session) -> Option<u64> {
 ///
 /// A file that the user names explicitly is not searched. If it lies inside a backed-up folder, the next backup of that
 /// folder may not name it and must then search it. So such a backup clears the record.
-pub(super) fn begin(session: &Session, source: &Source<'_>) {
+pub(super) fn record_search_start(session: &Session, source: &Source<'_>) {
     let contents = if source.filter.nested.iter().any(|path| path.is_file()) {
         String::new()
     } else if since_ms(session).is_some() {
@@ -46,6 +46,6 @@ pub(super) fn begin(session: &Session, source: &Source<'_>) {
 }
 
 /// Returns whether all files of a snapshot have been searched for secrets.
-pub(super) fn is_screened(session: &Session, snapshot: &Snapshot) -> bool {
+pub(super) fn was_searched_for_secrets(session: &Session, snapshot: &Snapshot) -> bool {
     snapshot.complete && since_ms(session).is_some_and(|since_ms| snapshot.time_ms >= since_ms)
 }

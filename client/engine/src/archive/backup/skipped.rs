@@ -26,7 +26,7 @@ pub(super) struct SkippedFiles {
     /// The files that this backup has found locked.
     locked: BTreeSet<String>,
     /// The number of files whose contents exist only in a cloud service.
-    pub(super) placeholders: u64,
+    pub(super) placeholder_count: u64,
 }
 
 impl SkippedFiles {
@@ -34,11 +34,11 @@ impl SkippedFiles {
     pub(super) fn load(vault: &Path, paths: &[Bytes]) -> Self {
         let list = vault.join(format!("in-use-{}.txt", &blake3::hash(&paths.join(&0)).to_hex()[..16]));
         let previously_locked = fs::read_to_string(&list).unwrap_or_default().lines().map(String::from).collect();
-        Self { list, previously_locked, locked: BTreeSet::new(), placeholders: 0 }
+        Self { list, previously_locked, locked: BTreeSet::new(), placeholder_count: 0 }
     }
 
     /// Records a locked file, and returns whether the previous backup found it locked too.
-    pub(super) fn is_locked_again(&mut self, path: &Path) -> bool {
+    pub(super) fn record_locked(&mut self, path: &Path) -> bool {
         let name = human::name(path.as_os_str().as_bytes());
         self.locked.len() < MAX_LOCKED_FILES
             && self.locked.insert(name.clone())
@@ -47,18 +47,18 @@ impl SkippedFiles {
 
     /// Saves the list of locked files, and reports the counts.
     pub(super) fn finish(&self, reporter: &dyn Reporter) {
-        let Self { list, previously_locked, locked, placeholders } = self;
+        let Self { list, previously_locked, locked, placeholder_count } = self;
         if locked != previously_locked
             && let Err(error) =
-                durable::replace(list, String::from_iter(locked.iter().flat_map(|it| [it, "\n"])).as_bytes())
+                durable::replace(list, String::from_iter(locked.iter().flat_map(|name| [name, "\n"])).as_bytes())
         {
             tracing::warn!(%error, "cannot note which files were in use");
         }
         if let files @ 1.. = locked.intersection(previously_locked).count() as u64 {
             reporter.report(Event::StillInUse { files, list });
         }
-        if *placeholders > 0 {
-            reporter.report(Event::Placeholders(*placeholders));
+        if *placeholder_count > 0 {
+            reporter.report(Event::Placeholders(*placeholder_count));
         }
     }
 }
@@ -72,7 +72,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let night = |locked: &[&str]| {
             let mut skipped = SkippedFiles::load(folder.path(), &[]);
-            let known = Vec::from_iter(locked.iter().map(|name| skipped.is_locked_again(name.as_ref())));
+            let known = Vec::from_iter(locked.iter().map(|name| skipped.record_locked(name.as_ref())));
             skipped.finish(&|_: Event<'_>| {});
             known
         };

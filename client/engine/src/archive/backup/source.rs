@@ -1,6 +1,7 @@
 //! The input of a backup: local files and folders with their exclusions, or one stream.
 //!
-//! A *named* path is one that the user gave explicitly. The outermost named paths are the *roots* of the walk.
+//! A *named* path is one that the user gave explicitly. The outermost named paths are the *roots* of the walk. A *key*
+//! is a path in the form in which a snapshot's tree stores and sorts it.
 
 use std::collections::HashSet;
 use std::fs;
@@ -33,7 +34,7 @@ const MAX_RECORDED_PATH_BYTES: usize = 8 << 10;
 pub struct Source<'a> {
     pub(super) roots: Vec<PathBuf>,
     /// Named paths that cannot be read.
-    pub(super) missing: Vec<UnreadablePath>,
+    pub(super) unreadable: Vec<UnreadablePath>,
     /// If set, there are no roots.
     pub(super) stream: Option<OpenStream<'a>>,
     /// The paths that the snapshot records.
@@ -47,11 +48,11 @@ impl<'a> Source<'a> {
     /// Creates a source of local files and folders. Fails if none of them can be read.
     pub fn files(paths: &[PathBuf]) -> Result<Self, StoreError> {
         let disks = MountedDisks::now();
-        let NamedPaths { roots, nested, missing } = roots(paths, &disks)?;
-        let all = roots.iter().chain(missing.iter().map(|missing| &missing.path));
-        let paths = recorded_paths(all.map(PathBuf::as_path).collect());
+        let NamedPaths { roots, nested, unreadable } = classify_named_paths(paths, &disks)?;
+        let named_paths = roots.iter().chain(unreadable.iter().map(|unreadable| &unreadable.path));
+        let paths = recorded_paths(named_paths.map(PathBuf::as_path).collect());
         let filter = WalkFilter { roots: roots.iter().cloned().collect(), nested, disks, ..WalkFilter::default() };
-        Ok(Self { roots, missing, paths, filter, ..Self::default() })
+        Ok(Self { roots, unreadable, paths, filter, ..Self::default() })
     }
 
     /// Creates a source that stores a stream as the file `name`. Fails if that is not a valid path.
@@ -59,14 +60,17 @@ impl<'a> Source<'a> {
         Ok(Self { stream: Some(open), paths: vec![path::file(name)?], ..Self::default() })
     }
 
-    /// Sets what to exclude. If a pattern is ambiguous, this walks the folders to resolve it.
+    /// Sets what to exclude. If a pattern is ambiguous, that is, can be read in several ways, this walks the folders to
+    /// find out which reading matches something.
     pub fn excluding(mut self, patterns: Vec<Pattern>, excludes: Excludes) -> Result<Self, PatternError> {
-        self.filter.patterns = Patterns::new(patterns, &self.paths, false)?;
+        let ignores_case = false;
+        self.filter.patterns = Patterns::new(patterns, &self.paths, ignores_case)?;
         self.filter.excludes = excludes;
         if self.filter.patterns.are_ambiguous() {
-            let mut trial = self.walk();
-            trial.only_folders = true;
-            trial.for_each(drop);
+            // The walk is run only for its side effect: the patterns record which of their readings have matched.
+            let mut trial_walk = self.walk();
+            trial_walk.only_folders = true;
+            trial_walk.for_each(drop);
             self.filter.patterns.resolve();
             self.filter.patterns.drop_unlikely();
         }
@@ -84,15 +88,13 @@ impl<'a> Source<'a> {
     /// backup skips.
     #[must_use]
     pub fn omitted_mounts(&self) -> Vec<&Path> {
-        let WalkFilter { kinds, disks, nested, .. } = &self.filter;
-        let is_inside = |point: &&Path| self.roots.iter().any(|root| point.starts_with(root) && point != root);
-        let is_unnamed = |point: &&Path| !nested.contains(*point);
-        disks
-            .opt_in_mounts()
-            .filter(|_| kinds.contains(&PathKind::Mount))
-            .filter(is_inside)
-            .filter(is_unnamed)
-            .collect()
+        let WalkFilter { kinds: excluded_kinds, disks, nested, .. } = &self.filter;
+        if !excluded_kinds.contains(&PathKind::Mount) {
+            return Vec::new();
+        }
+        let is_inside_root = |mount: &Path| self.roots.iter().any(|root| mount.starts_with(root) && mount != root);
+        // An opt-in mount is backed up only if the user names it.
+        disks.opt_in_mounts().filter(|mount| is_inside_root(mount) && !nested.contains(*mount)).collect()
     }
 
     /// Returns the size of the excluded trash and cache folders in bytes, as far as it can be measured in about `time`.
@@ -101,19 +103,23 @@ impl<'a> Source<'a> {
         let started_at = std::time::Instant::now();
         let mut walk = self.walk();
         walk.only_folders = true;
+        // Half of the time is for finding the folders, and half for measuring them.
         walk.by_ref().take_while(|_| started_at.elapsed() < time / 2).for_each(drop);
-        let saved = walk.omitted.into_iter().filter(|(kind, _)| matches!(kind, PathKind::Trash | PathKind::Cache));
-        let folders = Vec::from_iter(saved.map(|(_, path)| path));
-        Self::files(&folders).map_or(0, |source| source.size_within(time / 2).0)
+        let excluded = walk.omitted.into_iter().filter(|(kind, _)| matches!(kind, PathKind::Trash | PathKind::Cache));
+        let folders = Vec::from_iter(excluded.map(|(_, path)| path));
+        let Ok(source) = Self::files(&folders) else { return 0 };
+        let (bytes, _is_complete) = source.size_within(time / 2);
+        bytes
     }
 
     /// Declares the disks at or below these paths gone for good. The new snapshot does not keep their files.
     #[must_use]
     pub fn without_disks(mut self, mount_points: &[PathBuf]) -> Self {
-        self.gone_disks = mount_points.iter().flat_map(|place| absolute(place)).collect();
-        self.missing = std::mem::take(&mut self.missing)
+        self.gone_disks = mount_points.iter().flat_map(|path| absolute(path)).collect();
+        // A named path that has gone with its disk is no longer an error.
+        self.unreadable = std::mem::take(&mut self.unreadable)
             .into_iter()
-            .filter(|missing| missing.error.kind() != ErrorKind::NotFound || self.expects_disk(&missing.path))
+            .filter(|unreadable| unreadable.error.kind() != ErrorKind::NotFound || self.expects_disk(&unreadable.path))
             .collect();
         self
     }
@@ -146,13 +152,13 @@ impl<'a> Source<'a> {
     }
 
     pub(super) fn links(&self) -> OutwardLinkFinder<'_> {
-        let named = self.roots.iter().chain(self.missing.iter().map(|missing| &missing.path));
+        let named = self.roots.iter().chain(self.unreadable.iter().map(|unreadable| &unreadable.path));
         OutwardLinkFinder::new(named.map(PathBuf::as_path).collect(), &self.filter.patterns)
     }
 
     /// Returns whether a disk that is missing at this path may come back.
-    pub(super) fn expects_disk(&self, place: &Path) -> bool {
-        !self.gone_disks.iter().any(|gone| place.starts_with(gone))
+    pub(super) fn expects_disk(&self, path: &Path) -> bool {
+        !self.gone_disks.iter().any(|gone_disk| path.starts_with(gone_disk))
     }
 
     /// Walks the files and returns their total size in bytes. A stream counts as 0.
@@ -187,85 +193,106 @@ struct NamedPaths {
     /// Those that lie inside a root.
     nested: HashSet<PathBuf>,
     /// Those that cannot be read.
-    missing: Vec<UnreadablePath>,
+    unreadable: Vec<UnreadablePath>,
+}
+
+/// A named path with its key. These sort as the snapshot's tree does.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct KeyedPath {
+    key: Vec<u8>,
+    path: PathBuf,
+}
+
+impl KeyedPath {
+    /// Returns whether `inner` is this path, or lies inside it.
+    fn contains(&self, inner: &Self) -> bool {
+        let is_folder = self.key.is_empty() || self.key.ends_with(b"/");
+        self.key == inner.key || (is_folder && inner.key.starts_with(&self.key))
+    }
 }
 
 /// Classifies the named paths. A named link also adds its target. Fails if none of the paths can be read.
-fn roots(paths: &[PathBuf], disks: &MountedDisks) -> Result<NamedPaths, StoreError> {
-    let mut keyed = Vec::new();
-    let mut missing = Vec::new();
+fn classify_named_paths(paths: &[PathBuf], disks: &MountedDisks) -> Result<NamedPaths, StoreError> {
+    let mut readable = Vec::new();
+    let mut unreadable = Vec::new();
     for path in paths {
-        if let Err(error) = add_root(path, disks, &mut keyed) {
-            missing.push(error);
+        if let Err(error) = add_named_path(path, disks, &mut readable) {
+            unreadable.push(error);
         }
     }
-    if keyed.is_empty()
-        && let Some(first) = missing.drain(..).next()
+    if readable.is_empty()
+        && let Some(first) = unreadable.drain(..).next()
     {
         return Err(StoreError::Unreadable(first.path, first.error));
     }
 
-    keyed.sort();
-    let mut roots = Vec::<(Vec<u8>, PathBuf)>::new();
+    readable.sort();
+    let mut roots = Vec::<KeyedPath>::new();
     let mut nested = HashSet::new();
-    for (key, path) in keyed {
-        let within = |(other, _): &(Vec<u8>, PathBuf)| {
-            *other == key || other.is_empty() || (other.ends_with(b"/") && key.starts_with(other))
-        };
+    for named in readable {
         // A folder's contents sort right after it.
-        if roots.last().is_some_and(within) {
-            nested.insert(path);
+        if roots.last().is_some_and(|root| root.contains(&named)) {
+            nested.insert(named.path);
         } else {
-            roots.push((key, path));
+            roots.push(named);
         }
     }
     // A path that is missing inside another root counts as deleted.
-    let named: HashSet<&Path> = roots.iter().map(|(_, root)| root.as_path()).collect();
-    missing.retain(|missing| !missing.path.ancestors().any(|above| named.contains(above)));
-    missing.sort_by(|left, right| left.path.cmp(&right.path));
-    missing.dedup_by(|left, right| left.path == right.path);
-    Ok(NamedPaths { roots: roots.into_iter().map(|(_, path)| path).collect(), nested, missing })
+    let root_paths: HashSet<&Path> = roots.iter().map(|root| root.path.as_path()).collect();
+    unreadable.retain(|named| !named.path.ancestors().any(|ancestor| root_paths.contains(ancestor)));
+    unreadable.sort_by(|left, right| left.path.cmp(&right.path));
+    unreadable.dedup_by(|left, right| left.path == right.path);
+    Ok(NamedPaths { roots: roots.into_iter().map(|root| root.path).collect(), nested, unreadable })
 }
 
-/// Resolves a named path, and adds it to `keyed` with its key, the form in which a snapshot's tree stores and sorts it.
-/// For a link, this adds the target too.
-fn add_root(path: &Path, disks: &MountedDisks, keyed: &mut Vec<(Vec<u8>, PathBuf)>) -> Result<(), UnreadablePath> {
-    // Adds a path, and returns whether it is a link.
-    let mut add = |path: PathBuf| match fs::symlink_metadata(&path) {
-        Ok(metadata) => {
-            keyed.push((key_of(&path, metadata.is_dir()), path));
-            Ok(metadata.is_symlink())
-        }
-        Err(error) => Err(UnreadablePath { path, error }),
-    };
-    // Resolve `..`, which no key may contain.
-    let parent = |path: &Path| path.parent().map(canonical).transpose();
+/// Adds a named path to `readable`. For a link, this adds the target too.
+fn add_named_path(path: &Path, disks: &MountedDisks, readable: &mut Vec<KeyedPath>) -> Result<(), UnreadablePath> {
+    let path = normalize(path, disks)?;
+    let metadata = metadata_of(&path)?;
+    readable.push(KeyedPath { key: key_of(&path, metadata.is_dir()), path: path.clone() });
+    if !metadata.is_symlink() {
+        return Ok(());
+    }
+    let target = link_target(&path)?;
+    // On Windows, the link may lead to a disk without a drive letter, which has no usable path.
+    if target.is_symlink() {
+        readable.pop();
+        return Err(UnreadablePath { path: target, error: std::io::Error::other("its disk needs a drive letter") });
+    }
+    readable.push(KeyedPath { key: key_of(&target, metadata_of(&target)?.is_dir()), path: target });
+    Ok(())
+}
+
+fn metadata_of(path: &Path) -> Result<fs::Metadata, UnreadablePath> {
+    fs::symlink_metadata(path).map_err(|error| UnreadablePath { path: path.into(), error })
+}
+
+/// Makes a path absolute, and resolves the links and `..` in its folders. If the path itself is a link, it stays one.
+fn normalize(path: &Path, disks: &MountedDisks) -> Result<PathBuf, UnreadablePath> {
     let absolute = std::path::absolute(path).map_err(|error| UnreadablePath { path: path.into(), error })?;
+    // Touching a path on an unresponsive network mount would block.
     if let Some(path) = disks.hung_target(&absolute) {
         return Err(UnreadablePath { path, error: unresponsive_error() });
     }
-    let absolute = match (parent(&absolute), absolute.file_name()) {
-        (Ok(Some(parent)), Some(name)) => parent.join(name),
+    let resolved = match (absolute.parent().map(canonical), absolute.file_name()) {
+        (Some(Ok(folder)), Some(name)) => folder.join(name),
         _ => canonical(&absolute).map_err(|error| UnreadablePath { path: absolute.clone(), error })?,
     };
     // On a case-insensitive file system, record the spelling on the disk rather than the typed one.
-    let spelled = (names::IGNORES_CASE && !absolute.is_symlink()).then(|| canonical(&absolute).ok());
-    let absolute = spelled.flatten().unwrap_or(absolute);
-    if add(absolute.clone())? {
-        let target = canonical(&absolute).map_err(|error| {
-            // The target may be on an unmounted disk, so the parent's files there must stay.
-            let above = absolute.parent().unwrap_or(Path::new("/"));
-            let target = fs::read_link(&absolute).map_or_else(|_| absolute.clone(), |target| above.join(target));
-            UnreadablePath { path: target, error }
-        })?;
-        // On Windows, the link may lead to a disk without a drive letter, which has no usable path.
-        if target.is_symlink() {
-            keyed.pop();
-            return Err(UnreadablePath { path: target, error: std::io::Error::other("its disk needs a drive letter") });
-        }
-        add(target)?;
+    if names::IGNORES_CASE && !resolved.is_symlink() {
+        return Ok(canonical(&resolved).unwrap_or(resolved));
     }
-    Ok(())
+    Ok(resolved)
+}
+
+/// Returns the canonical target of a link. If the link dangles, the error names the target: it may be on an unmounted
+/// disk, and the backup must then keep the files that it has stored from there.
+fn link_target(link: &Path) -> Result<PathBuf, UnreadablePath> {
+    canonical(link).map_err(|error| {
+        let folder = link.parent().unwrap_or(Path::new("/"));
+        let target = fs::read_link(link).map_or_else(|_| link.to_owned(), |target| folder.join(target));
+        UnreadablePath { path: target, error }
+    })
 }
 
 /// Returns the paths that a snapshot records, sorted. If the list is too long, folders replace the paths inside them.
@@ -299,7 +326,7 @@ mod tests {
 
     #[cfg(unix)]
     fn roots(paths: &[PathBuf]) -> Result<NamedPaths, StoreError> {
-        super::roots(paths, &MountedDisks::default())
+        classify_named_paths(paths, &MountedDisks::default())
     }
 
     #[test]
@@ -324,9 +351,9 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let root = folder.path().canonicalize().unwrap();
         std::os::unix::fs::symlink("disk/photos", root.join("photos")).unwrap();
-        let NamedPaths { roots: found, missing, .. } = roots(&[root.join("photos")]).unwrap();
-        assert_eq!((found, missing.len()), (vec![root.join("photos")], 1));
-        assert_eq!(missing[0].path, root.join("disk/photos"));
+        let NamedPaths { roots: found, unreadable, .. } = roots(&[root.join("photos")]).unwrap();
+        assert_eq!((found, unreadable.len()), (vec![root.join("photos")], 1));
+        assert_eq!(unreadable[0].path, root.join("disk/photos"));
         fs::create_dir_all(root.join("disk/photos")).unwrap();
         assert_eq!(roots(&[root.join("photos")]).unwrap().roots, [root.join("disk/photos"), root.join("photos")]);
     }
@@ -340,8 +367,8 @@ mod tests {
         fs::write(root.join("a.c"), "x").unwrap();
         std::os::unix::fs::symlink("a/b", root.join("link")).unwrap();
         let named = [root.join("a/b"), root.join("a"), root.join("a/../a.c"), root.join("link")];
-        let NamedPaths { roots: found, nested, missing } = roots(&named).unwrap();
-        assert!(missing.is_empty() && nested.contains(&root.join("a/b")));
+        let NamedPaths { roots: found, nested, unreadable } = roots(&named).unwrap();
+        assert!(unreadable.is_empty() && nested.contains(&root.join("a/b")));
         assert_eq!(found, [root.join("a.c"), root.join("a"), root.join("link")]);
         let filter = WalkFilter::default();
         let paths: Vec<PathBuf> = Walk::for_backup(&found, &filter).map(|found| found.unwrap().path).collect();
@@ -350,9 +377,9 @@ mod tests {
         assert_eq!(paths.iter().filter(|path| **path == root).count(), 1);
         assert!(roots(&[root.join("missing")]).is_err());
         let named = [root.join("missing"), root.join("missing"), root.join("a"), root.join("a/missing")];
-        let NamedPaths { roots: found, missing, .. } = roots(&named).unwrap();
-        let missing: Vec<PathBuf> = missing.into_iter().map(|missing| missing.path).collect();
-        assert_eq!((found, missing), (vec![root.join("a")], vec![root.join("missing")]));
+        let NamedPaths { roots: found, unreadable, .. } = roots(&named).unwrap();
+        let unreadable: Vec<PathBuf> = unreadable.into_iter().map(|unreadable| unreadable.path).collect();
+        assert_eq!((found, unreadable), (vec![root.join("a")], vec![root.join("missing")]));
     }
 
     #[cfg(unix)]

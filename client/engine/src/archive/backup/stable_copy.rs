@@ -99,11 +99,11 @@ impl FileCopy {
             }
             opened => opened?,
         };
-        let times = |metadata: &Stat| (metadata.len(), metadata.mtime_ns());
-        let now_times = times(&now);
+        let size_and_mtime = |metadata: &Stat| (metadata.len(), metadata.mtime_ns());
+        let current_size_and_mtime = size_and_mtime(&now);
         let before = self.metadata.replace(now);
         if self.is_clone_only {
-            if before.is_some_and(|before| times(&before) == now_times) {
+            if before.is_some_and(|before| size_and_mtime(&before) == current_size_and_mtime) {
                 return Ok(FileChange::Nothing);
             }
             self.file = clone(&self.path, scratch)?;
@@ -179,13 +179,13 @@ pub(super) async fn make_stable_copies(
     let folder = scratch.to_owned();
     let new = move || paths.into_iter().map(|path| FileCopy::new(path, &folder, kind)).collect::<io::Result<Vec<_>>>();
     let mut result = session.blocking(new).await?.map(|copies| StableCopies { copies, is_consistent: false });
-    for number in 0.. {
-        let has_time = number < MAX_ROUNDS || (kind == CopyKind::Database && started_at.elapsed() < DATABASE_TIMEOUT);
+    for round in 0.. {
+        let may_retry = round < MAX_ROUNDS || (kind == CopyKind::Database && started_at.elapsed() < DATABASE_TIMEOUT);
         let mut copies = match result {
-            Ok(StableCopies { copies, is_consistent: false }) if has_time => copies,
+            Ok(StableCopies { copies, is_consistent: false }) if may_retry => copies,
             ended => return Ok(ended.inspect_err(|error| tracing::debug!(%error, "no copy is made")).ok()),
         };
-        if number > 0 && kind != CopyKind::Database {
+        if round > 0 && kind != CopyKind::Database {
             tokio::time::sleep(QUIET_PERIOD).await;
         }
         let folder = scratch.to_owned();

@@ -47,6 +47,7 @@ pub(super) fn attributes_if_unchanged(old: &Entry, found: &WalkEntry) -> Option<
         renumbers(path)
     };
     let (ctime_ns, inode) = ctime_and_inode(metadata);
+    // For a folder, the attribute `device` is 1 at a mount point and 0 elsewhere.
     let is_untouched = kind(metadata) == old.kind
         && Attributes::changed_while_read(old).is_none()
         && (!metadata.is_file() || old.size == metadata.len())

@@ -4,6 +4,9 @@
 //! Users write globs, but also paste literal file names. So the readings differ in whether surrounding blanks, quotes,
 //! comments, backslashes, brackets and braces are literal. `Patterns` later picks the first reading that matches a
 //! file.
+//!
+//! For example, `"[old] x"` may be that name with its quotes, the name `[old] x`, or one of the letters `o`, `l` and
+//! `d` followed by ` x`.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -27,60 +30,69 @@ pub(super) struct PatternReading {
     pub(super) is_exception: bool,
     /// It ends with `/`.
     pub(super) only_folders: bool,
-    /// It treats a word in brackets as a character class.
+    /// It treats a word in brackets as a character class. Such a reading is chosen only if no literal one matches, and
+    /// never excludes a file from a backup.
     pub(super) is_unlikely: bool,
 }
 
 /// Returns the readings of a pattern, the most literal first. Fails if none of them is a valid glob. `folders` are the
 /// paths of the backup, and `any_case` ignores case.
 pub(super) fn readings(
-    written: &Pattern,
+    pattern: &Pattern,
     folders: &[Bytes],
     any_case: bool,
 ) -> Result<Vec<(PatternReading, Vec<Glob>)>, Error> {
-    let is_line = written.line.is_some();
-    let is_path = written.is_path;
-    let written = text::composed(&written.text);
-    let mut texts =
-        vec![&written[..], text::trimmed(&written), text::bare(if is_line { uncommented(&written) } else { &written })];
-    texts.dedup();
-    let mut all = Vec::new();
+    let ignores_case = any_case || names::IGNORES_CASE;
+    let mut valid_readings = Vec::new();
     let mut last_error = None;
-    // The text of a path is escaped already.
-    for text in texts
-        .into_iter()
-        .flat_map(|text| if is_path { vec![text.into()] } else { backslash_readings(&as_stored(text)) })
-    {
-        let text = text.as_str();
+    for text in spellings(pattern) {
         // First take brackets and braces literally, and then as glob syntax. As in a shell, braces without a comma are
         // always literal.
-        let mut patterns = vec![escaped(text, "[]{}"), escaped(text, if text.contains(',') { "" } else { "{}" })];
-        patterns.dedup();
-        for (number, pattern) in patterns.iter().enumerate() {
-            let path = pattern.strip_prefix('!');
+        let as_literal = escaped(&text, "[]{}");
+        let as_syntax = escaped(&text, if text.contains(',') { "" } else { "{}" });
+        let mut variants = vec![&as_literal, &as_syntax];
+        variants.dedup();
+        for variant in variants {
+            let path = variant.strip_prefix('!');
             let reading = PatternReading {
                 is_exception: path.is_some(),
-                only_folders: pattern.ends_with('/'),
-                is_unlikely: number > 0 && has_word_in_brackets(text),
+                only_folders: variant.ends_with('/'),
+                is_unlikely: *variant != as_literal && has_word_in_brackets(&text),
             };
-            let any_case = any_case || names::IGNORES_CASE;
-            let glob = |glob: &String| {
-                GlobBuilder::new(&if any_case { in_both_cases(glob) } else { glob.clone() })
-                    .literal_separator(true)
-                    .backslash_escape(true)
-                    .case_insensitive(any_case)
-                    .build()
-            };
-            match anchored(path.unwrap_or(pattern), folders).iter().map(glob).collect() {
-                Ok(globs) => all.push((reading, globs)),
+            match expand_to_globs(path.unwrap_or(variant), folders)
+                .iter()
+                .map(|glob| compile(glob, ignores_case))
+                .collect()
+            {
+                Ok(globs) => valid_readings.push((reading, globs)),
                 Err(error) => last_error = Some(error),
             }
         }
     }
     match last_error {
-        Some(error) if all.is_empty() => Err(error),
-        _ => Ok(all),
+        Some(error) if valid_readings.is_empty() => Err(error),
+        _ => Ok(valid_readings),
     }
+}
+
+/// Returns the texts that a pattern may stand for: as written, without surrounding blanks, and also without quotes and
+/// a comment. Each comes with every interpretation of its backslashes.
+fn spellings(pattern: &Pattern) -> Vec<String> {
+    let normalized = text::composed(&pattern.text); // Unicode's NFC
+    // Only a line of a pattern file can have a comment.
+    let without_comment = if pattern.line.is_some() { uncommented(&normalized) } else { &normalized };
+    let mut texts = vec![&normalized[..], text::trimmed(&normalized), text::bare(without_comment)];
+    texts.dedup();
+    if pattern.is_path {
+        // Potluck has made this pattern from a path, and has escaped its backslashes already.
+        return texts.into_iter().map(String::from).collect();
+    }
+    texts.into_iter().flat_map(|text| backslash_readings(&as_stored(text))).collect()
+}
+
+fn compile(glob: &str, ignores_case: bool) -> Result<Glob, Error> {
+    let glob = if ignores_case { in_both_cases(glob) } else { glob.into() };
+    GlobBuilder::new(&glob).literal_separator(true).backslash_escape(true).case_insensitive(ignores_case).build()
 }
 
 /// Turns `ä` into `{ä,Ä}`, except in brackets. A glob matches bytes, and can ignore case only for ASCII.
@@ -123,8 +135,9 @@ fn backslash_readings(text: &str) -> Vec<String> {
 
 /// Strips a trailing comment, which starts at a `#` between blanks. `Take #1` has none.
 fn uncommented(line: &str) -> &str {
-    let is_comment = |at: &usize| line[..*at].ends_with(text::is_blank) && line[at + 1..].starts_with(text::is_blank);
-    &line[..line.match_indices('#').map(|(at, _)| at).find(is_comment).unwrap_or(line.len())]
+    let is_comment =
+        |index: &usize| line[..*index].ends_with(text::is_blank) && line[index + 1..].starts_with(text::is_blank);
+    &line[..line.match_indices('#').map(|(index, _)| index).find(is_comment).unwrap_or(line.len())]
 }
 
 /// Escapes each of the characters `special` in a pattern, unless it is escaped already.
@@ -149,73 +162,105 @@ pub(super) fn literal(text: &str) -> String {
 /// Returns whether bracketed text is a word (`old`, `2021-22`, `1`) rather than a class (`Cc`, `0-9`, `abc`).
 fn is_word(inside: &str) -> bool {
     let letters: Vec<char> = inside.chars().collect();
-    // `is_run` means consecutive characters, as in `abc`. `loose` counts the letters and digits outside ranges.
-    let is_run = letters.windows(2).all(|pair| u32::from(pair[0]) + 1 == u32::from(pair[1]));
-    let in_ranges = 2 * inside.matches('-').count();
-    let loose = letters.iter().filter(|letter| letter.is_alphanumeric()).count().saturating_sub(in_ranges);
-    (loose == 1 && letters.len() == 1) || (loose >= MIN_WORD_LETTERS && !is_run && !inside.starts_with(['!', '^']))
+    let is_sequence = letters.windows(2).all(|pair| u32::from(pair[0]) + 1 == u32::from(pair[1]));
+    let range_end_count = 2 * inside.matches('-').count();
+    let count_outside_ranges =
+        letters.iter().filter(|letter| letter.is_alphanumeric()).count().saturating_sub(range_end_count);
+    // Nobody writes a class for a single character.
+    let is_single_character = letters.len() == 1 && count_outside_ranges == 1;
+    let is_negated_class = inside.starts_with(['!', '^']);
+    is_single_character || (count_outside_ranges >= MIN_WORD_LETTERS && !is_sequence && !is_negated_class)
 }
 
 /// Returns true for `[old] x` and `*[draft]*`, and false for `*.py[cod]`.
 fn has_word_in_brackets(pattern: &str) -> bool {
-    pattern.match_indices('[').any(|(at, _)| {
-        let continues_name = pattern[..at].ends_with(|before: char| before.is_alphanumeric() || ".\\".contains(before));
-        !continues_name && pattern[at + 1..].split_once(']').is_some_and(|(inside, _)| is_word(inside))
+    pattern.match_indices('[').any(|(index, _)| {
+        let continues_name =
+            pattern[..index].ends_with(|before: char| before.is_alphanumeric() || ".\\".contains(before));
+        !continues_name && pattern[index + 1..].split_once(']').is_some_and(|(inside, _)| is_word(inside))
     })
 }
 
 /// Returns the globs for a pattern. A pattern that starts with `/`, `~`, `./` or `../` is anchored there, and any other
 /// matches the end of a path. `folders` are the paths of the backup.
-fn anchored(pattern: &str, folders: &[Bytes]) -> Vec<String> {
-    let parts: Vec<&str> = pattern.split('/').collect();
-    let is_relative = matches!(parts[0], "." | "..");
+///
+/// | pattern | glob |
+/// |---|---|
+/// | `*.tmp` | `**/*.tmp` |
+/// | `/srv/*.tmp` | `srv/*.tmp`, and also `mnt/data/*.tmp` if `/srv` is a link to `/mnt/data` |
+/// | `~/tmp/**` | `home/ann/tmp/**/*` |
+fn expand_to_globs(pattern: &str, folders: &[Bytes]) -> Vec<String> {
+    let mut parts: Vec<&str> = pattern.split('/').collect();
     let is_at_home = matches!(parts[0], "~" | "$HOME" | "${HOME}" | r"$\{HOME\}");
-    let join_parts = |parts: &[&str]| {
-        let mut parts: Vec<&str> = parts.iter().copied().filter(|part| !matches!(*part, "" | ".")).collect();
-        // A final `**` matches the folder's contents, but not the folder itself.
-        parts.extend((parts.last() == Some(&"**")).then_some("*"));
-        parts.join("/")
-    };
-    if join_parts(&parts).is_empty() {
+    let is_anchored = is_at_home || matches!(parts[0], "" | "." | "..");
+    let joined = join_parts(&parts);
+    if joined.is_empty() {
         return Vec::new();
     }
-    // A lone `~` means the stray name that a mistyped target leaves behind, not the home folder.
-    if !(is_relative || is_at_home || parts[0].is_empty()) || join_parts(&parts) == "~" {
-        return vec![format!("**/{}", join_parts(&parts))];
+    // A lone `~` means a folder that is literally named `~`, as a wrongly quoted command creates it.
+    if !is_anchored || joined == "~" {
+        return vec![format!("**/{joined}")];
+    }
+    if is_at_home {
+        parts[0] = "~";
     }
 
-    // The parts before the first wildcard are a local path, which may lead through links.
-    let literal_parts = 1 + parts[1..].iter().take_while(|part| !part.contains(['*', '?', '[', '{', '\\'])).count();
-    let first = if is_at_home { "~" } else { parts[0] };
-    let rest = join_parts(&parts[literal_parts..]);
-    let start = PathBuf::from(format!("{first}/{}", parts[1..literal_parts].join("/")));
-    let folders = folders.iter().map(|folder| PathBuf::from(&OsStr::from_bytes(folder)));
-    let is_inside = |path: &Path| folders.clone().any(|folder| path.starts_with(folder));
+    // The parts before the first wildcard are a local path, the *prefix*.
+    let prefix_len = 1 + parts[1..].iter().take_while(|part| !part.contains(['*', '?', '[', '{', '\\'])).count();
+    let rest = join_parts(&parts[prefix_len..]);
+    let glob_for = |prefix: &str| format!("{}/{rest}", literal(&text::composed(prefix))).trim_matches('/').to_string();
+    let prefixes = absolute_prefixes(&parts, prefix_len, folders);
+    prefixes.iter().filter_map(|prefix| paths::as_stored(prefix).to_str().map(glob_for)).collect()
+}
 
-    // A backup follows no link inside its folders, so resolve only the links above them.
-    let real = |path: PathBuf| {
-        let found = names::local(&names::stored(&path)).and_then(|local| canonical(&local).ok());
-        found.map_or(path, |found| paths::as_stored(&found))
-    };
-    let whole = |path: &Path| {
-        if path.has_root() { paths::without_dots(path) } else { paths::as_stored(&paths::absolute(path)[0]) }
-    };
-    // Match the start both as it was written, and with its links followed.
-    let written = whole(&start);
-    let base = whole(Path::new(&format!("{first}/")));
-    let followed = (1..literal_parts).fold(real(base), |above, at| {
-        let path = paths::without_dots(&above.join(parts[at]));
-        if is_inside(&above) || join_parts(&parts[at + 1..]).is_empty() { path } else { real(path) }
-    });
+/// Joins the parts of a glob with slashes, without empty parts and `.`.
+fn join_parts(parts: &[&str]) -> String {
+    let mut parts: Vec<&str> = parts.iter().copied().filter(|part| !matches!(*part, "" | ".")).collect();
+    // A final `**` matches the folder's contents, but not the folder itself.
+    if parts.last() == Some(&"**") {
+        parts.push("*");
+    }
+    parts.join("/")
+}
+
+/// Returns the absolute paths that the first `prefix_len` parts of a pattern may mean: as written, and with links
+/// followed.
+fn absolute_prefixes(parts: &[&str], prefix_len: usize, folders: &[Bytes]) -> Vec<PathBuf> {
+    let folders = Vec::from_iter(folders.iter().map(|folder| PathBuf::from(&OsStr::from_bytes(folder))));
+    let is_backed_up = |path: &Path| folders.iter().any(|folder| path.starts_with(folder));
+    let anchor = parts[0];
+    let prefix = PathBuf::from(format!("{anchor}/{}", parts[1..prefix_len].join("/")));
+
+    let mut followed = follow_links(to_absolute(Path::new(&format!("{anchor}/"))));
+    for (index, part) in parts.iter().enumerate().take(prefix_len).skip(1) {
+        let path = paths::without_dots(&followed.join(part));
+        // A backup follows no link inside its folders, and a pattern that ends in a link means the link itself.
+        let is_last_part = join_parts(&parts[index + 1..]).is_empty();
+        followed = if is_backed_up(&followed) || is_last_part { path } else { follow_links(path) };
+    }
 
     // A `./` pattern that points outside the backup is also tried relative to each backed-up folder.
-    let is_elsewhere = parts[0] == "." && !is_inside(&followed);
-    let mut starts = vec![written, followed];
-    if is_elsewhere {
-        starts.extend(folders.map(|folder| paths::without_dots(&folder.join(&start))));
+    let points_outside = anchor == "." && !is_backed_up(&followed);
+    let mut prefixes = vec![to_absolute(&prefix), followed];
+    if points_outside {
+        prefixes.extend(folders.iter().map(|folder| paths::without_dots(&folder.join(&prefix))));
     }
-    starts.sort();
-    starts.dedup();
-    let glob = |start: &str| format!("{}/{rest}", literal(&text::composed(start))).trim_matches('/').to_string();
-    starts.iter().filter_map(|start| paths::as_stored(start).to_str().map(glob)).collect()
+    prefixes.sort();
+    prefixes.dedup();
+    prefixes
+}
+
+/// Makes a path absolute, in the syntax of snapshots, without following links.
+fn to_absolute(path: &Path) -> PathBuf {
+    if path.has_root() {
+        return paths::without_dots(path);
+    }
+    let [as_written, _] = paths::absolute(path);
+    paths::as_stored(&as_written)
+}
+
+/// Resolves the links in a path, if it exists.
+fn follow_links(path: PathBuf) -> PathBuf {
+    let resolved = names::local(&names::stored(&path)).and_then(|local| canonical(&local).ok());
+    resolved.map_or(path, |resolved| paths::as_stored(&resolved))
 }

@@ -124,12 +124,12 @@ impl Displacer {
     pub(super) fn preserve(&self, local_path: &Path, suffixes: &[&str]) -> io::Result<PathBuf> {
         let local_path = std::path::absolute(local_path)?;
         let exists = |suffix: &&str| path_with_suffix(&local_path, suffix).symlink_metadata().is_ok();
-        let members = Vec::from_iter([""].iter().chain(suffixes).copied().filter(exists));
-        let size = members.iter().map(|suffix| TreeSize::of(&path_with_suffix(&local_path, suffix))).sum();
+        let existing_suffixes = Vec::from_iter([""].iter().chain(suffixes).copied().filter(exists));
+        let size = existing_suffixes.iter().map(|suffix| TreeSize::of(&path_with_suffix(&local_path, suffix))).sum();
         let mut state = self.state.lock();
         let mut result = Err(ErrorKind::NotFound.into());
-        for base in self.bases(&local_path) {
-            result = self.preserve_in(&mut state, base, &local_path, &members);
+        for base in self.candidate_parents(&local_path) {
+            result = self.preserve_in(&mut state, base, &local_path, &existing_suffixes);
             let may_work_deeper =
                 [ErrorKind::CrossesDevices, ErrorKind::PermissionDenied, ErrorKind::ReadOnlyFilesystem];
             if !result.as_ref().is_err_and(|error| may_work_deeper.contains(&error.kind())) {
@@ -153,25 +153,25 @@ impl Displacer {
     }
 
     /// Returns the candidate parents of the dated folder for `local_path`, the best one first.
-    fn bases<'p>(&self, local_path: &'p Path) -> Vec<&'p Path> {
+    fn candidate_parents<'p>(&self, local_path: &'p Path) -> Vec<&'p Path> {
         let Some(parent) = local_path.parent() else { return Vec::new() };
-        let device = |folder: &Path| stat(folder).map(|it| it.dev()).ok();
+        let device = |folder: &Path| stat(folder).map(|metadata| metadata.dev()).ok();
         let own_device = device(parent);
         let is_suitable = |folder: &&Path| folder.components().count() >= self.depth && device(folder) == own_device;
-        let mut bases = vec![parent];
-        bases.extend(parent.ancestors().skip(1).take_while(is_suitable));
-        bases.reverse();
-        bases
+        let mut candidate_parents = vec![parent];
+        candidate_parents.extend(parent.ancestors().skip(1).take_while(is_suitable));
+        candidate_parents.reverse();
+        candidate_parents
     }
 
-    /// Links or moves a file into the dated folder inside `base`. `members` are the suffixes that, added to
+    /// Links or moves a file into the dated folder inside `base`. `existing_suffixes` are the suffixes that, added to
     /// `local_path`, name the files to move. The empty suffix is the file itself.
     fn preserve_in(
         &self,
         state: &mut DisplacerState,
         base: &Path,
         local_path: &Path,
-        members: &[&str],
+        existing_suffixes: &[&str],
     ) -> io::Result<PathBuf> {
         let relative = local_path.strip_prefix(base).map_err(io::Error::other)?;
         let folder = match state.folders.get(base) {
@@ -183,7 +183,8 @@ impl Displacer {
             state.folders.insert(base.into(), folder);
             return Ok(destination);
         }
-        let result = create_parents(base, &folder, relative).and_then(|()| link_all(local_path, &destination, members));
+        let result = create_parents(base, &folder, relative)
+            .and_then(|()| link_or_rename_all(local_path, &destination, existing_suffixes));
         let parents = destination.ancestors().skip(1).take_while(|parent| parent.starts_with(&folder));
         if result.is_ok() {
             state.unsynced.extend(parents.chain([base]).map(PathBuf::from));
@@ -220,7 +221,7 @@ impl Displacer {
 
 /// Returns whether two paths are hard links to one file.
 pub(super) fn is_same_file(left: &Path, right: &Path) -> bool {
-    let identity = |path: &Path| lstat(path).map(|it| (it.dev(), it.ino())).ok();
+    let identity = |path: &Path| lstat(path).map(|metadata| (metadata.dev(), metadata.ino())).ok();
     identity(left).is_some_and(|left| identity(right) == Some(left))
 }
 
@@ -233,7 +234,7 @@ fn numbered_names(name: &Path) -> impl Iterator<Item = PathBuf> {
 /// Creates a private folder with the same owner as the `original`.
 fn create_folder_like(folder: &Path, original: &Path) -> io::Result<()> {
     files::make_folder(folder, FOLDER_MODE)?;
-    if let Some((user, group)) = fs::metadata(original).ok().and_then(|it| it.owner()) {
+    if let Some((user, group)) = fs::metadata(original).ok().and_then(|metadata| metadata.owner()) {
         // Only root can change the owner. For other users the folder stays their own.
         let _ = set_owner(folder, user, group);
     }
@@ -253,13 +254,17 @@ fn create_parents(base: &Path, folder: &Path, relative: &Path) -> io::Result<()>
     Ok(())
 }
 
-/// Links or renames all members to names that are free, or none of them. `members` are suffixes of both paths.
-fn link_all(local_path: &Path, destination: &Path, members: &[&str]) -> io::Result<PathBuf> {
-    let is_free =
-        |name: &PathBuf| members.iter().all(|suffix| path_with_suffix(name, suffix).symlink_metadata().is_err());
+/// Links or renames all members to names that are free, or none of them. `existing_suffixes` are suffixes of both
+/// paths.
+fn link_or_rename_all(local_path: &Path, destination: &Path, existing_suffixes: &[&str]) -> io::Result<PathBuf> {
+    let is_free = |name: &PathBuf| {
+        existing_suffixes.iter().all(|suffix| path_with_suffix(name, suffix).symlink_metadata().is_err())
+    };
     let destination = numbered_names(destination).find(is_free).ok_or(ErrorKind::AlreadyExists)?;
     let pairs = Vec::from_iter(
-        members.iter().map(|suffix| (path_with_suffix(local_path, suffix), path_with_suffix(&destination, suffix))),
+        existing_suffixes
+            .iter()
+            .map(|suffix| (path_with_suffix(local_path, suffix), path_with_suffix(&destination, suffix))),
     );
     for (done, (from, to)) in pairs.iter().enumerate() {
         let Err(error) = link_or_rename(from, to) else { continue };

@@ -1,8 +1,14 @@
 //! Restores one file, link or device into an existing folder, and keeps the restore's statistics.
 //!
-//! `rounds`, which drives the restore, first calls `prepare`, which compares the entry with what is on the disk. If
-//! content is needed, `write` downloads it into a temporary file and hands that to the `renamer`, a thread that syncs
-//! and renames files in batches. `collect` then counts the finished files.
+//! The `RestoreDriver` first calls `prepare`, which compares the entry with what is on the disk. If content is needed,
+//! `download_and_queue` writes it into a temporary file and hands that to the `Renamer`, a thread that syncs and
+//! renames files in batches. `collect` then counts the finished files.
+//!
+//! A *gift* is a file or folder that another member has shared. A *placeholder* is a local file whose content is only
+//! in a cloud service.
+
+mod comparison;
+mod download;
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -14,30 +20,23 @@ use bytes::Bytes;
 use super::displaced::{TreeSize, is_same_file};
 use super::journal::RestoreJournal;
 use super::outdated::ReplaceableFiles;
-use super::queue::{OrderedFiles, RestoreItem};
-use super::renamer::{RenameOutcome, Renamer};
+use super::queue::RestoreItem;
+use super::renamer::{RenameOutcome, Renamer, WaitFor};
 use super::replacing::ReplacePolicy;
-use super::sparse::SparseWriter;
 use super::versions::StoredVersions;
 use super::{RestoreOptions, RestoreStats};
 use crate::archive::error::{FileError, write_error};
-use crate::archive::local::{BoundedReader, is_empty_folder};
+use crate::archive::local::is_empty_folder;
 use crate::archive::report::{Event, Reporter};
-use crate::archive::temporary::{self, StaleTempFiles, TempFile};
+use crate::archive::temporary::StaleTempFiles;
 use crate::os::files::{MAKES_SPECIAL, make_link, make_special, open_to_sync, replace, space};
-use crate::os::{FileMetadata, NameBytes, names, simulated};
+use crate::os::{FileMetadata, NameBytes};
 use crate::session::{Reader, SessionError};
 use crate::vault::attributes::Attributes;
-use crate::vault::entry::{Entry, EntryKind, INLINE_LIMIT, TARGET_LIMIT};
+use crate::vault::entry::{Entry, EntryKind, TARGET_LIMIT};
 
 /// Files up to this many bytes are always downloaded whole. Larger ones reuse chunks of a local or partial version.
 pub(super) const SMALL_FILE_LIMIT: u64 = 16 << 20;
-
-/// The time resolutions of FAT, older Unix file systems, exFAT and NTFS.
-const TIME_STEPS_NS: [u64; 4] = [2_000_000_000, 1_000_000_000, 10_000_000, 100];
-
-/// The maximum number of partial files that are kept for a retry.
-const PARTIAL_LIMIT: usize = 16;
 
 /// The result of preparing an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,6 +49,12 @@ pub(super) enum PrepareOutcome {
     NeedsContent,
 }
 
+/// Whether the local path already has an entry's content.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LocalContent {
+    Present,
+    Missing,
+}
 /// Creates the non-folder entries of one restore.
 pub(super) struct FileRestorer<'a> {
     reader: &'a Reader,
@@ -58,11 +63,12 @@ pub(super) struct FileRestorer<'a> {
     pub(super) stats: RestoreStats,
     /// The first path created for each group of hard links, with its entry.
     linked: HashMap<(u64, u64), (PathBuf, Entry)>,
-    /// The downloaded beginnings of large files whose remainder could not be read, by target path. A retry reuses them.
-    partial: HashMap<PathBuf, fs::File>,
+    /// The downloaded beginnings of large files whose remainder this restore could not read, by target path. A retry
+    /// reuses them.
+    partial_downloads: HashMap<PathBuf, fs::File>,
     /// Bytes that were reported as progress, but whose file then failed. They are subtracted from later progress.
-    overcounted: u64,
-    /// The temporary files that interrupted restores have left behind.
+    overcounted_bytes: u64,
+    /// The temporary files that earlier, interrupted restores have left on the disk.
     leftovers: StaleTempFiles,
     renamer: Renamer,
     /// Checks whether the vault has the contents of a local file, which may then be overwritten.
@@ -79,7 +85,7 @@ impl<'a> FileRestorer<'a> {
         reporter: &'a dyn Reporter,
         options: RestoreOptions,
         journal: Option<RestoreJournal>,
-        replacing: ReplacePolicy,
+        policy: ReplacePolicy,
         versions: StoredVersions<'a>,
     ) -> Self {
         Self {
@@ -88,10 +94,10 @@ impl<'a> FileRestorer<'a> {
             options,
             stats: RestoreStats::default(),
             linked: HashMap::new(),
-            partial: HashMap::new(),
-            overcounted: 0,
+            partial_downloads: HashMap::new(),
+            overcounted_bytes: 0,
             leftovers: StaleTempFiles::default(),
-            renamer: Renamer::new(replacing),
+            renamer: Renamer::new(policy),
             versions,
             is_keeping_both: false,
             journal,
@@ -99,25 +105,28 @@ impl<'a> FileRestorer<'a> {
     }
 
     /// Allows only these local files to be replaced. Call it before the first file.
-    pub(super) fn replace_only(&mut self, outdated: ReplaceableFiles) {
-        self.renamer = Renamer::new(ReplacePolicy::Only(outdated));
+    pub(super) fn replace_only(&mut self, replaceable: ReplaceableFiles) {
+        self.renamer = Renamer::new(ReplacePolicy::Only(replaceable));
     }
 
     /// Reports progress.
-    fn advance(&mut self, bytes: u64) {
-        self.reporter.report(Event::Advanced(bytes.saturating_sub(self.overcounted)));
-        self.overcounted = self.overcounted.saturating_sub(bytes);
+    fn report_progress(&mut self, bytes: u64) {
+        self.reporter.report(Event::Advanced(bytes.saturating_sub(self.overcounted_bytes)));
+        self.overcounted_bytes = self.overcounted_bytes.saturating_sub(bytes);
     }
 
     pub(super) fn replace_policy(&self) -> &ReplacePolicy {
-        &self.renamer.replacing
+        &self.renamer.policy
     }
 
-    /// Checks whether the vault has the contents of a local file that is about to be replaced. If so, the file may be
-    /// overwritten unless it changes again, and this returns true. Otherwise it will be moved aside. `existing` is the
-    /// file's metadata from before the check.
-    pub(super) async fn check_replaceable(&mut self, key: &Bytes, local_path: &Path, existing: &fs::Metadata) -> bool {
-        let ReplacePolicy::Safely { stored, .. } = &self.renamer.replacing else { return true };
+    /// Checks whether the vault has the contents of a local file that is about to be replaced, and records that in the
+    /// replace policy. The file may then be overwritten, unless it changes again. `existing` is the file's metadata
+    /// from before the check.
+    ///
+    /// Returns false if the file must be moved aside.
+    pub(super) async fn record_if_stored(&mut self, key: &Bytes, local_path: &Path, existing: &fs::Metadata) -> bool {
+        // The other policies never move a file aside, and only a regular file has contents to lose.
+        let ReplacePolicy::Safely { stored, .. } = &self.renamer.policy else { return true };
         if !existing.is_file() {
             return true;
         }
@@ -142,17 +151,17 @@ impl<'a> FileRestorer<'a> {
 
     pub(super) fn count_same(&mut self, entry: &Entry) {
         self.stats.same += 1;
-        self.advance(entry.size);
+        self.report_progress(entry.size);
     }
 
     pub(super) fn count_kept(&mut self, entry: &Entry) {
         self.stats.kept += 1;
-        self.advance(entry.size);
+        self.report_progress(entry.size);
     }
 
     /// Counts a file that the caller has fetched, renamed and synced itself.
-    pub(super) fn count_created(&mut self, job: RestoreItem) {
-        self.count(job, &RenameOutcome::Created);
+    pub(super) fn count_created(&mut self, item: RestoreItem) {
+        self.count_renamed(item, &RenameOutcome::Created);
     }
 
     /// Deletes the file or folder at `local_path` if that makes space for `needed` bytes, and returns whether it did.
@@ -161,8 +170,8 @@ impl<'a> FileRestorer<'a> {
         let Ok(file) = open_to_sync(local_path) else { return false };
         let Ok((_, free)) = space(&file) else { return false };
         drop(file);
-        let partial = self.leftovers.longest_for(local_path).map_or(0, |partial| TreeSize::of(&partial).bytes);
-        let would_fit = free + partial + TreeSize::of(local_path).bytes >= needed;
+        let leftover_bytes = self.leftovers.longest_for(local_path).map_or(0, |leftover| TreeSize::of(&leftover).bytes);
+        let would_fit = free + leftover_bytes + TreeSize::of(local_path).bytes >= needed;
         let is_deleted = matches!(self.replace_policy(), ReplacePolicy::All)
             && would_fit
             && fs::remove_file(local_path).or_else(|_| fs::remove_dir_all(local_path)).is_ok();
@@ -181,7 +190,7 @@ impl<'a> FileRestorer<'a> {
     /// Returns whether a large file can reuse chunks from an older or a partial local version.
     pub(super) fn has_local_chunks(&mut self, RestoreItem { entry, local_path, .. }: &RestoreItem) -> bool {
         entry.size > SMALL_FILE_LIMIT
-            && (self.partial.contains_key(local_path)
+            && (self.partial_downloads.contains_key(local_path)
                 || local_path.exists()
                 || self.leftovers.longest_for(local_path).is_some())
     }
@@ -192,40 +201,39 @@ impl<'a> FileRestorer<'a> {
     }
 
     /// Counts and records the files that are now durable, and returns those that failed or were blocked by a kept file.
-    ///
-    /// If `all` is set, it waits for every written file. Otherwise it waits only until the renamer can take another
-    /// one. Call it after each file.
+    /// Call it after each file.
     pub(super) async fn collect(
         &mut self,
-        all: bool,
+        wait_for: WaitFor,
     ) -> Result<Vec<(RestoreItem, Result<PrepareOutcome, FileError>)>, FileError> {
         let stopped = || SessionError::Internal("the thread that syncs restored files has stopped".into());
         let mut unfinished = Vec::new();
-        for (job, placement) in self.renamer.collect(all).await.ok_or_else(stopped)? {
-            match placement.map_err(write_error(&job.local_path)) {
-                Err(error) => unfinished.push((job, Err(error))),
-                Ok(RenameOutcome::Kept) => {
+        for (item, outcome) in self.renamer.collect(wait_for).await.ok_or_else(stopped)? {
+            match outcome.map_err(write_error(&item.local_path)) {
+                Err(error) => unfinished.push((item, Err(error))),
+                Ok(RenameOutcome::LocalFileKept) => {
                     self.stats.kept += 1;
-                    unfinished.push((job, Ok(PrepareOutcome::Kept)));
+                    unfinished.push((item, Ok(PrepareOutcome::Kept)));
                 }
-                Ok(placement) => self.count(job, &placement),
+                Ok(outcome) => self.count_renamed(item, &outcome),
             }
         }
         Ok(unfinished)
     }
 
-    fn count(&mut self, RestoreItem { entry, local_path, .. }: RestoreItem, placement: &RenameOutcome) {
-        if *placement == RenameOutcome::Same {
+    /// Counts a file that is durable under its final name, and records it for resuming and for its hard links.
+    fn count_renamed(&mut self, RestoreItem { entry, local_path, .. }: RestoreItem, outcome: &RenameOutcome) {
+        if *outcome == RenameOutcome::Same {
             self.stats.same += 1;
         } else {
             self.stats.files += 1;
             self.stats.bytes += entry.size;
         }
-        if let RenameOutcome::Replaced { moved_to } = placement {
+        if let RenameOutcome::Replaced { moved_to } = outcome {
             self.count_replaced(&local_path, moved_to.as_deref());
         }
-        if let Some(finished) = &mut self.journal {
-            finished.add(&entry, &local_path);
+        if let Some(journal) = &mut self.journal {
+            journal.add(&entry, &local_path);
         }
         if let Some(group) = self.link_group(&entry) {
             self.linked.insert(group, (local_path, entry));
@@ -233,45 +241,32 @@ impl<'a> FileRestorer<'a> {
     }
 
     fn was_finished(&self, entry: &Entry, local_path: &Path) -> bool {
-        self.journal.as_ref().is_some_and(|finished| finished.has(entry, local_path))
+        self.journal.as_ref().is_some_and(|journal| journal.has(entry, local_path))
     }
 
     /// Creates a non-folder entry, and waits until it is durable. No other file may be waiting to be renamed.
-    pub(super) async fn make(&mut self, job: &RestoreItem) -> Result<PrepareOutcome, FileError> {
-        let mut prepared = self.prepare(job).await?;
+    pub(super) async fn create_and_wait(&mut self, item: &RestoreItem) -> Result<PrepareOutcome, FileError> {
+        let mut prepared = self.prepare(item).await?;
         if prepared == PrepareOutcome::NeedsContent {
-            self.write(job, None).await?;
+            self.download_and_queue(item, None).await?;
             prepared = PrepareOutcome::Done;
         }
-        self.collect(true).await?.pop().map_or(Ok(prepared), |(_, other)| other)
+        match self.collect(WaitFor::AllFiles).await?.pop() {
+            Some((_, failed_or_kept)) => failed_or_kept,
+            None => Ok(prepared),
+        }
     }
 
     /// Creates a non-folder entry, except that it downloads no file content.
     pub(super) async fn prepare(
         &mut self,
-        job @ RestoreItem { entry, local_path, .. }: &RestoreItem,
+        item @ RestoreItem { entry, local_path, .. }: &RestoreItem,
     ) -> Result<PrepareOutcome, FileError> {
-        let mut existing = fs::symlink_metadata(local_path);
-        if existing.as_ref().is_ok_and(fs::Metadata::is_dir) {
-            if self.options.keep || !is_empty_folder(local_path) {
-                let problem = "is a folder and was not removed: move it away, or restore to another place";
-                return Err(FileError::InTheWay(local_path.into(), problem));
-            }
-            if !self.options.dry_run {
-                fs::remove_dir(local_path).map_err(write_error(local_path))?;
-            }
-            existing = Err(io::ErrorKind::NotFound.into());
-        }
-        if !self.options.preserve_all
-            && existing.as_ref().is_ok_and(|existing| !existing.is_file() && !existing.is_symlink())
-        {
-            let problem = "is a device or a pipe and was not replaced: choose another target";
-            return Err(FileError::InTheWay(local_path.into(), problem));
-        }
-
-        let Ok(existing) = existing else { return self.make_or_link(job, false).await };
+        let Some(existing) = self.clear_path(local_path)? else {
+            return self.place_entry(item, LocalContent::Missing).await;
+        };
         if self.matches_entry(entry, local_path).await? {
-            return self.make_or_link(job, true).await;
+            return self.place_entry(item, LocalContent::Present).await;
         }
         if !self.replace_policy().allows(local_path) {
             self.count_kept(entry);
@@ -279,28 +274,49 @@ impl<'a> FileRestorer<'a> {
         }
 
         // The result is recorded in the replace policy, which later decides whether to move the file aside.
-        self.check_replaceable(&job.key, local_path, &existing).await;
+        self.record_if_stored(&item.key, local_path, &existing).await;
         // A regular file displaces the local one later, when it is renamed.
         let mut moved_to = None;
-        if self.is_made_at_once(entry) {
+        if self.is_created_directly(entry) {
             moved_to = self.replace_policy().displace_if_needed(local_path).map_err(write_error(local_path))?;
         }
-        let prepared = self.make_or_link(job, false).await?;
+        let prepared = self.place_entry(item, LocalContent::Missing).await?;
         if prepared == PrepareOutcome::Done || moved_to.is_some() {
             self.count_replaced(local_path, moved_to.as_deref());
         }
         Ok(prepared)
     }
 
+    /// Removes an empty folder at `local_path`, and fails if something is there that must not be replaced. Returns the
+    /// metadata of the file that is still there, if any.
+    fn clear_path(&self, local_path: &Path) -> Result<Option<fs::Metadata>, FileError> {
+        let Ok(existing) = fs::symlink_metadata(local_path) else { return Ok(None) };
+        if existing.is_dir() {
+            // The option `keep` forbids replacing anything.
+            if self.options.keep || !is_empty_folder(local_path) {
+                let problem = "is a folder and was not removed: move it away, or restore to another place";
+                return Err(FileError::InTheWay(local_path.into(), problem));
+            }
+            if !self.options.dry_run {
+                fs::remove_dir(local_path).map_err(write_error(local_path))?;
+            }
+            return Ok(None);
+        }
+        if !self.options.preserve_all && !existing.is_file() && !existing.is_symlink() {
+            let problem = "is a device or a pipe and was not replaced: choose another target";
+            return Err(FileError::InTheWay(local_path.into(), problem));
+        }
+        Ok(Some(existing))
+    }
     /// Finishes an entry whose content the caller has already found on the disk.
-    pub(super) async fn accept(&mut self, job: &RestoreItem) -> Result<PrepareOutcome, FileError> {
-        self.make_or_link(job, true).await
+    pub(super) async fn accept_existing(&mut self, item: &RestoreItem) -> Result<PrepareOutcome, FileError> {
+        self.place_entry(item, LocalContent::Present).await
     }
 
-    /// Returns whether `make_or_link` creates this entry immediately, without a temporary file.
-    fn is_made_at_once(&self, entry: &Entry) -> bool {
+    /// Returns whether `place_entry` creates this entry immediately, without a temporary file.
+    fn is_created_directly(&self, entry: &Entry) -> bool {
         match entry.kind {
-            EntryKind::File => self.options.dry_run || self.first_name(entry).is_some(),
+            EntryKind::File => self.options.dry_run || self.restored_hard_link(entry).is_some(),
             EntryKind::Symlink => true,
             EntryKind::Fifo | EntryKind::Socket | EntryKind::CharDevice | EntryKind::BlockDevice if MAKES_SPECIAL => {
                 self.options.preserve_all
@@ -310,19 +326,20 @@ impl<'a> FileRestorer<'a> {
     }
 
     /// Returns the path at which another hard link to this file has been restored.
-    fn first_name(&self, entry: &Entry) -> Option<&Path> {
-        let (first, first_entry) = self.linked.get(&self.link_group(entry)?)?;
-        (first_entry.identity() == entry.identity()).then_some(first)
+    fn restored_hard_link(&self, entry: &Entry) -> Option<&Path> {
+        let (link_path, first_entry) = self.linked.get(&self.link_group(entry)?)?;
+        (first_entry.identity() == entry.identity()).then_some(link_path)
     }
 
-    /// Creates an entry, as a hard link if another of its names exists. `same` means that its content is already there.
-    async fn make_or_link(
+    /// Creates an entry that needs no download, as a hard link if another of its names exists.
+    async fn place_entry(
         &mut self,
-        job @ RestoreItem { entry, local_path, .. }: &RestoreItem,
-        same: bool,
+        item @ RestoreItem { entry, local_path, .. }: &RestoreItem,
+        content: LocalContent,
     ) -> Result<PrepareOutcome, FileError> {
+        let has_content = content == LocalContent::Present;
         if self.options.dry_run {
-            if same {
+            if has_content {
                 self.stats.same += 1;
             } else {
                 self.stats.files += 1;
@@ -334,39 +351,40 @@ impl<'a> FileRestorer<'a> {
         // Fail now if the entry's attributes cannot be decoded.
         self.attributes(entry)?;
         let group = self.link_group(entry);
-        if let Some(first) = self.first_name(entry) {
-            let is_linked = same && is_same_file(first, local_path);
-            // The existing file stays until the link replaces it.
-            let temporary = local_path.with_file_name(format!(".potluck-{}", std::process::id()));
-            let made = || fs::hard_link(first, &temporary).and_then(|()| replace(&temporary, local_path));
-            if is_linked || made().is_ok() {
-                self.stats.same += u64::from(is_linked);
-                self.stats.files += u64::from(!is_linked);
-                self.advance(entry.size);
+        if let Some(link_path) = self.restored_hard_link(entry) {
+            let was_linked = has_content && is_same_file(link_path, local_path);
+            // If the file system has no hard links, this falls through and restores a copy.
+            if was_linked || replace_with_hard_link(link_path, local_path).is_ok() {
+                if was_linked {
+                    self.stats.same += 1;
+                } else {
+                    self.stats.files += 1;
+                }
+                self.report_progress(entry.size);
                 return Ok(PrepareOutcome::Done);
             }
-            // Some file systems have no hard links, so fall back to a copy.
         }
 
-        if entry.kind == EntryKind::File && !same {
+        if entry.kind == EntryKind::File && !has_content {
             return Ok(PrepareOutcome::NeedsContent);
         }
-        self.make_new(job, same).await?;
+        self.place_without_hard_link(item, content).await?;
         if let Some(group) = group {
             self.linked.insert(group, (local_path.clone(), entry.clone()));
         }
         Ok(PrepareOutcome::Done)
     }
 
-    /// Creates a link or a special file. If the entry is already there (`same`), this only sets its metadata.
-    async fn make_new(
+    /// Creates a symbolic link or a special file. If the entry's `content` is already there, this only sets its
+    /// metadata.
+    async fn place_without_hard_link(
         &mut self,
-        job @ RestoreItem { entry, local_path, .. }: &RestoreItem,
-        same: bool,
+        item @ RestoreItem { entry, local_path, .. }: &RestoreItem,
+        content: LocalContent,
     ) -> Result<(), FileError> {
         match entry.kind {
-            EntryKind::File => self.confirm_existing(job),
-            _ if same => {
+            EntryKind::File => self.confirm_existing(item),
+            _ if content == LocalContent::Present => {
                 self.stats.same += 1;
                 if self.options.preserve_all {
                     self.set_metadata(local_path, entry);
@@ -387,8 +405,12 @@ impl<'a> FileRestorer<'a> {
     }
 
     /// Finishes a file whose content is already there. It is synced, because whoever wrote it may not have done that.
-    fn confirm_existing(&mut self, job @ RestoreItem { entry, local_path, .. }: &RestoreItem) -> Result<(), FileError> {
-        self.advance(entry.size);
+    fn confirm_existing(
+        &mut self,
+        item @ RestoreItem { entry, local_path, .. }: &RestoreItem,
+    ) -> Result<(), FileError> {
+        self.report_progress(entry.size);
+        // A gift was matched only by size and time, so the file may be the user's own, and is left untouched.
         if !self.was_finished(entry, local_path) && !self.reader.is_of_gift() {
             // Opening a cloud's placeholder would download it.
             let is_here = fs::symlink_metadata(local_path).is_ok_and(|existing| !existing.is_placeholder());
@@ -396,161 +418,11 @@ impl<'a> FileRestorer<'a> {
             self.set_metadata(local_path, entry);
             // A file that cannot be opened is not recorded as finished, so the next run compares it again.
             if let Some(Ok(file)) = file {
-                return self.renamer.add(job.clone(), file, None).map_err(write_error(local_path));
+                return self.renamer.add(item.clone(), file, None).map_err(write_error(local_path));
             }
         }
         self.stats.same += 1;
         Ok(())
-    }
-
-    /// Returns whether the file at `local_path` has the entry's content.
-    pub(super) async fn has_content(&self, entry: &Entry, local_path: &Path) -> Result<bool, FileError> {
-        let existing =
-            fs::symlink_metadata(local_path).ok().filter(|existing| existing.is_file() && existing.len() == entry.size);
-        let Some(existing) = existing else { return Ok(false) };
-        if existing.is_placeholder() {
-            return Ok(existing.mtime_ns() == entry.mtime_ns);
-        }
-        if self.reader.is_of_gift() && entry.size > INLINE_LIMIT as u64 {
-            // A file that another member has shared (a gift) has no content hashes, so compare size and time.
-            // A file system rounds a time by less than its resolution.
-            let step = TIME_STEPS_NS.into_iter().find(|step| existing.mtime_ns().unsigned_abs().is_multiple_of(*step));
-            return Ok(existing.mtime_ns().abs_diff(entry.mtime_ns) < step.unwrap_or(1));
-        }
-        let file = fs::File::open(local_path).map_err(write_error(local_path))?;
-        let metadata = file.metadata().map_err(write_error(local_path))?;
-        match self.reader.matches(entry, BoundedReader::new(file, &metadata)).await {
-            // An unreadable file counts as different.
-            Err(SessionError::Source(_)) => Ok(false),
-            matches => Ok(matches?),
-        }
-    }
-
-    /// Returns whether `local_path` already holds this entry of any kind, apart from metadata.
-    pub(super) async fn matches_entry(&self, entry: &Entry, local_path: &Path) -> Result<bool, FileError> {
-        match entry.kind {
-            EntryKind::File => Ok(self.was_finished(entry, local_path) || self.has_content(entry, local_path).await?),
-            EntryKind::Symlink => {
-                let target = self.reader.open(entry.clone()).read_at(0, TARGET_LIMIT).await?;
-                Ok(fs::read_link(local_path).is_ok_and(|existing| *names::slashed(&existing) == target))
-            }
-            // A pipe or a device has no content to lose.
-            _ => {
-                Ok(fs::symlink_metadata(local_path).is_ok_and(|existing| !existing.is_file() && !existing.is_symlink()))
-            }
-        }
-    }
-
-    /// Opens the temporary file, resuming a partial one if possible. Also returns a local file with reusable chunks.
-    fn open_temporary(&mut self, entry: &Entry, local_path: &Path) -> io::Result<(SparseWriter, Option<fs::File>)> {
-        if entry.size <= SMALL_FILE_LIMIT {
-            return Ok((SparseWriter::new(entry, local_path)?, None));
-        }
-        let partial = self.partial.remove(local_path);
-        let left = self.leftovers.longest_for(local_path);
-        // Resume an interrupted restore's temporary file if the journal says how much of it is valid.
-        if let Some((left, finished)) = left.as_ref().zip(self.journal.as_mut())
-            && let Some(start) = finished.partial_len(entry, left)
-            && let Ok(temporary) = TempFile::adopt(left, local_path)
-        {
-            finished.save_partial(entry, (&temporary.name.path, &temporary.file), start)?;
-            self.advance(start);
-            return Ok((SparseWriter::resume(entry, temporary, start), temporary::open_for_reuse(local_path)));
-        }
-        let older = partial.or_else(|| temporary::open_for_reuse(left.as_deref().unwrap_or(local_path)));
-        Ok((SparseWriter::new(entry, local_path)?, older))
-    }
-
-    /// Downloads a file and hands it to the renamer. `shared` is the queue's stream for many files. If that fails or is
-    /// `None`, the file is fetched separately.
-    pub(super) async fn write(
-        &mut self,
-        job: &RestoreItem,
-        shared: Option<&mut OrderedFiles>,
-    ) -> Result<(), FileError> {
-        let TempFile { file, name } = self.fetch(job, shared).await?;
-        self.renamer.add(job.clone(), file, Some(name)).map_err(write_error(&job.local_path))
-    }
-
-    /// Downloads a whole file under its temporary name. It is not synced yet.
-    pub(super) async fn fetch(
-        &mut self,
-        job: &RestoreItem,
-        shared: Option<&mut OrderedFiles>,
-    ) -> Result<TempFile, FileError> {
-        let RestoreItem { entry, local_path, .. } = job;
-        let (mut writer, older) = match shared {
-            Some(_) => (SparseWriter::new(entry, local_path).map_err(write_error(local_path))?, None),
-            None => self.open_temporary(entry, local_path).map_err(write_error(local_path))?,
-        };
-        let Err(error) = self.fill(&mut writer, job, shared, older).await else {
-            return self.finish(writer, job).await;
-        };
-        self.overcounted += writer.position();
-        let is_retried = matches!(error, FileError::Session(_)) && !self.options.wait.is_zero();
-        if is_retried && writer.position() > SMALL_FILE_LIMIT && self.partial.len() < PARTIAL_LIMIT {
-            self.partial.insert(local_path.into(), writer.into_file().map_err(write_error(local_path))?);
-        }
-        Err(error)
-    }
-
-    /// Writes the file's content: first from the `shared` stream, and then the rest from a stream of its own. That one
-    /// takes any matching chunks from the local file `older`.
-    async fn fill(
-        &mut self,
-        writer: &mut SparseWriter,
-        RestoreItem { entry, local_path, .. }: &RestoreItem,
-        shared: Option<&mut OrderedFiles>,
-        older: Option<fs::File>,
-    ) -> Result<(), FileError> {
-        // An empty file is progress too.
-        if entry.size == 0 {
-            self.advance(0);
-        }
-        if let Some(shared) = shared {
-            while let Some(bytes) = shared.next_bytes().await {
-                self.append(writer, entry, &bytes).map_err(write_error(local_path))?;
-            }
-        }
-        if writer.position() < entry.size {
-            let mut stream = self.reader.open(entry.clone()).stream_from(writer.position(), older);
-            while let Some(bytes) = stream.next().await {
-                self.append(writer, entry, &bytes?).map_err(write_error(local_path))?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Appends bytes to a file. For a large file, it periodically saves the position for resuming.
-    fn append(&mut self, writer: &mut SparseWriter, entry: &Entry, bytes: &[u8]) -> io::Result<()> {
-        if entry.size <= SMALL_FILE_LIMIT {
-            writer.write(bytes)
-        } else {
-            simulated::block_in_place(|| writer.write(bytes))
-        }?;
-        self.advance(bytes.len() as u64);
-        let position = writer.position();
-        if let Some(finished) = self.journal.as_mut().filter(|it| position > SMALL_FILE_LIMIT && it.is_due()) {
-            let TempFile { file, name } = &mut writer.temporary;
-            finished.save_partial(entry, (&name.path, file), position)?;
-            name.is_kept = true;
-        }
-        Ok(())
-    }
-
-    /// Sets a written file's length and metadata, and verifies it if asked to.
-    async fn finish(
-        &mut self,
-        writer: SparseWriter,
-        RestoreItem { entry, local_path, .. }: &RestoreItem,
-    ) -> Result<TempFile, FileError> {
-        let TempFile { file, mut name } = writer.end().map_err(write_error(local_path))?;
-        if self.options.verify && !self.has_content(entry, &name.path).await? {
-            name.is_kept = false;
-            return Err(FileError::InTheWay(local_path.into(), "differs from the data that was written"));
-        }
-        self.stats.metadata_errors.set_metadata(&name.path, local_path, entry, self.options.preserve_all);
-        Ok(TempFile { file, name })
     }
 
     async fn create_symlink(&mut self, entry: &Entry, local_path: &Path) -> Result<(), FileError> {
@@ -589,4 +461,11 @@ impl<'a> FileRestorer<'a> {
     fn set_metadata(&mut self, local_path: &Path, entry: &Entry) {
         self.stats.metadata_errors.set_metadata(local_path, local_path, entry, self.options.preserve_all);
     }
+}
+
+/// Makes `local_path` a hard link to `original`. An existing file stays until the link replaces it.
+fn replace_with_hard_link(original: &Path, local_path: &Path) -> io::Result<()> {
+    let temporary = local_path.with_file_name(format!(".potluck-{}", std::process::id()));
+    fs::hard_link(original, &temporary)?;
+    replace(&temporary, local_path)
 }

@@ -37,13 +37,13 @@ impl RestoreJournal {
 
     /// Returns whether an earlier run has restored this entry to `local_path`, and the file has not changed since.
     pub(super) fn has(&self, entry: &Entry, local_path: &Path) -> bool {
-        self.journal.has_saved() && self.file_key(entry, local_path).is_some_and(|name| self.journal.has(name))
+        self.journal.has_saved() && self.file_key(entry, local_path).is_some_and(|key| self.journal.has(key))
     }
 
     /// Records a file that has been synced.
     pub(super) fn add(&mut self, entry: &Entry, local_path: &Path) {
-        if let Some(name) = self.file_key(entry, local_path) {
-            self.journal.set(name, &[]);
+        if let Some(key) = self.file_key(entry, local_path) {
+            self.journal.set(key, &[]);
         }
         if self.is_due() {
             self.save();
@@ -72,8 +72,8 @@ impl RestoreJournal {
     /// Truncates a temporary file to the first `bytes` of this entry, syncs it, and records that length.
     pub(super) fn save_partial(&mut self, entry: &Entry, (path, file): (&Path, &File), bytes: u64) -> io::Result<()> {
         simulated::block_in_place(|| file.set_len(bytes).and_then(|()| potluck_sys::durable::sync_data(file)))?;
-        if let Some(name) = self.partial_file_key(entry, path) {
-            self.journal.set(name, &bytes.to_le_bytes());
+        if let Some(key) = self.partial_file_key(entry, path) {
+            self.journal.set(key, &bytes.to_le_bytes());
         }
         self.save();
         Ok(())

@@ -48,6 +48,12 @@ impl MetadataErrors {
         }
     }
 
+    /// Adds the kinds of errors from a nested restore that are not recorded yet.
+    pub(super) fn merge(&mut self, nested: Self) {
+        for (kind, errors) in nested.0 {
+            self.0.entry(kind).or_insert(errors);
+        }
+    }
     /// Returns the value of a successful `result`, and counts an error under this `kind` of metadata.
     fn record<T>(&mut self, kind: &'static str, final_path: &Path, result: io::Result<T>) -> Option<T> {
         match result {

@@ -22,7 +22,7 @@ use crate::vault::pointer::Pointer;
 const MEMORY_LIMIT: usize = 24 << 20;
 
 /// The memory that a queued file takes besides its names and attributes, in bytes.
-const JOB_OVERHEAD: usize = 700;
+const ITEM_OVERHEAD: usize = 700;
 
 /// The maximum total size of the queued files. Their chunk lists are fetched before the first byte of content.
 const MAX_QUEUED_BYTES: u64 = 16 << 30;
@@ -44,7 +44,7 @@ pub(super) struct RestoreItem {
 /// The files that are waiting to be downloaded.
 #[derive(Default)]
 pub(super) struct FetchQueue {
-    jobs: Vec<(StoredAt, RestoreItem)>,
+    items: Vec<(StoredAt, RestoreItem)>,
     bytes: u64,
     memory: usize,
 }
@@ -55,15 +55,15 @@ type StoredAt = Option<(usize, u32)>;
 
 impl FetchQueue {
     /// Accounts for the memory of a file that waits until the queue is drained, in this queue or elsewhere.
-    pub(super) fn count(&mut self, job: &RestoreItem) {
-        let attributes: usize = job.entry.other.iter().map(|(_, value)| value.len()).sum();
-        self.memory += JOB_OVERHEAD + job.key.len() + job.local_path.as_os_str().len() + attributes;
+    pub(super) fn count(&mut self, item: &RestoreItem) {
+        let attributes: usize = item.entry.other.iter().map(|(_, value)| value.len()).sum();
+        self.memory += ITEM_OVERHEAD + item.key.len() + item.local_path.as_os_str().len() + attributes;
     }
 
-    pub(super) fn push(&mut self, job: RestoreItem) {
-        self.count(&job);
-        self.bytes = self.bytes.saturating_add(job.entry.size);
-        self.jobs.push((None, job));
+    pub(super) fn push(&mut self, item: RestoreItem) {
+        self.count(&item);
+        self.bytes = self.bytes.saturating_add(item.entry.size);
+        self.items.push((None, item));
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -72,27 +72,35 @@ impl FetchQueue {
 
     /// Sorts the files by stripe and offset.
     pub(super) async fn into_ordered(mut self, reader: &Reader) -> OrderedFiles {
-        let lists = self.jobs.iter().filter_map(|(_, job)| match &job.entry.content {
+        let lists = self.items.iter().filter_map(|(_, item)| match &item.entry.content {
             Content::List { list, .. } => Some(list.pointer),
             _ => None,
         });
         reader.prefetch(&Vec::from_iter(lists)).await;
         let mut chains = StripeChains::default();
-        for (stored_at, job) in &mut self.jobs {
-            if let Some(first) = chunk_at(reader, &job.entry, 0).await
-                && let Some(last) = chunk_at(reader, &job.entry, job.entry.size - 1).await
+        for (stored_at, item) in &mut self.items {
+            if let Some(first) = chunk_at(reader, &item.entry, 0).await
+                && let Some(last) = chunk_at(reader, &item.entry, item.entry.size - 1).await
             {
                 *stored_at = Some((chains.add(first.stripe, last.stripe), first.offset));
             }
         }
         // Replace the stripes' numbers with their ranks.
         let ranks = chains.ranks();
-        for (stored_at, _) in &mut self.jobs {
+        for (stored_at, _) in &mut self.items {
             *stored_at = stored_at.map(|(stripe, offset)| (ranks[stripe], offset));
         }
-        self.jobs.sort_unstable_by_key(|(stored_at, _)| *stored_at);
-        let jobs = self.jobs.into();
-        OrderedFiles { reader: reader.clone(), jobs, stream: None, streamed: 0, left: 0, stripe: None, failed: None }
+        self.items.sort_unstable_by_key(|(stored_at, _)| *stored_at);
+        let items = self.items.into();
+        OrderedFiles {
+            reader: reader.clone(),
+            items,
+            stream: None,
+            streamed_count: 0,
+            bytes_left: 0,
+            stripe: None,
+            failed_stripe: None,
+        }
     }
 }
 
@@ -149,55 +157,56 @@ impl StripeChains {
 /// Files in the order of their stripes, with one stream for all their bytes.
 pub(super) struct OrderedFiles {
     reader: Reader,
-    jobs: VecDeque<(StoredAt, RestoreItem)>,
+    items: VecDeque<(StoredAt, RestoreItem)>,
     stream: Option<FileStream>,
-    /// How many of the `jobs` have been added to the stream.
-    streamed: usize,
+    /// How many of the `items` have been added to the stream.
+    streamed_count: usize,
     /// The bytes of the current file that are still in the stream.
-    left: u64,
+    bytes_left: u64,
     /// The rank of the current file's stripe.
     stripe: Option<usize>,
     /// The rank of the last stripe at which the stream failed.
-    failed: Option<usize>,
+    failed_stripe: Option<usize>,
 }
 
 impl OrderedFiles {
     /// Returns the next file. Its bytes come from `next_bytes`.
     pub(super) async fn next_file(&mut self) -> Option<RestoreItem> {
-        if self.left > MAX_SKIPPED_BYTES {
+        if self.bytes_left > MAX_SKIPPED_BYTES {
             self.stream = None;
         }
         // Discard what the caller has not read of the previous file.
         while self.next_bytes().await.is_some() {}
-        self.stripe = self.jobs.front()?.0.map(|(stripe, _)| stripe);
+        self.stripe = self.items.front()?.0.map(|(stripe, _)| stripe);
         // The other files of a failed stripe are fetched alone, so each gets its own error.
-        if self.stream.is_none() && self.stripe.is_some() && self.stripe != self.failed {
+        if self.stream.is_none() && self.stripe.is_some() && self.stripe != self.failed_stripe {
             self.stream = Some(self.reader.stream_all([]));
-            self.streamed = 0;
+            self.streamed_count = 0;
         }
         if let Some(stream) = &mut self.stream {
             // Add files in batches, once an eighth of the read-ahead is used up. The stream fetches each file as soon
             // as it can, so adding them one by one would cause tiny reads.
-            let end = if self.streamed > MAX_STREAMED_FILES * 7 / 8 { self.streamed } else { MAX_STREAMED_FILES };
-            let end = end.min(self.jobs.len());
-            for (_, job) in self.jobs.range(self.streamed..end) {
-                stream.add(job.entry.clone());
+            let end =
+                if self.streamed_count > MAX_STREAMED_FILES * 7 / 8 { self.streamed_count } else { MAX_STREAMED_FILES };
+            let end = end.min(self.items.len());
+            for (_, item) in self.items.range(self.streamed_count..end) {
+                stream.add(item.entry.clone());
             }
             // The first job is removed below.
-            self.streamed = end - 1;
+            self.streamed_count = end - 1;
         }
-        let (_, job) = self.jobs.pop_front()?;
-        self.left = job.entry.size;
-        Some(job)
+        let (_, item) = self.items.pop_front()?;
+        self.bytes_left = item.entry.size;
+        Some(item)
     }
 
     /// Returns more bytes of the current file. `None` means its end, or that the caller must fetch the rest separately.
     pub(super) async fn next_bytes(&mut self) -> Option<Bytes> {
-        let stream = self.stream.as_mut().filter(|_| self.left > 0)?;
-        let bytes = stream.next_of(&mut self.left).await.ok();
+        let stream = self.stream.as_mut().filter(|_| self.bytes_left > 0)?;
+        let bytes = stream.next_of(&mut self.bytes_left).await.ok();
         if bytes.is_none() {
             self.stream = None;
-            self.failed = self.stripe;
+            self.failed_stripe = self.stripe;
         }
         bytes
     }

@@ -36,7 +36,7 @@ impl ReplacePolicy {
     pub(super) fn allows(&self, local_path: &Path) -> bool {
         match self {
             Self::All | Self::Safely { .. } => true,
-            Self::Only(outdated) => outdated.has(local_path),
+            Self::Only(replaceable) => replaceable.has(local_path),
         }
     }
 

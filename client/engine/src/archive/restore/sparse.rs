@@ -25,7 +25,7 @@ pub(super) struct SparseWriter {
     /// The number of bytes received so far.
     position: u64,
     /// The end of the last data that was not a hole.
-    written: u64,
+    data_end: u64,
 }
 
 impl SparseWriter {
@@ -38,30 +38,30 @@ impl SparseWriter {
         // Some files, such as swap files, must have no holes, so follow the `sparse` flag. Only a backup records that
         // flag. Other entries, which are recognised by having no owner, always get holes.
         let sparse = Attributes::of(entry).is_ok_and(|attributes| attributes.sparse || attributes.owner.is_none());
-        Self { temporary, sparse, position, written: position }
+        Self { temporary, sparse, position, data_end: position }
     }
 
     /// Appends bytes to the file.
     pub(super) fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
-        let step = self.written / WRITE_BEHIND;
+        let flushed_steps = self.data_end / WRITE_BEHIND;
         while !bytes.is_empty() {
             let (len, is_hole) = if self.sparse { leading_run(bytes, self.position) } else { (bytes.len(), false) };
             if !is_hole {
                 self.temporary.file.write_all_at(&bytes[..len], self.position)?;
-                self.written = self.position + len as u64;
+                self.data_end = self.position + len as u64;
             }
             self.position += len as u64;
             bytes = &bytes[len..];
         }
-        if self.written / WRITE_BEHIND > step {
-            crate::os::files::write_behind(&self.temporary.file, step * WRITE_BEHIND, WRITE_BEHIND);
+        if self.data_end / WRITE_BEHIND > flushed_steps {
+            crate::os::files::write_behind(&self.temporary.file, flushed_steps * WRITE_BEHIND, WRITE_BEHIND);
         }
         Ok(())
     }
 
     /// Extends the file over a trailing hole.
     pub(super) fn end(self) -> io::Result<TempFile> {
-        if self.written < self.position {
+        if self.data_end < self.position {
             self.temporary.file.set_len(self.position)?;
         }
         crate::os::files::end_writing(&self.temporary.file);

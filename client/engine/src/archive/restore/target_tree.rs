@@ -4,6 +4,9 @@
 //! Keys arrive in order, so only the *branch*, the chain of folders that leads to the last key, is kept in memory, and
 //! each folder is examined once. No path leads through a link, and no two keys get the same path. The folders of this
 //! computer's vaults and nodes, which hold its secret keys, are never overwritten.
+//!
+//! The *root* is the folder of the snapshot that becomes the target. *Markers* are the files that identify a vault's or
+//! a node's folder.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::{OsStr, OsString};
@@ -38,11 +41,20 @@ const VAULT_MARKERS: [&str; 2] = ["device.key", "vault.cert"];
 /// The same for a node: one pair for a node that has joined a cluster, and one for a node that has run.
 const NODE_MARKERS: [[&str; 2]; 2] = [["node.key", "table"], ["node.key", "store/store"]];
 
-/// Returns whether creating this file may make its folder look like that of a vault or a node.
-pub(super) fn is_last_marker(local_path: &Path) -> bool {
+/// Returns whether creating this file may make its folder look like that of a vault or a node. A resumed restore would
+/// refuse to write into that folder, so all earlier files must be finished first.
+pub(super) fn completes_markers(local_path: &Path) -> bool {
     NODE_MARKERS.iter().chain([&VAULT_MARKERS]).any(|[_, last]| local_path.ends_with(last))
 }
 
+/// Why a folder is part of a restore.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum FolderRole {
+    /// The folder itself is selected, and gets its stored metadata.
+    Selected,
+    /// It only leads to selected paths. If it exists, it is left unchanged.
+    Ancestor,
+}
 /// The local folder tree that a restore writes into.
 pub(super) struct TargetTree {
     options: RestoreOptions,
@@ -95,7 +107,7 @@ struct PendingFolder {
     /// The folder itself is selected. An existing folder that is only an ancestor of the selection is not changed.
     is_wanted: bool,
     /// This restore has created the folder.
-    is_made: bool,
+    was_created: bool,
     /// Set once the folder is entered.
     local_path: Option<PathBuf>,
     /// Set if the folder had to be made writable.
@@ -109,13 +121,14 @@ impl BranchFolder {
 }
 
 impl TargetTree {
-    /// Creates a tree in which the folder with the key `top` becomes `target`. This computer's vaults are in `home`.
-    pub(super) fn new(top: Bytes, target: &Path, home: &Path, options: RestoreOptions) -> Self {
+    /// Creates a tree in which the folder with the key `root_key` becomes `target`. This computer's vaults are in
+    /// `home`.
+    pub(super) fn new(root_key: Bytes, target: &Path, home: &Path, options: RestoreOptions) -> Self {
         // A restore to the root of the file system protects every vault and node. Any other protects only those in
         // `home`.
-        let protected_area =
-            target.canonicalize().ok().filter(|target| target.parent().is_none()).or_else(|| home.canonicalize().ok());
-        let root = BranchFolder::new(top, target.into());
+        let file_system_root = target.canonicalize().ok().filter(|target| target.parent().is_none());
+        let protected_area = file_system_root.or_else(|| home.canonicalize().ok());
+        let root = BranchFolder::new(root_key, target.into());
         Self {
             options,
             root,
@@ -133,7 +146,7 @@ impl TargetTree {
     pub(super) fn begin(&mut self) -> Result<(), FileError> {
         let key = self.root.key.clone();
         let local_path = self.root.local_path.clone();
-        self.root = self.level(key.clone(), local_path.clone());
+        self.root = self.branch_folder(key.clone(), local_path.clone());
         self.branch = Vec::new();
         if self.is_in_use(&local_path, VAULT_MARKERS) {
             return Err(FileError::InUse(local_path));
@@ -148,10 +161,10 @@ impl TargetTree {
     }
 
     /// Records a folder's entry, in case the folder is entered later.
-    pub(super) fn expect(&mut self, key: &Bytes, entry: Entry, is_wanted: bool) {
+    pub(super) fn record_folder_entry(&mut self, key: &Bytes, entry: Entry, role: FolderRole) {
         let folder = self.folders.entry(key.clone()).or_default();
         folder.entry = Some(entry);
-        folder.is_wanted = is_wanted;
+        folder.is_wanted = role == FolderRole::Selected;
     }
 
     /// Returns the local path for a key. It creates the folders above it, and the key itself if that is a folder.
@@ -159,18 +172,19 @@ impl TargetTree {
         if !key.strip_prefix(&self.root.key[..]).is_some_and(stays_below) {
             return Err(FileError::Unsupported("this path would lead out of the target".into()));
         }
-        while self.branch.pop_if(|level| !key.starts_with(&level.key)).is_some() {}
+        // Leave the folders of the branch that do not contain the key, and then descend to it.
+        while self.branch.pop_if(|folder| !key.starts_with(&folder.key)).is_some() {}
         loop {
-            let level = self.branch.last().unwrap_or(&self.root);
-            let known = level.key.len();
-            let folder = match key[known..].iter().position(|byte| *byte == b'/') {
-                Some(slash) => key.slice(..=known + slash),
-                None if known == key.len() => return Ok(level.local_path.clone()),
-                None => return self.claim(key),
+            let current = self.branch.last().unwrap_or(&self.root);
+            let resolved_len = current.key.len();
+            let subfolder_key = match key[resolved_len..].iter().position(|byte| *byte == b'/') {
+                Some(slash) => key.slice(..=resolved_len + slash),
+                None if resolved_len == key.len() => return Ok(current.local_path.clone()),
+                None => return self.assign_name(key),
             };
-            let local_path = self.claim(&folder)?;
-            self.make(&folder, &local_path)?;
-            self.branch.push(self.level(folder, local_path));
+            let local_path = self.assign_name(&subfolder_key)?;
+            self.ensure_folder(&subfolder_key, &local_path)?;
+            self.branch.push(self.branch_folder(subfolder_key, local_path));
         }
     }
 
@@ -179,9 +193,11 @@ impl TargetTree {
         self.removable = Some(local_path);
     }
 
-    /// Returns the local folder for a key above the top key, and `None` for any other key. The path is empty if the
-    /// target does not end in the same names as the top key, so that no local folder corresponds.
-    pub(super) fn above_target(&self, key: &[u8]) -> Option<PathBuf> {
+    /// Returns the local folder for a key above the root, and `None` for any other key.
+    ///
+    /// For example, if the root `code/.git/refs/` is restored to `/tmp/x/.git/refs`, then `code/.git/` is
+    /// `/tmp/x/.git`. If it is restored to `/tmp/out`, no local folder corresponds, and the path is empty.
+    pub(super) fn folder_above_target(&self, key: &[u8]) -> Option<PathBuf> {
         let rest = self.root.key.strip_prefix(key).filter(|rest| !rest.is_empty())?;
         let rest = PathBuf::from(&names::to_safe_name(rest));
         let target = std::path::absolute(&self.root.local_path).unwrap_or_default();
@@ -190,27 +206,29 @@ impl TargetTree {
     }
 
     /// Assigns a key a unique name in the current folder. A name that is too long or collides is changed.
-    fn claim(&mut self, key: &Bytes) -> Result<PathBuf, FileError> {
-        let level = self.branch.last_mut().unwrap_or(&mut self.root);
-        if let Some((_, local_path)) = level.last.as_ref().filter(|(last, _)| last == key) {
+    fn assign_name(&mut self, key: &Bytes) -> Result<PathBuf, FileError> {
+        let folder = self.branch.last_mut().unwrap_or(&mut self.root);
+        if let Some((_, local_path)) = folder.last.as_ref().filter(|(last, _)| last == key) {
             return Ok(local_path.clone());
         }
         let mut name = names::to_safe_name(path::name(key)).into_owned();
-        let is_node_file = |&own: &&str| name == own || (names::IGNORES_CASE && name.eq_ignore_ascii_case(own));
-        if level.has_node && NAMES.iter().chain([&CLUSTER_KEY]).any(is_node_file) {
-            return Err(FileError::InUse(level.local_path.clone()));
+        // A node's own files, such as its key, are never overwritten.
+        let is_node_file =
+            |&node_file: &&str| name == node_file || (names::IGNORES_CASE && name.eq_ignore_ascii_case(node_file));
+        if folder.has_node && NAMES.iter().chain([&CLUSTER_KEY]).any(is_node_file) {
+            return Err(FileError::InUse(folder.local_path.clone()));
         }
 
         let is_too_long = |error: io::Error| error.kind() == io::ErrorKind::InvalidFilename;
-        if name.len() > NAME_LIMIT && level.local_path.join(&name).symlink_metadata().is_err_and(is_too_long) {
+        if name.len() > NAME_LIMIT && folder.local_path.join(&name).symlink_metadata().is_err_and(is_too_long) {
             name = shortened(&name);
         }
         loop {
-            let similar_names = level.names.entry(folded(&name)).or_default();
+            let similar_names = folder.names.entry(folded(&name)).or_default();
             let is_taken = !similar_names.is_empty()
                 && !self.options.dry_run
-                && temporary::collides(&level.local_path, &name, similar_names)
-                    .map_err(write_error(&level.local_path))?;
+                && temporary::collides(&folder.local_path, &name, similar_names)
+                    .map_err(write_error(&folder.local_path))?;
             similar_names.push(name.clone());
             if !is_taken {
                 break;
@@ -218,67 +236,79 @@ impl TargetTree {
             name = numbered(&name, similar_names.len());
         }
 
-        let local_path = level.local_path.join(&name);
+        let local_path = folder.local_path.join(&name);
         if name.as_bytes() != path::name(key) {
             self.renamed.push(RenamedKey { key: key.clone(), local_path: local_path.clone() });
         }
-        level.last = Some((key.clone(), local_path.clone()));
+        folder.last = Some((key.clone(), local_path.clone()));
         Ok(local_path)
     }
 
-    /// Creates a folder, replacing a file if that was allowed.
-    fn make(&mut self, key: &Bytes, local_path: &Path) -> Result<(), FileError> {
+    /// Makes sure that the folder for `key` exists and is writable.
+    fn ensure_folder(&mut self, key: &Bytes, local_path: &Path) -> Result<(), FileError> {
         let existing = match fs::symlink_metadata(local_path) {
-            Ok(existing) if existing.is_dir() && self.is_in_use(local_path, VAULT_MARKERS) => {
-                return Err(FileError::InUse(local_path.into()));
-            }
-            Ok(existing) if existing.is_dir() => Some(existing),
-            Ok(existing) if existing.is_symlink() => {
-                let problem = "is a link, and nothing is written through links: remove it, or restore to another place";
-                return Err(FileError::InTheWay(local_path.into(), problem));
-            }
-            Ok(_) if self.options.keep => return Err(FileError::InTheWay(local_path.into(), "is a file and was kept")),
-            Ok(_) if self.removable.take().is_none_or(|removable| removable != local_path) => {
-                self.file_in_the_way = Some(FileInTheWay { key: key.clone(), local_path: local_path.into() });
-                return Err(FileError::InTheWay(local_path.into(), "is a file and was not replaced"));
-            }
-            Ok(_) => {
-                if !self.options.dry_run {
-                    fs::remove_file(local_path).map_err(write_error(local_path))?;
+            Ok(existing) if existing.is_dir() => {
+                if self.is_in_use(local_path, VAULT_MARKERS) {
+                    return Err(FileError::InUse(local_path.into()));
                 }
+                Some(existing)
+            }
+            Ok(existing) => {
+                self.remove_blocking_file(key, local_path, &existing)?;
                 None
             }
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => None,
             Err(error) => return Err(write_error(local_path)(error)),
         };
+        if self.options.dry_run {
+            return Ok(());
+        }
+        let folder = self.folders.entry(key.clone()).or_default();
+        let metadata = match existing {
+            Some(metadata) => metadata,
+            None => folder.create(local_path, self.options.preserve_all).map_err(write_error(local_path))?,
+        };
+        folder.enter(local_path, &metadata);
+        Ok(())
+    }
+
+    /// Removes the file that is where the folder for `key` belongs, if `allow_removing` has named it. Otherwise this
+    /// fails, and sets `file_in_the_way` if the caller may replace the file.
+    fn remove_blocking_file(&mut self, key: &Bytes, local_path: &Path, existing: &Metadata) -> Result<(), FileError> {
+        if existing.is_symlink() {
+            let problem = "is a link, and nothing is written through links: remove it, or restore to another place";
+            return Err(FileError::InTheWay(local_path.into(), problem));
+        }
+        // The option `keep` forbids replacing anything.
+        if self.options.keep {
+            return Err(FileError::InTheWay(local_path.into(), "is a file and was kept"));
+        }
+        let removable = self.removable.take();
+        if removable.as_deref() != Some(local_path) {
+            self.file_in_the_way = Some(FileInTheWay { key: key.clone(), local_path: local_path.into() });
+            return Err(FileError::InTheWay(local_path.into(), "is a file and was not replaced"));
+        }
         if !self.options.dry_run {
-            let folder = self.folders.entry(key.clone()).or_default();
-            let existing = existing
-                .map_or_else(|| folder.make(local_path, self.options.preserve_all), Ok)
-                .map_err(write_error(local_path))?;
-            folder.enter(local_path, &existing);
+            fs::remove_file(local_path).map_err(write_error(local_path))?;
         }
         Ok(())
     }
 
-    /// Creates a folder of the branch, and checks whether a node is using it.
-    fn level(&self, key: Bytes, local_path: PathBuf) -> BranchFolder {
+    /// Returns the in-memory record for a folder of the branch, which says whether a node is using the folder.
+    fn branch_folder(&self, key: Bytes, local_path: PathBuf) -> BranchFolder {
         let has_node = NODE_MARKERS.into_iter().any(|markers| self.is_in_use(&local_path, markers));
         BranchFolder { has_node, ..BranchFolder::new(key, local_path) }
     }
 
     /// Returns whether a folder has both marker files, and lies in the protected area.
     fn is_in_use(&self, folder: &Path, markers: [&str; 2]) -> bool {
-        markers.iter().all(|name| folder.join(name).exists())
-            && folder
-                .canonicalize()
-                .ok()
-                .zip(self.protected_area.as_ref())
-                .is_some_and(|(folder, protected_area)| folder.starts_with(protected_area))
+        let Some(protected_area) = &self.protected_area else { return false };
+        let has_markers = markers.iter().all(|name| folder.join(name).exists());
+        has_markers && folder.canonicalize().is_ok_and(|folder| folder.starts_with(protected_area))
     }
 
     /// Checks that the ancestors of a path that was assigned earlier are still folders, and not links.
-    pub(super) fn check(&mut self, local_path: &Path) -> Result<(), FileError> {
+    pub(super) fn check_ancestors(&mut self, local_path: &Path) -> Result<(), FileError> {
         match local_path.parent() {
             Some(folder) if !self.options.dry_run => self.check_folder(folder),
             _ => Ok(()),
@@ -286,9 +316,9 @@ impl TargetTree {
     }
 
     fn check_folder(&mut self, folder: &Path) -> Result<(), FileError> {
-        for above in folder.ancestors().take_while(|above| !self.last_checked.starts_with(above)) {
-            if !above.symlink_metadata().map_err(write_error(above))?.is_dir() {
-                return Err(FileError::InTheWay(above.into(), "is no longer a folder"));
+        for ancestor in folder.ancestors().take_while(|ancestor| !self.last_checked.starts_with(ancestor)) {
+            if !ancestor.symlink_metadata().map_err(write_error(ancestor))?.is_dir() {
+                return Err(FileError::InTheWay(ancestor.into(), "is no longer a folder"));
             }
         }
         self.last_checked = folder.into();
@@ -301,25 +331,25 @@ impl TargetTree {
             return Ok(());
         }
         let mut syncer = Syncer::default();
-        let mut added = Ok(());
-        while let Some((local_path, folder)) = self.innermost() {
+        let mut sync_result = Ok(());
+        while let Some((local_path, folder)) = self.pop_innermost() {
             temporary::remove_stale(&local_path);
             // Open the folder for syncing first, because its final mode may forbid that.
-            added = added.and_then(|()| syncer.add_path(&local_path).map_err(write_error(&local_path)));
-            folder.close(&local_path);
+            sync_result = sync_result.and_then(|()| syncer.add_path(&local_path).map_err(write_error(&local_path)));
+            folder.restore_mode(&local_path);
             match &folder.entry {
                 Some(entry) if folder.is_wanted => {
                     metadata_errors.set_metadata(&local_path, &local_path, entry, self.options.preserve_all)
                 }
-                _ => folder.set_metadata_if_made(&local_path, self.options.preserve_all),
+                _ => folder.set_metadata_if_created(&local_path, self.options.preserve_all),
             }
         }
-        added?;
+        sync_result?;
         syncer.sync_with_ancestors(&self.root.local_path).map_err(write_error(&self.root.local_path))
     }
 
     /// Removes and returns the next entered folder, children before parents.
-    fn innermost(&mut self) -> Option<(PathBuf, PendingFolder)> {
+    fn pop_innermost(&mut self) -> Option<(PathBuf, PendingFolder)> {
         loop {
             let (_, mut folder) = self.folders.pop_last()?;
             if let Some(local_path) =
@@ -335,33 +365,35 @@ impl Drop for TargetTree {
     /// Makes the read-only folders of an interrupted restore read-only again.
     fn drop(&mut self) {
         self.folders.retain(|_, folder| folder.original_mode.is_some());
-        while let Some((local_path, folder)) = self.innermost() {
-            folder.close(&local_path);
+        while let Some((local_path, folder)) = self.pop_innermost() {
+            folder.restore_mode(&local_path);
         }
     }
 }
 
 impl PendingFolder {
-    fn make(&mut self, local_path: &Path, preserve_all: bool) -> io::Result<Metadata> {
+    /// Creates the folder, and returns its metadata.
+    fn create(&mut self, local_path: &Path, preserve_all: bool) -> io::Result<Metadata> {
         // Keep the folder private until it gets its final mode.
         let gets_mode = preserve_all && self.entry.as_ref().is_some_and(|entry| entry.modified_ns().is_some());
         files::make_folder(local_path, if gets_mode { OWNER_ALL } else { 0o777 })?;
-        self.is_made = true;
+        self.was_created = true;
         if !self.is_wanted {
             // Do this now: a resumed restore would take this for the user's own folder and leave it unchanged.
-            self.set_metadata_if_made(local_path, preserve_all);
+            self.set_metadata_if_created(local_path, preserve_all);
         }
         fs::symlink_metadata(local_path)
     }
 
     /// Sets the metadata of an ancestor that this restore has created. Errors are ignored, as it was not selected.
-    fn set_metadata_if_made(&self, local_path: &Path, preserve_all: bool) {
-        if let Some(entry) = self.entry.as_ref().filter(|_| self.is_made) {
+    fn set_metadata_if_created(&self, local_path: &Path, preserve_all: bool) {
+        if let Some(entry) = self.entry.as_ref().filter(|_| self.was_created) {
             MetadataErrors::default().set_metadata(local_path, local_path, entry, preserve_all);
         }
     }
 
-    /// Makes a read-only folder writable for now. If that fails, each file in it reports its own error.
+    /// Records that the restore writes into this folder, and makes it writable for now if it is read-only. If that
+    /// fails, each file in it reports its own error.
     fn enter(&mut self, local_path: &Path, existing: &Metadata) {
         let mode = existing.mode() & 0o7777;
         let user = process::user();
@@ -376,7 +408,7 @@ impl PendingFolder {
     }
 
     /// Reverts the change that `enter` has made to the mode.
-    fn close(&self, local_path: &Path) {
+    fn restore_mode(&self, local_path: &Path) {
         if let Some(Err(error)) = self.original_mode.map(|mode| set_mode(local_path, mode)) {
             tracing::warn!(folder = %local_path.display(), %error, "the folder cannot be made read-only again");
         }
@@ -415,19 +447,19 @@ fn numbered(name: &OsStr, number: usize) -> OsString {
 mod tests {
     use super::*;
 
-    fn places(target: &Path) -> TargetTree {
-        let mut places = TargetTree::new(Bytes::new(), target, Path::new(""), RestoreOptions::default());
-        places.begin().unwrap();
-        places
+    fn tree(target: &Path) -> TargetTree {
+        let mut tree = TargetTree::new(Bytes::new(), target, Path::new(""), RestoreOptions::default());
+        tree.begin().unwrap();
+        tree
     }
 
     #[test]
     fn paths_stay_below_the_target() {
         let target = tempfile::tempdir().unwrap();
-        let mut places = places(target.path());
-        assert_eq!(places.resolve(&"a/b".into()).unwrap(), target.path().join("a/b"));
+        let mut tree = tree(target.path());
+        assert_eq!(tree.resolve(&"a/b".into()).unwrap(), target.path().join("a/b"));
         for bad in ["../a", "/etc/passwd", "a//b", "a/../../b", "a\0b"] {
-            assert!(places.resolve(&bad.into()).is_err(), "{bad:?}");
+            assert!(tree.resolve(&bad.into()).is_err(), "{bad:?}");
         }
     }
 
@@ -435,7 +467,7 @@ mod tests {
     #[test]
     fn the_longest_windows_name_gets_a_path() {
         let target = tempfile::tempdir().unwrap();
-        let local_path = places(target.path()).resolve(&format!("{}.jpg", "語".repeat(251)).into()).unwrap();
+        let local_path = tree(target.path()).resolve(&format!("{}.jpg", "語".repeat(251)).into()).unwrap();
         fs::write(&local_path, "").unwrap();
         assert_eq!(local_path.extension().unwrap(), "jpg");
     }
@@ -446,21 +478,21 @@ mod tests {
         let target = tempfile::tempdir().unwrap();
         let outside = tempfile::tempdir().unwrap();
         let link = |name| std::os::unix::fs::symlink(outside.path(), target.path().join(name)).unwrap();
-        let mut places = places(target.path());
+        let mut tree = tree(target.path());
         link("early");
-        assert!(places.resolve(&"early/sub/a".into()).is_err() && places.resolve(&"early/sub/b".into()).is_err());
-        let late = places.resolve(&"late/a".into()).unwrap();
+        assert!(tree.resolve(&"early/sub/a".into()).is_err() && tree.resolve(&"early/sub/b".into()).is_err());
+        let late = tree.resolve(&"late/a".into()).unwrap();
         fs::remove_dir(target.path().join("late")).unwrap();
         link("late");
-        assert!(places.check(&late).is_err());
+        assert!(tree.check_ancestors(&late).is_err());
         assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 0);
     }
 
     #[test]
     fn a_file_and_a_folder_with_one_name_get_two_paths() {
         let target = tempfile::tempdir().unwrap();
-        let mut places = places(target.path());
-        let all = ["a.b", "a.b/x", "a.b/y"].map(|key| places.resolve(&key.into()).unwrap());
+        let mut tree = tree(target.path());
+        let all = ["a.b", "a.b/x", "a.b/y"].map(|key| tree.resolve(&key.into()).unwrap());
         assert_eq!(all, ["a.b", "a (name 2).b/x", "a (name 2).b/y"].map(|local_path| target.path().join(local_path)));
     }
 }

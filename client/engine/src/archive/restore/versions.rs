@@ -116,7 +116,8 @@ async fn stripes_needed(reader: &Reader, key: &[u8]) -> Result<BTreeSet<StripeId
     let store = RecordingStore { reader, stripes: Mutex::default() };
     if let Some(entry) = tree::get(&store, reader.keys(), &reader.root, key).await? {
         let mut references = ContentRefs::of(&entry);
-        while let Some((item, _)) = references.next_new(reader, reader.keys(), |_, _| false).await? {
+        let should_skip = false;
+        while let Some((item, _)) = references.next_new(reader, reader.keys(), |_, _| should_skip).await? {
             store.record(&item.pointer);
         }
     }

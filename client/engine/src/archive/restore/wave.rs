@@ -2,7 +2,8 @@
 //! ones.
 //!
 //! A wave never overwrites the user's files. A file whose path is occupied is *put aside*: it is restored into a
-//! separate folder instead.
+//! separate folder instead. The only files that a wave replaces are those that the recovery itself has restored from an
+//! earlier backup. A *key* is a path as the snapshot's tree stores it.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -13,7 +14,7 @@ use potluck_proto::sync::Mutex;
 use super::Restore;
 use super::displaced::Displacer;
 use super::outdated::ReplaceableFiles;
-use super::rounds::{RestoreDriver, Wanted};
+use super::rounds::{JobLength, RestoreDriver, Wanted};
 use crate::archive::error::RestoreError;
 use crate::archive::report::Event;
 use crate::vault::entry::{Entry, EntryKind};
@@ -44,56 +45,81 @@ pub(crate) struct WaveOutcome {
 }
 
 impl Restore<'_> {
-    /// Restores one wave. The option `keep` must be set.
+    /// Restores one wave. The option `keep`, which forbids replacing local files, must be set.
     pub(crate) async fn wave(self, wave: RecoveryWave<'_>) -> Result<WaveOutcome, RestoreError> {
         self.session.connection().retry_total_outages_for(self.options.wait);
-        let roots = std::slice::from_ref(wave.root);
-        let occupied = Mutex::new(HashSet::new());
-        let mut needs_offline_nodes = false;
         // The displacer, which moves local files out of the way, is required but never used: a wave keeps those files.
         let displacer = &Displacer::new(self.session, self.home, &[]);
+        let keys_to_put_aside = Mutex::new(HashSet::new());
+        let needs_offline_nodes = restore_in_place(&self, &wave, displacer, &keys_to_put_aside).await?;
 
-        // Restore the files whose paths are free, and collect the keys of the others.
-        if let Some((above, target)) = &wave.target {
-            let wanted = |key: &[u8], entry: &Entry| match entry.kind {
-                _ if !(wave.is_due)(key) => Wanted::No,
-                // The root may be the user's home folder, which keeps its owner and its mode.
-                EntryKind::Dir if key == above => Wanted::Ancestor,
-                _ if (wave.diverts)(key) => {
-                    occupied.lock().insert(Bytes::copy_from_slice(key));
-                    Wanted::No
-                }
-                _ => Wanted::Yes,
-            };
-            let rounds = RestoreDriver::new(Restore { ..self }, above.clone(), target, true, displacer)
-                .replacing_only(wave.outdated);
-            needs_offline_nodes = rounds.collecting_occupied(&occupied).restore_all(roots, &wanted).await?.waiting > 0;
-        }
-
-        // Put the others aside.
-        let occupied = std::mem::take(&mut *occupied.lock());
-        let all_go_aside = wave.target.is_none();
-        let Some((top, aside)) = wave.aside.filter(|_| all_go_aside || !occupied.is_empty()) else {
-            return Ok(WaveOutcome { needs_offline_nodes, lacks_free_paths: !occupied.is_empty() });
-        };
-        // Unless all files go aside, the restore above has already reported these bytes as progress.
-        let reporter = &|event: Event<'_>| {
-            if all_go_aside || !matches!(event, Event::PassStarted | Event::Advanced(_)) {
-                self.reporter.report(event);
-            }
-        };
-        let wanted = |key: &[u8], entry: &Entry| match entry.kind {
-            _ if occupied.contains(key) => Wanted::Yes,
-            EntryKind::Dir => Wanted::No,
-            _ if all_go_aside && (wave.is_due)(key) => Wanted::Yes,
-            _ => Wanted::No,
-        };
-        let rounds =
-            RestoreDriver::new(Restore { reporter, ..self }, top, aside, true, displacer).replacing_only(wave.outdated);
-        let stats = rounds.restore_all(roots, &wanted).await?;
-        Ok(WaveOutcome {
-            needs_offline_nodes: needs_offline_nodes || stats.waiting > 0,
-            lacks_free_paths: stats.kept > 0,
-        })
+        let keys_to_put_aside = std::mem::take(&mut *keys_to_put_aside.lock());
+        let mut outcome = put_aside(&self, &wave, displacer, &keys_to_put_aside).await?;
+        outcome.needs_offline_nodes |= needs_offline_nodes;
+        Ok(outcome)
     }
+}
+
+/// Restores the wave's files whose paths are free, and adds the keys of the others to `keys_to_put_aside`. Returns
+/// whether some files need offline nodes.
+async fn restore_in_place(
+    restore: &Restore<'_>,
+    wave: &RecoveryWave<'_>,
+    displacer: &Displacer,
+    keys_to_put_aside: &Mutex<HashSet<Bytes>>,
+) -> Result<bool, RestoreError> {
+    let Some((base_key, local_folder)) = &wave.target else { return Ok(false) };
+    let selector = |key: &[u8], entry: &Entry| {
+        if !(wave.is_due)(key) {
+            Wanted::No
+        } else if entry.kind == EntryKind::Dir && key == base_key {
+            // This may be the user's home folder, which keeps its owner and its mode.
+            Wanted::Ancestor
+        } else if (wave.diverts)(key) {
+            keys_to_put_aside.lock().insert(Bytes::copy_from_slice(key));
+            Wanted::No
+        } else {
+            Wanted::Yes
+        }
+    };
+    let driver = RestoreDriver::new(Restore { ..*restore }, base_key.clone(), local_folder, JobLength::Long, displacer)
+        .replacing_only(wave.outdated)
+        .collecting_occupied(keys_to_put_aside);
+    let stats = driver.restore_all(std::slice::from_ref(wave.root), &selector).await?;
+    Ok(stats.waiting > 0)
+}
+
+/// Restores the files with these `keys` into the separate folder. If the wave has no target, all its files go there.
+async fn put_aside(
+    restore: &Restore<'_>,
+    wave: &RecoveryWave<'_>,
+    displacer: &Displacer,
+    keys: &HashSet<Bytes>,
+) -> Result<WaveOutcome, RestoreError> {
+    let all_go_aside = wave.target.is_none();
+    let (base_key, local_folder) = match &wave.aside {
+        Some(aside) if all_go_aside || !keys.is_empty() => aside,
+        _ => return Ok(WaveOutcome { needs_offline_nodes: false, lacks_free_paths: !keys.is_empty() }),
+    };
+    // Unless all files go aside, `restore_in_place` has already reported these bytes as progress.
+    let reporter = &|event: Event<'_>| {
+        if all_go_aside || !matches!(event, Event::PassStarted | Event::Advanced(_)) {
+            restore.reporter.report(event);
+        }
+    };
+    let selector = |key: &[u8], entry: &Entry| {
+        let is_file_of_wave = || entry.kind != EntryKind::Dir && (wave.is_due)(key);
+        if keys.contains(key) || (all_go_aside && is_file_of_wave()) { Wanted::Yes } else { Wanted::No }
+    };
+    let driver = RestoreDriver::new(
+        Restore { reporter, ..*restore },
+        base_key.clone(),
+        local_folder,
+        JobLength::Long,
+        displacer,
+    )
+    .replacing_only(wave.outdated);
+    let stats = driver.restore_all(std::slice::from_ref(wave.root), &selector).await?;
+    // `kept` counts the local files that were in the way.
+    Ok(WaveOutcome { needs_offline_nodes: stats.waiting > 0, lacks_free_paths: stats.kept > 0 })
 }

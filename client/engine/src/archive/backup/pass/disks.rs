@@ -1,19 +1,23 @@
 //! Checks that the disk at a mount point is the same one that the last scheduled backup found there.
 //!
 //! The disk's identity (such as its UUID) decides. If none was recorded, the disk's files are compared with the
-//! backup's. A different disk causes one of two gaps, until the user confirms it by accepting the gap:
+//! backup's. A different disk causes one of two kinds of gap, until the user confirms the disk by accepting the gap:
 //!
 //! - `Exchanged`: it lacks most of the old files. It is not read, and the snapshot keeps the old disk's files.
 //! - `Cloned`: it has most of them, so it may be an outdated clone. It is read, and the files that it lacks are kept.
+//!
+//! The *parent* is the last snapshot of the same paths. An entry's *provenance* is the attribute that stores the
+//! identity.
 
 use std::collections::HashSet;
-use std::path::PathBuf;
 
 use bytes::Bytes;
 use potluck_proto::id::Digest;
 
 use super::BackupPass;
-use crate::archive::backup::parent::{ParentScan, is_older, is_transient, local_path_of, was_mount_point};
+use super::gaps::{GapRecorder, StandIn};
+use crate::archive::backup::Backup;
+use crate::archive::backup::parent_scan::{ParentScan, is_older, is_transient, local_path_of, was_mount_point};
 use crate::archive::error::FileError;
 use crate::archive::walk::{Walk, WalkEntry};
 use crate::known_paths::is_expendable;
@@ -29,6 +33,15 @@ use crate::vault::path;
 /// This many files with their old names and sizes prove that a disk without an identity is the same.
 const MATCHES_FOR_PROOF: u64 = 32;
 
+/// A disk without a recorded identity is a different one if it has fewer than one in this many of the stored files.
+const MIN_MATCH_RATIO: u64 = 4;
+
+/// What the backup does with the disk at a mount point.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum DiskAction {
+    Read,
+    Skip,
+}
 /// The maximum number of paths on such a disk that are searched for moved files.
 const MAX_SAMPLED_PATHS: usize = 10_000;
 
@@ -53,7 +66,7 @@ struct FileCensus {
 
 impl FileCensus {
     /// Counts the files below `folder`, and stops once `enough` of them have matched in size.
-    async fn take(reader: &Reader, folder: &[u8], enough: u64) -> Result<Self, SessionError> {
+    async fn count(reader: &Reader, folder: &[u8], enough: u64) -> Result<Self, SessionError> {
         let mut census = Self::default();
         let mut scan = reader.scan(Bytes::copy_from_slice(folder));
         while census.with_same_size < enough
@@ -75,120 +88,156 @@ impl FileCensus {
     /// Returns the gap that the disk causes, or `None` if it can be accepted without asking the user.
     /// `has_other_identity` means that the backup has recorded an identity, and this disk does not have it.
     fn gap(&self, has_other_identity: bool) -> Option<GapKind> {
-        if !has_other_identity {
-            let is_different = self.with_same_size < MATCHES_FOR_PROOF
-                && self.stored >= MIN_LOST_FILES
-                && 4 * self.with_same_name < self.stored;
-            is_different.then_some(GapKind::Exchanged)
-        } else if 2 * self.with_same_size < self.stored {
-            Some(GapKind::Exchanged)
-        } else {
-            (self.with_same_name < self.stored || self.older > 0).then_some(GapKind::Cloned)
+        if has_other_identity {
+            let has_half_of_files = 2 * self.with_same_size >= self.stored;
+            if !has_half_of_files {
+                return Some(GapKind::Exchanged);
+            }
+            let is_outdated = self.with_same_name < self.stored || self.older > 0;
+            return is_outdated.then_some(GapKind::Cloned);
         }
+        let is_proven_same = self.with_same_size >= MATCHES_FOR_PROOF;
+        let lacks_most_files = self.stored >= MIN_LOST_FILES && MIN_MATCH_RATIO * self.with_same_name < self.stored;
+        (!is_proven_same && lacks_most_files).then_some(GapKind::Exchanged)
     }
 }
 
-/// Returns whether a sample of the disk has `wanted` of the stored files under any path, as after renaming a folder.
-async fn has_files_elsewhere(reader: &Reader, mount_point: &WalkEntry, mut wanted: u64) -> Result<bool, SessionError> {
-    let sample = Walk::for_copy(&mount_point.path, &[]).take(MAX_SAMPLED_PATHS).flatten().filter(|it| it.size() > 0);
-    let mut sample =
-        HashSet::<_>::from_iter(sample.map(|it| (it.size(), it.metadata.mtime_ns(), path::name(&it.key).to_vec())));
+/// Returns whether a sample of the disk has `needed_matches` of the stored files under any path, as after renaming a
+/// folder. Files match by their size, modification time and name.
+async fn has_files_elsewhere(
+    reader: &Reader,
+    mount_point: &WalkEntry,
+    mut needed_matches: u64,
+) -> Result<bool, SessionError> {
+    let mut sample = HashSet::new();
+    for file in Walk::for_copy(&mount_point.path, &[]).take(MAX_SAMPLED_PATHS).flatten() {
+        if file.size() > 0 {
+            sample.insert((file.size(), file.metadata.mtime_ns(), path::name(&file.key).to_vec()));
+        }
+    }
     let mut scan = reader.scan(mount_point.key.clone().into());
-    while wanted > 0
+    while needed_matches > 0
         && let Some((key, entry)) = scan.next().await?
     {
-        wanted -= u64::from(sample.remove(&(entry.size, entry.mtime_ns, path::name(&key).to_vec())));
+        if sample.remove(&(entry.size, entry.mtime_ns, path::name(&key).to_vec())) {
+            needed_matches -= 1;
+        }
     }
-    Ok(wanted == 0)
+    Ok(needed_matches == 0)
+}
+
+/// Returns the form in which a snapshot stores a disk's identity.
+fn hash_identity(identity: &str) -> Bytes {
+    Bytes::copy_from_slice(&Digest::of(identity.as_bytes()).0[..IDENTITY_LEN])
+}
+
+/// Returns the identity of the disk that was at `mount_point` when its `stored_entry` was backed up.
+fn recorded_identity(backup: &Backup<'_>, mount_point: &WalkEntry, stored_entry: &Entry) -> Option<Bytes> {
+    if let Some(identity) = Provenance::of(stored_entry).disk {
+        return Some(identity);
+    }
+    // Version 0.5.0 recorded the identity only on the computer, for each backed-up folder.
+    let disks_by_folder = disks::known_disks(backup.session.folder()).0;
+    for (folder, disk) in &disks_by_folder {
+        // `inside` is the folder's path relative to its disk's mount point.
+        let is_on_this_mount = mount_point.path.join(&disk.inside) == *folder;
+        if was_mount_point(stored_entry) && backup.source.roots.contains(folder) && is_on_this_mount {
+            return disk.ids.first().map(|identity| hash_identity(identity));
+        }
+    }
+    None
+}
+
+/// Checks the disk at a folder, if one is mounted there, and records its identity for the folder's new entry.
+/// `old_entry` is the folder's entry in the `parent`.
+pub(super) async fn check_disk_identity(
+    pass: &mut BackupPass<'_>,
+    parent: &mut ParentScan<'_>,
+    folder: &mut WalkEntry,
+    old_entry: Option<&Entry>,
+) -> Result<DiskAction, SessionError> {
+    let source = pass.backup.source;
+    if !source.filter.disks.is_persistent_at(&folder.path) {
+        return Ok(DiskAction::Read);
+    }
+    folder.provenance.disk = source.filter.disks.identity_at(&folder.path).map(|identity| hash_identity(&identity));
+    // Only scheduled backups check. A user or a script may well back up one memory card after another at one path.
+    if !pass.backup.is_scheduled() || !source.expects_disk(&folder.path) {
+        return Ok(DiskAction::Read);
+    }
+
+    // If the parent lacks the folder, a snapshot of other paths may have it.
+    let last_version = match old_entry {
+        Some(entry) => Some((parent.reader, entry.clone())),
+        None => pass.related.newest_version(&folder.key).await,
+    };
+    let Some((reader, stored_entry)) = last_version else { return Ok(DiskAction::Read) };
+    let old_identity = recorded_identity(pass.backup, folder, &stored_entry);
+    let Some(gap_kind) = judge_disk(&pass.recorder, reader, folder, old_identity.as_ref()).await? else {
+        return Ok(DiskAction::Read);
+    };
+
+    // A clone is read only if the parent has this folder, because only the parent's files can be kept beside it.
+    // Otherwise this backup takes over the old disk's files, and the next one reads the clone.
+    let action = if gap_kind == GapKind::Cloned && old_entry.is_some() {
+        // Keep the old identity, so that the next backup detects the clone again.
+        folder.provenance.disk = old_identity;
+        parent.possible_clones.add(&folder.path);
+        let missing_bytes = 0;
+        pass.recorder.record_gap(gap_kind, &folder.path, missing_bytes, StandIn::Kept);
+        DiskAction::Read
+    } else {
+        parent.absent_paths.add(&folder.path);
+        pass.recorder.stats.lacks_root = true;
+        pass.recorder.queue_gap(gap_kind, &folder.path, None);
+        DiskAction::Skip
+    };
+    let reason = "another disk is mounted there, so the earlier disk's files stay: see 'potluck gaps'";
+    pass.recorder.report_left_out(&folder.path, FileError::Unsupported(reason.into()));
+    Ok(action)
+}
+
+/// Compares the disk at `mount_point` with the one in the snapshot that `reader` reads. Returns the gap that it causes,
+/// or `None` if it counts as the same disk or the user has confirmed it.
+async fn judge_disk(
+    recorder: &GapRecorder<'_>,
+    reader: &Reader,
+    mount_point: &WalkEntry,
+    old_identity: Option<&Bytes>,
+) -> Result<Option<GapKind>, SessionError> {
+    if old_identity.is_some() && old_identity == mount_point.provenance.disk.as_ref() {
+        return Ok(None);
+    }
+    let has_other_identity = old_identity.is_some();
+    let enough_matches = if has_other_identity { u64::MAX } else { MATCHES_FOR_PROOF };
+    let census = FileCensus::count(reader, &mount_point.key, enough_matches).await?;
+    let Some(gap_kind) = census.gap(has_other_identity) else { return Ok(None) };
+    if UNCONFIRMED_DISK_GAPS.into_iter().any(|kind| recorder.is_accepted(kind, &mount_point.path)) {
+        return Ok(None);
+    }
+    let needed_matches = census.stored.div_ceil(MIN_MATCH_RATIO).min(MATCHES_FOR_PROOF);
+    if !has_other_identity && has_files_elsewhere(reader, mount_point, needed_matches).await? {
+        return Ok(None);
+    }
+    Ok(Some(gap_kind))
 }
 
 impl BackupPass<'_> {
-    /// Records the identity of the disk at the folder `found` in its provenance, which the new entry stores. `old` is
-    /// the folder's entry in the `parent`, the last snapshot of the same paths. Returns false if a different disk is
-    /// mounted there, which must not be read.
-    pub(super) async fn check_disk_identity(
-        &mut self,
-        parent: &mut ParentScan<'_>,
-        found: &mut WalkEntry,
-        old: Option<&Entry>,
-    ) -> Result<bool, SessionError> {
-        let source = self.backup.source;
-        if !source.filter.disks.is_persistent_at(&found.path) {
-            return Ok(true);
-        }
-        let hashed = |identity: &String| Bytes::copy_from_slice(&Digest::of(identity.as_bytes()).0[..IDENTITY_LEN]);
-        found.provenance.disk = source.filter.disks.identity_at(&found.path).as_ref().map(hashed);
-        // Only scheduled backups check. A user or a script may well back up one memory card after another at one path.
-        if self.backup.setup.is_none() || !source.expects_disk(&found.path) {
-            return Ok(true);
-        }
-
-        let last = match old {
-            Some(old) => Some((parent.reader, old.clone())),
-            None => self.related.newest(&found.key, false).await,
-        };
-        let Some((reader, entry)) = last else { return Ok(true) };
-        let known = Provenance::of(&entry).disk.or_else(|| {
-            // Version 0.5.0 recorded the identity only on the computer, and not in the snapshot.
-            let recorded = disks::known_disks(self.backup.session.folder()).0;
-            let is_there = |folder: &PathBuf| was_mount_point(&entry) && source.roots.contains(folder);
-            let (_, disk) =
-                recorded.iter().find(|(folder, disk)| is_there(folder) && found.path.join(&disk.inside) == **folder)?;
-            disk.ids.first().map(hashed)
-        });
-        if known.is_some() && known == found.provenance.disk {
-            return Ok(true);
-        }
-
-        let census =
-            FileCensus::take(reader, &found.key, if known.is_some() { u64::MAX } else { MATCHES_FOR_PROOF }).await?;
-        let is_confirmed =
-            |kind| self.recorder.choices.apply_to_gap(Gap::new(kind, &names::stored(&found.path), 0, false)).accepted;
-        let Some(kind) = census.gap(known.is_some()).filter(|_| !UNCONFIRMED_DISK_GAPS.into_iter().any(is_confirmed))
-        else {
-            return Ok(true);
-        };
-        if known.is_none()
-            && has_files_elsewhere(reader, found, census.stored.div_ceil(4).min(MATCHES_FOR_PROOF)).await?
-        {
-            return Ok(true);
-        }
-
-        // A clone is read only if the parent has this folder, because only the parent's files can be kept beside it.
-        // Otherwise this backup takes over the old disk's files, and the next one reads the clone.
-        let is_read = kind == GapKind::Cloned && old.is_some();
-        if is_read {
-            // Keep the old identity, so that the next backup detects the clone again.
-            found.provenance.disk = known;
-            parent.cloned.add(&found.path);
-            self.recorder.record_gap(kind, &found.path, 0, true);
-        } else {
-            parent.missing.add(&found.path);
-            self.recorder.stats.lacks_root = true;
-            self.recorder.record_unread(kind, &found.path, None);
-        }
-        let reason = "another disk is mounted there, so the earlier disk's files stay: see 'potluck gaps'";
-        self.recorder.leave_out(&found.path, FileError::Unsupported(reason.into()));
-        Ok(is_read)
-    }
-
-    /// Records the disks that a complete scheduled backup has read as this computer's known disks.
+    /// Updates this computer's record of which disk holds each backed-up folder, after a complete scheduled backup. A
+    /// folder whose disk is absent or unconfirmed keeps its old record.
     pub(in crate::archive::backup) fn record_known_disks(&self) -> std::io::Result<()> {
         let source = self.backup.source;
         let vault = self.backup.session.folder();
-        let own = potluck_sys::os::canonical(vault.shared_dir())?;
-        let gaps = self
-            .recorder
-            .stats
-            .gaps
-            .all()
-            .iter()
-            .filter(|it| it.kind == GapKind::Disk || UNCONFIRMED_DISK_GAPS.contains(&it.kind));
-        disks::change_known_disks(vault, |known| {
+        let potluck_dir = potluck_sys::os::canonical(vault.shared_dir())?;
+        let is_disk_gap = |gap: &Gap| gap.kind == GapKind::Disk || UNCONFIRMED_DISK_GAPS.contains(&gap.kind);
+        let gaps = self.recorder.stats.gaps.all();
+        disks::change_known_disks(vault, |known_disks| {
             for folder in source.roots.iter().chain(&source.filter.nested) {
-                let name = String::from_utf8_lossy(&names::stored(folder)).into_owned();
-                if known.0.contains_key(folder) && !gaps.clone().any(|gap| gap.touches(&name)) {
-                    known.record(folder, &own, false, &source.filter.disks);
+                let stored_path = String::from_utf8_lossy(&names::stored(folder)).into_owned();
+                let has_disk_gap = gaps.iter().any(|gap| is_disk_gap(gap) && gap.touches(&stored_path));
+                if known_disks.0.contains_key(folder) && !has_disk_gap {
+                    let disks_take_turns = false;
+                    known_disks.record(folder, &potluck_dir, disks_take_turns, &source.filter.disks);
                 }
             }
         })

@@ -1,8 +1,8 @@
 //! Stores files that a program is writing: files that changed while they were read, and SQLite databases.
 //!
-//! Both are uploaded from a consistent local copy (`frozen` in the code). A database and its journals (the `-wal` and
-//! `-journal` files, "logs" in the code) are valid only together, so they are stored as a *group*: either all of them
-//! get new entries, or none. Any other file is a group of one.
+//! Both are uploaded from a consistent local copy. A database and its *journals* (the `-wal` and `-journal` files) are
+//! valid only together, so they are stored as a *group*: either all of them get new entries, or none. Any other file is
+//! a group of one. The *parent* is the last snapshot of the same paths.
 
 use std::io;
 use std::time::Duration;
@@ -10,7 +10,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::{BackupPass, SnapshotInProgress};
+use super::entries::build_entry;
+use super::gaps::StandIn;
+use super::{BackupPass, JournalEntry, SnapshotInProgress, UploadedFile};
 use crate::archive::backup::stable_copy::{CopyKind, FileCopy, StableCopies, is_missing_or_empty, make_stable_copies};
 use crate::archive::backup::stat::is_unmodified;
 use crate::archive::databases;
@@ -21,7 +23,7 @@ use crate::file_group::JOURNAL_SUFFIXES;
 use crate::os::FileMetadata;
 use crate::os::metadata::{Stat, lstat};
 use crate::session::write::dedup;
-use crate::session::{PackedFile, Reader, SessionError, Writer};
+use crate::session::{Reader, SessionError, Writer};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::gaps::GapKind;
@@ -29,11 +31,36 @@ use crate::vault::gaps::GapKind;
 /// The total time that one backup may spend on copying files that never stop changing.
 const UNSTABLE_COPY_TIME_LIMIT: Duration = Duration::from_secs(600);
 
-/// One file of a group. A journal need not exist, in which case `found` has the database's metadata.
+/// One file of a group. The first member is the main file, and any others are its journals.
 struct GroupMember {
-    found: WalkEntry,
-    /// The file's entry in the parent snapshot, which is the last backup of the same paths.
-    old: Option<Entry>,
+    /// A journal need not exist, in which case this has the database's metadata.
+    file: WalkEntry,
+    /// The file's entry in the parent.
+    old_entry: Option<Entry>,
+}
+
+/// A possible database with its journals.
+struct DatabaseGroup {
+    members: Vec<GroupMember>,
+    /// A journal exists on the disk or in the parent.
+    has_journals: bool,
+    /// The parent has all journals exactly as they are on the disk.
+    are_journals_stored: bool,
+}
+
+/// What `store_database` has done with a file.
+#[derive(PartialEq, Eq)]
+pub(super) enum DatabaseOutcome {
+    /// The file was stored with its journals, or a gap was recorded.
+    Handled,
+    /// The file is no database, or nothing in its group has changed. The caller treats it as any other file.
+    Ordinary,
+}
+
+/// An existing member of a group, or its local copy, as opened for the upload.
+struct OpenedMember {
+    metadata: Stat,
+    reader: io::Result<BoundedReader>,
 }
 
 /// Returns whether the word "log" or "logs" is part of a path.
@@ -43,8 +70,8 @@ fn is_named_log(key: &[u8]) -> bool {
 }
 
 /// Returns the current metadata of a path, if it is a regular file.
-fn current_metadata(found: &WalkEntry) -> Option<Stat> {
-    lstat(found.read_path()).ok().filter(|metadata| metadata.is_file())
+fn current_metadata(file: &WalkEntry) -> Option<Stat> {
+    lstat(file.read_path()).ok().filter(|metadata| metadata.is_file())
 }
 
 /// Builds a regular file's entry with only its mode and modification time.
@@ -56,181 +83,233 @@ fn bare_entry(WalkEntry { metadata, .. }: &WalkEntry) -> Entry {
     }
 }
 
-impl BackupPass<'_> {
-    /// Stores a file together with its journals, if it is a database that has changed. `is_stored` means that the vault
-    /// already has the main file's content.
-    ///
-    /// Returns false if the caller must treat it as an ordinary file. The journals are recorded in `handled_journals`,
-    /// so that the walk skips them.
-    pub(super) async fn store_database(
-        &mut self,
-        (writer, work, parent): (&mut Writer, &mut SnapshotInProgress, &Reader),
-        (found, old): (&WalkEntry, Option<&Entry>),
-        is_stored: bool,
-    ) -> Result<bool, SessionError> {
-        let mut members = vec![GroupMember { found: found.clone(), old: old.cloned() }];
-        let mut has_logs = false;
-        let mut are_logs_stored = true;
-        for log in JOURNAL_SUFFIXES {
-            let mut found = found.with_suffix(log);
-            // A database is invalid without its journal, so a pattern excludes only a file that merely has such a name.
-            let is_excluded = self.backup.source.filter.patterns.matches(&found.key);
-            if is_excluded && !is_missing_or_empty(found.read_path()) && !databases::is_log(found.read_path()) {
-                return Ok(false);
-            }
-            let old = parent.get(&found.key).await?;
-            let metadata = current_metadata(&found);
-            let exists = metadata.is_some();
-            if let Some(metadata) = metadata {
-                found.metadata = metadata;
-            }
-            are_logs_stored &= match &old {
-                Some(old) => exists && self.is_entry_current(old, &found) && !dedup::needs_lost_data(writer, old).await,
-                None => !exists,
-            };
-            has_logs |= exists || old.is_some();
-            members.push(GroupMember { found, old });
+/// Stores a file together with its journals, if it is a database that has changed. `must_read` means that the vault
+/// lacks the main file's content. The journals are recorded in `handled_journals`, so that the walk skips them.
+pub(super) async fn store_database(
+    pass: &mut BackupPass<'_>,
+    writer: &mut Writer,
+    snapshot: &mut SnapshotInProgress,
+    parent: &Reader,
+    file: &WalkEntry,
+    old_entry: Option<&Entry>,
+    must_read: bool,
+) -> Result<DatabaseOutcome, SessionError> {
+    let Some(group) = find_journals(pass, writer, parent, file, old_entry).await? else {
+        return Ok(DatabaseOutcome::Ordinary);
+    };
+    let has_changed = must_read || !group.are_journals_stored;
+    let must_store_group = has_changed && (group.has_journals || databases::has_sqlite_header(file.read_path()));
+    for journal in &group.members[1..] {
+        let has_entry = must_store_group || journal.old_entry.is_some();
+        let handling = if has_entry { JournalEntry::Keep } else { JournalEntry::Unprotected };
+        pass.handled_journals.insert(journal.file.key.clone().into(), handling);
+        if has_entry && !must_store_group {
+            pass.recorder.count_unchanged();
         }
-
-        // The group needs no special handling if nothing in it has changed, or if the file is not a database.
-        let is_skipped =
-            (is_stored && are_logs_stored) || !(has_logs || databases::has_sqlite_header(found.read_path()));
-        for GroupMember { found, old } in &members[1..] {
-            // `stays` keeps the journal's entry from being removed as deleted if the walk does not find the file.
-            let stays = !is_skipped || old.is_some();
-            self.handled_journals.insert(found.key.clone().into(), stays);
-            self.recorder.stats.unchanged += u64::from(is_skipped && stays);
-        }
-        if is_skipped {
-            return Ok(false);
-        }
-
-        for member in members.iter().filter(|member| current_metadata(&member.found).is_some()) {
-            if !self.fits(&member.found, writer, parent).await? {
-                self.recorder.record_no_space(found);
-                return Ok(true);
-            }
-        }
-        self.drain(writer, work, 0).await?;
-        let frozen = self.copy_group(&members, CopyKind::Database).await?;
-        self.store_together(writer, work, members, frozen).await?;
-        Ok(true)
+    }
+    if !must_store_group {
+        return Ok(DatabaseOutcome::Ordinary);
     }
 
-    /// Stores a file that changed while it was being uploaded. It is uploaded again from a consistent copy. Once
-    /// `UNSTABLE_COPY_TIME_LIMIT` is used up, the `entry` and `content` of the first upload are stored instead, and
-    /// marked as possibly inconsistent.
-    pub(super) async fn store_changing_file(
-        &mut self,
-        (writer, work): (&mut Writer, &mut SnapshotInProgress),
-        (found, old): (WalkEntry, Option<Entry>),
-        (mut entry, content): (Entry, PackedFile),
-    ) -> Result<(), SessionError> {
-        let members = vec![GroupMember { found, old }];
-        let GroupMember { found, old } = &members[0];
-        let started_at = Instant::now();
-        // A file that is shorter than its last version is being rewritten, unless it is a log that was rotated.
-        let may_be_log = old.as_ref().is_none_or(|old| old.size <= found.size()) || is_named_log(&found.key);
-        let has_grown = may_be_log && current_metadata(found).is_some_and(|now| now.len() > found.size());
-        if self.unstable_copy_time < UNSTABLE_COPY_TIME_LIMIT {
-            let frozen = self.copy_group(&members, if has_grown { CopyKind::Log } else { CopyKind::Ordinary }).await?;
-            if frozen.as_ref().is_some_and(|frozen| !frozen.is_consistent) {
-                self.unstable_copy_time += started_at.elapsed();
-            }
-            return self.store_together(writer, work, members, frozen).await;
+    for member in &group.members {
+        if current_metadata(&member.file).is_some() && !pass.admit_file(&member.file, writer, parent).await? {
+            pass.recorder.record_no_space(file);
+            return Ok(DatabaseOutcome::Handled);
         }
-        self.mark_changed_while_read(found, old.as_ref(), &mut entry);
-        self.add_file(writer, work, (found.key.clone().into(), old.is_some()), entry, content).await
     }
+    pass.flush_queue(writer, snapshot).await?;
+    let copies = copy_group(pass, &group.members, CopyKind::Database).await?;
+    store_group(pass, writer, snapshot, group.members, copies).await?;
+    Ok(DatabaseOutcome::Handled)
+}
 
-    /// Makes local copies of the members. Returns `None` if that is not possible, for example on a full disk.
-    async fn copy_group(
-        &self,
-        members: &[GroupMember],
-        nature: CopyKind,
-    ) -> Result<Option<StableCopies>, SessionError> {
-        let paths = members.iter().map(|member| member.found.read_path().into()).collect();
-        make_stable_copies(self.backup.session, paths, nature, &self.backup.stop).await
-    }
-
-    /// Stores all of the files, or none. If no copies could be made, it reads the original files.
-    async fn store_together(
-        &mut self,
-        writer: &mut Writer,
-        work: &mut SnapshotInProgress,
-        mut members: Vec<GroupMember>,
-        frozen: Option<StableCopies>,
-    ) -> Result<(), SessionError> {
-        let is_sound = frozen.as_ref().map(|frozen| frozen.is_consistent);
-        let from_copy = |mut copy: FileCopy| copy.metadata.take().map(|metadata| (metadata, copy.open()));
-        let from_file = |GroupMember { found, .. }: &GroupMember| {
-            current_metadata(found).map(|metadata| (metadata, open(found.read_path())))
+/// Looks up the journals of a possible `database`, on the disk and in the parent. Returns `None` if the user has
+/// excluded a file that has a journal's name but is no journal. A real journal is never excluded, because its database
+/// would be invalid without it.
+async fn find_journals(
+    pass: &mut BackupPass<'_>,
+    writer: &mut Writer,
+    parent: &Reader,
+    database: &WalkEntry,
+    old_entry: Option<&Entry>,
+) -> Result<Option<DatabaseGroup>, SessionError> {
+    let members = vec![GroupMember { file: database.clone(), old_entry: old_entry.cloned() }];
+    let mut group = DatabaseGroup { members, has_journals: false, are_journals_stored: true };
+    for suffix in JOURNAL_SUFFIXES {
+        let mut journal = database.with_suffix(suffix);
+        let is_excluded = pass.backup.source.filter.patterns.matches(&journal.key);
+        if is_excluded && !is_missing_or_empty(journal.read_path()) && !databases::is_log(journal.read_path()) {
+            return Ok(None);
+        }
+        let old_entry = parent.get(&journal.key).await?;
+        let metadata = current_metadata(&journal);
+        let exists = metadata.is_some();
+        if let Some(metadata) = metadata {
+            journal.metadata = metadata;
+        }
+        group.are_journals_stored &= match &old_entry {
+            Some(entry) => {
+                exists && pass.is_entry_current(entry, &journal) && !dedup::needs_lost_data(writer, entry).await
+            }
+            None => !exists,
         };
-        let sources: Vec<Option<(Stat, io::Result<BoundedReader>)>> = match frozen {
-            Some(frozen) => frozen.copies.into_iter().map(from_copy).collect(),
-            None => members.iter().map(from_file).collect(),
-        };
+        group.has_journals |= exists || old_entry.is_some();
+        group.members.push(GroupMember { file: journal, old_entry });
+    }
+    Ok(Some(group))
+}
 
-        // Upload each member. `None` stands for one that does not exist.
-        let mut stored = Vec::new();
-        for (GroupMember { found, old }, source) in members.iter_mut().zip(sources) {
-            let Some((metadata, file)) = source else {
-                stored.push(None);
+/// Stores a file that changed while it was being uploaded. It is uploaded again from a consistent copy. Once
+/// `UNSTABLE_COPY_TIME_LIMIT` is used up, the `first_upload` is stored instead, and marked as possibly inconsistent.
+pub(super) async fn store_changing_file(
+    pass: &mut BackupPass<'_>,
+    writer: &mut Writer,
+    snapshot: &mut SnapshotInProgress,
+    file: WalkEntry,
+    old_entry: Option<Entry>,
+    mut first_upload: UploadedFile,
+) -> Result<(), SessionError> {
+    let member = GroupMember { file, old_entry };
+    if pass.unstable_copy_time >= UNSTABLE_COPY_TIME_LIMIT {
+        mark_changed_while_read(pass, &member, &mut first_upload.entry);
+        return pass.add_file(writer, snapshot, member.file.key.into(), member.old_entry.as_ref(), first_upload).await;
+    }
+    let started_at = Instant::now();
+    // A text log never stops growing, but a copy of its beginning is consistent.
+    let copy_kind = if is_being_appended_to(&member) { CopyKind::Log } else { CopyKind::Ordinary };
+    let members = vec![member];
+    let copies = copy_group(pass, &members, copy_kind).await?;
+    if copies.as_ref().is_some_and(|copies| !copies.is_consistent) {
+        pass.unstable_copy_time += started_at.elapsed();
+    }
+    store_group(pass, writer, snapshot, members, copies).await
+}
+
+/// Returns whether a file has grown since the walk found it, in the way that a text log does.
+fn is_being_appended_to(GroupMember { file, old_entry }: &GroupMember) -> bool {
+    // A file that is shorter than its last version is being rewritten, unless it is a log that was rotated.
+    let may_be_log = old_entry.as_ref().is_none_or(|entry| entry.size <= file.size()) || is_named_log(&file.key);
+    may_be_log && current_metadata(file).is_some_and(|current| current.len() > file.size())
+}
+
+/// Makes local copies of the members. Returns `None` if that is not possible, for example on a full disk.
+async fn copy_group(
+    pass: &BackupPass<'_>,
+    members: &[GroupMember],
+    kind: CopyKind,
+) -> Result<Option<StableCopies>, SessionError> {
+    let paths = members.iter().map(|member| member.file.read_path().into()).collect();
+    make_stable_copies(pass.backup.session, paths, kind, &pass.backup.stop).await
+}
+
+/// Stores all members of a group, or none. Without `copies`, it reads the original files.
+async fn store_group(
+    pass: &mut BackupPass<'_>,
+    writer: &mut Writer,
+    snapshot: &mut SnapshotInProgress,
+    mut members: Vec<GroupMember>,
+    copies: Option<StableCopies>,
+) -> Result<(), SessionError> {
+    let has_copies = copies.is_some();
+    let are_copies_consistent = copies.as_ref().is_some_and(|copies| copies.is_consistent);
+    let opened = match copies {
+        Some(stable) => stable.copies.into_iter().map(open_copy).collect(),
+        None => members.iter().map(open_original).collect(),
+    };
+    let Some(mut uploads) = upload_group(pass, writer, snapshot, &mut members, opened).await? else { return Ok(()) };
+
+    let is_consistent = if has_copies { are_copies_consistent } else { are_originals_unchanged(&members, &uploads) };
+    if !is_consistent && let Some(Some(main_upload)) = uploads.first_mut() {
+        mark_changed_while_read(pass, &members[0], &mut main_upload.entry);
+    }
+
+    for (GroupMember { file, old_entry }, upload) in members.into_iter().zip(uploads) {
+        let key = Bytes::from(file.key);
+        if let Some(upload) = upload {
+            pass.add_file(writer, snapshot, key, old_entry.as_ref(), upload).await?;
+        } else if old_entry.is_some_and(|entry| entry.kind == EntryKind::File) {
+            pass.recorder.stats.gone += 1;
+            writer.set_in_draft(&mut snapshot.draft, key, None).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Opens a member's local copy. Returns `None` if the original did not exist.
+fn open_copy(mut copy: FileCopy) -> Option<OpenedMember> {
+    let metadata = copy.metadata.take()?;
+    Some(OpenedMember { metadata, reader: copy.open() })
+}
+
+/// Opens a member's original file. Returns `None` if it does not exist.
+fn open_original(member: &GroupMember) -> Option<OpenedMember> {
+    let metadata = current_metadata(&member.file)?;
+    Some(OpenedMember { metadata, reader: open(member.file.read_path()) })
+}
+
+/// Uploads the members, and returns one element for each, which is `None` for a member that does not exist. If one of
+/// them cannot be uploaded, this records the reason and returns no list.
+async fn upload_group(
+    pass: &mut BackupPass<'_>,
+    writer: &mut Writer,
+    snapshot: &mut SnapshotInProgress,
+    members: &mut [GroupMember],
+    opened: Vec<Option<OpenedMember>>,
+) -> Result<Option<Vec<Option<UploadedFile>>>, SessionError> {
+    let mut uploads = Vec::new();
+    for (index, opened) in opened.into_iter().enumerate() {
+        let Some(OpenedMember { metadata, reader }) = opened else {
+            uploads.push(None);
+            continue;
+        };
+        let is_journal = index > 0;
+        let GroupMember { file, old_entry } = &mut members[index];
+        file.metadata = metadata;
+        // A journal that its program has deleted meanwhile has no attributes to read.
+        let entry = build_entry(pass, file).unwrap_or_else(|_| bare_entry(file));
+        let source = match reader {
+            Ok(reader) => pass.start_chunking(writer, reader, file),
+            // An empty journal that cannot be opened counts as absent.
+            Err(_) if is_journal && file.size() == 0 => {
+                uploads.push(None);
                 continue;
-            };
-            found.metadata = metadata;
-            // A journal that its program has deleted meanwhile has no attributes to read.
-            let entry = self.build_entry(found).unwrap_or_else(|_| bare_entry(found));
-            let source = match file {
-                Ok(file) => self.prepare(writer, file, found),
-                // An empty journal that cannot be opened counts as absent.
-                Err(_) if found.size() == 0 && !stored.is_empty() => {
-                    stored.push(None);
-                    continue;
-                }
-                Err(error) => {
-                    self.recorder.record_unreadable(&members[0].found, error, members[0].old.as_ref());
-                    return Ok(());
-                }
-            };
-            let Some(content) = self.upload_or_record_gap(writer, work, (found, old.as_ref()), source).await? else {
-                return Ok(());
-            };
-            stored.push(Some((entry, content)));
-        }
-
-        // If the originals were read, the upload is consistent only if none of them has changed meanwhile.
-        let is_unchanged = |(GroupMember { found, .. }, stored): (&GroupMember, &Option<_>)| match stored {
-            Some(_) => is_unmodified(found.read_path(), &found.metadata),
-            None => current_metadata(found).is_none_or(|metadata| metadata.len() == 0),
-        };
-        if !is_sound.unwrap_or_else(|| members.iter().zip(&stored).all(is_unchanged))
-            && let Some(Some((entry, _))) = stored.first_mut()
-        {
-            self.mark_changed_while_read(&members[0].found, members[0].old.as_ref(), entry);
-        }
-
-        for (GroupMember { found, old }, stored) in members.into_iter().zip(stored) {
-            let key = Bytes::from(found.key);
-            match stored {
-                Some((entry, content)) => self.add_file(writer, work, (key, old.is_some()), entry, content).await?,
-                None if old.is_some_and(|old| old.kind == EntryKind::File) => {
-                    self.recorder.stats.gone += 1;
-                    writer.set_in_draft(&mut work.draft, key, None).await?;
-                }
-                None => {}
             }
-        }
-        Ok(())
+            Err(error) => {
+                pass.recorder.record_unreadable(&members[0].file, error, members[0].old_entry.as_ref());
+                return Ok(None);
+            }
+        };
+        let Some(content) = pass.upload_or_record_gap(writer, snapshot, file, old_entry.as_ref(), source).await? else {
+            return Ok(None);
+        };
+        uploads.push(Some(UploadedFile { entry, content }));
     }
+    Ok(Some(uploads))
+}
 
-    /// Marks an entry as possibly inconsistent, and records the gap.
-    fn mark_changed_while_read(&mut self, found: &WalkEntry, old: Option<&Entry>, entry: &mut Entry) {
-        let has_consistent_version = old.is_some_and(|old| Attributes::changed_while_read(old).unwrap_or(true));
-        Attributes::mark_changed_while_read(entry, has_consistent_version);
-        if self.recorder.record_gap(GapKind::Changed, &found.path, found.size(), has_consistent_version) {
-            self.recorder.stats.left_out += 1;
-            self.reporter.report(Event::ChangedWhileRead(&found.path));
-        }
+/// Returns whether none of the original files has changed, or has come into being, during the upload.
+fn are_originals_unchanged(members: &[GroupMember], uploads: &[Option<UploadedFile>]) -> bool {
+    members.iter().zip(uploads).all(|(GroupMember { file, .. }, upload)| match upload {
+        Some(_) => is_unmodified(file.read_path(), &file.metadata),
+        None => current_metadata(file).is_none_or(|metadata| metadata.len() == 0),
+    })
+}
+
+/// Marks a member's new `entry` as possibly inconsistent, and records the gap.
+fn mark_changed_while_read(pass: &mut BackupPass<'_>, member: &GroupMember, entry: &mut Entry) {
+    let has_consistent_version = match member.old_entry.as_ref() {
+        None => false,
+        // An old entry without the mark is itself consistent. One with the mark says whether an earlier version was.
+        Some(old_entry) => Attributes::changed_while_read(old_entry).unwrap_or(true),
+    };
+    Attributes::mark_changed_while_read(entry, has_consistent_version);
+    let file = &member.file;
+    if pass
+        .recorder
+        .record_gap(GapKind::Changed, &file.path, file.size(), StandIn::kept_if(has_consistent_version))
+        .is_open()
+    {
+        pass.recorder.stats.left_out += 1;
+        pass.reporter.report(Event::ChangedWhileRead(&file.path));
     }
 }

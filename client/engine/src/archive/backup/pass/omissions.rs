@@ -8,7 +8,8 @@
 use std::path::Path;
 
 use super::BackupPass;
-use crate::archive::backup::parent::{ParentScan, is_transient};
+use super::gaps::StandIn;
+use crate::archive::backup::parent_scan::{ParentScan, is_transient};
 use crate::archive::backup::stat::birth_ns;
 use crate::archive::filter::CACHE_TAG_FILE;
 use crate::archive::walk::{Walk, WalkEntry, key_of};
@@ -75,18 +76,26 @@ fn has_precious_file(folder: &Path, levels: usize) -> bool {
     })
 }
 
-fn stored_name(path: &Path) -> String {
+fn stored_path(path: &Path) -> String {
     String::from_utf8_lossy(&names::stored(path)).into()
 }
 
+/// What the new snapshot has of a tagged folder. The backup never reads one.
+#[derive(PartialEq, Eq)]
+pub(super) enum TaggedFolder {
+    /// The snapshot keeps the version from before the folder got its tag, until the user accepts the gap.
+    KeepStoredVersion,
+    /// The folder's contents are left out.
+    Exclude,
+}
 /// The last scheduled backup, if a manual backup has been made since. The manual one may have stored tagged folders,
 /// so the parent alone does not show what is usually excluded.
-pub(in crate::archive::backup) struct LastNightly {
+pub(in crate::archive::backup) struct LastScheduledBackup {
     reader: Reader,
     gaps: Gaps,
 }
 
-impl LastNightly {
+impl LastScheduledBackup {
     /// Returns the last complete scheduled backup, unless that is the `parent`. `snapshots` must be the snapshots of
     /// `state`, sorted by time.
     pub(in crate::archive::backup) async fn find(
@@ -97,10 +106,10 @@ impl LastNightly {
     ) -> Option<Self> {
         // The trail lists the times of this computer's recent scheduled backups.
         let trail = ComputerLineage::of(session.folder()).trail;
-        let is_nightly = |it: &&ListedSnapshot| {
-            it.snapshot.complete && session.snapshot_list().trusts(it) && trail.has(it.snapshot.time_ms)
+        let is_scheduled = |listed: &&ListedSnapshot| {
+            listed.snapshot.complete && session.snapshot_list().trusts(listed) && trail.has(listed.snapshot.time_ms)
         };
-        let last = &snapshots.iter().rfind(is_nightly)?.snapshot;
+        let last = &snapshots.iter().rfind(is_scheduled)?.snapshot;
         if last == parent {
             return None;
         }
@@ -111,43 +120,52 @@ impl LastNightly {
 }
 
 impl BackupPass<'_> {
-    /// Records a gap if a tagged folder may be more than a cache. Returns true if the snapshot keeps the folder's last
-    /// stored version, which it does until the user accepts the gap.
-    pub(super) async fn keeps_tagged_folder(
+    /// Decides what happens to a tagged folder, and records a gap if the folder may be more than a cache.
+    pub(super) async fn handle_tagged_folder(
         &mut self,
         parent: &mut ParentScan<'_>,
         folder: &WalkEntry,
-    ) -> Result<bool, SessionError> {
-        let gap = self.recorder.choices.apply_to_gap(Gap::new(GapKind::Cache, &names::stored(&folder.path), 0, false));
-        if gap.accepted || is_expendable(&folder.key, b"") {
-            return Ok(false);
+    ) -> Result<TaggedFolder, SessionError> {
+        let gap = self.recorder.gap_at(GapKind::Cache, &folder.path);
+        // A tag is no surprise in a well-known cache or trash folder, anywhere below the file system's root.
+        let root_key = b"";
+        if gap.accepted || is_expendable(&folder.key, root_key) {
+            return Ok(TaggedFolder::Exclude);
         }
-        let is_earlier = |it: &&Gap| it.kind == GapKind::Cache && it.path == gap.path;
-        let nightly_gaps = self.last_nightly.iter().flat_map(|nightly| nightly.gaps.all());
-        let earlier = Vec::from_iter(self.recorder.parent_gaps.all().iter().chain(nightly_gaps).filter(is_earlier));
-        let was_remarked = earlier.iter().any(|it| it.accepted);
-        let had_stand_in = earlier.iter().any(|it| it.earlier_versions > 0);
-        // The folder was backed up before it got the tag, so keep its stored files.
-        if had_stand_in || self.was_stored_untagged(parent.reader, &folder.key).await? {
-            parent.missing.add(&folder.path);
-            self.recorder.record_unread(GapKind::Cache, &folder.path, None);
-            return Ok(true);
+        let is_same_gap = |earlier: &&Gap| earlier.kind == GapKind::Cache && earlier.path == gap.path;
+        let scheduled_gaps = self.last_scheduled.iter().flat_map(|backup| backup.gaps.all());
+        let earlier_gaps =
+            Vec::from_iter(self.recorder.parent_gaps.all().iter().chain(scheduled_gaps).filter(is_same_gap));
+        let had_remark = earlier_gaps.iter().any(|earlier| earlier.accepted);
+        let had_stored_version = earlier_gaps.iter().any(|earlier| earlier.earlier_versions > 0);
+
+        if had_stored_version || self.was_stored_untagged(parent.reader, &folder.key).await? {
+            // The folder was backed up before it got the tag. Treat it like an absent disk, so that its stored files do
+            // not count as deleted.
+            parent.absent_paths.add(&folder.path);
+            self.recorder.queue_gap(GapKind::Cache, &folder.path, None);
+            return Ok(TaggedFolder::KeepStoredVersion);
         }
         if looks_like_project(folder.read_path()) {
-            self.recorder.record_gap(GapKind::Cache, &folder.path, 0, false);
-        } else if self.backup.setup.is_some() && (was_remarked || has_precious_file(folder.read_path(), SEARCH_DEPTH)) {
+            self.recorder.record_path_gap(GapKind::Cache, &folder.path);
+        } else if self.backup.is_scheduled() && (had_remark || has_precious_file(folder.read_path(), SEARCH_DEPTH)) {
             self.recorder.record_remark(GapKind::Cache, &folder.path);
         }
-        Ok(false)
+        Ok(TaggedFolder::Exclude)
     }
 
-    /// Returns whether the last backup of a folder, or the last scheduled one, has files in it and no tag.
+    /// Returns whether the last backup of the folder at `key`, or the last scheduled one, has files in it and no tag.
     async fn was_stored_untagged(&self, parent: &Reader, key: &[u8]) -> Result<bool, SessionError> {
-        let newer = self.related.newest(key, parent.get(key).await?.is_some()).await;
-        let last = newer.map_or(parent, |(reader, _)| reader);
-        let tag = [key, CACHE_TAG_FILE.as_bytes()].concat();
-        for reader in [last].into_iter().chain(self.last_nightly.as_ref().map(|nightly| &nightly.reader)) {
-            if reader.get(&tag).await?.is_none() && reader.size_below(key).await? > 0 {
+        // A backup of other, overlapping paths may have stored the folder more recently than the parent.
+        let is_in_parent = parent.get(key).await?.is_some();
+        let last_backup = match self.related.preferred_version(key, is_in_parent).await {
+            Some((reader, _)) => reader,
+            None => parent,
+        };
+        let last_scheduled = self.last_scheduled.as_ref().map(|backup| &backup.reader);
+        let tag_key = [key, CACHE_TAG_FILE.as_bytes()].concat();
+        for reader in [last_backup].into_iter().chain(last_scheduled) {
+            if reader.get(&tag_key).await?.is_none() && reader.size_below(key).await? > 0 {
                 return Ok(true);
             }
         }
@@ -166,12 +184,8 @@ impl BackupPass<'_> {
                 let created_ns = birth_ns(&metadata).or(metadata.is_file().then(|| metadata.mtime_ns()));
                 let is_new = created_ns.is_some_and(|ns| u64::try_from(ns / 1_000_000).is_ok_and(|ms| ms > erased_ms));
                 if is_new && !is_transient(&key) && source.filter.patterns.matches(&key) {
-                    self.recorder.record_gap(
-                        GapKind::Excluded,
-                        path,
-                        if metadata.is_file() { metadata.len() } else { 0 },
-                        false,
-                    );
+                    let size = if metadata.is_file() { metadata.len() } else { 0 };
+                    self.recorder.record_gap(GapKind::Excluded, path, size, StandIn::Missing);
                 }
             }
         }
@@ -179,16 +193,17 @@ impl BackupPass<'_> {
 
     /// Saves the list of folders that a scheduled backup has left out by default. Call this after a complete walk.
     pub(super) fn save_omissions(&self, walk: &Walk<'_>) {
-        if self.backup.setup.is_none() {
+        if !self.backup.is_scheduled() {
             return;
         }
-        let by_kind = walk.omitted.iter().filter(|(kind, _)| *kind != PathKind::Lock).map(|(kind, path)| (*kind, path));
-        let all = by_kind.chain(walk.tagged.iter().map(|folder| (PathKind::Cache, folder)));
-        let roots = Vec::from_iter(self.backup.source.roots.iter().map(|root| stored_name(root)));
+        let well_known_paths =
+            walk.omitted.iter().filter(|(kind, _)| *kind != PathKind::Lock).map(|(kind, path)| (*kind, path));
+        let omitted = well_known_paths.chain(walk.tagged.iter().map(|folder| (PathKind::Cache, folder)));
+        let roots = Vec::from_iter(self.backup.source.roots.iter().map(|root| stored_path(root)));
         let saved = self.backup.session.folder().change_state(|Omissions(folders)| {
             // A profile may have several backups, so only the entries below this backup's paths are replaced.
             folders.retain(|path, _| !roots.iter().any(|root| is_within(path, root)));
-            folders.extend(all.map(|(kind, path)| (stored_name(path), kind.name().into())));
+            folders.extend(omitted.map(|(kind, path)| (stored_path(path), kind.name().into())));
         });
         if let Err(error) = saved {
             tracing::warn!(%error, "cannot note which folders were left out");

@@ -18,7 +18,7 @@ use crate::vault::tree::Scan;
 
 /// A partial upload of up to this many bytes gets no entry. A stopped backup may have read this much ahead in each
 /// queued file.
-const READ_AHEAD: u64 = 8 << 20;
+const MIN_RECORDED_BYTES: u64 = 8 << 20;
 
 /// The draft's entries for partially uploaded files, by their keys.
 #[derive(Default)]
@@ -50,23 +50,23 @@ impl PartialUploads {
         Ok(Self(entries))
     }
 
-    /// Makes the draft point to `start`, the uploaded beginning of a file.
+    /// Makes the draft point to `uploaded_part`, the uploaded beginning of a file.
     pub(super) async fn record(
         &mut self,
         writer: &mut Writer,
         draft: &mut SnapshotDraft,
         file: &WalkEntry,
-        start: PackedFile,
+        uploaded_part: PackedFile,
     ) -> Result<(), SessionError> {
         let key = key_for(&file.key);
         let mtime_ns = file.metadata.mtime_ns();
         // A run that reads the same file again may stop earlier than the last run did. Keep the longer upload.
         let earlier = self.0.get(&key).filter(|earlier| earlier.mtime_ns == mtime_ns);
-        if start.size() <= earlier.map_or(READ_AHEAD, bytes_in) {
+        if uploaded_part.size() <= earlier.map_or(MIN_RECORDED_BYTES, bytes_in) {
             return Ok(());
         }
         let mut entry = Entry { mtime_ns, ..Entry::inline(EntryKind::HALF_SENT, Bytes::new()) };
-        resumable::set_content(writer, &mut entry, start).await?;
+        resumable::set_content(writer, &mut entry, uploaded_part).await?;
         // These bytes cannot be restored, so they do not count in the snapshot's size.
         entry.size = 0;
         self.0.insert(key.clone(), entry.clone());

@@ -1,9 +1,9 @@
 //! Checks that a backup fits into the vault's quota and onto the nodes. If it does not, small files get priority.
 //!
 //! File sizes are only an upper bound, because of deduplication and compression. So if a backup seems too large, its
-//! files are chunked locally to *estimate* what they would add (`weight` in the code). That costs disk reads, but no
-//! bandwidth. The estimates are saved in a local job journal, so a later attempt reads only the files that have
-//! changed.
+//! files are chunked locally to *estimate* what they would add. That costs disk reads, but no bandwidth. The estimates
+//! are saved in a local job journal, so a later attempt reads only the files that have changed. The *parent* is the
+//! last snapshot of the same paths.
 //!
 //! The *reserve* is the last part of the free space, which only small files may use. A *size class* is a file size that
 //! is rounded up to four significant bits.
@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 
 use potluck_proto::time_units::DAY_MS;
 
-use super::{BackupPass, StoppableReader, journal_key};
-use crate::archive::backup::parent::{ParentScan, PathSet};
+use super::{BackupPass, StoppableReader, file_version_id};
+use crate::archive::backup::parent_scan::{ParentScan, PathSet};
 use crate::archive::local::{allocated_len, open};
 use crate::archive::report::Event;
 use crate::archive::walk::WalkEntry;
@@ -21,8 +21,12 @@ use crate::local::catalog::journal::JobJournal;
 use crate::session::write::size_estimate;
 use crate::session::{Reader, Session, SessionError, SizeEstimate, Writer};
 
-/// The check needs a second walk. It is skipped while the new bytes stay below this and below 1/16 of the free space.
+/// Checking that the backup fits needs a second walk, so it is put off until the new bytes exceed a threshold. That
+/// threshold is normally at least this many bytes.
 const MIN_UNCHECKED_BYTES: u64 = 8 << 20;
+
+/// The threshold is at most the free space divided by this.
+const UNCHECKED_SPACE_DIVISOR: u64 = 16;
 
 /// A walk over many files takes minutes, so that threshold grows by this many bytes for each file of the last backup.
 const UNCHECKED_BYTES_PER_FILE: u64 = 1 << 10;
@@ -32,13 +36,23 @@ const SMALL_FILE_LIMIT: u64 = 1 << 20;
 
 /// What is known about the free space. All figures are bytes of file contents, before erasure coding.
 pub(super) enum SpaceCheck {
-    /// No check was needed yet. `by_quota` is the space left in the vault's share or quota, and `on_cluster` that on
-    /// the nodes' disks. The latter is a rough figure, so the nodes are asked before it limits the backup.
-    Unchecked { by_quota: u64, on_cluster: u64, reserve: u64 },
+    /// No check was needed yet.
+    Unchecked(FreeSpace),
     /// The whole backup fits.
     Enough,
     /// The backup does not fit. The journal has the estimates.
     Short(SpaceBudget, Box<JobJournal>),
+}
+
+/// The free space at the start of the backup.
+#[derive(Clone, Copy)]
+pub(super) struct FreeSpace {
+    /// The space left in the vault's share or quota.
+    in_quota: u64,
+    /// The space on the nodes' disks. It is a rough figure, so the nodes are asked before it limits the backup.
+    on_nodes: u64,
+    /// The part of `in_quota` that only small files may use.
+    quota_reserve: u64,
 }
 
 /// How a backup that does not fit divides the free space among its files.
@@ -47,12 +61,41 @@ pub(super) struct SpaceBudget {
     /// All files up to this size fit, even without compression.
     guaranteed_size: u64,
     /// The space that is left for larger files.
-    spare: u64,
+    spare_bytes: u64,
     /// The part of that space which only small files may use.
     reserve: u64,
-    /// The smallest size class that does not fit entirely, and the total size of its files that the backup has not
-    /// reached yet. That much space is held back from larger files.
-    next: (u64, u64),
+    /// The smallest size class that does not fit entirely.
+    partial_class: u64,
+    /// The total size of that class's files that the backup has not reached yet. That much space is held back from
+    /// larger files.
+    partial_class_bytes: u64,
+}
+
+/// How chunks count that a file shares with the files that were estimated before it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SharedChunks {
+    /// They count only once, because the estimates are added up.
+    CountOnce,
+    /// They count again, because the earlier files may not be uploaded.
+    CountAgain,
+}
+
+/// A file's estimate as the journal saves it.
+#[derive(Clone, Copy)]
+struct SavedEstimate {
+    bytes: u64,
+    /// False if the estimate ended early, so that `bytes` is only a lower bound.
+    is_whole_file: bool,
+}
+
+impl SavedEstimate {
+    fn encode(self) -> u64 {
+        self.bytes << 1 | u64::from(self.is_whole_file)
+    }
+
+    fn decode(number: u64) -> Self {
+        Self { bytes: number >> 1, is_whole_file: number & 1 == 1 }
+    }
 }
 
 /// The total bytes of the files to be read, by size class.
@@ -66,25 +109,35 @@ fn size_class(size: u64) -> u64 {
 impl SpaceBudget {
     /// Allots `room`, the free space in bytes, to the size classes, the smallest first.
     fn of(sizes: &BytesBySizeClass, room: u64, reserve: u64) -> Self {
-        let mut budget = Self { guaranteed_size: 0, spare: room, reserve, next: (0, 0) };
+        let mut budget = Self { spare_bytes: room, reserve, ..Self::default() };
         for (class, bytes) in sizes {
-            if *bytes > budget.spare.saturating_sub(if *class > SMALL_FILE_LIMIT { reserve } else { 0 }) {
-                budget.next = (*class, *bytes);
+            let available =
+                if *class > SMALL_FILE_LIMIT { budget.spare_bytes.saturating_sub(reserve) } else { budget.spare_bytes };
+            if *bytes > available {
+                budget.partial_class = *class;
+                budget.partial_class_bytes = *bytes;
                 break;
             }
             budget.guaranteed_size = *class;
-            budget.spare -= bytes;
+            budget.spare_bytes -= bytes;
         }
         budget
     }
 
-    /// Returns how many bytes a file of this size may add. Call it once for each file above the guaranteed size.
-    fn allowed(&mut self, size: u64) -> u64 {
-        let (class, waiting) = &mut self.next;
-        let held = if size > *class { *waiting } else { 0 };
-        *waiting = waiting.saturating_sub(if size > *class { 0 } else { size });
+    /// Returns how many bytes a file of this size may add, and counts the file as reached. Call it once for each file
+    /// above the guaranteed size.
+    ///
+    /// For example, 40 MiB are spare, 8 MiB of them are the reserve, and ten files of 5 MiB are still to come. One of
+    /// those may add 32 MiB. A file of 50 MiB must leave that space to them, and may add only `SMALL_FILE_LIMIT`.
+    fn allot(&mut self, size: u64) -> u64 {
+        let mut available = self.spare_bytes.saturating_sub(self.reserve);
+        if size > self.partial_class {
+            available = available.saturating_sub(self.partial_class_bytes);
+        } else {
+            self.partial_class_bytes = self.partial_class_bytes.saturating_sub(size);
+        }
         // Any file may add up to `SMALL_FILE_LIMIT` bytes, even from the reserve.
-        self.spare.saturating_sub(self.reserve).saturating_sub(held).max(self.spare.min(SMALL_FILE_LIMIT))
+        available.max(self.spare_bytes.min(SMALL_FILE_LIMIT))
     }
 }
 
@@ -93,11 +146,11 @@ impl SpaceCheck {
     pub(super) async fn of(session: &Session) -> Self {
         let quota = session.capacity().quota().await;
         let scheme = session.scheme_choice().effective();
-        Self::Unchecked {
-            by_quota: quota.map_or(u64::MAX, |quota| quota.free_bytes(scheme)),
-            on_cluster: session.capacity().free_for_puts(None),
-            reserve: quota.map_or(0, |quota| quota.reserve(scheme)),
-        }
+        Self::Unchecked(FreeSpace {
+            in_quota: quota.map_or(u64::MAX, |quota| quota.free_bytes(scheme)),
+            on_nodes: session.capacity().free_for_puts(None),
+            quota_reserve: quota.map_or(0, |quota| quota.reserve(scheme)),
+        })
     }
 
     /// Returns the state after the nodes have refused an upload for exceeding the quota.
@@ -112,72 +165,88 @@ fn estimate_journal(session: &Session) -> JobJournal {
     session.journal(&[b"weights", &(session.now_ms() / (30 * DAY_MS)).to_le_bytes()])
 }
 
+/// Returns how many new bytes a backup may upload before it checks that all of them fit.
+fn unchecked_threshold(free: FreeSpace, parent: &Reader) -> u64 {
+    let file_count = parent.root.as_ref().map_or(0, |root| root.count);
+    let by_walk_cost = file_count.saturating_mul(UNCHECKED_BYTES_PER_FILE).max(MIN_UNCHECKED_BYTES);
+    by_walk_cost.min(free.in_quota.min(free.on_nodes) / UNCHECKED_SPACE_DIVISOR)
+}
 impl BackupPass<'_> {
-    /// Returns whether the vault's share or quota, and the nodes, have space for a file that is about to be read.
-    pub(super) async fn fits(
+    /// Returns whether the vault's share or quota, and the nodes, have space for a file that is about to be read. If
+    /// so, the file is counted against that space.
+    pub(super) async fn admit_file(
         &mut self,
-        found: &WalkEntry,
+        file: &WalkEntry,
         writer: &Writer,
         parent: &Reader,
     ) -> Result<bool, SessionError> {
-        let size = allocated_len(&found.metadata);
-        if let SpaceCheck::Unchecked { by_quota, on_cluster, reserve } = self.space {
-            let files = parent.root.as_ref().map_or(0, |root| root.count);
-            let unchecked =
-                MIN_UNCHECKED_BYTES.max(files.saturating_mul(UNCHECKED_BYTES_PER_FILE).min(on_cluster / 16));
-            if self.unchecked_bytes.saturating_add(size) <= unchecked.min(by_quota.min(on_cluster) / 16) {
+        let size = allocated_len(&file.metadata);
+        if let SpaceCheck::Unchecked(free) = self.space {
+            if self.unchecked_bytes.saturating_add(size) <= unchecked_threshold(free, parent) {
                 self.unchecked_bytes += size;
                 return Ok(true);
             }
-
-            // The threshold is exceeded. Check once whether all remaining files fit, first by their sizes, and then by
-            // estimates.
-            let sizes = self.sizes_to_read(&found.key, parent).await?;
-            let new = sizes.values().fold(0, |sum: u64, bytes| sum.saturating_add(*bytes));
-            let all_new = new.saturating_add(self.unchecked_bytes);
-            let on_disks = self.backup.session.capacity().free_if_tight(all_new).await.filter(|room| *room < by_quota);
-            let room = on_disks.unwrap_or(by_quota).saturating_sub(self.unchecked_bytes);
-            self.space = SpaceCheck::Enough;
-            if new > room {
-                self.reporter.report(match on_disks {
-                    Some(room) => Event::RoomShort { new: all_new, room },
-                    None => Event::QuotaShort { new: all_new, room: by_quota },
-                });
-                let journal = estimate_journal(self.backup.session);
-                if self.estimate_exceeds(&found.key, (new, room), &journal, (writer, parent)).await? {
-                    self.recorder.stats.is_limited_by_nodes = on_disks.is_some();
-                    let reserve =
-                        if on_disks.is_some() { self.backup.session.capacity().reserve_on_disks() } else { reserve };
-                    self.space = SpaceCheck::Short(SpaceBudget::of(&sizes, room, reserve), journal.into());
-                }
-            }
+            self.check_space(free, &file.key, writer, parent).await?;
         }
 
         // If space is short, admit a large file only if its estimate is within the budget.
-        let allowed = match &mut self.space {
-            SpaceCheck::Short(budget, _) if size > budget.guaranteed_size => budget.allowed(size),
+        let allowed_bytes = match &mut self.space {
+            SpaceCheck::Short(budget, _) if size > budget.guaranteed_size => budget.allot(size),
             _ => return Ok(true),
         };
         let SpaceCheck::Short(_, journal) = &self.space else { return Ok(true) };
-        let weight = self.estimate_file(found, allowed, writer, (journal, false)).await?;
-        if weight <= allowed
-            && let SpaceCheck::Short(budget, _) = &mut self.space
-        {
-            budget.spare -= weight;
+        let estimate = self.estimate_file(file, allowed_bytes, writer, journal, SharedChunks::CountAgain).await?;
+        let fits = estimate <= allowed_bytes;
+        if fits && let SpaceCheck::Short(budget, _) = &mut self.space {
+            budget.spare_bytes -= estimate;
         }
-        Ok(weight <= allowed)
+        Ok(fits)
+    }
+
+    /// Checks whether all files from the path `first` on fit, first by their sizes and then by estimates. The result is
+    /// left in `self.space`.
+    async fn check_space(
+        &mut self,
+        free: FreeSpace,
+        first: &[u8],
+        writer: &Writer,
+        parent: &Reader,
+    ) -> Result<(), SessionError> {
+        let session = self.backup.session;
+        let sizes = self.sizes_to_read(first, parent).await?;
+        let remaining_bytes = sizes.values().fold(0, |sum: u64, bytes| sum.saturating_add(*bytes));
+        let total_bytes = remaining_bytes.saturating_add(self.unchecked_bytes);
+        // This is the nodes' exact free space, if the backup may exceed it and it is lower than the quota's.
+        let node_limit = session.capacity().free_if_tight(total_bytes).await.filter(|bytes| *bytes < free.in_quota);
+        let free_bytes = node_limit.unwrap_or(free.in_quota).saturating_sub(self.unchecked_bytes);
+        self.space = SpaceCheck::Enough;
+        if remaining_bytes <= free_bytes {
+            return Ok(());
+        }
+
+        self.reporter.report(match node_limit {
+            Some(node_limit) => Event::RoomShort { new: total_bytes, room: node_limit },
+            None => Event::QuotaShort { new: total_bytes, room: free.in_quota },
+        });
+        let journal = estimate_journal(session);
+        if self.estimate_exceeds(first, remaining_bytes, free_bytes, &journal, writer, parent).await? {
+            self.recorder.stats.is_limited_by_nodes = node_limit.is_some();
+            let reserve = if node_limit.is_some() { session.capacity().reserve_on_disks() } else { free.quota_reserve };
+            self.space = SpaceCheck::Short(SpaceBudget::of(&sizes, free_bytes, reserve), journal.into());
+        }
+        Ok(())
     }
 
     /// Walks the source again, and sums up the sizes of the files to be read, from the key `first` on.
     async fn sizes_to_read(&mut self, first: &[u8], parent: &Reader) -> Result<BytesBySizeClass, SessionError> {
         let mut scan = ParentScan::new(parent, self.backup.source, PathSet::default()).await?;
         let mut sizes = BytesBySizeClass::new();
-        for found in self.backup.source.walk().flatten() {
-            if self.stopped() {
+        for file in self.backup.source.walk().flatten() {
+            if self.is_stopped() {
                 break;
             }
-            if self.is_to_read(&mut scan, &found, first).await? {
-                let size = allocated_len(&found.metadata);
+            if self.will_read(&mut scan, &file, first).await? {
+                let size = allocated_len(&file.metadata);
                 let sum = sizes.entry(size_class(size)).or_default();
                 *sum = sum.saturating_add(size);
             }
@@ -185,79 +254,90 @@ impl BackupPass<'_> {
         Ok(sizes)
     }
 
-    /// Estimates the files from the path key `first` on, and returns whether they add more than `room` bytes. `new` is
-    /// their total size.
+    /// Estimates the files from the path `first` on, and returns whether they add more than `free_bytes`. `total_size`
+    /// is the sum of their sizes.
     async fn estimate_exceeds(
         &mut self,
         first: &[u8],
-        (new, room): (u64, u64),
+        total_size: u64,
+        free_bytes: u64,
         journal: &JobJournal,
-        (writer, parent): (&Writer, &Reader),
+        writer: &Writer,
+        parent: &Reader,
     ) -> Result<bool, SessionError> {
         let mut scan = ParentScan::new(parent, self.backup.source, PathSet::default()).await?;
-        let mut bytes = 0;
-        // An interrupted run may have recorded that this many bytes fit.
-        let fits = journal.name(&[b"fits"]);
-        if journal.number(fits).is_some_and(|fitted| new <= fitted) {
+        // An interrupted run may have recorded a total size that fits.
+        let fitting_size_id = journal.name(&[b"fits"]);
+        if journal.number(fitting_size_id).is_some_and(|fitting_size| total_size <= fitting_size) {
             return Ok(false);
         }
-        for found in self.backup.source.walk().flatten() {
-            if bytes > room || self.stopped() {
+        let mut estimate = 0;
+        for file in self.backup.source.walk().flatten() {
+            if estimate > free_bytes || self.is_stopped() {
                 break;
             }
-            if self.is_to_read(&mut scan, &found, first).await? {
-                bytes += self.estimate_file(&found, room - bytes, writer, (journal, true)).await?;
+            if self.will_read(&mut scan, &file, first).await? {
+                estimate +=
+                    self.estimate_file(&file, free_bytes - estimate, writer, journal, SharedChunks::CountOnce).await?;
             }
         }
+        // The journal reaches the disk only during a long estimate. A short one is cheap to repeat.
         if journal.has_saved() {
             // The upload will make the estimates obsolete. Record that it fits, so that a resumed run skips this step.
-            if bytes <= room && !self.stopped() {
+            if estimate <= free_bytes && !self.is_stopped() {
                 journal.clear();
-                journal.set(fits, &new.to_le_bytes());
+                journal.set(fitting_size_id, &total_size.to_le_bytes());
             }
             journal.save();
         }
-        Ok(bytes > room && !self.stopped())
+        Ok(estimate > free_bytes && !self.is_stopped())
     }
 
-    /// Returns how many bytes a file would add, or some number above `room`. The result is saved in the journal. If the
-    /// estimate `is_summed` with those of other files, the chunks that they share count only once.
+    /// Returns how many bytes a file would add, or some number above `limit`. The result is saved in the journal.
     async fn estimate_file(
         &self,
-        found: &WalkEntry,
-        room: u64,
+        file: &WalkEntry,
+        limit: u64,
         writer: &Writer,
-        (journal, is_summed): (&JobJournal, bool),
+        journal: &JobJournal,
+        shared_chunks: SharedChunks,
     ) -> Result<u64, SessionError> {
-        let name = journal_key(journal, &found.key, &found.metadata);
-        // The journal stores the bytes shifted left by one. The lowest bit says whether they cover the whole file.
-        let known = journal.number(name).map(|note| (note >> 1, note & 1 == 1));
-        if let Some((bytes, _)) = known.filter(|(bytes, is_whole)| *bytes > room || (*is_whole && is_summed)) {
-            return Ok(bytes);
+        let version_id = file_version_id(journal, &file.key, &file.metadata);
+        let is_summed = shared_chunks == SharedChunks::CountOnce;
+        let saved = journal.number(version_id).map(SavedEstimate::decode);
+        // A saved estimate may omit shared chunks. So it can prove that the file is too large, or be part of a sum, but
+        // cannot prove that the file fits on its own.
+        if let Some(saved) = saved
+            && (saved.bytes > limit || (saved.is_whole_file && is_summed))
+        {
+            return Ok(saved.bytes);
         }
         // The backup itself reports the files that cannot be read.
-        let Ok(file) = open(found.read_path()) else { return Ok(0) };
-        let source = writer.prepare_sparse(StoppableReader { file, stop: self.backup.stop.clone() });
-        let mut weight = SizeEstimate::new((is_summed && known.is_none()).then_some(journal));
-        match size_estimate::estimate_file(writer, source, &mut weight, room).await {
-            Err(SessionError::Source(_)) => {}
-            weighed => weighed?,
+        let Ok(handle) = open(file.read_path()) else { return Ok(0) };
+        let source = writer.prepare_sparse(StoppableReader { file: handle, stop: self.backup.stop.clone() });
+        // The journal also lists the chunks that were counted. If this file was estimated before, its own are among
+        // them.
+        let counted_chunks = (is_summed && saved.is_none()).then_some(journal);
+        let mut estimate = SizeEstimate::new(counted_chunks);
+        match size_estimate::estimate_file(writer, source, &mut estimate, limit).await {
+            Ok(()) | Err(SessionError::Source(_)) => {}
+            Err(error) => return Err(error),
         }
-        let is_whole = weight.bytes <= room && !self.stopped();
-        journal.set(name, &(weight.bytes << 1 | u64::from(is_whole)).to_le_bytes());
+        let is_whole_file = estimate.bytes <= limit && !self.is_stopped();
+        journal.set(version_id, &SavedEstimate { bytes: estimate.bytes, is_whole_file }.encode().to_le_bytes());
         journal.save_if_due();
-        Ok(weight.bytes)
+        Ok(estimate.bytes)
     }
 
     /// Returns whether the backup will read a file: its key is `first` or later, and no snapshot has its content.
-    async fn is_to_read(
+    async fn will_read(
         &mut self,
         scan: &mut ParentScan<'_>,
-        found: &WalkEntry,
+        file: &WalkEntry,
         first: &[u8],
     ) -> Result<bool, SessionError> {
-        let (old, _) = scan.advance_to(Some(&found.key.clone().into())).await?;
-        Ok(*found.key >= *first && found.size() > 0 && self.find_stored_content(old.as_ref(), found).await.is_none())
+        let old_entry = scan.advance_to(Some(&file.key.clone().into())).await?.old_entry;
+        Ok(*file.key >= *first && file.size() > 0 && self.find_stored_content(old_entry.as_ref(), file).await.is_none())
     }
 }
 
@@ -271,10 +351,13 @@ mod tests {
         let sizes = BytesBySizeClass::from_iter(
             [(900, 3), (5 * MIB, 10), (50 * MIB, 1)].map(|(size, files)| (size_class(size), size * files)),
         );
-        let of = |room| SpaceBudget::of(&sizes, room, 8 * MIB);
-        assert_eq!([2000, 55 * MIB, 60 * MIB].map(|room| of(room).guaranteed_size), [0, 960, 5 * MIB]);
-        assert_eq!([2000, 5 * MIB, 60 * MIB].map(|room| of(room).allowed(5 * MIB + 1)), [2000, MIB, 2 * MIB - 2700]);
-        assert_eq!([5 * MIB, 50 * MIB].map(|size| of(40 * MIB).allowed(size)), [32 * MIB - 2700, MIB]);
+        let of = |free_bytes| SpaceBudget::of(&sizes, free_bytes, 8 * MIB);
+        assert_eq!([2000, 55 * MIB, 60 * MIB].map(|free_bytes| of(free_bytes).guaranteed_size), [0, 960, 5 * MIB]);
+        assert_eq!(
+            [2000, 5 * MIB, 60 * MIB].map(|free_bytes| of(free_bytes).allot(5 * MIB + 1)),
+            [2000, MIB, 2 * MIB - 2700]
+        );
+        assert_eq!([5 * MIB, 50 * MIB].map(|size| of(40 * MIB).allot(size)), [32 * MIB - 2700, MIB]);
         assert_eq!([0, 7, 17, u64::MAX].map(size_class), [0, 7, 18, u64::MAX]);
     }
 }

@@ -1,8 +1,15 @@
 //! Decides where the new snapshot gets a file's content from.
 //!
-//! It finds the file's last stored version, also after a move, and lets `recheck` compare the two. If the local file is
-//! *damaged* (changed without a write), the snapshot keeps the stored version. If it is *altered* (either edited or
-//! damaged), the new content is stored, and the entry is marked so that retention keeps the earlier version too.
+//! It finds the file's last stored version, also after a move, and lets the `Rechecker` compare the two. If they differ
+//! although the size and the modification time are the same, the file is one of these:
+//!
+//! - *Edited*: its change time shows a write. The new content is stored.
+//! - *Damaged*: the evidence is against a write. The snapshot keeps the stored version.
+//! - *Altered*: the evidence is unclear. The new content is stored, and the entry is marked so that retention keeps the
+//!   earlier version too.
+//!
+//! The *parent* is the last snapshot of the same paths, and the new snapshot starts as a copy of it. *Related*
+//! snapshots are this computer's snapshots of other, overlapping paths.
 
 use super::{BackupPass, QueuedChange};
 use crate::archive::backup::recheck::RecheckResult;
@@ -17,8 +24,8 @@ use crate::vault::gaps::GapKind;
 
 /// Where the new snapshot gets a file's bytes from.
 pub(super) enum ContentSource {
-    /// The metadata decides, as usual.
-    Undecided,
+    /// The file is read only if its metadata differs from that of its stored versions.
+    ByMetadata,
     /// This stored entry has the same content.
     Stored(Entry),
     /// The file must be read, whatever its metadata says.
@@ -29,104 +36,127 @@ pub(super) enum ContentSource {
 
 /// A file's entry under its former path, and the result of comparing the file with it.
 struct MovedFile {
-    stored: Entry,
-    finding: RecheckResult,
+    former_entry: Entry,
+    result: RecheckResult,
+}
+
+/// The last stored version of a file.
+struct LastVersion<'v> {
+    /// Reads the snapshot that has the version.
+    reader: &'v Reader,
+    entry: &'v Entry,
 }
 
 impl BackupPass<'_> {
-    /// Decides where a file's content comes from. `old` is its entry in the `parent`, the last snapshot of the same
-    /// paths. For an altered file, this also sets `found.provenance.altered_ns`, which is the mark in the new entry.
+    /// Decides where a file's content comes from. `old_entry` is its entry in the `parent`. For an altered file, this
+    /// also sets `file.provenance.altered_ns`, which is the mark in the new entry.
     pub(super) async fn choose_content_source(
         &mut self,
         writer: &mut Writer,
         parent: &Reader,
-        found: &mut WalkEntry,
-        old: Option<&Entry>,
+        file: &mut WalkEntry,
+        old_entry: Option<&Entry>,
     ) -> ContentSource {
-        if !found.metadata.is_file() {
-            return ContentSource::Undecided;
+        if !file.metadata.is_file() {
+            return ContentSource::ByMetadata;
         }
-        // Find the last stored version: in the parent, in a backup of other paths, or under a former path.
-        let other = match old {
-            Some(old) if has_same_size_and_mtime(old, found) => None,
-            _ => Box::pin(self.version_elsewhere(parent, found, old.is_some())).await,
+        let outside_parent = match old_entry {
+            Some(entry) if has_same_size_and_mtime(entry, file) => None,
+            _ => Box::pin(find_outside_parent(self, parent, file, old_entry)).await,
         };
-        let last = other.as_ref().map(|(reader, entry)| (reader, entry)).or(old.map(|old| (parent, old)));
-        let mut moved = None;
-        if last.is_none_or(|(_, stored)| !has_same_size_and_mtime(stored, found)) {
-            moved = Box::pin(self.follow_move(found)).await;
-        }
-        if let Some(MovedFile { stored, finding }) = moved {
-            if finding == RecheckResult::Altered && self.recorder.record_remark(GapKind::Altered, &found.path) {
-                found.provenance.altered_ns = Some(found.metadata.mtime_ns());
+        let last_version = match &outside_parent {
+            Some((reader, entry)) => Some(LastVersion { reader, entry }),
+            None => old_entry.map(|entry| LastVersion { reader: parent, entry }),
+        };
+
+        // A file that does not match its last version may have been moved here.
+        let matches_last_version = last_version.as_ref().is_some_and(|last| has_same_size_and_mtime(last.entry, file));
+        if !matches_last_version && let Some(moved) = Box::pin(recheck_moved(self, file)).await {
+            if moved.result == RecheckResult::Altered {
+                set_altered_mark(self, file, file.metadata.mtime_ns());
             }
-            return self.content_source(found, finding, &stored, Some(stored.clone()));
+            return apply_recheck(self, file, moved.result, &moved.former_entry, Some(&moved.former_entry));
         }
 
-        let Some((reader, stored)) = last else { return ContentSource::Undecided };
-        let finding = if has_same_size_and_mtime(stored, found) && dedup::needs_lost_data(writer, stored).await {
-            Box::pin(self.rechecks.examine_lost(reader, found, stored)).await
+        let Some(LastVersion { reader, entry }) = last_version else { return ContentSource::ByMetadata };
+        let is_stored_data_lost = matches_last_version && dedup::needs_lost_data(writer, entry).await;
+        let result = if is_stored_data_lost {
+            Box::pin(self.rechecker.recheck_lost(reader, file, entry)).await
         } else {
-            self.rechecks.examine(reader, found, stored).await
+            self.rechecker.recheck(reader, file, entry).await
         };
         // The mark is inherited from earlier versions, until the user accepts the file.
-        let altered_ns = match finding {
-            RecheckResult::Altered => Some(found.metadata.mtime_ns()),
-            _ => [stored].into_iter().chain(old).find_map(|entry| Provenance::of(entry).altered_ns),
+        let altered_ns = match result {
+            RecheckResult::Altered => Some(file.metadata.mtime_ns()),
+            _ => Provenance::of(entry).altered_ns.or_else(|| Provenance::of(old_entry?).altered_ns),
         };
-        let altered_ns = found.provenance.altered_ns.or(altered_ns);
-        let is_remarked = altered_ns.is_some() && self.recorder.record_remark(GapKind::Altered, &found.path);
-        found.provenance.altered_ns = if is_remarked { altered_ns } else { None };
-        self.content_source(found, finding, stored, other.as_ref().map(|(_, entry)| entry.clone()))
+        if let Some(altered_ns) = file.provenance.altered_ns.take().or(altered_ns) {
+            set_altered_mark(self, file, altered_ns);
+        }
+        apply_recheck(self, file, result, entry, outside_parent.as_ref().map(|(_, entry)| entry))
     }
+}
 
-    /// Acts on the result of a comparison. `stand_in` is the `stored` version, or `None` if the draft already has that
-    /// version at the file's path.
-    fn content_source(
-        &mut self,
-        found: &WalkEntry,
-        finding: RecheckResult,
-        stored: &Entry,
-        stand_in: Option<Entry>,
-    ) -> ContentSource {
-        match finding {
-            RecheckResult::Same if !self.backup.options.reread => ContentSource::Stored(stored.clone()),
-            RecheckResult::Inconclusive | RecheckResult::Same => ContentSource::Undecided,
-            // `record_damaged` records the gap. It returns false if the user has accepted the damaged file.
-            RecheckResult::Damaged if self.recorder.record_damaged(found) => {
-                self.queue.extend(stand_in.map(|entry| QueuedChange::Done(found.key.clone().into(), Some(entry))));
-                ContentSource::IntactVersion
+/// Marks a file as altered and notifies the user once, unless the user has accepted the file as it is.
+fn set_altered_mark(pass: &mut BackupPass<'_>, file: &mut WalkEntry, altered_ns: i64) {
+    if pass.recorder.record_remark(GapKind::Altered, &file.path).is_open() {
+        file.provenance.altered_ns = Some(altered_ns);
+    }
+}
+
+/// Acts on the `result` of comparing a file with its `stored` version. `entry_to_insert` is that version too, or `None`
+/// if the new snapshot already has it at the file's path.
+fn apply_recheck(
+    pass: &mut BackupPass<'_>,
+    file: &WalkEntry,
+    result: RecheckResult,
+    stored: &Entry,
+    entry_to_insert: Option<&Entry>,
+) -> ContentSource {
+    match result {
+        RecheckResult::Same if !pass.backup.options.reread => ContentSource::Stored(stored.clone()),
+        RecheckResult::Inconclusive | RecheckResult::Same => ContentSource::ByMetadata,
+        RecheckResult::Altered | RecheckResult::Edited => ContentSource::Disk,
+        RecheckResult::Damaged => {
+            if !pass.recorder.record_damaged(file).is_open() {
+                // The user has accepted the damaged file.
+                return ContentSource::Disk;
             }
-            RecheckResult::Damaged | RecheckResult::Altered | RecheckResult::Edited => ContentSource::Disk,
+            if let Some(entry) = entry_to_insert {
+                pass.queue.push_back(QueuedChange::Ready(file.key.clone().into(), Some(entry.clone())));
+            }
+            ContentSource::IntactVersion
         }
     }
+}
 
-    /// Compares a file with the version that an earlier backup has under another path.
-    async fn follow_move(&mut self, found: &WalkEntry) -> Option<MovedFile> {
-        let (reader, stored) = self.related.find_moved(found, self.backup.session.now_ms()).await?;
-        let finding = self.rechecks.examine_moved(&reader, found, &stored).await?;
-        Some(MovedFile { stored, finding })
+/// Finds a file's version under another path by its inode, size and time, and compares the file with that version.
+async fn recheck_moved(pass: &mut BackupPass<'_>, file: &WalkEntry) -> Option<MovedFile> {
+    let (reader, former_entry) = pass.related.find_moved(file, pass.backup.session.now_ms()).await?;
+    let result = pass.rechecker.recheck_moved(&reader, file, &former_entry).await?;
+    Some(MovedFile { former_entry, result })
+}
+
+/// Returns the file's version in a related snapshot, or else the intact version of a known damaged file that has moved
+/// here. Such a file is recognised by its damage, so this works even if its inode has changed.
+async fn find_outside_parent(
+    pass: &mut BackupPass<'_>,
+    parent: &Reader,
+    file: &WalkEntry,
+    old_entry: Option<&Entry>,
+) -> Option<(Reader, Entry)> {
+    let is_in_parent = old_entry.is_some();
+    if let Some((reader, entry)) = pass.related.preferred_version(&file.key, is_in_parent).await {
+        return Some((reader.clone(), entry));
     }
-
-    /// Returns the file's version in a backup of other paths, or the intact version of a damaged file that has moved.
-    async fn version_elsewhere(
-        &mut self,
-        parent: &Reader,
-        found: &WalkEntry,
-        is_in_parent: bool,
-    ) -> Option<(Reader, Entry)> {
-        if let Some((reader, entry)) = self.related.newest(&found.key, is_in_parent).await {
-            return Some((reader.clone(), entry));
-        }
-        for former in self.rechecks.former_keys(found) {
-            for reader in [parent].into_iter().chain(self.related.last()) {
-                if let Ok(Some(intact)) = reader.get(former.as_bytes()).await
-                    && self.rechecks.has_moved(&former, reader, &intact, found).await
-                {
-                    return Some((reader.clone(), intact));
-                }
+    for former_key in pass.rechecker.damaged_keys_like(file) {
+        for reader in [parent].into_iter().chain(pass.related.last_own_backup()) {
+            if let Ok(Some(intact)) = reader.get(former_key.as_bytes()).await
+                && pass.rechecker.adopt_damage_if_moved(&former_key, reader, &intact, file).await
+            {
+                return Some((reader.clone(), intact));
             }
         }
-        None
     }
+    None
 }

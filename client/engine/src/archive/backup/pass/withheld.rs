@@ -2,7 +2,8 @@
 //! as its recovery phrase.
 //!
 //! A printed recovery sheet or a key file is left out with a warning. A file that also contains other text becomes a
-//! gap, and the snapshot keeps its *stand-in*: the last stored version without the secret.
+//! gap, and the snapshot keeps its *stand-in*: the last stored version without the secret. The *parent* is the last
+//! snapshot of the same paths.
 
 use std::io::Read;
 
@@ -10,6 +11,7 @@ use bip39::Language;
 use potluck_proto::text::Text;
 use zeroize::Zeroizing;
 
+use super::gaps::StandIn;
 use super::{BackupPass, SnapshotInProgress};
 use crate::archive::local::open;
 use crate::archive::report::Event;
@@ -29,34 +31,37 @@ const ID_GROUP_LEN: usize = 8;
 
 /// A file that contains a secret, and whose stand-in has not been looked up yet.
 pub(super) struct WithheldFile {
-    pub(super) found: WalkEntry,
+    pub(super) file: WalkEntry,
     pub(super) secret: SecretKind,
 }
 
 /// The beginning of every sheet that Potluck prints.
 const SHEET_HEADING: &str = "# Potluck ";
 
-/// Returns whether a token is the number of a recovery word, a node with its addresses, or a device token.
-fn is_key_detail(token: &str) -> bool {
-    let is_number =
-        token.is_empty() || token.parse().is_ok_and(|number: usize| token.len() <= 2 && number <= WORD_COUNT);
-    let key = token.split('@').next().unwrap_or_default();
+/// Returns whether a word is one of a sheet's other fields: the number of a recovery word, a node's `key@address`, or a
+/// device token. A word of only punctuation arrives here empty, and counts too.
+fn is_sheet_field(word: &str) -> bool {
+    let is_number = word.is_empty() || word.parse().is_ok_and(|number: usize| word.len() <= 2 && number <= WORD_COUNT);
+    let key = word.split('@').next().unwrap_or_default();
     is_number || (key.len() >= KEY_TEXT_LEN && key.bytes().all(|byte| byte.is_ascii_alphanumeric()))
 }
 
-fn is_id_group(token: &str) -> bool {
-    token.len() == ID_GROUP_LEN && token.bytes().all(|byte| byte.is_ascii_hexdigit())
+fn is_id_group(word: &str) -> bool {
+    word.len() == ID_GROUP_LEN && word.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// Returns whether a file with a secret contains anything else that its owner would miss. Labels do not count, and
 /// neither do the comments and the cluster's id on a printed sheet.
+///
+/// For example, `My words: abandon ability …` has nothing else, but a further line `wifi: summer` does.
 fn has_other_text(bytes: &[u8]) -> bool {
     // Potluck writes these formats itself, and users do not add notes to them.
-    if bytes.len() == KEY_LEN || bytes.starts_with(&keyfile::MAGIC) || bytes.starts_with(b"%PDF-") {
+    let is_raw_key = bytes.len() == KEY_LEN;
+    if is_raw_key || bytes.starts_with(&keyfile::MAGIC) || bytes.starts_with(b"%PDF-") {
         return false;
     }
     let Ok(text) = Text::read(bytes, bytes.len() as u64) else { return true };
-    let mut listed_words = 0;
+    let mut recovery_word_count = 0;
     let is_printed = text.as_str().is_ok_and(|text| text.trim_start().starts_with(SHEET_HEADING));
     for line in text.all_lines() {
         let Ok(line) = line.as_str() else { return true };
@@ -65,17 +70,17 @@ fn has_other_text(bytes: &[u8]) -> bool {
         }
         // Skip a label, which ends in a colon.
         let value = if line.ends_with(':') { "" } else { line.split_once(": ").map_or(line, |(_, value)| value) };
-        for token in value.split_whitespace() {
-            let token = Zeroizing::new(token.trim_matches(|letter: char| !letter.is_alphanumeric()).to_lowercase());
-            if Language::English.find_word(&token).is_some() {
-                listed_words += 1;
-            } else if !(is_key_detail(&token) || is_printed && is_id_group(&token)) {
+        for word in value.split_whitespace() {
+            let word = Zeroizing::new(word.trim_matches(|letter: char| !letter.is_alphanumeric()).to_lowercase());
+            if Language::English.find_word(&word).is_some() {
+                recovery_word_count += 1;
+            } else if !(is_sheet_field(&word) || is_printed && is_id_group(&word)) {
                 return true;
             }
         }
     }
     // Ordinary text can consist of words from the recovery word list too, so more words than one phrase count.
-    listed_words > WORD_COUNT
+    recovery_word_count > WORD_COUNT
 }
 
 impl WithheldFile {
@@ -85,16 +90,16 @@ impl WithheldFile {
             return false;
         }
         let mut bytes = Zeroizing::new(Vec::with_capacity(*SEARCHED_FILE_SIZES.end() as usize));
-        let read =
-            open(self.found.read_path()).and_then(|file| file.take(*SEARCHED_FILE_SIZES.end()).read_to_end(&mut bytes));
-        read.is_err() || has_other_text(&bytes)
+        let read_result =
+            open(self.file.read_path()).and_then(|file| file.take(*SEARCHED_FILE_SIZES.end()).read_to_end(&mut bytes));
+        read_result.is_err() || has_other_text(&bytes)
     }
 }
 
 impl BackupPass<'_> {
     /// Returns whether a stored version contains a secret, as it can after a backup that named the file explicitly. A
     /// version that cannot be read now may be the only copy of the other text, so it counts as clean for this backup.
-    async fn holds_stored_secret(&self, reader: &Reader, entry: &Entry) -> bool {
+    async fn stored_version_has_secret(&self, reader: &Reader, entry: &Entry) -> bool {
         if !SEARCHED_FILE_SIZES.contains(&entry.size) {
             return false;
         }
@@ -102,39 +107,39 @@ impl BackupPass<'_> {
         stored.is_ok_and(|bytes| SecretFinder::of(self.backup.session).find(&bytes).is_some())
     }
 
-    /// Reports a withheld file, and returns its stand-in if it gets one. `parent` reads the last snapshot of the same
-    /// paths.
+    /// Reports and counts a withheld file, and returns its stand-in if it gets one.
     pub(super) async fn report_withheld(
         &mut self,
-        file: &WithheldFile,
+        withheld: &WithheldFile,
         parent: &Reader,
     ) -> Result<Option<Entry>, SessionError> {
-        let WithheldFile { found, secret } = file;
-        let old = parent.get(&found.key).await?;
-        let is_in_parent = old.is_some();
-        let mut stand_in = old.filter(|old| old.kind == EntryKind::File);
-        let was_stored = match &stand_in {
-            Some(old) => self.holds_stored_secret(parent, old).await,
+        let WithheldFile { file, secret } = withheld;
+        let old_entry = parent.get(&file.key).await?;
+        let is_in_parent = old_entry.is_some();
+        let old_version = old_entry.filter(|entry| entry.kind == EntryKind::File);
+        let old_version_has_secret = match &old_version {
+            Some(entry) => self.stored_version_has_secret(parent, entry).await,
             None => false,
         };
-        if was_stored {
-            stand_in = None;
-        }
-        self.reporter.report(Event::Secret { path: &found.path, secret: *secret, was_stored });
+        self.reporter.report(Event::Secret { path: &file.path, secret: *secret, was_stored: old_version_has_secret });
 
-        if file.has_other_text() {
-            if let Some((reader, newer)) = self.related.newest(&found.key, is_in_parent).await
-                && newer.kind == EntryKind::File
-                && !self.holds_stored_secret(reader, &newer).await
-            {
-                stand_in = Some(newer);
+        let mut stand_in = None;
+        if withheld.has_other_text() {
+            let clean_old_version = if old_version_has_secret { None } else { old_version };
+            stand_in = clean_version_elsewhere(self, file, is_in_parent).await.or(clean_old_version);
+            let status = self.recorder.record_gap(
+                GapKind::Secret,
+                &file.path,
+                file.size(),
+                StandIn::kept_if(stand_in.is_some()),
+            );
+            if status.is_open() {
+                self.recorder.stats.left_out += 1;
             }
-            let is_open = self.recorder.record_gap(GapKind::Secret, &found.path, found.size(), stand_in.is_some());
-            self.recorder.stats.left_out += u64::from(is_open);
-        } else {
-            stand_in = None;
         }
-        self.recorder.stats.gone += u64::from(is_in_parent && stand_in.is_none());
+        if is_in_parent && stand_in.is_none() {
+            self.recorder.stats.gone += 1;
+        }
         Ok(stand_in)
     }
 
@@ -142,17 +147,23 @@ impl BackupPass<'_> {
     pub(super) async fn resolve_withheld(
         &mut self,
         writer: &mut Writer,
-        work: &mut SnapshotInProgress,
+        snapshot: &mut SnapshotInProgress,
         parent: &Reader,
     ) -> Result<(), SessionError> {
-        for file in std::mem::take(&mut self.withheld) {
-            let stand_in = Box::pin(self.report_withheld(&file, parent)).await?;
-            writer.set_in_draft(&mut work.draft, file.found.key.into(), stand_in).await?;
+        for withheld in std::mem::take(&mut self.withheld) {
+            let stand_in = Box::pin(self.report_withheld(&withheld, parent)).await?;
+            writer.set_in_draft(&mut snapshot.draft, withheld.file.key.into(), stand_in).await?;
         }
         Ok(())
     }
 }
 
+/// Returns a file's version in a snapshot of other paths, if it takes priority over the parent's and has no secret.
+async fn clean_version_elsewhere(pass: &BackupPass<'_>, file: &WalkEntry, is_in_parent: bool) -> Option<Entry> {
+    let (reader, entry) = pass.related.preferred_version(&file.key, is_in_parent).await?;
+    let is_clean_file = entry.kind == EntryKind::File && !pass.stored_version_has_secret(reader, &entry).await;
+    is_clean_file.then_some(entry)
+}
 #[cfg(test)]
 mod tests {
     use potluck_proto::id::{ClusterId, NodeId};

@@ -4,6 +4,8 @@
 //! `Altered` (undecided, so the new content is stored and the earlier version is kept too). The file system's metadata
 //! counts most, then the position of the difference, and last the file's name. These are pure functions, and read no
 //! file.
+//!
+//! A *metadata editor* is a program that changes the tags inside a file, such as a photo's rating.
 
 use std::collections::BTreeSet;
 
@@ -30,8 +32,8 @@ pub(super) enum WriteEvidence {
 
 /// Classifies a difference in the file with the path `key`. It `looks_like_damage` if it is in a place where no
 /// metadata editor writes.
-pub(super) fn classify_difference(trace: WriteEvidence, looks_like_damage: bool, key: &[u8]) -> RecheckResult {
-    match trace {
+pub(super) fn classify_difference(evidence: WriteEvidence, looks_like_damage: bool, key: &[u8]) -> RecheckResult {
+    match evidence {
         WriteEvidence::RuledOut => RecheckResult::Damaged,
         WriteEvidence::Likely if !looks_like_damage => RecheckResult::Edited,
         // An encrypted container legitimately changes in this way, but a photo never does.
@@ -44,9 +46,9 @@ pub(super) fn classify_difference(trace: WriteEvidence, looks_like_damage: bool,
 
 /// Returns whether compressed data surrounds this offset. A metadata editor changes text, numbers and padding, but
 /// leaves the compressed picture alone.
-pub(super) fn is_amid_compressed_data(bytes: &[u8], at: usize) -> bool {
-    let (before, after) = bytes.split_at(at);
-    let sides = [&before[at.saturating_sub(WINDOW_LEN)..], &after[..WINDOW_LEN.min(after.len())]];
+pub(super) fn is_amid_compressed_data(bytes: &[u8], offset: usize) -> bool {
+    let (before, after) = bytes.split_at(offset);
+    let sides = [&before[offset.saturating_sub(WINDOW_LEN)..], &after[..WINDOW_LEN.min(after.len())]];
     sides.into_iter().all(|side| BTreeSet::from_iter(side).len() >= MIN_DISTINCT_BYTES)
 }
 
@@ -94,7 +96,7 @@ mod tests {
         let mut picture = [0; 4000];
         blake3::Hasher::new().finalize_xof().fill(&mut picture);
         let file = [&picture[..], &b"<xmp:Rating>3</xmp:Rating>".repeat(10), &picture].concat();
-        assert!((WINDOW_LEN..4000 - WINDOW_LEN).all(|at| is_amid_compressed_data(&file, at)));
-        assert!(!(4000..4260).any(|at| is_amid_compressed_data(&file, at)));
+        assert!((WINDOW_LEN..4000 - WINDOW_LEN).all(|offset| is_amid_compressed_data(&file, offset)));
+        assert!(!(4000..4260).any(|offset| is_amid_compressed_data(&file, offset)));
     }
 }

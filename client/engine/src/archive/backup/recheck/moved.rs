@@ -2,37 +2,40 @@
 //!
 //! Otherwise a file that has been corrupted on disk would be stored as a new file, and its intact version would count
 //! as deleted.
+//!
+//! A file that differs is `Damaged` if the evidence is against a write, and the snapshot then keeps the stored version.
+//! It is `Altered` if the evidence is unclear, and then both versions are kept.
 
-use std::time::Duration;
-
+use super::compare::{ChunkComparison, CompareExtent, StoredChunk, compare};
 use super::evidence::{WriteEvidence, is_mostly_same};
-use super::{ChunkComparison, RecheckResult, Rechecker, StoredChunk};
+use super::{RecheckResult, Rechecker};
 use crate::archive::backup::stat::is_unmodified;
 use crate::archive::walk::WalkEntry;
 use crate::session::Reader;
 use crate::vault::entry::Entry;
 
 impl Rechecker<'_> {
-    /// Compares a file with `former`, an entry with the same inode, size and time. Returns `None` if the file should be
-    /// treated as a new one.
-    pub(in crate::archive::backup) async fn examine_moved(
+    /// Compares a file with `former_entry`, an entry with the same inode, size and time. Returns `None` if the file
+    /// should be treated as a new one.
+    pub(in crate::archive::backup) async fn recheck_moved(
         &mut self,
         reader: &Reader,
-        found: &WalkEntry,
-        former: &Entry,
+        file: &WalkEntry,
+        former_entry: &Entry,
     ) -> Option<RecheckResult> {
-        if self.is_costly(found) {
+        if self.is_costly_to_compare(file) {
             return None;
         }
-        let compared = self.compare(reader, found, former, 0, Duration::MAX).await?;
-        if !is_unmodified(found.read_path(), &found.metadata) {
+        let comparison = compare(self.backup, reader, file, former_entry, CompareExtent::WholeFile).await?;
+        if !is_unmodified(file.read_path(), &file.metadata) {
             return None;
         }
-        let finding = match &compared {
-            ChunkComparison::SameUntil(end) => return (*end == former.size).then_some(RecheckResult::Same),
+        let result = match &comparison {
+            ChunkComparison::SameUntil(end) => return (*end == former_entry.size).then_some(RecheckResult::Same),
             ChunkComparison::BadSector(_) => RecheckResult::Damaged,
             ChunkComparison::Differs { offset, local } => {
-                let Ok(stored) = StoredChunk::read(reader, former, *offset, local.len()).await else {
+                let Ok(stored) = StoredChunk::read(reader, former_entry, *offset, local.len()).await else {
+                    // Without the stored bytes, the difference cannot be classified.
                     return Some(RecheckResult::Altered);
                 };
                 // A file on another disk can have the same metadata by chance. If even the first chunk is mostly
@@ -40,18 +43,19 @@ impl Rechecker<'_> {
                 if *offset == 0 && !is_mostly_same(stored.chunk(), local) {
                     return None;
                 }
-                let trace = match self.write_trace(found, former) {
+                let evidence = match self.write_evidence(file, former_entry) {
                     // A rename sets the change time as a write does, so a new one proves no write. The exception is a
-                    // file that was stored right after a write, and so may not have settled yet.
-                    WriteEvidence::Likely if self.was_settled(former) => WriteEvidence::Unknown,
-                    trace => trace,
+                    // file that was not *settled*: it was stored so soon after a write that more of that write may have
+                    // followed.
+                    WriteEvidence::Likely if self.was_settled(former_entry) => WriteEvidence::Unknown,
+                    evidence => evidence,
                 };
-                Self::classify_chunk(trace, found, former, &stored, local)
+                Self::classify_chunk(evidence, file, former_entry, &stored, local)
             }
         };
-        if finding == RecheckResult::Damaged {
-            self.record_damage(found, former, &compared);
+        if result == RecheckResult::Damaged {
+            self.record_damage(file, former_entry, &comparison);
         }
-        Some(finding)
+        Some(result)
     }
 }

@@ -18,6 +18,7 @@ use crate::archive::databases;
 use crate::archive::error::{FileError, write_error};
 use crate::archive::restore::files::PrepareOutcome;
 use crate::archive::restore::queue::RestoreItem;
+use crate::archive::restore::renamer::WaitFor;
 use crate::archive::syncer::Syncer;
 use crate::archive::temporary::TempFile;
 use crate::file_group::{COMPANION_SUFFIXES, FileGroup, JOURNAL_SUFFIXES};
@@ -33,7 +34,7 @@ pub(super) struct DatabaseMember {
 }
 
 impl DatabaseMember {
-    fn job(&self) -> Option<RestoreItem> {
+    fn item(&self) -> Option<RestoreItem> {
         Some(RestoreItem { key: self.key.clone(), entry: self.entry.clone()?, local_path: self.local_path.clone() })
     }
 }
@@ -52,21 +53,21 @@ struct DatabaseComparison<'m> {
 impl RestoreDriver<'_> {
     /// Returns the journals of a database. The list is empty unless the entry may be a database, and the snapshot or
     /// the target has a journal for it.
-    pub(super) async fn companions(&self, job: &RestoreItem) -> Result<Vec<DatabaseMember>, FileError> {
+    pub(super) async fn companions(&self, item: &RestoreItem) -> Result<Vec<DatabaseMember>, FileError> {
         let mut companions = Vec::new();
-        if job.entry.kind != EntryKind::File || !databases::may_be_database(job.entry.size) {
+        if item.entry.kind != EntryKind::File || !databases::may_be_database(item.entry.size) {
             return Ok(companions);
         }
         for suffix in COMPANION_SUFFIXES {
-            let key = databases::key_with_suffix(&job.key, suffix);
+            let key = databases::key_with_suffix(&item.key, suffix);
             let entry = self.reader.get(&key).await?.filter(|entry| entry.kind == EntryKind::File);
             companions.push(DatabaseMember {
                 key,
-                local_path: databases::path_with_suffix(&job.local_path, suffix),
+                local_path: databases::path_with_suffix(&item.local_path, suffix),
                 entry,
             });
         }
-        let is_local = |suffix: &&str| local_file(&databases::path_with_suffix(&job.local_path, suffix)).is_some();
+        let is_local = |suffix: &&str| local_file(&databases::path_with_suffix(&item.local_path, suffix)).is_some();
         if companions.iter().all(|member| member.entry.is_none()) && !JOURNAL_SUFFIXES.iter().any(is_local) {
             companions.clear();
         }
@@ -74,34 +75,38 @@ impl RestoreDriver<'_> {
     }
 
     /// Refuses to change a journal of a local database that is not being restored with it.
-    pub(super) async fn check_lone_journal(&self, job: &RestoreItem) -> Result<(), FileError> {
-        let local_path = job.local_path.as_os_str().as_bytes();
+    pub(super) async fn check_lone_journal(&self, item: &RestoreItem) -> Result<(), FileError> {
+        let local_path = item.local_path.as_os_str().as_bytes();
         let database = COMPANION_SUFFIXES.iter().find_map(|suffix| local_path.strip_suffix(suffix.as_bytes()));
         if !self.is_recovery
             && database.is_some_and(|database| databases::has_sqlite_header(Path::new(&OsStr::from_bytes(database))))
-            && !self.files.has_content(&job.entry, &job.local_path).await?
+            && !self.files.has_content(&item.entry, &item.local_path).await?
         {
             let problem = "belongs to a database, which is only restored together with its journals: name the \
                            database, or restore to another place";
-            return Err(FileError::InTheWay(job.local_path.clone(), problem));
+            return Err(FileError::InTheWay(item.local_path.clone(), problem));
         }
         Ok(())
     }
 
     /// Creates an entry, with its journals if it is a database. No other file may be waiting to be renamed.
-    pub(super) async fn make_with_companions(&mut self, job: &RestoreItem) -> Result<PrepareOutcome, FileError> {
-        let mut members = self.companions(job).await?;
+    pub(super) async fn create_with_companions(&mut self, item: &RestoreItem) -> Result<PrepareOutcome, FileError> {
+        let mut members = self.companions(item).await?;
         if members.is_empty() {
-            return self.files.make(job).await;
+            return self.files.create_and_wait(item).await;
         }
         members.insert(
             0,
-            DatabaseMember { key: job.key.clone(), local_path: job.local_path.clone(), entry: Some(job.entry.clone()) },
+            DatabaseMember {
+                key: item.key.clone(),
+                local_path: item.local_path.clone(),
+                entry: Some(item.entry.clone()),
+            },
         );
-        let group = FileGroup::Database(job.key.clone());
+        let group = FileGroup::Database(item.key.clone());
         let comparison = self.compare_database(&group, &members).await?;
         if comparison.differing.is_empty() {
-            return self.complete_database(&group, &members, comparison.is_any_missing).await;
+            return self.add_missing_members(&group, &members, comparison.is_any_missing).await;
         }
         if !comparison.differing.iter().all(|local_path| self.files.replace_policy().allows(local_path)) {
             for entry in members.iter().filter_map(|member| member.entry.as_ref()) {
@@ -157,24 +162,27 @@ impl RestoreDriver<'_> {
     }
 
     /// Adds the missing members when all local ones match the snapshot, as after an interrupted restore.
-    async fn complete_database(
+    async fn add_missing_members(
         &mut self,
         group: &FileGroup,
         members: &[DatabaseMember],
         is_any_missing: bool,
     ) -> Result<PrepareOutcome, FileError> {
-        for job in members.iter().filter_map(DatabaseMember::job) {
-            let is_trace = group.is_reader_trace(&job.key, job.entry.size);
-            let is_present = job.local_path.symlink_metadata().is_ok();
+        for item in members.iter().filter_map(DatabaseMember::item) {
+            let is_trace = group.is_reader_trace(&item.key, item.entry.size);
+            let is_present = item.local_path.symlink_metadata().is_ok();
             if is_trace && (is_present || !is_any_missing) {
-                self.files.count_same(&job.entry);
+                self.files.count_same(&item.entry);
             } else if is_present {
-                self.files.accept(&job).await?;
-            } else if self.files.make(&job).await? == PrepareOutcome::Kept {
+                self.files.accept_existing(&item).await?;
+            } else if self.files.create_and_wait(&item).await? == PrepareOutcome::Kept {
                 return Ok(PrepareOutcome::Kept);
             }
         }
-        self.files.collect(true).await?.pop().map_or(Ok(PrepareOutcome::Done), |(_, other)| other)
+        match self.files.collect(WaitFor::AllFiles).await?.pop() {
+            Some((_, failed_or_kept)) => failed_or_kept,
+            None => Ok(PrepareOutcome::Done),
+        }
     }
 
     /// Downloads all members, and then swaps them for the local ones.
@@ -183,21 +191,22 @@ impl RestoreDriver<'_> {
         members: &[DatabaseMember],
         comparison: &DatabaseComparison<'_>,
     ) -> Result<(), FileError> {
+        // Record which local members the vault has. One that it lacks is enough to move all of them aside.
         for (member, existing) in &comparison.present {
-            if !self.files.check_replaceable(&member.key, &member.local_path, existing).await {
+            if !self.files.record_if_stored(&member.key, &member.local_path, existing).await {
                 break;
             }
         }
         let database = &members[0];
         // Reverse the order, so that the database is renamed last.
-        let jobs = Vec::from_iter(members.iter().rev().filter_map(DatabaseMember::job));
-        let mut names = Vec::new();
+        let items = Vec::from_iter(members.iter().rev().filter_map(DatabaseMember::item));
+        let mut temp_names = Vec::new();
         if !self.options.dry_run {
             let mut syncer = Syncer::default();
-            for job in &jobs {
-                let TempFile { file, name } = self.files.fetch(job, None).await?;
-                syncer.add(file).map_err(write_error(&job.local_path))?;
-                names.push(name);
+            for item in &items {
+                let TempFile { file, name } = self.files.download_to_temp(item, None).await?;
+                syncer.add(file).map_err(write_error(&item.local_path))?;
+                temp_names.push(name);
             }
             syncer.sync().map_err(write_error(&database.local_path))?;
         }
@@ -205,14 +214,14 @@ impl RestoreDriver<'_> {
         // There is no await point below, so cancelling the restore cannot stop the swap halfway.
         let moved_to = self.remove_database(members)?;
         self.files.count_replaced(&database.local_path, moved_to.as_deref());
-        for (job, name) in jobs.iter().zip(names) {
-            name.rename(&job.local_path).map_err(write_error(&job.local_path))?;
+        for (item, name) in items.iter().zip(temp_names) {
+            name.rename(&item.local_path).map_err(write_error(&item.local_path))?;
         }
         if !self.options.dry_run {
             Syncer::default().sync_with_ancestors(&database.local_path).map_err(write_error(&database.local_path))?;
         }
-        for job in jobs {
-            self.files.count_created(job);
+        for item in items {
+            self.files.count_created(item);
         }
         Ok(())
     }

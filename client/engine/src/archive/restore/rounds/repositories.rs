@@ -4,13 +4,17 @@
 //! repository does not change, such as a lock. All members but those and Git's index are *significant*. If all
 //! significant local members match the snapshot, the missing ones are restored like any other files. Otherwise the
 //! snapshot's repository is *staged* under a temporary name, and replaces the local one once it is complete.
+//!
+//! The replaced repository is deleted only if the vault has all of its files. Otherwise it is *displaced*, that is,
+//! moved into a dated folder. A *key* is a path as the snapshot's tree stores it, and a *named* key is one that the
+//! user asked for.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use bytes::Bytes;
 
-use super::{RestoreDriver, Wanted};
+use super::{JobLength, RestoreDriver, Wanted};
 use crate::archive::error::{FileError, write_error};
 use crate::archive::local_repository::LocalRepository;
 use crate::archive::report::Event;
@@ -38,7 +42,7 @@ enum RepositoryRestorePlan {
     /// There is no local repository.
     Create,
     /// All significant local members match the snapshot, so only the missing ones are added.
-    Complete,
+    AddMissing,
     /// The local repository differs, and existing files are to be kept.
     Keep,
     /// It differs, and is replaced as a whole after the other files.
@@ -47,50 +51,71 @@ enum RepositoryRestorePlan {
     Refuse,
 }
 
+/// Who restores an entry.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum EntryHandling {
+    /// The plan for its repository covers it, so the caller skips it.
+    Handled,
+    /// The caller restores it like any other entry.
+    RestoreNormally,
+}
 impl RestoreDriver<'_> {
-    /// Handles an entry that belongs to an existing local repository. Returns false if it must be restored normally.
+    /// Applies the plan for a local repository to an entry of the snapshot, if the entry belongs to one.
     pub(super) async fn handle_repository_entry(
         &mut self,
         key: &Bytes,
         entry: &Entry,
         wanted: Wanted,
-    ) -> Result<bool, FileError> {
-        // A recovery chooses what to do with each group before it restores anything.
+    ) -> Result<EntryHandling, FileError> {
+        // The recovery of a lost computer decides about each repository before it restores anything.
         if self.is_recovery {
-            return Ok(false);
+            return Ok(EntryHandling::RestoreNormally);
         }
-        let Some(plan) = self.plan_for(key, entry, wanted).await? else { return Ok(false) };
-        let Some(CurrentRepository { group, local, .. }) = &self.repository else { return Ok(false) };
-        // An old lock file would block Git, so such a file is added to a local repository only if the user named it.
-        let skips_trace = group.is_reader_trace(key, entry.size) && !self.named.contains(key);
+        let Some(plan) = self.plan_for(key, entry, wanted).await? else { return Ok(EntryHandling::RestoreNormally) };
+        let Some(CurrentRepository { group, local, .. }) = &self.repository else {
+            return Ok(EntryHandling::RestoreNormally);
+        };
+        // An old lock file would block Git, so a reader trace is added to a local repository only if the user named it.
+        let is_unwanted_trace = group.is_reader_trace(key, entry.size) && !self.named.contains(key);
+        if plan == RepositoryRestorePlan::Create || (plan == RepositoryRestorePlan::AddMissing && !is_unwanted_trace) {
+            return Ok(EntryHandling::RestoreNormally);
+        }
+
+        // Nothing is written for this entry now, and it only has to be counted. A replacement includes even the entries
+        // that are not selected.
+        let is_counted =
+            entry.kind != EntryKind::Dir && (wanted != Wanted::No || plan == RepositoryRestorePlan::Replace);
+        if !is_counted {
+            return Ok(EntryHandling::Handled);
+        }
         match plan {
-            RepositoryRestorePlan::Create => return Ok(false),
-            RepositoryRestorePlan::Complete if !skips_trace => return Ok(false),
-            _ if entry.kind == EntryKind::Dir => {}
             RepositoryRestorePlan::Replace if self.options.dry_run => {
                 self.files.stats.files += 1;
                 self.files.stats.bytes += entry.size;
             }
-            RepositoryRestorePlan::Replace => {}
-            _ if wanted == Wanted::No => {}
-            RepositoryRestorePlan::Complete => self.files.count_same(entry),
+            // The entry is counted when it is written.
+            RepositoryRestorePlan::Create | RepositoryRestorePlan::Replace => {}
+            RepositoryRestorePlan::AddMissing => self.files.count_same(entry),
             RepositoryRestorePlan::Keep => self.files.count_kept(entry),
-            RepositoryRestorePlan::Refuse => match local.paths.get(key) {
-                Some(local_path) if self.files.matches_entry(entry, local_path).await? => self.files.count_same(entry),
-                _ if skips_trace => self.files.count_same(entry),
-                _ => {
-                    let why = "the Git repository here differs from the stored one, and is only replaced as a whole: \
-                               name its whole folder, or restore to another place";
-                    return Err(FileError::Unsupported(why.into()));
+            RepositoryRestorePlan::Refuse => {
+                let is_in_place = match local.paths.get(key) {
+                    Some(local_path) => self.files.matches_entry(entry, local_path).await?,
+                    None => false,
+                };
+                if !is_in_place && !is_unwanted_trace {
+                    let problem = "the Git repository here differs from the stored one, and is only replaced as a \
+                                   whole: name its whole folder, or restore to another place";
+                    return Err(FileError::Unsupported(problem.into()));
                 }
-            },
+                self.files.count_same(entry);
+            }
         }
-        Ok(true)
+        Ok(EntryHandling::Handled)
     }
 
     /// Returns whether the comparison of its repository has already found this entry on the disk.
-    pub(super) fn is_verified(&self, RestoreItem { key, entry, .. }: &RestoreItem) -> bool {
-        let Some(CurrentRepository { group, plan: Some(RepositoryRestorePlan::Complete), local, .. }) =
+    pub(super) fn was_found_in_repository(&self, RestoreItem { key, entry, .. }: &RestoreItem) -> bool {
+        let Some(CurrentRepository { group, plan: Some(RepositoryRestorePlan::AddMissing), local, .. }) =
             &self.repository
         else {
             return false;
@@ -132,33 +157,41 @@ impl RestoreDriver<'_> {
             return Ok(None);
         };
         let root = group.root().clone();
-        let mut repository = self.repository.take().filter(|last| last.group == group).unwrap_or_else(|| {
-            let is_selected = if *key == root {
-                // A backup of something inside a repository has the folder, but not the rest of it.
-                !Attributes::of(entry).is_ok_and(|attributes| attributes.is_ancestor_only)
-            } else {
-                // The folder has no entry of its own.
-                self.named.iter().any(|named| root.starts_with(named))
-            };
-            let is_selected = is_selected && wanted == Wanted::Yes;
-            CurrentRepository { group, is_selected, plan: None, local: LocalRepository::default() }
-        });
-        let mut planned = Ok(());
+        let mut repository = match self.repository.take() {
+            Some(current) if current.group == group => current,
+            _ => {
+                let is_selected = wanted == Wanted::Yes && self.selects_whole_repository(&root, key, entry);
+                CurrentRepository { group, is_selected, plan: None, local: LocalRepository::default() }
+            }
+        };
+        let mut result = Ok(());
         if repository.plan.is_none() && wanted != Wanted::No {
             let root_entry = if *key == root { entry.clone() } else { Entry::dir() };
-            planned = Box::pin(self.make_plan(&mut repository, root_entry)).await;
+            result = Box::pin(self.make_plan(&mut repository, root_entry)).await;
         }
         let plan = self.repository.insert(repository).plan;
-        planned.map(|()| plan)
+        result.map(|()| plan)
     }
 
+    /// Returns whether the selection covers the whole repository at `root`, given the first `key` and `entry` that the
+    /// scan has found in it.
+    fn selects_whole_repository(&self, root: &Bytes, key: &Bytes, entry: &Entry) -> bool {
+        if key == root {
+            // A backup of something inside a repository has this folder only as an ancestor, and lacks the rest of it.
+            !Attributes::of(entry).is_ok_and(|attributes| attributes.is_ancestor_only)
+        } else {
+            // The scan has not passed the folder's own entry, so the named keys decide.
+            self.named.iter().any(|named| root.starts_with(named))
+        }
+    }
     /// Compares the local repository with the snapshot's, and sets `repository.plan`. `entry` is that of its top
     /// folder.
     async fn make_plan(&mut self, repository: &mut CurrentRepository, entry: Entry) -> Result<(), FileError> {
         let key = repository.group.root().clone();
-        let local_path = match self.target.above_target(&key) {
+        // If only something inside the repository is restored, its folder lies above the restore's target.
+        let local_path = match self.target.folder_above_target(&key) {
             Some(local_path) => local_path,
-            None => self.local_path_of(&key).await?,
+            None => self.prepare_local_path(&key).await?,
         };
         // If it is restored under a name that is not a repository's, it is an ordinary folder.
         if local_path.file_name().is_some_and(|name| is_repository_name(name.as_encoded_bytes())) {
@@ -167,8 +200,8 @@ impl RestoreDriver<'_> {
         let local = &repository.local;
         let plan = if local.paths.is_empty() && !local.is_incomplete {
             RepositoryRestorePlan::Create
-        } else if self.has_all_of(&repository.group, local).await? {
-            RepositoryRestorePlan::Complete
+        } else if self.snapshot_matches_local(&repository.group, local).await? {
+            RepositoryRestorePlan::AddMissing
         } else if self.options.keep {
             RepositoryRestorePlan::Keep
         } else if repository.is_selected {
@@ -182,7 +215,7 @@ impl RestoreDriver<'_> {
     }
 
     /// Returns whether the snapshot has each significant local member with the same contents.
-    async fn has_all_of(&self, group: &FileGroup, local: &LocalRepository) -> Result<bool, FileError> {
+    async fn snapshot_matches_local(&self, group: &FileGroup, local: &LocalRepository) -> Result<bool, FileError> {
         for (key, local_path) in local.significant(group) {
             tokio::task::consume_budget().await;
             let is_same = match self.reader.get(key).await {
@@ -202,20 +235,20 @@ impl RestoreDriver<'_> {
     }
 
     /// Replaces a local repository with the snapshot's. On failure, the local one is unchanged.
-    pub(super) async fn replace_repository(&mut self, job: &RestoreItem) -> Result<(), FileError> {
-        let RestoreItem { key, local_path, .. } = job;
-        self.target.check(local_path)?;
+    pub(super) async fn replace_repository(&mut self, item: &RestoreItem) -> Result<(), FileError> {
+        let RestoreItem { key, local_path, .. } = item;
+        self.target.check_ancestors(local_path)?;
         let group = FileGroup::Repository(key.clone());
         let local = LocalRepository::list(&group, local_path);
         // Record which local files the vault has. One that it lacks is enough to move the whole repository aside.
         for (key, member) in &local.paths {
             let Ok(existing) = fs::symlink_metadata(member) else { continue };
-            if !self.files.check_replaceable(key, member, &existing).await {
+            if !self.files.record_if_stored(key, member, &existing).await {
                 break;
             }
         }
         if self.options.dry_run {
-            return self.displace_repository(&group, local_path).map(drop);
+            return self.report_and_displace_repository(&group, local_path).map(drop);
         }
 
         // A restore that was killed may have left a whole repository.
@@ -223,13 +256,15 @@ impl RestoreDriver<'_> {
             temporary::remove_stale(parent);
         }
         let staged = TempFolder::beside(local_path, "new");
+        // Under this policy the old repository stays until the new one is complete, which an error about a full disk
+        // should mention.
         self.files.is_keeping_both |= matches!(self.files.replace_policy(), ReplacePolicy::Safely { .. });
-        let stats = self.stage_repository(job, &local, &staged.path).await?;
+        let stats = self.stage_repository(item, &local, &staged.path).await?;
 
         // There is no await point below, so cancelling the restore cannot stop the swap halfway.
         // The old repository is either moved aside, or renamed to a temporary folder that is deleted on drop.
         let discarded = TempFolder::beside(local_path, "old");
-        if !self.displace_repository(&group, local_path)? && local_path.symlink_metadata().is_ok() {
+        if !self.report_and_displace_repository(&group, local_path)? && local_path.symlink_metadata().is_ok() {
             fs::rename(local_path, &discarded.path).map_err(write_error(local_path))?;
         }
         fs::rename(&staged.path, local_path).map_err(write_error(local_path))?;
@@ -238,29 +273,28 @@ impl RestoreDriver<'_> {
         self.files.stats.files += stats.files + stats.same;
         self.files.stats.bytes += stats.bytes;
         self.files.stats.incomplete += stats.incomplete;
-        for (kind, errors) in stats.metadata_errors.0 {
-            self.files.stats.metadata_errors.0.entry(kind).or_insert(errors);
-        }
+        self.files.stats.metadata_errors.merge(stats.metadata_errors);
         Ok(())
     }
 
     /// Reports a repository as replaced, and moves it aside if the vault lacks any of it. Returns whether it was moved.
-    fn displace_repository(&mut self, group: &FileGroup, local_path: &Path) -> Result<bool, FileError> {
+    fn report_and_displace_repository(&mut self, group: &FileGroup, local_path: &Path) -> Result<bool, FileError> {
         // Git may have written to it since it was examined.
         let local = LocalRepository::list(group, local_path);
         let displacer = match self.files.replace_policy() {
+            // A folder that cannot be listed may hold files that the vault lacks.
             ReplacePolicy::Safely { displacer, .. } if local.is_incomplete => Some(displacer),
-            replacing => replacing.displacer_for(local.paths.values().map(PathBuf::as_path)),
+            policy => policy.displacer_for(local.paths.values().map(PathBuf::as_path)),
         };
-        let moved_to = displacer
-            .map(|displacer| displacer.move_aside(local_path, &[]))
-            .transpose()
-            .map_err(write_error(local_path))?;
+        let moved_to = match displacer {
+            Some(displacer) => Some(displacer.move_aside(local_path, &[]).map_err(write_error(local_path))?),
+            None => None,
+        };
         self.files.count_replaced(local_path, moved_to.as_deref());
         Ok(moved_to.is_some())
     }
 
-    /// Restores the whole repository into the folder `staged`, ignoring any patterns.
+    /// Restores the whole repository into the folder `staged`, ignoring any patterns. This runs as a nested restore.
     async fn stage_repository(
         &mut self,
         RestoreItem { key, entry, local_path }: &RestoreItem,
@@ -275,15 +309,17 @@ impl RestoreDriver<'_> {
         };
         let mut options = RestoreOptions { overwrite: true, ..self.options };
         // Do not wait for offline nodes a second time.
-        if self.files.stats.waiting > 0 || self.deferred.all_waiting() > 0 {
+        if self.files.stats.waiting > 0 || self.deferred.waiting_count() > 0 {
             options.wait = std::time::Duration::ZERO;
         }
         let restore = Restore { session: self.session, reader: self.reader, home: self.home, options, reporter };
-        let mut rounds = RestoreDriver::new(restore, key.clone(), staged, false, &self.displaced_guard.displacer);
-        rounds.displaced_guard.is_due = false;
-        rounds.seeds = Some(local);
+        let mut nested_driver =
+            RestoreDriver::new(restore, key.clone(), staged, JobLength::Short, &self.displaced_guard.displacer);
+        // The outer restore reports the dated folder.
+        nested_driver.displaced_guard.must_report = false;
+        nested_driver.replaced_repository = Some(local);
         let whole = [(key.clone(), entry.clone())];
-        let stats = rounds.restore_all(&whole, &|_, _| Wanted::Yes).await.map_err(|error| error.source)?;
+        let stats = nested_driver.restore_all(&whole, &|_, _| Wanted::Yes).await.map_err(|error| error.source)?;
         if stats.left_out > 0 {
             self.files.stats.left_out += stats.left_out;
             self.files.stats.waiting += stats.waiting;
@@ -296,13 +332,13 @@ impl RestoreDriver<'_> {
 
     /// While a repository is staged, copies the local version of a member there if it has the right size. The restore
     /// then compares that copy, and downloads only what differs.
-    pub(super) fn seed(&self, RestoreItem { key, entry, local_path }: &RestoreItem) {
-        let Some(source) = self.seeds.and_then(|local| local.paths.get(key)) else { return };
+    pub(super) fn prefill_from_local(&self, RestoreItem { key, entry, local_path }: &RestoreItem) {
+        let Some(source) = self.replaced_repository.and_then(|local| local.paths.get(key)) else { return };
         if entry.kind != EntryKind::File || matches!(entry.content, Content::Inline(_)) {
             return;
         }
         if let Some(mut source) = temporary::open_for_reuse(source)
-            && source.metadata().is_ok_and(|it| it.len() == entry.size)
+            && source.metadata().is_ok_and(|metadata| metadata.len() == entry.size)
             && let Ok(mut copy) = potluck_sys::os::private_file().write(true).create_new(true).open(local_path)
         {
             // An incomplete copy differs from the entry, and is replaced.

@@ -1,0 +1,141 @@
+//! Downloads the content of one restored file into a temporary file next to its final path.
+//!
+//! A large file can avoid downloads in two ways. It *resumes* the temporary file of an interrupted restore, if the
+//! restore's journal says how much of that is valid. And it *reuses* the matching chunks of a local file: an older
+//! version, or a download that failed earlier in this restore.
+
+use std::path::Path;
+use std::{fs, io};
+
+use super::{FileRestorer, SMALL_FILE_LIMIT};
+use crate::archive::error::{FileError, write_error};
+use crate::archive::restore::queue::{OrderedFiles, RestoreItem};
+use crate::archive::restore::sparse::SparseWriter;
+use crate::archive::temporary::{self, TempFile};
+use crate::os::simulated;
+use crate::vault::entry::Entry;
+
+/// The maximum number of partial downloads that are kept for a retry.
+const PARTIAL_LIMIT: usize = 16;
+
+impl FileRestorer<'_> {
+    /// Opens the temporary file, resuming an interrupted restore's if possible. Also returns a local file with reusable
+    /// chunks.
+    fn open_temporary(&mut self, entry: &Entry, local_path: &Path) -> io::Result<(SparseWriter, Option<fs::File>)> {
+        if entry.size <= SMALL_FILE_LIMIT {
+            return Ok((SparseWriter::new(entry, local_path)?, None));
+        }
+        let partial_download = self.partial_downloads.remove(local_path);
+        let leftover = self.leftovers.longest_for(local_path);
+        // Resume an interrupted restore's temporary file if the journal says how much of it is valid.
+        if let Some((leftover, journal)) = leftover.as_ref().zip(self.journal.as_mut())
+            && let Some(start) = journal.partial_len(entry, leftover)
+            && let Ok(temporary) = TempFile::adopt(leftover, local_path)
+        {
+            journal.save_partial(entry, (&temporary.name.path, &temporary.file), start)?;
+            self.report_progress(start);
+            return Ok((SparseWriter::resume(entry, temporary, start), temporary::open_for_reuse(local_path)));
+        }
+        let reusable_file =
+            partial_download.or_else(|| temporary::open_for_reuse(leftover.as_deref().unwrap_or(local_path)));
+        Ok((SparseWriter::new(entry, local_path)?, reusable_file))
+    }
+
+    /// Downloads a file and hands it to the thread that syncs and renames files. `shared_stream` is the queue's stream
+    /// for many files. If that fails or is `None`, the file is fetched separately.
+    pub(in crate::archive::restore) async fn download_and_queue(
+        &mut self,
+        item: &RestoreItem,
+        shared_stream: Option<&mut OrderedFiles>,
+    ) -> Result<(), FileError> {
+        let TempFile { file, name } = self.download_to_temp(item, shared_stream).await?;
+        self.renamer.add(item.clone(), file, Some(name)).map_err(write_error(&item.local_path))
+    }
+
+    /// Downloads a whole file under its temporary name. It is not synced yet.
+    pub(in crate::archive::restore) async fn download_to_temp(
+        &mut self,
+        item: &RestoreItem,
+        shared_stream: Option<&mut OrderedFiles>,
+    ) -> Result<TempFile, FileError> {
+        let RestoreItem { entry, local_path, .. } = item;
+        let (mut writer, reusable_file) = match shared_stream {
+            Some(_) => (SparseWriter::new(entry, local_path).map_err(write_error(local_path))?, None),
+            None => self.open_temporary(entry, local_path).map_err(write_error(local_path))?,
+        };
+        let Err(error) = self.write_content(&mut writer, item, shared_stream, reusable_file).await else {
+            return self.finalize_temp_file(writer, item).await;
+        };
+        self.overcounted_bytes += writer.position();
+        // A restore that waits for offline nodes tries this file again.
+        let is_retried = matches!(error, FileError::Session(_)) && !self.options.wait.is_zero();
+        if is_retried && writer.position() > SMALL_FILE_LIMIT && self.partial_downloads.len() < PARTIAL_LIMIT {
+            self.partial_downloads.insert(local_path.into(), writer.into_file().map_err(write_error(local_path))?);
+        }
+        Err(error)
+    }
+
+    /// Writes the file's content: first from the `shared_stream`, and then the rest from a stream of its own.
+    /// That one takes any matching chunks from the local `reusable_file`.
+    async fn write_content(
+        &mut self,
+        writer: &mut SparseWriter,
+        RestoreItem { entry, local_path, .. }: &RestoreItem,
+        shared_stream: Option<&mut OrderedFiles>,
+        reusable_file: Option<fs::File>,
+    ) -> Result<(), FileError> {
+        // An empty file is progress too.
+        if entry.size == 0 {
+            self.report_progress(0);
+        }
+        if let Some(shared_stream) = shared_stream {
+            while let Some(bytes) = shared_stream.next_bytes().await {
+                self.append(writer, entry, &bytes).map_err(write_error(local_path))?;
+            }
+        }
+        if writer.position() < entry.size {
+            let mut stream = self.reader.open(entry.clone()).stream_from(writer.position(), reusable_file);
+            while let Some(bytes) = stream.next().await {
+                self.append(writer, entry, &bytes?).map_err(write_error(local_path))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Appends bytes to a file. For a large file, it periodically saves the position for resuming.
+    fn append(&mut self, writer: &mut SparseWriter, entry: &Entry, bytes: &[u8]) -> io::Result<()> {
+        if entry.size <= SMALL_FILE_LIMIT {
+            writer.write(bytes)?;
+        } else {
+            simulated::block_in_place(|| writer.write(bytes))?;
+        }
+        self.report_progress(bytes.len() as u64);
+        let position = writer.position();
+        if let Some(journal) = &mut self.journal
+            && position > SMALL_FILE_LIMIT
+            && journal.is_due()
+        {
+            let TempFile { file, name } = &mut writer.temporary;
+            journal.save_partial(entry, (&name.path, file), position)?;
+            // The journal now refers to this file, so it must outlive an interruption.
+            name.is_kept = true;
+        }
+        Ok(())
+    }
+
+    /// Sets a written file's length and metadata, and verifies it if asked to.
+    async fn finalize_temp_file(
+        &mut self,
+        writer: SparseWriter,
+        RestoreItem { entry, local_path, .. }: &RestoreItem,
+    ) -> Result<TempFile, FileError> {
+        let TempFile { file, mut name } = writer.end().map_err(write_error(local_path))?;
+        if self.options.verify && !self.has_content(entry, &name.path).await? {
+            name.delete_on_drop();
+            // This variant is used for its wording: the path, followed by the problem.
+            return Err(FileError::InTheWay(local_path.into(), "differs from the data that was written"));
+        }
+        self.stats.metadata_errors.set_metadata(&name.path, local_path, entry, self.options.preserve_all);
+        Ok(TempFile { file, name })
+    }
+}

@@ -1,0 +1,132 @@
+//! Decides when each entry of a restore is created: at once, from the download queue, or at the end.
+//!
+//! Most files wait in a queue that sorts them by stripe. A downloaded file goes to a thread that syncs and renames
+//! files in batches. Symbolic links and further hard links to a file are *deferred*. A SQLite database is created
+//! together with its *companions*, the `-wal`, `-shm` and `-journal` files.
+
+use super::{RestoreDriver, is_disk_full};
+use crate::archive::error::FileError;
+use crate::archive::restore::files::PrepareOutcome;
+use crate::archive::restore::queue::{OrderedFiles, RestoreItem};
+use crate::archive::restore::renamer::WaitFor;
+use crate::archive::restore::target_tree::completes_markers;
+use crate::vault::entry::{Content, EntryKind};
+
+impl RestoreDriver<'_> {
+    /// Creates an entry now, or queues it.
+    pub(super) async fn create_or_queue(&mut self, item: RestoreItem) -> Result<(), FileError> {
+        // This file makes its folder look like a vault's or a node's, into which a resumed restore would refuse to
+        // write. So finish the earlier files first.
+        if completes_markers(&item.local_path) {
+            self.flush_queue().await?;
+        }
+        // Look up the companions of a SQLite database. An error is ignored here, and recurs when the file is created.
+        let companions = self.companions(&item).await;
+        let is_single_file = companions.as_ref().is_ok_and(Vec::is_empty);
+        let stored_companions = companions.unwrap_or_default().into_iter().filter(|member| member.entry.is_some());
+        self.companions.extend(stored_companions.map(|member| member.key));
+
+        if item.entry.kind == EntryKind::Dir {
+            // The folder was created when it got its local path.
+        } else if item.entry.kind == EntryKind::Symlink {
+            self.deferred.links.push(item);
+        } else if self.files.link_group(&item.entry).is_some_and(|group| !self.link_groups.insert(group)) {
+            // Another hard link to this file was seen before. Link to that one once it exists.
+            self.queue.count(&item);
+            self.further_hard_links.push(item);
+        } else if is_single_file {
+            self.create_or_queue_file(item).await?;
+        } else {
+            self.create_sequentially(item).await?;
+        }
+        if self.queue.is_full() {
+            self.flush_queue().await?;
+        }
+        Ok(())
+    }
+
+    /// Restores a file without companions. It is queued unless it needs no download, or is better downloaded alone.
+    async fn create_or_queue_file(&mut self, item: RestoreItem) -> Result<(), FileError> {
+        let outcome = self.files.prepare(&item).await;
+        if !matches!(outcome, Ok(PrepareOutcome::NeedsContent)) {
+            self.record_outcome(item, outcome)?;
+            return self.collect_renamed(WaitFor::SpaceInBatch).await;
+        }
+        // Inline content is in the entry itself, and local chunks need not be downloaded.
+        if matches!(item.entry.content, Content::Inline(_)) || self.files.has_local_chunks(&item) {
+            return self.download(item, None).await;
+        }
+        self.queue.push(item);
+        Ok(())
+    }
+
+    /// Creates everything that is queued, and waits until it is durable.
+    pub(super) async fn flush_queue(&mut self) -> Result<(), FileError> {
+        let mut ordered = std::mem::take(&mut self.queue).into_ordered(self.reader).await;
+        while let Some(item) = ordered.next_file().await {
+            tokio::task::consume_budget().await;
+            match self.target.check_ancestors(&item.local_path) {
+                Ok(()) => self.download(item, Some(&mut ordered)).await?,
+                Err(error) => self.leave_out(&item.key, error)?,
+            }
+        }
+        self.collect_renamed(WaitFor::AllFiles).await?;
+        self.link_groups.clear();
+        for item in std::mem::take(&mut self.further_hard_links) {
+            self.create_deferred(item).await?;
+        }
+        Ok(())
+    }
+
+    /// Downloads a file, from the queue's `shared` stream or else alone. On a full disk, it tries to free space and
+    /// then retries.
+    async fn download(&mut self, item: RestoreItem, shared: Option<&mut OrderedFiles>) -> Result<(), FileError> {
+        let mut result = self.files.download_and_queue(&item, shared).await;
+        // A replaced file frees its space only when the new one is renamed over it.
+        if is_disk_full(&result) && !self.files.is_idle() {
+            self.collect_renamed(WaitFor::AllFiles).await?;
+            result = self.files.download_and_queue(&item, None).await;
+        }
+        if is_disk_full(&result) && self.files.delete_to_make_space(&item.local_path, item.entry.size) {
+            result = self.files.download_and_queue(&item, None).await;
+        }
+        self.record_outcome(item, result.map(|()| PrepareOutcome::Done))?;
+        self.collect_renamed(WaitFor::SpaceInBatch).await
+    }
+
+    /// Records the outcomes of the files that the renaming thread has finished.
+    pub(super) async fn collect_renamed(&mut self, wait_for: WaitFor) -> Result<(), FileError> {
+        for (item, result) in self.files.collect(wait_for).await? {
+            self.record_outcome(item, result)?;
+        }
+        Ok(())
+    }
+
+    /// Creates an entry on its own, after all earlier files are finished.
+    async fn create_sequentially(&mut self, item: RestoreItem) -> Result<(), FileError> {
+        self.collect_renamed(WaitFor::AllFiles).await?;
+        let result = self.create_freeing_space(&item).await;
+        self.record_outcome(item, result)
+    }
+
+    /// Creates an entry together with its database journals. On a full disk, it tries to free space and then retries.
+    pub(super) async fn create_freeing_space(&mut self, item: &RestoreItem) -> Result<PrepareOutcome, FileError> {
+        let result = Box::pin(self.create_with_companions(item)).await;
+        if is_disk_full(&result) {
+            let companions = self.companions(item).await?;
+            let companion_bytes: u64 = companions.iter().filter_map(|member| Some(member.entry.as_ref()?.size)).sum();
+            if self.files.delete_to_make_space(&item.local_path, item.entry.size + companion_bytes) {
+                return Box::pin(self.create_with_companions(item)).await;
+            }
+        }
+        result
+    }
+
+    /// Creates a deferred entry, after checking again that no link has appeared above it.
+    pub(super) async fn create_deferred(&mut self, item: RestoreItem) -> Result<(), FileError> {
+        match self.target.check_ancestors(&item.local_path) {
+            Ok(()) => self.create_sequentially(item).await,
+            Err(error) => self.leave_out(&item.key, error),
+        }
+    }
+}
