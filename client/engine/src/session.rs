@@ -14,7 +14,7 @@
 //! | `snapshot_list()` | `write` | listing snapshots |
 //! | `scheme_choice()` | `write` | the erasure coding scheme for new data |
 //! | `maintenance()` | `maintenance` | check, prune, recode and undo |
-//! | `liveness()` | `liveness` | which stripes a state needs; protecting them from garbage collection |
+//! | `liveness()` | `liveness` | which stripes a state needs; loading live sets |
 //! | `capacity()` | `capacity` | free space and quota |
 //! | `devices()` | `access` | adding, listing and revoking devices |
 //! | `access()` | `access` | the recovery phrase, the key file and the vault policy |
@@ -289,11 +289,12 @@ impl Session {
 
     /// Fails unless this device may remove snapshots and prune.
     pub fn may_remove(&self) -> Result<(), SessionError> {
-        let may = self.rights().contains(Rights::PRUNE);
-        if may { Ok(()) } else { Err(SessionError::NoRight("change or forget snapshots, or prune")) }
+        let has_right = self.rights().contains(Rights::PRUNE);
+        if has_right { Ok(()) } else { Err(SessionError::NoRight("change or forget snapshots, or prune")) }
     }
 
-    /// Returns whether this session has the recovery phrase, from the key file or from `VaultAccess::unlock`.
+    /// Returns whether this session has the recovery phrase, from the key file or from `VaultAccess::unlock`. A locked
+    /// computer without the phrase is neither an owner nor a guest.
     #[must_use]
     pub fn is_owner(&self) -> bool {
         self.secret().is_ok()
@@ -338,8 +339,9 @@ impl Session {
     /// Sets this computer up as a new device from the recovery sheet alone, which has the recovery phrase and some node
     /// addresses. Asks every member for the vault's heads, not only the current replicas.
     ///
-    /// New data uses the vault's last chosen scheme, unless the cluster is now too small for it. If only older programs
-    /// have written, it uses the newest commit's scheme, unless that is the default for this or a smaller cluster.
+    /// New data uses the vault's last chosen scheme, unless the cluster is now too small for it. Old versions of
+    /// Potluck did not record that choice. For their vaults, it uses the newest commit's scheme, unless that is the
+    /// default for this or a smaller cluster.
     pub async fn recover(
         env: &Environment,
         folder: VaultFolder,
