@@ -11,7 +11,7 @@ mod windows;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use self::system::disk_error;
 pub(crate) use self::system::{
-    device_entry, inherit, is_out_of_files, is_stderr_the_journal, network_table, open_files_limit, out_of_files,
+    block_device_path, inherit, is_out_of_files, is_stderr_the_journal, network_table, open_files_limit, out_of_files,
     raise_open_files_limit, router,
 };
 pub use self::system::{examine, may_write, other_owner, owner, permission_denied_text, release, unbuffered};

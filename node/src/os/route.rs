@@ -49,7 +49,7 @@ impl DefaultRoute {
         };
         let (router, interface) = listed.or_else(|| os::router(own))?;
         // If a tunnel carries all traffic, the source address is the tunnel's, which the router cannot reach.
-        (family == IpFamily::V6 || source(router) == Some(own)).then_some(Self { own, router, interface })
+        (family == IpFamily::V6 || source_address_for(router) == Some(own)).then_some(Self { own, router, interface })
     }
 
     /// A socket address on the router's link, with the scope id for IPv6.
@@ -80,7 +80,7 @@ pub fn own_address(family: IpFamily) -> Option<IpAddr> {
         IpFamily::V4 => IpAddr::from([192, 0, 2, 1]),
         IpFamily::V6 => IpAddr::from([0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1]),
     };
-    match source(remote)? {
+    match source_address_for(remote)? {
         ip if ip.is_unspecified() => None,
         IpAddr::V6(ip) if ip.is_unicast_link_local() || ip.is_loopback() => None,
         IpAddr::V6(ip) => Some(stable_address(ip, &network_table("if_inet6")).into()),
@@ -92,9 +92,12 @@ pub fn own_address(family: IpFamily) -> Option<IpAddr> {
 /// WireGuard.
 #[must_use]
 pub fn is_in_private_network(ip: IpAddr) -> bool {
-    let is_usual =
-        ip.is_loopback() || ip.is_unspecified() || [IpFamily::V4, IpFamily::V6].map(own_address).contains(&Some(ip));
-    !is_usual && !is_global(ip) && own_address(IpFamily::V4).is_some() && source(ip) == Some(ip)
+    let is_lan_address = || [IpFamily::V4, IpFamily::V6].map(own_address).contains(&Some(ip));
+    if ip.is_loopback() || ip.is_unspecified() || is_lan_address() || is_global(ip) {
+        return false;
+    }
+    // Packets to one of this machine's own addresses have that address as their source.
+    own_address(IpFamily::V4).is_some() && source_address_for(ip) == Some(ip)
 }
 
 /// Returns instructions for forwarding this UDP port by hand, in the router's settings.
@@ -113,7 +116,7 @@ pub fn port_forwarding_advice(port: u16) -> String {
 }
 
 /// The source address for packets to `towards`. Connecting a UDP socket only picks the route.
-fn source(towards: IpAddr) -> Option<IpAddr> {
+fn source_address_for(towards: IpAddr) -> Option<IpAddr> {
     let socket = UdpSocket::bind(if towards.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
     socket.connect((towards, 9)).ok()?;
     Some(socket.local_addr().ok()?.ip())

@@ -25,7 +25,7 @@ pub fn permission_denied_text() -> String {
 
 /// Returns a path that exists for as long as the folder's block device is attached, to detect an unplugged disk. Only
 /// Linux has one, and not for btrfs, ZFS or a network drive.
-pub(crate) fn device_entry(folder: &Path) -> Option<PathBuf> {
+pub(crate) fn block_device_path(folder: &Path) -> Option<PathBuf> {
     let device = rustix::fs::stat(folder).ok()?.st_dev;
     let entry = PathBuf::from(format!("/sys/dev/block/{}:{}", rustix::fs::major(device), rustix::fs::minor(device)));
     entry.exists().then_some(entry)
@@ -88,7 +88,8 @@ pub(crate) fn is_stderr_the_journal() -> bool {
     own.is_ok_and(|own| std::env::var("JOURNAL_STREAM") == Ok(own))
 }
 
-/// Reads a Linux network table; empty elsewhere. Avoids `/proc/net`, which systemd's `ProcSubset=pid` hides.
+/// Reads the Linux network table `/proc/self/net/NAME`; empty elsewhere. Avoids `/proc/net`, which systemd's
+/// `ProcSubset=pid` hides.
 pub(crate) fn network_table(name: &str) -> String {
     std::fs::read_to_string(format!("/proc/self/net/{name}")).unwrap_or_default()
 }

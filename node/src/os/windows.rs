@@ -41,6 +41,7 @@ pub fn other_owner(_: &Metadata) -> Option<u32> {
     None
 }
 
+/// Does nothing: a file that replaces another gets its access list from the folder.
 pub(crate) fn inherit(_: &Path, _: &Metadata) {}
 
 /// Returns the system's text for a denied access.
@@ -48,7 +49,8 @@ pub fn permission_denied_text() -> String {
     io::Error::from_raw_os_error(codes::ERROR_ACCESS_DENIED.cast_signed()).to_string()
 }
 
-pub(crate) fn device_entry(_: &Path) -> Option<PathBuf> {
+/// Returns `None`: there is no path that shows whether a disk is still attached.
+pub(crate) fn block_device_path(_: &Path) -> Option<PathBuf> {
     None
 }
 
@@ -83,6 +85,7 @@ pub(crate) fn is_stderr_the_journal() -> bool {
     false
 }
 
+/// Returns nothing: Windows has no routing tables as files, so `router` asks the system.
 pub(crate) fn network_table(_: &str) -> String {
     String::new()
 }

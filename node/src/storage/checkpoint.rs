@@ -10,6 +10,7 @@ use tokio::sync::watch;
 
 use super::Storage;
 use crate::context::{Subsystem, sleep_unless_stopped};
+use crate::store::segments::checkpointing::Checkpointer;
 
 /// The number of segments that are verified in one step. Each takes a seek, and another for its inode.
 const SEGMENTS_PER_STEP: usize = 16;
@@ -28,13 +29,13 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
     let mut pause = Duration::ZERO;
     while sleep_unless_stopped(&mut stop, pause).await {
         pause = CHECK_INTERVAL;
-        if !storage.store.needs_checkpoint() {
+        if !Checkpointer::new(&storage.store).is_needed() {
             continue;
         }
         // Verify first, and write only once nothing is left to verify. Both return the number of files that they have
         // accessed.
-        let step = |storage: &Storage| match storage.store.verify_checkpoint(SEGMENTS_PER_STEP)? {
-            0 => storage.store.checkpoint_step(),
+        let step = |storage: &Storage| match Checkpointer::new(&storage.store).verify_lists(SEGMENTS_PER_STEP)? {
+            0 => Checkpointer::new(&storage.store).write_step(),
             compared => Ok(compared),
         };
         match storage.blocking(step).await.flatten() {

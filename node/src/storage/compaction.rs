@@ -31,7 +31,7 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
     let mut idle_until = Instant::now();
     while sleep_unless_stopped(&mut stop, CHECK_INTERVAL).await {
         let began = Instant::now();
-        if began < idle_until && storage.store.space_pressure() == SpacePressure::None {
+        if began < idle_until && storage.store.space.pressure() == SpacePressure::None {
             continue;
         }
         loop {
@@ -41,7 +41,7 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
                 Ok(Ok(CompactionStep::Copied(bytes))) => {
                     storage.ctx.metrics.compaction_copied_bytes.inc_by(bytes);
                     // Ignore the rate limit if space is urgently needed: refusing puts is worse than a busy disk.
-                    if storage.store.space_pressure() < SpacePressure::Urgent {
+                    if storage.store.space.pressure() < SpacePressure::Urgent {
                         // Each byte is read, written, and read back.
                         storage.throttle.pace(3 * bytes as usize).await;
                     }

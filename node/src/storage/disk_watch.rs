@@ -19,6 +19,7 @@ use super::Storage;
 use super::scrub::rewrite;
 use crate::context::{StopReason, Subsystem, sleep_unless_stopped};
 use crate::membership::own_record::Renewal;
+use crate::store::segments::vanished;
 use crate::store::segments::vanished::FolderWatch;
 
 /// The time between two checks of the store's folder and lineage. The system answers from its cache, so no disk spins
@@ -33,32 +34,32 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Watches the store until `stop` is set.
 pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) {
-    let mut announced = storage.store.lineage();
+    let mut announced_lineage = storage.store.lineage();
     let mut reported = BTreeSet::new();
-    let mut folder = FolderWatch::default();
-    let opened = Arc::new(OpenFolders::of(&storage.ctx.identity.folder));
-    let mut failures = 0;
-    while sleep_unless_stopped(&mut stop, if failures > 0 { RETRY_INTERVAL } else { CHECK_INTERVAL }).await {
-        let opened = opened.clone();
-        if let Ok(Some(missing)) = storage.blocking(move |_| opened.missing()).await {
-            failures += 1;
-            if failures < MAX_FAILED_CHECKS {
+    let mut folder_watch = FolderWatch::default();
+    let open_folders = Arc::new(OpenFolders::of(&storage.ctx.identity.folder));
+    let mut failed_checks = 0;
+    while sleep_unless_stopped(&mut stop, if failed_checks > 0 { RETRY_INTERVAL } else { CHECK_INTERVAL }).await {
+        let open_folders = open_folders.clone();
+        if let Ok(Some(missing)) = storage.blocking(move |_| open_folders.missing()).await {
+            failed_checks += 1;
+            if failed_checks < MAX_FAILED_CHECKS {
                 continue;
             }
             storage.ctx.missing_folder.get_or_init(|| missing);
             return storage.ctx.end(StopReason::FolderMissing);
         }
-        failures = 0;
-        if let Err(error) = salvage(&storage, &mut folder, &mut reported).await {
+        failed_checks = 0;
+        if let Err(error) = salvage(&storage, &mut folder_watch, &mut reported).await {
             tracing::warn!(%error, "the store's folder cannot be listed: deleted segments would go unnoticed");
         }
-        for stripe in storage.store.take_lost() {
+        for stripe in storage.store.losses.take_stripes() {
             storage.alerts.add_loss(stripe);
         }
         let lineage = storage.store.lineage();
-        if lineage != announced {
+        if lineage != announced_lineage {
             match storage.blocking(|storage| storage.record.renew(Renewal::NewLife)).await.flatten() {
-                Ok(()) => announced = lineage,
+                Ok(()) => announced_lineage = lineage,
                 Err(error) => tracing::error!(%error, "the others cannot be told that this node has lost shards"),
             }
         }
@@ -69,16 +70,17 @@ pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) 
 /// disk makes the same segment appear again.
 async fn salvage(
     storage: &Arc<Storage>,
-    folder: &mut FolderWatch,
+    folder_watch: &mut FolderWatch,
     reported: &mut BTreeSet<u64>,
 ) -> std::io::Result<()> {
-    let mut watch = std::mem::take(folder);
-    let (vanished, watch) = storage.blocking(move |storage| (storage.store.vanished_since(&mut watch), watch)).await?;
-    *folder = watch;
+    let mut watch = std::mem::take(folder_watch);
+    let (vanished, watch) =
+        storage.blocking(move |storage| (watch.detect_vanished_if_due(&storage.store), watch)).await?;
+    *folder_watch = watch;
     let vanished = vanished?;
     reported.retain(|segment| vanished.contains(segment));
     for segment in vanished {
-        let salvaged = storage.blocking(move |storage| storage.store.salvage(segment)).await?;
+        let salvaged = storage.blocking(move |storage| vanished::salvage(&storage.store, segment)).await?;
         if reported.insert(segment) {
             tracing::error!(
                 segment,
@@ -93,7 +95,8 @@ async fn salvage(
             rewrite(storage, kind, key).await;
         }
     }
-    let left = if reported.is_empty() { 0 } else { storage.blocking(|storage| storage.store.vanished()).await??.len() };
-    storage.deleted_segments.store(left as u64, Ordering::Relaxed);
+    let still_deleted =
+        if reported.is_empty() { 0 } else { storage.blocking(|storage| storage.store.vanished()).await??.len() };
+    storage.deleted_segments.store(still_deleted as u64, Ordering::Relaxed);
     Ok(())
 }

@@ -18,8 +18,12 @@ use tokio::time::Instant;
 
 use super::Storage;
 use crate::context::Subsystem;
+use crate::membership::View;
 use crate::metrics::label::Loop;
+use crate::repair::policy::census::CensusBatch;
+use crate::repair::policy::context::RepairContext;
 use crate::repair::{Repair, challenge, poll};
+use crate::store::segments::losses::quarantine::Quarantine;
 use crate::store::segments::space::SpacePressure;
 use crate::store::{ShardKey, StoreError};
 
@@ -43,6 +47,9 @@ const MAX_EXPIRED_PER_ROUND: usize = 1024;
 
 /// The maximum number of shards picked at once for early deletion.
 const MAX_EARLY_DELETIONS: usize = 8192;
+
+/// A deletion costs a write and a sync.
+const SEEKS_PER_DELETION: u64 = 2;
 
 /// Shards scanned per batch.
 const BATCH_SIZE: usize = 4096;
@@ -74,13 +81,13 @@ impl Reclaimable {
     }
 
     /// Returns the shards to delete in order to free `lacking` bytes, oldest first, each with its size.
-    fn first(&self, lacking: u64) -> impl Iterator<Item = (ShardKey, u64)> {
-        let found = self.oldest.iter().scan(0, move |freed, ((_, key), bytes)| {
-            let goes = (*freed < lacking).then_some((*key, *bytes));
+    fn oldest_covering(&self, lacking: u64) -> impl Iterator<Item = (ShardKey, u64)> {
+        let shards = self.oldest.iter().scan(0, move |freed, ((_, key), bytes)| {
+            let chosen = (*freed < lacking).then_some((*key, *bytes));
             *freed += bytes;
-            goes
+            chosen
         });
-        found.fuse()
+        shards.fuse()
     }
 }
 
@@ -88,29 +95,31 @@ impl Reclaimable {
 pub(crate) async fn run(storage: Arc<Storage>, repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
     storage.ctx.metrics.loop_started(Loop::Trash, storage.ctx.uptime());
     let mut after = None;
-    let mut earliest = Instant::now() + MIN_ROUND_INTERVAL;
-    let mut next = Instant::now() + STARTUP_DELAY;
+    let mut earliest_round_at = Instant::now() + MIN_ROUND_INTERVAL;
+    let mut next_round_at = Instant::now() + STARTUP_DELAY;
     loop {
-        let wanted = async {
-            tokio::time::sleep_until(earliest).await;
+        let space_wanted = async {
+            tokio::time::sleep_until(earliest_round_at).await;
             storage.space_wanted.notified().await;
         };
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
-            () = tokio::time::sleep_until(next) => {}
-            () = wanted => {}
+            () = tokio::time::sleep_until(next_round_at) => {}
+            () = space_wanted => {}
         }
         let began = Instant::now();
-        earliest = began + MIN_ROUND_INTERVAL;
-        next = began + ROUND_INTERVAL;
-        if let Ok(readable_again) = storage.blocking(move |storage| storage.store.retry_unreadable()).await {
+        earliest_round_at = began + MIN_ROUND_INTERVAL;
+        next_round_at = began + ROUND_INTERVAL;
+        if let Ok(readable_again) =
+            storage.blocking(move |storage| Quarantine::new(&storage.store).retry_unreadable()).await
+        {
             // An alert also makes repair count a shard that is back.
             for key in readable_again {
                 storage.alerts.add_loss(key.stripe);
             }
         }
-        after = match empty(&storage, &repair, after, &stop).await {
+        after = match run_round(&storage, &repair, after, &stop).await {
             Ok(after) => after,
             Err(error) => {
                 tracing::error!(%error, "the trash cannot be emptied");
@@ -123,15 +132,15 @@ pub(crate) async fn run(storage: Arc<Storage>, repair: Arc<Repair>, mut stop: wa
 
 /// Waits, for a limited time, while a put of `bytes` needs space that is still to be reclaimed.
 pub(crate) async fn wait_for_space(storage: &Storage, bytes: u64) {
-    let end = Instant::now() + PUT_WAIT_TIMEOUT;
-    while storage.store.must_wait(bytes) && Instant::now() < end {
+    let deadline = Instant::now() + PUT_WAIT_TIMEOUT;
+    while storage.store.space.must_wait(bytes) && Instant::now() < deadline {
         storage.space_wanted.notify_one();
         tokio::time::sleep(PUT_POLL_INTERVAL).await;
     }
 }
 
 /// Runs one round. Returns the key after which the next round resumes.
-async fn empty(
+async fn run_round(
     storage: &Arc<Storage>,
     repair: &Arc<Repair>,
     after: Option<ShardKey>,
@@ -139,7 +148,7 @@ async fn empty(
 ) -> Result<Option<ShardKey>, StoreError> {
     // A node that reaches no more than half of the ring deletes nothing.
     if !storage.membership.view().has_majority() {
-        storage.store.set_reclaimable_trash(0);
+        storage.store.space.set_reclaimable_trash(0);
         return Ok(after);
     }
     let after = delete_expired(storage, repair, after).await?;
@@ -154,67 +163,89 @@ async fn delete_expired(
     repair: &Arc<Repair>,
     after: Option<ShardKey>,
 ) -> Result<Option<ShardKey>, StoreError> {
-    let Some(since_ms) = trashed_before(storage.ctx.running_ms(), storage.ctx.config.trash_time) else {
+    let Some(cutoff_ms) = trashed_before(storage.ctx.running_ms(), storage.ctx.config.trash_time) else {
         return Ok(None);
     };
     let expired =
-        storage.blocking(move |storage| storage.store.trashed_by(since_ms, after, MAX_EXPIRED_PER_ROUND)).await?;
-    let needed = expired.iter().map(|key| key.stripe).filter(|stripe| !storage.vaults.live_sets.has_condemned(stripe));
-    let stripes: BTreeSet<StripeId> = needed.collect();
-    let at = repair.situation();
-    let stripes = Vec::from_iter(stripes);
-    // Ask the nearby nodes for other copies, and then all nodes about the shards for which none was found.
-    let mut answers = poll::ask(repair, &at.view, &stripes, |stripe, scheme| at.nearby(stripe, scheme)).await;
-    let is_last = |key: &&ShardKey| {
-        answers
-            .stripes
-            .get(&key.stripe)
-            .is_some_and(|census| census.live.values().all(|held| !held.contains(&key.index)))
-    };
-    let unfound: Vec<StripeId> = expired.iter().filter(is_last).map(|key| key.stripe).collect();
-    poll::ask_everybody(repair, &at.view, &mut answers, &unfound).await;
-    let view = at.view;
+        storage.blocking(move |storage| storage.store.trashed_by(cutoff_ms, after, MAX_EXPIRED_PER_ROUND)).await?;
+    let uncondemned =
+        expired.iter().map(|key| key.stripe).filter(|stripe| !storage.vaults.live_sets.has_condemned(stripe));
+    let stripes = Vec::from_iter(BTreeSet::from_iter(uncondemned));
+    let situation = repair.situation();
+    let answers = poll_other_copies(repair, &situation, &stripes, &expired).await;
     let mut deleted = 0;
     for key in &expired {
-        let live = answers.stripes.get(&key.stripe).into_iter().flat_map(|census| &census.live);
-        let mut others = live.filter(|(node, held)| **node != view.me && held.contains(&key.index));
-        let mut may_delete = storage.vaults.live_sets.has_condemned(&key.stripe);
-        while !may_delete && let Some((node, _)) = others.next() {
-            may_delete = challenge::proves_reliably(repair, &view, key.stripe, *node, key.index).await;
-        }
-        if may_delete && delete(storage, *key, since_ms).await? {
+        let may_delete = storage.vaults.live_sets.has_condemned(&key.stripe)
+            || is_proven_elsewhere(repair, &situation.view, &answers, *key).await;
+        if may_delete && delete(storage, *key, cutoff_ms).await? {
             deleted += 1;
-            // A deletion costs a write and a sync. It does not yield while space is short, because puts may be waiting.
-            if !storage.throttle.seek_pause(2).is_zero() && storage.store.space_pressure() == SpacePressure::None {
-                storage.throttle.yield_disk(2).await;
+            // Do not yield the disk while space is short, because puts may be waiting.
+            if !storage.throttle.seek_pause(SEEKS_PER_DELETION).is_zero()
+                && storage.store.space.pressure() == SpacePressure::None
+            {
+                storage.throttle.yield_disk(SEEKS_PER_DELETION).await;
             }
         }
     }
     if deleted > 0 {
         tracing::info!(shards = deleted, "deleted from the trash");
     }
-    Ok(expired.last().copied().filter(|_| expired.len() == MAX_EXPIRED_PER_ROUND))
+    let may_have_more = expired.len() == MAX_EXPIRED_PER_ROUND;
+    Ok(if may_have_more { expired.last().copied() } else { None })
+}
+
+/// Asks the nearby nodes which shards of `stripes` they hold, and then all nodes about those `expired` shards for which
+/// no other copy was found.
+async fn poll_other_copies(
+    repair: &Arc<Repair>,
+    situation: &RepairContext<'_>,
+    stripes: &[StripeId],
+    expired: &[ShardKey],
+) -> CensusBatch {
+    let mut answers =
+        poll::ask(repair, &situation.view, stripes, |stripe, scheme| situation.nearby(stripe, scheme)).await;
+    let has_no_live_copy = |key: &&ShardKey| {
+        let census = answers.stripes.get(&key.stripe);
+        census.is_some_and(|census| census.live.values().all(|indices| !indices.contains(&key.index)))
+    };
+    let stripes_without_copy: Vec<StripeId> = expired.iter().filter(has_no_live_copy).map(|key| key.stripe).collect();
+    poll::ask_everybody(repair, &situation.view, &mut answers, &stripes_without_copy).await;
+    answers
+}
+
+/// Challenges the other nodes that claim this shard in `answers`, and returns whether one of them proves that it holds
+/// it.
+async fn is_proven_elsewhere(repair: &Arc<Repair>, view: &View, answers: &CensusBatch, key: ShardKey) -> bool {
+    let Some(census) = answers.stripes.get(&key.stripe) else { return false };
+    for (node, indices) in &census.live {
+        let claims_shard = *node != view.me && indices.contains(&key.index);
+        if claims_shard && challenge::proves_reliably(repair, view, key.stripe, *node, key.index).await {
+            return true;
+        }
+    }
+    false
 }
 
 /// Deletes the oldest condemned shards if space is short, and tells the store how much more is reclaimable. Returns
 /// whether there may be more to do.
 async fn reclaim_space(storage: &Arc<Storage>) -> Result<bool, StoreError> {
-    let Some(since_ms) = trashed_before(storage.ctx.running_ms(), MIN_GARBAGE_AGE.min(storage.ctx.config.trash_time))
+    let Some(cutoff_ms) = trashed_before(storage.ctx.running_ms(), MIN_GARBAGE_AGE.min(storage.ctx.config.trash_time))
     else {
         return Ok(false);
     };
-    let (ready, lacking) =
-        storage.blocking(move |storage| (find_reclaimable(storage, since_ms), storage.store.trash_to_free())).await?;
-    let mut left = ready.bytes;
+    let (reclaimable, lacking) = storage
+        .blocking(move |storage| (find_reclaimable(storage, cutoff_ms), storage.store.space.trash_to_free()))
+        .await?;
+    let mut remaining_bytes = reclaimable.bytes;
     let mut deleted = 0;
-    storage.store.set_reclaimable_trash(left);
-    for (key, bytes) in ready.first(lacking) {
+    storage.store.space.set_reclaimable_trash(remaining_bytes);
+    for (key, bytes) in reclaimable.oldest_covering(lacking) {
         // A newer live set may list it by now.
-        if storage.vaults.live_sets.has_condemned(&key.stripe) && delete(storage, key, since_ms).await? {
+        if storage.vaults.live_sets.has_condemned(&key.stripe) && delete(storage, key, cutoff_ms).await? {
             deleted += 1;
         }
-        left -= bytes;
-        storage.store.set_reclaimable_trash(left);
+        remaining_bytes -= bytes;
+        storage.store.space.set_reclaimable_trash(remaining_bytes);
     }
     if deleted > 0 {
         tracing::info!(shards = deleted, "deleted from the trash early to free space");
@@ -222,29 +253,29 @@ async fn reclaim_space(storage: &Arc<Storage>) -> Result<bool, StoreError> {
     Ok(deleted > 0)
 }
 
-/// Finds the garbage that was trashed at the running time `since_ms` or earlier.
-fn find_reclaimable(storage: &Storage, since_ms: u64) -> Reclaimable {
-    let mut ready = Reclaimable::default();
+/// Finds the garbage that was trashed at the running time `cutoff_ms` or earlier.
+fn find_reclaimable(storage: &Storage, cutoff_ms: u64) -> Reclaimable {
+    let mut reclaimable = Reclaimable::default();
     let mut after = None;
     loop {
-        let keys = storage.store.trashed_by(since_ms, after, BATCH_SIZE);
-        let Some(last) = keys.last() else { return ready };
+        let keys = storage.store.trashed_by(cutoff_ms, after, BATCH_SIZE);
+        let Some(last) = keys.last() else { return reclaimable };
         after = Some(*last);
         for key in keys.into_iter().filter(|key| storage.vaults.live_sets.has_condemned(&key.stripe)) {
-            if let Some((since_ms, bytes)) = storage.store.with_table(|table| table.in_trash(&key)) {
-                ready.add(since_ms, key, bytes);
+            if let Some(shard) = storage.store.with_table(|table| table.in_trash(&key)) {
+                reclaimable.add(shard.since_ms, key, shard.record_bytes);
             }
         }
     }
 }
 
-/// Deletes a shard if it is still in the trash, and has been since `since_ms` or earlier.
-async fn delete(storage: &Arc<Storage>, key: ShardKey, since_ms: u64) -> Result<bool, StoreError> {
-    let gone = storage.blocking(move |storage| storage.store.delete(key, since_ms)).await??;
+/// Deletes a shard if it is still in the trash, and has been since `cutoff_ms` or earlier.
+async fn delete(storage: &Arc<Storage>, key: ShardKey, cutoff_ms: u64) -> Result<bool, StoreError> {
+    let was_deleted = storage.blocking(move |storage| storage.store.delete(key, cutoff_ms)).await??;
     if storage.store.shards_of(&key.stripe).is_empty() {
         storage.vaults.live_sets.forget(&key.stripe);
     }
-    Ok(gone)
+    Ok(was_deleted)
 }
 
 #[cfg(test)]
@@ -259,7 +290,7 @@ mod tests {
     fn the_oldest_go_first_and_no_more_than_are_needed() {
         let mut ready = Reclaimable::default();
         [(30, 1), (10, 2), (20, 3), (40, 4)].into_iter().for_each(|(since, number)| ready.add(since, key(number), 100));
-        let first = |lacking| ready.first(lacking).map(|(key, _)| key.stripe.0[0]).collect::<Vec<u8>>();
+        let first = |lacking| ready.oldest_covering(lacking).map(|(key, _)| key.stripe.0[0]).collect::<Vec<u8>>();
         assert_eq!(ready.bytes, 400);
         assert_eq!([0, 1, 100, 101, 999].map(first), [vec![], vec![2], vec![2], vec![2, 3], vec![2, 3, 1, 4]]);
     }

@@ -104,7 +104,7 @@ pub fn is_node(path: &Path) -> bool {
 }
 
 /// Decodes the newest of these records that is intact.
-fn newest<T>(mut records: Vec<(Arc<Path>, RecordHeader)>, decode: impl Fn(&[u8]) -> Option<T>) -> Option<T> {
+fn decode_newest<T>(mut records: Vec<(Arc<Path>, RecordHeader)>, decode: impl Fn(&[u8]) -> Option<T>) -> Option<T> {
     records.sort_by_key(|(_, record)| record.sequence);
     records.iter().rev().find_map(|(path, record)| {
         let start = record.offset + record.payload_at();
@@ -116,15 +116,15 @@ fn newest<T>(mut records: Vec<(Arc<Path>, RecordHeader)>, decode: impl Fn(&[u8])
 /// Reads the record lists of all segments, and calls `on_shard` for each shard that may belong to the vault.
 pub fn read(path: &Path, vault: VaultId, on_shard: ShardCallback<'_>) -> StoredMetadata {
     let mut metadata = StoredMetadata::default();
-    let mut all = Vec::from(folders(path));
-    let data_dirs = all.iter().flat_map(|store| data_dirs::listed(store).unwrap_or_default());
+    let mut search_folders = Vec::from(folders(path));
+    let data_dirs = search_folders.iter().flat_map(|store| data_dirs::listed(store).unwrap_or_default());
     let (present, absent): (Vec<_>, _) = data_dirs.partition(|dir| dir.is_dir());
-    all.extend(present);
+    search_folders.extend(present);
     metadata.unread = absent;
 
-    let mut replicas = Vec::new();
-    let mut tables = Vec::new();
-    for (number, path) in all.iter().flat_map(|folder| segments_in(folder)) {
+    let mut head_records = Vec::new();
+    let mut member_records = Vec::new();
+    for (number, path) in search_folders.iter().flat_map(|folder| segments_in(folder)) {
         let Some(records) = ReadOnlySegment::open(&path).and_then(|segment| segment.records(number)) else {
             metadata.unread.push(path.to_path_buf());
             continue;
@@ -133,19 +133,20 @@ pub fn read(path: &Path, vault: VaultId, on_shard: ShardCallback<'_>) -> StoredM
             match record.kind {
                 // An old record has a tag of zeros, and may belong to any vault.
                 RecordKind::Shard if [VaultTag::default(), VaultTag::from(&vault)].contains(&record.vault) => {
+                    // The stripe header follows the record's own header.
                     let header = record.offset + RECORD_LEN as u64;
                     let header = header..header + u64::from(record.header_len);
                     on_shard((StripeId(record.key), record.index), &path, header, record.offset + record.payload_at());
                 }
-                RecordKind::Head if record.key == vault.0 => replicas.push((path.clone(), record)),
-                RecordKind::Member => tables.push((path.clone(), record)),
+                RecordKind::Head if record.key == vault.0 => head_records.push((path.clone(), record)),
+                RecordKind::Member => member_records.push((path.clone(), record)),
                 _ => {}
             }
         }
     }
-    if let Some(replica) = newest(replicas, |bytes| Replica::decode(bytes).ok()) {
+    if let Some(replica) = decode_newest(head_records, |bytes| Replica::decode(bytes).ok()) {
         metadata.heads = replica.heads().iter().chain(replica.superseded()).cloned().collect();
     }
-    metadata.table = newest(tables, |bytes| wire::Table::decode(bytes).ok()).unwrap_or_default();
+    metadata.table = decode_newest(member_records, |bytes| wire::Table::decode(bytes).ok()).unwrap_or_default();
     metadata
 }

@@ -44,6 +44,7 @@ impl Disk {
         let probed = disk.create(&probe, BLOCK as u64).and_then(|file| {
             disk.write_at(&file, 0, &[&[0; BLOCK]])?;
             potluck_sys::durable::sync_data(&file)?;
+            // Read a few bytes, to try a range that is not aligned.
             disk.read(&disk.open(&probe)?, 0..5)
         });
         remove()?;
@@ -58,7 +59,7 @@ impl Disk {
     }
 
     /// Probes for direct I/O without writing, by reading the file `sample` if there is one.
-    pub(crate) fn to_read(sample: Option<&Path>) -> Self {
+    pub(crate) fn read_only(sample: Option<&Path>) -> Self {
         let disk = Self { direct: !DIRECT.is_empty(), pool: BufferPool::for_disk(POOL_LIMIT) };
         let reads = sample.is_none_or(|path| disk.open(path).and_then(|file| disk.read(&file, 0..1)).is_ok());
         Self { direct: disk.direct && reads, ..disk }

@@ -63,6 +63,7 @@ fn rules() -> std::io::Result<Vec<String>> {
 /// Checks that an active inbound rule allows the node's program, and that none blocks it.
 fn check_firewall_rules(rules: impl Iterator<Item = String>) -> Result<String, String> {
     let rules = Vec::from_iter(rules.map(|rule| rule.to_lowercase()));
+    // Protocol 6 is TCP, which the node's traffic does not use.
     let applies =
         |rule: &&String| rule.contains("|active=true|") && rule.contains("|dir=in|") && !rule.contains("|protocol=6|");
     let with = |action, field: String| {

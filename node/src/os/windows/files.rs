@@ -22,12 +22,13 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Prepares unbuffered writes to a folder.
+    /// Prepares reading and writing in a folder.
     pub fn new(_: &Path) -> io::Result<Self> {
         Ok(Self { syncs: true, pool: BufferPool::for_disk(POOL_LIMIT) })
     }
 
-    pub(crate) fn to_read(_: Option<&Path>) -> Self {
+    /// Prepares only reading.
+    pub(crate) fn read_only(_: Option<&Path>) -> Self {
         Self { syncs: false, pool: BufferPool::for_disk(POOL_LIMIT) }
     }
 
@@ -78,6 +79,7 @@ impl Disk {
     }
 }
 
+/// Returns false: on Windows, truncating a preallocated file frees its space.
 pub(crate) fn truncation_frees_nothing(_: &File) -> bool {
     false
 }

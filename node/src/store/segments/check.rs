@@ -65,7 +65,7 @@ pub enum DamageImpact {
     Current,
     /// The consequence is unknown.
     Unknown,
-    /// Harmless: its contents are also stored elsewhere.
+    /// Nothing is lost, as its contents are also stored elsewhere. The store still does not count as sound.
     Redundant,
     /// Harmless: a newer record supersedes it. Compaction reclaims its space.
     Dead,
@@ -192,11 +192,12 @@ impl StoreCheckReport {
     /// Returns whether all damage is confined to dead records and writes torn by a crash.
     #[must_use]
     pub fn is_sound(&self) -> bool {
-        let readable = |segment: &SegmentReport| {
+        let is_readable = |segment: &SegmentReport| {
             matches!(segment.state, SegmentState::Sealed | SegmentState::Open | SegmentState::Empty)
         };
+        // A redundant part loses nothing, but it shows that the disk has damaged a write.
         self.store_file == StoreFileState::Sound
-            && self.segments.iter().all(readable)
+            && self.segments.iter().all(is_readable)
             && self.parts().all(|(_, part)| matches!(part.impact, DamageImpact::Dead | DamageImpact::Torn))
     }
 
@@ -240,7 +241,7 @@ pub fn check_store(
     Ok(StoreCheckReport { store, store_file, segments, kinds, table })
 }
 
-/// Returns the bytes that puts leave free if the store may use the whole disk.
+/// Returns the bytes that puts leave free if the store may use the whole disk, for reports on a stopped node's space.
 #[must_use]
 pub fn reserve(space: StoreSpace) -> u64 {
     space::reserve(space.total, segment_bytes(space.total))
@@ -259,8 +260,8 @@ fn find_store_id(disk: &dyn Disk, numbers: &[u64]) -> Result<(StoreId, StoreFile
     if numbers.is_empty() && file == StoreFileState::Missing {
         return Err(CheckError::Empty);
     }
-    let named = recovery::id_from_segments(disk, numbers);
-    named.map(|store| (store, file)).ok_or(CheckError::Nameless)
+    let found_id = recovery::id_from_segments(disk, numbers);
+    found_id.map(|store| (store, file)).ok_or(CheckError::Nameless)
 }
 
 /// Decides the impact of each damaged part. `superseded` lists damaged records that a newer record replaces.
@@ -273,14 +274,14 @@ fn assess_impact(segments: &mut [SegmentReport], table: &LogTable, superseded: &
         .collect();
     for segment in segments {
         for part in &mut segment.parts {
-            let place = RecordLocation { segment: segment.segment, offset: part.offset };
+            let location = RecordLocation { segment: segment.segment, offset: part.offset };
             part.older = part.older.filter(|older| !damaged.contains(older));
             let PartKind::Record { kind, key, .. } = part.kind else { continue };
             // The table knows a damaged record only if a footer lists it.
             let is_current = match (segment.state == SegmentState::Sealed, part.shard()) {
-                (true, Some(shard)) => table.entry(&shard).is_some_and(|entry| entry.location == place),
-                (true, None) => table.fact(kind, key).is_some_and(|fact| fact.location == place),
-                (false, _) => !superseded.contains(&place),
+                (true, Some(shard)) => table.entry(&shard).is_some_and(|entry| entry.location == location),
+                (true, None) => table.fact(kind, key).is_some_and(|fact| fact.location == location),
+                (false, _) => !superseded.contains(&location),
             };
             if part.impact == DamageImpact::Unknown {
                 part.impact = if is_current { DamageImpact::Current } else { DamageImpact::Dead };

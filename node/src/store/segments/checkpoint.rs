@@ -75,6 +75,11 @@ impl CheckpointFile {
             let written = disk::replace(disk, &self.name(), &encode(lists, store));
             return written.inspect_err(|_| _ = disk.unlink(&format!("{}.new", self.name())));
         }
+        self.remove(disk)
+    }
+
+    /// Removes the file, if it exists. Durable on return.
+    fn remove(self, disk: &dyn Disk) -> io::Result<()> {
         match disk.unlink(&self.name()) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => disk.sync_folder(),
@@ -156,7 +161,7 @@ impl<'a> CheckpointLoader<'a> {
             if file.segments().end <= next_segment || ends_before_next(file.read(disk, store)) {
                 checkpoint.files.insert(file, 0);
             } else {
-                file.write(disk, store, &RecordLists::new())?;
+                file.remove(disk)?;
             }
         }
         Ok(Self { disk, store, loaded: None, lists: RecordLists::new(), checkpoint })

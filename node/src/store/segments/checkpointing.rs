@@ -4,21 +4,18 @@
 //! its records (encoded as *rows*) and a *fingerprint* of the file, so that recovery need not open it at startup. Each
 //! checkpoint file covers a fixed range of segment numbers.
 //!
-//! One background task calls `verify_checkpoint` and `checkpoint_step`; they must not run concurrently. `checkpoint`
-//! has the file format.
+//! One background task calls `verify_lists` and `write_step`; they must not run concurrently. Both return how many
+//! files they have accessed, so that the task can pace itself. `checkpoint` has the file format.
 
 use std::collections::BTreeSet;
 use std::io;
 
-use potluck_proto::id::StripeId;
-
 use super::checkpoint::{Checkpoint, CheckpointFile, ROWS_LIMIT, RecordLists};
-use super::format::RecordKind;
 use super::log::{lock, segment_name};
 use super::reading::is_transient;
 use super::rows::{SegmentFingerprint, encode_rows};
+use super::table::RecordKey;
 use super::{SegmentStore, recovery};
-use crate::store::ShardKey;
 
 /// How many of the newest segments stay out of the checkpoint, so that recovery opens them. They hold the newest
 /// heads. A store of up to 16 GB has hardly any other segments.
@@ -27,101 +24,147 @@ const UNLISTED_SEGMENTS: usize = 64;
 /// How many segments are added to a file at a time.
 const SEGMENTS_PER_STEP: usize = 64;
 
-/// Returns the next file to write, and up to `batch_size` segments to add to it. Only the first `older` segments of
-/// `all` qualify.
+/// Returns those of the sorted `segments` that fall into the range of `file`.
+fn segments_of(file: CheckpointFile, segments: &[u64]) -> &[u64] {
+    let start = segments.partition_point(|segment| *segment < file.segments().start);
+    let end = segments.partition_point(|segment| *segment < file.segments().end);
+    &segments[start..end]
+}
+
+/// Returns the next file to write, and up to `batch_size` segments to add to it. `finished` has all finished segments
+/// in order, and `eligible` those that are old enough for the checkpoint.
 ///
 /// A file is due if it has enough new segments, if half of its lists are of removed segments, or if a list is outdated.
 fn next_file_to_write(
     checkpoint: &Checkpoint,
-    all: &[u64],
-    older: usize,
+    finished: &[u64],
+    eligible: &[u64],
     batch_size: usize,
 ) -> Option<(CheckpointFile, Vec<u64>)> {
-    let within = |segments: &[u64], part: CheckpointFile| {
-        let [from, to] =
-            [part.segments().start, part.segments().end].map(|at| segments.partition_point(|segment| *segment < at));
-        segments[from..to].to_vec()
-    };
-    let older = &all[..older];
-    let parts: BTreeSet<CheckpointFile> =
-        older.iter().map(|segment| CheckpointFile::of(*segment)).chain(checkpoint.files.keys().copied()).collect();
-    parts.into_iter().find_map(|part| {
-        let mut unlisted = within(older, part);
-        unlisted.retain(|segment| !checkpoint.listed.contains(segment) && !checkpoint.unlistable.contains(segment));
-        unlisted.truncate(batch_size);
-        // No further segments will fall into this file's range, so do not wait for a full batch.
-        let is_finished = older.last().is_some_and(|last| CheckpointFile::of(*last) > part);
-        let grows = unlisted.len() == batch_size || (is_finished && !unlisted.is_empty());
-        let alive = within(all, part).iter().filter(|segment| checkpoint.listed.contains(segment)).count();
-        let shrinks = checkpoint.files.get(&part).is_some_and(|lists| 2 * alive <= *lists);
-        (grows || shrinks || checkpoint.outdated_files.contains(&part)).then_some((part, unlisted))
-    })
+    let mut files: BTreeSet<CheckpointFile> = eligible.iter().map(|segment| CheckpointFile::of(*segment)).collect();
+    files.extend(checkpoint.files.keys());
+    for file in files {
+        let mut new_segments = segments_of(file, eligible).to_vec();
+        new_segments.retain(|segment| !checkpoint.listed.contains(segment) && !checkpoint.unlistable.contains(segment));
+        new_segments.truncate(batch_size);
+        // If no further segment will fall into this file's range, do not wait for a full batch.
+        let is_range_closed = eligible.last().is_some_and(|last| CheckpointFile::of(*last) > file);
+        let should_grow = new_segments.len() == batch_size || (is_range_closed && !new_segments.is_empty());
+
+        let useful_list_count =
+            segments_of(file, finished).iter().filter(|segment| checkpoint.listed.contains(segment)).count();
+        let should_shrink = checkpoint.files.get(&file).is_some_and(|list_count| 2 * useful_list_count <= *list_count);
+
+        if should_grow || should_shrink || checkpoint.outdated_files.contains(&file) {
+            return Some((file, new_segments));
+        }
+    }
+    None
 }
 
+/// The plan for writing one checkpoint file.
+struct FileUpdate {
+    file: CheckpointFile,
+    /// Whether an earlier version of the file is on the disk.
+    exists: bool,
+    /// The segments whose lists are taken over from that version.
+    retained_segments: BTreeSet<u64>,
+    /// The segments whose lists are added.
+    new_segments: Vec<u64>,
+}
+
+#[cfg(feature = "testing")]
 impl SegmentStore {
+    /// Brings the whole checkpoint up to date.
+    pub fn write_checkpoint(&self) -> io::Result<()> {
+        while Checkpointer::new(self).write_step()? > 0 {}
+        Ok(())
+    }
+}
+
+/// Writes and verifies a store's checkpoint.
+pub(crate) struct Checkpointer<'a> {
+    store: &'a SegmentStore,
+}
+
+impl<'a> Checkpointer<'a> {
+    pub(crate) fn new(store: &'a SegmentStore) -> Self {
+        Self { store }
+    }
+
     /// Returns whether the store is large enough for a checkpoint, or has one.
-    pub(crate) fn needs_checkpoint(&self) -> bool {
-        let is_large = lock(&self.table).segments().len() > UNLISTED_SEGMENTS;
-        is_large || !lock(&self.checkpoint).files.is_empty()
+    pub(crate) fn is_needed(&self) -> bool {
+        let is_large = lock(&self.store.table).segments().len() > UNLISTED_SEGMENTS;
+        is_large || !lock(&self.store.checkpoint).files.is_empty()
     }
 
     /// Writes one file of the checkpoint, if one is due. Returns the number of files that it has read or written.
-    pub(crate) fn checkpoint_step(&self) -> io::Result<usize> {
-        self.checkpoint_step_with(UNLISTED_SEGMENTS, SEGMENTS_PER_STEP)
+    pub(crate) fn write_step(&self) -> io::Result<usize> {
+        self.write_step_with(UNLISTED_SEGMENTS, SEGMENTS_PER_STEP)
     }
 
-    /// Brings the whole checkpoint up to date.
-    #[cfg(feature = "testing")]
-    pub fn write_checkpoint(&self) -> io::Result<()> {
-        while self.checkpoint_step()? > 0 {}
-        Ok(())
-    }
-
-    /// Like `checkpoint_step`, but leaves out this many `newest` segments, and adds up to `batch_size`.
-    pub(super) fn checkpoint_step_with(&self, newest: usize, batch_size: usize) -> io::Result<usize> {
-        let mut all: Vec<u64> = lock(&self.table).segments().keys().copied().collect();
-        all.retain(|segment| self.log.active() != Some(*segment));
-        let (part, unlisted, exists, kept) = {
-            let checkpoint = lock(&self.checkpoint);
-            let Some((part, unlisted)) =
-                next_file_to_write(&checkpoint, &all, all.len().saturating_sub(newest), batch_size)
-            else {
-                return Ok(0);
-            };
-            let kept = checkpoint.listed.range(part.segments()).filter(|segment| all.binary_search(segment).is_ok());
-            (part, unlisted, checkpoint.files.contains_key(&part), BTreeSet::from_iter(kept.copied()))
-        };
-
-        // Do not grow the checkpoint on a nearly full disk. The last space is for deletions and compaction.
-        if !unlisted.is_empty() && self.disk.space()?.free < 2 * self.segment_bytes + ROWS_LIMIT as u64 {
+    /// Like `write_step`, but leaves out the `skip_newest` newest segments, and adds up to `batch_size` others.
+    pub(super) fn write_step_with(&self, skip_newest: usize, batch_size: usize) -> io::Result<usize> {
+        let Some(update) = self.plan_update(skip_newest, batch_size) else { return Ok(0) };
+        // Do not grow the checkpoint on a nearly full disk, where deletions and compaction need two segments of space.
+        let min_free = 2 * self.store.segment_bytes + ROWS_LIMIT as u64;
+        if !update.new_segments.is_empty() && self.store.disk.space()?.free < min_free {
             return Err(io::ErrorKind::StorageFull.into());
         }
+        let lists = self.build_lists(&update)?;
+        update.file.write(&*self.store.disk, self.store.id, &lists)?;
+        self.record_written(&update, &lists);
+        Ok(update.new_segments.len() + 1)
+    }
 
-        let mut lists = if exists { part.read(&*self.disk, self.id) } else { RecordLists::new() };
-        lists.retain(|segment, _| kept.contains(segment));
+    /// Returns the plan for the next file that is due.
+    fn plan_update(&self, skip_newest: usize, batch_size: usize) -> Option<FileUpdate> {
+        let mut finished: Vec<u64> = lock(&self.store.table).segments().keys().copied().collect();
+        finished.retain(|segment| self.store.log.active() != Some(*segment));
+        let eligible = &finished[..finished.len().saturating_sub(skip_newest)];
+
+        let checkpoint = lock(&self.store.checkpoint);
+        let (file, new_segments) = next_file_to_write(&checkpoint, &finished, eligible, batch_size)?;
+        let listed = checkpoint.listed.range(file.segments()).copied();
+        let retained_segments = listed.filter(|segment| finished.binary_search(segment).is_ok()).collect();
+        Some(FileUpdate { file, exists: checkpoint.files.contains_key(&file), retained_segments, new_segments })
+    }
+
+    /// Returns the file's new contents. A new segment is left out if it has no intact footer, or if the file is full.
+    fn build_lists(&self, update: &FileUpdate) -> io::Result<RecordLists> {
+        let mut lists =
+            if update.exists { update.file.read(&*self.store.disk, self.store.id) } else { RecordLists::new() };
+        lists.retain(|segment, _| update.retained_segments.contains(segment));
         let mut bytes_left = ROWS_LIMIT.saturating_sub(lists.values().map(|(_, rows)| rows.len()).sum());
-        for segment in &unlisted {
-            if let Some((fingerprint, rows)) = self.list_of(*segment)?.filter(|(_, rows)| rows.len() <= bytes_left) {
+        for segment in &update.new_segments {
+            if let Some((fingerprint, rows)) = self.read_list(*segment)?
+                && rows.len() <= bytes_left
+            {
                 bytes_left -= rows.len();
                 lists.insert(*segment, (fingerprint, rows.into()));
             }
         }
-        part.write(&*self.disk, self.id, &lists)?;
+        Ok(lists)
+    }
 
-        let (added, unfit): (Vec<u64>, Vec<u64>) = unlisted.iter().partition(|segment| lists.contains_key(segment));
+    /// Updates the checkpoint's state in memory after the file was written with these `lists`.
+    fn record_written(&self, update: &FileUpdate, lists: &RecordLists) {
+        let file = update.file;
+        let (added, left_out): (Vec<u64>, Vec<u64>) =
+            update.new_segments.iter().partition(|segment| lists.contains_key(segment));
         {
-            let mut checkpoint = lock(&self.checkpoint);
-            checkpoint.listed.retain(|segment| CheckpointFile::of(*segment) != part);
+            let mut checkpoint = lock(&self.store.checkpoint);
+            checkpoint.listed.retain(|segment| CheckpointFile::of(*segment) != file);
             checkpoint.listed.extend(lists.keys());
-            checkpoint.unlistable.extend(unfit);
-            checkpoint.outdated_files.remove(&part);
-            checkpoint.files.remove(&part);
+            checkpoint.unlistable.extend(left_out);
+            checkpoint.outdated_files.remove(&file);
+            checkpoint.files.remove(&file);
             if !lists.is_empty() {
-                checkpoint.files.insert(part, lists.len());
+                checkpoint.files.insert(file, lists.len());
             }
         }
         // The index, the other cache of record lists, no longer needs the added segments.
-        if let Some(index) = &self.index {
+        if let Some(index) = &self.store.index {
             for segment in added {
                 if index.covers(segment) {
                     index.remove(segment);
@@ -129,28 +172,27 @@ impl SegmentStore {
             }
             index.close_until_needed();
         }
-        Ok(unlisted.len() + 1)
     }
 
     /// Returns a segment's fingerprint and rows, if it is sealed (finished with a footer that lists its records) and
     /// that footer is intact.
-    fn list_of(&self, segment: u64) -> io::Result<Option<(SegmentFingerprint, Vec<u8>)>> {
-        let file = match self.disk.open(&segment_name(segment)) {
+    fn read_list(&self, segment: u64) -> io::Result<Option<(SegmentFingerprint, Vec<u8>)>> {
+        let file = match self.store.disk.open(&segment_name(segment)) {
             Err(error) if is_transient(&error) => return Err(error),
             file => file.ok(),
         };
-        let footer = file.and_then(|file| recovery::footer(&*file, self.id, segment));
+        let footer = file.and_then(|file| recovery::read_footer(&*file, self.store.id, segment));
         Ok(footer.map(|(fingerprint, records)| (fingerprint, encode_rows(&records))))
     }
 
     /// Compares up to `limit` of the lists that recovery has trusted with their segments. Returns how many it has
     /// compared. Fails if some remain, and none of them can be opened at the moment.
-    pub(crate) fn verify_checkpoint(&self, limit: usize) -> io::Result<usize> {
-        let segments = Vec::from_iter(lock(&self.checkpoint).unverified.keys().take(limit).copied());
+    pub(crate) fn verify_lists(&self, limit: usize) -> io::Result<usize> {
+        let segments = Vec::from_iter(lock(&self.store.checkpoint).unverified.keys().take(limit).copied());
         let mut compared = 0;
         let mut failure = None;
         for segment in segments {
-            match self.matches_list(segment) {
+            match self.verify_list(segment) {
                 Ok(true) => {}
                 Ok(false) => self.verify_shards_in(segment),
                 Err(error) => {
@@ -158,7 +200,7 @@ impl SegmentStore {
                     continue;
                 }
             }
-            lock(&self.checkpoint).unverified.remove(&segment);
+            lock(&self.store.checkpoint).unverified.remove(&segment);
             compared += 1;
         }
         match failure {
@@ -167,42 +209,45 @@ impl SegmentStore {
         }
     }
 
-    /// Returns whether the segment matches the list that recovery has trusted, or true if there is no such list.
-    /// Nothing may be deleted because of an unverified list, so compaction and the marking of damaged shards check this
-    /// first. A segment that differs is left untouched until the next startup has read it.
-    pub(super) fn matches_list(&self, segment: u64) -> io::Result<bool> {
-        let fingerprint = match &*lock(&self.checkpoint) {
+    /// Returns whether the segment matches the list that recovery has trusted, or true if there is no such list. A
+    /// segment that differs is set aside.
+    ///
+    /// Nothing may be deleted because of an unverified list, so compaction and the marking of damaged shards call this
+    /// first.
+    pub(super) fn verify_list(&self, segment: u64) -> io::Result<bool> {
+        let fingerprint = match &*lock(&self.store.checkpoint) {
             checkpoint if checkpoint.changed.contains(&segment) => return Ok(false),
             checkpoint => checkpoint.unverified.get(&segment).copied(),
         };
         let Some(fingerprint) = fingerprint else { return Ok(true) };
-        match self
-            .disk
-            .open(&segment_name(segment))
-            .and_then(|file| recovery::read_fingerprint(&*file, self.id, segment))
-        {
-            Ok(found) if found == fingerprint => return Ok(true),
+        let file = self.store.disk.open(&segment_name(segment));
+        match file.and_then(|file| recovery::read_fingerprint(&*file, self.store.id, segment)) {
+            Ok(actual) if actual == fingerprint => return Ok(true),
             // The periodic check for vanished segments handles this.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
             Err(error) if is_transient(&error) => return Err(error),
             _ => tracing::error!(segment, "a segment has changed while the node was stopped: checking its shards"),
         }
+        self.set_aside(segment);
+        Ok(false)
+    }
 
-        // `true` excludes the segment from compaction.
-        lock(&self.table).mark_damaged_segment(segment, true);
-        let mut checkpoint = lock(&self.checkpoint);
+    /// Leaves a segment that differs from its list untouched until the next startup has read it, and has the list
+    /// dropped.
+    fn set_aside(&self, segment: u64) {
+        lock(&self.store.table).exclude_from_compaction(segment);
+        let mut checkpoint = lock(&self.store.checkpoint);
         checkpoint.changed.insert(segment);
         checkpoint.listed.remove(&segment);
         checkpoint.unlistable.insert(segment);
         checkpoint.outdated_files.insert(CheckpointFile::of(segment));
-        Ok(false)
     }
 
     /// Verifies the shards of a segment. One that fails counts as missing and is reported, as after any other read.
     fn verify_shards_in(&self, segment: u64) {
-        let names = lock(&self.table).keys_in(segment);
-        for (_, key, index) in names.into_iter().filter(|(kind, ..)| *kind == RecordKind::Shard) {
-            _ = self.verify(ShardKey { stripe: StripeId(key), index });
+        let record_keys = lock(&self.store.table).keys_in(segment);
+        for record_key in record_keys.into_iter().filter(RecordKey::is_shard) {
+            _ = self.store.verify(record_key.shard_key());
         }
     }
 }

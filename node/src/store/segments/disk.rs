@@ -52,7 +52,7 @@ pub trait Disk: Send + Sync + 'static {
     /// Returns the names of the files, in order.
     fn list(&self) -> io::Result<Vec<String>>;
     /// Returns the modification time of each folder, if it is known. A coarse clock may hide a change.
-    fn listing_changed(&self) -> Option<Vec<SystemTime>> {
+    fn folder_mtimes(&self) -> Option<Vec<SystemTime>> {
         None
     }
     /// Renames a file, replacing any file named `to`.
@@ -69,8 +69,8 @@ pub trait Disk: Send + Sync + 'static {
     fn truncation_frees_nothing(&self) -> bool {
         false
     }
-    /// Returns the names of the segments that must move to another disk. Stops using each draining directory that has
-    /// none left.
+    /// Returns the names of the segments that must move to another disk. As a side effect, it retires each draining
+    /// directory that has none left.
     fn segments_to_move(&self) -> io::Result<Vec<String>> {
         Ok(Vec::new())
     }
@@ -106,15 +106,21 @@ const LOCK_PAUSE: Duration = Duration::from_millis(20);
 /// A real folder, accessed with direct I/O where possible. It is locked against other processes until dropped.
 pub struct FolderDisk {
     folder: PathBuf,
-    disk: Arc<unbuffered::Disk>,
-    /// The data directories on additional disks.
-    shelves: Vec<(PathBuf, Arc<unbuffered::Disk>)>,
+    /// Reads and writes the files in `folder`, with direct I/O or through the page cache.
+    io: Arc<unbuffered::Disk>,
+    /// The data directories on additional disks, including retired ones.
+    data_dirs: Vec<DataDir>,
     /// The folders that were draining when the disk was opened.
     draining: Vec<DrainingFolder>,
     /// Closing the file releases the lock.
     _lock: Option<File>,
 }
 
+/// A data directory, with the means to read and write files on its disk.
+struct DataDir {
+    path: PathBuf,
+    io: Arc<unbuffered::Disk>,
+}
 /// A data directory, or the store's own folder, whose segments are moving to the other data directories.
 struct DrainingFolder {
     path: PathBuf,
@@ -122,9 +128,15 @@ struct DrainingFolder {
     is_retired: AtomicBool,
 }
 
+impl DrainingFolder {
+    fn is_retired(&self) -> bool {
+        self.is_retired.load(Ordering::Relaxed)
+    }
+}
+/// An open file, with the means to read and write files on its disk.
 struct FolderFile {
     file: File,
-    disk: Arc<unbuffered::Disk>,
+    io: Arc<unbuffered::Disk>,
 }
 
 impl FolderDisk {
@@ -137,16 +149,10 @@ impl FolderDisk {
         }
         let lock = File::options().create(true).truncate(false).write(true).open(folder.join(LOCK))?;
         acquire_lock(folder, || lock.try_lock())?;
-        let shelves = open_data_dirs(folder, |dir, _| unbuffered::Disk::new(dir))?;
-        let disk = Arc::new(unbuffered::Disk::new(folder)?);
-
-        let mut marked = data_dirs::listed(folder)?;
-        marked.push(folder.into());
-        // Drain nothing if no target is left: its disk may have been removed since the move was requested.
-        let has_target = !data_dirs::in_use(folder)?.is_empty();
-        marked.retain(|path| has_target && data_dirs::is_draining(path));
-        let draining = marked.into_iter().map(|path| DrainingFolder { path, is_retired: false.into() }).collect();
-        Ok(Self { folder: folder.into(), shelves, draining, disk, _lock: Some(lock) })
+        let data_dirs = open_data_dirs(folder, |dir, _| unbuffered::Disk::new(dir))?;
+        let io = Arc::new(unbuffered::Disk::new(folder)?);
+        let draining = find_draining_folders(folder)?;
+        Ok(Self { folder: folder.into(), data_dirs, draining, io, _lock: Some(lock) })
     }
 
     /// Opens a folder read-only, without creating it or writing a probe. The lock is shared with other readers and
@@ -163,30 +169,50 @@ impl FolderDisk {
         // An existing file shows whether direct I/O works.
         let mut files = fs::read_dir(folder)?.filter_map(|entry| Some(entry.ok()?.path()));
         let sample = files.find(|path| path.is_file() && path.file_name().is_some_and(|name| name != LOCK));
-        let disk = unbuffered::Disk::to_read(sample.as_deref());
-        let shelves = open_data_dirs(folder, |_, sample| Ok(unbuffered::Disk::to_read(sample)))?;
-        Ok(Self { folder: folder.into(), shelves, draining: Vec::new(), disk: Arc::new(disk), _lock: lock })
+        let io = Arc::new(unbuffered::Disk::read_only(sample.as_deref()));
+        let data_dirs = open_data_dirs(folder, |_, sample| Ok(unbuffered::Disk::read_only(sample)))?;
+        Ok(Self { folder: folder.into(), data_dirs, draining: Vec::new(), io, _lock: lock })
     }
 
     /// Returns the data directories that may hold segments. The disks of retired ones may have been unplugged.
-    fn shelves(&self) -> impl Iterator<Item = &(PathBuf, Arc<unbuffered::Disk>)> {
-        let retired = || self.draining.iter().filter(|folder| folder.is_retired.load(Ordering::Relaxed));
-        self.shelves.iter().filter(move |(dir, _)| retired().all(|folder| folder.path != *dir))
+    fn active_data_dirs(&self) -> impl Iterator<Item = &DataDir> {
+        self.data_dirs
+            .iter()
+            .filter(|dir| !self.draining.iter().any(|folder| folder.is_retired() && folder.path == dir.path))
     }
 
     /// Returns the data directories that are not draining.
-    fn writable_data_dirs(&self) -> impl Iterator<Item = &(PathBuf, Arc<unbuffered::Disk>)> {
-        self.shelves.iter().filter(|(dir, _)| self.draining.iter().all(|folder| folder.path != *dir))
+    fn writable_data_dirs(&self) -> impl Iterator<Item = &DataDir> {
+        self.data_dirs.iter().filter(|dir| self.draining.iter().all(|folder| folder.path != dir.path))
     }
 
-    /// Finds a file. A name that does not exist yet resolves to the store's own folder.
+    /// Returns a file's path, and the means to access it. A name that does not exist yet resolves to the store's own
+    /// folder.
     fn find(&self, name: &str) -> io::Result<(PathBuf, &Arc<unbuffered::Disk>)> {
-        for (dir, disk) in self.shelves().filter(|_| data_dirs::belongs_in_data_dir(name)) {
-            if dir.join(name).try_exists()? {
-                return Ok((dir.join(name), disk));
+        if data_dirs::belongs_in_data_dir(name) {
+            for dir in self.active_data_dirs() {
+                let path = dir.path.join(name);
+                if path.try_exists()? {
+                    return Ok((path, &dir.io));
+                }
             }
         }
-        Ok((self.folder.join(name), &self.disk))
+        Ok((self.folder.join(name), &self.io))
+    }
+
+    fn path_of(&self, name: &str) -> io::Result<PathBuf> {
+        self.find(name).map(|(path, _)| path)
+    }
+
+    /// Stops using a draining folder whose segments have all moved.
+    fn retire(&self, folder: &DrainingFolder) -> io::Result<()> {
+        if folder.path != self.folder {
+            data_dirs::remove(&self.folder, &folder.path)?;
+        }
+        folder.is_retired.store(true, Ordering::Relaxed);
+        data_dirs::end_draining(&folder.path);
+        tracing::info!(folder = %folder.path.display(), "all shards have moved out of this folder");
+        Ok(())
     }
 }
 
@@ -194,12 +220,26 @@ impl FolderDisk {
 fn open_data_dirs(
     store: &Path,
     probe: fn(&Path, Option<&Path>) -> io::Result<unbuffered::Disk>,
-) -> io::Result<Vec<(PathBuf, Arc<unbuffered::Disk>)>> {
-    let open = |dir: PathBuf| {
-        let sample = data_dirs::file_names(&dir)?.first().map(|name| dir.join(name));
-        probe(&dir, sample.as_deref()).map(|disk| (dir, Arc::new(disk)))
-    };
-    data_dirs::listed(store)?.into_iter().map(open).collect()
+) -> io::Result<Vec<DataDir>> {
+    let mut dirs = Vec::new();
+    for path in data_dirs::listed(store)? {
+        let sample = data_dirs::file_names(&path)?.first().map(|name| path.join(name));
+        let io = Arc::new(probe(&path, sample.as_deref())?);
+        dirs.push(DataDir { path, io });
+    }
+    Ok(dirs)
+}
+
+/// Returns those of the store's folder and its data directories that are marked as draining.
+fn find_draining_folders(store: &Path) -> io::Result<Vec<DrainingFolder>> {
+    let mut folders = data_dirs::listed(store)?;
+    folders.push(store.into());
+    // Drain nothing if no target is left: its disk may have been removed since the move was requested.
+    if data_dirs::in_use(store)?.is_empty() {
+        return Ok(Vec::new());
+    }
+    folders.retain(|path| data_dirs::is_draining(path));
+    Ok(folders.into_iter().map(|path| DrainingFolder { path, is_retired: false.into() }).collect())
 }
 
 /// Takes the lock, waiting briefly in case its holder is exiting.
@@ -224,21 +264,21 @@ fn acquire_lock(folder: &Path, mut lock: impl FnMut() -> Result<(), TryLockError
 
 impl Disk for FolderDisk {
     fn create(&self, name: &str, len: u64) -> io::Result<Arc<dyn DiskFile>> {
-        let (mut path, mut disk) = self.find(name)?;
+        let (mut path, mut io) = self.find(name)?;
         // A new segment goes to the data directory with the most free space.
         if data_dirs::belongs_in_data_dir(name) && !path.exists() {
             let free = |dir: &Path| potluck_sys::os::disk_space(dir).map_or(0, |disk| disk.free);
-            if let Some((dir, its_disk)) = self.writable_data_dirs().max_by_key(|(dir, _)| free(dir)) {
-                path = dir.join(name);
-                disk = its_disk;
+            if let Some(dir) = self.writable_data_dirs().max_by_key(|dir| free(&dir.path)) {
+                path = dir.path.join(name);
+                io = &dir.io;
             }
         }
-        Ok(Arc::new(FolderFile { file: disk.create(&path, len)?, disk: disk.clone() }))
+        Ok(Arc::new(FolderFile { file: io.create(&path, len)?, io: io.clone() }))
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        let (path, disk) = self.find(name)?;
-        Ok(Arc::new(FolderFile { file: disk.open(&path)?, disk: disk.clone() }))
+        let (path, io) = self.find(name)?;
+        Ok(Arc::new(FolderFile { file: io.open(&path)?, io: io.clone() }))
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
@@ -250,8 +290,8 @@ impl Disk for FolderDisk {
                 name.filter(|name| ![LOCK, data_dirs::LIST_FILE, data_dirs::DRAINING_MARKER].contains(&name.as_str())),
             );
         }
-        for (dir, _) in self.shelves() {
-            names.extend(data_dirs::file_names(dir)?);
+        for dir in self.active_data_dirs() {
+            names.extend(data_dirs::file_names(&dir.path)?);
         }
         names.sort();
         if let Some([name, _]) = names.windows(2).find(|pair| pair[0] == pair[1]) {
@@ -262,45 +302,40 @@ impl Disk for FolderDisk {
         Ok(names)
     }
 
-    fn listing_changed(&self) -> Option<Vec<SystemTime>> {
-        let folders = self.shelves().map(|(dir, _)| dir).chain([&self.folder]);
+    fn folder_mtimes(&self) -> Option<Vec<SystemTime>> {
+        let folders = self.active_data_dirs().map(|dir| &dir.path).chain([&self.folder]);
         folders.map(|folder| fs::metadata(folder).ok()?.modified().ok()).collect()
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        let (from, _) = self.find(from)?;
+        let from = self.path_of(from)?;
         retry_while_locked(|| fs::rename(&from, from.with_file_name(to)))
     }
 
     fn cut(&self, name: &str, len: u64) -> io::Result<()> {
-        retry_while_locked(|| OpenOptions::new().write(true).open(self.find(name)?.0))?.set_len(len)
+        retry_while_locked(|| OpenOptions::new().write(true).open(self.path_of(name)?))?.set_len(len)
     }
 
     fn unlink(&self, name: &str) -> io::Result<()> {
-        retry_while_locked(|| fs::remove_file(self.find(name)?.0))
+        retry_while_locked(|| fs::remove_file(self.path_of(name)?))
     }
 
     fn sync_folder(&self) -> io::Result<()> {
-        self.shelves().try_for_each(|(dir, _)| durable::sync_folder(dir))?;
+        self.active_data_dirs().try_for_each(|dir| durable::sync_folder(&dir.path))?;
         durable::sync_folder(&self.folder)
     }
 
     fn space(&self) -> io::Result<StoreSpace> {
-        data_dirs::space(&self.folder, &Vec::from_iter(self.writable_data_dirs().map(|(dir, _)| dir.clone())))
+        data_dirs::space(&self.folder, &Vec::from_iter(self.writable_data_dirs().map(|dir| dir.path.clone())))
     }
 
     fn segments_to_move(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
-        for folder in self.draining.iter().filter(|folder| !folder.is_retired.load(Ordering::Relaxed)) {
+        for folder in self.draining.iter().filter(|folder| !folder.is_retired()) {
             let segments = data_dirs::segments_in(&folder.path)?;
             // An unplugged disk looks empty too, but lacks the marker file.
             if segments.is_empty() && data_dirs::is_draining(&folder.path) {
-                if folder.path != self.folder {
-                    data_dirs::remove(&self.folder, &folder.path)?;
-                }
-                folder.is_retired.store(true, Ordering::Relaxed);
-                data_dirs::end_draining(&folder.path);
-                tracing::info!(folder = %folder.path.display(), "all shards have moved out of this folder");
+                self.retire(folder)?;
             }
             names.extend(segments.into_iter().map(|(name, _)| name));
         }
@@ -312,21 +347,21 @@ impl Disk for FolderDisk {
     }
 
     fn pool(&self) -> &BufferPool {
-        self.disk.pool()
+        self.io.pool()
     }
 
     fn describe(&self) -> &'static str {
-        if self.disk.is_direct() { "past the page cache" } else { "through the page cache" }
+        if self.io.is_direct() { "past the page cache" } else { "through the page cache" }
     }
 }
 
 impl DiskFile for FolderFile {
     fn write_at(&self, offset: u64, parts: &[&[u8]]) -> io::Result<()> {
-        self.disk.write_at(&self.file, offset, parts)
+        self.io.write_at(&self.file, offset, parts)
     }
 
     fn read_at(&self, range: Range<u64>) -> io::Result<Bytes> {
-        self.disk.read(&self.file, range)
+        self.io.read(&self.file, range)
     }
 
     fn sync_data(&self) -> io::Result<()> {

@@ -1,5 +1,5 @@
 //! The *index*: a cache of each finished segment's list of records, kept in the embedded database sled to speed up the
-//! store's start. A *segment* is one file of the log. The older ones are cached in the checkpoint instead.
+//! store's start. A *segment* is one file of the log. The older ones are in another cache, the *checkpoint*, instead.
 //!
 //! The index may be missing, damaged, stale or of another store. An entry is used only if its *fingerprint* (record
 //! count, hash and length) matches the segment, and its *rows* (the encoded records) match their own hash. Otherwise
@@ -28,11 +28,11 @@ use crate::os::memory;
 const SLED_CACHE_BYTES: u64 = 1 << 20;
 
 /// The timeout and the polling interval of the wait for a closed sled's threads to release its folder.
-const CLOSING: Duration = Duration::from_secs(10);
-const CLOSING_LOOK: Duration = Duration::from_millis(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Bytes of rows in one of sled's values.
-const PIECE_BYTES: usize = 16 << 10;
+const PART_BYTES: usize = 16 << 10;
 
 /// The version of an entry's format.
 const VERSION: u16 = 2;
@@ -96,12 +96,12 @@ impl SegmentIndex {
             *db = open_sled(&self.folder).map_or(Db::Failed, Db::Open);
         }
         let Db::Open(sled) = &*db else { return None };
-        let failed = match catch_unwind(AssertUnwindSafe(|| work(sled))) {
+        let failure = match catch_unwind(AssertUnwindSafe(|| work(sled))) {
             Ok(Ok(done)) => return Some(done),
             Ok(Err(error)) => error.to_string(),
             Err(_) => "sled has panicked".into(),
         };
-        tracing::error!(error = failed, "the index failed: the next start rebuilds it");
+        tracing::error!(error = failure, "the index failed: the next start rebuilds it");
         *db = Db::Failed;
         lock(&self.covered).clear();
         if let Err(error) = set_aside(&self.folder) {
@@ -117,8 +117,8 @@ impl SegmentIndex {
             db.range(key(segment, 0)..key(segment + 1, 0)).map(|pair| pair.map(|(_, value)| value)).collect()
         });
         let parts: Vec<sled::IVec> = parts?;
-        let (head, rows) = parts.split_first()?;
-        let read = decode_head(head, self.store, segment, fingerprint).and_then(|hash| {
+        let (header, rows) = parts.split_first()?;
+        let read = decode_header(header, self.store, segment, fingerprint).and_then(|hash| {
             let bytes = Some(rows.concat()).filter(|bytes| Digest::of(bytes) == hash)?;
             Rows::new(bytes.into(), self.store, segment)
         });
@@ -133,14 +133,14 @@ impl SegmentIndex {
     /// Stores a segment's record list.
     pub(crate) fn put(&self, segment: u64, fingerprint: SegmentFingerprint, records: &[RecordHeader]) {
         let rows = encode_rows(records);
-        let head = encode_head(self.store, segment, fingerprint, Digest::of(&rows));
+        let header = encode_header(self.store, segment, fingerprint, Digest::of(&rows));
         let put = self.with(|db| {
             let mut batch = sled::Batch::default();
             for old in db.range(key(segment, 0)..key(segment + 1, 0)).keys() {
                 batch.remove(old?);
             }
-            batch.insert(&key(segment, 0), head);
-            for (number, part) in rows.chunks(PIECE_BYTES).enumerate() {
+            batch.insert(&key(segment, 0), header);
+            for (number, part) in rows.chunks(PART_BYTES).enumerate() {
                 batch.insert(&key(segment, number as u16 + 1), part);
             }
             db.apply_batch(batch)?;
@@ -165,8 +165,8 @@ impl SegmentIndex {
 
     /// Forgets all segments but these.
     pub(crate) fn retain(&self, segments: &BTreeSet<u64>) {
-        let known = self.with(|db| {
-            let mut known = BTreeSet::new();
+        let indexed_segments = self.with(|db| {
+            let mut indexed_segments = BTreeSet::new();
             // Skip from one segment's first key to the next segment's. Keys that are too short are removed.
             let mut at = 0;
             while let Some(next) = db.range(key(at, 0)..).keys().next() {
@@ -176,12 +176,12 @@ impl SegmentIndex {
                     db.remove(next)?;
                     continue;
                 };
-                known.insert(segment);
+                indexed_segments.insert(segment);
                 at = segment + 1;
             }
-            Ok(known)
+            Ok(indexed_segments)
         });
-        for segment in known.unwrap_or_default() {
+        for segment in indexed_segments.unwrap_or_default() {
             if !segments.contains(&segment) {
                 self.remove(segment);
             }
@@ -196,7 +196,7 @@ impl SegmentIndex {
 }
 
 fn open_sled(folder: &Path) -> Result<sled::Db, String> {
-    open_sled_after(folder, || std::thread::sleep(CLOSING_LOOK))
+    open_sled_after(folder, || std::thread::sleep(CLOSE_POLL_INTERVAL))
 }
 
 /// Opens sled once the previous instance has released the folder. Calls `pause` between polls.
@@ -220,7 +220,7 @@ fn wait_until_closed(folder: &Path, mut pause: impl FnMut()) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         file => file?,
     };
-    let deadline = Instant::now() + CLOSING;
+    let deadline = Instant::now() + CLOSE_TIMEOUT;
     loop {
         match locked.try_lock() {
             Err(TryLockError::WouldBlock) if Instant::now() < deadline => pause(),
@@ -265,7 +265,7 @@ fn key(segment: u64, part: u16) -> [u8; 10] {
 }
 
 /// Encodes part 0 of an entry. It ends with the 32-byte hash of the rows.
-fn encode_head(store: StoreId, segment: u64, fingerprint: SegmentFingerprint, rows: Digest) -> Vec<u8> {
+fn encode_header(store: StoreId, segment: u64, fingerprint: SegmentFingerprint, rows: Digest) -> Vec<u8> {
     let mut encoder = Encoder::new();
     encoder
         .u16(VERSION)
@@ -279,9 +279,9 @@ fn encode_head(store: StoreId, segment: u64, fingerprint: SegmentFingerprint, ro
 }
 
 /// Returns the hash of the rows, if the entry matches this segment.
-fn decode_head(bytes: &[u8], store: StoreId, segment: u64, fingerprint: SegmentFingerprint) -> Option<Digest> {
+fn decode_header(bytes: &[u8], store: StoreId, segment: u64, fingerprint: SegmentFingerprint) -> Option<Digest> {
     let rows = Digest(bytes.get(bytes.len().checked_sub(32)?..)?.try_into().ok()?);
-    (encode_head(store, segment, fingerprint, rows) == bytes).then_some(rows)
+    (encode_header(store, segment, fingerprint, rows) == bytes).then_some(rows)
 }
 
 #[cfg(test)]

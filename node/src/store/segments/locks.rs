@@ -6,11 +6,8 @@
 use std::collections::BTreeSet;
 use std::sync::{Condvar, Mutex, PoisonError};
 
-use super::format::RecordKind;
 use super::log::lock;
-
-/// A record's subject: kind, key and index. All records about a shard use `RecordKind::Shard`.
-pub(super) type LockKey = (RecordKind, [u8; 32], usize);
+use super::table::RecordKey;
 
 /// The number of mutexes that the keys are spread over.
 const BUCKETS: usize = 16;
@@ -27,37 +24,37 @@ struct Bucket {
 
 #[derive(Default)]
 struct LockedKeys {
-    held: BTreeSet<LockKey>,
-    waiting: usize,
+    held: BTreeSet<RecordKey>,
+    waiter_count: usize,
 }
 
 /// Holds the lock on one key until it is dropped.
 pub(super) struct KeyGuard<'a> {
     bucket: &'a Bucket,
-    key: LockKey,
+    key: RecordKey,
 }
 
 impl KeyLocks {
     /// Picks a bucket by the first byte of the id, which is random.
-    fn bucket(&self, key: &LockKey) -> &Bucket {
-        &self.0[usize::from(key.1[0]) % BUCKETS]
+    fn bucket(&self, key: &RecordKey) -> &Bucket {
+        &self.0[usize::from(key.id[0]) % BUCKETS]
     }
 
     /// Blocks until the key is free, and locks it.
-    pub(super) fn lock(&self, key: LockKey) -> KeyGuard<'_> {
+    pub(super) fn lock(&self, key: RecordKey) -> KeyGuard<'_> {
         let bucket = self.bucket(&key);
         let mut keys = lock(&bucket.keys);
         while !keys.held.insert(key) {
-            keys.waiting += 1;
+            keys.waiter_count += 1;
             keys = bucket.freed.wait(keys).unwrap_or_else(PoisonError::into_inner);
-            keys.waiting -= 1;
+            keys.waiter_count -= 1;
         }
         drop(keys);
         KeyGuard { bucket, key }
     }
 
     /// Locks the key if it is free.
-    pub(super) fn try_lock(&self, key: LockKey) -> Option<KeyGuard<'_>> {
+    pub(super) fn try_lock(&self, key: RecordKey) -> Option<KeyGuard<'_>> {
         let bucket = self.bucket(&key);
         // Build the guard only on success: dropping one would release another thread's lock.
         if lock(&bucket.keys).held.insert(key) { Some(KeyGuard { bucket, key }) } else { None }
@@ -69,7 +66,7 @@ impl Drop for KeyGuard<'_> {
         let mut keys = lock(&self.bucket.keys);
         keys.held.remove(&self.key);
         // Notifying costs a system call even without waiters, and usually there are none.
-        if keys.waiting > 0 {
+        if keys.waiter_count > 0 {
             self.bucket.freed.notify_all();
         }
     }

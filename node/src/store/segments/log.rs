@@ -3,11 +3,15 @@
 //! The log consists of numbered, preallocated files called *segments*. The *active* one is being written, and a full
 //! one is *sealed* with a footer that lists its records. The *table* is the in-memory map from keys to records.
 //!
-//! Records wait in batches, in a queue that is bounded in bytes. Callers copy short records into the batch themselves.
-//! The writer takes the first batch without delay, fills in the headers, writes and syncs once, updates the table and
-//! wakes the callers. The next batch fills during the sync, so a busier disk gets larger batches.
+//! Records wait in batches, in a queue that is bounded in bytes. The writer takes the first batch without delay, fills
+//! in the headers, writes and syncs once, updates the table and wakes the callers. The next batch fills during the
+//! sync, so a busier disk gets larger batches.
 //!
-//! A second thread (`background`) seals full segments and prepares the next one, so that puts wait for neither.
+//! On disk a batch has its *short* records, packed together, then padding up to a block boundary, and then its *long*
+//! records. Those are block-aligned, so that their payloads can be written without copying.
+//!
+//! `rotation` starts and seals segments. A second thread (`background`) usually does that work, so that puts need not
+//! wait.
 //!
 //! After a failed write or sync the state of the batch on disk is unknown. The segment is abandoned, the callers get
 //! the error, and the next batch starts a new segment. The failed call is never retried.
@@ -17,24 +21,23 @@
 mod background;
 mod batch;
 mod queue;
+mod rotation;
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-
-use potluck_proto::id::Digest;
 
 use self::background::BackgroundWork;
 pub(crate) use self::batch::PendingRecord;
 use self::batch::{Batch, BatchLimits, WrittenBatch};
 use self::queue::{Limits, Queue};
 use super::disk::{Disk, DiskFile};
-use super::format::{BLOCK, RECORD_LEN, RECORDS_LIMIT, RecordHeader, RecordKind, Seal, SegmentHeader, StoreId};
+use super::format::{BLOCK, NEW_GENERATION, RECORD_LEN, RecordHeader, StoreId};
 use super::table::LogTable;
 
 /// Queue and batch sizes. A batch takes a few milliseconds on a fast disk.
 const LIMITS: Limits =
-    Limits { waiting: 32 << 20, batch: BatchLimits { bytes: 8 << 20, gathered: 2 << 20, records: 4096 } };
+    Limits { max_queued_bytes: 32 << 20, batch: BatchLimits { bytes: 8 << 20, short_bytes: 2 << 20, records: 4096 } };
 
 /// The queue's synchronisation primitives. The interleaving tests in `schedules` substitute their own.
 mod sync {
@@ -46,10 +49,6 @@ mod sync {
 
 /// Returns the milliseconds since 1970.
 pub type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
-
-/// The next segment is created in advance (a *spare*) only if the disk has space for this many. The last space is for
-/// writes and compaction.
-const SPARE_SEGMENTS: u64 = 4;
 
 /// A temporary file that probes whether the disk accepts new files.
 const PROBE_FILE: &str = "trial";
@@ -86,7 +85,7 @@ pub enum AppendError {
 }
 
 impl AppendError {
-    fn of(error: &io::Error) -> Self {
+    fn from_io(error: &io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Self::Full,
             kind => Self::Disk(kind, error.to_string()),
@@ -110,7 +109,7 @@ struct ActiveSegment {
 }
 
 impl ActiveSegment {
-    fn count(&self) -> usize {
+    fn record_count(&self) -> usize {
         self.footer.len() / RECORD_LEN
     }
 }
@@ -124,7 +123,7 @@ struct Writer {
 /// The writer and its queue.
 pub(crate) struct Log {
     disk: Arc<dyn Disk>,
-    store: StoreId,
+    store_id: StoreId,
     table: Arc<Mutex<LogTable>>,
     segment_bytes: u64,
     clock: Clock,
@@ -132,16 +131,17 @@ pub(crate) struct Log {
     background: BackgroundWork,
     /// The number of segments that were abandoned after a failed write or sync.
     failures: AtomicU64,
-    /// The active segment, or 0.
-    active: AtomicU64,
+    /// The number of the active segment, or 0. Other threads read it without locking the writer.
+    active_number: AtomicU64,
     /// Preallocated bytes in it that are still unwritten.
     bytes_left: AtomicU64,
     /// Length in bytes of the shortest segment that could not be created; 0 once creation works again.
-    refused: AtomicU64,
+    shortest_failed_len: AtomicU64,
     /// Whether the last segment could not be created because too many files were open.
     is_out_of_files: AtomicBool,
 }
 
+/// Locks a mutex, even if a thread has panicked while holding it.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -151,7 +151,7 @@ impl Log {
     #[must_use]
     pub(crate) fn new(
         disk: Arc<dyn Disk>,
-        store: StoreId,
+        store_id: StoreId,
         table: Arc<Mutex<LogTable>>,
         next_segment: u64,
         segment_bytes: u64,
@@ -159,16 +159,16 @@ impl Log {
     ) -> Self {
         Self {
             disk,
-            store,
+            store_id,
             table,
             segment_bytes,
             clock,
             queue: Queue::new(Writer { active: None, next_segment }),
             background: BackgroundWork::default(),
             failures: AtomicU64::new(0),
-            active: AtomicU64::new(0),
+            active_number: AtomicU64::new(0),
             bytes_left: AtomicU64::new(0),
-            refused: AtomicU64::new(0),
+            shortest_failed_len: AtomicU64::new(0),
             is_out_of_files: AtomicBool::new(false),
         }
     }
@@ -176,7 +176,7 @@ impl Log {
     /// Returns the segment being written, if any. It must not be compacted.
     #[must_use]
     pub(crate) fn active(&self) -> Option<u64> {
-        Some(self.active.load(Ordering::Acquire)).filter(|segment| *segment != 0)
+        Some(self.active_number.load(Ordering::Acquire)).filter(|segment| *segment != 0)
     }
 
     /// Returns the preallocated bytes left in the active segment.
@@ -188,18 +188,19 @@ impl Log {
     /// Returns whether creating the last needed segment failed, for any reason but too many open files.
     #[must_use]
     pub(crate) fn cannot_create_segments(&self) -> bool {
-        self.refused.load(Ordering::Acquire) > 0
+        self.shortest_failed_len.load(Ordering::Acquire) > 0
     }
 
-    /// Returns whether creating it failed because of too many open files, which says nothing about the disk.
+    /// Returns whether creating the last needed segment failed because of too many open files, which says nothing about
+    /// the disk.
     pub(super) fn is_out_of_files(&self) -> bool {
         self.is_out_of_files.load(Ordering::Acquire)
     }
 
     /// Probes whether segments can be created again. Blocks on the disk.
     pub(crate) fn probe_disk(&self) {
-        let refused = self.refused.load(Ordering::Acquire);
-        if refused == 0 {
+        let failed_len = self.shortest_failed_len.load(Ordering::Acquire);
+        if failed_len == 0 {
             return;
         }
         // Recovery ignores this file.
@@ -207,13 +208,13 @@ impl Log {
             io::ErrorKind::NotFound => Ok(()),
             _ => Err(error),
         });
-        let result = result.and_then(|()| self.disk.create(PROBE_FILE, refused)).and_then(|file| {
+        let result = result.and_then(|()| self.disk.create(PROBE_FILE, failed_len)).and_then(|file| {
             file.write_at(0, &[&[0; BLOCK]])?;
             file.sync_data()
         });
         let _ = self.disk.unlink(PROBE_FILE);
         match result {
-            Ok(()) => self.note_creation_works(refused),
+            Ok(()) => self.note_creation_works(failed_len),
             Err(error) => tracing::debug!(%error, "still cannot create a segment"),
         }
     }
@@ -221,16 +222,16 @@ impl Log {
     /// Clears the failure to create a segment, if the one just created, of `allocated` bytes, is at least as long as
     /// the refused one.
     fn note_creation_works(&self, allocated: u64) {
-        let refused = self.refused.load(Ordering::Acquire);
-        if refused > 0 && allocated >= refused {
-            self.refused.store(0, Ordering::Release);
+        let failed_len = self.shortest_failed_len.load(Ordering::Acquire);
+        if failed_len > 0 && allocated >= failed_len {
+            self.shortest_failed_len.store(0, Ordering::Release);
             tracing::info!("segments can be created again");
         }
     }
 
     /// Publishes the active segment and its remaining space.
     fn publish_active(&self, active: Option<&ActiveSegment>) {
-        self.active.store(active.map_or(0, |active| active.segment), Ordering::Release);
+        self.active_number.store(active.map_or(0, |active| active.segment), Ordering::Release);
         self.bytes_left.store(active.map_or(0, |active| active.allocated - active.position), Ordering::Release);
     }
 
@@ -251,9 +252,9 @@ impl Log {
         }
         std::thread::scope(|scope| {
             let _closing = Closing(&self.background);
-            let other = std::thread::Builder::new().name("store segments".into());
+            let thread = std::thread::Builder::new().name("store segments".into());
             // Without that thread the writer seals and creates segments itself.
-            if let Err(error) = other.spawn_scoped(scope, || self.run_background_work()) {
+            if let Err(error) = thread.spawn_scoped(scope, || self.run_background_work()) {
                 tracing::warn!(%error, "no background thread: puts wait while segments are sealed and created");
                 self.background.close();
             }
@@ -290,46 +291,18 @@ impl Log {
     }
 
     /// Appends a record and returns its header. On return it is durable and in the table.
-    pub(crate) fn append(&self, job: PendingRecord<'_>) -> AppendResult {
+    pub(crate) fn append(&self, record: PendingRecord<'_>) -> AppendResult {
         let write = |writer: &mut Writer, batch: &mut Batch| self.write(writer, batch);
-        let ticket = self.queue.enqueue(job, self.disk.pool(), &write)?;
+        let ticket = self.queue.enqueue(record, self.disk.pool(), &write)?;
         self.queue.wait(&ticket, &write)
     }
 
     /// Appends several records, usually with one sync.
-    pub(crate) fn append_all(&self, jobs: Vec<PendingRecord<'_>>) -> Vec<AppendResult> {
+    pub(crate) fn append_all(&self, records: Vec<PendingRecord<'_>>) -> Vec<AppendResult> {
         let write = |writer: &mut Writer, batch: &mut Batch| self.write(writer, batch);
-        let tickets: Vec<_> = jobs.into_iter().map(|job| self.queue.enqueue(job, self.disk.pool(), &write)).collect();
+        let tickets: Vec<_> =
+            records.into_iter().map(|record| self.queue.enqueue(record, self.disk.pool(), &write)).collect();
         tickets.into_iter().map(|ticket| ticket.and_then(|ticket| self.queue.wait(&ticket, &write))).collect()
-    }
-
-    /// Ensures that the active segment has space for a batch of `bytes` and `records`. Seals it if it is full.
-    fn rotate_if_needed(&self, writer: &mut Writer, bytes: u64, records: usize) -> Result<(), AppendError> {
-        let fits = |active: &ActiveSegment| {
-            active.position + bytes <= active.allocated && active.count() + records < RECORDS_LIMIT
-        };
-        if let Some(full) = writer.active.take_if(|active| !fits(active)) {
-            self.publish_active(None);
-            if let Some(full) = self.background.seal(full) {
-                self.seal(full);
-            }
-        }
-        if writer.active.is_some() {
-            return Ok(());
-        }
-
-        let begun = self.begin_segment(writer, bytes);
-        self.is_out_of_files.store(begun.as_ref().is_err_and(crate::os::is_out_of_files), Ordering::Release);
-        writer.active = Some(begun.map_err(|error| {
-            tracing::error!(%error, "cannot create a new segment");
-            if !self.is_out_of_files() {
-                let needed = BLOCK as u64 + bytes;
-                let shortest = Some(self.refused.load(Ordering::Acquire)).filter(|refused| *refused > 0);
-                self.refused.store(shortest.map_or(needed, |refused| refused.min(needed)), Ordering::Release);
-            }
-            AppendError::of(&error)
-        })?);
-        Ok(())
     }
 
     /// Writes and syncs a batch, then updates the table.
@@ -340,27 +313,12 @@ impl Log {
         // It is put back only on success, so a panic also abandons the segment.
         let Some(mut active) = writer.active.take() else { return Err(AppendError::Closed) };
 
-        let time_ms = (self.clock)();
-        let mut at = active.position;
-        let written = batch.place(padding, |header, bytes| {
-            // The segment's number, and then the record's position in the segment.
-            header.sequence = (active.segment << 32) | active.count() as u64;
-            if header.generation == 0 {
-                header.generation = header.sequence;
-            }
-            header.store = self.store;
-            header.segment = active.segment;
-            header.offset = at;
-            header.time_ms = time_ms;
-            at += header.extent();
-            let encoded = header.encode();
-            bytes.copy_from_slice(&encoded);
-            active.footer.extend_from_slice(&encoded);
-        });
-        let done = active.file.write_at(active.position, &batch.parts(padding)).and_then(|()| active.file.sync_data());
+        let written = self.fill_headers(&mut active, batch, padding);
+        let synced =
+            active.file.write_at(active.position, &batch.parts(padding)).and_then(|()| active.file.sync_data());
 
         let mut table = lock(&self.table);
-        if let Err(error) = done {
+        if let Err(error) = synced {
             tracing::error!(%error, segment = active.segment, "a write failed: abandoning the segment and refusing the batch");
             self.failures.fetch_add(1, Ordering::Relaxed);
             table.record_failed_write(&written.headers);
@@ -371,7 +329,7 @@ impl Log {
                 tracing::warn!(%error, segment = active.segment, "cannot truncate the abandoned segment");
             }
             self.publish_active(None);
-            return Err(AppendError::of(&error));
+            return Err(AppendError::from_io(&error));
         }
         for header in batch.headers_to_apply(&written) {
             table.apply(header);
@@ -388,98 +346,28 @@ impl Log {
         Ok(written)
     }
 
-    /// Starts a segment with space for a batch of `bytes`. Its name and header are durable on return.
-    fn begin_segment(&self, writer: &mut Writer, bytes: u64) -> io::Result<ActiveSegment> {
-        let begun = match self.background.take_spare() {
-            Some(ready) if ready.position + bytes <= ready.allocated => ready,
-            short => {
-                if let Some(short) = short {
-                    self.remove_unused(&short);
-                }
-                let segment = writer.next_segment;
-                // The number is used up even if creation fails.
-                writer.next_segment += 1;
-                let min_len = BLOCK as u64 + bytes;
-                let mut allocated = self.segment_bytes.max(min_len);
-                loop {
-                    match self.create_segment(segment, allocated) {
-                        // Deletions must still work, so try shorter segments, down to one for this batch alone.
-                        Err(error) if allocated > min_len && AppendError::of(&error) == AppendError::Full => {
-                            allocated = (allocated / 2).next_multiple_of(BLOCK as u64).max(min_len);
-                        }
-                        made => break made?,
-                    }
-                }
+    /// Completes and encodes the headers of a batch that is about to be written to `active`, and adds them to its
+    /// footer.
+    fn fill_headers(&self, active: &mut ActiveSegment, batch: &mut Batch, padding: u64) -> WrittenBatch {
+        let time_ms = (self.clock)();
+        let mut offset = active.position;
+        batch.lay_out(padding, |header, bytes| {
+            // The segment's number, and then the record's position in the segment.
+            header.sequence = (active.segment << 32) | active.record_count() as u64;
+            // A new put or deletion is identified by its own sequence number. Copies and state changes keep that of the
+            // put.
+            if header.generation == NEW_GENERATION {
+                header.generation = header.sequence;
             }
-        };
-        self.note_creation_works(begun.allocated);
-        // Publish it before the table lists it, so that compaction never picks it.
-        self.publish_active(Some(&begun));
-        lock(&self.table).begin_segment(begun.segment);
-        Ok(begun)
-    }
-
-    fn has_space_for_spare(&self) -> bool {
-        self.disk.space().is_ok_and(|space| space.free >= SPARE_SEGMENTS * self.segment_bytes)
-    }
-
-    /// Creates an empty segment of `allocated` bytes. Its name and header are durable on return.
-    fn create_segment(&self, segment: u64, allocated: u64) -> io::Result<ActiveSegment> {
-        if segment >= SEGMENT_LIMIT {
-            return Err(io::Error::other("no numbers are left for new segments"));
-        }
-        let name = segment_name(segment);
-        let file = self.disk.create(&name, allocated)?;
-        let header = SegmentHeader { store: self.store, segment, created_ms: (self.clock)() };
-        let begun = file
-            .write_at(0, &[&header.encode()])
-            .and_then(|()| file.sync_data())
-            .and_then(|()| self.disk.sync_folder());
-        if let Err(error) = begun {
-            // It is empty, so recovery removes it if this fails.
-            let _ = self.disk.unlink(&name);
-            return Err(error);
-        }
-        Ok(ActiveSegment { file, segment, allocated, position: BLOCK as u64, footer: Vec::new() })
-    }
-
-    /// Writes the footer and seal. The records are already synced, so a failure only makes recovery scan them.
-    fn seal(&self, active: ActiveSegment) {
-        let payload = &active.footer;
-        let header = RecordHeader {
-            sequence: (active.segment << 32) | active.count() as u64,
-            store: self.store,
-            segment: active.segment,
-            offset: active.position,
-            time_ms: (self.clock)(),
-            payload_len: payload.len() as u32,
-            payload: Digest::of(payload),
-            ..RecordHeader::bare(RecordKind::Footer, [0; 32], 0)
-        };
-        let end = active.position + header.extent().next_multiple_of(BLOCK as u64);
-        let seal = Seal {
-            store: self.store,
-            segment: active.segment,
-            footer: active.position,
-            count: active.count() as u32,
-            headers: header.payload,
-            len: end + BLOCK as u64,
-        };
-
-        let mut bytes = vec![0; (seal.len - active.position) as usize];
-        let payload_at = header.payload_at() as usize;
-        let seal_at = (end - active.position) as usize;
-        bytes[..RECORD_LEN].copy_from_slice(&header.encode());
-        bytes[payload_at..payload_at + payload.len()].copy_from_slice(payload);
-        bytes[seal_at..].copy_from_slice(&seal.encode());
-        let sealed = active
-            .file
-            .write_at(active.position, &[&bytes])
-            .and_then(|()| active.file.set_len(seal.len))
-            .and_then(|()| active.file.sync_data());
-        if let Err(error) = sealed {
-            tracing::warn!(%error, segment = active.segment, "a segment could not be sealed: the next start reads it whole");
-        }
+            header.store = self.store_id;
+            header.segment = active.segment;
+            header.offset = offset;
+            header.time_ms = time_ms;
+            offset += header.extent();
+            let encoded = header.encode();
+            bytes.copy_from_slice(&encoded);
+            active.footer.extend_from_slice(&encoded);
+        })
     }
 }
 

@@ -1,8 +1,8 @@
-//! Reads shards from *segments*, the files of the store's log. It first reads a record's *front* (record header, stripe
-//! header, and the hash tree of its blocks), and then ranges of the payload.
+//! Reads and verifies records in *segments*, the files of the store's log. It only reports failures; `losses` records
+//! them.
 //!
-//! A *damaged* shard fails verification, and gets a deletion record. An *unreadable* one causes a disk error, and is
-//! retried later. Both count as missing here.
+//! A shard's record has a *front* (record header, stripe header, and the hash tree of its blocks) before its payload.
+//! Open files and recently read fronts are cached.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,17 +10,15 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use potluck_proto::coding::block_tree;
 use potluck_proto::coding::block_tree::BlockTree;
 use potluck_proto::stripe::SignedHeader;
 
-use super::SegmentStore;
 use super::disk::{Disk, DiskFile};
-use super::format::{FormatError, RecordHeader, RecordKind, decode_front};
+use super::format::{FormatError, RecordHeader, RecordKind, StoreId, decode_front};
 use super::log::{lock, segment_name};
 use super::table::{RecordLocation, ShardEntry};
 use crate::os;
-use crate::store::{ShardKey, ShardRead, StoreError, VaultTag, VerifyBy};
+use crate::store::{ShardKey, VaultTag};
 
 /// The most segment files that are kept open.
 const MAX_OPEN_FILES: u64 = 256;
@@ -41,19 +39,18 @@ pub(super) struct FileCache {
 }
 
 impl FileCache {
-    pub(super) fn new() -> Self {
+    fn new() -> Self {
         let limit = os::open_files_limit()
             .map_or(MAX_OPEN_FILES, |limit| (limit / OPEN_FILES_DIVISOR).clamp(1, MAX_OPEN_FILES));
         Self { open: Mutex::default(), limit: limit as usize }
     }
 
     /// Returns a segment's file, and opens it if necessary.
-    pub(super) fn get(&self, disk: &dyn Disk, segment: u64) -> io::Result<Arc<dyn DiskFile>> {
+    fn get(&self, disk: &dyn Disk, segment: u64) -> io::Result<Arc<dyn DiskFile>> {
         let mut files = lock(&self.open);
-        if let Some(place) = files.iter().position(|(number, _)| *number == segment) {
-            let found = files.remove(place);
-            let file = found.1.clone();
-            files.push(found);
+        if let Some(position) = files.iter().position(|(number, _)| *number == segment) {
+            let (_, file) = files.remove(position);
+            files.push((segment, file.clone()));
             return Ok(file);
         }
         let file = match disk.open(&segment_name(segment)) {
@@ -71,7 +68,7 @@ impl FileCache {
     }
 
     /// Caches the handle of a file that cannot be opened again, because it was deleted.
-    pub(super) fn keep(&self, segment: u64, file: Arc<dyn DiskFile>) {
+    pub(super) fn insert(&self, segment: u64, file: Arc<dyn DiskFile>) {
         self.forget(segment);
         lock(&self.open).push((segment, file));
     }
@@ -93,7 +90,7 @@ fn close_older_half<T>(files: &mut Vec<T>) {
 }
 
 /// Why a record could not be read.
-pub(super) enum ReadError {
+pub(in crate::store) enum ReadError {
     /// The bytes fail verification.
     Damaged(FormatError),
     /// The disk failed, or the record has an unknown version, which another version of the program can read.
@@ -111,35 +108,52 @@ impl From<FormatError> for ReadError {
 
 /// A cache of recently read fronts, because reads of a shard tend to be sequential.
 #[derive(Default)]
-pub(super) struct FrontCache(Mutex<BTreeMap<RecordLocation, Arc<Front>>>);
+struct FrontCache(Mutex<BTreeMap<RecordLocation, Arc<Front>>>);
 
 impl FrontCache {
-    pub(super) fn get(&self, place: RecordLocation) -> Option<Arc<Front>> {
-        lock(&self.0).get(&place).cloned()
+    fn get(&self, location: RecordLocation) -> Option<Arc<Front>> {
+        lock(&self.0).get(&location).cloned()
     }
 
-    pub(super) fn keep(&self, place: RecordLocation, front: &Arc<Front>) {
+    fn insert(&self, location: RecordLocation, front: &Arc<Front>) {
         let mut fronts = lock(&self.0);
         if fronts.len() >= MAX_CACHED_FRONTS {
             // This is rare, and the cache refills quickly.
             fronts.clear();
         }
-        fronts.insert(place, front.clone());
+        fronts.insert(location, front.clone());
     }
 }
 
 /// The verified part of a shard record before its payload.
 pub(super) struct Front {
     pub(super) header: RecordHeader,
-    pub(super) stripe: SignedHeader,
+    pub(super) stripe_header: SignedHeader,
     pub(super) tree: BlockTree,
 }
 
-impl SegmentStore {
+/// Reads the segments of one store.
+pub(super) struct SegmentReader {
+    disk: Arc<dyn Disk>,
+    store_id: StoreId,
+    pub(super) files: FileCache,
+    fronts: FrontCache,
+}
+
+impl SegmentReader {
+    pub(super) fn new(disk: Arc<dyn Disk>, store_id: StoreId) -> Self {
+        Self { disk, store_id, files: FileCache::new(), fronts: FrontCache::default() }
+    }
+
+    /// Returns a segment's file, from the cache if it is open already.
+    pub(super) fn open_segment(&self, segment: u64) -> io::Result<Arc<dyn DiskFile>> {
+        self.files.get(&*self.disk, segment)
+    }
+
     /// Reads exactly this range of a segment.
-    pub(super) fn read_file(&self, segment: u64, range: Range<u64>) -> Result<Bytes, ReadError> {
+    pub(super) fn read_exact(&self, segment: u64, range: Range<u64>) -> Result<Bytes, ReadError> {
         // A missing file does not prove damage: the whole disk may be unavailable.
-        let file = self.files.get(&*self.disk, segment).map_err(ReadError::Disk)?;
+        let file = self.open_segment(segment).map_err(ReadError::Disk)?;
         let len = range.end - range.start;
         let bytes = file.read_at(range).map_err(|error| {
             self.files.forget(segment);
@@ -148,51 +162,60 @@ impl SegmentStore {
         if bytes.len() as u64 == len { Ok(bytes) } else { Err(ReadError::Damaged(FormatError::Truncated)) }
     }
 
+    /// Reads a range of a segment, with zeros beyond the end of a truncated file.
+    pub(super) fn read_padded(&self, segment: u64, range: Range<u64>) -> io::Result<Bytes> {
+        let len = (range.end - range.start) as usize;
+        let bytes = self.open_segment(segment)?.read_at(range)?;
+        if bytes.len() == len {
+            return Ok(bytes);
+        }
+        let mut padded = Vec::from(bytes);
+        padded.resize(len, 0);
+        Ok(padded.into())
+    }
+
     /// Reads a shard's front and a range of its payload. Only the front is verified.
-    pub(super) fn read_entry(
+    pub(super) fn read_shard(
         &self,
         key: &ShardKey,
         entry: &ShardEntry,
         range: Range<u64>,
     ) -> Result<(Front, Bytes), ReadError> {
-        let expected = RecordHeader {
-            header_len: entry.header_len,
-            tree_len: entry.tree_len,
-            payload_len: entry.info.len,
-            ..RecordHeader::bare(RecordKind::Shard, key.stripe.0, key.index as u8)
-        };
-        let from = entry.location.offset;
-        let payload_at = expected.payload_at();
-        let payload = from + payload_at + range.start..from + payload_at + range.end;
-        // One read is enough if they are adjacent.
+        let RecordLocation { segment, offset } = entry.location;
+        let front_len = entry.payload_at();
+        let payload_start = offset + front_len;
+        let payload = payload_start + range.start..payload_start + range.end;
+        // One read is enough if the range directly follows the front.
         let (front, data) = if range.start == 0 {
-            let bytes = self.read_file(entry.location.segment, from..payload.end)?;
-            (bytes.slice(..payload_at as usize), bytes.slice(payload_at as usize..))
+            let bytes = self.read_exact(segment, offset..payload.end)?;
+            (bytes.slice(..front_len as usize), bytes.slice(front_len as usize..))
         } else {
-            let front = self.read_file(entry.location.segment, from..from + payload_at)?;
-            (front, self.read_file(entry.location.segment, payload)?)
+            let front = self.read_exact(segment, offset..payload_start)?;
+            (front, self.read_exact(segment, payload)?)
         };
-
-        let header = RecordHeader::decode(&front)?;
-        header.expect_at(self.id, entry.location.segment, from)?;
-        let same = (header.kind, header.key, usize::from(header.index)) == (RecordKind::Shard, key.stripe.0, key.index);
-        let lengths = (header.header_len, header.tree_len, header.payload_len)
-            == (entry.header_len, entry.tree_len, entry.info.len);
-        if !same || !lengths {
-            return Err(ReadError::Damaged(FormatError::Elsewhere));
-        }
-        match decode_front(&header, &front)? {
-            Some((stripe, tree)) => {
-                // The record may lack the vault tag. Its next copy will have it.
-                let header = RecordHeader { vault: VaultTag::from(&stripe.vault), ..header };
-                Ok((Front { header, stripe, tree }, data))
-            }
-            None => Err(ReadError::Damaged(FormatError::Elsewhere)),
-        }
+        Ok((self.verify_front(key, entry, &front)?, data))
     }
 
-    /// Like [`SegmentStore::read_entry`], but uses the cache of fronts.
-    pub(super) fn read_cached(
+    /// Decodes a front, and checks that it belongs to the shard that `key` and `entry` describe.
+    fn verify_front(&self, key: &ShardKey, entry: &ShardEntry, bytes: &[u8]) -> Result<Front, ReadError> {
+        let header = RecordHeader::decode(bytes)?;
+        header.expect_at(self.store_id, entry.location.segment, entry.location.offset)?;
+        let is_same_shard = header.kind == RecordKind::Shard && header.shard_key() == *key;
+        let has_same_lengths = (header.header_len, header.tree_len, header.payload_len)
+            == (entry.header_len, entry.tree_len, entry.info.len);
+        if !is_same_shard || !has_same_lengths {
+            return Err(ReadError::Damaged(FormatError::Elsewhere));
+        }
+        let Some((stripe_header, tree)) = decode_front(&header, bytes)? else {
+            return Err(ReadError::Damaged(FormatError::Elsewhere));
+        };
+        // An old record does not name its vault. Fill that in, so that the record's next copy does.
+        let header = RecordHeader { vault: VaultTag::from(&stripe_header.vault), ..header };
+        Ok(Front { header, stripe_header, tree })
+    }
+
+    /// Like `read_shard`, but uses the cache of fronts.
+    pub(super) fn read_shard_cached(
         &self,
         key: &ShardKey,
         entry: &ShardEntry,
@@ -203,107 +226,27 @@ impl SegmentStore {
                 return Ok((front, Bytes::new()));
             }
             let payload = entry.location.offset + front.header.payload_at();
-            let data = self.read_file(entry.location.segment, payload + range.start..payload + range.end)?;
+            let data = self.read_exact(entry.location.segment, payload + range.start..payload + range.end)?;
             return Ok((front, data));
         }
-        let (front, data) = self.read_entry(key, entry, range)?;
+        let (front, data) = self.read_shard(key, entry, range)?;
         let front = Arc::new(front);
-        self.fronts.keep(entry.location, &front);
+        self.fronts.insert(entry.location, &front);
         Ok((front, data))
     }
 
-    /// Looks up a shard and runs `work` on it, again if the shard has moved meanwhile. If `work` finds the shard
-    /// damaged or unreadable, it counts as missing from then on.
-    pub(super) fn with_shard<T>(
-        &self,
-        key: ShardKey,
-        work: impl Fn(&ShardEntry) -> Result<T, ReadError>,
-    ) -> Result<T, StoreError> {
-        for _ in 0..MAX_LOOKUPS {
-            let entry = self.entry(&key).ok_or(StoreError::NotFound)?;
-            let error = match work(&entry) {
-                Ok(done) => return Ok(done),
-                Err(error) => error,
-            };
-            // Compaction may have moved the shard and removed its segment meanwhile.
-            let same = self.entry(&key).is_some_and(|now| now.location == entry.location);
-            if !same {
-                continue;
-            }
-            return Err(match error {
-                ReadError::Damaged(why) => {
-                    tracing::warn!(stripe = %key.stripe, index = key.index, %why, "a damaged shard counts as missing until repair replaces it");
-                    self.mark_damaged(key, &entry);
-                    StoreError::Corrupt(describe(&why))
-                }
-                ReadError::Disk(error) if is_transient(&error) => StoreError::Io(error),
-                ReadError::Disk(error) => {
-                    tracing::error!(stripe = %key.stripe, index = key.index, %error, "a shard cannot be read: it counts as missing until it can");
-                    if lock(&self.table).set_unreadable(key, entry.location, true) {
-                        self.count_lost(key);
-                    }
-                    StoreError::Unreadable(error.to_string())
-                }
-            });
-        }
-        Err(StoreError::Unreadable("it moved each time it was looked for".into()))
-    }
-
-    /// Reads and verifies a whole shard. The caller holds its lock.
-    pub(super) fn read_whole_locked(&self, key: ShardKey) -> Result<(Front, Bytes), StoreError> {
-        let entry = self.entry(&key).ok_or(StoreError::NotFound)?;
-        match self.read_whole(&key, &entry) {
-            Ok(read) => Ok(read),
-            Err(ReadError::Disk(error)) => Err(StoreError::Unreadable(error.to_string())),
-            Err(ReadError::Damaged(why)) => {
-                self.mark_damaged_locked(key, &entry);
-                Err(StoreError::Corrupt(describe(&why)))
-            }
-        }
-    }
-
-    /// Reads and verifies a whole shard, but does not record a failure.
-    pub(super) fn read_whole(&self, key: &ShardKey, entry: &ShardEntry) -> Result<(Front, Bytes), ReadError> {
-        let (front, data) = self.read_entry(key, entry, 0..entry.info.len.into())?;
+    /// Reads and verifies a whole shard.
+    pub(super) fn read_verified_shard(&self, key: &ShardKey, entry: &ShardEntry) -> Result<(Front, Bytes), ReadError> {
+        let (front, data) = self.read_shard(key, entry, 0..entry.info.len.into())?;
         match front.tree.check_range(0, &data) {
             Ok(()) => Ok((front, data)),
             Err(_) => Err(ReadError::Damaged(FormatError::Checksum("payload"))),
         }
     }
-
-    /// Reads a range, widened to whole blocks; an empty range is the whole shard. Without `use_cache`, the front is
-    /// read and verified again.
-    pub(super) fn read_range(
-        &self,
-        key: ShardKey,
-        range: Range<u64>,
-        check: VerifyBy,
-        use_cache: bool,
-    ) -> Result<ShardRead, StoreError> {
-        let len = u64::from(self.entry(&key).ok_or(StoreError::NotFound)?.info.len);
-        if range.end > len || range.start > range.end {
-            return Err(StoreError::Range);
-        }
-        let range = if range.is_empty() { 0..len } else { range };
-        let widened = block_tree::widen_to_blocks(range.start, range.end - range.start, len);
-        self.with_shard(key, |entry| {
-            let (front, data) = if use_cache {
-                self.read_cached(&key, entry, widened.clone())?
-            } else {
-                let (front, data) = self.read_entry(&key, entry, widened.clone())?;
-                (Arc::new(front), data)
-            };
-            if check == VerifyBy::Store && front.tree.check_range(widened.start, &data).is_err() {
-                return Err(ReadError::Damaged(FormatError::Checksum("payload")));
-            }
-            let header = front.stripe.bytes().clone();
-            Ok(ShardRead { header, tree: front.tree.clone(), offset: widened.start, data })
-        })
-    }
 }
 
 /// Returns the reason for `StoreError::Corrupt`.
-pub(super) fn describe(why: &FormatError) -> &'static str {
+pub(super) fn corruption_reason(why: &FormatError) -> &'static str {
     match why {
         FormatError::Checksum(what) | FormatError::Field(what) | FormatError::Magic(what) => what,
         FormatError::Version(_) => "version",

@@ -1,14 +1,20 @@
 //! Rebuilds the in-memory *table* of current records at startup, by replaying every *segment* (file) of the log. It
 //! keeps intact records and reports gaps.
 //!
-//! A finished segment is *sealed*: it ends with a *footer* that lists its records, and a *seal* block that points to
-//! the footer. The *checkpoint* and the *index* cache those lists. A segment's list comes from the checkpoint, from a
-//! valid index entry, or failing both from its footer. An unsealed segment is scanned and fully verified, because a
-//! crash may have torn its last write. No existing segment is appended to.
+//! A finished segment is *sealed*: it ends with a footer that lists its records. Two caches spare reading those
+//! footers. The *checkpoint* has the lists of older segments, which then are not even opened. The *index* has the
+//! others, and each of its lists is checked against the segment first. An unsealed segment is scanned and fully
+//! verified, because a crash may have torn its last write. No existing segment is appended to.
 //!
-//! If records are lost, recovery errs on the safe side. One of them may have taken a shard out of the trash, so shards
-//! that were trashed before count as live. One may also be a deleted shard that becomes readable again, so all deletion
-//! records (*tombstones*) are kept.
+//! If part of the log is lost, recovery errs on the side of keeping data that is wanted:
+//!
+//! - A lost record may have taken a shard out of the trash. So all shards that were trashed before it count as live.
+//! - A lost record may be a deleted shard, and may become readable again. So all deletion records (*tombstones*) are
+//!   kept.
+
+mod scan;
+mod segment;
+mod store_id;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -16,17 +22,19 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 
-use bytes::Bytes;
-
+pub(super) use self::scan::ReadAheadBuffer;
+use self::segment::read_and_truncate;
+pub use self::segment::read_segment;
+pub(super) use self::segment::{read_fingerprint, read_footer};
+use self::store_id::recover_store_id;
+pub(super) use self::store_id::{id_from_segments, read_id_file};
 use super::checkpoint::{Checkpoint, CheckpointLoader};
+use super::disk::Disk;
 use super::disk::data_dirs::DROPPED_MARKER;
-use super::disk::{self, Disk, DiskFile};
-use super::format::{
-    BLOCK, FormatError, RECORD_LEN, Record, RecordHeader, RecordKind, Seal, SegmentHeader, StoreId, decode_footer,
-};
+use super::format::{FormatError, RecordHeader, StoreId};
 use super::index::SegmentIndex;
 use super::log::{segment_name, segment_number};
-use super::rows::{Rows, SegmentFingerprint};
+use super::rows::Rows;
 use super::table::LogTable;
 
 /// The file that holds the store's id, in the form of a segment header with the number 0.
@@ -34,9 +42,6 @@ pub const STORE_NAME: &str = "store";
 
 /// Segments between two progress messages, while their footers have to be read.
 const PROGRESS_SEGMENTS: u64 = 64;
-
-/// Read size in bytes when scanning a segment.
-const READ_AHEAD: u64 = 1 << 20;
 
 /// A region of a segment that should hold records but has no readable ones.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -67,7 +72,7 @@ pub struct SegmentContents {
     /// The byte offset of the trailing zeros in an unsealed segment.
     pub end: u64,
     /// The list from the checkpoint or the index, if it is used instead of `records`.
-    indexed: Option<Rows>,
+    cached_records: Option<Rows>,
 }
 
 impl SegmentContents {
@@ -172,357 +177,6 @@ impl RecoveryReport {
     }
 }
 
-/// Reads a file through a read-ahead buffer.
-pub(super) struct ReadAheadBuffer<'a> {
-    file: &'a dyn DiskFile,
-    start: u64,
-    bytes: Bytes,
-    /// Read-ahead is off below this offset: a bad sector lies before it, and each failed read takes seconds.
-    no_read_ahead_below: u64,
-}
-
-impl<'a> ReadAheadBuffer<'a> {
-    pub(super) fn new(file: &'a dyn DiskFile) -> Self {
-        Self { file, start: 0, bytes: Bytes::new(), no_read_ahead_below: 0 }
-    }
-
-    /// Returns `len` bytes at offset `at`, or fewer at the end of the file.
-    pub(super) fn get(&mut self, at: u64, len: u64) -> io::Result<&[u8]> {
-        let have = self.start..self.start + self.bytes.len() as u64;
-        if at < have.start || at + len > have.end {
-            let read_len = if at < self.no_read_ahead_below { len } else { len.max(READ_AHEAD) };
-            let mut read = self.file.read_at(at..at + read_len);
-            if read.is_err() && read_len > len {
-                // The requested bytes alone may still be readable.
-                self.no_read_ahead_below = at + read_len;
-                read = self.file.read_at(at..at + len);
-            }
-            self.bytes = read?;
-            self.start = at;
-        }
-        let from = (at - self.start) as usize;
-        let end = (from + len as usize).min(self.bytes.len());
-        Ok(&self.bytes[from..end])
-    }
-}
-
-/// Reads a segment, by its footer if it has one.
-pub fn read_segment(file: &dyn DiskFile, store: StoreId, segment: u64) -> Result<SegmentContents, UnusableSegment> {
-    read_with(file, store, segment, None)
-}
-
-/// Returns a finished segment's fingerprint (length, record count and hash), which its cached list must match.
-pub(crate) fn read_fingerprint(file: &dyn DiskFile, store: StoreId, segment: u64) -> io::Result<SegmentFingerprint> {
-    let len = file.len()?;
-    Ok(seal(file, store, segment, len)
-        .map_or(SegmentFingerprint::unsealed(len), |seal| SegmentFingerprint::sealed(&seal)))
-}
-
-/// Returns the fingerprint and the records of a segment that is sealed and has an intact footer.
-pub(super) fn footer(
-    file: &dyn DiskFile,
-    store: StoreId,
-    segment: u64,
-) -> Option<(SegmentFingerprint, Vec<RecordHeader>)> {
-    let len = file.len().ok()?;
-    let seal = seal(file, store, segment, len)?;
-    Some((SegmentFingerprint::sealed(&seal), sealed(file, &seal, len)?))
-}
-
-/// Reads a segment's record list from the index, from its footer, or by scanning, whichever works first.
-fn read_with(
-    file: &dyn DiskFile,
-    store: StoreId,
-    segment: u64,
-    index: Option<&SegmentIndex>,
-) -> Result<SegmentContents, UnusableSegment> {
-    let len = file.len()?;
-    let seal = seal(file, store, segment, len);
-    match file.read_at(0..BLOCK as u64).map(|first| SegmentHeader::decode(&first)) {
-        Ok(Ok(header)) if header.store != store => return Err(UnusableSegment::Foreign),
-        // The file has the wrong name or the wrong contents.
-        Ok(Ok(header)) if header.segment != segment => return Err(UnusableSegment::Foreign),
-        Ok(Err(error @ FormatError::Version(_))) => return Err(UnusableSegment::Newer(error)),
-        // If the next block is unreadable too, give up on the file.
-        Err(error) if seal.is_none() && file.read_at(BLOCK as u64..2 * BLOCK as u64).is_err() => {
-            return Err(error.into());
-        }
-        // The header only repeats the file name, so the records can be read without it.
-        _ => {}
-    }
-
-    let mark = seal.as_ref().map_or(SegmentFingerprint::unsealed(len), SegmentFingerprint::sealed);
-    if let Some(rows) = index.and_then(|index| index.get(segment, mark)) {
-        return Ok(SegmentContents {
-            sealed: seal.is_some(),
-            end: len,
-            indexed: Some(rows),
-            ..SegmentContents::default()
-        });
-    }
-    if let Some(records) = seal.and_then(|seal| sealed(file, &seal, len)) {
-        return Ok(SegmentContents { records, sealed: true, ..SegmentContents::default() });
-    }
-    let contents = scan(file, store, segment, len);
-    if contents.records.is_empty() && contents.gaps.is_empty() {
-        return Err(UnusableSegment::Empty);
-    }
-    Ok(contents)
-}
-
-/// Reads the segment's seal, if it is valid.
-fn seal(file: &dyn DiskFile, store: StoreId, segment: u64, len: u64) -> Option<Seal> {
-    let last = file.read_at(len.checked_sub(BLOCK as u64)?..len).ok()?;
-    Seal::decode(&last).ok().filter(|seal| (seal.store, seal.segment, seal.len) == (store, segment, len))
-}
-
-/// Reads the records that the footer lists, if it is valid.
-fn sealed(file: &dyn DiskFile, seal: &Seal, len: u64) -> Option<Vec<RecordHeader>> {
-    let bytes = file.read_at(seal.footer..len).ok()?;
-    let footer = Record::decode(&bytes, seal.store, seal.segment, seal.footer).ok()?;
-    if footer.header.kind != RecordKind::Footer {
-        return None;
-    }
-    decode_footer(footer.payload, seal).ok()
-}
-
-/// Reads a segment record by record.
-fn scan(file: &dyn DiskFile, store: StoreId, segment: u64, len: u64) -> SegmentContents {
-    let mut contents = SegmentContents::default();
-    let mut window = ReadAheadBuffer::new(file);
-    let block = BLOCK as u64;
-    let mut at = block;
-    // Where the current gap began, and its first error.
-    let mut skipped: Option<(u64, String)> = None;
-    // Zeros are a gap only if something follows them.
-    let mut zeros_from: Option<u64> = None;
-    // The next expected sequence number. Its upper 32 bits are the segment's number.
-    let mut next = segment << 32;
-    while at < len {
-        let read = read_record(&mut window, store, segment, at, len);
-        // The arms that do not continue give the length of the bad record (0 if unknown) and what is wrong with it.
-        let (extent, why) = match read {
-            Ok(ScanItem::Record(header)) if header.sequence >= next => {
-                let lost = header.sequence > next;
-                if let Some(from) = zeros_from.take().filter(|_| lost) {
-                    skipped.get_or_insert_with(|| (from, "a write that did not reach the disk".into()));
-                }
-                if let Some((offset, why)) = skipped.take() {
-                    contents.gaps.push(LogGap { segment, offset, len: at - offset, why });
-                } else if lost {
-                    contents.gaps.push(LogGap { segment, offset: at, len: 0, why: "records are missing".into() });
-                }
-                next = header.sequence + 1;
-                at += header.extent();
-                if header.kind == RecordKind::Footer {
-                    at = at.next_multiple_of(block);
-                } else {
-                    contents.records.push(header);
-                }
-                continue;
-            }
-            Ok(ScanItem::Record(header)) => (header.extent(), "a record from another time".to_string()),
-            Ok(ScanItem::Seal) => {
-                at += block;
-                continue;
-            }
-            Ok(ScanItem::Zeros) => {
-                zeros_from.get_or_insert(at);
-                at += block;
-                continue;
-            }
-            Ok(ScanItem::DamagedShard(header, error)) => {
-                contents.damaged_shards.push(header);
-                (header.extent(), error.to_string())
-            }
-            Ok(ScanItem::UnreadableShard(header, error)) => {
-                contents.damaged_shards.push(header);
-                contents.unreadable = true;
-                (header.extent(), format!("the disk does not give it: {error}"))
-            }
-            Ok(ScanItem::Damaged(extent, error)) => {
-                contents.unreadable |= matches!(error, FormatError::Version(_));
-                (extent, error.to_string())
-            }
-            Err(error) => {
-                contents.unreadable = true;
-                (0, format!("the disk does not give it: {error}"))
-            }
-        };
-        let from = zeros_from.take().unwrap_or(at);
-        skipped.get_or_insert((from, why));
-        // If this record's length is unknown, resume at the next block.
-        at = if extent > 0 { at + extent } else { (at + 1).next_multiple_of(block) };
-    }
-    contents.end = zeros_from.unwrap_or(len);
-    if let Some((offset, why)) = skipped {
-        contents.gaps.push(LogGap { segment, offset, len: zeros_from.unwrap_or(at).max(offset) - offset, why });
-    }
-    contents
-}
-
-/// What a scan finds at one offset.
-enum ScanItem {
-    Record(RecordHeader),
-    Seal,
-    Zeros,
-    /// The record's length (0 if unknown) and the error.
-    Damaged(u64, FormatError),
-    DamagedShard(RecordHeader, FormatError),
-    UnreadableShard(RecordHeader, io::Error),
-}
-
-/// Reads and verifies whatever is at offset `at` of a segment of `len` bytes.
-fn read_record(
-    window: &mut ReadAheadBuffer<'_>,
-    store: StoreId,
-    segment: u64,
-    at: u64,
-    len: u64,
-) -> io::Result<ScanItem> {
-    let block = BLOCK as u64;
-    let to_block = (at + 1).next_multiple_of(block) - at;
-    let front = window.get(at, to_block.max(RECORD_LEN as u64).min(len - at))?;
-    let header = match RecordHeader::decode(front) {
-        Ok(header) => header,
-        Err(error) => {
-            let whole_block = at.is_multiple_of(block) && front.len() == BLOCK;
-            return Ok(match Seal::decode(front) {
-                Ok(seal) if (seal.store, seal.segment) == (store, segment) => ScanItem::Seal,
-                _ if whole_block && front == [0; BLOCK] => ScanItem::Zeros,
-                _ => ScanItem::Damaged(0, error),
-            });
-        }
-    };
-    if let Err(error) = header.expect_at(store, segment, at) {
-        return Ok(ScanItem::Damaged(0, error));
-    }
-    let extent = header.extent();
-    if at + extent > len {
-        return Ok(ScanItem::Damaged(0, FormatError::Truncated));
-    }
-    let is_shard = header.kind == RecordKind::Shard;
-    match window.get(at, extent).map(|bytes| Record::decode(bytes, store, segment, at)) {
-        Ok(Ok(record)) => Ok(ScanItem::Record(record.header)),
-        Ok(Err(error)) if is_shard => Ok(ScanItem::DamagedShard(header, error)),
-        Ok(Err(error)) => Ok(ScanItem::Damaged(extent, error)),
-        Err(error) if is_shard => Ok(ScanItem::UnreadableShard(header, error)),
-        Err(error) => Err(error),
-    }
-}
-
-/// Reads the store's id from its own file.
-pub(super) fn read_id_file(disk: &dyn Disk) -> io::Result<Result<StoreId, FormatError>> {
-    let block = disk.open(STORE_NAME)?.read_at(0..BLOCK as u64)?;
-    Ok(SegmentHeader::decode(&block).map(|header| header.store))
-}
-
-/// Takes the store id from the first segment that has one, in its header or in an early record.
-pub(super) fn id_from_segments(disk: &dyn Disk, numbers: &[u64]) -> Option<StoreId> {
-    numbers.iter().find_map(|segment| {
-        let front = disk.open(&segment_name(*segment)).and_then(|file| file.read_at(0..READ_AHEAD)).ok()?;
-        let records = || front.chunks(BLOCK).find_map(|block| RecordHeader::decode(block).ok());
-        SegmentHeader::decode(&front).map(|header| header.store).ok().or_else(|| records().map(|record| record.store))
-    })
-}
-
-/// Returns the store's id from its file or, if that is lost, from the segments with these `numbers`. Uses `fresh` if
-/// there are none. Rewrites a lost file.
-fn store_id(disk: &dyn Disk, numbers: &[u64], fresh: StoreId) -> io::Result<StoreId> {
-    let mut damaged = false;
-    match read_id_file(disk) {
-        Ok(Ok(store)) => return Ok(store),
-        Ok(Err(error @ FormatError::Version(_))) => return Err(io::Error::other(error)),
-        Ok(Err(_)) => damaged = true,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) if numbers.is_empty() => return Err(error),
-        Err(_) => damaged = true,
-    }
-
-    let named = id_from_segments(disk, numbers);
-    if damaged || !numbers.is_empty() {
-        tracing::warn!("the file that names the store is lost or damaged: taking the id from the segments");
-    }
-    if named.is_none() {
-        // A crash may leave a segment of zeros. Anything else may hold records, which a new id would orphan.
-        for segment in numbers {
-            let file = disk.open(&segment_name(*segment))?;
-            if !file.read_at(0..2 * BLOCK as u64)?.iter().all(|byte| *byte == 0) {
-                return Err(io::Error::other("segments exist, but none has a readable store id"));
-            }
-        }
-    }
-
-    let store = named.unwrap_or(fresh);
-    disk::replace(disk, STORE_NAME, &SegmentHeader { store, segment: 0, created_ms: 0 }.encode())?;
-    Ok(store)
-}
-
-/// Reads segments in order and passes each to `take`. With an `index` folder, a separate thread reads one ahead. That
-/// overlaps reading with replaying, and keeps the index's allocations from fragmenting the table's memory.
-fn read_all(
-    disk: &dyn Disk,
-    store: StoreId,
-    numbers: &[u64],
-    loader: &mut CheckpointLoader<'_>,
-    index: Option<&Path>,
-    mut take: impl FnMut(u64, Result<SegmentContents, UnusableSegment>),
-) -> io::Result<Option<SegmentIndex>> {
-    let contents_of =
-        |loader: &mut CheckpointLoader<'_>, segment, index: Option<&SegmentIndex>| match loader.take(segment) {
-            Some(rows) => Ok(SegmentContents { sealed: true, indexed: Some(rows), ..SegmentContents::default() }),
-            None => read_one(disk, store, segment, index),
-        };
-    let Some(folder) = index else {
-        for segment in numbers {
-            take(*segment, contents_of(loader, *segment, None));
-        }
-        return Ok(None);
-    };
-    std::thread::scope(|scope| {
-        let (sender, read) = mpsc::sync_channel(1);
-        let reader = move || {
-            let index = SegmentIndex::open(folder, store);
-            for segment in numbers {
-                if sender.send((*segment, contents_of(loader, *segment, Some(&index)))).is_err() {
-                    break;
-                }
-            }
-            index.retain(
-                &numbers.iter().copied().filter(|segment| !loader.checkpoint.listed.contains(segment)).collect(),
-            );
-            index.close_until_needed();
-            index
-        };
-        let reader = std::thread::Builder::new().name("store reader".into()).spawn_scoped(scope, reader)?;
-        for (segment, contents) in read {
-            take(segment, contents);
-        }
-        reader.join().map(Some).map_err(|_| io::Error::other("the thread that reads the log has panicked"))
-    })
-}
-
-/// Reads a segment. An unsealed one is truncated after its records and synced.
-fn read_one(
-    disk: &dyn Disk,
-    store: StoreId,
-    segment: u64,
-    index: Option<&SegmentIndex>,
-) -> Result<SegmentContents, UnusableSegment> {
-    let name = segment_name(segment);
-    let file = disk.open(&name)?;
-    let contents = read_with(&*file, store, segment, index)?;
-    if !contents.sealed && contents.indexed.is_none() {
-        if contents.end < file.len()? {
-            // Free the unused preallocation.
-            disk.cut(&name, contents.end)?;
-        }
-        // The records may be only in the page cache. They must be durable before they are served.
-        file.sync_data()?;
-    }
-    Ok(contents)
-}
-
 /// The state of a store after recovery.
 pub struct RecoveredLog {
     /// Its id.
@@ -537,39 +191,41 @@ pub struct RecoveredLog {
     pub(crate) index: Option<SegmentIndex>,
 }
 
-/// Returns the placeholder segment numbers that stand for *dropped* disks, which the operator has given up with their
-/// segments. Such a disk may have held a newer version of any record, so one that was just dropped gets the number
-/// after `last`. Its marker file is renamed to record that number.
-fn dropped_disk_segments(disk: &dyn Disk, names: &[String], last: Option<&u64>) -> io::Result<BTreeSet<u64>> {
-    let mut all: BTreeSet<u64> =
+/// Returns the numbers that stand for *dropped* disks, which the operator has given up with their segments.
+///
+/// Recovery treats such a disk as one lost segment with this number. The disk may have held a newer version of any
+/// record, so one that was just dropped gets the number after `last_segment`. Its marker file is renamed to record that
+/// number for later starts.
+fn number_dropped_disks(disk: &dyn Disk, names: &[String], last_segment: Option<&u64>) -> io::Result<BTreeSet<u64>> {
+    let mut numbers: BTreeSet<u64> =
         names.iter().filter_map(|name| segment_number(name.strip_suffix(DROPPED_MARKER)?)).collect();
     if names.iter().any(|name| name == DROPPED_MARKER) {
-        let next = last.max(all.last()).map_or(1, |last| last + 1);
+        let next = last_segment.max(numbers.last()).map_or(1, |last| last + 1);
         disk.rename(DROPPED_MARKER, &(segment_name(next) + DROPPED_MARKER))?;
         disk.sync_folder()?;
-        all.insert(next);
+        numbers.insert(next);
     }
-    Ok(all)
+    Ok(numbers)
 }
 
-/// Replays all segments into the empty `table`, using the index in the folder `index` if given. A new store gets the id
-/// `fresh`. Fails if the disk cannot be listed or written; a damaged segment is not an error.
+/// Replays all segments into the empty `table`, using the index if `index_folder` is given. A new store gets the id
+/// `new_store_id`. Fails if the disk cannot be listed or written; a damaged segment is not an error.
 pub fn open(
     disk: &Arc<dyn Disk>,
-    fresh: StoreId,
-    index: Option<&Path>,
+    new_store_id: StoreId,
+    index_folder: Option<&Path>,
     table: LogTable,
     progress: &ReplayProgress,
 ) -> io::Result<RecoveredLog> {
-    open_with_checkpoint(disk, fresh, index, table, progress).map(|(opened, _)| opened)
+    open_with_checkpoint(disk, new_store_id, index_folder, table, progress).map(|(recovered, _)| recovered)
 }
 
 /// Like `open`, but also returns the state of the checkpoint.
 pub(super) fn open_with_checkpoint(
     disk: &Arc<dyn Disk>,
-    fresh: StoreId,
-    index: Option<&Path>,
-    mut table: LogTable,
+    new_store_id: StoreId,
+    index_folder: Option<&Path>,
+    table: LogTable,
     progress: &ReplayProgress,
 ) -> io::Result<(RecoveredLog, Checkpoint)> {
     // Make the listing durable, or a crash could bring back an unlinked file.
@@ -577,91 +233,176 @@ pub(super) fn open_with_checkpoint(
     let names = disk.list()?;
     let mut numbers: Vec<u64> = names.iter().filter_map(|name| segment_number(name)).collect();
     numbers.sort_unstable();
-    let store = store_id(&**disk, &numbers, fresh)?;
-    let mut found = RecoveryReport {
-        lacking: dropped_disk_segments(&**disk, &names, numbers.last())?,
-        ..RecoveryReport::default()
-    };
-    let next_segment = numbers.last().max(found.lacking.last()).map_or(1, |last| last + 1);
-    let count = numbers.len();
+    let store = recover_store_id(&**disk, &numbers, new_store_id)?;
+    let dropped_disks = number_dropped_disks(&**disk, &names, numbers.last())?;
+    let next_segment = numbers.last().max(dropped_disks.last()).map_or(1, |last| last + 1);
 
     let mut loader = CheckpointLoader::new(&**disk, store, &names, next_segment)?;
-    progress.begin(count as u64);
-    let mut empty = Vec::new();
-    let mut shortage = None;
-    let index = read_all(&**disk, store, &numbers, &mut loader, index, |segment, read| {
-        let number = progress.step();
-        let is_slow = !read.as_ref().is_ok_and(|contents| contents.indexed.is_some());
-        if is_slow && number > 0 && number.is_multiple_of(PROGRESS_SEGMENTS) {
-            tracing::info!(segments = number, of = count, indexed = found.indexed, "reading the log");
+    progress.begin(numbers.len() as u64);
+    let mut replay = Replay {
+        table,
+        report: RecoveryReport { lacking: dropped_disks, ..RecoveryReport::default() },
+        progress,
+        segment_count: numbers.len(),
+        empty_segments: Vec::new(),
+        out_of_files_error: None,
+    };
+    let index = read_in_order(&**disk, store, &numbers, &mut loader, index_folder, |segment, read| {
+        replay.add_segment(segment, read)
+    })?;
+    replay.finish(&**disk)?;
+    Ok((RecoveredLog { store, table: replay.table, next_segment, found: replay.report, index }, loader.checkpoint))
+}
+
+/// Reads the segments with these `numbers` in order, passes each to `on_segment`, and returns the opened index.
+///
+/// With an `index_folder`, a separate thread reads one segment ahead. That overlaps reading with replaying, and keeps
+/// the index's allocations from fragmenting the table's memory.
+fn read_in_order(
+    disk: &dyn Disk,
+    store: StoreId,
+    numbers: &[u64],
+    loader: &mut CheckpointLoader<'_>,
+    index_folder: Option<&Path>,
+    mut on_segment: impl FnMut(u64, Result<SegmentContents, UnusableSegment>),
+) -> io::Result<Option<SegmentIndex>> {
+    let contents_of = |loader: &mut CheckpointLoader<'_>, segment, index: Option<&SegmentIndex>| match loader
+        .take(segment)
+    {
+        Some(rows) => Ok(SegmentContents { sealed: true, cached_records: Some(rows), ..SegmentContents::default() }),
+        None => read_and_truncate(disk, store, segment, index),
+    };
+    let Some(folder) = index_folder else {
+        for segment in numbers {
+            on_segment(*segment, contents_of(loader, *segment, None));
+        }
+        return Ok(None);
+    };
+    std::thread::scope(|scope| {
+        let (sender, receiver) = mpsc::sync_channel(1);
+        let reader = move || {
+            let index = SegmentIndex::open(folder, store);
+            for segment in numbers {
+                if sender.send((*segment, contents_of(loader, *segment, Some(&index)))).is_err() {
+                    break;
+                }
+            }
+            // The index keeps only the existing segments that the checkpoint lacks.
+            index.retain(
+                &numbers.iter().copied().filter(|segment| !loader.checkpoint.listed.contains(segment)).collect(),
+            );
+            index.close_until_needed();
+            index
+        };
+        let reader = std::thread::Builder::new().name("store reader".into()).spawn_scoped(scope, reader)?;
+        for (segment, contents) in receiver {
+            on_segment(segment, contents);
+        }
+        reader.join().map(Some).map_err(|_| io::Error::other("the thread that reads the log has panicked"))
+    })
+}
+
+/// The state of replaying the segments in order.
+struct Replay<'a> {
+    table: LogTable,
+    report: RecoveryReport,
+    progress: &'a ReplayProgress,
+    segment_count: usize,
+    /// The file names of segments that never got a record. They are removed at the end.
+    empty_segments: Vec<String>,
+    /// Set if a segment could not be opened because too many files were open.
+    out_of_files_error: Option<io::Error>,
+}
+
+impl Replay<'_> {
+    /// Replays the next segment, or notes why it could not be read.
+    fn add_segment(&mut self, segment: u64, read: Result<SegmentContents, UnusableSegment>) {
+        let done_count = self.progress.step();
+        let was_cached = read.as_ref().is_ok_and(|contents| contents.cached_records.is_some());
+        if !was_cached && done_count > 0 && done_count.is_multiple_of(PROGRESS_SEGMENTS) {
+            tracing::info!(
+                segments = done_count,
+                of = self.segment_count,
+                indexed = self.report.indexed,
+                "reading the log"
+            );
         }
         let name = segment_name(segment);
-        let contents = match read {
-            Ok(contents) => contents,
-            Err(UnusableSegment::Empty) => {
-                empty.push(name);
-                return;
+        match read {
+            Ok(contents) => {
+                self.apply_records(segment, &contents);
+                self.add_findings(segment, contents);
             }
+            Err(UnusableSegment::Empty) => self.empty_segments.push(name),
             Err(UnusableSegment::Disk(error)) if crate::os::is_out_of_files(&error) => {
-                shortage = Some(error);
-                return;
+                self.out_of_files_error = Some(error)
             }
             Err(why) => {
                 tracing::error!(name, %why, "a segment cannot be used: it stays as it is, its shards count as missing");
-                table.mark_unread(segment);
-                found.lacking.insert(segment);
-                found.unusable.push((name, why.to_string()));
-                return;
+                self.table.tombstones.add_unread_segment(segment);
+                self.report.lacking.insert(segment);
+                self.report.unusable.push((name, why.to_string()));
             }
-        };
-        replay(segment, contents, &mut table, &mut found);
-    })?;
-    // A lack of file descriptors says nothing about the segments, whose shards must not count as lost.
-    if let Some(error) = shortage {
-        return Err(error);
-    }
-    for name in &empty {
-        disk.unlink(name)?;
-    }
-    if !empty.is_empty() {
-        disk.sync_folder()?;
-    }
-    if let Some(segment) = found.lacking.last() {
-        table.revive_trash_up_to(*segment);
-    }
-    table.drop_unneeded_tombstones();
-    Ok((RecoveredLog { store, table, next_segment, found, index }, loader.checkpoint))
-}
-
-/// Applies a segment's records to the table in order, and adds its findings to `found`.
-fn replay(segment: u64, contents: SegmentContents, table: &mut LogTable, found: &mut RecoveryReport) {
-    table.begin_segment(segment);
-    let mut damaged = contents.damaged_shards.iter().peekable();
-    let indexed = contents.indexed.iter().flat_map(Rows::headers);
-    for header in contents.records.iter().copied().chain(indexed) {
-        while let Some(earlier) = damaged.next_if(|damaged| damaged.offset < header.offset) {
-            table.apply_unverified(earlier);
         }
-        table.apply(&header);
-        found.records += 1;
-    }
-    for header in damaged {
-        table.apply_unverified(header);
     }
 
-    if !contents.gaps.is_empty() {
-        table.mark_damaged_segment(segment, contents.unreadable);
+    /// Applies a segment's intact records and its damaged shards to the table, in the order of their offsets.
+    fn apply_records(&mut self, segment: u64, contents: &SegmentContents) {
+        let Self { table, report, .. } = self;
+        table.sizes.begin_segment(segment);
+        let mut damaged = contents.damaged_shards.iter().peekable();
+        let cached_records = contents.cached_records.iter().flat_map(Rows::headers);
+        for header in contents.records.iter().copied().chain(cached_records) {
+            while let Some(earlier) = damaged.next_if(|damaged| damaged.offset < header.offset) {
+                table.apply_unverified(earlier);
+            }
+            table.apply(&header);
+            report.records += 1;
+        }
+        for header in damaged {
+            table.apply_unverified(header);
+        }
     }
-    if contents.may_lack_records() {
-        found.lacking.insert(segment);
+
+    /// Notes a segment's gaps in the table, and adds the segment to the report.
+    fn add_findings(&mut self, segment: u64, contents: SegmentContents) {
+        let Self { table, report, .. } = self;
+        if !contents.gaps.is_empty() {
+            table.tombstones.add_unread_segment(segment);
+            if contents.unreadable {
+                table.exclude_from_compaction(segment);
+            }
+        }
+        if contents.may_lack_records() {
+            report.lacking.insert(segment);
+        }
+        for gap in &contents.gaps {
+            tracing::warn!(segment, offset = gap.offset, bytes = gap.len, why = gap.why, "a gap in the log");
+        }
+        report.segments += 1;
+        report.sealed += u64::from(contents.sealed);
+        report.indexed += u64::from(contents.cached_records.is_some());
+        report.gaps.extend(contents.gaps);
     }
-    for gap in &contents.gaps {
-        tracing::warn!(segment, offset = gap.offset, bytes = gap.len, why = gap.why, "a gap in the log");
+
+    /// Removes the empty segments, and applies the rules for lost records.
+    fn finish(&mut self, disk: &dyn Disk) -> io::Result<()> {
+        // A lack of file descriptors says nothing about the segments, whose shards must not count as lost.
+        if let Some(error) = self.out_of_files_error.take() {
+            return Err(error);
+        }
+        for name in &self.empty_segments {
+            disk.unlink(name)?;
+        }
+        if !self.empty_segments.is_empty() {
+            disk.sync_folder()?;
+        }
+        if let Some(segment) = self.report.lacking.last() {
+            self.table.revive_trash_up_to(*segment);
+        }
+        self.table.drop_unneeded_tombstones();
+        Ok(())
     }
-    found.segments += 1;
-    found.sealed += u64::from(contents.sealed);
-    found.indexed += u64::from(contents.indexed.is_some());
-    found.gaps.extend(contents.gaps);
 }
 
 #[cfg(test)]

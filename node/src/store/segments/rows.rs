@@ -58,7 +58,7 @@ pub(super) fn encode_rows(records: &[RecordHeader]) -> Vec<u8> {
     encoder.into_bytes()
 }
 
-/// A segment's rows, verified against their hash.
+/// A segment's rows, all of which can be decoded. The index and the checkpoint have verified their hash.
 pub(crate) struct Rows {
     bytes: Bytes,
     store: StoreId,
@@ -107,6 +107,7 @@ fn decode_row(
 ) -> Result<RecordHeader, DecodeError> {
     let kind =
         RecordKind::from_byte(decoder.u8("kind")?).ok_or(DecodeError::Invalid { field: "kind", why: "unknown" })?;
+    // The field "count" is the record's position in its segment, the lower half of its sequence number.
     let sequence = segment << 32 | u64::from(decoder.u32("count")?);
     let payload_len = decoder.u32("payload length")?;
     let bare = RecordHeader {

@@ -11,11 +11,13 @@ use std::ops::Bound;
 use potluck_proto::id::StripeId;
 
 use super::compaction::CompactError;
+use super::compaction::copying::RecordCopier;
 use super::format::{Record, RecordHeader, RecordKind};
 use super::log::lock;
 use super::reading::ReadError;
-use super::{SegmentStore, recovery};
-use crate::store::{ShardKey, StoreError};
+use super::table::{RecordKey, RecordLocation};
+use super::{SegmentStore, readable_entry, recovery};
+use crate::store::StoreError;
 
 /// The position of a pass. The next record to read is at or after it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,110 +49,135 @@ pub(super) struct ScrubListing {
     records: Vec<RecordHeader>,
 }
 
-impl SegmentStore {
+/// Verifies a store's log.
+pub(crate) struct Scrubber<'a> {
+    store: &'a SegmentStore,
+}
+
+impl<'a> Scrubber<'a> {
+    pub(crate) fn new(store: &'a SegmentStore) -> Self {
+        Self { store }
+    }
+
     /// Verifies about `max_bytes` of live records, starting at `from`. In the segment that is being written it checks
     /// only shards. An error means that a result could not be recorded; the step can be retried.
-    pub(crate) fn scrub(&self, from: ScrubCursor, max_bytes: u64) -> Result<ScrubResult, StoreError> {
+    pub(crate) fn step(&self, from: ScrubCursor, max_bytes: u64) -> Result<ScrubResult, StoreError> {
         let mut result = ScrubResult::default();
         let segment = {
-            let table = lock(&self.table);
+            let table = lock(&self.store.table);
             let mut segments = table.segments().range((Bound::Included(from.segment), Bound::Unbounded));
             segments.next().map(|(segment, _)| *segment)
         };
         let Some(segment) = segment else {
-            *lock(&self.scrubbing) = None;
+            *lock(&self.store.scrub_listing) = None;
             return Ok(result);
         };
 
         let offset = if segment == from.segment { from.offset } else { 0 };
-        let records = self.listing(segment, offset);
+        let records = self.records_from(segment, offset);
         let mut next = ScrubCursor { segment: segment + 1, offset: 0 };
         for header in &records {
             if result.bytes >= max_bytes {
                 next = ScrubCursor { segment, offset: header.offset };
                 break;
             }
-            self.scrub_record(header, &mut result)?;
+            if header.kind == RecordKind::Shard {
+                self.scrub_shard(header, &mut result)?;
+            } else {
+                self.scrub_other_record(header, &mut result)?;
+            }
         }
         result.next = Some(next);
         Ok(result)
     }
 
-    /// Returns a segment's records from `offset` on. Includes shards that the table has but the segment no longer
-    /// lists.
-    fn listing(&self, segment: u64, offset: u64) -> Vec<RecordHeader> {
-        let mut listing = lock(&self.scrubbing);
+    /// Returns a segment's records from `offset` on. The list is cached for the following steps.
+    fn records_from(&self, segment: u64, offset: u64) -> Vec<RecordHeader> {
+        let mut listing = lock(&self.store.scrub_listing);
         if listing.as_ref().is_none_or(|listing| listing.segment != segment) {
-            // The active segment is still growing, so its shards come from the table.
-            let finished = self.log.active() != Some(segment);
-            let file = self.files.get(&*self.disk, segment).ok().filter(|_| finished);
-            let contents = file.and_then(|file| recovery::read_segment(&*file, self.id, segment).ok());
-            let sealed = contents.as_ref().is_some_and(|contents| contents.sealed);
-            let mut records = contents.map(|contents| contents.records).unwrap_or_default();
-            // Without a footer, a scan may have missed damaged shards. Add the shards that the table has there.
-            if !sealed {
-                let table = lock(&self.table);
-                let names = table.keys_in(segment).into_iter().filter(|(kind, ..)| *kind == RecordKind::Shard);
-                let keys = names.map(|(_, key, index)| ShardKey { stripe: StripeId(key), index });
-                let here = keys.filter_map(|key| {
-                    let entry = table.entry(&key).filter(|entry| entry.location.segment == segment)?;
-                    let mut header = RecordHeader::bare(RecordKind::Shard, key.stripe.0, key.index as u8);
-                    header.segment = segment;
-                    header.offset = entry.location.offset;
-                    Some(header)
-                });
-                let mut from_table: Vec<RecordHeader> = here.collect();
-                from_table.retain(|from_table| !records.iter().any(|header| header.offset == from_table.offset));
-                records.extend(from_table);
-                records.sort_by_key(|header| header.offset);
-            }
-            *listing = Some(ScrubListing { segment, records });
+            *listing = Some(ScrubListing { segment, records: self.list_records(segment) });
         }
         let records = listing.as_ref().map(|listing| listing.records.as_slice()).unwrap_or_default();
         records[records.partition_point(|header| header.offset < offset)..].to_vec()
     }
 
-    /// Verifies one record if it is live, and adds the outcome to `result`.
-    fn scrub_record(&self, header: &RecordHeader, result: &mut ScrubResult) -> Result<(), StoreError> {
-        let key = ShardKey { stripe: StripeId(header.key), index: header.index.into() };
-        if header.kind == RecordKind::Shard {
-            let entry = lock(&self.table).entry(&key);
-            let place =
-                entry.filter(|entry| !entry.unreadable).map(|entry| (entry.location.segment, entry.location.offset));
-            if place != Some((header.segment, header.offset)) {
-                return Ok(());
+    /// Lists a segment's records in order. Includes shards that the table has there but the segment no longer lists.
+    fn list_records(&self, segment: u64) -> Vec<RecordHeader> {
+        // The active segment is still growing, so its shards come from the table.
+        let is_finished = self.store.log.active() != Some(segment);
+        let contents = match self.store.reader.open_segment(segment) {
+            Ok(file) if is_finished => recovery::read_segment(&*file, self.store.id, segment).unwrap_or_default(),
+            _ => recovery::SegmentContents::default(),
+        };
+        let mut records = contents.records;
+        // Without the footer that lists a sealed segment's records, a scan may have missed damaged shards.
+        if !contents.sealed {
+            let mut unlisted = self.shards_from_table(segment);
+            unlisted.retain(|shard| !records.iter().any(|header| header.offset == shard.offset));
+            records.extend(unlisted);
+            records.sort_by_key(|header| header.offset);
+        }
+        records
+    }
+
+    /// Returns a header, with only the key and the location, for each shard that the table has in the segment.
+    fn shards_from_table(&self, segment: u64) -> Vec<RecordHeader> {
+        let table = lock(&self.store.table);
+        let mut headers = Vec::new();
+        for key in table.keys_in(segment).iter().filter(|key| key.is_shard()).map(RecordKey::shard_key) {
+            if let Some(entry) = table.entry(&key)
+                && entry.location.segment == segment
+            {
+                let offset = entry.location.offset;
+                headers.push(RecordHeader { segment, offset, ..RecordHeader::about_shard(RecordKind::Shard, key) });
             }
-            match self.verify(key) {
-                Ok(bytes) => result.bytes += bytes,
-                Err(error) if error.is_shard_lost() => _ = result.lost.insert(key.stripe),
-                Err(StoreError::NotFound) => {}
-                Err(error) => return Err(error),
-            }
+        }
+        headers
+    }
+
+    /// Verifies a shard if this record is its current one, and adds the outcome to `result`.
+    fn scrub_shard(&self, header: &RecordHeader, result: &mut ScrubResult) -> Result<(), StoreError> {
+        let key = header.shard_key();
+        if readable_entry(self.store, &key).is_none_or(|entry| entry.location != RecordLocation::of(header)) {
             return Ok(());
         }
+        match self.store.verify(key) {
+            Ok(bytes) => result.bytes += bytes,
+            Err(error) if error.is_shard_lost() => _ = result.lost.insert(key.stripe),
+            Err(StoreError::NotFound) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
 
-        if !lock(&self.table).is_current(header) {
+    /// Verifies any other record if it is live, and adds the outcome to `result`.
+    fn scrub_other_record(&self, header: &RecordHeader, result: &mut ScrubResult) -> Result<(), StoreError> {
+        if !lock(&self.store.table).is_current(header) {
             return Ok(());
         }
         result.bytes += header.extent();
-        let sound = self.read_file(header.segment, header.offset..header.offset + header.extent()).and_then(|bytes| {
-            let record = Record::decode(&bytes, self.id, header.segment, header.offset);
-            record.map(|_| ()).map_err(ReadError::from)
-        });
-        match sound {
-            Ok(()) => {}
-            Err(_) if header.kind.is_fact() => _ = result.facts.insert((header.kind, header.key)),
-            Err(_) => {
-                tracing::warn!(segment = header.segment, offset = header.offset, "rewriting a damaged record");
-                let name = (RecordKind::Shard, header.key, usize::from(header.index));
-                match self.rewrite_key(header.segment, name) {
-                    Ok(()) => result.rewritten += 1,
-                    // The shard itself is unreadable too. Carry on with the rest of the disk.
-                    Err(CompactError::Unreadable(..)) => _ = result.lost.insert(key.stripe),
-                    Err(error) => return Err(StoreError::Io(std::io::Error::other(error))),
-                }
-            }
+        if self.verify_record(header).is_ok() {
+            return Ok(());
         }
+        if header.kind.is_fact() {
+            result.facts.insert((header.kind, header.key));
+            return Ok(());
+        }
+        tracing::warn!(segment = header.segment, offset = header.offset, "rewriting a damaged record");
+        // The record changes a shard's state or deletes the shard, so it is copied under the shard's key.
+        let key = header.shard_key();
+        match RecordCopier::new(self.store, header.segment).copy_key(RecordKey::shard(key)) {
+            Ok(()) => result.rewritten += 1,
+            // The shard itself is unreadable too. Carry on with the rest of the disk.
+            Err(CompactError::Unreadable(..)) => _ = result.lost.insert(key.stripe),
+            Err(error) => return Err(StoreError::Io(std::io::Error::other(error))),
+        }
+        Ok(())
+    }
+
+    fn verify_record(&self, header: &RecordHeader) -> Result<(), ReadError> {
+        let bytes = self.store.reader.read_exact(header.segment, header.offset..header.offset + header.extent())?;
+        Record::decode(&bytes, self.store.id, header.segment, header.offset)?;
         Ok(())
     }
 }

@@ -5,17 +5,25 @@ mod model;
 mod open_files;
 mod state_machine;
 
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
 use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::coding::block_tree::chaining_values;
+use potluck_proto::id::{Digest, StripeId};
 use potluck_proto::key::SecretKey;
-use potluck_proto::stripe::{Scheme, StripeHeader, shard_len};
+use potluck_proto::stripe::{Scheme, SignedHeader, StripeHeader, shard_len};
 use potluck_sys::buffers::BufferPool;
 
+use super::checkpointing::Checkpointer;
 use super::disk::FolderDisk;
 use super::disk::faults::{Faults, FaultyDisk};
-use super::format::{BLOCK, RECORD_LEN};
-use super::log::segment_name;
+use super::format::{BLOCK, RECORD_LEN, RecordHeader, RecordKind, TrashTime};
+use super::log::{PendingRecord, segment_name};
+use super::losses::quarantine::Quarantine;
 use super::*;
+use crate::store::{ShardInfo, ShardState, VaultTag, VerifyBy};
 
 /// A 2+1 stripe without real parity, which the store never checks. The first shard is block-aligned in memory, like a
 /// received one.
@@ -201,15 +209,15 @@ fn an_unreadable_shard_is_kept_and_reinstated() {
     assert!(matches!(store.verify(key), Err(StoreError::Unreadable(_))));
     assert!(matches!(store.verify(key), Err(StoreError::NotFound)));
     assert_eq!((store.usage().live, store.usage().damaged), (0, usage.live));
-    assert_eq!(store.retry_unreadable(), []);
+    assert_eq!(Quarantine::new(&store).retry_unreadable(), []);
     disk.set_faults(Faults::default());
-    assert_eq!(store.retry_unreadable(), [key]);
+    assert_eq!(Quarantine::new(&store).retry_unreadable(), [key]);
     assert_eq!((store.verify(key).unwrap(), store.usage()), (stripe.1[2].len() as u64, usage));
     // A new put replaces an unreadable shard.
     disk.set_faults(Faults { read: 1.0, ..Faults::default() });
     assert!(store.verify(key).is_err());
     assert!(put(&store, &stripe, 2).unwrap());
-    assert_eq!((store.usage(), store.retry_unreadable()), (usage, Vec::new()));
+    assert_eq!((store.usage(), Quarantine::new(&store).retry_unreadable()), (usage, Vec::new()));
 }
 
 #[test]
@@ -599,7 +607,7 @@ fn an_old_trash_record_keeps_its_expiry() {
     let store = open(&disk);
     let key = key(&stripe, 0);
     put(&store, &stripe, 0).unwrap();
-    let entry = store.entry(&key).unwrap();
+    let entry = readable_entry(&store, &key).unwrap();
     let header = RecordHeader {
         generation: entry.generation,
         trashed: Some(TrashTime::Until(700)),
@@ -644,21 +652,21 @@ fn reclaimable_trash_counts_as_free_space() {
     let stripes: Vec<Stripe> = (0..90).map(|salt| stripe(salt, 300_000)).collect();
     let held = stripes.iter().take_while(|stripe| put(&store, stripe, 0).is_ok()).count();
     assert!(held > 30 && held < stripes.len() && store.is_full(), "{held}");
-    let lacking = store.trash_to_free();
+    let lacking = store.space.trash_to_free();
     assert!(lacking > 0);
     let keys = stripes[..held].iter().map(|stripe| key(stripe, 0));
     keys.clone().for_each(|key| store.trash(key, 5).unwrap());
     assert!(store.is_full(), "all of it has its time");
-    store.set_reclaimable_trash(store.usage().trash);
+    store.space.set_reclaimable_trash(store.usage().trash);
     assert!(!store.is_full());
     // Delete only enough to reach the target headroom.
     let mut freed = 0;
-    for key in keys.take_while(|_| store.trash_to_free() > 0) {
-        freed += store.with_table(|table| table.in_trash(&key)).unwrap().1;
+    for key in keys.take_while(|_| store.space.trash_to_free() > 0) {
+        freed += store.with_table(|table| table.in_trash(&key)).unwrap().record_bytes;
         assert!(store.delete(key, 5).unwrap());
     }
     assert!((lacking / 2..2 * lacking + (1 << 20)).contains(&freed), "{freed} for {lacking}");
-    store.set_reclaimable_trash(0);
+    store.space.set_reclaimable_trash(0);
     assert!(!store.is_full(), "compaction frees it");
     while store.compact().unwrap().is_some() {}
     assert!(put(&store, &stripes[held], 0).unwrap());
@@ -723,7 +731,7 @@ fn a_loss_gives_the_store_another_lineage_and_a_torn_end_does_not() {
     let store = open(&disk);
     let before = store.lineage();
     (0..3).for_each(|index| assert!(put(&store, &stripe, index).unwrap()));
-    let at = |index: usize| store.entry(&key(&stripe, index)).unwrap().location.offset;
+    let at = |index: usize| readable_entry(&store, &key(&stripe, index)).unwrap().location.offset;
     let first = at(0);
     let last = at(2);
     // Without a footer.

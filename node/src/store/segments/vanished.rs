@@ -6,44 +6,62 @@
 //!
 //! If the whole folder is gone, its disk may only be unmounted. Then nothing is copied or forgotten, and all shards
 //! count as unreadable. This module never unlinks anything.
+//!
+//! After a loss the store's *lineage* is renewed. That is an id whose change makes peers ask again which shards this
+//! node holds.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::time::SystemTime;
 
-use potluck_proto::id::StripeId;
-
-use super::SegmentStore;
-use super::compaction::CompactError;
+use super::compaction::copying::RecordCopier;
+use super::compaction::{CompactError, Compactor};
 use super::format::RecordKind;
-use super::locks::LockKey;
 use super::log::{lock, segment_name, segment_number};
+use super::losses::quarantine::Quarantine;
 use super::recovery::STORE_NAME;
+use super::table::RecordKey;
+use super::{SegmentStore, readable_entry};
 use crate::store::ShardKey;
 
 /// How many stripes or records are processed together.
 const BATCH_SIZE: usize = 1024;
 
-/// While the folder's modification time is unchanged, each listing is followed by one skipped check for every so many
-/// segments.
-const SEGMENTS_A_SKIP: usize = 1000;
+/// While the folders' modification times are unchanged, a store lists them less often the larger it is. With 30,000
+/// segments, it skips 30 checks after each listing.
+const SEGMENTS_PER_SKIPPED_CHECK: usize = 1000;
 
 /// Lets a large store skip most checks for vanished segments. Listing 30,000 files takes 30 ms.
 #[derive(Debug, Default)]
 pub(crate) struct FolderWatch {
     /// The folders' modification times at the last check, or `None` to force a listing.
-    changed: Option<Vec<SystemTime>>,
+    mtimes: Option<Vec<SystemTime>>,
     /// The number of checks that were skipped in a row.
-    skipped: usize,
+    skipped_checks: usize,
 }
 
 impl FolderWatch {
     /// Returns whether a listing is due. Some file systems miss changes in a folder's time, so the skips are limited.
-    fn is_due(&mut self, segments: usize, changed: Option<Vec<SystemTime>>) -> bool {
-        let is_same = changed.is_some() && self.changed == changed;
-        self.changed = changed;
-        self.skipped = if is_same && self.skipped < segments / SEGMENTS_A_SKIP { self.skipped + 1 } else { 0 };
-        self.skipped == 0
+    fn is_due(&mut self, segment_count: usize, mtimes: Option<Vec<SystemTime>>) -> bool {
+        let is_unchanged = mtimes.is_some() && self.mtimes == mtimes;
+        self.mtimes = mtimes;
+        let may_skip = is_unchanged && self.skipped_checks < segment_count / SEGMENTS_PER_SKIPPED_CHECK;
+        self.skipped_checks = if may_skip { self.skipped_checks + 1 } else { 0 };
+        !may_skip
+    }
+
+    /// Like `SegmentStore::vanished`, but usually skips the listing if the folders are unchanged and the last listing
+    /// found nothing.
+    pub(crate) fn detect_vanished_if_due(&mut self, store: &SegmentStore) -> io::Result<Vec<u64>> {
+        let segment_count = lock(&store.table).segments().len();
+        if !self.is_due(segment_count, store.disk.folder_mtimes()) {
+            return Ok(Vec::new());
+        }
+        let vanished = store.vanished();
+        if !vanished.as_ref().is_ok_and(Vec::is_empty) {
+            self.mtimes = None;
+        }
+        vanished
     }
 }
 
@@ -60,23 +78,12 @@ pub(crate) struct Salvaged {
 }
 
 impl SegmentStore {
-    /// Like `vanished`, but usually skips the listing if the folder is unchanged and the last listing found nothing.
-    pub(crate) fn vanished_since(&self, watch: &mut FolderWatch) -> io::Result<Vec<u64>> {
-        let segments = lock(&self.table).segments().len();
-        let is_due = watch.is_due(segments, self.disk.listing_changed());
-        let vanished = if is_due { self.vanished() } else { Ok(Vec::new()) };
-        if !vanished.as_ref().is_ok_and(Vec::is_empty) {
-            watch.changed = None;
-        }
-        vanished
-    }
-
-    /// Returns the segments that are in the table but no longer in the folder. If the folder itself is gone, their
-    /// shards are marked unreadable, and none is returned.
+    /// Returns the segments that are in the table but no longer in the folder, and stops writing to such a segment. If
+    /// the folder itself is gone, marks their shards as unreadable instead, and returns none.
     pub fn vanished(&self) -> io::Result<Vec<u64>> {
         // Lock out compaction, which unlinks a segment before the table forgets it. New segments cause no such race,
         // since they are created before the table lists them.
-        let _compacting = lock(&self.compacting);
+        let _compaction_lock = lock(&self.compaction);
         let mut segments: Vec<u64> = lock(&self.table).segments().keys().copied().collect();
         let names = match self.disk.list() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
@@ -89,106 +96,140 @@ impl SegmentStore {
         if let Some(active) = self.log.active().filter(|active| segments.contains(active))
             && let Some(file) = self.log.abandon(active)
         {
-            self.files.keep(active, file);
+            self.reader.files.insert(active, file);
         }
         // Without the file that holds the store's id, the whole folder is gone.
         if !segments.is_empty() && !names.iter().any(|name| name == STORE_NAME) {
-            self.mark_unreadable(&std::mem::take(&mut segments));
+            mark_shards_unreadable(self, &std::mem::take(&mut segments));
         }
         Ok(segments)
     }
+}
 
-    /// Counts the shards of these `segments`, which are in order, as unreadable until their files are back.
-    fn mark_unreadable(&self, segments: &[u64]) {
-        for segment in segments {
-            self.files.forget(*segment);
-        }
-        let before = self.lost_count();
-        let mut after = None;
-        while let stripes = self.stripes(after, BATCH_SIZE)
-            && let Some(last) = stripes.last()
-        {
-            after = Some(*last);
-            for stripe in stripes.iter().copied() {
-                for key in self.shards_of(&stripe).iter().map(|held| ShardKey { stripe, index: held.index }) {
-                    let place = self.entry(&key).map(|entry| entry.location);
-                    let place = place.filter(|place| segments.binary_search(&place.segment).is_ok());
-                    if place.is_some_and(|place| lock(&self.table).set_unreadable(key, place, true)) {
-                        self.count_lost(key);
-                    }
+/// Counts the shards of these `segments`, which are in order, as unreadable until their files are back.
+fn mark_shards_unreadable(store: &SegmentStore, segments: &[u64]) {
+    for segment in segments {
+        store.reader.files.forget(*segment);
+    }
+    let lost_before = store.lost_count();
+    let mut after = None;
+    loop {
+        let stripes = store.stripes(after, BATCH_SIZE);
+        let Some(last) = stripes.last() else { break };
+        after = Some(*last);
+        for stripe in stripes {
+            for shard in store.shards_of(&stripe) {
+                let key = ShardKey { stripe, index: shard.index };
+                if let Some(entry) = readable_entry(store, &key)
+                    && segments.binary_search(&entry.location.segment).is_ok()
+                {
+                    Quarantine::new(store).mark_unreadable(key, entry.location);
                 }
             }
         }
-        if self.lost_count() > before {
-            tracing::error!("the store's folder is gone or empty: its shards count as missing until it is back");
-            // Make peers ask again which shards this node holds.
-            self.renew_lineage(self.lost_count());
-        }
     }
+    if store.lost_count() > lost_before {
+        tracing::error!("the store's folder is gone or empty: its shards count as missing until it is back");
+        store.renew_lineage(store.lost_count());
+    }
+}
 
-    /// Copies what can still be read of a vanished segment, and forgets the shards that cannot. The segment counts as
-    /// vanished until all its other records have been stored again.
-    pub(crate) fn salvage(&self, segment: u64) -> Salvaged {
-        let mut compacting = lock(&self.compacting);
-        compacting.take_if(|emptying| emptying.segment == segment);
-        let names = || lock(&self.table).keys_in(segment);
-        let mut salvaged = Salvaged::default();
-        // Do nothing unless the file is really gone.
-        if !self.disk.open(&segment_name(segment)).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
-            return salvaged;
+/// Copies what can still be read of a vanished segment, and forgets the shards that cannot. The segment counts as
+/// vanished until all its other records have been stored again.
+pub(crate) fn salvage(store: &SegmentStore, segment: u64) -> Salvaged {
+    // Lock out compaction, and cancel it if it is working on this segment.
+    let mut compaction = lock(&store.compaction);
+    compaction.take_if(|compaction| compaction.segment == segment);
+    let mut salvager = Salvager { store, segment, result: Salvaged::default() };
+    salvager.run();
+    salvager.result
+}
+
+/// Salvages one vanished segment.
+struct Salvager<'a> {
+    store: &'a SegmentStore,
+    segment: u64,
+    result: Salvaged,
+}
+
+impl Salvager<'_> {
+    fn run(&mut self) {
+        let Self { store, segment, .. } = *self;
+        let is_gone =
+            store.disk.open(&segment_name(segment)).is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+        if !is_gone {
+            return;
         }
-
-        // On a full disk the shards are served from the open file, and the next call tries again.
-        if self.files.get(&*self.disk, segment).is_ok() && !self.move_all(segment, names().into(), &mut salvaged) {
-            return salvaged;
+        let is_still_open = store.reader.open_segment(segment).is_ok();
+        if is_still_open && !self.copy_all(self.live_keys().into()) {
+            // The disk is probably full. The shards are served from the open file, and the next call tries again.
+            return;
         }
-
-        let mut states = VecDeque::new();
-        for name @ (kind, key, index) in names() {
-            let shard = ShardKey { stripe: StripeId(key), index };
-            let place = lock(&self.table).entry(&shard).map(|entry| entry.location);
-            lock(&self.table).forget_damaged_in(&shard, segment);
-            if kind.is_fact() {
-                salvaged.facts.insert((kind, key));
-            } else if let Some(place) = place.filter(|place| place.segment == segment) {
-                let _claim = self.locks.lock(name);
-                lock(&self.table).forget(shard, place);
-                self.count_lost(shard);
-                salvaged.lost += 1;
-            } else {
-                states.push_back(name);
+        let rewritable_keys = self.forget_lost_records();
+        self.copy_all(rewritable_keys);
+        if self.result.lost > 0 {
+            store.renew_lineage(store.lost_count());
+        }
+        if self.live_keys().is_empty() {
+            // The segment is now in the same state as one that compaction has emptied and unlinked.
+            let compactor = Compactor::new(store);
+            if let Err(error) = compactor.forget_segment(&compactor.begin(segment)) {
+                tracing::debug!(segment, %error, "a deleted segment cannot be forgotten yet");
             }
         }
-        // The remaining records only change a shard's state or delete it. They can be rewritten from the table.
-        self.move_all(segment, states, &mut salvaged);
-        if salvaged.lost > 0 {
-            self.renew_lineage(self.lost_count());
-        }
-        if names().is_empty()
-            && let Err(error) = self.forget_segment(&self.begin_compaction(segment))
-        {
-            tracing::debug!(segment, %error, "a deleted segment cannot be forgotten yet");
-        }
-        salvaged
     }
 
-    /// Copies the readable ones of these records out of a segment. Returns false if a write has failed.
-    fn move_all(&self, segment: u64, mut names: VecDeque<LockKey>, salvaged: &mut Salvaged) -> bool {
+    /// Returns the keys for which the table still has a current record in the segment.
+    fn live_keys(&self) -> Vec<RecordKey> {
+        lock(&self.store.table).keys_in(self.segment)
+    }
+
+    /// Drops the segment's remaining shards from the table, including those that were kept as damaged, and reports its
+    /// heads, member records and live sets as lost.
+    ///
+    /// Returns the keys of the other records, which only change a shard's state or delete it. Those can be rewritten
+    /// from the table.
+    fn forget_lost_records(&mut self) -> VecDeque<RecordKey> {
+        let Self { store, segment, .. } = *self;
+        let mut rewritable_keys = VecDeque::new();
+        for record_key in self.live_keys() {
+            let shard = record_key.shard_key();
+            let location = lock(&store.table).entry(&shard).map(|entry| entry.location);
+            lock(&store.table).forget_damaged_in(&shard, segment);
+            if record_key.kind.is_fact() {
+                self.result.facts.insert((record_key.kind, record_key.id));
+            } else if let Some(location) = location.filter(|location| location.segment == segment) {
+                let _key_lock = store.locks.lock(record_key);
+                lock(&store.table).forget(shard, location);
+                store.losses.add(shard);
+                self.result.lost += 1;
+            } else {
+                rewritable_keys.push_back(record_key);
+            }
+        }
+        rewritable_keys
+    }
+
+    /// Copies the readable records of these keys out of the segment. Returns false if a write has failed.
+    fn copy_all(&mut self, mut record_keys: VecDeque<RecordKey>) -> bool {
+        let copier = RecordCopier::new(self.store, self.segment);
         let mut batch_size = BATCH_SIZE;
-        while !names.is_empty() {
-            let mut batch: VecDeque<LockKey> = names.iter().take(batch_size).copied().collect();
-            let count = batch.len();
-            match self.copy_out(segment, &mut batch) {
-                Ok(bytes) => salvaged.copied += bytes,
+        while !record_keys.is_empty() {
+            let mut batch: VecDeque<RecordKey> = record_keys.iter().take(batch_size).copied().collect();
+            let batch_len = batch.len();
+            // `copy_some` removes from `batch` the keys that it has handled.
+            match copier.copy_some(&mut batch) {
+                Ok(bytes) => self.result.copied += bytes,
                 Err(CompactError::Append(_)) => return false,
                 // One bad record has failed the whole batch, so continue one by one.
                 Err(_) if batch_size > 1 => {
                     batch_size = 1;
                     continue;
                 }
+                // Skip the bad record.
                 Err(_) => batch.clear(),
             }
-            names.drain(..count - batch.len());
+            record_keys.drain(..batch_len - batch.len());
         }
         true
     }

@@ -72,12 +72,12 @@ pub fn repair(
         progress: Arc::default(),
     };
     let store = SegmentStore::open(disk.clone(), options)?;
-    let mut given_up = Vec::new();
-    for (key, place) in damaged {
+    let mut corrupt_shards = Vec::new();
+    for (key, location) in damaged {
         match store.verify(key) {
             Ok(_) => summary.sound += 1,
             Err(StoreError::Unreadable(_)) => summary.unreadable += 1,
-            Err(StoreError::Corrupt(_)) => given_up.push((key, place)),
+            Err(StoreError::Corrupt(_)) => corrupt_shards.push((key, location)),
             // It counts as missing already.
             Err(StoreError::NotFound) => {}
             Err(error) => return Err(error.into()),
@@ -85,12 +85,13 @@ pub fn repair(
     }
     drop(store);
 
-    if !given_up.is_empty() {
+    if !corrupt_shards.is_empty() {
         // Confirm that the next startup will see the tombstones.
         let after = super::check_store(&**disk, CheckDepth::FootersOnly, &mut |_, _| {})?;
-        let held = |key, place| after.table.entry(key).is_some_and(|entry| entry.location == place);
-        summary.failed = given_up.iter().filter(|(key, place)| held(key, *place)).count() as u64;
-        summary.marked_damaged = given_up.len() as u64 - summary.failed;
+        let is_still_current = |key, location| after.table.entry(key).is_some_and(|entry| entry.location == location);
+        summary.failed =
+            corrupt_shards.iter().filter(|(key, location)| is_still_current(key, *location)).count() as u64;
+        summary.marked_damaged = corrupt_shards.len() as u64 - summary.failed;
     }
     Ok(summary)
 }

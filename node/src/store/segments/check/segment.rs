@@ -1,28 +1,26 @@
 //! Checks one *segment*, a file of the store's log, for fsck. It applies the records to the in-memory log table as a
 //! start would, and identifies the damaged parts.
 //!
-//! A *sealed* segment ends with a *footer* that repeats its records' headers, and a *seal* block that points to the
-//! footer. Any other segment is scanned, and a *gap* is a region in which no valid record was found. A *state record*
-//! changes a shard's flags, such as whether it is in the trash. A shard's *generation* identifies the put that stored
-//! it.
+//! A *sealed* segment ends with a *footer* that repeats its records' headers. Any other segment is scanned, and `gaps`
+//! examines the regions in which no valid record was found. A *state record* changes a shard's flags, such as whether
+//! it is in the trash, and a *tombstone* deletes the shard. A record's *sequence* number gives its order in the log,
+//! and a shard's *generation* identifies the put that stored it.
+
+mod gaps;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use potluck_proto::id::StripeId;
 
+use self::gaps::GapScanner;
 use super::{CheckDepth, DamageImpact, DamagedPart, PartKind, SegmentReport, SegmentState};
 use crate::store::ShardKey;
 use crate::store::segments::disk::{Disk, DiskFile};
-use crate::store::segments::format::{
-    BLOCK, RECORD_LEN, Record, RecordHeader, RecordKind, Seal, SegmentHeader, StoreId,
-};
+use crate::store::segments::format::{BLOCK, Record, RecordHeader, RecordKind, SegmentHeader, StoreId};
 use crate::store::segments::log::segment_name;
-use crate::store::segments::recovery::{LogGap, ReadAheadBuffer, SegmentContents, UnusableSegment, read_segment};
-use crate::store::segments::table::{LogTable, RecordLocation};
-
-/// A record's subject: kind, key and index. All records about a shard use `RecordKind::Shard`.
-type RecordKey = (RecordKind, [u8; 32], u8);
+use crate::store::segments::recovery::{ReadAheadBuffer, SegmentContents, UnusableSegment, read_segment};
+use crate::store::segments::table::{LogTable, RecordKey, RecordLocation};
 
 /// The state of a check, which reads segments in order.
 pub(super) struct Checker {
@@ -41,7 +39,7 @@ pub(super) struct Checker {
 }
 
 struct DamagedRecord {
-    place: RecordLocation,
+    location: RecordLocation,
     kind: RecordKind,
     generation: u64,
     sequence: u64,
@@ -50,17 +48,58 @@ struct DamagedRecord {
 impl DamagedRecord {
     /// Whether `header`, a record with the same subject, supersedes this one.
     fn is_superseded_by(&self, header: &RecordHeader) -> bool {
-        header.sequence > self.sequence
-            && match header.kind {
-                RecordKind::Delete => header.generation >= self.generation,
-                kind if kind.is_state() => self.kind.is_state(),
-                _ => true,
-            }
+        if header.sequence <= self.sequence {
+            return false;
+        }
+        match header.kind {
+            // A tombstone deletes only the generations up to its own.
+            RecordKind::Delete => header.generation >= self.generation,
+            // A state record replaces an earlier state, but not the shard's bytes.
+            kind if kind.is_state() => self.kind.is_state(),
+            // Any other record is a complete new version.
+            _ => true,
+        }
     }
 }
 
-fn record_key(kind: RecordKind, key: [u8; 32], index: u8) -> RecordKey {
-    (if kind == RecordKind::Delete || kind.is_state() { RecordKind::Shard } else { kind }, key, index)
+/// Returns what a record is about. Tombstones and state records are about their shard.
+fn subject(kind: RecordKind, id: [u8; 32], index: u8) -> RecordKey {
+    let is_about_shard = kind == RecordKind::Delete || kind.is_state();
+    RecordKey { kind: if is_about_shard { RecordKind::Shard } else { kind }, id, index: index.into() }
+}
+
+/// What is wrong with some bytes.
+struct Damage {
+    why: String,
+    /// Whether the disk has failed to read them. Otherwise they fail verification.
+    unreadable: bool,
+}
+
+impl Damage {
+    fn corrupt(why: impl std::fmt::Display) -> Self {
+        Self { why: why.to_string(), unreadable: false }
+    }
+
+    fn unreadable(error: &io::Error) -> Self {
+        Self { why: format!("the disk does not give it: {error}"), unreadable: true }
+    }
+
+    /// Creates the damaged part at `offset`, whose impact is not known yet.
+    fn into_part(self, offset: u64, len: u64, kind: PartKind) -> DamagedPart {
+        let Self { why, unreadable } = self;
+        DamagedPart { offset, len, kind, why, unreadable, impact: DamageImpact::Unknown, older: None }
+    }
+
+    /// Creates the damaged part for the first `len` bytes of the record with this header.
+    fn into_record_part(self, header: &RecordHeader, len: u64) -> DamagedPart {
+        let RecordHeader { kind, key, index, generation, sequence, .. } = *header;
+        let mut part = self.into_part(header.offset, len, PartKind::Record { kind, key, index, generation, sequence });
+        // Padding and footers hold nothing that is not stored elsewhere too.
+        if matches!(kind, RecordKind::Padding | RecordKind::Footer) {
+            part.impact = DamageImpact::Redundant;
+        }
+        part
+    }
 }
 
 impl Checker {
@@ -81,11 +120,13 @@ impl Checker {
     fn apply(&mut self, header: &RecordHeader) {
         *self.kinds.entry(header.kind).or_default() += 1;
         self.table.apply(header);
-        let Some(damaged) = self.damaged.get(&record_key(header.kind, header.key, header.index)) else { return };
-        self.superseded.extend(damaged.iter().filter(|older| older.is_superseded_by(header)).map(|older| older.place));
+        let Some(damaged) = self.damaged.get(&subject(header.kind, header.key, header.index)) else { return };
+        self.superseded
+            .extend(damaged.iter().filter(|older| older.is_superseded_by(header)).map(|older| older.location));
     }
 
-    /// Notes a damaged part, and sets its field `older`. Call it before applying the records that follow the part.
+    /// Notes a damaged part, and stores in it the location of the record's previous version. Call it before applying
+    /// the records that follow the part.
     fn note_damage(&mut self, segment: u64, part: &mut DamagedPart) {
         let PartKind::Record { kind, key, index, generation, sequence } = part.kind else { return };
         part.older = match kind {
@@ -95,9 +136,9 @@ impl Checker {
             }
             _ => self.table.fact(kind, key).map(|fact| fact.location),
         };
-        let place = RecordLocation { segment, offset: part.offset };
-        let damaged = DamagedRecord { place, kind, generation, sequence };
-        self.damaged.entry(record_key(kind, key, index)).or_default().push(damaged);
+        let location = RecordLocation { segment, offset: part.offset };
+        let damaged = DamagedRecord { location, kind, generation, sequence };
+        self.damaged.entry(subject(kind, key, index)).or_default().push(damaged);
     }
 }
 
@@ -122,7 +163,7 @@ pub(super) fn check_segment(checker: &mut Checker, disk: &dyn Disk, segment: u64
                 UnusableSegment::Disk(error) => SegmentState::Unreadable(error.to_string()),
                 UnusableSegment::Foreign | UnusableSegment::Empty => SegmentState::Foreign,
             };
-            checker.table.mark_unread(segment);
+            checker.table.tombstones.add_unread_segment(segment);
             checker.last_incomplete_segment = Some(segment);
         }
     }
@@ -131,45 +172,59 @@ pub(super) fn check_segment(checker: &mut Checker, disk: &dyn Disk, segment: u64
 
 /// Adds the segment's damaged parts to `report`.
 fn find_damage(checker: &Checker, file: &dyn DiskFile, contents: &SegmentContents, report: &mut SegmentReport) {
-    let mut window = ReadAheadBuffer::new(file);
-    let first = window.get(0, BLOCK as u64).map(SegmentHeader::decode);
-    // What is wrong with the segment's header, and whether it is unreadable.
-    let header_damage = match first {
-        Ok(Ok(_)) => None,
-        Ok(Err(error)) => Some((error.to_string(), false)),
-        Err(error) => Some((read_failure(&error), true)),
-    };
-    if let Some((why, unreadable)) = header_damage {
-        let part = DamagedPart { unreadable, ..part(0, BLOCK as u64, PartKind::SegmentHeader, why) };
-        report.parts.push(DamagedPart { impact: DamageImpact::Redundant, ..part });
-    }
+    let mut buffer = ReadAheadBuffer::new(file);
+    report.parts.extend(check_segment_header(&mut buffer));
     if !contents.sealed {
-        let mut parts = GapScanner { store: checker.store, window }.parts(contents, report);
-        report.parts.append(&mut parts);
+        GapScanner { store: checker.store, segment: report.segment, file_len: report.bytes, buffer }
+            .classify_gaps(contents, report);
     } else if checker.depth == CheckDepth::Full {
-        let damaged = contents.records.iter().filter_map(|header| check_listed(&mut window, checker.store, header));
+        let damaged = contents.records.iter().filter_map(|header| check_listed(&mut buffer, checker.store, header));
         report.parts.extend(damaged);
     }
 }
 
-/// Verifies a record against `header`, its entry in the footer. Returns `None` if it is intact.
-fn check_listed(window: &mut ReadAheadBuffer<'_>, store: StoreId, header: &RecordHeader) -> Option<DamagedPart> {
-    let (why, unreadable) = match window.get(header.offset, header.extent()) {
-        Ok(bytes) => match Record::decode(bytes, store, header.segment, header.offset) {
-            Ok(record) if record.header == *header => return None,
-            Ok(_) => ("another record than the footer lists".into(), false),
-            Err(error) => (error.to_string(), false),
-        },
-        Err(error) => (read_failure(&error), true),
+/// Verifies the segment's first block. Returns `None` if it is intact. Damage there loses nothing, because the file
+/// name and the records have the same information.
+fn check_segment_header(buffer: &mut ReadAheadBuffer<'_>) -> Option<DamagedPart> {
+    let damage = match buffer.get(0, BLOCK as u64).map(SegmentHeader::decode) {
+        Ok(Ok(_)) => return None,
+        Ok(Err(error)) => Damage::corrupt(error),
+        Err(error) => Damage::unreadable(&error),
     };
-    Some(DamagedPart { unreadable, ..record_part(header, header.extent(), why, true) })
+    Some(DamagedPart { impact: DamageImpact::Redundant, ..damage.into_part(0, BLOCK as u64, PartKind::SegmentHeader) })
+}
+
+/// Verifies a record against `header`, its entry in the footer. Returns `None` if it is intact.
+fn check_listed(buffer: &mut ReadAheadBuffer<'_>, store: StoreId, header: &RecordHeader) -> Option<DamagedPart> {
+    let damage = match verify_record(buffer, store, header) {
+        Ok(actual) if actual == *header => return None,
+        Ok(_) => Damage::corrupt("another record than the footer lists"),
+        Err(damage) => damage,
+    };
+    let mut part = damage.into_record_part(header, header.extent());
+    // Tombstones and state records are only a header, so the footer has a full copy of them.
+    if header.kind == RecordKind::Delete || header.kind.is_state() {
+        part.impact = DamageImpact::Redundant;
+    }
+    Some(part)
+}
+
+/// Reads and verifies the record at the location that `expected` names, and returns the header that it has.
+fn verify_record(
+    buffer: &mut ReadAheadBuffer<'_>,
+    store: StoreId,
+    expected: &RecordHeader,
+) -> Result<RecordHeader, Damage> {
+    let bytes = buffer.get(expected.offset, expected.extent()).map_err(|error| Damage::unreadable(&error))?;
+    let record = Record::decode(bytes, store, expected.segment, expected.offset).map_err(Damage::corrupt)?;
+    Ok(record.header)
 }
 
 /// Applies the records in recovery order, and notes the damaged parts between them.
 fn apply_records(checker: &mut Checker, contents: &SegmentContents, report: &mut SegmentReport) {
     let segment = report.segment;
     report.records = contents.records.len() as u64;
-    checker.table.begin_segment(segment);
+    checker.table.sizes.begin_segment(segment);
     let mut parts = report.parts.iter_mut().peekable();
     for header in &contents.records {
         while let Some(part) = parts.next_if(|part| part.offset <= header.offset) {
@@ -181,124 +236,12 @@ fn apply_records(checker: &mut Checker, contents: &SegmentContents, report: &mut
         checker.note_damage(segment, part);
     }
     if !contents.gaps.is_empty() {
-        checker.table.mark_damaged_segment(segment, contents.unreadable);
+        checker.table.tombstones.add_unread_segment(segment);
+        if contents.unreadable {
+            checker.table.exclude_from_compaction(segment);
+        }
     }
     if contents.may_lack_records() {
         checker.last_incomplete_segment = Some(segment);
-    }
-}
-
-fn read_failure(error: &io::Error) -> String {
-    format!("the disk does not give it: {error}")
-}
-
-/// Creates a damaged part whose impact is not known yet.
-fn part(offset: u64, len: u64, kind: PartKind, why: String) -> DamagedPart {
-    DamagedPart { offset, len, kind, why, unreadable: false, impact: DamageImpact::Unknown, older: None }
-}
-
-/// Describes a damaged record whose header is known. In a sealed segment the header comes from the footer.
-fn record_part(header: &RecordHeader, len: u64, why: String, sealed: bool) -> DamagedPart {
-    let RecordHeader { kind, key, index, generation, sequence, .. } = *header;
-    let what = PartKind::Record { kind, key, index, generation, sequence };
-    // The footer holds a full copy of every header-only record.
-    let bare = kind == RecordKind::Delete || kind.is_state();
-    let repeated = matches!(kind, RecordKind::Padding | RecordKind::Footer) || (sealed && bare);
-    let impact = if repeated { DamageImpact::Redundant } else { DamageImpact::Unknown };
-    DamagedPart { impact, ..part(header.offset, len, what, why) }
-}
-
-/// Examines the gaps of a segment that has no valid footer.
-struct GapScanner<'a> {
-    store: StoreId,
-    window: ReadAheadBuffer<'a>,
-}
-
-impl GapScanner<'_> {
-    /// Turns the gaps into damaged parts. A gap at the end of a segment that was never sealed counts as a torn write.
-    fn parts(&mut self, contents: &SegmentContents, report: &mut SegmentReport) -> Vec<DamagedPart> {
-        let segment = report.segment;
-        let block = BLOCK as u64;
-        let last = contents.records.last();
-        let records_end = last.map_or(block, |header| header.offset + header.extent());
-        // The gaps after the last valid record.
-        let tails: Vec<&LogGap> =
-            contents.gaps.iter().filter(|gap| last.is_none_or(|header| gap.offset > header.offset)).collect();
-
-        // A surviving footer header or seal shows that the segment was once sealed.
-        let footer = std::iter::once(records_end)
-            .chain(tails.iter().flat_map(|gap| [gap.offset, gap.offset + gap.len]))
-            .find_map(|at| self.header(segment, at).filter(|header| header.kind == RecordKind::Footer));
-        let seal = report.bytes.checked_sub(block).and_then(|at| Seal::decode(self.window.get(at, block).ok()?).ok());
-        let seal = seal.filter(|seal| (seal.store, seal.segment) == (self.store, segment));
-        report.missing = seal.map_or(0, |seal| u64::from(seal.count).saturating_sub(contents.records.len() as u64));
-        let was_sealed = seal.is_some() || footer.is_some();
-        let footer_end = footer.map(|header| (header.offset + header.extent()).next_multiple_of(block));
-
-        let mut parts = Vec::new();
-        for gap in &contents.gaps {
-            let from = parts.len();
-            if footer_end.is_some_and(|end| gap.offset >= end) {
-                let len = gap.len.min(report.bytes - gap.offset);
-                let seal = part(gap.offset, len, PartKind::Seal, gap.why.clone());
-                parts.push(DamagedPart { impact: DamageImpact::Redundant, ..seal });
-                continue;
-            }
-            self.split(gap, report.bytes, &mut parts);
-            if !was_sealed && tails.contains(&gap) {
-                for part in &mut parts[from..] {
-                    part.impact = DamageImpact::Torn;
-                }
-            }
-        }
-        parts
-    }
-
-    /// Returns the record header at `at`, if it is valid and was written for that offset.
-    fn header(&mut self, segment: u64, at: u64) -> Option<RecordHeader> {
-        let header = RecordHeader::decode(self.window.get(at, RECORD_LEN as u64).ok()?).ok()?;
-        header.expect_at(self.store, segment, at).is_ok().then_some(header)
-    }
-
-    /// Splits a gap into the records whose headers survive and the unknown regions between them, and adds those to
-    /// `parts`.
-    fn split(&mut self, gap: &LogGap, file_len: u64, parts: &mut Vec<DamagedPart>) {
-        // A gap is rounded up to whole blocks.
-        let end = (gap.offset + gap.len).min(file_len);
-        let from = parts.len();
-        let mut at = gap.offset;
-        while at < end {
-            let Some(header) = self.header(gap.segment, at) else {
-                let next = (at + 1).next_multiple_of(BLOCK as u64).min(end);
-                let unreadable = self.window.get(at, next - at).is_err();
-                match parts[from..].last_mut().filter(|last| last.kind == PartKind::Unknown) {
-                    Some(last) => {
-                        last.len += next - at;
-                        last.unreadable |= unreadable;
-                    }
-                    None => {
-                        parts.push(DamagedPart {
-                            unreadable,
-                            ..part(at, next - at, PartKind::Unknown, gap.why.clone())
-                        });
-                    }
-                }
-                at = next;
-                continue;
-            };
-            let (why, unreadable) = match self.window.get(at, header.extent()) {
-                Ok(bytes) => match Record::decode(bytes, self.store, gap.segment, at) {
-                    Ok(_) => (gap.why.clone(), false),
-                    Err(error) => (error.to_string(), false),
-                },
-                Err(error) => (read_failure(&error), true),
-            };
-            let len = header.extent().min(end - at);
-            parts.push(DamagedPart { unreadable, ..record_part(&header, len, why, false) });
-            at += header.extent();
-        }
-        if gap.len == 0 {
-            parts.push(part(gap.offset, 0, PartKind::Unknown, gap.why.clone()));
-        }
     }
 }

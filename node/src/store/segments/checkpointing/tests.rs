@@ -17,11 +17,11 @@ fn open(disk: &FaultyDisk) -> SegmentStore {
 }
 
 fn write(store: &SegmentStore) {
-    while store.checkpoint_step().unwrap() > 0 {}
+    while Checkpointer::new(store).write_step().unwrap() > 0 {}
 }
 
 fn verify(store: &SegmentStore) {
-    while store.verify_checkpoint(7).unwrap() > 0 {}
+    while Checkpointer::new(store).verify_lists(7).unwrap() > 0 {}
 }
 
 /// A disk with a checkpoint, and with the segments 1, 2 and so on for these stripes.
@@ -51,7 +51,7 @@ fn a_start_opens_only_the_newest_segments() {
     assert!(disk.reads() - before <= 3 * UNLISTED_SEGMENTS as u64 + 4, "{} reads", disk.reads() - before);
     assert_eq!(store.with_table(LogTable::clone), from_segments(&disk));
     verify(&store);
-    assert_eq!((store.lost_count(), store.checkpoint_step().unwrap()), (0, 0));
+    assert_eq!((store.lost_count(), Checkpointer::new(&store).write_step().unwrap()), (0, 0));
     assert_eq!(store.read(key(&stripes[0], 0), 0..0, VerifyBy::Store).unwrap().data, stripes[0].1[0]);
 }
 
@@ -62,7 +62,7 @@ fn a_truncated_segment_is_detected_after_startup_and_read_at_the_next() {
     disk.open(&segment_name(3)).unwrap().sync_data().unwrap();
     let store = open(&disk);
     verify(&store);
-    assert_eq!(store.take_lost(), [stripes[2].0.id()].into());
+    assert_eq!(store.losses.take_stripes(), [stripes[2].0.id()].into());
     assert!(matches!(store.verify(key(&stripes[2], 0)), Err(StoreError::NotFound)));
     write(&store);
     drop(store);
@@ -116,9 +116,9 @@ fn a_segment_that_cannot_be_opened_for_now_is_compared_later() {
     let (disk, _) = filled();
     let store = open(&disk);
     disk.limit_handles(0);
-    assert!(store.verify_checkpoint(7).is_err() && store.lost_count() == 0);
+    assert!(Checkpointer::new(&store).verify_lists(7).is_err() && store.lost_count() == 0);
     disk.limit_handles(9);
-    assert_eq!(store.verify_checkpoint(usize::MAX).unwrap(), SEGMENTS - UNLISTED_SEGMENTS);
+    assert_eq!(Checkpointer::new(&store).verify_lists(usize::MAX).unwrap(), SEGMENTS - UNLISTED_SEGMENTS);
 }
 
 #[test]
@@ -162,20 +162,20 @@ fn a_file_is_deleted_once_its_segments_are_removed() {
 fn a_finished_file_takes_its_last_segments_and_an_unfinished_one_waits_for_more() {
     let all = Vec::from_iter(1020..1030);
     let mut checkpoint = Checkpoint::default();
-    assert_eq!(next_file_to_write(&checkpoint, &all, 4, 5), None);
+    assert_eq!(next_file_to_write(&checkpoint, &all, &all[..4], 5), None);
     assert_eq!(
-        next_file_to_write(&checkpoint, &all, 6, 5),
+        next_file_to_write(&checkpoint, &all, &all[..6], 5),
         Some((CheckpointFile::of(0), vec![1020, 1021, 1022, 1023]))
     );
     checkpoint.files.insert(CheckpointFile::of(0), 4);
     checkpoint.listed.extend(1020..1024);
-    assert_eq!(next_file_to_write(&checkpoint, &all, 8, 5), None);
+    assert_eq!(next_file_to_write(&checkpoint, &all, &all[..8], 5), None);
     assert_eq!(
-        next_file_to_write(&checkpoint, &all, 10, 5),
+        next_file_to_write(&checkpoint, &all, &all[..10], 5),
         Some((CheckpointFile::of(1024), Vec::from_iter(1024..1029)))
     );
     assert_eq!(
-        next_file_to_write(&checkpoint, &all[2..], 6, 5),
+        next_file_to_write(&checkpoint, &all[2..], &all[2..8], 5),
         Some((CheckpointFile::of(0), Vec::new())),
         "half of its lists are dead"
     );

@@ -21,7 +21,8 @@ pub(super) const LIST_FILE: &str = "disks";
 /// The name of a data directory, and of a marker file in it that distinguishes it from an empty mountpoint.
 pub const DATA_DIR_NAME: &str = "potluck-shards";
 
-/// A marker file in the store's folder: a disk with segments was dropped. Recovery prefixes it with a segment's name.
+/// A marker file in the store's folder: a disk with segments was dropped. Recovery prefixes it with a segment's name,
+/// to remember at which point in the log records were lost.
 pub(crate) const DROPPED_MARKER: &str = ".dropped";
 
 /// A marker file in a data directory or the store's folder: the segments there must move to the other directories.
@@ -104,22 +105,22 @@ pub fn space(store: &Path, dirs: &[PathBuf]) -> io::Result<StoreSpace> {
     let disks: Vec<_> = folders.into_iter().map(os::disk_space).collect::<io::Result<_>>()?;
     // A segment cannot span disks, so up to a segment's length may stay unused on each. Count that remainder on only
     // one disk.
-    let tail = disks.iter().map(|disk| disk.free.min(MAX_SEGMENT_BYTES)).max().unwrap_or(0);
-    let free = tail + disks.iter().map(|disk| disk.free.saturating_sub(MAX_SEGMENT_BYTES)).sum::<u64>();
+    let largest_remainder = disks.iter().map(|disk| disk.free.min(MAX_SEGMENT_BYTES)).max().unwrap_or(0);
+    let free = largest_remainder + disks.iter().map(|disk| disk.free.saturating_sub(MAX_SEGMENT_BYTES)).sum::<u64>();
     Ok(StoreSpace { free, total: disks.iter().map(|disk| disk.total).sum() })
 }
 
-/// Creates an empty data directory in `folder`, which must be on a different disk than `all` existing ones. Returns
-/// `None` if it is already one of them.
-pub(crate) fn prepare(folder: &Path, all: &[PathBuf]) -> io::Result<Option<PathBuf>> {
+/// Creates an empty data directory in `folder`, which must be on a different disk than `existing_dirs` existing ones.
+/// Returns `None` if it is already one of them.
+pub(crate) fn prepare(folder: &Path, existing_dirs: &[PathBuf]) -> io::Result<Option<PathBuf>> {
     let dir = os::canonical(folder)?.join(DATA_DIR_NAME);
-    if all.contains(&dir) {
+    if existing_dirs.contains(&dir) {
         return Ok(None);
     }
     if dir.to_str().is_none_or(|path| path.contains(char::is_control)) {
         return Err(io::Error::other("its path is not plain text"));
     }
-    if let Some(other_dir) = all.iter().find(|other| os::is_same_disk(other, folder)) {
+    if let Some(other_dir) = existing_dirs.iter().find(|other| os::is_same_disk(other, folder)) {
         return Err(io::Error::other(format!("it is the same disk as {}", other_dir.display())));
     }
     os::make_private_folder(&dir)?;

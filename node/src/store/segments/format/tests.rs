@@ -1,8 +1,9 @@
 //! The encoding matches FORMAT.md, and the decoders refuse every kind of damage.
 
-use potluck_proto::coding::block_tree::chaining_values;
+use potluck_proto::coding::block_tree::{block_count, chaining_values};
 use proptest::prelude::{any, prop_assert, prop_assert_eq, proptest};
 
+use super::header::EMPTY_DIGEST;
 use super::*;
 use crate::store::segments::tests::stripe;
 

@@ -182,7 +182,7 @@ fn an_entry_is_as_documented() {
         &[9; 32],
         &[5; 32],
     ];
-    assert_eq!(encode_head(STORE, 7, mark(), Digest([5; 32])), head.concat());
+    assert_eq!(encode_header(STORE, 7, mark(), Digest([5; 32])), head.concat());
     // A shard, a tombstone, a trash record and padding.
     let records = records(7, 4);
     let row = |record: &RecordHeader, flags: u8, rest: &[u8]| {

@@ -41,8 +41,8 @@ pub(super) struct BackgroundWork {
 }
 
 impl BackgroundWork {
-    /// Queues a segment for sealing. Returns it if the caller must seal it.
-    pub(super) fn seal(&self, full: ActiveSegment) -> Option<ActiveSegment> {
+    /// Queues a segment for sealing. Gives it back if it cannot be queued, and the caller must then seal it.
+    pub(super) fn try_queue_seal(&self, full: ActiveSegment) -> Option<ActiveSegment> {
         let mut work = lock(&self.work);
         if !work.is_running || work.full.len() >= MAX_PENDING_SEALS {
             return Some(full);
@@ -107,12 +107,12 @@ impl Log {
                 && let Spare::Requested(segment) = work.spare
             {
                 drop(work);
-                let made = self.create_segment(segment, self.segment_bytes);
-                if let Err(error) = &made {
+                let created = self.create_segment(segment, self.segment_bytes);
+                if let Err(error) = &created {
                     tracing::debug!(%error, segment, "cannot create a spare segment");
                 }
                 work = lock(&self.background.work);
-                work.spare = made.map_or(Spare::None, Spare::Ready);
+                work.spare = created.map_or(Spare::None, Spare::Ready);
                 self.background.changed.notify_all();
             } else if let Some(full) = work.full.pop_front() {
                 drop(work);

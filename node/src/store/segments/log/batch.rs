@@ -19,18 +19,18 @@ pub(super) struct BatchLimits {
     /// Total bytes. A single record may exceed this.
     pub(super) bytes: usize,
     /// Bytes of short records, which share one buffer.
-    pub(super) gathered: usize,
+    pub(super) short_bytes: usize,
     /// The number of records.
     pub(super) records: usize,
 }
 
-/// A record to append. The writer fills in its sequence number, location and time. A `generation` of 0, which stands
-/// for a new put, becomes the sequence number.
+/// A record to append. The writer fills in its sequence number, location and time. For a new put or deletion it also
+/// assigns the generation, the number that later records use to refer to that put.
 pub(crate) struct PendingRecord<'a> {
     header: RecordHeader,
     body: Body<'a>,
     /// Whether the writer applies the record to the table. Otherwise the caller does.
-    apply: bool,
+    updates_table: bool,
 }
 
 /// The bytes after a record's header.
@@ -47,8 +47,8 @@ enum Body<'a> {
 /// A whole record in block-aligned memory.
 struct Long {
     /// Everything except the bytes in `shared`.
-    own: PooledBuffer,
-    /// The offset in `own` at which `shared` is spliced in.
+    buffer: PooledBuffer,
+    /// The offset in `buffer` at which `shared` is spliced in.
     payload_at: usize,
     /// Whole blocks of the payload that were not copied.
     shared: Bytes,
@@ -56,11 +56,11 @@ struct Long {
 
 impl Long {
     fn len(&self) -> usize {
-        self.own.len() + self.shared.len()
+        self.buffer.len() + self.shared.len()
     }
 
     fn parts(&self) -> impl Iterator<Item = &[u8]> {
-        let (front, back) = self.own.split_at(self.payload_at);
+        let (front, back) = self.buffer.split_at(self.payload_at);
         [front, &self.shared, back].into_iter().filter(|part| !part.is_empty())
     }
 }
@@ -76,6 +76,12 @@ impl<'a> PendingRecord<'a> {
         payload: &'a [u8],
     ) -> Self {
         Self::from_parts(disk, header, stripe, tree, Bytes::new(), payload)
+    }
+
+    /// Creates a record that consists only of its header.
+    #[must_use]
+    pub(crate) fn header_only(disk: &dyn Disk, header: RecordHeader) -> Self {
+        Self::new(disk, header, &[], &[], &[])
     }
 
     /// Like [`PendingRecord::new`], but holds a reference to a long, block-aligned payload instead of copying it.
@@ -103,22 +109,22 @@ impl<'a> PendingRecord<'a> {
         rest: &'a [u8],
     ) -> Self {
         if !header.is_aligned() {
-            return Self { header, body: Body::Short { stripe, tree, payload: rest }, apply: true };
+            return Self { header, body: Body::Short { stripe, tree, payload: rest }, updates_table: true };
         }
-        let mut own = disk.pool().take(header.extent() as usize - shared.len());
-        let front = copy(&mut own[RECORD_LEN..], &[stripe, tree]) + RECORD_LEN;
+        let mut buffer = disk.pool().take(header.extent() as usize - shared.len());
+        let front = concat_into(&mut buffer[RECORD_LEN..], &[stripe, tree]) + RECORD_LEN;
         let payload_at = header.payload_at() as usize;
         let end = payload_at + rest.len();
-        own[front..payload_at].fill(0);
-        own[payload_at..end].copy_from_slice(rest);
-        own[end..].fill(0);
-        Self { header, body: Body::Long(Long { own, payload_at, shared }), apply: true }
+        buffer[front..payload_at].fill(0);
+        buffer[payload_at..end].copy_from_slice(rest);
+        buffer[end..].fill(0);
+        Self { header, body: Body::Long(Long { buffer, payload_at, shared }), updates_table: true }
     }
 
     /// Leaves it to the caller to verify the record and apply it to the table.
     #[must_use]
     pub(crate) fn without_table_update(self) -> Self {
-        Self { apply: false, ..self }
+        Self { updates_table: false, ..self }
     }
 
     /// Returns the record's length in bytes.
@@ -128,7 +134,7 @@ impl<'a> PendingRecord<'a> {
 }
 
 /// Concatenates `parts` at the start of `to`. Returns their total length.
-fn copy(to: &mut [u8], parts: &[&[u8]]) -> usize {
+fn concat_into(to: &mut [u8], parts: &[&[u8]]) -> usize {
     let mut at = 0;
     for part in parts {
         to[at..at + part.len()].copy_from_slice(part);
@@ -153,10 +159,10 @@ pub(super) struct WrittenBatch {
 }
 
 impl WrittenBatch {
-    pub(super) fn header(&self, place: BatchSlot) -> RecordHeader {
-        match place {
-            BatchSlot::Short(place) => self.headers[place],
-            BatchSlot::Long(place) => self.headers[self.longs_from + place],
+    pub(super) fn header(&self, slot: BatchSlot) -> RecordHeader {
+        match slot {
+            BatchSlot::Short(index) => self.headers[index],
+            BatchSlot::Long(index) => self.headers[self.longs_from + index],
         }
     }
 }
@@ -166,8 +172,8 @@ impl WrittenBatch {
 #[derive(Default)]
 pub(super) struct Batch {
     /// The packed short records, with their headers still blank.
-    gathered: Option<PooledBuffer>,
-    /// The bytes used in `gathered`.
+    short_buffer: Option<PooledBuffer>,
+    /// The bytes used in `short_buffer`.
     filled: usize,
     /// Each record's header, and whether the writer applies it to the table.
     shorts: Vec<(RecordHeader, bool)>,
@@ -196,27 +202,27 @@ impl Batch {
     }
 
     /// Returns whether the record can be added within the limits.
-    pub(super) fn fits(&self, job: &PendingRecord<'_>, limits: &BatchLimits) -> bool {
-        let short = matches!(job.body, Body::Short { .. });
+    pub(super) fn fits(&self, record: &PendingRecord<'_>, limits: &BatchLimits) -> bool {
+        let is_short = matches!(record.body, Body::Short { .. });
         self.count() < limits.records
-            && self.len() + job.len() <= limits.bytes
-            && (!short || self.filled + job.len() <= limits.gathered)
+            && self.len() + record.len() <= limits.bytes
+            && (!is_short || self.filled + record.len() <= limits.short_bytes)
     }
 
     /// Adds a record. A short one is copied now, leaving space for its header.
-    pub(super) fn add(&mut self, job: PendingRecord<'_>, pool: &BufferPool, limits: &BatchLimits) -> BatchSlot {
-        match job.body {
+    pub(super) fn add(&mut self, record: PendingRecord<'_>, pool: &BufferPool, limits: &BatchLimits) -> BatchSlot {
+        match record.body {
             Body::Short { stripe, tree, payload } => {
                 // Leave space for the padding.
-                let gathered = self.gathered.get_or_insert_with(|| pool.take(limits.gathered + 2 * BLOCK));
-                let to = &mut gathered[self.filled + RECORD_LEN..];
-                self.filled += RECORD_LEN + copy(to, &[stripe, tree, payload]);
-                self.shorts.push((job.header, job.apply));
+                let short_buffer = self.short_buffer.get_or_insert_with(|| pool.take(limits.short_bytes + 2 * BLOCK));
+                let to = &mut short_buffer[self.filled + RECORD_LEN..];
+                self.filled += RECORD_LEN + concat_into(to, &[stripe, tree, payload]);
+                self.shorts.push((record.header, record.updates_table));
                 BatchSlot::Short(self.shorts.len() - 1)
             }
             Body::Long(long) => {
                 self.long_bytes += long.len();
-                self.longs.push((job.header, job.apply, long));
+                self.longs.push((record.header, record.updates_table, long));
                 BatchSlot::Long(self.longs.len() - 1)
             }
         }
@@ -224,32 +230,32 @@ impl Batch {
 
     /// Calls `fill` for each record in disk order, to complete its header and encode it into the buffer. After the
     /// short records comes a record of `padding` bytes, unless that is 0.
-    pub(super) fn place(&mut self, padding: u64, mut fill: impl FnMut(&mut RecordHeader, &mut [u8])) -> WrittenBatch {
+    pub(super) fn lay_out(&mut self, padding: u64, mut fill: impl FnMut(&mut RecordHeader, &mut [u8])) -> WrittenBatch {
         let mut headers = Vec::with_capacity(self.count());
         let mut at = 0;
-        if let Some(gathered) = &mut self.gathered {
+        if let Some(short_buffer) = &mut self.short_buffer {
             for (header, _) in &self.shorts {
                 let mut header = *header;
-                fill(&mut header, &mut gathered[at..at + RECORD_LEN]);
+                fill(&mut header, &mut short_buffer[at..at + RECORD_LEN]);
                 at += header.extent() as usize;
                 headers.push(header);
             }
             if padding > 0 {
-                let zeros = &mut gathered[at + RECORD_LEN..at + padding as usize];
+                let zeros = &mut short_buffer[at + RECORD_LEN..at + padding as usize];
                 zeros.fill(0);
                 let mut header = RecordHeader {
                     payload_len: zeros.len() as u32,
                     payload: Digest::of(zeros),
                     ..RecordHeader::bare(RecordKind::Padding, [0; 32], 0)
                 };
-                fill(&mut header, &mut gathered[at..at + RECORD_LEN]);
+                fill(&mut header, &mut short_buffer[at..at + RECORD_LEN]);
                 headers.push(header);
             }
         }
         let longs_from = headers.len();
         for (header, _, long) in &mut self.longs {
             let mut header = *header;
-            fill(&mut header, &mut long.own[..RECORD_LEN]);
+            fill(&mut header, &mut long.buffer[..RECORD_LEN]);
             headers.push(header);
         }
         WrittenBatch { headers, longs_from }
@@ -257,8 +263,8 @@ impl Batch {
 
     /// Returns the buffers to write, in order.
     pub(super) fn parts(&self, padding: u64) -> Vec<&[u8]> {
-        let gathered = self.gathered.iter().map(|gathered| &gathered[..self.filled + padding as usize]);
-        gathered.chain(self.longs.iter().flat_map(|(_, _, long)| long.parts())).collect()
+        let short_buffer = self.short_buffer.iter().map(|short_buffer| &short_buffer[..self.filled + padding as usize]);
+        short_buffer.chain(self.longs.iter().flat_map(|(_, _, long)| long.parts())).collect()
     }
 
     /// Returns the headers that the writer applies to the table, including padding.
@@ -268,9 +274,10 @@ impl Batch {
         let applied_shorts = shorts
             .iter()
             .enumerate()
-            .filter(|(place, _)| self.shorts.get(*place).is_none_or(|(_, apply)| *apply))
+            .filter(|(index, _)| self.shorts.get(*index).is_none_or(|(_, updates_table)| *updates_table))
             .map(|(_, header)| header);
-        let applied_longs = longs.iter().zip(&self.longs).filter(|(_, (_, apply, _))| *apply).map(|(header, _)| header);
+        let applied_longs =
+            longs.iter().zip(&self.longs).filter(|(_, (_, updates_table, _))| *updates_table).map(|(header, _)| header);
         applied_shorts.chain(applied_longs)
     }
 }

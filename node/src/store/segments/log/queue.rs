@@ -22,7 +22,7 @@ const WAKE_FAN_OUT: usize = 2;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Limits {
     /// Bytes that may be queued before callers block. A single record may exceed this.
-    pub(super) waiting: usize,
+    pub(super) max_queued_bytes: usize,
     pub(super) batch: BatchLimits,
 }
 
@@ -34,13 +34,13 @@ type BatchResult = Result<WrittenBatch, AppendError>;
 struct Waiters {
     result: OnceLock<BatchResult>,
     /// How many callers are blocked.
-    waiting: Mutex<usize>,
+    count: Mutex<usize>,
     woken: Condvar,
 }
 
 impl Waiters {
     fn wait(&self) -> &BatchResult {
-        let mut waiting = lock(&self.waiting);
+        let mut waiting = lock(&self.count);
         loop {
             if let Some(result) = self.result.get() {
                 let others = (*waiting).min(WAKE_FAN_OUT);
@@ -58,7 +58,7 @@ impl Waiters {
 
     /// Sets the outcome and starts waking the callers. The first outcome wins.
     fn complete(&self, result: BatchResult) {
-        let waiting = lock(&self.waiting);
+        let waiting = lock(&self.count);
         let _ = self.result.set(result);
         drop(waiting);
         self.woken.notify_one();
@@ -80,12 +80,12 @@ impl Drop for Promise {
 /// A caller's handle on one queued record.
 pub(super) struct Ticket {
     batch: Arc<Waiters>,
-    place: BatchSlot,
+    slot: BatchSlot,
 }
 
 impl Ticket {
     fn outcome(&self, result: &BatchResult) -> AppendResult {
-        result.as_ref().map(|written| written.header(self.place)).map_err(Clone::clone)
+        result.as_ref().map(|written| written.header(self.slot)).map_err(Clone::clone)
     }
 }
 
@@ -97,44 +97,44 @@ struct QueueState {
     /// Whether new records are refused.
     closed: bool,
     /// Whether the writer thread is waiting for work.
-    idle: bool,
+    is_writer_idle: bool,
     /// Callers blocked on a full queue.
     blocked_callers: usize,
 }
 
 impl QueueState {
     /// Adds a record to the last batch, or to a new one.
-    fn add(&mut self, job: PendingRecord<'_>, pool: &BufferPool) -> Ticket {
-        self.bytes += job.len();
-        if self.batches.back().is_none_or(|(last, _)| !last.fits(&job, &LIMITS.batch)) {
+    fn add(&mut self, record: PendingRecord<'_>, pool: &BufferPool) -> Ticket {
+        self.bytes += record.len();
+        if self.batches.back().is_none_or(|(last, _)| !last.fits(&record, &LIMITS.batch)) {
             self.batches.push_back(Default::default());
         }
         let last = self.batches.len() - 1;
         let (batch, promise) = &mut self.batches[last];
-        Ticket { batch: promise.0.clone(), place: batch.add(job, pool, &LIMITS.batch) }
+        Ticket { batch: promise.0.clone(), slot: batch.add(record, pool, &LIMITS.batch) }
     }
 }
 
 /// The queue and the writer's state `W`.
 pub(super) struct Queue<W> {
-    waiting: Mutex<QueueState>,
+    state: Mutex<QueueState>,
     /// Signalled when a record is queued or the queue closes.
     filled: Condvar,
     /// Signalled when there is space again or the queue closes.
     emptied: Condvar,
     writer: Mutex<W>,
     /// Whether a dedicated thread writes the batches.
-    served: AtomicBool,
+    has_writer_thread: AtomicBool,
 }
 
 impl<W> Queue<W> {
     pub(super) fn new(writer: W) -> Self {
         Self {
-            waiting: Mutex::default(),
+            state: Mutex::default(),
             filled: Condvar::new(),
             emptied: Condvar::new(),
             writer: Mutex::new(writer),
-            served: AtomicBool::new(false),
+            has_writer_thread: AtomicBool::new(false),
         }
     }
 
@@ -145,15 +145,15 @@ impl<W> Queue<W> {
         impl<W> Drop for Closing<'_, W> {
             fn drop(&mut self) {
                 self.0.close();
-                let mut waiting = lock(&self.0.waiting);
-                waiting.bytes = 0;
-                let dropped = std::mem::take(&mut waiting.batches);
-                drop(waiting);
+                let mut state = lock(&self.0.state);
+                state.bytes = 0;
+                let dropped = std::mem::take(&mut state.batches);
+                drop(state);
                 drop(dropped);
             }
         }
         let _closing = Closing(self);
-        self.served.store(true, Ordering::Release);
+        self.has_writer_thread.store(true, Ordering::Release);
         while let Some(batch) = self.next_batch() {
             write_batch(&mut *lock(&self.writer), batch, &write);
         }
@@ -161,24 +161,24 @@ impl<W> Queue<W> {
 
     /// Waits for a batch. Returns `None` once the queue is closed and drained.
     fn next_batch(&self) -> Option<(Batch, Promise)> {
-        let mut waiting = lock(&self.waiting);
+        let mut state = lock(&self.state);
         loop {
-            if let Some(batch) = self.take_batch(&mut waiting) {
+            if let Some(batch) = self.take_batch(&mut state) {
                 return Some(batch);
             }
-            if waiting.closed {
+            if state.closed {
                 return None;
             }
-            waiting.idle = true;
-            waiting = self.filled.wait(waiting).unwrap_or_else(PoisonError::into_inner);
-            waiting.idle = false;
+            state.is_writer_idle = true;
+            state = self.filled.wait(state).unwrap_or_else(PoisonError::into_inner);
+            state.is_writer_idle = false;
         }
     }
 
-    fn take_batch(&self, waiting: &mut QueueState) -> Option<(Batch, Promise)> {
-        let (batch, promise) = waiting.batches.pop_front()?;
-        waiting.bytes -= batch.len();
-        if waiting.blocked_callers > 0 {
+    fn take_batch(&self, state: &mut QueueState) -> Option<(Batch, Promise)> {
+        let (batch, promise) = state.batches.pop_front()?;
+        state.bytes -= batch.len();
+        if state.blocked_callers > 0 {
             self.emptied.notify_all();
         }
         Some((batch, promise))
@@ -186,13 +186,13 @@ impl<W> Queue<W> {
 
     /// Refuses new records. Queued ones are still written.
     pub(super) fn close(&self) {
-        lock(&self.waiting).closed = true;
+        lock(&self.state).closed = true;
         self.filled.notify_all();
         self.emptied.notify_all();
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        lock(&self.waiting).closed
+        lock(&self.state).closed
     }
 
     /// Locks the writer's state, which blocks all writing.
@@ -203,45 +203,45 @@ impl<W> Queue<W> {
     /// Returns the numbers of queued bytes and records.
     #[cfg(test)]
     pub(super) fn waiting(&self) -> (usize, usize) {
-        let waiting = lock(&self.waiting);
+        let state = lock(&self.state);
         // Each batch's count includes a padding record.
-        (waiting.bytes, waiting.batches.iter().map(|(batch, _)| batch.count() - 1).sum())
+        (state.bytes, state.batches.iter().map(|(batch, _)| batch.count() - 1).sum())
     }
 
-    fn is_served(&self) -> bool {
-        self.served.load(Ordering::Acquire)
+    fn has_writer_thread(&self) -> bool {
+        self.has_writer_thread.load(Ordering::Acquire)
     }
 
     /// Queues a record, blocking while the queue is full. Without a writer thread, the caller makes space by calling
     /// `write` itself.
     pub(super) fn enqueue(
         &self,
-        job: PendingRecord<'_>,
+        record: PendingRecord<'_>,
         pool: &BufferPool,
         write: &impl Fn(&mut W, &mut Batch) -> BatchResult,
     ) -> Result<Ticket, AppendError> {
-        let mut waiting = lock(&self.waiting);
+        let mut state = lock(&self.state);
         loop {
-            if waiting.closed {
+            if state.closed {
                 return Err(AppendError::Closed);
             }
-            if waiting.bytes == 0 || waiting.bytes + job.len() <= LIMITS.waiting {
+            if state.bytes == 0 || state.bytes + record.len() <= LIMITS.max_queued_bytes {
                 break;
             }
-            if self.is_served() {
-                waiting.blocked_callers += 1;
-                waiting = self.emptied.wait(waiting).unwrap_or_else(PoisonError::into_inner);
-                waiting.blocked_callers -= 1;
+            if self.has_writer_thread() {
+                state.blocked_callers += 1;
+                state = self.emptied.wait(state).unwrap_or_else(PoisonError::into_inner);
+                state.blocked_callers -= 1;
             } else {
-                drop(waiting);
+                drop(state);
                 self.write_next(&mut lock(&self.writer), write);
-                waiting = lock(&self.waiting);
+                state = lock(&self.state);
             }
         }
-        let ticket = waiting.add(job, pool);
-        let idle = waiting.idle;
-        drop(waiting);
-        if idle {
+        let ticket = state.add(record, pool);
+        let is_writer_idle = state.is_writer_idle;
+        drop(state);
+        if is_writer_idle {
             self.filled.notify_one();
         }
         Ok(ticket)
@@ -250,7 +250,7 @@ impl<W> Queue<W> {
     /// Waits for a record's outcome. Without a writer thread, the caller writes batches with `write` until its own is
     /// done.
     pub(super) fn wait(&self, ticket: &Ticket, write: &impl Fn(&mut W, &mut Batch) -> BatchResult) -> AppendResult {
-        while !self.is_served() {
+        while !self.has_writer_thread() {
             let mut writer = lock(&self.writer);
             // The previous holder of the lock may have written this record too.
             if let Some(result) = ticket.batch.result.get() {
@@ -262,7 +262,7 @@ impl<W> Queue<W> {
     }
 
     fn write_next(&self, writer: &mut W, write: &impl Fn(&mut W, &mut Batch) -> BatchResult) {
-        let batch = self.take_batch(&mut lock(&self.waiting));
+        let batch = self.take_batch(&mut lock(&self.state));
         if let Some(batch) = batch {
             write_batch(writer, batch, write);
         }

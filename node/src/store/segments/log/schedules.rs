@@ -1,6 +1,10 @@
-//! Runs the queue's source under many thread interleavings, with shuttle's locks in place of the real ones.
+//! Tests of the queue that groups records into batches for the writer of the store's log.
 //!
-//! A deadlock is detected at once, and its schedule is printed.
+//! They compile `queue.rs` a second time, with the locks of the crate `shuttle`, which runs a test under many
+//! *schedules* (thread interleavings). It detects a deadlock at once, and prints its schedule.
+//!
+//! A batch copies its *short* records into one shared buffer. Records of `ALIGNED_FROM` bytes or more are *long*, and
+//! keep their own buffers.
 
 #[path = "queue.rs"]
 #[expect(clippy::duplicate_mod, reason = "it is tried with other locks than those of the log")]
@@ -14,26 +18,27 @@ mod sync {
     /// Allows a context switch before and after `set`, and after `get`.
     pub(super) struct OnceLock<T> {
         value: std::sync::OnceLock<T>,
-        changes: AtomicBool,
+        /// Its value is unused. Each access to it lets shuttle switch threads.
+        switch_point: AtomicBool,
     }
 
     impl<T> Default for OnceLock<T> {
         fn default() -> Self {
-            Self { value: std::sync::OnceLock::new(), changes: AtomicBool::new(false) }
+            Self { value: std::sync::OnceLock::new(), switch_point: AtomicBool::new(false) }
         }
     }
 
     impl<T> OnceLock<T> {
         pub(super) fn get(&self) -> Option<&T> {
             let value = self.value.get();
-            self.changes.load(Ordering::SeqCst);
+            self.switch_point.load(Ordering::SeqCst);
             value
         }
 
         pub(super) fn set(&self, value: T) -> Result<(), T> {
-            self.changes.store(true, Ordering::SeqCst);
+            self.switch_point.store(true, Ordering::SeqCst);
             let done = self.value.set(value);
-            self.changes.store(true, Ordering::SeqCst);
+            self.switch_point.store(true, Ordering::SeqCst);
             done
         }
     }
@@ -57,28 +62,28 @@ use crate::store::segments::disk::faults::{Faults, FaultyDisk};
 use crate::store::segments::format::{ALIGNED_FROM, BLOCK, RECORD_LEN, RecordHeader, RecordKind};
 
 /// Schedules per test: this many random ones, and as many with a few targeted context switches.
-const ORDERS: usize = 2_000;
+const SCHEDULES: usize = 2_000;
 
 /// Context switches in a targeted schedule. Most bugs need no more.
-const CHANGES: usize = 3;
+const PCT_DEPTH: usize = 3;
 
 /// Payload bytes of a short record. Two fill the shared buffer.
 const SHORT: usize = 3 * RECORD_LEN;
 
-/// Bytes of a long record. It leaves room in a batch for only a few short ones.
+/// Bytes of a long record. It leaves space in a batch for only a few short ones.
 const LONG: usize = ALIGNED_FROM + BLOCK;
 
 /// Two or three records fill the queue, and a batch.
 const LIMITS: Limits = Limits {
-    waiting: LONG + 8 * RECORD_LEN,
-    batch: BatchLimits { bytes: LONG + 6 * RECORD_LEN, gathered: 8 * RECORD_LEN, records: 8 },
+    max_queued_bytes: LONG + 8 * RECORD_LEN,
+    batch: BatchLimits { bytes: LONG + 6 * RECORD_LEN, short_bytes: 8 * RECORD_LEN, records: 8 },
 };
 
-const THREADS: u8 = 3;
-const RECORDS: u8 = 2;
+const CALLERS: u8 = 3;
+const RECORDS_PER_CALLER: u8 = 2;
 
 /// The record whose batch fails, in tests that inject a failure.
-const FAILS: u8 = 1;
+const FAILING_RECORD: u8 = 1;
 
 /// Payload bytes by record number. One record exceeds the queue's limit.
 fn payload_len(record: u8) -> usize {
@@ -88,9 +93,9 @@ fn payload_len(record: u8) -> usize {
 static DISK: LazyLock<FaultyDisk> = LazyLock::new(|| FaultyDisk::new(1, 1 << 20, Faults::default()));
 static ZEROS: [u8; LONG] = [0; LONG];
 
-/// The written records, in order.
+/// A stand-in for the log. It has the numbers of the written records, in order.
 #[derive(Default)]
-struct Store {
+struct FakeLog {
     records: Vec<u8>,
     /// Those whose batch failed.
     failed: Vec<u8>,
@@ -98,29 +103,31 @@ struct Store {
     sealed: bool,
 }
 
-type Records = Queue<Store>;
+type TestQueue = Queue<FakeLog>;
 
 type Outcomes = Vec<(u8, AppendResult)>;
 
 /// A record with its number as its key.
-fn job(record: u8, payload_len: usize) -> PendingRecord<'static> {
+fn numbered_record(record: u8, payload_len: usize) -> PendingRecord<'static> {
     let header =
         RecordHeader { payload_len: payload_len as u32, ..RecordHeader::bare(RecordKind::Head, [record; 32], 0) };
     PendingRecord::new(&*DISK, header, &[], &[], &ZEROS[..payload_len])
 }
 
-fn everywhere(test: impl Fn() + Send + Sync + Clone + 'static) {
-    shuttle::check_random(test.clone(), ORDERS);
-    shuttle::check_pct(test, ORDERS, CHANGES);
+/// Runs `test` under random schedules, and under schedules with a few targeted context switches (the PCT algorithm).
+fn explore_schedules(test: impl Fn() + Send + Sync + Clone + 'static) {
+    shuttle::check_random(test.clone(), SCHEDULES);
+    shuttle::check_pct(test, SCHEDULES, PCT_DEPTH);
 }
 
-/// Lays out a batch and checks its limits.
-fn place(store: &Store, batch: &mut Batch) -> (WrittenBatch, Vec<u8>) {
+/// Lays out a batch and checks its limits. Also returns the numbers of its records.
+fn lay_out_batch(log: &FakeLog, batch: &mut Batch) -> (WrittenBatch, Vec<u8>) {
+    // The count includes a record of padding.
     let records = batch.count() - 1;
-    assert!(!store.sealed, "written after the end");
-    assert!(records < LIMITS.batch.records && batch.short_bytes() as usize <= LIMITS.batch.gathered);
+    assert!(!log.sealed, "written after the end");
+    assert!(records < LIMITS.batch.records && batch.short_bytes() as usize <= LIMITS.batch.short_bytes);
     assert!(batch.len() <= LIMITS.batch.bytes || records == 1);
-    let written = batch.place(0, |_, _| {});
+    let written = batch.lay_out(0, |_, _| {});
     let numbers: Vec<u8> = written.headers.iter().map(|header| header.key[0]).collect();
     assert_eq!(numbers.len(), records);
     // Imitate a slow disk.
@@ -128,56 +135,58 @@ fn place(store: &Store, batch: &mut Batch) -> (WrittenBatch, Vec<u8>) {
     (written, numbers)
 }
 
-fn write(store: &mut Store, batch: &mut Batch) -> Result<WrittenBatch, AppendError> {
-    let (written, numbers) = place(store, batch);
-    store.records.extend(numbers);
+fn write(log: &mut FakeLog, batch: &mut Batch) -> Result<WrittenBatch, AppendError> {
+    let (written, numbers) = lay_out_batch(log, batch);
+    log.records.extend(numbers);
     Ok(written)
 }
 
 /// As [`write`], but one record's batch fails.
-fn write_some(store: &mut Store, batch: &mut Batch) -> Result<WrittenBatch, AppendError> {
-    let (written, numbers) = place(store, batch);
-    if numbers.contains(&FAILS) {
-        store.failed = numbers;
+fn write_failing_one_batch(log: &mut FakeLog, batch: &mut Batch) -> Result<WrittenBatch, AppendError> {
+    let (written, numbers) = lay_out_batch(log, batch);
+    if numbers.contains(&FAILING_RECORD) {
+        log.failed = numbers;
         return Err(AppendError::Full);
     }
-    store.records.extend(numbers);
+    log.records.extend(numbers);
     Ok(written)
 }
 
-fn enqueue(queue: &Records, job: PendingRecord<'_>, write: Writing) -> Result<Ticket, AppendError> {
-    let ticket = queue.enqueue(job, DISK.pool(), &write);
+/// Queues a record, and checks the queue's limit.
+fn enqueue(queue: &TestQueue, record: PendingRecord<'_>, write: WriteFn) -> Result<Ticket, AppendError> {
+    let ticket = queue.enqueue(record, DISK.pool(), &write);
     let (bytes, records) = queue.waiting();
-    assert!(bytes <= LIMITS.waiting || records == 1, "{bytes} bytes wait, of {records} records");
+    assert!(bytes <= LIMITS.max_queued_bytes || records == 1, "{bytes} bytes wait, of {records} records");
     ticket
 }
 
-type Writing = fn(&mut Store, &mut Batch) -> Result<WrittenBatch, AppendError>;
+type WriteFn = fn(&mut FakeLog, &mut Batch) -> Result<WrittenBatch, AppendError>;
 
-/// Queues records, singly or together, and returns their outcomes.
-fn bring(queue: &Records, thread: u8, write: Writing) -> Outcomes {
-    let records = (0..RECORDS).map(|record| thread * RECORDS + record);
-    let begin = |record| (record, enqueue(queue, job(record, payload_len(record)), write));
-    let end = |(record, ticket): (u8, Result<Ticket, AppendError>)| {
+/// Queues one caller's records and returns their outcomes. Even callers queue all before they wait, and odd ones wait
+/// for each.
+fn submit_records(queue: &TestQueue, thread: u8, write: WriteFn) -> Outcomes {
+    let records = (0..RECORDS_PER_CALLER).map(|record| thread * RECORDS_PER_CALLER + record);
+    let submit = |record| (record, enqueue(queue, numbered_record(record, payload_len(record)), write));
+    let wait = |(record, ticket): (u8, Result<Ticket, AppendError>)| {
         (record, ticket.and_then(|ticket| queue.wait(&ticket, &write)))
     };
     if thread.is_multiple_of(2) {
-        let begun: Vec<_> = records.map(begin).collect();
-        begun.into_iter().map(end).collect()
+        let tickets: Vec<_> = records.map(submit).collect();
+        tickets.into_iter().map(wait).collect()
     } else {
-        records.map(|record| end(begin(record))).collect()
+        records.map(|record| wait(submit(record))).collect()
     }
 }
 
-fn start(queue: &Arc<Records>, write: Writing) -> Vec<thread::JoinHandle<Outcomes>> {
-    let begin = |number| {
+fn spawn_callers(queue: &Arc<TestQueue>, write: WriteFn) -> Vec<thread::JoinHandle<Outcomes>> {
+    let spawn = |number| {
         let queue = queue.clone();
-        thread::spawn(move || bring(&queue, number, write))
+        thread::spawn(move || submit_records(&queue, number, write))
     };
-    (0..THREADS).map(begin).collect()
+    (0..CALLERS).map(spawn).collect()
 }
 
-fn serve(queue: &Arc<Records>, write: Writing) -> thread::JoinHandle<()> {
+fn spawn_writer(queue: &Arc<TestQueue>, write: WriteFn) -> thread::JoinHandle<()> {
     let queue = queue.clone();
     thread::spawn(move || queue.serve(write))
 }
@@ -187,82 +196,82 @@ fn join<T>(threads: Vec<thread::JoinHandle<Vec<T>>>) -> Vec<T> {
 }
 
 /// Imitates the log sealing its last segment.
-fn seal(queue: &Records) {
+fn seal(queue: &TestQueue) {
     queue.writer().sealed = true;
 }
 
 /// Checks that acknowledged records were written once and refused ones never, and that the queue is closed and empty.
-fn compare(queue: &Records, outcomes: &Outcomes) {
-    assert_eq!(enqueue(queue, job(0, 0), write).err(), Some(AppendError::Closed));
+fn assert_written_once(queue: &TestQueue, outcomes: &Outcomes) {
+    assert_eq!(enqueue(queue, numbered_record(0, 0), write).err(), Some(AppendError::Closed));
     assert_eq!(queue.waiting(), (0, 0));
-    let mut told: Vec<u8> = Vec::new();
+    let mut acknowledged: Vec<u8> = Vec::new();
     for (record, outcome) in outcomes {
         if let Ok(header) = outcome {
             assert_eq!(header.key, [*record; 32], "another's outcome");
-            told.push(*record);
+            acknowledged.push(*record);
         }
     }
     let mut written = queue.writer().records.clone();
     written.sort_unstable();
-    told.sort_unstable();
-    assert_eq!(told, written);
+    acknowledged.sort_unstable();
+    assert_eq!(acknowledged, written);
 }
 
 #[test]
 #[ignore = "slow"]
 fn a_writer_thread_writes_and_answers_each_record_once() {
-    everywhere(|| {
-        let queue = Arc::new(Queue::new(Store::default()));
-        let server = serve(&queue, write);
-        let outcomes = join(start(&queue, write));
+    explore_schedules(|| {
+        let queue = Arc::new(Queue::new(FakeLog::default()));
+        let writer_thread = spawn_writer(&queue, write);
+        let outcomes = join(spawn_callers(&queue, write));
         queue.close();
         assert!(queue.is_closed());
-        server.join().unwrap();
+        writer_thread.join().unwrap();
         assert!(outcomes.iter().all(|(_, outcome)| outcome.is_ok()));
-        compare(&queue, &outcomes);
+        assert_written_once(&queue, &outcomes);
     });
 }
 
 #[test]
 #[ignore = "slow"]
 fn without_a_writer_thread_the_first_caller_writes_for_all() {
-    everywhere(|| {
-        let queue = Arc::new(Queue::new(Store::default()));
-        let outcomes = join(start(&queue, write));
+    explore_schedules(|| {
+        let queue = Arc::new(Queue::new(FakeLog::default()));
+        let outcomes = join(spawn_callers(&queue, write));
         queue.close();
         assert!(outcomes.iter().all(|(_, outcome)| outcome.is_ok()));
-        compare(&queue, &outcomes);
+        assert_written_once(&queue, &outcomes);
     });
 }
 
 #[test]
 #[ignore = "slow"]
 fn a_closing_queue_writes_exactly_the_accepted_records() {
-    everywhere(|| {
-        let queue = Arc::new(Queue::new(Store::default()));
-        let server = serve(&queue, write);
-        let threads = start(&queue, write);
+    explore_schedules(|| {
+        let queue = Arc::new(Queue::new(FakeLog::default()));
+        let writer_thread = spawn_writer(&queue, write);
+        let threads = spawn_callers(&queue, write);
         queue.close();
-        server.join().unwrap();
+        writer_thread.join().unwrap();
         seal(&queue);
         let outcomes = join(threads);
         assert!(outcomes.iter().all(|(_, outcome)| matches!(outcome, Ok(_) | Err(AppendError::Closed))));
-        compare(&queue, &outcomes);
+        assert_written_once(&queue, &outcomes);
     });
 }
 
 #[test]
 #[ignore = "slow"]
 fn a_failure_affects_its_whole_batch_and_no_other() {
-    everywhere(|| {
-        let queue = Arc::new(Queue::new(Store::default()));
-        let server = serve(&queue, write_some);
-        let outcomes = join(start(&queue, write_some));
+    explore_schedules(|| {
+        let queue = Arc::new(Queue::new(FakeLog::default()));
+        let writer_thread = spawn_writer(&queue, write_failing_one_batch);
+        let outcomes = join(spawn_callers(&queue, write_failing_one_batch));
         queue.close();
-        server.join().unwrap();
-        compare(&queue, &outcomes);
+        writer_thread.join().unwrap();
+        assert_written_once(&queue, &outcomes);
         let failed = queue.writer().failed.clone();
-        assert!(failed.contains(&FAILS));
+        assert!(failed.contains(&FAILING_RECORD));
         for (record, outcome) in outcomes {
             let expected = if failed.contains(&record) { Some(AppendError::Full) } else { None };
             assert_eq!(outcome.err(), expected, "record {record}");
@@ -274,54 +283,55 @@ fn a_failure_affects_its_whole_batch_and_no_other() {
 #[ignore = "slow"]
 fn nobody_waits_for_a_writer_that_has_panicked() {
     static PANICS: AtomicUsize = AtomicUsize::new(0);
-    fn panics(store: &mut Store, batch: &mut Batch) -> Result<WrittenBatch, AppendError> {
-        if !store.records.is_empty() {
+    fn panics(log: &mut FakeLog, batch: &mut Batch) -> Result<WrittenBatch, AppendError> {
+        if !log.records.is_empty() {
             // Without the message that a panic prints.
             resume_unwind(Box::new("the disk is on fire"));
         }
-        write(store, batch)
+        write(log, batch)
     }
-    everywhere(|| {
-        let queue = Arc::new(Queue::new(Store::default()));
-        let server = thread::spawn({
+    explore_schedules(|| {
+        let queue = Arc::new(Queue::new(FakeLog::default()));
+        let writer_thread = thread::spawn({
             let queue = queue.clone();
             move || catch_unwind(AssertUnwindSafe(|| queue.serve(panics))).is_err()
         });
-        let outcomes = join(start(&queue, write));
+        let outcomes = join(spawn_callers(&queue, write));
         // The callers may have written everything before the writer thread started.
         if outcomes.iter().all(|(_, outcome)| outcome.is_ok()) {
             queue.close();
         }
-        let panicked = server.join().unwrap();
+        let panicked = writer_thread.join().unwrap();
         PANICS.fetch_add(panicked.into(), Ordering::Relaxed);
         seal(&queue);
         assert!(panicked || outcomes.iter().all(|(_, outcome)| outcome.is_ok()));
-        compare(&queue, &outcomes);
+        assert_written_once(&queue, &outcomes);
     });
-    assert!(PANICS.load(Ordering::Relaxed) > ORDERS / 2);
+    assert!(PANICS.load(Ordering::Relaxed) > SCHEDULES / 2);
 }
 
 /// Each woken caller wakes two more, and a late one needs no waking.
 #[test]
 #[ignore = "slow"]
 fn the_chain_of_waking_reaches_everybody() {
-    everywhere(|| {
-        let queue = Arc::new(Queue::new(Store::default()));
+    explore_schedules(|| {
+        let queue = Arc::new(Queue::new(FakeLog::default()));
         // They fill one batch.
-        let tickets: Vec<_> = (0..7).map(|record| (record, enqueue(&queue, job(record, 0), write).unwrap())).collect();
+        let tickets: Vec<_> =
+            (0..7).map(|record| (record, enqueue(&queue, numbered_record(record, 0), write).unwrap())).collect();
         assert_eq!(queue.waiting(), (7 * RECORD_LEN, 7));
         let wait = |(record, ticket)| {
             let queue = queue.clone();
-            thread::spawn(move || vec![(record, queue.wait(&ticket, &(write as Writing)))])
+            thread::spawn(move || vec![(record, queue.wait(&ticket, &(write as WriteFn)))])
         };
-        let server = serve(&queue, write);
+        let writer_thread = spawn_writer(&queue, write);
         let threads = tickets.into_iter().map(wait).collect();
         // Records queued before the close are written.
         queue.close();
         let outcomes = join(threads);
-        server.join().unwrap();
+        writer_thread.join().unwrap();
         assert!(outcomes.iter().all(|(_, outcome)| outcome.is_ok()));
-        compare(&queue, &outcomes);
+        assert_written_once(&queue, &outcomes);
     });
 }
 
@@ -329,5 +339,5 @@ fn the_chain_of_waking_reaches_everybody() {
 #[test]
 #[should_panic(expected = "deadlock")]
 fn a_deadlock_is_detected() {
-    everywhere(|| serve(&Arc::new(Queue::new(Store::default())), write).join().unwrap());
+    explore_schedules(|| spawn_writer(&Arc::new(Queue::new(FakeLog::default())), write).join().unwrap());
 }

@@ -2,9 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use potluck_proto::id::Digest;
+
 use super::*;
 use crate::store::segments::disk::faults::{Faults, FaultyDisk};
-use crate::store::segments::format::ALIGNED_FROM;
+use crate::store::segments::format::{ALIGNED_FROM, RecordKind};
 use crate::store::segments::recovery::read_segment;
 
 const STORE: StoreId = StoreId([5; 16]);
@@ -152,7 +154,7 @@ fn the_writer_thread_serves_many_callers_with_a_bounded_queue() {
                 for round in 0..25 {
                     let header = append(log, worker * 25 + round, 1_000_000).unwrap();
                     assert_eq!(header.key, [worker * 25 + round; 32]);
-                    assert!(log.queue.waiting().0 <= LIMITS.waiting);
+                    assert!(log.queue.waiting().0 <= LIMITS.max_queued_bytes);
                 }
             });
         }

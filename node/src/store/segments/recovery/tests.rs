@@ -4,6 +4,7 @@ use potluck_proto::id::Digest;
 
 use super::*;
 use crate::store::segments::disk::faults::{Faults, FaultyDisk};
+use crate::store::segments::format::{BLOCK, RECORD_LEN, RecordKind, SegmentHeader};
 use crate::store::segments::log::{Log, PendingRecord};
 
 const STORE: StoreId = StoreId([5; 16]);

@@ -6,14 +6,14 @@ use super::*;
 use crate::store::segments::disk::faults::{Faults, FaultyDisk};
 use crate::store::segments::log::segment_name;
 use crate::store::segments::tests::{key, options, put, stripe};
-use crate::store::{ShardState, VerifyBy};
+use crate::store::{ShardKey, ShardState, VerifyBy};
 
 fn whole_pass(store: &SegmentStore, most: u64) -> (ScrubResult, usize) {
     let mut all = ScrubResult::default();
     let mut steps = 0;
     let mut at = Some(ScrubCursor::default());
     while let Some(from) = at {
-        let step = store.scrub(from, most).unwrap();
+        let step = Scrubber::new(store).step(from, most).unwrap();
         assert!(step.next.is_none_or(|next| next > from), "it gets on");
         all.bytes += step.bytes;
         all.rewritten += step.rewritten;

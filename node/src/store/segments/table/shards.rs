@@ -7,32 +7,9 @@ use std::ops::Bound;
 
 use potluck_proto::id::{ID_LEN, StripeId};
 
+use super::packed::PackedShard;
 use crate::store::segments::pages::{self, Pages};
 use crate::store::{ShardKey, VaultTag};
-
-/// The fields for one shard, in narrow integer types. The map takes and returns these, and stores them as `Row`s.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct PackedShard {
-    pub(crate) stripe: StripeId,
-    pub(crate) vault: VaultTag,
-    /// The sequence number of the put that stored it.
-    pub(crate) generation: u64,
-    /// The number of the newest live set that cannot trash it. Live sets are numbered from 1, so 32 bits are enough.
-    pub(crate) touched: u32,
-    /// The number of the log file with its record, and the offset there.
-    pub(crate) segment: u32,
-    pub(crate) offset: u32,
-    /// Segment and offset of the newest record that has changed its flags; segment 0 if there is none.
-    pub(crate) state_record: (u32, u32),
-    /// Bytes of the shard.
-    pub(crate) len: u32,
-    /// Bytes of its stripe's header.
-    pub(crate) header_len: u32,
-    pub(crate) index: u8,
-    pub(crate) scheme: (u8, u8),
-    /// Whether it is complete, in the trash or unreadable. `table.rs` defines the bits.
-    pub(crate) flags: u8,
-}
 
 /// A stripe's id as big-endian words, and an index. It sorts as a [`ShardKey`] does, and compares faster.
 type Key = (u64, u64, u64, u64, usize);
@@ -45,18 +22,18 @@ struct Row {
     generation: u64,
     segment: u32,
     offset: u32,
-    /// `PackedShard::state_record`.
-    said: (u32, u32),
-    /// The lower three bytes of its length.
-    len: [u8; 3],
+    state_record: (u32, u32),
+    /// The lower three bytes of the shard's length. The fourth does not fit here, and is interned, as it rarely
+    /// differs.
+    len_low: [u8; 3],
     index: u8,
     /// An index into `ShardMap::attributes`.
-    shared: u32,
+    attributes_index: u32,
 }
 
 const _: () = assert!(size_of::<Row>() == 64);
 
-/// The attributes that are interned.
+/// The attributes that are interned. `PackedShard` documents them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct SharedAttributes {
     vault: u64,
@@ -65,7 +42,7 @@ struct SharedAttributes {
     scheme: (u8, u8),
     flags: u8,
     /// The highest byte of the length.
-    len: u8,
+    len_high: u8,
 }
 
 /// The shards, ordered by stripe and index.
@@ -86,65 +63,60 @@ impl pages::Row for Row {
     }
 }
 
-fn words(StripeId(id): &StripeId) -> [u64; 4] {
+fn id_words(StripeId(id): &StripeId) -> [u64; 4] {
     let (words, _) = id.as_chunks();
     [0, 1, 2, 3].map(|at| u64::from_be_bytes(words[at]))
 }
 
-fn key(key: ShardKey) -> Key {
-    let [first, second, third, fourth] = words(&key.stripe);
+fn row_key(key: ShardKey) -> Key {
+    let [first, second, third, fourth] = id_words(&key.stripe);
     (first, second, third, fourth, key.index)
-}
-
-impl PackedShard {
-    pub(super) fn key(&self) -> ShardKey {
-        ShardKey { stripe: self.stripe, index: self.index.into() }
-    }
 }
 
 impl ShardMap {
     pub(super) fn get(&self, shard: &ShardKey) -> Option<PackedShard> {
-        self.rows.get(&key(*shard)).map(|row| self.expand(row))
+        self.rows.get(&row_key(*shard)).map(|row| self.expand(row))
     }
 
     /// Inserts a shard, and returns the one that it replaces.
     pub(super) fn insert(&mut self, shard: PackedShard) -> Option<PackedShard> {
-        let PackedShard {
-            generation,
-            touched,
-            segment,
-            offset,
-            state_record: said,
-            header_len,
-            index,
-            scheme,
-            flags,
-            ..
-        } = shard;
-        let [high, len @ ..] = shard.len.to_be_bytes();
-        let shared = SharedAttributes {
+        let [len_high, len_low @ ..] = shard.len.to_be_bytes();
+        let attributes_index = self.intern(SharedAttributes {
             vault: u64::from_le_bytes(shard.vault.0),
-            touched,
-            header_len,
-            scheme,
-            flags,
-            len: high,
-        };
-        let shared = *self.indexes.entry(shared).or_insert_with(|| {
-            self.attributes.push(shared);
-            self.attributes.len() as u32 - 1
+            touched: shard.touched,
+            header_len: shard.header_len,
+            scheme: shard.scheme,
+            flags: shard.flags,
+            len_high,
         });
-        let before =
-            self.rows.insert(Row { id: words(&shard.stripe), generation, segment, offset, said, len, index, shared });
-        before.map(|row| self.expand(&row))
+        let replaced = self.rows.insert(Row {
+            id: id_words(&shard.stripe),
+            generation: shard.generation,
+            segment: shard.segment,
+            offset: shard.offset,
+            state_record: shard.state_record,
+            len_low,
+            index: shard.index,
+            attributes_index,
+        });
+        replaced.map(|row| self.expand(&row))
+    }
+
+    /// Returns the index of these attributes in `self.attributes`, and adds them if they are new.
+    fn intern(&mut self, attributes: SharedAttributes) -> u32 {
+        *self.indexes.entry(attributes).or_insert_with(|| {
+            self.attributes.push(attributes);
+            self.attributes.len() as u32 - 1
+        })
     }
 
     pub(super) fn remove(&mut self, shard: &ShardKey) -> Option<PackedShard> {
-        self.rows.remove(&key(*shard)).map(|row| self.expand(&row))
+        self.rows.remove(&row_key(*shard)).map(|row| self.expand(&row))
     }
 
-    pub(super) fn from(&self, from: Bound<ShardKey>) -> impl Iterator<Item = PackedShard> {
-        self.rows.from(from.map(key)).map(|row| self.expand(row))
+    /// Iterates over the shards from a key on, in order.
+    pub(super) fn range_from(&self, start: Bound<ShardKey>) -> impl Iterator<Item = PackedShard> {
+        self.rows.from(start.map(row_key)).map(|row| self.expand(row))
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = PackedShard> {
@@ -157,26 +129,23 @@ impl ShardMap {
     }
 
     /// Combines a row with its interned attributes.
-    fn expand(&self, &Row { id, generation, segment, offset, said, len, index, shared }: &Row) -> PackedShard {
-        let SharedAttributes { vault, touched, header_len, scheme, flags, len: high } =
-            self.attributes[shared as usize];
+    fn expand(&self, row: &Row) -> PackedShard {
+        let attributes = self.attributes[row.attributes_index as usize];
         let mut stripe = StripeId([0; ID_LEN]);
-        let vault = VaultTag(vault.to_le_bytes());
-        stripe.0.copy_from_slice(id.map(u64::to_be_bytes).as_flattened());
-        let len = u32::from_be_bytes([high, len[0], len[1], len[2]]);
+        stripe.0.copy_from_slice(row.id.map(u64::to_be_bytes).as_flattened());
         PackedShard {
             stripe,
-            vault,
-            generation,
-            touched,
-            segment,
-            offset,
-            state_record: said,
-            len,
-            header_len,
-            index,
-            scheme,
-            flags,
+            vault: VaultTag(attributes.vault.to_le_bytes()),
+            generation: row.generation,
+            touched: attributes.touched,
+            segment: row.segment,
+            offset: row.offset,
+            state_record: row.state_record,
+            len: u32::from_be_bytes([attributes.len_high, row.len_low[0], row.len_low[1], row.len_low[2]]),
+            header_len: attributes.header_len,
+            index: row.index,
+            scheme: attributes.scheme,
+            flags: attributes.flags,
         }
     }
 }
@@ -211,10 +180,10 @@ mod tests {
             for (at, byte, index, [len, touched, offset]) in all {
                 let (mut stripe, vault) = (StripeId([7; ID_LEN]), VaultTag([index; 8]));
                 stripe.0[at] = byte;
-                let (generation, segment, said, header_len) = (u64::from(len) << 9, offset / 3, (touched, len), len / 5);
+                let (generation, segment, state_record, header_len) = (u64::from(len) << 9, offset / 3, (touched, len), len / 5);
                 let (scheme, flags) = ((byte, index), byte % 8);
                 let shard =
-                    PackedShard { stripe, vault, generation, touched, segment, offset, state_record: said, len, header_len, index, scheme, flags };
+                    PackedShard { stripe, vault, generation, touched, segment, offset, state_record, len, header_len, index, scheme, flags };
                 prop_assert_eq!(shards.insert(shard), model.insert(shard.key(), shard));
             }
             prop_assert_eq!(Vec::from_iter(shards.iter()), Vec::from_iter(model.into_values()));

@@ -12,7 +12,7 @@ fn three_blocks(salt: u8) -> Stripe {
 
 /// Changes the byte at this offset of a shard that is held.
 pub(super) fn flip(disk: &FaultyDisk, store: &SegmentStore, key: ShardKey, offset: u64) {
-    let entry = store.entry(&key).unwrap();
+    let entry = readable_entry(&store, &key).unwrap();
     assert!(disk.damage(&segment_name(entry.location.segment), RecordRanges::of(&entry).payload.start + offset));
 }
 
@@ -40,14 +40,17 @@ fn intact_blocks_outlive_a_crash_a_scrub_and_a_compaction_until_the_shard_is_rep
         }
         flip(&disk, &store, key(&stripe, 0), BLOCK_LEN as u64 + 5);
         if is_found_before_the_crash {
-            assert_eq!(store.scrub(scrub::ScrubCursor::default(), u64::MAX).unwrap().lost, [stripe.0.id()].into());
+            assert_eq!(
+                scrub::Scrubber::new(&store).step(scrub::ScrubCursor::default(), u64::MAX).unwrap().lost,
+                [stripe.0.id()].into()
+            );
             assert_eq!(intact_blocks(&store, &stripe), [0, 2]);
         }
         disk.crash();
         drop(store);
         let store = open(&disk);
         assert_eq!(intact_blocks(&store, &stripe), [0, 2]);
-        assert!(store.scrub(scrub::ScrubCursor::default(), u64::MAX).unwrap().lost.is_empty());
+        assert!(scrub::Scrubber::new(&store).step(scrub::ScrubCursor::default(), u64::MAX).unwrap().lost.is_empty());
         assert_eq!(store.compact().unwrap().map(|compacted| compacted.segment), Some(1));
         assert_eq!(intact_blocks(&store, &stripe), [0, 2]);
         disk.crash();
@@ -69,7 +72,7 @@ fn a_sector_that_the_disk_cannot_read_costs_one_block() {
     let stripe = three_blocks(1);
     let store = open(&disk);
     put(&store, &stripe, 0).unwrap();
-    let payload = RecordRanges::of(&store.entry(&key(&stripe, 0)).unwrap()).payload;
+    let payload = RecordRanges::of(&readable_entry(&store, &key(&stripe, 0)).unwrap()).payload;
     disk.spoil(&segment_name(1), payload.start + 5);
     assert!(matches!(store.verify(key(&stripe, 0)), Err(StoreError::Unreadable(_))));
     assert_eq!(intact_blocks(&store, &stripe), [1, 2]);
@@ -86,7 +89,7 @@ fn damage_in_front_of_the_payload_costs_no_block() {
         let disk = double(1);
         let store = open(&disk);
         put(&store, &stripe, 0).unwrap();
-        let place = store.entry(&key(&stripe, 0)).unwrap().location;
+        let place = readable_entry(&store, &key(&stripe, 0)).unwrap().location;
         assert!(disk.damage(&segment_name(place.segment), place.offset + offset as u64));
         assert!(matches!(store.verify(key(&stripe, 0)), Err(StoreError::Corrupt(_))));
         assert_eq!(intact_blocks(&store, &stripe), [0, 1, 2], "{offset}");

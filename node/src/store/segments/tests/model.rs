@@ -131,7 +131,8 @@ impl World {
                 entry.perhaps.extend([known.now].into_iter().chain(known.perhaps));
             }
             if found.is_some() {
-                match self.store().with_shard(key, |entry| self.store().read_whole(&key, entry)) {
+                let shard = shards::ShardReader::new(self.store(), key);
+                match shard.with_entry(|entry| self.store().reader.read_verified_shard(&key, entry)) {
                     Ok((_, data)) => assert!(data == self.stripes[number].1[index], "seed {seed}: wrong bytes"),
                     Err(error) if self.corrupting => {
                         assert!(error.is_shard_lost(), "seed {seed}: {error:?}");
@@ -275,7 +276,7 @@ impl World {
                 if self.store().delete_damaged(key).is_ok_and(|was_damaged| was_damaged) {
                     assert!(known.now.is_none() || self.corrupting, "seed {}: {key:?} was held", self.seed);
                 }
-                let _ = self.store().retry_unreadable();
+                let _ = Quarantine::new(self.store()).retry_unreadable();
                 self.store().index_segments(2);
             }
         }

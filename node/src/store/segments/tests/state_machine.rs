@@ -278,8 +278,8 @@ impl Pair {
             }
             Call::Compact => while self.store().compact().unwrap().is_some() {},
             Call::Checkpoint(newest, at_once) => {
-                self.store().verify_checkpoint(at_once).unwrap();
-                while self.store().checkpoint_step_with(newest, at_once).unwrap() > 0 {}
+                Checkpointer::new(self.store()).verify_lists(at_once).unwrap();
+                while Checkpointer::new(self.store()).write_step_with(newest, at_once).unwrap() > 0 {}
             }
             Call::Reopen => self.open(),
             Call::Crash => {

@@ -6,6 +6,7 @@ use super::*;
 use crate::store::ShardState;
 use crate::store::segments::disk::Disk;
 use crate::store::segments::disk::faults::{Faults, FaultyDisk};
+use crate::store::segments::table::Readability;
 use crate::store::segments::tests::{key, options, put, stripe};
 
 #[test]
@@ -30,15 +31,15 @@ fn open_segments_are_salvaged_and_the_others_are_lost() {
     let lineage = store.lineage();
     [closed, read, active].iter().for_each(|segment| disk.unlink(&segment_name(*segment)).unwrap());
     assert_eq!(store.vanished().unwrap(), [closed, read, active]);
-    assert_eq!([read, active].map(|segment| store.salvage(segment).lost), [0, 0]);
+    assert_eq!([read, active].map(|segment| salvage(&store, segment).lost), [0, 0]);
     assert_eq!(store.lineage(), lineage, "nothing is lost yet");
     let facts = [(RecordKind::Head, [1; 32])].into();
-    assert_eq!(store.salvage(closed), Salvaged { copied: 0, lost: lost.len() as u64, facts });
+    assert_eq!(salvage(&store, closed), Salvaged { copied: 0, lost: lost.len() as u64, facts });
     assert_ne!(store.lineage(), lineage);
-    assert_eq!(store.take_lost(), lost.iter().map(|key| key.stripe).collect());
+    assert_eq!(store.losses.take_stripes(), lost.iter().map(|key| key.stripe).collect());
     assert_eq!(store.vanished().unwrap(), [closed], "the head is not stored again yet");
     store.put_fact(RecordKind::Head, [1; 32], b"a head").unwrap();
-    assert_eq!(store.salvage(closed), Salvaged::default());
+    assert_eq!(salvage(&store, closed), Salvaged::default());
     assert!(store.vanished().unwrap().is_empty());
     store.with_table(|table| table.check());
 
@@ -59,10 +60,14 @@ fn a_folder_that_is_away_for_a_while_loses_nothing() {
     let lineage = store.lineage();
     names.iter().for_each(|name| disk.rename(name, &format!("away-{name}")).unwrap());
     assert!(store.vanished().unwrap().is_empty());
-    assert!(store.usage().shards == 0 && store.lineage() != lineage && store.retry_unreadable().is_empty());
+    assert!(
+        store.usage().shards == 0
+            && store.lineage() != lineage
+            && Quarantine::new(&store).retry_unreadable().is_empty()
+    );
     names.iter().for_each(|name| disk.rename(&format!("away-{name}"), name).unwrap());
-    assert_eq!(store.salvage(1), Salvaged::default());
-    assert_eq!((store.retry_unreadable().len(), disk.list().unwrap()), (9, names));
+    assert_eq!(salvage(&store, 1), Salvaged::default());
+    assert_eq!((Quarantine::new(&store).retry_unreadable().len(), disk.list().unwrap()), (9, names));
 }
 
 #[test]
@@ -73,10 +78,10 @@ fn one_unreadable_shard_does_not_stop_the_salvage() {
     stripes.iter().for_each(|stripe| assert!(put(&store, stripe, 0).unwrap()));
     let bad = key(&stripes[4], 0);
     let place = store.with_table(|table| table.entry(&bad).unwrap().location);
-    assert!(lock(&store.table).set_unreadable(bad, place, true));
+    assert!(lock(&store.table).set_readability(bad, place, Readability::Unreadable));
     disk.unlink(&segment_name(place.segment)).unwrap();
     assert_eq!(store.vanished().unwrap(), [place.segment]);
-    assert_eq!((store.salvage(place.segment).lost, store.usage().shards), (1, 8));
+    assert_eq!((salvage(&store, place.segment).lost, store.usage().shards), (1, 8));
 }
 
 #[test]
