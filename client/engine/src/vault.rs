@@ -142,24 +142,24 @@ pub trait NodeStore: Sync {
 /// A store that moves the contents of some stripes to others, as a prune does. `tree::relocate` drives it.
 pub(crate) trait Relocate: NodeStore {
     /// Whether the data chunk at `pointer` must move out of its stripe.
-    fn leaves(&self, pointer: &PendingPointer) -> bool;
+    fn must_move_chunk(&self, pointer: &PendingPointer) -> bool;
 
     /// Whether the tree node or chunk list that was read from `pointer` must move.
     fn must_move_object(&self, pointer: &PendingPointer) -> bool {
-        self.leaves(pointer)
+        self.must_move_chunk(pointer)
     }
 
     /// Whether nothing in a subtree has to move, so that it need not be read.
-    fn stays(&self, _subtree: &tree::Subtree) -> bool {
+    fn can_skip_subtree(&self, _subtree: &tree::Subtree) -> bool {
         false
     }
 
     /// Whether enough has been moved for one commit (a *round*), so that everything else should stay in place for now.
-    fn is_enough(&self) -> bool;
+    fn is_round_full(&self) -> bool;
 
     /// Reports an unreadable tree node or chunk list, which stays in place with everything below it. Returning an error
     /// aborts the move.
-    fn leave(&mut self, why: VaultError) -> Result<(), VaultError>;
+    fn skip_unreadable(&mut self, why: VaultError) -> Result<(), VaultError>;
 
     /// Moves data chunks and returns their new references. Unreadable chunks stay in place.
     fn relocate(&mut self, chunks: Vec<ChunkRef>) -> impl Future<Output = Result<Vec<ChunkRef>, VaultError>> + Send;

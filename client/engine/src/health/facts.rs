@@ -129,6 +129,13 @@ impl HealthStatus {
         Self { maintenance, now_ms, local, ..Self::default() }
     }
 
+    /// Returns a line about the new nodes that are not vetted yet (known for 30 days, or confirmed), if there are any.
+    #[must_use]
+    pub fn new_machines(&self) -> Option<String> {
+        let unvetted = Vec::from_iter(self.newcomers.iter().filter(|node| !node.vetted));
+        (!unvetted.is_empty()).then(|| format!("{}. {}", NewNode::names(&unvetted), NewNode::advice(&unvetted)))
+    }
+
     /// Describes work that is pending but is not a problem, such as a running repair.
     #[must_use]
     pub fn unfinished_work(&self) -> Vec<String> {

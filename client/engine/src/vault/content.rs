@@ -389,7 +389,7 @@ pub(super) async fn relocate_chunks<S: Relocate + Send>(
     store: &mut S,
     chunks: &mut [&mut ChunkRef],
 ) -> Result<bool, VaultError> {
-    let must_move = |index: &usize| store.leaves(&chunks[*index].pointer);
+    let must_move = |index: &usize| store.must_move_chunk(&chunks[*index].pointer);
     let to_move: Vec<usize> = (0..chunks.len()).filter(must_move).collect();
     if to_move.is_empty() {
         return Ok(false);
@@ -414,7 +414,7 @@ pub(super) fn relocate_list<'a, S: Relocate + Send>(
         let mut loaded_list = match ChunkList::load(&*store, keys, list, depth).await {
             Ok(loaded_list) => loaded_list,
             // An unreadable list stays in place with everything below it, unless the store aborts the move.
-            Err(error) => return store.leave(error).map(|()| false),
+            Err(error) => return store.skip_unreadable(error).map(|()| false),
         };
         let mut has_moved = store.must_move_object(&list.pointer);
         if depth == 1 {

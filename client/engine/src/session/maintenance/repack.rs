@@ -207,26 +207,27 @@ impl NodeStore for TreeRepointer<'_> {
 
 impl Relocate for TreeRepointer<'_> {
     // Whether the pointer leads into a stripe that is being emptied.
-    fn leaves(&self, pointer: &PendingPointer) -> bool {
+    fn must_move_chunk(&self, pointer: &PendingPointer) -> bool {
         matches!(&pointer.stripe, StripeRef::Sealed(stripe) if self.job.stripes.contains(stripe))
     }
 
     fn must_move_object(&self, pointer: &PendingPointer) -> bool {
-        self.leaves(pointer) || matches!(&pointer.stripe, StripeRef::Sealed(stripe) if self.job.lost.contains(stripe))
+        self.must_move_chunk(pointer)
+            || matches!(&pointer.stripe, StripeRef::Sealed(stripe) if self.job.lost.contains(stripe))
     }
 
     // Whether the subtree can be skipped.
-    fn stays(&self, subtree: &Subtree) -> bool {
+    fn can_skip_subtree(&self, subtree: &Subtree) -> bool {
         self.unaffected_subtrees.contains(&node_fingerprint(subtree))
     }
 
     // Whether to pause for a checkpoint.
-    fn is_enough(&self) -> bool {
+    fn is_round_full(&self) -> bool {
         self.has_stored && Instant::now() >= self.pause_at
     }
 
     // Counts an unreadable object, which stays where it is.
-    fn leave(&mut self, why: VaultError) -> Result<(), VaultError> {
+    fn skip_unreadable(&mut self, why: VaultError) -> Result<(), VaultError> {
         let why = SessionError::from(why);
         if !is_loss(&why) {
             return Err(why.into());
@@ -347,7 +348,7 @@ pub(super) async fn repoint_trees(
         let mut rewritten_nodes = Relocated::new();
         let new_files = tree::relocate(&mut repointer, reader.keys(), &files, &mut rewritten_nodes).await?;
         let new_snapshots = tree::relocate(&mut repointer, reader.keys(), &snapshots, &mut rewritten_nodes).await?;
-        let has_paused = repointer.is_enough();
+        let has_paused = repointer.is_round_full();
         let unreadable = repointer.unreadable;
         let location_of = |root: &Root| root.as_ref().map(|root| root.pointer);
         if location_of(&new_files) != location_of(&files) || location_of(&new_snapshots) != location_of(&snapshots) {

@@ -63,10 +63,10 @@ fn relocate_subtree<'a, S: Relocate + Send>(
         if let Some(pointer) = new_locations.get(&old.pointer) {
             return Ok(*pointer);
         }
-        let is_round_full = store.is_enough();
+        let is_round_full = store.is_round_full();
         // Once the round is full, only pointers to tree nodes are still updated, and a leaf of files has none.
         let is_leaf_of_files = tree_kind == TreeKind::SnapshotFiles && old.height == 0;
-        let can_skip_subtree = (is_round_full && is_leaf_of_files) || store.stays(old);
+        let can_skip_subtree = (is_round_full && is_leaf_of_files) || store.can_skip_subtree(old);
         if can_skip_subtree {
             return Ok(old.pointer);
         }
@@ -74,7 +74,7 @@ fn relocate_subtree<'a, S: Relocate + Send>(
             Ok(loaded) => loaded,
             Err(error) => {
                 // An unreadable node stays in place with everything below it, unless the store aborts the move.
-                store.leave(error)?;
+                store.skip_unreadable(error)?;
                 new_locations.insert(old.pointer, old.pointer);
                 return Ok(old.pointer);
             }
@@ -109,7 +109,7 @@ async fn relocate_entries<S: Relocate + Send>(
     new_locations: &mut Relocated,
 ) -> Result<bool, VaultError> {
     let mut has_moved = false;
-    let is_round_full = store.is_enough();
+    let is_round_full = store.is_round_full();
     let mut chunks: Vec<&mut ChunkRef> = Vec::new();
     for (_, entry) in items {
         if entry.kind == EntryKind::Snapshot {
@@ -143,7 +143,7 @@ async fn relocate_snapshot<S: Relocate + Send>(
     let snapshot = match Snapshot::of(entry) {
         Ok(snapshot) => snapshot,
         Err(error) => {
-            store.leave(unreadable("a snapshot")(error))?;
+            store.skip_unreadable(unreadable("a snapshot")(error))?;
             return Ok(false);
         }
     };
@@ -187,15 +187,15 @@ mod tests {
     }
 
     impl Relocate for Mover {
-        fn leaves(&self, pointer: &PendingPointer) -> bool {
+        fn must_move_chunk(&self, pointer: &PendingPointer) -> bool {
             !self.new.contains(pointer)
         }
 
-        fn is_enough(&self) -> bool {
+        fn is_round_full(&self) -> bool {
             self.new.len() >= self.most
         }
 
-        fn leave(&mut self, error: VaultError) -> Result<(), VaultError> {
+        fn skip_unreadable(&mut self, error: VaultError) -> Result<(), VaultError> {
             Err(error)
         }
 
@@ -223,7 +223,7 @@ mod tests {
         store.finish_stripe().unwrap();
         let all = store.take_counts().0;
         let mut mover = Mover { store, new: HashSet::new(), most: 0 };
-        while mover.is_enough() {
+        while mover.is_round_full() {
             mover.most = mover.new.len() + all / 4;
             root = now(relocate(&mut mover, &keys, &root, &mut Relocated::new())).unwrap();
             // A round ends with a commit, after which all pointers name their stripes.
