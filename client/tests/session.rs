@@ -68,7 +68,7 @@ async fn what_is_put_is_read() {
     let cluster = Cluster::of(4).await;
     let (session, _) = cluster.vault("laptop", Some("2+2")).await;
     let state = session.state().await.unwrap();
-    assert_eq!((state.files, state.heads, state.rollback.clone()), (0, 1, None));
+    assert_eq!((state.file_count, state.head_count, state.rollback.clone()), (0, 1, None));
 
     let files =
         [("empty", 0), ("tiny", 100), ("dir/small", 3000), ("dir/medium", 3 << 20), ("dir/sub/large", 40 << 20)];
@@ -77,13 +77,13 @@ async fn what_is_put_is_read() {
         put(&mut writer, path, &noise(seed as u64, *len)).await;
     }
     writer.put_entry(path::dir("void").unwrap(), Entry::dir()).await.unwrap();
-    assert_eq!(session.state().await.unwrap().files, 0, "nothing is visible before the commit");
+    assert_eq!(session.state().await.unwrap().file_count, 0, "nothing is visible before the commit");
     let committed = writer.commit().await.unwrap();
     assert_eq!((committed.files, committed.losses_survived, committed.degraded.clone()), (6, 2, None));
     assert!(committed.bytes_stored >= 2 * committed.bytes, "{committed:?}");
 
     let state = session.state().await.unwrap();
-    assert_eq!(state.files, 6);
+    assert_eq!(state.file_count, 6);
     for (seed, (path, len)) in files.iter().enumerate() {
         assert!(read(&session, &state, path).await.unwrap() == noise(seed as u64, *len), "{path}");
     }
@@ -117,7 +117,7 @@ async fn overwriting_renaming_copying_removing() {
     put(&mut writer, "a/two", b"two").await;
     put(&mut writer, "b", &noise(3, 1000)).await;
     let before = writer.checkpoint(&Progress::default()).await.unwrap();
-    assert_eq!(session.state().await.unwrap().files, 3);
+    assert_eq!(session.state().await.unwrap().file_count, 3);
 
     put(&mut writer, "a/two", b"two anew").await;
     assert_eq!(writer.copy("a", "c").await.unwrap(), 2);
@@ -295,7 +295,7 @@ async fn two_devices_write_at_the_same_time() {
     put(&mut writer, "gone", b"soon").await;
     writer.commit().await.unwrap();
     let (phone, recovered) = Session::recover(&env, cluster.machine("phone"), &sheet, Protection::Bare).await.unwrap();
-    assert_eq!((recovered.state.files, &recovered.state.freshness), (2, &Freshness::Current));
+    assert_eq!((recovered.state.file_count, &recovered.state.freshness), (2, &Freshness::Current));
 
     let mut one = laptop.writer().await.unwrap();
     let mut two = phone.writer().await.unwrap();
@@ -322,7 +322,7 @@ async fn two_devices_write_at_the_same_time() {
     put(&mut writer, "after", b"joined").await;
     writer.commit().await.unwrap();
     let state = laptop.state().await.unwrap();
-    assert_eq!((state.heads, state.files), (1, 5), "the commit has joined both");
+    assert_eq!((state.head_count, state.file_count), (1, 5), "the commit has joined both");
     cluster.end().await;
 }
 
@@ -389,7 +389,7 @@ async fn recovery_from_the_sheet_and_passphrases() {
     let none = Session::open(&env, folder.clone(), None).await.err().unwrap();
     assert!(matches!(none, SessionError::Keyfile(KeyfileError::PassphraseNeeded)), "{none}");
     let session = Session::open(&env, folder.clone(), Some("open sesame")).await.unwrap();
-    assert_eq!(session.state().await.unwrap().files, 1);
+    assert_eq!(session.state().await.unwrap().file_count, 1);
     let taken = Session::create(&env, folder, &token, secret(), None).await.err().unwrap();
     assert_eq!(taken.exit_code(), 2, "{taken}");
 
@@ -402,7 +402,7 @@ async fn recovery_from_the_sheet_and_passphrases() {
     let mut writer = again.writer().await.unwrap();
     put(&mut writer, "new", b"from the new machine").await;
     writer.commit().await.unwrap();
-    assert_eq!(session.state().await.unwrap().files, 2);
+    assert_eq!(session.state().await.unwrap().file_count, 2);
     cluster.end().await;
 }
 
@@ -422,7 +422,7 @@ async fn what_an_older_state_of_a_file_has_is_not_fetched() {
     let over = async |entry: &Entry, older: &[u8]| {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(older).unwrap();
-        let mut stream = reader.open(entry.clone()).stream_over(file);
+        let mut stream = reader.open(entry.clone()).stream_reusing(file);
         let mut read = Vec::new();
         while let Some(part) = stream.next().await {
             read.extend_from_slice(&part.unwrap());
@@ -459,7 +459,7 @@ async fn a_scheme_that_does_not_fit_costs_no_invite() {
     assert!(!cluster.machine("laptop").is_set_up());
     let (session, _) = create("1+2").await.unwrap();
     assert_eq!(session.scheme_choice().chosen(), Some("1+2".parse().unwrap()));
-    assert_eq!(session.state().await.unwrap().files, 0);
+    assert_eq!(session.state().await.unwrap().file_count, 0);
     cluster.end().await;
 }
 
@@ -471,7 +471,7 @@ async fn a_recovered_vault_is_coded_as_before() {
     let recovered = async |machine: &str| {
         let folder = cluster.machine(machine);
         let (session, _) = Session::recover(&env, folder.clone(), &sheet, Protection::Bare).await.unwrap();
-        assert_eq!(folder.profile().unwrap().scheme, session.scheme_choice().chosen());
+        assert_eq!(folder.settings().unwrap().scheme, session.scheme_choice().chosen());
         session.scheme_choice().chosen()
     };
     assert_eq!(recovered("one").await, None, "the cluster's size decides, as before");

@@ -28,8 +28,8 @@ use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::cluster::{SimCluster, quick};
-use crate::shards::{Writer, whole};
-use crate::sim::{NetConfig, Network, Ports, seed_of};
+use crate::shards::{StripeClient, whole};
+use crate::sim::{NetConfig, Network, PortMapping, seed_of};
 use crate::vaults;
 
 /// The parameters of a run. Times are virtual.
@@ -46,7 +46,7 @@ pub struct Churn {
     /// The pause between the client's turns.
     pub pause: Duration,
     /// How often nodes leave and die.
-    pub weather: Weather,
+    pub rates: FailureRates,
     /// Use default settings and realistic absences, instead of compressing a week into an hour.
     pub real: bool,
     /// Put 60 % of the nodes behind routers. A quarter of those routers use a new port for each destination.
@@ -55,28 +55,28 @@ pub struct Churn {
 
 /// Event rates, on a scale where a week passes in an hour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Weather {
+pub struct FailureRates {
     /// The average time that a node is up.
     pub up: Duration,
     /// Roughly the percentages of departures in which a node loses its disk, and in which it never returns.
     pub deaths: [u32; 2],
     /// The average time between two blows.
-    pub peace: Duration,
+    pub failure_interval: Duration,
 }
 
-impl Weather {
+impl FailureRates {
     /// A node is away a fifth of the time, and seldom dies.
-    pub const USUAL: Weather =
-        Weather { up: Duration::from_secs(800), deaths: [2, 1], peace: Duration::from_secs(400) };
+    pub const USUAL: FailureRates =
+        FailureRates { up: Duration::from_secs(800), deaths: [2, 1], failure_interval: Duration::from_secs(400) };
 
     /// Rough enough that every kind of event happens within a quarter of an hour.
-    pub const STORMY: Weather =
-        Weather { up: Duration::from_secs(700), deaths: [8, 8], peace: Duration::from_secs(20) };
+    pub const STORMY: FailureRates =
+        FailureRates { up: Duration::from_secs(700), deaths: [8, 8], failure_interval: Duration::from_secs(20) };
 }
 
 /// The results of a run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Report {
+pub struct ChurnReport {
     /// Stripes that were put, and acknowledged.
     pub puts: u64,
     /// Puts that were refused: too few nodes were up.
@@ -108,8 +108,8 @@ pub struct Report {
     pub moved: u64,
     /// Shards that had to move, because their home node was down during the put or the ring changed.
     pub misplaced: u64,
-    /// Blows injected. The first [`BLOWS`] are all of different kinds.
-    pub blows: u64,
+    /// Blows injected. The first [`FAILURE_KINDS`] are all of different kinds.
+    pub failures: u64,
     /// The share of node-hours spent away, in thousandths.
     pub away: u64,
     /// Seconds from the return of all nodes until every stripe was whole.
@@ -119,22 +119,22 @@ pub struct Report {
 }
 
 /// Temporary absences: kind, weight, and average length.
-const ABSENCES: [(Away, u32, Duration); 3] = [
-    (Away::Nap, 60, Duration::from_secs(30)),
-    (Away::Night, 30, Duration::from_secs(400)),
-    (Away::Long, 7, Duration::from_secs(2000)),
+const ABSENCES: [(AbsenceKind, u32, Duration); 3] = [
+    (AbsenceKind::Brief, 60, Duration::from_secs(30)),
+    (AbsenceKind::Night, 30, Duration::from_secs(400)),
+    (AbsenceKind::Long, 7, Duration::from_secs(2000)),
 ];
 
 /// How long repair waits for an absent node.
-const LAZY: Duration = Duration::from_secs(300);
+const REPAIR_DELAY: Duration = Duration::from_secs(300);
 
 /// Average time until a node returns with a new disk, and until the operator declares a dead node lost.
-const DISK: Duration = Duration::from_secs(60);
-const SAID: Duration = Duration::from_secs(300);
+const DISK_REPLACEMENT_TIME: Duration = Duration::from_secs(60);
+const DECLARE_LOST_TIME: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Away {
-    Nap,
+enum AbsenceKind {
+    Brief,
     Night,
     Long,
     WithoutDisk,
@@ -142,16 +142,16 @@ enum Away {
 }
 
 /// The number of kinds of blows.
-pub const BLOWS: u64 = 6;
+pub const FAILURE_KINDS: u64 = 6;
 
 /// How long a blow lasts.
-const BLOW: Duration = Duration::from_secs(60);
+const FAILURE_DURATION: Duration = Duration::from_secs(60);
 
 /// The range of latencies between two nodes in milliseconds, from neighbouring to intercontinental.
 const LATENCIES: Range<u64> = 5..150;
 
 /// Packet loss during a blow.
-const BAD_DAY: f64 = 0.05;
+const FAILURE_PACKET_LOSS: f64 = 0.05;
 
 /// A slow disk's delay in milliseconds. One restart in eight gets a slow disk.
 const SLOW: Range<u64> = 50..500;
@@ -160,16 +160,16 @@ const SLOW: Range<u64> = 50..500;
 const VAULT_TURNS: u32 = 4;
 
 /// How long a read that must succeed may be retried. Membership changes spread within seconds.
-const PATIENCE: Duration = Duration::from_secs(60);
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time allowed for every stripe to become whole once all nodes are back.
-const HEALING: Duration = Duration::from_secs(2 * 3600);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 
 /// Time allowed after that for deleting damaged shards. A node visits them at least every ten minutes.
-const RELEASING: Duration = Duration::from_secs(1800);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// The factor from compressed to realistic times.
-const REAL: u32 = 168;
+const REAL_TIME_FACTOR: u32 = 168;
 
 /// Default settings, or ones that compress a week into an hour.
 fn settings(real: bool) -> Settings {
@@ -178,7 +178,7 @@ fn settings(real: bool) -> Settings {
         return Settings { capacity, http, ..Settings::default() };
     }
     Settings {
-        repair_lazy_after: Some(Span(LAZY)),
+        repair_lazy_after: Some(Span(REPAIR_DELAY)),
         lost_after: Some(Span(Duration::from_secs(1000))),
         survey_interval: Some(Span(Duration::from_secs(180))),
         trash_time: Some(Span(Duration::from_secs(7200))),
@@ -193,11 +193,11 @@ fn quiet() -> EndpointLimits {
     EndpointLimits { keep_alive, idle_timeout, largest_packet: 1200, ..EndpointLimits::node() }
 }
 
-struct Run {
+struct ChurnRun {
     seed: u64,
     churn: Churn,
     cluster: SimCluster,
-    writer: Writer,
+    writer: StripeClient,
     rng: StdRng,
     /// When each node next leaves or returns, or, if it is dead, is declared lost.
     next: BTreeMap<usize, Instant>,
@@ -215,18 +215,19 @@ struct Run {
     vault: Session,
     /// The files that the vault acknowledged.
     files: BTreeMap<String, Vec<u8>>,
-    report: Report,
+    report: ChurnReport,
 }
 
 /// Runs the churn and checks the invariants.
 ///
 /// # Errors
 /// A stripe returned wrong bytes, was unreadable despite k reachable shards, or never became whole.
-pub async fn run(network: Network, seed: u64, churn: Churn) -> anyhow::Result<Report> {
+pub async fn run(network: Network, seed: u64, churn: Churn) -> anyhow::Result<ChurnReport> {
     let mut cluster = SimCluster::found_within(network, seed, settings(churn.real), quiet()).await?;
     if churn.routers {
-        cluster.routers =
-            |number| (number % 5 >= 2).then_some(if number % 4 == 3 { Ports::Changed } else { Ports::Kept });
+        cluster.routers = |number| {
+            (number % 5 >= 2).then_some(if number % 4 == 3 { PortMapping::Symmetric } else { PortMapping::Preserved })
+        };
     }
     cluster.grow(churn.nodes, churn.zones).await?;
     let mut rng = StdRng::from_seed(seed_of(seed, 77));
@@ -234,22 +235,22 @@ pub async fn run(network: Network, seed: u64, churn: Churn) -> anyhow::Result<Re
     for (number, one) in ips.iter().enumerate() {
         for other in &ips[..number] {
             let latency = Duration::from_millis(rng.random_range(LATENCIES));
-            cluster.network.set_way(*one, *other, NetConfig { latency, ..NetConfig::homes() });
+            cluster.network.set_path(*one, *other, NetConfig { latency, ..NetConfig::homes() });
         }
     }
-    cluster.settled(PATIENCE * 2).await?;
-    let writer = Writer::admitted(&mut cluster, seed).await?;
+    cluster.settled(READ_TIMEOUT * 2).await?;
+    let writer = StripeClient::admitted(&mut cluster, seed).await?;
     let vault = vaults::create(&mut cluster, churn.scheme).await?;
     let next = BTreeMap::new();
     let gone = BTreeSet::new();
     let files = BTreeMap::new();
     let since = BTreeMap::new();
     let ring = cluster.node(0).context("the founder is away")?.membership().view().ring.clone();
-    let blow = Instant::now() + churn.weather.peace;
+    let blow = Instant::now() + churn.rates.failure_interval;
     let blown = false;
     let flapping = None;
-    let report = Report::default();
-    let mut run = Run {
+    let report = ChurnReport::default();
+    let mut run = ChurnRun {
         seed,
         churn,
         cluster,
@@ -272,21 +273,21 @@ pub async fn run(network: Network, seed: u64, churn: Churn) -> anyhow::Result<Re
     Ok(run.report)
 }
 
-impl Run {
+impl ChurnRun {
     /// Converts a compressed time to this run's scale.
     fn time(&self, hurried: Duration) -> Duration {
-        if self.churn.real { REAL * hurried } else { hurried }
+        if self.churn.real { REAL_TIME_FACTOR * hurried } else { hurried }
     }
 
     /// An exponentially distributed time with this average.
-    fn about(&mut self, average: Duration) -> Duration {
+    fn random_duration(&mut self, average: Duration) -> Duration {
         self.time(average).mul_f64(-self.rng.random_range(f64::MIN_POSITIVE..1.0).ln())
     }
 
     async fn churn(&mut self) -> anyhow::Result<()> {
         let began = Instant::now();
         for number in 0..self.cluster.len() {
-            let time = self.about(self.churn.weather.up);
+            let time = self.random_duration(self.churn.rates.up);
             self.next.insert(number, began + time);
         }
         let mut act = began;
@@ -302,7 +303,7 @@ impl Run {
             }
             sleep_until(act).await;
             if self.blow <= Instant::now() {
-                self.strike().await;
+                self.step_failure().await;
             }
             let living = self.cluster.len() - self.gone.len();
             (looks, away) = (looks + living, away + living - self.cluster.running().count());
@@ -322,15 +323,16 @@ impl Run {
             let slow_by = if self.rng.random_ratio(1, 8) { self.rng.random_range(SLOW) } else { 0 };
             self.cluster.slow_down(number, Duration::from_millis(slow_by));
             self.wake(number).await?;
-            let time = self.about(self.churn.weather.up);
+            let time = self.random_duration(self.churn.rates.up);
             self.next.insert(number, Instant::now() + time);
             return Ok(());
         }
-        let [disks, ends] = self.churn.weather.deaths;
-        let deaths = [(Away::WithoutDisk, disks, DISK), (Away::ForEver, ends, SAID)];
+        let [disks, ends] = self.churn.rates.deaths;
+        let deaths =
+            [(AbsenceKind::WithoutDisk, disks, DISK_REPLACEMENT_TIME), (AbsenceKind::ForEver, ends, DECLARE_LOST_TIME)];
         let absences = deaths.into_iter().chain(ABSENCES);
         let mut roll = self.rng.random_range(0..absences.clone().map(|(_, often, _)| often).sum());
-        let mut how = (Away::Nap, ABSENCES[0].2);
+        let mut how = (AbsenceKind::Brief, ABSENCES[0].2);
         for (away, often, time) in absences {
             if roll < often {
                 how = (away, time);
@@ -339,14 +341,14 @@ impl Run {
             roll -= often;
         }
         // Only the founder can invite.
-        if number == 0 && matches!(how.0, Away::WithoutDisk | Away::ForEver) {
-            how = (Away::Nap, ABSENCES[0].2);
+        if number == 0 && matches!(how.0, AbsenceKind::WithoutDisk | AbsenceKind::ForEver) {
+            how = (AbsenceKind::Brief, ABSENCES[0].2);
         }
         self.report.absences += 1;
         self.count(number);
         self.since.insert(number, Instant::now());
         match how.0 {
-            Away::WithoutDisk | Away::ForEver => {
+            AbsenceKind::WithoutDisk | AbsenceKind::ForEver => {
                 self.report.deaths += 1;
                 self.report.lost += self.cluster.store(number).usage().shards;
                 self.cluster.destroy(number).await;
@@ -354,17 +356,17 @@ impl Run {
             _ if self.rng.random_bool(0.5) => self.cluster.stop(number).await,
             _ => self.cluster.kill(number).await,
         }
-        if how.0 == Away::ForEver {
+        if how.0 == AbsenceKind::ForEver {
             self.gone.insert(number);
         }
-        let time = self.about(how.1);
+        let time = self.random_duration(how.1);
         self.next.insert(number, Instant::now() + time);
         Ok(())
     }
 
     /// Restarts a stopped node.
     async fn wake(&mut self, number: usize) -> anyhow::Result<()> {
-        let waits = self.time(LAZY);
+        let waits = self.time(REPAIR_DELAY);
         if self.since.remove(&number).is_some_and(|since| since.elapsed() > waits) {
             self.report.asleep += self.cluster.store(number).usage().shards;
         }
@@ -406,7 +408,7 @@ impl Run {
     }
 
     /// Starts, continues or ends a blow.
-    async fn strike(&mut self) {
+    async fn step_failure(&mut self) {
         if let Some((sides, apart, until)) = &mut self.flapping
             && Instant::now() < *until
         {
@@ -422,27 +424,27 @@ impl Run {
         if std::mem::take(&mut self.blown) {
             self.cluster.network.heal();
             self.cluster.network.set_loss(NetConfig::homes().loss);
-            self.blow = Instant::now() + self.about(self.churn.weather.peace);
+            self.blow = Instant::now() + self.random_duration(self.churn.rates.failure_interval);
             return;
         }
-        (self.blown, self.blow) = (true, Instant::now() + self.time(BLOW));
-        self.report.blows += 1;
+        (self.blown, self.blow) = (true, Instant::now() + self.time(FAILURE_DURATION));
+        self.report.failures += 1;
         let running: Vec<usize> = (0..self.cluster.len()).filter(|node| self.cluster.node(*node).is_some()).collect();
         // Every kind strikes once before any repeats.
         if self.blows_left.is_empty() {
-            self.blows_left = (0..BLOWS).collect();
+            self.blows_left = (0..FAILURE_KINDS).collect();
         }
         let kind = self.blows_left.swap_remove(self.rng.random_range(0..self.blows_left.len()));
         match kind {
             0 => {
                 let zone = self.rng.random_range(0..self.churn.zones);
-                self.fell(running.into_iter().filter(|node| node % self.churn.zones == zone).collect()).await;
+                self.kill_nodes(running.into_iter().filter(|node| node % self.churn.zones == zone).collect()).await;
             }
             1 => {
                 let fall = running.into_iter().filter(|_| self.rng.random_ratio(1, 3)).collect();
-                self.fell(fall).await;
+                self.kill_nodes(fall).await;
             }
-            2 => self.cluster.network.set_loss(BAD_DAY),
+            2 => self.cluster.network.set_loss(FAILURE_PACKET_LOSS),
             3 => {
                 let deaf = self.cluster.ip(running[self.rng.random_range(0..running.len())]);
                 let ips: Vec<_> = running.iter().map(|node| self.cluster.ip(*node)).collect();
@@ -455,12 +457,12 @@ impl Run {
                 // The partition toggles on each turn of the client.
                 self.flapping = Some(([one, other], false, std::mem::replace(&mut self.blow, Instant::now())));
             }
-            _ => self.spoil(&running),
+            _ => self.corrupt_shard(&running),
         }
     }
 
     /// Kills these nodes until the blow is over.
-    async fn fell(&mut self, nodes: Vec<usize>) {
+    async fn kill_nodes(&mut self, nodes: Vec<usize>) {
         for node in nodes {
             self.count(node);
             self.since.insert(node, Instant::now());
@@ -470,7 +472,7 @@ impl Run {
     }
 
     /// Corrupts one shard of a stripe that has more than k + 1 reachable shards.
-    fn spoil(&mut self, running: &[usize]) {
+    fn corrupt_shard(&mut self, running: &[usize]) {
         let stripes: Vec<StripeId> = self.writer.put.keys().copied().collect();
         let held =
             |node: usize, stripe: &StripeId| self.cluster.store(node).shards_of(stripe).first().map(|held| held.index);
@@ -496,7 +498,7 @@ impl Run {
         // A node cannot be declared lost while it seems up.
         let id = self.cluster.id(gone);
         let is_down = |cluster: &SimCluster| cluster.node(0).is_some_and(|node| !node.membership().view().is_up(&id));
-        self.cluster.until("the founder notices the absence", PATIENCE, is_down).await?;
+        self.cluster.until("the founder notices the absence", READ_TIMEOUT, is_down).await?;
         // The others may already have voted it lost.
         let founder = self.cluster.node(0).context("the founder is away")?;
         if founder.membership().view().table.status(&id) != Some(MemberStatus::Lost) {
@@ -505,7 +507,7 @@ impl Run {
         let number = self.cluster.len();
         self.cluster.grow(number + 1, self.churn.zones).await?;
         self.report.joined += 1;
-        let time = self.about(self.churn.weather.up);
+        let time = self.random_duration(self.churn.rates.up);
         self.next.insert(number, Instant::now() + time);
         Ok(())
     }
@@ -561,7 +563,7 @@ impl Run {
             let reader = vaults::newest(&self.vault).await?;
             vaults::read(&reader, name).await
         };
-        match timeout(2 * PATIENCE, read).await.context("a read of the vault hangs")? {
+        match timeout(2 * READ_TIMEOUT, read).await.context("a read of the vault hangs")? {
             Ok(read) => {
                 ensure!(read.as_ref() == Some(bytes), "{name:?} differs or is missing");
                 self.report.files_read += 1;
@@ -577,7 +579,7 @@ impl Run {
         loop {
             let reachable = self.reachable(stripe);
             let reading = self.writer.cluster.reader().read(*stripe, 0..content.len() as u64);
-            match timeout(PATIENCE, reading).await.context("a read hangs")? {
+            match timeout(READ_TIMEOUT, reading).await.context("a read hangs")? {
                 Ok(read) => {
                     ensure!(read[..] == content[..], "stripe {} returns wrong bytes", stripe.short());
                     self.report.reads += 1;
@@ -588,7 +590,7 @@ impl Run {
                     return Ok(());
                 }
                 Err(error) => ensure!(
-                    began.elapsed() < PATIENCE,
+                    began.elapsed() < READ_TIMEOUT,
                     "stripe {} cannot be read though {reachable} of its shards are there: {error}",
                     stripe.short()
                 ),
@@ -619,7 +621,7 @@ impl Run {
         let began = Instant::now();
         let healed = self
             .cluster
-            .until("every stripe is whole", self.time(HEALING), |cluster| lacking(cluster).is_empty())
+            .until("every stripe is whole", self.time(REPAIR_TIMEOUT), |cluster| lacking(cluster).is_empty())
             .await;
         healed.with_context(|| {
             let lacking = lacking(&self.cluster);
@@ -635,7 +637,7 @@ impl Run {
         let are_released = |cluster: &SimCluster| {
             cluster.running().all(|node| stripes.iter().all(|stripe| node.store().damaged(stripe).is_empty()))
         };
-        self.cluster.until("no damaged shard is left", RELEASING, are_released).await?;
+        self.cluster.until("no damaged shard is left", CLEANUP_TIMEOUT, are_released).await?;
         (0..self.cluster.len()).for_each(|number| self.count(number));
         self.follow_ring();
         self.writer.cluster.refresh().await?;

@@ -38,7 +38,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep};
 
-use crate::sim::{NetConfig, Network, Ports, seed_of};
+use crate::sim::{NetConfig, Network, PortMapping, seed_of};
 
 /// The port of every simulated node.
 const PORT: u16 = 4701;
@@ -47,7 +47,7 @@ const PORT: u16 = 4701;
 const EPOCH_MS: u64 = 1_700_000_000_000;
 
 /// The file to which a founder's cluster key moves when it is locked. It represents the recovery phrase on paper.
-const PAPER: &str = "paper";
+const LOCKED_KEY_FILE: &str = "paper";
 
 /// Polling interval, in virtual time.
 const POLL: Duration = Duration::from_millis(250);
@@ -73,7 +73,7 @@ struct Slot {
 }
 
 /// A copy of a node's folder and disk.
-pub struct Copied {
+pub struct NodeImage {
     folder: PathBuf,
     disk: FaultyDisk,
 }
@@ -115,7 +115,7 @@ pub struct SimCluster {
     /// The network, for partitions and loss.
     pub network: Network,
     /// The router, if any, that each node is behind when it joins, by node number.
-    pub routers: fn(usize) -> Option<Ports>,
+    pub routers: fn(usize) -> Option<PortMapping>,
     seed: u64,
     folder: tempfile::TempDir,
     slots: Vec<Slot>,
@@ -190,13 +190,13 @@ impl SimCluster {
     }
 
     /// Adds a node, which does not run yet. Returns its number.
-    pub async fn admit(&mut self, zone: usize, router: Option<Ports>) -> anyhow::Result<usize> {
+    pub async fn admit(&mut self, zone: usize, router: Option<PortMapping>) -> anyhow::Result<usize> {
         let token = self.invite(false).await?;
         self.admit_with(Invitation::Single(token), zone, router).await
     }
 
     /// Like [`Self::admit`], but the new node replaces the absent node `former`.
-    pub async fn replace(&mut self, former: usize, router: Option<Ports>) -> anyhow::Result<usize> {
+    pub async fn replace(&mut self, former: usize, router: Option<PortMapping>) -> anyhow::Result<usize> {
         let invite =
             admin::Invite { valid_for_s: 60, replaces: self.id(former).0.to_vec().into(), ..Default::default() };
         let token = self.operate(admin::Kind::Invite(invite)).await?.token.parse()?;
@@ -214,7 +214,7 @@ impl SimCluster {
         &mut self,
         token: Invitation,
         zone: usize,
-        router: Option<Ports>,
+        router: Option<PortMapping>,
     ) -> anyhow::Result<usize> {
         let number = self.slots.len();
         let data = self.new_folder()?;
@@ -230,7 +230,7 @@ impl SimCluster {
     }
 
     /// Puts a host behind a new router whose mappings expire soon after a missed keep-alive: 30 s by default.
-    pub fn put_behind_router(&self, ip: IpAddr, ports: Ports) {
+    pub fn put_behind_router(&self, ip: IpAddr, ports: PortMapping) {
         self.network.put_behind_router(ip, ports, self.limits.keep_alive * 6 / 5);
     }
 
@@ -240,7 +240,7 @@ impl SimCluster {
     }
 
     /// Gives a stopped node the others' current addresses, through an invite.
-    pub async fn tell_where_all_are(&mut self, number: usize) -> anyhow::Result<()> {
+    pub async fn refresh_addresses(&mut self, number: usize) -> anyhow::Result<()> {
         let token = self.invite(false).await?;
         let slot = &self.slots[number];
         rejoin(&slot.folder, &token, &self.bind(slot.ip)).await?;
@@ -318,7 +318,7 @@ impl SimCluster {
     }
 
     /// Simulates other files that leave the node only `left` bytes of its disk. `None` restores the full size.
-    pub(crate) fn crowd_disk(&self, number: usize, left: Option<u64>) {
+    pub(crate) fn limit_disk(&self, number: usize, left: Option<u64>) {
         self.slots[number].disk.resize(left.unwrap_or(2 * CAPACITY));
     }
 
@@ -343,14 +343,14 @@ impl SimCluster {
     }
 
     /// A copy of a node's data folder and log as they are now.
-    pub fn copy_of(&self, number: usize) -> anyhow::Result<Copied> {
+    pub fn copy_of(&self, number: usize) -> anyhow::Result<NodeImage> {
         let folder = self.new_folder()?;
         copy_files(&self.slots[number].folder, &folder)?;
-        Ok(Copied { folder, disk: self.slots[number].disk.copy() })
+        Ok(NodeImage { folder, disk: self.slots[number].disk.copy() })
     }
 
     /// Runs a second process from a copy, on a new host.
-    pub async fn start_copy(&mut self, copy: Copied) -> anyhow::Result<Node> {
+    pub async fn start_copy(&mut self, copy: NodeImage) -> anyhow::Result<Node> {
         let ip = self.new_ip();
         let store = open(&copy.disk, CAPACITY)?;
         let seed = self.seed ^ 0xc0 << 56;
@@ -360,7 +360,7 @@ impl SimCluster {
     }
 
     /// Replaces a stopped node's folder and disk with a copy.
-    pub fn restore(&mut self, number: usize, copy: Copied) -> anyhow::Result<()> {
+    pub fn restore(&mut self, number: usize, copy: NodeImage) -> anyhow::Result<()> {
         let slot = &mut self.slots[number];
         (slot.folder, slot.disk) = (copy.folder, copy.disk);
         slot.store = Some(open(&slot.disk, slot.capacity)?);
@@ -531,7 +531,7 @@ impl SimCluster {
         self.operate(admin::Kind::Delegate(admin::State { node: self.id(number).0.to_vec().into() })).await?;
         if number == 0 {
             let folder = &self.slots[0].folder;
-            std::fs::rename(folder.join(CLUSTER_KEY), folder.join(PAPER))?;
+            std::fs::rename(folder.join(CLUSTER_KEY), folder.join(LOCKED_KEY_FILE))?;
             std::fs::write(folder.join("cluster.locked"), "")?;
         }
         let knows = |node: &Node| node.membership().view().table.delegations().delegation(&self.id(number)).is_some();
@@ -551,24 +551,24 @@ impl SimCluster {
     }
 
     pub(crate) async fn operate_at(&mut self, number: usize, kind: admin::Kind) -> anyhow::Result<wire::AdminReply> {
-        self.operate_with_paper(number, number, kind).await
+        self.operate_with_cluster_key(number, number, kind).await
     }
 
     /// Sends an admin request to a node, with the locked-away cluster key of the node `holder`. Only the founder has
     /// one.
-    pub(crate) async fn operate_with_paper(
+    pub(crate) async fn operate_with_cluster_key(
         &mut self,
         number: usize,
         holder: usize,
         kind: admin::Kind,
     ) -> anyhow::Result<wire::AdminReply> {
         let founder = &self.slots[number];
-        let cluster_key = std::fs::read(self.slots[holder].folder.join(PAPER)).unwrap_or_default().into();
+        let cluster_key = std::fs::read(self.slots[holder].folder.join(LOCKED_KEY_FILE)).unwrap_or_default().into();
         let (key, cert) = identity::read_credentials(&founder.folder)?;
         let peer = Peer { key: cert.node().into(), addresses: vec![SocketAddr::new(founder.ip, PORT)] };
         let ip = self.new_ip();
         // The operator works on the node's own host, so the path is lossless.
-        self.network.set_way(ip, self.slots[number].ip, NetConfig::perfect());
+        self.network.set_path(ip, self.slots[number].ip, NetConfig::perfect());
         let endpoint = (self.bind(ip))(&key, Arc::new(OperatorGate { cert }), EndpointLimits::client())?;
         let call = request::Kind::Admin(wire::Admin { kind: Some(kind), cluster_key });
         let answer = endpoint.call(&peer, call, Vec::new(), Duration::from_secs(30)).await;
@@ -591,14 +591,15 @@ impl SimCluster {
 
     /// Waits until every running node sees exactly the running nodes as up.
     pub async fn settled(&self, limit: Duration) -> anyhow::Result<()> {
-        let waited =
-            self.until("all nodes know which are running", limit, |cluster| cluster.mistaken().is_empty()).await;
-        waited.with_context(|| self.mistaken().join("; "))
+        let waited = self
+            .until("all nodes know which are running", limit, |cluster| cluster.wrong_liveness_views().is_empty())
+            .await;
+        waited.with_context(|| self.wrong_liveness_views().join("; "))
     }
 
     /// Lists each case in which a running node is wrong about whether another is up.
     #[must_use]
-    pub fn mistaken(&self) -> Vec<String> {
+    pub fn wrong_liveness_views(&self) -> Vec<String> {
         let mut mistaken = Vec::new();
         for (number, slot) in self.slots.iter().enumerate() {
             let Some(node) = &slot.node else { continue };
@@ -626,7 +627,7 @@ impl SimCluster {
                 IpAddr::V6(_) => [0; 4],
             }));
             potluck_net::Endpoint::with_socket(socket, runtime, Some(seed_of(seed, number)), key, gate, limits)
-                .inspect(|endpoint| endpoint.set_knock_sender(network.side_door(ip)))
+                .inspect(|endpoint| endpoint.set_knock_sender(network.knock_sender(ip)))
         })
     }
 

@@ -14,7 +14,7 @@ use crate::sim::seed_of;
 /// Returns the table entries of the members with these numbers, at their start number `start_count`. Each offers 100
 /// GB.
 #[must_use]
-pub fn crowd(cluster: &SecretKey, numbers: Range<u64>, start_count: u64, left: bool) -> wire::Table {
+pub fn synthetic_members(cluster: &SecretKey, numbers: Range<u64>, start_count: u64, left: bool) -> wire::Table {
     let mut all = wire::Table::default();
     for number in numbers {
         let [key, vault] = [1, 2].map(|kind| SecretKey::from_seed(&seed_of(u64::MAX - kind, number)));

@@ -45,9 +45,9 @@ use potluck_sys::executor::Executor;
 use tokio::time::Instant;
 
 use self::archive::Archive;
-pub use self::archive::Lists;
-use self::hollow::{Segment, Stripe};
-use self::spinning::{Head, Spinning};
+pub use self::archive::ChunkListPlacement;
+use self::hollow::{SyntheticSegment, SyntheticStripe};
+use self::spinning::{DiskHead, SpinningDisk};
 use crate::cluster::{Device, SimCluster};
 use crate::homes::UPLINK;
 use crate::sim::Network;
@@ -70,7 +70,7 @@ const DAY_MS: u64 = 86_400_000;
 
 /// The measured cost of a job.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Cost {
+pub struct JobCost {
     /// The laptop's calls to nodes, of any kind.
     pub requests: u64,
     /// The calls among `requests` that read a shard or its header.
@@ -79,7 +79,7 @@ pub struct Cost {
     pub bytes: u64,
     /// Seeks on all nodes.
     pub seeks: u64,
-    /// The heap's greatest growth in bytes, the nodes' included; 0 without [`heap::Counting`].
+    /// The heap's greatest growth in bytes, the nodes' included; 0 without [`heap::CountingAllocator`].
     pub memory: u64,
     /// Virtual time, which excludes the CPU and the laptop's disk.
     pub time: Duration,
@@ -88,12 +88,12 @@ pub struct Cost {
 }
 
 /// The cluster, the laptop and the vault under test.
-pub struct Family {
+pub struct LargeVault {
     cluster: SimCluster,
-    heads: Vec<Arc<Head>>,
+    heads: Vec<Arc<DiskHead>>,
     laptop: Laptop,
     /// The synthetic stripes with which the nodes were loaded.
-    stripes: Vec<Arc<Stripe>>,
+    stripes: Vec<Arc<SyntheticStripe>>,
     /// The folder that the nightly device backs up.
     pictures: PathBuf,
     _home: FixedFolder,
@@ -105,7 +105,7 @@ pub struct Family {
 
 struct Laptop {
     environment: Environment,
-    line: IpAddr,
+    uplink: IpAddr,
     owner: VaultFolder,
     /// The endpoints of all sessions since the last measurement.
     endpoints: Arc<Mutex<Vec<Endpoint>>>,
@@ -115,13 +115,13 @@ struct Laptop {
 impl Laptop {
     fn new(cluster: &mut SimCluster) -> Result<Self> {
         let Device { mut environment, folder: owner, ips } = cluster.device(1_000)?;
-        ips.iter().for_each(|ip| cluster.network.move_in(*ip, ips[0]));
+        ips.iter().for_each(|ip| cluster.network.join_lan(*ip, ips[0]));
         let bind = environment.bind.clone();
         let endpoints = Arc::<Mutex<Vec<Endpoint>>>::default();
         let all = endpoints.clone();
         environment.bind =
             Arc::new(move |key, gate, limits| bind(key, gate, limits).inspect(|new| all.lock().push(new.clone())));
-        Ok(Self { environment, line: ips[0], owner, endpoints, sessions: AtomicU64::new(0) })
+        Ok(Self { environment, uplink: ips[0], owner, endpoints, sessions: AtomicU64::new(0) })
     }
 
     fn environment(&self) -> Environment {
@@ -138,9 +138,9 @@ impl Laptop {
     }
 }
 
-impl Family {
+impl LargeVault {
     /// Builds a vault with `files` files, a multiple of 1,000. The laptop has never read or written any of it.
-    pub async fn new(network: Network, seed: u64, files: u64, lists: Lists) -> Result<Self> {
+    pub async fn new(network: Network, seed: u64, files: u64, lists: ChunkListPlacement) -> Result<Self> {
         network.limit_packets(1472);
         let quiet = Settings { http: Some(HttpAddress::Off), ..Settings::default() };
         let mut cluster = SimCluster::found(network, seed, quiet.clone()).await?;
@@ -159,7 +159,7 @@ impl Family {
         let key = sheet.secret.device("the archive's author");
         let cert = DeviceCert::issue(&sheet.secret.signing(), key.public().into(), Rights::ALL, 0, 0);
         let share = SAMPLE_BYTES / (archive::bytes_of(files) * scheme.n() as u64 / scheme.k() as u64) as f64;
-        let writer = pack::StripeSigner { cert, key, born: 0 };
+        let writer = pack::StripeSigner { cert, key, live_set_number: 0 };
         let mut archive = Archive::new(sheet.secret.keys(), writer, scheme, lists, (share, week_ms));
         let roots = archive.write(&pictures, files, SNAPSHOTS).await?;
         let notes = archive.notes(files).await?;
@@ -181,7 +181,7 @@ impl Family {
         family.commit(&nightly, roots).await?;
         nightly.close().await;
         (0..HOMES).for_each(|home| family.cluster.network.limit_uplink(family.cluster.ip(home), UPLINK, UPLINK / 10));
-        family.cluster.network.limit_uplink(family.laptop.line, UPLINK, UPLINK / 10);
+        family.cluster.network.limit_uplink(family.laptop.uplink, UPLINK, UPLINK / 10);
         Ok(family)
     }
 
@@ -215,7 +215,7 @@ impl Family {
         lines.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
     }
 
-    async fn measure<T>(&self, job: impl Future<Output = Result<T>>) -> Result<(Cost, T)> {
+    async fn measure<T>(&self, job: impl Future<Output = Result<T>>) -> Result<(JobCost, T)> {
         let seeks = || self.heads.iter().map(|head| head.seeks.load(Ordering::Relaxed)).sum::<u64>();
         self.laptop.endpoints.lock().clear();
         let began = Instant::now();
@@ -227,8 +227,14 @@ impl Family {
         let memory = heap::end();
         let time = began.elapsed();
         let real_time = really_began.elapsed();
-        let mut cost =
-            Cost { reads: self.reads() - read, seeks: seeks() - before, memory, time, real_time, ..Cost::default() };
+        let mut cost = JobCost {
+            reads: self.reads() - read,
+            seeks: seeks() - before,
+            memory,
+            time,
+            real_time,
+            ..JobCost::default()
+        };
         for stats in self.laptop.endpoints.lock().drain(..).map(|endpoint| endpoint.stats()) {
             (cost.requests, cost.bytes) = (cost.requests + stats.calls, cost.bytes + stats.bytes_in + stats.bytes_out);
         }
@@ -237,7 +243,7 @@ impl Family {
 }
 
 /// Restarts the nodes on spinning disks, each with its shards of these stripes.
-async fn load(cluster: &mut SimCluster, stripes: &[Arc<Stripe>]) -> Result<Vec<Arc<Head>>> {
+async fn load(cluster: &mut SimCluster, stripes: &[Arc<SyntheticStripe>]) -> Result<Vec<Arc<DiskHead>>> {
     let ring = cluster.node(0).unwrap().membership().view().ring.clone();
     let mut held = BTreeMap::<_, Vec<_>>::new();
     for stripe in stripes {
@@ -255,7 +261,7 @@ async fn load(cluster: &mut SimCluster, stripes: &[Arc<Stripe>]) -> Result<Vec<A
         // Use a real folder, because the cluster's simulated disks keep each byte in memory twice.
         let before = cluster.disk(number).clone();
         let written = FolderDisk::open(&cluster.new_folder()?)?;
-        let head = Head::new();
+        let head = DiskHead::new();
         for name in before.list()? {
             let bytes = before.open(&name).and_then(|file| file.read_at(0..file.len()?))?;
             written.create(&name, 0)?.write_at(0, &[&bytes])?;
@@ -263,9 +269,9 @@ async fn load(cluster: &mut SimCluster, stripes: &[Arc<Stripe>]) -> Result<Vec<A
         let last = written.list()?.iter().filter_map(|name| segment_number(name)).max().unwrap();
         let store = SegmentHeader::decode(&written.open(&segment_name(last))?.read_at(0..4096)?)?.store;
         let made_up = held[&cluster.id(number)].chunks(SHARDS_IN_SEGMENT).zip(last + 1..).map(|(shards, number)| {
-            (segment_name(number), Arc::new(Segment::of(store, number, shards)) as Arc<dyn DiskFile>)
+            (segment_name(number), Arc::new(SyntheticSegment::of(store, number, shards)) as Arc<dyn DiskFile>)
         });
-        let disk = Spinning { written, made_up: made_up.collect(), head: head.clone() };
+        let disk = SpinningDisk { written, synthetic_files: made_up.collect(), head: head.clone() };
         let options = StoreOptions {
             capacity: CAPACITY,
             segment_bytes: 64 << 20,
@@ -278,7 +284,7 @@ async fn load(cluster: &mut SimCluster, stripes: &[Arc<Stripe>]) -> Result<Vec<A
         };
         let store = SegmentStore::open(Arc::new(disk), options)?;
         head.rest();
-        cluster.start_on(number, store, Executor::timed(head.owed_ms.clone())).await?;
+        cluster.start_on(number, store, Executor::timed(head.pending_ms.clone())).await?;
         heads.push(head);
     }
     cluster.settled(Duration::from_secs(600)).await?;

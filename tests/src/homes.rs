@@ -17,7 +17,7 @@ use potluck_proto::wire::admin;
 use tokio::time::Instant;
 
 use crate::cluster::{Device, SimCluster};
-use crate::sim::{NetConfig, Network, Ports};
+use crate::sim::{NetConfig, Network, PortMapping};
 use crate::vaults::{newest, try_store};
 
 /// Bytes per second of each uplink: 20 Mbit/s.
@@ -27,11 +27,11 @@ pub const UPLINK: u64 = 2_500_000;
 pub const MBIT: f64 = 125_000.0;
 
 /// The fraction of an uplink's bytes that is left for payload after headers, acknowledgements and padding.
-pub const USEFUL: f64 = 0.93;
+pub const PAYLOAD_FRACTION: f64 = 0.93;
 
 /// Returns the network path between two homes, with a round trip of 40 ms.
 #[must_use]
-pub fn between() -> NetConfig {
+pub fn path_between_homes() -> NetConfig {
     NetConfig { latency: Duration::from_millis(20), ..NetConfig::perfect() }
 }
 
@@ -45,7 +45,7 @@ pub struct Homes {
 
 /// The measured cost of a transfer.
 #[derive(Debug, Clone, Copy)]
-pub struct Cost {
+pub struct TransferCost {
     /// The duration, in virtual time.
     pub seconds: f64,
     /// Bytes on the first home's uplink, with all headers, for each byte of the file.
@@ -62,7 +62,7 @@ impl Homes {
 
     /// Like `new`, but `routers` selects each home's router by its number. The first home has none.
     pub async fn behind(
-        routers: fn(usize) -> Option<Ports>,
+        routers: fn(usize) -> Option<PortMapping>,
         network: Network,
         seed: u64,
         count: usize,
@@ -100,13 +100,13 @@ impl Homes {
     }
 
     /// Stores a file.
-    pub async fn store(&self, name: &str, bytes: &[u8]) -> Result<Cost> {
+    pub async fn store(&self, name: &str, bytes: &[u8]) -> Result<TransferCost> {
         let files = BTreeMap::from([(name, bytes.to_vec())]);
         self.cost(bytes.len(), async { Ok(try_store(&self.session, &files).await?) }).await
     }
 
     /// Reads a file as a restore does, and compares it.
-    pub async fn restore(&self, name: &str, bytes: &[u8]) -> Result<Cost> {
+    pub async fn restore(&self, name: &str, bytes: &[u8]) -> Result<TransferCost> {
         let read = async {
             let reader = newest(&self.session).await?;
             let (_, entry) = reader.lookup(name).await?.context("the file is not there")?;
@@ -121,14 +121,14 @@ impl Homes {
         self.cost(bytes.len(), read).await
     }
 
-    async fn cost(&self, len: usize, work: impl Future<Output = Result<()>>) -> Result<Cost> {
-        let sent = |number| self.cluster.network.passed(self.cluster.ip(number)).bytes as f64 / len as f64;
+    async fn cost(&self, len: usize, work: impl Future<Output = Result<()>>) -> Result<TransferCost> {
+        let sent = |number| self.cluster.network.uplink_stats(self.cluster.ip(number)).bytes as f64 / len as f64;
         let by_others = || (1..self.cluster.len()).map(sent).sum::<f64>();
         let began = Instant::now();
         let own = sent(0);
         let others = by_others();
         work.await?;
-        Ok(Cost { seconds: began.elapsed().as_secs_f64(), own: sent(0) - own, others: by_others() - others })
+        Ok(TransferCost { seconds: began.elapsed().as_secs_f64(), own: sent(0) - own, others: by_others() - others })
     }
 }
 
@@ -136,6 +136,6 @@ impl Homes {
 async fn device_in(cluster: &mut SimCluster, home: usize) -> Result<Session> {
     let token = cluster.invite(true).await?;
     let Device { environment, folder, ips } = cluster.device(1_000 + home as u64)?;
-    ips.iter().for_each(|ip| cluster.network.move_in(*ip, cluster.ip(home)));
+    ips.iter().for_each(|ip| cluster.network.join_lan(*ip, cluster.ip(home)));
     Ok(Session::create(&environment, folder, &token, Protection::Bare, None).await?.0)
 }

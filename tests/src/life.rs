@@ -48,55 +48,55 @@ use rand::seq::SliceRandom;
 use tokio::task::{Id, LocalSet};
 use tokio::time::{Instant, sleep_until};
 
-use self::acts::Deed;
-pub use self::chronicle::{Chronicle, LifeSeed};
+use self::acts::RunningAct;
+pub use self::chronicle::{EventLog, LifeSeed};
 use self::machines::Machines;
 use self::members::Member;
-use self::oracle::{Answer, Asker, Oracle};
-use self::processes::{Device, Processes, field};
-pub use self::report::{Fault, Report, Tally};
-use self::script::{Blow, Event, Script, Whom};
+use self::oracle::{Oracle, ReportedVerdict, VerdictSource};
+use self::processes::{SimInstallation, SimProcesses, field};
+pub use self::report::{LifeCoverage, LifeReport, Violation};
+use self::script::{LifeEvent, MachineFailure, MachineSelector, Script};
 pub use self::shrink::shrink;
 use crate::sim::{self, NetConfig, Network};
 use crate::turn::FixedFolder;
 
 /// How long after the last change to a machine verdicts must be exact.
-const CALM: Duration = Duration::from_secs(60);
+const CALM_PERIOD: Duration = Duration::from_secs(60);
 
 /// How long a script waits for commands before it kills them, as a user would. A backup would wait for 15 minutes.
-const PATIENCE: Duration = Duration::from_secs(150);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// How often the simulated service managers and operators check their nodes.
-const TENDING: Duration = Duration::from_secs(5);
+const SUPERVISION_INTERVAL: Duration = Duration::from_secs(5);
 
 /// `status` must not answer Yes to a member whose nightly backup has not run for this long.
-const OVERDUE: Duration = Duration::from_secs(3 * 86_400);
+const BACKUP_OVERDUE_AFTER: Duration = Duration::from_secs(3 * 86_400);
 
 /// The limit on a life's virtual time.
-const LONGEST: Duration = Duration::from_secs(365 * 86_400);
+const VIRTUAL_TIME_LIMIT: Duration = Duration::from_secs(365 * 86_400);
 
 /// The stack size of a life's thread, in bytes. Unoptimised commands need more than a test thread has.
-const STACK: usize = 64 << 20;
+const STACK_SIZE: usize = 64 << 20;
 
 thread_local! {
     static PANICS: Cell<usize> = const { Cell::new(0) };
 }
 
 /// Phrases with which a message blames absent machines. None may appear while the cluster is calm.
-const BLAME: [&str; 7] =
+const ABSENCE_PHRASES: [&str; 7] =
     ["are down", "is down", "are away", "to come back", "too few nodes answer", "Bring machines back", "do not answer"];
 
 /// Why a simulated process was started, which decides how its result is checked.
-enum Purpose {
-    Deed(Deed),
-    Ask(Asker),
+enum ProcessPurpose {
+    Act(RunningAct),
+    Ask(VerdictSource),
     /// The caller waits for the process and checks the result itself.
     Awaited,
 }
 
-impl Purpose {
-    fn deed(&self) -> Option<&Deed> {
-        if let Self::Deed(deed) = self { Some(deed) } else { None }
+impl ProcessPurpose {
+    fn running_act(&self) -> Option<&RunningAct> {
+        if let Self::Act(deed) = self { Some(deed) } else { None }
     }
 }
 
@@ -106,12 +106,12 @@ struct Life {
     files: PathBuf,
     machines: Machines,
     members: Vec<Member>,
-    processes: Processes<Purpose>,
+    processes: SimProcesses<ProcessPurpose>,
     /// The results of processes that ended during this step.
     exits: BTreeMap<Id, Exit>,
     oracle: Oracle,
     /// When a machine last changed state.
-    stirred: Instant,
+    last_machine_change: Instant,
 }
 
 /// Runs a script. The same script always produces the same report.
@@ -119,14 +119,14 @@ struct Life {
 /// # Errors
 ///
 /// If the folder for the members' files cannot be made.
-pub fn live(script: &Script) -> std::io::Result<Report> {
-    let lived = simulate("life", script.seed, LONGEST, |network, files| Life::live(network, script, files))?;
-    let panic = Fault { kind: "a panic", step: 0, text: "see its message".into() };
-    Ok(lived.unwrap_or_else(|| Report { faults: vec![panic], ..Report::default() }))
+pub fn run_life(script: &Script) -> std::io::Result<LifeReport> {
+    let lived = simulate("life", script.seed, VIRTUAL_TIME_LIMIT, |network, files| Life::live(network, script, files))?;
+    let panic = Violation { kind: "a panic", step: 0, text: "see its message".into() };
+    Ok(lived.unwrap_or_else(|| LifeReport { faults: vec![panic], ..LifeReport::default() }))
 }
 
-/// Runs `live` on its own thread, with a new network and a folder named after `kind` and `seed`. Returns `None` if any
-/// task has panicked.
+/// Runs `run_life` on its own thread, with a new network and a folder named after `kind` and `seed`. Returns `None` if
+/// any task has panicked.
 fn simulate<T: Send, F: Future<Output = T>>(
     kind: &str,
     seed: u64,
@@ -137,8 +137,9 @@ fn simulate<T: Send, F: Future<Output = T>>(
     count_panics();
     let life = |network| async { LocalSet::new().run_until(live(network, files.path().into())).await };
     let run = || Some(sim::run(seed, NetConfig::homes(), longest, life)).filter(|_| PANICS.get() == 0);
-    let lived =
-        thread::scope(|scope| thread::Builder::new().stack_size(STACK).spawn_scoped(scope, run).map(|it| it.join()))?;
+    let lived = thread::scope(|scope| {
+        thread::Builder::new().stack_size(STACK_SIZE).spawn_scoped(scope, run).map(|it| it.join())
+    })?;
     Ok(lived.ok().flatten())
 }
 
@@ -155,26 +156,27 @@ fn count_panics() {
 }
 
 impl Life {
-    async fn live(network: Network, script: &Script, files: PathBuf) -> Report {
+    async fn live(network: Network, script: &Script, files: PathBuf) -> LifeReport {
         let mut oracle = Oracle::new();
         match Machines::found(network.clone(), script).await {
             Ok(machines) => {
-                let processes = Processes::new(script.seed);
+                let processes = SimProcesses::new(script.seed);
                 let exits = BTreeMap::new();
-                let stirred = Instant::now();
-                let mut life = Self { files, machines, members: Vec::new(), processes, exits, oracle, stirred };
-                if let Err(error) = life.follow(script).await {
+                let last_machine_change = Instant::now();
+                let mut life =
+                    Self { files, machines, members: Vec::new(), processes, exits, oracle, last_machine_change };
+                if let Err(error) = life.run_script(script).await {
                     life.oracle.fault("the life cannot go on", format!("{error:#}"));
                 }
                 oracle = life.oracle;
             }
             Err(error) => oracle.fault("the life cannot go on", format!("{error:#}")),
         }
-        Report { faults: oracle.faults, tally: oracle.tally, trace: network.trace() }
+        LifeReport { faults: oracle.faults, tally: oracle.tally, trace: network.trace() }
     }
 
     /// Runs the script's steps, and then the final audit.
-    async fn follow(&mut self, script: &Script) -> anyhow::Result<()> {
+    async fn run_script(&mut self, script: &Script) -> anyhow::Result<()> {
         let rng = |number| LifeSeed::whole(script.seed).rng(number);
         for step in &script.steps {
             if step.when_idle {
@@ -184,95 +186,103 @@ impl Life {
             tracing::info!(step.number, "{:?}", step.event);
             self.exits.clear();
             self.oracle.step = step.number;
-            self.happen(step.event, &mut rng(step.number)).await?;
+            self.apply_event(step.event, &mut rng(step.number)).await?;
         }
         self.oracle.step = 1000;
-        self.end(&mut rng(1000)).await
+        self.final_audit(&mut rng(1000)).await
     }
 
     /// Applies one event, or skips it if it makes no sense in the current state.
-    async fn happen(&mut self, event: Event, rng: &mut StdRng) -> anyhow::Result<()> {
+    async fn apply_event(&mut self, event: LifeEvent, rng: &mut StdRng) -> anyhow::Result<()> {
         match event {
-            Event::Join(newcomer) if self.machines.can_invite() => {
+            LifeEvent::Join(newcomer) if self.machines.can_invite() => {
                 let joined = self.machines.join(newcomer).await;
-                self.stir();
+                self.note_machine_change();
                 joined.or_else(|error| if self.machines.are_all_up() { Err(error.context("joining")) } else { Ok(()) })
             }
-            Event::Enrol if self.machines.can_invite() && self.machines.are_all_up() => self.enrol().await,
-            Event::Member(number, act) if !self.members.is_empty() => {
+            LifeEvent::Enrol if self.machines.can_invite() && self.machines.are_all_up() => self.enrol().await,
+            LifeEvent::Member(number, act) if !self.members.is_empty() => {
                 self.act(number % self.members.len(), act, rng).await.map(drop)
             }
-            Event::Join(_) | Event::Enrol | Event::Member(..) => Ok(()),
-            Event::Machines(whom, blow) => self.strike(whom, blow, rng).await,
-            Event::Glutton => self.devour(rng).await,
-            Event::UseShare(number) if number >= self.members.len() => Ok(()),
-            Event::UseShare(number) => self.use_share(number, rng).await,
-            Event::Lock(number) | Event::Theft(number) if number >= self.members.len() => Ok(()),
-            Event::Lock(number) => self.lock(number).await,
-            Event::Theft(number) => self.rob(number, rng).await,
-            Event::Overrun(inviter) => self.overrun(inviter % self.machines.all.len()).await,
-            Event::Abandon => self.abandon(rng).await,
-            Event::SlowClocks => {
+            LifeEvent::Join(_) | LifeEvent::Enrol | LifeEvent::Member(..) => Ok(()),
+            LifeEvent::Machines(whom, blow) => self.inject_failure(whom, blow, rng).await,
+            LifeEvent::Freeloader => self.add_freeloader(rng).await,
+            LifeEvent::UseShare(number) if number >= self.members.len() => Ok(()),
+            LifeEvent::UseShare(number) => self.use_share(number, rng).await,
+            LifeEvent::Lock(number) | LifeEvent::Theft(number) if number >= self.members.len() => Ok(()),
+            LifeEvent::Lock(number) => self.lock(number).await,
+            LifeEvent::Theft(number) => self.steal_laptop(number, rng).await,
+            LifeEvent::Overrun(inviter) => self.overrun(inviter % self.machines.all.len()).await,
+            LifeEvent::Abandon => self.abandon(rng).await,
+            LifeEvent::SlowClocks => {
                 self.slow_clocks_down();
                 Ok(())
             }
-            Event::Morning => self.morning().await,
-            Event::Ask => {
-                self.ask(rng);
+            LifeEvent::RestoreMachines => self.restore_machines().await,
+            LifeEvent::Ask => {
+                self.request_verdicts(rng);
                 Ok(())
             }
-            Event::Calm => self.calm(rng).await,
-            Event::Leap(time) | Event::Standby(time) => {
+            LifeEvent::Calm => self.audit_when_calm(rng).await,
+            LifeEvent::SkipTime(time) | LifeEvent::Standby(time) => {
                 self.until_idle().await?;
-                if matches!(event, Event::Standby(_)) {
+                if matches!(event, LifeEvent::Standby(_)) {
                     self.machines.cluster.running().for_each(|node| node.context().sleep_through(time));
                 }
                 // A packet that arrived afterwards would count as a round trip of a day.
-                self.machines.cluster.network.lose_all();
+                self.machines.cluster.network.drop_all_packets();
                 tokio::time::advance(time).await;
-                self.stir();
+                self.note_machine_change();
                 Ok(())
             }
         }
     }
 
     /// Injects `blow` on the machines that `whom` selects.
-    async fn strike(&mut self, whom: Whom, blow: Blow, rng: &mut StdRng) -> anyhow::Result<()> {
-        self.oracle.look(&self.machines);
+    async fn inject_failure(
+        &mut self,
+        whom: MachineSelector,
+        blow: MachineFailure,
+        rng: &mut StdRng,
+    ) -> anyhow::Result<()> {
+        self.oracle.scan_disks(&self.machines);
         let (mut victims, count) = match whom {
-            Whom::Any(count) => (self.machines.those(|number, _| self.machines.runs(number)), count),
-            Whom::Holders(count) => (self.oracle.recent_holders(rng), count),
-            Whom::Thiefs => (self.machines.those(|_, machine| machine.is_thiefs), usize::MAX),
-            Whom::Zone => (self.machines.those(|_, machine| machine.zone == 0), usize::MAX),
+            MachineSelector::Any(count) => (self.machines.matching(|number, _| self.machines.runs(number)), count),
+            MachineSelector::Holders(count) => (self.oracle.recent_holders(rng), count),
+            MachineSelector::OwnedByThief => {
+                (self.machines.matching(|_, machine| machine.belongs_to_thief), usize::MAX)
+            }
+            MachineSelector::Zone => (self.machines.matching(|_, machine| machine.zone == 0), usize::MAX),
         };
         victims.shuffle(rng);
         victims.truncate(count);
         for number in victims.iter().copied() {
-            self.processes.kill(|purpose| matches!(purpose, Purpose::Ask(Asker::Page(page)) if *page == number));
-            if self.machines.hit(number, blow).await? {
+            self.processes
+                .kill(|purpose| matches!(purpose, ProcessPurpose::Ask(VerdictSource::WebUi(page)) if *page == number));
+            if self.machines.inject(number, blow).await? {
                 tracing::info!(number, node = %self.machines.cluster.id(number).short(), "{blow:?}");
-                self.oracle.suffer(&self.machines, number, blow, rng);
-                if matches!(blow, Blow::Reboot | Blow::Wipe | Blow::Revert) {
+                self.oracle.record_failure(&self.machines, number, blow, rng);
+                if matches!(blow, MachineFailure::Reboot | MachineFailure::Wipe | MachineFailure::Revert) {
                     self.machines.start(number).await?;
                 }
             }
         }
-        self.stir();
+        self.note_machine_change();
         Ok(())
     }
 
-    async fn morning(&mut self) -> anyhow::Result<()> {
+    async fn restore_machines(&mut self) -> anyhow::Result<()> {
         if !self.machines.are_all_up() || self.machines.all.iter().any(|machine| machine.is_full || machine.is_paused) {
-            self.machines.morning().await?;
-            self.stir();
+            self.machines.restore_all().await?;
+            self.note_machine_change();
         }
         Ok(())
     }
 
     /// Records that a machine has changed state, which restarts the wait for calm.
-    fn stir(&mut self) {
-        self.stirred = Instant::now();
-        self.oracle.look(&self.machines);
+    fn note_machine_change(&mut self) {
+        self.last_machine_change = Instant::now();
+        self.oracle.scan_disks(&self.machines);
     }
 
     /// Returns whether all machines have been up, with free space, for a minute.
@@ -281,7 +291,7 @@ impl Life {
     }
 
     fn was_calm_at(&self, at: Instant) -> bool {
-        at >= self.stirred + CALM
+        at >= self.last_machine_change + CALM_PERIOD
             && self.machines.are_all_up()
             && self.machines.all.iter().all(|one| !one.is_full || !one.exists())
     }
@@ -295,45 +305,45 @@ impl Life {
         tokio::select! {
             biased;
             Some((id, began, purpose, exit)) = self.processes.ended() => {
-                self.ended(began, purpose, &exit);
+                self.check_exit(began, purpose, &exit);
                 self.exits.insert(id, exit);
             }
-            () = sleep_until(deadline.min(Instant::now() + TENDING)) => if self.machines.tend().await? {
-                self.stir();
+            () = sleep_until(deadline.min(Instant::now() + SUPERVISION_INTERVAL)) => if self.machines.supervise().await? {
+                self.note_machine_change();
             },
         }
         Ok(())
     }
 
     /// Checks the result of a process that has exited.
-    fn ended(&mut self, began: Instant, purpose: Purpose, exit: &Exit) {
-        self.oracle.look(&self.machines);
+    fn check_exit(&mut self, began: Instant, purpose: ProcessPurpose, exit: &Exit) {
+        self.oracle.scan_disks(&self.machines);
 
         let mut said = exit.err.clone();
         match purpose {
-            Purpose::Deed(deed) => {
+            ProcessPurpose::Act(deed) => {
                 // No member of a life needs more than its share.
-                if exit.code != 0 && said.contains(greed::REFUSED) {
+                if exit.code != 0 && said.contains(greed::SHARE_EXCEEDED_PHRASE) {
                     self.oracle.fault("a share is refused", said.clone());
                 }
-                self.conclude(deed, exit);
+                self.record_result(deed, exit);
             }
-            Purpose::Ask(asker) => {
-                if let Some(answer) = Answer::of(exit) {
-                    self.oracle.hear(&self.machines, asker, began, &answer);
-                    if let Asker::Member(member) = asker
+            ProcessPurpose::Ask(asker) => {
+                if let Some(answer) = ReportedVerdict::of(exit) {
+                    self.oracle.check_verdict(&self.machines, asker, began, &answer);
+                    if let VerdictSource::Member(member) = asker
                         && answer.is_yes()
-                        && began > self.members[member].last_night + OVERDUE
+                        && began > self.members[member].last_night + BACKUP_OVERDUE_AFTER
                     {
                         self.oracle.fault("yes without backups", format!("member {member} hears {:?}", answer.text));
                     }
                     said += &format!("{} {}", answer.text, field(exit, "waiting"));
                 }
             }
-            Purpose::Awaited => {}
+            ProcessPurpose::Awaited => {}
         }
         // Check 5. A command that started before the cluster became calm may have had a reason to warn.
-        if self.was_calm_at(began) && BLAME.iter().any(|words| said.contains(words)) {
+        if self.was_calm_at(began) && ABSENCE_PHRASES.iter().any(|words| said.contains(words)) {
             self.oracle.fault("absent machines are blamed", said);
         }
     }
@@ -346,7 +356,7 @@ impl Life {
     }
 
     async fn until_idle(&mut self) -> anyhow::Result<()> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + COMMAND_TIMEOUT;
         while !self.processes.is_idle() {
             if Instant::now() >= deadline {
                 self.processes.kill(|_| true);
@@ -359,8 +369,8 @@ impl Life {
     /// Waits until no command runs, and no machine has changed for a minute.
     async fn until_calm(&mut self) -> anyhow::Result<()> {
         self.until_idle().await?;
-        while self.stirred.elapsed() < CALM {
-            self.until(self.stirred + CALM).await?;
+        while self.last_machine_change.elapsed() < CALM_PERIOD {
+            self.until(self.last_machine_change + CALM_PERIOD).await?;
         }
         Ok(())
     }
@@ -371,8 +381,8 @@ impl Life {
     }
 
     /// Runs a command to completion.
-    async fn run(&mut self, device: &Device, words: &[&str]) -> anyhow::Result<Exit> {
-        let process = self.processes.command(&self.machines.cluster, device, words, Purpose::Awaited);
+    async fn run(&mut self, device: &SimInstallation, words: &[&str]) -> anyhow::Result<Exit> {
+        let process = self.processes.command(&self.machines.cluster, device, words, ProcessPurpose::Awaited);
         self.until_ended(process).await
     }
 }

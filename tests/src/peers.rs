@@ -19,12 +19,12 @@ pub fn key(number: u8) -> SecretKey {
 }
 
 /// A gate that admits every peer as a node.
-pub struct Open(
+pub struct OpenGate(
     /// The public key of the gate's own endpoint.
     pub PublicKey,
 );
 
-impl Gate for Open {
+impl Gate for OpenGate {
     fn hello(&self) -> wire::Hello {
         let cert = MemberCert::issue(&key(200), self.0.into(), "zone", 0, 0);
         wire::Hello { member_cert: cert.as_bytes().clone(), ..Default::default() }
@@ -39,9 +39,9 @@ impl Gate for Open {
 static BYTES: LazyLock<Bytes> = LazyLock::new(|| vec![7; wire::PAYLOAD_LIMIT].into());
 
 /// Answers a put after `index` seconds, and a get with `length` bytes.
-pub struct Obliging;
+pub struct StubService;
 
-impl Service for Obliging {
+impl Service for StubService {
     fn call(
         self: Arc<Self>,
         _: Caller,

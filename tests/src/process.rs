@@ -24,14 +24,14 @@ use tempfile::TempDir;
 
 pub use self::client::Client;
 pub use self::program::{build_folder, program};
-pub use self::running::{Done, Running, Slowed, Used, cpu_time};
-use crate::turn::Turn;
+pub use self::running::{FinishedProcess, ResourceUsage, RunningProcess, SlowdownGuard, cpu_time};
+use crate::turn::TestLock;
 
 /// Timeout for a node's start, its stop, and an operator's command.
-const NODE_TIME: Duration = Duration::from_secs(60);
+const NODE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The most that `until_whole` waits for `repair_lazy_after`.
-const LONG_NAP: Duration = Duration::from_secs(5);
+const MAX_REPAIR_DELAY_WAIT: Duration = Duration::from_secs(5);
 
 const POLL: Duration = Duration::from_millis(200);
 
@@ -45,19 +45,19 @@ const LOG_LINES: usize = 40;
 struct Slot {
     data: PathBuf,
     settings: Settings,
-    running: Option<Running>,
+    running: Option<RunningProcess>,
 }
 
 /// Nodes as processes.
-pub struct Processes {
+pub struct ProcessCluster {
     folder: TempDir,
     program: PathBuf,
     settings: Settings,
     slots: Vec<Slot>,
     /// Reservations that keep other tests from using the nodes' ports.
-    ports: Vec<Turn>,
+    ports: Vec<TestLock>,
     /// Timeout for a node's start and its stop.
-    patience: Duration,
+    node_timeout: Duration,
 }
 
 /// Settings with a survey each second, short waits and a large budget, so that seconds suffice.
@@ -74,15 +74,21 @@ pub fn quick() -> Settings {
     }
 }
 
-impl Processes {
+impl ProcessCluster {
     /// Founds a cluster and starts its first node. `settings` apply to every node; see [`quick`].
     ///
     /// # Errors
     /// The program is not built, or the node does not start. The error includes its log.
     pub fn found(settings: Settings) -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("potluck-test-").tempdir()?;
-        let mut cluster =
-            Self { program: program()?, folder, settings, slots: Vec::new(), ports: Vec::new(), patience: NODE_TIME };
+        let mut cluster = Self {
+            program: program()?,
+            folder,
+            settings,
+            slots: Vec::new(),
+            ports: Vec::new(),
+            node_timeout: NODE_TIMEOUT,
+        };
         let data = cluster.path("node-0");
         let settings = Settings { zone: Some("zone-0".into()), ..cluster.settings.clone() };
         cluster.node(["init"], Some(&data), &settings)?.ok()?;
@@ -92,8 +98,8 @@ impl Processes {
     }
 
     /// Gives nodes with large stores this much time to start and to stop.
-    pub fn allow(&mut self, patience: Duration) {
-        self.patience = patience;
+    pub fn set_node_timeout(&mut self, patience: Duration) {
+        self.node_timeout = patience;
     }
 
     /// Adds nodes, round-robin over `zones` zones, up to `count`. Waits until the running nodes know each other.
@@ -139,11 +145,11 @@ impl Processes {
         words: impl IntoIterator<Item = &'a str>,
         data: Option<&Path>,
         settings: &Settings,
-    ) -> Result<Done> {
+    ) -> Result<FinishedProcess> {
         let mut command = self.node_command(words);
         data.map(|data| command.arg("--data").arg(data));
         command.args(flags(settings)?);
-        Running::capture(command)?.wait(NODE_TIME)
+        RunningProcess::capture(command)?.wait(NODE_TIMEOUT)
     }
 
     fn node_command<'a>(&self, words: impl IntoIterator<Item = &'a str>) -> Command {
@@ -164,14 +170,14 @@ impl Processes {
         let log = OpenOptions::new().create(true).append(true).open(log_of(&slot.data))?;
         let mut listen = self.address(number).ok().or(slot.settings.listen);
         if let Some(address) = listen.as_mut().filter(|address| address.port() == 0) {
-            let (port, turn) = Turn::take_port()?;
+            let (port, turn) = TestLock::take_port()?;
             address.set_port(port);
             self.ports.push(turn);
         }
         let settings = Settings { listen, ..slot.settings.clone() };
         command.arg("--data").arg(&slot.data).args(flags(&settings)?);
         command.stdout(Stdio::null()).stderr(log);
-        self.slots[number].running = Some(Running::start(command)?);
+        self.slots[number].running = Some(RunningProcess::start(command)?);
         let began = Instant::now();
         loop {
             if let Ok(status) = self.status(number)
@@ -179,8 +185,8 @@ impl Processes {
             {
                 return Ok(());
             }
-            let alive = self.slots[number].running.as_mut().is_some_and(Running::is_alive);
-            if !alive || began.elapsed() > self.patience {
+            let alive = self.slots[number].running.as_mut().is_some_and(RunningProcess::is_alive);
+            if !alive || began.elapsed() > self.node_timeout {
                 self.slots[number].running = None;
                 bail!("node {number} {}:\n{}", if alive { "does not answer" } else { "has ended" }, self.log(number));
             }
@@ -191,7 +197,7 @@ impl Processes {
     /// Starts a node at a new address.
     ///
     /// # Errors
-    /// As [`Processes::start`].
+    /// As [`ProcessCluster::start`].
     pub fn start_elsewhere(&mut self, number: usize) -> Result<()> {
         std::fs::remove_file(self.slots[number].data.join(LISTENING_FILE))?;
         self.start(number)
@@ -212,7 +218,7 @@ impl Processes {
     pub fn stop(&mut self, number: usize) -> Result<()> {
         let running = self.take(number)?;
         running.signal(Signal::TERM)?;
-        let done = running.wait(self.patience)?;
+        let done = running.wait(self.node_timeout)?;
         ensure!(done.code == Some(0), "node {number} ended with {:?}:\n{}", done.code, self.log(number));
         Ok(())
     }
@@ -229,7 +235,7 @@ impl Processes {
     ///
     /// # Errors
     /// The node is not running.
-    pub fn slow_down(&self, number: usize) -> Result<Slowed> {
+    pub fn slow_down(&self, number: usize) -> Result<SlowdownGuard> {
         self.running(number)?.slow_down()
     }
 
@@ -270,7 +276,7 @@ impl Processes {
     /// Polls until `condition` holds. An error counts as "not yet", and is reported on timeout.
     ///
     /// # Errors
-    /// `patience` runs out. The error names `what`.
+    /// `node_timeout` runs out. The error names `what`.
     pub fn until(
         &self,
         what: &str,
@@ -297,7 +303,7 @@ impl Processes {
     /// That takes too long.
     pub fn until_known(&self) -> Result<Duration> {
         let everyone = self.up().len() as u64;
-        self.until(&format!("all {everyone} nodes know each other"), NODE_TIME, |cluster| {
+        self.until(&format!("all {everyone} nodes know each other"), NODE_TIMEOUT, |cluster| {
             let statuses = cluster.statuses()?;
             Ok(statuses.iter().all(|(_, status)| status["members_up"] == everyone))
         })
@@ -307,12 +313,12 @@ impl Processes {
     /// taken. `stripes` is the expected number, if known.
     ///
     /// # Errors
-    /// That takes longer than `patience`.
+    /// That takes longer than `node_timeout`.
     pub fn until_whole(&self, stripes: Option<u64>, patience: Duration) -> Result<(u64, Duration)> {
         let began = Instant::now();
         self.until_known()?;
         // The shards of a node that just left still count for a while, so earlier surveys prove nothing.
-        let nap = self.settings.repair_lazy_after.map_or(Duration::ZERO, |nap| nap.0.min(LONG_NAP));
+        let nap = self.settings.repair_lazy_after.map_or(Duration::ZERO, |nap| nap.0.min(MAX_REPAIR_DELAY_WAIT));
         self.surveyed_whole(stripes, Instant::now() + nap, patience)?;
         // Those surveys may have begun too early; the next ones cannot have.
         let whole = self.surveyed_whole(stripes, Instant::now(), patience)?;
@@ -358,7 +364,7 @@ impl Processes {
     ///
     /// # Errors
     /// The node is not running.
-    pub fn used(&mut self, number: usize) -> Result<Used> {
+    pub fn used(&mut self, number: usize) -> Result<ResourceUsage> {
         Ok(self.slots[number].running.as_mut().with_context(|| format!("node {number} does not run"))?.used())
     }
 
@@ -403,16 +409,16 @@ impl Processes {
         String::from_utf8_lossy(&text).into_owned()
     }
 
-    fn running(&self, number: usize) -> Result<&Running> {
+    fn running(&self, number: usize) -> Result<&RunningProcess> {
         self.slots[number].running.as_ref().with_context(|| format!("node {number} does not run"))
     }
 
-    fn take(&mut self, number: usize) -> Result<Running> {
+    fn take(&mut self, number: usize) -> Result<RunningProcess> {
         self.slots[number].running.take().with_context(|| format!("node {number} does not run"))
     }
 }
 
-impl Drop for Processes {
+impl Drop for ProcessCluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
             for number in 0..self.slots.len() {
@@ -428,7 +434,7 @@ impl Drop for Processes {
 ///
 /// # Errors
 /// The program is not built, or the script times out. The caller checks the exit code.
-pub fn run_script(script: &str, patience: Duration) -> Result<Done> {
+pub fn run_script(script: &str, patience: Duration) -> Result<FinishedProcess> {
     let folder = tempfile::tempdir()?;
     let program = program()?;
     let beside = program.canonicalize()?.parent().context("the program has no parent folder")?.to_path_buf();
@@ -437,7 +443,7 @@ pub fn run_script(script: &str, patience: Duration) -> Result<Done> {
     let mut command = clean(Path::new("bash"));
     command.args(["-c", script]).env("PATH", path).env("HOME", folder.path()).current_dir(folder.path());
     command.stdin(Stdio::null());
-    Running::capture(command)?.wait(patience)
+    RunningProcess::capture(command)?.wait(patience)
 }
 
 /// A command that inherits no `POTLUCK_` variable.

@@ -29,7 +29,7 @@ use crate::cluster::{SimCluster, quick};
 use crate::sim::{self, Network};
 
 /// A device of a new vault, connected to the cluster.
-pub struct Writer {
+pub struct StripeClient {
     /// Its access to the cluster.
     pub cluster: Cluster,
     /// The device's key.
@@ -41,7 +41,7 @@ pub struct Writer {
     pub put: BTreeMap<StripeId, Vec<u8>>,
 }
 
-impl Writer {
+impl StripeClient {
     /// Redeems an invite for a new vault on the simulated cluster, and connects as its device.
     pub async fn admitted(sim: &mut SimCluster, seed: u64) -> anyhow::Result<Self> {
         let token = sim.invite(true).await?;
@@ -123,11 +123,11 @@ pub async fn ready(
     count: usize,
     zones: usize,
     settings: Settings,
-) -> (SimCluster, Writer) {
+) -> (SimCluster, StripeClient) {
     let mut cluster = SimCluster::found(network, seed, settings).await.unwrap();
     cluster.grow(count, zones).await.unwrap();
     cluster.settled(Duration::from_secs(60)).await.unwrap();
-    let writer = Writer::admitted(&mut cluster, seed).await.unwrap();
+    let writer = StripeClient::admitted(&mut cluster, seed).await.unwrap();
     (cluster, writer)
 }
 
@@ -140,7 +140,7 @@ pub async fn repair_reads(network: Network, seed: u64, scheme: Scheme, lost: usi
     let mut sim = SimCluster::found(network, seed, settings).await?;
     sim.grow(10, 10).await?;
     sim.settled(Duration::from_secs(60)).await?;
-    let mut writer = Writer::admitted(&mut sim, seed).await?;
+    let mut writer = StripeClient::admitted(&mut sim, seed).await?;
     for _ in 0..60 {
         writer.put(scheme, LEN).await?;
     }
@@ -165,7 +165,7 @@ pub async fn repair_reads(network: Network, seed: u64, scheme: Scheme, lost: usi
 }
 
 /// The running nodes that hold each index of a stripe, verified by reading and hashing.
-pub fn sound_indices(sim: &SimCluster, stripe: &StripeId) -> anyhow::Result<BTreeMap<usize, BTreeSet<NodeId>>> {
+pub fn verified_indices(sim: &SimCluster, stripe: &StripeId) -> anyhow::Result<BTreeMap<usize, BTreeSet<NodeId>>> {
     let mut found: BTreeMap<usize, BTreeSet<NodeId>> = BTreeMap::new();
     for number in (0..sim.len()).filter(|number| sim.node(*number).is_some()) {
         let store = sim.store(number);
@@ -180,7 +180,7 @@ pub fn sound_indices(sim: &SimCluster, stripe: &StripeId) -> anyhow::Result<BTre
 }
 
 /// The running nodes that list each index of a stripe as live, unverified.
-pub fn told_indices(sim: &SimCluster, stripe: &StripeId) -> BTreeMap<usize, BTreeSet<NodeId>> {
+pub fn listed_indices(sim: &SimCluster, stripe: &StripeId) -> BTreeMap<usize, BTreeSet<NodeId>> {
     let mut told: BTreeMap<usize, BTreeSet<NodeId>> = BTreeMap::new();
     for number in (0..sim.len()).filter(|number| sim.node(*number).is_some()) {
         for held in sim.store(number).shards_of(stripe).iter().filter(|held| held.state == ShardState::Live) {
@@ -193,7 +193,8 @@ pub fn told_indices(sim: &SimCluster, stripe: &StripeId) -> BTreeMap<usize, BTre
 /// Whether `n` different indices are on `n` different running nodes.
 pub fn whole(sim: &SimCluster, stripe: &StripeId, scheme: Scheme) -> bool {
     // Hash only if the cheap check passes.
-    spread(&told_indices(sim, stripe), scheme) && sound_indices(sim, stripe).is_ok_and(|found| spread(&found, scheme))
+    spread(&listed_indices(sim, stripe), scheme)
+        && verified_indices(sim, stripe).is_ok_and(|found| spread(&found, scheme))
 }
 
 fn spread(found: &BTreeMap<usize, BTreeSet<NodeId>>, scheme: Scheme) -> bool {

@@ -28,7 +28,7 @@ use potluck_node::store::{ShardKey, ShardState, StoreError, VerifyBy};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use self::careless::CarelessDisk;
+use self::careless::NeverSyncedDisk;
 use self::content::{Content, SHARDS, Stripe};
 use self::lines::{HeadName, Line, Operation, ShardName};
 
@@ -41,7 +41,7 @@ const TRASH_LIMIT_MS: u64 = 1_000_000;
 /// The program's command line.
 #[derive(Debug, Clone, clap::Parser)]
 #[command(name = "store_writer")]
-pub struct Plan {
+pub struct WriterPlan {
     /// The store's folder.
     pub folder: PathBuf,
     /// Seeds the contents of shards and heads.
@@ -70,7 +70,7 @@ pub struct Plan {
     pub operations: u64,
 }
 
-impl Plan {
+impl WriterPlan {
     /// The data to write.
     #[must_use]
     pub fn content(&self) -> Content {
@@ -107,7 +107,7 @@ impl Plan {
 }
 
 fn open_disk(folder: &Path, careless: bool) -> Result<Arc<dyn Disk>> {
-    Ok(if careless { Arc::new(CarelessDisk::open(folder)?) } else { Arc::new(FolderDisk::open(folder)?) })
+    Ok(if careless { Arc::new(NeverSyncedDisk::open(folder)?) } else { Arc::new(FolderDisk::open(folder)?) })
 }
 
 /// Opens a store with a writer thread and no limit but the disk. `index` is the index's folder, if any.
@@ -130,11 +130,11 @@ pub fn open_store(disk: Arc<dyn Disk>, segment_bytes: u64, index: Option<PathBuf
 
 /// The file to which the writers log their operations.
 #[derive(Clone, Copy)]
-pub struct Told<'a>(pub &'a File);
+pub struct OperationLog<'a>(pub &'a File);
 
-impl Told<'_> {
+impl OperationLog<'_> {
     /// Writes the line in one call, so that it survives if the process dies afterwards.
-    fn tell(self, line: &Line) -> Result<()> {
+    fn write_line(self, line: &Line) -> Result<()> {
         let mut file = self.0;
         Ok(file.write_all(format!("{line}\n").as_bytes())?)
     }
@@ -144,12 +144,12 @@ impl Told<'_> {
 ///
 /// # Errors
 /// The store does not open, or the lines cannot be written.
-pub fn run(plan: &Plan, told: Told<'_>) -> Result<()> {
+pub fn run(plan: &WriterPlan, told: OperationLog<'_>) -> Result<()> {
     let content = plan.content();
     let stripes: Vec<Vec<Stripe>> =
         (0..plan.writers).map(|writer| content.stripes_of(writer)).collect::<Result<_>>()?;
     let store = plan.open()?;
-    told.tell(&Line::Ready)?;
+    told.write_line(&Line::Ready)?;
     let stop = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
         let writers: Vec<_> = stripes
@@ -171,14 +171,14 @@ pub fn run(plan: &Plan, told: Told<'_>) -> Result<()> {
     })
 }
 
-fn empty_segments(store: &SegmentStore, told: Told<'_>, stop: &std::sync::atomic::AtomicBool) -> Result<()> {
+fn empty_segments(store: &SegmentStore, told: OperationLog<'_>, stop: &std::sync::atomic::AtomicBool) -> Result<()> {
     while !stop.load(std::sync::atomic::Ordering::Relaxed) {
         match store.compact() {
-            Ok(Some(emptied)) => told.tell(&Line::Emptied(emptied.segment))?,
+            Ok(Some(emptied)) => told.write_line(&Line::Emptied(emptied.segment))?,
             // There may be no space to copy to until something is deleted.
             Ok(None) | Err(CompactError::Append(AppendError::Full)) => std::thread::sleep(COMPACTION_PAUSE),
             Err(error) => {
-                told.tell(&Line::Wrong(format!("a segment could not be emptied: {error}")))?;
+                told.write_line(&Line::Wrong(format!("a segment could not be emptied: {error}")))?;
                 std::thread::sleep(COMPACTION_PAUSE);
             }
         }
@@ -193,7 +193,7 @@ struct Writer<'a> {
     writer: u32,
     stripes: &'a [Stripe],
     rng: StdRng,
-    told: Told<'a>,
+    told: OperationLog<'a>,
 }
 
 impl Writer<'_> {
@@ -256,15 +256,15 @@ impl Writer<'_> {
     }
 
     fn change(&self, operation: Operation, ask: impl FnOnce() -> Result<(), StoreError>) -> Result<()> {
-        self.told.tell(&Line::Begun(operation))?;
+        self.told.write_line(&Line::Begun(operation))?;
         match ask() {
-            Ok(()) => self.told.tell(&Line::Done(operation)),
-            Err(StoreError::Full) => self.told.tell(&Line::Full(operation)),
+            Ok(()) => self.told.write_line(&Line::Done(operation)),
+            Err(StoreError::Full) => self.told.write_line(&Line::Full(operation)),
             Err(error) => self.wrong(format!("{operation}: {error}")),
         }
     }
 
     fn wrong(&self, what: String) -> Result<()> {
-        self.told.tell(&Line::Wrong(what))
+        self.told.write_line(&Line::Wrong(what))
     }
 }

@@ -10,41 +10,41 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// Longest wait for a turn. Several long tests may come first, on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(30 * 60);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 const POLL: Duration = Duration::from_millis(50);
 
 /// Ports below Linux's ephemeral range, which begins at 32768.
-const LASTING_PORTS: Range<u16> = 20_000..32_000;
+const RESERVABLE_PORTS: Range<u16> = 20_000..32_000;
 
 /// A lock that holds among all threads, processes and users, until it is dropped or its process ends.
 ///
 /// It is a socket with an abstract name. A lock file would stay behind, and belong to the user who came first.
 #[derive(Debug)]
-pub struct Turn {
+pub struct TestLock {
     _socket: UnixListener,
 }
 
-impl Turn {
+impl TestLock {
     /// Waits until no other test has the turn of this name.
     ///
     /// # Errors
     /// Another test keeps it for half an hour.
     pub fn take(name: &str) -> io::Result<Self> {
-        Self::take_within(name, PATIENCE)
+        Self::take_within(name, LOCK_TIMEOUT)
     }
 
     /// Reserves a UDP port, so that a node can bind it again after a restart. An ephemeral port could be given to
     /// another program as soon as the node closes it.
     pub(crate) fn take_port() -> io::Result<(u16, Self)> {
-        for port in LASTING_PORTS {
+        for port in RESERVABLE_PORTS {
             if let Ok(turn) = Self::take_within(&format!("udp-{port}"), Duration::ZERO)
                 && UdpSocket::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
             {
                 return Ok((port, turn));
             }
         }
-        Err(io::Error::new(ErrorKind::AddrInUse, format!("no UDP port in {LASTING_PORTS:?} is free")))
+        Err(io::Error::new(ErrorKind::AddrInUse, format!("no UDP port in {RESERVABLE_PORTS:?} is free")))
     }
 
     fn take_within(name: &str, patience: Duration) -> io::Result<Self> {
@@ -66,13 +66,13 @@ impl Turn {
 #[derive(Debug)]
 pub(crate) struct FixedFolder {
     path: PathBuf,
-    _turn: Turn,
+    _turn: TestLock,
 }
 
 impl FixedFolder {
     /// Waits until no other test has the folder of this name.
     pub(crate) fn take(name: &str) -> io::Result<Self> {
-        let turn = Turn::take(name)?;
+        let turn = TestLock::take(name)?;
         let renew = |path: String| {
             if fs::exists(&path)? {
                 fs::remove_dir_all(&path)?;
@@ -108,15 +108,15 @@ mod tests {
     #[test]
     fn only_one_has_the_turn() {
         let name = format!("turn-{}", std::process::id());
-        let first = Turn::take(&name).unwrap();
-        assert_eq!(Turn::take_within(&name, Duration::ZERO).unwrap_err().kind(), ErrorKind::TimedOut);
+        let first = TestLock::take(&name).unwrap();
+        assert_eq!(TestLock::take_within(&name, Duration::ZERO).unwrap_err().kind(), ErrorKind::TimedOut);
         drop(first);
-        Turn::take(&name).unwrap();
+        TestLock::take(&name).unwrap();
     }
 
     #[test]
     fn a_reserved_port_goes_to_nobody_else_while_it_is_closed() {
-        let (first, _turn) = Turn::take_port().unwrap();
-        assert_ne!(Turn::take_port().unwrap().0, first);
+        let (first, _turn) = TestLock::take_port().unwrap();
+        assert_ne!(TestLock::take_port().unwrap().0, first);
     }
 }

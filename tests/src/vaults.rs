@@ -139,7 +139,7 @@ pub async fn compare(session: &Session, files: &BTreeMap<&str, Vec<u8>>) {
 }
 
 /// Opens the vault on another device, which has nothing cached.
-pub async fn another(cluster: &mut SimCluster, session: &Session) -> Session {
+pub async fn open_on_another_device(cluster: &mut SimCluster, session: &Session) -> Session {
     let Device { environment, folder, .. } = cluster.device(2_000).unwrap();
     Session::recover(&environment, folder, &session.access().recovery_sheet().unwrap(), Protection::Bare)
         .await
@@ -164,9 +164,9 @@ pub async fn prune(session: &Session) -> u64 {
 }
 
 /// Waits until `nodes` nodes have moved every shard that the live set does not reference to the trash.
-pub async fn swept(session: &Session, live_set: u64, nodes: usize) {
+pub async fn wait_for_live_set(session: &Session, live_set: u64, nodes: usize) {
     for _ in 0..600 {
-        let replies = session.liveness().follow_live_set(live_set).await;
+        let replies = session.liveness().announce_live_set(live_set).await;
         if replies.len() == nodes && replies.iter().all(|reply| reply.live_set >= live_set && reply.done) {
             return;
         }

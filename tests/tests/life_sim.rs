@@ -11,7 +11,7 @@ use potluck_net::dht::{BOOTSTRAP_VARIABLE, Dht};
 use potluck_proto::sync::Mutex;
 use potluck_tests::life::script::Script;
 use potluck_tests::life::sequences::SequenceEvent::{self, Copy, Erase, Folders, Handover, Loss, Night, Rot, Theft};
-use potluck_tests::life::{self, Chronicle, LifeSeed, Report, Tally};
+use potluck_tests::life::{self, EventLog, LifeCoverage, LifeReport, LifeSeed};
 use potluck_tests::sim;
 
 #[global_allocator]
@@ -35,7 +35,7 @@ fn an_upload_stops_within_seconds_on_a_slow_uplink() {
 }
 
 fn script(seed: u64, steps: Option<&[usize]>) -> Script {
-    let mut script = Script::draw(seed);
+    let mut script = Script::generate(seed);
     script.steps.retain(|step| steps.is_none_or(|steps| steps.contains(&step.number)));
     script
 }
@@ -47,7 +47,7 @@ fn print_command(soak: &str, seed: u64, steps: &[usize]) {
 
 /// Prints the shortest list of events that shows a fault of this kind, and how to run it.
 fn shrink(seed: u64, kind: &str, tries: usize) {
-    let fault = |script: &Script| life::live(script).unwrap().faults.into_iter().find(|fault| fault.kind == kind);
+    let fault = |script: &Script| life::run_life(script).unwrap().faults.into_iter().find(|fault| fault.kind == kind);
     let all = script(seed, given_steps().as_deref()).steps.iter().map(|step| step.number).collect();
     let steps = life::shrink(all, tries, |steps| fault(&script(seed, Some(steps))).is_some());
     print_command("life", seed, &steps);
@@ -66,7 +66,7 @@ fn fresh_lives() {
     let first = sim::seed(1);
     let next = AtomicU64::new(first);
     let end = first + given("POTLUCK_LIVES").unwrap_or(1);
-    let reports: Mutex<BTreeMap<u64, Report>> = Mutex::default();
+    let reports: Mutex<BTreeMap<u64, LifeReport>> = Mutex::default();
     std::thread::scope(|scope| {
         for _ in 0..threads() {
             scope.spawn(|| {
@@ -74,7 +74,7 @@ fn fresh_lives() {
                     std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed)).take_while(|seed| *seed < end)
                 {
                     let began = Instant::now();
-                    let report = life::live(&script(seed, given_steps().as_deref())).unwrap();
+                    let report = life::run_life(&script(seed, given_steps().as_deref())).unwrap();
                     let faults: String = report.faults.iter().map(|fault| format!("\n  {fault}")).collect();
                     println!(
                         "seed {seed}: {:.1?}, {} of {} exact{faults}",
@@ -87,7 +87,7 @@ fn fresh_lives() {
             });
         }
     });
-    let mut tally = Tally::default();
+    let mut tally = LifeCoverage::default();
     let mut kinds = BTreeMap::<_, Vec<u64>>::new();
     for (seed, report) in reports.lock().iter() {
         tally.add(&report.tally);
@@ -106,21 +106,21 @@ fn fresh_lives() {
 #[cfg(tokio_unstable)]
 #[ignore = "slow"]
 fn the_same_seed_gives_the_same_life() {
-    let mut script = Script::draw(sim::seed(1));
+    let mut script = Script::generate(sim::seed(1));
     script.steps.truncate(40);
-    let [first, second] = [(); 2].map(|()| life::live(&script).unwrap());
+    let [first, second] = [(); 2].map(|()| life::run_life(&script).unwrap());
     assert_eq!(first, second);
 }
 
 #[test]
 #[ignore = "slow"]
 fn a_member_that_gives_nothing_and_takes_all_costs_nobody_a_share() {
-    assert_eq!(life::live(&Script::greedy(sim::seed(1))).unwrap().faults, []);
+    assert_eq!(life::run_life(&Script::greedy(sim::seed(1))).unwrap().faults, []);
 }
 
 #[test]
 fn a_device_that_uses_every_right_against_its_vault_costs_it_nothing() {
-    let report = life::live(&Script::robbed(sim::seed(1))).unwrap();
+    let report = life::run_life(&Script::with_theft(sim::seed(1))).unwrap();
     assert_eq!(report.faults, []);
     assert!(report.tally.compared >= 10, "{}", report.tally);
 }
@@ -129,7 +129,7 @@ fn a_device_that_uses_every_right_against_its_vault_costs_it_nothing() {
 #[ignore = "slow"]
 fn a_stolen_founder_or_delegate_destroys_nothing_by_invites() {
     for inviter in 0..2 {
-        let report = life::live(&Script::overrun(sim::seed(1) + inviter as u64, inviter)).unwrap();
+        let report = life::run_life(&Script::overrun(sim::seed(1) + inviter as u64, inviter)).unwrap();
         assert_eq!(report.faults, [], "inviter {inviter}");
     }
 }
@@ -138,7 +138,7 @@ fn a_stolen_founder_or_delegate_destroys_nothing_by_invites() {
 #[test]
 #[ignore = "slow"]
 fn a_loss_can_be_accepted_while_a_merge_waits_for_it() {
-    assert_eq!(life::live(&Script::draw(69_002_644)).unwrap().faults, []);
+    assert_eq!(life::run_life(&Script::generate(69_002_644)).unwrap().faults, []);
 }
 
 /// `POTLUCK_MONTHS=12` makes it a year.
@@ -167,8 +167,8 @@ fn without_a_person_backups_stay_bounded_and_each_stop_is_told() {
 #[ignore = "slow"]
 fn each_file_comes_back_or_its_member_is_told() {
     let year = life::household::live(&LifeSeed::whole(sim::seed(1)), 45, true).unwrap();
-    assert_eq!(year.chronicle.faults, BTreeMap::new(), "{:?}", year.notices);
-    assert!(year.judged.0 > 1000 && year.judged.1 > 100 && !year.notices.is_empty(), "{year:?}");
+    assert_eq!(year.chronicle.faults, BTreeMap::new(), "{:?}", year.notifications);
+    assert!(year.judged.0 > 1000 && year.judged.1 > 100 && !year.notifications.is_empty(), "{year:?}");
     assert!(year.moved > 50 && year.deletions_listed > 0 && year.remedied.contains("stopped"), "{year:?}");
 }
 
@@ -189,7 +189,7 @@ fn fresh_years() {
         let year = life::household::live(seed, days, seed.seed % 10 != 0).unwrap();
         let summary = format!(
             "{} notices, {:?} judged, without room for {} days\n  remedied: {:?}; not tried: {:?}",
-            year.notices.len(),
+            year.notifications.len(),
             year.judged,
             year.crowded_days,
             year.remedied,
@@ -206,7 +206,7 @@ fn a_club_grows_and_shrinks_and_nobody_is_harmed() {
     for (seed, most) in [(sim::seed(1) * 10, 4), (sim::seed(1), 5)] {
         let club = life::club::live(&LifeSeed::whole(seed), most).unwrap();
         assert_eq!(club.chronicle.faults, BTreeMap::new(), "{:?}", club.chronicle.events);
-        assert!(club.rooms_compared > 10 && club.files_compared > 20 && club.founder_recodes < 2.2, "{club:?}");
+        assert!(club.capacities_compared > 10 && club.files_compared > 20 && club.founder_recodes < 2.2, "{club:?}");
         assert!(club.remedies.contains("end-vault"), "{club:?}");
     }
 }
@@ -329,7 +329,7 @@ fn fresh_sequences() {
         pairs.lock().extend(report.pairs);
         let summary = format!(
             "{} files compared, {} backups thinned, {} times Yes",
-            report.compared, report.thinned, report.yeses
+            report.compared, report.removed_by_retention, report.yeses
         );
         (summary, report.chronicle)
     });
@@ -347,7 +347,7 @@ fn fresh_sequences() {
 /// Runs the lives of a `soak`, prints the summary and the faults of each, and shrinks the first failure of each kind.
 /// Returns those kinds.
 #[must_use]
-fn fresh_seeds(soak: &str, threads: u64, live: impl Fn(&LifeSeed) -> (String, Chronicle) + Sync) -> Vec<&'static str> {
+fn fresh_seeds(soak: &str, threads: u64, live: impl Fn(&LifeSeed) -> (String, EventLog) + Sync) -> Vec<&'static str> {
     let first = sim::seed(1);
     let seeds = Mutex::new(first..first + given("POTLUCK_LIVES").unwrap_or(1));
     let failures = Mutex::new(BTreeMap::new());
@@ -356,7 +356,7 @@ fn fresh_seeds(soak: &str, threads: u64, live: impl Fn(&LifeSeed) -> (String, Ch
             scope.spawn(|| {
                 for seed in std::iter::from_fn(|| seeds.lock().next()) {
                     let began = Instant::now();
-                    let (mut summary, Chronicle { events, faults, trace }) =
+                    let (mut summary, EventLog { events, faults, trace }) =
                         live(&LifeSeed { seed, steps: given_steps() });
                     if !faults.is_empty() {
                         summary += &format!("\n  {events:?}");

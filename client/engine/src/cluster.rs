@@ -208,13 +208,13 @@ impl Cluster {
         timeout: Duration,
     ) -> Vec<(NodeId, wire::reply::Kind)> {
         let view = self.members().view();
-        let nodes = view.holders().into_iter().filter(|node| view.up.contains(node)).collect::<Vec<_>>();
+        let nodes = view.all_members().into_iter().filter(|node| view.up.contains(node)).collect::<Vec<_>>();
         stream::iter(nodes)
             .map(|node| {
                 let call = self.calls.call_unless_silent(node, request.clone(), timeout);
                 async move { call.await.ok().map(|(reply, _)| (node, reply)) }
             })
-            .buffer_unordered(headers::MAX_CONCURRENT_SEARCHES)
+            .buffer_unordered(headers::MAX_CONCURRENT_HOLDINGS_CALLS)
             .filter_map(std::future::ready)
             .collect()
             .await
@@ -275,7 +275,7 @@ impl Cluster {
     }
 
     /// Whether a node is down or seems unreachable.
-    pub(crate) fn is_away(&self, node: &NodeId) -> bool {
+    pub(crate) fn seems_absent(&self, node: &NodeId) -> bool {
         self.members().is_down(node) || self.calls.seems_unreachable(node)
     }
 

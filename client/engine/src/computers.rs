@@ -33,7 +33,7 @@ use potluck_proto::time_units::DAY_MS;
 use self::facts::{BackupFacts, series_of, signer_of};
 pub(crate) use self::losses::recent_losses;
 use self::notes::ComputerNotes;
-pub use self::notes::{AgentRule, ComputerNote, LargeLoss};
+pub use self::notes::{ComputerNote, LargeLoss, NotedAgentSettings};
 pub(crate) use self::retention::RetentionConsent;
 pub use self::retention::{RetentionPeriods, RetentionPreference};
 use crate::session::{Device, ListedSnapshot, Session, SessionError, State, is_loss};
@@ -66,11 +66,11 @@ pub(crate) enum ComputerStatus {
         /// The successor's device.
         by: DeviceId,
     },
-    /// Its key has expired, or its owner has taken it out of service. Unlike with `Revoked`, its backups are still
+    /// Its key has expired, or its owner has taken it out of service. Unlike with `Distrusted`, its backups are still
     /// trusted.
     Retired,
     /// Its key was revoked because a thief may have had it, so its backups are not trusted.
-    Revoked,
+    Distrusted,
 }
 
 /// One of the computers that back up into the vault.
@@ -83,7 +83,7 @@ pub(crate) struct ComputerRecord {
     /// The name that `potluck device revoke` takes.
     pub(crate) device_name: Option<String>,
     /// It is the computer that this code runs on.
-    pub(crate) is_this: bool,
+    pub(crate) is_this_computer: bool,
     /// It was set up to back up on a schedule.
     pub(crate) is_scheduled: bool,
     /// When its last complete backup ended, in milliseconds since 1970.
@@ -104,7 +104,7 @@ pub(crate) struct ComputerRecord {
     /// Its retention preference, if a key that may prune has signed that.
     pub(crate) signed_retention: Option<RetentionPreference>,
     /// Its device that was made only for scheduled backups.
-    pub(crate) nightly: Option<DeviceId>,
+    pub(crate) nightly_device: Option<DeviceId>,
 }
 
 impl ComputerRecord {
@@ -146,7 +146,7 @@ impl ComputerRecord {
             self.name = sanitize_host_name(name);
         }
 
-        let noted_settings = notes.rule(&self.devices);
+        let noted_settings = notes.agent_settings(&self.devices);
         match last_scheduled(session, state, &backups).await? {
             Some((backup, facts)) => self.add_scheduled_backup(backup, facts, noted_settings),
             None => {
@@ -173,12 +173,17 @@ impl ComputerRecord {
         let is_noted =
             |listed: &ListedSnapshot| signer_of(listed).is_none() && noted_series.contains_key(&series_of(listed));
         let mut backups = Vec::from_iter(snapshots.iter().filter(|listed| self.has_signed(listed) || is_noted(listed)));
-        backups.retain(|listed| !listed.snapshot.is_of_live_files() && !listed.snapshot.is_ahead(now_ms));
+        backups.retain(|listed| !listed.snapshot.is_of_live_files() && !listed.snapshot.is_dated_in_future(now_ms));
         backups
     }
 
     /// Fills in the computer's settings from its last scheduled backup, and from its agent's note if there is one.
-    fn add_scheduled_backup(&mut self, backup: &ListedSnapshot, facts: BackupFacts, noted_settings: Option<AgentRule>) {
+    fn add_scheduled_backup(
+        &mut self,
+        backup: &ListedSnapshot,
+        facts: BackupFacts,
+        noted_settings: Option<NotedAgentSettings>,
+    ) {
         self.folders.clone_from(&backup.snapshot.paths);
         // The backup shows that there was a schedule. Only the note can say that the schedule has been turned off
         // since.
@@ -188,7 +193,7 @@ impl ComputerRecord {
 
         // When the user protects the key with a passphrase, the agent can neither prune nor remove its old note. So a
         // backup that denies the right to prune overrides the note.
-        let backup_denies_pruning = facts.prunes == Some(false);
+        let backup_denies_pruning = facts.may_prune == Some(false);
         self.may_prune = self.signed_retention.is_some() && !backup_denies_pruning;
     }
 
@@ -197,7 +202,7 @@ impl ComputerRecord {
         self.device_name = Some(device.name.clone());
         self.admitted_ms = self.admitted_ms.max(Some(device.cert.issued_ms()));
         if device.is_nightly() {
-            self.nightly = Some(device.cert.device());
+            self.nightly_device = Some(device.cert.device());
             self.is_scheduled |= self.signed_retention.is_none();
         }
         // Prefer a guest's device name, which the owner chose. The guest itself can claim any host name.
@@ -230,7 +235,7 @@ impl ComputerRecord {
         let is_distrusted =
             self.devices.iter().any(|device| table.vault_states().distrusts(session.vault_id(), *device));
         if is_distrusted {
-            ComputerStatus::Revoked
+            ComputerStatus::Distrusted
         } else if is_revoked {
             // The key is revoked, but not as a stolen one.
             ComputerStatus::Retired
@@ -255,10 +260,10 @@ fn last_backup_end_ms(backups: &[&ListedSnapshot], now_ms: u64) -> Option<u64> {
 fn trusted_retention(
     backup: &ListedSnapshot,
     facts: BackupFacts,
-    noted_settings: Option<AgentRule>,
+    noted_settings: Option<NotedAgentSettings>,
 ) -> Option<RetentionPreference> {
-    let Some(AgentRule { retention: noted_retention, .. }) = noted_settings else {
-        let is_signed_by_owner = backup.by.is_none();
+    let Some(NotedAgentSettings { retention: noted_retention, .. }) = noted_settings else {
+        let is_signed_by_owner = backup.guest.is_none();
         return is_signed_by_owner.then_some(facts.retention);
     };
     if noted_retention.consent == RetentionConsent::Given {
@@ -276,7 +281,7 @@ pub(crate) async fn list(
     state: &State,
     snapshots: &[ListedSnapshot],
 ) -> Result<Vec<ComputerRecord>, SessionError> {
-    let notes = ComputerNotes::readable(session, state).await?;
+    let notes = ComputerNotes::read_available(session, state).await?;
     Box::pin(list_with_notes(session, state, snapshots, &notes)).await
 }
 
@@ -303,7 +308,8 @@ pub(crate) async fn list_with_notes(
     for mut devices in groups {
         devices.retain(|device| assigned.insert(*device));
         let Some(first_device) = devices.first().copied() else { continue };
-        let mut computer = ComputerRecord { devices, is_this: computers.is_empty(), ..ComputerRecord::default() };
+        let mut computer =
+            ComputerRecord { devices, is_this_computer: computers.is_empty(), ..ComputerRecord::default() };
         computer.add_backups(session, state, snapshots, notes).await?;
         for device in &admitted {
             if computer.devices.contains(&device.cert.device()) {
@@ -311,9 +317,10 @@ pub(crate) async fn list_with_notes(
             }
         }
         if computer.name.is_empty() {
-            computer.name = if computer.is_this { sanitize_host_name(session.host()) } else { first_device.short() };
+            computer.name =
+                if computer.is_this_computer { sanitize_host_name(session.host()) } else { first_device.short() };
         }
-        if computer.is_this {
+        if computer.is_this_computer {
             computer.may_prune = session.folder().shared_folder().can_prune_unattended()?;
         }
         computer.status = computer.determine_status(session, snapshots, notes);
@@ -326,7 +333,7 @@ pub(crate) async fn list_with_notes(
 
 /// Notes in the vault that this computer replaces the one with the `old` devices. It revokes nothing.
 pub async fn note_successor(session: &Session, old: &BTreeSet<DeviceId>) -> Result<(), SessionError> {
-    let mut notes = ComputerNotes::read(session, &session.state().await?).await?;
+    let mut notes = ComputerNotes::read_all(session, &session.state().await?).await?;
     for device in old - &own_devices(session) {
         let noted = notes.successor(session, &[device].into());
         if noted.is_none_or(|(by, _)| by != session.device()) {
@@ -341,7 +348,7 @@ pub async fn note_successor(session: &Session, old: &BTreeSet<DeviceId>) -> Resu
 
 /// Removes the note that [`note_successor`] has written.
 pub async fn withdraw_successor(session: &Session, old: &BTreeSet<DeviceId>) -> Result<(), SessionError> {
-    let mut notes = ComputerNotes::read(session, &session.state().await?).await?;
+    let mut notes = ComputerNotes::read_all(session, &session.state().await?).await?;
     let this_device = session.device().to_string();
     notes.remove(|about, note| {
         old.contains(&about) && matches!(note, ComputerNote::Successor { device, .. } if *device == this_device)
@@ -355,7 +362,7 @@ pub(crate) async fn successor(
     state: &State,
     devices: &BTreeSet<DeviceId>,
 ) -> Result<Option<(DeviceId, u64)>, SessionError> {
-    Ok(ComputerNotes::readable(session, state).await?.successor(session, devices))
+    Ok(ComputerNotes::read_available(session, state).await?.successor(session, devices))
 }
 
 /// Returns this computer's own key and its nightly key, whichever of them the session uses.
@@ -386,7 +393,7 @@ async fn last_scheduled<'a>(
     for listed in searched {
         match BackupFacts::read(session, state, listed).await {
             Ok(Some(facts)) => return Ok(Some((listed, facts))),
-            Err(error) if !is_loss(&error) && listed.by.is_none() => return Err(error),
+            Err(error) if !is_loss(&error) && listed.guest.is_none() => return Err(error),
             // A guest must not be able to make the whole list fail by writing an unreadable backup.
             Ok(None) | Err(_) => {}
         }

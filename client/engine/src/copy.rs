@@ -11,7 +11,7 @@ mod state;
 
 pub use self::error::CopyError;
 pub use self::folder::CopyFolder;
-pub(crate) use self::folder::{BLOCKS, is_copy};
+pub(crate) use self::folder::{STRIPES_FOLDER, is_copy};
 pub(crate) use self::sources::BlockTrust;
 pub use self::sources::FolderSources;
 pub use self::state::CopyState;

@@ -23,18 +23,18 @@ fn timestamp(ms: u64) -> Timestamp {
 
 /// Formats milliseconds since 1970 in local time: `2026-12-20 06:43 +01:00`, or `2026-12-20 05:43 UTC`.
 #[must_use]
-pub fn shown(ms: i64) -> String {
+pub fn format_local(ms: i64) -> String {
     format_in(ms, &TimeZone::system())
 }
 
 /// Formats milliseconds since 1970 in local time, as a folder's name: `2026-12-20_06-43-05`.
-pub(crate) fn as_name(ms: u64) -> String {
+pub(crate) fn format_as_folder_name(ms: u64) -> String {
     ZonedDateTime::new(timestamp(ms), TimeZone::system()).strftime("%Y-%m-%d_%H-%M-%S").to_string()
 }
 
 /// Formats milliseconds since 1970 so that [`parse`] gives the same number, and a shell needs no quotes.
 #[must_use]
-pub fn exact(ms: u64) -> String {
+pub fn format_exact(ms: u64) -> String {
     let time = timestamp(ms);
     format!("{:.3}", time.display_with_offset(TimeZone::system().to_offset(time)))
 }
@@ -160,7 +160,7 @@ fn offset_to_rfc9557(offset: &str) -> Option<String> {
 }
 
 /// Parses `03:00`, `3.30`, `3:30 pm` or `3am` to hour and minute. A number alone is ambiguous and is rejected.
-pub fn time_of_day(text: &str) -> Result<(u8, u8), String> {
+pub fn parse_time_of_day(text: &str) -> Result<(u8, u8), String> {
     let unquoted = bare(text);
     parse_hour_and_minute(unquoted).ok_or_else(|| "a time of day is written like 03:00".into())
 }
@@ -296,10 +296,10 @@ mod tests {
         for (name, text) in [("CEST", "2026-10-25 02:30 +02:00"), ("CET", "2026-10-25 02:30 +01:00")] {
             let ms = in_berlin(&format!("2026-10-25 02:30 {name}")).unwrap();
             assert_eq!((format_in(ms as i64, &berlin()), parse(text)), (text.into(), Ok(ms)));
-            assert_eq!(parse(&shown(ms as i64)), Ok(ms));
+            assert_eq!(parse(&format_local(ms as i64)), Ok(ms));
         }
         assert_eq!(format_in(-60_000, &TimeZone::UTC), "1969-12-31 23:59 UTC");
-        assert!(shown(i64::MAX).starts_with("9999") && shown(i64::MIN).starts_with("-9999"));
+        assert!(format_local(i64::MAX).starts_with("9999") && format_local(i64::MIN).starts_with("-9999"));
     }
 
     #[test]

@@ -127,7 +127,7 @@ impl MountedDisks {
     }
 
     /// Returns the mount point of the disk that an absolute path lies on, unless the `other` path is below it too.
-    pub(crate) fn separate_mount(&self, path: &Path, other: &Path) -> Option<PathBuf> {
+    pub(crate) fn mount_point_unless_shared(&self, path: &Path, other: &Path) -> Option<PathBuf> {
         let point = path.ancestors().find(|above| self.volumes.contains_key(*above))?;
         (!other.starts_with(point)).then(|| point.into())
     }

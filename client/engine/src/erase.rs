@@ -101,9 +101,11 @@ pub struct ErasePreview {
     /// The other computers whose backups keep files at the path, each with the largest number that one backup keeps.
     pub kept_files: BTreeMap<String, u64>,
     /// How many snapshots contain nothing else, and are forgotten entirely.
-    pub emptied: u64,
+    #[serde(rename = "emptied")]
+    pub emptied_count: u64,
     /// The suffixes of the database journals that are removed with it.
-    pub companions: &'static [&'static str],
+    #[serde(rename = "companions")]
+    pub journal_suffixes: &'static [&'static str],
     /// Whether the live files have the path.
     #[serde(rename = "in_present_files")]
     pub in_live_files: bool,
@@ -125,7 +127,8 @@ pub struct ErasePreview {
 pub struct EraseResult {
     /// The number of stripes that still contain erased data, because there was no space to repack them. Later prunes on
     /// this computer continue the work.
-    pub blocks_left: u64,
+    #[serde(rename = "blocks_left")]
+    pub stripes_left: u64,
     /// When the vault's grace period for the erased data ends, in milliseconds since 1970. It then moves to the trash.
     pub kept_until_ms: Option<u64>,
 }
@@ -169,9 +172,9 @@ impl ErasePreview {
         for (host, files) in other.kept_files {
             *self.kept_files.entry(host).or_default() += files;
         }
-        self.emptied += other.emptied;
-        if self.companions.is_empty() {
-            self.companions = other.companions;
+        self.emptied_count += other.emptied_count;
+        if self.journal_suffixes.is_empty() {
+            self.journal_suffixes = other.journal_suffixes;
         }
         self.in_live_files |= other.in_live_files;
         self.conflict_copies.extend(other.conflict_copies);
@@ -212,7 +215,7 @@ fn last_local_backups<'a>(session: &Session, snapshots: &'a [ListedSnapshot]) ->
 impl Erasure {
     /// Creates an erasure of `path`, in the form of a snapshot's paths. With a `host`, it affects only that computer's
     /// backups.
-    pub fn of(path: &[u8], host: Option<String>) -> Result<Self, TaskError> {
+    pub fn new(path: &[u8], host: Option<String>) -> Result<Self, TaskError> {
         Self::without_aliases(path, host.map_or(EraseScope::WholeVault, EraseScope::Host))
     }
 
@@ -286,7 +289,7 @@ impl Erasure {
     }
 
     /// Finds the other paths that have the same contents as one of the erased files. The erasure does not remove those.
-    pub async fn other_places(
+    pub async fn find_duplicates(
         &self,
         preview: &ErasePreview,
         session: &Session,
@@ -324,7 +327,7 @@ impl Erasure {
         observer: &dyn Observer,
     ) -> Result<EraseResult, TaskError> {
         Box::pin(session.maintenance().evict_erased_contents(&session.state().await?)).await?;
-        let options = PruneOptions { now: ends_grace_period, ..PruneOptions::default() };
+        let options = PruneOptions { ends_grace_period, ..PruneOptions::default() };
         let prune = Box::pin(Prune::plan(session, &options, observer)).await?;
         Box::pin(prune.accept().await?.run(progress, observer)).await?;
 
@@ -342,7 +345,7 @@ impl Erasure {
         })?;
         let grace_period_ms = session.access().lock_status().grace_period.as_millis() as u64;
         Ok(EraseResult {
-            blocks_left: Erasures::of(session.folder()).stripes.len() as u64,
+            stripes_left: Erasures::of(session.folder()).stripes.len() as u64,
             kept_until_ms: (grace_period_ms > 0 && !ends_grace_period).then(|| session.now_ms() + grace_period_ms),
         })
     }
@@ -361,7 +364,7 @@ impl Erasure {
         }
         let mut ended = Vec::new();
         for gift in gifts {
-            let must_end = gift.touches(self.target.file_key())
+            let must_end = gift.overlaps_path(self.target.file_key())
                 || !gift.stripes(&session).await.is_ok_and(|stripes| stripes.is_subset(&clean));
             if must_end {
                 ended.push(gift);
@@ -408,7 +411,7 @@ impl Erasure {
         for gift in &ended {
             observer.notice(Notice::GiftEnded(&gift.label()));
         }
-        if !journal.chores.large_losses.is_empty() {
+        if !journal.maintenance.large_losses.is_empty() {
             journal.write(vault).map_err(io::Error::other)?;
         }
         Ok(preview)
@@ -434,7 +437,8 @@ impl Erasure {
             };
             let new_id = self.target.rewrite(writer, &reader, old, &removal).await?;
             // A record of a mass deletion names the snapshot before it by id, so update it to the rewritten version.
-            for loss in journal.chores.large_losses.iter_mut().filter(|loss| loss.before.as_ref() == Some(&old.id)) {
+            for loss in journal.maintenance.large_losses.iter_mut().filter(|loss| loss.before.as_ref() == Some(&old.id))
+            {
                 loss.before.clone_from(&new_id);
             }
         }

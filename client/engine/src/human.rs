@@ -26,7 +26,7 @@ pub fn speed(bytes: u64, time: Duration) -> String {
 }
 
 /// Formats a duration, with the transfer rate if at least 1 MB was moved: `2.1 s, 120 MB/s`, `0.1 s`.
-pub fn pace(bytes: u64, time: Duration) -> String {
+pub fn duration_and_speed(bytes: u64, time: Duration) -> String {
     if bytes < 1_000_000 { span(time) } else { format!("{}, {}", span(time), speed(bytes, time)) }
 }
 
@@ -62,7 +62,7 @@ pub fn names(paths: &[bytes::Bytes]) -> String {
 }
 
 /// Returns the first digits of a snapshot's ID.
-pub fn short(id: &str) -> &str {
+pub fn short_id(id: &str) -> &str {
     id.get(..ID_DIGITS).unwrap_or(id)
 }
 
@@ -72,7 +72,7 @@ pub fn count(number: u64, noun: &str) -> String {
 }
 
 /// Formats the number of node failures that data tolerates: `no node`, `any node`, `any 3 nodes`.
-pub fn losses(number: usize) -> String {
+pub fn tolerated_failures(number: usize) -> String {
     match number {
         0 => "no node".into(),
         1 => "any node".into(),
@@ -84,7 +84,7 @@ pub fn losses(number: usize) -> String {
 pub fn survival(number: usize) -> String {
     match number {
         0 => "is gone if one of its nodes is lost".into(),
-        number => format!("survives the loss of {}", losses(number)),
+        number => format!("survives the loss of {}", tolerated_failures(number)),
     }
 }
 
@@ -100,7 +100,7 @@ pub fn survival_in_zones(number: usize, vital: Option<&str>) -> String {
 
 /// Formats milliseconds since 1970 in local time.
 pub fn date(ms: u64) -> String {
-    dates::shown(i64::try_from(ms).unwrap_or(i64::MAX))
+    dates::format_local(i64::try_from(ms).unwrap_or(i64::MAX))
 }
 
 /// Formats a file's kind and permission bits as `ls -l` does.
@@ -132,7 +132,7 @@ pub fn path(path: &Path) -> String {
 
 /// Like [`path`], for a path in the vault.
 pub fn key(key: &[u8]) -> String {
-    within(&name(key), PATH_COLUMNS).into_owned()
+    truncate_middle(&name(key), PATH_COLUMNS).into_owned()
 }
 
 /// Formats bytes as hexadecimal digits, for names that JSON cannot hold.
@@ -141,7 +141,7 @@ pub fn hex(bytes: &[u8]) -> String {
 }
 
 /// Fits a text into `columns` terminal columns by replacing its middle with `…`.
-pub fn within(text: &str, columns: usize) -> Cow<'_, str> {
+pub fn truncate_middle(text: &str, columns: usize) -> Cow<'_, str> {
     fn bytes_in(letters: impl Iterator<Item = char>, columns: usize) -> usize {
         let fit = letters.scan(columns, |left, letter| {
             *left = left.checked_sub(letter.width().unwrap_or(1))?;
@@ -179,8 +179,8 @@ mod tests {
         assert_eq!(dates::parse(&date(1_795_256_040_000)), Ok(1_795_256_040_000));
         assert_eq!(span(Duration::from_millis(340)), "0.3 s");
         assert_eq!(span(Duration::from_secs(245)), "4 min 05 s");
-        assert_eq!(pace(5, Duration::from_millis(100)), "0.1 s");
-        assert_eq!(pace(50_000_000, Duration::from_secs(2)), "2.0 s, 25 MB/s");
+        assert_eq!(duration_and_speed(5, Duration::from_millis(100)), "0.1 s");
+        assert_eq!(duration_and_speed(50_000_000, Duration::from_secs(2)), "2.0 s, 25 MB/s");
         assert_eq!(span(Duration::from_secs(100_000)), "1 d 03 h");
     }
 

@@ -38,7 +38,7 @@ pub(crate) struct LossCounts {
     /// which shows that the user was not working on it.
     pub(crate) settled: u64,
     /// The settled files that were deleted rather than rewritten.
-    pub(crate) deleted: u64,
+    pub(crate) settled_deleted: u64,
 }
 
 impl LossCounts {
@@ -50,7 +50,7 @@ impl LossCounts {
     pub(crate) fn is_large(self, former_file_count: u64) -> bool {
         let has_many_precious_files = self.precious >= MIN_PRECIOUS_FILES;
         let is_quarter_of_folder = self.files >= MIN_LOST_FILES && 4 * self.files >= former_file_count;
-        let is_more_than_one_edit = self.settled > 1 || self.deleted > 0;
+        let is_more_than_one_edit = self.settled > 1 || self.settled_deleted > 0;
         let is_most_of_folder = 2 * self.settled > former_file_count && is_more_than_one_edit;
         has_many_precious_files || is_quarter_of_folder || is_most_of_folder
     }
@@ -63,10 +63,10 @@ mod tests {
 
     #[test]
     fn a_loss_is_large_by_its_share_or_by_its_photos() {
-        let deleted = |files| LossCounts { files, precious: 0, settled: files, deleted: files };
+        let deleted = |files| LossCounts { files, precious: 0, settled: files, settled_deleted: files };
         assert!(deleted(10).is_large(40) && deleted(2).is_large(3) && deleted(1).is_large(1));
         assert!(!deleted(10).is_large(41) && !deleted(2).is_large(4) && !deleted(5000).is_large(200_000));
-        assert!(!LossCounts { deleted: 0, ..deleted(1) }.is_large(1), "the only file was edited");
+        assert!(!LossCounts { settled_deleted: 0, ..deleted(1) }.is_large(1), "the only file was edited");
         assert!(LossCounts { precious: 400, ..deleted(400) }.is_large(200_000));
         assert!(is_precious(b"Photos/A.JPG") && !is_precious(b".thumbnails/a.png") && !is_precious(b"src/main.rs"));
     }

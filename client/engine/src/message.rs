@@ -9,7 +9,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 pub use self::remedy::Remedy;
-pub(crate) use self::remedy::RemedyStep;
+pub(crate) use self::remedy::RenderedRemedy;
 
 /// A message for the user. A terminal shows `text`. The web UI shows `plain`, with `text` as expandable details.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,7 +20,7 @@ pub struct Message {
     pub text: String,
     /// Whether `text` has more information than `plain`.
     pub has_details: bool,
-    remedy: Option<Box<RemedyStep>>,
+    remedy: Option<Box<RenderedRemedy>>,
 }
 
 impl Message {
@@ -46,7 +46,7 @@ impl Message {
     /// Adds a button for `remedy` in the web UI. The message's `text` must give the same advice for the terminal.
     #[must_use]
     pub fn with_remedy(self, remedy: &Remedy) -> Self {
-        Self { remedy: remedy.step(None).map(Box::new), ..self }
+        Self { remedy: remedy.render(None).map(Box::new), ..self }
     }
 }
 

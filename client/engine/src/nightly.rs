@@ -40,7 +40,7 @@ use crate::session::SessionError;
 
 /// Returns the local folder of the device key with the most rights that needs no passphrase. That is the vault's own
 /// folder, or else that of the *nightly device*, a second key on this computer that exists for scheduled backups.
-pub fn unattended(vault: &VaultFolder) -> Result<VaultFolder, SessionError> {
+pub fn unattended_key_folder(vault: &VaultFolder) -> Result<VaultFolder, SessionError> {
     let needs_passphrase = vault.needs_passphrase()? == Some(true);
     if needs_passphrase && let Some(nightly) = vault.nightly_device() {
         return Ok(nightly);
@@ -51,5 +51,5 @@ pub fn unattended(vault: &VaultFolder) -> Result<VaultFolder, SessionError> {
 /// Whether every key that this computer has for the vault needs a passphrase.
 #[must_use]
 pub fn lacks_key(vault: &VaultFolder) -> bool {
-    matches!(unattended(vault).and_then(|key| key.needs_passphrase()), Ok(Some(true)))
+    matches!(unattended_key_folder(vault).and_then(|key| key.needs_passphrase()), Ok(Some(true)))
 }

@@ -127,7 +127,7 @@ impl Recovery {
     pub fn new(plan: RecoveryPlan) -> Self {
         Self {
             // A plan that was made from an outdated view of the vault may have missed the newest backup.
-            provisional_ms: plan.stale_ms.filter(|_| !plan.is_final()),
+            provisional_ms: plan.planned_from_stale_state_ms.filter(|_| !plan.is_final()),
             handover: None,
             late_conflicts: 0,
             plan,
@@ -236,7 +236,7 @@ impl Recovery {
             self.provisional_ms = None;
         }
         if self.plan.restores_same_as(&plan) {
-            self.plan.absent = plan.absent;
+            self.plan.expected_folders = plan.expected_folders;
             return;
         }
 
@@ -262,7 +262,7 @@ impl Recovery {
         let state = session.history().confirmed_state().await?;
         let mut snapshots = session.snapshots(&state).await?;
         // Ignore backups from after the planning: whoever finds the lost computer can still back up with it.
-        snapshots.retain(|listed| self.handover.is_some() || !listed.snapshot.is_ahead(planned_ms));
+        snapshots.retain(|listed| self.handover.is_some() || !listed.snapshot.is_dated_in_future(planned_ms));
         let computers = LostComputer::all(session, &state, &snapshots).await?;
         let is_planned = |computer: &&LostComputer| {
             self.plan.is_for(computer) && computer.last_backup().snapshot.time_ms >= self.plan.backup_ms
@@ -273,8 +273,13 @@ impl Recovery {
             && !self.plan.is_chosen
         {
             let locations = &self.plan.locations;
-            let mut newer_plan =
-                RecoveryPlan::of((session, &state), lost, (&locations.home, locations.is_untrusted), may_write).await?;
+            let mut newer_plan = RecoveryPlan::for_computer(
+                (session, &state),
+                lost,
+                (&locations.home, locations.is_untrusted),
+                may_write,
+            )
+            .await?;
             newer_plan.adopt_surviving_disks(&self.plan);
             // After a mass deletion or rewrite, the newer backup may be encrypted by ransomware. So first finish
             // restoring the older backup.
@@ -323,7 +328,7 @@ impl Recovery {
     /// Retires the `old` computer if it has made its last backup, or if that backup is no longer expected.
     async fn end_handover(&mut self, session: &Session, old: Option<&LostComputer>) -> Result<(), SessionError> {
         let Some(handover) = &self.handover else { return Ok(()) };
-        let has_made_final_backup = old.is_some_and(LostComputer::has_made_last_backup);
+        let has_made_final_backup = old.is_some_and(LostComputer::has_made_final_backup);
         let is_overdue = handover.is_overdue(session).await;
         let is_revoked = old.is_some_and(|old| old.is_revoked);
         let must_keep_waiting = !has_made_final_backup && !is_overdue && !is_revoked;
@@ -386,7 +391,7 @@ impl Recovery {
         for (_, local_path) in self.plan.path_mappings() {
             self.progress.disks.record(&local_path);
         }
-        for local_path in self.plan.emptied.iter().map(|path| self.plan.locations.local_path(path)) {
+        for local_path in self.plan.erased_folders.iter().map(|path| self.plan.locations.local_path(path)) {
             // An error is ignored: the files are restored anyway, and the next backup reports the missing folder.
             _ = durable::make_plain_folder(&local_path);
         }

@@ -80,7 +80,7 @@ pub use self::history::lost_state::LostState;
 use self::history::state;
 pub(crate) use self::history::state::CommitStamp;
 pub use self::history::state::{Freshness, Rollback, State};
-pub use self::liveness::Liveness;
+pub use self::liveness::StripeLiveness;
 pub use self::maintenance::Maintenance;
 pub use self::maintenance::checking::{CheckReport, DegradedStripe};
 pub use self::maintenance::losses::{TreeLoss, UnavailableNodes, VaultLosses};
@@ -104,7 +104,7 @@ pub use self::read::holes::is_zeros;
 pub use self::read::read_ahead::ReadAhead;
 pub use self::read::reader::{Differences, DirListing, EntryScan, Reader};
 pub use self::read::sample::StripeSample;
-pub use self::read::traversal::{TreeLabel, UnreadablePart};
+pub use self::read::traversal::{TreeLabel, UnreadableItem};
 pub use self::setup::RecoveredVault;
 pub use self::setup::own_node::OwnNode;
 pub(crate) use self::write::chunks::FileChunks;
@@ -133,7 +133,7 @@ use crate::vault::token::DeviceToken;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state that all clones of a session share. Readers, uploads and merges receive only the parts that they need.
-struct SessionState {
+struct SessionInner {
     folder: VaultFolder,
     executor: Executor,
     clock: Arc<clock::SessionClock>,
@@ -151,7 +151,7 @@ struct SessionState {
     former_heads: potluck_proto::sync::Mutex<Option<history::merging::FormerHeads>>,
     outage: Arc<OutagePolicy>,
     /// Fetches the metadata that a mount needs in order to work offline.
-    names: offline::NameFetcher,
+    metadata_fetcher: offline::MetadataFetcher,
     /// The temporary directory that holds `folder`, in a session that reads only from copies.
     scratch: potluck_proto::sync::Mutex<Option<tempfile::TempDir>>,
     /// The warning to show if such a session reads an earlier state than the newest.
@@ -164,7 +164,7 @@ struct SessionState {
     rng: Mutex<StdRng>,
 }
 
-impl SessionState {
+impl SessionInner {
     /// Returns the secrets that belong in the key file. After a lock, they exclude the vault's secret.
     fn stored_secrets(&self) -> DeviceSecrets {
         let locked = self.locked.get().map(|()| KeyAccess::Keys(Box::new(self.keys.clone())));
@@ -186,7 +186,7 @@ impl SessionState {
 /// One device of a vault, connected to its cluster. Clones share the session.
 #[derive(Clone)]
 pub struct Session {
-    inner: Arc<SessionState>,
+    inner: Arc<SessionInner>,
 }
 
 /// This device and its settings.
@@ -264,7 +264,7 @@ impl Session {
         let changed = change(profile.clone());
         // Setup writes the profile last, because its presence marks the folder as complete.
         if changed != *profile && self.inner.folder.is_set_up() {
-            self.inner.folder.set_profile(&changed)?;
+            self.inner.folder.set_settings(&changed)?;
         }
         *profile = changed;
         Ok(())
@@ -293,8 +293,8 @@ impl Session {
         if has_right { Ok(()) } else { Err(SessionError::NoRight("change or forget snapshots, or prune")) }
     }
 
-    /// Returns whether this session has the recovery phrase, from the key file or from `VaultAccess::unlock`. A locked
-    /// computer without the phrase is neither an owner nor a guest.
+    /// Returns whether this session has the recovery phrase, from the key file or from `VaultAccess::provide_phrase`. A
+    /// locked computer without the phrase is neither an owner nor a guest.
     #[must_use]
     pub fn is_owner(&self) -> bool {
         self.secret().is_ok()
@@ -307,7 +307,7 @@ impl Session {
 
     /// Fetches the metadata of the last commit for offline mounts, saves the member table and closes all connections.
     pub async fn close(self) {
-        self.offline().finish_names().await;
+        self.offline().finish_fetching_metadata().await;
         self.connection().save_members();
         self.inner.cluster.finish_background_calls().await;
         self.inner.fetcher.flush_disk_cache().await;
@@ -401,7 +401,7 @@ impl Session {
         token: &DeviceToken,
         protection: Protection<'_>,
     ) -> Result<(Session, RecoveredVault), SessionError> {
-        setup::device_replacement::replace_device(env, folder, token, protection).await
+        setup::device_replacement::replace_device_with_token(env, folder, token, protection).await
     }
 }
 

@@ -57,7 +57,7 @@ pub enum VaultError {
     },
     /// A chunk is damaged or is the wrong one. None of it was used.
     #[error(transparent)]
-    Open(#[from] seal::OpenError),
+    Decrypt(#[from] seal::OpenError),
     /// A chunk could not be sealed.
     #[error(transparent)]
     Seal(#[from] seal::SealError),
@@ -88,7 +88,7 @@ pub enum VaultError {
     Unsorted(String),
     /// A pointer leads into a stripe that has no id yet, but only coded stripes can be read here.
     #[error(transparent)]
-    Unsealed(#[from] Unsealed),
+    StripeStillOpen(#[from] Unsealed),
     /// The underlying store failed.
     #[error("reading or writing the vault's data failed: {0}")]
     Store(#[source] Box<dyn std::error::Error + Send + Sync>),
@@ -116,10 +116,10 @@ pub trait StoredObject: Sync {
 
 /// Storage for tree nodes, chunk lists and commits. *Node* means a tree node here, not a cluster node.
 ///
-/// The session implements it on top of the cluster. `pack::Packer::place` does most of the work of `store`.
+/// The session implements it on top of the cluster. `pack::Packer::append_object` does most of the work of `store`.
 pub trait NodeStore: Sync {
     /// Loads the plaintext at `pointer`, verified against the pointer's hash. A store that cannot read its own open
-    /// stripes returns [`VaultError::Unsealed`] for them.
+    /// stripes returns [`VaultError::StripeStillOpen`] for them.
     fn load(&self, pointer: &PendingPointer) -> impl Future<Output = Result<Bytes, VaultError>> + Send;
 
     /// Announces that these objects are about to be loaded, so that the store can fetch them together.

@@ -80,11 +80,11 @@ pub struct Volume {
     /// The estimated free space in the vault's quota and on the nodes.
     space: Mutex<SpaceEstimate>,
     /// Words the advice for a write that is refused for lack of space.
-    shortage: shortage::ShortageAdvisor,
+    shortage_advisor: shortage::ShortageAdvisor,
     uploads: Mutex<UploadStatus>,
     /// Held during an upload, so that only one runs. Its value is an offset in the journal: all changes before it are
     /// committed.
-    committed: tokio::sync::Mutex<u64>,
+    upload_lock: tokio::sync::Mutex<u64>,
     /// Held while the base is compared with a newer state and replaced.
     rebase_lock: tokio::sync::Mutex<()>,
     /// Held while the staging rewrites its checkpoint, or its record of what commits have sent.
@@ -108,7 +108,7 @@ impl Reachability {
     fn of(disconnection: Option<&Disconnected>) -> Self {
         match disconnection {
             None => Self::Online,
-            Some(reason) if reason.revoked => Self::Revoked,
+            Some(reason) if reason.is_revoked => Self::Revoked,
             Some(_) => Self::Offline,
         }
     }
@@ -148,9 +148,9 @@ impl Volume {
             newest: watch::Sender::new(state.clone()),
             pinned: Mutex::default(),
             space: Mutex::new(space),
-            shortage: shortage::ShortageAdvisor::default(),
+            shortage_advisor: shortage::ShortageAdvisor::default(),
             uploads: Mutex::default(),
-            committed: tokio::sync::Mutex::default(),
+            upload_lock: tokio::sync::Mutex::default(),
             rebase_lock: tokio::sync::Mutex::default(),
             state_file_lock: Arc::default(),
             upload_requested: Notify::new(),
@@ -171,7 +171,7 @@ impl Volume {
         let space = self.space_monitor();
         tokio::join!(
             scheduler.keep_uploading(),
-            scheduler.write_behind(),
+            scheduler.keep_journal_synced(),
             space.watch_space(),
             self.follow_vault(),
             self.keep_tree_cached()
@@ -234,7 +234,7 @@ impl Volume {
         }
 
         // The blank state (no head has been read yet) has no files, so every old conflict copy would look new.
-        if old_base.state.heads > 0 {
+        if old_base.state.head_count > 0 {
             let mut new_copies = new_conflicts(&old_base.reader, &base.reader).await;
             // A copy that is staged here was made by a rename or a copy in this mount.
             new_copies.retain(|conflict| !self.view().overlay.changes().contains_key(&conflict.copy));
@@ -310,7 +310,7 @@ impl Volume {
             Interruption::Disk(error) => return Err(self.notifier.disk_failed(&error)),
             Interruption::LostTreeNode(_) => return Err(VolumeError::Failed),
             Interruption::NeedsTreeNode(node) => base.load(tree_nodes, *node).await,
-            Interruption::NeedsVersions => return Box::pin(self.load_versions(base, tree_nodes)).await,
+            Interruption::NeedsHistory => return Box::pin(self.load_versions(base, tree_nodes)).await,
         };
         let Err(error) = load_result else { return Ok(()) };
         // During an outage, wait for the cluster, or else switch to the last state that is cached. Then start over.
@@ -321,7 +321,7 @@ impl Volume {
         }
         // `load` has marked a lost tree node in `tree_nodes`. The retry skips it, and may succeed without it.
         let is_lost = is_loss(&error);
-        let refusal = self.fail(self.explain_revocation(error));
+        let refusal = self.report_io_error(self.explain_revocation(error));
         if is_lost { Ok(()) } else { Err(refusal) }
     }
 
@@ -335,16 +335,16 @@ impl Volume {
         match load_result {
             Ok(versions) => {
                 let mut view = self.view();
-                view.overlay.base = Arc::new(view.overlay.base.with_versions(versions));
+                view.overlay.base = Arc::new(view.overlay.base.with_history(versions));
             }
-            Err(_) if base.knows_versions() => {}
+            Err(_) if base.has_history() => {}
             Err(error) if may_be_outage(&error) && self.connectivity.wait_for_retry().await => return Ok(()),
             Err(_) if self.connectivity.is_offline() => {
-                return Err(self.fail("the history cannot be listed without the cluster"));
+                return Err(self.report_io_error("the history cannot be listed without the cluster"));
             }
-            Err(error) => return Err(self.fail(self.explain_revocation(error))),
+            Err(error) => return Err(self.report_io_error(self.explain_revocation(error))),
         }
-        tree_nodes.has_versions = true;
+        tree_nodes.has_history = true;
         Ok(())
     }
 
@@ -354,12 +354,12 @@ impl Volume {
         fetch: impl Future<Output = Result<T, VolumeError>>,
     ) -> Result<T, VolumeError> {
         let on_timeout =
-            |_| Err(self.fail(format!("a read took longer than {} minutes", FETCH_TIMEOUT.as_secs() / 60)));
+            |_| Err(self.report_io_error(format!("a read took longer than {} minutes", FETCH_TIMEOUT.as_secs() / 60)));
         tokio::time::timeout(FETCH_TIMEOUT, fetch).await.unwrap_or_else(on_timeout)
     }
 
     /// Reports to the user why a program gets an I/O error, and returns that error.
-    pub fn fail(&self, reason: impl ToString) -> VolumeError {
+    pub fn report_io_error(&self, reason: impl ToString) -> VolumeError {
         self.notifier.fail(reason)
     }
 }

@@ -65,7 +65,7 @@ impl VaultStore {
     /// Gives an entry the current time and the default mode.
     pub(crate) fn with_current_time(&self, entry: Entry) -> Entry {
         let mode = if entry.kind == EntryKind::Dir { 0o755 } else { 0o644 };
-        Entry { mode, mtime_ns: self.now_ns(), other: Vec::new(), ..entry }
+        Entry { mode, mtime_ns: self.now_ns(), other_attributes: Vec::new(), ..entry }
     }
 }
 
@@ -119,7 +119,7 @@ impl Caller {
         self.require(AccessRights::AppendOnly)?;
         // restic must write these before it can prune, so they may exceed the quota a little.
         if is_restic_file(path, "locks") || is_restic_file(path, "index") {
-            return Ok(self.objects().upload_with_grace());
+            return Ok(self.objects().upload_over_quota());
         }
         self.objects().reserve_quota(size.unwrap_or(0)).await?;
         Ok(self.objects().upload())

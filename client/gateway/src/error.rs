@@ -79,7 +79,7 @@ impl From<ObjectError> for GatewayError {
         let converted = match &error {
             ObjectError::Session(cause) => match &**cause {
                 SessionError::OverQuota(_) => full(),
-                SessionError::Put(why) if why.is_for_space() => full(),
+                SessionError::Put(why) if why.is_out_of_space() => full(),
                 SessionError::NoRight(_) | SessionError::Ended(_) => Self::denied(&error),
                 SessionError::WrongKind { .. } => {
                     Self::new(StatusCode::CONFLICT, "a name cannot be a file and a folder")

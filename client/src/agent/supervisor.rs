@@ -212,7 +212,7 @@ impl VaultSupervisor {
         let selection_changed_ms = SelectionLog::pending_change_ms(&self.vault, &journal);
         let next = |mut circumstances: RunConditions| {
             circumstances.is_recovering = is_recovering;
-            circumstances.spreadable_ms = told.spreadable_ms;
+            circumstances.redundancy_possible_since_ms = told.redundancy_possible_since_ms;
             circumstances.selection_changed_ms = selection_changed_ms;
             NextRun::at(now_ms, &TimeZone::system(), &settings, &journal, circumstances)
         };
@@ -221,7 +221,7 @@ impl VaultSupervisor {
         let needs_network = is_due || is_copy_due || self.backup.runs() || self.copy.runs();
         let mut circumstances = if needs_network { self.circumstances().await } else { RunConditions::default() };
         circumstances.paused_until_ms = folder.paused_until_ms();
-        let hold = next(circumstances).hold;
+        let hold = next(circumstances).hold_reason;
 
         if !self.backup.runs() {
             self.requested_during_pause = folder.take_request(&self.vault).then_some(circumstances.paused_until_ms);
@@ -260,7 +260,7 @@ impl VaultSupervisor {
         let mut is_look_due = told.is_check_due(&journal, now_ms);
         if now_ms.abs_diff(self.member_check_ms) >= MEMBER_CHECK_INTERVAL_MS {
             self.member_check_ms = now_ms;
-            is_look_due |= told.spreadable_ms.is_none() && lacks_redundancy(&self.vault);
+            is_look_due |= told.redundancy_possible_since_ms.is_none() && lacks_redundancy(&self.vault);
         }
         if is_look_due {
             self.health_check.start(program, &self.vault);
@@ -318,7 +318,7 @@ impl VaultSupervisor {
             return was_stopped;
         }
         if let Some(progress) = self.backup.progress().filter(|it| it["bytes"].as_u64() > Some(0)) {
-            journal.chores.record_progress(progress["progress"].as_str().unwrap_or_default(), now_ms());
+            journal.maintenance.record_progress(progress["progress"].as_str().unwrap_or_default(), now_ms());
         }
         journal.end(if was_stopped { RunOutcome::Postponed } else { RunOutcome::Failed }, 0, now_ms());
         let signal = status.code().is_none().then(|| format!("It was ended by {status}."));

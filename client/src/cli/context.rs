@@ -11,13 +11,13 @@ use potluck_engine::archive::readable_snapshots;
 use potluck_engine::cluster::address::NodeAddress;
 use potluck_engine::health::staleness_warnings;
 use potluck_engine::human;
-use potluck_engine::human::short;
+use potluck_engine::human::short_id;
 use potluck_engine::local::home::{Home, VaultFolder};
 use potluck_engine::message::Message;
 use potluck_engine::session::{
     CommitResult, Environment, ListedSnapshot, RateLimits, Session, SessionError, State, Writer, latest,
 };
-use potluck_engine::tasks::selection::pick_for;
+use potluck_engine::tasks::selection::pick_for_paths;
 use potluck_engine::tasks::{Notice, Observer, waiting};
 use potluck_engine::vault::keys::VaultSecret;
 use potluck_engine::vault::merge::Conflict;
@@ -102,7 +102,7 @@ impl<'a> CommandContext<'a> {
 
     /// Gives an open session the owner's rights, asking for the recovery phrase if necessary.
     pub(super) fn unlock(&self, session: &Session) -> anyhow::Result<()> {
-        if session.is_owner() { Ok(()) } else { Ok(session.access().unlock(self.recovery_phrase()?)?) }
+        if session.is_owner() { Ok(()) } else { Ok(session.access().provide_phrase(self.recovery_phrase()?)?) }
     }
 
     /// Returns the recovery phrase, read from `--words` or from the terminal.
@@ -201,11 +201,12 @@ impl<'a> CommandContext<'a> {
         Ok(state)
     }
 
-    /// Reads the state as of `at`, in Unix milliseconds, or else the newest state.
+    /// Reads the state as of `state_at`, in Unix milliseconds, or else the newest state.
     pub(super) async fn state_at(&self, session: &Session, at: Option<u64>, certain: bool) -> anyhow::Result<State> {
         let Some(at) = at else { return self.state(session, certain).await };
         let state =
-            waiting(self.screen, "the vault's history", async { session.history().past().await.at(at).await }).await?;
+            waiting(self.screen, "the vault's history", async { session.history().past().await.state_at(at).await })
+                .await?;
         self.screen.note(format!("this is the vault's state of {}", human::date(state.committed_ms)));
         if state.lacks_commits() {
             self.screen.warn("some changes of other devices at that time cannot be read, and are missing here");
@@ -241,17 +242,18 @@ impl<'a> CommandContext<'a> {
         state: &State,
         which: &StateSelector,
     ) -> anyhow::Result<()> {
-        if which.snapshot.is_some() || state.files > 0 {
+        if which.snapshot.is_some() || state.file_count > 0 {
             return Ok(());
         }
         let snapshots = self.snapshots(session, state).await?;
-        if let Some(newest) = latest(&snapshots, |snapshots| session.snapshot_list().owns(snapshots), session.now_ms())
+        if let Some(newest) =
+            latest(&snapshots, |snapshots| session.snapshot_list().counts_as_own(snapshots), session.now_ms())
         {
             self.screen.note(format!(
                 "the vault's files are in {}; the newest is {} of {}. 'potluck ls --snapshot latest' lists it, \
                  'potluck restore latest --target FOLDER' brings it back",
                 human::count(snapshots.len() as u64, "snapshot"),
-                short(&newest.id),
+                short_id(&newest.id),
                 human::date(newest.snapshot.time_ms)
             ));
         }
@@ -271,7 +273,7 @@ impl<'a> CommandContext<'a> {
             None => Ok(state),
             Some(name) => {
                 let snapshots = self.snapshots(session, &state).await?;
-                Ok(state.at(&pick_for(self.screen, session, &snapshots, name, paths)?.snapshot))
+                Ok(state.at(&pick_for_paths(self.screen, session, &snapshots, name, paths)?.snapshot))
             }
         }
     }

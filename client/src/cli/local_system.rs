@@ -37,7 +37,7 @@ pub(super) fn resume_node(context: &CommandContext<'_>) {
 pub(super) fn note_absent_node(context: &CommandContext<'_>, status: &mut HealthStatus) {
     const STOPPED: &str = "this machine's own node does not run";
     let Ok(node) = LocalNode::find(host_context(context), None) else { return };
-    status.own_absence = Some(match node.missing_folder() {
+    status.own_node_down_reason = Some(match node.missing_folder() {
         Some(folder) => format!(
             "the folder of this machine's own node is gone: {}. If it is lost for good, ask for a new token and give \
              it to 'potluck join'. Otherwise connect its disk first",

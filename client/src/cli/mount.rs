@@ -128,7 +128,7 @@ async fn serve(
         screen.warn(format!("{reason}, so the mount is read-only"));
         flags.read_only = true;
     }
-    if matches!(settings.content, VolumeContent::Files) && state.files == 0 && state.snapshots.is_some() {
+    if matches!(settings.content, VolumeContent::Files) && state.file_count == 0 && state.snapshots.is_some() {
         // The tree of snapshots also holds other records, so it may exist without any snapshot.
         if session.snapshots(&state).await.is_ok_and(|snapshots| !snapshots.is_empty()) {
             let newest = path.join(".snapshots/latest");
@@ -137,7 +137,7 @@ async fn serve(
     }
 
     let ready = daemon::MountInfo {
-        files: state.files,
+        files: state.file_count,
         read_only: flags.read_only,
         offline: state.is_cached(),
         pid: std::process::id(),

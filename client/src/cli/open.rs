@@ -3,7 +3,7 @@
 use clap::Args;
 use potluck_engine::ExitCode;
 use potluck_engine::local::home::{DEFAULT_VAULT, HomeError, VaultFolder};
-use potluck_engine::nightly::unattended;
+use potluck_engine::nightly::unattended_key_folder;
 use potluck_engine::session::SessionError;
 use serde_json::json;
 
@@ -55,7 +55,11 @@ pub(super) fn page_address(context: &CommandContext<'_>) -> anyhow::Result<Strin
 /// Fails if the agent would need a passphrase to open `vault`.
 pub(super) fn refuse_passphrase(vault: &VaultFolder) -> anyhow::Result<()> {
     let why = "the agent has no key to this vault, as it keeps no passphrase: 'potluck join --folder DIR' gives it one";
-    if unattended(vault)?.needs_passphrase()? == Some(true) { Err(UsageError(why.into()).into()) } else { Ok(()) }
+    if unattended_key_folder(vault)?.needs_passphrase()? == Some(true) {
+        Err(UsageError(why.into()).into())
+    } else {
+        Ok(())
+    }
 }
 
 /// Starts whatever has not started by itself after a reboot. The node comes first, because a backup may be due at once.

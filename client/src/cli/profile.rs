@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Args;
-use potluck_engine::dates::time_of_day;
+use potluck_engine::dates::parse_time_of_day;
 use potluck_engine::local::home::{Home, expanded};
 use potluck_engine::nightly::{
     AgentFile, AgentJournal, FinishedStep, Profile, ProfileEvent, ProfileRecord, StepKind, lacks_key, nightly_vault,
@@ -96,7 +96,7 @@ pub(super) struct ScheduleArgs {
     #[arg(value_name = "FILE")]
     file: Option<PathBuf>,
     /// Time of day
-    #[arg(long, value_name = "HH:MM", default_value = "03:00", value_parser = time_of_day)]
+    #[arg(long, value_name = "HH:MM", default_value = "03:00", value_parser = parse_time_of_day)]
     at: (u8, u8),
     /// Print a crontab line instead of systemd units
     #[arg(long, conflicts_with = "install")]
@@ -124,14 +124,14 @@ fn profile_path(named: Option<PathBuf>, options: &CommonOptions) -> anyhow::Resu
 }
 
 /// Describes a step's result, for the run's last line.
-fn describe_step(FinishedStep { step, ending, took }: &FinishedStep) -> String {
-    match ending.code {
+fn describe_step(FinishedStep { step, result, took }: &FinishedStep) -> String {
+    match result.code {
         ExitCode::Success => format!("{step} {}", human::span(*took)),
-        _ if ending.is_out_of_space() => format!("{step} done except for what has no room"),
-        _ if ending.is_finished && ending.left_out > 0 => {
-            format!("{step} done except for {}", human::count(ending.left_out, "unreadable path"))
+        _ if result.is_out_of_space() => format!("{step} done except for what has no room"),
+        _ if result.is_finished && result.left_out > 0 => {
+            format!("{step} done except for {}", human::count(result.left_out, "unreadable path"))
         }
-        _ if ending.is_finished => format!("{step} done except for unreadable files"),
+        _ if result.is_finished => format!("{step} done except for unreadable files"),
         code => format!("{step} failed with code {code}"),
     }
 }
@@ -163,17 +163,18 @@ pub(super) async fn run_outside_agent(
         // Only the agent runs the maintenance step. After a good run with a usable key, clear any earlier failure of
         // it.
         if report.outcome().is_good() && !lacks_key(&vault) {
-            report.record_step_health(StepKind::Housekeeping, ExitCode::Success);
+            report.record_step_health(StepKind::Maintenance, ExitCode::Success);
         }
         let mut journal = AgentJournal::read(&vault);
-        if report.record_findings(&mut journal, (context.environment.clock)())
+        if report.record_gaps_and_stuck_steps(&mut journal, (context.environment.clock)())
             && let Err(why) = journal.write(&vault)
         {
             screen.warn(why);
         }
     }
-    if report.done().iter().all(|done| !matches!(done.step.kind, StepKind::Recover | StepKind::Before)) {
-        let _ = screen.remark(format!("== {}", Vec::from_iter(report.done().iter().map(describe_step)).join(", ")));
+    if report.finished_steps().iter().all(|done| !matches!(done.step.kind, StepKind::Recover | StepKind::Before)) {
+        let _ = screen
+            .remark(format!("== {}", Vec::from_iter(report.finished_steps().iter().map(describe_step)).join(", ")));
     }
     Ok(report.exit())
 }

@@ -19,8 +19,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use potluck_engine::dates::time_of_day;
-use potluck_engine::human::short;
+use potluck_engine::dates::parse_time_of_day;
+use potluck_engine::human::short_id;
 use potluck_engine::local::home::{VaultFolder, expanded};
 use potluck_engine::nightly::{AgentSettings, waits_for_first_friend};
 use potluck_engine::{ExitCode, human};
@@ -89,7 +89,7 @@ pub(super) struct SetupArgs {
     #[arg(long, conflicts_with_all = ["folder", "time"])]
     no_folders: bool,
     /// When the nightly backup starts. Default: 03:00
-    #[arg(long, value_name = "HH:MM", value_parser = time_of_day)]
+    #[arg(long, value_name = "HH:MM", value_parser = parse_time_of_day)]
     time: Option<(u8, u8)>,
     /// Do not protect the vault's key on this machine with a passphrase
     #[arg(long, conflicts_with_all = ["passphrase_file", "passphrase_command"])]
@@ -267,7 +267,7 @@ async fn finish_setup(
         screen.warn(format!(
             "from this machine's first backup on, 'latest' means that. To get the files from before back: potluck restore {} \
              --target restored",
-            short(&former.id)
+            short_id(&former.id)
         ));
     }
     if !matches!(code, ExitCode::Success | ExitCode::LeftOut) {
@@ -339,7 +339,7 @@ fn print_summary(
     let time = joined.profile.as_ref().map(|_| format!("{hour:02}:{minute:02}"));
     if screen.json {
         return Ok(screen.object(&json!({
-            "cluster": vault.profile()?.cluster.to_string(), "name": vault.name(), "space": answers.space.0,
+            "cluster": vault.settings()?.cluster.to_string(), "name": vault.name(), "space": answers.space.0,
             "service": about.is_some() && node.is_service(),
             "folders": answers.folders.iter().map(|path| path.to_string_lossy()).collect::<Vec<_>>(),
             "nightly": time, "passphrase": has_passphrase, "page": about.and_then(status_page_url),

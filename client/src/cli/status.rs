@@ -52,7 +52,7 @@ pub(super) async fn status(context: &CommandContext<'_>, args: &StatusArgs) -> a
         through_node(screen, &data).await.map(|reports| status.reports = Some(reports))
     } else {
         status = local_status(context, &context.folder()?).await;
-        status.local.has_asked = true;
+        status.local.has_queried_cluster = true;
         query_cluster(context, context.open(), &mut status).await
     };
     status.now_ms = (context.environment.clock)();
@@ -68,14 +68,14 @@ pub(super) async fn status(context: &CommandContext<'_>, args: &StatusArgs) -> a
         object["error"] = json!(error);
         screen.object(&object)?;
     } else if screen.is_interactive() && !args.all && status.vault.is_some() {
-        verdict::print(screen, &status.answer(), &[brief::table(&status, agent.as_ref())])?;
+        verdict::print(screen, &status.vault_verdict(), &[brief::table(&status, agent.as_ref())])?;
     } else {
         let mut tables = vec![table(&status, agent.as_ref())];
         tables.extend(shares(&status));
-        verdict::print(screen, &status.answer(), &tables)?;
+        verdict::print(screen, &status.vault_verdict(), &tables)?;
     }
 
-    let code = status.exit(query_result.as_ref().err().map(failure::exit_code));
+    let code = status.exit_code(query_result.as_ref().err().map(failure::exit_code));
     if let Some(error) = error {
         screen.error(&error, code);
     }
@@ -88,16 +88,17 @@ pub(super) async fn local_status(context: &CommandContext<'_>, vault: &VaultFold
     let mut status = HealthStatus::from_local_facts(LocalFacts::of(vault), now_ms);
     status.local.first_seen_ms = NotificationState::read(vault).first_seen_ms();
     let activity = AgentReport::of(vault, now_ms).ok().flatten().and_then(|report| report.activity).unwrap_or_default();
-    status.local.hold = activity.waits_for;
+    status.local.hold_reason = activity.waits_for;
     status.local.is_working = activity.working;
     let staged = super::mount::staged::waits(context.screen, vault).await;
     status.is_staging_stuck = staged.iter().any(|(_, is_stuck)| *is_stuck);
-    status.pending_work = staged.into_iter().map(|(line, _)| line).collect();
+    status.pending_vault_work = staged.into_iter().map(|(line, _)| line).collect();
     status.is_gateway_down = GatewayStatus::of(vault).is_some_and(|serving| serving.is_down());
     let applies_retention = AgentSettings::read(vault).ok().flatten().is_some_and(|it| it.enabled && it.thin);
     status.applies_retention = applies_retention && vault.needs_passphrase().ok() == Some(Some(false));
     status.scheduled =
-        scheduled::of(vault, &context.environment, super::profile::validation_error, &mut status.pending_work).await;
+        scheduled::of(vault, &context.environment, super::profile::validation_error, &mut status.pending_vault_work)
+            .await;
     status.vault = Some(vault.clone());
     status
 }
@@ -123,8 +124,8 @@ pub(super) async fn unattended(
     let vault = context.folder()?;
     let mut status = local_status(context, &vault).await;
     status.theft_search_timeout = patience;
-    status.local.has_asked = !nightly::lacks_key(&vault);
-    let open = async { Ok(Session::open(&context.environment, nightly::unattended(&vault)?, None).await?) };
+    status.local.has_queried_cluster = !nightly::lacks_key(&vault);
+    let open = async { Ok(Session::open(&context.environment, nightly::unattended_key_folder(&vault)?, None).await?) };
     if let Err(why) = query_cluster(context, open, &mut status).await {
         context.screen.warn(failure::text(&why));
     }
@@ -155,14 +156,14 @@ fn table(status: &HealthStatus, agent: Option<&AgentReport>) -> Table {
             format!("{}, as far as this device has seen", backups::time_with_age(ms, now_ms)),
         );
     }
-    let open = Vec::from_iter(status.computer.iter().flat_map(|computer| computer.gaps.open()));
+    let open = Vec::from_iter(status.own_backups.iter().flat_map(|computer| computer.gaps.open()));
     for gap in open.iter().take(MAX_SHOWN_GAPS) {
         table.labelled_row("gap", super::backups::gaps::format_gap(gap));
     }
     if open.len() > MAX_SHOWN_GAPS {
         table.labelled_row("", format!("and {} more: 'potluck gaps' lists all", open.len() - MAX_SHOWN_GAPS));
     }
-    let accepted = status.computer.iter().flat_map(|computer| computer.gaps.all()).filter(|gap| gap.accepted);
+    let accepted = status.own_backups.iter().flat_map(|computer| computer.gaps.all()).filter(|gap| gap.accepted);
     for gap in accepted.take(MAX_SHOWN_GAPS) {
         table.labelled_row("accepted gap", super::backups::gaps::format_gap(gap));
     }
@@ -187,7 +188,7 @@ fn table(status: &HealthStatus, agent: Option<&AgentReport>) -> Table {
     if let Some(reports) = &status.reports {
         add_cluster(status, &mut table, reports);
     }
-    for wait in status.unfinished_work() {
+    for wait in status.all_pending_work() {
         table.labelled_row("waiting", human::name(wait.as_bytes()));
     }
     table
@@ -195,15 +196,15 @@ fn table(status: &HealthStatus, agent: Option<&AgentReport>) -> Table {
 
 /// Adds the rows on theft protection and on recently forgotten snapshots.
 fn add_history(status: &HealthStatus, table: &mut Table) {
-    if let Some(guard) = &status.guard {
+    if let Some(guard) = &status.theft_protection {
         table.labelled_row("theft", human::name(guard.text().as_bytes()));
-        if !guard.searched && guard.delay_seconds > 0 && status.backups.is_some() {
+        if !guard.is_search_complete && guard.grace_period_seconds > 0 && status.backups.is_some() {
             let what =
                 if guard.unchecked.is_empty() { "large deletions".into() } else { guard.unchecked.join(" and ") };
             table.labelled_row("history", format!("not searched for {what} in time: 'potluck check' does that"));
         }
     }
-    match status.forgotten {
+    match status.forgotten_count {
         Some(0) => {}
         Some(count) => {
             let snapshots = human::count(count, "snapshot");
@@ -221,32 +222,32 @@ fn add_history(status: &HealthStatus, table: &mut Table) {
 
 /// Adds a row for each problem except the leading one, which the verdict above the table already states.
 fn add_problems(status: &HealthStatus, table: &mut Table) {
-    let answer = status.answer();
+    let answer = status.vault_verdict();
     let problems = status.problems();
     let leading = status.leading_problem(&problems);
     for (_, problem) in problems.iter().enumerate().filter(|(at, _)| Some(*at) != leading) {
         let label = match problem.kind {
             // The row "stored data" covers these.
-            ProblemKind::No | ProblemKind::Careful | ProblemKind::Unknown => continue,
-            ProblemKind::Deleted => "MUCH IS GONE",
-            ProblemKind::Shrunk => "files gone",
-            ProblemKind::Joined => "new machines",
+            ProblemKind::VerdictNo | ProblemKind::VerdictCareful | ProblemKind::VerdictUnknown => continue,
+            ProblemKind::MassDeletionInVault => "MUCH IS GONE",
+            ProblemKind::MassDeletionOnComputer => "files gone",
+            ProblemKind::NodeJoined => "new machines",
             _ if problem.effect == Effect::None => "note",
             _ => "careful",
         };
-        table.labelled_row(label, human::name(problem.line().as_bytes()));
+        table.labelled_row(label, human::name(problem.terminal_text().as_bytes()));
     }
-    if problems.iter().all(|problem| problem.kind != ProblemKind::Joined)
-        && let Some(text) = status.new_machines()
+    if problems.iter().all(|problem| problem.kind != ProblemKind::NodeJoined)
+        && let Some(text) = status.unvetted_nodes_line()
     {
         table.labelled_row("new machines", text);
     }
     // The overall answer includes local problems. Also show the nodes' verdict on this vault's stored data, and their
     // verdict on the whole cluster, where these differ.
-    let stored = status.answer_on_stored();
-    let cluster_verdict = status.verdict_on_stored();
+    let stored = status.nodes_vault_verdict();
+    let cluster_verdict = status.nodes_cluster_verdict();
     if answer != stored {
-        table.labelled_row("stored data", status.line_on_stored());
+        table.labelled_row("stored data", status.verdict_line());
     }
     if cluster_verdict.answer != stored.answer {
         table.labelled_row(
@@ -258,7 +259,7 @@ fn add_problems(status: &HealthStatus, table: &mut Table) {
 
 /// Names the nodes that publish their address on the DHT.
 fn add_dht(status: &HealthStatus, table: &mut Table) {
-    let machines = Vec::from_iter(status.machines_on_dht()).join(", ");
+    let machines = Vec::from_iter(status.nodes_on_dht()).join(", ");
     if !machines.is_empty() {
         table.labelled_row("published", format!("the address of {machines}, on BitTorrent's DHT"));
     }
@@ -266,7 +267,8 @@ fn add_dht(status: &HealthStatus, table: &mut Table) {
 
 /// Adds the rows on the nodes, the free space, and the estimated availability and durability.
 fn add_cluster(status: &HealthStatus, table: &mut Table, reports: &NodeReports) {
-    let states = reports.machines().filter(|(_, count)| *count > 0).map(|(state, count)| format!("{count} {state}"));
+    let states =
+        reports.count_by_state().filter(|(_, count)| *count > 0).map(|(state, count)| format!("{count} {state}"));
     table.labelled_row(
         "machines",
         format!("{} ('potluck cluster status' lists them)", states.collect::<Vec<_>>().join(", ")),
@@ -282,27 +284,27 @@ fn add_cluster(status: &HealthStatus, table: &mut Table, reports: &NodeReports) 
     let has_share = status.account().is_some_and(|account| account.share_bytes.is_some());
     let borrows = has_share && status.account().is_some_and(|account| account.allowed_bytes > account.share_bytes);
     // The free space is limited by the member's share or quota, or else by the nodes' disks.
-    let (room, limit) = match status.free_quota().filter(|room| *room <= reports.room()) {
+    let (room, limit) = match status.free_quota().filter(|room| *room <= reports.free_capacity()) {
         Some(room) if borrows => (room, ", by your share and what you can borrow now".into()),
         Some(room) => (room, if has_share { ", by your share" } else { ", by this vault's quota" }.into()),
         None => {
-            let limit = reports.room_limit().map(|limit| format!("; {}", human::name(limit.as_bytes())));
-            (reports.room(), format!(" on the cluster{}", limit.unwrap_or_default()))
+            let limit = reports.capacity_limit().map(|limit| format!("; {}", human::name(limit.as_bytes())));
+            (reports.free_capacity(), format!(" on the cluster{}", limit.unwrap_or_default()))
         }
     };
     table.labelled_row("room for files", format!("about {}{limit}", human::size(room)));
     if let Some(reclaimable) = status.reclaimable {
         table.labelled_row("", reclaimable.text());
     }
-    let readable = human::percent(reports.odds.readable.min(0.9999));
-    let loss = human::chance(reports.odds.yearly_loss);
+    let readable = human::percent(reports.durability.readable.min(0.9999));
+    let loss = human::chance(reports.durability.yearly_loss);
     table.labelled_row("usual odds", format!("readable {readable} of the time; a loss within a year: {loss}"));
     let days = |ms: u64| human::count(ms.div_ceil(86_400_000), "day");
-    let mut rebuilt = format!("a lost machine is rebuilt within {}", days(reports.odds.rebuild_ms));
-    if reports.odds.replacement_ms > 0 {
-        rebuilt += &format!(", with {} until somebody brings a new machine", days(reports.odds.replacement_ms));
+    let mut rebuilt = format!("a lost machine is rebuilt within {}", days(reports.durability.rebuild_ms));
+    if reports.durability.replacement_ms > 0 {
+        rebuilt += &format!(", with {} until somebody brings a new machine", days(reports.durability.replacement_ms));
     }
-    let reread = reports.odds.scrub_ms.map(|ms| format!("; each disk is reread within {}", days(ms)));
+    let reread = reports.durability.scrub_ms.map(|ms| format!("; each disk is reread within {}", days(ms)));
     if reports.overview.members.len() > 1 {
         table.labelled_row("they assume", rebuilt + &reread.unwrap_or_default());
     }

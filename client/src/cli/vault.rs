@@ -444,7 +444,7 @@ async fn open(context: &CommandContext<'_>) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let name = session.folder().name().to_string();
     if screen.json {
-        screen.object(&json!({ "name": name, "vault": session.vault_id().to_string(), "files": state.files }))?;
+        screen.object(&json!({ "name": name, "vault": session.vault_id().to_string(), "files": state.file_count }))?;
     } else {
         screen.remark(format!(
             "Vault {} opens, and its newest state (of {}) can be read.",
@@ -460,7 +460,7 @@ async fn status(context: &CommandContext<'_>) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = waiting(context.screen, "the vault's newest state", session.state()).await?;
     // Adopt a scheme that another device has chosen.
-    session.scheme_choice().follow(&state).await?;
+    session.scheme_choice().adopt_recorded(&state).await?;
     let screen = context.screen;
     let scheme = session.scheme();
     let view = session.cluster().members().view();
@@ -520,7 +520,7 @@ async fn status(context: &CommandContext<'_>) -> anyhow::Result<ExitCode> {
     for (name, text) in readability_facts(scheme, &planner_for(&session)) {
         table.labelled_row(name, text);
     }
-    if contents.advice().is_some() && session.folder().profile()?.coded.is_none() {
+    if contents.advice().is_some() && session.folder().settings()?.weakest_scheme_in_use.is_none() {
         table.labelled_row("older files", "may have a weaker scheme: 'potluck vault recode' looks, and converts them");
     }
     screen.line(table.render(screen))?;
@@ -574,7 +574,7 @@ async fn scheme(context: &CommandContext<'_>, chosen: SchemeArgs) -> anyhow::Res
             context.screen.warn(format!("other devices learn of the choice only when this one next writes: {error}"));
         }
     } else {
-        let follow = async { session.scheme_choice().follow(&session.state().await?).await };
+        let follow = async { session.scheme_choice().adopt_recorded(&session.state().await?).await };
         if let Err(error) = waiting(context.screen, "the vault's newest state", follow).await {
             context.screen.warn(format!("another device may have chosen another scheme since: {error}"));
         }
@@ -608,7 +608,7 @@ async fn accept_rollback(context: &CommandContext<'_>, accept: AcceptRollbackArg
                 committed_text(state)
             ))?;
         }
-        if state.behind {
+        if state.may_have_lost_commits {
             screen.warn(
                 "too many nodes were lost at once: commits of other devices may be missing. This device can write; \
                  the other devices must store those files again",
@@ -648,7 +648,7 @@ fn committed_text(state: &State) -> String {
 
 fn state_object(state: &State) -> serde_json::Value {
     json!({
-        "files": state.files,
+        "files": state.file_count,
         "bytes": state.bytes,
         "committed_ms": state.committed_ms,
         "host": state.host,

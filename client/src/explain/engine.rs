@@ -27,9 +27,9 @@ impl Explain for SessionError {
                 return explanation.plain_with_cause(&format!("Potluck cannot use {}.", human::path(path)), source);
             }
             Self::DeviceName { .. } => return explanation.plain_as_displayed(self),
-            Self::Disconnected(error) if error.revoked => "This computer was shut out of your backups.",
+            Self::Disconnected(error) if error.is_revoked => "This computer was shut out of your backups.",
             Self::Disconnected(_) => "No machine of your club answers. Check this computer's connection.",
-            Self::Put(error) if error.is_for_space() => "The disks of the club are full.",
+            Self::Put(error) if error.is_out_of_space() => "The disks of the club are full.",
             Self::OverQuota(_) | Self::TooLarge { .. } => "Your room is too small for that.",
             Self::Ended(_) => "The club's founder has ended your backups, so they can only be read.",
             Self::NotOwner => "That needs the 24 words of your recovery sheet.",
@@ -96,7 +96,7 @@ impl Explain for CopyError {
             Self::Full(path) | Self::TooSmall(path, _) => {
                 explanation.plain(format!("The disk with {} has too little room.", human::path(path)))
             }
-            Self::Absent(_) | Self::NotEmpty(_) | Self::Unknown(_) | Self::Busy(_) => {
+            Self::Absent(_) | Self::NotEmpty(_) | Self::UnreadableFormat(_) | Self::Busy(_) => {
                 explanation.plain_as_displayed(self)
             }
             Self::DiskUnresponsive(_) | Self::SourceUnresponsive => explanation.plain("That disk does not answer."),

@@ -5,7 +5,7 @@
 use potluck_engine::archive::MIN_ID_DIGITS;
 use potluck_engine::session::UnavailableNodes;
 use potluck_engine::tasks::TaskError;
-use potluck_engine::tasks::prune::STATE;
+use potluck_engine::tasks::prune::LOSS_OF_STATE;
 
 use super::{Explain, Explanation};
 
@@ -27,10 +27,10 @@ fn task_advice(error: &TaskError) -> String {
         TaskError::UnknownId(_) => ": 'potluck snapshots' lists them, 'potluck undelete' the forgotten ones".into(),
         TaskError::AmbiguousId(_) => ": give more digits".into(),
         TaskError::KeepsNothing { .. } => ". Add --keep-last 1, or name the snapshots by their ids".into(),
-        TaskError::Behind => ". If the nodes are gone for good, run 'potluck prune --accept-loss'".into(),
+        TaskError::CommitsMayBeMissing => ". If the nodes are gone for good, run 'potluck prune --accept-loss'".into(),
         TaskError::LostState { absent, is_partial, .. } => format!(". {}", lost_state_advice(*absent, *is_partial)),
         TaskError::LossWasTemporary => ", run the same command again".into(),
-        TaskError::Losses { accept, absent } => format!(
+        TaskError::LossesNotAccepted { accept, absent } => format!(
             ". {}. If it is gone for good, continue without these files with 'potluck prune --accept-loss {}'",
             where_to_look(*absent),
             accept.join(",")
@@ -50,11 +50,11 @@ pub(crate) fn lost_state_advice(absent: UnavailableNodes, is_partial: bool) -> S
         UnavailableNodes::Unreachable(_) => "If a node is gone for good, run 'potluck node lost' first".into(),
         _ if is_partial => format!(
             "If the state is gone for good, keep all that can still be read with 'potluck prune --accept-loss \
-             {STATE}'. Removed files may return"
+             {LOSS_OF_STATE}'. Removed files may return"
         ),
         _ => format!(
             "If the state is gone for good, give up ALL files and snapshots, also the older ones, and use the vault \
-             anew with 'potluck prune --accept-loss {STATE}'"
+             anew with 'potluck prune --accept-loss {LOSS_OF_STATE}'"
         ),
     };
     let copy = "If you have a copy, 'potluck vault move --from' puts its backups into a new vault";

@@ -88,7 +88,7 @@ pub(super) async fn upload_all(session: Session, news: mpsc::Sender<MountEvent>)
         for place in places {
             let done = match place.claim(ControlRequest::Status, |_| {}).await {
                 Ok(Claim::Held(staging)) if staging.pending_changes().changes == 0 => {
-                    notify(MountEvent::Torn(place.clone(), staging.torn()));
+                    notify(MountEvent::Torn(place.clone(), staging.torn_bytes()));
                     // Keep the folder of a crashed mount that is still in the mount table, because `potluck umount`
                     // looks for it. Also keep the remains of a corrupt journal.
                     let is_mounted = mount_table::all().iter().any(|mount| mount.path == place.mountpoint());

@@ -75,7 +75,7 @@ impl StagingServer {
         if !place.is_for(session.vault_id()) {
             return Err(MountError::Foreign(place.folder().into()));
         }
-        notify(MountEvent::Torn(place.clone(), staging.torn()));
+        notify(MountEvent::Torn(place.clone(), staging.torn_bytes()));
         let waiting = staging.pending_changes();
         if waiting.changes > 0 {
             notify(MountEvent::Resumed(place.mountpoint().into(), waiting));

@@ -129,9 +129,11 @@ impl StagingFolder {
     pub(crate) async fn report(&self) -> Result<StagingReport, MountError> {
         Ok(match self.claim(ControlRequest::Status, |_| {}).await? {
             Claim::Answered(report) => report,
-            Claim::Held(staging) => {
-                StagingReport { waiting: staging.pending_changes(), torn: staging.torn(), ..StagingReport::default() }
-            }
+            Claim::Held(staging) => StagingReport {
+                waiting: staging.pending_changes(),
+                torn: staging.torn_bytes(),
+                ..StagingReport::default()
+            },
         })
     }
 

@@ -60,7 +60,7 @@ impl SuspendWatch {
         state.last_wait = Some(Instant::now());
         let must_end = is_long && state.is_suspending;
         if must_end && let Some(volume) = self.0.volume.upgrade() {
-            volume.fail("a call that was waiting has failed, because the computer is about to suspend");
+            volume.report_io_error("a call that was waiting has failed, because the computer is about to suspend");
         }
         must_end
     }

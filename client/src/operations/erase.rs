@@ -49,7 +49,7 @@ pub(crate) struct EraseOperation<'a> {
 impl<'a> EraseOperation<'a> {
     /// Finds out what erasing `path` would remove. Changes nothing.
     pub(crate) async fn plan(session: &'a Session, path: &[u8], host: Option<String>) -> anyhow::Result<Self> {
-        let erasure = Erasure::of(path, host.clone())?;
+        let erasure = Erasure::new(path, host.clone())?;
         let state = session.state().await?;
         let erasure = Box::pin(erasure.following_links(session, &state)).await?;
         let preview = Box::pin(erasure.preview(session, &state)).await?;
@@ -64,7 +64,7 @@ impl<'a> EraseOperation<'a> {
         let other_places = if preview.is_empty() {
             DuplicatePaths::default()
         } else {
-            Box::pin(erasure.other_places(&preview, session, &state)).await?
+            Box::pin(erasure.find_duplicates(&preview, session, &state)).await?
         };
         Ok(Self { session, path: path.into(), erasure, host, preview, other_places })
     }
@@ -95,7 +95,7 @@ impl<'a> EraseOperation<'a> {
 
     /// Describes what `run` would do, for the user to confirm.
     pub(crate) fn describe(&self) -> anyhow::Result<Vec<String>> {
-        let ErasePreview { ids, hosts, emptied, companions, in_live_files, bytes, .. } = &self.preview;
+        let ErasePreview { ids, hosts, emptied_count, journal_suffixes, in_live_files, bytes, .. } = &self.preview;
         let name = human::name(&self.path);
         let mut all = Vec::from_iter(self.preview.span_ms().map(|span| {
             let [first, last] = span.map(human::date);
@@ -107,10 +107,10 @@ impl<'a> EraseOperation<'a> {
             all.push(format!("That includes {}, to which a link above it leads.", human::name(alias)));
         }
         all.extend(self.describe_kept_files());
-        if *emptied > 0 {
-            all.push(format!("Backups of nothing else are deleted: {emptied} of them."));
+        if *emptied_count > 0 {
+            all.push(format!("Backups of nothing else are deleted: {emptied_count} of them."));
         }
-        if !companions.is_empty() {
+        if !journal_suffixes.is_empty() {
             all.push("It is a database, so its logs go with it.".into());
         }
         if *in_live_files {
@@ -217,7 +217,7 @@ impl<'a> EraseOperation<'a> {
         }
         messages.push(Message::plain(match erased.kept_until_ms {
             Some(ms) => format!("{GRACE_PERIOD_NOTE} {}. Its room returns then.", human::date(ms)),
-            None if erased.blocks_left > 0 => "A part of its room is free.".into(),
+            None if erased.stripes_left > 0 => "A part of its room is free.".into(),
             None if is_unique => "Its room is free, apart from pieces that it has shared with other files.".into(),
             None => "Only the room that no other file or backup needs is free.".into(),
         }));
@@ -225,7 +225,7 @@ impl<'a> EraseOperation<'a> {
         if !RegisteredCopies::of(self.session.folder()).all.is_empty() {
             messages.push(Message::plain(COPIES_NOTE));
         }
-        if erased.blocks_left > 0 {
+        if erased.stripes_left > 0 {
             messages.push(Message::plain(UNFINISHED_NOTE));
         }
         messages.extend(stagings.warnings.into_iter().map(Message::plain));
@@ -253,7 +253,7 @@ impl<'a> EraseOperation<'a> {
     fn edited_profile(&self) -> anyhow::Result<Option<Profile>> {
         let mut profile = Profile::nightly(self.session.folder())?;
         let is_this_computer = self.host.as_ref().is_none_or(|host| same_name(host, self.session.host()));
-        let is_editable = is_this_computer && profile.path.exists() && !profile.is_changed_by_hand();
+        let is_editable = is_this_computer && profile.path.exists() && !profile.needs_manual_editing();
         if !is_editable {
             return Ok(None);
         }
@@ -271,7 +271,7 @@ impl<'a> EraseOperation<'a> {
             profile.set_paths("paths", &folders)?;
         }
         // Drop the path itself (the empty suffix), and the journal files if it is a database.
-        for ending in [""].iter().chain(self.preview.companions) {
+        for ending in [""].iter().chain(self.preview.journal_suffixes) {
             profile.drop_path(format!("{local_path}{ending}").as_ref())?;
         }
         let refusal =

@@ -232,7 +232,7 @@ fn vaults(host: HostContext<'_>, about: Option<&NodeInfo>) -> Result<Vec<VaultFo
     let mut vaults = Vec::new();
     for name in host.home.vaults()? {
         let vault = host.home.vault(&name)?;
-        if vault.profile()?.cluster.to_string() == about.cluster {
+        if vault.settings()?.cluster.to_string() == about.cluster {
             vaults.push(vault);
         }
     }

@@ -13,7 +13,7 @@ use potluck_engine::erase::exclusions;
 use potluck_engine::health::LocalFacts;
 use potluck_engine::local::home::VaultFolder;
 use potluck_engine::message::Message;
-use potluck_engine::nightly::{Profile, SelectionLog, speed_limit, unattended};
+use potluck_engine::nightly::{Profile, SelectionLog, speed_limit, unattended_key_folder};
 use serde::{Deserialize, Serialize};
 
 use crate::os::{self, names};
@@ -53,7 +53,7 @@ pub(crate) fn add_link_targets(vault: &VaultFolder, path: &Path) -> anyhow::Resu
     let folders = Profile::nightly(vault)?.paths("paths")?;
     ensure!(!folders.is_empty(), "this computer has no nightly backup: name the link's target in 'potluck backup'");
     let path = to_local_path(path).unwrap_or_else(|| path.into());
-    if exclusions::end_for(vault, &path)? {
+    if exclusions::end_exclusion_of(vault, &path)? {
         return Ok(vec![path]);
     }
     let source = Source::files(&folders)?.without_kinds(&[PathKind::Mount]);
@@ -122,7 +122,7 @@ impl BackupSelection {
         let mut profile = Profile::nightly(vault)?;
         // A profile that selects nothing yet still needs a device key that works without a passphrase.
         if !profile.backup()?.has_files() {
-            profile.use_device(&unattended(vault)?)?;
+            profile.use_device(&unattended_key_folder(vault)?)?;
         }
         profile.set_paths("paths", &all_on_disk(&self.folders))?;
         ensure!(profile.backup()?.has_files(), Message::plain("tick at least one folder"));

@@ -396,7 +396,7 @@ async fn finish<'a, P: Prompter>(
     // If the lost computer had a node, replace it, but leave space for the files that are still to be restored.
     if !join.may_have_node() && answers.found.as_ref().is_some_and(|found| found.has_reported_node) {
         let pending_bytes =
-            Recovery::unfinished(&join.vault).map_or(0, |it| it.plan.total.saturating_sub(it.tally.bytes));
+            Recovery::unfinished(&join.vault).map_or(0, |it| it.plan.total_bytes.saturating_sub(it.tally.bytes));
         joined.about =
             Box::pin(Succession { host, wizard, options }.create_successor(&join_options.passphrase, pending_bytes))
                 .await?;

@@ -13,7 +13,7 @@ use potluck_engine::health::NotificationState;
 use potluck_engine::local::choices::UserChoices;
 use potluck_engine::local::home::{Home, VaultFolder};
 use potluck_engine::message::Message;
-use potluck_engine::nightly::{AgentFile, AgentJournal, AgentSettings, Profile, unattended};
+use potluck_engine::nightly::{AgentFile, AgentJournal, AgentSettings, Profile, unattended_key_folder};
 use potluck_net::dht::BOOTSTRAP_VARIABLE;
 use potluck_sys::os::Termination;
 
@@ -49,8 +49,8 @@ pub(crate) fn settings(vault: &VaultFolder) -> Result<AgentSettings, SystemError
 pub(crate) fn save_settings(vault: &VaultFolder, settings: &AgentSettings, now_ms: u64) -> Result<(), SystemError> {
     const FAILED: &str = "the agent's settings are not saved";
     let mut journal = AgentJournal::read(vault);
-    if journal.since_ms == 0 {
-        journal.since_ms = now_ms;
+    if journal.set_up_ms == 0 {
+        journal.set_up_ms = now_ms;
         journal.write(vault).map_err(step(FAILED))?;
     }
     // If retention is switched off here, other computers must not apply it to this computer's backups either.
@@ -72,7 +72,7 @@ pub(crate) fn move_to_vault(old: &VaultFolder, new: &VaultFolder, now_ms: u64) -
     if !new.nightly_profile().exists() {
         let mut profile = Profile::nightly(old).map_err(step(FAILED))?;
         profile.path = new.nightly_profile();
-        profile.use_device(&unattended(new)?).and_then(|()| profile.save()).map_err(step(FAILED))?;
+        profile.use_device(&unattended_key_folder(new)?).and_then(|()| profile.save()).map_err(step(FAILED))?;
         save_settings(new, &settings, now_ms)?;
     }
     settings.enabled = false;

@@ -43,9 +43,9 @@ impl AgentActivity {
 /// Describes a recovery for `--json` and the web UI.
 pub(crate) fn recovery_object(recovery @ Recovery { plan, tally, ended_ms, .. }: &Recovery) -> Value {
     json!({
-        "host": plan.host, "backup_ms": plan.backup_ms, "total_bytes": plan.total, "notes": plan.notes,
+        "host": plan.host, "backup_ms": plan.backup_ms, "total_bytes": plan.total_bytes, "notes": plan.notes,
         "partial": plan.is_partial, "bytes": tally.bytes, "files": tally.files, "put_aside": tally.put_aside,
-        "aside": plan.locations.aside.to_string_lossy(), "left_out": tally.left_out, "reasons": tally.reasons,
+        "aside": plan.locations.aside_folder.to_string_lossy(), "left_out": tally.left_out, "reasons": tally.reasons,
         "waits": recovery.waits_for_nodes(), "provisional": recovery.is_provisional(), "ended_ms": ended_ms,
         "messages": plan.messages(), "awaits_last_backup": recovery.awaits_last_backup(),
     })
@@ -126,7 +126,7 @@ impl AgentReport {
                 let bytes = progress.as_ref().and_then(|progress| progress["bytes"].as_u64());
                 match self.recovery.as_ref().filter(|it| it.ended_ms.is_none()) {
                     Some(Recovery { tally, plan, .. }) => {
-                        let [done, total] = [bytes.unwrap_or(tally.bytes), plan.total].map(human::size);
+                        let [done, total] = [bytes.unwrap_or(tally.bytes), plan.total_bytes].map(human::size);
                         format!("brings your files back: {done} of {total}")
                     }
                     None => {
@@ -152,7 +152,7 @@ impl AgentReport {
         json!({
             "running": self.activity.is_some(), "working": working, "progress": progress, "waits_for": waits_for,
             "next_ms": self.next_ms, "paused_until_ms": self.paused_until_ms, "thins": self.settings.thin,
-            "good_ms": self.journal.good_ms, "since_ms": self.journal.since_ms,
+            "good_ms": self.journal.success_times_ms, "since_ms": self.journal.set_up_ms,
             "succeeded_ms": self.journal.succeeded_ms, "runs": Value::from_iter(runs),
             "causes": Value::from_iter(causes), "undelivered": self.undelivered(),
             "recovery": self.recovery.as_ref().map(recovery_object), "copies": self.copies,
@@ -168,15 +168,15 @@ impl AgentReport {
         let state = match hold {
             _ if self.is_working() => "working".into(),
             Some(hold) => format!("{hold:?}").to_lowercase(),
-            None if journal.failures > 0 => "retrying".into(),
+            None if journal.failure_count > 0 => "retrying".into(),
             None => "idle".into(),
         };
         gauges.add("state", "1 for what the agent does or waits for", [(label("state", &state), 1)]);
         let times = [
             ("next", "the next run is due", self.next_ms),
             ("success", "a run last succeeded", journal.succeeded_ms.unwrap_or(0)),
-            ("prune", "it last pruned", journal.chores.pruned_ms),
-            ("sample", "a sample was last sound", journal.chores.sampled_ms),
+            ("prune", "it last pruned", journal.maintenance.pruned_ms),
+            ("sample", "a sample was last sound", journal.maintenance.sampled_ms),
         ];
         for (name, what, ms) in times {
             gauges.one(

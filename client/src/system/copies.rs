@@ -138,7 +138,9 @@ fn text(kept: &CopyStatus, backup_ms: Option<u64>, now_ms: u64, shows_cause: boo
         Some(why) if shows_cause => format!(". The last try failed: {why}"),
         Some(_) => ". The last try failed".into(),
         None if kept.is_old(now_ms) => ". Time to plug its disk in".into(),
-        None if kept.lost > 0 => format!(". It lacks {}", human::count(kept.lost, "lost block")),
+        None if kept.lost_stripe_count > 0 => {
+            format!(". It lacks {}", human::count(kept.lost_stripe_count, "lost block"))
+        }
         None if kept.damaged_ms.is_some_and(|ms| now_ms.abs_diff(ms) < CopyStatus::OLD_MS) => {
             ". Damaged blocks had to be replaced: its disk may be failing".into()
         }
@@ -165,7 +167,7 @@ pub(crate) fn objects(vault: &VaultFolder, now_ms: u64) -> Value {
     let object = |(path, kept): (&PathBuf, &CopyStatus)| {
         json!({
             "folder": path, "updated_ms": kept.updated_ms, "failure": kept.failure, "old": kept.is_old(now_ms),
-            "lost": kept.lost,
+            "lost": kept.lost_stripe_count,
             "text": text(kept, backup_ms, now_ms, true),
             "plain": text(kept, backup_ms, now_ms, false),
         })

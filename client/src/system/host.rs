@@ -163,7 +163,7 @@ impl HostContext<'_> {
     }
 
     pub(crate) fn unlock(&self, session: &Session) -> Result<(), SessionError> {
-        self.words.get().cloned().map_or(Ok(()), |words| session.access().unlock(words))
+        self.words.get().cloned().map_or(Ok(()), |words| session.access().provide_phrase(words))
     }
 }
 

@@ -355,7 +355,7 @@ impl<'a> Join<'a> {
     async fn provide_nightly_key(&self, session: &Session, passphrase: &Passphrase) -> Result<(), SystemError> {
         let Self { host, nightly, vault, .. } = self;
         // A computer that the agent is about to lock needs no nightly device.
-        if passphrase.is_none() && PendingRevocation::read(vault)?.is_some_and(|task| task.locks) {
+        if passphrase.is_none() && PendingRevocation::read(vault)?.is_some_and(|task| task.lock_afterwards) {
             return nightly.use_own_key(*host);
         }
         if vault.is_locked_without_passphrase()? {
@@ -452,7 +452,7 @@ impl<'a> Join<'a> {
         let changes_only_space = settings.is_empty() && disks.is_empty();
         let settings = [&settings[..], &[(Setting::Capacity, space.to_string())]].concat();
         // `doors` are the addresses of other nodes that this one should contact.
-        let mut doors = Vec::from_iter(self.host.environment.node.iter().flat_map(NodeAddress::places).cloned());
+        let mut doors = Vec::from_iter(self.host.environment.node.iter().flat_map(NodeAddress::hosts).cloned());
         self.node.prepare(disks)?;
         // Check the disks with a dry run first, because the invite works only once.
         self.node.add_disks(disks, *moves_shards, true)?;
@@ -530,7 +530,7 @@ impl<'a> Join<'a> {
 
     /// Assigns a founder's vault to the founder's node. Other vaults get their owner from their invite.
     fn claim_vault(&self, about: &NodeInfo) -> Result<(), SystemError> {
-        let vault = self.vault.profile()?.vault;
+        let vault = self.vault.settings()?.vault;
         if about.has_cluster_key
             && about.member_table().is_some_and(|table| {
                 table.admin_records().has_shares() && table.admin_records().owner(&vault).is_none()
@@ -598,7 +598,7 @@ impl<'a> Join<'a> {
     /// Returns the snapshot that the name `latest` refers to now.
     async fn latest(&self, session: &Session) -> Result<Option<ListedSnapshot>, SystemError> {
         let all = readable_snapshots(session, &session.state().await?, self.host.observer).await?;
-        Ok(latest(&all, |snapshot| session.snapshot_list().owns(snapshot), session.now_ms()).cloned())
+        Ok(latest(&all, |snapshot| session.snapshot_list().counts_as_own(snapshot), session.now_ms()).cloned())
     }
 }
 
@@ -632,7 +632,7 @@ fn check_cluster(
     (about, may_lack_node): (Option<&NodeInfo>, bool),
     vault: &VaultFolder,
 ) -> Result<(), SystemError> {
-    let of_vault = vault.is_set_up().then(|| vault.profile()).transpose()?.map(|profile| profile.cluster.to_string());
+    let of_vault = vault.is_set_up().then(|| vault.settings()).transpose()?.map(|profile| profile.cluster.to_string());
     let cluster = match (admission, about) {
         (Admission::Invited(token), Some(about)) if about.cluster != token.cluster.to_string() => {
             return Err(SystemError::NodeOfOtherCluster);

@@ -8,7 +8,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use potluck_engine::dates::time_of_day;
+use potluck_engine::dates::parse_time_of_day;
 use potluck_engine::local::home::{DEFAULT_VAULT, VaultFolder};
 use potluck_engine::nightly::SelectionLog;
 
@@ -36,7 +36,7 @@ impl LegacyTimer {
     pub(super) fn time(&self) -> Option<(u8, u8)> {
         let [_, timer] = self.unit_files().ok()?;
         let text = fs::read_to_string(timer).ok()?;
-        time_of_day(text.lines().find_map(|line| line.strip_prefix("OnCalendar=*-*-* "))?).ok()
+        parse_time_of_day(text.lines().find_map(|line| line.strip_prefix("OnCalendar=*-*-* "))?).ok()
     }
 
     /// Stops and removes the timer, if it is installed.

@@ -134,7 +134,7 @@ impl NightlyBackup {
     pub(super) async fn add_device(&self, host: HostContext<'_>, owner: &Session) -> Result<(), SystemError> {
         self.point_at(&self.device)?;
         if self.has_own_key() {
-            ProfileRecord::end(&self.vault, &self.profile).map_err(step("the nightly backup is not set up yet"))?;
+            ProfileRecord::delete(&self.vault, &self.profile).map_err(step("the nightly backup is not set up yet"))?;
         }
         let added = Box::pin(async {
             // Remove the keys of a revoked device, or of one that an interrupted run has left behind.
@@ -164,7 +164,7 @@ impl NightlyBackup {
         const FAILED: &str = "the selected folders cannot be noted";
         let mut profile = Profile::nightly(&self.vault)?;
         SelectionLog::ensure_baseline(&self.vault, super::now_ms()).map_err(step(FAILED))?;
-        if !profile.is_changed_by_hand() {
+        if !profile.needs_manual_editing() {
             set_folders(&mut profile, folders, secrets)?;
         }
         for (key, limit) in [("limit-upload", speed.upload), ("limit-download", speed.download)] {
@@ -197,7 +197,7 @@ impl NightlyBackup {
         }
         LegacyTimer::of(&self.vault).remove()?;
         if self.has_own_key() {
-            ProfileRecord::end(&self.vault, &self.profile).map_err(step("cannot end the nightly backup"))?;
+            ProfileRecord::delete(&self.vault, &self.profile).map_err(step("cannot end the nightly backup"))?;
         }
         self.remove_device(host)
     }

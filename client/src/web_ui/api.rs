@@ -283,7 +283,7 @@ fn choose_copy(vault: &VaultFolder, folder: &Path, keeps: bool) -> anyhow::Resul
     let folder = copies::real_path(folder)?;
     if keeps {
         ensure!(settings(vault)?.enabled, Message::plain("choose folders under Settings first"));
-        copies::choose((vault, vault.profile()?.vault), &folder, now_ms())?;
+        copies::choose((vault, vault.settings()?.vault), &folder, now_ms())?;
     } else {
         RegisteredCopies::forget(vault, &folder)?;
     }

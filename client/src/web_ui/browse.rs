@@ -51,7 +51,7 @@ fn source_json(session: &Session, source: &BrowseSource) -> Value {
     let snapshot = source.snapshot.as_ref().map(|kept| &kept.snapshot);
     json!({
         "id": source.id, "time_ms": source.time_ms, "host": source.host(), "has_places": source.has_local_paths(session),
-        "own": source.is_own(), "history": source.history(), "computer": source.origin.as_ref().map(|it| &it.name),
+        "own": source.is_own(), "history": source.history_index(), "computer": source.origin.as_ref().map(|it| &it.name),
         "paths": snapshot.map(|it| human::names(&it.paths)),
         "complete": snapshot.is_none_or(|it| it.complete), "bytes": snapshot.map(|it| it.size()),
     })
@@ -117,12 +117,12 @@ async fn search_all(
 pub(super) fn search(
     opened: Arc<OpenVault>,
     vault: VaultFolder,
-    part: String,
+    name_substring: String,
     HexPath(below): HexPath,
-    deleted: bool,
+    only_deleted: bool,
 ) -> Response {
     let (sender, mut lines) = mpsc::channel(MAX_HITS + 1);
-    let query = SearchQuery { part, below, deleted };
+    let query = SearchQuery { name_substring, below, only_deleted };
     let searching = async move {
         let mut sent = HashSet::new();
         let mut found = |hit: SearchHit<'_>| {
@@ -132,7 +132,7 @@ pub(super) fn search(
                 value["forgotten"] = source_json(&opened.session, hit.source);
             }
             // Send each file of a history only once.
-            let is_new = sent.insert((hit.source.history(), hit.source.current_key(&hit.key)));
+            let is_new = sent.insert((hit.source.history_index(), hit.source.current_key(&hit.key)));
             if (is_new && sender.try_send(value).is_err()) || sent.len() >= MAX_HITS {
                 ControlFlow::Break(())
             } else {
@@ -141,7 +141,7 @@ pub(super) fn search(
         };
         let mut has_more = false;
         let search = async {
-            if !deleted {
+            if !only_deleted {
                 return search_all(&opened, &query, &mut found).await;
             }
             // The nightly backup reports an invalid profile.

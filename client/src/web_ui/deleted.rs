@@ -35,7 +35,7 @@ pub(super) async fn since_last_backup(
         failure.is_some_and(|why| matches!(why.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory))
     };
     let mut all_files = query.clone();
-    all_files.deleted = false;
+    all_files.only_deleted = false;
     let mut count = 0;
     let if_gone = |mut hit: SearchHit<'_>| {
         if is_gone(&hit) {

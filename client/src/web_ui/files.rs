@@ -127,7 +127,7 @@ fn zip(ui_session: Arc<UiSession>, parts: Vec<(Reader, Bytes)>) -> anyhow::Resul
     tokio::spawn(async move {
         let _awake = StayAwake::begin();
         let packed = dump::zip(parts, Box::new(ChannelWriter(sender.clone())), &Unobserved).await;
-        if !packed.is_ok_and(|packed| packed.lost == 0 && packed.unlisted.last_error.is_none()) {
+        if !packed.is_ok_and(|packed| packed.lost_count == 0 && packed.unlisted.last_error.is_none()) {
             let _ = sender.send(Err(io::ErrorKind::UnexpectedEof.into())).await;
         }
         drop(ui_session);

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use potluck_engine::human::{hex, name};
-use potluck_engine::tasks::storage::{LargestChildren, SizedPath, computer_of, computers};
+use potluck_engine::tasks::storage::{LargestChildren, SizedPath, last_backups_by_computer, last_backups_of_computer};
 use potluck_engine::vault::path;
 use serde::Serialize;
 
@@ -50,14 +50,14 @@ pub(super) async fn level(opened: &OpenVault, folder: Option<SnapshotItem>) -> a
     let mut level = StorageLevel::default();
     if let Some(SnapshotItem { source, key }) = folder {
         let source = opened.source(&source).await?;
-        let Some(computer) = computer_of(opened.sources(), source).await? else { return Ok(level) };
-        let LargestChildren { named, rest } = computer.largest_in(&key.0).await?;
+        let Some(computer) = last_backups_of_computer(opened.sources(), source).await? else { return Ok(level) };
+        let LargestChildren { largest, other_bytes: rest } = computer.largest_in(&key.0).await?;
         return Ok(StorageLevel {
-            parts: named.iter().map(|child| part(child, path::name(&child.key))).collect(),
+            parts: largest.iter().map(|child| part(child, path::name(&child.key))).collect(),
             rest,
         });
     }
-    for computer in computers(opened.sources()).await? {
+    for computer in last_backups_by_computer(opened.sources()).await? {
         let top = computer.common_folder().await?;
         let label = top.source.origin.as_ref().map_or("Files in the vault", |origin| &origin.name);
         level.parts.push(part(&top, label.as_bytes()));

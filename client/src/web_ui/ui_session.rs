@@ -11,7 +11,7 @@ use anyhow::Context;
 use bytes::Bytes;
 use potluck_engine::local::home::{Home, VaultFolder};
 use potluck_engine::message::Message;
-use potluck_engine::nightly::unattended;
+use potluck_engine::nightly::unattended_key_folder;
 use potluck_engine::recovery::Recovery;
 use potluck_engine::session::{Environment, Session, SessionError};
 use potluck_engine::tasks::browse::{BrowseSource, BrowseSources};
@@ -123,7 +123,7 @@ impl UiSession {
 
     /// Opens a new engine session, which is not cached.
     pub(super) async fn session(&self) -> Result<Session, SessionError> {
-        Box::pin(Session::open(&Environment::real()?, unattended(&self.vault)?, None)).await
+        Box::pin(Session::open(&Environment::real()?, unattended_key_folder(&self.vault)?, None)).await
     }
 
     /// Returns the open vault. Its list of snapshots is cached, unless `refresh` is set.

@@ -58,7 +58,7 @@ async fn a_backup_is_stopped_resumed_and_restored() {
         let paths = [root.join("data"), root.join("missing")];
         assert!(!back_up(&session, &paths, true).await.0.complete);
         let (BackupResult { id, complete, stats, .. }, left_out) = back_up(&session, &paths, false).await;
-        assert_eq!((complete, stats.bytes, stats.lacks_root), (true, 300_000, true));
+        assert_eq!((complete, stats.bytes, stats.lacks_named_path_or_disk), (true, 300_000, true));
         assert_eq!(left_out, paths[1..]);
         let state = session.state().await.unwrap();
         let [kept] = &session.snapshots(&state).await.unwrap()[..] else { panic!("the incomplete snapshot remains") };
@@ -98,7 +98,7 @@ async fn a_folder_is_put_and_fetched() {
         let (key, entry) = reader.lookup("copy").await.unwrap().unwrap();
         let options = RestoreOptions::default();
         let restore = Restore { session: &session, reader: &reader, home: &home, options, reporter: &ignore };
-        restore.get(key, entry, &root.join("out")).await.unwrap();
+        restore.restore_entry(key, entry, &root.join("out")).await.unwrap();
         assert_is_copy(&root.join("out"));
     })
     .await;

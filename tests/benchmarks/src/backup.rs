@@ -12,7 +12,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use potluck_tests::process::{Client, Done, Processes, cpu_time};
+use potluck_tests::process::{Client, FinishedProcess, ProcessCluster, cpu_time};
 
 use super::load::{
     FOLDER, PATIENCE, bounded, cluster, forget_cached, make, make_folders, make_small, mebibytes, nodes_used, plain,
@@ -101,7 +101,7 @@ fn very_many(count: usize) -> Result<Vec<Figure>> {
     let files = cluster.path("files");
     let folder = make_folders(&files, count)?;
     let first = backup(&client, &files)?;
-    let listed: Result<Vec<Done>> = (0..LISTS)
+    let listed: Result<Vec<FinishedProcess>> = (0..LISTS)
         .map(|_| {
             let done = client.run(["ls", "--snapshot", "latest", &folder.to_string_lossy()])?.ok()?;
             ensure!(done.out.lines().count() == FOLDER, "not all files of a folder are listed");
@@ -109,7 +109,7 @@ fn very_many(count: usize) -> Result<Vec<Figure>> {
         })
         .collect();
     let listed = listed?;
-    let of = |figure: fn(&Done) -> f64| median(listed.iter().map(figure).collect());
+    let of = |figure: fn(&FinishedProcess) -> f64| median(listed.iter().map(figure).collect());
     let time = of(|done| done.time.as_secs_f64() * 1e3);
     let memory = of(|done| mebibytes(done.used.peak));
     Ok(vec![
@@ -130,11 +130,11 @@ fn beside(case: &str, time: Duration, other: Option<Took>, most: f64) -> Figure 
     }
 }
 
-fn backup(client: &Client, folder: &Path) -> Result<Done> {
+fn backup(client: &Client, folder: &Path) -> Result<FinishedProcess> {
     client.start(["backup", "--json", &folder.to_string_lossy()])?.wait(PATIENCE)?.ok()
 }
 
-fn restored(cluster: &Processes, client: &Client, restic: Option<&Restic>, case: &str) -> Result<Figure> {
+fn restored(cluster: &ProcessCluster, client: &Client, restic: Option<&Restic>, case: &str) -> Result<Figure> {
     let target = cluster.path("restored");
     // A real restore comes long after the backup, with cold caches.
     (0..NODES).try_for_each(|number| forget_cached(cluster.data(number)))?;
@@ -161,7 +161,7 @@ struct Restic(std::path::PathBuf);
 
 impl Restic {
     /// `None` if it is not installed.
-    fn new(cluster: &Processes) -> Result<Option<Self>> {
+    fn new(cluster: &ProcessCluster) -> Result<Option<Self>> {
         let restic = Self(cluster.path("restic"));
         let there =
             Command::new("restic").arg("version").stdout(Stdio::null()).status().is_ok_and(|code| code.success());

@@ -14,10 +14,10 @@ use potluck_node::config::{HttpAddress, Settings};
 use potluck_node::store::segments::disk::STORE_FOLDER;
 use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::stripe::{SHARD_ALIGN, Scheme};
-use potluck_tests::family::club::Club;
+use potluck_tests::family::club::ClusterFiller;
 use potluck_tests::family::generated;
 use potluck_tests::http::get;
-use potluck_tests::process::{Processes, quick};
+use potluck_tests::process::{ProcessCluster, quick};
 use serde_json::Value;
 
 use super::load::{bounded, plain};
@@ -47,7 +47,7 @@ const START_A_SHARD: Duration = Duration::from_micros(140);
 
 /// A filled cluster.
 struct Filled {
-    cluster: Processes,
+    cluster: ProcessCluster,
     ids: Vec<String>,
     shards: Vec<u64>,
 }
@@ -63,12 +63,13 @@ fn fill(nodes: usize, scheme: Scheme, stripes: u64) -> Result<Filled> {
     let capacity = Some(ByteSize(16 << 30));
     let scrub_time = Some(Span(Duration::from_secs(365 * 86_400)));
     let mut cluster =
-        Processes::found(Settings { listen, http: Some(http), capacity, scrub_time, ..Settings::default() })?;
+        ProcessCluster::found(Settings { listen, http: Some(http), capacity, scrub_time, ..Settings::default() })?;
     cluster.grow(nodes, nodes)?;
-    cluster.allow(PATIENCE);
-    let club = Club::admit(&cluster, VAULTS)?;
-    let knows_all =
-        |cluster: &Processes, node| Ok(page(cluster, node)?["vaults"].as_array().map(Vec::len) == Some(VAULTS.into()));
+    cluster.set_node_timeout(PATIENCE);
+    let club = ClusterFiller::admit(&cluster, VAULTS)?;
+    let knows_all = |cluster: &ProcessCluster, node| {
+        Ok(page(cluster, node)?["vaults"].as_array().map(Vec::len) == Some(VAULTS.into()))
+    };
     (0..nodes)
         .try_for_each(|node| cluster.until("all vaults are known", PATIENCE, |it| knows_all(it, node)).map(drop))?;
     let ids = (0..nodes).map(|node| Ok(page(&cluster, node)?["node"].as_str().context("no id")?.to_string()));
@@ -93,24 +94,24 @@ fn fill(nodes: usize, scheme: Scheme, stripes: u64) -> Result<Filled> {
     Ok(Filled { cluster, ids, shards })
 }
 
-fn fetch(cluster: &Processes, node: usize, path: &str) -> Result<String> {
+fn fetch(cluster: &ProcessCluster, node: usize, path: &str) -> Result<String> {
     Ok(get(cluster.status(node)?["http"].as_str().context("no page")?.parse()?, path)?.1)
 }
 
-fn page(cluster: &Processes, node: usize) -> Result<Value> {
+fn page(cluster: &ProcessCluster, node: usize) -> Result<Value> {
     Ok(serde_json::from_str(&fetch(cluster, node, "/api/v1/cluster")?)?)
 }
 
 /// The sum of a node's series with this name.
-fn metric(cluster: &Processes, node: usize, name: &str) -> Result<f64> {
+fn metric(cluster: &ProcessCluster, node: usize, name: &str) -> Result<f64> {
     let all = fetch(cluster, node, "/metrics")?;
     let values = all.lines().filter(|line| line.starts_with(name)).filter_map(|line| line.rsplit(' ').next());
     Ok(values.map(str::parse::<f64>).sum::<Result<_, _>>()?)
 }
 
 /// Waits until a node's page says that so many machines may fail, and every node has made a pass.
-fn until_exact(cluster: &Processes, node: usize, may_fail: u64) -> Result<()> {
-    let says = |cluster: &Processes| Ok(page(cluster, node)?["verdict"]["may_fail"] == may_fail);
+fn until_exact(cluster: &ProcessCluster, node: usize, may_fail: u64) -> Result<()> {
+    let says = |cluster: &ProcessCluster| Ok(page(cluster, node)?["verdict"]["may_fail"] == may_fail);
     cluster.until("the verdict is exact", PATIENCE, |it| {
         says(it).inspect(|_| std::thread::sleep(Duration::from_secs(1)))
     })?;
@@ -119,7 +120,7 @@ fn until_exact(cluster: &Processes, node: usize, may_fail: u64) -> Result<()> {
 }
 
 /// Waits until a node has used next to no processor time for some seconds.
-fn until_calm(cluster: &mut Processes, node: usize) -> Result<()> {
+fn until_calm(cluster: &mut ProcessCluster, node: usize) -> Result<()> {
     let began = Instant::now();
     loop {
         let before = cluster.used(node)?.cpu;
@@ -133,7 +134,7 @@ fn until_calm(cluster: &mut Processes, node: usize) -> Result<()> {
 }
 
 /// The share of a core that the first node uses from now on.
-fn watch(cluster: &mut Processes) -> Result<f64> {
+fn watch(cluster: &mut ProcessCluster) -> Result<f64> {
     let before = cluster.used(0)?.cpu;
     std::thread::sleep(WATCHED);
     Ok((cluster.used(0)?.cpu - before).div_duration_f64(WATCHED))
@@ -175,7 +176,7 @@ pub(super) fn large_node(effort: Effort) -> Result<Vec<Figure>> {
     figures.push(bounded("idle, with its passes: processor", percent(idle), "% of a core", 0.5));
 
     cluster.node(["lost", &ids[4]], Some(cluster.data(0)), &Settings::default())?.ok()?;
-    let repaired = |cluster: &Processes| metric(cluster, 0, "potluck_repaired_shards_total");
+    let repaired = |cluster: &ProcessCluster| metric(cluster, 0, "potluck_repaired_shards_total");
     cluster.until("repair runs", PATIENCE, |it| Ok(repaired(it)? > 0.0))?;
     std::thread::sleep(WATCHED);
     figures.push(plain("with that peer lost: shards that the first has rebuilt", repaired(&cluster)?, ""));

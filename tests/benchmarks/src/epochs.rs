@@ -2,7 +2,7 @@
 //! vault of very many files. The two vaults take turns on one cluster, and the median counts.
 
 use anyhow::{Context, Result};
-use potluck_tests::process::{Client, Done};
+use potluck_tests::process::{Client, FinishedProcess};
 
 use super::load::{PATIENCE, bounded, cluster, make, make_folders, plain, vault};
 use super::store::median;
@@ -18,11 +18,11 @@ const ROUNDS: usize = 9;
 const SLOWER: f64 = 1.05;
 const REVOKING: f64 = 5.0;
 
-fn command(client: &Client, words: &[&str]) -> Result<Done> {
+fn command(client: &Client, words: &[&str]) -> Result<FinishedProcess> {
     client.start(words)?.wait(PATIENCE)?.ok()
 }
 
-fn revoke(client: &Client, number: usize) -> Result<Done> {
+fn revoke(client: &Client, number: usize) -> Result<FinishedProcess> {
     let name = format!("device-{number}");
     command(client, &["device", "add", &name])?;
     command(client, &["device", "revoke", "--new-keys", &name])

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 use potluck_proto::stripe::Scheme;
-use potluck_tests::family::{Cost, FILES, Family, Lists};
-use potluck_tests::homes::{UPLINK, between};
+use potluck_tests::family::{ChunkListPlacement, FILES, JobCost, LargeVault};
+use potluck_tests::homes::{UPLINK, path_between_homes};
 use potluck_tests::sim;
 
 use super::load::{bounded, plain};
@@ -40,7 +40,7 @@ impl Report {
         Self { size: format!("{} GB", files * (FULL_BYTES / FILES) / 1_000_000_000), figures: Vec::new() }
     }
 
-    fn add(&mut self, job: &str, cost: Cost, [requests, megabytes, seconds]: Goals) {
+    fn add(&mut self, job: &str, cost: JobCost, [requests, megabytes, seconds]: Goals) {
         // A run takes long, so show that it goes on.
         eprintln!("{}: {job}: {cost:?}", self.size);
         for (what, value, unit, most) in [
@@ -65,8 +65,8 @@ fn files_for(effort: Effort) -> u64 {
 /// The copy on a disk, at one size. An update's time includes the real time, and a slow disk's for its sample.
 pub(super) fn copy(effort: Effort) -> Result<Vec<Figure>> {
     let mut report = Report::of(files_for(effort));
-    sim::run(SEED, between(), NEVER, async |network| {
-        let family = Family::new(network, SEED, files_for(effort), Lists::InSpine).await?;
+    sim::run(SEED, path_between_homes(), NEVER, async |network| {
+        let family = LargeVault::new(network, SEED, files_for(effort), ChunkListPlacement::InMetadata).await?;
         let copy = family.begin_copy().await?;
         family.night(100).await?;
         let (mut cost, updated) = family.update_copy(&copy).await?;
@@ -82,13 +82,13 @@ pub(super) fn copy(effort: Effort) -> Result<Vec<Figure>> {
 /// Vanished files and gaps, at one size.
 pub(super) fn files(effort: Effort) -> Result<Vec<Figure>> {
     let mut report = Report::of(files_for(effort));
-    sim::run(SEED, between(), NEVER, async |network| {
-        let mut family = Family::new(network, SEED, files_for(effort), Lists::InSpine).await?;
+    sim::run(SEED, path_between_homes(), NEVER, async |network| {
+        let mut family = LargeVault::new(network, SEED, files_for(effort), ChunkListPlacement::InMetadata).await?;
         family.night(0).await?;
         report.add("a night with 5 new photos", family.night(5).await?.0, [None; 3]);
         report.add("housekeeping after 500 deleted photos", family.lose_album().await?, [None; 3]);
         report.add("finding one of them", family.find_photo().await?, [None; 3]);
-        report.add("a night with a file that has no room", family.night_without_room().await?, [None; 3]);
+        report.add("a night with a file that has no room", family.night_with_full_quota().await?, [None; 3]);
         report.add("the status with that gap", family.status_with_gap().await?, [None; 3]);
         anyhow::Ok(())
     })?;
@@ -103,13 +103,13 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     let mut reports = Vec::new();
     for files in sizes {
         let mut report = Report::of(files);
-        sim::run(SEED, between(), NEVER, async |network| {
-            let family = Family::new(network, SEED, files, Lists::InSpine).await?;
+        sim::run(SEED, path_between_homes(), NEVER, async |network| {
+            let family = LargeVault::new(network, SEED, files, ChunkListPlacement::InMetadata).await?;
             upkeep(&family, files, &mut report).await?;
             moves(&family, &mut report).await
         })?;
-        sim::run(SEED, between(), NEVER, async |network| {
-            let family = Family::new(network, SEED, files, Lists::Scattered).await?;
+        sim::run(SEED, path_between_homes(), NEVER, async |network| {
+            let family = LargeVault::new(network, SEED, files, ChunkListPlacement::Scattered).await?;
             report.add("filling the catalog, data of 0.3", family.night(0).await?.0, [None, None, Some(7200.0)]);
             anyhow::Ok(())
         })?;
@@ -122,12 +122,12 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     Ok(reports.into_iter().flatten().chain(growth).collect())
 }
 
-async fn upkeep(family: &Family, files: u64, report: &mut Report) -> Result<()> {
+async fn upkeep(family: &LargeVault, files: u64, report: &mut Report) -> Result<()> {
     report.add("filling the catalog", family.night(0).await?.0, [None, None, Some(1800.0)]);
     report.add("the first plan of a prune", family.plan().await?, [None; 3]);
     report.add("a night without changes", family.night(0).await?.0, [Some(30.0), Some(2.0), None]);
     report.add("a week's housekeeping", family.week().await?, [None, Some(300.0), Some(900.0)]);
-    report.add("the look after a deletion", family.look_after_deletion().await?, [None; 3]);
+    report.add("the look after a deletion", family.status_after_deletion().await?, [None; 3]);
     let (cost, bytes) = family.night(100).await?;
     report.add("100 new photos after a prune", cost, [None, Some(1.2 * bytes as f64 / 1e6 + 10.0), None]);
     let thousandth = (files * (FULL_BYTES / FILES)) as f64 / 1e9;
@@ -139,7 +139,7 @@ async fn upkeep(family: &Family, files: u64, report: &mut Report) -> Result<()> 
     Ok(())
 }
 
-async fn moves(family: &Family, report: &mut Report) -> Result<()> {
+async fn moves(family: &LargeVault, report: &mut Report) -> Result<()> {
     let usual = Scheme::new(3, 2)?;
     let weak = Scheme::new(4, 1)?;
     let on_line = |bytes: u64| Some(1.3 * bytes as f64 / UPLINK as f64);
@@ -150,7 +150,7 @@ async fn moves(family: &Family, report: &mut Report) -> Result<()> {
     let recoded = family.recode(NEVER).await?;
     report.add("a recode", recoded, [None, None, on_line(MOVED)]);
 
-    let beside = |unkilled: Cost| [None, Some(1.2 * unkilled.bytes as f64 / 1e6), None];
+    let beside = |unkilled: JobCost| [None, Some(1.2 * unkilled.bytes as f64 / 1e6), None];
     report.add("a backup that is killed", family.store("c", 2 * MOVED + 1, usual, TEN_MINUTES).await?, beside(stored));
     report.add("a prune that is killed", family.prune_half("c", TEN_MINUTES).await?.0, beside(pruned));
     Ok(())

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use potluck_node::config::Settings;
 use potluck_proto::stripe::Scheme;
-use potluck_tests::process::{Client, Processes, Running, quick};
+use potluck_tests::process::{Client, ProcessCluster, RunningProcess, quick};
 
 use super::load::{PATIENCE, SCHEME, bounded, cluster_with, make, make_folders, make_small, plain};
 use super::{Effort, Figure, Goal};
@@ -27,7 +27,7 @@ const CASES: [(&str, f64, Option<f64>); 4] = [
 ];
 
 struct Bench {
-    cluster: Processes,
+    cluster: ProcessCluster,
     folder: PathBuf,
     id: String,
     secret: String,
@@ -35,7 +35,7 @@ struct Bench {
 
 impl Bench {
     /// Starts a line of the shell. All servers and clients have the same key.
-    fn start(&self, line: &str) -> Result<Running> {
+    fn start(&self, line: &str) -> Result<RunningProcess> {
         let mut command = Command::new("sh");
         command.args(["-c", &format!("exec {line}")]).current_dir(&self.folder).env_clear();
         command.env("PATH", std::env::var_os("PATH").unwrap_or_default()).env("HOME", &self.folder);
@@ -43,7 +43,7 @@ impl Bench {
         let secrets =
             ["AWS_SECRET_ACCESS_KEY", "RCLONE_S3_SECRET_ACCESS_KEY", "MINIO_ROOT_PASSWORD", "RESTIC_PASSWORD"];
         command.envs(secrets.map(|name| (name, &self.secret)));
-        Running::capture(command)
+        RunningProcess::capture(command)
     }
 
     fn seconds(&self, line: &str) -> Result<f64> {
@@ -57,7 +57,7 @@ impl Bench {
 
     fn until_ready(&self, port: u16) -> Result<()> {
         let takes =
-            |_: &Processes| self.rclone(port, "touch --retries 1 --low-level-retries 1 :s3:box/x").map(|_| true);
+            |_: &ProcessCluster| self.rclone(port, "touch --retries 1 --low-level-retries 1 :s3:box/x").map(|_| true);
         self.cluster.until("the server stores", Duration::from_secs(120), takes).map(drop)
     }
 

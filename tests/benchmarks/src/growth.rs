@@ -3,10 +3,9 @@
 //! Processes on one machine, scheme 5+3. The floor is the same figure at the smallest size in the same run.
 
 use anyhow::Result;
-
 use potluck_node::config::Settings;
 use potluck_proto::human::ByteSize;
-use potluck_tests::process::{Client, Processes, quick as quick_settings};
+use potluck_tests::process::{Client, ProcessCluster, quick as quick_settings};
 
 use super::load::{PATIENCE, cluster, cluster_with, make, make_folders, put, rate, vault};
 use super::store::median;
@@ -73,7 +72,7 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
 }
 
 /// Median MB/s of putting a file of `bytes` bytes. `name` must be new, or deduplication skips the upload.
-fn speed(cluster: &Processes, client: &Client, name: &str, bytes: u64) -> Result<f64> {
+fn speed(cluster: &ProcessCluster, client: &Client, name: &str, bytes: u64) -> Result<f64> {
     let speed_of = |round| {
         let file = cluster.path(&format!("{name}-{round}"));
         make(&file, bytes)?;

@@ -13,7 +13,7 @@ use potluck_node::repair::policy::locations::LocationCache;
 use potluck_proto::human::ByteSize;
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_tests::cluster::SimCluster;
-use potluck_tests::shards::Writer;
+use potluck_tests::shards::StripeClient;
 use potluck_tests::sim::{self, NetConfig, Network};
 use tokio::time::Instant;
 
@@ -96,7 +96,7 @@ async fn measured(network: Network, stripes: usize) -> Result<Vec<Figure>> {
     cluster.grow(NODES, NODES).await?;
     cluster.settled(INTERVAL).await?;
     let empty = spent(&cluster, HOUR).await;
-    let mut writer = Writer::admitted(&mut cluster, SEED).await?;
+    let mut writer = StripeClient::admitted(&mut cluster, SEED).await?;
     let mut quiet = [0.0; 2];
     // The fixed cost does not grow with the number of stripes.
     for (quiet, more) in quiet.iter_mut().zip([FEW, stripes - FEW]) {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use potluck_node::config::Settings;
 use potluck_proto::stripe::Scheme;
-use potluck_tests::process::{Client, Done, Processes, Used};
+use potluck_tests::process::{Client, FinishedProcess, ProcessCluster, ResourceUsage};
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 
@@ -134,13 +134,13 @@ pub(super) fn hash(path: &Path) -> Result<blake3::Hash> {
 
 /// A cluster of `nodes`, each in its own zone, and a client with a vault. The vault has no passphrase, so that key
 /// stretching is not measured.
-pub(super) fn cluster(nodes: usize) -> Result<(Processes, Client)> {
+pub(super) fn cluster(nodes: usize) -> Result<(ProcessCluster, Client)> {
     cluster_with(nodes, potluck_tests::process::quick())
 }
 
 /// As [`cluster`], with these settings.
-pub(super) fn cluster_with(nodes: usize, settings: Settings) -> Result<(Processes, Client)> {
-    let mut cluster = Processes::found(settings)?;
+pub(super) fn cluster_with(nodes: usize, settings: Settings) -> Result<(ProcessCluster, Client)> {
+    let mut cluster = ProcessCluster::found(settings)?;
     cluster.grow(nodes, nodes)?;
     let client = cluster.client("client");
     vault(&cluster, &client)?;
@@ -148,20 +148,20 @@ pub(super) fn cluster_with(nodes: usize, settings: Settings) -> Result<(Processe
 }
 
 /// Makes the client's vault.
-pub(super) fn vault(cluster: &Processes, client: &Client) -> Result<()> {
+pub(super) fn vault(cluster: &ProcessCluster, client: &Client) -> Result<()> {
     let token = cluster.invite(&["--vault"])?;
     let scheme = scheme()?.to_string();
     client.run(["vault", "create", "--token", &token, "--scheme", &scheme, "--no-passphrase"])?.ok().map(drop)
 }
 
 /// Runs `potluck put FILE PATH`.
-pub(super) fn put(client: &Client, file: &Path, path: &str) -> Result<Done> {
+pub(super) fn put(client: &Client, file: &Path, path: &str) -> Result<FinishedProcess> {
     let file = file.to_str().context("a temporary folder with an odd name")?;
     client.start(["put", file, path])?.wait(PATIENCE)?.ok()
 }
 
 /// Gets `path` into the file `to` and verifies its hash.
-pub(super) fn get(client: &Client, path: &str, to: &Path, expected: blake3::Hash) -> Result<Done> {
+pub(super) fn get(client: &Client, path: &str, to: &Path, expected: blake3::Hash) -> Result<FinishedProcess> {
     let target = to.to_str().context("a temporary folder with an odd name")?;
     let done = client.start(["get", path, target])?.wait(PATIENCE)?.ok()?;
     ensure!(hash(to)? == expected, "what was read is not what was put");
@@ -170,11 +170,11 @@ pub(super) fn get(client: &Client, path: &str, to: &Path, expected: blake3::Hash
 }
 
 /// The total CPU time and the highest peak memory of the running nodes.
-pub(super) fn nodes_used(cluster: &mut Processes) -> Result<Used> {
-    let mut sum = Used::default();
+pub(super) fn nodes_used(cluster: &mut ProcessCluster) -> Result<ResourceUsage> {
+    let mut sum = ResourceUsage::default();
     for number in cluster.up() {
         let used = cluster.used(number)?;
-        sum = Used { cpu: sum.cpu + used.cpu, peak: sum.peak.max(used.peak) };
+        sum = ResourceUsage { cpu: sum.cpu + used.cpu, peak: sum.peak.max(used.peak) };
     }
     Ok(sum)
 }

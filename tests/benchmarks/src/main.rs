@@ -9,7 +9,7 @@ use potluck_proto::stripe::Scheme;
 use tracing_subscriber::EnvFilter;
 
 #[global_allocator]
-static HEAP: potluck_tests::family::heap::Counting = potluck_tests::family::heap::Counting;
+static HEAP: potluck_tests::family::heap::CountingAllocator = potluck_tests::family::heap::CountingAllocator;
 
 /// Measures one part of Potluck against its floor.
 #[derive(Parser)]

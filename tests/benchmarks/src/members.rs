@@ -10,8 +10,8 @@ use potluck_proto::stripe::Scheme;
 use potluck_proto::verdict::ClusterOverview;
 use potluck_proto::wire::{self, reply, request};
 use potluck_tests::cluster::{SimCluster, quick};
-use potluck_tests::crowd::crowd;
-use potluck_tests::shards::Writer;
+use potluck_tests::crowd::synthetic_members;
+use potluck_tests::shards::StripeClient;
 use potluck_tests::sim::{self, NetConfig};
 use prost::Message;
 
@@ -25,7 +25,7 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     let mut kept = Vec::new();
     for count in [500, 5000, 50_000].into_iter().take(if matches!(effort, Effort::Quick) { 1 } else { 3 }) {
         let mut add = |case: &str, value, unit| figures.push(plain(&format!("{count}: {case}"), value, unit));
-        let entries = crowd(&cluster, 0..count, 1, false);
+        let entries = synthetic_members(&cluster, 0..count, 1, false);
         let mut table = MemberTable::new(cluster.public().into());
         add("table on the wire", entries.encoded_len() as f64 / 1e6, "MB");
         let before = resident_mb()?;
@@ -34,8 +34,8 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
         add("build the ring", ms, "ms");
         add("memory of both", resident_mb()? - before, "MB");
         // A fifth of the machines start anew each day.
-        let one = crowd(&cluster, 0..1, 2, false);
-        let day = crowd(&cluster, 0..count / 5, 2, false);
+        let one = synthetic_members(&cluster, 0..1, 2, false);
+        let day = synthetic_members(&cluster, 0..count / 5, 2, false);
         let mut newer = table.clone();
         add(
             "take one change in",
@@ -90,7 +90,7 @@ fn real_report() -> Result<wire::StatusReply> {
         let mut sim = SimCluster::found(network, 1, quick()).await?;
         sim.grow(4, 4).await?;
         sim.settled(Duration::from_secs(60)).await?;
-        Writer::admitted(&mut sim, 1).await?.put(Scheme::new(2, 2)?, 100_000).await?;
+        StripeClient::admitted(&mut sim, 1).await?.put(Scheme::new(2, 2)?, 100_000).await?;
         let node = sim.node(0).context("no node")?;
         let peer = node.membership().view().peer(&sim.id(1)).context("no peer")?;
         let call = wire::Status { brief: true };

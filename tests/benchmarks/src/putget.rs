@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::Result;
 use potluck_node::store::VerifyBy;
 use potluck_proto::stripe::{DATA_LIMIT, shard_len};
-use potluck_tests::process::{Client, Processes, Used};
+use potluck_tests::process::{Client, ProcessCluster, ResourceUsage};
 
 use super::load::{PATIENCE, cluster, get, make, make_text, nodes_used, plain, put, rate, scheme};
 use super::quic::{self, Direction, Moved};
@@ -97,13 +97,13 @@ pub(super) fn get_floor(size: u64) -> Result<f64> {
 
 /// Tracks the resource use of commands and nodes.
 struct Meter {
-    before: Used,
+    before: ResourceUsage,
     figures: Vec<Figure>,
 }
 
 impl Meter {
     /// Records a command's use, and the nodes' since the last call. Returns the total CPU time.
-    fn take(&mut self, cluster: &mut Processes, case: &str, client: Used) -> Result<Duration> {
+    fn take(&mut self, cluster: &mut ProcessCluster, case: &str, client: ResourceUsage) -> Result<Duration> {
         let now = nodes_used(cluster)?;
         let nodes = now.cpu.saturating_sub(self.before.cpu);
         self.before = now;

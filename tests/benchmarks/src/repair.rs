@@ -24,7 +24,7 @@ use potluck_engine::session::objects::ObjectStore;
 use potluck_engine::session::{Environment, Session};
 use potluck_engine::vault::keyfile::Protection;
 use potluck_node::config::Settings;
-use potluck_tests::process::{Processes, Used, quick};
+use potluck_tests::process::{ProcessCluster, ResourceUsage, quick};
 use potluck_tests::shards::repair_reads;
 use potluck_tests::sim::{self, NetConfig};
 use potluck_tests::vaults::put_object;
@@ -65,7 +65,7 @@ const ALL: usize = NODES + 2;
 pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     let size = effort.bytes(2 << 30, 128 << 20);
     let place = place(4 * size)?;
-    let mut cluster = Processes::found(logging_shards())?;
+    let mut cluster = ProcessCluster::found(logging_shards())?;
     for number in 1..ALL {
         cluster.add(place.path().join(format!("node-{number}")), &format!("zone-{number}"), Settings::default())?;
     }
@@ -126,7 +126,7 @@ struct Round {
     lost: u64,
     rebuilt: u64,
     /// The survivors' total CPU time and highest peak memory.
-    used: Used,
+    used: ResourceUsage,
     /// Raw QUIC's cost for the same bytes.
     floor: Moved,
 }
@@ -167,7 +167,7 @@ impl Round {
 }
 
 /// Kills a node, waits until its shards are rebuilt, and measures raw QUIC on as many bytes.
-fn round(cluster: &mut Processes, victim: usize, stripes: u64) -> Result<Round> {
+fn round(cluster: &mut ProcessCluster, victim: usize, stripes: u64) -> Result<Round> {
     let lost = cluster.status(victim)?["used_bytes"].as_u64().context("no number of bytes")?;
     cluster.kill(victim)?;
     let began = Instant::now();
@@ -185,13 +185,13 @@ fn round(cluster: &mut Processes, victim: usize, stripes: u64) -> Result<Round> 
         busy: union(repairs(cluster, killed)?),
         lost,
         rebuilt,
-        used: Used { cpu: used.cpu - cpu, ..used },
+        used: ResourceUsage { cpu: used.cpu - cpu, ..used },
         floor: quic::measure(Direction::Put, rebuilt * scheme()?.k() as u64)?,
     })
 }
 
 /// When the first and the last shards were rebuilt, after a node was killed.
-fn repairing(cluster: &Processes, killed: Timestamp) -> Result<(Instant, Instant)> {
+fn repairing(cluster: &ProcessCluster, killed: Timestamp) -> Result<(Instant, Instant)> {
     let over = Instant::now() + PATIENCE;
     let mut known = 0;
     let mut first = None;
@@ -215,7 +215,7 @@ fn logging_shards() -> Settings {
 
 /// The span of each rebuild after `since`, in milliseconds since 1970. It reads the logs, because polling ten nodes ten
 /// times a second would take a third of two cores away from repair.
-fn repairs(cluster: &Processes, since: Timestamp) -> Result<Vec<Range<i64>>> {
+fn repairs(cluster: &ProcessCluster, since: Timestamp) -> Result<Vec<Range<i64>>> {
     let mut repairs = Vec::new();
     let since = since.as_millisecond();
     for number in cluster.up() {
@@ -340,6 +340,6 @@ fn client(token: &str, place: &std::path::Path, stop: &AtomicBool, waited: &Mute
 }
 
 /// Bytes rebuilt by the running nodes.
-fn repaired(cluster: &Processes) -> Result<u64> {
+fn repaired(cluster: &ProcessCluster) -> Result<u64> {
     Ok(cluster.statuses()?.iter().filter_map(|(_, status)| status["repaired_bytes"].as_u64()).sum())
 }

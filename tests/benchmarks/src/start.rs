@@ -11,7 +11,7 @@ use potluck_node::store::segments::SEGMENT_BYTES;
 use potluck_node::store::segments::disk::STORE_FOLDER;
 use potluck_proto::human::ByteSize;
 use potluck_tests::family::generated;
-use potluck_tests::process::{Processes, quick};
+use potluck_tests::process::{ProcessCluster, quick};
 
 use super::load::{bounded, plain};
 use super::{Effort, Figure};
@@ -21,7 +21,7 @@ const FULL_BYTES: u64 = 8_000_000_000_000;
 pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     let Settings { listen, http, .. } = quick();
     let settings = Settings { listen, http, capacity: Some(ByteSize(FULL_BYTES)), ..Settings::default() };
-    let mut cluster = Processes::found(settings)?;
+    let mut cluster = ProcessCluster::found(settings)?;
     cluster.stop(0)?;
     let folder = cluster.data(0).join(STORE_FOLDER);
     generated::generate(&folder, effort.bytes(FULL_BYTES, FULL_BYTES / 100) / SEGMENT_BYTES)?;

@@ -17,7 +17,7 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use potluck_net::{Endpoint, EndpointLimits};
 use potluck_proto::member::peer::Peer;
 use potluck_proto::wire::request;
-use potluck_tests::peers::{Obliging, Open, get, key, put};
+use potluck_tests::peers::{OpenGate, StubService, get, key, put};
 use potluck_tests::process::cpu_time;
 
 use super::load::{plain, rate};
@@ -133,7 +133,7 @@ fn endpoint(number: u8) -> Result<Endpoint> {
     Ok(Endpoint::bind(
         address,
         &identity,
-        Arc::new(Open(identity.public())),
+        Arc::new(OpenGate(identity.public())),
         EndpointLimits { relay: 1 << 36, ..EndpointLimits::node() },
     )?)
 }
@@ -146,7 +146,7 @@ pub fn peer() -> Result<()> {
     tokio::runtime::Runtime::new()?.block_on(async {
         let rendezvous_node = std::env::var(RENDEZVOUS_NODE).ok();
         let endpoint = endpoint(if rendezvous_node.is_some() { HIDDEN } else { OPEN })?;
-        endpoint.serve(Arc::new(Obliging));
+        endpoint.serve(Arc::new(StubService));
         if let Some(address) = rendezvous_node {
             let open = Peer { key: key(OPEN).public(), addresses: vec![address.parse()?] };
             endpoint.call(&open, put(0), Vec::new(), DEADLINE).await?;

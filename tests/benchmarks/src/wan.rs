@@ -144,7 +144,8 @@ async fn put(network: Network, line: Line, seed: u64, size: usize) -> Result<(f6
     let (session, _) = Session::create(&environment, folder, &token, Protection::Bare, Some(scheme()?)).await?;
     let mut bytes = vec![0; size];
     blake3::Hasher::new().finalize_xof().fill(&mut bytes);
-    let passed = || ips.iter().map(|ip| network.passed(*ip)).max_by_key(|passed| passed.bytes).unwrap_or_default();
+    let passed =
+        || ips.iter().map(|ip| network.uplink_stats(*ip)).max_by_key(|passed| passed.bytes).unwrap_or_default();
     let before = passed();
     if line.falls_silent {
         let nodes: Vec<IpAddr> = (0..cluster.len()).map(|number| cluster.ip(number)).collect();

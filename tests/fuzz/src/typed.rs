@@ -63,10 +63,10 @@ fn value(line: &str) {
     if let Some(address) = taken(Address::numeric(line, NODE_PORT)) {
         assert_eq!(Address::numeric(&address.to_string(), 1), Ok(address));
     }
-    taken(dates::time_of_day(line));
+    taken(dates::parse_time_of_day(line));
     assert!(taken(line.parse::<CalendarDuration>()).is_none_or(|within| within.before(1 << 41) <= 1 << 41));
     if let Some(ms) = taken(dates::parse(line)) {
-        assert!(dates::parse(&dates::shown(ms as i64)).is_ok_and(|minute| minute.abs_diff(ms) < 60_000));
+        assert!(dates::parse(&dates::format_local(ms as i64)).is_ok_and(|minute| minute.abs_diff(ms) < 60_000));
     }
 }
 

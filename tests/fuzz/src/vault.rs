@@ -33,13 +33,13 @@ pub fn run(data: &[u8]) {
     }
     let _ = Gaps::decode(data).map(|gaps| gaps.text(|_| true));
     let _ = ComputerNote::of(&Entry::inline(EntryKind::File, data.to_vec()));
-    let _ = ComputerSetup::of(&Entry { other: vec![(25, data.to_vec().into())], ..Entry::dir() })
+    let _ = ComputerSetup::of(&Entry { other_attributes: vec![(25, data.to_vec().into())], ..Entry::dir() })
         .map(ComputerSetup::encode);
     let _ = Commit::decode(data, container);
     let state = [b"potstate", data].concat();
     let _ = potluck_engine::copy::CopyState::decode(&[&state[..], &potluck_proto::id::Digest::of(&state).0].concat());
     let (secret, keys) = &*KEYS;
-    let _ = RootPointer::open(keys, data);
+    let _ = RootPointer::decrypt(keys, data);
     // The last epoch is the cheapest to derive.
     let _ = Roster::open(data, 4095, RosterKey::Owner(secret));
     let _ = Roster::open(data, 4095, RosterKey::Device(&secret.device("nas")));
@@ -53,10 +53,10 @@ pub fn run(data: &[u8]) {
         let _ = text.parse::<GiftCode>();
         let _ = VaultSecret::from_words(text);
         let mut setup = ComputerSetup::default();
-        setup.profile = Some(text.into());
+        setup.profile_toml = Some(text.into());
         let _ = RetentionPreference::of(&setup);
-        setup.agent = Some(text.into());
-        setup.choices = Some(text.into());
+        setup.agent_toml = Some(text.into());
+        setup.choices_json = Some(text.into());
         let _ = RetentionPreference::of(&setup);
     }
 }

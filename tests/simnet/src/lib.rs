@@ -14,10 +14,10 @@ use std::future::Future;
 use std::pin::Pin;
 use std::time::Duration;
 
-pub use network::{Household, NetStats, Network};
+pub use network::{CompetingUpload, NetStats, Network};
 use rand::Rng;
 use rand::rngs::StdRng;
-pub use router::Ports;
+pub use router::PortMapping;
 use tokio::time::Instant;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::Writer;
@@ -85,13 +85,13 @@ fn block_on(seed: u64, limit: Duration, scenario: Pin<Box<dyn Future<Output = ()
     #[expect(clippy::expect_used, reason = "a runtime without I/O only fails without memory; a scenario is a test")]
     let runtime = builder.build().expect("a runtime without I/O");
     runtime.block_on(async {
-        tell();
+        init_logging();
         let _ = tokio::time::timeout(limit, scenario).await;
     });
 }
 
 /// If `RUST_LOG` is set, logs to standard error with virtual timestamps.
-fn tell() {
+fn init_logging() {
     struct Elapsed(Instant);
     impl FormatTime for Elapsed {
         fn format_time(&self, w: &mut Writer<'_>) -> std::fmt::Result {

@@ -22,9 +22,9 @@ use rand::{RngExt, SeedableRng};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
-pub use self::household::Household;
+pub use self::household::CompetingUpload;
 use self::socket::{SimRuntime, SimSocket};
-use super::router::{Ports, Router};
+use super::router::{PortMapping, Router};
 use super::{NetConfig, PORT, seed_of};
 
 /// A host's receive buffer, in bytes. Packets that do not fit are dropped.
@@ -42,7 +42,7 @@ const LATE_BY: u32 = 4;
 /// A simulated network. Clones are handles to the same one.
 #[derive(Clone, Debug)]
 pub struct Network {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<NetworkState>>,
     /// Signals that a new packet is due before all others.
     sooner: Arc<Notify>,
 }
@@ -88,12 +88,12 @@ struct Uplink {
     queue: u64,
     /// When the queue will be empty.
     free: Instant,
-    passed: Passed,
+    passed: UplinkStats,
 }
 
 /// The traffic through an uplink.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Passed {
+pub struct UplinkStats {
     /// Bytes, including IP and UDP headers.
     pub bytes: u64,
     /// Packets.
@@ -120,16 +120,16 @@ impl Uplink {
 }
 
 #[derive(Debug)]
-struct State {
+struct NetworkState {
     begun: Instant,
     rng: StdRng,
     config: NetConfig,
-    ways: BTreeMap<(IpAddr, IpAddr), NetConfig>,
+    paths: BTreeMap<(IpAddr, IpAddr), NetConfig>,
     cut: BTreeSet<(IpAddr, IpAddr)>,
     hosts: BTreeMap<SocketAddr, Host>,
     uplinks: BTreeMap<IpAddr, Uplink>,
     /// Maps each host that shares another host's LAN and uplink to that other host.
-    houses: BTreeMap<IpAddr, IpAddr>,
+    lans: BTreeMap<IpAddr, IpAddr>,
     /// Longest packet that passes, in bytes.
     mtu: usize,
     /// The public addresses of hosts behind address translation.
@@ -138,7 +138,7 @@ struct State {
     /// The number of public addresses given to routers.
     leased: u16,
     /// Packets in flight, ordered by delivery time and then by the order in which they were sent.
-    under_way: BTreeMap<(Instant, u64), (SocketAddr, Packet)>,
+    in_flight: BTreeMap<(Instant, u64), (SocketAddr, Packet)>,
     number: u64,
     stats: NetStats,
     trace: Trace,
@@ -183,7 +183,7 @@ impl Trace {
 
 /// What happened to a packet, as it goes into the trace.
 #[derive(Clone, Copy)]
-enum Fate {
+enum PacketOutcome {
     Sent,
     Lost,
     Cut,
@@ -196,20 +196,20 @@ impl Network {
     /// A network without hosts, in a runtime with paused time (see [`super::run`]).
     #[must_use]
     pub fn new(seed: u64, config: NetConfig) -> Self {
-        let state = State {
+        let state = NetworkState {
             begun: Instant::now(),
             rng: StdRng::from_seed(seed_of(seed, u64::MAX)),
             config,
-            ways: BTreeMap::new(),
+            paths: BTreeMap::new(),
             cut: BTreeSet::new(),
             hosts: BTreeMap::new(),
             uplinks: BTreeMap::new(),
-            houses: BTreeMap::new(),
+            lans: BTreeMap::new(),
             mtu: usize::MAX,
             outside: BTreeMap::new(),
             routers: BTreeMap::new(),
             leased: 0,
-            under_way: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             number: 0,
             stats: NetStats::default(),
             trace: Trace::new(),
@@ -254,9 +254,9 @@ impl Network {
     }
 
     /// Discards every packet that is in flight or in a receive buffer.
-    pub fn lose_all(&self) {
+    pub fn drop_all_packets(&self) {
         let mut state = self.state();
-        state.under_way.clear();
+        state.in_flight.clear();
         state.hosts.values_mut().for_each(|host| (host.inbox, host.inbox_bytes) = Default::default());
     }
 
@@ -268,29 +268,29 @@ impl Network {
     /// Sets the packet loss of every path, 0 to 1.
     pub fn set_loss(&self, loss: f64) {
         let state = &mut *self.state();
-        state.ways.values_mut().chain([&mut state.config]).for_each(|way| way.loss = loss);
+        state.paths.values_mut().chain([&mut state.config]).for_each(|way| way.loss = loss);
     }
 
     /// Configures the path between `one` and `other`, in both directions.
-    pub fn set_way(&self, one: IpAddr, other: IpAddr, config: NetConfig) {
-        self.state().ways.extend([((one, other), config), ((other, one), config)]);
+    pub fn set_path(&self, one: IpAddr, other: IpAddr, config: NetConfig) {
+        self.state().paths.extend([((one, other), config), ((other, one), config)]);
     }
 
     /// Limits `host` to sending `rate` bytes per second. Up to `queue` bytes wait; the rest is dropped.
     pub fn limit_uplink(&self, host: IpAddr, rate: u64, queue: u64) {
-        self.state().uplinks.insert(host, Uplink { rate, queue, free: Instant::now(), passed: Passed::default() });
+        self.state().uplinks.insert(host, Uplink { rate, queue, free: Instant::now(), passed: UplinkStats::default() });
     }
 
     /// Puts `guest` into the LAN of `host`. The path between them is lossless, and they share the host's uplink.
-    pub fn move_in(&self, guest: IpAddr, host: IpAddr) {
-        self.set_way(guest, host, NetConfig::perfect());
-        self.state().houses.insert(guest, host);
+    pub fn join_lan(&self, guest: IpAddr, host: IpAddr) {
+        self.set_path(guest, host, NetConfig::perfect());
+        self.state().lans.insert(guest, host);
     }
 
     /// The traffic through a host's uplink since it was limited.
     #[must_use]
-    pub fn passed(&self, host: IpAddr) -> Passed {
-        self.state().uplinks.get(&host).map_or_else(Passed::default, |uplink| uplink.passed)
+    pub fn uplink_stats(&self, host: IpAddr) -> UplinkStats {
+        self.state().uplinks.get(&host).map_or_else(UplinkStats::default, |uplink| uplink.passed)
     }
 
     /// Drops packets with more than `mtu` bytes of UDP payload from now on.
@@ -305,7 +305,7 @@ impl Network {
 
     /// Puts a host behind a new router with a fresh address. A mapping expires after `memory` without an outgoing
     /// packet.
-    pub fn put_behind_router(&self, host: IpAddr, ports: Ports, memory: Duration) {
+    pub fn put_behind_router(&self, host: IpAddr, ports: PortMapping, memory: Duration) {
         let mut state = self.state();
         state.leased += 1;
         let [high, low] = state.leased.to_be_bytes();
@@ -314,7 +314,7 @@ impl Network {
     }
 
     /// Lets a host send from a second port, for `Endpoint::set_knock_sender`.
-    pub fn side_door(&self, host: IpAddr) -> impl Fn(SocketAddr, &[u8]) + Send + Sync + 'static {
+    pub fn knock_sender(&self, host: IpAddr) -> impl Fn(SocketAddr, &[u8]) + Send + Sync + 'static {
         let network = self.clone();
         let from = SocketAddr::new(host, 1);
         self.state().hosts.insert(from, Host { alive: true, ..Host::default() });
@@ -342,16 +342,16 @@ impl Network {
         self.state().trace.digest()
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, NetworkState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes a packet from a socket.
     fn send(&self, from: SocketAddr, generation: u64, to: SocketAddr, data: &[u8]) {
         let mut state = self.state();
-        let first = state.under_way.keys().next().copied();
+        let first = state.in_flight.keys().next().copied();
         state.send(from, generation, to, data);
-        if state.under_way.keys().next().copied() != first {
+        if state.in_flight.keys().next().copied() != first {
             self.sooner.notify_one();
         }
     }
@@ -378,7 +378,7 @@ impl Network {
     /// Hands out packets when they are due, as long as the runtime lives.
     async fn deliver(self) {
         loop {
-            let due = self.state().under_way.keys().next().map(|(due, _)| *due);
+            let due = self.state().in_flight.keys().next().map(|(due, _)| *due);
             let sooner = self.sooner.notified();
             match due {
                 None => sooner.await,
@@ -393,20 +393,20 @@ impl Network {
     }
 }
 
-impl State {
+impl NetworkState {
     fn since_begin(&self) -> u64 {
         u64::try_from(self.begun.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    fn note(&mut self, fate: Fate, from: SocketAddr, to: SocketAddr, length: usize) {
+    fn note(&mut self, fate: PacketOutcome, from: SocketAddr, to: SocketAddr, length: usize) {
         let stats = &mut self.stats;
         let count = match fate {
-            Fate::Sent => &mut stats.sent,
-            Fate::Lost => &mut stats.lost,
-            Fate::Cut => &mut stats.cut,
-            Fate::Dropped => &mut stats.dropped,
-            Fate::Duplicated => &mut stats.duplicated,
-            Fate::Delivered => &mut stats.delivered,
+            PacketOutcome::Sent => &mut stats.sent,
+            PacketOutcome::Lost => &mut stats.lost,
+            PacketOutcome::Cut => &mut stats.cut,
+            PacketOutcome::Dropped => &mut stats.dropped,
+            PacketOutcome::Duplicated => &mut stats.duplicated,
+            PacketOutcome::Delivered => &mut stats.delivered,
         };
         *count += 1;
         let now = self.since_begin();
@@ -423,29 +423,29 @@ impl State {
     }
 
     fn send(&mut self, from: SocketAddr, generation: u64, to: SocketAddr, data: &[u8]) {
-        self.note(Fate::Sent, from, to, data.len());
+        self.note(PacketOutcome::Sent, from, to, data.len());
         if self.hosts.get(&from).is_none_or(|host| !host.alive || host.generation != generation) {
-            return self.note(Fate::Dropped, from, to, data.len());
+            return self.note(PacketOutcome::Dropped, from, to, data.len());
         }
         let port = self.routers.get_mut(&from.ip()).map_or(from.port(), |router| router.out(from.port(), to));
         let inside = self.inside(to);
         let way = (from.ip(), inside.unwrap_or(to).ip());
-        let config = self.ways.get(&way).copied().unwrap_or(self.config);
+        let config = self.paths.get(&way).copied().unwrap_or(self.config);
         // Always draw five numbers, so that one change to a scenario does not shift all later draws.
         let [lost, twice, late, jitter, again] = [(); 5].map(|()| self.rng.random::<f64>());
         if self.cut.contains(&way) {
-            return self.note(Fate::Cut, from, to, data.len());
+            return self.note(PacketOutcome::Cut, from, to, data.len());
         }
-        let [house, other] = [way.0, way.1].map(|host| *self.houses.get(&host).unwrap_or(&host));
+        let [house, other] = [way.0, way.1].map(|host| *self.lans.get(&host).unwrap_or(&host));
         let waits = match self.uplinks.get_mut(&house).filter(|_| house != other) {
             None => Some(Duration::ZERO),
             Some(link) => link.take(data.len()),
         };
         let (Some(waits), Some(to)) = (waits.filter(|_| data.len() <= self.mtu), inside) else {
-            return self.note(Fate::Dropped, from, to, data.len());
+            return self.note(PacketOutcome::Dropped, from, to, data.len());
         };
         if lost < config.loss {
-            return self.note(Fate::Lost, from, to, data.len());
+            return self.note(PacketOutcome::Lost, from, to, data.len());
         }
         let data = Bytes::copy_from_slice(data);
         let from = SocketAddr::new(self.outside.get(&from.ip()).copied().unwrap_or(from.ip()), port);
@@ -454,11 +454,11 @@ impl State {
             time += (config.latency * LATE_BY).mul_f64(again);
         }
         if twice < config.duplicate {
-            self.note(Fate::Duplicated, from, to, data.len());
+            self.note(PacketOutcome::Duplicated, from, to, data.len());
             let later = time + config.latency.mul_f64(again);
-            self.put_under_way(later, to, Packet { from, data: data.clone() });
+            self.schedule(later, to, Packet { from, data: data.clone() });
         }
-        self.put_under_way(time, to, Packet { from, data });
+        self.schedule(time, to, Packet { from, data });
     }
 
     /// Translates a public address to the host behind it. Returns `None` if that host now has another public address.
@@ -469,13 +469,13 @@ impl State {
         }
     }
 
-    fn put_under_way(&mut self, time: Duration, to: SocketAddr, packet: Packet) {
+    fn schedule(&mut self, time: Duration, to: SocketAddr, packet: Packet) {
         self.number += 1;
-        self.under_way.insert((Instant::now() + time, self.number), (to, packet));
+        self.in_flight.insert((Instant::now() + time, self.number), (to, packet));
     }
 
     fn deliver_first(&mut self) {
-        let Some((_, (to, packet))) = self.under_way.pop_first() else { return };
+        let Some((_, (to, packet))) = self.in_flight.pop_first() else { return };
         let from = packet.from;
         let length = packet.data.len();
         let port = self.routers.get(&to.ip()).map_or(Some(to.port()), |router| router.let_in(from, to.port()));
@@ -486,9 +486,9 @@ impl State {
                 if let Some(reader) = host.reader.take() {
                     reader.wake();
                 }
-                Fate::Delivered
+                PacketOutcome::Delivered
             }
-            _ => Fate::Dropped,
+            _ => PacketOutcome::Dropped,
         };
         self.note(fate, from, to, length);
     }

@@ -26,7 +26,7 @@ use potluck_proto::stripe::{Scheme, padded_len};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::hollow::{Shape, Stripe};
+use super::hollow::{StripeShape, SyntheticStripe};
 use crate::vaults::noise;
 
 /// With these, 2 million files have 4 TB in 9 million chunks and 409,000 stripes. Each tenth file is large.
@@ -45,15 +45,15 @@ const FILES_IN_FOLDER: u64 = 500;
 const FILES_IN_CHECKPOINT: u64 = 1000;
 
 /// The minimum length of a metadata stripe. A shard in a synthetic segment must be long enough to be aligned.
-const SPINE_LEAST: usize = 512 << 10;
+const MIN_METADATA_STRIPE_LEN: usize = 512 << 10;
 
 const MODIFIED: Duration = Duration::from_secs(1_600_000_000);
 
 /// Where chunk lists are stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Lists {
+pub enum ChunkListPlacement {
     /// With the tree nodes.
-    InSpine,
+    InMetadata,
     /// Each beside its file's last chunk, as up to version 0.3.
     Scattered,
 }
@@ -62,7 +62,7 @@ pub enum Lists {
 type Sampled = [StripeSample; 2];
 
 /// A stripe that is being filled.
-struct Open {
+struct OpenStripe {
     sequence: u64,
     bytes: Vec<u8>,
 }
@@ -78,19 +78,19 @@ pub(super) struct Archive {
     sealer: Sealer,
     writer: pack::StripeSigner,
     rng: StdRng,
-    lists: Lists,
+    lists: ChunkListPlacement,
     sampled: Sampled,
-    shape: (Scheme, Arc<Shape>),
+    shape: (Scheme, Arc<StripeShape>),
     /// The open data stripe, its number of chunks so far, and whether they are real.
-    data: (Open, u32, bool),
-    spine: Open,
+    data: (OpenStripe, u32, bool),
+    metadata: OpenStripe,
     /// Stripe ids by sequence number; `None` while the stripe is open.
     ids: Vec<Option<StripeId>>,
     nodes: HashMap<Digest, Bytes>,
     is_storing_list: bool,
     /// The fraction of stripes that hold real chunks.
     share: f64,
-    pub(super) stripes: Vec<Arc<Stripe>>,
+    pub(super) stripes: Vec<Arc<SyntheticStripe>>,
 }
 
 /// Returns the bytes of data in the stripes of an archive with `files` files.
@@ -105,11 +105,11 @@ impl Archive {
         keys: VaultKeys,
         writer: pack::StripeSigner,
         scheme: Scheme,
-        lists: Lists,
+        lists: ChunkListPlacement,
         sample: (f64, u64),
     ) -> Self {
         let (share, seed) = sample;
-        let open = |sequence| Open { sequence, bytes: Vec::new() };
+        let open = |sequence| OpenStripe { sequence, bytes: Vec::new() };
         Self {
             sealer: Sealer::new(&keys).unwrap(),
             keys,
@@ -117,9 +117,9 @@ impl Archive {
             rng: StdRng::seed_from_u64(seed),
             lists,
             sampled: [0.8, 2.0].map(|factor| StripeSample::random(share * factor, seed)),
-            shape: (scheme, Shape::new(scheme, padded_len(LIST_AT as usize))),
+            shape: (scheme, StripeShape::new(scheme, padded_len(LIST_AT as usize))),
             data: (open(0), 0, false),
-            spine: open(1),
+            metadata: open(1),
             ids: vec![None; 2],
             nodes: HashMap::new(),
             is_storing_list: false,
@@ -144,7 +144,7 @@ impl Archive {
             }
             changes.sort_by(|left, right| left.0.cmp(&right.0));
             root = tree::apply(self, &keys, &root, changes).await?;
-            self.close_spine()?;
+            self.close_metadata()?;
         }
         let mut roots = vec![self.settled(&root)];
         let mut scattered = (1..).map(|it| it * 7919 % (files / 10) * 10 + 1);
@@ -156,7 +156,7 @@ impl Archive {
                 changes.insert(key(folder, &name(number)), Some(self.entry(content).await?));
             }
             root = tree::apply(self, &keys, &root, changes).await?;
-            self.close_spine()?;
+            self.close_metadata()?;
             roots.push(self.settled(&root));
         }
         Ok(roots)
@@ -170,7 +170,7 @@ impl Archive {
         };
         let keys = self.keys.clone();
         let root = tree::apply(self, &keys, &None, (0..files).map(note)).await?;
-        self.close_spine()?;
+        self.close_metadata()?;
         Ok(self.settled(&root))
     }
 
@@ -187,8 +187,8 @@ impl Archive {
             content.push_ref(self, chunk).await?;
         }
         match self.lists {
-            Lists::Scattered => Ok(Packed::Listed(self.entry(Packed::Unlisted(content)).await?)),
-            Lists::InSpine => Ok(Packed::Unlisted(content)),
+            ChunkListPlacement::Scattered => Ok(Packed::Listed(self.entry(Packed::Unlisted(content)).await?)),
+            ChunkListPlacement::InMetadata => Ok(Packed::Unlisted(content)),
         }
     }
 
@@ -221,18 +221,18 @@ impl Archive {
         Ok(ChunkRef { id, size: CHUNK, pointer: PendingPointer { stripe, offset, len: STORED_CHUNK, hash } })
     }
 
-    fn next_open(&mut self) -> Open {
+    fn next_open(&mut self) -> OpenStripe {
         self.ids.push(None);
-        Open { sequence: self.ids.len() as u64 - 1, bytes: Vec::new() }
+        OpenStripe { sequence: self.ids.len() as u64 - 1, bytes: Vec::new() }
     }
 
     fn close_data(&mut self) -> Result<()> {
         let next = (self.next_open(), 0, self.rng.random_bool(self.share));
         let (mut open, chunks, is_real) = std::mem::replace(&mut self.data, next);
         let [certain, possible] = self.sampled;
-        let is_short = chunks < CHUNKS_IN_STRIPE && self.lists == Lists::InSpine;
+        let is_short = chunks < CHUNKS_IN_STRIPE && self.lists == ChunkListPlacement::InMetadata;
         let len = padded_len(if is_short { chunks * STORED_CHUNK } else { LIST_AT } as usize);
-        let shape = if is_short { Shape::new(self.shape.0, len) } else { self.shape.1.clone() };
+        let shape = if is_short { StripeShape::new(self.shape.0, len) } else { self.shape.1.clone() };
         if is_real {
             open.bytes.resize(len, 0);
             self.finish(&shape, 0, open, |id| certain.contains(id))
@@ -241,43 +241,43 @@ impl Archive {
         }
     }
 
-    fn close_spine(&mut self) -> Result<()> {
-        if self.spine.bytes.is_empty() {
+    fn close_metadata(&mut self) -> Result<()> {
+        if self.metadata.bytes.is_empty() {
             return Ok(());
         }
         let next = self.next_open();
-        let mut open = std::mem::replace(&mut self.spine, next);
-        open.bytes.resize(padded_len(open.bytes.len().max(SPINE_LEAST)), 0);
-        self.finish(&Shape::new(metadata_scheme(self.shape.0), open.bytes.len()), 0, open, |_| true)
+        let mut open = std::mem::replace(&mut self.metadata, next);
+        open.bytes.resize(padded_len(open.bytes.len().max(MIN_METADATA_STRIPE_LEN)), 0);
+        self.finish(&StripeShape::new(metadata_scheme(self.shape.0), open.bytes.len()), 0, open, |_| true)
     }
 
     fn finish(
         &mut self,
-        shape: &Arc<Shape>,
+        shape: &Arc<StripeShape>,
         offset: usize,
-        open: Open,
+        open: OpenStripe,
         fits: impl Fn(&StripeId) -> bool,
     ) -> Result<()> {
-        let stripe = Stripe::code(shape, (offset, &open.bytes), (&self.writer, open.sequence), fits)?;
+        let stripe = SyntheticStripe::code(shape, (offset, &open.bytes), (&self.writer, open.sequence), fits)?;
         self.ids[open.sequence as usize] = Some(stripe.id);
         self.stripes.push(Arc::new(stripe));
         Ok(())
     }
 
     fn place(&mut self, object: &dyn StoredObject) -> Result<(ChunkId, PendingPointer)> {
-        let is_beside_data = self.is_storing_list && self.lists == Lists::Scattered && !self.data.2;
-        if self.spine.bytes.len() >= 8 << 20 {
-            self.close_spine()?;
+        let is_beside_data = self.is_storing_list && self.lists == ChunkListPlacement::Scattered && !self.data.2;
+        if self.metadata.bytes.len() >= 8 << 20 {
+            self.close_metadata()?;
         }
-        let own = if is_beside_data { self.data.0.sequence } else { self.spine.sequence };
+        let own = if is_beside_data { self.data.0.sequence } else { self.metadata.sequence };
         if object.encode(&Within(own, &self.ids)).is_err() {
             self.close_data()?;
         }
         let id = object.id(&self.keys);
         let plain = object.encode(&Within(own, &self.ids))?;
         let sealed = self.sealer.seal_object(id, &plain)?;
-        let offset = if is_beside_data { LIST_AT } else { self.spine.bytes.len() as u32 };
-        let open = if is_beside_data { &mut self.data.0 } else { &mut self.spine };
+        let offset = if is_beside_data { LIST_AT } else { self.metadata.bytes.len() as u32 };
+        let open = if is_beside_data { &mut self.data.0 } else { &mut self.metadata };
         open.bytes.extend(sealed.stored()?);
         if !self.is_storing_list {
             self.nodes.insert(sealed.hash, plain.into());

@@ -25,19 +25,19 @@ use potluck_proto::member::MemberTable;
 use potluck_proto::stripe::{SHARD_ALIGN, Scheme, SignedHeader, StripeHeader};
 
 use super::generated::{SHARDS_IN_SEGMENT, Segment, next_in};
-use crate::process::Processes;
+use crate::process::ProcessCluster;
 
 /// The contents of every shard. The parity of zeros is zeros, so repair can rebuild them.
 const SHARD: [u8; SHARD_ALIGN] = [0; SHARD_ALIGN];
 
 /// The vaults of a cluster, and its members.
-pub struct Club {
+pub struct ClusterFiller {
     vaults: Vec<SecretKey>,
     table: MemberTable,
 }
 
 /// A stopped node that is being filled.
-struct Filled {
+struct FillingNode {
     id: NodeId,
     store: PathBuf,
     segment: Segment,
@@ -46,9 +46,9 @@ struct Filled {
     list: BufWriter<File>,
 }
 
-impl Club {
+impl ClusterFiller {
     /// Admits `vaults` new vaults to a running cluster.
-    pub fn admit(cluster: &Processes, vaults: u8) -> Result<Self> {
+    pub fn admit(cluster: &ProcessCluster, vaults: u8) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let vaults = Vec::from_iter((1..=vaults).map(|seed| SecretKey::from_seed(&[seed; 32])));
         let mut table = None;
@@ -70,7 +70,7 @@ impl Club {
     /// Adds `stripes` stripes to the stopped `nodes`, which are given with their data folders. Returns the number of
     /// shards that each node received.
     pub fn fill(&self, nodes: &[(NodeId, PathBuf)], scheme: Scheme, stripes: u64) -> Result<Vec<u64>> {
-        let mut nodes = nodes.iter().map(Filled::open).collect::<Result<Vec<_>>>()?;
+        let mut nodes = nodes.iter().map(FillingNode::open).collect::<Result<Vec<_>>>()?;
         let ring = self.table.ring();
         let tree = chaining_values(&SHARD);
         let (signed, headers) = mpsc::sync_channel(1024);
@@ -135,7 +135,7 @@ fn line(header: &SignedHeader) -> Vec<u8> {
     [&fields[..], &blake3::hash(&fields).as_bytes()[..4]].concat()
 }
 
-impl Filled {
+impl FillingNode {
     fn open((id, data): &(NodeId, PathBuf)) -> Result<Self> {
         let store = data.join(STORE_FOLDER);
         let mut list = BufWriter::new(File::create(data.join("rolls"))?);

@@ -13,15 +13,15 @@ use potluck_engine::session::{CopyUpdateReport, Progress, Session};
 use potluck_engine::vault::entry::Entry;
 
 use super::jobs::{DOCUMENT, write_files};
-use super::{Cost, Family};
+use super::{JobCost, LargeVault};
 
 const NIGHTS: u64 = 30;
 
-impl Family {
+impl LargeVault {
     /// Creates a complete copy and registers it on the laptop. Its stripes are written directly, without a download.
     pub async fn begin_copy(&self) -> Result<CopyFolder> {
         let owner = &self.laptop.owner;
-        let copy = CopyFolder::open_or_create(&self.cluster.new_folder()?, owner.profile()?.vault)?;
+        let copy = CopyFolder::open_or_create(&self.cluster.new_folder()?, owner.settings()?.vault)?;
         self.stripes.iter().try_for_each(|stripe| stripe.write_into(copy.path()))?;
         RegisteredCopies::register(owner, copy.path(), self.cluster.clock()())?;
         self.update_copy(&copy).await?;
@@ -29,7 +29,7 @@ impl Family {
     }
 
     /// Updates the copy, and measures that.
-    pub async fn update_copy(&self, copy: &CopyFolder) -> Result<(Cost, CopyUpdateReport)> {
+    pub async fn update_copy(&self, copy: &CopyFolder) -> Result<(JobCost, CopyUpdateReport)> {
         let update = async |session: &Session| {
             Ok(session.copies().update_copy(copy, Default::default(), &Progress::default()).await?)
         };
@@ -40,7 +40,7 @@ impl Family {
 
     /// Backs a folder up for a month while the copy is unplugged, adding `documents` files each night. Then it measures
     /// a restore with the outdated copy and without a catalog. Also returns the bytes that are newer than the copy.
-    pub async fn restore_with_old_copy(&self, copy: &CopyFolder, documents: u64) -> Result<(Cost, u64)> {
+    pub async fn restore_with_old_copy(&self, copy: &CopyFolder, documents: u64) -> Result<(JobCost, u64)> {
         let folder = self.pictures.with_extension("month");
         let drawer = copy.path().with_extension("drawer");
         let part = |night: u64| PathBuf::from(format!("night-{night}"));

@@ -23,7 +23,7 @@ use potluck_proto::key::SecretKey;
 use potluck_proto::stripe::{SHARD_ALIGN, Scheme, StripeHeader};
 
 use super::CAPACITY;
-use super::spinning::{Head, Spinning};
+use super::spinning::{DiskHead, SpinningDisk};
 
 /// The number of 3 MB shards that fill a segment.
 pub(super) const SHARDS_IN_SEGMENT: u64 = 90;
@@ -162,7 +162,7 @@ pub fn crash(folder: &Path) -> Result<()> {
 
 /// The cost of opening a store.
 #[derive(Debug, Clone, Copy)]
-pub struct Start {
+pub struct OpenCost {
     /// Seeks, without those for the folder, the inodes and the index.
     pub seeks: u64,
     /// The time that a spinning disk needs for the seeks and the transfers.
@@ -172,10 +172,10 @@ pub struct Start {
 }
 
 /// Opens the store in this folder, and counts what a spinning disk would do.
-pub fn open(folder: &Path) -> Result<(SegmentStore, Start)> {
-    let head = Head::new();
+pub fn open(folder: &Path) -> Result<(SegmentStore, OpenCost)> {
+    let head = DiskHead::new();
     let began = Instant::now();
-    let disk = Spinning { written: FolderDisk::open(folder)?, made_up: [].into(), head: head.clone() };
+    let disk = SpinningDisk { written: FolderDisk::open(folder)?, synthetic_files: [].into(), head: head.clone() };
     let options = StoreOptions {
         capacity: CAPACITY,
         segment_bytes: SEGMENT_BYTES,
@@ -187,5 +187,5 @@ pub fn open(folder: &Path) -> Result<(SegmentStore, Start)> {
         progress: Arc::default(),
     };
     let store = SegmentStore::open(Arc::new(disk), options)?;
-    Ok((store, Start { seeks: head.seeks.load(Ordering::Relaxed), disk: head.busy(), real_time: began.elapsed() }))
+    Ok((store, OpenCost { seeks: head.seeks.load(Ordering::Relaxed), disk: head.busy(), real_time: began.elapsed() }))
 }

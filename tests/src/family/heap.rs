@@ -1,4 +1,4 @@
-//! Measures how far the heap grows while a job runs. A program that wants the figure installs [`Counting`].
+//! Measures how far the heap grows while a job runs. A program that wants the figure installs [`CountingAllocator`].
 
 #![expect(unsafe_code, reason = "an allocator cannot be written without it")]
 
@@ -11,7 +11,7 @@ static GROWN: AtomicIsize = AtomicIsize::new(0);
 static PEAK: AtomicIsize = AtomicIsize::new(0);
 
 /// A wrapper around the system allocator that counts allocated bytes.
-pub struct Counting;
+pub struct CountingAllocator;
 
 fn count(bytes: isize) {
     if IS_ON.load(Relaxed) {
@@ -20,7 +20,7 @@ fn count(bytes: isize) {
 }
 
 // SAFETY: each call goes to the system's allocator unchanged.
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(layout.size().cast_signed());
         // SAFETY: the caller keeps the same contract.

@@ -26,7 +26,7 @@ use potluck_proto::id::{Digest, StripeId};
 use potluck_proto::stripe::{SHARD_ALIGN, Scheme, SignedHeader, StripeHeader, shard_len};
 
 /// The scheme and lengths that many stripes share.
-pub(super) struct Shape {
+pub(super) struct StripeShape {
     scheme: Scheme,
     data_len: usize,
     shard_len: usize,
@@ -34,7 +34,7 @@ pub(super) struct Shape {
     zeros: (BlockTree, Digest),
 }
 
-impl Shape {
+impl StripeShape {
     pub(super) fn new(scheme: Scheme, data_len: usize) -> Arc<Self> {
         let shard_len = shard_len(data_len, scheme.k());
         let tree = chaining_values(&vec![0; shard_len]);
@@ -69,25 +69,25 @@ fn overlay(window: &mut [u8], start: u64, offset: u64, bytes: &[u8]) {
 }
 
 /// A sparse stripe. In all its shards, the non-zero bytes are in the same range, which starts at the offset `column`.
-pub(super) struct Stripe {
+pub(super) struct SyntheticStripe {
     pub(super) id: StripeId,
     header: Bytes,
-    shape: Arc<Shape>,
+    shape: Arc<StripeShape>,
     column: usize,
     /// That range of each shard; empty if it has only zeros.
     shards: Vec<Bytes>,
 }
 
-impl Stripe {
+impl SyntheticStripe {
     /// Encodes a stripe that has `data` at `offset`. Data that spans shards must begin at 0. The creation time is
     /// varied until `fits` accepts the stripe's id.
     pub(super) fn code(
-        shape: &Arc<Shape>,
+        shape: &Arc<StripeShape>,
         (offset, data): (usize, &[u8]),
         (writer, created_ms): (&pack::StripeSigner, u64),
         fits: impl Fn(&StripeId) -> bool,
     ) -> Result<Self> {
-        let Shape { scheme, shard_len, data_len, .. } = **shape;
+        let StripeShape { scheme, shard_len, data_len, .. } = **shape;
         let first = offset / shard_len;
         let column = offset % shard_len;
         let width = data.len().next_multiple_of(SHARD_ALIGN).min(shard_len);
@@ -110,7 +110,7 @@ impl Stripe {
         let header = StripeHeader {
             vault: writer.cert.vault(),
             device: writer.cert.clone(),
-            born: writer.born,
+            born: writer.live_set_number,
             created_ms,
             scheme,
             shard_len: shard_len as u32,
@@ -161,18 +161,18 @@ impl Stripe {
 }
 
 /// A sealed segment, as a read-only file whose bytes are generated on demand.
-pub(super) struct Segment {
+pub(super) struct SyntheticSegment {
     store: StoreId,
     number: u64,
     /// Each record's offset, stripe and index.
-    records: Vec<(u64, Arc<Stripe>, usize)>,
+    records: Vec<(u64, Arc<SyntheticStripe>, usize)>,
     footer: u64,
 }
 
-impl Segment {
-    pub(super) fn of(store: StoreId, number: u64, shards: &[(Arc<Stripe>, usize)]) -> Self {
+impl SyntheticSegment {
+    pub(super) fn of(store: StoreId, number: u64, shards: &[(Arc<SyntheticStripe>, usize)]) -> Self {
         let mut footer = BLOCK as u64;
-        let place = |(stripe, index): &(Arc<Stripe>, usize)| {
+        let place = |(stripe, index): &(Arc<SyntheticStripe>, usize)| {
             assert!(stripe.record(*index).is_aligned(), "the footer must begin at a block");
             let offset = footer;
             footer += stripe.record(*index).extent();
@@ -219,7 +219,7 @@ impl Segment {
     }
 }
 
-impl DiskFile for Segment {
+impl DiskFile for SyntheticSegment {
     fn read_at(&self, range: Range<u64>) -> io::Result<Bytes> {
         let Range { start, end } = range;
         let mut window = vec![0; end.min(self.length()).saturating_sub(start) as usize];

@@ -24,7 +24,7 @@ use potluck_engine::vault::snapshot::Snapshot;
 use potluck_proto::stripe::Scheme;
 use tokio::time::{sleep, timeout};
 
-use super::{Cost, Family};
+use super::{JobCost, LargeVault};
 use crate::vaults::noise;
 
 /// The size of a new photo, in bytes. It is large enough to need a chunk list.
@@ -34,14 +34,14 @@ const PHOTO: u64 = 6_000_000;
 pub(super) const DOCUMENT: u64 = 1_000_000;
 
 /// A job that has not finished after this many runs is considered stuck.
-const KILLS: usize = 100;
+const MAX_RUNS: usize = 100;
 
 pub(super) fn write_files(folder: &Path, seed: u64, count: u64, len: u64) -> Result<()> {
     fs::create_dir_all(folder)?;
     (0..count).try_for_each(|it| Ok(fs::write(folder.join(format!("{it:06}")), noise(seed << 32 | it, len as usize))?))
 }
 
-impl Family {
+impl LargeVault {
     pub(super) async fn with<T>(&self, folder: VaultFolder, job: impl AsyncFnOnce(&Session) -> Result<T>) -> Result<T> {
         let session = self.laptop.open(folder).await?;
         let result = job(&session).await;
@@ -51,13 +51,13 @@ impl Family {
 
     /// Runs a job, killing it after `every` and restarting it, until it finishes.
     async fn killed<T>(&self, every: Duration, job: impl AsyncFn() -> Result<T>) -> Result<T> {
-        for _ in 0..KILLS {
+        for _ in 0..MAX_RUNS {
             if let Ok(result) = timeout(every, Box::pin(job())).await {
                 return result;
             }
             self.laptop.endpoints.lock().iter().for_each(|endpoint| endpoint.abort());
         }
-        anyhow::bail!("a job has not ended in {KILLS} runs")
+        anyhow::bail!("a job has not ended in {MAX_RUNS} runs")
     }
 
     /// Returns the snapshot's id, and the bytes of the files that were read.
@@ -73,7 +73,7 @@ impl Family {
     }
 
     /// Measures a nightly backup with `photos` new photos. Also returns their size.
-    pub async fn night(&self, photos: u64) -> Result<(Cost, u64)> {
+    pub async fn night(&self, photos: u64) -> Result<(JobCost, u64)> {
         if photos > 0 {
             let number = fs::read_dir(&self.pictures)?.count() as u64;
             write_files(&self.pictures.join(format!("new-{number}")), number, photos, PHOTO)?;
@@ -84,17 +84,17 @@ impl Family {
     }
 
     /// Measures the planning of a prune.
-    pub async fn plan(&self) -> Result<Cost> {
+    pub async fn plan(&self) -> Result<JobCost> {
         let plan = self.with(self.laptop.owner.clone(), async |session| {
             Ok(PruneOptions::default().plan(session, &session.state().await?, &Unobserved).await?)
         });
         let (cost, plan) = self.measure(plan).await?;
-        ensure!(plan.losses.all.is_empty() && plan.stripes > 0, "{:?}", plan.losses);
+        ensure!(plan.losses.all.is_empty() && plan.stripe_count > 0, "{:?}", plan.losses);
         Ok(cost)
     }
 
     /// Measures the weekly maintenance (a sample and a prune plan), and a search for large deletions.
-    pub async fn week(&self) -> Result<Cost> {
+    pub async fn week(&self) -> Result<JobCost> {
         let week = self.with(self.laptop.owner.clone(), async |session| {
             let retention = Some(RetentionPeriods::default());
             let started_ms = self.week_ms;
@@ -103,7 +103,7 @@ impl Family {
                 AutoMaintenance { session, new_snapshots: &[], started_ms, retention, observer: &Unobserved };
             let said = housekeeping.run(&mut chores).await;
             ensure!(said == ["Read a sample back: it is sound."], "{said:?}");
-            look(session).await
+            count_large_deletions(session).await
         });
         let (cost, deletions) = self.measure(week).await?;
         ensure!(deletions == 0, "a large deletion was found");
@@ -111,7 +111,7 @@ impl Family {
     }
 
     /// Forgets most snapshots and prunes. Returns the cost of the next status check, which must detect the deletion.
-    pub async fn look_after_deletion(&self) -> Result<Cost> {
+    pub async fn status_after_deletion(&self) -> Result<JobCost> {
         self.with(self.laptop.owner.clone(), async |session| {
             let mut writer = session.writer().await?;
             let all = session.snapshots(pruning::commit_pending_merge(&mut writer).await?).await?;
@@ -121,28 +121,31 @@ impl Family {
             prune(session).await
         })
         .await?;
-        let (cost, deletions) = self.measure(self.with(self.laptop.owner.clone(), look)).await?;
+        let (cost, deletions) = self.measure(self.with(self.laptop.owner.clone(), count_large_deletions)).await?;
         ensure!(deletions > 0, "the deletion was not found");
         Ok(cost)
     }
 
     /// Checks that, after a deletion and a prune, a search without a catalog keeps its findings when it runs out of
     /// time.
-    pub async fn hasty_look_without_catalog(&self) -> Result<()> {
+    pub async fn search_without_catalog(&self) -> Result<()> {
         fs::remove_dir_all(self.laptop.owner.path().join("catalog"))?;
         self.with(self.laptop.owner.clone(), async |session| {
             let mut guard = TheftProtection::of(session);
             let state = session.state().await?;
             // The deletion is found in under half a second, and the walk of all trees takes about two.
             guard.search(session, &state, Duration::from_secs(1)).await;
-            ensure!(!guard.searched && guard.unchecked.len() == 1 && !guard.large_deletions.is_empty(), "{guard:?}");
+            ensure!(
+                !guard.is_search_complete && guard.unchecked.len() == 1 && !guard.large_deletions.is_empty(),
+                "{guard:?}"
+            );
             Ok(())
         })
         .await
     }
 
     /// Measures a backup of `bytes` new bytes with `scheme`, which is killed and restarted at intervals of `every`.
-    pub async fn store(&self, name: &str, bytes: u64, scheme: Scheme, every: Duration) -> Result<Cost> {
+    pub async fn store(&self, name: &str, bytes: u64, scheme: Scheme, every: Duration) -> Result<JobCost> {
         let folder = self.pictures.with_extension(name);
         let owner = || self.laptop.owner.clone();
         write_files(&folder, bytes + scheme.m() as u64, bytes / DOCUMENT, DOCUMENT)?;
@@ -154,7 +157,7 @@ impl Family {
     }
 
     /// Deletes every other file of what was stored under this name, and prunes. Also returns the bytes that moved.
-    pub async fn prune_half(&self, name: &str, every: Duration) -> Result<(Cost, u64)> {
+    pub async fn prune_half(&self, name: &str, every: Duration) -> Result<(JobCost, u64)> {
         let folder = self.pictures.with_extension(name);
         let owner = || self.laptop.owner.clone();
         let count = fs::read_dir(&folder)?.count();
@@ -176,7 +179,7 @@ impl Family {
     }
 
     /// Measures a recode that is killed and restarted at intervals of `every`.
-    pub async fn recode(&self, every: Duration) -> Result<Cost> {
+    pub async fn recode(&self, every: Duration) -> Result<JobCost> {
         let recode = async |session: &Session| {
             let mut recode = Recode::plan(session, &session.state().await?, &Unobserved).await?;
             let done = recode.run(session.writer().await?, &Progress::default(), &Unobserved).await?;
@@ -190,7 +193,7 @@ impl Family {
     ///
     /// The files are empty, so rereading them takes no time. The number reread is returned, for the caller to account
     /// for.
-    pub async fn resumed_restore(&self) -> Result<(Cost, u64)> {
+    pub async fn resumed_restore(&self) -> Result<(JobCost, u64)> {
         let target = self.cluster.new_folder()?;
         let files = self.notes.as_ref().context("no files")?.count;
         let done = files * 3 / 4;
@@ -233,11 +236,11 @@ impl Family {
 }
 
 /// Returns the number of large deletions that a status finds.
-async fn look(session: &Session) -> Result<usize> {
+async fn count_large_deletions(session: &Session) -> Result<usize> {
     let mut status = HealthStatus::default();
     status.gather(session, &Unobserved).await?;
-    let guard = status.guard.context("no guard")?;
-    ensure!(guard.searched && guard.misled_since_ms.is_none(), "{guard:?}");
+    let guard = status.theft_protection.context("no guard")?;
+    ensure!(guard.is_search_complete && guard.faulty_prune_ms.is_none(), "{guard:?}");
     Ok(guard.large_deletions.len())
 }
 

@@ -25,19 +25,19 @@ const BYTES_PER_SECOND: f64 = 150e6;
 const TRACK: u64 = 1 << 20;
 
 /// The disk's read/write head, which accounts for the time of each access.
-pub(super) struct Head {
+pub(super) struct DiskHead {
     /// The current file and offset, and the time at which all queued accesses will be complete.
     state: Mutex<(Arc<str>, u64, Instant)>,
     pub(super) seeks: AtomicU64,
     busy_us: AtomicU64,
     /// Milliseconds until the latest access ends, for the node's executor.
-    pub(super) owed_ms: Arc<AtomicU64>,
+    pub(super) pending_ms: Arc<AtomicU64>,
 }
 
-impl Head {
+impl DiskHead {
     pub(super) fn new() -> Arc<Self> {
         let state = Mutex::new(("".into(), 0, Instant::now()));
-        Arc::new(Self { state, seeks: AtomicU64::new(0), busy_us: AtomicU64::new(0), owed_ms: Arc::default() })
+        Arc::new(Self { state, seeks: AtomicU64::new(0), busy_us: AtomicU64::new(0), pending_ms: Arc::default() })
     }
 
     fn pass(&self, name: &Arc<str>, range: Range<u64>) {
@@ -48,7 +48,7 @@ impl Head {
         *state = (name.clone(), range.end, state.2.max(now) + SEEK * seeks.into() + reading);
         self.busy_us.fetch_add((SEEK * seeks.into() + reading).as_micros() as u64, Ordering::Relaxed);
         self.seeks.fetch_add(seeks.into(), Ordering::Relaxed);
-        self.owed_ms.store((state.2 - now).as_millis() as u64, Ordering::Relaxed);
+        self.pending_ms.store((state.2 - now).as_millis() as u64, Ordering::Relaxed);
     }
 
     /// The time that all accesses so far have taken.
@@ -59,40 +59,40 @@ impl Head {
     /// Discards the queued time of the accesses made while the store was opened.
     pub(super) fn rest(&self) {
         self.state.lock().2 = Instant::now();
-        self.owed_ms.store(0, Ordering::Relaxed);
+        self.pending_ms.store(0, Ordering::Relaxed);
     }
 }
 
-pub(super) struct Spinning {
+pub(super) struct SpinningDisk {
     pub(super) written: FolderDisk,
-    pub(super) made_up: BTreeMap<String, Arc<dyn DiskFile>>,
-    pub(super) head: Arc<Head>,
+    pub(super) synthetic_files: BTreeMap<String, Arc<dyn DiskFile>>,
+    pub(super) head: Arc<DiskHead>,
 }
 
 struct File {
     name: Arc<str>,
     bytes: Arc<dyn DiskFile>,
-    head: Arc<Head>,
+    head: Arc<DiskHead>,
 }
 
-impl Spinning {
+impl SpinningDisk {
     fn timed(&self, name: &str, bytes: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
         Arc::new(File { name: name.into(), bytes, head: self.head.clone() })
     }
 }
 
-impl Disk for Spinning {
+impl Disk for SpinningDisk {
     fn create(&self, name: &str, room: u64) -> io::Result<Arc<dyn DiskFile>> {
         Ok(self.timed(name, uncounted(|| self.written.create(name, room))?))
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(self.timed(name, self.made_up.get(name).cloned().map_or_else(|| self.written.open(name), Ok)?))
+        Ok(self.timed(name, self.synthetic_files.get(name).cloned().map_or_else(|| self.written.open(name), Ok)?))
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
         let mut names = self.written.list()?;
-        names.extend(self.made_up.keys().cloned());
+        names.extend(self.synthetic_files.keys().cloned());
         names.sort();
         Ok(names)
     }

@@ -14,7 +14,7 @@ use potluck_engine::tasks::selection::SnapshotFilter;
 use potluck_engine::vault::gaps::GapKind;
 
 use super::jobs::{DOCUMENT, write_files};
-use super::{Cost, Family, SNAPSHOTS};
+use super::{JobCost, LargeVault, SNAPSHOTS};
 
 /// The album that is deleted, and one of its 500 photos.
 const ALBUM: &str = "album-0001";
@@ -23,22 +23,26 @@ const PHOTO: &str = "IMG_0000502.jpg";
 /// The bytes on the nodes that remain free in the nearly full quota.
 const LEFT: u64 = 20_000_000;
 
-impl Family {
+impl LargeVault {
     /// Deletes an album and backs up. Returns the cost of the following maintenance, without the weekly tasks.
     /// Maintenance must detect the loss and keep every snapshot, because each has the last version of some file.
-    pub async fn lose_album(&self) -> Result<Cost> {
+    pub async fn lose_album(&self) -> Result<JobCost> {
         let mut chores = MaintenanceState::default();
         chores.sampled_ms = self.cluster.clock()();
-        self.keep_house(&[], &mut chores).await?;
+        self.run_maintenance(&[], &mut chores).await?;
         fs::remove_dir_all(self.pictures.join(ALBUM))?;
         let (_, (made, _)) = self.measure(self.back_up(self.laptop.nightly(), &self.pictures)).await?;
         chores.retention_applied_ms = 0;
-        let (cost, said) = self.keep_house(&[made], &mut chores).await?;
+        let (cost, said) = self.run_maintenance(&[made], &mut chores).await?;
         ensure!(said == ["Since the backup before, 500 files were deleted or rewritten."], "{said:?}");
         Ok(cost)
     }
 
-    async fn keep_house(&self, new_snapshots: &[String], chores: &mut MaintenanceState) -> Result<(Cost, Vec<String>)> {
+    async fn run_maintenance(
+        &self,
+        new_snapshots: &[String],
+        chores: &mut MaintenanceState,
+    ) -> Result<(JobCost, Vec<String>)> {
         let job = async |session: &Session| {
             let retention = Some(RetentionPeriods::default());
             let started_ms = session.now_ms();
@@ -50,7 +54,7 @@ impl Family {
     }
 
     /// Searches all snapshots for a photo of that album.
-    pub async fn find_photo(&self) -> Result<Cost> {
+    pub async fn find_photo(&self) -> Result<JobCost> {
         let job = async |session: &Session| {
             let mut name = Patterns::new(Pattern::arguments(&[PHOTO.into()]), &[], false)?;
             Ok(find(session, &session.state().await?, &mut name, &SnapshotFilter::default(), &Unobserved).await?.0)
@@ -61,8 +65,8 @@ impl Family {
     }
 
     /// Measures a nightly backup with a new document, and a download that does not fit into the quota.
-    pub async fn night_without_room(&mut self) -> Result<Cost> {
-        let vault = self.laptop.owner.profile()?.vault;
+    pub async fn night_with_full_quota(&mut self) -> Result<JobCost> {
+        let vault = self.laptop.owner.settings()?.vault;
         let used = self
             .with(self.laptop.owner.clone(), async |it| it.capacity().used_on_nodes().await.context("no size"))
             .await?;
@@ -81,11 +85,11 @@ impl Family {
     }
 
     /// Measures the status check after that backup, which must report the download as a gap.
-    pub async fn status_with_gap(&self) -> Result<Cost> {
+    pub async fn status_with_gap(&self) -> Result<JobCost> {
         let job = async |session: &Session| {
             let mut status = HealthStatus::default();
             status.gather(session, &Unobserved).await?;
-            Ok(status.computer.context("no answer for this computer")?.gaps)
+            Ok(status.own_backups.context("no answer for this computer")?.gaps)
         };
         let (cost, gaps) = self.measure(self.with(self.laptop.owner.clone(), job)).await?;
         ensure!(gaps.totals() == [(GapKind::Room, (1, 2 * LEFT))].into(), "{gaps:?}");

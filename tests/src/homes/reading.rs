@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{Homes, MBIT};
 use crate::cluster::Device;
-use crate::sim::{Household, Network, Ports};
+use crate::sim::{CompetingUpload, Network, PortMapping};
 use crate::vaults::{have_settled, noise};
 
 /// Returns the highest rate that the uplinks allow, if each stripe is on `n` random nodes and `k` of them must send.
@@ -61,7 +61,7 @@ pub struct ReadResult {
 }
 
 /// A cluster that holds the backups of one folder.
-pub struct Friends {
+pub struct ReadBenchmark {
     homes: Homes,
     folder: PathBuf,
     /// Each node's uplink in Mbit/s; 0 for a node that is off.
@@ -69,7 +69,7 @@ pub struct Friends {
     devices: u64,
 }
 
-impl Friends {
+impl ReadBenchmark {
     /// Creates `count` nodes, whose uplinks are fast until [`Self::set_uplinks`] is called.
     pub async fn new(network: Network, seed: u64, count: usize) -> Result<Self> {
         Self::behind(|_| None, network, seed, count).await
@@ -78,12 +78,17 @@ impl Friends {
     /// Like `new`, but only the first node is publicly reachable. Its disk is full, so all data that it sends is
     /// relayed.
     pub async fn behind_relay(network: Network, seed: u64, count: usize) -> Result<Self> {
-        let friends = Self::behind(|_| Some(Ports::Changed), network, seed, count).await?;
+        let friends = Self::behind(|_| Some(PortMapping::Symmetric), network, seed, count).await?;
         friends.homes.cluster.fill(0);
         Ok(friends)
     }
 
-    async fn behind(routers: fn(usize) -> Option<Ports>, network: Network, seed: u64, count: usize) -> Result<Self> {
+    async fn behind(
+        routers: fn(usize) -> Option<PortMapping>,
+        network: Network,
+        seed: u64,
+        count: usize,
+    ) -> Result<Self> {
         let settings = Settings { helper_budget: Some(ByteSize(0)), ..Settings::default() };
         let homes = Homes::behind(routers, network, seed, count, settings).await?;
         homes.cluster.until("the replicas settle", Duration::from_secs(120), have_settled).await?;
@@ -136,8 +141,8 @@ impl Friends {
 
     /// Starts a competing TCP upload on a friend's uplink.
     #[must_use]
-    pub fn household(&self, friend: usize) -> Household {
-        self.homes.cluster.network.household(self.homes.cluster.ip(friend))
+    pub fn competing_upload(&self, friend: usize) -> CompetingUpload {
+        self.homes.cluster.network.competing_upload(self.homes.cluster.ip(friend))
     }
 
     /// Runs a job on a new computer, and compares what it has read.
@@ -171,7 +176,8 @@ impl Friends {
         let reader = session.reader(&state.at(&snapshot));
         let cluster = &self.homes.cluster;
         let scheme = self.homes.session.scheme();
-        let sent = || (0..cluster.len()).map(|number| cluster.network.passed(cluster.ip(number)).bytes).sum::<u64>();
+        let sent =
+            || (0..cluster.len()).map(|number| cluster.network.uplink_stats(cluster.ip(number)).bytes).sum::<u64>();
         let measure = async {
             let began = Instant::now();
             let before = sent();
@@ -181,7 +187,7 @@ impl Friends {
                 ReadJob::Check => {
                     let checked =
                         session.maintenance().check(&state, Some(StripeSample::all()), &Progress::default()).await?;
-                    ensure!(checked.broken.is_empty(), "{:?}", checked.broken);
+                    ensure!(checked.unreadable_parts.is_empty(), "{:?}", checked.unreadable_parts);
                     checked.bytes_read
                 }
             };

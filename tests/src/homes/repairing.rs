@@ -9,9 +9,9 @@ use potluck_node::config::Settings;
 use potluck_proto::human::ByteSize;
 use tokio::time::{Instant, sleep};
 
-use super::{Homes, MBIT, USEFUL, between};
+use super::{Homes, MBIT, PAYLOAD_FRACTION, path_between_homes};
 use crate::cluster::SimCluster;
-use crate::shards::{told_indices, whole};
+use crate::shards::{listed_indices, whole};
 use crate::sim;
 use crate::vaults::{have_settled, noise, try_store};
 
@@ -30,7 +30,7 @@ pub struct RepairResult {
 
 /// A stripe that has lost a shard. Any k holders must each send one shard: k - 1 send theirs to the last, which sends
 /// the rebuilt one.
-struct Short {
+struct StripeToRepair {
     holders: Vec<usize>,
     k: usize,
     shard: f64,
@@ -38,20 +38,21 @@ struct Short {
 
 /// Returns the shortest possible repair time. Each set of uplinks must carry the shards that holders outside the set
 /// cannot supply. By the max-flow min-cut theorem, the slowest set gives the time of the best assignment.
-fn least_seconds(stripes: &[Short], uplinks: &[f64]) -> f64 {
+fn least_seconds(stripes: &[StripeToRepair], uplinks: &[f64]) -> f64 {
     let seconds = |set: usize| {
         let is_in = |home: &usize| set >> home & 1 == 1;
-        let bytes =
-            |it: &Short| it.shard * it.k.saturating_sub(it.holders.iter().filter(|it| !is_in(it)).count()) as f64;
+        let bytes = |it: &StripeToRepair| {
+            it.shard * it.k.saturating_sub(it.holders.iter().filter(|it| !is_in(it)).count()) as f64
+        };
         let rate: f64 = (0..uplinks.len()).filter(is_in).map(|home| uplinks[home]).sum();
-        stripes.iter().map(bytes).sum::<f64>() / (rate * MBIT * USEFUL)
+        stripes.iter().map(bytes).sum::<f64>() / (rate * MBIT * PAYLOAD_FRACTION)
     };
     (1..1 << uplinks.len()).map(seconds).fold(0.0, f64::max)
 }
 
 /// Stores `bytes` bytes with the default scheme, and destroys one node. The others have these `uplinks`, in Mbit/s.
 pub fn repair(seed: u64, uplinks: &[f64], bytes: usize) -> Result<RepairResult> {
-    sim::run(seed, between(), LIMIT, |network| async move {
+    sim::run(seed, path_between_homes(), LIMIT, |network| async move {
         let lost = uplinks.len();
         let settings = Settings { helper_budget: Some(ByteSize(0)), ..Settings::default() };
         let mut homes = Homes::new(network, seed, lost + 1, settings).await?;
@@ -69,7 +70,7 @@ pub fn repair(seed: u64, uplinks: &[f64], bytes: usize) -> Result<RepairResult> 
                 continue;
             };
             let holders = (0..lost).filter(|home| !homes.cluster.store(*home).shards_of(&stripe).is_empty()).collect();
-            shorts.push(Short { holders, k: held.scheme.k(), shard: held.len.into() });
+            shorts.push(StripeToRepair { holders, k: held.scheme.k(), shard: held.len.into() });
             stripes.push((stripe, held.scheme));
         }
         homes.cluster.destroy(lost).await;
@@ -78,10 +79,11 @@ pub fn repair(seed: u64, uplinks: &[f64], bytes: usize) -> Result<RepairResult> 
         homes.cluster.declare_lost(lost).await?;
         let cluster = &homes.cluster;
         let began = Instant::now();
-        let is_rebuilt = |it: &SimCluster| stripes.iter().all(|(id, scheme)| told_indices(it, id).len() == scheme.n());
+        let is_rebuilt =
+            |it: &SimCluster| stripes.iter().all(|(id, scheme)| listed_indices(it, id).len() == scheme.n());
         cluster.until("all is rebuilt", LIMIT, is_rebuilt).await?;
         ensure!(stripes.iter().all(|(stripe, scheme)| whole(cluster, stripe, *scheme)), "a stripe is not whole");
-        let sent: u64 = (0..lost).map(|home| cluster.network.passed(cluster.ip(home)).bytes).sum();
+        let sent: u64 = (0..lost).map(|home| cluster.network.uplink_stats(cluster.ip(home)).bytes).sum();
         Ok(RepairResult {
             seconds: began.elapsed().as_secs_f64(),
             limit: least_seconds(&shorts, uplinks),

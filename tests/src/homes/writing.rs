@@ -10,7 +10,7 @@ use potluck_node::config::Settings;
 use potluck_proto::human::ByteSize;
 use tokio::time::{Instant, sleep};
 
-use super::{Homes, MBIT, USEFUL, device_in};
+use super::{Homes, MBIT, PAYLOAD_FRACTION, device_in};
 use crate::shards::whole;
 use crate::sim::{self, NetConfig};
 use crate::vaults::{have_settled, noise, try_store};
@@ -55,7 +55,7 @@ pub struct WriteResult {
 #[must_use]
 pub fn limit(uplinks: &[f64], k: f64, far: f64) -> f64 {
     let helped = uplinks[0].min(uplinks[1..].iter().sum::<f64>() * k / (far - 1.0));
-    USEFUL * (helped + (uplinks[0] - helped) * k / far)
+    PAYLOAD_FRACTION * (helped + (uplinks[0] - helped) * k / far)
 }
 
 impl<'a> WriteCase<'a> {
@@ -85,11 +85,12 @@ impl<'a> WriteCase<'a> {
     async fn measure(self, homes: &Homes, writers: &[Session]) -> Result<WriteResult> {
         let cluster = &homes.cluster;
         let files = &BTreeMap::from([("file", noise(1, self.bytes))]);
-        let flows = Vec::from_iter(self.households.iter().map(|home| cluster.network.household(cluster.ip(*home))));
+        let flows =
+            Vec::from_iter(self.households.iter().map(|home| cluster.network.competing_upload(cluster.ip(*home))));
         let began = Instant::now();
         let back_up = |session| async move { try_store(session, files).await.map(|()| began.elapsed().as_secs_f64()) };
         let seconds = try_join_all(writers.iter().map(back_up)).await?.iter().sum::<f64>() / writers.len() as f64;
-        let sent = cluster.network.passed(cluster.ip(0)).bytes as f64 / self.bytes as f64;
+        let sent = cluster.network.uplink_stats(cluster.ip(0)).bytes as f64 / self.bytes as f64;
         let lines = self.households.iter().map(|home| self.uplinks[*home] * MBIT * began.elapsed().as_secs_f64());
         let household = flows.into_iter().zip(lines).map(|(flow, line)| flow.bytes() as f64 / line).fold(1.0, f64::min);
 

@@ -1,7 +1,8 @@
 //! Runs the commands with which a member inspects a vault, and compares their output with the oracle's model.
 //!
-//! `calm` does so after a minute without changes to machines, and `end` is the final audit of a life. An *answer* is a
-//! verdict from `potluck status` or a node's web UI. It is *exact* if it reports all the redundancy that exists.
+//! `audit_when_calm` does so after a minute without changes to machines, and `final_audit` is the final audit of a
+//! life. An *answer* is a verdict from `potluck status` or a node's web UI. It is *exact* if it reports all the
+//! redundancy that exists.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,55 +16,57 @@ use serde_json::json;
 use tokio::task::Id;
 use tokio::time::Instant;
 
-use super::machines::Fate;
-use super::members::text;
-use super::oracle::{Answer, Asker, Item, State};
-use super::processes::{Device, field, objects};
-use super::script::{Act, Role};
-use super::{CALM, Life, Purpose};
+use super::machines::MachineStatus;
+use super::members::path_string;
+use super::oracle::{ItemState, ReportedVerdict, VaultItem, VerdictSource};
+use super::processes::{SimInstallation, field, objects};
+use super::script::{SimDeviceRole, UserAction};
+use super::{CALM_PERIOD, Life, ProcessPurpose};
 
 /// How long repair may take once all machines are back.
-const HEALING: Duration = Duration::from_secs(20 * 60);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 
 impl Life {
     /// Starts `potluck status` for a random member, and requests the verdict in a random node's web UI.
-    pub(super) fn ask(&mut self, rng: &mut StdRng) -> Vec<(Asker, Id)> {
+    pub(super) fn request_verdicts(&mut self, rng: &mut StdRng) -> Vec<(VerdictSource, Id)> {
         let mut asked = Vec::new();
         if let Some(&member) = Vec::from_iter(0..self.members.len()).choose(rng) {
-            let asker = Asker::Member(member);
-            let owner = &self.members[member].devices[&Role::Owner];
-            asked
-                .push((asker, self.processes.command(&self.machines.cluster, owner, &["status"], Purpose::Ask(asker))));
+            let asker = VerdictSource::Member(member);
+            let owner = &self.members[member].devices[&SimDeviceRole::Owner];
+            asked.push((
+                asker,
+                self.processes.command(&self.machines.cluster, owner, &["status"], ProcessPurpose::Ask(asker)),
+            ));
         }
-        let running = self.machines.those(|number, _| self.machines.runs(number));
+        let running = self.machines.matching(|number, _| self.machines.runs(number));
         if let Some((number, node)) = running.choose(rng).and_then(|at| Some((*at, self.machines.cluster.node(*at)?))) {
-            let asker = Asker::Page(number);
+            let asker = VerdictSource::WebUi(number);
             let monitor = node.monitor().clone();
             let look = async move {
                 monitor.await_overview().await;
                 Exit { code: 0, out: json!({ "safety": monitor.verdict_json() }).to_string(), err: String::new() }
             };
-            asked.push((asker, self.processes.spawn("browser", look, Purpose::Ask(asker))));
+            asked.push((asker, self.processes.spawn("browser", look, ProcessPurpose::Ask(asker))));
         }
         asked
     }
 
     /// Waits for a minute without changes, and then requests verdicts. Returns a description of each inexact one.
-    async fn sample(&mut self, rng: &mut StdRng, is_tallied: bool) -> anyhow::Result<Vec<String>> {
+    async fn check_verdicts_exact(&mut self, rng: &mut StdRng, is_tallied: bool) -> anyhow::Result<Vec<String>> {
         self.until_calm().await?;
-        self.oracle.look(&self.machines);
+        self.oracle.scan_disks(&self.machines);
         let mut inexact = Vec::new();
         let asked = Instant::now();
-        for (asker, process) in self.ask(rng) {
+        for (asker, process) in self.request_verdicts(rng) {
             let exit = self.until_ended(process).await?;
-            let Some(answer) = Answer::of(&exit) else { continue };
+            let Some(answer) = ReportedVerdict::of(&exit) else { continue };
             // A vault that has lost its newest state can only report that loss.
-            if matches!(asker, Asker::Member(member) if self.oracle.vaults[member].is_scarred) {
+            if matches!(asker, VerdictSource::Member(member) if self.oracle.vaults[member].has_exceeded_tolerance) {
                 continue;
             }
             // A device cannot reach the cluster while every publicly reachable machine is off.
-            if matches!(asker, Asker::Member(_)) && answer.is_unknown() && !self.machines.has_entrance() {
-                self.oracle.tally.shut_out += u64::from(is_tallied);
+            if matches!(asker, VerdictSource::Member(_)) && answer.is_unknown() && !self.machines.has_public_node() {
+                self.oracle.tally.unreachable += u64::from(is_tallied);
                 continue;
             }
             let why = self.oracle.is_exact(&self.machines, asked, &answer).err();
@@ -76,14 +79,14 @@ impl Life {
     }
 
     /// Checks the verdicts and every member's listings after a minute without changes.
-    pub(super) async fn calm(&mut self, rng: &mut StdRng) -> anyhow::Result<()> {
-        self.sample(rng, true).await?;
+    pub(super) async fn audit_when_calm(&mut self, rng: &mut StdRng) -> anyhow::Result<()> {
+        self.check_verdicts_exact(rng, true).await?;
         for member in 0..self.members.len() {
-            let owner = self.members[member].devices[&Role::Owner].clone();
-            self.list(member, &owner).await?;
+            let owner = self.members[member].devices[&SimDeviceRole::Owner].clone();
+            self.check_listings(member, &owner).await?;
         }
         if self.is_calm() {
-            self.oracle.heal();
+            self.oracle.reset_failures();
         }
         Ok(())
     }
@@ -91,7 +94,7 @@ impl Life {
     /// Returns whether a command succeeded. A failure is a fault if the cluster is calm and the vault has not lost more
     /// than it was guaranteed to survive.
     fn must_work(&mut self, member: usize, what: &str, exit: &Exit) -> bool {
-        if exit.code != 0 && self.is_calm() && !self.oracle.vaults[member].is_scarred {
+        if exit.code != 0 && self.is_calm() && !self.oracle.vaults[member].has_exceeded_tolerance {
             let text = format!("{what} ends with {} while all machines are up: {}", exit.code, exit.err);
             self.oracle.fault("a command fails without a reason", text);
         }
@@ -100,7 +103,7 @@ impl Life {
 
     /// Checks 1 and 2: a listing without a warning contains everything that is owed, in order, and nothing that was
     /// removed.
-    async fn list(&mut self, member: usize, device: &Device) -> anyhow::Result<()> {
+    async fn check_listings(&mut self, member: usize, device: &SimInstallation) -> anyhow::Result<()> {
         let snapshots = self.run(device, &["snapshots"]).await?;
         let files = self.run(device, &["ls", "-R"]).await?;
         let lists = [("snapshots", &snapshots), ("ls", &files)];
@@ -112,12 +115,15 @@ impl Life {
             return Ok(());
         }
         let ids: Vec<String> = objects(&snapshots).iter().filter_map(|row| Some(row["id"].as_str()?.into())).collect();
-        let sizes = objects(&files).into_iter().filter_map(|row| Some(Item::File(row["size"].as_u64()?)));
-        let listed: BTreeSet<Item> = ids.iter().cloned().map(Item::Snapshot).chain(sizes).collect();
+        let sizes = objects(&files).into_iter().filter_map(|row| Some(VaultItem::File(row["size"].as_u64()?)));
+        let listed: BTreeSet<VaultItem> = ids.iter().cloned().map(VaultItem::Snapshot).chain(sizes).collect();
         let vault = &self.oracle.vaults[member];
         let warnings = format!("{}{}", snapshots.err, files.err);
-        let missing = vault.those(State::Owed).into_iter().find(|item| !listed.contains(item));
-        let back = vault.those(State::Removed).into_iter().find(|item| listed.contains(item) && !vault.is_scarred);
+        let missing = vault.items_in(ItemState::Guaranteed).into_iter().find(|item| !listed.contains(item));
+        let back = vault
+            .items_in(ItemState::Removed)
+            .into_iter()
+            .find(|item| listed.contains(item) && !vault.has_exceeded_tolerance);
         let order: Vec<_> =
             ids.iter().filter_map(|id| vault.attempts.iter().position(|it| it.id.as_ref() == Some(id))).collect();
         let is_before = |at: usize, later: &usize| {
@@ -140,22 +146,22 @@ impl Life {
 
     /// Checks 1, 4 and 5: once all machines are back, data is repaired, commands work, and the recovery sheet alone
     /// restores everything.
-    pub(super) async fn end(&mut self, rng: &mut StdRng) -> anyhow::Result<()> {
+    pub(super) async fn final_audit(&mut self, rng: &mut StdRng) -> anyhow::Result<()> {
         for _ in 0..3 {
             self.until_idle().await?;
-            self.morning().await?;
-            self.until(self.stirred + CALM).await?;
+            self.restore_machines().await?;
+            self.until(self.last_machine_change + CALM_PERIOD).await?;
         }
         if !self.machines.are_all_up() {
             self.oracle.fault("a dead machine cannot be declared lost", "the founder refuses it for minutes".into());
         }
-        self.heal(rng).await?;
+        self.wait_for_repair(rng).await?;
         for member in 0..self.members.len() {
             self.finish_revoking(member).await?;
-            if self.oracle.vaults[member].is_scarred {
+            if self.oracle.vaults[member].has_exceeded_tolerance {
                 self.accept_loss(member).await?;
             }
-            self.work(member, rng).await?;
+            self.check_commands_work(member, rng).await?;
             match self.recover(member).await? {
                 Ok(device) => self.read_back(member, &device).await?,
                 Err(why) => _ = self.must_work(member, "recover", &Exit { code: 1, out: String::new(), err: why }),
@@ -164,13 +170,14 @@ impl Life {
         Ok(())
     }
 
-    /// Waits until the verdicts are exact and all stripes are repaired. Reports faults if that exceeds `HEALING`.
-    async fn heal(&mut self, rng: &mut StdRng) -> anyhow::Result<()> {
-        let deadline = Instant::now() + HEALING;
+    /// Waits until the verdicts are exact and all stripes are repaired. Reports faults if that exceeds
+    /// `REPAIR_TIMEOUT`.
+    async fn wait_for_repair(&mut self, rng: &mut StdRng) -> anyhow::Result<()> {
+        let deadline = Instant::now() + REPAIR_TIMEOUT;
         let mut is_first = true;
         loop {
-            let inexact = self.sample(rng, std::mem::take(&mut is_first)).await?;
-            let members = self.machines.those(|_, machine| machine.fate == Fate::Member).len();
+            let inexact = self.check_verdicts_exact(rng, std::mem::take(&mut is_first)).await?;
+            let members = self.machines.matching(|_, machine| machine.status == MachineStatus::Member).len();
             let unhealed = self.oracle.unhealed(members);
             if (inexact.is_empty() && unhealed.is_none()) || Instant::now() >= deadline {
                 inexact.into_iter().for_each(|why| self.oracle.fault("an answer stays inexact", why));
@@ -178,14 +185,14 @@ impl Life {
                 return Ok(());
             }
 
-            self.until(Instant::now() + 2 * CALM).await?;
+            self.until(Instant::now() + 2 * CALM_PERIOD).await?;
         }
     }
 
     /// Check 5: an interrupted revocation blocks all writes, and repeating the command unblocks them.
     async fn finish_revoking(&mut self, member: usize) -> anyhow::Result<()> {
-        let owner = self.members[member].devices[&Role::Owner].clone();
-        let sheet = text(&self.members[member].sheet);
+        let owner = self.members[member].devices[&SimDeviceRole::Owner].clone();
+        let sheet = path_string(&self.members[member].sheet);
         for role in std::mem::take(&mut self.members[member].half_revoked) {
             let exit =
                 self.run(&owner, &["device", "revoke", &format!("{role:?}-{member}"), "--words", &sheet]).await?;
@@ -196,9 +203,9 @@ impl Life {
 
     /// Check 5: after data loss, an owner who follows the advice in the messages can prune and back up again.
     async fn accept_loss(&mut self, member: usize) -> anyhow::Result<()> {
-        let owner = self.members[member].devices[&Role::Owner].clone();
+        let owner = self.members[member].devices[&SimDeviceRole::Owner].clone();
         let vault = &mut self.oracle.vaults[member];
-        vault.those(State::Forfeit).iter().for_each(|item| vault.set(item, State::Doubtful));
+        vault.items_in(ItemState::MayBeLost).iter().for_each(|item| vault.set(item, ItemState::Uncertain));
         self.run(&owner, &["vault", "accept-rollback", "--yes"]).await?;
         self.run(&owner, &["vault", "scheme", "auto"]).await?;
         self.members[member].scheme = (None, None);
@@ -211,8 +218,8 @@ impl Life {
                 self.run(&owner, &["vault", "accept-rollback", "--yes"]).await?;
                 // Corruption is detected only when the data is read.
                 self.run(&owner, &["check", "--read-data"]).await?;
-                self.until(Instant::now() + CALM).await?;
-                self.members[member].has_accepted = true;
+                self.until(Instant::now() + CALM_PERIOD).await?;
+                self.members[member].has_accepted_loss = true;
                 return Ok(());
             }
             let advised = exit.err.rsplit_once("--accept-loss ").and_then(|(_, rest)| rest.split_once('\''));
@@ -224,38 +231,46 @@ impl Life {
     }
 
     /// Checks that a member's usual commands all work again.
-    async fn work(&mut self, member: usize, rng: &mut StdRng) -> anyhow::Result<()> {
+    async fn check_commands_work(&mut self, member: usize, rng: &mut StdRng) -> anyhow::Result<()> {
         self.oracle.step += 1;
-        if self.members[member].revoked.contains(&Role::Laptop) {
-            let exit = self.take_over(member).await?;
+        if self.members[member].revoked.contains(&SimDeviceRole::Laptop) {
+            let exit = self.rejoin_laptop(member).await?;
             if self.must_work(member, "vault join with a new token", &exit) {
-                self.members[member].revoked.remove(&Role::Laptop);
+                self.members[member].revoked.remove(&SimDeviceRole::Laptop);
             }
         }
-        for act in [Act::Choose(None), Act::Put, Act::Backup(Role::Nightly, false), Act::Prune, Act::Flush] {
+        for act in [
+            UserAction::Choose(None),
+            UserAction::Put,
+            UserAction::Backup(SimDeviceRole::Nightly, false),
+            UserAction::Prune,
+            UserAction::Flush,
+        ] {
             let Some(process) = self.act(member, act, rng).await? else { continue };
             let exit = self.until_ended(process).await?;
             let it = &self.members[member];
             let is_stored = exit.code == 0 || field(&exit, "complete") == true;
             match act {
-                Act::Flush if it.revoked.contains(&Role::Laptop) => {}
+                UserAction::Flush if it.revoked.contains(&SimDeviceRole::Laptop) => {}
                 // A removed file that cannot be uploaded must not block the other files.
-                Act::Flush if it.files.iter().any(|file| file.is_removed && file.staged.is_some()) => {
-                    self.uploaded(member)
+                UserAction::Flush if it.files.iter().any(|file| file.is_removed && file.staged.is_some()) => {
+                    self.record_uploaded(member)
                 }
                 // The lost head replicas may have held commits, even though all data has survived.
-                Act::Prune if exit.err.contains("too many nodes were lost at once") && self.oracle.has_lost_disks() => {
-                    let owner = it.devices[&Role::Owner].clone();
+                UserAction::Prune
+                    if exit.err.contains("too many nodes were lost at once") && self.oracle.has_lost_disks() =>
+                {
+                    let owner = it.devices[&SimDeviceRole::Owner].clone();
                     let exit = self.run(&owner, &["prune", "--accept-loss"]).await?;
                     self.must_work(member, "prune --accept-loss", &exit);
                 }
-                Act::Put | Act::Backup(..) if it.has_accepted && !is_stored && self.is_calm() => {
+                UserAction::Put | UserAction::Backup(..) if it.has_accepted_loss && !is_stored && self.is_calm() => {
                     self.oracle.fault("a vault stays unusable after a loss", format!("{act:?}: {}", exit.err));
                 }
                 // Data that is backed up after an accepted loss is owed again.
-                Act::Backup(..) if it.has_accepted && is_stored && self.is_calm() => {
+                UserAction::Backup(..) if it.has_accepted_loss && is_stored && self.is_calm() => {
                     let id = field(&exit, "snapshot").as_str().unwrap_or_default().into();
-                    self.oracle.vaults[member].set(&Item::Snapshot(id), State::Owed);
+                    self.oracle.vaults[member].set(&VaultItem::Snapshot(id), ItemState::Guaranteed);
                 }
                 _ => _ = self.must_work(member, &format!("{act:?}"), &exit),
             }
@@ -264,13 +279,12 @@ impl Life {
     }
 
     /// Checks 1 and 2: everything that is owed is restored intact, and `latest` selects the newest snapshot.
-    async fn read_back(&mut self, member: usize, device: &Device) -> anyhow::Result<()> {
-        self.list(member, device).await?;
+    async fn read_back(&mut self, member: usize, device: &SimInstallation) -> anyhow::Result<()> {
+        self.check_listings(member, device).await?;
         let vault = &self.oracle.vaults[member];
-        let owed = vault
-            .attempts
-            .iter()
-            .filter(|it| it.id.clone().and_then(|id| vault.state(&Item::Snapshot(id))) == Some(State::Owed));
+        let owed = vault.attempts.iter().filter(|it| {
+            it.id.clone().and_then(|id| vault.state(&VaultItem::Snapshot(id))) == Some(ItemState::Guaranteed)
+        });
         let mut restores: Vec<_> = owed.filter_map(|it| Some((it.id.clone()?, it.role, it.files.clone()))).collect();
         if let Some(last) =
             restores.last().filter(|last| vault.attempts.last().is_some_and(|it| it.id.as_ref() == Some(&last.0)))
@@ -279,7 +293,7 @@ impl Life {
         }
         for (id, role, files) in restores {
             let target = self.machines.cluster.new_folder()?;
-            let exit = self.run(device, &["restore", &id, "--target", &text(&target), "--wait", "0s"]).await?;
+            let exit = self.run(device, &["restore", &id, "--target", &path_string(&target), "--wait", "0s"]).await?;
             let found = self.sizes(member, &target.join(self.folder(member, role).strip_prefix("/")?))?;
             if (self.must_work(member, "restore", &exit) || self.is_calm()) && found != files {
                 let text = format!("{id} has {found:?}, not {files:?}. {}", exit.err);
@@ -287,12 +301,12 @@ impl Life {
             }
             self.oracle.tally.compared += 1;
         }
-        let owed = self.oracle.vaults[member].those(State::Owed).into_iter();
+        let owed = self.oracle.vaults[member].items_in(ItemState::Guaranteed).into_iter();
         let owed: Vec<u64> =
-            owed.filter_map(|item| if let Item::File(size) = item { Some(size) } else { None }).collect();
+            owed.filter_map(|item| if let VaultItem::File(size) = item { Some(size) } else { None }).collect();
         if !owed.is_empty() {
             let target = self.machines.cluster.new_folder()?;
-            let exit = self.run(device, &["get", "-r", "/", &text(&target)]).await?;
+            let exit = self.run(device, &["get", "-r", "/", &path_string(&target)]).await?;
             let found: BTreeSet<u64> = self.sizes(member, &target)?.into_values().collect();
             if let Some(size) = owed.iter().find(|size| !found.contains(size)) {
                 self.oracle.fault("a file does not come back", format!("that of {size} bytes. {}", exit.err));
@@ -306,7 +320,8 @@ impl Life {
     fn sizes(&mut self, member: usize, folder: &Path) -> anyhow::Result<BTreeMap<String, u64>> {
         let mut sizes = BTreeMap::new();
         for file in fs::read_dir(folder).into_iter().flatten() {
-            let (name, bytes) = file.and_then(|file| Ok((text(file.file_name().as_ref()), fs::read(file.path())?)))?;
+            let (name, bytes) =
+                file.and_then(|file| Ok((path_string(file.file_name().as_ref()), fs::read(file.path())?)))?;
             if bytes == fs::read(&self.members[member].sheet)? {
                 self.oracle.fault("the recovery sheet is in a snapshot", name);
                 continue;

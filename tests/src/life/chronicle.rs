@@ -1,4 +1,4 @@
-//! The input (`LifeSeed`) and the log (`Chronicle`) of the `club`, `household` and `sequences` simulations.
+//! The input (`LifeSeed`) and the log (`EventLog`) of the `club`, `household` and `sequences` simulations.
 //!
 //! Events are numbered, so that a failing run (a *life*) can be replayed with only some of them.
 
@@ -38,7 +38,7 @@ impl LifeSeed {
 
 /// The events and faults of one life.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Chronicle {
+pub struct EventLog {
     /// A description of each event, by step number.
     pub events: BTreeMap<usize, String>,
     /// Each kind of fault, with its count and the first example.
@@ -47,7 +47,7 @@ pub struct Chronicle {
     pub trace: Digest,
 }
 
-impl Chronicle {
+impl EventLog {
     pub(super) fn event(&mut self, step: usize, what: String) {
         tracing::info!(step, what);
         self.events.insert(step, what);

@@ -1,7 +1,7 @@
 //! Simulates membership changes: a cluster (*club* in the code) grows from one member to eight and shrinks to three.
 //!
-//! Each member (a `Friend`) has one machine that runs a node, and a locked vault that fills half of the member's share.
-//! A member's *room* is the number of file bytes that the share can hold. A *remedy* is the action that `status`
+//! Each member (a `ClusterMember`) has one machine that runs a node, and a locked vault that fills half of the member's
+//! share. A member's *room* is the number of file bytes that the share can hold. A *remedy* is the action that `status`
 //! proposes for a problem. `changes` contains the members' decisions, `accidents` the failures of their machines,
 //! `members` their backups and remedies, and `forecast` the check of previews. Vaults run the real commands, and nodes
 //! receive the admin requests that their commands would send. These rules are checked:
@@ -31,9 +31,9 @@ use potluck_proto::stripe::Scheme;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use self::members::Friend;
-use super::desk::{self, DAY, Desk};
-use super::{Chronicle, LifeSeed};
+use self::members::ClusterMember;
+use super::desk::{self, ComputerFixture, DAY};
+use super::{EventLog, LifeSeed};
 
 const MB: u64 = 1_000_000;
 
@@ -48,23 +48,23 @@ const DAYS: u32 = 3000;
 
 /// The results of a run.
 #[derive(Debug, Default)]
-pub struct ClubReport {
+pub struct MembershipReport {
     /// Each change, with the resulting scheme, and the faults.
-    pub chronicle: Chronicle,
+    pub chronicle: EventLog,
     /// The remedies that were carried out.
     pub remedies: BTreeSet<String>,
     /// How often a member's room was compared with a preview.
-    pub rooms_compared: u32,
+    pub capacities_compared: u32,
     /// How many files were compared after a restore.
     pub files_compared: u32,
     /// The bytes that the founder uploaded again while the cluster grew, per byte of its files.
     pub founder_recodes: f64,
 }
 
-struct ClubLife {
-    desk: Desk,
+struct MembershipLife {
+    desk: ComputerFixture,
     /// The founder comes first, until it leaves.
-    friends: Vec<Friend>,
+    members: Vec<ClusterMember>,
     /// If set, all disks are equal, the founder adds hardly any data, and no accident happens while the cluster grows.
     is_plain: bool,
     /// The scheme that a member has last chosen explicitly.
@@ -72,14 +72,15 @@ struct ClubLife {
     seed: LifeSeed,
     step: usize,
     rng: StdRng,
-    report: ClubReport,
+    report: MembershipReport,
 }
 
 /// Simulates a cluster that grows to `most` members and shrinks again. With every tenth seed, all disks are equal.
-pub fn live(seed: &LifeSeed, most: usize) -> anyhow::Result<ClubReport> {
+pub fn live(seed: &LifeSeed, most: usize) -> anyhow::Result<MembershipReport> {
     desk::simulate("club", seed.seed, DAYS, async |network, top| {
         potluck_proto::placement::ring::MODEL_SCALE.set(SCALE);
-        let mut life = ClubLife::found(Desk::set_up(network, top, seed.seed, 1, "30d").await?, seed).await?;
+        let mut life =
+            MembershipLife::found(ComputerFixture::set_up(network, top, seed.seed, 1, "30d").await?, seed).await?;
         if let Err(error) = life.grow_and_shrink(most).await {
             life.fault("the life cannot go on", format!("{error:#}"));
         }
@@ -88,23 +89,23 @@ pub fn live(seed: &LifeSeed, most: usize) -> anyhow::Result<ClubReport> {
     })
 }
 
-impl ClubLife {
-    async fn found(desk: Desk, seed: &LifeSeed) -> anyhow::Result<Self> {
+impl MembershipLife {
+    async fn found(desk: ComputerFixture, seed: &LifeSeed) -> anyhow::Result<Self> {
         let mut life = Self {
             desk,
-            friends: Vec::new(),
+            members: Vec::new(),
             is_plain: seed.seed.is_multiple_of(10),
             chosen: None,
             seed: seed.clone(),
             step: 0,
             rng: seed.rng(0),
-            report: ClubReport::default(),
+            report: MembershipReport::default(),
         };
-        let capacity = life.draw_disk();
+        let capacity = life.pick_disk_size();
         life.enrol("zone-0", 0, capacity, life.desk.sheet())?;
-        life.desk.cluster.give_share(life.desk.vault.profile()?.vault, 0).await?;
+        life.desk.cluster.give_share(life.desk.vault.settings()?.vault, 0).await?;
         life.desk.cluster.delegate(0).await?;
-        life.give(0, capacity).await?;
+        life.set_capacity(0, capacity).await?;
         life.fill_half_of_each_share().await?;
         Ok(life)
     }
@@ -120,19 +121,19 @@ impl ClubLife {
                 self.perhaps_an_accident().await?;
             }
         }
-        self.report.founder_recodes = self.friends[0].recoded as f64 / self.friends[0].bytes as f64;
+        self.report.founder_recodes = self.members[0].recoded as f64 / self.members[0].bytes as f64;
         for among in (4..=most).rev() {
-            if self.takes_next_step() && self.friends.len() > 3 {
-                let other = self.rng.random_range(1..self.friends.len());
+            if self.takes_next_step() && self.members.len() > 3 {
+                let other = self.rng.random_range(1..self.members.len());
                 match self.rng.random_range(0..3) {
                     _ if among == founder_leaves_among => self.leave(0).await?,
-                    0 if self.bears_a_loss().await? => self.vanish(other).await?,
+                    0 if self.tolerates_a_failure().await? => self.vanish(other).await?,
                     _ => self.leave(other).await?,
                 }
             }
             self.perhaps_an_accident().await?;
         }
-        for at in 0..self.friends.len() {
+        for at in 0..self.members.len() {
             self.compare_files(at).await?;
         }
         Ok(())
@@ -149,19 +150,19 @@ impl ClubLife {
         if !self.takes_next_step() {
             return Ok(());
         }
-        let at = self.rng.random_range(0..self.friends.len());
+        let at = self.rng.random_range(0..self.members.len());
         match self.rng.random_range(0..12) {
-            0 | 1 if self.bears_a_loss().await? => self.die_and_replace(at).await,
+            0 | 1 if self.tolerates_a_failure().await? => self.die_and_replace(at).await,
             2 => self.resize(at).await,
-            3..=5 if self.friends.len() > 2 && self.bears_a_loss().await? => self.go_away(at).await,
+            3..=5 if self.members.len() > 2 && self.tolerates_a_failure().await? => self.go_away(at).await,
             6 => self.fill_disk(at).await,
-            7 if self.friends.len() > 2 && self.bears_a_loss().await? => self.steal(at).await,
+            7 if self.members.len() > 2 && self.tolerates_a_failure().await? => self.steal(at).await,
             _ => Ok(()),
         }
     }
 
     /// Picks a disk size. Sizes differ by up to a factor of six.
-    fn draw_disk(&mut self) -> u64 {
+    fn pick_disk_size(&mut self) -> u64 {
         if self.is_plain { 16 * MB } else { [6, 12, 16, 16, 20, 24, 36][self.rng.random_range(0..7)] * MB }
     }
 
@@ -183,7 +184,7 @@ impl ClubLife {
     }
 
     async fn pass_days(&mut self, days: u32) {
-        self.desk.sleep(DAY * days).await;
+        self.desk.advance_clock(DAY * days).await;
         // A node's slowest background loops run once a minute.
         tokio::time::sleep(Duration::from_secs(if days > 1 { 65 } else { 0 })).await;
         self.settle().await;

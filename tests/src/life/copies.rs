@@ -13,19 +13,19 @@ use anyhow::ensure;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::desk::{self, DAY, Desk, write_dated};
-use super::members::text;
+use super::desk::{self, ComputerFixture, DAY, write_dated};
+use super::members::path_string;
 use super::processes::field;
 use crate::sim::Network;
 use crate::vaults::noise;
 
-const DELAY_DAYS: u32 = 8;
+const GRACE_PERIOD_DAYS: u32 = 8;
 
 type Files = BTreeMap<String, Vec<u8>>;
 
 /// Coverage counters of a run.
 #[derive(Debug, Default)]
-pub struct Seen {
+pub struct CopyCoverage {
     /// Updates that ended without a new state.
     pub cut_short: u32,
     /// Stripes that were deleted from the copy.
@@ -33,30 +33,30 @@ pub struct Seen {
 }
 
 /// Simulates `days` days. A violated rule is returned as an error.
-pub fn live(seed: u64, days: u32) -> anyhow::Result<Seen> {
+pub fn live(seed: u64, days: u32) -> anyhow::Result<CopyCoverage> {
     desk::simulate("copies", seed, days, |network, top| weeks(network, top, seed, days))
 }
 
 fn files_in(folder: &Path) -> std::io::Result<Files> {
-    let file = |entry: fs::DirEntry| Ok((text(entry.file_name().as_ref()), fs::read(entry.path())?));
+    let file = |entry: fs::DirEntry| Ok((path_string(entry.file_name().as_ref()), fs::read(entry.path())?));
     fs::read_dir(folder)?.map(|entry| file(entry?)).collect()
 }
 
 /// Restores from the copy alone, with the additional arguments `more`, and returns the files.
-async fn restored(desk: &mut Desk, more: &[&str]) -> anyhow::Result<Files> {
-    let [copy, sheet, target] = ["copy", "sheet", "restored"].map(|name| text(&desk.top.join(name)));
+async fn restored(desk: &mut ComputerFixture, more: &[&str]) -> anyhow::Result<Files> {
+    let [copy, sheet, target] = ["copy", "sheet", "restored"].map(|name| path_string(&desk.top.join(name)));
     desk.run(&[&["restore", "--flat", "--from", &copy, "--words", &sheet, "--target", &target], more].concat()).await?;
     let files = files_in(target.as_ref())?;
     Ok(fs::remove_dir_all(target).map(|()| files)?)
 }
 
-async fn weeks(network: Network, top: PathBuf, seed: u64, days: u32) -> anyhow::Result<Seen> {
-    let mut desk = Desk::set_up(network, top, seed, 3, &format!("{DELAY_DAYS}d")).await?;
+async fn weeks(network: Network, top: PathBuf, seed: u64, days: u32) -> anyhow::Result<CopyCoverage> {
+    let mut desk = ComputerFixture::set_up(network, top, seed, 3, &format!("{GRACE_PERIOD_DAYS}d")).await?;
     let mut rng = StdRng::seed_from_u64(seed);
     let [home, copy, drawer] = ["home", "copy", "drawer"].map(|name| desk.top.join(name));
     fs::create_dir(&home)?;
     // `states` has an entry for each state of the copy: its day, a time at which it was the newest, and its files.
-    let mut seen = Seen::default();
+    let mut seen = CopyCoverage::default();
     let mut states = Vec::<(u32, u64, Files)>::new();
     for day in 0..days {
         tokio::time::sleep(Duration::from_secs(20)).await;
@@ -65,7 +65,7 @@ async fn weeks(network: Network, top: PathBuf, seed: u64, days: u32) -> anyhow::
         day.checked_sub(2).map(|old| fs::remove_file(home.join(old.to_string()))).transpose()?;
         let is_away = day > 0 && rng.random_ratio(1, 3);
         is_away.then(|| fs::rename(&copy, &drawer)).transpose()?;
-        desk.run(&["backup", &text(&home)]).await?;
+        desk.run(&["backup", &path_string(&home)]).await?;
         if rng.random_ratio(1, 2) {
             desk.run(&["forget", "--keep-last", "1", "--prune"]).await?;
         }
@@ -73,12 +73,12 @@ async fn weeks(network: Network, top: PathBuf, seed: u64, days: u32) -> anyhow::
         let files = files_in(&home)?;
         let is_cut = day > 0 && rng.random_ratio(1, 3);
         if is_cut {
-            desk.processes.command(&desk.cluster, &desk.device, &["copy", &text(&copy)], ());
+            desk.processes.command(&desk.cluster, &desk.device, &["copy", &path_string(&copy)], ());
             tokio::time::sleep(Duration::from_millis(rng.random_range(1..700))).await;
             desk.processes.interrupt(|()| true);
             desk.processes.ended().await;
         } else {
-            seen.deleted += field(&desk.run(&["copy", &text(&copy)]).await?, "deleted").as_u64().unwrap_or(0);
+            seen.deleted += field(&desk.run(&["copy", &path_string(&copy)]).await?, "deleted").as_u64().unwrap_or(0);
         }
         let got = restored(&mut desk, &[]).await?;
         if got == files {
@@ -87,14 +87,14 @@ async fn weeks(network: Network, top: PathBuf, seed: u64, days: u32) -> anyhow::
             ensure!(is_cut && states.last().is_some_and(|last| last.2 == got), "day {day}: the copy has other files");
             seen.cut_short += 1;
         }
-        if let Some((made, time_ms, files)) = states.iter().find(|(made, ..)| made + DELAY_DAYS > day) {
+        if let Some((made, time_ms, files)) = states.iter().find(|(made, ..)| made + GRACE_PERIOD_DAYS > day) {
             let time = jiff::Timestamp::from_millisecond(*time_ms as i64)?.to_string();
             ensure!(
                 restored(&mut desk, &["--at", &time]).await? == *files,
                 "day {day}: the state of day {made} is gone"
             );
         }
-        desk.sleep(DAY).await;
+        desk.advance_clock(DAY).await;
     }
     Ok(seen)
 }

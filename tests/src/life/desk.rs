@@ -1,7 +1,8 @@
 //! The fixture for simulations that follow a user's computer: a simulated cluster, a locked vault and its agent.
 //!
 //! The *desk* holds the one computer on which commands currently run. A simulation with several computers swaps them
-//! on and off the desk. No agent loop runs: `Desk::wake` calls the agent's real commands when they are due.
+//! on and off the desk. No agent loop runs: `ComputerFixture::run_agent` calls the agent's real commands when they are
+//! due.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,8 +19,8 @@ use potluck_engine::session::Environment;
 use potluck_proto::notification::Notification;
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps};
 
-use super::members::text;
-use super::processes::{Device, Processes};
+use super::members::path_string;
+use super::processes::{SimInstallation, SimProcesses};
 use crate::cluster::{SimCluster, quick};
 use crate::sim::Network;
 
@@ -31,15 +32,15 @@ const SETTINGS: &str = "thin = true\n[notify]\nwebhook = 'nowhere'";
 /// A computer that can be swapped onto the desk.
 #[derive(Clone)]
 pub(super) struct Computer {
-    pub(super) device: Device,
+    pub(super) device: SimInstallation,
     vault: VaultFolder,
 }
 
 /// A simulated cluster, and the computer on which commands currently run.
-pub(super) struct Desk {
+pub(super) struct ComputerFixture {
     pub(super) cluster: SimCluster,
-    pub(super) processes: Processes<()>,
-    pub(super) device: Device,
+    pub(super) processes: SimProcesses<()>,
+    pub(super) device: SimInstallation,
     pub(super) vault: VaultFolder,
     /// A folder for the user's files.
     pub(super) top: PathBuf,
@@ -77,7 +78,7 @@ fn folder_for_keys(cluster: &SimCluster, top: &Path, host: &str) -> anyhow::Resu
     Ok(link)
 }
 
-impl Desk {
+impl ComputerFixture {
     /// Creates a cluster of `machines` nodes, and a vault whose deletion grace period is `delay`.
     pub(super) async fn set_up(
         network: Network,
@@ -92,11 +93,14 @@ impl Desk {
         cluster.grow(machines, machines).await?;
         cluster.settled(Duration::from_secs(120)).await?;
         let token = cluster.invite(true).await?.to_string();
-        let device =
-            Device { host: "desk".into(), ip: cluster.new_ip(), home: folder_for_keys(&cluster, &top, "desk")? };
+        let device = SimInstallation {
+            host: "desk".into(),
+            ip: cluster.new_ip(),
+            home: folder_for_keys(&cluster, &top, "desk")?,
+        };
         let vault = Home::at(device.home.clone()).vault("default")?;
-        let sheet = text(&top.join("sheet"));
-        let mut desk = Self { cluster, processes: Processes::new(seed), device, vault, top };
+        let sheet = path_string(&top.join("sheet"));
+        let mut desk = Self { cluster, processes: SimProcesses::new(seed), device, vault, top };
         desk.create_vault(&token, &sheet).await?;
         desk.run(&["vault", "delay", delay, "--words", &sheet]).await?;
         Ok(desk)
@@ -115,8 +119,8 @@ impl Desk {
 
     /// Starts recovering the computer named `lost`. The agent's next run fetches the files.
     pub(super) async fn recover(&mut self, lost: &str, target: &Path, flags: &[&str]) -> anyhow::Result<()> {
-        let recover = ["recover", "--yes", "--no-service", "--sheet", &self.sheet(), "--target", &text(target)];
-        let exit = self.attempt(&[&recover[..], &["--computer", lost], flags].concat()).await?;
+        let recover = ["recover", "--yes", "--no-service", "--sheet", &self.sheet(), "--target", &path_string(target)];
+        let exit = self.try_run(&[&recover[..], &["--computer", lost], flags].concat()).await?;
         // The command exits where it would start to watch the agent, because the desk runs no agent process.
         ensure!(exit.err.contains("the agent has stopped"), "{exit:?}");
         Ok(())
@@ -129,16 +133,16 @@ impl Desk {
 
     /// Returns the path of the recovery sheet.
     pub(super) fn sheet(&self) -> String {
-        text(&self.top.join("sheet"))
+        path_string(&self.top.join("sheet"))
     }
 
     /// Creates a computer on which nothing is set up yet.
-    pub(super) fn buy(&mut self, host: &str) -> anyhow::Result<Computer> {
+    pub(super) fn new_computer(&mut self, host: &str) -> anyhow::Result<Computer> {
         let home = folder_for_keys(&self.cluster, &self.top, host)?;
         // This file marks a container. There the setup does not start an agent, which would be a real process.
         fs::write(home.join(".node.kept"), "")?;
         let vault = Home::at(home.clone()).vault("default")?;
-        Ok(Computer { device: Device { host: host.into(), ip: self.cluster.new_ip(), home }, vault })
+        Ok(Computer { device: SimInstallation { host: host.into(), ip: self.cluster.new_ip(), home }, vault })
     }
 
     /// Exchanges the computer on the desk with `other`.
@@ -148,14 +152,14 @@ impl Desk {
     }
 
     /// Runs a command that may fail.
-    pub(super) async fn attempt(&mut self, words: &[&str]) -> anyhow::Result<Exit> {
+    pub(super) async fn try_run(&mut self, words: &[&str]) -> anyhow::Result<Exit> {
         self.processes.command(&self.cluster, &self.device, words, ());
         Ok(self.processes.ended().await.context("no process")?.3)
     }
 
     /// Runs a command that must succeed.
     pub(super) async fn run(&mut self, words: &[&str]) -> anyhow::Result<Exit> {
-        let exit = self.attempt(words).await?;
+        let exit = self.try_run(words).await?;
         ensure!(exit.code == 0, "{words:?}: {exit:?}");
         Ok(exit)
     }
@@ -163,7 +167,7 @@ impl Desk {
     /// Runs `work` as one process of a device.
     pub(super) async fn as_process<T>(
         &self,
-        device: &Device,
+        device: &SimInstallation,
         work: impl AsyncFnOnce(Environment, VaultFolder) -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
         let (environment, sockets) = self.processes.environments(&self.cluster, device.ip);
@@ -174,7 +178,7 @@ impl Desk {
     }
 
     /// Runs one iteration of the agent's loop. Returns the new notifications.
-    pub(super) async fn wake(&mut self) -> anyhow::Result<Vec<Notification>> {
+    pub(super) async fn run_agent(&mut self) -> anyhow::Result<Vec<Notification>> {
         let vault = self.vault.clone();
         let clock = self.processes.clock(&self.cluster);
         let settings = AgentSettings::read(&vault)?.context("no settings")?;
@@ -188,14 +192,15 @@ impl Desk {
             self.run(&["agent", "look"]).await?;
         }
         let mut told = NotificationState::read(&vault);
-        let notices = told.outbox.drain(..).inspect(|letter| tracing::info!(?letter)).map(|it| it.notice).collect();
+        let notices =
+            told.outbox.drain(..).inspect(|letter| tracing::info!(?letter)).map(|it| it.notification).collect();
         told.write(&vault)?;
         Ok(notices)
     }
 
     /// Advances the clock to `time` after the last full hour, and drops the packets in flight.
-    pub(super) async fn sleep(&mut self, time: Duration) {
-        self.cluster.network.lose_all();
+    pub(super) async fn advance_clock(&mut self, time: Duration) {
+        self.cluster.network.drop_all_packets();
         tokio::time::advance(time - Duration::from_millis(self.cluster.clock()() % 3_600_000)).await;
     }
 }

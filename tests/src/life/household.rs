@@ -23,27 +23,27 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 
 use self::computers::Laptop;
-use self::folder::{Folder, Trouble};
-use self::judge::Judge;
-use self::problems::Inbox;
-use super::desk::{self, DAY, Desk};
-use super::{Chronicle, LifeSeed};
+use self::folder::{GapCause, UserFiles};
+use self::judge::BackupChecker;
+use self::problems::NotificationChecker;
+use super::desk::{self, ComputerFixture, DAY};
+use super::{EventLog, LifeSeed};
 
 /// The number of nodes. A device needs two other clocks to detect that its own is wrong.
 const MACHINES: usize = 3;
 
 /// The bytes of files that fit into the vault's quota.
-const ROOM: u64 = 24 << 20;
+const QUOTA_FILE_BYTES: u64 = 24 << 20;
 
 const DAY_MS: i64 = DAY.as_millis() as i64;
 
 /// The results of a run.
 #[derive(Debug, Default)]
-pub struct Household {
+pub struct HouseholdReport {
     /// The events and faults. An event's number is its day.
-    pub chronicle: Chronicle,
+    pub chronicle: EventLog,
     /// The day and the cause of each notification.
-    pub notices: Vec<(u32, String)>,
+    pub notifications: Vec<(u32, String)>,
     /// How many files were compared after a restore, and how many vanished files were searched for.
     pub judged: (u64, u64),
     /// The longest run of days on which small files did not fit into the quota, although no films were being added.
@@ -59,12 +59,12 @@ pub struct Household {
 }
 
 /// The simulated user's state.
-struct Member {
-    desk: Desk,
-    folder: Folder,
-    judge: Judge,
+struct HouseholdUser {
+    desk: ComputerFixture,
+    folder: UserFiles,
+    judge: BackupChecker,
     /// The inbox of the computer on the desk.
-    inbox: Inbox,
+    inbox: NotificationChecker,
     laptop: Option<Laptop>,
     rng: StdRng,
     day: u32,
@@ -73,7 +73,7 @@ struct Member {
 /// A random event of one day.
 #[derive(Debug)]
 enum Mishap {
-    Begins(Trouble),
+    Begins(GapCause),
     ManyDeleted,
     Scrambled,
     PhotosMoved,
@@ -89,11 +89,11 @@ impl Mishap {
     /// Picks the day's mishap. About one day in four has one.
     fn draw(rng: &mut StdRng) -> Option<Self> {
         Some(match rng.random_range(0..150) {
-            0 | 1 => Self::Begins(Trouble::Link),
-            2 | 3 => Self::Begins(Trouble::AbsentDisk),
-            4 | 5 => Self::Begins(Trouble::Download),
-            6 | 7 => Self::Begins(Trouble::RestlessFile),
-            8 => Self::Begins(Trouble::Films),
+            0 | 1 => Self::Begins(GapCause::Link),
+            2 | 3 => Self::Begins(GapCause::AbsentDisk),
+            4 | 5 => Self::Begins(GapCause::Download),
+            6 | 7 => Self::Begins(GapCause::RestlessFile),
+            8 => Self::Begins(GapCause::Films),
             9..=11 => Self::ManyDeleted,
             12 | 13 => Self::Scrambled,
             14..=16 => Self::PhotosMoved,
@@ -102,8 +102,8 @@ impl Mishap {
             23..=25 => Self::ClockAhead { days: [-9000, -40, 100, 4000][rng.random_range(0..4)] },
             26 | 27 => Self::SwitchedOff { days: rng.random_range(2..9) },
             28..=33 => Self::LidClosed { after_ms: rng.random_range(1..1500) },
-            34 => Self::Begins(Trouble::Server),
-            35 | 36 => Self::Begins(Trouble::Rot),
+            34 => Self::Begins(GapCause::Server),
+            35 | 36 => Self::Begins(GapCause::Rot),
             37..=39 => Self::ExclusionChanged,
             _ => return None,
         })
@@ -112,19 +112,31 @@ impl Mishap {
 
 /// Simulates `days` days. Without `has_trouble`, the member only changes a few files and sometimes the backup
 /// selection.
-pub fn live(life: &LifeSeed, days: u32, has_trouble: bool) -> anyhow::Result<Household> {
+pub fn live(life: &LifeSeed, days: u32, has_trouble: bool) -> anyhow::Result<HouseholdReport> {
     desk::simulate("year", life.seed, days, async |network, top| {
-        year(Desk::set_up(network, top, life.seed, MACHINES, "30d").await?, life, days, has_trouble).await
+        year(ComputerFixture::set_up(network, top, life.seed, MACHINES, "30d").await?, life, days, has_trouble).await
     })
 }
 
-async fn year(mut desk: Desk, life: &LifeSeed, days: u32, has_trouble: bool) -> anyhow::Result<Household> {
+async fn year(
+    mut desk: ComputerFixture,
+    life: &LifeSeed,
+    days: u32,
+    has_trouble: bool,
+) -> anyhow::Result<HouseholdReport> {
     desk.run(&["vault", "scheme", "1+1"]).await?;
-    desk.cluster.set_quota(desk.vault.profile()?.vault, 2 * ROOM).await?;
+    desk.cluster.set_quota(desk.vault.settings()?.vault, 2 * QUOTA_FILE_BYTES).await?;
     let mut rng = life.rng(0);
-    let folder = Folder::fill(&desk.top, rng.random())?;
-    let mut member =
-        Member { desk, folder, judge: Judge::default(), inbox: Inbox::default(), laptop: None, rng, day: 0 };
+    let folder = UserFiles::fill(&desk.top, rng.random())?;
+    let mut member = HouseholdUser {
+        desk,
+        folder,
+        judge: BackupChecker::default(),
+        inbox: NotificationChecker::default(),
+        laptop: None,
+        rng,
+        day: 0,
+    };
     let laptop_days = days / 4..days * 4 / 9;
     let replaced_on = days / 3;
     let lost_on = days * 3 / 4;
@@ -136,7 +148,7 @@ async fn year(mut desk: Desk, life: &LifeSeed, days: u32, has_trouble: bool) -> 
         member.judge.day = day;
         member.desk.processes.ahead_ms = 0;
         member.use_laptop(&laptop_days, has_trouble).await?;
-        let Member { desk, folder, judge, rng, .. } = &mut member;
+        let HouseholdUser { desk, folder, judge, rng, .. } = &mut member;
         folder.begin_day(day, rng.random())?;
         let changes_computer = day == replaced_on || day == lost_on;
         if changes_computer {
@@ -182,19 +194,19 @@ async fn year(mut desk: Desk, life: &LifeSeed, days: u32, has_trouble: bool) -> 
         } else if day == lost_on {
             member.lose_computer().await?;
         }
-        member.desk.sleep(DAY).await;
+        member.desk.advance_clock(DAY).await;
     }
     member.judge.year.chronicle.trace = member.desk.cluster.network.trace();
     Ok(member.judge.end(has_trouble))
 }
 
-impl Member {
+impl HouseholdUser {
     /// Erases a folder from all snapshots. The judge still expects all other files in them, and no notification.
     async fn erase_modules(&mut self) -> anyhow::Result<()> {
         let path = self.desk.top.join(habits::MODULES);
-        let exit = self.desk.attempt(&["forget", "--erase", &path.to_string_lossy()]).await?;
+        let exit = self.desk.try_run(&["forget", "--erase", &path.to_string_lossy()]).await?;
         tracing::info!(exit.code, exit.err, "an erasure");
-        let again = self.desk.attempt(&["forget", "--dry-run", "--erase", &path.to_string_lossy()]).await?;
+        let again = self.desk.try_run(&["forget", "--dry-run", "--erase", &path.to_string_lossy()]).await?;
         // A full share refuses the new snapshots.
         anyhow::ensure!(
             again.code != 0 || ["quota", "share"].iter().any(|word| exit.err.contains(word)),
@@ -213,14 +225,14 @@ impl Member {
         if let Some(after_ms) = closes_after_ms {
             shut_down_early(desk, after_ms).await;
         }
-        let notices = desk.wake().await?;
+        let notices = desk.run_agent().await?;
         writers.abort();
         writers.await.unwrap_or(Ok(())).context("the backup has harmed a program")?;
         let status = inbox.compare(desk, &notices, judge).await?;
-        let vault = desk.vault.profile()?.vault;
-        let room =
-            ROOM.saturating_sub((0..MACHINES).map(|it| desk.cluster.store(it).vault_bytes(&vault)).sum::<u64>() / 2);
-        judge.hear(folder, (room, desk.processes.ahead_ms != 0), notices);
+        let vault = desk.vault.settings()?.vault;
+        let room = QUOTA_FILE_BYTES
+            .saturating_sub((0..MACHINES).map(|it| desk.cluster.store(it).vault_bytes(&vault)).sum::<u64>() / 2);
+        judge.check_notifications(folder, (room, desk.processes.ahead_ms != 0), notices);
         desk.processes.ahead_ms = 0;
         if last_run_ms(desk) != run_before {
             judge.after_backup(desk, folder, before, &status).await?;
@@ -233,7 +245,7 @@ impl Member {
 }
 
 /// Returns the start time of the last run that was not postponed.
-fn last_run_ms(desk: &Desk) -> Option<u64> {
+fn last_run_ms(desk: &ComputerFixture) -> Option<u64> {
     AgentJournal::read(&desk.vault)
         .runs
         .iter()
@@ -242,7 +254,7 @@ fn last_run_ms(desk: &Desk) -> Option<u64> {
 }
 
 /// Interrupts a backup after `after_ms`, as closing the lid does. The agent resumes later that day.
-async fn shut_down_early(desk: &mut Desk, after_ms: u64) {
+async fn shut_down_early(desk: &mut ComputerFixture, after_ms: u64) {
     desk.processes.command(&desk.cluster, &desk.device, &["agent", "work"], ());
     tokio::time::sleep(Duration::from_millis(after_ms)).await;
     desk.processes.interrupt(|()| true);

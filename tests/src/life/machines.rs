@@ -12,9 +12,9 @@ use potluck_node::throttle::PAUSE;
 use potluck_proto::human::ByteSize;
 use potluck_proto::member::MemberStatus;
 
-use super::script::{Blow, Newcomer, Script};
-use crate::cluster::{Copied, SimCluster};
-use crate::sim::{NetConfig, Network, Ports};
+use super::script::{MachineFailure, NewMachine, Script};
+use crate::cluster::{NodeImage, SimCluster};
+use crate::sim::{NetConfig, Network, PortMapping};
 
 /// The founder's machine. It is publicly reachable, holds the cluster's key, and never leaves or dies.
 pub(super) const FOUNDER: usize = 0;
@@ -24,7 +24,7 @@ const DISK: u64 = 1 << 40;
 
 /// A machine's membership status, regardless of whether it is running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum MachineStatus {
     Member,
     Leaving,
     /// The machine is permanently off, and the founder has not yet declared it lost.
@@ -35,22 +35,30 @@ pub(super) enum Fate {
 
 pub(super) struct Machine {
     pub(super) zone: usize,
-    pub(super) is_open: bool,
-    pub(super) fate: Fate,
+    pub(super) is_public: bool,
+    pub(super) status: MachineStatus,
     pub(super) is_full: bool,
     pub(super) is_paused: bool,
     /// Whether a thief has stolen or invited this machine.
-    pub(super) is_thiefs: bool,
-    image: Option<Copied>,
+    pub(super) belongs_to_thief: bool,
+    image: Option<NodeImage>,
 }
 
 impl Machine {
-    fn new(zone: usize, is_open: bool) -> Self {
-        Self { zone, is_open, fate: Fate::Member, is_full: false, is_paused: false, is_thiefs: false, image: None }
+    fn new(zone: usize, is_public: bool) -> Self {
+        Self {
+            zone,
+            is_public,
+            status: MachineStatus::Member,
+            is_full: false,
+            is_paused: false,
+            belongs_to_thief: false,
+            image: None,
+        }
     }
 
     pub(super) fn exists(&self) -> bool {
-        matches!(self.fate, Fate::Member | Fate::Leaving)
+        matches!(self.status, MachineStatus::Member | MachineStatus::Leaving)
     }
 }
 
@@ -85,19 +93,20 @@ impl Machines {
     }
 
     /// Returns whether any publicly reachable machine is running.
-    pub(super) fn has_entrance(&self) -> bool {
-        !self.those(|number, machine| machine.is_open && self.runs(number)).is_empty()
+    pub(super) fn has_public_node(&self) -> bool {
+        !self.matching(|number, machine| machine.is_public && self.runs(number)).is_empty()
     }
 
     /// Returns the numbers of the machines for which `fit` is true.
-    pub(super) fn those(&self, fit: impl Fn(usize, &Machine) -> bool) -> Vec<usize> {
+    pub(super) fn matching(&self, fit: impl Fn(usize, &Machine) -> bool) -> Vec<usize> {
         (0..self.all.len()).filter(|number| fit(*number, &self.all[*number])).collect()
     }
 
     /// Returns whether every machine that the cluster still expects is running.
     pub(super) fn are_all_up(&self) -> bool {
-        let is_awaited = |number, machine: &Machine| machine.fate != Fate::Gone || self.is_end_forgotten(number);
-        self.those(|number, machine| !self.runs(number) && is_awaited(number, machine)).is_empty()
+        let is_awaited =
+            |number, machine: &Machine| machine.status != MachineStatus::Gone || self.is_departure_forgotten(number);
+        self.matching(|number, machine| !self.runs(number) && is_awaited(number, machine)).is_empty()
     }
 
     /// Returns whether any running node considers this machine lost.
@@ -108,50 +117,50 @@ impl Machines {
 
     /// Returns whether the running nodes still list this machine as a member. For a machine that is gone, this means
     /// that all nodes that had recorded its departure were reverted to older images.
-    fn is_end_forgotten(&self, number: usize) -> bool {
+    fn is_departure_forgotten(&self, number: usize) -> bool {
         let nodes = (0..self.all.len()).filter_map(|other| self.cluster.node(other));
         let known: Vec<_> =
             nodes.filter_map(|node| node.membership().view().table.status(&self.cluster.id(number))).collect();
         !known.is_empty() && known.iter().all(|standing| *standing == MemberStatus::Member)
     }
 
-    pub(super) async fn join(&mut self, newcomer: Newcomer) -> anyhow::Result<()> {
+    pub(super) async fn join(&mut self, newcomer: NewMachine) -> anyhow::Result<()> {
         let zone = if newcomer.shares_zone { 0 } else { self.all.len() };
         let number = self.cluster.admit(zone, newcomer.router).await?;
         self.all.push(Machine::new(zone, newcomer.router.is_none()));
         if newcomer.shares_zone {
-            self.cluster.network.set_way(self.cluster.ip(number), self.cluster.ip(FOUNDER), NetConfig::perfect());
+            self.cluster.network.set_path(self.cluster.ip(number), self.cluster.ip(FOUNDER), NetConfig::perfect());
         }
         self.cluster.offer(number, newcomer.capacity);
         self.cluster.start(number).await
     }
 
     /// Adds a large machine of the thief's, with an invite from a delegate.
-    pub(super) async fn smuggle_in(&mut self, delegate: usize) -> anyhow::Result<()> {
+    pub(super) async fn admit_thief_machine(&mut self, delegate: usize) -> anyhow::Result<()> {
         let number = self.cluster.admit_by(delegate, self.all.len()).await?;
-        self.all.push(Machine { is_thiefs: true, ..Machine::new(number, true) });
+        self.all.push(Machine { belongs_to_thief: true, ..Machine::new(number, true) });
         self.cluster.offer(number, 4 << 30);
         self.cluster.start(number).await
     }
 
-    /// Applies a blow to a running machine, and returns whether it took effect. `Blow::Rot` is left to the oracle,
-    /// which must know the corrupted shard.
-    pub(super) async fn hit(&mut self, number: usize, blow: Blow) -> anyhow::Result<bool> {
+    /// Applies a blow to a running machine, and returns whether it took effect. `MachineFailure::Rot` is left to the
+    /// oracle, which must know the corrupted shard.
+    pub(super) async fn inject(&mut self, number: usize, blow: MachineFailure) -> anyhow::Result<bool> {
         let cluster = &mut self.cluster;
         let machine = &mut self.all[number];
         let Some(node) = cluster.node(number) else { return Ok(false) };
         match blow {
-            Blow::Leave | Blow::Die if number == FOUNDER => return Ok(false),
-            Blow::Sleep => cluster.stop(number).await,
-            Blow::Kill | Blow::Reboot => cluster.kill(number).await,
-            Blow::Wipe => cluster.destroy(number).await,
-            Blow::Image => machine.image = Some(cluster.copy_of(number)?),
-            Blow::Revert => {
+            MachineFailure::Leave | MachineFailure::Die if number == FOUNDER => return Ok(false),
+            MachineFailure::Sleep => cluster.stop(number).await,
+            MachineFailure::Kill | MachineFailure::Reboot => cluster.kill(number).await,
+            MachineFailure::Wipe => cluster.destroy(number).await,
+            MachineFailure::Image => machine.image = Some(cluster.copy_of(number)?),
+            MachineFailure::Revert => {
                 let Some(image) = machine.image.take() else { return Ok(false) };
                 cluster.kill(number).await;
                 cluster.restore(number, image)?;
             }
-            Blow::DeleteSegments => {
+            MachineFailure::DeleteSegments => {
                 let disk = cluster.disk(number);
                 disk.list()?
                     .iter()
@@ -159,25 +168,27 @@ impl Machines {
                     .try_for_each(|name| disk.unlink(name))?;
                 disk.sync_folder()?;
             }
-            Blow::Rot => {}
-            Blow::Pause => {
+            MachineFailure::Rot => {}
+            MachineFailure::Pause => {
                 machine.is_paused = true;
                 let until_ms = node.context().now_ms() + potluck_node::throttle::LONGEST_PAUSE_MS;
                 std::fs::write(node.identity().folder.join(PAUSE), until_ms.to_string())?;
             }
-            Blow::Fill => {
+            MachineFailure::Fill => {
                 cluster.fill(number);
                 machine.is_full = true;
             }
-            Blow::Leave if node.leave().await.is_err() => return Ok(false),
-            Blow::Leave => machine.fate = Fate::Leaving,
-            Blow::Stay if machine.fate == Fate::Leaving && node.stay().await.is_ok_and(|stays| stays) => {
-                machine.fate = Fate::Member;
+            MachineFailure::Leave if node.leave().await.is_err() => return Ok(false),
+            MachineFailure::Leave => machine.status = MachineStatus::Leaving,
+            MachineFailure::Stay
+                if machine.status == MachineStatus::Leaving && node.stay().await.is_ok_and(|stays| stays) =>
+            {
+                machine.status = MachineStatus::Member;
             }
-            Blow::Stay => return Ok(false),
-            Blow::Die => {
+            MachineFailure::Stay => return Ok(false),
+            MachineFailure::Die => {
                 cluster.kill(number).await;
-                machine.fate = Fate::Dead;
+                machine.status = MachineStatus::Dead;
             }
         }
         Ok(true)
@@ -191,31 +202,32 @@ impl Machines {
             self.cluster.start(number).await?;
             // An image that was taken during a leave resumes that leave.
             if self.cluster.node(number).is_some_and(|node| node.is_leaving()) {
-                self.all[number].fate = Fate::Leaving;
+                self.all[number].status = MachineStatus::Leaving;
             }
         }
         Ok(())
     }
 
     /// Starts all stopped machines, frees their disks and ends pauses. Dead machines are replaced or declared lost.
-    pub(super) async fn morning(&mut self) -> anyhow::Result<()> {
+    pub(super) async fn restore_all(&mut self) -> anyhow::Result<()> {
         for number in 0..self.all.len() {
             self.cluster.disk(number).resize(DISK);
             (self.all[number].is_full, self.all[number].is_paused) = (false, false);
             self.start(number).await?;
         }
         self.cluster.running().try_for_each(|node| std::fs::write(node.identity().folder.join(PAUSE), "0"))?;
-        for number in self.those(|number, machine| machine.fate == Fate::Dead && number % 2 == 0) {
+        for number in self.matching(|number, machine| machine.status == MachineStatus::Dead && number % 2 == 0) {
             self.replace(number).await?;
         }
-        let is_counted = |number, machine: &Machine| machine.fate == Fate::Dead || self.is_end_forgotten(number);
-        for number in self.those(|number, machine| !machine.exists() && is_counted(number, machine)) {
+        let is_counted =
+            |number, machine: &Machine| machine.status == MachineStatus::Dead || self.is_departure_forgotten(number);
+        for number in self.matching(|number, machine| !machine.exists() && is_counted(number, machine)) {
             // The founder refuses while it still considers the node up. After a revert it may not know the node at all.
             let declared = self.cluster.declare_lost(number).await;
             let id = self.cluster.id(number);
             let founder = self.cluster.node(FOUNDER).map(|node| node.membership().view());
             if declared.is_ok() || founder.is_some_and(|view| view.table.status(&id).is_none()) {
-                self.all[number].fate = Fate::Gone;
+                self.all[number].status = MachineStatus::Gone;
             }
         }
         Ok(())
@@ -223,17 +235,19 @@ impl Machines {
 
     /// Replaces a dead machine with a new one, unless the founder still considers the dead one up or does not know it.
     async fn replace(&mut self, former: usize) -> anyhow::Result<()> {
-        let Machine { zone, is_open, .. } = self.all[former];
-        let Ok(number) = self.cluster.replace(former, (!is_open).then_some(Ports::Kept)).await else { return Ok(()) };
-        self.all.push(Machine::new(zone, is_open));
-        self.all[former].fate = Fate::Gone;
+        let Machine { zone, is_public, .. } = self.all[former];
+        let Ok(number) = self.cluster.replace(former, (!is_public).then_some(PortMapping::Preserved)).await else {
+            return Ok(());
+        };
+        self.all.push(Machine::new(zone, is_public));
+        self.all[former].status = MachineStatus::Gone;
         self.cluster.offer(number, 200_000_000);
         self.cluster.start(number).await
     }
 
     /// Acts as service manager and operator: restarts nodes that have exited, for example because their files were
     /// deleted, and switches off nodes that have left. Returns whether anything changed.
-    pub(super) async fn tend(&mut self) -> anyhow::Result<bool> {
+    pub(super) async fn supervise(&mut self) -> anyhow::Result<bool> {
         let mut changed = false;
         for number in 0..self.all.len() {
             let Some(node) = self.cluster.node(number) else { continue };
@@ -241,7 +255,7 @@ impl Machines {
             if has_left || node.failed().now_or_never().is_some() {
                 self.cluster.stop(number).await;
                 if has_left {
-                    self.all[number].fate = Fate::Gone;
+                    self.all[number].status = MachineStatus::Gone;
                 }
                 self.start(number).await?;
                 changed = true;

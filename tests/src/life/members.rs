@@ -28,10 +28,10 @@ use tokio::time::Instant;
 
 use super::Life;
 use super::machines::FOUNDER;
-use super::oracle::Vault;
-use super::processes::{Device, Sockets, field};
-use super::script::Role;
-use crate::sim::{self, Ports};
+use super::oracle::ExpectedVault;
+use super::processes::{SimInstallation, Sockets, field};
+use super::script::SimDeviceRole;
+use crate::sim::{self, PortMapping};
 
 /// An upper bound on the number of key changes of a vault in one life.
 const EPOCHS: u16 = 64;
@@ -41,28 +41,28 @@ const GUEST_DAYS: i64 = 6;
 
 /// A user with one vault.
 pub(super) struct Member {
-    pub(super) devices: BTreeMap<Role, Device>,
+    pub(super) devices: BTreeMap<SimDeviceRole, SimInstallation>,
     /// Devices that were, or may have been, revoked.
-    pub(super) revoked: BTreeSet<Role>,
+    pub(super) revoked: BTreeSet<SimDeviceRole>,
     /// The revoked devices whose revocation was not acknowledged.
-    pub(super) half_revoked: BTreeSet<Role>,
+    pub(super) half_revoked: BTreeSet<SimDeviceRole>,
     pub(super) sheet: PathBuf,
     /// When the nightly backup was set up, or last began.
     pub(super) last_night: Instant,
     /// The sizes of the files in each device's folder, by name.
-    pub(super) folders: BTreeMap<Role, BTreeMap<String, u64>>,
+    pub(super) folders: BTreeMap<SimDeviceRole, BTreeMap<String, u64>>,
     /// The live files, with all their versions.
-    pub(super) files: Vec<Present>,
+    pub(super) files: Vec<LiveFile>,
     /// The scheme that the owner has chosen, and the time since which the vault has recorded that choice.
     pub(super) scheme: (Option<Scheme>, Option<Instant>),
     pub(super) mount: Mount,
     /// Whether the owner has accepted a loss that exceeded the guaranteed redundancy.
-    pub(super) has_accepted: bool,
+    pub(super) has_accepted_loss: bool,
 }
 
 /// A live file.
 #[derive(Default)]
-pub(super) struct Present {
+pub(super) struct LiveFile {
     /// The name by which the owner knows it, if that is certain.
     pub(super) name: Option<String>,
     /// The sizes of its versions, oldest first.
@@ -89,14 +89,14 @@ impl Mount {
 }
 
 impl Life {
-    pub(super) fn new_device(&mut self, host: String) -> anyhow::Result<Device> {
+    pub(super) fn new_device(&mut self, host: String) -> anyhow::Result<SimInstallation> {
         let cluster = &mut self.machines.cluster;
         let ip = cluster.new_ip();
         let home = cluster.new_folder()?;
-        if self.machines.all.iter().any(|machine| !machine.is_open) {
-            cluster.put_behind_router(ip, Ports::Kept);
+        if self.machines.all.iter().any(|machine| !machine.is_public) {
+            cluster.put_behind_router(ip, PortMapping::Preserved);
         }
-        Ok(Device { host, ip, home })
+        Ok(SimInstallation { host, ip, home })
     }
 
     /// Adds a member, with a vault, a nightly device and a nightly profile.
@@ -105,30 +105,31 @@ impl Life {
         let token = self.machines.cluster.invite(true).await?.to_string();
         let owner = self.new_device(format!("desk-{member}"))?;
         // Snapshots record the profile, which names this folder. So it must be the same in every run.
-        let owner = Device { home: self.files.join(format!("keys-{}", owner.ip)), ..owner };
+        let owner = SimInstallation { home: self.files.join(format!("keys-{}", owner.ip)), ..owner };
         fs::create_dir(&owner.home)?;
         let sheet = self.machines.cluster.new_folder()?.join("sheet.txt");
-        let made = self.run(&owner, &["vault", "create", &token, "--no-passphrase", "--sheet", &text(&sheet)]).await?;
+        let made =
+            self.run(&owner, &["vault", "create", &token, "--no-passphrase", "--sheet", &path_string(&sheet)]).await?;
         if made.err.contains("disks are full") && self.machines.all.iter().any(|it| it.is_full && it.exists()) {
             return Ok(());
         }
         ensure!(made.code == 0, "no vault: {}", made.err);
 
         let vault = Home::at(owner.home.clone()).vault("default")?;
-        let nightly = Device { home: vault.nightly_home().path().into(), ..owner.clone() };
-        let machines = self.machines.those(|_, machine| machine.exists());
-        self.machines.cluster.give_share(vault.profile()?.vault, machines[member % machines.len()]).await?;
+        let nightly = SimInstallation { home: vault.nightly_home().path().into(), ..owner.clone() };
+        let machines = self.machines.matching(|_, machine| machine.exists());
+        self.machines.cluster.give_share(vault.settings()?.vault, machines[member % machines.len()]).await?;
         self.renew_nightly(&owner).await?;
-        let home = text(&nightly.home);
-        let folder = text(&self.folder(member, Role::Nightly));
+        let home = path_string(&nightly.home);
+        let folder = path_string(&self.folder(member, SimDeviceRole::Nightly));
         let profile = format!("home = {home:?}\nvault = \"default\"\n\n[backup]\npaths = [{folder:?}]\n");
         fs::write(vault.nightly_profile(), profile)?;
 
         self.oracle
             .vaults
-            .push(Vault::new(fs::read_to_string(&sheet)?.parse::<RecoverySheet>()?.secret.keys_until(EPOCHS)));
+            .push(ExpectedVault::new(fs::read_to_string(&sheet)?.parse::<RecoverySheet>()?.secret.keys_until(EPOCHS)));
         self.members.push(Member {
-            devices: BTreeMap::from([(Role::Owner, owner), (Role::Nightly, nightly)]),
+            devices: BTreeMap::from([(SimDeviceRole::Owner, owner), (SimDeviceRole::Nightly, nightly)]),
             revoked: BTreeSet::new(),
             half_revoked: BTreeSet::new(),
             sheet,
@@ -137,13 +138,13 @@ impl Life {
             files: Vec::new(),
             scheme: (None, None),
             mount: Mount::default(),
-            has_accepted: false,
+            has_accepted_loss: false,
         });
         Ok(())
     }
 
     /// Gives a computer a new nightly device and retires the old one, as `join` does after `--no-folders`.
-    pub(super) async fn renew_nightly(&mut self, owner: &Device) -> anyhow::Result<()> {
+    pub(super) async fn renew_nightly(&mut self, owner: &SimInstallation) -> anyhow::Result<()> {
         let vault = Home::at(owner.home.clone()).vault("default")?;
         if vault.is_locked_without_passphrase()? {
             return Ok(());
@@ -173,8 +174,8 @@ impl Life {
     }
 
     /// Rejoins a revoked laptop with a new token. The laptop keeps its folder, including all staged changes.
-    pub(super) async fn take_over(&mut self, member: usize) -> anyhow::Result<Exit> {
-        let laptop = self.members[member].devices[&Role::Laptop].clone();
+    pub(super) async fn rejoin_laptop(&mut self, member: usize) -> anyhow::Result<Exit> {
+        let laptop = self.members[member].devices[&SimDeviceRole::Laptop].clone();
         self.members[member].mount.end();
         self.run_with_words(member, &["device", "revoke", &laptop.host]).await?;
         let added =
@@ -185,12 +186,12 @@ impl Life {
     }
 
     /// Adds the laptop or the guest to the vault, if the cluster's current state allows it.
-    pub(super) async fn add_device(&mut self, member: usize, role: Role) -> anyhow::Result<()> {
+    pub(super) async fn add_device(&mut self, member: usize, role: SimDeviceRole) -> anyhow::Result<()> {
         let name = format!("{role:?}-{member}");
         let ends = jiff::Timestamp::from_second(self.now_ms() as i64 / 1000 + GUEST_DAYS * 86_400)?;
-        let terms = if role == Role::Guest { ["--until", &ends.to_string()] } else { ["--may", "everything"] };
+        let terms = if role == SimDeviceRole::Guest { ["--until", &ends.to_string()] } else { ["--may", "everything"] };
         let added = self.run_with_words(member, &[&["device", "add", &name, "--long"], &terms[..]].concat()).await?;
-        self.oracle.weigh(member);
+        self.oracle.update_tolerance(member);
         let token = field(&added, "token");
         let Some(token) = token.as_str() else { return Ok(()) };
         let device = self.new_device(name)?;
@@ -202,13 +203,13 @@ impl Life {
 
     /// Recovers the vault on a new computer that has only the recovery sheet. If all publicly reachable machines on the
     /// sheet are gone, the founder's address is passed too, as the command advises in that case.
-    pub(super) async fn recover(&mut self, member: usize) -> anyhow::Result<Result<Device, String>> {
+    pub(super) async fn recover(&mut self, member: usize) -> anyhow::Result<Result<SimInstallation, String>> {
         let device = self.new_device("new".into())?;
-        let sheet = text(&self.members[member].sheet);
+        let sheet = path_string(&self.members[member].sheet);
         let named = fs::read_to_string(&sheet)?.parse::<RecoverySheet>()?.nodes;
         let cluster = &self.machines.cluster;
         let is_named = |number| named.iter().any(|named| named.node == cluster.id(number));
-        let open = self.machines.those(|number, machine| machine.is_open && is_named(number));
+        let open = self.machines.matching(|number, machine| machine.is_public && is_named(number));
         let is_outdated = !open.is_empty() && open.iter().all(|number| !self.machines.all[*number].exists());
         let founder = format!("--node={}", cluster.ip(FOUNDER));
         let mut words = vec!["vault", "recover", "--sheet", &sheet, "--no-passphrase"];
@@ -218,7 +219,7 @@ impl Life {
     }
 
     /// The folder that a device backs up.
-    pub(super) fn folder(&self, member: usize, role: Role) -> PathBuf {
+    pub(super) fn folder(&self, member: usize, role: SimDeviceRole) -> PathBuf {
         self.files.join(format!("{role:?}-{member}"))
     }
 
@@ -246,7 +247,7 @@ impl Life {
     pub(super) fn write_bytes(&mut self, member: usize, path: &Path, bytes: Bytes) -> anyhow::Result<u64> {
         fs::create_dir_all(path.parent().context("a file has a folder")?)?;
         fs::write(path, &bytes)?;
-        self.settle(path)?;
+        self.normalize_metadata(path)?;
         let size = bytes.len() as u64;
         self.oracle.vaults[member].contents.insert(size, bytes);
         Ok(size)
@@ -254,7 +255,7 @@ impl Life {
 
     /// Sets the simulated time and fixed permissions on a file and its folder, so that the clock and umask do not
     /// matter.
-    pub(super) fn settle(&self, path: &Path) -> std::io::Result<()> {
+    pub(super) fn normalize_metadata(&self, path: &Path) -> std::io::Result<()> {
         path.ancestors().take(2).try_for_each(|path| {
             fs::set_permissions(path, Permissions::from_mode(0o700))?;
             File::open(path)?.set_modified(UNIX_EPOCH + Duration::from_millis(self.now_ms()))
@@ -262,6 +263,6 @@ impl Life {
     }
 }
 
-pub(super) fn text(path: &Path) -> String {
+pub(super) fn path_string(path: &Path) -> String {
     path.to_string_lossy().into()
 }

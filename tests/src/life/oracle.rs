@@ -18,103 +18,130 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use tokio::time::Instant;
 
-use self::disks::{Count, Disks};
-pub(super) use self::model::{Attempt, State, Vault};
-pub(super) use self::needs::Item;
-use self::verdicts::UNSEEN;
-pub(super) use self::verdicts::{Answer, Asker};
-use super::machines::{Fate, Machines};
-use super::report::{Fault, Tally};
-use super::script::Blow;
+use self::disks::{ObservedDisks, ShardFilter};
+pub(super) use self::model::{BackupAttempt, ExpectedVault, ItemState};
+pub(super) use self::needs::VaultItem;
+use self::verdicts::DETECTION_DELAY;
+pub(super) use self::verdicts::{ReportedVerdict, VerdictSource};
+use super::machines::{MachineStatus, Machines};
+use super::report::{LifeCoverage, Violation};
+use super::script::MachineFailure;
 
 /// How many of the newest stripes count as recent.
 const RECENT: usize = 3;
 
 pub(super) struct Oracle {
-    disks: Disks,
+    disks: ObservedDisks,
     /// The model of each vault, by member number.
-    pub(super) vaults: Vec<Vault>,
+    pub(super) vaults: Vec<ExpectedVault>,
     /// The first fault of each kind.
-    pub(super) faults: Vec<Fault>,
-    pub(super) tally: Tally,
+    pub(super) faults: Vec<Violation>,
+    pub(super) tally: LifeCoverage,
     /// The number of the current step.
     pub(super) step: usize,
     /// For each machine, the last blow that can make a shard unavailable.
-    last_blows: BTreeMap<usize, Blow>,
+    last_blows: BTreeMap<usize, MachineFailure>,
     /// When segments were last deleted.
     deleted: Option<Instant>,
     /// When each machine's image was taken, and the period that its last revert has undone.
     images: BTreeMap<usize, Instant>,
     undone: BTreeMap<usize, Range<Instant>>,
     /// The last scan at which a publicly reachable node was running.
-    open_seen: Instant,
+    public_node_seen: Instant,
     /// Whether the nodes have ever considered a machine lost, even one that was only asleep.
-    has_given_up: bool,
+    has_declared_lost: bool,
 }
 
 impl Oracle {
     pub(super) fn new() -> Self {
         let (disks, vaults, faults, tally, last_blows, deleted, images, undone) = Default::default();
         let step = 0;
-        let open_seen = Instant::now();
-        let has_given_up = false;
-        Self { disks, vaults, faults, tally, step, last_blows, deleted, images, undone, open_seen, has_given_up }
+        let public_node_seen = Instant::now();
+        let has_declared_lost = false;
+        Self {
+            disks,
+            vaults,
+            faults,
+            tally,
+            step,
+            last_blows,
+            deleted,
+            images,
+            undone,
+            public_node_seen,
+            has_declared_lost,
+        }
     }
 
     pub(super) fn fault(&mut self, kind: &'static str, text: String) {
         tracing::error!(kind, text, "the oracle objects");
         if self.faults.iter().all(|fault| fault.kind != kind) {
-            self.faults.push(Fault { kind, step: self.step, text });
+            self.faults.push(Violation { kind, step: self.step, text });
         }
     }
 
     /// Scans all disks. Call this before and after every change to a machine.
-    pub(super) fn look(&mut self, machines: &Machines) {
-        self.disks.look(machines);
-        self.disks.forgotten_by_running = self.undone_by_all(&machines.those(|number, _| machines.runs(number)));
-        self.vaults.iter_mut().for_each(|vault| vault.follow(&self.disks));
-        if machines.has_entrance() {
-            self.open_seen = Instant::now();
+    pub(super) fn scan_disks(&mut self, machines: &Machines) {
+        self.disks.scan(machines);
+        self.disks.forgotten_by_running = self.undone_by_all(&machines.matching(|number, _| machines.runs(number)));
+        self.vaults.iter_mut().for_each(|vault| vault.walk_new_heads(&self.disks));
+        if machines.has_public_node() {
+            self.public_node_seen = Instant::now();
         }
-        self.has_given_up = self.has_given_up || (0..machines.all.len()).any(|number| machines.is_lost(number));
+        self.has_declared_lost =
+            self.has_declared_lost || (0..machines.all.len()).any(|number| machines.is_lost(number));
     }
 
     /// Updates the number of failures that a member's vault must survive. Call this whenever a command of that member
     /// exits.
-    pub(super) fn weigh(&mut self, member: usize) {
-        self.vaults[member].weigh(&self.disks);
+    pub(super) fn update_tolerance(&mut self, member: usize) {
+        self.vaults[member].update_tolerance(&self.disks);
     }
 
     /// Resets each vault's count of failures. Call this when all machines have been up for a minute.
-    pub(super) fn heal(&mut self) {
-        self.vaults.iter_mut().for_each(|vault| vault.heal(&self.disks));
+    pub(super) fn reset_failures(&mut self) {
+        self.vaults.iter_mut().for_each(|vault| vault.reset_failures(&self.disks));
     }
 
-    /// Records a blow that has hit a machine. For `Blow::Rot`, this also corrupts the shard.
-    pub(super) fn suffer(&mut self, machines: &Machines, number: usize, blow: Blow, rng: &mut StdRng) {
-        if blow == Blow::Rot && self.rot(machines, number, rng).is_none() {
+    /// Records a blow that has hit a machine. For `MachineFailure::Rot`, this also corrupts the shard.
+    pub(super) fn record_failure(
+        &mut self,
+        machines: &Machines,
+        number: usize,
+        blow: MachineFailure,
+        rng: &mut StdRng,
+    ) {
+        if blow == MachineFailure::Rot && self.corrupt_shard(machines, number, rng).is_none() {
             return;
         }
         *self.tally.blows.entry(blow).or_default() += 1;
         match blow {
-            Blow::Image => _ = self.images.insert(number, Instant::now()),
-            Blow::DeleteSegments => self.deleted = Some(Instant::now()),
-            Blow::Revert => self.note_revert(machines, number),
+            MachineFailure::Image => _ = self.images.insert(number, Instant::now()),
+            MachineFailure::DeleteSegments => self.deleted = Some(Instant::now()),
+            MachineFailure::Revert => self.note_revert(machines, number),
             _ => {}
         }
-        if !matches!(blow, Blow::Image | Blow::Fill | Blow::Pause | Blow::Stay) {
+        if !matches!(blow, MachineFailure::Image | MachineFailure::Fill | MachineFailure::Pause | MachineFailure::Stay)
+        {
             self.last_blows.insert(number, blow);
         }
-        if matches!(blow, Blow::Wipe | Blow::Revert | Blow::DeleteSegments | Blow::Rot | Blow::Die) {
-            self.vaults.iter_mut().for_each(|vault| vault.strike(number));
+        if matches!(
+            blow,
+            MachineFailure::Wipe
+                | MachineFailure::Revert
+                | MachineFailure::DeleteSegments
+                | MachineFailure::Rot
+                | MachineFailure::Die
+        ) {
+            self.vaults.iter_mut().for_each(|vault| vault.record_data_loss(number));
         }
-        self.look(machines);
+        self.scan_disks(machines);
     }
 
     /// Records the period that a revert has undone, and the part of it that all nodes have now forgotten.
     fn note_revert(&mut self, machines: &Machines, number: usize) {
         self.undone.extend(self.images.get(&number).map(|taken| (number, *taken..Instant::now())));
-        let members = machines.those(|_, machine| machine.fate == Fate::Member);
+        let members = machines.matching(|_, machine| machine.status == MachineStatus::Member);
         self.disks.forgotten.extend(self.undone_by_all(&members));
     }
 
@@ -124,14 +151,20 @@ impl Oracle {
     }
 
     /// Reports a fault if any readable stripe would be unreadable without the thief's machines.
-    pub(super) fn do_without_the_thief(&mut self, machines: &Machines) {
-        self.look(machines);
-        let readable = Vec::from_iter(self.disks.stripes.values().filter(|stripe| stripe.spare(Count::Kept) >= 0));
-        let needs_thief = |stripe: &&&disks::Stripe| {
-            let honest = stripe.holders(Count::Kept).into_iter().filter(|(number, _)| !machines.all[*number].is_thiefs);
+    pub(super) fn check_independent_of_thief(&mut self, machines: &Machines) {
+        self.scan_disks(machines);
+        let readable = Vec::from_iter(
+            self.disks.stripes.values().filter(|stripe| stripe.failures_tolerated(ShardFilter::Kept) >= 0),
+        );
+        let needs_thief = |stripe: &&&disks::ObservedStripe| {
+            let honest = stripe
+                .holders(ShardFilter::Kept)
+                .into_iter()
+                .filter(|(number, _)| !machines.all[*number].belongs_to_thief);
             (honest.fold(0, |all, (_, indices)| all | indices).count_ones() as usize) < stripe.header.scheme.k()
         };
-        let told = |it: &&disks::Stripe| (it.header.scheme, it.header.created_ms, it.holders(Count::Kept));
+        let told =
+            |it: &&disks::ObservedStripe| (it.header.scheme, it.header.created_ms, it.holders(ShardFilter::Kept));
         let weak = Vec::from_iter(readable.iter().filter(needs_thief).map(told));
         let all = readable.len();
         if !weak.is_empty() || all == 0 {
@@ -141,11 +174,16 @@ impl Oracle {
 
     /// Returns whether any machine was wiped or reverted, has died, or was considered lost.
     pub(super) fn has_lost_disks(&self) -> bool {
-        self.has_given_up || self.tally.blows.keys().any(|blow| matches!(blow, Blow::Wipe | Blow::Revert | Blow::Die))
+        self.has_declared_lost
+            || self
+                .tally
+                .blows
+                .keys()
+                .any(|blow| matches!(blow, MachineFailure::Wipe | MachineFailure::Revert | MachineFailure::Die))
     }
 
     /// Corrupts a random intact shard on a machine. Returns `None` if it has none.
-    fn rot(&mut self, machines: &Machines, number: usize, rng: &mut StdRng) -> Option<()> {
+    fn corrupt_shard(&mut self, machines: &Machines, number: usize, rng: &mut StdRng) -> Option<()> {
         let sound = self.disks.stripes.iter().flat_map(|(id, stripe)| {
             let here =
                 stripe.holdings.iter().filter(|(at, held)| at.0 == number && held.is_kept && held.rotten.is_none());
@@ -162,15 +200,20 @@ impl Oracle {
         let mut stripes: Vec<_> = self.disks.stripes.values().collect();
         stripes.sort_by_key(|stripe| std::cmp::Reverse(stripe.header.created_ms));
         stripes.truncate(RECENT);
-        stripes.choose(rng).map_or_else(Vec::new, |stripe| stripe.holders(Count::Kept).into_keys().collect())
+        stripes.choose(rng).map_or_else(Vec::new, |stripe| stripe.holders(ShardFilter::Kept).into_keys().collect())
     }
 
     /// Returns the scheme and the number of tolerated failures of each stripe that `item` needs and that was created
     /// since `since_ms`. A machine counts if it has held its shard at any time since `since`.
-    pub(super) fn written(&self, member: usize, item: &Item, (since, since_ms): (Instant, u64)) -> Vec<(Scheme, i64)> {
-        let ways = self.vaults[member].ways(&self.disks, item, since);
+    pub(super) fn new_stripe_redundancy(
+        &self,
+        member: usize,
+        item: &VaultItem,
+        (since, since_ms): (Instant, u64),
+    ) -> Vec<(Scheme, i64)> {
+        let ways = self.vaults[member].stripe_sets(&self.disks, item, since);
         // A node keeps writing to a deleted segment until it detects the deletion.
-        let is_unseen = self.deleted.is_some_and(|at| at + UNSEEN > since);
+        let is_unseen = self.deleted.is_some_and(|at| at + DETECTION_DELAY > since);
         let (&[way], false) = (&ways[..], is_unseen) else { return Vec::new() };
         let new =
             way.iter().filter_map(|id| self.disks.stripes.get(id)).filter(|new| new.header.created_ms >= since_ms);
@@ -179,6 +222,6 @@ impl Oracle {
         let last = new.clone().max_by_key(|new| (new.header.device.guest_number().is_some(), new.header.created_ms));
         let writer = last.map(|last| last.header.device.device());
         let own = new.filter(|new| Some(new.header.device.device()) == writer);
-        own.map(|stripe| (stripe.header.scheme, stripe.spare(Count::AtBest(since)))).collect()
+        own.map(|stripe| (stripe.header.scheme, stripe.failures_tolerated(ShardFilter::AtBest(since)))).collect()
     }
 }

@@ -27,7 +27,7 @@ const KILLED: u8 = 137;
 
 /// One installation of the program.
 #[derive(Clone)]
-pub(super) struct Device {
+pub(super) struct SimInstallation {
     pub(super) host: String,
     pub(super) ip: IpAddr,
     /// The folder of its vaults.
@@ -54,7 +54,7 @@ struct Process<T> {
 }
 
 /// The running processes. Each carries a caller-defined *purpose* of type `T`, which is returned when it exits.
-pub(super) struct Processes<T> {
+pub(super) struct SimProcesses<T> {
     seed: u64,
     /// Counts sessions and sockets. Each needs its own seed and port.
     counter: Arc<AtomicU64>,
@@ -64,7 +64,7 @@ pub(super) struct Processes<T> {
     running: BTreeMap<Id, Process<T>>,
 }
 
-impl<T: 'static> Processes<T> {
+impl<T: 'static> SimProcesses<T> {
     pub(super) fn new(seed: u64) -> Self {
         Self { seed, counter: Arc::default(), ahead_ms: 0, tasks: JoinSet::new(), running: BTreeMap::new() }
     }
@@ -97,7 +97,7 @@ impl<T: 'static> Processes<T> {
                 opened.lock().push(address);
                 let limits = EndpointLimits { largest_packet: 1200, ..limits };
                 Endpoint::with_socket(socket, runtime, Some(seed_of(seed, number)), key, gate, limits)
-                    .inspect(|endpoint| endpoint.set_knock_sender(network.side_door(ip)))
+                    .inspect(|endpoint| endpoint.set_knock_sender(network.knock_sender(ip)))
             }
         });
         let environment = move || Environment {
@@ -113,7 +113,7 @@ impl<T: 'static> Processes<T> {
     }
 
     /// Starts `potluck --json WORDS` on a device.
-    pub(super) fn command(&mut self, cluster: &SimCluster, device: &Device, words: &[&str], purpose: T) -> Id {
+    pub(super) fn command(&mut self, cluster: &SimCluster, device: &SimInstallation, words: &[&str], purpose: T) -> Id {
         tracing::info!(device.host, "potluck {}", words.join(" "));
         let (environments, sockets) = self.environments(cluster, device.ip);
         let hosted = Hosted::new(environments);

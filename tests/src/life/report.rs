@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use potluck_proto::id::Digest;
 
-use super::script::Blow;
+use super::script::MachineFailure;
 
 /// A violated guarantee.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Fault {
+pub struct Violation {
     /// A fixed label that identifies the kind of violation.
     pub kind: &'static str,
     /// The number of the step in which the fault was detected.
@@ -22,7 +22,7 @@ pub struct Fault {
 
 /// Coverage counters. A run without faults proves little unless these show that the checks were exercised.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct LifeCoverage {
     /// Snapshots and files that were acknowledged.
     pub acknowledged: u64,
     /// Snapshots and files that were read back and compared.
@@ -34,25 +34,25 @@ pub struct Tally {
     /// The exact verdicts among `calm`.
     pub exact: u64,
     /// Requests after such a minute that `calm` excludes, because the device could reach no machine.
-    pub shut_out: u64,
+    pub unreachable: u64,
     /// How often each kind of failure was injected.
-    pub blows: BTreeMap<Blow, u64>,
+    pub blows: BTreeMap<MachineFailure, u64>,
     /// For each cause, the longest time for which a verdict still overstated redundancy, within the permitted delay.
-    pub too_good: BTreeMap<String, Duration>,
+    pub overstated_for: BTreeMap<String, Duration>,
 }
 
 /// The result of a life.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Report {
+pub struct LifeReport {
     /// The first fault of each kind.
-    pub faults: Vec<Fault>,
+    pub faults: Vec<Violation>,
     /// The coverage counters.
-    pub tally: Tally,
+    pub tally: LifeCoverage,
     /// The hash of every packet's time, path and length.
     pub trace: Digest,
 }
 
-impl Tally {
+impl LifeCoverage {
     /// Adds the counters of another life.
     pub fn add(&mut self, other: &Self) {
         self.acknowledged += other.acknowledged;
@@ -60,30 +60,30 @@ impl Tally {
         self.answers += other.answers;
         self.calm += other.calm;
         self.exact += other.exact;
-        self.shut_out += other.shut_out;
+        self.unreachable += other.unreachable;
         other.blows.iter().for_each(|(blow, count)| *self.blows.entry(*blow).or_default() += count);
-        for (cause, time) in &other.too_good {
-            let longest = self.too_good.entry(cause.clone()).or_default();
+        for (cause, time) in &other.overstated_for {
+            let longest = self.overstated_for.entry(cause.clone()).or_default();
             *longest = *time.max(longest);
         }
     }
 }
 
-impl fmt::Display for Fault {
+impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "[{}] in step {}: {}", self.kind, self.step, self.text)
     }
 }
 
-impl fmt::Display for Tally {
+impl fmt::Display for LifeCoverage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { acknowledged, compared, answers, calm, exact, shut_out, blows, too_good } = self;
+        let Self { acknowledged, compared, answers, calm, exact, unreachable, blows, overstated_for } = self;
         writeln!(f, "{acknowledged} snapshots and files acknowledged, {compared} compared; {answers} answers heard")?;
         writeln!(
             f,
-            "exact after a calm minute: {exact} of {calm} ({:.1} %); {shut_out} more askers could reach no machine",
+            "exact after a calm minute: {exact} of {calm} ({:.1} %); {unreachable} more askers could reach no machine",
             100.0 * *exact as f64 / *calm.max(&1) as f64
         )?;
-        write!(f, "blows: {blows:?}\nlongest time for which an answer was too good: {too_good:.1?}")
+        write!(f, "blows: {blows:?}\nlongest time for which an answer was too good: {overstated_for:.1?}")
     }
 }

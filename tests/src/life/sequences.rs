@@ -47,9 +47,9 @@ use self::invariants::ContentLedger;
 use self::model::VaultModel;
 pub use self::script::SequenceEvent;
 use self::work::OfflinePeriod;
-use super::desk::{self, Computer, DAY, Desk};
-use super::members::text;
-use super::{Chronicle, LifeSeed};
+use super::desk::{self, Computer, ComputerFixture, DAY};
+use super::members::path_string;
+use super::{EventLog, LifeSeed};
 
 const MACHINES: usize = 4;
 
@@ -68,19 +68,19 @@ const DAYS: u32 = 1000;
 #[derive(Debug, Default)]
 pub struct SequenceReport {
     /// Its events and faults.
-    pub chronicle: Chronicle,
+    pub chronicle: EventLog,
     /// The events that have followed one another, with only nights and daily work in between.
     pub pairs: BTreeSet<[SequenceEvent; 2]>,
     /// How many files were compared after a restore.
     pub compared: usize,
     /// How many backups were removed by retention.
-    pub thinned: usize,
+    pub removed_by_retention: usize,
     /// How often the verdict was Yes.
     pub yeses: usize,
 }
 
 struct SequenceLife {
-    desk: Desk,
+    desk: ComputerFixture,
     /// The computer on the desk, and the member's other one.
     here: OwnComputer,
     other: OwnComputer,
@@ -104,7 +104,7 @@ pub fn live(seed: &LifeSeed) -> anyhow::Result<SequenceReport> {
 pub fn live_steps(seed: u64, steps: &[(usize, SequenceEvent)]) -> anyhow::Result<SequenceReport> {
     let seed = &LifeSeed::whole(seed);
     desk::simulate("sequence", seed.seed, DAYS, async |network, top| {
-        let desk = Desk::set_up(network, top, seed.seed, MACHINES, "30d").await?;
+        let desk = ComputerFixture::set_up(network, top, seed.seed, MACHINES, "30d").await?;
         let mut life = SequenceLife::set_up(desk, seed.rng(1000)).await?;
         if let Err(error) = life.follow(seed, steps).await {
             life.fault("the life cannot go on", format!("{error:#}"));
@@ -115,18 +115,18 @@ pub fn live_steps(seed: u64, steps: &[(usize, SequenceEvent)]) -> anyhow::Result
 }
 
 impl SequenceLife {
-    async fn set_up(mut desk: Desk, rng: StdRng) -> anyhow::Result<Self> {
+    async fn set_up(mut desk: ComputerFixture, rng: StdRng) -> anyhow::Result<Self> {
         desk.run(&["vault", "scheme", WEAK_SCHEME]).await?;
-        desk.cluster.give_share(desk.vault.profile()?.vault, 0).await?;
-        let mut friend = desk.buy("friend")?;
+        desk.cluster.give_share(desk.vault.settings()?.vault, 0).await?;
+        let mut friend = desk.new_computer("friend")?;
         desk.swap(&mut friend);
         let token = desk.cluster.invite(true).await?.to_string();
-        desk.create_vault(&token, &text(&desk.top.join("friends-sheet"))).await?;
-        desk.cluster.give_share(desk.vault.profile()?.vault, 1).await?;
+        desk.create_vault(&token, &path_string(&desk.top.join("friends-sheet"))).await?;
+        desk.cluster.give_share(desk.vault.settings()?.vault, 1).await?;
         desk.swap(&mut friend);
         let mut life = Self {
             here: OwnComputer::new(desk.computer(), true),
-            other: OwnComputer::new(desk.buy("laptop")?, false),
+            other: OwnComputer::new(desk.new_computer("laptop")?, false),
             desk,
             friend,
             gift: None,
@@ -146,21 +146,21 @@ impl SequenceLife {
         for &(step, event) in steps {
             self.rng = seed.rng(step);
             if self.rng.random_ratio(2, 3) != self.here.is_first {
-                self.change_seats()?;
+                self.switch_computers()?;
             }
             self.report.chronicle.event(step, format!("{event:?} on {}", self.desk.device.host));
             if event == SequenceEvent::Night {
                 self.night(1).await?;
             } else if SequenceEvent::PAIRED.contains(&event) {
-                let happened = self.happen(event).await?.then_some(event);
+                let happened = self.apply_event(event).await?.then_some(event);
                 self.report.pairs.extend(last.zip(happened).map(<[_; 2]>::from));
                 last = happened;
             } else {
-                self.happen(event).await?;
+                self.apply_event(event).await?;
             }
             if event.may_change_snapshots() {
                 if self.is_offline() {
-                    self.change_seats()?;
+                    self.switch_computers()?;
                 }
                 self.check_lists().await?;
             }
@@ -173,7 +173,7 @@ impl SequenceLife {
         self.update_copy().await?;
         self.audit().await?;
         self.check_contents().await?;
-        self.count_thinned().await
+        self.count_removed_by_retention().await
     }
 
     /// Skips `days` days, and runs both agents. A computer may stay offline for one night, and then makes no backup.
@@ -182,12 +182,12 @@ impl SequenceLife {
             self.reconnect().await?;
         }
         self.receive_gift_that_ends_within(days).await?;
-        self.desk.sleep(DAY * days).await;
+        self.desk.advance_clock(DAY * days).await;
         tokio::time::sleep(Duration::from_secs(20)).await;
         if !self.is_offline() {
             self.back_up().await?;
         }
-        self.change_seats()?;
+        self.switch_computers()?;
         if !self.is_offline() {
             self.back_up().await?;
         }

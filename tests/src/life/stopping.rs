@@ -6,8 +6,8 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use tokio::time::Instant;
 
-use super::desk::{self, Desk, write_dated};
-use super::members::text;
+use super::desk::{self, ComputerFixture, write_dated};
+use super::members::path_string;
 use crate::vaults::noise;
 
 /// The uplink's rate in bytes per second. At this rate, uploading the file takes over half a minute.
@@ -17,12 +17,12 @@ const FILE_BYTES: usize = 4 << 20;
 /// Interrupts `backup`, `run` and `put`. Returns each command's name and the time from the signal to its exit.
 pub fn on_a_slow_uplink(seed: u64) -> anyhow::Result<Vec<(String, Duration)>> {
     desk::simulate("stopping", seed, 1, |network, top| async move {
-        let mut desk = Desk::set_up(network, top, seed, 2, "3d").await?;
+        let mut desk = ComputerFixture::set_up(network, top, seed, 2, "3d").await?;
         desk.cluster.network.limit_uplink(desk.device.ip, UPLINK, UPLINK / 2);
         let film = desk.top.join("film");
         write_dated(&film, &noise(seed, FILE_BYTES), 0)?;
-        let film = text(&film);
-        let profile = text(&desk.top.join("profile.toml"));
+        let film = path_string(&film);
+        let profile = path_string(&desk.top.join("profile.toml"));
         fs::write(&profile, format!("[backup]\npaths = [{film:?}]\n"))?;
         let mut times = Vec::new();
         for words in [&["backup", &film][..], &["run", &profile], &["put", &film, "film"]] {

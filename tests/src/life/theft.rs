@@ -11,13 +11,13 @@ use rand::rngs::StdRng;
 
 use super::Life;
 use super::machines::FOUNDER;
-use super::members::text;
+use super::members::path_string;
 use super::processes::{field, objects};
-use super::script::{Blow, Event, Role, Whom};
+use super::script::{LifeEvent, MachineFailure, MachineSelector, SimDeviceRole};
 use crate::sim;
 
 /// The deletion grace period. It is short enough for prunes to take effect within a life.
-const DELAY: &str = "10d";
+const GRACE_PERIOD: &str = "10d";
 
 /// How long the thief goes unnoticed: longer than the trash would keep anything.
 const UNNOTICED_DAYS: usize = 9;
@@ -30,10 +30,10 @@ impl Life {
     /// phrase.
     pub(super) async fn overrun(&mut self, inviter: usize) -> anyhow::Result<()> {
         self.machines.cluster.delegate(inviter).await?;
-        self.machines.all[inviter].is_thiefs = true;
+        self.machines.all[inviter].belongs_to_thief = true;
         for _ in 0..INVITED {
-            self.machines.smuggle_in(inviter).await?;
-            self.stir();
+            self.machines.admit_thief_machine(inviter).await?;
+            self.note_machine_change();
         }
         Ok(())
     }
@@ -41,9 +41,9 @@ impl Life {
     /// Checks that no stripe depends on the thief's machines, and then kills them. A stolen founder is excluded from
     /// the check too, but keeps running, because a life needs it.
     pub(super) async fn abandon(&mut self, rng: &mut StdRng) -> anyhow::Result<()> {
-        self.oracle.do_without_the_thief(&self.machines);
-        self.machines.all[FOUNDER].is_thiefs = false;
-        self.strike(Whom::Thiefs, Blow::Die, rng).await
+        self.oracle.check_independent_of_thief(&self.machines);
+        self.machines.all[FOUNDER].belongs_to_thief = false;
+        self.inject_failure(MachineSelector::OwnedByThief, MachineFailure::Die, rng).await
     }
 
     /// Sets the clocks of just under half of the machines back by two days.
@@ -54,8 +54,8 @@ impl Life {
 
     /// Runs a command on the owner's computer, and passes it the recovery sheet.
     pub(super) async fn run_with_words(&mut self, member: usize, words: &[&str]) -> anyhow::Result<Exit> {
-        let owner = self.members[member].devices[&Role::Owner].clone();
-        let sheet = text(&self.members[member].sheet);
+        let owner = self.members[member].devices[&SimDeviceRole::Owner].clone();
+        let sheet = path_string(&self.members[member].sheet);
         self.run(&owner, &[words, &["--words", &sheet]].concat()).await
     }
 
@@ -63,19 +63,19 @@ impl Life {
     /// continues.
     pub(super) async fn lock(&mut self, member: usize) -> anyhow::Result<()> {
         if self.run_with_words(member, &["vault", "lock"]).await?.code == 0 {
-            self.run_with_words(member, &["vault", "delay", DELAY]).await?;
+            self.run_with_words(member, &["vault", "delay", GRACE_PERIOD]).await?;
         }
-        self.oracle.weigh(member);
+        self.oracle.update_tolerance(member);
         Ok(())
     }
 
     /// Lets a thief delete everything and fill the quota from the member's laptop. The owner recovers days later. The
     /// oracle's model is not updated, so everything that was acknowledged before must still be restorable.
-    pub(super) async fn rob(&mut self, member: usize, rng: &mut StdRng) -> anyhow::Result<()> {
-        let thief = self.members[member].devices.get(&Role::Laptop).context("no laptop")?.clone();
-        let vault = Home::at(thief.home.clone()).vault("default")?.profile()?.vault;
+    pub(super) async fn steal_laptop(&mut self, member: usize, rng: &mut StdRng) -> anyhow::Result<()> {
+        let thief = self.members[member].devices.get(&SimDeviceRole::Laptop).context("no laptop")?.clone();
+        let vault = Home::at(thief.home.clone()).vault("default")?.settings()?.vault;
         self.machines.cluster.set_quota(vault, 20 << 20).await?;
-        let junk = text(&self.files.join("junk"));
+        let junk = path_string(&self.files.join("junk"));
         fs::write(&junk, "pay")?;
         let mut deeds: Vec<Vec<String>> = Vec::new();
         let line = |words: &[&str]| Vec::from_iter(words.iter().map(ToString::to_string));
@@ -101,13 +101,13 @@ impl Life {
             }
         }
         for _ in 0..UNNOTICED_DAYS {
-            Box::pin(self.happen(Event::Leap(Duration::from_secs(86_400)), rng)).await?;
+            Box::pin(self.apply_event(LifeEvent::SkipTime(Duration::from_secs(86_400)), rng)).await?;
             self.until_calm().await?;
         }
 
         let status = self.run_with_words(member, &["status"]).await?;
         ensure!(field(&status, "guard")["large_deletions"][0].is_object(), "status says nothing: {}", status.out);
-        self.members[member].revoked.insert(Role::Laptop);
+        self.members[member].revoked.insert(SimDeviceRole::Laptop);
         for words in [&["vault", "recover", "--stolen", "--yes"][..], &["rm", "-r", "junk"], &["prune", "--now"]] {
             let exit = self.run_with_words(member, words).await?;
             ensure!(exit.code == 0, "{words:?}: {}", exit.err);

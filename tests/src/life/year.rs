@@ -8,8 +8,8 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::desk::{self, DAY, Desk, write_dated};
-use super::members::text;
+use super::desk::{self, ComputerFixture, DAY, write_dated};
+use super::members::path_string;
 use super::processes::objects;
 use crate::sim::Network;
 use crate::vaults::{noise, used};
@@ -21,7 +21,7 @@ const MACHINES: usize = 4;
 
 /// The results of a run.
 #[derive(Debug, Default)]
-pub struct Year {
+pub struct UnattendedReport {
     /// The day and the cause of each notification.
     pub notices: Vec<(u32, String)>,
     /// The number of snapshots, and the bytes on all nodes, at the end of each month.
@@ -29,16 +29,16 @@ pub struct Year {
 }
 
 /// Simulates `months` months of 30 days. The vault's deletion grace period is 3 days.
-pub fn unattended(seed: u64, months: u32) -> anyhow::Result<Year> {
+pub fn unattended(seed: u64, months: u32) -> anyhow::Result<UnattendedReport> {
     desk::simulate("unattended", seed, 30 * months, |network, top| live(network, top, seed, 30 * months))
 }
 
-async fn live(network: Network, top: PathBuf, seed: u64, days: u32) -> anyhow::Result<Year> {
-    let mut desk = Desk::set_up(network, top, seed, MACHINES, "3d").await?;
-    let mut year = Year::default();
+async fn live(network: Network, top: PathBuf, seed: u64, days: u32) -> anyhow::Result<UnattendedReport> {
+    let mut desk = ComputerFixture::set_up(network, top, seed, MACHINES, "3d").await?;
+    let mut year = UnattendedReport::default();
     let top = desk.top.clone();
     let files = desk.top.join("files");
-    fs::write(desk.vault.nightly_profile(), format!("[backup]\npaths = [{:?}]\n", text(&files)))?;
+    fs::write(desk.vault.nightly_profile(), format!("[backup]\npaths = [{:?}]\n", path_string(&files)))?;
     for half in 0..2 * days {
         let day = half / 2;
         write_dated(&files.join("diary"), &noise(day.into(), DAILY_BYTES as usize), day.into())?;
@@ -54,13 +54,13 @@ async fn live(network: Network, top: PathBuf, seed: u64, days: u32) -> anyhow::R
         if day % 30 == 10 {
             fs::rename(&files, top.join(format!("absent-{half}")))?;
         }
-        year.notices.extend(desk.wake().await?.into_iter().map(|notice| (day, notice.cause)));
+        year.notices.extend(desk.run_agent().await?.into_iter().map(|notice| (day, notice.cause)));
         if half % 60 == 59 {
             desk.run(&["check", "--read-data"]).await?;
             year.months.push((objects(&desk.run(&["snapshots"]).await?).len(), used(&desk.cluster)));
         }
         files.exists().then(|| fs::remove_dir_all(&files)).transpose()?;
-        desk.sleep(DAY / 2).await;
+        desk.advance_clock(DAY / 2).await;
     }
     Ok(year)
 }

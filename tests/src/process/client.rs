@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use super::running::{Done, Running};
+use super::running::{FinishedProcess, RunningProcess};
 
 /// Timeout for a short command.
 const COMMAND_TIME: Duration = Duration::from_secs(120);
@@ -51,7 +51,7 @@ impl Client {
     ///
     /// # Errors
     /// It cannot be started or takes over two minutes. The caller checks the exit code.
-    pub fn run<S: AsRef<OsStr>>(&self, words: impl IntoIterator<Item = S>) -> Result<Done> {
+    pub fn run<S: AsRef<OsStr>>(&self, words: impl IntoIterator<Item = S>) -> Result<FinishedProcess> {
         self.start(words)?.wait(COMMAND_TIME)
     }
 
@@ -59,26 +59,29 @@ impl Client {
     ///
     /// # Errors
     /// It cannot be started.
-    pub fn start<S: AsRef<OsStr>>(&self, words: impl IntoIterator<Item = S>) -> Result<Running> {
-        Running::capture(self.command(words))
+    pub fn start<S: AsRef<OsStr>>(&self, words: impl IntoIterator<Item = S>) -> Result<RunningProcess> {
+        RunningProcess::capture(self.command(words))
     }
 
     /// Starts a command that reads what is written to the returned pipe.
     ///
     /// # Errors
     /// It cannot be started.
-    pub fn start_fed<S: AsRef<OsStr>>(&self, words: impl IntoIterator<Item = S>) -> Result<(Running, PipeWriter)> {
+    pub fn start_fed<S: AsRef<OsStr>>(
+        &self,
+        words: impl IntoIterator<Item = S>,
+    ) -> Result<(RunningProcess, PipeWriter)> {
         let (reader, writer) = std::io::pipe()?;
         let mut command = self.command(words);
         command.stdin(reader);
-        Ok((Running::capture(command)?, writer))
+        Ok((RunningProcess::capture(command)?, writer))
     }
 
     /// Starts a command and discards its standard output.
     ///
     /// # Errors
     /// It cannot be started.
-    pub fn start_discarding<S: AsRef<OsStr>>(&self, words: impl IntoIterator<Item = S>) -> Result<Running> {
-        Running::discard(self.command(words))
+    pub fn start_discarding<S: AsRef<OsStr>>(&self, words: impl IntoIterator<Item = S>) -> Result<RunningProcess> {
+        RunningProcess::discard(self.command(words))
     }
 }

@@ -27,7 +27,7 @@ const OUTPUT_LIMIT: u64 = 64 << 20;
 
 /// A process's resource use.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Used {
+pub struct ResourceUsage {
     /// User plus system CPU time.
     pub cpu: Duration,
     /// Peak resident memory, in bytes. It is sampled every 20 ms, so a peak just before exit is missed.
@@ -36,7 +36,7 @@ pub struct Used {
 
 /// How a command ended.
 #[derive(Debug)]
-pub struct Done {
+pub struct FinishedProcess {
     command: String,
     /// Its exit code; none if a signal ended it.
     pub code: Option<i32>,
@@ -47,12 +47,12 @@ pub struct Done {
     /// What it wrote to standard error.
     pub err: String,
     /// Its resource use.
-    pub used: Used,
+    pub used: ResourceUsage,
     /// Wall time from start to exit.
     pub time: Duration,
 }
 
-impl Done {
+impl FinishedProcess {
     /// Returns `self` if the command succeeded.
     ///
     /// # Errors
@@ -76,25 +76,25 @@ impl Done {
     }
 }
 
-impl std::fmt::Display for Done {
+impl std::fmt::Display for FinishedProcess {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Done { command, code, out, err, .. } = self;
+        let FinishedProcess { command, code, out, err, .. } = self;
         write!(f, "{command} ended with {code:?}\n--- standard output\n{out}\n--- standard error\n{err}")
     }
 }
 
 /// A running process.
 #[derive(Debug)]
-pub struct Running {
+pub struct RunningProcess {
     command: String,
     child: Child,
     out: Option<File>,
     err: Option<File>,
     began: Instant,
-    used: Used,
+    used: ResourceUsage,
 }
 
-impl Running {
+impl RunningProcess {
     /// Starts `command` without redirecting its output.
     pub(super) fn start(mut command: Command) -> Result<Self> {
         Self::spawn(&mut command, None, None)
@@ -118,7 +118,7 @@ impl Running {
     fn spawn(command: &mut Command, out: Option<File>, err: Option<File>) -> Result<Self> {
         let text = describe(command);
         let child = command.spawn().with_context(|| format!("{text} cannot be started"))?;
-        Ok(Self { command: text, child, out, err, began: Instant::now(), used: Used::default() })
+        Ok(Self { command: text, child, out, err, began: Instant::now(), used: ResourceUsage::default() })
     }
 
     /// What a captured process has written to standard output so far.
@@ -142,7 +142,7 @@ impl Running {
     }
 
     /// Lets the process run only a fifth of the time, as on an overloaded machine. Drop the guard before the process.
-    pub(super) fn slow_down(&self) -> Result<Slowed> {
+    pub(super) fn slow_down(&self) -> Result<SlowdownGuard> {
         let pid = self.pid()?;
         let (end, ended) = mpsc::channel();
         let slowing = std::thread::spawn(move || {
@@ -156,7 +156,7 @@ impl Running {
                 }
             }
         });
-        Ok(Slowed(Some((end, slowing))))
+        Ok(SlowdownGuard(Some((end, slowing))))
     }
 
     /// Sends SIGINT, as Ctrl-C does.
@@ -176,7 +176,7 @@ impl Running {
     }
 
     /// Its resource use so far.
-    pub fn used(&mut self) -> Used {
+    pub fn used(&mut self) -> ResourceUsage {
         let proc = PathBuf::from(format!("/proc/{}", self.child.id()));
         if let Some(cpu) = cpu(&proc) {
             self.used.cpu = cpu;
@@ -194,12 +194,12 @@ impl Running {
     ///
     /// # Errors
     /// It is still running after `patience`, and is killed.
-    pub fn wait(mut self, patience: Duration) -> Result<Done> {
+    pub fn wait(mut self, patience: Duration) -> Result<FinishedProcess> {
         let status = self.ended(Instant::now() + patience)?;
         let time = self.began.elapsed();
         let out = text(self.out.take())?;
         let err = text(self.err.take())?;
-        Ok(Done {
+        Ok(FinishedProcess {
             command: self.command.clone(),
             code: status.code(),
             signal: status.signal(),
@@ -242,9 +242,9 @@ impl Running {
 
 /// Slows a process until dropped: see [`Processes::slow_down`](super::Processes::slow_down).
 #[derive(Debug)]
-pub struct Slowed(Option<(Sender<()>, JoinHandle<()>)>);
+pub struct SlowdownGuard(Option<(Sender<()>, JoinHandle<()>)>);
 
-impl Drop for Slowed {
+impl Drop for SlowdownGuard {
     fn drop(&mut self) {
         if let Some((end, slowing)) = self.0.take() {
             drop(end);
@@ -254,7 +254,7 @@ impl Drop for Slowed {
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningProcess {
     fn drop(&mut self) {
         // The child may have been reaped long ago.
         let _ = self.child.kill();
@@ -314,7 +314,7 @@ mod tests {
     fn a_command_is_measured_and_its_words_are_kept() {
         let mut command = Command::new("sh");
         command.args(["-c", "i=0; while [ $i -lt 200000 ]; do i=$((i+1)); done; echo out; echo err >&2; exit 3"]);
-        let done = Running::capture(command).unwrap().wait(Duration::from_secs(60)).unwrap();
+        let done = RunningProcess::capture(command).unwrap().wait(Duration::from_secs(60)).unwrap();
         assert_eq!((done.code, &done.out[..], &done.err[..]), (Some(3), "out\n", "err\n"));
         assert!(done.used.cpu > Duration::ZERO && done.used.peak > 0, "{:?}", done.used);
         assert!(done.fails(3, &["err"]).is_ok());
@@ -324,7 +324,7 @@ mod tests {
     fn a_child_that_takes_too_long_is_killed() {
         let mut command = Command::new("sleep");
         command.arg("600");
-        let error = Running::capture(command).unwrap().wait(Duration::ZERO).unwrap_err();
+        let error = RunningProcess::capture(command).unwrap().wait(Duration::ZERO).unwrap_err();
         assert!(error.to_string().contains("still ran"), "{error}");
     }
 }

@@ -17,14 +17,14 @@ use potluck_sys::buffers::BufferPool;
 const CLAIMED: u64 = 1 << 40;
 
 /// A folder whose files go through the page cache and are never synced.
-pub struct CarelessDisk {
+pub struct NeverSyncedDisk {
     folder: PathBuf,
     names: FolderDisk,
 }
 
-struct CarelessFile(File);
+struct NeverSyncedFile(File);
 
-impl CarelessDisk {
+impl NeverSyncedDisk {
     /// Makes the folder if it is not there.
     ///
     /// # Errors
@@ -34,15 +34,15 @@ impl CarelessDisk {
     }
 }
 
-impl Disk for CarelessDisk {
+impl Disk for NeverSyncedDisk {
     fn create(&self, name: &str, room: u64) -> io::Result<Arc<dyn DiskFile>> {
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(self.folder.join(name))?;
         file.set_len(room)?;
-        Ok(Arc::new(CarelessFile(file)))
+        Ok(Arc::new(NeverSyncedFile(file)))
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(Arc::new(CarelessFile(File::open(self.folder.join(name))?)))
+        Ok(Arc::new(NeverSyncedFile(File::open(self.folder.join(name))?)))
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
@@ -79,7 +79,7 @@ impl Disk for CarelessDisk {
     }
 }
 
-impl DiskFile for CarelessFile {
+impl DiskFile for NeverSyncedFile {
     fn write_at(&self, mut offset: u64, parts: &[&[u8]]) -> io::Result<()> {
         for part in parts {
             self.0.write_all_at(part, offset)?;

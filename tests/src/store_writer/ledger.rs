@@ -15,22 +15,22 @@ use super::content::{Content, Stripe};
 use super::lines::{HeadName, Line, Operation, ShardName};
 
 /// A held shard's state, and whether it is complete.
-type Word = (ShardState, bool);
+type ShardStatus = (ShardState, bool);
 
 /// An acknowledged value, and the unacknowledged ones that may have replaced it.
 #[derive(Debug, Clone)]
-struct Known<T> {
+struct PossibleValues<T> {
     now: Option<T>,
     perhaps: Vec<Option<T>>,
 }
 
-impl<T> Default for Known<T> {
+impl<T> Default for PossibleValues<T> {
     fn default() -> Self {
         Self { now: None, perhaps: Vec::new() }
     }
 }
 
-impl<T: PartialEq + Copy> Known<T> {
+impl<T: PartialEq + Copy> PossibleValues<T> {
     fn sure(&mut self, now: Option<T>) {
         *self = Self { now, perhaps: Vec::new() };
     }
@@ -49,7 +49,7 @@ impl<T: PartialEq + Copy> Known<T> {
 }
 
 /// A shard's state after an operation.
-fn after(operation: Operation, before: Option<Word>) -> Option<Word> {
+fn after(operation: Operation, before: Option<ShardStatus>) -> Option<ShardStatus> {
     let complete = before.is_some_and(|(_, complete)| complete);
     match operation {
         Operation::Put(_) => Some((ShardState::Live, complete)),
@@ -63,7 +63,7 @@ fn after(operation: Operation, before: Option<Word>) -> Option<Word> {
 
 /// A violation of the store's guarantees.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Breach {
+pub enum StoreViolation {
     /// An acknowledged operation was lost.
     Lost(String),
     /// The store returned data that was never stored.
@@ -72,7 +72,7 @@ pub enum Breach {
 
 /// Counts of operations.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct OperationCounts {
     /// Operations that were acknowledged.
     pub done: u64,
     /// The deletions among them.
@@ -85,7 +85,7 @@ pub struct Tally {
     pub emptied: u64,
 }
 
-impl std::ops::AddAssign for Tally {
+impl std::ops::AddAssign for OperationCounts {
     fn add_assign(&mut self, more: Self) {
         self.done += more.done;
         self.deleted += more.deleted;
@@ -99,8 +99,8 @@ impl std::ops::AddAssign for Tally {
 pub struct Ledger {
     content: Content,
     stripes: Vec<Vec<Stripe>>,
-    shards: BTreeMap<ShardName, Known<Word>>,
-    heads: BTreeMap<HeadName, Known<u32>>,
+    shards: BTreeMap<ShardName, PossibleValues<ShardStatus>>,
+    heads: BTreeMap<HeadName, PossibleValues<u32>>,
 }
 
 impl Ledger {
@@ -110,8 +110,8 @@ impl Ledger {
     /// The content cannot be made.
     pub fn new(content: Content) -> Result<Self> {
         let stripes = (0..content.writers).map(|writer| content.stripes_of(writer)).collect::<Result<_>>()?;
-        let shards = content.shards().map(|name| (name, Known::default())).collect();
-        let heads = content.heads().map(|name| (name, Known::default())).collect();
+        let shards = content.shards().map(|name| (name, PossibleValues::default())).collect();
+        let heads = content.heads().map(|name| (name, PossibleValues::default())).collect();
         Ok(Self { content, stripes, shards, heads })
     }
 
@@ -119,8 +119,8 @@ impl Ledger {
     ///
     /// # Errors
     /// A line is malformed or reports a fault.
-    pub fn read(&mut self, text: &str) -> Result<Tally> {
-        let mut tally = Tally::default();
+    pub fn read(&mut self, text: &str) -> Result<OperationCounts> {
+        let mut tally = OperationCounts::default();
         for line in text.split_inclusive('\n').filter(|line| line.ends_with('\n')) {
             match line.parse().with_context(|| format!("malformed line: {line}"))? {
                 Line::Ready => {}
@@ -164,7 +164,7 @@ impl Ledger {
     ///
     /// # Errors
     /// The store cannot be queried.
-    pub fn check(&mut self, store: &SegmentStore) -> Result<Vec<Breach>> {
+    pub fn check(&mut self, store: &SegmentStore) -> Result<Vec<StoreViolation>> {
         let mut breaches = Vec::new();
         for name in self.content.shards() {
             breaches.extend(self.check_shard(store, name)?);
@@ -175,13 +175,13 @@ impl Ledger {
         let known: BTreeSet<StripeId> = self.stripes.iter().flatten().map(|stripe| stripe.header.id()).collect();
         for stripe in store.stripes(None, usize::MAX) {
             if !known.contains(&stripe) {
-                breaches.push(Breach::Wrong(format!("stripe {stripe} is nobody's")));
+                breaches.push(StoreViolation::Wrong(format!("stripe {stripe} is nobody's")));
             }
         }
         Ok(breaches)
     }
 
-    fn check_shard(&mut self, store: &SegmentStore, name: ShardName) -> Result<Option<Breach>> {
+    fn check_shard(&mut self, store: &SegmentStore, name: ShardName) -> Result<Option<StoreViolation>> {
         let stripe = &self.stripes[name.writer as usize][name.stripe as usize];
         let key = ShardKey { stripe: stripe.header.id(), index: name.index as usize };
         let bytes = &stripe.shards[key.index].0;
@@ -189,15 +189,17 @@ impl Ledger {
         let found = held.map(|held| (held.state, held.complete));
         // After torn, unacknowledged records the store treats trashed shards as live, which only keeps them longer.
         let doubted = store.with_table(|table| table.needs_rewrite(&key));
-        let wanted = |word: Option<Word>| word.map(|(_, complete)| (ShardState::Live, complete));
+        let wanted = |word: Option<ShardStatus>| word.map(|(_, complete)| (ShardState::Live, complete));
         let known = self.shards.entry(name).or_default();
-        let before: Vec<Option<Word>> = known.all().collect();
+        let before: Vec<Option<ShardStatus>> = known.all().collect();
         known.sure(found);
         if doubted {
             known.perhaps.extend(&before);
         }
         if !before.iter().any(|word| *word == found || doubted && wanted(*word) == found) {
-            return Ok(Some(Breach::Lost(format!("{name:?} is {found:?}, and was {before:?} (doubted: {doubted})"))));
+            return Ok(Some(StoreViolation::Lost(format!(
+                "{name:?} is {found:?}, and was {before:?} (doubted: {doubted})"
+            ))));
         }
         let read = match found {
             None => return Ok(None),
@@ -210,24 +212,24 @@ impl Ledger {
         };
         Ok(match read {
             Ok(true) => None,
-            Ok(false) => Some(Breach::Wrong(format!("{name:?} has wrong bytes"))),
-            Err(error) => Some(Breach::Lost(format!("{name:?} is {found:?} and cannot be read: {error}"))),
+            Ok(false) => Some(StoreViolation::Wrong(format!("{name:?} has wrong bytes"))),
+            Err(error) => Some(StoreViolation::Lost(format!("{name:?} is {found:?} and cannot be read: {error}"))),
         })
     }
 
-    fn check_head(&mut self, store: &SegmentStore, name: HeadName) -> Option<Breach> {
+    fn check_head(&mut self, store: &SegmentStore, name: HeadName) -> Option<StoreViolation> {
         let found = match store.read_fact(RecordKind::Head, self.content.head_key(name)) {
             Ok(payload) => match Content::value_of(&payload) {
                 Ok(value) if payload[..] == self.content.head(name, value)[..] => Some(value),
-                _ => return Some(Breach::Wrong(format!("{name:?} has wrong bytes"))),
+                _ => return Some(StoreViolation::Wrong(format!("{name:?} has wrong bytes"))),
             },
             Err(StoreError::NotFound) => None,
-            Err(error) => return Some(Breach::Lost(format!("{name:?} cannot be read: {error}"))),
+            Err(error) => return Some(StoreViolation::Lost(format!("{name:?} cannot be read: {error}"))),
         };
         let known = self.heads.entry(name).or_default();
         let before: Vec<Option<u32>> = known.all().collect();
         known.sure(found);
-        (!before.contains(&found)).then(|| Breach::Lost(format!("{name:?} is {found:?}, and was {before:?}")))
+        (!before.contains(&found)).then(|| StoreViolation::Lost(format!("{name:?} is {found:?}, and was {before:?}")))
     }
 
     /// A shard's key.
@@ -288,18 +290,18 @@ mod tests {
         ledger.expect(&store).unwrap();
         put(&ledger, &store);
         // The shard was absent at the last check, and no put has begun since.
-        assert!(matches!(ledger.check(&store).unwrap()[..], [Breach::Lost(_)]));
+        assert!(matches!(ledger.check(&store).unwrap()[..], [StoreViolation::Lost(_)]));
         ledger.expect(&store).unwrap();
         let text = "begun trash 0 1 2 5\ndone trash 0 1 2 5\n";
-        assert_eq!(ledger.read(text).unwrap(), Tally { done: 1, ..Tally::default() });
-        assert!(matches!(ledger.check(&store).unwrap()[..], [Breach::Lost(_)]));
+        assert_eq!(ledger.read(text).unwrap(), OperationCounts { done: 1, ..OperationCounts::default() });
+        assert!(matches!(ledger.check(&store).unwrap()[..], [StoreViolation::Lost(_)]));
         ledger.read(text).unwrap();
         store.trash(ledger.key(SHARD), 5).unwrap();
         ledger.expect(&store).unwrap();
         ledger.read("begun delete 0 1 2\n").unwrap();
         ledger.expect(&store).unwrap();
         ledger.read("begun delete 0 1 2\ndone delete 0 1 2\n").unwrap();
-        assert!(matches!(ledger.check(&store).unwrap()[..], [Breach::Lost(_)]));
+        assert!(matches!(ledger.check(&store).unwrap()[..], [StoreViolation::Lost(_)]));
     }
 
     #[test]
@@ -309,12 +311,12 @@ mod tests {
         let key = ledger.content.head_key(HEAD);
         let mut payload = ledger.content.head(HEAD, 7);
         store.put_fact(RecordKind::Head, key, &payload).unwrap();
-        assert!(matches!(ledger.check(&store).unwrap()[..], [Breach::Lost(_)]));
+        assert!(matches!(ledger.check(&store).unwrap()[..], [StoreViolation::Lost(_)]));
         ledger.read("begun keep 1 0 7\ndone keep 1 0 7\n").unwrap();
         ledger.expect(&store).unwrap();
         payload.push(0);
         store.put_fact(RecordKind::Head, key, &payload).unwrap();
-        assert!(matches!(ledger.check(&store).unwrap()[..], [Breach::Wrong(_)]));
+        assert!(matches!(ledger.check(&store).unwrap()[..], [StoreViolation::Wrong(_)]));
         let elsewhere = Ledger::new(Content { seed: 2, ..ledger.content }).unwrap();
         put(&elsewhere, &store);
         assert!(
@@ -322,7 +324,7 @@ mod tests {
                 .check(&store)
                 .unwrap()
                 .iter()
-                .any(|breach| matches!(breach, Breach::Wrong(what) if what.contains("nobody")))
+                .any(|breach| matches!(breach, StoreViolation::Wrong(what) if what.contains("nobody")))
         );
         assert!(ledger.read("wrong bytes\n").is_err());
     }

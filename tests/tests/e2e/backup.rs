@@ -14,7 +14,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use potluck_node::config::Settings;
-use potluck_tests::process::{Client, Done, Processes, quick};
+use potluck_tests::process::{Client, FinishedProcess, ProcessCluster, quick};
 use potluck_tests::vaults::noise;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -39,12 +39,12 @@ const MIB: usize = 1 << 20;
 const ACCESS_LIST: &str = "system.posix_acl_access";
 
 /// Six nodes, and a client with a vault.
-fn cluster() -> (Processes, Client) {
+fn cluster() -> (ProcessCluster, Client) {
     cluster_of(6)
 }
 
-fn cluster_of(nodes: usize) -> (Processes, Client) {
-    let mut cluster = Processes::found(quick()).unwrap();
+fn cluster_of(nodes: usize) -> (ProcessCluster, Client) {
+    let mut cluster = ProcessCluster::found(quick()).unwrap();
     cluster.grow(nodes, nodes).unwrap();
     let client = cluster.client("client");
     let token = cluster.invite(&["--vault"]).unwrap();
@@ -52,7 +52,7 @@ fn cluster_of(nodes: usize) -> (Processes, Client) {
     (cluster, client)
 }
 
-fn objects(done: &Done) -> Vec<Value> {
+fn objects(done: &FinishedProcess) -> Vec<Value> {
     done.out.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
@@ -376,13 +376,13 @@ fn a_backup_survives_an_outage_and_keeps_rare_file_types() {
     let before = described(&source);
 
     // The new vault's first commit already has shards.
-    let shards = |cluster: &Processes| cluster.status(0).map(|status| status["shards"].as_u64());
+    let shards = |cluster: &ProcessCluster| cluster.status(0).map(|status| status["shards"].as_u64());
     let before_it = shards(&cluster).unwrap();
     let running = client.start(["backup", "--limit-upload", "16MB", source.to_str().unwrap()]).unwrap();
-    let has_some = |cluster: &Processes| Ok(shards(cluster)? > before_it);
+    let has_some = |cluster: &ProcessCluster| Ok(shards(cluster)? > before_it);
     cluster.until("a part of it is on disk", PATIENCE, has_some).unwrap();
     (1..5).for_each(|number| cluster.pause(number).unwrap());
-    let few = |cluster: &Processes| Ok(cluster.status(0)?["members_up"].as_u64() <= Some(2));
+    let few = |cluster: &ProcessCluster| Ok(cluster.status(0)?["members_up"].as_u64() <= Some(2));
     cluster.until("too few are left to store anything", PATIENCE, few).unwrap();
     (1..5).for_each(|number| cluster.resume(number).unwrap());
     running.wait(PATIENCE).unwrap().ok().unwrap();
@@ -477,7 +477,7 @@ fn the_latest_snapshot_is_whole_and_not_of_the_future() {
     restored(&["--include", "film"]);
     assert_eq!(fs::metadata(&there).unwrap().mode() & 0o777, 0o751);
 
-    let stored = |cluster: &Processes| -> anyhow::Result<u64> {
+    let stored = |cluster: &ProcessCluster| -> anyhow::Result<u64> {
         Ok(cluster.statuses()?.iter().filter_map(|(_, status)| status["shards"].as_u64()).sum())
     };
     let before = stored(&cluster).unwrap();
@@ -703,7 +703,7 @@ fn a_source_tree_is_backed_up_again_after_changes() {
 #[test]
 #[ignore = "slow"]
 fn a_snapshot_with_a_damaged_tree_restores_the_rest() {
-    let mut cluster = Processes::found(quick()).unwrap();
+    let mut cluster = ProcessCluster::found(quick()).unwrap();
     let client = cluster.client("client");
     let token = cluster.invite(&["--vault"]).unwrap();
     client.run(["vault", "create", "--token", &token, "--no-passphrase", "--scheme", "1+0"]).unwrap().ok().unwrap();

@@ -7,14 +7,14 @@ use potluck_node::config::Settings;
 use potluck_node::store::segments::disk::{INDEX_FOLDER, STORE_FOLDER};
 use potluck_node::store::segments::log::segment_name;
 use potluck_tests::family::generated;
-use potluck_tests::process::{Processes, quick};
+use potluck_tests::process::{ProcessCluster, quick};
 
 const PATIENCE: Duration = Duration::from_secs(120);
 
 #[test]
 #[ignore = "slow"]
 fn a_node_starts_from_its_checkpoint_and_then_finds_a_segment_that_was_emptied() -> Result<()> {
-    let mut cluster = Processes::found(Settings { survey_interval: None, ..quick() })?;
+    let mut cluster = ProcessCluster::found(Settings { survey_interval: None, ..quick() })?;
     cluster.stop(0)?;
     let store = cluster.data(0).join(STORE_FOLDER);
     generated::generate(&store, 140)?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use aws_lc_rs::{digest, hmac};
 use potluck_tests::http::{get, request};
-use potluck_tests::process::{Client, Processes, Running, quick};
+use potluck_tests::process::{Client, ProcessCluster, RunningProcess, quick};
 use potluck_tests::vaults::noise;
 use serde_json::Value;
 
@@ -15,7 +15,7 @@ const PATIENCE: Duration = Duration::from_secs(120);
 
 /// A running gateway, and the key that the requests use.
 struct Gateway {
-    process: Running,
+    process: RunningProcess,
     /// By protocol.
     urls: Value,
     id: String,
@@ -23,7 +23,7 @@ struct Gateway {
 }
 
 impl Gateway {
-    fn start(cluster: &Processes, client: &Client) -> Result<Self> {
+    fn start(cluster: &ProcessCluster, client: &Client) -> Result<Self> {
         let key: Value = serde_json::from_str(&client.run(["serve", "key", "add", "--json", "all"])?.ok()?.out)?;
         let process = client.start(["serve", "restic", "webdav", "s3", "--json", "--listen", "127.0.0.1:0"])?;
         cluster.until("the gateway names its addresses", PATIENCE, |_| Ok(process.output()?.ends_with('\n')))?;
@@ -79,7 +79,7 @@ fn sha256(text: &str) -> String {
 
 #[test]
 fn each_protocol_stores_a_file_that_needs_the_key_and_outlives_the_gateway() -> Result<()> {
-    let cluster = Processes::found(quick())?;
+    let cluster = ProcessCluster::found(quick())?;
     let client = cluster.client("client");
     client.run(["vault", "create", "--token", &cluster.invite(&["--vault"])?, "--no-passphrase"])?.ok()?;
     let mut gateway = Gateway::start(&cluster, &client)?;

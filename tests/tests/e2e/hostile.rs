@@ -9,7 +9,7 @@ use bytes::Bytes;
 use potluck_node::identity;
 use potluck_proto::key::SecretKey;
 use potluck_proto::wire::{self, Code, MESSAGE_LIMIT, PAYLOAD_LIMIT, PROTOCOL_VERSIONS, reply, request};
-use potluck_tests::process::{Processes, quick};
+use potluck_tests::process::{ProcessCluster, quick};
 use potluck_tests::raw_key::{AnyKey, certified};
 use prost::Message;
 use quinn::crypto::rustls::QuicClientConfig;
@@ -79,7 +79,7 @@ fn hello(cert: Option<&[u8]>) -> wire::Hello {
 }
 
 /// Asserts that the node answers its operator and has not panicked.
-fn serves(cluster: &Processes, after: &str) {
+fn serves(cluster: &ProcessCluster, after: &str) {
     let status = cluster.status(0).unwrap_or_else(|error| panic!("after {after}: {error:#}"));
     assert_eq!(status["members_up"], 1, "after {after}");
     assert!(!cluster.whole_log(0).contains("panicked"), "after {after}: {}", cluster.whole_log(0));
@@ -87,7 +87,7 @@ fn serves(cluster: &Processes, after: &str) {
 
 #[test]
 fn a_node_bears_what_no_client_would_send() {
-    let mut cluster = Processes::found(quick()).unwrap();
+    let mut cluster = ProcessCluster::found(quick()).unwrap();
     let address = cluster.address(0).unwrap();
     let mut rng = StdRng::seed_from_u64(7);
     noise(address, &mut rng);

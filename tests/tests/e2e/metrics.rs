@@ -7,13 +7,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use potluck_node::config::{HttpAddress, Settings};
 use potluck_tests::http::get;
-use potluck_tests::process::{Processes, quick};
+use potluck_tests::process::{ProcessCluster, quick};
 use potluck_tests::vaults::noise;
 
 /// Longest wait for anything, on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-fn scrape(cluster: &Processes, number: usize, path: &str) -> Result<String> {
+fn scrape(cluster: &ProcessCluster, number: usize, path: &str) -> Result<String> {
     let address = cluster.status(number)?["http"].as_str().context("the node has no page")?.parse()?;
     let (status, page) = get(address, path)?;
     ensure!(status == 200, "{path}: {status} {page}");
@@ -21,7 +21,7 @@ fn scrape(cluster: &Processes, number: usize, path: &str) -> Result<String> {
 }
 
 /// A node's value of a metric that has no labels.
-fn metric(cluster: &Processes, number: usize, name: &str) -> Result<u64> {
+fn metric(cluster: &ProcessCluster, number: usize, name: &str) -> Result<u64> {
     let page = scrape(cluster, number, "/metrics")?;
     let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     Ok(value.with_context(|| format!("{name} is not in: {page}"))?.parse()?)
@@ -30,7 +30,7 @@ fn metric(cluster: &Processes, number: usize, name: &str) -> Result<u64> {
 #[test]
 fn a_lost_disk_is_repaired_and_the_metrics_say_so() -> Result<()> {
     let http = Some(HttpAddress::On(SocketAddr::from(([127, 0, 0, 1], 0))));
-    let mut cluster = Processes::found(Settings { http, ..quick() })?;
+    let mut cluster = ProcessCluster::found(Settings { http, ..quick() })?;
     cluster.grow(5, 5)?;
     let client = cluster.client("client");
     let token = cluster.invite(&["--vault"])?;

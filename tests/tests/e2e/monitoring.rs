@@ -12,7 +12,7 @@ use potluck_node::config::{HttpAddress, Settings};
 use potluck_node::metrics::Metrics;
 use potluck_tests::dashboard::{alerts, cluster_gauges, dashboard, deploy, expand, faults, records, rule_file};
 use potluck_tests::http::get;
-use potluck_tests::process::{Client, Processes, quick};
+use potluck_tests::process::{Client, ProcessCluster, quick};
 use potluck_tests::prometheus::Prometheus;
 use serde_json::Value;
 
@@ -59,7 +59,7 @@ fn text(value: &Value) -> String {
 }
 
 impl Watch {
-    fn start(nodes: &Processes, owner: Client) -> Result<Self> {
+    fn start(nodes: &ProcessCluster, owner: Client) -> Result<Self> {
         let config = fs::read_to_string(deploy().join("prometheus/prometheus.yml"))?;
         let mut jobs = config.split_once("scrape_configs:").context("it has jobs")?.1.to_string();
         let mut pages = Vec::new();
@@ -170,9 +170,10 @@ impl Watch {
 }
 
 /// Seven nodes with the default times, and the owner of a backup that any four of them can restore.
-fn cluster_with_a_backup() -> Result<(Processes, Client)> {
+fn cluster_with_a_backup() -> Result<(ProcessCluster, Client)> {
     let http = Some(HttpAddress::On(SocketAddr::from(([127, 0, 0, 1], 0))));
-    let mut nodes = Processes::found(Settings { http, repair_lazy_after: None, survey_interval: None, ..quick() })?;
+    let mut nodes =
+        ProcessCluster::found(Settings { http, repair_lazy_after: None, survey_interval: None, ..quick() })?;
     for (number, name) in NAMES.into_iter().enumerate() {
         if number < 2 {
             nodes.stop(number)?;

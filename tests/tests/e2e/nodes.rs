@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use potluck_node::config::Settings;
 use potluck_proto::invite::InviteToken;
-use potluck_tests::process::{Processes, quick};
+use potluck_tests::process::{ProcessCluster, quick};
 use potluck_tests::sim;
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
@@ -22,7 +22,7 @@ const USAGE: i32 = 2;
 
 #[test]
 fn only_a_good_token_admits() {
-    let cluster = Processes::found(quick()).unwrap();
+    let cluster = ProcessCluster::found(quick()).unwrap();
     let join = |token: &str, folder: &str| {
         cluster.node(["join", token], Some(&cluster.path(folder)), &Settings::default()).unwrap()
     };
@@ -53,7 +53,7 @@ fn only_a_good_token_admits() {
     assert!(join(&token, "a").ok().unwrap().out.contains("a member already"));
     join(&token, "b").fails(FAILED, &["already used"]).unwrap();
 
-    let other = Processes::found(quick()).unwrap();
+    let other = ProcessCluster::found(quick()).unwrap();
     let mut foreign: InviteToken = cluster.invite(&[]).unwrap().parse().unwrap();
     let there: InviteToken = other.invite(&[]).unwrap().parse().unwrap();
     foreign.addresses.clone_from(&there.addresses);
@@ -67,9 +67,9 @@ fn only_a_good_token_admits() {
 #[test]
 #[ignore = "slow"]
 fn nodes_come_and_go_and_bear_noise() {
-    let mut cluster = Processes::found(quick()).unwrap();
+    let mut cluster = ProcessCluster::found(quick()).unwrap();
     cluster.grow(3, 3).unwrap();
-    let id = |cluster: &Processes, number| cluster.status(number).unwrap()["node"].clone();
+    let id = |cluster: &ProcessCluster, number| cluster.status(number).unwrap()["node"].clone();
     let before = id(&cluster, 2);
 
     // A second process on the same folder is refused and does not disturb the first.
@@ -119,7 +119,7 @@ fn nodes_come_and_go_and_bear_noise() {
 
     // A paused process is down for the others, and up again without a restart.
     cluster.pause(3).unwrap();
-    let sees = |cluster: &Processes, up: u64| Ok(cluster.status(0)?["members_up"] == up);
+    let sees = |cluster: &ProcessCluster, up: u64| Ok(cluster.status(0)?["members_up"] == up);
     cluster.until("the paused node is down", PATIENCE, |cluster| sees(cluster, 3)).unwrap();
     cluster.resume(3).unwrap();
     cluster.until("it is up again", PATIENCE, |cluster| sees(cluster, 4)).unwrap();
@@ -132,7 +132,7 @@ fn nodes_come_and_go_and_bear_noise() {
 #[test]
 #[ignore = "slow"]
 fn what_is_stored_bears_nodes_that_die_sleep_and_move() {
-    let mut cluster = Processes::found(quick()).unwrap();
+    let mut cluster = ProcessCluster::found(quick()).unwrap();
     cluster.grow(12, 12).unwrap();
     let client = cluster.client("client");
     let token = cluster.invite(&["--vault"]).unwrap();
@@ -218,7 +218,7 @@ fn a_cut_network_grows_together_again() {
     ip("rule del pref 0");
     (0..NODES).for_each(|number| ip(&format!("addr add {}/32 dev lo", own_address(number))));
     let at = |number| Settings { listen: Some((own_address(number), 4701).into()), ..quick() };
-    let mut cluster = Processes::found(at(0)).unwrap();
+    let mut cluster = ProcessCluster::found(at(0)).unwrap();
     for number in 1..NODES {
         cluster.add(cluster.path(&format!("node-{number}")), &format!("zone-{number}"), at(number)).unwrap();
     }
@@ -236,7 +236,7 @@ fn a_cut_network_grows_together_again() {
     let few = [1, 2];
     let many = [0, 3, 4, 5, 6];
     partition("add", &few, &many);
-    let ups = |cluster: &Processes, number| cluster.status(number).map(|status| status["members_up"].as_u64());
+    let ups = |cluster: &ProcessCluster, number| cluster.status(number).map(|status| status["members_up"].as_u64());
     cluster
         .until("each side sees the other as down", 2 * PATIENCE, |cluster| {
             Ok(ups(cluster, 1)? == Some(few.len() as u64) && ups(cluster, 0)? == Some(many.len() as u64))
@@ -256,7 +256,7 @@ fn a_cut_network_grows_together_again() {
 
 #[test]
 fn wrong_settings_are_named() {
-    let cluster = Processes::found(quick()).unwrap();
+    let cluster = ProcessCluster::found(quick()).unwrap();
     let folder = cluster.path("new");
     let run =
         |words: &[&str], data: Option<&Path>| cluster.node(words.iter().copied(), data, &Settings::default()).unwrap();
@@ -297,7 +297,7 @@ fn wrong_settings_are_named() {
 
 #[test]
 fn a_node_whose_store_is_not_mounted_does_not_start_until_it_is_or_is_given_up() {
-    let mut cluster = Processes::found(quick()).unwrap();
+    let mut cluster = ProcessCluster::found(quick()).unwrap();
     cluster.stop(0).unwrap();
     let data = cluster.data(0).to_path_buf();
     let store = data.join("store");
@@ -321,7 +321,7 @@ fn a_node_whose_store_is_not_mounted_does_not_start_until_it_is_or_is_given_up()
 
 #[test]
 fn a_sheet_from_when_the_cluster_was_small_is_doubted() {
-    let mut cluster = Processes::found(quick()).unwrap();
+    let mut cluster = ProcessCluster::found(quick()).unwrap();
     let client = cluster.client("client");
     let token = cluster.invite(&["--vault"]).unwrap();
     client.run(["vault", "create", "--token", &token, "--no-passphrase"]).unwrap().ok().unwrap();
@@ -342,7 +342,7 @@ fn a_sheet_from_when_the_cluster_was_small_is_doubted() {
 #[test]
 #[ignore = "slow"]
 fn a_node_that_leaves_says_when_it_may_be_switched_off() {
-    let mut cluster = Processes::found(quick()).unwrap();
+    let mut cluster = ProcessCluster::found(quick()).unwrap();
     cluster.grow(6, 6).unwrap();
     let client = cluster.client("client");
     let run = |words: &[&str]| client.run(words).unwrap().ok().unwrap();

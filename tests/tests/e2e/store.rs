@@ -14,9 +14,9 @@ use potluck_node::store::StoreError;
 use potluck_node::store::segments::SegmentStore;
 use potluck_node::store::segments::disk::{Disk, FolderDisk};
 use potluck_tests::mount::{Mounted, make_ext4, skipped};
-use potluck_tests::store_writer::ledger::{Breach, Ledger, Tally};
+use potluck_tests::store_writer::ledger::{Ledger, OperationCounts, StoreViolation};
 use potluck_tests::store_writer::lines::{Operation, ShardName};
-use potluck_tests::store_writer::{Plan, open_store};
+use potluck_tests::store_writer::{WriterPlan, open_store};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rustix::process::{Pid, Signal, kill_process};
@@ -83,7 +83,7 @@ struct Writers {
 
 impl Writers {
     /// Starts the process with its output going to the file `lines`.
-    fn start(plan: &Plan, lines: PathBuf) -> Result<Self> {
+    fn start(plan: &WriterPlan, lines: PathBuf) -> Result<Self> {
         let _ = fs::remove_file(&lines);
         let out = OpenOptions::new().append(true).create_new(true).open(&lines)?;
         let mut command = Command::new(env!("CARGO_BIN_EXE_store_writer"));
@@ -144,8 +144,8 @@ fn stands(pid: u32) -> Result<bool> {
     Ok(true)
 }
 
-fn plan(folder: PathBuf, seed: u64) -> Plan {
-    Plan {
+fn plan(folder: PathBuf, seed: u64) -> WriterPlan {
+    WriterPlan {
         folder,
         seed,
         turn: seed,
@@ -167,7 +167,7 @@ fn killed_at_any_moment_it_keeps_what_it_acknowledged() {
     let mut plan = plan(folder.path().join("store"), seed.seed);
     let mut ledger = Ledger::new(plan.content()).unwrap();
     let rounds = asked().unwrap_or(KILLS);
-    let mut all = Tally::default();
+    let mut all = OperationCounts::default();
     for round in 0..rounds {
         plan.turn = rng.random();
         let mut writers = Writers::start(&plan, folder.path().join("lines")).unwrap();
@@ -218,7 +218,7 @@ impl Machine {
     }
 
     /// Runs writers for a while, cuts the power, and returns their output. The disk is as the cut left it.
-    fn run_and_cut(&mut self, plan: &Plan, bytes: u64) -> Result<String> {
+    fn run_and_cut(&mut self, plan: &WriterPlan, bytes: u64) -> Result<String> {
         let mut writers = Writers::start(plan, self.folder.path().join("lines"))?;
         writers.until_said(bytes)?;
         writers.stop()?;
@@ -246,7 +246,7 @@ fn a_power_cut_loses_nothing_that_was_acknowledged() {
     let mut plan = plan(machine.store(), seed.seed);
     let mut ledger = Ledger::new(plan.content()).unwrap();
     let rounds = asked().map_or(CUTS, |rounds| rounds.div_ceil(KILLS_PER_CUT));
-    let mut all = Tally::default();
+    let mut all = OperationCounts::default();
     let mut gaps = 0;
     for round in 0..rounds {
         plan.turn = rng.random();
@@ -272,18 +272,18 @@ fn without_syncs_a_power_cut_loses_what_was_acknowledged() {
             Ok(machine) => machine,
             Err(error) => return skipped(seed.test, &error.context("no ext4 can be mounted from a file")),
         };
-        let plan = Plan { careless: true, turn: rng.random(), ..plan(machine.store(), seed.seed) };
+        let plan = WriterPlan { careless: true, turn: rng.random(), ..plan(machine.store(), seed.seed) };
         let mut ledger = Ledger::new(plan.content()).unwrap();
         let said = machine.run_and_cut(&plan, rng.random_range(LINES / 2..LINES)).unwrap();
         assert!(ledger.read(&said).unwrap().done > 0);
         match plan.open() {
             Ok(store) => lost.extend(ledger.check(&store).unwrap()),
-            Err(error) => lost.push(Breach::Lost(format!("round {round}: {error:#}"))),
+            Err(error) => lost.push(StoreViolation::Lost(format!("round {round}: {error:#}"))),
         }
     }
     eprintln!("without syncs, {} things were lost", lost.len());
-    assert!(lost.iter().any(|breach| matches!(breach, Breach::Lost(_))), "{lost:?}");
-    assert!(!lost.iter().any(|breach| matches!(breach, Breach::Wrong(_))), "{lost:?}");
+    assert!(lost.iter().any(|breach| matches!(breach, StoreViolation::Lost(_))), "{lost:?}");
+    assert!(!lost.iter().any(|breach| matches!(breach, StoreViolation::Wrong(_))), "{lost:?}");
 }
 
 /// A store on a small tmpfs, and its ledger.
@@ -363,7 +363,7 @@ fn filled(seed: &Seed, folder: &Path, segment_bytes: u64) -> Option<(Small, Vec<
         }
     };
     // More than twice the disk's size.
-    let plan = Plan { writers: 1, stripes: 300, ..plan(disk.path().join("store"), seed.seed) };
+    let plan = WriterPlan { writers: 1, stripes: 300, ..plan(disk.path().join("store"), seed.seed) };
     let ledger = Ledger::new(plan.content()).unwrap();
     let mut small = Small { store: None, ledger, disk, segment_bytes };
     small.open();
@@ -448,10 +448,10 @@ fn killed_on_a_full_disk_it_keeps_what_it_acknowledged() {
     };
     let mut rng = StdRng::seed_from_u64(seed.seed);
     // Given space, the writers hold three shards in four.
-    let mut plan = Plan { stripes: 80, ..plan(disk.path().join("store"), seed.seed) };
+    let mut plan = WriterPlan { stripes: 80, ..plan(disk.path().join("store"), seed.seed) };
     let mut ledger = Ledger::new(plan.content()).unwrap();
     let rounds = asked().map_or(CUTS, |rounds| rounds.div_ceil(KILLS_PER_CUT));
-    let mut all = Tally::default();
+    let mut all = OperationCounts::default();
     for round in 0..rounds {
         plan.turn = rng.random();
         let mut writers = Writers::start(&plan, folder.path().join("lines")).unwrap();

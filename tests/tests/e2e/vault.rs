@@ -14,8 +14,8 @@ use potluck_node::store::segments::disk::STORE_FOLDER;
 use potluck_node::store::segments::format::{BLOCK, RecordHeader, RecordKind};
 use potluck_proto::human::Span;
 use potluck_tests::mount::{Mounted, skipped};
-use potluck_tests::process::{Client, Processes, quick};
-use potluck_tests::turn::Turn;
+use potluck_tests::process::{Client, ProcessCluster, quick};
+use potluck_tests::turn::TestLock;
 use potluck_tests::vaults::noise;
 
 /// Longest wait for anything, on a busy machine.
@@ -33,14 +33,14 @@ const NODES_AWAY: i32 = 5;
 const MIB: usize = 1 << 20;
 
 /// Writes a local file and returns its path.
-fn file(cluster: &Processes, name: &str, bytes: &[u8]) -> String {
+fn file(cluster: &ProcessCluster, name: &str, bytes: &[u8]) -> String {
     let path = cluster.path(name);
     fs::write(&path, bytes).unwrap();
     path.to_str().unwrap().to_string()
 }
 
 /// Fetches a file from the vault and returns its bytes.
-fn read(cluster: &Processes, client: &Client, path: &str) -> Result<Vec<u8>> {
+fn read(cluster: &ProcessCluster, client: &Client, path: &str) -> Result<Vec<u8>> {
     let target = cluster.path("restored");
     client.run(["get", path, target.to_str().context("an odd path")?])?.ok()?;
     let bytes = fs::read(&target)?;
@@ -48,17 +48,17 @@ fn read(cluster: &Processes, client: &Client, path: &str) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn shards(cluster: &Processes) -> Result<u64> {
+fn shards(cluster: &ProcessCluster) -> Result<u64> {
     cluster.up().into_iter().map(|number| shards_of(cluster, number)).sum()
 }
 
-fn shards_of(cluster: &Processes, number: usize) -> Result<u64> {
+fn shards_of(cluster: &ProcessCluster, number: usize) -> Result<u64> {
     cluster.status(number)?["shards"].as_u64().context("no count of shards")
 }
 
 /// Waits until the running nodes count each stripe that their logs have, once and as whole. Their counts alone would be
 /// no measure: two nodes count a stripe while its first shard moves.
-fn until_all_are_whole(cluster: &Processes) -> Result<u64> {
+fn until_all_are_whole(cluster: &ProcessCluster) -> Result<u64> {
     let mut stripes = BTreeSet::new();
     for number in cluster.up() {
         each_shard(&cluster.data(number).join(STORE_FOLDER), |_, _, header| {
@@ -71,11 +71,11 @@ fn until_all_are_whole(cluster: &Processes) -> Result<u64> {
 
 /// Starts a put of standard input to `path`, feeds it a first part, and returns when shards of it are on disk.
 fn half_a_put(
-    cluster: &Processes,
+    cluster: &ProcessCluster,
     client: &Client,
     path: &str,
     first: &[u8],
-) -> Result<(potluck_tests::process::Running, std::io::PipeWriter)> {
+) -> Result<(potluck_tests::process::RunningProcess, std::io::PipeWriter)> {
     let before = shards(cluster)?;
     let (put, mut pipe) = client.start_fed(["put", "-", path])?;
     pipe.write_all(first)?;
@@ -88,7 +88,7 @@ fn half_a_put(
 fn a_vault_bears_what_goes_wrong() {
     // Scrub looks at every shard within seconds.
     let scrubbing = Settings { scrub_time: Some(Span(Duration::from_secs(2))), ..quick() };
-    let mut cluster = Processes::found(scrubbing).unwrap();
+    let mut cluster = ProcessCluster::found(scrubbing).unwrap();
     cluster.grow(5, 5).unwrap();
     let client = cluster.client("laptop");
     let sheet = cluster.path("sheet");
@@ -111,7 +111,7 @@ fn a_vault_bears_what_goes_wrong() {
     assert!(read(&cluster, &other, "small").unwrap() == small);
 }
 
-fn making_it(cluster: &Processes, client: &Client, sheet: &Path) {
+fn making_it(cluster: &ProcessCluster, client: &Client, sheet: &Path) {
     client.run(["ls"]).unwrap().fails(MISSING, &["no vault on this machine", "vault create"]).unwrap();
     let create = |token: &str, scheme: &str| {
         let words = ["vault", "create", "--token", token, "--scheme", scheme, "--sheet", sheet.to_str().unwrap()];
@@ -130,7 +130,7 @@ fn making_it(cluster: &Processes, client: &Client, sheet: &Path) {
     second.run(words).unwrap().fails(KEYS, &["already used", "ask for a new one"]).unwrap();
 }
 
-fn wrong_keys(cluster: &Processes, client: &Client, sheet: &Path) {
+fn wrong_keys(cluster: &ProcessCluster, client: &Client, sheet: &Path) {
     client.with_passphrase("not this one").run(["ls"]).unwrap().fails(KEYS, &["passphrase is wrong"]).unwrap();
     client.run(["ls", "--vault", "other"]).unwrap().fails(MISSING, &["other"]).unwrap();
     client.run(["get", "nothing"]).unwrap().fails(MISSING, &["nothing", "not in the vault"]).unwrap();
@@ -172,7 +172,7 @@ fn with_words(sheet: &str, word: &str, last: &str) -> String {
     text
 }
 
-fn a_client_dies(cluster: &Processes, client: &Client, small: &[u8]) {
+fn a_client_dies(cluster: &ProcessCluster, client: &Client, small: &[u8]) {
     let bytes = noise(2, 40 * MIB);
     let (put, pipe) = half_a_put(cluster, client, "torn", &bytes).unwrap();
     // Reading works during the put.
@@ -188,7 +188,7 @@ fn a_client_dies(cluster: &Processes, client: &Client, small: &[u8]) {
     assert!(read(cluster, client, "small").unwrap() == small);
 }
 
-fn a_node_dies(cluster: &mut Processes, client: &Client) {
+fn a_node_dies(cluster: &mut ProcessCluster, client: &Client) {
     let bytes = noise(3, 80 * MIB);
     let (first, second) = bytes.split_at(40 * MIB);
     let (put, mut pipe) = half_a_put(cluster, client, "survivor", first).unwrap();
@@ -206,7 +206,7 @@ fn a_node_dies(cluster: &mut Processes, client: &Client) {
 }
 
 /// A hung node is worse than a dead one, because no error reveals it.
-fn a_node_falls_silent(cluster: &Processes, client: &Client) {
+fn a_node_falls_silent(cluster: &ProcessCluster, client: &Client) {
     let stripes = until_all_are_whole(cluster).unwrap();
     let bytes = noise(5, 80 * MIB);
     let (first, second) = bytes.split_at(40 * MIB);
@@ -224,7 +224,7 @@ fn a_node_falls_silent(cluster: &Processes, client: &Client) {
 }
 
 /// Damages every shard on two nodes, each at a different offset: the most that 2+2 survives.
-fn disks_lie(cluster: &Processes, client: &Client, small: &[u8]) {
+fn disks_lie(cluster: &ProcessCluster, client: &Client, small: &[u8]) {
     let stripes = until_all_are_whole(cluster).unwrap();
     let corrupt = |number| cluster.status(number).unwrap()["corrupt_shards"].as_u64().unwrap();
     let damaged = [1, 2].map(|number| {
@@ -235,7 +235,7 @@ fn disks_lie(cluster: &Processes, client: &Client, small: &[u8]) {
     });
     assert!(read(cluster, client, "small").unwrap() == small);
     assert!(read(cluster, client, "survivor").unwrap() == noise(3, 80 * MIB));
-    let found = |_: &Processes| -> Result<bool> {
+    let found = |_: &ProcessCluster| -> Result<bool> {
         for (number, expected) in damaged {
             let found = corrupt(number);
             ensure!(found >= expected, "node {number} has found {found} of {expected} damaged shards");
@@ -284,7 +284,7 @@ fn each_shard(store: &Path, mut visit: impl FnMut(&fs::File, usize, &RecordHeade
     Ok(())
 }
 
-fn too_few_nodes(cluster: &mut Processes, client: &Client, source: &str, small: &[u8]) {
+fn too_few_nodes(cluster: &mut ProcessCluster, client: &Client, source: &str, small: &[u8]) {
     for number in 1..5 {
         cluster.kill(number).unwrap();
     }
@@ -307,7 +307,7 @@ fn too_few_nodes(cluster: &mut Processes, client: &Client, source: &str, small: 
 #[test]
 #[ignore = "needs root"]
 fn a_full_disk_leaves_the_shards_to_others() {
-    let mut cluster = Processes::found(quick()).unwrap();
+    let mut cluster = ProcessCluster::found(quick()).unwrap();
     let disk = match Mounted::tmpfs(cluster.path("small-disk"), 16) {
         Ok(disk) => disk,
         Err(error) => {
@@ -341,7 +341,7 @@ fn a_full_disk_leaves_the_shards_to_others() {
 #[test]
 #[ignore = "slow"]
 fn the_walk_through_of_the_manual_works() {
-    let _turn = Turn::take("the ports of the manual").unwrap();
+    let _turn = TestLock::take("the ports of the manual").unwrap();
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../client/manual/advanced/by-hand.md");
     let text = fs::read_to_string(page).unwrap();
     let (_, behind) = text.split_once("```bash\n").unwrap();

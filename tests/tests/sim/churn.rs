@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use potluck_proto::stripe::Scheme;
-use potluck_tests::churn::{self, Churn, Weather};
+use potluck_tests::churn::{self, Churn, FailureRates};
 use potluck_tests::sim::{self, NetConfig};
 
 /// With this seed, every kind of event happens within a stormy quarter of an hour.
@@ -37,7 +37,7 @@ fn model(soak: bool, weeks: Option<u64>) -> Churn {
     let scheme = Scheme::new(5, 7).unwrap();
     let hour = Duration::from_secs(3600);
     let pause = Duration::from_secs(20);
-    let weather = Weather::USUAL;
+    let rates = FailureRates::USUAL;
     let routers = std::env::var_os("POTLUCK_CHURN_ROUTERS").is_some();
     match weeks {
         Some(weeks) => Churn {
@@ -46,16 +46,16 @@ fn model(soak: bool, weeks: Option<u64>) -> Churn {
             scheme,
             time: hour * 168 * weeks as u32,
             pause: hour,
-            weather,
+            rates,
             real: true,
             routers,
         },
         // With these settings, an hour of virtual time stands for a week.
-        None if soak => Churn { nodes: 60, zones: 10, scheme, time: hour, pause, weather, real: false, routers },
+        None if soak => Churn { nodes: 60, zones: 10, scheme, time: hour, pause, rates, real: false, routers },
         None => {
             let scheme = Scheme::new(4, 4).unwrap();
-            let weather = Weather::STORMY;
-            Churn { nodes: 20, zones: 10, scheme, time: hour / 4, pause, weather, real: false, routers }
+            let rates = FailureRates::STORMY;
+            Churn { nodes: 20, zones: 10, scheme, time: hour / 4, pause, rates, real: false, routers }
         }
     }
 }
@@ -63,7 +63,7 @@ fn model(soak: bool, weeks: Option<u64>) -> Churn {
 fn one_seed(seed: u64, churn: Churn) {
     let limit = 6 * churn.time + Duration::from_secs(6 * 3600);
     let began = Instant::now();
-    let stormy = churn.weather == Weather::STORMY;
+    let stormy = churn.rates == FailureRates::STORMY;
     let report = sim::run(seed, NetConfig::homes(), limit, |network| churn::run(network, seed, churn)).unwrap();
     println!("seed {seed}: {:.0} s, {report:?}", began.elapsed().as_secs_f64());
     assert!(report.puts > 30 && report.reads > 30 && report.absences > 10, "{report:?}");
@@ -75,7 +75,7 @@ fn one_seed(seed: u64, churn: Churn) {
     );
     if stormy && seed == EVENTFUL {
         assert!(
-            report.blows >= churn::BLOWS && report.deaths > 1 && report.lost > 0 && report.joined > 0,
+            report.failures >= churn::FAILURE_KINDS && report.deaths > 1 && report.lost > 0 && report.joined > 0,
             "{report:?}"
         );
         assert!(report.files_read > 3, "{report:?}");
@@ -92,8 +92,8 @@ fn the_same_seed_gives_the_same_run() {
         let time = Duration::from_secs(300);
         let pause = Duration::from_secs(10);
         let scheme = Scheme::new(2, 2).unwrap();
-        let weather = Weather::USUAL;
-        let churn = Churn { nodes: 8, zones: 4, scheme, time, pause, weather, real: false, routers: true };
+        let rates = FailureRates::USUAL;
+        let churn = Churn { nodes: 8, zones: 4, scheme, time, pause, rates, real: false, routers: true };
         sim::run(SEED, NetConfig::homes(), 48 * time, |network| async move {
             let report = churn::run(network.clone(), SEED, churn).await.unwrap();
             (report, network.trace())

@@ -342,12 +342,12 @@ fn a_node_that_was_off_while_all_got_other_addresses_comes_back_with_an_invite()
         cluster.start(OFF).await.unwrap();
         cluster.settled(seconds(1200)).await.unwrap_err();
         cluster.stop(OFF).await;
-        cluster.tell_where_all_are(OFF).await.unwrap();
+        cluster.refresh_addresses(OFF).await.unwrap();
         cluster.start(OFF).await.unwrap();
         cluster.settled(seconds(60)).await.unwrap();
         cluster.stop(OFF).await;
         cluster.evict(OFF).await.unwrap();
-        let refused = cluster.tell_where_all_are(OFF).await.unwrap_err().to_string();
+        let refused = cluster.refresh_addresses(OFF).await.unwrap_err().to_string();
         assert!(refused.contains("thrown out"), "{refused}");
     });
 }
@@ -395,7 +395,7 @@ fn two_that_lost_sight_of_each_other_do_not_doubt_for_ever() {
         cluster.settled(seconds(60)).await.unwrap();
         let ips = [cluster.ip(0), cluster.ip(1)];
         cluster.network.partition(&ips[..1], &ips[1..]);
-        let alone = |cluster: &SimCluster| cluster.mistaken().len() == 2;
+        let alone = |cluster: &SimCluster| cluster.wrong_liveness_views().len() == 2;
         cluster.until("each sees the other as down", seconds(120), alone).await.unwrap();
         cluster.network.heal();
         cluster.settled(seconds(60)).await.unwrap();
@@ -445,7 +445,7 @@ fn goodbyes(config: NetConfig) {
             // The node sent each peer three goodbyes, connected or not; only the last is still in flight. A peer that
             // lost all three hears from the others within a second, and its own probe ends three seconds later.
             tokio::time::sleep(seconds(1)).await;
-            let mistaken = cluster.mistaken();
+            let mistaken = cluster.wrong_liveness_views();
             assert!(mistaken.len() <= 1, "seed {}: {mistaken:?}", seed());
             cluster.settled(seconds(4)).await.unwrap();
         }
@@ -685,7 +685,7 @@ fn a_device_reaches_a_node_that_was_voted_lost_if_no_member_answers() {
         cluster.stop(0).await;
         let is_voted_lost = |it: &SimCluster| it.running().all(|node| node.membership().view().ring.len() == 3);
         cluster.until("the sleeper is voted lost", seconds(600), is_voted_lost).await.unwrap();
-        assert_eq!(session.cluster().connect().await.unwrap().holders().len(), 3);
+        assert_eq!(session.cluster().connect().await.unwrap().all_members().len(), 3);
         for number in 1..4 {
             cluster.kill(number).await;
         }

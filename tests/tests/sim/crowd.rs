@@ -6,9 +6,9 @@ use potluck_proto::member::MEMBER_LIMIT;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::wire::{self, Code, request};
 use potluck_tests::cluster::{SimCluster, quick};
-use potluck_tests::crowd::crowd;
+use potluck_tests::crowd::synthetic_members;
 use potluck_tests::sim::{self, NetConfig};
-use potluck_tests::vaults::{another, compare, create, noise, store};
+use potluck_tests::vaults::{compare, create, noise, open_on_another_device, store};
 
 use crate::{seconds, seed};
 
@@ -26,11 +26,11 @@ fn among_ten_thousand_a_node_joins_a_vault_is_recovered_and_only_changes_travel(
         let machines = |numbers, life| wire::Table {
             vaults: Vec::new(),
             admin_records: Vec::new(),
-            ..crowd(&key, numbers, life, true)
+            ..synthetic_members(&key, numbers, life, true)
         };
         founder.merge(&machines(0..10_000, 1));
 
-        let recovered = another(&mut sim, &session).await;
+        let recovered = open_on_another_device(&mut sim, &session).await;
         compare(&recovered, &files).await;
         founder.merge(&machines(0..100, 2));
         let sent = || sim.node(0).unwrap().endpoint().stats().bytes_out;

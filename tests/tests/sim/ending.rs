@@ -62,11 +62,11 @@ fn a_vault_that_its_owner_deletes_gives_its_space_back_and_can_be_used_again() {
         ending::remove_all(&mut writer).unwrap();
         writer.commit().await.unwrap();
         let state = session.state().await.unwrap();
-        assert_eq!((state.files, session.devices().list(&state).await.unwrap().len()), (0, 0));
+        assert_eq!((state.file_count, session.devices().list(&state).await.unwrap().len()), (0, 0));
         let writer = session.writer().await.unwrap();
         let plan = session.maintenance().plan_prune(writer.base(), 0.3).await.unwrap();
         let pruned = pruning::prune(writer, &plan, &Progress::default()).await.unwrap();
-        session.liveness().follow_live_set(pruned.live_set).await;
+        session.liveness().announce_live_set(pruned.live_set).await;
         cluster.until("its space is free", 4 * TRASH, |cluster| held(cluster) < 100_000).await.unwrap();
         let files = BTreeMap::from([("again", noise(2, 100_000))]);
         store(&session, &files).await;

@@ -8,7 +8,7 @@ use potluck_proto::id::StripeId;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::wire::StatusReply;
 use potluck_tests::cluster::{SimCluster, quick};
-use potluck_tests::shards::{Writer, whole};
+use potluck_tests::shards::{StripeClient, whole};
 use potluck_tests::sim::{self, NetConfig, Network};
 
 use crate::{seconds, seed};
@@ -27,7 +27,7 @@ fn scheme() -> Scheme {
 }
 
 /// `count` small nodes that hold `stripes` stripes of 1 MiB.
-async fn stored(network: Network, count: usize, stripes: usize) -> (SimCluster, Writer) {
+async fn stored(network: Network, count: usize, stripes: usize) -> (SimCluster, StripeClient) {
     let lazy = Some(Span(seconds(600)));
     let lost_after = Some(Span(seconds(1800)));
     let survey_interval = Some(Span(seconds(60)));
@@ -46,7 +46,7 @@ async fn stored(network: Network, count: usize, stripes: usize) -> (SimCluster, 
     for number in 0..count {
         offer(&mut cluster, number, SMALL).await;
     }
-    let mut writer = Writer::admitted(&mut cluster, seed()).await.unwrap();
+    let mut writer = StripeClient::admitted(&mut cluster, seed()).await.unwrap();
     for _ in 0..stripes {
         writer.put(scheme(), 1 << 20).await.unwrap();
     }
@@ -66,7 +66,7 @@ fn status(cluster: &SimCluster, number: usize) -> StatusReply {
     cluster.node(number).unwrap().status()
 }
 
-fn all_whole(cluster: &SimCluster, writer: &Writer) -> bool {
+fn all_whole(cluster: &SimCluster, writer: &StripeClient) -> bool {
     let stripes: Vec<StripeId> = writer.put.keys().copied().collect();
     stripes.iter().all(|stripe| whole(cluster, stripe, scheme()))
 }

@@ -8,8 +8,8 @@ use potluck_node::metrics::Metrics;
 use potluck_proto::human::{ByteSize, Span};
 use potluck_tests::cluster::SimCluster;
 use potluck_tests::homes::writing::WriteCase;
-use potluck_tests::homes::{Homes, between, repairing};
-use potluck_tests::shards::{told_indices, whole};
+use potluck_tests::homes::{Homes, path_between_homes, repairing};
+use potluck_tests::shards::{listed_indices, whole};
 use potluck_tests::sim;
 use potluck_tests::vaults::{have_settled, noise};
 use tokio::time::sleep;
@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use crate::{seconds, seed};
 
 fn among(count: usize, settings: Settings, scenario: impl AsyncFnOnce(Homes)) {
-    sim::run(seed(), between(), seconds(86_400), |network| async move {
+    sim::run(seed(), path_between_homes(), seconds(86_400), |network| async move {
         let mut homes = Homes::new(network, seed(), count, settings).await.unwrap();
         if count == 5 {
             // The scenarios want a shard of each stripe in each home.
@@ -111,7 +111,7 @@ fn a_backup_goes_on_while_two_of_five_sleep() {
         homes
             .cluster
             .until("the sleeper has its shards", seconds(600), |cluster| {
-                cluster.store(0).stripes(None, 1000).iter().all(|stripe| told_indices(cluster, stripe).len() == 4)
+                cluster.store(0).stripes(None, 1000).iter().all(|stripe| listed_indices(cluster, stripe).len() == 4)
             })
             .await
             .unwrap();

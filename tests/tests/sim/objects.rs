@@ -9,9 +9,11 @@ use potluck_engine::session::objects::{ObjectError, ObjectNotes, ObjectStore, Up
 use potluck_node::config::Settings;
 use potluck_proto::human::{ByteSize, Span};
 use potluck_tests::cluster::{SimCluster, quick};
-use potluck_tests::homes::{Homes, between};
+use potluck_tests::homes::{Homes, path_between_homes};
 use potluck_tests::sim::{self, NetConfig, Network};
-use potluck_tests::vaults::{self, another, compare, name, noise, prune, read, remove, store, swept, used};
+use potluck_tests::vaults::{
+    self, compare, name, noise, open_on_another_device, prune, read, remove, store, used, wait_for_live_set,
+};
 use tokio::time::{Instant, sleep};
 
 use crate::{seconds, seed};
@@ -24,7 +26,7 @@ const LIMIT: Duration = Duration::from_secs(24 * 3600);
 async fn founded(network: Network) -> (SimCluster, ObjectStore, Session) {
     let settings = Settings { trash_time: Some(Span(TRASH)), ..quick() };
     let (mut cluster, session) = vaults::founded(network, seed(), settings, NODES, NODES).await;
-    let other = another(&mut cluster, &session).await;
+    let other = open_on_another_device(&mut cluster, &session).await;
     (cluster, ObjectStore::new(session), other)
 }
 
@@ -50,7 +52,7 @@ fn a_prune_takes_neither_a_running_upload_nor_bytes_that_come_again() {
         put(&objects, "enrolls the bytes of slow", b"").await.unwrap();
         put(&objects, "again", &files["again"]).await.unwrap();
         remove(&other, "again").await;
-        swept(&other, prune(&other).await, NODES).await;
+        wait_for_live_set(&other, prune(&other).await, NODES).await;
         put(&objects, "follows the prune", b"").await.unwrap();
         name(&objects, "slow", slow).await.unwrap();
         put(&objects, "again", &files["again"]).await.unwrap();
@@ -130,7 +132,7 @@ fn a_view_is_the_newest_or_none_and_a_refusal_rests_on_what_is_stored() {
 /// files' own bytes have used.
 fn beside_large_uploads(helper_budget: Option<ByteSize>) -> f64 {
     const LINE: u64 = 625_000;
-    sim::run(seed(), between(), LIMIT, |network| async move {
+    sim::run(seed(), path_between_homes(), LIMIT, |network| async move {
         let homes = Homes::new(network, seed(), 5, Settings { helper_budget, ..Settings::default() }).await.unwrap();
         homes.set_uplink(0, LINE);
         let objects = &ObjectStore::new(homes.session.clone());
@@ -194,7 +196,7 @@ fn large_files_and_small_ones_share_one_quota() {
             small += 1;
         }
         assert!(small < 21, "{small} fit beside them");
-        let mut index = objects.upload_with_grace();
+        let mut index = objects.upload_over_quota();
         index.write(&noise(5, 1 << 20)).await.unwrap();
         name(objects, "index", index.finish().await.unwrap()).await.unwrap();
     });

@@ -20,13 +20,14 @@ use potluck_proto::verdict::shortfall::Reason;
 use potluck_proto::wire::{self, reply, request};
 use potluck_tests::cluster::{SimCluster, quick};
 use potluck_tests::life::script::Script;
-use potluck_tests::life::{self, Tally};
+use potluck_tests::life::{self, LifeCoverage};
 use potluck_tests::process::run_script;
 use potluck_tests::shards::{ready, whole};
 use potluck_tests::sim::{self, NetConfig, Network};
-use potluck_tests::turn::Turn;
+use potluck_tests::turn::TestLock;
 use potluck_tests::vaults::{
-    self, another, compare, have_settled, noise, prune, put, remove, store, swept, try_store, used,
+    self, compare, have_settled, noise, open_on_another_device, prune, put, remove, store, try_store, used,
+    wait_for_live_set,
 };
 use tokio::time::{Instant, sleep};
 
@@ -60,7 +61,7 @@ fn shards_on(cluster: &SimCluster, number: usize) -> Vec<ShardKey> {
 fn acknowledged_data_survives() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = vault(network, 8, "5+3", patient()).await;
-        let other = another(&mut cluster, &session).await;
+        let other = open_on_another_device(&mut cluster, &session).await;
         let files = BTreeMap::from([("photo", noise(1, 700_000)), ("note", b"a few bytes".to_vec())]);
         let mut writer = session.writer().await.unwrap();
         put(&mut writer, &files).await;
@@ -114,7 +115,7 @@ fn reads_never_return_wrong_bytes() {
             let (mut cluster, session) = vault(network, 4, "2+2", quick()).await;
             let files = BTreeMap::from([("photo", noise(1, 3_000_000))]);
             store(&session, &files).await;
-            let other = another(&mut cluster, &session).await;
+            let other = open_on_another_device(&mut cluster, &session).await;
             for number in 0..rotten {
                 assert!(shards_on(&cluster, number).into_iter().all(|key| cluster.damage(number, key)));
             }
@@ -130,7 +131,7 @@ fn reads_never_return_wrong_bytes() {
 fn reads_are_current_or_marked_stale() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = vault(network, 3, "1+2", patient()).await;
-        let other = another(&mut cluster, &session).await;
+        let other = open_on_another_device(&mut cluster, &session).await;
         let files = ["copied", "known to all", "known to two"].map(|name| BTreeMap::from([(name, noise(5, 1000))]));
         store(&session, &files[0]).await;
         let copied = cluster.copy_of(1).unwrap();
@@ -198,7 +199,7 @@ fn nodes_need_not_be_trusted() {
         cluster.restore(0, old).unwrap();
         cluster.start(0).await.unwrap();
         cluster.settled(seconds(60)).await.unwrap();
-        compare(&another(&mut cluster, &session).await, &files).await;
+        compare(&open_on_another_device(&mut cluster, &session).await, &files).await;
     });
 }
 
@@ -256,11 +257,11 @@ fn only_a_prune_deletes_data() {
         sleep(2 * TRASH).await;
         assert!(used(&cluster) >= before, "nothing is deleted without a prune");
 
-        swept(&session, prune(&session).await, 4).await;
+        wait_for_live_set(&session, prune(&session).await, 4).await;
         sleep(TRASH - seconds(30)).await;
         assert!(used(&cluster) >= before, "nothing is deleted before the trash time");
         cluster.until("space has come back", TRASH, |cluster| used(cluster) < before / 4).await.unwrap();
-        compare(&another(&mut cluster, &session).await, &kept).await;
+        compare(&open_on_another_device(&mut cluster, &session).await, &kept).await;
     });
 }
 
@@ -354,7 +355,7 @@ fn nothing_stalls_in_silence() {
 /// Covers stored data, commands and flags. Mixing old and new nodes needs the old program: see `tests/run released`.
 #[test]
 fn upgrades_break_nothing() {
-    let _turn = Turn::take("the ports of the released nodes").unwrap();
+    let _turn = TestLock::take("the ports of the released nodes").unwrap();
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("released");
     let script = format!(
         "set -e; for archive in {folder:?}/*.tar.gz; do (cd $(mktemp -dp .); {folder:?}/open \"$archive\"); done"
@@ -365,13 +366,13 @@ fn upgrades_break_nothing() {
 /// Some members' lives under the oracle that README.md in this crate describes. `tests/soak life` lives fresh ones.
 #[test]
 fn a_yes_is_true() {
-    let mut tally = Tally::default();
-    let is_enough = |tally: &Tally| tally.compared > 10 && tally.exact > 20 && tally.blows.len() > 2;
+    let mut tally = LifeCoverage::default();
+    let is_enough = |tally: &LifeCoverage| tally.compared > 10 && tally.exact > 20 && tally.blows.len() > 2;
     for (lived, seed) in [0, 3, 4].into_iter().chain(8..20).map(|more| sim::seed(1) + more).enumerate() {
         if lived >= 4 && is_enough(&tally) {
             break;
         }
-        let report = life::live(&Script::draw(seed)).unwrap();
+        let report = life::run_life(&Script::generate(seed)).unwrap();
         let faults: Vec<String> = report.faults.iter().map(ToString::to_string).collect();
         assert!(faults.is_empty(), "POTLUCK_SIM_SEED={seed} tests/soak life 1\n{}", faults.join("\n"));
         tally.add(&report.tally);

@@ -18,7 +18,9 @@ use potluck_proto::human::Span;
 use potluck_proto::wire;
 use potluck_tests::cluster::{Device, SimCluster, quick};
 use potluck_tests::sim::{self, NetConfig, Network};
-use potluck_tests::vaults::{self, another, compare, noise, prune, put, remove, store, swept, used};
+use potluck_tests::vaults::{
+    self, compare, noise, open_on_another_device, prune, put, remove, store, used, wait_for_live_set,
+};
 
 use crate::seed;
 
@@ -55,7 +57,7 @@ fn space_comes_back_after_its_time_in_the_trash() {
         cluster.until("the stripes are proved", Duration::from_secs(900), are_proved).await.unwrap();
         cluster.stop(7).await;
         let live_set = prune(&session).await;
-        swept(&session, live_set, NODES - 1).await;
+        wait_for_live_set(&session, live_set, NODES - 1).await;
         compare(&session, &kept).await;
         assert!(used(&cluster) >= before, "nothing is deleted before the trash time");
         // A proof takes nothing out of the trash that a live set has put there.
@@ -124,7 +126,7 @@ fn a_full_cluster_takes_back_the_space_of_what_was_pruned_a_day_ago() {
         writer.forget_snapshots([snapshot.key.clone()]).await.unwrap();
         writer.commit().await.unwrap();
         let live_set = prune(&session).await;
-        swept(&session, live_set, 8).await;
+        wait_for_live_set(&session, live_set, 8).await;
         (0..8).for_each(|number| cluster.fill(number));
         let full = |cluster: &SimCluster| cluster.running().filter(|node| node.status().full).count();
         assert_eq!(full(&cluster), 8);
@@ -162,7 +164,7 @@ fn a_node_that_is_full_of_trash_still_counts_as_giving_its_space() {
         let session = vaults::create(&mut cluster, "1+2".parse().unwrap()).await.unwrap();
         store(&session, &BTreeMap::from([("gone", noise(1, 6_000_000))])).await;
         remove(&session, "gone").await;
-        swept(&session, prune(&session).await, 3).await;
+        wait_for_live_set(&session, prune(&session).await, 3).await;
         let trash = |cluster: &SimCluster| cluster.node(0).unwrap().store().usage().trash;
         cluster.until("it is in the trash", Duration::from_secs(300), |it| trash(it) > 6_000_000).await.unwrap();
         let capacity = trash(&cluster) + 500_000;
@@ -187,7 +189,7 @@ fn what_was_pruned_can_be_read_for_a_while_and_goes_all_the_same() {
         let reader = session.reader(&session.state().await.unwrap());
         remove(&session, "gone").await;
         let live_set = prune(&session).await;
-        swept(&session, live_set, NODES).await;
+        wait_for_live_set(&session, live_set, NODES).await;
         let (_, entry) = reader.lookup("gone").await.unwrap().unwrap();
         assert!(reader.open(entry).read_at(0, gone.len()).await.unwrap()[..] == gone[..]);
         cluster.until("space has come back", 4 * TRASH, |cluster| used(cluster) < before / 4).await.unwrap();
@@ -208,7 +210,7 @@ fn half_dead_stripes_are_rewritten() {
             remove(&session, name).await;
         }
         let live_set = prune(&session).await;
-        swept(&session, live_set, NODES).await;
+        wait_for_live_set(&session, live_set, NODES).await;
         compare(&session, &files).await;
         cluster.until("space has come back", 4 * TRASH, |cluster| used(cluster) < before / 4).await.unwrap();
         compare(&session, &files).await;
@@ -222,7 +224,7 @@ fn a_writer_who_slept_through_three_prunes_loses_nothing() {
         let (mut cluster, session) = founded(network).await;
         let old = BTreeMap::from([("old", noise(1, 2_000_000))]);
         store(&session, &old).await;
-        let other = another(&mut cluster, &session).await;
+        let other = open_on_another_device(&mut cluster, &session).await;
         let late = BTreeMap::from([("late/one", noise(2, 2_500_000)), ("late/two", noise(3, 90_000))]);
         let mut writer = other.writer().await.unwrap();
         put(&mut writer, &late).await;
@@ -231,7 +233,7 @@ fn a_writer_who_slept_through_three_prunes_loses_nothing() {
         remove(&session, "old").await;
         for _ in 0..3 {
             let live_set = prune(&session).await;
-            swept(&session, live_set, NODES).await;
+            wait_for_live_set(&session, live_set, NODES).await;
         }
         writer.commit().await.unwrap();
         let mut all = late;
@@ -243,7 +245,7 @@ fn a_writer_who_slept_through_three_prunes_loses_nothing() {
                 compare(device, &all).await;
             }
             let live_set = prune(&session).await;
-            swept(&session, live_set, NODES).await;
+            wait_for_live_set(&session, live_set, NODES).await;
         }
     });
 }
@@ -266,7 +268,7 @@ fn a_backup_that_was_killed_before_three_prunes_goes_on_after_them() {
         remove(&session, "one").await;
         for _ in 0..3 {
             let live_set = prune(&session).await;
-            swept(&session, live_set, NODES).await;
+            wait_for_live_set(&session, live_set, NODES).await;
         }
         let empty = |cluster: &SimCluster| used(cluster) < 1_000_000;
         cluster.until("nothing of it is left", 4 * TRASH, empty).await.unwrap();
@@ -287,7 +289,7 @@ fn a_backup_that_was_killed_before_three_prunes_goes_on_after_them() {
 fn two_prunes_at_once_lose_nothing() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = founded(network).await;
-        let other = another(&mut cluster, &session).await;
+        let other = open_on_another_device(&mut cluster, &session).await;
         let mut files = BTreeMap::from([("kept", noise(1, 300_000))]);
         store(&session, &files).await;
         // The stripe with "one" will be mostly dead, so both prunes move that file.
@@ -410,7 +412,7 @@ fn a_prune_that_ends_anywhere_loses_nothing_and_the_next_two_give_the_space_back
         // Data moved by a killed prune was written for the next live set, so only the one after that frees it.
         for _ in 0..2 {
             let live_set = prune(&session).await;
-            swept(&session, live_set, NODES).await;
+            wait_for_live_set(&session, live_set, NODES).await;
         }
         tokio::time::sleep(3 * TRASH).await;
         session.cluster().refresh().await.unwrap();
@@ -465,7 +467,7 @@ fn a_forgotten_snapshot_can_be_brought_back_for_a_while() {
             writer.forget_snapshots([kept.key.clone()]).await.unwrap();
             writer.commit().await.unwrap();
             let live_set = prune(&session).await;
-            swept(&session, live_set, NODES).await;
+            wait_for_live_set(&session, live_set, NODES).await;
             let state = session.state().await.unwrap();
             assert!(session.snapshots(&state).await.unwrap().is_empty());
             session.maintenance().forgotten(&state).await.unwrap()

@@ -15,7 +15,7 @@ use potluck_proto::id::{StripeId, VaultId};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::wire::{self, Code, request};
 use potluck_tests::cluster::{SimCluster, quick};
-use potluck_tests::shards::{Writer, whole};
+use potluck_tests::shards::{StripeClient, whole};
 use potluck_tests::sim::{self, NetConfig};
 use potluck_tests::vaults::{compare, create, noise, store, try_store};
 
@@ -64,7 +64,7 @@ fn no_quota_stops_repair_or_leaving_and_no_node_stores_its_own_past_it() {
         let mut sim = SimCluster::found(network, seed(), quick()).await.unwrap();
         sim.grow(7, 7).await.unwrap();
         sim.settled(seconds(60)).await.unwrap();
-        let mut writer = Writer::admitted(&mut sim, seed()).await.unwrap();
+        let mut writer = StripeClient::admitted(&mut sim, seed()).await.unwrap();
         // About 55 MiB on each node: more than any vault may exceed its quota by.
         for _ in 0..16 {
             writer.put(scheme, LEN).await.unwrap();
@@ -151,7 +151,7 @@ fn a_quota_below_what_is_stored_locks_no_vault() {
         let writer = session.writer().await.unwrap();
         let plan = session.maintenance().plan_prune(writer.base(), 0.3).await.unwrap();
         let pruned = pruning::prune(writer, &plan, &Progress::default()).await.unwrap();
-        session.liveness().follow_live_set(pruned.live_set).await;
+        session.liveness().announce_live_set(pruned.live_set).await;
         let freed = |sim: &SimCluster| (0..3).all(|number| sim.store(number).vault_bytes(&vault) < 40_000_000);
         sim.until("what was removed is in the trash", seconds(600), freed).await.unwrap();
         compare(&session, &BTreeMap::from([("b", noise(1, 16_000_000)), ("c", noise(2, 16_000_000))])).await;
@@ -166,7 +166,7 @@ fn nodes_hold_a_device_to_its_share_without_the_founder_and_still_repair_its_dat
         let scheme = Scheme::new(1, 1).unwrap();
         let mut sim = three_small_nodes(network).await;
         // This writer asks for no share, like a released program.
-        let mut writer = Writer::admitted(&mut sim, seed()).await.unwrap();
+        let mut writer = StripeClient::admitted(&mut sim, seed()).await.unwrap();
         let vault = writer.device.vault();
         let other = create(&mut sim, scheme).await.unwrap();
         for (vault, number) in [(vault, 1), (other.vault_id(), 2)] {
@@ -224,7 +224,7 @@ fn a_shard_on_its_way_to_a_newcomer_is_charged_once() {
 fn a_founders_backups_without_parity_take_no_room_on_the_first_friends_disk() {
     sim::run(seed(), NetConfig::perfect(), LIMIT, |network| async move {
         let mut sim = SimCluster::found(network, seed(), quick()).await.unwrap();
-        let mut writer = Writer::admitted(&mut sim, seed()).await.unwrap();
+        let mut writer = StripeClient::admitted(&mut sim, seed()).await.unwrap();
         sim.give_share(writer.device.vault(), 0).await.unwrap();
         for _ in 0..24 {
             writer.put(Scheme::new(1, 0).unwrap(), 1000).await.unwrap();

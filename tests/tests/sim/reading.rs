@@ -1,7 +1,7 @@
 //! Restores from friends with unequal lines, which also change meanwhile. `tests/bench homes` has the larger sizes.
 
-use potluck_tests::homes::between;
-use potluck_tests::homes::reading::{Friends, ReadJob, attainable};
+use potluck_tests::homes::path_between_homes;
+use potluck_tests::homes::reading::{ReadBenchmark, ReadJob, attainable};
 use potluck_tests::sim;
 
 use crate::{seconds, seed};
@@ -17,8 +17,8 @@ fn a_line_gives_no_more_than_its_shard_of_each_stripe() {
 #[test]
 #[ignore = "slow"]
 fn a_restore_uses_all_lines_and_leaves_one_that_turns_slow() {
-    sim::run(seed(), between(), seconds(3600), async |network| {
-        let mut friends = Friends::new(network, seed(), 5).await.unwrap();
+    sim::run(seed(), path_between_homes(), seconds(3600), async |network| {
+        let mut friends = ReadBenchmark::new(network, seed(), 5).await.unwrap();
         // With so few stripes, chance would decide which lines hold them.
         friends.choose(2, 3).await.unwrap();
         // Neighbours in the folder come from different backups.

@@ -14,7 +14,7 @@ use potluck_engine::tasks::Unobserved;
 use potluck_proto::stripe::Scheme;
 use potluck_tests::cluster::{SimCluster, quick};
 use potluck_tests::sim::{self, NetConfig};
-use potluck_tests::vaults::{another, create, noise};
+use potluck_tests::vaults::{create, noise, open_on_another_device};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
@@ -50,7 +50,7 @@ async fn snapshot(session: &Session, folder: &Path) {
 async fn plan(session: &Session, home: &Path) -> RecoveryPlan {
     let state = session.state().await.unwrap();
     let computers = LostComputer::all(session, &state, &session.snapshots(&state).await.unwrap()).await.unwrap();
-    RecoveryPlan::of((session, &state), &computers[0], (home, false), |_| true).await.unwrap()
+    RecoveryPlan::for_computer((session, &state), &computers[0], (home, false), |_| true).await.unwrap()
 }
 
 /// Leaves other bytes under a file's time, as a power cut can.
@@ -101,9 +101,9 @@ async fn live(cluster: &mut SimCluster, lost: Session, rng: &mut StdRng) {
     let taken = Files::from_iter(old.keys().filter(|_| rng.random_bool(0.1)).map(|it| (it.clone(), b"new".into())));
     write(&taken);
 
-    let session = another(cluster, &lost).await;
+    let session = open_on_another_device(cluster, &lost).await;
     let plan = plan(&session, &home).await;
-    let aside = |path: &Path| plan.locations.aside.join(path.strip_prefix("/").unwrap());
+    let aside = |path: &Path| plan.locations.aside_folder.join(path.strip_prefix("/").unwrap());
     let mut wanted = Files::from_iter(taken.keys().map(|path| (aside(path), old[path].clone())));
     wanted.extend(old.into_iter().chain(taken.clone()));
     Recovery::new(plan).write(session.folder()).unwrap();
@@ -181,7 +181,7 @@ impl PlannedRecovery {
         let files = Files::from_iter(sizes.iter().map(|(name, size)| (folder.join(name), noise(*size as u64, *size))));
         write(&files);
         simulated::on("old".into(), Box::pin(snapshot(lost, &folder))).await;
-        let session = another(cluster, lost).await;
+        let session = open_on_another_device(cluster, lost).await;
         Recovery::new(plan(&session, &home).await).write(session.folder()).unwrap();
         Self { session, folder, home, files }
     }

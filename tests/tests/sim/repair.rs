@@ -18,7 +18,7 @@ use potluck_proto::id::StripeId;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::wire::StatusReply;
 use potluck_tests::cluster::{SimCluster, quick};
-use potluck_tests::shards::{Writer, ready, repair_reads, sound_indices, told_indices, whole};
+use potluck_tests::shards::{StripeClient, listed_indices, ready, repair_reads, verified_indices, whole};
 use potluck_tests::sim::{self, NetConfig};
 use tokio::time::Instant;
 
@@ -32,11 +32,11 @@ fn scheme() -> Scheme {
 }
 
 /// A cluster of `count` nodes in 4 zones with a few stripes of different lengths.
-async fn stored(network: sim::Network, count: usize) -> (SimCluster, Writer) {
+async fn stored(network: sim::Network, count: usize) -> (SimCluster, StripeClient) {
     stored_with(network, count, quick()).await
 }
 
-async fn stored_with(network: sim::Network, count: usize, settings: Settings) -> (SimCluster, Writer) {
+async fn stored_with(network: sim::Network, count: usize, settings: Settings) -> (SimCluster, StripeClient) {
     let (cluster, mut writer) = ready(network, seed(), count, 4, settings).await;
     for len in [1, 511, 70_000, 400_000, 1_500_000, 65_536 * 5] {
         let (_, placed) = writer.put(scheme(), len).await.unwrap();
@@ -53,7 +53,7 @@ async fn pairs(
     count: usize,
     settings: Settings,
     stripes: usize,
-) -> (SimCluster, Writer) {
+) -> (SimCluster, StripeClient) {
     let (cluster, mut writer) = ready(network, seed, count, count, settings).await;
     for _ in 0..stripes {
         writer.put(Scheme::new(2, 2).unwrap(), 70_000).await.unwrap();
@@ -61,7 +61,7 @@ async fn pairs(
     (cluster, writer)
 }
 
-async fn all_whole(cluster: &SimCluster, writer: &Writer, limit: Duration) {
+async fn all_whole(cluster: &SimCluster, writer: &StripeClient, limit: Duration) {
     let stripes: Vec<StripeId> = writer.put.keys().copied().collect();
     let whole = |cluster: &SimCluster| stripes.iter().all(|stripe| whole(cluster, stripe, scheme()));
     cluster.until("every stripe is whole", limit, whole).await.unwrap();
@@ -101,7 +101,7 @@ fn what_one_node_repairs_no_other_does() {
         let mut cluster = SimCluster::found(network, seed(), settings).await.unwrap();
         cluster.grow(8, 4).await.unwrap();
         cluster.settled(seconds(60)).await.unwrap();
-        let mut writer = Writer::admitted(&mut cluster, seed()).await.unwrap();
+        let mut writer = StripeClient::admitted(&mut cluster, seed()).await.unwrap();
         for _ in 0..80 {
             writer.put(scheme, 1 << 20).await.unwrap();
         }
@@ -229,7 +229,7 @@ fn no_zone_gets_more_than_it_should_while_a_node_is_away() {
         let mut cluster = SimCluster::found(network, seed(), quick()).await.unwrap();
         cluster.grow(2 * ZONES, ZONES).await.unwrap();
         cluster.settled(seconds(60)).await.unwrap();
-        let mut writer = Writer::admitted(&mut cluster, seed()).await.unwrap();
+        let mut writer = StripeClient::admitted(&mut cluster, seed()).await.unwrap();
         for _ in 0..20 {
             writer.put(scheme, 10_000).await.unwrap();
         }
@@ -404,7 +404,7 @@ fn a_node_that_returns_gets_its_shards_back_and_copies_are_given_up_after_proof(
         cluster.start(4).await.unwrap();
         let home = |cluster: &SimCluster| {
             expected.iter().all(|stripe| {
-                let found = sound_indices(cluster, stripe).unwrap();
+                let found = verified_indices(cluster, stripe).unwrap();
                 // One index each, on its home, and no second copy anywhere.
                 found.len() == 8
                     && found.values().all(|nodes| nodes.len() == 1)
@@ -716,7 +716,7 @@ fn what_a_node_holds_that_does_not_answer_any_more_is_rebuilt() {
         cluster.slow_down(5, seconds(3600));
         let elsewhere = |cluster: &SimCluster| {
             let spread = |stripe: &StripeId| {
-                let told = told_indices(cluster, stripe).into_values();
+                let told = listed_indices(cluster, stripe).into_values();
                 told.filter(|nodes| nodes.iter().any(|node| *node != cluster.id(5))).count() == scheme().n()
             };
             writer.put.keys().all(spread)

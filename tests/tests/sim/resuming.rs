@@ -20,7 +20,7 @@ use potluck_engine::vault::entry::Entry;
 use potluck_proto::stripe::Scheme;
 use potluck_tests::cluster::{Device, SimCluster};
 use potluck_tests::sim::{self, NetConfig};
-use potluck_tests::vaults::{another, create, newest, noise, prune, swept};
+use potluck_tests::vaults::{create, newest, noise, open_on_another_device, prune, wait_for_live_set};
 use tokio::time::sleep;
 
 use super::{seconds, seed};
@@ -94,8 +94,8 @@ fn a_backup_goes_on_inside_its_last_file_although_another_device_has_pruned() {
         let backup = Backup::new(&session, &source, BackupOptions::default());
         kill_after_rest(run(&backup, &session), &backup.progress.bytes_read, [10 * MB, 70 * MB]).await;
         assert_eq!(Vec::from_iter(snapshots(&session).await.iter().map(|it| it.snapshot.complete)), [false]);
-        let other = another(cluster, &session).await;
-        swept(&other, prune(&other).await, 1).await;
+        let other = open_on_another_device(cluster, &session).await;
+        wait_for_live_set(&other, prune(&other).await, 1).await;
 
         let incomplete = other.state().await.unwrap().at(&snapshots(&other).await[0].snapshot);
         let reader = other.reader(&incomplete);
@@ -136,7 +136,7 @@ fn the_lists_of_large_files_lie_together_and_end_no_stripe() {
         let mut chunks = BTreeSet::new();
         for photo in photos {
             let mut all = ContentRefs::of(&stored(&session, &photo).await.0);
-            while let Some((item, depth)) = all.next_new(&reader, &keys, |_, _| false).await.unwrap() {
+            while let Some((item, depth)) = all.next_unless(&reader, &keys, |_, _| false).await.unwrap() {
                 if depth > 0 { lists.push(item.pointer.stripe) } else { _ = chunks.insert(item.pointer.stripe) }
             }
         }
@@ -174,13 +174,13 @@ fn a_prune_keeps_its_copies_with_and_without_a_checkpoint() {
         assert!(last.bytes_stored.load(Ordering::Relaxed) < rest - 10 * MB, "{last:?}");
 
         assert!(plan().await.bytes_to_move < MB);
-        let other = another(cluster, &session).await;
+        let other = open_on_another_device(cluster, &session).await;
         let checked = other
             .maintenance()
             .check(&other.state().await.unwrap(), Some(StripeSample::all()), &Progress::default())
             .await
             .unwrap();
-        assert_eq!((checked.bytes_read, checked.broken.len(), checked.degraded.len()), (100 * MB, 0, 0));
+        assert_eq!((checked.bytes_read, checked.unreadable_parts.len(), checked.degraded.len()), (100 * MB, 0, 0));
     });
 }
 
@@ -202,7 +202,7 @@ fn a_check_and_a_restore_go_on_where_they_were() {
         let checked =
             session.maintenance().check(&state, Some(StripeSample::all()), &Progress::default()).await.unwrap();
         assert_eq!(
-            (checked.bytes_read, checked.broken.len(), checked.complete_stripes),
+            (checked.bytes_read, checked.unreadable_parts.len(), checked.complete_stripes),
             (100 * MB, 0, checked.stripes)
         );
         assert!(reads() - before < 30 * MB);

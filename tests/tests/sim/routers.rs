@@ -10,9 +10,9 @@ use potluck_proto::member::peer::{Peer, RouteHints};
 use potluck_proto::records::advertisement::Reachability;
 use potluck_proto::wire::{self, Code, request};
 use potluck_tests::cluster::{SimCluster, quick};
-use potluck_tests::peers::{Obliging, Open, get, key};
-use potluck_tests::shards::{Writer, whole};
-use potluck_tests::sim::{self, NetConfig, Network, Ports};
+use potluck_tests::peers::{OpenGate, StubService, get, key};
+use potluck_tests::shards::{StripeClient, whole};
+use potluck_tests::sim::{self, NetConfig, Network, PortMapping};
 use tokio::time::{Instant, sleep};
 
 use crate::seed;
@@ -39,13 +39,13 @@ fn run<F: Future>(scenario: impl FnOnce(Network) -> F) -> F::Output {
     sim::run(seed(), NetConfig { latency: Duration::from_millis(25), ..NetConfig::perfect() }, 120 * MINUTE, scenario)
 }
 
-fn start(network: &Network, number: u8, router: Option<Ports>, limits: EndpointLimits) -> Endpoint {
+fn start(network: &Network, number: u8, router: Option<PortMapping>, limits: EndpointLimits) -> Endpoint {
     router.inspect(|ports| network.put_behind_router(ip(number), *ports, MEMORY));
     network.limit_packets(1472);
     let (socket, runtime) = network.host(ip(number));
     let seed = Some(sim::seed_of(seed(), number.into()));
     let endpoint =
-        Endpoint::with_socket(socket, runtime, seed, &key(number), Arc::new(Open(key(number).public())), limits)
+        Endpoint::with_socket(socket, runtime, seed, &key(number), Arc::new(OpenGate(key(number).public())), limits)
             .unwrap();
     endpoint.set_directions_source(|key| match RENDEZVOUS_NODES.map(peer) {
         open if open.iter().any(|open| open.key == key) => RouteHints::default(),
@@ -62,15 +62,15 @@ fn start(network: &Network, number: u8, router: Option<Ports>, limits: EndpointL
 fn rendezvous_nodes(network: &Network, relay: u64) -> [Endpoint; 2] {
     let both =
         RENDEZVOUS_NODES.map(|number| start(network, number, None, EndpointLimits { relay, ..EndpointLimits::node() }));
-    both.iter().for_each(|endpoint| endpoint.serve(Arc::new(Obliging)));
+    both.iter().for_each(|endpoint| endpoint.serve(Arc::new(StubService)));
     both
 }
 
 /// Starts a node that stays connected to its rendezvous nodes, and lets it idle past every timeout.
-async fn node(network: &Network, number: u8, router: Option<Ports>) {
+async fn node(network: &Network, number: u8, router: Option<PortMapping>) {
     // Longer probes would not leave a machine with Ethernet.
     let endpoint = start(network, number, router, EndpointLimits { largest_packet: 1472, ..EndpointLimits::node() });
-    endpoint.serve(Arc::new(Obliging));
+    endpoint.serve(Arc::new(StubService));
     let kept = RENDEZVOUS_NODES.map(peer);
     tokio::spawn(async move {
         loop {
@@ -91,8 +91,8 @@ async fn fetch(client: &Endpoint, from: u8, bytes: u64) -> Result<Duration, Call
 
 #[test]
 fn each_pair_of_routers_has_its_way_and_a_relay_only_where_it_must() {
-    let kept = Some(Ports::Kept);
-    let changed = Some(Ports::Changed);
+    let kept = Some(PortMapping::Preserved);
+    let changed = Some(PortMapping::Symmetric);
     for (here, there, is_relayed) in [
         (None, kept, false),
         (kept, kept, false),
@@ -122,9 +122,9 @@ fn a_relay_keeps_its_budget_shares_it_and_lets_small_talk_pass() {
     run(async |network| {
         let [relay, other] = rendezvous_nodes(&network, BUDGET);
         other.abort();
-        node(&network, 3, Some(Ports::Changed)).await;
+        node(&network, 3, Some(PortMapping::Symmetric)).await;
         let [one, greedy, quiet] =
-            [4, 5, 6].map(|number| start(&network, number, Some(Ports::Kept), EndpointLimits::client()));
+            [4, 5, 6].map(|number| start(&network, number, Some(PortMapping::Preserved), EndpointLimits::client()));
         fetch(&quiet, 3, 1).await.unwrap();
         let talk = async {
             for _ in 0..20 {
@@ -145,8 +145,8 @@ fn a_relay_keeps_its_budget_shares_it_and_lets_small_talk_pass() {
 fn a_member_that_relays_for_nobody_says_so_and_still_introduces() {
     run(async |network| {
         let _both = rendezvous_nodes(&network, 0);
-        tokio::join!(node(&network, 3, Some(Ports::Changed)), node(&network, 4, Some(Ports::Kept)));
-        let client = start(&network, 5, Some(Ports::Kept), EndpointLimits::client());
+        tokio::join!(node(&network, 3, Some(PortMapping::Symmetric)), node(&network, 4, Some(PortMapping::Preserved)));
+        let client = start(&network, 5, Some(PortMapping::Preserved), EndpointLimits::client());
         let error = fetch(&client, 3, 1).await.unwrap_err();
         assert!(error.is_unreachable() && error.to_string().contains("relays for nobody"), "{error}");
         fetch(&client, 4, 1).await.unwrap();
@@ -157,8 +157,8 @@ fn a_member_that_relays_for_nobody_says_so_and_still_introduces() {
 fn a_direct_way_takes_over_and_what_runs_ends_on_the_relay() {
     run(async |network| {
         let _both = rendezvous_nodes(&network, 100_000);
-        node(&network, 3, Some(Ports::Kept)).await;
-        let client = start(&network, 4, Some(Ports::Kept), EndpointLimits::client());
+        node(&network, 3, Some(PortMapping::Preserved)).await;
+        let client = start(&network, 4, Some(PortMapping::Preserved), EndpointLimits::client());
         network.partition(&[ip(3)], &[ip(4)]);
         let heal = async {
             sleep(Duration::from_secs(2)).await;
@@ -175,8 +175,8 @@ fn a_direct_way_takes_over_and_what_runs_ends_on_the_relay() {
 fn another_relay_takes_over_and_a_new_address_is_found() {
     run(async |network| {
         let [first, _second] = rendezvous_nodes(&network, 1_000_000);
-        node(&network, 3, Some(Ports::Changed)).await;
-        let client = start(&network, 4, Some(Ports::Kept), EndpointLimits::client());
+        node(&network, 3, Some(PortMapping::Symmetric)).await;
+        let client = start(&network, 4, Some(PortMapping::Preserved), EndpointLimits::client());
         let until_fetched = async || {
             let begun = Instant::now();
             while fetch(&client, 3, 10_000).await.is_err() {
@@ -187,7 +187,7 @@ fn another_relay_takes_over_and_a_new_address_is_found() {
         until_fetched().await;
         first.abort();
         fetch(&client, 3, 10_000).await.unwrap();
-        network.put_behind_router(ip(3), Ports::Changed, MEMORY);
+        network.put_behind_router(ip(3), PortMapping::Symmetric, MEMORY);
         until_fetched().await;
     });
 }
@@ -196,8 +196,8 @@ fn another_relay_takes_over_and_a_new_address_is_found() {
 fn a_relay_that_says_goodbye_costs_no_waiting() {
     run(async |network| {
         let [first, _second] = rendezvous_nodes(&network, 1_000_000);
-        node(&network, 3, Some(Ports::Changed)).await;
-        let client = start(&network, 4, Some(Ports::Kept), EndpointLimits::client());
+        node(&network, 3, Some(PortMapping::Symmetric)).await;
+        let client = start(&network, 4, Some(PortMapping::Preserved), EndpointLimits::client());
         fetch(&client, 3, 1).await.unwrap();
         first.close(Duration::ZERO).await;
         assert!(fetch(&client, 3, 1).await.unwrap() < Duration::from_secs(2));
@@ -209,7 +209,7 @@ fn a_relay_that_says_goodbye_costs_no_waiting() {
 fn a_node_that_takes_itself_for_open_is_reached_all_the_same() {
     run(async |network| {
         let _both = rendezvous_nodes(&network, 0);
-        node(&network, MISTAKEN, Some(Ports::Kept)).await;
+        node(&network, MISTAKEN, Some(PortMapping::Preserved)).await;
         fetch(&start(&network, 4, None, EndpointLimits::client()), MISTAKEN, 1).await.unwrap();
     });
 }
@@ -238,11 +238,11 @@ fn a_member_cannot_aim_a_flood_through_another() {
 fn an_idle_node_stays_reachable_for_little() {
     run(async |network| {
         let _both = rendezvous_nodes(&network, 0);
-        node(&network, 3, Some(Ports::Kept)).await;
+        node(&network, 3, Some(PortMapping::Preserved)).await;
         sleep(MINUTE).await;
         network.limit_uplink(ip(3), 1 << 30, 1 << 30);
         sleep(60 * MINUTE).await;
-        let month = network.passed(ip(3)).bytes * 24 * 30 / RENDEZVOUS_NODES.len() as u64;
+        let month = network.uplink_stats(ip(3)).bytes * 24 * 30 / RENDEZVOUS_NODES.len() as u64;
         println!("sent to each go-between: {month} bytes a month");
         assert!(month * potluck_proto::records::advertisement::RENDEZVOUS_NODES as u64 <= 20_000_000);
         fetch(&start(&network, 4, None, EndpointLimits::client()), 3, 1).await.unwrap();
@@ -254,13 +254,15 @@ fn three_of_twelve_are_lost(seed: u64, routers: bool) -> Duration {
     sim::run(seed, NetConfig::homes(), 60 * MINUTE, async |network| {
         let mut cluster = SimCluster::found(network, seed, quick()).await.unwrap();
         if routers {
-            cluster.routers = |number| (number >= 4).then_some(if number >= 10 { Ports::Changed } else { Ports::Kept });
+            cluster.routers = |number| {
+                (number >= 4).then_some(if number >= 10 { PortMapping::Symmetric } else { PortMapping::Preserved })
+            };
         }
         cluster.grow(12, 12).await.unwrap();
         let know_all_ways = |cluster: &SimCluster| {
             let way = |number| {
                 (cluster.routers)(number).map_or(Reachability::Direct, |ports| {
-                    if ports == Ports::Kept { Reachability::Punched } else { Reachability::Relayed }
+                    if ports == PortMapping::Preserved { Reachability::Punched } else { Reachability::Relayed }
                 })
             };
             let mut views = cluster.running().map(|node| node.membership().view());
@@ -268,7 +270,7 @@ fn three_of_twelve_are_lost(seed: u64, routers: bool) -> Duration {
         };
         cluster.until("all know how each is reached", MINUTE, know_all_ways).await.unwrap();
         cluster.settled(2 * MINUTE).await.unwrap();
-        let mut writer = Writer::admitted(&mut cluster, seed).await.unwrap();
+        let mut writer = StripeClient::admitted(&mut cluster, seed).await.unwrap();
         let scheme = "4+4".parse().unwrap();
         for _ in 0..12 {
             let (stripe, _) = writer.put(scheme, 200_000).await.unwrap();

@@ -16,7 +16,7 @@ use potluck_proto::stripe::Scheme;
 use potluck_proto::verdict::shortfall;
 use potluck_proto::wire::{self, request};
 use potluck_tests::cluster::{SimCluster, quick};
-use potluck_tests::shards::{Writer, whole};
+use potluck_tests::shards::{StripeClient, whole};
 use potluck_tests::sim::{self, NetConfig, Network};
 
 use crate::{seconds, seed};
@@ -32,12 +32,12 @@ fn scheme() -> Scheme {
 }
 
 /// `count` nodes that wait for absent peers, and a writer.
-async fn ready(network: Network, count: usize) -> (SimCluster, Writer) {
+async fn ready(network: Network, count: usize) -> (SimCluster, StripeClient) {
     ready_within(network, count, 1 << 30).await
 }
 
 /// The same with a background `budget` in bytes a second.
-async fn ready_within(network: Network, count: usize, budget: u64) -> (SimCluster, Writer) {
+async fn ready_within(network: Network, count: usize, budget: u64) -> (SimCluster, StripeClient) {
     let lazy = Some(Span(LAZY));
     let lost_after = Some(Span(seconds(100_000)));
     let interval = Some(Span(seconds(60)));
@@ -46,7 +46,7 @@ async fn ready_within(network: Network, count: usize, budget: u64) -> (SimCluste
     let mut cluster = SimCluster::found(network, seed(), settings).await.unwrap();
     cluster.grow(count, count).await.unwrap();
     cluster.settled(seconds(60)).await.unwrap();
-    let writer = Writer::admitted(&mut cluster, seed()).await.unwrap();
+    let writer = StripeClient::admitted(&mut cluster, seed()).await.unwrap();
     (cluster, writer)
 }
 
@@ -102,7 +102,7 @@ fn label(cluster: &SimCluster, number: usize) -> String {
     cluster.node(0).unwrap().membership().view().table.names().labels()[&cluster.id(number)].clone()
 }
 
-async fn store(writer: &mut Writer, stripes: usize) {
+async fn store(writer: &mut StripeClient, stripes: usize) {
     for _ in 0..stripes {
         writer.put(scheme(), 70_000).await.unwrap();
     }

@@ -29,7 +29,7 @@ use potluck_proto::wire;
 use potluck_tests::cluster::{Device, SimCluster, quick};
 use potluck_tests::sim::{self, NetConfig, Network};
 use potluck_tests::vaults::{
-    compare, create, have_settled, newest, noise, prune, read, remove, store, swept, try_store, used,
+    compare, create, have_settled, newest, noise, prune, read, remove, store, try_store, used, wait_for_live_set,
 };
 use tokio::time::sleep;
 
@@ -103,7 +103,7 @@ impl Scene {
     pub(super) async fn delete_all(&self) -> u64 {
         remove(&self.laptop, "photos").await;
         let live_set = prune(&self.laptop).await;
-        swept(&self.laptop, live_set, ALL.len()).await;
+        wait_for_live_set(&self.laptop, live_set, ALL.len()).await;
         live_set
     }
 
@@ -114,7 +114,7 @@ impl Scene {
         let others = Vec::from_iter(ALL.into_iter().filter(|it| *it != late));
         remove(&self.laptop, "photos").await;
         self.cluster.stop(late).await;
-        swept(&self.laptop, prune(&self.laptop).await, others.len()).await;
+        wait_for_live_set(&self.laptop, prune(&self.laptop).await, others.len()).await;
         self.age(&others, 20).await;
         self.cluster.start(late).await.unwrap();
         self.wait(0).await;
@@ -152,12 +152,12 @@ impl Scene {
     /// Publishes a live set that lists nothing.
     async fn forge_live_set(&self, number: u64) {
         let (key, cert) = self.stolen_keys();
-        let writer = pack::StripeSigner { cert, key, born: number };
+        let writer = pack::StripeSigner { cert, key, live_set_number: number };
         let list = LiveSet::new(number, &[]).encode();
         let (header, shards) = pack::plain_stripe(self.laptop.scheme(), &list, &writer, 1).unwrap();
         self.laptop.cluster().writer().put_stripe(&header, shards, number).await.unwrap();
         assert!(self.forge(|head| (head.live_set, head.live_set_hash) = (number, Digest(header.id().0))).await);
-        self.laptop.liveness().follow_live_set(number + 1).await;
+        self.laptop.liveness().announce_live_set(number + 1).await;
         sleep(seconds(60)).await;
     }
 
@@ -172,7 +172,7 @@ impl Scene {
         );
         let stolen = self.sheet.secret.keys_until(vault_policy.epoch - 1);
         let heads = owner.cluster().heads().read_heads(owner.vault_id()).await.heads;
-        assert!(RootPointer::open(&stolen, &heads[0].root).is_err());
+        assert!(RootPointer::decrypt(&stolen, &heads[0].root).is_err());
 
         let entry = newest(owner).await.unwrap().lookup(name).await.unwrap().unwrap().1;
         let Content::Chunks(chunks) = entry.content else { panic!("{name} has a list of chunks") };
@@ -208,7 +208,7 @@ fn deleted_data_is_counted_and_repaired_for_30_days_whatever_one_clock_says() {
         scene.cluster.destroy(lost).await;
         scene.cluster.until("it is repaired", seconds(1800), |cluster| holders(cluster).len() == 4).await.unwrap();
         scene.laptop.cluster().connect().await.unwrap();
-        let then = scene.laptop.history().past().await.at(before_ms).await.unwrap();
+        let then = scene.laptop.history().past().await.state_at(before_ms).await.unwrap();
         assert!(read(&scene.laptop.reader(&then), "photos").await.unwrap().unwrap() == scene.files["photos"]);
 
         scene.age(&holders(&scene.cluster), 1).await;
@@ -222,7 +222,7 @@ fn machines_that_run_three_hours_a_day_free_the_space_after_30_days() {
     play(async |mut scene| {
         scene.delete_all().await;
         let waits_s =
-            async |scene: &Scene| scene.laptop.liveness().follow_live_set(0).await.iter().map(|it| it.waits_s).max();
+            async |scene: &Scene| scene.laptop.liveness().announce_live_set(0).await.iter().map(|it| it.waits_s).max();
         for (day, running_days) in [(29, 3), (31, 1)] {
             assert!(used(&scene.cluster) > 2 * PHOTOS);
             ALL.iter().for_each(|number| scene.cluster.set_clock(*number, day * 86_400_000));
@@ -293,7 +293,7 @@ fn the_history_follows_the_data_to_new_machines() {
             scene.cluster.stop(old).await;
             scene.laptop.cluster().connect().await.unwrap();
         }
-        let then = scene.laptop.history().past().await.at(before_ms).await.unwrap();
+        let then = scene.laptop.history().past().await.state_at(before_ms).await.unwrap();
         assert!(read(&scene.laptop.reader(&then), "photos").await.unwrap().unwrap() == scene.files["photos"]);
     });
 }
@@ -329,13 +329,13 @@ fn only_the_words_free_space_at_once_and_a_check_beside_that_prune_finds_no_faul
         let laptop = &scene.laptop;
         assert_eq!(laptop.maintenance().endangered_parts(&overtaken).await.unwrap(), 0);
         assert!(matches!(laptop.access().end_grace_period(live_set).await, Err(SessionError::NotOwner)));
-        laptop.access().unlock(scene.sheet.secret.clone()).unwrap();
+        laptop.access().provide_phrase(scene.sheet.secret.clone()).unwrap();
         laptop.access().end_grace_period(live_set).await.unwrap();
-        laptop.liveness().follow_live_set(live_set).await;
+        laptop.liveness().announce_live_set(live_set).await;
         scene.cluster.until("the space is free", 8 * TRASH, |cluster| used(cluster) < PHOTOS / 4).await.unwrap();
         let checked =
             laptop.maintenance().check(&overtaken, Some(StripeSample::all()), &Progress::default()).await.unwrap();
-        assert!(checked.broken.is_empty() && checked.degraded.is_empty(), "{checked:?}");
+        assert!(checked.unreadable_parts.is_empty() && checked.degraded.is_empty(), "{checked:?}");
     });
 }
 
@@ -353,7 +353,7 @@ fn no_flood_of_backdated_commits_hides_a_deletion() {
         // The forged heads do not fit their commit, so the newest state is no help.
         assert!(now.is_none());
         let large = LargeDeletion::find(&other, &past, &other.offline().blank_state().await.unwrap()).await.unwrap()[0];
-        assert_eq!((large.files, past.at(large.since_ms).await.unwrap().files), (1, 1));
+        assert_eq!((large.files, past.state_at(large.since_ms).await.unwrap().file_count), (1, 1));
     });
 }
 
@@ -374,7 +374,7 @@ fn a_spoiled_head_with_the_greatest_live_set_keeps_nobody_out() {
         assert!(!scene.forge(|head| head.live_set = limit + 1).await);
         assert!(scene.forge(|head| (head.live_set, head.root) = (limit, vec![9; 135])).await);
         let (owner, _) = scene.lock_out().await;
-        swept(&owner, prune(&owner).await, ALL.len()).await;
+        wait_for_live_set(&owner, prune(&owner).await, ALL.len()).await;
         scene.wait(31).await;
         scene.is_whole_for(&owner).await;
     });
@@ -385,7 +385,7 @@ fn a_spoiled_head_with_the_greatest_live_set_keeps_nobody_out() {
 fn a_live_set_that_leaves_out_needed_data_is_noticed_and_waits_even_under_an_old_number() {
     play(async |mut scene| {
         let live_set = prune(&scene.laptop).await;
-        swept(&scene.laptop, live_set, ALL.len()).await;
+        wait_for_live_set(&scene.laptop, live_set, ALL.len()).await;
         let state = scene.laptop.state().await.unwrap();
         assert_eq!(scene.laptop.maintenance().endangered_parts(&state).await.unwrap(), 0);
         scene.wait(31).await;

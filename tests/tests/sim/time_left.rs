@@ -4,7 +4,7 @@ use potluck_node::config::Settings;
 use potluck_proto::human::ByteSize;
 use potluck_proto::stripe::Scheme;
 use potluck_tests::cluster::{SimCluster, quick};
-use potluck_tests::homes::between;
+use potluck_tests::homes::path_between_homes;
 use potluck_tests::shards::ready;
 use potluck_tests::sim;
 use tokio::time::Instant;
@@ -21,7 +21,7 @@ fn rebuilt(cluster: &SimCluster) -> u64 {
 #[test]
 #[ignore = "slow"]
 fn the_time_that_is_shown_follows_the_lines() {
-    sim::run(seed(), between(), seconds(7200), async |network| {
+    sim::run(seed(), path_between_homes(), seconds(7200), async |network| {
         let settings = Settings { background_budget: Some(ByteSize(6 * LINE)), ..quick() };
         let (mut cluster, mut writer) = ready(network, seed(), 5, 5, settings).await;
         for _ in 0..300 {
@@ -44,7 +44,7 @@ fn the_time_that_is_shown_follows_the_lines() {
 #[ignore = "slow"]
 fn a_slow_line_does_not_hold_up_the_repairs_of_the_others() {
     const SHARD: u64 = 200_000;
-    sim::run(seed(), between(), seconds(7200), async |network| {
+    sim::run(seed(), path_between_homes(), seconds(7200), async |network| {
         network.limit_packets(1472);
         let settings = Settings { background_budget: Some(ByteSize(20 * LINE)), ..quick() };
         let (mut cluster, mut writer) = ready(network, seed(), 5, 5, settings).await;

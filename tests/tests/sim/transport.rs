@@ -10,7 +10,7 @@ use potluck_net::{CallError, Endpoint, EndpointLimits};
 use potluck_proto::id::Digest;
 use potluck_proto::member::peer::Peer;
 use potluck_proto::wire::request;
-use potluck_tests::peers::{Obliging, Open, get, key, put};
+use potluck_tests::peers::{OpenGate, StubService, get, key, put};
 use potluck_tests::sim::{self, NetConfig, NetStats, Network};
 use tokio::time::{Instant, sleep};
 
@@ -28,9 +28,9 @@ fn start(network: &Network, number: u8) -> Endpoint {
 fn start_at(network: &Network, number: u8, address: SocketAddr, limits: EndpointLimits) -> Endpoint {
     let (socket, runtime) = network.host_at(address);
     let seed = Some(sim::seed_of(seed(), number.into()));
-    let gate = Arc::new(Open(key(number).public()));
+    let gate = Arc::new(OpenGate(key(number).public()));
     let endpoint = Endpoint::with_socket(socket, runtime, seed, &key(number), gate, limits).unwrap();
-    endpoint.serve(Arc::new(Obliging));
+    endpoint.serve(Arc::new(StubService));
     endpoint
 }
 
@@ -141,7 +141,7 @@ fn a_line_that_loses_packets_is_used_all_the_same_and_not_clogged() {
             a.call(&peer(2), put(0), vec![data.clone()], seconds(600)).await.unwrap();
         }
         let time = begun.elapsed().as_secs_f64();
-        let passed = network.passed(ip(1));
+        let passed = network.uplink_stats(ip(1));
         let used = (6 * data.len()) as f64 / time / UPLINK as f64;
         // Plain CUBIC reaches a sixth.
         assert!(used > 0.75, "{used} of the line were used");
@@ -199,7 +199,7 @@ fn a_limit_on_what_is_sent_holds_and_all_get_their_part_of_it() {
         let ended = join_all(calls.map(async |call| call.await.map(|_| begun.elapsed().as_secs_f64()))).await;
         let times: Vec<f64> = ended.into_iter().map(Result::unwrap).collect();
         let last = times.iter().copied().fold(0.0, f64::max);
-        let rate = network.passed(ip(1)).bytes as f64 / last;
+        let rate = network.uplink_stats(ip(1)).bytes as f64 / last;
         assert!((0.97..1.03).contains(&(rate / limit as f64)), "{rate} bytes a second instead of {limit}");
         assert!(times.iter().all(|time| *time > 0.7 * last), "some came first: {times:?}");
     });
@@ -305,7 +305,7 @@ fn a_dead_peer_is_told_from_a_distant_one_and_does_not_delay_closing() {
         let _near = start(&network, 2);
         let _far = start(&network, 3);
         let far = NetConfig { latency: Duration::from_millis(150), ..NetConfig::perfect() };
-        network.set_way(ip(1), ip(3), far);
+        network.set_path(ip(1), ip(3), far);
         for number in [3, 4] {
             a.preconnect(&peer(number));
         }
@@ -346,7 +346,7 @@ fn what_is_given_up_takes_the_line_no_longer() {
         let put = a.call(&peer, put(0), vec![Bytes::from(vec![5; 4 << 20])], seconds(60));
         assert!(tokio::time::timeout(seconds(2), put).await.is_err());
         sleep(seconds(60)).await;
-        let sent = network.passed(ip(1)).bytes;
+        let sent = network.uplink_stats(ip(1)).bytes;
         assert!((100_000..500_000).contains(&sent), "{sent}");
     });
 }

@@ -91,7 +91,11 @@ fn what_a_disk_has_spoiled_is_found_by_a_check_and_rebuilt() {
             session.maintenance().check(&state, Some(StripeSample::all()), &Progress::default()).await.unwrap()
         };
         let sound = check().await;
-        assert_eq!((sound.complete_stripes, sound.unproved, sound.broken.len()), (sound.stripes, 0, 0), "{sound:?}");
+        assert_eq!(
+            (sound.complete_stripes, sound.unproved, sound.unreadable_parts.len()),
+            (sound.stripes, 0, 0),
+            "{sound:?}"
+        );
         let mut spoiled = 0;
         for number in 0..3 {
             for stripe in cluster.store(number).stripes(None, usize::MAX) {
@@ -102,7 +106,10 @@ fn what_a_disk_has_spoiled_is_found_by_a_check_and_rebuilt() {
         }
         // Everything is still readable, and the check counts the failed proofs.
         let found = check().await;
-        assert!(found.unproved > 0 && found.unproved <= spoiled && found.broken.is_empty(), "{spoiled}: {found:?}");
+        assert!(
+            found.unproved > 0 && found.unproved <= spoiled && found.unreadable_parts.is_empty(),
+            "{spoiled}: {found:?}"
+        );
         assert_eq!(found.complete_stripes + found.degraded.len() as u64, found.stripes);
         assert!(found.degraded.iter().all(|stripe| stripe.tolerated_losses().is_some()), "{found:?}");
         tokio::time::sleep(seconds(120)).await;
@@ -250,7 +257,7 @@ fn a_node_that_was_away_while_others_were_replaced_tells_of_no_loss() {
         cluster.until("all have settled", seconds(300), have_settled).await.unwrap();
         assert_eq!(cluster.running().map(|node| node.vaults().heads.counts().behind).sum::<u64>(), 0);
         session.cluster().refresh().await.unwrap();
-        assert!(!session.state().await.unwrap().behind);
+        assert!(!session.state().await.unwrap().may_have_lost_commits);
         compare(&session, &files).await;
     });
 }
@@ -278,11 +285,11 @@ fn a_loss_is_told_until_its_owner_accepts_it() {
             |cluster: &SimCluster| cluster.running().map(|node| node.vaults().heads.counts().behind).sum::<u64>();
         assert_eq!(behind(&cluster), 3);
         session.cluster().refresh().await.unwrap();
-        assert!(session.state().await.unwrap().behind);
+        assert!(session.state().await.unwrap().may_have_lost_commits);
         let mut writer = session.writer().await.unwrap();
         writer.accept_loss();
         writer.commit().await.unwrap();
-        assert!(!session.state().await.unwrap().behind);
+        assert!(!session.state().await.unwrap().may_have_lost_commits);
         cluster.until("all have heard of it", seconds(120), |cluster| behind(cluster) == 0).await.unwrap();
     });
 }

@@ -110,7 +110,7 @@ fn commands_around_a_death(seed: u64) {
         let up = times(&device).await;
         cluster.kill(3).await;
         let unknown = times(&device).await;
-        let unnoticed = !cluster.mistaken().is_empty();
+        let unnoticed = !cluster.wrong_liveness_views().is_empty();
         cluster.settled(Duration::from_secs(300)).await.unwrap();
         let known = times(&device).await;
         for (number, command) in COMMANDS.iter().enumerate() {
@@ -205,7 +205,7 @@ fn over_a_slow_line_all_shards_get_to_their_homes_and_none_is_sent_twice() {
         let begun = Instant::now();
         let bytes = noise(1, 40 << 20);
         let committed = put(&session, bytes.clone()).await;
-        let sent: u64 = device.ips.iter().map(|ip| network.passed(*ip).bytes).sum();
+        let sent: u64 = device.ips.iter().map(|ip| network.uplink_stats(*ip).bytes).sum();
         let more = sent as f64 / committed.bytes_stored as f64;
         println!("{:?}, {more:.3} bytes sent for each of the shards", begun.elapsed());
         assert!(committed.degraded.is_none(), "{committed:?}");
@@ -230,14 +230,14 @@ fn where_headers_are_enough_no_data_is_fetched() {
         }
         session.close().await;
         (0..cluster.len()).for_each(|number| network.limit_uplink(cluster.ip(number), 100 << 20, 10 << 20));
-        let sent = || (0..cluster.len()).map(|number| network.passed(cluster.ip(number)).bytes).sum::<u64>();
+        let sent = || (0..cluster.len()).map(|number| network.uplink_stats(cluster.ip(number)).bytes).sum::<u64>();
         let mut fetched = Vec::new();
         for command in ["prune", "recode", "check"] {
             let session = open(&device).await;
             let state = session.state().await.unwrap();
             // Connections and trees cost the same for any number of stripes.
             status(&session).await;
-            session.reader(&state).read_tree().await.unwrap();
+            session.reader(&state).ensure_tree_readable().await.unwrap();
             session.snapshots(&state).await.unwrap();
             let before = sent();
             match command {

@@ -97,7 +97,7 @@ pub struct BackupStats {
     /// Paths that could not be read completely.
     pub left_out: u64,
     /// Whether one of the paths that the caller named, or a whole disk, was left out.
-    pub lacks_root: bool,
+    pub lacks_named_path_or_disk: bool,
     /// The gaps that the snapshot records. A dry run leaves this empty.
     pub gaps: Gaps,
     /// Whether the backup was limited by the nodes' free disk space, rather than by the vault's share or quota.
@@ -157,7 +157,7 @@ impl<'a> Backup<'a> {
     #[must_use]
     pub fn with_setup_record(self, record: Option<Bytes>) -> Self {
         let setup_record =
-            record.map(|record| ComputerSetup::with_selection(record, &self.source.paths, &self.options.tags));
+            record.map(|record| ComputerSetup::with_selection(record, &self.source.recorded_paths, &self.options.tags));
         Self { setup_record, ..self }
     }
 
@@ -184,7 +184,7 @@ impl<'a> Backup<'a> {
     /// waits out network outages instead of failing.
     pub async fn start(&self, reporter: &dyn Reporter) -> Result<StartedBackup, StoreError> {
         let lock = match self.source.stream {
-            None => Some(BackupLock::acquire(self.session.folder(), &self.source.paths, reporter).await?),
+            None => Some(BackupLock::acquire(self.session.folder(), &self.source.recorded_paths, reporter).await?),
             Some(_) => None,
         };
         self.session.connection().retry_outages_for(OUTAGE_TIMEOUT);
@@ -307,7 +307,7 @@ impl<'a> Backup<'a> {
     ) -> Option<ListedSnapshot> {
         let parent = find_parent(self.session, snapshots, metadata)?;
         if self.options.reread
-            && let Err(error) = self.session.reader(&state.at(&parent.snapshot)).read_tree().await
+            && let Err(error) = self.session.reader(&state.at(&parent.snapshot)).ensure_tree_readable().await
         {
             reporter.report(Event::ParentUnreadable { id: &parent.id, error });
             return None;
@@ -403,7 +403,7 @@ impl<'a> Backup<'a> {
             time_ms: options.time_ms.unwrap_or_else(|| session.now_ms()),
             host: options.host.clone().unwrap_or_else(|| session.host().into()),
             device: options.host.is_none().then(|| session.device()),
-            paths: self.source.paths.clone(),
+            paths: self.source.recorded_paths.clone(),
             tags: options.tags.clone(),
             ..Snapshot::default()
         }
@@ -417,8 +417,8 @@ pub async fn readable_snapshots(
     reporter: &dyn Reporter,
 ) -> Result<Vec<ListedSnapshot>, SessionError> {
     let (snapshots, unlisted) = session.snapshot_list().readable(state).await?;
-    if !unlisted.unreadable.is_empty() || unlisted.lost > 0 {
-        reporter.report(Event::SnapshotsUnreadable { keys: &unlisted.unreadable, lost: unlisted.lost });
+    if !unlisted.undecodable_keys.is_empty() || unlisted.lost_entries > 0 {
+        reporter.report(Event::SnapshotsUnreadable { keys: &unlisted.undecodable_keys, lost: unlisted.lost_entries });
     }
     Ok(snapshots)
 }

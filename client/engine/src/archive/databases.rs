@@ -31,13 +31,13 @@ pub(super) fn has_sqlite_header(path: &Path) -> bool {
 }
 
 /// Returns whether a file begins like a write-ahead log, or like a rollback journal that SQLite would apply.
-pub(super) fn is_log(path: &Path) -> bool {
+pub(super) fn is_journal(path: &Path) -> bool {
     file_starts_with(path, b"\x37\x7f\x06") || file_starts_with(path, b"\xd9\xd5\x05\xf9\x20\xa1\x63\xd7")
 }
 
 /// Returns whether there is a valid log beside this database.
-pub(crate) fn has_log(database: &Path) -> bool {
-    JOURNAL_SUFFIXES.iter().any(|suffix| is_log(&path_with_suffix(database, suffix)))
+pub(crate) fn has_journal(database: &Path) -> bool {
+    JOURNAL_SUFFIXES.iter().any(|suffix| is_journal(&path_with_suffix(database, suffix)))
 }
 
 /// Appends the suffix of a log to a path.

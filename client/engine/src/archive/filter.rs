@@ -56,10 +56,10 @@ pub(super) struct WalkFilter {
     /// The outermost named paths.
     pub(super) roots: HashSet<PathBuf>,
     /// The named paths that lie inside other named paths.
-    pub(super) nested: HashSet<PathBuf>,
+    pub(super) nested_named_paths: HashSet<PathBuf>,
     pub(super) images: Vec<FileSystemImage>,
     /// The kinds of well-known paths that are excluded.
-    pub(super) kinds: Vec<PathKind>,
+    pub(super) excluded_kinds: Vec<PathKind>,
     pub(super) disks: MountedDisks,
 }
 
@@ -85,7 +85,7 @@ impl WalkFilter {
     /// Returns the kind of a well-known path, if that kind is excluded. `key` is the same path as a snapshot stores it.
     /// The caller exempts named paths.
     pub(super) fn excluded_kind(&self, path: &Path, key: &[u8]) -> Option<PathKind> {
-        if self.kinds.is_empty() {
+        if self.excluded_kinds.is_empty() {
             return None;
         }
         let is_folder = key.ends_with(b"/");
@@ -96,7 +96,7 @@ impl WalkFilter {
         } else {
             PathKind::of(key).filter(|_| self.is_in_usual_location(path, key))?
         };
-        self.kinds.contains(&kind).then_some(kind)
+        self.excluded_kinds.contains(&kind).then_some(kind)
     }
 
     /// Returns whether a well-known name is located where its system or program puts it. Elsewhere it may be user data.
@@ -136,7 +136,7 @@ impl WalkFilter {
         let is_present = |name: &OsStr| names.iter().any(|(other, _)| other == name);
         let mark = self.excludes.if_present.iter().find(|name| is_present(name));
         let cache = OsStr::new(CACHE_TAG_FILE);
-        let is_named = || self.roots.contains(folder) || self.nested.contains(folder);
+        let is_named = || self.roots.contains(folder) || self.nested_named_paths.contains(folder);
         let is_cache = || {
             self.excludes.caches
                 && is_present(cache)

@@ -39,7 +39,7 @@ impl BoundedReader {
 
     /// Makes the first read fail if the file contains one of these secrets (see `SecretKind::from_error`). The search
     /// thus runs on the reading thread, in parallel with those of other files.
-    pub(super) fn screened(self, secrets: Option<SecretFinder>) -> Self {
+    pub(super) fn with_secret_search(self, secrets: Option<SecretFinder>) -> Self {
         Self { secrets, ..self }
     }
 

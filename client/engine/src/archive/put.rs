@@ -74,7 +74,7 @@ impl Put<'_> {
         let mut allocated = 0;
         for (input, _) in &self.inputs {
             let PutInput::Path(path) = input else { continue };
-            for file in Walk::for_copy(path, self.exclude).flatten().filter(|local| local.metadata.is_file()) {
+            for file in Walk::for_put(path, self.exclude).flatten().filter(|local| local.metadata.is_file()) {
                 total += file.metadata.len();
                 allocated += allocated_len(&file.metadata);
             }
@@ -163,7 +163,7 @@ struct PutRun<'a> {
 impl PutRun<'_> {
     /// Stores the file or folder at `start` under the key `top_key`.
     async fn store_tree(&mut self, writer: &mut Writer, start: &Path, top_key: &[u8]) -> Result<(), SessionError> {
-        let mut walk = Walk::for_copy(start, self.put.exclude);
+        let mut walk = Walk::for_put(start, self.put.exclude);
         for local in &mut walk {
             match local {
                 Ok(local) => {
@@ -274,7 +274,7 @@ impl PutRun<'_> {
         {
             Ok(file) => {
                 // Search the file for the vault's secrets, unless the user has named it.
-                let file = file.screened((!local.is_named).then_some(self.secrets));
+                let file = file.with_secret_search((!local.is_named).then_some(self.secrets));
                 let is_in_named_folder = !local.key.is_empty();
                 let source = writer.prepare_sparse(file);
                 self.reading.push_back(PendingFile { key, meta, path: local.path, is_in_named_folder, source });

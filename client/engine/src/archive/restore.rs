@@ -70,13 +70,13 @@ pub struct Restore<'a> {
 impl Restore<'_> {
     /// Restores the selected files under their full paths below `target`.
     pub async fn snapshot(self, selection: &Selection, target: &Path) -> Result<RestoreStats, RestoreError> {
-        self.below(Bytes::new(), selection, target).await
+        self.restore_relative_to(Bytes::new(), selection, target).await
     }
 
     /// Restores the selected files below `target`, with their paths relative to `base_key`. That folder must be or
     /// contain everything that is selected. For example, with the base `home/ann/`, the file `home/ann/docs/a.txt`
     /// becomes `TARGET/docs/a.txt`.
-    pub async fn below(
+    pub async fn restore_relative_to(
         self,
         base_key: Bytes,
         selection: &Selection,
@@ -96,13 +96,13 @@ impl Restore<'_> {
     }
 
     /// Restores one file, or one folder with its contents, to exactly the path `target`.
-    pub async fn get(self, key: Bytes, entry: Entry, target: &Path) -> Result<RestoreStats, RestoreError> {
+    pub async fn restore_entry(self, key: Bytes, entry: Entry, target: &Path) -> Result<RestoreStats, RestoreError> {
         let displacer = Displacer::new(self.session, self.home, &[target.into()]);
-        self.get_with(key, entry, target, &displacer).await
+        self.restore_entry_with(key, entry, target, &displacer).await
     }
 
-    /// Like `get`, for one of several jobs that move displaced files into the same dated folder.
-    pub(crate) async fn get_with(
+    /// Like `restore_entry`, for one of several jobs that move displaced files into the same dated folder.
+    pub(crate) async fn restore_entry_with(
         self,
         key: Bytes,
         entry: Entry,
@@ -135,7 +135,9 @@ impl ReceivedGift {
     ) -> Result<RestoreStats, RestoreError> {
         session.connection().retry_total_outages_for(GIFT_TIMEOUT);
         let options = RestoreOptions { keep: true, wait: GIFT_TIMEOUT, ..RestoreOptions::default() };
-        Restore { session, reader: &self.reader, home, options, reporter }.get(Bytes::new(), Entry::dir(), target).await
+        Restore { session, reader: &self.reader, home, options, reporter }
+            .restore_entry(Bytes::new(), Entry::dir(), target)
+            .await
     }
 }
 

@@ -103,7 +103,7 @@ pub async fn restore(
     let state = session.state().await?;
     let snapshots = readable_snapshots(session, &state, &collector).await?;
     let chosen = if snapshot == LATEST {
-        latest(&snapshots, |listed| session.snapshot_list().owns(listed), session.now_ms())
+        latest(&snapshots, |listed| session.snapshot_list().counts_as_own(listed), session.now_ms())
             .ok_or(RestoreSnapshotError::NoSnapshots)?
     } else {
         find_by_id(&snapshots, snapshot)?
@@ -136,7 +136,7 @@ pub async fn restore(
     if !chosen.snapshot.complete {
         warnings.push(RestoreWarning::IncompleteSnapshot);
     }
-    if snapshot == LATEST && !session.snapshot_list().owns(chosen) {
+    if snapshot == LATEST && !session.snapshot_list().counts_as_own(chosen) {
         warnings.push(RestoreWarning::MadeByGuest);
     }
     if snapshot == LATEST && snapshots.last().is_some_and(|newest| newest.key != chosen.key) {

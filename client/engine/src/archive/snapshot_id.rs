@@ -31,7 +31,7 @@ pub(crate) fn find_by_id<'s>(
     let matches = || snapshots.iter().filter(|listed| listed.id.starts_with(&prefix));
 
     // A guest may have copied one of the owner's snapshots, id included. The owner's takes priority.
-    let is_by_guest = |listed: &&ListedSnapshot| listed.by.is_some();
+    let is_by_guest = |listed: &&ListedSnapshot| listed.guest.is_some();
     let best = matches().min_by_key(is_by_guest).ok_or_else(|| SnapshotIdError::Unknown(digits.into()))?;
     if matches().any(|listed| listed.id != best.id) {
         return Err(SnapshotIdError::Ambiguous(digits.into()));

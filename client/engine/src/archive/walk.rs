@@ -16,9 +16,9 @@ use std::io::{self};
 use std::path::{Path, PathBuf};
 
 use super::databases::{DatabaseServerFolder, path_with_suffix};
-use super::vanished::{DeletionCheck, ListingOrigin};
 use super::filter::{ImagePath, WalkFilter};
 use super::local::is_mount_point;
+use super::vanished::{DeletionCheck, ListingOrigin};
 use crate::disks::{DiskKind, MountedDisks};
 use crate::known_paths::PathKind;
 use crate::os::metadata::{Stat, lstat, stat};
@@ -186,7 +186,7 @@ impl<'a> Walk<'a> {
     }
 
     /// Begins a walk of `start` for a put, which skips the files and folders whose names are in `exclude`.
-    pub fn for_copy(start: &Path, exclude: &'a [OsString]) -> Self {
+    pub fn for_put(start: &Path, exclude: &'a [OsString]) -> Self {
         let start = PendingPath { path: start.into(), descends: true, ..PendingPath::default() };
         Self { unmatched: exclude.iter().collect(), ..Self::new(WalkMode::Put(exclude), vec![start]) }
     }
@@ -207,7 +207,7 @@ impl<'a> Walk<'a> {
 
     /// Returns whether the user has also named a path that lies inside another named folder.
     fn is_named_nested(&self, path: &Path) -> bool {
-        matches!(self.mode, WalkMode::Backup(filter) if filter.nested.contains(path))
+        matches!(self.mode, WalkMode::Backup(filter) if filter.nested_named_paths.contains(path))
     }
 
     /// Checks whether cloud storage or the decrypted view of an encrypted folder was mounted at `folder` during the
@@ -215,8 +215,8 @@ impl<'a> Walk<'a> {
     /// that.
     fn omit_if_late_mount(&mut self, folder: &PendingPath) -> bool {
         let WalkMode::Backup(filter) = self.mode else { return false };
-        let is_omitted = filter.kinds.contains(&PathKind::Mount)
-            && !filter.nested.iter().any(|named| named.starts_with(&folder.path))
+        let is_omitted = filter.excluded_kinds.contains(&PathKind::Mount)
+            && !filter.nested_named_paths.iter().any(|named| named.starts_with(&folder.path))
             && MountedDisks::now().kind_at(&folder.path).is_some_and(DiskKind::is_opt_in);
         if is_omitted {
             self.omitted.push((PathKind::Mount, folder.path.clone()));
@@ -402,7 +402,8 @@ mod tests {
         let root = folder.path().canonicalize().unwrap();
         ["out/keep/photos", "out/other"].iter().for_each(|path| fs::create_dir_all(root.join(path)).unwrap());
         let patterns = Patterns::new(Pattern::arguments(&["out".into()]), &[], false).unwrap();
-        let filter = WalkFilter { patterns, nested: [root.join("out/keep")].into(), ..WalkFilter::default() };
+        let filter =
+            WalkFilter { patterns, nested_named_paths: [root.join("out/keep")].into(), ..WalkFilter::default() };
         assert_eq!(names(&root, &filter), ["", "out/", "out/keep/", "out/keep/photos/"]);
     }
 
@@ -416,7 +417,7 @@ mod tests {
         fs::write(folder.path().join("z"), "1").unwrap();
         std::os::unix::fs::symlink("/", folder.path().join("root")).unwrap();
         let exclude = [OsString::from("target")];
-        let found: Vec<String> = Walk::for_copy(folder.path(), &exclude)
+        let found: Vec<String> = Walk::for_put(folder.path(), &exclude)
             .map(|found| String::from_utf8(found.unwrap().key).unwrap())
             .collect();
         assert_eq!(found, ["", "a", "a/b", "a/b/file", "root", "z"]);
@@ -425,6 +426,6 @@ mod tests {
     #[test]
     fn an_unreadable_path_is_reported() {
         let missing = Path::new("/nonexistent/of/potluck");
-        assert_eq!(Walk::for_copy(missing, &[]).next().unwrap().unwrap_err().path, missing);
+        assert_eq!(Walk::for_put(missing, &[]).next().unwrap().unwrap_err().path, missing);
     }
 }

@@ -17,7 +17,7 @@ pub struct NodeAddress {
     /// The public key that the node must have; `None` accepts any member of the cluster.
     pub(crate) key: Option<NodeId>,
     /// Names or addresses, each with its port.
-    places: Vec<Address>,
+    hosts: Vec<Address>,
 }
 
 /// The text is not a node address.
@@ -34,33 +34,33 @@ impl FromStr for NodeAddress {
             None => (None, bare(text)),
         };
         let places = places.trim_end_matches(',').split([',', ';']).map(|host| Address::read(host, NODE_PORT));
-        Ok(Self { key, places: places.collect::<Result<_, _>>().map_err(|error| InvalidNodeAddress(error.into()))? })
+        Ok(Self { key, hosts: places.collect::<Result<_, _>>().map_err(|error| InvalidNodeAddress(error.into()))? })
     }
 }
 
 impl From<Address> for NodeAddress {
     fn from(host: Address) -> Self {
-        Self { key: None, places: vec![host] }
+        Self { key: None, hosts: vec![host] }
     }
 }
 
 impl fmt::Display for NodeAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.key.iter().try_for_each(|key| write!(f, "{key}@"))?;
-        f.write_str(&Vec::from_iter(self.places.iter().map(ToString::to_string)).join(","))
+        f.write_str(&Vec::from_iter(self.hosts.iter().map(ToString::to_string)).join(","))
     }
 }
 
 impl NodeAddress {
     /// Returns an address that accepts any member at one of these hosts.
-    pub(crate) fn any_of(places: Vec<Address>) -> Self {
-        Self { key: None, places }
+    pub(crate) fn any_of(hosts: Vec<Address>) -> Self {
+        Self { key: None, hosts }
     }
 
     /// Returns the host names and IP addresses.
     #[must_use]
-    pub fn places(&self) -> &[Address] {
-        &self.places
+    pub fn hosts(&self) -> &[Address] {
+        &self.hosts
     }
 
     /// Restricts the address to the member with this key.
@@ -79,7 +79,7 @@ impl NodeAddress {
     pub(crate) async fn resolve(&self) -> Result<Vec<SocketAddr>, String> {
         let mut found = Vec::new();
         let mut failure = String::new();
-        for host in &self.places {
+        for host in &self.hosts {
             match look_up(host).await {
                 Ok(addresses) => found.extend(addresses),
                 Err(why) => failure = why,
@@ -96,7 +96,7 @@ mod tests {
     #[test]
     fn all_usual_spellings_are_parsed() {
         let key = NodeId([0xab; 32]);
-        let read = |text: &str| text.parse::<NodeAddress>().map(|read| (read.key, read.places));
+        let read = |text: &str| text.parse::<NodeAddress>().map(|read| (read.key, read.hosts));
         let one = |host: &str, port| vec![Address::read(host, port).unwrap()];
         assert_eq!(read("home.example.org"), Ok((None, one("home.example.org", NODE_PORT))));
         assert_eq!(read(" home.example.org:4811\n"), Ok((None, one("home.example.org", 4811))));

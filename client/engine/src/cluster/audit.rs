@@ -16,7 +16,7 @@ use potluck_proto::wire::{self, Code, reply, request};
 use rand::RngExt;
 
 use super::StripeAuditor;
-use super::headers::{HAVE_TIMEOUT, MAX_CONCURRENT_SEARCHES};
+use super::headers::{HOLDINGS_TIMEOUT, MAX_CONCURRENT_HOLDINGS_CALLS};
 
 /// Most proofs in flight.
 const MAX_CONCURRENT_PROOFS: usize = 64;
@@ -40,12 +40,12 @@ impl StripeAuditor<'_> {
         stripes: &[StripeId],
         silent: &mut BTreeSet<NodeId>,
     ) -> BTreeMap<StripeId, StripeAudit> {
-        self.prove_held(stripes, None, silent).await
+        self.prove_and_protect(stripes, None, silent).await
     }
 
     /// Like [`Self::prove`]. If `protect_from_live_set` is the number of a live set, each node also protects its shards
     /// from being deleted by that live set, and only the protected shards count.
-    pub(crate) async fn prove_held(
+    pub(crate) async fn prove_and_protect(
         self,
         stripes: &[StripeId],
         protect_from_live_set: Option<u64>,
@@ -56,13 +56,13 @@ impl StripeAuditor<'_> {
         }
         let mut proved: BTreeMap<StripeId, StripeAudit> =
             stripes.iter().map(|id| (*id, StripeAudit::default())).collect();
-        let nodes = self.cluster.members().view().holders();
+        let nodes = self.cluster.members().view().all_members();
         let replies: Vec<(NodeId, Option<Vec<wire::Holding>>)> =
             stream::iter(nodes)
                 .map(|node| async move {
                     (node, self.cluster.reader().holdings_of(node, stripes, protect_from_live_set).await)
                 })
-                .buffer_unordered(MAX_CONCURRENT_SEARCHES)
+                .buffer_unordered(MAX_CONCURRENT_HOLDINGS_CALLS)
                 .collect()
                 .await;
         silent.extend(replies.iter().filter(|(_, holdings)| holdings.is_none()).map(|(node, _)| *node));
@@ -112,7 +112,7 @@ impl StripeAuditor<'_> {
         let offset = self.cluster.calls.with_rng(|rng| rng.random_range(0..len));
         let stripe = Bytes::copy_from_slice(header.id().as_bytes());
         let call = request::Kind::ProveShard(wire::ProveShard { stripe, index: index as u32, offset });
-        let deadline = self.cluster.calls.timeout_for(&node, HAVE_TIMEOUT);
+        let deadline = self.cluster.calls.timeout_for(&node, HOLDINGS_TIMEOUT);
         let is_intact = match self.cluster.calls.call(node, call, Bytes::new(), deadline).await {
             Ok((reply::Kind::ProveShard(proof), _)) => verify_proof(root, len, offset, &proof.chunk, &proof.siblings),
             Ok(_) => false,

@@ -63,7 +63,7 @@ impl StripeWriter<'_> {
         };
         if let Some(stripes) = full_batch {
             // If no replica receives this, the holders enroll the stripes once an audit has proved them.
-            let replicas = self.cluster.members().view().head_list(&header.vault).members().collect();
+            let replicas = self.cluster.members().view().replica_list(&header.vault).members().collect();
             self.enroll(header.vault, replicas, stripes.into_values().collect(), ShardReport::Nothing).await;
         }
     }
@@ -78,7 +78,7 @@ impl StripeWriter<'_> {
                 batch.iter().map(|stripe| view.ring.preference_list(stripe.as_bytes(), usize::MAX, usize::MAX));
             let likely_leaders = preference_lists
                 .flat_map(|list| list.iter().filter(|node| view.up.contains(node)).take(2).collect::<Vec<_>>());
-            let nodes = likely_leaders.chain(view.head_list(&vault).members()).collect();
+            let nodes = likely_leaders.chain(view.replica_list(&vault).members()).collect();
             self.enroll(vault, nodes, needed_at(batch, live_set), ShardReport::Lacking).await;
         }
     }
@@ -87,7 +87,7 @@ impl StripeWriter<'_> {
     /// inventory.
     pub(crate) async fn enroll_held(self, vault: VaultId, stripes: &[StripeId], live_set: u64) {
         for batch in stripes.chunks(wire::ENROLL_LIMIT) {
-            let replicas = self.cluster.members().view().head_list(&vault).members().collect();
+            let replicas = self.cluster.members().view().replica_list(&vault).members().collect();
             self.enroll(vault, replicas, needed_at(batch, live_set), ShardReport::Nothing).await;
         }
     }

@@ -22,7 +22,7 @@ use super::{ReadError, StripeReader, verify};
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout for a node's holdings.
-pub(super) const HAVE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const HOLDINGS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Extra time for each stripe in that request. It allows for one disk seek, queued behind those of three other calls.
 const HOLDINGS_TIME_PER_STRIPE: Duration = Duration::from_millis(40);
@@ -38,7 +38,7 @@ const MAX_PROBES: usize = 16;
 const DEFAULT_HOMES: usize = 4;
 
 /// Most nodes asked for their holdings at once.
-pub(super) const MAX_CONCURRENT_SEARCHES: usize = 32;
+pub(super) const MAX_CONCURRENT_HOLDINGS_CALLS: usize = 32;
 
 /// A node that needs longer than this for a block is probed last. Sorting by the exact time would send all probes to
 /// the fastest node.
@@ -95,7 +95,7 @@ impl StripeReader<'_> {
     }
 
     pub(super) fn not_found(self, stripe: StripeId) -> ReadError {
-        ReadError::NotFound { stripe, asked: self.cluster.members().view().holders().len() }
+        ReadError::NotFound { stripe, asked: self.cluster.members().view().all_members().len() }
     }
 
     /// Lists the nodes in `scope`, starting with those that are likeliest to send the stripe's header soon.
@@ -107,7 +107,7 @@ impl StripeReader<'_> {
             None => view.ring.preference_list(stripe.as_bytes(), usize::MAX, usize::MAX).iter().collect(),
         };
         // Members that are leaving are no longer in the ring, but may still hold shards.
-        nodes.extend(view.holders().into_iter().filter(|node| !view.ring.contains(node)));
+        nodes.extend(view.all_members().into_iter().filter(|node| !view.ring.contains(node)));
         nodes.retain(|node| scope == ProbeScope::AllMembers || view.up.contains(node));
         nodes.sort_by_key(|node| !view.up.contains(node));
 
@@ -169,7 +169,7 @@ impl StripeReader<'_> {
         }
         let index = reply.index as usize;
         let range = widen_to_blocks(0, 1, u64::from(header.shard_len));
-        match verify::damaged_rows(&header, index, &range, &reply, &payload) {
+        match verify::damaged_blocks(&header, index, &range, &reply, &payload) {
             Ok(damaged_blocks) if damaged_blocks.is_empty() => {
                 self.cluster.cache.update(&stripe, |known| _ = known.holders.entry(index).or_default().insert(node));
                 self.cluster.scheduler.keep_first_block(&header, index, payload);
@@ -198,7 +198,7 @@ impl StripeReader<'_> {
         let timeout = if protect_from_live_set.is_some() {
             PROTECT_TIMEOUT
         } else {
-            HAVE_TIMEOUT + HOLDINGS_TIME_PER_STRIPE * stripes.len() as u32
+            HOLDINGS_TIMEOUT + HOLDINGS_TIME_PER_STRIPE * stripes.len() as u32
         };
         let stripes = stripes.iter().map(|stripe| Bytes::copy_from_slice(stripe.as_bytes())).collect();
         let timeout = self.cluster.calls.timeout_for(&node, timeout);

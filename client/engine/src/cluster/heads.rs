@@ -69,7 +69,7 @@ pub struct HeadsRead {
     pub(crate) stale: Option<StaleReason>,
     /// Acknowledged heads may be gone, because too many replicas were lost at once. This stays true until the owner
     /// accepts the loss by writing a head that records it.
-    pub(crate) behind: bool,
+    pub(crate) may_have_lost_heads: bool,
 }
 
 /// Why heads may be older than the newest acknowledged ones.
@@ -187,8 +187,11 @@ impl HeadClient<'_> {
     /// costs some seconds, so call this only if the member table is recent.
     pub(crate) fn dial_replicas(self, vault: VaultId) {
         let view = self.cluster.members().view();
-        let peers =
-            view.head_list(&vault).members().filter_map(|node| self.cluster.members().peer(&node)).collect::<Vec<_>>();
+        let peers = view
+            .replica_list(&vault)
+            .members()
+            .filter_map(|node| self.cluster.members().peer(&node))
+            .collect::<Vec<_>>();
         for peer in &peers {
             self.cluster.calls.dial(peer);
         }
@@ -197,7 +200,7 @@ impl HeadClient<'_> {
     /// Notifies the replicas that the vault is being created. Each would otherwise try to catch up from a quorum of the
     /// replica list as it was before that node joined, which can need more nodes than a write does.
     pub(crate) async fn announce_new_vault(self, vault: VaultId) {
-        let list = self.cluster.members().view().head_list(&vault);
+        let list = self.cluster.members().view().replica_list(&vault);
         let vault = Bytes::copy_from_slice(vault.as_bytes());
         let id = Bytes::copy_from_slice(list.id().as_bytes());
         let call = request::Kind::ReadHeads(wire::ReadHeads { vault, list: id, is_new: true, ..Default::default() });
@@ -216,14 +219,14 @@ impl HeadClient<'_> {
     /// Without a quorum, the result says why it may be stale.
     pub async fn read_heads(self, vault: VaultId) -> HeadsRead {
         if let Some((heads, _)) = self.cluster.local_heads() {
-            return HeadsRead { heads, stale: None, behind: false };
+            return HeadsRead { heads, stale: None, may_have_lost_heads: false };
         }
         let mut until = Instant::now() + READ_TIMEOUT;
         let mut has_restarted = false;
         let mut heads = HeadSet::default();
         let mut was_older_than_live_set = false;
         loop {
-            let mut tally = QuorumTally::new(self.cluster.members().view().head_list(&vault));
+            let mut tally = QuorumTally::new(self.cluster.members().view().replica_list(&vault));
             self.ask_replicas(vault, &mut tally, HeadRequest::Read, until).await;
             tally.heads_into(&mut heads);
 
@@ -234,7 +237,7 @@ impl HeadClient<'_> {
                 let reason = self.staleness(&tally, until).await;
                 // A long-idle session may have asked nodes that are no longer replicas. Start over once with the new
                 // list.
-                if !has_restarted && self.cluster.members().view().head_list(&vault) != *tally.list() {
+                if !has_restarted && self.cluster.members().view().replica_list(&vault) != *tally.list() {
                     has_restarted = true;
                     until = Instant::now() + READ_TIMEOUT;
                     continue;
@@ -252,18 +255,18 @@ impl HeadClient<'_> {
                     Some(reason)
                 }
             };
-            let behind = tally.may_have_lost_heads(&heads);
-            return HeadsRead { heads: heads.iter().cloned().collect(), stale, behind };
+            let may_have_lost_heads = tally.may_have_lost_heads(&heads);
+            return HeadsRead { heads: heads.iter().cloned().collect(), stale, may_have_lost_heads };
         }
     }
 
     /// Returns the earlier heads of guests (devices that only add snapshots) that no owner's head includes yet, oldest
     /// first. Waits for a quorum plus `QUORUM_GRACE_PERIOD`.
-    pub(crate) async fn former_heads(self, vault: VaultId) -> Vec<SignedHead> {
+    pub(crate) async fn unmerged_guest_heads(self, vault: VaultId) -> Vec<SignedHead> {
         if let Some((_, former)) = self.cluster.local_heads() {
             return former;
         }
-        let list = self.cluster.members().view().head_list(&vault);
+        let list = self.cluster.members().view().replica_list(&vault);
         let call =
             wire::ReadHeads { vault: Bytes::copy_from_slice(vault.as_bytes()), former: true, ..Default::default() };
         let ask =
@@ -291,11 +294,11 @@ impl HeadClient<'_> {
     /// Like [`Self::read_heads`], but also asks every other member. A former replica keeps its heads, so it may have
     /// the newest if too many replicas were lost at once. Such a head is written back to a quorum. The vault is then
     /// reported as behind, because heads held only by the lost replicas are gone.
-    pub(crate) async fn read_heads_of_all(self, vault: VaultId) -> HeadsRead {
+    pub(crate) async fn read_heads_from_all_members(self, vault: VaultId) -> HeadsRead {
         let mut read = self.read_heads(vault).await;
         let view = self.cluster.members().view();
-        let list = view.head_list(&vault);
-        let mut non_replicas = view.holders();
+        let list = view.replica_list(&vault);
+        let mut non_replicas = view.all_members();
         non_replicas.retain(|node| !list.contains(node));
         non_replicas.sort_by_key(|node| !view.up.contains(node));
         let mut heads = HeadSet::default();
@@ -321,7 +324,7 @@ impl HeadClient<'_> {
                 read.stale.get_or_insert(StaleReason::NotWrittenBack);
             }
         }
-        read.behind |= !newer_heads.is_empty();
+        read.may_have_lost_heads |= !newer_heads.is_empty();
         read.heads = heads.iter().cloned().collect();
         read
     }
@@ -369,7 +372,7 @@ impl HeadClient<'_> {
         let vault = head.vault();
         let begun = Instant::now();
         loop {
-            let list = self.cluster.members().view().head_list(&vault);
+            let list = self.cluster.members().view().replica_list(&vault);
             let mut tally = QuorumTally::new(list);
             self.ask_replicas(vault, &mut tally, HeadRequest::Write(head, stripes), until).await;
             let mut heads = HeadSet::default();

@@ -75,13 +75,13 @@ impl ScheduledUpload<'_> {
     /// Lets the next stripe use the uplink once most remote shards have arrived. The rest may be limited by their
     /// holders' own links.
     pub(super) fn update_progress(&self, placement: &Placement) {
-        if 2 * self.missing(placement) < self.remote_shards.len() {
+        if 2 * self.missing_count(placement) < self.remote_shards.len() {
             self.schedule.lock().on_uploaded(self.ticket, Instant::now());
         }
     }
 
     /// Counts the remote shards that are not stored yet.
-    fn missing(&self, placement: &Placement) -> usize {
+    fn missing_count(&self, placement: &Placement) -> usize {
         let stored = placement.stored_shards();
         self.remote_shards
             .iter()
@@ -147,8 +147,8 @@ impl<'c> StripeWriter<'c> {
         let schedule = &self.cluster.write_schedule.schedule;
         let data_len = header.data_len as usize;
         let load = StripeLoad {
-            data: data_len,
-            shard: header.shard_len as usize,
+            data_bytes: data_len,
+            shard_bytes: header.shard_len as usize,
             remote_shards: remote_shards.len(),
             has_more_stripes: context.has_more_stripes,
         };
@@ -169,7 +169,7 @@ impl<'c> StripeWriter<'c> {
             self.collect_proofs(header, &upload.remote_shards, placement).await;
         }
 
-        let missing = upload.missing(placement);
+        let missing = upload.missing_count(placement);
         tracing::debug!(stripe = %header.id().short(), helper = %helper.short(), missing, "a helper has ended");
         schedule.lock().on_helper_finished(ticket, missing, Instant::now());
         Some(upload)

@@ -175,12 +175,12 @@ pub(crate) async fn fetch_vault(
     cluster: ClusterId,
     contacts: &[SheetNode],
 ) -> Result<(VaultCert, wire::Table), JoinError> {
-    fetch_vault_without(endpoint, cluster, contacts, None).await
+    fetch_vault_reporting_lost_node(endpoint, cluster, contacts, None).await
 }
 
 /// Like `fetch_vault`, but first asks each contact to vote that the node `lost`, which belongs to the vault's owner, is
 /// gone for good.
-pub(crate) async fn fetch_vault_without(
+pub(crate) async fn fetch_vault_reporting_lost_node(
     endpoint: &Endpoint,
     cluster: ClusterId,
     contacts: &[SheetNode],

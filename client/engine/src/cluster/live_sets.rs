@@ -61,7 +61,7 @@ impl StripeAuditor<'_> {
     }
 
     /// Announces a live set to all reachable nodes and returns their progress.
-    pub(crate) async fn follow_live_set(self, vault: VaultId, live_set: u64) -> Vec<wire::FollowLiveSetReply> {
+    pub(crate) async fn announce_live_set(self, vault: VaultId, live_set: u64) -> Vec<wire::FollowLiveSetReply> {
         let call = wire::FollowLiveSet { vault: Bytes::copy_from_slice(vault.as_bytes()), live_set };
         let replies = self.cluster.ask_holders(request::Kind::FollowLiveSet(call), CALL_TIMEOUT).await;
         let progress =

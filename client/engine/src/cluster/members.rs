@@ -55,29 +55,29 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(3);
 #[error("{}", self.text())]
 pub struct Disconnected {
     /// Nodes known.
-    pub(crate) known: usize,
+    pub(crate) known_count: usize,
     /// Nodes tried.
-    pub(crate) tried: usize,
+    pub(crate) tried_count: usize,
     /// The last error.
-    pub(crate) last: String,
+    pub(crate) last_error: String,
     /// A node said that this device's certificate was revoked or has expired.
-    pub revoked: bool,
+    pub is_revoked: bool,
 }
 
 impl Disconnected {
     fn text(&self) -> String {
-        let Self { known, tried, last, revoked } = self;
-        if *revoked {
+        let Self { known_count, tried_count, last_error, is_revoked } = self;
+        if *is_revoked {
             return format!(
-                "this device may not use the vault any more ({last}): ask its owner for a new device token, and give \
+                "this device may not use the vault any more ({last_error}): ask its owner for a new device token, and give \
                  it to 'potluck vault join'. With the vault's words, 'potluck join --new-key' lets it in again"
             );
         }
-        let all = format!("the cluster's {known} known nodes");
-        let whom = if tried < known { format!("{tried} of {all}") } else { all };
+        let all = format!("the cluster's {known_count} known nodes");
+        let whom = if tried_count < known_count { format!("{tried_count} of {all}") } else { all };
         format!(
             "none of {whom} can be reached: check the network, which must let UDP through, or say where a node is \
-             now with --node ADDRESS (last: {last})"
+             now with --node ADDRESS (last: {last_error})"
         )
     }
 }
@@ -98,13 +98,13 @@ pub struct ClusterView {
 impl ClusterView {
     /// Returns the nodes that replicate a vault's heads.
     #[must_use]
-    pub(crate) fn head_list(&self, vault: &VaultId) -> ReplicaList {
+    pub(crate) fn replica_list(&self, vault: &VaultId) -> ReplicaList {
         ReplicaList::new(self.ring.head_replicas(vault))
     }
 
     /// Returns the nodes that may hold shards: all members, including those that are leaving.
     #[must_use]
-    pub fn holders(&self) -> Vec<NodeId> {
+    pub fn all_members(&self) -> Vec<NodeId> {
         self.table.members().map(|record| record.node()).collect()
     }
 }
@@ -262,7 +262,7 @@ impl Members {
     }
 
     /// Sets which nodes have been members long enough to be vetted.
-    pub(crate) fn set_aged(&self, long_standing: AgedNodes) {
+    pub(crate) fn set_long_standing(&self, long_standing: AgedNodes) {
         let mut state = self.state.lock();
         if state.long_standing != long_standing {
             state.long_standing = long_standing;
@@ -277,7 +277,7 @@ impl Members {
     }
 
     /// Whether some nodes are unvetted, and the vetted ones are enough to do without them.
-    pub(crate) fn has_vetted_nodes(&self) -> bool {
+    pub(crate) fn can_exclude_unvetted(&self) -> bool {
         let state = self.state.lock();
         state.long_standing.vetted_nodes(&state.table).is_some()
     }
@@ -285,7 +285,7 @@ impl Members {
     /// Returns the members that are up, without the unvetted ones if the others are enough.
     pub(crate) fn trusted_up_nodes(&self) -> BTreeSet<NodeId> {
         let mut up = self.view().up;
-        let has_vetted_nodes = self.has_vetted_nodes();
+        let has_vetted_nodes = self.can_exclude_unvetted();
         up.retain(|node| !has_vetted_nodes || self.is_vetted(node));
         up
     }
@@ -411,7 +411,7 @@ impl AbsentMembers {
 
 impl MembershipState {
     fn extra_addresses_of(&self, node: NodeId) -> impl Iterator<Item = &Address> {
-        self.extra_addresses.iter().filter(move |address| address.key == Some(node)).flat_map(NodeAddress::places)
+        self.extra_addresses.iter().filter(move |address| address.key == Some(node)).flat_map(NodeAddress::hosts)
     }
 
     fn peer(&self, node: &NodeId) -> Option<Peer> {

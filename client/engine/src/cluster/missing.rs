@@ -19,7 +19,7 @@ use potluck_proto::wire::{self, reply, request};
 use tokio::time::Instant;
 
 use super::StripeAuditor;
-use super::headers::{HAVE_TIMEOUT, MAX_CONCURRENT_SEARCHES};
+use super::headers::{HOLDINGS_TIMEOUT, MAX_CONCURRENT_HOLDINGS_CALLS};
 
 /// Most stripes in one request for a node's shards.
 pub(crate) const MAX_STRIPES_PER_REQUEST: usize = 128;
@@ -121,11 +121,11 @@ impl StripeAuditor<'_> {
     async fn sign_of_loss(self, vault: VaultId) -> LossSign {
         let view = self.cluster.members().view();
         let call = request::Kind::Status(wire::Status { brief: true });
-        let replicas = view.head_list(&vault);
-        let mut nodes = view.holders();
+        let replicas = view.replica_list(&vault);
+        let mut nodes = view.all_members();
         nodes.retain(|node| view.up.contains(node) && (replicas.contains(node) || !view.ring.contains(node)));
         let answers = join_all(
-            nodes.into_iter().map(|node| self.cluster.calls.call_unless_silent(node, call.clone(), HAVE_TIMEOUT)),
+            nodes.into_iter().map(|node| self.cluster.calls.call_unless_silent(node, call.clone(), HOLDINGS_TIMEOUT)),
         )
         .await;
         let signs = answers.into_iter().filter_map(|answer| match answer {
@@ -143,7 +143,8 @@ impl StripeAuditor<'_> {
 
     /// Like `find_missing`, but does not ask nodes that are reported down or seem unreachable. They count as silent.
     pub(crate) async fn find_missing_on_reachable(self, stripes: &[StripeId]) -> MissingStripes {
-        let away = self.cluster.members().view().holders().into_iter().filter(|node| self.cluster.is_away(node));
+        let away =
+            self.cluster.members().view().all_members().into_iter().filter(|node| self.cluster.seems_absent(node));
         self.find_missing_skipping(stripes, away.collect()).await
     }
 
@@ -154,11 +155,11 @@ impl StripeAuditor<'_> {
         stripes: &[StripeId],
         silent: &mut BTreeSet<NodeId>,
     ) -> Vec<(NodeId, Vec<wire::Holding>)> {
-        let members = self.cluster.members().view().holders();
+        let members = self.cluster.members().view().all_members();
         let nodes = Vec::from_iter(members.iter().copied().filter(|node| !silent.contains(node)));
         let asked = stream::iter(nodes)
             .map(|node| async move { (node, self.cluster.reader().holdings_of(node, stripes, None).await) });
-        let replies: Vec<_> = asked.buffer_unordered(MAX_CONCURRENT_SEARCHES).collect().await;
+        let replies: Vec<_> = asked.buffer_unordered(MAX_CONCURRENT_HOLDINGS_CALLS).collect().await;
         silent.extend(replies.iter().filter(|(_, holdings)| holdings.is_none()).map(|(node, _)| *node));
         replies.into_iter().filter_map(|(node, holdings)| Some((node, holdings?))).collect()
     }

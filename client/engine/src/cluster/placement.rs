@@ -30,7 +30,7 @@ pub(super) enum PutFailure {
     /// The node is up and may accept the shard later.
     Busy,
     /// The node is unreachable or timed out. It is retried only if the put would otherwise fail.
-    Away,
+    Unreachable,
     /// The node refuses for good, for example because it is full or the vault is over quota.
     Refused,
 }
@@ -398,7 +398,7 @@ mod tests {
         assert_eq!(all(&mut put, now), [(0, node(0)), (1, node(4)), (2, node(2)), (3, node(3))]);
         put.on_failed(node(2), PutFailure::Refused, now);
         assert_eq!(all(&mut put, now), [(2, node(5))]);
-        put.on_failed(node(3), PutFailure::Away, now);
+        put.on_failed(node(3), PutFailure::Unreachable, now);
         assert_eq!(all(&mut put, now), [(3, node(6))]);
         put.mark_slow_nodes(now + USUAL, USUAL, |_| Duration::ZERO);
         assert_eq!(all(&mut put, now), [], "nobody was quicker yet");
@@ -468,7 +468,7 @@ mod tests {
         [0, 2].into_iter().for_each(|number| put.on_stored(node(number), now));
         put.on_failed(node(1), PutFailure::Refused, now);
         assert_eq!(all(&mut put, now), [(1, node(3))]);
-        put.on_failed(node(3), PutFailure::Away, now + Duration::from_secs(1));
+        put.on_failed(node(3), PutFailure::Unreachable, now + Duration::from_secs(1));
         assert_eq!((put.next(now), put.outcome()), (None, None));
         let later = put.next_retry(now).unwrap();
         assert_eq!(put.next(later), Some((1, node(3))));
@@ -483,7 +483,7 @@ mod tests {
         all(&mut put, now);
         put.on_stored(node(0), now);
         put.on_failed(node(1), PutFailure::Busy, now + Duration::from_secs(1));
-        put.on_failed(node(2), PutFailure::Away, now + Duration::from_secs(1));
+        put.on_failed(node(2), PutFailure::Unreachable, now + Duration::from_secs(1));
         let later = put.next_retry(now).unwrap();
         assert_eq!(all(&mut put, later), [(1, node(1))]);
         put.on_stored(node(1), now);
@@ -529,7 +529,7 @@ mod tests {
                         _ => {
                             put.mark_slow_nodes(now + USUAL, USUAL, |node| GIVE_UP_AFTER * u32::from(node.0[0] % 2));
                             sending.extend(all(&mut put, now).into_iter().map(|(_, node)| node));
-                            put.on_failed(sender, PutFailure::Away, now + Duration::from_secs(1));
+                            put.on_failed(sender, PutFailure::Unreachable, now + Duration::from_secs(1));
                         }
                     },
                     None => now = put.next_retry(now).unwrap(),

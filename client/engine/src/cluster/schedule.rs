@@ -75,7 +75,7 @@ pub(super) struct ConnectionInfo {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FetchFailure {
     /// The node is unreachable, or has not answered in time.
-    Away,
+    Unreachable,
     /// The node has answered, but not with the shard.
     Refused,
 }
@@ -372,7 +372,7 @@ impl ReadSchedule {
                 self.finish_reads(request.stripe);
             }
             Err(FetchFailure::Refused) => stripe.holders.on_refused(request.index, request.node),
-            Err(FetchFailure::Away) => {
+            Err(FetchFailure::Unreachable) => {
                 for stripe in self.stripes.values_mut() {
                     stripe.holders.on_unreachable(request.node);
                 }

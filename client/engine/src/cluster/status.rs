@@ -36,7 +36,7 @@ pub struct NodeStatus {
     /// Its newest record.
     pub record: MemberRecord,
     /// Its membership status.
-    pub standing: MemberStatus,
+    pub status: MemberStatus,
     /// Its answer; `None` for former members, which are not asked.
     pub answer: Option<Result<wire::StatusReply, CallError>>,
 }
@@ -68,12 +68,12 @@ impl StatusClient<'_> {
             .collect();
         let members: BTreeSet<Bytes> = known
             .iter()
-            .filter(|(_, _, standing)| *standing == MemberStatus::Member)
+            .filter(|(_, _, status)| *status == MemberStatus::Member)
             .map(|(node, ..)| node.0.to_vec().into())
             .collect();
         let mut all: Vec<NodeStatus> = stream::iter(known)
-            .map(|(node, record, standing)| async move {
-                let answer = match standing {
+            .map(|(node, record, status)| async move {
+                let answer = match status {
                     MemberStatus::Member => Some(
                         self.cluster
                             .calls
@@ -83,7 +83,7 @@ impl StatusClient<'_> {
                     ),
                     MemberStatus::Left | MemberStatus::Lost | MemberStatus::Evicted => None,
                 };
-                NodeStatus { node, record, standing, answer }
+                NodeStatus { node, record, status, answer }
             })
             .buffered(MAX_CONCURRENT_CALLS)
             .collect()

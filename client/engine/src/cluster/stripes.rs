@@ -94,7 +94,7 @@ pub enum PutError {
 impl PutError {
     /// Whether the disks are so full that the put would fail even with all nodes up.
     #[must_use]
-    pub fn is_for_space(&self) -> bool {
+    pub fn is_out_of_space(&self) -> bool {
         let Self::TooFew { needed, reachable, away, refusal: Some(refusal), .. } = self else { return false };
         refusal.code() == Code::Full && reachable + away < *needed
     }
@@ -128,7 +128,7 @@ impl<'c> StripeWriter<'c> {
     }
 
     /// Returns a zone whose failure alone would make a stripe unreadable, among the stripes that this client has put.
-    pub fn vital_zone(self) -> Option<&'c str> {
+    pub fn critical_zone(self) -> Option<&'c str> {
         self.cluster.critical_zone.get().map(String::as_str)
     }
 
@@ -191,7 +191,7 @@ impl<'c> StripeWriter<'c> {
     fn plan_placement(self, view: &ClusterView, header: &SignedHeader) -> Placement {
         let members = self.cluster.members();
         let mut nodes = candidates(view, header);
-        if members.has_vetted_nodes() {
+        if members.can_exclude_unvetted() {
             let vetted_nodes = ready_nodes(view).copied().filter(|node| members.is_vetted(node));
             prefer_vetted(header.scheme, &mut nodes, vetted_nodes);
         }
@@ -421,11 +421,11 @@ fn failure_of(error: &CallError) -> PutFailure {
     match error {
         CallError::Refused(refusal) => match refusal.code() {
             Code::Overloaded => PutFailure::Busy,
-            Code::Stopping => PutFailure::Away,
+            Code::Stopping => PutFailure::Unreachable,
             _ => PutFailure::Refused,
         },
         CallError::Unreachable { .. } | CallError::Deadline | CallError::WrongPeer { .. } | CallError::Closed(_) => {
-            PutFailure::Away
+            PutFailure::Unreachable
         }
         CallError::Unaccepted(_) | CallError::BadReply(_) | CallError::BadRequest(_) | CallError::Stopped(_) => {
             PutFailure::Refused

@@ -17,7 +17,7 @@ pub(super) struct ShardMismatch(String);
 
 /// Checks that `payload` is bytes `range` (whole blocks) of shard `index`. Returns the rows whose blocks are wrong, in
 /// order, or an error if none of the blocks can be verified.
-pub(super) fn damaged_rows(
+pub(super) fn damaged_blocks(
     header: &SignedHeader,
     index: usize,
     range: &Range<u64>,

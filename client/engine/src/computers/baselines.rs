@@ -170,7 +170,7 @@ mod tests {
         let listed = Vec::from_iter(earlier.iter().map(|(day, list)| {
             let paths = list.split(' ').map(|path| Bytes::from(path.to_owned())).collect();
             let snapshot = Snapshot { paths, time_ms: day * DAY_MS, ..Snapshot::default() };
-            ListedSnapshot { id: String::new(), key: Bytes::new(), snapshot, by: None }
+            ListedSnapshot { id: String::new(), key: Bytes::new(), snapshot, guest: None }
         }));
         baselines_by_paths(&Vec::from_iter(&listed), folder.as_bytes())
     }

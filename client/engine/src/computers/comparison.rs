@@ -122,7 +122,7 @@ pub(super) struct OutdatedVersions {
 }
 
 impl OutdatedVersions {
-    pub(super) fn of(gaps: &Gaps, made_ms: u64) -> Self {
+    pub(super) fn from_gaps(gaps: &Gaps, made_ms: u64) -> Self {
         let space_gaps = gaps.all().iter().filter(|gap| gap.kind == GapKind::Room && gap.earlier_versions > 0);
         Self { keys: space_gaps.flat_map(|gap| path::file(&gap.path)).collect(), made_ms }
     }
@@ -153,7 +153,7 @@ impl LostFile {
         loss.files += 1;
         loss.precious += u64::from(self.is_precious);
         loss.settled += u64::from(self.is_settled);
-        loss.deleted += u64::from(self.is_settled && self.is_deleted);
+        loss.settled_deleted += u64::from(self.is_settled && self.is_deleted);
     }
 }
 
@@ -166,7 +166,7 @@ struct FolderLoss {
 }
 
 /// Returns the number of files that the newer backup has lost, in those folders whose loss is large.
-pub(super) async fn large_loss(
+pub(super) async fn count_files_in_large_losses(
     session: &Session,
     pair: &BackupPair,
     outdated: &OutdatedVersions,
@@ -364,9 +364,9 @@ pub(super) struct BackupFolder {
     pub(super) key: Bytes,
 }
 
-/// Like `large_loss`, for a folder that has another path in the `newer` backup, as when its disk has a new mount point.
-/// It compares only contents, not paths.
-pub(super) async fn large_loss_in_move(
+/// Like `count_files_in_large_losses`, for a folder that has another path in the `newer` backup, as when its disk has a
+/// new mount point. It compares only contents, not paths.
+pub(super) async fn count_large_loss_in_moved_folder(
     session: &Session,
     older: BackupFolder,
     newer: BackupFolder,

@@ -26,14 +26,14 @@ const MAX_SEARCHED_ENTRIES: usize = 256;
 /// Returns the device that made a snapshot, or `None` for an owner's backup with `--host`.
 pub(crate) fn signer_of(listed: &ListedSnapshot) -> Option<DeviceId> {
     // A guest's signature takes priority over the device that the snapshot itself claims.
-    let guest_signer = listed.by;
+    let guest_signer = listed.guest;
     guest_signer.or(listed.snapshot.device)
 }
 
 /// Returns the id of a snapshot's *series*: the snapshots with the same signer, paths and tags. The host name counts
 /// only if it was set with `--host`.
 pub(crate) fn series_of(listed: &ListedSnapshot) -> String {
-    let ListedSnapshot { by: guest_signer, snapshot, .. } = listed;
+    let ListedSnapshot { guest: guest_signer, snapshot, .. } = listed;
     let mut encoder = Encoder::new();
     for device in [guest_signer, &snapshot.device] {
         encoder.bytes(device.as_ref().map_or(&[][..], |device| &device.as_bytes()[..]));
@@ -45,7 +45,7 @@ pub(crate) fn series_of(listed: &ListedSnapshot) -> String {
 
 /// Returns an identifier of one backup that, unlike the snapshot's id, stays the same when the snapshot is rewritten:
 /// by changing its tags, by erasing a path from it, or by undoing that. It proves nothing about the files.
-pub(crate) fn lineage_of(listed: &ListedSnapshot) -> String {
+pub(crate) fn stable_backup_id(listed: &ListedSnapshot) -> String {
     let signer = signer_of(listed).map_or_else(|| listed.snapshot.host.clone(), |device| device.to_string());
     format!("{signer} {} {}", listed.snapshot.time_ms, selection_id(&listed.snapshot.paths, &[]))
 }
@@ -57,7 +57,7 @@ pub(crate) fn lineage_of(listed: &ListedSnapshot) -> String {
 /// path.
 fn legacy_profile_mentions_path(setup: &ComputerSetup, path: &[u8]) -> bool {
     let last_component = String::from_utf8_lossy(path.rsplit(|byte| *byte == b'/').next().unwrap_or_default());
-    let profile = setup.profile.as_deref().unwrap_or_default();
+    let profile = setup.profile_toml.as_deref().unwrap_or_default();
     let mut texts_after_matches = profile.split(&*last_component).skip(1);
     texts_after_matches.any(|text| text.trim_start_matches(['/', '\\']).starts_with(['"', '\'']))
 }
@@ -67,7 +67,7 @@ fn legacy_profile_mentions_path(setup: &ComputerSetup, path: &[u8]) -> bool {
 pub(crate) struct BackupFacts {
     pub(crate) retention: RetentionPreference,
     /// Whether its agent may prune. Version 0.4.0 did not record this.
-    pub(crate) prunes: Option<bool>,
+    pub(crate) may_prune: Option<bool>,
 }
 
 impl BackupFacts {
@@ -91,7 +91,7 @@ impl BackupFacts {
         if !is_for_this_snapshot {
             return Ok(None);
         }
-        Ok(Some(Self { retention: RetentionPreference::of(&setup), prunes: setup.prunes }))
+        Ok(Some(Self { retention: RetentionPreference::of(&setup), may_prune: setup.may_prune_unattended }))
     }
 }
 
@@ -135,7 +135,7 @@ pub(crate) async fn diverged_backups<'a>(
     let mut diverged = Vec::new();
     for listed in candidates {
         match read_setup(session, state, listed).await {
-            Ok(Some(ComputerSetup { trail, .. })) if trail.has_diverged_from(own_trail) => {
+            Ok(Some(ComputerSetup { backup_times: trail, .. })) if trail.has_diverged_from(own_trail) => {
                 diverged.push(DivergedBackup { listed, trail })
             }
             Ok(_) => {}

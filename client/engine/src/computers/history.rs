@@ -45,7 +45,7 @@ pub struct SnapshotOrigin {
     /// The host name of the history's newest backup.
     pub name: String,
     /// The history is that of the computer that this code runs on.
-    pub(crate) is_this: bool,
+    pub(crate) is_this_computer: bool,
     /// The history is of another computer, whose home folder has another path than the one here.
     pub(crate) has_foreign_home: bool,
     /// Applied in order, these map the snapshot's keys to those of the history's current computer.
@@ -71,7 +71,7 @@ impl SnapshotOrigin {
 struct Generation {
     /// Empty for the backups that were made with `--host`.
     devices: BTreeSet<DeviceId>,
-    is_this: bool,
+    is_this_computer: bool,
     successor: Option<DeviceId>,
     /// The host name of its newest backup.
     host: String,
@@ -110,7 +110,7 @@ impl Generation {
     /// Returns the maps from this generation's paths to those of its history's current computer. `recovered` is the
     /// mapping of that computer's recovery, if it is known.
     fn path_maps(&self, current_home: &str, recovered: Option<&RecoveredPaths>) -> Vec<PathMap> {
-        if self.is_this {
+        if self.is_this_computer {
             return Vec::new();
         }
         let home = self.home.as_deref().unwrap_or_default();
@@ -139,28 +139,28 @@ impl Histories {
     ) -> Result<Self, SessionError> {
         let mut generations = read_generations(session, state, snapshots).await?;
         record_backups(session, &mut generations, snapshots);
-        Ok(Self::of(generations, recovered))
+        Ok(Self::from_generations(generations, recovered))
     }
 
     /// Joins the generations that continue each other into histories, and maps their paths.
-    fn of(generations: Vec<Generation>, recovered: Option<&RecoveredPaths>) -> Self {
+    fn from_generations(generations: Vec<Generation>, recovered: Option<&RecoveredPaths>) -> Self {
         let histories = group_into_histories(generations);
-        let this_computer = histories.values().flatten().find(|generation| generation.is_this);
+        let this_computer = histories.values().flatten().find(|generation| generation.is_this_computer);
         let local_home = this_computer.and_then(|generation| generation.home.clone()).unwrap_or_else(local_home_folder);
 
         let mut origins = Vec::new();
         for (history, mut generations) in histories {
             // The history's current computer sorts last.
-            generations.sort_by_key(|generation| (generation.is_this, generation.last_ms()));
-            let is_this = generations.iter().any(|generation| generation.is_this);
+            generations.sort_by_key(|generation| (generation.is_this_computer, generation.last_ms()));
+            let is_this_computer = generations.iter().any(|generation| generation.is_this_computer);
             let name = generations.last().map(|generation| generation.host.clone()).unwrap_or_default();
             let last_home = generations.iter().rev().find_map(|generation| generation.home.clone());
-            let current_home = if is_this { local_home.clone() } else { last_home.unwrap_or_default() };
+            let current_home = if is_this_computer { local_home.clone() } else { last_home.unwrap_or_default() };
             let has_foreign_home = !current_home.is_empty() && current_home != local_home;
-            let recovered = if is_this { recovered } else { None };
+            let recovered = if is_this_computer { recovered } else { None };
             for generation in generations {
                 let maps = generation.path_maps(&current_home, recovered);
-                let origin = SnapshotOrigin { history, name: name.clone(), is_this, has_foreign_home, maps };
+                let origin = SnapshotOrigin { history, name: name.clone(), is_this_computer, has_foreign_home, maps };
                 origins.push((generation, Arc::new(origin)));
             }
         }
@@ -180,7 +180,13 @@ impl Histories {
         Some(known.map(|(_, origin)| origin.clone()).unwrap_or_else(|| {
             let history = self.0.len();
             let maps = Vec::new();
-            Arc::new(SnapshotOrigin { history, name: host.clone(), is_this: false, has_foreign_home: true, maps })
+            Arc::new(SnapshotOrigin {
+                history,
+                name: host.clone(),
+                is_this_computer: false,
+                has_foreign_home: true,
+                maps,
+            })
         }))
     }
 }
@@ -192,7 +198,7 @@ async fn read_generations(
     snapshots: &[ListedSnapshot],
 ) -> Result<Vec<Generation>, SessionError> {
     let mut generations = Vec::<Generation>::new();
-    let notes = ComputerNotes::readable(session, state).await?;
+    let notes = ComputerNotes::read_available(session, state).await?;
     for computer in Box::pin(list_with_notes(session, state, snapshots, &notes)).await? {
         let setup = last_setup(session, state, snapshots, &computer).await;
         let setup_devices = setup
@@ -201,7 +207,7 @@ async fn read_generations(
             .flat_map(|id| id.parse());
         let mut generation = Generation {
             devices: computer.devices.iter().copied().chain(setup_devices).collect(),
-            is_this: computer.is_this,
+            is_this_computer: computer.is_this_computer,
             successor: successor_of(&computer, &notes),
             home: setup.map(|setup| setup.home),
             ..Generation::default()
@@ -210,7 +216,7 @@ async fn read_generations(
         let devices = generation.devices.clone();
         for duplicate in generations.extract_if(.., |earlier| !earlier.devices.is_disjoint(&devices)) {
             generation.devices.extend(duplicate.devices);
-            generation.is_this |= duplicate.is_this;
+            generation.is_this_computer |= duplicate.is_this_computer;
             generation.successor = duplicate.successor.or(generation.successor);
             generation.home = duplicate.home.or(generation.home);
         }
@@ -233,7 +239,7 @@ fn record_backups(session: &Session, generations: &mut Vec<Generation>, snapshot
         generation.host.clone_from(&listed.snapshot.host);
     }
     for generation in generations {
-        if generation.is_this && generation.host.is_empty() {
+        if generation.is_this_computer && generation.host.is_empty() {
             generation.host = session.host().into();
         }
     }
@@ -267,7 +273,7 @@ fn successor_of(computer: &ComputerRecord, notes: &ComputerNotes) -> Option<Devi
         ComputerStatus::Active => None,
         ComputerStatus::Replaced { by } => Some(by),
         // A successor that was later lost itself has been revoked, but still continues the history.
-        ComputerStatus::Retired | ComputerStatus::Revoked => {
+        ComputerStatus::Retired | ComputerStatus::Distrusted => {
             notes.successors(&computer.devices).into_iter().max_by_key(|(_, since_ms)| *since_ms).map(|(by, _)| by)
         }
     }
@@ -297,7 +303,7 @@ async fn last_setup(
         Vec::from_iter(backups.filter(|listed| seen.insert(&listed.snapshot.paths)).take(MAX_SEARCHED_PATH_SETS));
     for listed in newest {
         if let Ok(Some(setup)) = read_setup(session, state, listed).await {
-            let is_trusted = listed.by.is_none() || session.snapshot_list().owns(listed);
+            let is_trusted = listed.guest.is_none() || session.snapshot_list().counts_as_own(listed);
             return Some(if is_trusted { setup } else { ComputerSetup::default() });
         }
     }
@@ -319,7 +325,7 @@ mod tests {
     }
 
     fn origins(generations: Vec<Generation>) -> Vec<Arc<SnapshotOrigin>> {
-        let Histories(mut all) = Histories::of(generations, None);
+        let Histories(mut all) = Histories::from_generations(generations, None);
         all.sort_by_key(|(generation, _)| generation.devices.clone());
         all.into_iter().map(|(_, origin)| origin).collect()
     }
@@ -330,10 +336,10 @@ mod tests {
         let all = origins(vec![
             replaced_by(2, computer(1, "first", 0..=5)),
             replaced_by(3, computer(2, "second", 4..=8)),
-            Generation { is_this: true, ..computer(3, "third", 9..=9) },
+            Generation { is_this_computer: true, ..computer(3, "third", 9..=9) },
             computer(4, "other", 0..=9),
         ]);
-        assert!(all[..3].iter().all(|it| it.history == all[2].history && it.is_this && it.name == "third"));
+        assert!(all[..3].iter().all(|it| it.history == all[2].history && it.is_this_computer && it.name == "third"));
         assert_eq!(all[0].current_key(&"u/1/a".into()), "u/3/a");
         assert_eq!(all[1].stored_key(&"u/3/a".into()).unwrap(), "u/2/a");
         assert!(all[3].history != all[2].history && all[3].has_foreign_home && !all[0].has_foreign_home);

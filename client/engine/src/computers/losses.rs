@@ -15,9 +15,12 @@ use potluck_proto::time_units::DAY_MS;
 
 use super::DELETED_FILE_RETENTION_MS;
 use super::baselines::{baselines_before_exclusions, baselines_by_paths, has_folder, reopened_folders};
-use super::comparison::{BackupFolder, BackupPair, LossScope, OutdatedVersions, large_loss, large_loss_in_move};
+use super::comparison::{
+    BackupFolder, BackupPair, LossScope, OutdatedVersions, count_files_in_large_losses,
+    count_large_loss_in_moved_folder,
+};
 use super::coverage::Coverage;
-use super::facts::{lineage_of, read_setup, signer_of};
+use super::facts::{read_setup, signer_of, stable_backup_id};
 use super::notes::{ComputerNotes, LargeLoss};
 use crate::human;
 use crate::session::{ListedSnapshot, Session, SessionError, State, is_loss};
@@ -56,12 +59,12 @@ impl LargeLoss {
         );
         let mut advice =
             String::from("If that was not meant, put them back from that day's backup. It stays for at least 90 days.");
-        if let Some(id) = with_oldest_baseline.before.as_deref().map(human::short) {
+        if let Some(id) = with_oldest_baseline.before.as_deref().map(human::short_id) {
             advice += &format!(" 'potluck restore {id} --target FOLDER' gets them.");
         }
         // After an earlier loss, that backup may itself contain files that ransomware has encrypted.
         if let Some(oldest) = earlier.iter().copied().min_by_key(|loss| loss.before_ms) {
-            let id = oldest.before.as_deref().map(|id| format!(" ({})", human::short(id))).unwrap_or_default();
+            let id = oldest.before.as_deref().map(|id| format!(" ({})", human::short_id(id))).unwrap_or_default();
             let files = files_were(earlier);
             let date = human::date(oldest.before_ms);
             advice +=
@@ -89,11 +92,11 @@ pub(crate) async fn recent_losses(
     let now_ms = session.now_ms();
     let backups = complete_backups(snapshots, devices, now_ms);
     let last_ms = backups.last().map_or(0, |last| last.snapshot.made_ms(now_ms));
-    let mut losses = ComputerNotes::readable(session, state).await?.losses(devices);
+    let mut losses = ComputerNotes::read_available(session, state).await?.losses(devices);
     // Look up the current id of each noted loss's baseline, and drop the losses whose baseline is gone or no longer
     // protected.
     losses.retain_mut(|loss| {
-        loss.before = backups.iter().rfind(|listed| loss.follows(listed)).map(|listed| listed.id.clone());
+        loss.before = backups.iter().rfind(|listed| loss.protects(listed)).map(|listed| listed.id.clone());
         loss.before.is_some() && loss.is_protected(last_ms)
     });
 
@@ -102,14 +105,15 @@ pub(crate) async fn recent_losses(
         if last_ms.saturating_sub(made_ms) >= DELETED_FILE_RETENTION_MS {
             continue;
         }
-        let mut found = match Box::pin(losses_of(session, state, &backups[..index], backups[index], made_ms)).await {
-            Err(error) if is_loss(&error) => {
-                // The cluster has lost data of one of these backups. The other backups can still be compared.
-                tracing::warn!(%error, "a backup cannot be compared with the one before");
-                continue;
-            }
-            found => found?,
-        };
+        let mut found =
+            match Box::pin(find_large_losses(session, state, &backups[..index], backups[index], made_ms)).await {
+                Err(error) if is_loss(&error) => {
+                    // The cluster has lost data of one of these backups. The other backups can still be compared.
+                    tracing::warn!(%error, "a backup cannot be compared with the one before");
+                    continue;
+                }
+                found => found?,
+            };
         found.retain(|loss| !loss.is_among(&losses));
         losses.append(&mut found);
     }
@@ -125,18 +129,18 @@ pub(crate) fn complete_backups<'a>(
 ) -> Vec<&'a ListedSnapshot> {
     let signed = snapshots.iter().filter(|listed| signer_of(listed).is_some_and(|signer| devices.contains(&signer)));
     let complete = signed.filter(|listed| {
-        listed.snapshot.complete && !listed.snapshot.is_of_live_files() && !listed.snapshot.is_ahead(now_ms)
+        listed.snapshot.complete && !listed.snapshot.is_of_live_files() && !listed.snapshot.is_dated_in_future(now_ms)
     });
-    fullest_versions(&Vec::from_iter(complete))
+    without_superseded_versions(&Vec::from_iter(complete))
 }
 
 /// Keeps only the last version of each backup in a `sorted` list. A backup has several versions after an `--erase` was
 /// undone, and the partly erased one must not look like a loss. All of a guest's backups are kept, because a thief can
 /// give a backup any time.
-pub(crate) fn fullest_versions<'a>(sorted: &[&'a ListedSnapshot]) -> Vec<&'a ListedSnapshot> {
+pub(crate) fn without_superseded_versions<'a>(sorted: &[&'a ListedSnapshot]) -> Vec<&'a ListedSnapshot> {
     let are_versions_of_one_backup = |left: &&ListedSnapshot, right: &&ListedSnapshot| {
-        let are_both_by_owner = left.by.is_none() && right.by.is_none();
-        are_both_by_owner && lineage_of(left) == lineage_of(right)
+        let are_both_by_owner = left.guest.is_none() && right.guest.is_none();
+        are_both_by_owner && stable_backup_id(left) == stable_backup_id(right)
     };
     let versions = sorted.chunk_by(are_versions_of_one_backup);
     versions.filter_map(|versions| versions.last().copied()).collect()
@@ -144,7 +148,7 @@ pub(crate) fn fullest_versions<'a>(sorted: &[&'a ListedSnapshot]) -> Vec<&'a Lis
 
 /// Returns the large losses of a `new` backup, dated `found_ms`, with one loss for each baseline among the `earlier`
 /// backups.
-pub(crate) async fn losses_of(
+pub(crate) async fn find_large_losses(
     session: &Session,
     state: &State,
     earlier: &[&ListedSnapshot],
@@ -217,7 +221,7 @@ impl LossFinder<'_> {
         let mut newer_baseline_coverages = Vec::new();
         for index in baselines {
             let baseline = earlier[index];
-            let outdated = OutdatedVersions::of(
+            let outdated = OutdatedVersions::from_gaps(
                 &session.snapshot_list().gaps(state, &baseline.snapshot).await,
                 baseline.snapshot.time_ms,
             );
@@ -234,7 +238,7 @@ impl LossFinder<'_> {
                     coverage: &mut self.new_coverage,
                     between: &mut newer_baseline_coverages,
                 };
-                let file_count = large_loss(session, &pair, &outdated, scope).await?;
+                let file_count = count_files_in_large_losses(session, &pair, &outdated, scope).await?;
                 self.add_lost_files(baseline, file_count);
             }
             newer_baseline_coverages.push(Coverage::of(&baseline.snapshot, open_reader(baseline)));
@@ -252,14 +256,14 @@ impl LossFinder<'_> {
         let (Ok(old_key), Ok(new_key)) = (path::dir(former_path), path::dir(new_path)) else { return Ok(()) };
         let older = BackupFolder { reader: self.session.reader(&self.state.at(&baseline.snapshot)), key: old_key };
         let newer = BackupFolder { reader: self.session.reader(&self.state.at(&self.new.snapshot)), key: new_key };
-        let file_count = large_loss_in_move(self.session, older, newer, &mut self.new_coverage).await?;
+        let file_count = count_large_loss_in_moved_folder(self.session, older, newer, &mut self.new_coverage).await?;
         self.add_lost_files(baseline, file_count);
         Ok(())
     }
 
     /// Adds files to the loss that refers to this baseline, creating that loss if necessary.
     fn add_lost_files(&mut self, baseline: &ListedSnapshot, file_count: u64) {
-        if let Some(loss) = self.losses.iter_mut().find(|loss| loss.follows(baseline)) {
+        if let Some(loss) = self.losses.iter_mut().find(|loss| loss.protects(baseline)) {
             loss.files += file_count;
         } else if file_count > 0 {
             self.losses.push(LargeLoss {

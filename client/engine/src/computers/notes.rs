@@ -32,7 +32,7 @@ pub enum ComputerNote {
     /// Its device for nightly backups.
     Nightly(String),
     /// The settings of its agent, which may prune.
-    Rule(AgentRule),
+    Rule(NotedAgentSettings),
     /// A series of snapshots (those with the same signer, paths and tags) that its agent has made on a schedule.
     Series {
         /// The id of the series.
@@ -55,7 +55,7 @@ pub enum ComputerNote {
 
 /// The settings of an agent that may prune.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AgentRule {
+pub struct NotedAgentSettings {
     /// Whether it applies retention, and with which periods.
     #[serde(rename = "wish")]
     pub(crate) retention: RetentionPreference,
@@ -84,7 +84,7 @@ impl LargeLoss {
     }
 
     /// Returns whether this is the snapshot from before the loss. Retagging changes a snapshot's id, but not its time.
-    pub(crate) fn follows(&self, listed: &ListedSnapshot) -> bool {
+    pub(crate) fn protects(&self, listed: &ListedSnapshot) -> bool {
         self.before_ms == listed.snapshot.time_ms
     }
 }
@@ -126,12 +126,12 @@ pub(crate) struct ComputerNotes {
 
 impl ComputerNotes {
     /// Reads all notes. It fails if any may be missing, because each of them may protect a snapshot.
-    pub(crate) async fn read(session: &Session, state: &State) -> Result<Self, SessionError> {
+    pub(crate) async fn read_all(session: &Session, state: &State) -> Result<Self, SessionError> {
         Self::list(session, state, false).await
     }
 
     /// Reads the notes that are available now, and skips the others.
-    pub(crate) async fn readable(session: &Session, state: &State) -> Result<Self, SessionError> {
+    pub(crate) async fn read_available(session: &Session, state: &State) -> Result<Self, SessionError> {
         Self::list(session, state, true).await
     }
 
@@ -184,10 +184,10 @@ impl ComputerNotes {
     }
 
     /// Returns the agent's settings. Concurrent notes are merged so that the most data is kept.
-    pub(super) fn rule(&self, devices: &BTreeSet<DeviceId>) -> Option<AgentRule> {
+    pub(super) fn agent_settings(&self, devices: &BTreeSet<DeviceId>) -> Option<NotedAgentSettings> {
         let rules =
             self.collect_notes(devices, |note| if let ComputerNote::Rule(rule) = note { Some(*rule) } else { None });
-        rules.into_iter().reduce(|one, other| AgentRule {
+        rules.into_iter().reduce(|one, other| NotedAgentSettings {
             retention: one.retention.longer(other.retention),
             backs_up: one.backs_up || other.backs_up,
         })
@@ -290,7 +290,7 @@ mod tests {
     const DEVICE: DeviceId = DeviceId([4; 32]);
 
     fn rule(consent: RetentionConsent, days: u16, weeks: u16) -> ComputerNote {
-        ComputerNote::Rule(AgentRule {
+        ComputerNote::Rule(NotedAgentSettings {
             retention: RetentionPreference {
                 consent,
                 keep: RetentionPeriods { days, weeks, ..RetentionPeriods::default() },
@@ -343,7 +343,10 @@ mod tests {
             notes.add(DEVICE, note);
         }
         let devices = [DEVICE].into();
-        assert_eq!(notes.rule(&devices).map(ComputerNote::Rule), Some(rule(RetentionConsent::Undecided, 30, 8)));
+        assert_eq!(
+            notes.agent_settings(&devices).map(ComputerNote::Rule),
+            Some(rule(RetentionConsent::Undecided, 30, 8))
+        );
         assert_eq!(notes.series(&devices)["a"], Some(5));
         assert_eq!(notes.announced_ms(&devices), Some(2));
     }

@@ -86,15 +86,15 @@ impl RetentionPreference {
     /// everything.
     #[must_use]
     pub fn of(setup: &ComputerSetup) -> Self {
-        let settings = toml::from_str::<RetentionSettings>(setup.agent.as_deref().unwrap_or_default());
-        let choices = serde_json::from_str::<UserChoices>(setup.choices.as_deref().unwrap_or("{}"));
+        let settings = toml::from_str::<RetentionSettings>(setup.agent_toml.as_deref().unwrap_or_default());
+        let choices = serde_json::from_str::<UserChoices>(setup.choices_json.as_deref().unwrap_or("{}"));
         let (Ok(settings), Ok(choices)) = (settings, choices) else {
             return Self { consent: RetentionConsent::Refused, ..Self::default() };
         };
         let has_own_rule =
             |profile: &str| profile.parse::<toml::Table>().ok().is_none_or(|it| it.contains_key("forget"));
         let consent = match RetentionConsent::of(settings.thin, &choices) {
-            RetentionConsent::Undecided if setup.profile.as_deref().is_some_and(has_own_rule) => {
+            RetentionConsent::Undecided if setup.profile_toml.as_deref().is_some_and(has_own_rule) => {
                 RetentionConsent::Refused
             }
             consent => consent,
@@ -116,8 +116,8 @@ mod tests {
     fn only_a_choice_or_a_rule_that_is_not_understood_refuses() {
         let wish = |agent: &str, choices: &str| {
             RetentionPreference::of(&ComputerSetup {
-                agent: Some(agent.into()),
-                choices: Some(choices.into()),
+                agent_toml: Some(agent.into()),
+                choices_json: Some(choices.into()),
                 ..ComputerSetup::default()
             })
         };
@@ -125,7 +125,8 @@ mod tests {
         assert_eq!(wish("thin = false", "{}").consent, RetentionConsent::Undecided);
         assert_eq!(wish("thin = false", r#"{"keeps_all":true}"#).consent, RetentionConsent::Refused);
         assert_eq!(wish("thin = true\n[keep]\nhours = 3", "{}").consent, RetentionConsent::Refused);
-        let forgets = ComputerSetup { profile: Some("[forget]\nkeep-monthly = 60".into()), ..ComputerSetup::default() };
+        let forgets =
+            ComputerSetup { profile_toml: Some("[forget]\nkeep-monthly = 60".into()), ..ComputerSetup::default() };
         assert_eq!(RetentionPreference::of(&forgets).consent, RetentionConsent::Refused);
         let keep = RetentionPeriods { days: 30, ..RetentionPeriods::default() };
         assert_eq!(

@@ -27,7 +27,7 @@ pub enum CopyError {
     OtherVault(PathBuf),
     /// This file of the copy is damaged, or has a newer format.
     #[error("{} is damaged, or a newer Potluck has written it", human::path(.0))]
-    Unknown(PathBuf),
+    UnreadableFormat(PathBuf),
     /// Another process has locked the copy at this path.
     #[error("another program is updating the copy at {}", human::path(.0))]
     Busy(PathBuf),
@@ -47,7 +47,7 @@ pub enum CopyError {
     TooSmall(PathBuf, u64),
     /// An update has failed for this reason, after `--free` had deleted stripes from the copy.
     #[error("{0}. The copy was freed, and may be incomplete until an update ends: run this again")]
-    Freed(String),
+    FailedAfterFreeing(String),
     /// Reading or writing this path has failed.
     #[error("{}: {}", human::path(.0), .1)]
     Io(PathBuf, io::Error),
@@ -60,22 +60,22 @@ pub enum CopyError {
     StripesUnavailable(u64),
     /// The cluster cannot confirm the vault's newest state, for this reason.
     #[error("{}. {NOTHING_LOST}", self.cause())]
-    Uncertain(String),
+    NewestStateUncertain(String),
     /// The copy has a newer state than the cluster, and the cluster refuses to take it back, for this reason.
     #[error(
         "the copy has backups that the cluster has lost, and does not take back ({0}). The copy was not changed: \
          'potluck vault move --from' puts them into a new vault. To go on without them, begin a copy in a new folder"
     )]
-    Ahead(String),
+    ClusterRefusesNewerState(String),
     /// The vault has given up lost data that the copy may still have. The value is the copy's path, quoted for a shell.
     #[error(
         "the vault has given up lost data, which the copy may still have. So it was not changed. Get your files with \
          'potluck restore --from {0} --words FILE'. Then 'potluck copy {0} --accept-loss' lets it follow again"
     )]
-    LossAccepted(String),
+    VaultGaveUpData(String),
     /// The sources have a newer state than the cluster.
     #[error("the cluster lacks a state that they have")]
-    Behind,
+    SourcesNewerThanCluster,
     /// The disk with the copy at this path hangs.
     #[error("{}. {NOTHING_LOST}", self.cause())]
     DiskUnresponsive(PathBuf),
@@ -107,7 +107,7 @@ impl CopyError {
             Self::StripesUnavailable(stripe_count) => {
                 format!("{} cannot be fetched now", human::count(*stripe_count, "block"))
             }
-            Self::Uncertain(reason) => format!("the vault's newest state is not certain ({reason})"),
+            Self::NewestStateUncertain(reason) => format!("the vault's newest state is not certain ({reason})"),
             Self::DiskUnresponsive(path) => format!("the disk with {} does not answer", human::path(path)),
             other => other.to_string(),
         }
@@ -119,15 +119,18 @@ impl CopyError {
         match self {
             Self::Absent(_) | Self::NoState => ExitCode::Missing,
             Self::NotEmpty(_) | Self::OtherVault(_) => ExitCode::Usage,
-            Self::Unknown(_) | Self::Ahead(_) | Self::LossAccepted(_) | Self::Behind => ExitCode::Damaged,
+            Self::UnreadableFormat(_)
+            | Self::ClusterRefusesNewerState(_)
+            | Self::VaultGaveUpData(_)
+            | Self::SourcesNewerThanCluster => ExitCode::Damaged,
             Self::Busy(_) => ExitCode::Busy,
             Self::Full(_)
             | Self::TooSmall(..)
-            | Self::Freed(_)
+            | Self::FailedAfterFreeing(_)
             | Self::Io(..)
             | Self::DiskUnresponsive(_)
             | Self::SourceUnresponsive => ExitCode::Fault,
-            Self::StripesUnavailable(_) | Self::Uncertain(_) => ExitCode::Unavailable,
+            Self::StripesUnavailable(_) | Self::NewestStateUncertain(_) => ExitCode::Unavailable,
         }
     }
 }

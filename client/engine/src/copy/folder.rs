@@ -27,7 +27,7 @@ use crate::os::FileAt;
 const MARKER_FILE: &str = "potluck-copy";
 const MARKER_TITLE: &str = "potluck copy";
 const VERSION: u16 = 1;
-pub(crate) const BLOCKS: &str = "blocks";
+pub(crate) const STRIPES_FOLDER: &str = "blocks";
 const STATES_FOLDER: &str = "states";
 /// The extension of a partial stripe's flag file.
 const PARTIAL_EXTENSION: &str = "partial";
@@ -48,7 +48,7 @@ const NO_TIME_LIMIT: u64 = u64::MAX;
 
 /// Returns whether a folder is a copy. `has_name` says whether the folder contains a name.
 pub(crate) fn is_copy(has_name: impl Fn(&str) -> bool) -> bool {
-    has_name(MARKER_FILE) && has_name(BLOCKS) && has_name(STATES_FOLDER)
+    has_name(MARKER_FILE) && has_name(STRIPES_FOLDER) && has_name(STATES_FOLDER)
 }
 
 /// A folder with a copy of one vault.
@@ -107,7 +107,7 @@ fn read_marker(copy: &Path) -> Result<Option<VaultId>, CopyError> {
         return Ok(None);
     };
     if version > VERSION {
-        return Err(CopyError::Unknown(marker));
+        return Err(CopyError::UnreadableFormat(marker));
     }
     Ok(lines.next().and_then(|line| line.parse().ok()))
 }
@@ -119,7 +119,8 @@ impl CopyFolder {
         // Reading a state needs no vault id, so begin with a placeholder.
         let mut copy = Self { path: path.into(), vault: VaultId([0; 32]) };
         let vault_in_state = copy.last_state(NO_TIME_LIMIT)?.and_then(|state| state.vault());
-        copy.vault = vault_in_state.or(vault_in_marker).ok_or_else(|| CopyError::Unknown(path.join(MARKER_FILE)))?;
+        copy.vault =
+            vault_in_state.or(vault_in_marker).ok_or_else(|| CopyError::UnreadableFormat(path.join(MARKER_FILE)))?;
         Ok(copy)
     }
 
@@ -196,7 +197,7 @@ impl CopyFolder {
             Ok(()) => {}
         }
 
-        create_folder(&self.path.join(BLOCKS))?;
+        create_folder(&self.path.join(STRIPES_FOLDER))?;
         create_folder(&self.path.join(STATES_FOLDER))?;
         // Delete the temporary files of writes that were interrupted.
         for folder in self.stripe_subfolders()?.into_iter().chain([self.path.join(STATES_FOLDER), self.path.clone()]) {
@@ -223,16 +224,16 @@ impl CopyFolder {
 
     /// Returns the subfolders of `blocks/`, which are named by the first byte of their stripes' ids.
     fn stripe_subfolders(&self) -> Result<Vec<PathBuf>, CopyError> {
-        let stripes_folder = self.path.join(BLOCKS);
+        let stripes_folder = self.path.join(STRIPES_FOLDER);
         let is_hex_byte = |name: &String| name.len() == 2 && u8::from_str_radix(name, 16).is_ok();
         Ok(list_names(&stripes_folder)?.into_iter().filter(is_hex_byte).map(|name| stripes_folder.join(name)).collect())
     }
 
     pub(super) fn stripe_path(&self, stripe: &StripeId) -> PathBuf {
-        self.path.join(BLOCKS).join(format!("{:02x}", stripe.0[0])).join(stripe.to_string())
+        self.path.join(STRIPES_FOLDER).join(format!("{:02x}", stripe.0[0])).join(stripe.to_string())
     }
 
-    pub(super) fn partial_marker_path(&self, stripe: &StripeId) -> PathBuf {
+    pub(super) fn partial_flag_path(&self, stripe: &StripeId) -> PathBuf {
         self.stripe_path(stripe).with_extension(PARTIAL_EXTENSION)
     }
 
@@ -243,7 +244,7 @@ impl CopyFolder {
 
     /// Returns the stripes whose files lack some blocks, because the cluster had lost them.
     pub(crate) fn partial_stripes(&self) -> Result<BTreeSet<StripeId>, CopyError> {
-        self.list(Self::partial_marker_path)
+        self.list(Self::partial_flag_path)
     }
 
     /// Returns the stripes for which the file at `path_of` exists.
@@ -282,7 +283,7 @@ impl CopyFolder {
             return self.store(header, &[data.into()]);
         }
         create_parent_folder(&file)?;
-        durable::replace_public(&self.partial_marker_path(&header.id()), &[]).map_err(CopyError::at(&self.path))?;
+        durable::replace_public(&self.partial_flag_path(&header.id()), &[]).map_err(CopyError::at(&self.path))?;
         self.write(header, &[data.into()])
     }
 
@@ -298,7 +299,7 @@ impl CopyFolder {
 
     /// Removes the flag file that records a stripe as partial, if there is one.
     fn remove_partial_flag(&self, stripe: &StripeId) -> Result<(), CopyError> {
-        let flag_file = self.partial_marker_path(stripe);
+        let flag_file = self.partial_flag_path(stripe);
         if flag_file.exists() { remove(&flag_file) } else { Ok(()) }
     }
 
@@ -331,7 +332,7 @@ impl CopyFolder {
     }
 
     /// Returns the times of the copy's states.
-    pub(super) fn times(&self) -> Result<BTreeSet<u64>, CopyError> {
+    pub(super) fn state_times(&self) -> Result<BTreeSet<u64>, CopyError> {
         let time = |name: String| u64::from_str_radix(&name, 16).ok().filter(|ms| format!("{ms:016x}") == name);
         Ok(list_names(&self.path.join(STATES_FOLDER))?.into_iter().filter_map(time).collect())
     }
@@ -345,14 +346,14 @@ impl CopyFolder {
         }
         match CopyState::decode(&bytes) {
             Ok(state) if state.time_ms == time_ms => Ok(Some(state)),
-            Err(potluck_proto::encoding::DecodeError::Version { .. }) => Err(CopyError::Unknown(path)),
+            Err(potluck_proto::encoding::DecodeError::Version { .. }) => Err(CopyError::UnreadableFormat(path)),
             Ok(_) | Err(_) => Ok(None),
         }
     }
 
     /// Returns the last intact state that is no later than `until_ms`.
     pub(crate) fn last_state(&self, until_ms: u64) -> Result<Option<CopyState>, CopyError> {
-        for time_ms in self.times()?.range(..=until_ms).rev() {
+        for time_ms in self.state_times()?.range(..=until_ms).rev() {
             if let Some(state) = self.state(*time_ms)? {
                 return Ok(Some(state));
             }
@@ -361,20 +362,20 @@ impl CopyFolder {
     }
 
     /// Returns whether a state file, intact or not, is later than `time_ms`.
-    pub(super) fn has_later(&self, time_ms: u64) -> Result<bool, CopyError> {
-        Ok(self.times()?.last() > Some(&time_ms))
+    pub(super) fn has_state_after(&self, time_ms: u64) -> Result<bool, CopyError> {
+        Ok(self.state_times()?.last() > Some(&time_ms))
     }
 
     /// Returns the intact states, oldest first, without their leftovers.
     pub(crate) fn states(&self) -> Vec<CopyState> {
-        let states = self.times().into_iter().flatten().filter_map(|time_ms| self.state(time_ms).ok()?);
+        let states = self.state_times().into_iter().flatten().filter_map(|time_ms| self.state(time_ms).ok()?);
         states.map(|state| CopyState { leftovers: Default::default(), ..state }).collect()
     }
 
     /// Makes all stripes durable, and then this state.
     pub(crate) fn commit(&self, state: &CopyState) -> Result<(), CopyError> {
         // A backup that runs concurrently with this update may have stored a stripe without syncing its folder yet.
-        let folders = self.stripe_subfolders()?.into_iter().chain([self.path.join(BLOCKS), self.path.clone()]);
+        let folders = self.stripe_subfolders()?.into_iter().chain([self.path.join(STRIPES_FOLDER), self.path.clone()]);
         for folder in folders {
             sync(&folder)?;
         }
@@ -390,17 +391,17 @@ impl CopyFolder {
         let (Some(oldest_kept), Some(newest)) = (self.last_state(cutoff_ms)?, self.last_state(NO_TIME_LIMIT)?) else {
             return Ok(Vec::new());
         };
-        if oldest_kept.blocks_expiry() || newest.blocks_expiry() {
+        if oldest_kept.prevents_expiry() || newest.prevents_expiry() {
             return Ok(Vec::new());
         }
 
-        for superseded_ms in self.times()?.range(..oldest_kept.time_ms) {
+        for superseded_ms in self.state_times()?.range(..oldest_kept.time_ms) {
             remove(&self.state_path(*superseded_ms))?;
         }
         // The states must be gone for good before their stripes are.
         sync(&self.path.join(STATES_FOLDER))?;
 
-        let expired_stripes = newest.unneeded_by(oldest_kept.time_ms, candidates);
+        let expired_stripes = newest.unneeded_since(oldest_kept.time_ms, candidates);
         for stripe in &expired_stripes {
             self.discard(stripe)?;
         }
@@ -408,7 +409,7 @@ impl CopyFolder {
     }
 
     /// Returns how many of the `wanted_bytes` bytes would not fit on the disk even if these stripes were deleted.
-    pub(crate) fn shortfall_without<'a>(
+    pub(crate) fn missing_space_after_deleting<'a>(
         &self,
         wanted_bytes: u64,
         stripes: impl Iterator<Item = &'a StripeId>,

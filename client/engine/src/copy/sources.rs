@@ -108,7 +108,7 @@ pub struct FolderSources {
     /// The member table's entries for this vault: its certificate, policy and revocations.
     table: wire::Table,
     /// The stripes that were located recently.
-    known: Mutex<Lru<StripeId, Arc<LocalStripe>>>,
+    located_stripes: Mutex<Lru<StripeId, Arc<LocalStripe>>>,
 }
 
 fn read(file: &Path, range: Range<u64>) -> Option<Bytes> {
@@ -174,7 +174,7 @@ impl FolderSources {
             node_heads: Vec::new(),
             copy_heads: Default::default(),
             table: wire::Table::default(),
-            known: Mutex::new(Lru::new(MAX_CACHED_STRIPES)),
+            located_stripes: Mutex::new(Lru::new(MAX_CACHED_STRIPES)),
         }
     }
 
@@ -184,7 +184,7 @@ impl FolderSources {
             return Err(CopyError::OtherVault(copy.path().into()));
         }
         let state = copy.last_state(u64::MAX)?.unwrap_or_default();
-        let is_last = !copy.has_later(state.time_ms)?;
+        let is_last = !copy.has_state_after(state.time_ms)?;
         self.add_table(&state.table);
         self.copy_heads.lock().push(state.heads);
         self.copies.push(copy);
@@ -231,7 +231,7 @@ impl FolderSources {
 
     /// Returns the times of all copies' states.
     pub(crate) fn times(&self) -> Result<BTreeSet<u64>, CopyError> {
-        self.copies.iter().try_fold(BTreeSet::new(), |all, copy| Ok(&all | &copy.times()?))
+        self.copies.iter().try_fold(BTreeSet::new(), |all, copy| Ok(&all | &copy.state_times()?))
     }
 
     /// Selects each copy's heads from its last state up to `time_ms`. Later revocations still apply.
@@ -246,7 +246,7 @@ impl FolderSources {
     pub(crate) fn has(&self, stripe: &StripeId, bytes: u64) -> bool {
         let is_long_enough =
             |copy: &CopyFolder| copy.stripe_path(stripe).metadata().is_ok_and(|file| file.len() > bytes);
-        self.copies.iter().any(|copy| is_long_enough(copy) && !copy.partial_marker_path(stripe).exists())
+        self.copies.iter().any(|copy| is_long_enough(copy) && !copy.partial_flag_path(stripe).exists())
             || self.shards(stripe).is_some_and(|(header, shards)| shards.len() >= header.scheme.k())
     }
 
@@ -265,7 +265,7 @@ impl FolderSources {
 
     /// Locates a stripe's header and shards in all folders, and caches the result.
     fn find(&self, id: &StripeId) -> Option<Arc<LocalStripe>> {
-        if let Some(stripe) = self.known.lock().get(id) {
+        if let Some(stripe) = self.located_stripes.lock().get(id) {
             return Some(stripe.clone());
         }
 
@@ -295,7 +295,7 @@ impl FolderSources {
             add(usize::from(*index), file, *start, Some(header.end));
         }
         let stripe = Arc::new(LocalStripe { header: stripe_header?, shards });
-        self.known.lock().insert(*id, stripe.clone(), 1);
+        self.located_stripes.lock().insert(*id, stripe.clone(), 1);
         Some(stripe)
     }
 

@@ -88,7 +88,7 @@ impl CopyState {
     }
 
     /// Returns whether this state is incomplete and has leftovers. Those may hold its lost data, so nothing may expire.
-    pub(super) fn blocks_expiry(&self) -> bool {
+    pub(super) fn prevents_expiry(&self) -> bool {
         self.leftovers.values().any(|ms| *ms == NEVER)
     }
 
@@ -97,7 +97,7 @@ impl CopyState {
     }
 
     /// Returns the `stripes` that no state has needed after `time_ms`.
-    pub(crate) fn unneeded_by(&self, time_ms: u64, stripes: &BTreeSet<StripeId>) -> Vec<StripeId> {
+    pub(crate) fn unneeded_since(&self, time_ms: u64, stripes: &BTreeSet<StripeId>) -> Vec<StripeId> {
         let is_old = |stripe: &&StripeId| self.leftovers.get(&prefix(stripe)).is_some_and(|ms| *ms <= time_ms);
         stripes.iter().filter(is_old).copied().collect()
     }

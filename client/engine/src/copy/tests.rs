@@ -48,9 +48,9 @@ fn a_leftover_ages_only_from_the_next_complete_state() {
     let next =
         |last: &CopyState, is_complete, now_ms| last.next(Default::default(), stripes.iter(), is_complete, now_ms);
     let incomplete = next(&next(&CopyState::default(), true, 1).unwrap(), false, 2).unwrap();
-    assert!(incomplete.unneeded_by(1000, &stripes).is_empty() && next(&incomplete, false, 3).is_none());
+    assert!(incomplete.unneeded_since(1000, &stripes).is_empty() && next(&incomplete, false, 3).is_none());
     let complete = next(&incomplete, true, 1000).unwrap();
-    assert_eq!([999, 1000].map(|ms| complete.unneeded_by(ms, &stripes).len()), [0, 1]);
+    assert_eq!([999, 1000].map(|ms| complete.unneeded_since(ms, &stripes).len()), [0, 1]);
 }
 
 #[test]

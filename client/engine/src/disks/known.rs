@@ -34,7 +34,7 @@ impl KnownDisks {
     ///
     /// `rotates_disks` means that several disks take turns at this folder, so the earlier ones are remembered too.
     pub(crate) fn record(&mut self, folder: &Path, vault_folder: &Path, rotates_disks: bool, mounted: &MountedDisks) {
-        let Some(mount_point) = mounted.separate_mount(folder, vault_folder) else { return };
+        let Some(mount_point) = mounted.mount_point_unless_shared(folder, vault_folder) else { return };
         let disk_id = mounted.identity_at(&mount_point);
         // A record with a predecessor's snapshot was inherited from the previous computer. It must be rewritten without
         // that snapshot, now that the disk is connected here.
@@ -54,7 +54,7 @@ impl KnownDisks {
             ids.truncate(MAX_ROTATING_DISKS);
         }
         let record = FolderOnDisk {
-            inside: folder.strip_prefix(&mount_point).unwrap_or(folder).into(),
+            path_on_disk: folder.strip_prefix(&mount_point).unwrap_or(folder).into(),
             ids,
             is_external: mounted.kind_at(&mount_point) != Some(DiskKind::Fixed),
             predecessor_snapshot: None,
@@ -64,16 +64,16 @@ impl KnownDisks {
 
     /// Returns whether a folder lies on another disk than the one that was recorded last.
     pub(crate) fn is_on_other_disk(&self, folder: &Path, vault_folder: &Path, mounted: &MountedDisks) -> bool {
-        let disk_id =
-            mounted.separate_mount(folder, vault_folder).and_then(|mount_point| mounted.identity_at(&mount_point));
+        let disk_id = mounted
+            .mount_point_unless_shared(folder, vault_folder)
+            .and_then(|mount_point| mounted.identity_at(&mount_point));
         self.0.get(folder).and_then(latest_disk_id).is_some_and(|recorded_id| Some(recorded_id) != disk_id.as_ref())
     }
 
     /// Returns the new path of a folder whose disk is mounted elsewhere. `has_unknown_disk` means that an unknown disk
     /// is at its old path.
     pub(crate) fn find_moved(&self, folder: &Path, has_unknown_disk: bool, mounted: &MountedDisks) -> Option<PathBuf> {
-        let FolderOnDisk { inside: path_on_disk, ids, .. } =
-            self.0.get(folder).filter(|record| !record.ids.is_empty())?;
+        let FolderOnDisk { path_on_disk, ids, .. } = self.0.get(folder).filter(|record| !record.ids.is_empty())?;
         let has_its_disk =
             |mount_point: &&PathBuf| mounted.identity_at(mount_point).is_some_and(|id| ids.contains(&id));
         // Collecting the components drops the trailing slash that an empty `path_on_disk` would leave.

@@ -17,7 +17,7 @@ use potluck_sys::os::canonical;
 
 use super::rewriting::EraseTarget;
 use crate::archive::local::is_mount_point;
-use crate::computers::facts::lineage_of;
+use crate::computers::facts::stable_backup_id;
 use crate::human;
 use crate::local::choices::{ErasedPath, UserChoices};
 use crate::local::home::VaultFolder;
@@ -77,7 +77,7 @@ fn mount_point_of(path: &Path) -> Option<PathBuf> {
 pub(super) fn record_erased_backup(session: &Session, path: &str, newest: &ListedSnapshot) -> io::Result<()> {
     UserChoices::change(session.folder(), |choices| {
         for erased in choices.erased.iter_mut().filter(|erased| erased.path == path) {
-            erased.backup.get_or_insert_with(|| lineage_of(newest));
+            erased.backup.get_or_insert_with(|| stable_backup_id(newest));
         }
     })
 }
@@ -139,7 +139,7 @@ fn end_exclusions(vault: &VaultFolder, should_end: impl Fn(&ErasedPath) -> bool)
 
 /// Ends the exclusions of the erased paths that have been deleted, and returns those paths. Call it after a complete
 /// nightly backup, with all of its `gaps`.
-pub fn end_deleted(vault: &VaultFolder, gaps: &[Gap]) -> io::Result<Vec<String>> {
+pub fn end_exclusions_of_deleted(vault: &VaultFolder, gaps: &[Gap]) -> io::Result<Vec<String>> {
     if UserChoices::of(vault).erased.is_empty() {
         return Ok(Vec::new());
     }
@@ -155,7 +155,7 @@ pub fn end_deleted(vault: &VaultFolder, gaps: &[Gap]) -> io::Result<Vec<String>>
 }
 
 /// Ends the exclusion of one erased path at the user's request. Returns false if that path is not excluded.
-pub fn end_for(vault: &VaultFolder, path: &Path) -> io::Result<bool> {
+pub fn end_exclusion_of(vault: &VaultFolder, path: &Path) -> io::Result<bool> {
     Ok(!end_exclusions(vault, |erased| erased.excluded.iter().any(|excluded| excluded == path))?.is_empty())
 }
 
@@ -163,7 +163,7 @@ pub fn end_for(vault: &VaultFolder, path: &Path) -> io::Result<bool> {
 async fn is_undone(session: &Session, state: &State, erased: &ErasedPath) -> Result<bool, SessionError> {
     let (snapshots, _) = session.snapshot_list().readable(state).await?;
     for listed in snapshots {
-        let is_erased_backup = erased.backup == Some(lineage_of(&listed));
+        let is_erased_backup = erased.backup == Some(stable_backup_id(&listed));
         if is_erased_backup && session.reader(&state.at(&listed.snapshot)).lookup(&erased.path).await?.is_some() {
             return Ok(true);
         }
@@ -189,7 +189,7 @@ fn revert_profile(session: &Session, erased: &ErasedPath) -> Result<(), ProfileE
 }
 
 /// Ends the exclusions of the paths whose erasure was undone. Returns a sentence for the user about each.
-pub async fn end_undone(session: &Session) -> Result<Vec<String>, TaskError> {
+pub async fn end_exclusions_of_undone(session: &Session) -> Result<Vec<String>, TaskError> {
     let erased_paths = UserChoices::of(session.folder()).erased;
     let mut messages = Vec::new();
     if erased_paths.is_empty() {

@@ -50,7 +50,7 @@ pub(super) async fn preview_path(
     already_erased: ErasedContents,
 ) -> Result<ErasePreview, TaskError> {
     let (snapshots, unlisted) = session.snapshot_list().readable(state).await?;
-    if state.has_unmerged_owner || unlisted.lost > 0 || !unlisted.unreadable.is_empty() {
+    if state.has_unmerged_owner || unlisted.lost_entries > 0 || !unlisted.undecodable_keys.is_empty() {
         return refuse("some backups cannot be read now, and may have that path. Try again when more machines are on");
     }
 
@@ -196,11 +196,11 @@ impl PreviewBuilder<'_> {
         if target.is_link_in(tree).await? {
             self.link_count += 1;
         }
-        if preview.companions.is_empty() && target.is_database_in(tree).await? {
-            preview.companions = &COMPANION_SUFFIXES;
+        if preview.journal_suffixes.is_empty() && target.is_database_in(tree).await? {
+            preview.journal_suffixes = &COMPANION_SUFFIXES;
         }
         if extent == EraseExtent::All && target.is_all_of(&listed.snapshot) {
-            preview.emptied += 1;
+            preview.emptied_count += 1;
         }
         preview.bytes = preview.bytes.max(erased_bytes);
         preview.hosts.insert(listed.snapshot.host.clone());
@@ -212,7 +212,7 @@ impl PreviewBuilder<'_> {
     /// Sorts the gifts that have not ended into those that overlap the path and the others.
     async fn add_gifts(&mut self) -> Result<(), TaskError> {
         for gift in GiftRecord::list_open(self.session, self.state).await? {
-            if gift.touches(self.erasure.target.file_key()) {
+            if gift.overlaps_path(self.erasure.target.file_key()) {
                 self.preview.gifts.push(gift.label());
             } else {
                 self.preview.other_gifts.push(gift.label());

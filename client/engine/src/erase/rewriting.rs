@@ -221,7 +221,7 @@ impl<'a> SnapshotRewrite<'a> {
     fn update_gaps(&mut self, old_first: &Entry, new_first: &mut Entry) {
         let erased_path = &self.target.absolute_path;
         let time_ms = self.description.time_ms;
-        let recorded_gaps = Gaps::of(old_first, time_ms);
+        let recorded_gaps = Gaps::read_from(old_first, time_ms);
         let added_gap = self.gap_for_other_computer();
         if added_gap.is_none() && recorded_gaps.is_none() && !Gaps::mentions(new_first, erased_path) {
             return;
@@ -252,7 +252,7 @@ impl<'a> SnapshotRewrite<'a> {
 
     /// Saves the new snapshot in place of the old one, and returns its id.
     async fn save(mut self) -> Result<String, SessionError> {
-        let guest_author = self.old.by;
+        let guest_author = self.old.guest;
         let replaced_key = Some(self.old.key.clone());
         let saved = self
             .writer

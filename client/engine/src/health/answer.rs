@@ -41,7 +41,7 @@ fn overriding_concern(nodes_answer: SafetyAnswer, problems: &[Problem]) -> Optio
 fn apply_concerns(nodes_verdict: Verdict, problems: &[Problem]) -> Verdict {
     let Some(index) = overriding_concern(nodes_verdict.answer, problems) else { return nodes_verdict };
     let concern = &problems[index];
-    let advice = Some(concern.guidance());
+    let advice = Some(concern.terminal_advice());
     if concern.effect == Effect::No {
         let text = format!("No: {}.", concern.text);
         Verdict { answer: SafetyAnswer::No, text, advice, may_fail: None, counting: false }
@@ -56,44 +56,48 @@ impl HealthStatus {
     fn pending_lines(&self) -> Vec<String> {
         let problems = self.problems();
         let waiting_problems = problems.iter().filter(|problem| problem.kind.is_listed_as_waiting());
-        waiting_problems.map(Problem::line).chain(self.unfinished_work()).collect()
+        waiting_problems.map(Problem::terminal_text).chain(self.all_pending_work()).collect()
     }
 
     /// Returns the concerns, worst first.
     #[must_use]
     pub(crate) fn concerns(&self) -> Vec<Concern> {
         let concern = |problem: Problem| {
-            Some(Concern { kind: problem.kind.policy().concern?, advice: problem.guidance(), text: problem.text })
+            Some(Concern {
+                kind: problem.kind.policy().concern?,
+                advice: problem.terminal_advice(),
+                text: problem.text,
+            })
         };
         self.problems().into_iter().filter_map(concern).collect()
     }
 
     /// Returns the answer to "is the data safe?" for this computer and this member's vault.
     #[must_use]
-    pub fn answer(&self) -> Verdict {
-        apply_concerns(self.answer_on_stored(), &self.problems())
+    pub fn vault_verdict(&self) -> Verdict {
+        apply_concerns(self.nodes_vault_verdict(), &self.problems())
     }
 
-    /// Returns the index of the problem that [`HealthStatus::answer`] names.
+    /// Returns the index of the problem that [`HealthStatus::vault_verdict`] names.
     #[must_use]
     pub fn leading_problem(&self, problems: &[Problem]) -> Option<usize> {
-        let concern_index = overriding_concern(self.answer_on_stored().answer, problems);
+        let concern_index = overriding_concern(self.nodes_vault_verdict().answer, problems);
         concern_index.or_else(|| problems.iter().position(|problem| problem.kind.restates_verdict()))
     }
 
-    /// Like [`HealthStatus::answer`], but for the data of all members. The exit code is based on this.
+    /// Like [`HealthStatus::vault_verdict`], but for the data of all members. The exit code is based on this.
     #[must_use]
-    pub(crate) fn verdict(&self) -> Verdict {
-        apply_concerns(self.verdict_on_stored(), &self.problems())
+    pub(crate) fn cluster_verdict(&self) -> Verdict {
+        apply_concerns(self.nodes_cluster_verdict(), &self.problems())
     }
 
     /// Returns the exit code of `potluck status`. `failure` is the error's code, if gathering the facts has failed.
     #[must_use]
-    pub fn exit(&self, failure: Option<ExitCode>) -> ExitCode {
-        let verdict = self.verdict();
+    pub fn exit_code(&self, failure: Option<ExitCode>) -> ExitCode {
+        let verdict = self.cluster_verdict();
         match (verdict.answer, failure) {
             (SafetyAnswer::Unknown, Some(code)) => code,
-            (SafetyAnswer::Unknown, None) if self.rolled_back => ExitCode::Damaged,
+            (SafetyAnswer::Unknown, None) if self.is_rolled_back => ExitCode::Damaged,
             // The nodes are still counting their stripes. That alone exits with 0, which must not hide a concern.
             (SafetyAnswer::Unknown, None) if verdict.counting && !self.concerns().is_empty() => ExitCode::Careful,
             _ => ExitCode::of_verdict(&verdict),
@@ -106,7 +110,7 @@ impl TheftProtection {
     #[must_use]
     pub fn concern(&self) -> Option<Concern> {
         // A status with no other facts can have no other concern.
-        let theft_facts_only = HealthStatus { guard: Some(self.clone()), ..HealthStatus::default() };
+        let theft_facts_only = HealthStatus { theft_protection: Some(self.clone()), ..HealthStatus::default() };
         theft_facts_only.concerns().pop()
     }
 }
@@ -115,37 +119,37 @@ impl Serialize for HealthStatus {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let reports = self.reports.as_ref();
         let computer_json = self
-            .computer
+            .own_backups
             .as_ref()
             .map(|computer| json!({ "backed_up_ms": computer.backed_up_ms, "restores_only": computer.restores_only }));
         json!({
-            "safety": self.verdict(),
-            "answer": self.answer(),
+            "safety": self.cluster_verdict(),
+            "answer": self.vault_verdict(),
             "problems": self.problems(),
             "concerns": self.concerns(),
-            "gaps": self.computer.as_ref().map(|computer| &computer.gaps),
+            "gaps": self.own_backups.as_ref().map(|computer| &computer.gaps),
             "omitted_folders": self.local.omitted_folders,
             "computer": computer_json,
             "club": self.members,
-            "own_node_absence": self.own_absence,
-            "new_machines": self.newcomers,
-            "deleted_snapshots": self.forgotten,
-            "guard": self.guard,
+            "own_node_absence": self.own_node_down_reason,
+            "new_machines": self.new_nodes,
+            "deleted_snapshots": self.forgotten_count,
+            "guard": self.theft_protection,
             "name": self.vault.as_ref().map(VaultFolder::name),
             "cluster": reports.map(|reports| reports.cluster.to_string()),
             "last_backup": self.last_backup(),
             "other_backups": self.backups.as_ref().map(|backups| &backups.others),
             "changed_ms": self.changed_ms(),
-            "machines": reports.map(|reports| reports.machines().collect::<Value>()),
+            "machines": reports.map(|reports| reports.count_by_state().collect::<Value>()),
             "room": {
-                "cluster_bytes": reports.map(NodeReports::room),
+                "cluster_bytes": reports.map(NodeReports::free_capacity),
                 "quota_bytes": self.free_quota(),
                 "reclaimable": self.reclaimable,
-                "limit": reports.and_then(NodeReports::room_limit),
+                "limit": reports.and_then(NodeReports::capacity_limit),
             },
             "share": self.account(),
             "shares": reports.map(|reports| &reports.shares),
-            "odds": reports.map(|reports| reports.odds),
+            "odds": reports.map(|reports| reports.durability),
             "waiting": self.pending_lines(),
         })
         .serialize(serializer)

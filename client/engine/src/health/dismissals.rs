@@ -62,7 +62,7 @@ impl Dismissals {
 
 #[cfg(test)]
 mod tests {
-    use super::super::policy::ProblemKind::{BackupFailed, LowSpace, Shrunk};
+    use super::super::policy::ProblemKind::{BackupFailed, LowSpace, MassDeletionOnComputer};
     use super::super::problem::FactSource;
     use super::*;
 
@@ -70,7 +70,7 @@ mod tests {
     fn new_events_and_ongoing_problems_reappear_and_failures_cannot_be_dismissed() {
         let left = |dismissals: &Dismissals, loss, now_ms| {
             let new = |kind| Problem::new(kind, String::new(), FactSource::Computer, 0, None);
-            let mut all = Vec::from([BackupFailed, LowSpace, Shrunk].map(new));
+            let mut all = Vec::from([BackupFailed, LowSpace, MassDeletionOnComputer].map(new));
             all[2].event(loss);
             dismissals.apply(&mut all, now_ms);
             all
@@ -79,7 +79,7 @@ mod tests {
         let dismissals = Dismissals(tokens.map(|token| (token, 0)).collect());
         for (loss, now_ms, kinds) in [
             (1, 0, &[BackupFailed][..]),
-            (2, 0, &[BackupFailed, Shrunk]),
+            (2, 0, &[BackupFailed, MassDeletionOnComputer]),
             (1, ONGOING_DISMISSAL_MS, &[BackupFailed, LowSpace]),
         ] {
             assert_eq!(Vec::from_iter(left(&dismissals, loss, now_ms).iter().map(|problem| problem.kind)), kinds);

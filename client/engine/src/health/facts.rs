@@ -27,11 +27,11 @@ use potluck_proto::verdict::MemberState;
 pub use self::backups::LatestBackups;
 use self::capacity_drop::CapacityDrop;
 pub use self::computer::ComputerBackups;
-pub(super) use self::computer::MANUAL_BACKUP_VALIDITY_MS;
+pub(super) use self::computer::RECENT_BACKUP_MS;
 pub use self::local::{LocalFacts, ScheduledBackup};
 pub(super) use self::members::MemberOverview;
 pub(super) use self::new_nodes::NewNode;
-use self::outlook::ClusterOutlook;
+use self::outlook::ClusterFacts;
 pub use self::reports::NodeReports;
 pub use self::theft::TheftProtection;
 use crate::computers::ComputerRecord;
@@ -65,7 +65,7 @@ pub struct HealthStatus {
     /// A longer timeout for the search for signs of theft, if no user is waiting.
     pub theft_search_timeout: Option<Duration>,
     /// Why this computer's own node is down. It replaces the general advice about nodes that are down.
-    pub own_absence: Option<String>,
+    pub own_node_down_reason: Option<String>,
 
     // `gather` fills in the remaining fields.
     /// The vault's folder; `None` if the check is for a node, which has no vault.
@@ -75,31 +75,31 @@ pub struct HealthStatus {
     /// The latest backups of all computers; `None` if the vault cannot be read.
     pub backups: Option<LatestBackups>,
     /// This computer's own backups. `None` if the vault cannot be read.
-    pub computer: Option<ComputerBackups>,
+    pub own_backups: Option<ComputerBackups>,
     /// The number of snapshots that were forgotten recently, if that is known.
-    pub forgotten: Option<u64>,
+    pub forgotten_count: Option<u64>,
     /// The space that deleted data occupies. It is only estimated if the free space is less than the vault's size.
     pub reclaimable: Option<ReclaimableSpace>,
     /// The vault's protection against theft; `None` until the vault is open.
-    pub guard: Option<TheftProtection>,
-    /// Descriptions of unfinished work on this computer or in this vault. See [`HealthStatus::unfinished_work`].
-    pub pending_work: Vec<String>,
-    pub(super) id: Option<VaultId>,
+    pub theft_protection: Option<TheftProtection>,
+    /// Descriptions of unfinished work on this computer or in this vault. See [`HealthStatus::all_pending_work`].
+    pub pending_vault_work: Vec<String>,
+    pub(super) vault_id: Option<VaultId>,
     pub(super) quota: Option<Quota>,
     /// The computers that back up into the vault.
     pub(super) computers: Vec<ComputerRecord>,
     pub(super) faults: Vec<StateFault>,
     pub(super) catalog_fault: Option<CatalogFault>,
     /// Whether the cluster shows an older state of the vault than this computer has already seen.
-    pub(super) rolled_back: bool,
+    pub(super) is_rolled_back: bool,
     /// Why the printed recovery sheet is out of date.
     pub(super) outdated_sheet: Option<String>,
     /// The people in the cluster.
     pub(super) members: Vec<MemberOverview>,
     /// The nodes that have joined within the last 30 days.
-    pub(super) newcomers: Vec<NewNode>,
+    pub(super) new_nodes: Vec<NewNode>,
     /// The cluster's condition: its redundancy, failing disks, and nodes that are down or stolen.
-    pub(super) outlook: ClusterOutlook,
+    pub(super) cluster_facts: ClusterFacts,
     pub(super) capacity_drop: Option<CapacityDrop>,
     /// The unresolved conflicts that a mount on this computer has detected.
     pub(super) conflicts: Vec<SavedConflict>,
@@ -116,7 +116,7 @@ pub(super) enum StateFault {
     /// The vault has held data, and is empty now.
     Emptied,
     /// Half or more of the vault's head replicas were lost at once. Commits may be missing, so nothing is pruned.
-    Behind,
+    HeadReplicasLost,
     /// The cluster's operator has ended the vault.
     Ended { kept_until_ms: u64 },
 }
@@ -125,25 +125,25 @@ impl HealthStatus {
     /// Creates a status that has only the local facts.
     #[must_use]
     pub fn from_local_facts(local: LocalFacts, now_ms: u64) -> Self {
-        let maintenance = local.journal.as_ref().map(|journal| journal.chores.clone()).unwrap_or_default();
+        let maintenance = local.journal.as_ref().map(|journal| journal.maintenance.clone()).unwrap_or_default();
         Self { maintenance, now_ms, local, ..Self::default() }
     }
 
     /// Returns a line about the new nodes that are not vetted yet (known for 30 days, or confirmed), if there are any.
     #[must_use]
-    pub fn new_machines(&self) -> Option<String> {
-        let unvetted = Vec::from_iter(self.newcomers.iter().filter(|node| !node.vetted));
+    pub fn unvetted_nodes_line(&self) -> Option<String> {
+        let unvetted = Vec::from_iter(self.new_nodes.iter().filter(|node| !node.vetted));
         (!unvetted.is_empty()).then(|| format!("{}. {}", NewNode::names(&unvetted), NewNode::advice(&unvetted)))
     }
 
     /// Describes work that is pending but is not a problem, such as a running repair.
     #[must_use]
-    pub fn unfinished_work(&self) -> Vec<String> {
+    pub fn all_pending_work(&self) -> Vec<String> {
         let overview = self.reports.as_ref().map(|reports| &reports.overview);
-        let mut lines = self.pending_work.clone();
+        let mut lines = self.pending_vault_work.clone();
         let Some(overview) = overview else { return lines };
         lines.extend(pending_work::cluster_work(&overview.stripes));
-        if self.own_absence.is_none() {
+        if self.own_node_down_reason.is_none() {
             lines.extend(pending_work::offline_node_advice(overview));
             lines.extend(pending_work::partition_advice(overview));
         }
@@ -157,7 +157,7 @@ impl HealthStatus {
 
     /// Estimates how many bytes of files can still be stored.
     pub(super) fn free_space(&self) -> Option<u64> {
-        let free_on_disks = self.reports.as_ref()?.room();
+        let free_on_disks = self.reports.as_ref()?.free_capacity();
         Some(free_on_disks.min(self.free_quota().unwrap_or(u64::MAX)))
     }
 
@@ -175,7 +175,7 @@ impl HealthStatus {
     /// Returns the space that this vault's member contributes and uses, if the cluster enforces shares.
     #[must_use]
     pub fn account(&self) -> Option<&MemberAccount> {
-        self.reports.as_ref()?.shares.of_vault(&self.id?)
+        self.reports.as_ref()?.shares.of_vault(&self.vault_id?)
     }
 
     /// Estimates how many more bytes of files the share or quota allows, if there is one.
@@ -185,8 +185,8 @@ impl HealthStatus {
     }
 
     /// Returns the labels of the member's nodes that publish their addresses on the DHT.
-    pub fn machines_on_dht(&self) -> impl Iterator<Item = &str> {
-        self.outlook.on_dht.iter().map(String::as_str)
+    pub fn nodes_on_dht(&self) -> impl Iterator<Item = &str> {
+        self.cluster_facts.on_dht.iter().map(String::as_str)
     }
 
     /// Returns the time of the newest commit that this device has seen. It needs neither a node nor the passphrase.
@@ -206,7 +206,7 @@ impl HealthStatus {
 #[must_use]
 pub fn staleness_warnings(state: &session::State) -> Vec<String> {
     let mut warnings = freshness_and_rollback_warnings(state);
-    if state.behind {
+    if state.may_have_lost_commits {
         let warning = "too many nodes were lost at once: commits that were acknowledged may be missing. If the nodes are \
                     gone for good, 'potluck prune --accept-loss' ends this warning";
         warnings.push(warning.into());

@@ -42,9 +42,9 @@ impl HealthFindings {
         }
         let answered = [
             (FactSource::Computer, true),
-            (FactSource::Nodes, status.answer_on_stored().answer != SafetyAnswer::Unknown),
+            (FactSource::Nodes, status.nodes_vault_verdict().answer != SafetyAnswer::Unknown),
             (FactSource::Vault, status.backups.is_some()),
-            (FactSource::History, status.guard.as_ref().is_some_and(|guard| guard.searched)),
+            (FactSource::History, status.theft_protection.as_ref().is_some_and(|guard| guard.is_search_complete)),
         ];
         // A computer that another has replaced will never reach the sources again, so count them all as answered.
         let is_replaced = self.problems.contains_key(&ProblemKind::ComputerReplaced);
@@ -60,7 +60,7 @@ impl HealthFindings {
     pub(super) fn resolves(&self, kind: ProblemKind, source: Option<FactSource>) -> bool {
         let source = source.unwrap_or_else(|| super::legacy::default_fact_source(kind));
         // A verdict of No hides a Careful that may still apply.
-        let is_hidden = kind == ProblemKind::Careful && self.problems.contains_key(&ProblemKind::No);
+        let is_hidden = kind == ProblemKind::VerdictCareful && self.problems.contains_key(&ProblemKind::VerdictNo);
         self.answered.contains(&source) && !self.problems.contains_key(&kind) && !is_hidden
     }
 }

@@ -11,6 +11,7 @@ use super::problem::FactSource;
 /// The source says who must answer a health check before the problem can count as resolved. Problems with the stored
 /// data need the nodes. For all others, a check of this computer is enough.
 pub(super) fn default_fact_source(kind: ProblemKind) -> FactSource {
-    let is_about_stored_data = matches!(kind, ProblemKind::No | ProblemKind::DataLost | ProblemKind::Careful);
+    let is_about_stored_data =
+        matches!(kind, ProblemKind::VerdictNo | ProblemKind::DataLost | ProblemKind::VerdictCareful);
     if is_about_stored_data { FactSource::Nodes } else { FactSource::Computer }
 }

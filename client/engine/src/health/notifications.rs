@@ -61,7 +61,8 @@ pub struct NotificationState {
     pub outbox: Vec<PendingNotification>,
     /// Since when the cluster has had enough nodes to add redundancy to data that has none. The agent only stores it
     /// here; it does not affect notifications.
-    pub spreadable_ms: Option<u64>,
+    #[serde(rename = "spreadable_ms")]
+    pub redundancy_possible_since_ms: Option<u64>,
 }
 
 /// The time and the event number of a notification. It is stored as a pair.
@@ -115,7 +116,7 @@ impl OpenProblem {
         // Keep the source that is the hardest to reach, which sorts last.
         self.source = problems.iter().map(|problem| problem.source).max();
         self.event = problems.iter().map(|problem| problem.event).max().unwrap_or(0);
-        self.has_delay_elapsed |= problems.iter().any(|problem| self.lasted_ms >= problem.wait_ms);
+        self.has_delay_elapsed |= problems.iter().any(|problem| self.lasted_ms >= problem.notification_delay_ms);
     }
 
     /// Whether a check of this computer alone can resolve the problem.
@@ -130,7 +131,8 @@ pub struct PendingNotification {
     /// The channel to send it through.
     pub channel: NotificationChannel,
     /// The content.
-    pub notice: Notification,
+    #[serde(rename = "notice")]
+    pub notification: Notification,
     /// The priority; `None` if an older version has queued it.
     pub urgency: Option<Urgency>,
     /// Why the last attempt to send it failed.
@@ -145,7 +147,7 @@ impl NotificationState {
     /// Whether the next check should query the cluster.
     #[must_use]
     pub fn is_survey_due(&self, journal: &AgentJournal, now_ms: u64) -> bool {
-        let last_survey_ms = if self.surveyed_ms == 0 { journal.since_ms } else { self.surveyed_ms };
+        let last_survey_ms = if self.surveyed_ms == 0 { journal.set_up_ms } else { self.surveyed_ms };
         let survey_age_ms = now_ms.abs_diff(last_survey_ms);
         let has_backed_up_since = journal.succeeded_ms.is_some_and(|ms| self.surveyed_ms < ms && ms <= now_ms);
         let needs_retry = self.lacks_verdict || self.has_unconfirmed_node_problem();
@@ -242,7 +244,7 @@ impl NotificationState {
         // The notification has been delivered if it is waiting on fewer channels than are configured.
         let channel_count =
             self.targets.channels().into_iter().filter(|channel| *channel != NotificationChannel::Ping).count();
-        let waiting_count = self.outbox.iter().filter(|pending| pending.notice.cause == cause.name()).count();
+        let waiting_count = self.outbox.iter().filter(|pending| pending.notification.cause == cause.name()).count();
         let is_delivered = waiting_count < channel_count.max(1);
         if !is_delivered {
             return None;
@@ -272,7 +274,8 @@ impl NotificationState {
     fn drop_obsolete_notifications(&mut self, channels: &[NotificationChannel]) {
         let open_causes = Vec::from_iter(self.causes().map(|(cause, _)| cause.name()));
         self.outbox.retain(|pending| {
-            let still_applies = pending.notice.is_good || open_causes.contains(&pending.notice.cause.as_str());
+            let still_applies =
+                pending.notification.is_good || open_causes.contains(&pending.notification.cause.as_str());
             channels.contains(&pending.channel) && still_applies
         });
     }
@@ -345,12 +348,12 @@ impl NotificationState {
 
     /// Queues a notification on each channel. It replaces an undelivered one of the same cause, and any "all is well".
     fn enqueue(&mut self, notification: &Notification, urgency: Urgency, channels: &[NotificationChannel]) {
-        self.outbox.retain(|pending| pending.notice.cause != notification.cause && !pending.notice.is_good);
+        self.outbox.retain(|pending| pending.notification.cause != notification.cause && !pending.notification.is_good);
         // The ping is sent after each backup instead.
         for channel in channels.iter().copied().filter(|channel| *channel != NotificationChannel::Ping) {
             self.outbox.push(PendingNotification {
                 channel,
-                notice: notification.clone(),
+                notification: notification.clone(),
                 urgency: Some(urgency),
                 failure: None,
             });

@@ -83,10 +83,7 @@ macro_rules! table {
     };
 }
 
-// The columns are the fields of `Policy`. `No`, `Careful` and `Unknown` restate the nodes' own verdict
-// of that name.
-//
-// `Deleted` is a large deletion from the backups, and `Shrunk` one from a computer's own files.
+// The columns are the fields of `Policy`. The kinds `Verdict…` restate the nodes' own answer.
 //
 // `wait` is in hours. 1 lets a computer catch up after waking, 6 gives repair time to work, 24 outlasts a day with a
 // wrong clock, and 96 outlasts nodes that are off for a long weekend. Longer waits are for advice that is not urgent.
@@ -95,71 +92,71 @@ macro_rules! table {
 // Keep the names: older versions keyed the agent's file `agent.told` by cause, and these keys are now read as names of
 // kinds.
 table! {
-//  kind                name          effect   wait  reminder  urgency  ping   cause             concern
-    No                  "no"          No       0     7         Urgent   true   DataNotSafe       None;
-    DataLost            "lost"        No       0     7         Urgent   true   DataNotSafe       Some("lost");
-    Careful             "careful"     Careful  6     7         High     false  DataAtRisk        None;
-    Unknown             "unknown"     Unknown  96    7         High     false  DataAtRisk        None;
-    CommitsUnreadable   "unread"      Careful  6     7         High     false  DataAtRisk        Some("unread");
-    VaultEnded          "ended"       Careful  0     7         Urgent   true   DataAtRisk        Some("ended");
-    FaultyPrune         "theft"       Careful  0     7         Urgent   true   BackupsDeleted    Some("deleted");
-    VaultEmptied        "emptied"     Careful  6     7         High     false  DataAtRisk        Some("deleted");
-    DataDamaged         "damaged"     Careful  0     7         Urgent   true   Maintenance       Some("failed");
-    ComputerReplaced    "replaced"    Careful  0     365       Normal   false  Replaced          Some("unsaved");
-    OverdueAndFailing   "failing"     Careful  1     7         High     true   Failed            Some("overdue");
-    Overdue             "overdue"     Careful  1     7         High     false  Overdue           Some("overdue");
-    BackupsStopped      "stopped"     Careful  24    30        Normal   false  Overdue           Some("overdue");
-    BackupFailed        "failed"      Careful  0     7         High     true   Failed            Some("failed");
-    BackupPostponed     "postponed"   Careful  48    7         High     false  Overdue           Some("failed");
-    SettingsUnreadable  "settings"    Careful  0     7         High     false  Maintenance       Some("failed");
-    ChoicesUnreadable   "choices"     Careful  0     7         High     false  DataAtRisk        Some("failed");
-    GapMissingDisk      "disk"        Careful  0     7         High     true   Failed            Some("gap");
-    GapNoSpace          "full"        Careful  0     7         High     true   LowSpace          Some("gap");
-    GapDamagedFile      "rotten"      Careful  0     7         High     false  DamagedFile       Some("gap");
-    GapOther            "left-out"    Careful  0     30        High     false  LeftOut           Some("gap");
-    DuplicatedKey       "twin"        Careful  0     7         High     false  DataAtRisk        Some("twin");
-    RecoveryUnfinished  "recovery"    Careful  6     7         High     false  DataAtRisk        Some("recovery");
-    MountUploadStuck    "staged"      Careful  6     7         High     false  DataAtRisk        Some("staged");
-    GatewayDown         "gateway"     Careful  6     7         High     false  DataAtRisk        Some("gateway");
-    SchedulerDown       "timer"       Careful  6     7         High     false  DataAtRisk        Some("timer");
-    NoRecentBackup      "unsaved"     Careful  96    30        Normal   false  Overdue           Some("unsaved");
-    NoQuorum            "quorum"      Careful  96    7         High     false  DataAtRisk        Some("quorum");
-    WrongClock          "clock"       Careful  0     7         Normal   false  Maintenance       Some("failed");
-    MaintenanceFailed   "upkeep"      Careful  0     7         Normal   false  Maintenance       Some("failed");
-    MaintenanceStalled  "stalled"     Careful  6     7         Normal   false  DataAtRisk        Some("failed");
-    NodeStolen          "stolen"      None     0     3         Urgent   false  Cluster           None;
-    Deleted             "deleted"     None     0     7         Urgent   false  BackupsDeleted    None;
-    Shrunk              "shrunk"      None     0     30        High     false  FilesDisappeared  None;
-    RecoveryDecision    "recovered"   None     0     30        High     false  Recovered         None;
-    FileMayBeDamaged    "altered"     None     0     365       High     false  DamagedFile       None;
-    MountConflict       "conflict"    None     0     365       High     false  DataAtRisk        None;
-    PathErased          "erased"      None     0     365       High     false  LeftOut           None;
-    CacheLeftOut        "cache"       None     0     365       High     false  LeftOut           None;
-    OwnNodeDown         "node-down"   None     6     7         High     false  DataAtRisk        None;
-    OwnDiskFailing      "node-disk"   None     0     7         High     false  DataAtRisk        None;
-    OwnDiskTooSmall     "node-space"  None     24    90        Normal   false  Cluster           None;
-    DhtUndecided        "dht"         None     0     365       Normal   false  Cluster           None;
-    LowSpace            "room"        None     0     7         High     false  LowSpace          None;
-    RetentionShortened  "thinning"    None     0     7         High     false  Thinning          None;
-    RetentionAnnounced  "adopted"     None     0     21        Normal   false  Adopted           None;
-    NoRetention         "unpruned"    None     96    365       Normal   false  Unpruned          None;
-    CatalogUnusable     "catalog"     None     6     30        Normal   false  Maintenance       None;
-    MountLeftOut        "mount"       None     0     365       Normal   false  LeftOut           None;
-    HeadReplicasLost    "behind"      None     96    30        Normal   false  Cluster           None;
-    NodeLongAbsent      "absent"      None     0     14        Normal   false  Cluster           None;
-    CapacityDropped     "less-room"   None     24    365       Normal   false  Cluster           None;
-    NoOwnNode           "spaceless"   None     96    30        Normal   false  Cluster           None;
-    RepairNeedsNode     "unrepaired"  None     96    90        Normal   false  Cluster           None;
-    NoInviter           "inviter"     None     96    90        Normal   false  Cluster           None;
-    WeakScheme          "scheme"      None     240   365       Normal   false  Cluster           None;
-    MemberDeparted      "departed"    None     720   90        Normal   false  Cluster           None;
-    NodesOutdated       "outdated"    None     720   365       Normal   false  Cluster           None;
-    SheetOutdated       "sheet"       None     0     30        Normal   false  SheetOutdated     None;
-    FriendOverdue       "friend"      None     0     7         Normal   false  FriendOverdue     None;
-    Joined              "joined"      None     0     30        Normal   false  Joined            None;
-    PhraseReminder      "words"       None     24    30        Normal   false  PhraseReminder    None;
-    CopyOutdated        "copy"        None     24    30        Normal   false  CopyOutdated      None;
-    NewerVersion        "version"     None     0     365       Normal   false  NewerVersion      None;
+//  kind                    name          effect   wait  reminder  urgency  ping   cause               concern
+    VerdictNo               "no"          No       0     7         Urgent   true   DataNotSafe         None;
+    DataLost                "lost"        No       0     7         Urgent   true   DataNotSafe         Some("lost");
+    VerdictCareful          "careful"     Careful  6     7         High     false  DataAtRisk          None;
+    VerdictUnknown          "unknown"     Unknown  96    7         High     false  DataAtRisk          None;
+    CommitsUnreadable       "unread"      Careful  6     7         High     false  DataAtRisk          Some("unread");
+    VaultEnded              "ended"       Careful  0     7         Urgent   true   DataAtRisk          Some("ended");
+    FaultyPrune             "theft"       Careful  0     7         Urgent   true   BackupsDeleted      Some("deleted");
+    VaultEmptied            "emptied"     Careful  6     7         High     false  DataAtRisk          Some("deleted");
+    DataDamaged             "damaged"     Careful  0     7         Urgent   true   Maintenance         Some("failed");
+    ComputerReplaced        "replaced"    Careful  0     365       Normal   false  Replaced            Some("unsaved");
+    OverdueAndFailing       "failing"     Careful  1     7         High     true   Failed              Some("overdue");
+    Overdue                 "overdue"     Careful  1     7         High     false  Overdue             Some("overdue");
+    BackupsStopped          "stopped"     Careful  24    30        Normal   false  Overdue             Some("overdue");
+    BackupFailed            "failed"      Careful  0     7         High     true   Failed              Some("failed");
+    BackupPostponed         "postponed"   Careful  48    7         High     false  Overdue             Some("failed");
+    SettingsUnreadable      "settings"    Careful  0     7         High     false  Maintenance         Some("failed");
+    ChoicesUnreadable       "choices"     Careful  0     7         High     false  DataAtRisk          Some("failed");
+    GapMissingDisk          "disk"        Careful  0     7         High     true   Failed              Some("gap");
+    GapNoSpace              "full"        Careful  0     7         High     true   LowSpace            Some("gap");
+    GapDamagedFile          "rotten"      Careful  0     7         High     false  DamagedFile         Some("gap");
+    GapOther                "left-out"    Careful  0     30        High     false  LeftOut             Some("gap");
+    DuplicatedKey           "twin"        Careful  0     7         High     false  DataAtRisk          Some("twin");
+    RecoveryUnfinished      "recovery"    Careful  6     7         High     false  DataAtRisk          Some("recovery");
+    MountUploadStuck        "staged"      Careful  6     7         High     false  DataAtRisk          Some("staged");
+    GatewayDown             "gateway"     Careful  6     7         High     false  DataAtRisk          Some("gateway");
+    SchedulerDown           "timer"       Careful  6     7         High     false  DataAtRisk          Some("timer");
+    NoRecentBackup          "unsaved"     Careful  96    30        Normal   false  Overdue             Some("unsaved");
+    NoQuorum                "quorum"      Careful  96    7         High     false  DataAtRisk          Some("quorum");
+    WrongClock              "clock"       Careful  0     7         Normal   false  Maintenance         Some("failed");
+    MaintenanceFailed       "upkeep"      Careful  0     7         Normal   false  Maintenance         Some("failed");
+    MaintenanceStalled      "stalled"     Careful  6     7         Normal   false  DataAtRisk          Some("failed");
+    NodeStolen              "stolen"      None     0     3         Urgent   false  Cluster             None;
+    MassDeletionInVault     "deleted"     None     0     7         Urgent   false  BackupsDeleted      None;
+    MassDeletionOnComputer  "shrunk"      None     0     30        High     false  FilesDisappeared    None;
+    RecoveryDecision        "recovered"   None     0     30        High     false  Recovered           None;
+    FileMayBeDamaged        "altered"     None     0     365       High     false  DamagedFile         None;
+    MountConflict           "conflict"    None     0     365       High     false  DataAtRisk          None;
+    PathErased              "erased"      None     0     365       High     false  LeftOut             None;
+    CacheLeftOut            "cache"       None     0     365       High     false  LeftOut             None;
+    OwnNodeDown             "node-down"   None     6     7         High     false  DataAtRisk          None;
+    OwnDiskFailing          "node-disk"   None     0     7         High     false  DataAtRisk          None;
+    OwnDiskTooSmall         "node-space"  None     24    90        Normal   false  Cluster             None;
+    DhtUndecided            "dht"         None     0     365       Normal   false  Cluster             None;
+    LowSpace                "room"        None     0     7         High     false  LowSpace            None;
+    RetentionShortened      "thinning"    None     0     7         High     false  RetentionShortened  None;
+    RetentionAnnounced      "adopted"     None     0     21        Normal   false  RetentionAnnounced  None;
+    NoRetention             "unpruned"    None     96    365       Normal   false  Unpruned            None;
+    CatalogUnusable         "catalog"     None     6     30        Normal   false  Maintenance         None;
+    MountLeftOut            "mount"       None     0     365       Normal   false  LeftOut             None;
+    HeadReplicasLost        "behind"      None     96    30        Normal   false  Cluster             None;
+    NodeLongAbsent          "absent"      None     0     14        Normal   false  Cluster             None;
+    CapacityDropped         "less-room"   None     24    365       Normal   false  Cluster             None;
+    NoOwnNode               "spaceless"   None     96    30        Normal   false  Cluster             None;
+    RepairNeedsNode         "unrepaired"  None     96    90        Normal   false  Cluster             None;
+    NoInviter               "inviter"     None     96    90        Normal   false  Cluster             None;
+    WeakScheme              "scheme"      None     240   365       Normal   false  Cluster             None;
+    MemberDeparted          "departed"    None     720   90        Normal   false  Cluster             None;
+    NodesOutdated           "outdated"    None     720   365       Normal   false  Cluster             None;
+    SheetOutdated           "sheet"       None     0     30        Normal   false  SheetOutdated       None;
+    FriendOverdue           "friend"      None     0     7         Normal   false  FriendOverdue       None;
+    NodeJoined              "joined"      None     0     30        Normal   false  Joined              None;
+    PhraseReminder          "words"       None     24    30        Normal   false  PhraseReminder      None;
+    CopyOutdated            "copy"        None     24    30        Normal   false  CopyOutdated        None;
+    NewerVersion            "version"     None     0     365       Normal   false  NewerVersion        None;
 }
 
 impl ProblemKind {
@@ -170,16 +167,16 @@ impl ProblemKind {
 
     /// Whether this kind only restates the nodes' verdict.
     pub(super) fn restates_verdict(self) -> bool {
-        matches!(self, Self::No | Self::Careful | Self::Unknown)
+        matches!(self, Self::VerdictNo | Self::VerdictCareful | Self::VerdictUnknown)
     }
 
     /// Whether this kind is a serious problem of the vault itself, whichever computer reports it.
     pub(super) fn is_about_vault(self) -> bool {
         matches!(
             self,
-            Self::No
+            Self::VerdictNo
                 | Self::DataLost
-                | Self::Careful
+                | Self::VerdictCareful
                 | Self::CommitsUnreadable
                 | Self::VaultEnded
                 | Self::FaultyPrune

@@ -10,7 +10,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::policy::{Effect, OFFLINE_NOTIFICATION_DELAY_MS, ProblemKind};
-use crate::message::{Remedy, RemedyStep, capital};
+use crate::message::{Remedy, RenderedRemedy, capital};
 use crate::nightly::NotificationCause;
 
 /// Something that is wrong, or that a member should know. Times are milliseconds since 1970.
@@ -35,7 +35,7 @@ pub struct Problem {
     pub remedy: Remedy,
     /// The remedy's label and command line; `None` if it has no command.
     #[serde(rename = "remedy")]
-    pub(super) step: Option<RemedyStep>,
+    pub(super) remedy_command: Option<RenderedRemedy>,
     /// The vault that commands must name, if it is not the default one.
     #[serde(skip)]
     vault: Option<String>,
@@ -44,7 +44,8 @@ pub struct Problem {
     /// The topic of its notification.
     pub(crate) cause: NotificationCause,
     /// How long it must have lasted before that notification is sent.
-    pub(crate) wait_ms: u64,
+    #[serde(rename = "wait_ms")]
+    pub(crate) notification_delay_ms: u64,
     /// Increases with each new occurrence, which triggers a new notification. It is 0 for an ongoing condition.
     #[serde(skip)]
     pub(super) event: u64,
@@ -97,11 +98,11 @@ impl Problem {
             summary: UiSummary { headline, advice },
             dismissal: None,
             remedy: Remedy::ByHand,
-            step: None,
+            remedy_command: None,
             vault: vault.map(String::from),
             effect: policy.effect,
             cause: policy.cause,
-            wait_ms: policy.wait_ms,
+            notification_delay_ms: policy.wait_ms,
             event: 0,
             text_without_paths: None,
             source,
@@ -146,15 +147,15 @@ impl Problem {
 
     /// Replaces the label of the remedy that has been offered.
     pub(super) fn remedy_label(&mut self, label: impl Into<String>) -> &mut Self {
-        if let Some(step) = &mut self.step {
+        if let Some(step) = &mut self.remedy_command {
             step.label = label.into();
         }
         self
     }
 
     /// Sets the remedy.
-    pub(super) fn offer(&mut self, remedy: Remedy) -> &mut Self {
-        self.step = remedy.step(self.vault.as_deref());
+    pub(super) fn offer_remedy(&mut self, remedy: Remedy) -> &mut Self {
+        self.remedy_command = remedy.render(self.vault.as_deref());
         self.remedy = remedy;
         self
     }
@@ -172,27 +173,27 @@ impl Problem {
 
     /// Lengthens the notification delay to what a node or a computer may plausibly be switched off for.
     pub(super) fn with_long_delay(&mut self) -> &mut Self {
-        self.wait_ms = OFFLINE_NOTIFICATION_DELAY_MS;
+        self.notification_delay_ms = OFFLINE_NOTIFICATION_DELAY_MS;
         self
     }
 
     /// Returns the advice, followed by the remedy as a command.
     #[must_use]
-    pub fn guidance(&self) -> String {
-        let command = self.step.as_ref().map(|step| format!("{}: '{}'.", step.label, step.line));
+    pub fn terminal_advice(&self) -> String {
+        let command = self.remedy_command.as_ref().map(|step| format!("{}: '{}'.", step.label, step.line));
         format!("{} {}", self.advice, command.unwrap_or_default()).trim().into()
     }
 
     /// Returns the remedy's action name, its label, and its command's arguments after `potluck`.
     #[must_use]
     pub fn command(&self) -> Option<(&str, &str, &[String])> {
-        self.step.as_ref().map(|step| (&step.action[..], &step.label[..], &step.command[..]))
+        self.remedy_command.as_ref().map(|step| (&step.action[..], &step.label[..], &step.command[..]))
     }
 
     /// Returns the full text for a terminal.
     #[must_use]
-    pub fn line(&self) -> String {
-        format!("{}. {}", self.text, self.guidance()).trim_end().into()
+    pub fn terminal_text(&self) -> String {
+        format!("{}. {}", self.text, self.terminal_advice()).trim_end().into()
     }
 
     /// Returns the headline and the advice for the web UI.
@@ -203,8 +204,8 @@ impl Problem {
 
     /// Returns the web UI's headline, followed by the remedy as a command.
     #[must_use]
-    pub fn short_line(&self) -> String {
-        let command = self.step.as_ref().map(|step| format!(" {}: '{}'.", step.label, step.line));
+    pub fn headline_with_command(&self) -> String {
+        let command = self.remedy_command.as_ref().map(|step| format!(" {}: '{}'.", step.label, step.line));
         self.summary.headline.clone() + &command.unwrap_or_default()
     }
 
@@ -212,7 +213,7 @@ impl Problem {
     pub(super) fn notification(&self) -> String {
         match &self.text_without_paths {
             Some(text) => capital(&format!("{text} 'potluck open' says more.")),
-            None => capital(&self.line()),
+            None => capital(&self.terminal_text()),
         }
     }
 }

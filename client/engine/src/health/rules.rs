@@ -80,7 +80,7 @@ impl HealthStatus {
             rule(self, &mut list);
         }
         apply_replacement(self, &mut list);
-        if self.outlook.is_operator {
+        if self.cluster_facts.is_operator {
             relabel_for_operator(&mut list.problems);
         }
         self.local.dismissals.apply(&mut list.problems, self.now_ms);
@@ -103,7 +103,7 @@ fn apply_replacement(facts: &HealthStatus, list: &mut ProblemList<'_>) {
         .advise(
             "What you change here is not backed up. If this computer gives space, let the new one give space first.",
         )
-        .offer(Remedy::Leave);
+        .offer_remedy(Remedy::Leave);
 }
 
 /// Changes the label of the remedy that chooses a scheme. The operator has the cluster key, and can do that directly.

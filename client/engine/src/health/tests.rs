@@ -52,9 +52,9 @@ fn healthy() -> HealthStatus {
     let table = MemberTable::new(ClusterId([1; 32]));
     let mut reports = NodeReports::new(&table, &table.ring(), Vec::new(), Scheme::new(1, 1).unwrap(), None);
     reports.overview.verdict = Verdict { answer: SafetyAnswer::Yes, ..Verdict::pending("the nodes say so") };
-    reports.room.bytes = 1 << 40;
+    reports.free_capacity.bytes = 1 << 40;
     let own = ComputerRecord {
-        is_this: true,
+        is_this_computer: true,
         is_scheduled: true,
         may_prune: true,
         backed_up_ms: Some(NOW),
@@ -69,9 +69,9 @@ fn healthy() -> HealthStatus {
     HealthStatus {
         reports: Some(reports),
         backups: Some(LatestBackups::default()),
-        computer: Some(ComputerBackups { backed_up_ms: Some(NOW), ..ComputerBackups::default() }),
-        guard: Some(TheftProtection { searched: true, ..TheftProtection::default() }),
-        computers: vec![ComputerRecord { name: NAME.into(), is_this: false, ..own.clone() }, own],
+        own_backups: Some(ComputerBackups { backed_up_ms: Some(NOW), ..ComputerBackups::default() }),
+        theft_protection: Some(TheftProtection { is_search_complete: true, ..TheftProtection::default() }),
+        computers: vec![ComputerRecord { name: NAME.into(), is_this_computer: false, ..own.clone() }, own],
         scheduled: vec![job],
         ..HealthStatus::from_local_facts(
             LocalFacts { journal: Some(AgentJournal::default()), version: "0.5.0".into(), ..Default::default() },
@@ -97,8 +97,8 @@ fn absent_for(days: u64) -> OfflineNode {
 fn troubled(kind: Kind) -> HealthStatus {
     let mut facts = healthy();
     let reports = facts.reports.as_mut().unwrap();
-    let computer = facts.computer.as_mut().unwrap();
-    let guard = facts.guard.as_mut().unwrap();
+    let computer = facts.own_backups.as_mut().unwrap();
+    let guard = facts.theft_protection.as_mut().unwrap();
     let job = &mut facts.scheduled[0];
     let local = &mut facts.local;
     let names = names();
@@ -107,13 +107,13 @@ fn troubled(kind: Kind) -> HealthStatus {
         read(json!([{ "kind": kind, "path": "/secret", "count": 1, "bytes": 0, "stand_ins": 0, "accepted": false }]))
     };
     match kind {
-        Kind::No => reports.overview.verdict.answer = SafetyAnswer::No,
+        Kind::VerdictNo => reports.overview.verdict.answer = SafetyAnswer::No,
         Kind::DataLost => facts.faults.push(StateFault::CommitsLost),
-        Kind::Careful => reports.overview.verdict.answer = SafetyAnswer::Careful,
-        Kind::Unknown => reports.overview.verdict.answer = SafetyAnswer::Unknown,
+        Kind::VerdictCareful => reports.overview.verdict.answer = SafetyAnswer::Careful,
+        Kind::VerdictUnknown => reports.overview.verdict.answer = SafetyAnswer::Unknown,
         Kind::CommitsUnreadable => facts.faults.push(StateFault::CommitsUnread),
         Kind::VaultEnded => facts.faults.push(StateFault::Ended { kept_until_ms: NOW }),
-        Kind::FaultyPrune => guard.misled_since_ms = Some(NOW),
+        Kind::FaultyPrune => guard.faulty_prune_ms = Some(NOW),
         Kind::MountConflict => {
             let copy = format!("{name} (conflict desk 2027-01-05)");
             facts.conflicts.push(read(json!({ "path": name, "copy": copy, "key": [], "found_ms": NOW })));
@@ -142,26 +142,30 @@ fn troubled(kind: Kind) -> HealthStatus {
             reports.missing_quorum = Some(MissingQuorum { up: 4, needed: 5, away: vec![NodeId([3; 32])] })
         }
         Kind::WrongClock => facts.maintenance.corrected_time_ms = Some(LAST_WEEK),
-        Kind::MaintenanceFailed => local.journal.as_mut().unwrap().stuck.push(StuckStep {
+        Kind::MaintenanceFailed => local.journal.as_mut().unwrap().stuck_steps.push(StuckStep {
             step: StepKind::Prune,
             why: "It has failed.".into(),
             has_met_damage: false,
             since_ms: NOW,
         }),
         Kind::MaintenanceStalled => facts.maintenance.begin(LAST_WEEK),
-        Kind::NodeStolen => facts.outlook.stolen.push(StolenNode { node: NodeId([3; 32]), names }),
-        Kind::Deleted => guard.large_deletions.push(deletion_of(30)),
-        Kind::Shrunk => facts.computers[0].losses = read(json!([{ "found_ms": NOW, "before_ms": 1, "files": 300 }])),
+        Kind::NodeStolen => facts.cluster_facts.stolen.push(StolenNode { node: NodeId([3; 32]), names }),
+        Kind::MassDeletionInVault => guard.large_deletions.push(deletion_of(30)),
+        Kind::MassDeletionOnComputer => {
+            facts.computers[0].losses = read(json!([{ "found_ms": NOW, "before_ms": 1, "files": 300 }]))
+        }
         Kind::RecoveryDecision => {
             local.recovery = read(json!({ "plan": { "host": NAME }, "ended_ms": NOW, "late_conflicts": 1 }))
         }
-        Kind::FileMayBeDamaged => local.remarks = gap("altered"),
-        Kind::PathErased => local.remarks = gap("erased"),
-        Kind::CacheLeftOut => local.remarks = gap("cache"),
-        Kind::OwnNodeDown => facts.own_absence = Some("the folder of this machine's own node is gone: /secret".into()),
-        Kind::OwnDiskFailing => facts.outlook.failing_disks.push(FailingDisk { names, is_own: true }),
-        Kind::DhtUndecided => facts.outlook.dht_choices.push(DhtChoice { names, publishes: true }),
-        Kind::OwnDiskTooSmall => facts.outlook.small_disks.push(SmallDisk { names, holds_bytes: 1 }),
+        Kind::FileMayBeDamaged => local.auto_accepted_gaps = gap("altered"),
+        Kind::PathErased => local.auto_accepted_gaps = gap("erased"),
+        Kind::CacheLeftOut => local.auto_accepted_gaps = gap("cache"),
+        Kind::OwnNodeDown => {
+            facts.own_node_down_reason = Some("the folder of this machine's own node is gone: /secret".into())
+        }
+        Kind::OwnDiskFailing => facts.cluster_facts.failing_disks.push(FailingDisk { names, is_own: true }),
+        Kind::DhtUndecided => facts.cluster_facts.dht_choices.push(DhtChoice { names, publishes: true }),
+        Kind::OwnDiskTooSmall => facts.cluster_facts.small_disks.push(SmallDisk { names, actual_capacity_bytes: 1 }),
         Kind::LowSpace => facts.quota = Some(Quota { limit: 1, used: 1 }),
         Kind::RetentionShortened => facts.maintenance.low_space_since_ms = Some(NOW),
         Kind::RetentionAnnounced => {
@@ -170,32 +174,38 @@ fn troubled(kind: Kind) -> HealthStatus {
         Kind::NoRetention => facts.computers.iter_mut().for_each(|computer| computer.may_prune = false),
         Kind::CatalogUnusable => facts.catalog_fault = Some(CatalogFault::DiskFull { folder: "/secret".into() }),
         Kind::MountLeftOut => local.omitted_mounts.push("/secret".into()),
-        Kind::HeadReplicasLost => facts.faults.push(StateFault::Behind),
-        Kind::NodeLongAbsent => facts.outlook.offline.push(absent_for(7)),
+        Kind::HeadReplicasLost => facts.faults.push(StateFault::HeadReplicasLost),
+        Kind::NodeLongAbsent => facts.cluster_facts.offline.push(absent_for(7)),
         Kind::CapacityDropped => {
-            facts.capacity_drop =
-                Some(CapacityDrop { before: 2, now: 1, since_ms: NOW, cause: CapacityDropCause::Disks })
+            facts.capacity_drop = Some(CapacityDrop {
+                previous_bytes: 2,
+                current_bytes: 1,
+                since_ms: NOW,
+                cause: CapacityDropCause::ClusterShrank,
+            })
         }
-        Kind::NoOwnNode => facts.outlook.has_no_node = true,
+        Kind::NoOwnNode => facts.cluster_facts.has_no_node = true,
         Kind::RepairNeedsNode => reports
             .overview
             .stripes
             .shortfalls
             .push(Shortfall { reason: Reason::TooFewNodes.into(), ..Shortfall::default() }),
-        Kind::NoInviter => facts.outlook.lacks_inviter = true,
-        Kind::WeakScheme => facts.outlook.misses_goal = true,
-        Kind::MemberDeparted => {
-            facts.outlook.departed.push(DepartedMember { name: NAME.into(), vault: VaultId([2; 32]), taken_bytes: 1 })
-        }
-        Kind::NodesOutdated => facts.outlook.outdated.push("attic".into()),
+        Kind::NoInviter => facts.cluster_facts.lacks_inviter = true,
+        Kind::WeakScheme => facts.cluster_facts.tolerates_only_one_failure = true,
+        Kind::MemberDeparted => facts.cluster_facts.departed.push(DepartedMember {
+            name: NAME.into(),
+            vault: VaultId([2; 32]),
+            taken_bytes: 1,
+        }),
+        Kind::NodesOutdated => facts.cluster_facts.outdated.push("attic".into()),
         Kind::SheetOutdated => facts.outdated_sheet = Some("the sheet is old".into()),
         Kind::FriendOverdue => facts.members.push(MemberOverview {
             name,
-            tells_club: true,
+            notifies_members: true,
             last_backup_ms: Some(LAST_WEEK),
             ..MemberOverview::default()
         }),
-        Kind::Joined => facts.newcomers.push(NewNode { plain_name: name, seen_ms: NOW, ..NewNode::default() }),
+        Kind::NodeJoined => facts.new_nodes.push(NewNode { ui_label: name, seen_ms: NOW, ..NewNode::default() }),
         Kind::PhraseReminder => local.phrase_checked_ms = Some(1),
         Kind::CopyOutdated => local.copies = read(json!({ "/secret": { "updated_ms": 1 } })),
         Kind::NewerVersion => local.node_versions = vec!["potluck 9.0.0".into(); 2],
@@ -209,7 +219,7 @@ fn check(state: &mut NotificationState, facts: &HealthStatus, hours: u64) -> Vec
 }
 
 fn causes(letters: Vec<PendingNotification>) -> Vec<String> {
-    letters.into_iter().map(|letter| letter.notice.cause).collect()
+    letters.into_iter().map(|letter| letter.notification.cause).collect()
 }
 
 fn metrics(state: &NotificationState) -> String {
@@ -236,12 +246,12 @@ fn every_kind_reaches_status_page_notices_ping_and_metrics_and_leaves_them_again
         let mut state = NotificationState::default();
         assert!((0..wait).all(|hours| check(&mut state, &facts, hours).is_empty()));
         let [letter] = &check(&mut state, &facts, wait)[..] else { panic!("not one notice") };
-        assert_eq!(letter.notice.cause, policy.cause.name());
+        assert_eq!(letter.notification.cause, policy.cause.name());
         assert_eq!(letter.urgency, Some(policy.urgency));
-        assert!(!letter.notice.text.contains("secret"), "{letter:?}");
+        assert!(!letter.notification.text.contains("secret"), "{letter:?}");
         assert_eq!(state.fails_ping(), policy.fails_ping);
         assert!(metrics(&state).contains(&format!("kind=\"{}\"}} 1", policy.name)));
-        assert!(metrics(&state).contains(&format!("cause=\"{}\"}} 1", letter.notice.cause)));
+        assert!(metrics(&state).contains(&format!("cause=\"{}\"}} 1", letter.notification.cause)));
 
         let reminder = wait + policy.reminder_ms / HOUR_MS;
         assert!(check(&mut state, &facts, reminder - 1).is_empty());
@@ -279,7 +289,7 @@ fn the_manual_has_the_table() {
 #[test]
 fn an_absence_is_a_question_after_a_week_or_after_a_day_that_blocks_backups() {
     let asks = |mut facts: HealthStatus, days| {
-        facts.outlook.offline.push(absent_for(days));
+        facts.cluster_facts.offline.push(absent_for(days));
         facts.problems().iter().any(|problem| problem.kind == Kind::NodeLongAbsent)
     };
     assert!(!asks(healthy(), 6) && asks(healthy(), 7));
@@ -292,18 +302,18 @@ fn an_absence_is_a_question_after_a_week_or_after_a_day_that_blocks_backups() {
 #[test]
 fn a_new_folder_without_a_backup_prevents_a_yes_and_is_not_named_in_notifications() {
     let mut facts = healthy();
-    facts.computer.as_mut().unwrap().unsaved_folders.push("/secret".into());
-    assert_eq!(facts.answer().text, "Careful: the newly selected folder has no backup yet: /secret.");
+    facts.own_backups.as_mut().unwrap().unsaved_folders.push("/secret".into());
+    assert_eq!(facts.vault_verdict().text, "Careful: the newly selected folder has no backup yet: /secret.");
     assert!(!facts.problems()[0].notification().contains("secret"));
 }
 
 #[test]
 fn a_problem_improves_no_answer() {
-    for (kind, answer) in [(Kind::No, SafetyAnswer::No), (Kind::Unknown, SafetyAnswer::Unknown)] {
+    for (kind, answer) in [(Kind::VerdictNo, SafetyAnswer::No), (Kind::VerdictUnknown, SafetyAnswer::Unknown)] {
         let mut facts = HealthStatus { is_gateway_down: true, ..troubled(kind) };
-        assert_eq!(facts.answer().answer, answer);
+        assert_eq!(facts.vault_verdict().answer, answer);
         facts.faults.push(StateFault::StateLost);
-        assert_eq!(facts.answer().answer, SafetyAnswer::No);
+        assert_eq!(facts.vault_verdict().answer, SafetyAnswer::No);
     }
 }
 
@@ -313,7 +323,7 @@ fn a_second_problem_of_one_cause_is_also_reported() {
     let mut facts = troubled(Kind::MaintenanceFailed);
     check(&mut state, &facts, 0);
     facts.maintenance.damaged_sample_seed = Some(1);
-    assert!(check(&mut state, &facts, 1)[0].notice.text.contains("damaged"));
+    assert!(check(&mut state, &facts, 1)[0].notification.text.contains("damaged"));
 }
 
 #[test]
@@ -321,7 +331,7 @@ fn an_older_agents_notification_is_not_repeated_and_only_a_survey_resolves_it() 
     let open = json!({ "no": { "text": "No.", "seen_ms": NOW, "lasted_ms": 0, "is_ripe": true } });
     let mut state: NotificationState = read(json!({ "open": open, "last": { "no": [NOW, 0] }, "owes_relief": true }));
     let unasked = HealthStatus::from_local_facts(LocalFacts::default(), NOW);
-    for facts in [&unasked, &troubled(Kind::No), &unasked] {
+    for facts in [&unasked, &troubled(Kind::VerdictNo), &unasked] {
         assert!(check(&mut state, facts, 1).is_empty());
     }
     assert_eq!(causes(check(&mut state, &healthy(), 2)), ["well"]);
@@ -331,7 +341,7 @@ fn an_older_agents_notification_is_not_repeated_and_only_a_survey_resolves_it() 
 fn a_backup_is_overdue_after_two_days_and_is_named_once() {
     let kinds = |now_ms| {
         let mut facts = HealthStatus { now_ms, ..healthy() };
-        facts.computers.retain(|computer| computer.is_this);
+        facts.computers.retain(|computer| computer.is_this_computer);
         Vec::from_iter(facts.problems().iter().map(|problem| problem.kind))
     };
     assert_eq!(kinds(NOW + 2 * DAY_MS), []);
@@ -366,7 +376,7 @@ fn a_name_stays_text_in_a_command() {
 #[test]
 fn a_clock_that_jumps_there_and_back_brings_no_reminder() {
     let mut state = NotificationState::default();
-    let mut facts = troubled(Kind::Shrunk);
+    let mut facts = troubled(Kind::MassDeletionOnComputer);
     assert_eq!(causes(check(&mut state, &facts, 0)), ["shrunk"]);
     for (true_ms, hours) in [(Some(NOW + HOUR_MS), 2400), (None, 2)] {
         facts.maintenance.corrected_time_ms = true_ms;
@@ -392,7 +402,7 @@ fn room_on_an_absent_machine_does_not_hide_that_the_others_are_full() {
             software: String::new(),
         };
         let answer = Some(Ok(StatusReply { full, ..Default::default() }));
-        NodeStatus { node, record, standing: MemberStatus::Member, answer }
+        NodeStatus { node, record, status: MemberStatus::Member, answer }
     };
     for (is_full, kinds) in [(false, vec![]), (true, vec![Kind::LowSpace])] {
         let mut facts = healthy();

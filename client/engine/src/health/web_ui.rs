@@ -9,14 +9,15 @@ use serde::Serialize;
 
 use super::facts::HealthStatus;
 use super::policy::ProblemKind;
-use crate::message::{Remedy, RemedyStep};
+use crate::message::{Remedy, RenderedRemedy};
 
 /// The web UI's additions to the JSON of a status.
 #[derive(Debug, Serialize)]
 pub struct WebUiStatus {
     headline: Headline,
     under_way: Option<LongRunningWork>,
-    room: Option<SpaceUsage>,
+    #[serde(rename = "room")]
+    space: Option<SpaceUsage>,
     /// The short IDs of the member's evicted nodes. The UI uses them to complete a step of its guide after a theft.
     evicted: Vec<String>,
 }
@@ -27,7 +28,7 @@ struct Headline {
     answer: SafetyAnswer,
     reason: String,
     advice: String,
-    remedy: Option<RemedyStep>,
+    remedy: Option<RenderedRemedy>,
     /// The index of the problem that the headline is about.
     problem: Option<usize>,
 }
@@ -46,9 +47,11 @@ pub struct SpaceUsage {
     /// The space that the backups use, if shares or a quota account for it.
     pub used: Option<u64>,
     /// The free space that is guaranteed, whatever the other members do.
-    pub sure: u64,
+    #[serde(rename = "sure")]
+    pub guaranteed_free: u64,
     /// Further free space, which is only available while the other members do not need it.
-    pub borrowed: u64,
+    #[serde(rename = "borrowed")]
+    pub borrowable: u64,
 }
 
 /// Converts bytes of shards to the bytes of files that they hold.
@@ -67,15 +70,15 @@ impl HealthStatus {
         // Data that still lacks some parity uses less disk space now than it eventually will.
         let used = used_shard_bytes.map(|used_shard_bytes| to_file_bytes(used_shard_bytes).max(self.stored_bytes()));
         let share_bytes = self.account().and_then(|account| account.share_bytes);
-        let sure = share_bytes.map_or(free_bytes, |share_bytes| {
+        let guaranteed_free = share_bytes.map_or(free_bytes, |share_bytes| {
             to_file_bytes(share_bytes).saturating_sub(used.unwrap_or(0)).min(free_bytes)
         });
-        Some(SpaceUsage { used, sure, borrowed: free_bytes - sure })
+        Some(SpaceUsage { used, guaranteed_free, borrowable: free_bytes - guaranteed_free })
     }
 
     /// Returns the size of the vault's stripes without parity, as the median of the nodes' counts.
     fn stored_bytes(&self) -> u64 {
-        let (Some(reports), Some(vault)) = (&self.reports, &self.id) else { return 0 };
+        let (Some(reports), Some(vault)) = (&self.reports, &self.vault_id) else { return 0 };
         // Each node's inventory counts the bytes of each vault, grouped by the set of nodes that hold the stripes.
         let inventories = reports.replies().filter_map(|(_, reply)| reply.count.as_ref());
         let vault_counts = inventories
@@ -96,8 +99,8 @@ impl HealthStatus {
         WebUiStatus {
             under_way,
             headline,
-            room: self.space_usage(),
-            evicted: self.outlook.evicted.iter().map(|node| node.short()).collect(),
+            space: self.space_usage(),
+            evicted: self.cluster_facts.evicted.iter().map(|node| node.short()).collect(),
         }
     }
 
@@ -106,14 +109,14 @@ impl HealthStatus {
     fn headline(&self) -> Headline {
         let problems = self.problems();
         let leading_index = self.leading_problem(&problems);
-        let answer = self.answer().answer;
+        let answer = self.vault_verdict().answer;
         let concern = leading_index.map(|index| &problems[index]).filter(|problem| problem.kind.is_concern());
         if let Some(concern) = concern {
             let reason = concern.summary.headline.clone();
             let advice = concern.summary.advice.clone();
-            return Headline { answer, reason, advice, remedy: concern.step.clone(), problem: leading_index };
+            return Headline { answer, reason, advice, remedy: concern.remedy_command.clone(), problem: leading_index };
         }
-        let (reason, advice) = self.ui_text_on_stored();
+        let (reason, advice) = self.verdict_reason_and_advice();
         let remedy = match advice.and_then(|advice| advice.remedy) {
             Some(VerdictRemedy::Invite) => Remedy::Invite,
             Some(VerdictRemedy::OpenPort) => Remedy::SetAddress,
@@ -121,7 +124,7 @@ impl HealthStatus {
             _ => Remedy::ByHand,
         };
         let advice = advice.map(|advice| advice.text.clone()).unwrap_or_default();
-        Headline { answer, reason, advice, remedy: remedy.step(None), problem: leading_index }
+        Headline { answer, reason, advice, remedy: remedy.render(None), problem: leading_index }
     }
 
     fn long_running_work(&self) -> Option<LongRunningWork> {
@@ -129,7 +132,7 @@ impl HealthStatus {
             return Some(LongRunningWork::Recovery);
         }
         // A first backup is under way if one is scheduled, none has finished, and a problem reports that it is missing.
-        let has_no_backup = self.computer.as_ref().is_some_and(|computer| computer.backed_up_ms.is_none());
+        let has_no_backup = self.own_backups.as_ref().is_some_and(|computer| computer.backed_up_ms.is_none());
         let is_reported_missing = self
             .problems()
             .iter()

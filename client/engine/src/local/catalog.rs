@@ -66,7 +66,7 @@ const MIN_FREE_BYTES: u64 = 128 << 20;
 /// A vault's catalog on this computer. The database is opened or created on first use. All calls block.
 pub(crate) struct Catalog {
     folder: PathBuf,
-    sealing: RecordCipher,
+    cipher: RecordCipher,
     /// Holds `None` if the catalog is disabled or could not be opened.
     open: OnceLock<Option<Database>>,
     /// The first failure to use the catalog, which is reported to the user.
@@ -92,7 +92,7 @@ impl Catalog {
     pub(crate) fn new(folder: PathBuf, keys: &VaultKeys) -> Self {
         Self {
             folder,
-            sealing: RecordCipher::new(&keys.content, &[]),
+            cipher: RecordCipher::new(&keys.content, &[]),
             open: OnceLock::new(),
             first_fault: OnceLock::new(),
             was_reset: false.into(),
@@ -152,7 +152,7 @@ impl Catalog {
     }
 
     fn database(&self) -> Option<&Database> {
-        self.open.get_or_init(|| Database::at(&self.folder).inspect_err(|error| self.warn(error)).ok()).as_ref()
+        self.open.get_or_init(|| Database::at(&self.folder).inspect_err(|error| self.record_error(error)).ok()).as_ref()
     }
 
     /// Runs a query. Returns `None` if it finds no row or fails.
@@ -162,7 +162,7 @@ impl Catalog {
     }
 
     /// Makes a change that adds records, unless the disk is nearly full.
-    fn add<T>(&self, change: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> Option<T> {
+    fn write_if_space<T>(&self, change: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> Option<T> {
         if is_nearly_full(&self.database()?.tag_file) {
             self.record_fault(self.disk_full());
             return None;
@@ -187,16 +187,16 @@ impl Catalog {
             return;
         }
         if !is_corruption(error) || self.was_reset.swap(true, Ordering::Relaxed) {
-            self.warn(error);
+            self.record_error(error);
             return;
         }
         if let Some(Err(error)) = self.database().map(|open| reset_database(&open.writing.lock(), error)) {
-            self.warn(&error);
+            self.record_error(&error);
         }
     }
 
     /// Records an error as a fault. Only the session's first fault is logged.
-    pub(crate) fn warn(&self, error: &dyn std::fmt::Display) {
+    pub(crate) fn record_error(&self, error: &dyn std::fmt::Display) {
         self.record_fault(self.unusable(error));
     }
 

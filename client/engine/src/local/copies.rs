@@ -33,7 +33,8 @@ pub struct CopyStatus {
     /// When damaged files were last found in it.
     pub damaged_ms: Option<u64>,
     /// The number of stripes that its last state lacks, because the cluster no longer had them either.
-    pub lost: u64,
+    #[serde(rename = "lost")]
+    pub lost_stripe_count: u64,
     /// The id of the disk that was last seen at its path. The fields above describe that disk.
     pub disk: Option<u64>,
     /// The status of the other disks that take turns at the same path.
@@ -143,7 +144,7 @@ impl RegisteredCopies {
         Self::change(vault, |all| {
             let Some(status) = all.get_mut(path) else { return };
             status.switch_to_disk(disk, now_ms);
-            status.mount_point = mounted.separate_mount(path, &vault_dir);
+            status.mount_point = mounted.mount_point_unless_shared(path, &vault_dir);
         })
     }
 
@@ -185,7 +186,7 @@ impl RegisteredCopies {
         Self::change(vault, |all| match (all.get_mut(path), outcome) {
             (Some(status), Ok((begun_ms, lost))) => {
                 status.updated_ms = Some(begun_ms);
-                status.lost = lost;
+                status.lost_stripe_count = lost;
                 status.failure = None;
             }
             (Some(status), Err((why, now_ms))) => {

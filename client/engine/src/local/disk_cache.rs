@@ -101,13 +101,13 @@ impl DiskCache {
     }
 
     /// Queues verified plaintexts for writing. Drops them if the queue is full.
-    pub(crate) fn keep(&self, plaintexts: impl IntoIterator<Item = (PageCipher, Bytes)>, mode: WriteMode) {
+    pub(crate) fn insert(&self, plaintexts: impl IntoIterator<Item = (PageCipher, Bytes)>, mode: WriteMode) {
         self.queue_batches(plaintexts, |batch| CacheWrite::All(batch, mode));
     }
 
-    /// Like `keep`, but skips plaintexts that are cached already, so that a retried upload does not evict everything
+    /// Like `insert`, but skips plaintexts that are cached already, so that a retried upload does not evict everything
     /// else.
-    pub(crate) fn keep_once(&self, plaintexts: impl IntoIterator<Item = (PageCipher, Bytes)>, mode: WriteMode) {
+    pub(crate) fn insert_if_absent(&self, plaintexts: impl IntoIterator<Item = (PageCipher, Bytes)>, mode: WriteMode) {
         self.queue_batches(plaintexts, |batch| CacheWrite::IfAbsent(batch, mode));
     }
 
@@ -133,7 +133,7 @@ impl DiskCache {
     }
 
     /// Queues a write of about `bytes` to another cache on the same disk.
-    pub(crate) fn keep_other(&self, bytes: usize, write: impl FnOnce() + Send + 'static) {
+    pub(crate) fn queue_foreign_write(&self, bytes: usize, write: impl FnOnce() + Send + 'static) {
         self.enqueue(CacheWrite::Other(Box::new(write)), bytes + QUEUE_ENTRY_OVERHEAD);
     }
 
@@ -151,21 +151,22 @@ impl DiskCache {
 
     /// Returns whether the plaintext is probably cached. It reads only the first page, which the ring buffer overwrites
     /// before the others. If that page is not in memory, asks the kernel to load all pages.
-    pub(crate) async fn prefetch(&self, cipher: PageCipher) -> bool {
+    pub(crate) async fn check_and_prefetch(&self, cipher: PageCipher) -> bool {
         // The fallback yields empty bytes, which stand for a miss.
-        let found = self.read_waiting(cipher, 0..1, WaitMode::AndPrefetch, async { Ok::<_, ()>(Bytes::new()) }).await;
+        let found =
+            self.read_waiting(cipher, 0..1, WaitMode::BlockingWithPrefetch, async { Ok::<_, ()>(Bytes::new()) }).await;
         found.is_ok_and(|bytes| !bytes.is_empty())
     }
 
     /// Reads a range of a plaintext, clipped to its end, or else returns the result of `fetch`. The future completes on
     /// its first poll if the kernel has the pages in memory.
-    pub(crate) async fn read_or<E>(
+    pub(crate) async fn read_or_fetch<E>(
         &self,
         cipher: PageCipher,
         range: Range<usize>,
         fetch: impl Future<Output = Result<Bytes, E>>,
     ) -> Result<Bytes, E> {
-        self.read_waiting(cipher, range, WaitMode::Yes, fetch).await
+        self.read_waiting(cipher, range, WaitMode::Blocking, fetch).await
     }
 
     /// Reads without blocking if the kernel has the pages in memory, and otherwise on a thread that may wait as `wait`
@@ -177,20 +178,20 @@ impl DiskCache {
         wait: WaitMode,
         fetch: impl Future<Output = Result<Bytes, E>>,
     ) -> Result<Bytes, E> {
-        match read(&self.files, &cipher, &range, WaitMode::No) {
+        match read(&self.files, &cipher, &range, WaitMode::NonBlocking) {
             Ok(Some(bytes)) => Ok(bytes),
             Ok(None) => fetch.await,
             // The kernel lacks the pages in memory, or the disk has failed. Try again on a thread that may block.
             Err(_) => {
                 let files = self.files.clone();
-                self.find_or(move || read(&files, &cipher, &range, wait).ok()?, fetch).await
+                self.find_or_fetch(move || read(&files, &cipher, &range, wait).ok()?, fetch).await
             }
         }
     }
 
     /// Runs `find`, which reads from this disk, on a thread. Returns the result of `fetch` if `find` has nothing or is
     /// too slow.
-    pub(crate) async fn find_or<E>(
+    pub(crate) async fn find_or_fetch<E>(
         &self,
         find: impl FnOnce() -> Option<Bytes> + Send + 'static,
         fetch: impl Future<Output = Result<Bytes, E>>,
@@ -243,7 +244,7 @@ fn read(files: &CacheFiles, cipher: &PageCipher, range: &Range<usize>, wait: Wai
     files.read(&mut sealed, offset.saturating_add(span.start as u64), wait)?;
     let opened = cipher.open(len, &range, &sealed);
     // Prefetch only after a page has decrypted, because the index still lists plaintexts that have been overwritten.
-    if opened.is_some() && wait == WaitMode::AndPrefetch {
+    if opened.is_some() && wait == WaitMode::BlockingWithPrefetch {
         files.prefetch(offset, PageCipher::sealed_len(len));
     }
     Ok(opened)
@@ -278,7 +279,7 @@ fn run_writer(files: &CacheFiles, queue: &mpsc::Receiver<QueuedWrite>) {
 
 /// Whether a plaintext's first page can be read and decrypted.
 fn is_cached(files: &CacheFiles, cipher: &PageCipher) -> bool {
-    matches!(read(files, cipher, &(0..1), WaitMode::Yes), Ok(Some(_)))
+    matches!(read(files, cipher, &(0..1), WaitMode::Blocking), Ok(Some(_)))
 }
 
 /// Encrypts plaintexts into one buffer, and appends that to the ring buffer.

@@ -345,12 +345,12 @@ impl VaultFolder {
     /// Takes a lock that asks this computer's gateways to pause their commits during a prune. A commit with a new live
     /// set must come after all other commits, and might otherwise never succeed. If the lock cannot be taken, the prune
     /// only risks losing that race.
-    pub(crate) fn claim_live_set(&self) -> Option<File> {
+    pub(crate) fn announce_prune(&self) -> Option<File> {
         durable::open(&self.path.join(PRUNE_LOCK)).ok().filter(|file| file.lock_shared().is_ok())
     }
 
-    /// Returns whether a prune on this computer holds the lock of `claim_live_set`.
-    pub(crate) fn is_live_set_claimed(&self) -> bool {
+    /// Returns whether a prune on this computer holds the lock of `announce_prune`.
+    pub(crate) fn is_prune_announced(&self) -> bool {
         File::open(self.path.join(PRUNE_LOCK))
             .is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
     }

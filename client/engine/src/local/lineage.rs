@@ -43,7 +43,8 @@ pub struct Retirement {
 pub struct ComputerLineage {
     /// The times of the scheduled backups that this computer has made. A backup with its key at another time is a
     /// twin's.
-    pub(crate) trail: BackupTimes,
+    #[serde(rename = "trail")]
+    pub(crate) own_backup_times: BackupTimes,
     pub(crate) twin: Option<Twin>,
     /// The nightly run does nothing while this is set.
     pub retired: Option<Retirement>,
@@ -73,7 +74,7 @@ impl ComputerLineage {
 
     /// Forgets the twin and the successor. Call this when the computer stops backing up with its former key.
     pub fn reset_for_new_key(vault: &VaultFolder) -> io::Result<()> {
-        // `trail` stays. From it, a former twin can see that this computer has continued with another key.
+        // `own_backup_times` stays. From it, a former twin can see that this computer has continued with another key.
         vault.change_state(|saved: &mut Self| {
             saved.twin = None;
             saved.retired = None;

@@ -18,7 +18,8 @@ pub(crate) struct RecoveryStatus {
     pub(crate) ended_ms: Option<u64>,
     /// Set if the recovery's plan is *provisional*, because a newer backup of the old computer may still appear. The
     /// value is when the plan was made, in milliseconds since 1970.
-    pub(crate) provisional_ms: Option<u64>,
+    #[serde(rename = "provisional_ms")]
+    pub(crate) provisional_plan_made_ms: Option<u64>,
     /// The files that it could not restore.
     pub(crate) gaps: Gaps,
     /// Present while the recovery waits for the last backup of the computer that this one replaces. Its contents do not
@@ -48,9 +49,11 @@ pub(crate) struct RecoveryPlanStatus {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct UnaskedLoss {
     /// The number of files that had disappeared.
-    pub(crate) files: u64,
+    #[serde(rename = "files")]
+    pub(crate) file_count: u64,
     /// The id of the last backup that still has them.
-    pub(crate) before: String,
+    #[serde(rename = "before")]
+    pub(crate) last_good_snapshot: String,
 }
 
 pub(crate) fn recovery_file(folder: &VaultFolder) -> PathBuf {
@@ -58,7 +61,7 @@ pub(crate) fn recovery_file(folder: &VaultFolder) -> PathBuf {
 }
 
 /// Returns the path of the file that exists while the lost computer's devices have yet to be revoked.
-pub(crate) fn shut_out_file(folder: &VaultFolder) -> PathBuf {
+pub(crate) fn pending_revocation_file(folder: &VaultFolder) -> PathBuf {
     folder.shared_dir().join("recovery.shut-out")
 }
 

@@ -16,7 +16,7 @@ const FILE: &str = "shortcuts";
 const MAX_SHORTCUTS: usize = 4;
 
 fn is_loopback_address(address: &NodeAddress) -> bool {
-    matches!(address.places(), [Address::Numeric(at)] if at.ip().is_loopback())
+    matches!(address.hosts(), [Address::Numeric(at)] if at.ip().is_loopback())
 }
 
 /// Returns the saved shortcuts, skipping lines that cannot be parsed.
@@ -34,7 +34,7 @@ pub(crate) fn local_node(folder: &VaultFolder) -> Option<NodeId> {
 /// Saves a node's address, which must include its key, for this device and for the one that runs its scheduled backups.
 pub fn save_shortcut(folder: &VaultFolder, new: &NodeAddress) -> Result<(), HomeError> {
     let old = shortcuts(folder)?;
-    let mut all: Vec<_> = [new].into_iter().chain(old.iter().filter(|old| old.places() != new.places())).collect();
+    let mut all: Vec<_> = [new].into_iter().chain(old.iter().filter(|old| old.hosts() != new.hosts())).collect();
     all.sort_by_key(|entry| !is_loopback_address(entry));
     let text: String = all.iter().take(MAX_SHORTCUTS).map(|entry| format!("{entry}\n")).collect();
     [folder.clone()]

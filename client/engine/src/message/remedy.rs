@@ -77,7 +77,7 @@ pub enum Remedy {
 
 /// A remedy, rendered for the terminal and the web UI.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RemedyStep {
+pub(crate) struct RenderedRemedy {
     /// The identifier by which the web UI selects the button's action.
     pub(crate) action: String,
     pub(crate) label: String,
@@ -89,7 +89,8 @@ pub(crate) struct RemedyStep {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     target: Option<String>,
     /// Whether the command resolves the problem. If not, it shows information for a decision.
-    ends: bool,
+    #[serde(rename = "ends")]
+    resolves_problem: bool,
 }
 
 impl Remedy {
@@ -102,7 +103,7 @@ impl Remedy {
     }
 
     /// Renders the remedy; `None` for `ByHand`. The command gets `--vault` if `vault` is given.
-    pub(crate) fn step(&self, vault: Option<&str>) -> Option<RemedyStep> {
+    pub(crate) fn render(&self, vault: Option<&str>) -> Option<RenderedRemedy> {
         // The nightly profile names its own vault.
         let vault = if matches!(self, Self::BackUp { .. }) { None } else { vault };
         let step = |action: &str, label: &str, arguments: &[&str]| {
@@ -116,10 +117,19 @@ impl Remedy {
             let line = command
                 .iter()
                 .fold(String::from("potluck"), |line, word| format!("{line} {}", human::shell_word(word)));
-            RemedyStep { action: action.into(), label: label.into(), command, line, target: self.target(), ends: true }
+            RenderedRemedy {
+                action: action.into(),
+                label: label.into(),
+                command,
+                line,
+                target: self.target(),
+                resolves_problem: true,
+            }
         };
-        let review =
-            |action: &str, label: &str, words: &[&str]| RemedyStep { ends: false, ..step(action, label, words) };
+        let review = |action: &str, label: &str, words: &[&str]| RenderedRemedy {
+            resolves_problem: false,
+            ..step(action, label, words)
+        };
         Some(match self {
             Self::ByHand => return None,
             Self::BackUp { nightly } => step("back-up", "Run the backup", &["run", &nightly.to_string_lossy()]),
@@ -135,7 +145,7 @@ impl Remedy {
             Self::Leave => step("leave", "Take this computer out", &["leave"]),
             Self::Recover => step("recover", "Go on with the recovery", &["recover"]),
             Self::RecoverEarlier { backup } => {
-                step("recover-earlier", "Bring that one back", &["recover", "--backup", human::short(backup)])
+                step("recover-earlier", "Bring that one back", &["recover", "--backup", human::short_id(backup)])
             }
             Self::Retire { device } => step("retire", "Retire that computer", &["device", "revoke", device]),
             Self::GiveSpace => step("give-space", "Give more space", &["join", "--space", "SIZE"]),
@@ -155,17 +165,19 @@ impl Remedy {
             Self::ReviewSchemes => review("schemes", "See the prices", &["node", "scheme"]),
             Self::AcceptLoss => step("accept-loss", "Otherwise go on without them", &["prune", "--accept-loss"]),
             Self::Undelete { since_ms } => {
-                step("undelete", "Undo it", &["undelete", "--since", &dates::exact(*since_ms)])
+                step("undelete", "Undo it", &["undelete", "--since", &dates::format_exact(*since_ms)])
             }
-            Self::ShutOutThief { since_ms } => {
-                step("shut-out", "Shut it out", &["vault", "recover", "--stolen", "--since", &dates::exact(*since_ms)])
-            }
+            Self::ShutOutThief { since_ms } => step(
+                "shut-out",
+                "Shut it out",
+                &["vault", "recover", "--stolen", "--since", &dates::format_exact(*since_ms)],
+            ),
             Self::PrintSheet => step("print-sheet", "Print a new one", &["vault", "sheet"]),
             Self::CheckSheet => step("check-sheet", "Check your paper", &["vault", "sheet", "--check"]),
             Self::ReviewGaps => review("gaps", "See the files", &["gaps"]),
             Self::ReviewDeleted => review("deleted", "See what can come back", &["undelete"]),
             Self::ReviewLoss { before } => {
-                review("loss", "See what has gone", &["diff", human::short(before), "latest"])
+                review("loss", "See what has gone", &["diff", human::short_id(before), "latest"])
             }
             Self::FindDeleted => review("find-deleted", "See the deleted files", &["undelete"]),
             Self::ChooseDht => review("dht", "Decide", &["join", "--dht"]),

@@ -37,7 +37,8 @@ pub enum NotificationCause {
     #[serde(rename = "sheet")]
     SheetOutdated,
     /// Deleted files will be kept for a shorter time, because space is low.
-    Thinning,
+    #[serde(rename = "thinning")]
+    RetentionShortened,
     /// Another member's backups have stopped.
     #[serde(rename = "friend")]
     FriendOverdue,
@@ -53,7 +54,8 @@ pub enum NotificationCause {
     #[serde(rename = "version")]
     NewerVersion,
     /// This computer will apply retention to another computer's backups.
-    Adopted,
+    #[serde(rename = "adopted")]
+    RetentionAnnounced,
     /// Another computer has replaced this one.
     Replaced,
     /// No computer applies retention, so old backups accumulate.
@@ -107,13 +109,13 @@ impl NotificationCause {
             Self::LowSpace => ("room", "room runs short"),
             Self::LeftOut => ("left-out", "files were left out"),
             Self::SheetOutdated => ("sheet", "your recovery sheet is out of date"),
-            Self::Thinning => ("thinning", "deleted files will be kept for less than 90 days"),
+            Self::RetentionShortened => ("thinning", "deleted files will be kept for less than 90 days"),
             Self::FriendOverdue => ("friend", "a friend's backups have stopped"),
             Self::Joined => ("joined", "a machine has joined"),
             Self::PhraseReminder => ("words", "do you still have your recovery sheet?"),
             Self::CopyOutdated => ("copy", "your copy is old"),
             Self::NewerVersion => ("version", "your friends run a newer Potluck"),
-            Self::Adopted => ("adopted", "old backups will be thinned out"),
+            Self::RetentionAnnounced => ("adopted", "old backups will be thinned out"),
             Self::Replaced => ("replaced", "this computer has been replaced"),
             Self::Unpruned => ("unpruned", "old backups are not thinned out"),
             Self::Recovered => ("recovered", "look at the files that came back"),

@@ -28,30 +28,37 @@ const MAX_DETAIL_CHARS: usize = 500;
 #[serde(default)]
 pub struct AgentJournal {
     /// When the agent was set up.
-    pub since_ms: u64,
+    #[serde(rename = "since_ms")]
+    pub set_up_ms: u64,
     /// When a run last succeeded.
     pub succeeded_ms: Option<u64>,
     /// Increases with each new result, so that the agent knows when a health check is due.
     pub(crate) revision: u64,
     /// The number of failed runs since the last success.
-    pub failures: u32,
+    #[serde(rename = "failures")]
+    pub failure_count: u32,
     /// The recent runs, oldest first. Of several consecutive failures of the same kind, only the last is kept.
     pub runs: Vec<JournalRun>,
     /// The end times of the successful runs of the last 30 days, at most one for each hour.
     #[serde(default)]
-    pub good_ms: Vec<u64>,
-    /// Whether any step is stuck. Older versions read this instead of `stuck`.
+    #[serde(rename = "good_ms")]
+    pub success_times_ms: Vec<u64>,
+    /// Whether any step is stuck. Older versions read this instead of `stuck_steps`.
     pub(crate) has_failed_step: bool,
     /// The state of the maintenance.
-    pub chores: MaintenanceState,
+    #[serde(rename = "chores")]
+    pub maintenance: MaintenanceState,
     /// The gaps of the last complete backup: the files that it lacks.
     pub gaps: Gaps,
     /// When the gaps last grew, by the notification that reports them. A later time triggers that notification again.
-    pub(crate) grown_ms: BTreeMap<NotificationCause, u64>,
+    #[serde(rename = "grown_ms")]
+    pub(crate) gaps_grew_ms: BTreeMap<NotificationCause, u64>,
     /// The same for each kind of gap that is accepted automatically.
-    pub(crate) remarked_ms: BTreeMap<GapKind, u64>,
+    #[serde(rename = "remarked_ms")]
+    pub(crate) accepted_gaps_grew_ms: BTreeMap<GapKind, u64>,
     /// The steps, other than the backup, that need the user's help. A step is removed once it succeeds.
-    pub(crate) stuck: Vec<StuckStep>,
+    #[serde(rename = "stuck")]
+    pub(crate) stuck_steps: Vec<StuckStep>,
 }
 
 /// A step that has failed or could not run, for a reason that will not go away by itself.
@@ -96,7 +103,8 @@ pub enum RunOutcome {
     /// It succeeded.
     Done,
     /// No folder is selected.
-    Nothing,
+    #[serde(rename = "nothing")]
+    NoFolders,
     /// It was stopped by a pause, a metered connection, a low battery or a signal.
     #[serde(rename = "put-off")]
     Postponed,
@@ -120,8 +128,8 @@ impl RunOutcome {
         let deciding_steps = finished_steps.iter().filter(|finished| finished.step.kind.decides_outcome());
         let mut outcome = Self::Postponed;
         for finished in deciding_steps {
-            let result = finished.ending;
-            let is_folder_missing = result.lacks_root;
+            let result = finished.result;
+            let is_folder_missing = result.missed_whole_source;
             if result.is_success() {
                 if outcome != Self::OutOfSpace {
                     outcome = Self::Done;
@@ -150,7 +158,7 @@ impl RunOutcome {
     /// Whether the backup counts as a success, so that retention may be applied.
     #[must_use]
     pub fn is_good(self) -> bool {
-        matches!(self, Self::Done | Self::Nothing | Self::OutOfSpace)
+        matches!(self, Self::Done | Self::NoFolders | Self::OutOfSpace)
     }
 
     /// Returns a sentence for the agent's log.
@@ -159,7 +167,7 @@ impl RunOutcome {
         match self {
             Self::Unfinished => "The backup has not finished.",
             Self::Done => "Backed up.",
-            Self::Nothing => "No folder is chosen for backups.",
+            Self::NoFolders => "No folder is chosen for backups.",
             Self::Postponed => "The backup was put off.",
             Self::NodesUnavailable => "Too few machines could take the backup.",
             Self::Partial => "A folder or a disk was missing. The rest is backed up.",
@@ -176,11 +184,11 @@ impl AgentFile for AgentJournal {
 impl AgentJournal {
     /// Records that a run begins. It counts as a failure until it ends.
     pub fn begin(&mut self, now_ms: u64) {
-        let is_unset_or_in_future = self.since_ms == 0 || self.since_ms > now_ms;
+        let is_unset_or_in_future = self.set_up_ms == 0 || self.set_up_ms > now_ms;
         if is_unset_or_in_future {
-            self.since_ms = now_ms;
+            self.set_up_ms = now_ms;
         }
-        self.failures = self.failures.saturating_add(1);
+        self.failure_count = self.failure_count.saturating_add(1);
         self.runs.drain(..self.runs.len().saturating_sub(MAX_RUNS - 1));
         self.runs.push(JournalRun { begun_ms: now_ms, ended_ms: now_ms, ..JournalRun::default() });
     }
@@ -192,15 +200,15 @@ impl AgentJournal {
         self.revision += 1;
         if outcome.is_good() {
             self.succeeded_ms = Some(now_ms);
-            self.failures = 0;
+            self.failure_count = 0;
         } else if outcome == RunOutcome::Postponed {
             // `begin` has counted this run as a failure.
-            self.failures = self.failures.saturating_sub(1);
+            self.failure_count = self.failure_count.saturating_sub(1);
         }
-        if outcome.is_good() && outcome != RunOutcome::Nothing {
+        if outcome.is_good() && outcome != RunOutcome::NoFolders {
             let is_same_hour = |ms: u64| ms / super::HOUR_MS == now_ms / super::HOUR_MS;
-            self.good_ms.retain(|ms| now_ms.abs_diff(*ms) < SUCCESS_HISTORY_MS && !is_same_hour(*ms));
-            self.good_ms.push(now_ms);
+            self.success_times_ms.retain(|ms| now_ms.abs_diff(*ms) < SUCCESS_HISTORY_MS && !is_same_hour(*ms));
+            self.success_times_ms.push(now_ms);
         }
         // Replace the previous run if it has failed in the same way.
         self.runs.pop_if(|last| last.outcome == outcome && !outcome.is_good());
@@ -212,10 +220,10 @@ impl AgentJournal {
         // A notification is only repeated if this time increases, so it must increase even if the clock is wrong.
         let advance = |ms: &mut u64| *ms = now_ms.max(ms.saturating_add(1));
         for gap in gaps.grown_since(&self.gaps) {
-            advance(self.grown_ms.entry(NotificationCause::of_gap(gap.kind)).or_default());
+            advance(self.gaps_grew_ms.entry(NotificationCause::of_gap(gap.kind)).or_default());
         }
         for gap in gaps.auto_accepted().grown_since(&self.gaps.auto_accepted()) {
-            advance(self.remarked_ms.entry(gap.kind).or_default());
+            advance(self.accepted_gaps_grew_ms.entry(gap.kind).or_default());
         }
         self.gaps = gaps;
     }
@@ -225,7 +233,7 @@ impl AgentJournal {
         self.revision += 1;
         if let Some(run) = self.runs.last_mut() {
             let shorten = |text: String| {
-                crate::human::within(&text, SHORTENED_DETAIL_LEN).chars().take(MAX_DETAIL_CHARS).collect()
+                crate::human::truncate_middle(&text, SHORTENED_DETAIL_LEN).chars().take(MAX_DETAIL_CHARS).collect()
             };
             run.details.extend(sentences.into_iter().map(shorten));
         }

@@ -13,13 +13,13 @@ pub(super) const UNLABELLED_SUCCESS_SERIES: &str = "potluck_run_success_time_sec
 impl AgentJournal {
     /// Whether an older version has recorded that a step failed, without recording which one.
     pub(crate) fn has_unnamed_failure(&self) -> bool {
-        self.has_failed_step && self.stuck.is_empty()
+        self.has_failed_step && self.stuck_steps.is_empty()
     }
 
     /// Updates `has_failed_step`, which older versions read instead of `stuck`. An unnamed failure in the `previous`
     /// journal is only cleared by a successful run.
     pub(super) fn update_failed_step_flag(&mut self, previous: &Self, outcome: RunOutcome) {
         let keeps_unnamed_failure = previous.has_unnamed_failure() && !outcome.is_good();
-        self.has_failed_step = keeps_unnamed_failure || !self.stuck.is_empty();
+        self.has_failed_step = keeps_unnamed_failure || !self.stuck_steps.is_empty();
     }
 }

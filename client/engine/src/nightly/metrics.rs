@@ -36,14 +36,14 @@ fn text(old_text: &str, profile: &str, done: &[FinishedStep], gaps: &[Gap], now_
     let previous_success_s = old_text
         .lines()
         .find_map(|line| success_prefixes.iter().find_map(|prefix| line.strip_prefix(prefix)?.parse().ok()));
-    let success = if done.iter().all(|done| done.ending.is_success()) { Some(now_s) } else { previous_success_s };
+    let success = if done.iter().all(|done| done.result.is_success()) { Some(now_s) } else { previous_success_s };
     gauges.one("end_time_seconds", "When the last run ended, in seconds since 1970", now_s);
     gauges.one(SUCCESS, "When a run last succeeded, in seconds since 1970", success);
-    let left_out: u64 = done.iter().map(|done| done.ending.left_out).sum();
+    let left_out: u64 = done.iter().map(|done| done.result.left_out).sum();
     gauges.one("unreadable_paths", "Paths that the last run's backups could not read completely", left_out);
     add_gaps(&mut gauges, &gaps.iter().cloned().collect());
     let steps = || done.iter().map(|done| (label("step", &done.step.to_string()), done));
-    let codes = steps().map(|(step, done)| (step, done.ending.code));
+    let codes = steps().map(|(step, done)| (step, done.result.code));
     gauges.add("step_exit_code", "Exit code of each step of the last run; 0 is success", codes);
     let times = steps().map(|(step, done)| (step, done.took.as_secs_f64()));
     gauges.add("step_duration_seconds", "How long each step took", times);
@@ -73,7 +73,7 @@ mod tests {
     fn backup(code: u8) -> [FinishedStep; 1] {
         let step = StepId { kind: StepKind::Backup, number: 1 };
         let took = Duration::from_millis(1500);
-        [FinishedStep { step, ending: StepResult::of(ExitCode::of_number(code)), took }]
+        [FinishedStep { step, result: StepResult::of(ExitCode::of_number(code)), took }]
     }
 
     #[test]

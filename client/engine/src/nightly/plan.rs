@@ -1,7 +1,7 @@
 //! Decides whether each step of a scheduled run (backup, forget, prune and so on) is executed or skipped, given how the
-//! earlier steps have ended. It is a pure function, which `RunReport::plan` calls before each step.
+//! earlier steps have ended. It is a pure function, which `RunReport::try_begin` calls before each step.
 //!
-//! A *profile* is the file that describes the run. `Before` and `After` are its shell commands, `Housekeeping` is the
+//! A *profile* is the file that describes the run. `Before` and `After` are its shell commands, `Maintenance` is the
 //! agent's automatic maintenance, and `Recode` stores old data again with the current scheme.
 
 use super::{FinishedStep, RunOutcome, StepKind};
@@ -15,7 +15,7 @@ pub struct StepFacts {
     /// Every device key on this computer needs a passphrase, so none can be used unattended.
     pub lacks_key: bool,
     /// A lost computer's files are still being recovered.
-    pub awaits_files: bool,
+    pub is_recovering: bool,
 }
 
 /// Why a step does not run.
@@ -41,53 +41,53 @@ pub enum SkipReason {
 
 /// Decides whether a step runs after the steps that are `done`. The first matching rule applies.
 pub(super) fn decide(kind: StepKind, facts: StepFacts, done: &[FinishedStep]) -> Result<(), SkipReason> {
-    use StepKind::{After, Backup, Before, Forget, Housekeeping, Recode, Recover};
-    let has_ended_with = |code| done.iter().any(|done| done.ending.code == code);
-    let has_failed = |kind| done.iter().any(|done| done.step.kind == kind && !done.ending.is_finished);
+    use StepKind::{After, Backup, Before, Forget, Maintenance, Recode, Recover};
+    let has_ended_with = |code| done.iter().any(|done| done.result.code == code);
+    let has_failed = |kind| done.iter().any(|done| done.step.kind == kind && !done.result.is_finished);
     match kind {
         _ if !facts.has_work => Err(SkipReason::NoWork),
         // The profile's `after` command cleans up even after a signal.
         _ if has_ended_with(ExitCode::Interrupted) && kind != After => Err(SkipReason::Interrupted),
-        Housekeeping if facts.lacks_key => Err(SkipReason::NeedsPassphrase),
-        Housekeeping if facts.awaits_files => Err(SkipReason::Recovering),
-        Housekeeping if has_ended_with(ExitCode::Damaged) || RunOutcome::of(done) == RunOutcome::NodesUnavailable => {
+        Maintenance if facts.lacks_key => Err(SkipReason::NeedsPassphrase),
+        Maintenance if facts.is_recovering => Err(SkipReason::Recovering),
+        Maintenance if has_ended_with(ExitCode::Damaged) || RunOutcome::of(done) == RunOutcome::NodesUnavailable => {
             Err(SkipReason::EarlierStepFailed)
         }
         // After a failed backup, maintenance applies no retention, but its prune may free the space that was lacking.
-        Housekeeping => Ok(()),
+        Maintenance => Ok(()),
         _ if has_failed(Recover) => Err(SkipReason::Recovering),
         After if has_ended_with(ExitCode::Interrupted) => Ok(()),
         _ if has_failed(Before) => Err(SkipReason::BeforeCommandFailed),
         Backup | After => Ok(()),
         _ if has_failed(Backup) => Err(SkipReason::BackupFailed),
-        Forget if done.iter().any(|done| done.ending.is_out_of_space()) => Err(SkipReason::OutOfSpace),
-        Recode if done.iter().any(|done| !done.ending.is_finished) => Err(SkipReason::EarlierStepFailed),
+        Forget if done.iter().any(|done| done.result.is_out_of_space()) => Err(SkipReason::OutOfSpace),
+        Recode if done.iter().any(|done| !done.result.is_finished) => Err(SkipReason::EarlierStepFailed),
         _ => Ok(()),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::StepKind::{After, Backup, Before, Check, Forget, Housekeeping, Prune, Recode, Recover};
+    use super::StepKind::{After, Backup, Before, Check, Forget, Maintenance, Prune, Recode, Recover};
     use super::*;
     use crate::nightly::{StepId, StepResult};
 
     #[test]
     fn each_ending_lets_only_the_harmless_steps_follow() {
-        let all = [Backup, Forget, Prune, Recode, After, Housekeeping];
+        let all = [Backup, Forget, Prune, Recode, After, Maintenance];
         let crowded = StepResult { is_finished: true, ..StepResult::of(ExitCode::Fault) };
-        for (kind, ending, expected) in [
+        for (kind, result, expected) in [
             (Backup, StepResult::of(ExitCode::LeftOut), &all[..]),
-            (Backup, crowded, &[Backup, Prune, Recode, After, Housekeeping]),
-            (Backup, StepResult::of(ExitCode::Missing), &[Backup, After, Housekeeping]),
+            (Backup, crowded, &[Backup, Prune, Recode, After, Maintenance]),
+            (Backup, StepResult::of(ExitCode::Missing), &[Backup, After, Maintenance]),
             (Backup, StepResult::of(ExitCode::Unavailable), &[Backup, After]),
             (Backup, StepResult::of(ExitCode::Interrupted), &[After]),
-            (Before, StepResult::of(ExitCode::Fault), &[Housekeeping]),
+            (Before, StepResult::of(ExitCode::Fault), &[Maintenance]),
             (Before, StepResult::of(ExitCode::Interrupted), &[After]),
             (Recover, StepResult::of(ExitCode::Unavailable), &[]),
             (Check, StepResult::of(ExitCode::Damaged), &[Backup, Forget, Prune, After]),
         ] {
-            let done = [FinishedStep { step: StepId { kind, number: 1 }, ending, took: Default::default() }];
+            let done = [FinishedStep { step: StepId { kind, number: 1 }, result, took: Default::default() }];
             let facts = StepFacts { has_work: true, ..StepFacts::default() };
             let due = Vec::from_iter(all.into_iter().filter(|next| decide(*next, facts, &done).is_ok()));
             assert_eq!(due, expected, "after {done:?}");

@@ -29,13 +29,13 @@ pub fn vault_to_recode(profile_path: &Path) -> Result<Option<(Home, VaultFolder)
 #[must_use]
 pub fn lacks_redundancy(vault: &VaultFolder) -> bool {
     // How many failures a scheme tolerates depends on the number of nodes that its shards are spread over.
-    let has_data_without_parity = vault.weakest_coded(MIN_NODES_FOR_REDUNDANCY).is_some_and(|scheme| scheme.m() == 0);
+    let has_data_without_parity = vault.weakest_scheme(MIN_NODES_FOR_REDUNDANCY).is_some_and(|scheme| scheme.m() == 0);
     has_data_without_parity && wants_parity(vault) && vault.can_prune_unattended().unwrap_or(false)
 }
 
 /// Whether the owner wants parity, which is so unless the device's settings choose a scheme without any.
 fn wants_parity(vault: &VaultFolder) -> bool {
-    vault.profile().is_ok_and(|device_settings| device_settings.scheme.is_none_or(|chosen| chosen.m() > 0))
+    vault.settings().is_ok_and(|device_settings| device_settings.scheme.is_none_or(|chosen| chosen.m() > 0))
 }
 
 /// Whether the founder has chosen to postpone nightly backups until a second node joins, and none has joined yet.
@@ -57,9 +57,9 @@ pub fn nightly_vault(profile_path: &Path) -> Option<(Home, VaultFolder)> {
 fn needs_recoding(vault: &VaultFolder) -> Result<bool, SessionError> {
     let table = vault.known_members()?;
     let node_count = table.ring().len();
-    let chosen_scheme = vault.profile()?.scheme;
+    let chosen_scheme = vault.settings()?.scheme;
     let current_scheme = chosen_scheme.unwrap_or_else(|| CapacityModel::of(&table, &AgedNodes::default()).scheme());
     Ok(vault
-        .weakest_coded(node_count)
+        .weakest_scheme(node_count)
         .is_some_and(|stored_scheme| is_worth_recoding(stored_scheme, current_scheme, node_count)))
 }

@@ -96,7 +96,7 @@ impl ProfileRecord {
     }
 
     /// Deletes a profile's record, because it is no longer scheduled.
-    pub fn end(vault: &VaultFolder, profile: &Path) -> Result<(), AgentError> {
+    pub fn delete(vault: &VaultFolder, profile: &Path) -> Result<(), AgentError> {
         let path = Self::path(vault, profile)?;
         fs::remove_file(&path).and_then(|()| durable::sync_name(&path)).map_err(error_at(&path))
     }
@@ -167,9 +167,11 @@ fn failure_reason(done: &[FinishedStep], errors: &[(StepId, String)], number: us
     let step = StepId { kind: StepKind::Backup, number };
     let backup = done.iter().find(|done| done.step == step);
     let error = errors.iter().rfind(|(id, _)| *id == step);
-    Some(match backup.map(|done| (done.ending, done.ending.code)) {
+    Some(match backup.map(|done| (done.result, done.result.code)) {
         // Files without space are reported through the snapshot's gaps.
-        Some((ending, _)) if ending.is_success() || (ending.is_out_of_space() && !ending.lacks_root) => return None,
+        Some((ending, _)) if ending.is_success() || (ending.is_out_of_space() && !ending.missed_whole_source) => {
+            return None;
+        }
         Some((ending, _)) if ending.is_finished => "a folder or a disk was missing".into(),
         Some((_, ExitCode::Unavailable)) => UNREACHED.into(),
         // `None` means that the backup step has not run at all.

@@ -47,16 +47,16 @@ impl StepHealth {
 #[derive(Debug, Default)]
 pub struct RunReport {
     /// The IDs of the snapshots that the run has made.
-    pub made: Vec<String>,
+    pub snapshot_ids: Vec<String>,
     /// The files that those snapshots lack.
     pub gaps: Vec<Gap>,
     /// The errors that have ended steps. They may name files.
     pub errors: Vec<(StepId, String)>,
     /// Why no backup was made, as a sentence without any file name.
-    pub cause: Option<&'static str>,
+    pub failure_reason: Option<&'static str>,
     /// No folder is selected, so the profile has no work.
     pub is_idle: bool,
-    done: Vec<FinishedStep>,
+    finished_steps: Vec<FinishedStep>,
     /// The health of each kind of step that this run has learned something about.
     step_health: BTreeMap<StepKind, StepHealth>,
     retry_budget: RetryBudget,
@@ -69,17 +69,17 @@ impl RunReport {
         Self { retry_budget: RetryBudget::new(max_wait), ..Self::default() }
     }
 
-    /// Like `plan`, for a step that is known to have work.
-    pub fn begin(&mut self, kind: StepKind) -> Result<StepId, SkipReason> {
-        self.plan(kind, StepFacts { has_work: true, ..StepFacts::default() })
+    /// Like `try_begin`, for a step that is known to have work.
+    pub fn try_begin_with_work(&mut self, kind: StepKind) -> Result<StepId, SkipReason> {
+        self.try_begin(kind, StepFacts { has_work: true, ..StepFacts::default() })
     }
 
     /// Begins a step, or returns why it is skipped.
-    pub fn plan(&mut self, kind: StepKind, facts: StepFacts) -> Result<StepId, SkipReason> {
-        match plan::decide(kind, facts, &self.done) {
+    pub fn try_begin(&mut self, kind: StepKind, facts: StepFacts) -> Result<StepId, SkipReason> {
+        match plan::decide(kind, facts, &self.finished_steps) {
             Ok(()) => {
                 self.retry_budget.begin_step();
-                let earlier_count = self.done.iter().filter(|finished| finished.step.kind == kind).count();
+                let earlier_count = self.finished_steps.iter().filter(|finished| finished.step.kind == kind).count();
                 Ok(StepId { kind, number: earlier_count + 1 })
             }
             Err(reason) => {
@@ -94,8 +94,8 @@ impl RunReport {
     }
 
     /// Returns how long to wait before the step is retried, or `None` if its result is final.
-    pub fn retry(&mut self, result: &StepResult) -> Option<Duration> {
-        if result.is_finished { None } else { self.retry_budget.pause_after(result.code) }
+    pub fn retry_delay(&mut self, result: &StepResult) -> Option<Duration> {
+        if result.is_finished { None } else { self.retry_budget.delay_after(result.code) }
     }
 
     /// Records a step's result. The step that recodes old data runs without being asked for. So if it fails for lack of
@@ -103,12 +103,12 @@ impl RunReport {
     pub fn end(&mut self, finished: FinishedStep) {
         // A failure of a backup, or of a step that prepares one, shows in the run's outcome instead.
         if !finished.step.kind.decides_outcome() {
-            self.record_step_health(finished.step.kind, finished.ending.code);
+            self.record_step_health(finished.step.kind, finished.result.code);
         }
         let is_postponed_recoding =
-            finished.step.kind == StepKind::Recode && finished.ending.code == ExitCode::Unavailable;
+            finished.step.kind == StepKind::Recode && finished.result.code == ExitCode::Unavailable;
         if !is_postponed_recoding {
-            self.done.push(finished);
+            self.finished_steps.push(finished);
         }
     }
 
@@ -127,22 +127,22 @@ impl RunReport {
 
     /// Returns the steps that have run so far.
     #[must_use]
-    pub fn done(&self) -> &[FinishedStep] {
-        &self.done
+    pub fn finished_steps(&self) -> &[FinishedStep] {
+        &self.finished_steps
     }
 
     /// Returns the worst exit code of any step.
     #[must_use]
     pub fn exit(&self) -> ExitCode {
-        self.done.iter().map(|done| done.ending.code).max().unwrap_or(ExitCode::Success)
+        self.finished_steps.iter().map(|done| done.result.code).max().unwrap_or(ExitCode::Success)
     }
 
     /// Returns the outcome of the backups. If any folder is selected, a success requires a snapshot.
     #[must_use]
     pub fn outcome(&self) -> RunOutcome {
-        let lacks_snapshot = self.made.is_empty() && self.exit() != ExitCode::Interrupted;
-        match RunOutcome::of(&self.done) {
-            RunOutcome::Done | RunOutcome::Postponed if lacks_snapshot && self.is_idle => RunOutcome::Nothing,
+        let lacks_snapshot = self.snapshot_ids.is_empty() && self.exit() != ExitCode::Interrupted;
+        match RunOutcome::of(&self.finished_steps) {
+            RunOutcome::Done | RunOutcome::Postponed if lacks_snapshot && self.is_idle => RunOutcome::NoFolders,
             RunOutcome::Done | RunOutcome::Postponed if lacks_snapshot => RunOutcome::Failed,
             outcome => outcome,
         }
@@ -152,17 +152,17 @@ impl RunReport {
     /// `None` where the vault is not known. A new record is created only if the run `is_scheduled`. Returns a warning
     /// for each failure.
     #[must_use]
-    pub fn write(
+    pub fn write_metrics_and_records(
         &self,
         profile: &Profile,
         vaults: &[Option<VaultFolder>],
         is_scheduled: bool,
         now_ms: u64,
     ) -> Vec<String> {
-        let event = ProfileEvent::Ran { done: &self.done, is_scheduled, errors: &self.errors };
+        let event = ProfileEvent::Ran { done: &self.finished_steps, is_scheduled, errors: &self.errors };
         let mut failures = ProfileRecord::update_all(&profile.path, vaults, event, now_ms);
         if let Some(path) = &profile.metrics
-            && let Err(error) = metrics::write(path, &profile.name, &self.done, &self.gaps, now_ms / 1000)
+            && let Err(error) = metrics::write(path, &profile.name, &self.finished_steps, &self.gaps, now_ms / 1000)
         {
             failures.push(format!("cannot write {}: {error}", path.display()));
         }
@@ -172,13 +172,13 @@ impl RunReport {
     /// Records the outcome of the run that the agent has begun in its journal.
     pub fn record_outcome(&self, journal: &mut AgentJournal, now_ms: u64) {
         let outcome = self.outcome();
-        journal.end(outcome, self.done.iter().map(|done| done.ending.left_out).sum(), now_ms);
+        journal.end(outcome, self.finished_steps.iter().map(|done| done.result.left_out).sum(), now_ms);
         if outcome == RunOutcome::Failed
             && let Some(run) = journal.runs.last_mut()
         {
-            run.cause = Some(self.cause.unwrap_or(NO_SNAPSHOT).into());
+            run.cause = Some(self.failure_reason.unwrap_or(NO_SNAPSHOT).into());
         }
-        self.record_findings(journal, now_ms);
+        self.record_gaps_and_stuck_steps(journal, now_ms);
     }
 
     /// Saves the maintenance state and the runs from the agent's `agent_journal` copy of the journal, with the
@@ -190,31 +190,37 @@ impl RunReport {
         code: ExitCode,
         now_ms: u64,
     ) -> Result<(), AgentError> {
-        let mut journal =
-            AgentJournal { chores: agent_journal.chores, runs: agent_journal.runs, ..AgentJournal::read(vault) };
+        let mut journal = AgentJournal {
+            maintenance: agent_journal.maintenance,
+            runs: agent_journal.runs,
+            ..AgentJournal::read(vault)
+        };
         // Record the maintenance like a run whose only step it is.
         let mut report = Self::default();
-        report.record_step_health(StepKind::Housekeeping, code);
-        report.record_findings(&mut journal, now_ms);
+        report.record_step_health(StepKind::Maintenance, code);
+        report.record_gaps_and_stuck_steps(&mut journal, now_ms);
         journal.write(vault)
     }
 
     /// Updates the journal's gaps and stuck steps, and returns whether they have changed.
-    pub fn record_findings(&self, journal: &mut AgentJournal, now_ms: u64) -> bool {
+    pub fn record_gaps_and_stuck_steps(&self, journal: &mut AgentJournal, now_ms: u64) -> bool {
         let old = journal.clone();
         if self.outcome().is_good() || self.outcome() == RunOutcome::Partial {
             journal.record_gaps(self.gaps.iter().cloned().collect(), now_ms);
         }
 
         for (&step, health) in &self.step_health {
-            let since_ms = old.stuck.iter().find(|stuck| stuck.step == step).map_or(now_ms, |stuck| stuck.since_ms);
-            journal.stuck.retain(|stuck| stuck.step != step);
-            journal.stuck.extend(health.to_stuck_step(step, since_ms));
+            let since_ms =
+                old.stuck_steps.iter().find(|stuck| stuck.step == step).map_or(now_ms, |stuck| stuck.since_ms);
+            journal.stuck_steps.retain(|stuck| stuck.step != step);
+            journal.stuck_steps.extend(health.to_stuck_step(step, since_ms));
         }
         journal.update_failed_step_flag(&old, self.outcome());
         // A new revision makes the agent run a health check.
         journal.revision += 1;
-        journal.stuck != old.stuck || journal.gaps != old.gaps || journal.has_failed_step != old.has_failed_step
+        journal.stuck_steps != old.stuck_steps
+            || journal.gaps != old.gaps
+            || journal.has_failed_step != old.has_failed_step
     }
 }
 
@@ -230,8 +236,8 @@ mod tests {
         std::fs::create_dir_all(vault.path()).unwrap();
         let agents = AgentJournal { has_failed_step: true, ..AgentJournal::default() };
         let mut journal = agents.clone();
-        assert!(!RunReport::default().record_findings(&mut journal, 1));
-        assert!(RunReport { is_idle: true, ..RunReport::default() }.record_findings(&mut journal, 2));
+        assert!(!RunReport::default().record_gaps_and_stuck_steps(&mut journal, 1));
+        assert!(RunReport { is_idle: true, ..RunReport::default() }.record_gaps_and_stuck_steps(&mut journal, 2));
         journal.write(&vault).unwrap();
         RunReport::save_maintenance(&vault, agents, ExitCode::Success, 3).unwrap();
         assert!(!AgentJournal::read(&vault).has_failed_step);

@@ -46,7 +46,7 @@ impl RetryBudget {
     }
 
     /// Returns the delay before a step that ended with `code` is repeated, or `None` if it is not repeated.
-    pub(super) fn pause_after(&mut self, code: ExitCode) -> Option<Duration> {
+    pub(super) fn delay_after(&mut self, code: ExitCode) -> Option<Duration> {
         if code != ExitCode::Unavailable {
             return None;
         }
@@ -70,7 +70,7 @@ pub struct RunConditions {
     /// A lost computer's files are being recovered. That ignores the configured hours.
     pub is_recovering: bool,
     /// Since when the cluster has had enough nodes to give redundancy to data that was stored without any.
-    pub spreadable_ms: Option<u64>,
+    pub redundancy_possible_since_ms: Option<u64>,
     /// When the selection of folders was changed, if that requires a backup.
     pub selection_changed_ms: Option<u64>,
 }
@@ -113,7 +113,7 @@ pub struct NextRun {
     /// The first time at or after `due_ms` that is within the configured hours.
     pub start_ms: u64,
     /// What would prevent a run from starting now.
-    pub hold: Option<HoldReason>,
+    pub hold_reason: Option<HoldReason>,
 }
 
 impl NextRun {
@@ -135,7 +135,7 @@ impl NextRun {
         };
         let mut following_minutes = (0..DAY_MS).step_by(MINUTE_MS as usize).map(|offset_ms| due_ms + offset_ms);
         let start_ms = following_minutes.find(|ms| is_in_hours(*ms, zone, settings)).unwrap_or(due_ms);
-        Self { due_ms, start_ms, hold: hold_reason(now_ms, zone, settings, conditions) }
+        Self { due_ms, start_ms, hold_reason: hold_reason(now_ms, zone, settings, conditions) }
     }
 }
 
@@ -169,8 +169,9 @@ fn due_ms(
     conditions: RunConditions,
 ) -> u64 {
     let last_run = journal.runs.last();
-    let last_ms = last_run.map_or(journal.since_ms, |run| run.ended_ms);
-    let can_add_redundancy = conditions.spreadable_ms.is_some_and(|ms| is_since_last_run(ms, journal, now_ms));
+    let last_ms = last_run.map_or(journal.set_up_ms, |run| run.ended_ms);
+    let can_add_redundancy =
+        conditions.redundancy_possible_since_ms.is_some_and(|ms| is_since_last_run(ms, journal, now_ms));
     let was_clock_set_back = last_ms > now_ms + MINUTE_MS;
     if can_add_redundancy || was_clock_set_back {
         return now_ms;
@@ -180,12 +181,12 @@ fn due_ms(
         RunOutcome::Postponed => last_ms,
         // These outcomes are not retried. That includes a `Partial` run, which lacked a disk, because each attempt
         // would make another snapshot. But during a recovery, the next run follows at once.
-        RunOutcome::Done | RunOutcome::Nothing | RunOutcome::Partial | RunOutcome::OutOfSpace => {
+        RunOutcome::Done | RunOutcome::NoFolders | RunOutcome::Partial | RunOutcome::OutOfSpace => {
             if conditions.is_recovering { last_ms } else { slot_after(last_ms, zone, settings) }
         }
-        RunOutcome::NodesUnavailable => retry_time_ms(last_ms, journal.failures, MAX_UNREACHED_RETRY_MS),
+        RunOutcome::NodesUnavailable => retry_time_ms(last_ms, journal.failure_count, MAX_UNREACHED_RETRY_MS),
         RunOutcome::Failed | RunOutcome::Unfinished => {
-            retry_time_ms(last_ms, journal.failures, MAX_FAILED_RETRY_MS).min(slot_after(last_ms, zone, settings))
+            retry_time_ms(last_ms, journal.failure_count, MAX_FAILED_RETRY_MS).min(slot_after(last_ms, zone, settings))
         }
     }
 }
@@ -239,14 +240,14 @@ mod tests {
     #[test]
     fn a_changed_selection_brings_one_run_forward_but_ends_no_hold() {
         let changed_ms = 20_000 * DAY_MS + 12 * HOUR_MS;
-        let mut journal = AgentJournal { since_ms: changed_ms - HOUR_MS, ..AgentJournal::default() };
+        let mut journal = AgentJournal { set_up_ms: changed_ms - HOUR_MS, ..AgentJournal::default() };
         let conditions =
             RunConditions { selection_changed_ms: Some(changed_ms), is_metered: true, ..Default::default() };
         let next = |journal: &_| {
             NextRun::at(changed_ms + MINUTE_MS, &TimeZone::UTC, &AgentSettings::default(), journal, conditions)
         };
         assert_eq!(next(&journal).due_ms, changed_ms + SELECTION_DELAY_MS);
-        assert_eq!(next(&journal).hold, Some(HoldReason::Metered));
+        assert_eq!(next(&journal).hold_reason, Some(HoldReason::Metered));
         journal.begin(changed_ms + SELECTION_DELAY_MS);
         journal.end(RunOutcome::Done, 0, changed_ms + MINUTE_MS);
         assert_eq!(next(&journal).due_ms, changed_ms + 15 * HOUR_MS);
@@ -256,6 +257,6 @@ mod tests {
     fn only_a_lack_of_nodes_is_waited_for_and_only_within_the_budget() {
         let mut budget = RetryBudget::new(Duration::from_secs(60));
         let codes = [ExitCode::Fault, ExitCode::Unavailable, ExitCode::Unavailable];
-        assert_eq!(codes.map(|code| budget.pause_after(code)), [None, Some(FIRST_STEP_RETRY_DELAY), None]);
+        assert_eq!(codes.map(|code| budget.delay_after(code)), [None, Some(FIRST_STEP_RETRY_DELAY), None]);
     }
 }

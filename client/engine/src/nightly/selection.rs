@@ -114,7 +114,7 @@ impl SelectionLog {
     pub fn pending_change_ms(vault: &VaultFolder, journal: &AgentJournal) -> Option<u64> {
         let started = Self::of(vault).started?;
         let current = FolderSelection::of_vault(vault)?;
-        let may_fix_failure = journal.failures > 0 && current != started;
+        let may_fix_failure = journal.failure_count > 0 && current != started;
         if !may_fix_failure && current.added_since(&started).is_empty() {
             return None;
         }
@@ -149,8 +149,9 @@ mod tests {
         let vault = Home::at(home.path().into()).vault("default").unwrap();
         std::fs::create_dir_all(vault.path()).unwrap();
         let unsaved = || SelectionLog::of(&vault).unsaved(&vault);
-        let is_due =
-            |failures| SelectionLog::pending_change_ms(&vault, &AgentJournal { failures, ..AgentJournal::default() });
+        let is_due = |failure_count| {
+            SelectionLog::pending_change_ms(&vault, &AgentJournal { failure_count, ..AgentJournal::default() })
+        };
         select(&vault, &["/a", "/b"], &["/a/private", "/b/private"]);
         assert!(unsaved().is_empty() && is_due(0).is_none(), "an upgrade selects nothing new");
         SelectionLog::ensure_baseline(&vault, 1).unwrap();

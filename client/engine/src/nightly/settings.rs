@@ -15,7 +15,7 @@ use potluck_sys::durable;
 use serde::{Deserialize, Serialize};
 
 use super::files::{self, AgentError, error_at};
-use crate::dates::time_of_day;
+use crate::dates::parse_time_of_day;
 use crate::local::home::VaultFolder;
 use crate::tasks::auto_maintenance::RetentionPeriods;
 
@@ -103,7 +103,7 @@ impl AgentSettings {
     }
 
     /// Parses the interval between backups.
-    pub fn interval(text: &str) -> Result<Duration, String> {
+    pub fn parse_interval(text: &str) -> Result<Duration, String> {
         let Span(time) = text.parse::<Span>().map_err(|error| error.to_string())?;
         let fits = (HOUR_MS.into()..=DAY_MS.into()).contains(&time.as_millis());
         if fits { Ok(time) } else { Err("backups can be from 1h to 1d apart".into()) }
@@ -153,7 +153,7 @@ impl FromStr for WorkingHours {
             return Ok(Self::default());
         }
         let (from, to) = text.split_once(['-', '–']).ok_or("write hours like 22:00-06:00, or any")?;
-        Ok(Self { from: time_of_day(from.trim())?, to: time_of_day(&to.trim().replace("24:00", "00:00"))? })
+        Ok(Self { from: parse_time_of_day(from.trim())?, to: parse_time_of_day(&to.trim().replace("24:00", "00:00"))? })
     }
 }
 
@@ -190,7 +190,7 @@ mod interval {
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
-        super::AgentSettings::interval(&String::deserialize(from)?).map_err(D::Error::custom)
+        super::AgentSettings::parse_interval(&String::deserialize(from)?).map_err(D::Error::custom)
     }
 }
 
@@ -204,6 +204,6 @@ mod clock {
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<(u8, u8), D::Error> {
-        super::time_of_day(&String::deserialize(from)?).map_err(D::Error::custom)
+        super::parse_time_of_day(&String::deserialize(from)?).map_err(D::Error::custom)
     }
 }

@@ -27,7 +27,8 @@ pub enum StepKind {
     /// Stores old data again with the current scheme.
     Recode,
     /// The agent's maintenance: applies retention, prunes and checks by the agent's own rules.
-    Housekeeping,
+    #[serde(rename = "housekeeping")]
+    Maintenance,
     /// Recovers a lost computer's files.
     Recover,
     /// Runs the profile's `after` command.
@@ -46,7 +47,7 @@ impl StepKind {
             Self::Prune => "prune",
             Self::Check => "check",
             Self::Recode => "vault recode",
-            Self::Housekeeping => "housekeeping",
+            Self::Maintenance => "housekeeping",
             Self::Recover => "recover",
             Self::After => "after",
         }
@@ -82,7 +83,7 @@ pub struct StepResult {
     /// The step has completed its work, though it may have left files out.
     pub is_finished: bool,
     /// A backup could not read a named path or a whole disk.
-    pub lacks_root: bool,
+    pub missed_whole_source: bool,
     /// The number of paths that a backup could not read.
     pub left_out: u64,
 }
@@ -109,20 +110,25 @@ impl StepResult {
         } else {
             ExitCode::of_left_out(stats.left_out)
         };
-        Self { code, is_finished: *complete, lacks_root: stats.lacks_root, left_out: stats.left_out }
+        Self {
+            code,
+            is_finished: *complete,
+            missed_whole_source: stats.lacks_named_path_or_disk,
+            left_out: stats.left_out,
+        }
     }
 
     /// Returns the result of a step that was aborted by an error.
     #[must_use]
     pub fn of_error(code: ExitCode) -> Self {
-        Self { code, is_finished: false, lacks_root: false, left_out: 0 }
+        Self { code, is_finished: false, missed_whole_source: false, left_out: 0 }
     }
 
     /// Whether the step counts as a success. A few unreadable files are normal, but a missing disk or a lack of space
     /// needs the user's attention.
     #[must_use]
     pub(crate) fn is_success(&self) -> bool {
-        self.code == ExitCode::Success || (self.is_finished && !self.lacks_root && !self.is_out_of_space())
+        self.code == ExitCode::Success || (self.is_finished && !self.missed_whole_source && !self.is_out_of_space())
     }
 
     /// Whether a backup has left files out for lack of space.
@@ -138,7 +144,7 @@ pub struct FinishedStep {
     /// The step.
     pub step: StepId,
     /// The result of its last attempt.
-    pub ending: StepResult,
+    pub result: StepResult,
     /// The duration of all its attempts together.
     pub took: Duration,
 }

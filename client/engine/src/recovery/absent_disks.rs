@@ -16,11 +16,11 @@ const DESKTOP_MOUNT_FOLDERS: [&str; 3] = ["/media", "/run/media", "/Volumes"];
 #[derive(Debug, Clone)]
 pub struct AbsentFolder {
     /// Its old path, as a local path.
-    pub place: PathBuf,
+    pub local_path: PathBuf,
     /// The size of its files in bytes.
     pub bytes: u64,
     /// Its path as the snapshot stores it.
-    pub(super) path: Vec<u8>,
+    pub(super) snapshot_path: Vec<u8>,
     pub(super) disk: FolderOnDisk,
 }
 
@@ -35,11 +35,11 @@ impl AbsentFolder {
         // Until the disk is attached, this computer's backups take the folder's files from the old snapshot.
         disk.predecessor_snapshot = Some(computer.main_backup().id.clone());
         // Skip Windows network paths. In a forged backup, even checking one could contact a thief's server.
-        let place = names::local(path.strip_prefix(b"/").filter(|rest| !rest.starts_with(b"UNC/"))?)?;
-        if place.to_str().is_none() || !MountedDisks::now().is_missing_or_empty(&place) {
+        let local_path = names::local(path.strip_prefix(b"/").filter(|rest| !rest.starts_with(b"UNC/"))?)?;
+        if local_path.to_str().is_none() || !MountedDisks::now().is_missing_or_empty(&local_path) {
             return None;
         }
-        Some(Self { place, bytes, path: path.into(), disk })
+        Some(Self { local_path, bytes, snapshot_path: path.into(), disk })
     }
 
     /// Returns whether the disk was removable or a network share, rather than built in.

@@ -27,7 +27,7 @@ use super::ledger::RecoveryLedger;
 use super::leftovers::{DELETED_FOLDER, LeftoverCleaner, LeftoverTally};
 use super::plan::PlanPart;
 use super::source::{AvailableBackups, Destination, PartSource};
-use super::tally::{PartResult, RecoveryTally, gap_at};
+use super::tally::{PartResult, RecoveryTally, missing_files_gap};
 use crate::archive::{Event, FileError, RecoveryWave, Reporter, Restore, RestoreError, RestoreOptions};
 use crate::human;
 use crate::local::choices::UserChoices;
@@ -116,7 +116,7 @@ fn create_target<'s>(source: &'s PartSource<'_>) -> Result<Option<&'s Destinatio
         // A file or a dead link is in the way.
         ErrorKind::AlreadyExists | ErrorKind::NotADirectory => true,
         // Outside the home folder, this error usually means that a disk is not mounted.
-        ErrorKind::PermissionDenied => folder.starts_with(&source.places.home) && source.places.home.is_dir(),
+        ErrorKind::PermissionDenied => folder.starts_with(&source.locations.home) && source.locations.home.is_dir(),
         _ => false,
     };
     if is_occupied && source.aside.is_some() { Ok(None) } else { Err(FileError::Write(folder.clone(), error)) }
@@ -165,9 +165,9 @@ impl RecoveryAttempt<'_> {
                 }
                 Ok(None) => {
                     let cause =
-                        if backups.may_lack_some { "its backup cannot be found now" } else { "its backup is gone" };
+                        if backups.may_be_incomplete { "its backup cannot be found now" } else { "its backup is gone" };
                     let has_missing_files = self.record_unreadable_part(index, &local_path, &io::Error::other(cause));
-                    lacks_needed_backup |= has_missing_files && backups.may_lack_some;
+                    lacks_needed_backup |= has_missing_files && backups.may_be_incomplete;
                 }
                 // The cluster cannot provide the snapshot's data.
                 Err(cause) if is_loss(&cause) => {
@@ -225,7 +225,7 @@ impl RecoveryAttempt<'_> {
         }
 
         if tally.put_aside > 0 {
-            let folder = human::path(&plan.locations.aside.join(DELETED_FOLDER));
+            let folder = human::path(&plan.locations.aside_folder.join(DELETED_FOLDER));
             let files = human::count(tally.put_aside, "file");
             plan.add_note(Message::plain(format!("Deleted there since, and now in {folder}: {files}.")));
         }
@@ -241,12 +241,12 @@ impl RecoveryAttempt<'_> {
         let result = self.recovery.progress.parts.entry(index).or_insert_with(|| {
             // The part was never compared, so the number of its files is unknown. Count it as one missing file.
             let mut result = PartResult::default();
-            result.add_missing(gap_at(local_path, 1, 0));
+            result.add_missing(missing_files_gap(local_path, 1, 0));
             result
         });
         if result.tally.left_out > 0 {
             result.tally.reasons.clear();
-            result.tally.explain(local_path, cause);
+            result.tally.record_failure(local_path, cause);
         }
         result.tally.left_out > 0
     }
@@ -334,7 +334,7 @@ impl RecoveryAttempt<'_> {
                     Ok(outcome) => obstacles.nodes_offline |= outcome.needs_offline_nodes,
                     // The other parts may lie on other disks.
                     Err(error @ FileError::Write(..)) => {
-                        part.failures.lock().explain(&part.source.target.folder, &error);
+                        part.failures.lock().record_failure(&part.source.target.folder, &error);
                         obstacles.disk = Some(error);
                     }
                     Err(error) => return Err(error),
@@ -377,7 +377,7 @@ impl RecoveryAttempt<'_> {
 
         let mut result = part.difference.result.clone();
         if let Some(folder) = &part.difference.needed_disk {
-            result.tally.explain(folder, &unmounted(folder));
+            result.tally.record_failure(folder, &unmounted(folder));
         } else if !part.difference.is_incomplete {
             progress.fully_compared_parts.insert(part.index);
         }
@@ -411,7 +411,9 @@ impl RecoveryAttempt<'_> {
         let reporter = &|event: Event<'_>| {
             match &event {
                 Event::PassStarted => return self.restart_progress(),
-                Event::LeftOut { path, reason, .. } => failures.lock().explain(&Path::new("/").join(path), reason),
+                Event::LeftOut { path, reason, .. } => {
+                    failures.lock().record_failure(&Path::new("/").join(path), reason)
+                }
                 Event::Renamed { key, path, .. } => source.record_renamed(key, path),
                 _ => {}
             }
@@ -425,14 +427,14 @@ impl RecoveryAttempt<'_> {
             root: &source.root,
             target: create_target(source)?.map(Destination::for_wave),
             aside: source.aside.as_ref().map(Destination::for_wave),
-            is_due: &|key| difference.is_due(key, wave),
-            diverts: &|key| source.is_always_put_aside(key),
-            outdated: &source.outdated,
+            includes: &|key| difference.is_due(key, wave),
+            is_always_put_aside: &|key| source.is_always_put_aside(key),
+            replaceable: &source.replaceable_files,
         };
-        match restore.wave(wave).await {
+        match restore.restore_wave(wave).await {
             // The failure of a single file must not block the others.
             Err(RestoreError { key: Some(key), source: cause, .. }) => {
-                failures.lock().explain(&source.target.local_path(&key), &cause);
+                failures.lock().record_failure(&source.target.local_path(&key), &cause);
                 let needs_offline_nodes = matches!(cause, FileError::Session(_)) && self.has_offline_nodes().await;
                 Ok(WaveOutcome { needs_offline_nodes })
             }
@@ -440,7 +442,7 @@ impl RecoveryAttempt<'_> {
             Ok(outcome) => {
                 if outcome.lacks_free_paths {
                     let cause = io::Error::other("a file cannot be put aside, as others have its place here too");
-                    failures.lock().explain(&source.places.aside, &cause);
+                    failures.lock().record_failure(&source.locations.aside_folder, &cause);
                 }
                 Ok(WaveOutcome { needs_offline_nodes: outcome.needs_offline_nodes })
             }

@@ -20,7 +20,7 @@ use super::local_file::LocalFile;
 use super::occupant::{GroupMember, Occupant};
 use super::repositories::{MatchBy, RepositoryAction, RepositoryPlan};
 use super::source::PartSource;
-use super::tally::{PartResult, RecoveryTally, gap_at};
+use super::tally::{PartResult, RecoveryTally, missing_files_gap};
 use crate::archive::syncer::Syncer;
 use crate::archive::{FileError, Reporter, UnreadableParts, databases};
 use crate::file_group::FileGroup;
@@ -96,7 +96,7 @@ impl PartDifference {
 
     fn record_unreadable(&mut self, local_path: &Path, error: &SessionError) {
         self.is_incomplete = true;
-        self.result.tally.explain(local_path, error);
+        self.result.tally.record_failure(local_path, error);
     }
 }
 
@@ -163,7 +163,7 @@ impl PartComparison<'_> {
                 continue;
             }
             self.enter_repository(&key).await?;
-            if self.repository_action() != Some(RepositoryAction::Skip) {
+            if self.repository_action() != Some(RepositoryAction::Superseded) {
                 match entry.kind {
                     EntryKind::Dir => self.check_folder(&key, difference, &mut missing_folders),
                     _ => self.check_file(&key, &entry, difference, &mut checked_journals).await?,
@@ -176,7 +176,7 @@ impl PartComparison<'_> {
         }
         if let Some(error) = &unreadable.last_error {
             difference.record_unreadable(&source.target.folder, error);
-            difference.result.add_missing(gap_at(&source.target.folder, unreadable.files, unreadable.bytes));
+            difference.result.add_missing(missing_files_gap(&source.target.folder, unreadable.files, unreadable.bytes));
         }
         // Count missing folders only if no file is missing. Otherwise they would inflate the count.
         if difference.result.tally.left_out == 0 {
@@ -193,7 +193,7 @@ impl PartComparison<'_> {
         };
         if self.repository.as_ref().is_none_or(|current| current.group != group) {
             let match_by = if self.trusts_times { MatchBy::SizeAndTime } else { MatchBy::Contents };
-            let plan = Box::pin(RepositoryPlan::new(self.source, group, self.ledger, match_by)).await?;
+            let plan = Box::pin(RepositoryPlan::decide(self.source, group, self.ledger, match_by)).await?;
             self.repository = Some(plan);
         }
         Ok(())
@@ -225,7 +225,7 @@ impl PartComparison<'_> {
     fn check_folder(&mut self, key: &[u8], difference: &mut PartDifference, missing: &mut PartResult) {
         let local_path = self.source.target.local_path(key);
         let is_unmounted = difference.unmounted.iter().any(|folder| local_path.starts_with(folder));
-        if is_unmounted || self.repository_action() == Some(RepositoryAction::Leave) {
+        if is_unmounted || self.repository_action() == Some(RepositoryAction::AlreadyRestored) {
             return;
         }
         // Git needs its empty folders too.
@@ -260,7 +260,7 @@ impl PartComparison<'_> {
         }
 
         // A folder counts as one entry of no bytes.
-        let folder_gap = || gap_at(local_path, 1, 0);
+        let folder_gap = || missing_files_gap(local_path, 1, 0);
         // If something else blocks the folder's path, its files are put aside and the folder is not missing.
         let target = &self.source.target;
         let is_blocked = || {
@@ -326,7 +326,7 @@ impl PartComparison<'_> {
         };
 
         // The file is missing. Download it unless something prevents that.
-        if !self.has_user_accepted(gap_at(&local_path, file_count, bytes)) {
+        if !self.has_user_accepted(missing_files_gap(&local_path, file_count, bytes)) {
             if let Some(error) = read_error {
                 difference.record_unreadable(&local_path, &error);
             } else if absent_disk.is_some() {
@@ -336,7 +336,7 @@ impl PartComparison<'_> {
                 difference.waves.insert(wave);
             }
         }
-        difference.result.add_missing(gap_at(&local_path, file_count, bytes));
+        difference.result.add_missing(missing_files_gap(&local_path, file_count, bytes));
         Ok(())
     }
 
@@ -344,7 +344,7 @@ impl PartComparison<'_> {
     /// create.
     fn is_restored_hard_link(&self, entry: &Entry, local_path: &Path) -> bool {
         !self.has_ended_once
-            && Attributes::of(entry).is_ok_and(|attributes| attributes.linked.is_some())
+            && Attributes::of(entry).is_ok_and(|attributes| attributes.hard_link_file_system.is_some())
             && LocalFile::at(local_path).is_some_and(|local| local.has_size_and_time_of(entry))
     }
 
@@ -395,7 +395,7 @@ impl PartComparison<'_> {
         let ledger_key = self.ledger_key(members);
         let mut recorded = self.ledger.get(ledger_key);
         match self.repository_action() {
-            Some(RepositoryAction::Leave) => return Ok(Some(FileLocation::InPlace)),
+            Some(RepositoryAction::AlreadyRestored) => return Ok(Some(FileLocation::InPlace)),
             // The members that were restored before the local repository changed must be put aside too.
             Some(RepositoryAction::Aside) if recorded == Some(FileLocation::InPlace) => recorded = None,
             _ => {}
@@ -435,7 +435,7 @@ impl PartComparison<'_> {
                     self.unsynced.push(UnsyncedSighting { ledger_key, sighting: location, paths });
                     return Ok(Some(location));
                 }
-                Occupant::DifferentFile if !was_restored_here => sighting = Some(FileLocation::Other),
+                Occupant::DifferentFile if !was_restored_here => sighting = Some(FileLocation::DifferentFile),
                 // A file that was restored here and differs now has been edited by the user, and still counts as
                 // restored.
                 Occupant::Expected | Occupant::DifferentFile => {
@@ -465,7 +465,7 @@ impl PartComparison<'_> {
             && self.repository.as_ref().is_some_and(|plan| !plan.group.is_significant(key, local.metadata.len()))
             && self.source.aside.is_some()
         {
-            self.source.outdated.add(&local_path, &local.metadata);
+            self.source.replaceable_files.add(&local_path, &local.metadata);
             return Occupant::Free;
         }
         Occupant::DifferentFile

@@ -5,8 +5,8 @@
 //! computer's settings in its scheduled backups. Those can be forged, so they are trusted only here, where the user
 //! sees the result before acting on it. A *path set* is the list of paths of one backup.
 //!
-//! The nightly key is a guest, so a backup that a guest has signed (`ListedSnapshot::by`) is either a nightly backup or
-//! a friend's. The *successor* is the computer that replaces the lost one. This file also builds this computer's own
+//! The nightly key is a guest, so a backup that a guest has signed (`ListedSnapshot::guest`) is either a nightly backup
+//! or a friend's. The *successor* is the computer that replaces the lost one. This file also builds this computer's own
 //! setup record, for a later recovery.
 
 mod twins;
@@ -54,10 +54,10 @@ pub fn local_setup_record(vault: &VaultFolder) -> ComputerSetup {
     ComputerSetup {
         home: local_home_folder(),
         devices: devices_of(vault).map(|device| device.to_string()).collect(),
-        prunes: vault.can_prune_unattended().ok(),
-        agent: settings.and_then(|settings| toml::to_string(&settings).ok()),
-        choices: read_text("choices.json").map(crate::local::choices::UserChoices::abridge),
-        profile: read_text("nightly.toml"),
+        may_prune_unattended: vault.can_prune_unattended().ok(),
+        agent_toml: settings.and_then(|settings| toml::to_string(&settings).ok()),
+        choices_json: read_text("choices.json").map(crate::local::choices::UserChoices::abridge),
+        profile_toml: read_text("nightly.toml"),
         copies: RegisteredCopies::of(vault)
             .all
             .into_iter()
@@ -88,7 +88,7 @@ pub struct LostComputer {
     /// The device of its last backup is revoked.
     pub is_revoked: bool,
     /// Its backups were made by the owner's own or nightly devices. If not, it is another guest, perhaps a friend's.
-    pub is_owners: bool,
+    pub belongs_to_owner: bool,
     /// Its setup record, and the paths of the backup that has it. Versions before 0.4.0 recorded none.
     pub setup: Option<(ComputerSetup, Vec<Bytes>)>,
     /// All its backups, the oldest first.
@@ -96,7 +96,7 @@ pub struct LostComputer {
     /// Another computer has the same devices, because one is a clone of the other.
     pub has_twin: bool,
     /// The times of its recent backups, which distinguish it from a clone.
-    pub(super) trail: BackupTimes,
+    pub(super) recent_backup_times: BackupTimes,
     /// The user has chosen which of its backups counts as the last one.
     pub(super) is_chosen: bool,
     /// The id of its newest backup, if the user has chosen an earlier one.
@@ -120,11 +120,11 @@ async fn readable_setup(
 /// Returns whether a snapshot is a backup of valid absolute paths, and is not dated in the future.
 fn is_recoverable(backup: &ListedSnapshot, now_ms: u64) -> bool {
     let is_absolute_path = |path: &Bytes| path.starts_with(b"/") && path::dir(path).is_ok();
-    backup.snapshot.paths.iter().all(is_absolute_path) && !backup.snapshot.is_ahead(now_ms)
+    backup.snapshot.paths.iter().all(is_absolute_path) && !backup.snapshot.is_dated_in_future(now_ms)
 }
 
 fn is_by_guest(backup: &ListedSnapshot) -> bool {
-    backup.by.is_some()
+    backup.guest.is_some()
 }
 
 impl LostComputer {
@@ -136,12 +136,12 @@ impl LostComputer {
         snapshots: &[ListedSnapshot],
     ) -> Result<Vec<Self>, SessionError> {
         let local_devices = own_devices(session);
-        let noted_computers = ComputerNotes::readable(session, state).await?.computers();
+        let noted_computers = ComputerNotes::read_available(session, state).await?.computers();
         let table = session.cluster().members().table();
         // With `--erase`, a thief can rewrite other computers' backups, which are then signed by the stolen device.
         // They must not count as the stolen computer's backups.
         let is_rewritten_by_thief = |backup: &ListedSnapshot| {
-            let (Some(signer), Some(original_device)) = (backup.by, backup.snapshot.device) else { return false };
+            let (Some(signer), Some(original_device)) = (backup.guest, backup.snapshot.device) else { return false };
             signer != original_device && table.vault_states().distrusts(session.vault_id(), signer)
         };
 
@@ -163,7 +163,7 @@ impl LostComputer {
                     noted_devices.map_or_else(|| signer.into_iter().collect(), |devices| devices - &local_devices);
                 let is_revoked =
                     signer.is_some_and(|signer| table.vault_states().has_revoked(session.vault_id(), signer));
-                let is_owners = !is_by_guest(backup) || session.snapshot_list().owns(backup);
+                let is_owners = !is_by_guest(backup) || session.snapshot_list().counts_as_own(backup);
                 computers.push(Self::without_backups(devices, is_revoked, is_owners));
             }
             computers[index].add_older(session, state, backup).await?;
@@ -183,15 +183,15 @@ impl LostComputer {
     }
 
     /// Creates a computer whose backups are still to be added. The parameters are the fields of the same names.
-    fn without_backups(devices: BTreeSet<DeviceId>, is_revoked: bool, is_owners: bool) -> Self {
+    fn without_backups(devices: BTreeSet<DeviceId>, is_revoked: bool, belongs_to_owner: bool) -> Self {
         Self {
             devices,
             is_revoked,
-            is_owners,
+            belongs_to_owner,
             setup: None,
             backups: Vec::new(),
             has_twin: false,
-            trail: BackupTimes::default(),
+            recent_backup_times: BackupTimes::default(),
             is_chosen: false,
             skipped_backup: None,
             path_sets: Vec::new(),
@@ -206,11 +206,11 @@ impl LostComputer {
         backup: &ListedSnapshot,
     ) -> Result<(), SessionError> {
         self.backups.push(backup.clone());
-        if self.add(backup, backup.snapshot.complete)
+        if self.add_to_path_sets(backup, backup.snapshot.complete)
             && self.setup.is_none()
             && let Some(setup) = readable_setup(session, state, backup).await?
         {
-            self.trail = setup.trail.clone();
+            self.recent_backup_times = setup.backup_times.clone();
             self.setup = Some((setup, backup.snapshot.paths.clone()));
         }
         Ok(())
@@ -223,7 +223,7 @@ impl LostComputer {
         state: &State,
         backups: Vec<&ListedSnapshot>,
     ) -> Result<Self, SessionError> {
-        let mut computer = Self::without_backups(self.devices.clone(), self.is_revoked, self.is_owners);
+        let mut computer = Self::without_backups(self.devices.clone(), self.is_revoked, self.belongs_to_owner);
         for backup in backups.into_iter().rev() {
             computer.add_older(session, state, backup).await?;
         }
@@ -240,14 +240,14 @@ impl LostComputer {
             is_chosen: true,
             skipped_backup,
             has_twin: self.has_twin,
-            trail: self.trail.clone(),
+            recent_backup_times: self.recent_backup_times.clone(),
             ..earlier_computer
         })
     }
 
     /// Returns the devices that its setup record names. Only the owner's computers are trusted to name any.
     fn devices_in_setup(&self) -> BTreeSet<DeviceId> {
-        let setup = self.setup.iter().filter(|_| self.is_owners);
+        let setup = self.setup.iter().filter(|_| self.belongs_to_owner);
         setup.flat_map(|(setup, _)| setup.devices.iter().take(2)).flat_map(|id| id.parse()).collect()
     }
 
@@ -257,7 +257,7 @@ impl LostComputer {
             computer.setup.is_none() || partner.devices.is_subset(&computer.devices_in_setup())
         };
         let is_exactly_one_guest = is_by_guest(self.last_backup()) != is_by_guest(other.last_backup());
-        let are_both_owners = self.is_owners && other.is_owners;
+        let are_both_owners = self.belongs_to_owner && other.belongs_to_owner;
         is_exactly_one_guest
             && are_both_owners
             && self.host() == other.host()
@@ -293,20 +293,20 @@ impl LostComputer {
         let mut path_sets = [std::mem::take(&mut self.path_sets), older.path_sets].concat();
         path_sets.sort_by_key(|path_set| std::cmp::Reverse(path_set.listed.snapshot.time_ms));
         for path_set in &path_sets {
-            self.add(&path_set.listed, path_set.was_completed);
+            self.add_to_path_sets(&path_set.listed, path_set.was_completed);
         }
         self.backups.extend(older.backups);
         self.backups.sort_by_key(|backup| backup.snapshot.time_ms);
         self.devices.extend(older.devices);
         if self.setup.is_none() {
-            self.trail = older.trail;
+            self.recent_backup_times = older.recent_backup_times;
             self.setup = older.setup;
         }
     }
 
     /// Adds a snapshot, which must be older than those added before, to `path_sets`. Returns whether it is the newest
     /// one of its path set.
-    pub(super) fn add(&mut self, backup: &ListedSnapshot, was_completed: bool) -> bool {
+    pub(super) fn add_to_path_sets(&mut self, backup: &ListedSnapshot, was_completed: bool) -> bool {
         if let Some(newer) =
             self.path_sets.iter_mut().find(|path_set| path_set.listed.snapshot.paths == backup.snapshot.paths)
         {
@@ -344,9 +344,9 @@ impl LostComputer {
     }
 
     /// Returns whether it has made its final backup: one without gaps, after it has learnt that it has a successor.
-    pub(super) fn has_made_last_backup(&self) -> bool {
+    pub(super) fn has_made_final_backup(&self) -> bool {
         let last = &self.main_backup().snapshot;
-        last.complete && last.left_out == 0 && self.setup.as_ref().is_some_and(|(setup, _)| setup.is_last)
+        last.complete && last.left_out == 0 && self.setup.as_ref().is_some_and(|(setup, _)| setup.is_final_backup)
     }
 
     /// Returns its host name.
@@ -382,7 +382,7 @@ mod tests {
             id: String::new(),
             key: Bytes::new(),
             snapshot,
-            by: (number.is_multiple_of(2)).then_some(id),
+            guest: (number.is_multiple_of(2)).then_some(id),
         };
         let devices = names.iter().map(|number| DeviceId([*number; 32]).to_string()).collect();
         let setup = (!names.is_empty()).then(|| (ComputerSetup { devices, ..ComputerSetup::default() }, paths));

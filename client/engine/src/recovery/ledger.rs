@@ -36,7 +36,7 @@ pub(super) enum FileLocation {
     /// Its own path was occupied, so it was restored into a separate folder.
     Aside = 1,
     /// A different file was found. A matching size and time then prove nothing.
-    Other = 2,
+    DifferentFile = 2,
 }
 
 /// The ledger in memory. It has at most one record for each entry of the plan's snapshots.
@@ -57,7 +57,7 @@ impl RecoveryLedger {
         let sightings = records.iter().map(|&[file_hash @ .., code]| match code {
             0 => (file_hash, FileLocation::InPlace),
             1 => (file_hash, FileLocation::Aside),
-            _ => (file_hash, FileLocation::Other),
+            _ => (file_hash, FileLocation::DifferentFile),
         });
         Ok(Self { path, id, sightings: sightings.collect(), unsaved_since: None })
     }

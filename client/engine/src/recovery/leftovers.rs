@@ -186,12 +186,12 @@ impl LeftoverCleaner<'_> {
     ) -> Result<(), SessionError> {
         let local_path = self.destination(key).local_path(key);
         let Some(local) = LocalFile::at(&local_path) else { return Ok(()) };
-        if self.is_needed_by_database(key).await? || !local.is_untouched(self.older, old).await? {
+        if self.is_needed_by_database(key).await? || !local.is_identical_to(self.older, old).await? {
             return Ok(());
         }
         let may_delete = enclosing_repository(key).is_some() || self.exists_at_new_path(old, new_files).await?;
         // The user may have written to the file during these checks.
-        if !local.is_unchanged() {
+        if !local.is_unchanged_since_found() {
             return Ok(());
         }
         if may_delete {
@@ -279,7 +279,7 @@ impl LeftoverCleaner<'_> {
             let Some((old, local)) = self.older.get(key).await?.zip(LocalFile::at(local_path)) else {
                 return Ok(false);
             };
-            if !local.is_untouched(self.older, &old).await? || !self.exists_at_new_path(&old, new_files).await? {
+            if !local.is_identical_to(self.older, &old).await? || !self.exists_at_new_path(&old, new_files).await? {
                 return Ok(false);
             }
         }
@@ -299,7 +299,7 @@ impl LeftoverCleaner<'_> {
                 && group.is_significant(&journal, local.metadata.len())
             {
                 let Some(stored) = self.older.get(&journal).await? else { return Ok(true) };
-                if !local.is_untouched(self.older, &stored).await? {
+                if !local.is_identical_to(self.older, &stored).await? {
                     return Ok(true);
                 }
             }
@@ -320,7 +320,7 @@ impl LeftoverCleaner<'_> {
     /// Moves a file or folder into `DELETED_FOLDER`, under its full old path. It overwrites nothing.
     fn put_aside(&self, key: &Bytes, local_path: &Path) -> io::Result<()> {
         let name = key.strip_suffix(b"/").unwrap_or(key);
-        let aside = self.source.places.aside.join(DELETED_FOLDER).join(names::to_safe_name(name));
+        let aside = self.source.locations.aside_folder.join(DELETED_FOLDER).join(names::to_safe_name(name));
         if aside.symlink_metadata().is_ok() {
             return Err(io::ErrorKind::AlreadyExists.into());
         }

@@ -63,7 +63,7 @@ impl<'a> LocalFile<'a> {
     }
 
     /// Returns whether it is exactly what a restore of this entry has created.
-    pub(super) async fn is_untouched(&self, reader: &Reader, entry: &Entry) -> Result<bool, SessionError> {
+    pub(super) async fn is_identical_to(&self, reader: &Reader, entry: &Entry) -> Result<bool, SessionError> {
         Ok((entry.kind != EntryKind::File || self.has_size_and_time_of(entry))
             && self.has_content_of(reader, entry).await?)
     }
@@ -93,7 +93,7 @@ impl<'a> LocalFile<'a> {
     }
 
     /// Returns whether nothing has written to it since it was found.
-    pub(super) fn is_unchanged(&self) -> bool {
+    pub(super) fn is_unchanged_since_found(&self) -> bool {
         let stamp = |metadata: &Metadata| (metadata.len(), metadata.mtime_ns());
         self.path.symlink_metadata().is_ok_and(|now| stamp(&now) == stamp(&self.metadata))
     }

@@ -31,7 +31,8 @@ pub struct RecoveryLocations {
     /// The local folder that replaces it.
     pub home: PathBuf,
     /// The folder for files whose own paths are occupied, or do not exist on this system.
-    pub aside: PathBuf,
+    #[serde(rename = "aside")]
+    pub aside_folder: PathBuf,
     /// The backed-up paths outside the home folder that keep their paths here.
     #[serde(rename = "staying")]
     unmoved_paths: Vec<Vec<u8>>,
@@ -139,7 +140,7 @@ impl RecoveryLocations {
         let BackupOrigin { old_home, host, time_ms, is_untrusted } = origin;
         Self {
             old_home: if path::file(old_home).is_ok() { old_home.into() } else { String::new() },
-            aside: home.join(aside_folder_name(host, time_ms)),
+            aside_folder: home.join(aside_folder_name(host, time_ms)),
             used_settings_folders: folders_in_use(home),
             is_untrusted,
             home: home.into(),
@@ -150,7 +151,7 @@ impl RecoveryLocations {
     /// Adopts what an `earlier` plan has decided for the paths that it `covers`. Deciding again would be wrong: the
     /// files restored since would make their folders look in use, and a disk may be absent right now.
     pub(super) fn continue_from(&mut self, earlier: &Self, covers: impl Fn(&[u8]) -> bool) {
-        self.aside.clone_from(&earlier.aside);
+        self.aside_folder.clone_from(&earlier.aside_folder);
         self.used_settings_folders.clone_from(&earlier.used_settings_folders);
         if self.is_untrusted == earlier.is_untrusted {
             self.unmoved_paths.retain(|path| !covers(path));
@@ -192,7 +193,7 @@ impl RecoveryLocations {
         let local_path = match (self.relative_to_old_home(path), names::local(rest)) {
             (Some(rest), _) => self.home.join(names::to_safe_name(rest)),
             (None, Some(local_path)) if self.keeps_its_path(path) => local_path,
-            _ => self.aside.join(names::to_safe_name(rest)),
+            _ => self.aside_folder.join(names::to_safe_name(rest)),
         };
         local_path.components().collect()
     }
@@ -221,11 +222,11 @@ impl RecoveryLocations {
     ///
     /// For a path in the old home, that key is the home's, so `home/ann/a.jpg` becomes `From laptop 2027-01-05/a.jpg`.
     /// Returns `None` if the path's normal location is already in that folder, so that there is no second choice.
-    pub(super) fn aside_of(&self, path: &[u8]) -> Option<(Bytes, &Path)> {
+    pub(super) fn aside_mapping(&self, path: &[u8]) -> Option<(Bytes, &Path)> {
         if self.relative_to_old_home(path).is_some() {
-            Some((path::dir(&self.old_home).ok()?, &self.aside))
+            Some((path::dir(&self.old_home).ok()?, &self.aside_folder))
         } else if self.keeps_its_path(path) {
-            Some((Bytes::new(), &self.aside))
+            Some((Bytes::new(), &self.aside_folder))
         } else {
             None
         }

@@ -152,17 +152,17 @@ impl PartSource<'_> {
             && *path == main_path
             && !local.has_time_of(entry)
         {
-            self.outdated.add(path, &local.metadata);
+            self.replaceable_files.add(path, &local.metadata);
             return Ok(Occupant::Free);
         }
-        if !self.superseded.is_empty()
+        if !self.superseded_backups.is_empty()
             && let Some(entry) = &main_file.entry
         {
             // Read one byte, and so fail if the newer version is unreachable: an older version is better than none.
             self.reader.open(entry.clone()).read_at(0, 1).await?;
         }
         // The user may have written to a file while it was being compared.
-        let may_delete = may_touch && local_group.files.iter().all(|(_, local)| local.is_unchanged());
+        let may_delete = may_touch && local_group.files.iter().all(|(_, local)| local.is_unchanged_since_found());
         // If the files cannot be deleted, the correct ones are restored into a separate folder.
         let is_deleted =
             may_delete && local_group.files.iter().rev().all(|(path, _)| std::fs::remove_file(path).is_ok());
@@ -176,9 +176,9 @@ impl PartSource<'_> {
         entry: Option<&Entry>,
         local: &LocalFile<'_>,
     ) -> Result<bool, SessionError> {
-        for reader in &self.superseded {
+        for reader in &self.superseded_backups {
             if let Some(older) = reader.get(key).await?
-                && local.is_untouched(reader, &older).await?
+                && local.is_identical_to(reader, &older).await?
             {
                 return Ok(true);
             }

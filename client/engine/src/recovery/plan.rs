@@ -19,7 +19,7 @@ use super::computers::{LostComputer, PathSetBackup};
 use super::exclusions::{ExcludedPath, recent_exclusions};
 use super::locations::{BackupOrigin, RecoveryLocations, relative_to, stored_path, usual_home};
 use crate::archive::size_of;
-use crate::computers::facts::lineage_of;
+use crate::computers::facts::stable_backup_id;
 use crate::computers::{CURRENT_BACKUP_AGE_MS, LargeLoss, recent_losses};
 use crate::human;
 use crate::local::choices::UserChoices;
@@ -40,12 +40,15 @@ pub(super) struct PlanPart {
     pub(super) snapshot: String,
     /// Identifies the backup even after tagging or erasing has changed its id.
     #[serde(default)]
-    pub(super) lineage: String,
+    #[serde(rename = "lineage")]
+    pub(super) stable_backup_id: String,
     pub(super) path: Vec<u8>,
     /// Paths below it that only other parts restore.
-    pub(super) without: Vec<Vec<u8>>,
+    #[serde(rename = "without")]
+    pub(super) subpaths_of_other_parts: Vec<Vec<u8>>,
     /// The paths of overlapping newer parts. If one of them has a file too, only that version is restored.
-    pub(super) newer: Vec<Vec<u8>>,
+    #[serde(rename = "newer")]
+    pub(super) overriding_paths: Vec<Vec<u8>>,
 }
 
 /// What a recovery restores, and where to.
@@ -59,7 +62,8 @@ pub struct RecoveryPlan {
     #[serde(rename = "places")]
     pub locations: RecoveryLocations,
     /// Their total size in bytes. This is an overestimate where two backups overlap.
-    pub total: u64,
+    #[serde(rename = "total")]
+    pub total_bytes: u64,
     /// Sentences for the user about what is not restored.
     pub notes: Vec<String>,
     /// The same notes, with wording for both the terminal and the web UI. Plans of earlier versions have none.
@@ -82,13 +86,15 @@ pub struct RecoveryPlan {
     pub(super) parts: Vec<PlanPart>,
     /// The folders of the nightly backup that were erased from it. They are recreated empty.
     #[serde(default)]
-    pub(super) emptied: Vec<Vec<u8>>,
+    #[serde(rename = "emptied")]
+    pub(super) erased_folders: Vec<Vec<u8>>,
     /// The folders whose disks are absent, and are expected back.
     #[serde(skip)]
-    pub(super) absent: Vec<AbsentFolder>,
+    pub(super) expected_folders: Vec<AbsentFolder>,
     /// The paths that are not downloaded, because their disks have survived.
     #[serde(default)]
-    pub(super) survivors: Vec<Vec<u8>>,
+    #[serde(rename = "survivors")]
+    pub(super) surviving_paths: Vec<Vec<u8>>,
     /// The parts of earlier plans that this one has replaced.
     #[serde(default)]
     pub(super) superseded: Vec<PlanPart>,
@@ -97,10 +103,11 @@ pub struct RecoveryPlan {
     devices: Vec<String>,
     /// Distinguishes the computer from a clone with the same devices.
     #[serde(default)]
-    trail: BackupTimes,
+    #[serde(rename = "trail")]
+    recent_backup_times: BackupTimes,
     /// When the plan was made, if the vault's state may have been out of date then.
     #[serde(skip)]
-    pub(super) stale_ms: Option<u64>,
+    pub(super) planned_from_stale_state_ms: Option<u64>,
 }
 
 /// Returns a snapshot's outermost paths. The home folder is listed separately even if it lies inside one of them,
@@ -139,7 +146,7 @@ async fn erased_folders(
 
 /// Returns the folders of a computer's nightly backup, including those that `--erase` has removed from it.
 fn chosen_folders(computer: &LostComputer) -> Vec<Vec<u8>> {
-    let recorded = computer.setup.as_ref().and_then(|(setup, _)| setup.choices.as_ref());
+    let recorded = computer.setup.as_ref().and_then(|(setup, _)| setup.choices_json.as_ref());
     let choices = recorded.and_then(|text| serde_json::from_str::<UserChoices>(text).ok()).unwrap_or_default();
     let dropped = choices.erased.iter().flat_map(|it| &it.dropped).filter_map(|it| stored_path(it.to_str()?));
     computer.main_backup().snapshot.paths.iter().map(|path| path.to_vec()).chain(dropped).collect()
@@ -180,7 +187,7 @@ async fn exclusion_notes(
     excluded.retain(|exclusion| !parts_of_other_backups.iter().any(|part| path::is_within(&exclusion.key, &part.path)));
     let note = |ExcludedPath { key, last }: ExcludedPath<'_>| {
         let name = human::name(&[b"/", key.strip_suffix(b"/").unwrap_or(&key)].concat());
-        not_restored_note(&name, &human::date(last.snapshot.time_ms), human::short(&last.id))
+        not_restored_note(&name, &human::date(last.snapshot.time_ms), human::short_id(&last.id))
     };
     excluded.into_iter().map(note).collect()
 }
@@ -192,7 +199,7 @@ fn loss_note(loss: &LargeLoss) -> Option<Message> {
         human::count(loss.files, "file"),
         human::date(loss.before_ms),
     );
-    let id = human::short(loss.before.as_ref()?);
+    let id = human::short_id(loss.before.as_ref()?);
     let plain = format!(
         "The last backup lacks {} that the backup of {} has. They were deleted, overwritten or removed from the backups.",
         human::count(loss.files, "file"),
@@ -213,7 +220,7 @@ fn not_restored_note(name: &str, date: &str, id: &str) -> Message {
 /// Returns the note that the user has chosen an earlier backup than the `newest`, which is a snapshot id.
 fn skipped_backup_note(newest: &str) -> Message {
     const FACT: &str = "Later changes do not come back. The newest backup has them";
-    Message::new(format!("{FACT}."), format!("{FACT}: 'potluck restore {}'.", human::short(newest)))
+    Message::new(format!("{FACT}."), format!("{FACT}: 'potluck restore {}'.", human::short_id(newest)))
 }
 
 /// Chooses the parts of a plan, by visiting the newest backup of each path set, the newest first.
@@ -291,7 +298,7 @@ impl<'a> PartChooser<'a> {
                 self.notes.push(not_restored_note(
                     &human::name(&path),
                     &human::date(listed.snapshot.time_ms),
-                    human::short(&listed.id),
+                    human::short_id(&listed.id),
                 ));
                 return Ok(());
             }
@@ -302,19 +309,25 @@ impl<'a> PartChooser<'a> {
         let (newer_parts, sibling_parts) = self.parts.split_at(newer_part_count);
         let paths_of_other_parts = sibling_parts.iter().map(|part| part.path.clone()).chain(hidden_paths);
         let is_subfolder = |other_path: &Vec<u8>| relative_to(other_path, &path).is_some_and(|rest| !rest.is_empty());
-        let without = Vec::from_iter(paths_of_other_parts.filter(is_subfolder));
-        for subfolder in &without {
+        let subpaths_of_other_parts = Vec::from_iter(paths_of_other_parts.filter(is_subfolder));
+        for subfolder in &subpaths_of_other_parts {
             bytes = bytes.saturating_sub(self.size_in(backup, subfolder).await?.unwrap_or(0));
         }
         let overlaps =
             |part: &&PlanPart| relative_to(&path, &part.path).is_some() || relative_to(&part.path, &path).is_some();
-        let newer = newer_parts.iter().filter(overlaps).map(|part| part.path.clone()).collect();
+        let overriding_paths = newer_parts.iter().filter(overlaps).map(|part| part.path.clone()).collect();
 
         let is_in_home = !self.old_home.is_empty() && relative_to(&path, self.old_home).is_some();
         if listed == main_backup && !is_in_home {
             self.absent_folders.extend(AbsentFolder::of(self.computer, &path, bytes));
         }
-        self.parts.push(PlanPart { snapshot: listed.id.clone(), lineage: lineage_of(listed), path, without, newer });
+        self.parts.push(PlanPart {
+            snapshot: listed.id.clone(),
+            stable_backup_id: stable_backup_id(listed),
+            path,
+            subpaths_of_other_parts,
+            overriding_paths,
+        });
         self.total_bytes += bytes;
         Ok(())
     }
@@ -368,7 +381,7 @@ impl RecoveryPlan {
 
     /// Plans the recovery of a computer's files into this `home`. Other folders keep their paths if the user
     /// `may_write` there. `is_untrusted` means that a thief may have made the computer's last backups.
-    pub async fn of(
+    pub async fn for_computer(
         (session, state): (&Session, &State),
         computer: &LostComputer,
         (home, is_untrusted): (&Path, bool),
@@ -399,7 +412,7 @@ impl RecoveryPlan {
             host: host.into(),
             backup_ms,
             locations,
-            total: total_bytes,
+            total_bytes,
             notes: notes.iter().map(Message::to_string).collect(),
             messages: notes,
             is_partial,
@@ -407,14 +420,14 @@ impl RecoveryPlan {
             is_chosen: computer.is_chosen,
             losses,
             unasked_loss: None,
-            trail: computer.trail.clone(),
+            recent_backup_times: computer.recent_backup_times.clone(),
             parts,
-            emptied,
-            absent: absent_folders,
-            survivors: Vec::new(),
+            erased_folders: emptied,
+            expected_folders: absent_folders,
+            surviving_paths: Vec::new(),
             superseded: Vec::new(),
             devices: computer.devices.iter().map(ToString::to_string).collect(),
-            stale_ms: (state.freshness != Freshness::Current).then(|| session.now_ms()),
+            planned_from_stale_state_ms: (state.freshness != Freshness::Current).then(|| session.now_ms()),
         })
     }
 
@@ -424,7 +437,7 @@ impl RecoveryPlan {
         if self.devices.is_empty() {
             return self.host == computer.host();
         }
-        !self.trail.has_diverged_from(&computer.trail)
+        !self.recent_backup_times.has_diverged_from(&computer.recent_backup_times)
             && computer.devices.iter().any(|device| self.devices.contains(&device.to_string()))
     }
 
@@ -437,9 +450,9 @@ impl RecoveryPlan {
     /// unless the user has chosen this backup.
     pub fn accept_losses_unasked(&mut self) {
         self.is_partial |= !self.losses.is_empty() && !self.is_chosen;
-        let files = self.losses.iter().map(|loss| loss.files).fold(0, u64::saturating_add);
-        let before = self.losses.first().and_then(|loss| loss.before.clone()).filter(|_| !self.is_chosen);
-        self.unasked_loss = before.map(|before| UnaskedLoss { files, before });
+        let file_count = self.losses.iter().map(|loss| loss.files).fold(0, u64::saturating_add);
+        let last_good_snapshot = self.losses.first().and_then(|loss| loss.before.clone()).filter(|_| !self.is_chosen);
+        self.unasked_loss = last_good_snapshot.map(|last_good_snapshot| UnaskedLoss { file_count, last_good_snapshot });
     }
 
     /// Removes the notes about large losses, after the user has been asked about them.

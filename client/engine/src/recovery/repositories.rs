@@ -28,9 +28,9 @@ pub(super) enum RepositoryAction {
     /// Put them all aside, because this computer has another state of the repository.
     Aside,
     /// Add nothing. They were all restored, and the repository has been used since.
-    Leave,
+    AlreadyRestored,
     /// Ignore them, because the recovery restores a newer state of the repository from another backup.
-    Skip,
+    Superseded,
 }
 
 /// How a local file is matched against the stored one.
@@ -54,7 +54,7 @@ pub(super) struct RepositoryPlan {
 impl RepositoryPlan {
     /// Compares a stored repository with the ledger and the local one, and decides what to do. A decision to put it
     /// aside is recorded in the ledger and in `source`.
-    pub(super) async fn new(
+    pub(super) async fn decide(
         source: &PartSource<'_>,
         group: FileGroup,
         ledger: &mut RecoveryLedger,
@@ -64,7 +64,7 @@ impl RepositoryPlan {
         if source.has_newer_repository(&root).await? {
             return Ok(Self {
                 group,
-                action: RepositoryAction::Skip,
+                action: RepositoryAction::Superseded,
                 was_restored: true,
                 version: ShortHash::default(),
             });
@@ -91,7 +91,7 @@ impl RepositoryPlan {
         } else if !source.is_repository_changed(&group, &source.target, match_by).await? {
             RepositoryAction::InPlace
         } else if was_restored_in_place {
-            RepositoryAction::Leave
+            RepositoryAction::AlreadyRestored
         } else if source.aside.is_some() {
             // Record the decision, so that the rest is put aside too even if the local repository is deleted meanwhile.
             ledger.set(version, Some(FileLocation::Aside));

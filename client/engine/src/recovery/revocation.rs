@@ -24,22 +24,25 @@ pub struct PendingRevocation {
     /// The ids of their devices.
     devices: BTreeSet<String>,
     /// Whether to lock this computer afterwards, which removes the recovery phrase from it.
-    pub locks: bool,
+    #[serde(rename = "locks")]
+    pub lock_afterwards: bool,
 }
 
 impl PendingRevocation {
     /// Loads the task that is saved on this computer, if there is one.
     pub fn read(vault: &VaultFolder) -> io::Result<Option<Self>> {
-        Ok(durable::read(&recovery::shut_out_file(vault))?.map(|bytes| serde_json::from_slice(&bytes)).transpose()?)
+        Ok(durable::read(&recovery::pending_revocation_file(vault))?
+            .map(|bytes| serde_json::from_slice(&bytes))
+            .transpose()?)
     }
 
     /// Loads the saved task. If a revocation was left half done, as by version 0.4.0, it first saves a task to finish
     /// it.
-    pub fn of(session: &Session, vault: &VaultFolder) -> io::Result<Option<Self>> {
+    pub fn load_or_resume(session: &Session, vault: &VaultFolder) -> io::Result<Option<Self>> {
         let has_phrase = session.access().lock_status().has_secret;
         // The revocation is half done if a revoked device still has the current vault keys.
         let is_half_done = has_phrase && matches!(session.devices().revoked_key_holder(), Ok(Some(_)));
-        if is_half_done && !recovery::shut_out_file(vault).exists() {
+        if is_half_done && !recovery::pending_revocation_file(vault).exists() {
             Self::default().write(vault)?;
         }
         Self::read(vault)
@@ -52,12 +55,12 @@ impl PendingRevocation {
 
     /// Saves the task for the nightly runs.
     pub fn write(&self, vault: &VaultFolder) -> io::Result<()> {
-        durable::replace(&recovery::shut_out_file(vault), &serde_json::to_vec(self)?)
+        durable::replace(&recovery::pending_revocation_file(vault), &serde_json::to_vec(self)?)
     }
 
     /// Deletes the saved task, once it is done.
     pub fn clear(vault: &VaultFolder) -> io::Result<()> {
-        match std::fs::remove_file(recovery::shut_out_file(vault)) {
+        match std::fs::remove_file(recovery::pending_revocation_file(vault)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed,
         }

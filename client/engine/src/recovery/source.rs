@@ -17,7 +17,7 @@ use super::locations::RecoveryLocations;
 use super::plan::{PlanPart, RecoveryPlan};
 use crate::archive::ReplaceableFiles;
 use crate::computers::coverage::Coverage;
-use crate::computers::facts::{lineage_of, read_setup};
+use crate::computers::facts::{read_setup, stable_backup_id};
 use crate::file_group::FileGroup;
 use crate::known_paths::is_agent_launcher;
 use crate::local::home::Home;
@@ -34,7 +34,7 @@ pub(super) struct AvailableBackups<'a> {
     state: State,
     all: Vec<ListedSnapshot>,
     /// The list may be incomplete, for example because nodes are offline.
-    pub(super) may_lack_some: bool,
+    pub(super) may_be_incomplete: bool,
 }
 
 impl<'a> AvailableBackups<'a> {
@@ -42,24 +42,24 @@ impl<'a> AvailableBackups<'a> {
     pub(super) async fn list(session: &'a Session, plan: &RecoveryPlan) -> Result<Self, SessionError> {
         let state = session.state().await?;
         let (mut all, unreadable) = session.snapshot_list().readable(&state).await?;
-        let mut may_lack_some = unreadable.lost > 0 || state.freshness != Freshness::Current;
+        let mut may_be_incomplete = unreadable.lost_entries > 0 || state.freshness != Freshness::Current;
         if plan.parts.iter().chain(&plan.superseded).any(|part| all.iter().all(|listed| listed.id != part.snapshot)) {
-            match session.history().past().await.forgotten(&state).await {
+            match session.history().past().await.forgotten_snapshots(&state).await {
                 Ok(forgotten) => all.extend(forgotten),
                 // The part that needs it becomes a gap, and the other parts are still restored.
                 Err(error) => {
                     tracing::warn!(%error, "the vault's history cannot be searched for a forgotten backup");
-                    may_lack_some = true;
+                    may_be_incomplete = true;
                 }
             }
         }
-        Ok(Self { session, state, all, may_lack_some })
+        Ok(Self { session, state, all, may_be_incomplete })
     }
 
     /// Returns the part's snapshot, or else a retagged or partly erased version of the same backup.
     fn snapshot_of(&self, part: &PlanPart) -> Option<&ListedSnapshot> {
         let exact = self.all.iter().find(|listed| listed.id == part.snapshot);
-        exact.or_else(|| self.all.iter().rfind(|listed| lineage_of(listed) == part.lineage))
+        exact.or_else(|| self.all.iter().rfind(|listed| stable_backup_id(listed) == part.stable_backup_id))
     }
 
     /// Returns a reader of the part's snapshot, and that snapshot's time.
@@ -91,7 +91,7 @@ impl<'a> AvailableBackups<'a> {
 
     /// Returns the exclusion settings in a backup's profile, or `None` if they do not determine what was excluded.
     async fn exclusions_of(&self, listed: &ListedSnapshot) -> Result<Option<Vec<(String, toml::Value)>>, SessionError> {
-        let text = read_setup(self.session, &self.state, listed).await?.and_then(|setup| setup.profile);
+        let text = read_setup(self.session, &self.state, listed).await?.and_then(|setup| setup.profile_toml);
         let Some(mut profile) = text.and_then(|text| text.parse::<toml::Table>().ok()) else { return Ok(None) };
         let Some(toml::Value::Table(backup)) = profile.remove("backup") else { return Ok(None) };
         let mut exclusions = Vec::new();
@@ -166,7 +166,7 @@ impl Destination {
 
 /// One part of the plan, opened for reading.
 pub(super) struct PartSource<'a> {
-    pub(super) places: &'a RecoveryLocations,
+    pub(super) locations: &'a RecoveryLocations,
     pub(super) reader: Reader,
     /// The snapshot's time, in milliseconds since 1970.
     pub(super) time_ms: u64,
@@ -176,9 +176,9 @@ pub(super) struct PartSource<'a> {
     /// `None` if the target lies in the folder for files that are put aside.
     pub(super) aside: Option<Destination>,
     /// The snapshots that this recovery was restoring before it switched to later ones.
-    pub(super) superseded: Vec<Reader>,
+    pub(super) superseded_backups: Vec<Reader>,
     /// The local files from those snapshots, which a wave may replace with their newer versions.
-    pub(super) outdated: ReplaceableFiles,
+    pub(super) replaceable_files: ReplaceableFiles,
     /// The keys of the repositories that are put aside, because this computer has another state of them.
     conflicts: Mutex<HashSet<Bytes>>,
     /// The snapshots of the newer parts that overlap this one.
@@ -210,20 +210,24 @@ impl<'a> PartSource<'a> {
             Some(folder) => Destination::new(key.slice(..path::parent(&key).len()), folder),
             None => Destination::new(key.clone(), &local_path),
         };
-        let is_newer = |other: &&PlanPart| other.snapshot != part.snapshot && part.newer.contains(&other.path);
+        let is_newer =
+            |other: &&PlanPart| other.snapshot != part.snapshot && part.overriding_paths.contains(&other.path);
         Ok(Some(Self {
-            places: &plan.locations,
+            locations: &plan.locations,
             reader,
             time_ms,
             root: (key, entry),
             target,
-            aside: plan.locations.aside_of(&part.path).map(|(root_key, folder)| Destination::new(root_key, folder)),
-            superseded: backups.readers(plan.superseded.iter()),
-            outdated: ReplaceableFiles::default(),
+            aside: plan
+                .locations
+                .aside_mapping(&part.path)
+                .map(|(root_key, folder)| Destination::new(root_key, folder)),
+            superseded_backups: backups.readers(plan.superseded.iter()),
+            replaceable_files: ReplaceableFiles::default(),
             conflicts: Mutex::default(),
             newer_part_readers: backups.readers(plan.parts[..index].iter().filter(is_newer)),
             keys_of_other_parts: part
-                .without
+                .subpaths_of_other_parts
                 .iter()
                 .flat_map(|subpath| [path::file(subpath), path::dir(subpath)])
                 .flatten()
@@ -288,7 +292,7 @@ impl<'a> PartSource<'a> {
             !conflicts.is_empty()
                 && FileGroup::of(&Bytes::copy_from_slice(key)).is_some_and(|group| conflicts.contains(group.root()))
         };
-        self.aside.is_some() && (self.places.is_always_put_aside(key) || is_in_conflict())
+        self.aside.is_some() && (self.locations.is_always_put_aside(key) || is_in_conflict())
     }
 
     /// Records that a key was restored under another name.

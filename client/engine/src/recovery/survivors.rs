@@ -23,7 +23,7 @@ impl RecoveryPlan {
     /// Returns the folders about which the user should be asked.
     #[must_use]
     pub fn absent_folders(&self) -> Vec<AbsentFolder> {
-        self.absent.clone()
+        self.expected_folders.clone()
     }
 
     /// Records whether a folder's disk has survived. With `None` (unknown), its files are downloaded anyway.
@@ -37,28 +37,29 @@ impl RecoveryPlan {
 
     /// Removes a folder from the files to download. Its disk stays expected.
     fn skip_surviving_disk(&mut self, folder: &AbsentFolder) {
-        self.parts.retain(|part| relative_to(&part.path, &folder.path).is_none());
-        self.total = self.total.saturating_sub(folder.bytes);
-        self.survivors.push(folder.path.clone());
-        let name = human::path(&folder.place);
+        self.parts.retain(|part| relative_to(&part.path, &folder.snapshot_path).is_none());
+        self.total_bytes = self.total_bytes.saturating_sub(folder.bytes);
+        self.surviving_paths.push(folder.snapshot_path.clone());
+        let name = human::path(&folder.local_path);
         self.add_note(Message::plain(format!("{name} is not fetched. It stays in your backups: plug its disk in.")));
     }
 
     fn stop_expecting_disk(&mut self, folder: &AbsentFolder) {
-        self.absent.retain(|absent_folder| absent_folder.path != folder.path);
+        self.expected_folders.retain(|absent_folder| absent_folder.snapshot_path != folder.snapshot_path);
     }
 
     /// Chooses where to restore a folder whose disk may still turn up, and whether to keep expecting that disk.
     fn restore_disk_of_unknown_fate(&mut self, folder: &AbsentFolder) {
         // Do not restore into an empty mount point, since files there would hide that the disk is absent. Restore them
         // into a separate folder instead.
-        let is_empty_mount_point = MountedDisks::now().separate_mount(&folder.place, &self.locations.home).is_none();
+        let is_empty_mount_point =
+            MountedDisks::now().mount_point_unless_shared(&folder.local_path, &self.locations.home).is_none();
         if folder.is_external() && is_empty_mount_point {
-            self.locations.put_aside(&folder.path);
+            self.locations.put_aside(&folder.snapshot_path);
         }
 
-        let name = human::path(&folder.place);
-        let old_path_stays_free = self.locations.local_path(&folder.path) != folder.place;
+        let name = human::path(&folder.local_path);
+        let old_path_stays_free = self.locations.local_path(&folder.snapshot_path) != folder.local_path;
         if old_path_stays_free && !self.locations.is_untrusted {
             self.add_note(Message::plain(format!(
                 "The disk of {name} stays in your backups too. Plug it in, or untick it on your page if it is lost."
@@ -74,19 +75,19 @@ impl RecoveryPlan {
     /// Returns whether a path of a snapshot lies on a disk that has survived.
     #[must_use]
     pub fn is_on_surviving_disk(&self, path: &[u8]) -> bool {
-        self.survivors.iter().any(|folder| relative_to(path, folder).is_some())
+        self.surviving_paths.iter().any(|folder| relative_to(path, folder).is_some())
     }
 
     /// Returns whether any disk has survived.
     #[must_use]
     pub fn has_surviving_disks(&self) -> bool {
-        !self.survivors.is_empty()
+        !self.surviving_paths.is_empty()
     }
 
     /// Skips the same disks as an `earlier` plan, even if they are attached by now.
     pub(super) fn adopt_surviving_disks(&mut self, earlier: &Self) {
         self.parts.retain(|part| !earlier.is_on_surviving_disk(&part.path));
-        self.survivors.clone_from(&earlier.survivors);
+        self.surviving_paths.clone_from(&earlier.surviving_paths);
     }
 
     /// Adds the expected disks, and those that the `lost` computer had recorded, to this computer's known disks.
@@ -97,7 +98,8 @@ impl RecoveryPlan {
                 let local_path = names::local(path.strip_prefix('/')?.as_bytes())?;
                 Some((local_path, disk.clone()))
             });
-        let expected_disks = self.absent.iter().map(|folder| (folder.place.clone(), folder.disk.clone()));
+        let expected_disks =
+            self.expected_folders.iter().map(|folder| (folder.local_path.clone(), folder.disk.clone()));
         disks::change_known_disks(vault, |known_disks| {
             for (local_path, disk) in expected_disks.chain(recorded_disks) {
                 known_disks.0.entry(local_path).or_insert(disk);

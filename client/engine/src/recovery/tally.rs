@@ -30,7 +30,7 @@ pub struct RecoveryTally {
 
 impl RecoveryTally {
     /// Records why something could not be restored to this path.
-    pub(super) fn explain(&mut self, path: &Path, error: &dyn Error) {
+    pub(super) fn record_failure(&mut self, path: &Path, error: &dyn Error) {
         let mut reason = format!("{}: {error}", human::path(path));
         if let Some(cause) = error.source().map(ToString::to_string).filter(|cause| !reason.contains(cause)) {
             reason = format!("{reason}: {cause}");
@@ -48,7 +48,7 @@ impl RecoveryTally {
 }
 
 /// Creates the gap for `count` missing files at or below a local path.
-pub(super) fn gap_at(path: &Path, count: u64, bytes: u64) -> Gap {
+pub(super) fn missing_files_gap(path: &Path, count: u64, bytes: u64) -> Gap {
     Gap { count, ..Gap::new(GapKind::Unrecovered, &names::stored(path), bytes, false) }
 }
 

@@ -58,7 +58,7 @@ impl Quota {
     }
 
     /// Returns the file bytes that are reserved for small files.
-    pub(crate) fn reserve(self, scheme: Scheme) -> u64 {
+    pub(crate) fn small_file_reserve(self, scheme: Scheme) -> u64 {
         self.total_file_bytes(scheme) / SMALL_FILE_RESERVE_DIVISOR
     }
 
@@ -76,7 +76,7 @@ impl Quota {
             return PRUNE_QUOTA_EXCESS * scheme.k() as u64;
         }
         // Keep the expected growth free, but at least half of the free space and a tenth of the quota.
-        let tenth_of_quota = self.reserve(scheme) * (SMALL_FILE_RESERVE_DIVISOR / 10);
+        let tenth_of_quota = self.small_file_reserve(scheme) * (SMALL_FILE_RESERVE_DIVISOR / 10);
         let headroom = growth.max(free / 2).max(tenth_of_quota);
         // Always move a little, so that stripes with hardly any live data are freed.
         free.saturating_sub(headroom).max(free / 10)
@@ -121,7 +121,7 @@ impl Capacity<'_> {
 
     /// Returns the file bytes that still fit on the nodes, judging by the member table alone, without any request.
     #[must_use]
-    pub(crate) fn free_by_member_table(self) -> u64 {
+    pub(crate) fn free_with_full_parity(self) -> u64 {
         fit_with_full_parity(self.shard_space_from_table(), self.session.scheme())
     }
 
@@ -139,7 +139,7 @@ impl Capacity<'_> {
 
     /// Returns the file bytes that the nodes can store before they refuse an upload, judging by the status replies in
     /// `nodes`, or else by the member table.
-    pub(crate) fn free_for_puts(self, nodes: Option<&[NodeStatus]>) -> u64 {
+    pub(crate) fn free_with_reduced_parity(self, nodes: Option<&[NodeStatus]>) -> u64 {
         let shard_space = match nodes {
             Some(nodes) => shard_space_from_replies(nodes),
             None => self.shard_space_from_table(),
@@ -164,9 +164,9 @@ impl Capacity<'_> {
     /// for backups, which are expected to add `growth` bytes. Data with parity is not recoded while some nodes are too
     /// new to be trusted (*unvetted*) and the others suffice.
     pub(crate) async fn recode_budget(self, growth: u64) -> u64 {
-        let old_scheme = self.session.scheme_choice().weakest_known();
+        let old_scheme = self.session.scheme_choice().recorded_weakest_scheme();
         let has_parity = old_scheme.m() > 0;
-        let uploads_avoid_unvetted_nodes = || self.session.cluster().members().has_vetted_nodes();
+        let uploads_avoid_unvetted_nodes = || self.session.cluster().members().can_exclude_unvetted();
         if has_parity && uploads_avoid_unvetted_nodes() {
             return 0;
         }
@@ -317,7 +317,7 @@ pub(crate) enum QuotaAllowance {
     /// The cluster has not been asked yet.
     Unknown,
     /// Unlimited.
-    Any,
+    Unlimited,
     /// File bytes left under this quota.
     Left(u64, Quota),
 }
@@ -328,15 +328,15 @@ impl QuotaAllowance {
     pub(crate) async fn ask(cluster: &Cluster, vault: VaultId, scheme: Scheme, buffered_bytes: usize) -> Self {
         match quota_of(cluster, vault).await {
             Some(quota) => Self::Left(quota.free_bytes(scheme).saturating_sub(buffered_bytes as u64), quota),
-            None => Self::Any,
+            None => Self::Unlimited,
         }
     }
 
     /// Reserves file bytes. Returns `false` if the caller must ask the cluster again.
-    pub(crate) fn take(&mut self, bytes: u64) -> bool {
+    pub(crate) fn try_reserve(&mut self, bytes: u64) -> bool {
         match self {
             Self::Unknown => false,
-            Self::Any => true,
+            Self::Unlimited => true,
             Self::Left(left, _) if *left >= bytes => {
                 *left -= bytes;
                 true

@@ -25,7 +25,7 @@ const MAX_SEARCHED_LISTS: usize = 256;
 impl ChunkLocations {
     /// Returns whether a search for these entries in `state` would find nothing more.
     #[must_use]
-    pub(crate) fn covers(&self, state: &State, entries: &[&Entry]) -> bool {
+    pub(crate) fn has_searched_for(&self, state: &State, entries: &[&Entry]) -> bool {
         let is_complete = self.live_set.is_some();
         let mut wanted = entries.iter().flat_map(|entry| top_level_refs(entry));
         is_complete && self.live_set == state.live_set && wanted.all(|item| self.sought.contains(&item.id))
@@ -77,11 +77,11 @@ impl SnapshotList<'_> {
         search.search_lists().await?;
         if !search.missing.is_empty() {
             let (snapshots, unreadable) = self.readable(state).await?;
-            if unreadable.lost > 0 {
+            if unreadable.lost_entries > 0 {
                 search.mark_incomplete();
             }
             for listed in &snapshots {
-                let is_by_guest = listed.by.is_some();
+                let is_by_guest = listed.guest.is_some();
                 if !is_by_guest || self.trusts(listed) {
                     search.search_tree(&listed.snapshot.files).await?;
                 }
@@ -164,7 +164,7 @@ impl ChunkSearch<'_> {
         loop {
             // A reference of depth 0 points to file data, and a deeper one to a chunk list, which is never skipped.
             let is_found = |item: &ChunkRef, depth| depth == 0 && self.found.by_id.contains_key(&item.id);
-            let read = references.next_new(self.reader, &self.reader.shared.keys, is_found).await;
+            let read = references.next_unless(self.reader, &self.reader.shared.keys, is_found).await;
             let Some(next_ref) = unless_lost(read.map_err(SessionError::from))? else {
                 unfound.is_complete = false;
                 continue;

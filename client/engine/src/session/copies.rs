@@ -64,7 +64,7 @@ impl<'a> VaultCopies<'a> {
 
     /// Like `read_from`, and returns how fresh the cluster's state is. Fails if that state is unreadable or older than
     /// the one in the folders.
-    pub fn read_beside(self, sources: FolderSources) -> BoxFuture<'a, Result<Freshness, CopyUpdateError>> {
+    pub fn read_from_if_not_ahead(self, sources: FolderSources) -> BoxFuture<'a, Result<Freshness, CopyUpdateError>> {
         Box::pin(update::reading::read_beside(self.session, sources))
     }
 

@@ -15,7 +15,7 @@ pub(crate) fn ended(session: &Session) -> Option<VaultEnded> {
 impl Session {
     /// Fails if the vault has ended, or a revoked device could read the changes.
     pub(crate) fn ensure_writable(&self) -> Result<(), SessionError> {
-        self.inner.keyring.may_seal()?;
+        self.inner.keyring.ensure_keys_not_exposed()?;
         self.ended().map_or(Ok(()), |ended| Err(SessionError::Ended(ended)))
     }
 }
@@ -26,6 +26,6 @@ pub fn remove_all(writer: &mut Writer) -> Result<(), SessionError> {
     writer.changes.clear();
     writer.working.files = None;
     writer.working.snapshots = None;
-    writer.dirty = true;
+    writer.needs_commit = true;
     Ok(())
 }

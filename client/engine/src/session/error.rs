@@ -276,7 +276,7 @@ impl SessionError {
             | Self::TokenUsed
             | Self::NoRight(_)
             | Self::Ended(_) => ExitCode::Keys,
-            Self::Disconnected(error) if error.revoked => ExitCode::Keys,
+            Self::Disconnected(error) if error.is_revoked => ExitCode::Keys,
             Self::Join(JoinError::Unreachable { .. })
             | Self::Disconnected(_)
             | Self::TooFewUp { .. }
@@ -325,7 +325,7 @@ pub fn is_loss(why: &SessionError) -> bool {
     matches!(
         why,
         SessionError::Read(ReadError::NotFound { .. } | ReadError::Unreadable { .. })
-            | SessionError::Vault(VaultError::Decode { .. } | VaultError::Open(_) | VaultError::WrongId(_))
+            | SessionError::Vault(VaultError::Decode { .. } | VaultError::Decrypt(_) | VaultError::WrongId(_))
     )
 }
 
@@ -339,13 +339,13 @@ pub(super) fn unless_lost<T>(read: Result<T, SessionError>) -> Result<Option<T>,
 
 fn no_history_message(first_ms: Option<u64>) -> String {
     match first_ms {
-        Some(ms) => format!("the vault's history begins only at {}", crate::dates::exact(ms)),
+        Some(ms) => format!("the vault's history begins only at {}", crate::dates::format_exact(ms)),
         None => "no machine that is up keeps a history of this vault: they may run an older Potluck".into(),
     }
 }
 
 fn put_failure_message(error: &PutError) -> String {
-    if error.is_for_space() {
+    if error.is_out_of_space() {
         return "the machines' disks are full. Not all was stored; earlier backups are safe. What was sent \
                 stays for the next try, until 'potluck prune' frees it. Ask for more space"
             .into();

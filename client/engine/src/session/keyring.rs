@@ -62,7 +62,7 @@ impl Keyring {
             // Accept the epoch only if the head really decrypts with its keys. A thief may name any epoch, and no other
             // device could read what this one then encrypted in it.
             if let Some((secret, epoch)) = self.secret.get().zip(epoch)
-                && RootPointer::open(&secret.keys_until(epoch), &head.root).is_ok()
+                && RootPointer::decrypt(&secret.keys_until(epoch), &head.root).is_ok()
             {
                 self.keys.add_epoch(epoch, &secret.epoch_seed(epoch));
             }
@@ -78,7 +78,7 @@ impl Keyring {
     }
 
     /// Fails if a revoked device could decrypt new data.
-    pub(super) fn may_seal(&self) -> Result<(), SessionError> {
+    pub(super) fn ensure_keys_not_exposed(&self) -> Result<(), SessionError> {
         let revoked_holder = self.load_roster()?.and_then(|roster| self.revoked_key_holder(&roster).cloned());
         revoked_holder.map_or(Ok(()), |device| Err(SessionError::KeysExposed { device }))
     }

@@ -23,7 +23,7 @@ use crate::local::catalog::stripes::StripeFacts;
 use crate::session::read::footprint::Footprint;
 use crate::session::read::survey::TreeSurvey;
 use crate::session::read::traversal::{LabeledRoots, all_trees};
-use crate::session::{Reader, Session, SessionError, State, UnreadablePart};
+use crate::session::{Reader, Session, SessionError, State, UnreadableItem};
 use crate::vault::unreadable;
 
 /// Most concurrent header lookups.
@@ -41,15 +41,15 @@ pub(crate) const MAX_RESTARTS: usize = 3;
 
 /// A handle for finding the stripes that a state needs, and for loading live sets.
 #[derive(Clone, Copy)]
-pub struct Liveness<'a> {
+pub struct StripeLiveness<'a> {
     pub(crate) session: &'a Session,
 }
 
 impl Session {
     /// Returns the handle for finding the stripes that a state needs.
     #[must_use]
-    pub fn liveness(&self) -> Liveness<'_> {
-        Liveness { session: self }
+    pub fn liveness(&self) -> StripeLiveness<'_> {
+        StripeLiveness { session: self }
     }
 }
 
@@ -58,18 +58,18 @@ pub(crate) struct NeededStripes {
     /// The referenced byte ranges of each stripe.
     pub(in crate::session) footprint: Footprint,
     /// The tree nodes and chunk lists that cannot be read from the cluster now.
-    pub(crate) broken: Vec<UnreadablePart>,
+    pub(crate) unreadable: Vec<UnreadableItem>,
     /// The referenced stripes that no node has, among those that were checked.
     on_no_node: HashSet<StripeId>,
     /// Some of the metadata cannot be read, or some stripe has too few shards on the nodes that answer.
     pub(crate) lacks_data: bool,
 }
 
-impl<'a> Liveness<'a> {
+impl<'a> StripeLiveness<'a> {
     /// Returns the newest state, if the vault may have been pruned since `state` was read. A prune rightly drops
     /// stripes that only older states need, so a fault in those is meaningless. Returns `None` also if the newest state
     /// cannot be read.
-    pub(crate) async fn pruned_since(self, state: &State) -> Option<State> {
+    pub(crate) async fn newer_state_if_pruned(self, state: &State) -> Option<State> {
         if self.session.copies().has_only_folders() {
             // The session reads local folders instead of a cluster, so no prune can interfere.
             return None;
@@ -86,12 +86,12 @@ impl<'a> Liveness<'a> {
     }
 
     /// Returns the stripes that a state and its snapshots reference.
-    pub(crate) async fn needed(self, state: &State) -> NeededStripes {
-        self.needed_by(&self.session.reader(state).with_catalog(), all_trees(&state.root, &state.snapshots)).await
+    pub(crate) async fn survey_state(self, state: &State) -> NeededStripes {
+        self.survey_trees(&self.session.reader(state).with_catalog(), all_trees(&state.root, &state.snapshots)).await
     }
 
     /// Surveys trees, and asks the nodes whether they still have the referenced stripes.
-    pub(crate) fn needed_by(self, reader: &'a Reader, trees: LabeledRoots) -> BoxFuture<'a, NeededStripes> {
+    pub(crate) fn survey_trees(self, reader: &'a Reader, trees: LabeledRoots) -> BoxFuture<'a, NeededStripes> {
         Box::pin(async move {
             let mut survey = reader.survey(trees.clone()).await;
             let missing = self.find_missing(&survey.footprint).await;
@@ -101,7 +101,7 @@ impl<'a> Liveness<'a> {
             let lost_metadata = survey
                 .footprint
                 .iter()
-                .filter(|(stripe, used)| used.has_objects && missing.stripes.contains_key(stripe));
+                .filter(|(stripe, used)| used.has_metadata && missing.stripes.contains_key(stripe));
             let has_new_suspects = self.session.inner.fetcher.mark_suspect(lost_metadata.map(|(stripe, _)| *stripe));
             if has_new_suspects {
                 // Free the first survey's memory before building the second.
@@ -109,8 +109,8 @@ impl<'a> Liveness<'a> {
                 survey = reader.survey(trees).await;
             }
 
-            let TreeSurvey { footprint, broken, .. } = survey;
-            let lacks_data = !missing.stripes.is_empty() || !broken.is_empty();
+            let TreeSurvey { footprint, unreadable, .. } = survey;
+            let lacks_data = !missing.stripes.is_empty() || !unreadable.is_empty();
             let mut on_no_node = HashSet::new();
             for (stripe, lacking_shards) in missing.stripes {
                 // The number of lacking shards is unknown only if no node has any shard.
@@ -118,7 +118,7 @@ impl<'a> Liveness<'a> {
                     on_no_node.insert(stripe);
                 }
             }
-            NeededStripes { footprint, broken, on_no_node, lacks_data }
+            NeededStripes { footprint, unreadable, on_no_node, lacks_data }
         })
     }
 
@@ -129,7 +129,7 @@ impl<'a> Liveness<'a> {
         let should_check_all =
             footprint.iter().len() <= CHECK_ALL_LIMIT || cluster.auditor().has_lost_data(self.session.vault_id()).await;
         let to_check =
-            footprint.iter().filter(|(_, used)| should_check_all || used.has_objects).map(|(stripe, _)| *stripe);
+            footprint.iter().filter(|(_, used)| should_check_all || used.has_metadata).map(|(stripe, _)| *stripe);
         cluster.auditor().find_missing_on_reachable(&Vec::from_iter(to_check)).await
     }
     /// Calls `visit` with each referenced stripe's live bytes and facts. The facts are `None` if no node has its
@@ -175,12 +175,13 @@ impl<'a> Liveness<'a> {
         headers.buffer_unordered(MAX_HEADER_LOOKUPS).boxed()
     }
 
-    /// Returns the `needed` stripes that a live set may let nodes delete: those that it does not list, and that are not
-    /// known to be newer.
+    /// Returns the `survey_state` stripes that a live set may let nodes delete: those that it does not list, and that
+    /// are not known to be newer.
     pub(crate) fn unlisted_stripes(self, live_set: &LiveSet, needed: impl Iterator<Item = StripeId>) -> Vec<StripeId> {
         // A stripe's `born` is the number of the newest live set when it was written. Only later live sets can free it.
-        let live_set_at_write =
-            |stripe: &StripeId| self.session.inner.fetcher.catalog().facts(stripe).map_or(0, |facts| facts.born);
+        let live_set_at_write = |stripe: &StripeId| {
+            self.session.inner.fetcher.catalog().facts(stripe).map_or(0, |facts| facts.live_set_at_write)
+        };
         needed.filter(|stripe| !live_set.contains(stripe) && live_set_at_write(stripe) < live_set.number()).collect()
     }
 
@@ -189,13 +190,17 @@ impl<'a> Liveness<'a> {
     pub(crate) async fn live_set_of(self, (_number, hash): (u64, Digest)) -> Result<LiveSet, SessionError> {
         match self.session.inner.fetcher.catalog().live_set(&hash) {
             Some(live_set) => Ok(live_set),
-            None => self.follow_in_catalog(hash, self.fetch_live_set(hash).await?).await,
+            None => self.save_live_set_and_evict(hash, self.fetch_live_set(hash).await?).await,
         }
     }
 
     /// Saves a live set, whose hash is `hash`, in the catalog. Drops from the catalog what it omits, except for the
     /// metadata that offline mounts need.
-    pub(crate) async fn follow_in_catalog(self, hash: Digest, live_set: LiveSet) -> Result<LiveSet, SessionError> {
+    pub(crate) async fn save_live_set_and_evict(
+        self,
+        hash: Digest,
+        live_set: LiveSet,
+    ) -> Result<LiveSet, SessionError> {
         let catalog = self.session.inner.fetcher.catalog().clone();
         let needed_offline = self.session.offline().stripes_needed_offline().await;
         let save_and_evict = move || {

@@ -27,7 +27,7 @@ use potluck_proto::head::{Causality, SignedHead};
 use potluck_sys::durable;
 use potluck_sys::executor::StartedWork;
 
-pub(crate) use self::names::NameFetcher;
+pub(crate) use self::names::MetadataFetcher;
 use crate::cluster::StaleReason;
 use crate::local::disk_cache::last_limit;
 use crate::session::history::state::{Heads, StateOrigin, combined_vector};
@@ -65,11 +65,11 @@ impl Session {
 impl State {
     /// Returns whether the state was built from heads saved on this computer, rather than read from the cluster.
     pub fn is_cached(&self) -> bool {
-        self.is_recalled
+        self.is_from_saved_heads
     }
 
-    /// Encodes the heads that the state's live files come from. `Offline::files_of_heads` can rebuild the state from
-    /// them.
+    /// Encodes the heads that the state's live files come from. `Offline::state_from_encoded_heads` can rebuild the
+    /// state from them.
     pub(crate) fn encoded_heads(&self) -> Bytes {
         encode_heads(&self.file_heads).into()
     }
@@ -147,9 +147,9 @@ impl Offline<'_> {
 
     /// Returns whether this session keeps the offline state up to date. A computer that has never mounted has none, and
     /// a backup-only device needs one only for its own mount.
-    pub(crate) fn has_offline_state(self) -> bool {
+    pub(crate) fn maintains_offline_state(self) -> bool {
         let has_ever_mounted = || self.cache_file(CACHE_INDEX_FILE).exists();
-        self.session.inner.fetcher.has_disk() || (!self.session.is_guest() && has_ever_mounted())
+        self.session.inner.fetcher.has_disk_cache() || (!self.session.is_guest() && has_ever_mounted())
     }
 
     /// Enables the encrypted disk cache for up to `bytes` of file contents, in `cache/` of the vault's folder, and
@@ -159,16 +159,16 @@ impl Offline<'_> {
     pub fn cache_on_disk(self, bytes: u64) -> io::Result<()> {
         // A session that reads only local folders, and no cluster, gains nothing from a cache.
         let bytes = if self.session.copies().has_only_folders() { 0 } else { bytes };
-        self.session.inner.fetcher.cache_on_disk(&self.cache_folder(), bytes)
+        self.session.inner.fetcher.enable_disk_cache(&self.cache_folder(), bytes)
     }
 
-    /// Like `cache_on_disk`, with the limit of the last mount. Does nothing if there is no cache.
+    /// Like `enable_disk_cache`, with the limit of the last mount. Does nothing if there is no cache.
     pub fn reopen_cache(self) -> io::Result<()> {
         last_limit(&self.cache_folder()).map_or(Ok(()), |bytes| self.cache_on_disk(bytes))
     }
 
     /// Rebuilds a state from the result of `State::encoded_heads`. Returns `None` if these are not heads of this vault.
-    pub(crate) async fn files_of_heads(self, encoded: &[u8]) -> Result<Option<State>, SessionError> {
+    pub(crate) async fn state_from_encoded_heads(self, encoded: &[u8]) -> Result<Option<State>, SessionError> {
         let Some(heads) = self.decode_heads(encoded) else { return Ok(None) };
         Ok(Some(self.state_from_heads(heads, CATALOG_THEN_CLUSTER).await?))
     }
@@ -188,7 +188,7 @@ impl Offline<'_> {
 
     /// Makes `state` the offline state if there is none yet. A state that lacks some metadata is better than none.
     pub(crate) fn save_initial_heads(self, state: &State) {
-        if self.session.inner.fetcher.has_disk() && !self.cache_file(NEWEST_HEADS_FILE).exists() {
+        if self.session.inner.fetcher.has_disk_cache() && !self.cache_file(NEWEST_HEADS_FILE).exists() {
             self.save_heads(&state.newest_heads);
         }
     }
@@ -196,7 +196,7 @@ impl Offline<'_> {
     /// Makes a state that contains this mount's commit the offline state, even if metadata from other devices is still
     /// missing. The staging is about to forget the committed changes, and an older state would hide them.
     pub(crate) fn save_own_commit(self, state: &State) {
-        if self.session.inner.fetcher.has_disk() {
+        if self.session.inner.fetcher.has_disk_cache() {
             self.save_heads(&state.newest_heads);
         }
     }
@@ -205,19 +205,19 @@ impl Offline<'_> {
     /// The staging then records that commit as its base, which must therefore survive a power cut too.
     pub(crate) fn begin_catalog_sync(self) -> Option<StartedWork<io::Result<()>>> {
         let catalog = self.session.inner.fetcher.catalog().clone();
-        self.session.inner.fetcher.has_disk().then(|| self.session.inner.executor.start(move || catalog.sync()))
+        self.session.inner.fetcher.has_disk_cache().then(|| self.session.inner.executor.start(move || catalog.sync()))
     }
 
     /// Advances the offline state to the heads of an acknowledged commit, and schedules fetching their metadata.
     pub(crate) fn advance_offline_state(self, heads: Vec<SignedHead>, effect: CommitEffect) {
         // A guest's head is not a whole state.
-        if self.session.is_guest() || !self.has_offline_state() {
+        if self.session.is_guest() || !self.maintains_offline_state() {
             return;
         }
         if effect == CommitEffect::LiveFiles {
             self.save_heads(&heads);
         }
-        self.fetch_names_soon(heads);
+        self.fetch_metadata_soon(heads);
     }
 
     /// Returns whether `file` should be updated to these heads.
@@ -284,9 +284,9 @@ impl Offline<'_> {
     ) -> Result<(State, StateOrigin), SessionError> {
         // Marking the heads as stale keeps the code below from contacting any replica.
         let stale = Some(StaleReason::TooFew { answered: 0, needed: 1, replicas: 0, down: 0 });
-        let heads = Heads { heads, stale, behind: false, rollback: None, drops_unreadable: false };
+        let heads = Heads { heads, stale, may_have_lost_commits: false, rollback: None, drops_unreadable: false };
         let (state, origin) = Box::pin(self.session.history().state_and_origin(&heads, source)).await?;
         let freshness = Freshness::PossiblyStale(CACHED_STATE_REASON.into());
-        Ok((State { freshness, is_recalled: true, ..state }, origin))
+        Ok((State { freshness, is_from_saved_heads: true, ..state }, origin))
     }
 }

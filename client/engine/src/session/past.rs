@@ -36,7 +36,7 @@ impl PastCommit {
 
     /// Returns whether a guest made the commit. It then contains only that guest's snapshots.
     #[must_use]
-    pub(crate) fn is_guests(&self) -> bool {
+    pub(crate) fn is_from_guest(&self) -> bool {
         self.head.is_from_guest()
     }
 }
@@ -79,25 +79,25 @@ impl CommitLog {
 
     /// The commits that are kept, oldest first.
     #[must_use]
-    pub fn moments(&self) -> &[PastCommit] {
+    pub fn commits(&self) -> &[PastCommit] {
         &self.commits
     }
 
     /// Returns the commits that are not a guest's and whose data is not pruned, oldest first.
     fn restorable_commits(&self) -> impl DoubleEndedIterator<Item = &PastCommit> {
-        self.commits.iter().filter(|commit| !commit.is_guests() && !commit.is_pruned)
+        self.commits.iter().filter(|commit| !commit.is_from_guest() && !commit.is_pruned)
     }
 
     /// Returns the time of the oldest commit that is not a guest's.
     #[must_use]
     pub(crate) fn begins_ms(&self) -> Option<u64> {
-        self.commits.iter().find(|commit| !commit.is_guests()).map(|commit| commit.time_ms)
+        self.commits.iter().find(|commit| !commit.is_from_guest()).map(|commit| commit.time_ms)
     }
 
     /// Returns the time to go back to in order to undo every prune that is still in its grace period. That is the time
     /// of the last commit before the first such prune.
     #[must_use]
-    pub(crate) fn before_prunes_ms(&self) -> Option<u64> {
+    pub(crate) fn earliest_undo_ms(&self) -> Option<u64> {
         // Each prune starts a new live set.
         let oldest_live_set = self.restorable_commits().next()?.head.live_set;
         let before_next_prune = self.restorable_commits().take_while(|commit| commit.head.live_set == oldest_live_set);
@@ -119,13 +119,13 @@ impl CommitLog {
     }
 
     /// Returns the vault as it was at this time, or at the last earlier time that is kept.
-    pub async fn at(&self, time_ms: u64) -> Result<State, SessionError> {
+    pub async fn state_at(&self, time_ms: u64) -> Result<State, SessionError> {
         let committed_ms = self.commits.iter().map(|commit| commit.time_ms).rfind(|ms| *ms <= time_ms).unwrap_or(0);
         self.state_from_heads(self.heads_at(time_ms)?, committed_ms).await
     }
 
     /// Returns the state of one commit, without those that were concurrent with it.
-    pub(crate) async fn state(&self, commit: &PastCommit) -> Result<State, SessionError> {
+    pub(crate) async fn state_of_commit(&self, commit: &PastCommit) -> Result<State, SessionError> {
         self.state_from_heads(vec![commit.head.clone()], commit.time_ms).await
     }
 
@@ -140,27 +140,27 @@ impl CommitLog {
         let state = self.session.offline().state_from_heads(heads, source).await?;
         // That call marks the state as built from heads saved on this computer, but these came from the nodes.
         let freshness = Freshness::PossiblyStale("it is from the vault's history".into());
-        Ok(State { committed_ms, freshness, is_recalled: false, ..state })
+        Ok(State { committed_ms, freshness, is_from_saved_heads: false, ..state })
     }
 
     /// Returns the states of these commits, in their order. Those that cannot be read are left out.
-    pub(crate) async fn states(&self, commits: Vec<&PastCommit>) -> Vec<State> {
-        let loads = Vec::from_iter(commits.into_iter().map(|commit| self.state(commit)));
+    pub(crate) async fn states_of_commits(&self, commits: Vec<&PastCommit>) -> Vec<State> {
+        let loads = Vec::from_iter(commits.into_iter().map(|commit| self.state_of_commit(commit)));
         let results: Vec<_> = stream::iter(loads).buffered(MAX_CONCURRENT_LOADS).collect().await;
         results.into_iter().filter_map(Result::ok).collect()
     }
 
     /// Returns the versions of the live files, oldest first. Consecutive duplicates are left out.
     pub(crate) async fn versions(&self) -> Vec<State> {
-        let (versions, _) = self.readable_versions().await;
+        let (versions, _) = self.versions_and_unreadable_count().await;
         versions
     }
 
     /// Like `versions`, but also returns the number of commits that cannot be read.
-    pub(crate) async fn readable_versions(&self) -> (Vec<State>, usize) {
+    pub(crate) async fn versions_and_unreadable_count(&self) -> (Vec<State>, usize) {
         let commits = Vec::from_iter(self.restorable_commits());
         let commit_count = commits.len();
-        let mut states = self.states(commits).await;
+        let mut states = self.states_of_commits(commits).await;
         let unreadable_count = commit_count - states.len();
         states.dedup_by_key(|state| state.root.as_ref().map(|root| root.id));
         (states, unreadable_count)
@@ -168,7 +168,7 @@ impl CommitLog {
 
     /// Returns the complete snapshots that the `current` state has forgotten, but that the deletion grace period still
     /// keeps. The oldest comes first.
-    pub async fn forgotten(&self, current: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
+    pub async fn forgotten_snapshots(&self, current: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
         if self.session.access().lock_status().grace_period.is_zero() {
             return Ok(Vec::new());
         }
@@ -179,7 +179,7 @@ impl CommitLog {
         let mut forgotten = Vec::new();
         // Go from newest to oldest: the newest list that has a snapshot has the latest location of its data.
         let newest_first = self.restorable_commits().rev().collect();
-        for state in self.states(newest_first).await {
+        for state in self.states_of_commits(newest_first).await {
             if !seen_trees.insert(snapshot_tree_id(&state)) {
                 continue;
             }
@@ -198,7 +198,7 @@ impl CommitLog {
     /// Returns the newest state whose commit and list of snapshots can be read.
     pub async fn last_readable(&self) -> Option<State> {
         for commit in self.commits.iter().rev() {
-            if let Ok(state) = self.at(commit.time_ms).await
+            if let Ok(state) = self.state_at(commit.time_ms).await
                 && self.session.snapshots(&state).await.is_ok()
             {
                 return Some(state);

@@ -166,7 +166,7 @@ async fn create_vault(
     }
 
     commit_first_state(&session).await?;
-    session.inner.folder.set_profile(&session.inner.profile())?;
+    session.inner.folder.set_settings(&session.inner.profile())?;
     let sheet = session.access().recovery_sheet()?;
     Ok((session, sheet))
 }
@@ -208,7 +208,7 @@ async fn finish_setup(session: Session, heads: Heads) -> Result<(Session, Recove
         }
         state => state?,
     };
-    session.inner.folder.set_profile(&session.inner.profile())?;
+    session.inner.folder.set_settings(&session.inner.profile())?;
     Ok((session, RecoveredVault { state }))
 }
 
@@ -240,7 +240,7 @@ fn is_transient(error: &SessionError) -> bool {
 async fn try_first_commit(session: &Session) -> Result<(), SessionError> {
     session.cluster().heads().announce_new_vault(session.vault_id()).await;
     let writer = session.writer().await?;
-    if writer.base().heads == 0 {
+    if writer.base().head_count == 0 {
         writer.commit().await?;
     }
     Ok(())
@@ -259,7 +259,14 @@ async fn connect_new_device(
     folder.set_certs(&device_cert, &vault_cert)?;
     let cluster = vault_cert.cluster();
     let vault = vault_cert.vault();
-    let profile = VaultSettings { cluster, vault, scheme, noted: None, coded: None, sheet: Vec::new() };
+    let profile = VaultSettings {
+        cluster,
+        vault,
+        scheme,
+        recorded_scheme_choice: None,
+        weakest_scheme_in_use: None,
+        sheet: Vec::new(),
+    };
     let session = assemble(env, folder, secrets, (device_cert, vault_cert), table, profile)?;
     if env.node.is_some()
         && let Err(error) = session.connection().query_user_given_node(env).await

@@ -85,8 +85,8 @@ impl Setup {
             cluster: world.cluster(),
             vault: keys.vault(),
             scheme: None,
-            noted: None,
-            coded: None,
+            recorded_scheme_choice: None,
+            weakest_scheme_in_use: None,
             sheet: Vec::new(),
         };
         let certs = (cert, world.vault_cert());
@@ -441,7 +441,7 @@ async fn writes_stop_at_the_quota() {
     let mut writer = writer::writer_with_timeout(&device, PATIENCE).await.unwrap();
     writer.remove(b"a", false).await.unwrap();
     writer.commit().await.unwrap();
-    assert_eq!(device.state().await.unwrap().files, 0);
+    assert_eq!(device.state().await.unwrap().file_count, 0);
 }
 
 /// A later prune deletes the head's stripes. That must block neither readers nor writers.
@@ -614,7 +614,7 @@ async fn a_guest_adds_snapshots_and_changes_nothing_else() {
     backup(&nas, "half", false).await;
     assert_eq!(hosts(&setup.device).await, are(&["owner", "nas", "half"]));
     setup.put("the owner takes them in").await;
-    assert_eq!(setup.device.state().await.unwrap().heads, 1);
+    assert_eq!(setup.device.state().await.unwrap().head_count, 1);
 
     // The guest forgets every snapshot, including its own, and adds one under the owner's prefix.
     let forged = Snapshot { host: "forged".into(), complete: true, ..Snapshot::default() };
@@ -644,7 +644,7 @@ async fn a_guest_adds_snapshots_and_changes_nothing_else() {
     nas.inner.cluster.finish_background_calls().await;
     assert_eq!(hosts(&setup.device).await, are(&["owner", "nas", "half"]));
     setup.put("more").await;
-    assert_eq!(setup.device.state().await.unwrap().heads, 1);
+    assert_eq!(setup.device.state().await.unwrap().head_count, 1);
     change(&setup.device, vec![(first, None)]).await;
     assert_eq!(hosts(&nas).await, are(&["nas", "half"]));
     assert_eq!(setup.names().await, ["file", "more", "the owner takes them in"]);
@@ -676,7 +676,7 @@ async fn a_stolen_guest_hides_nothing_that_it_had_added() {
     assert_eq!(hosts().await, BTreeSet::from(["monday".into(), "tuesday".into()]));
     setup.put("more").await;
     assert_eq!(hosts().await, BTreeSet::from(["monday".into(), "tuesday".into()]));
-    assert_eq!(setup.device.inner.cluster.heads().former_heads(setup.device.vault_id()).await, []);
+    assert_eq!(setup.device.inner.cluster.heads().unmerged_guest_heads(setup.device.vault_id()).await, []);
 
     // The same while an owner's device is running a long backup.
     let mut writer = writer::writer_with_timeout(&setup.device, PATIENCE).await.unwrap();

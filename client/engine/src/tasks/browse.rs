@@ -65,11 +65,11 @@ impl BrowseSources {
             none if none.is_empty() => session.snapshots(&state).await?,
             listed => listed,
         };
-        snapshots.sort_by_key(|listed| !listed.snapshot.is_ahead(session.now_ms()));
+        snapshots.sort_by_key(|listed| !listed.snapshot.is_dated_in_future(session.now_ms()));
         let histories = Box::pin(Histories::read(session, &state, &snapshots, recovered)).await?;
         let mut listed =
             Vec::from_iter(snapshots.into_iter().rev().map(|it| BrowseSource::of(session, &state, it, &histories)));
-        if state.files > 0 {
+        if state.file_count > 0 {
             let reader = session.reader(&state);
             listed.push(BrowseSource {
                 id: LIVE_FILES_ID.into(),
@@ -86,7 +86,7 @@ impl BrowseSources {
     pub async fn forgotten(&self, session: &Session) -> Result<Vec<BrowseSource>, SessionError> {
         let (state, past) = tokio::join!(session.state(), session.history().past());
         let state = state?;
-        let forgotten = past.forgotten(&state).await?;
+        let forgotten = past.forgotten_snapshots(&state).await?;
         Ok(forgotten
             .into_iter()
             .rev()
@@ -97,7 +97,7 @@ impl BrowseSources {
 
 /// Groups the sources by history, keeping their order. The history with the newest source comes first.
 pub(super) fn group_by_history(sources: &[BrowseSource]) -> Vec<Vec<&BrowseSource>> {
-    let one_source_per_history = BTreeMap::from_iter(sources.iter().map(|source| (source.history(), source)));
+    let one_source_per_history = BTreeMap::from_iter(sources.iter().map(|source| (source.history_index(), source)));
     let mut histories = Vec::from_iter(one_source_per_history.into_values().map(|source| source.history_in(sources)));
     histories.sort_by_key(|history| std::cmp::Reverse(history[0].time_ms));
     histories
@@ -125,19 +125,19 @@ impl BrowseSource {
 
     /// Returns the index of the source's history, or `None` for the live files and their snapshots.
     #[must_use]
-    pub fn history(&self) -> Option<usize> {
+    pub fn history_index(&self) -> Option<usize> {
         self.origin.as_ref().map(|origin| origin.history)
     }
 
     /// Returns whether this computer or one of its predecessors made the snapshot.
     #[must_use]
     pub fn is_own(&self) -> bool {
-        self.origin.as_ref().is_some_and(|origin| origin.is_this)
+        self.origin.as_ref().is_some_and(|origin| origin.is_this_computer)
     }
 
     /// Returns the `sources` that are in the same history as this one. The live files precede their snapshots.
     pub(super) fn history_in<'a>(&self, sources: &'a [BrowseSource]) -> Vec<&'a BrowseSource> {
-        let mut history = Vec::from_iter(sources.iter().filter(|other| other.history() == self.history()));
+        let mut history = Vec::from_iter(sources.iter().filter(|other| other.history_index() == self.history_index()));
         history.sort_by_key(|source| source.snapshot.is_some());
         history
     }
@@ -180,11 +180,11 @@ impl BrowseSource {
 #[derive(Debug, Clone, Default)]
 pub struct SearchQuery {
     /// A substring of the file name. Case and Unicode normalization are ignored.
-    pub part: String,
+    pub name_substring: String,
     /// The key of the folder to look below. The current key also finds the folder in a predecessor's backups.
     pub below: Bytes,
     /// Matches only deleted files: those that a later backup covered but did not contain.
-    pub deleted: bool,
+    pub only_deleted: bool,
 }
 
 /// A path that matches a query, with the newest source that contains it.
@@ -270,11 +270,11 @@ pub async fn search(
     query: &SearchQuery,
     mut on_hit: impl FnMut(SearchHit<'_>) -> ControlFlow<()>,
 ) -> Result<UnreadableParts, SessionError> {
-    let needle = case_folded(query.part.trim().as_bytes());
+    let needle = case_folded(query.name_substring.trim().as_bytes());
     let mut unreadable = UnreadableParts::default();
     for history in group_by_history(sources) {
         let mut filter =
-            HitFilter { only_deleted: query.deleted, reported_keys: HashSet::new(), later_backups: Vec::new() };
+            HitFilter { only_deleted: query.only_deleted, reported_keys: HashSet::new(), later_backups: Vec::new() };
         // A search remembers the subtrees of newer sources and skips them, so there is one for each starting folder.
         let mut tree_searches = BTreeMap::new();
         for source in history {
@@ -284,7 +284,7 @@ pub async fn search(
                 tree_searches.entry(folder_key.clone()).or_insert_with(|| TreeSearch::new(folder_key.clone()));
             let reader = &source.reader;
             // The newest source has no deleted files.
-            let may_have_hits = !filter.later_backups.is_empty() || !query.deleted;
+            let may_have_hits = !filter.later_backups.is_empty() || !query.only_deleted;
             tree_search.begin(&reader.root, may_have_hits);
             while let Some(batch) = tree_search.next(reader, reader.keys(), &is_match).await {
                 for result in batch {

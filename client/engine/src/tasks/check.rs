@@ -10,12 +10,12 @@ pub fn severity(report: &CheckReport) -> ExitCode {
     // `Some(None)` means that some stripe has too few shards to be read.
     let min_tolerance = report.degraded.iter().map(DegradedStripe::tolerated_losses).min();
     let has_lost_stripe = min_tolerance == Some(None) && report.unavailable_nodes == 0;
-    let has_corrupt_data = report.broken.iter().any(|part| part.error.exit() == ExitCode::Damaged);
+    let has_corrupt_data = report.unreadable_parts.iter().any(|part| part.error.exit() == ExitCode::Damaged);
     let lacks_redundancy = matches!(min_tolerance, Some(None | Some(0)));
 
     if has_lost_stripe || has_corrupt_data || report.losses.appear_permanent() {
         ExitCode::Damaged
-    } else if lacks_redundancy || !report.broken.is_empty() || !report.losses.all.is_empty() {
+    } else if lacks_redundancy || !report.unreadable_parts.is_empty() || !report.losses.all.is_empty() {
         ExitCode::Unavailable
     } else {
         ExitCode::Success

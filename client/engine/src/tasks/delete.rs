@@ -10,7 +10,7 @@ use potluck_proto::id::DeviceId;
 use serde::Serialize;
 
 use super::observer::NEWEST_STATE;
-use super::prune::{COMMITS, PruneOptions};
+use super::prune::{LOSS_OF_COMMITS, PruneOptions};
 use super::{Notice, Observer, TaskError, waiting};
 use crate::session::gifts::GiftRecord;
 use crate::session::{Session, SessionError, State, ending};
@@ -50,7 +50,7 @@ impl VaultDeletion {
         let nightly_devices = admitted.clone().filter(|device| device.is_nightly());
         Ok(Self {
             name: session.folder().name().into(),
-            files: state.files,
+            files: state.file_count,
             bytes: state.bytes,
             snapshots,
             devices: admitted.map(|device| device.name.clone()).chain(unreadable.devices()).collect(),
@@ -82,6 +82,10 @@ impl VaultDeletion {
         }
 
         // The prune need not wait for commits that are only on lost nodes, since those are unwanted too.
-        Ok(PruneOptions { accept_loss: vec![COMMITS.into()], now: true, ..PruneOptions::default() })
+        Ok(PruneOptions {
+            accept_loss: vec![LOSS_OF_COMMITS.into()],
+            ends_grace_period: true,
+            ..PruneOptions::default()
+        })
     }
 }

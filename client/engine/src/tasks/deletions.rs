@@ -83,7 +83,7 @@ impl LargeDeletion {
         // Files may also have been rewritten slowly, so compare the first state with the current one.
         let first = &samples[0];
         let total_loss = Self::between(session, first, &samples[samples.len() - 1]).await?;
-        let is_half_lost = 2 * total_loss.files >= first.state.files.min(MAX_ASSUMED_VAULT_FILES);
+        let is_half_lost = 2 * total_loss.files >= first.state.file_count.min(MAX_ASSUMED_VAULT_FILES);
         if deletions.is_empty() && total_loss.files >= MIN_LOST_FILES && is_half_lost {
             return Ok(vec![Self { is_suspicious: false, ..total_loss }]);
         }
@@ -107,7 +107,8 @@ impl LargeDeletion {
         since_ms: u64,
     ) -> Result<bool, SessionError> {
         let Some(first_ms) = commit_log.begins_ms() else { return Ok(false) };
-        let then = Sample { state: commit_log.at(since_ms.max(first_ms)).await?, complete_snapshots: BTreeSet::new() };
+        let then =
+            Sample { state: commit_log.state_at(since_ms.max(first_ms)).await?, complete_snapshots: BTreeSet::new() };
         let now = Sample { state: session.state().await?, complete_snapshots: BTreeSet::new() };
         // Ordinary edits also add up over a long time, so the history must show a rewrite too.
         Ok(Self::between(session, &then, &now).await?.is_rewrite
@@ -130,7 +131,7 @@ impl LargeDeletion {
         let before = &before.state;
         let after = &after.state;
         let mut lost = LostFiles::between(session, before, after, PictureRewrites::Count).await?;
-        let former_file_count = before.files.saturating_sub(lost.ignored).min(MAX_ASSUMED_VAULT_FILES);
+        let former_file_count = before.file_count.saturating_sub(lost.ignored).min(MAX_ASSUMED_VAULT_FILES);
         if lost.loss.is_large(former_file_count) {
             let [older, newer] = [before, after].map(|state| session.reader(state));
             // A photo manager that only adds tags rewrites many pictures without destroying them.
@@ -139,7 +140,7 @@ impl LargeDeletion {
             }
         }
         // If no file is left at all, even the normally ignored ones count.
-        let is_vault_empty = after.files == 0;
+        let is_vault_empty = after.file_count == 0;
         let lost_file_count = if is_vault_empty {
             (lost.loss.files + lost.ignored).min(MAX_COUNTED_FILES as u64)
         } else {
@@ -163,7 +164,11 @@ impl LargeDeletion {
     /// Describes the loss for the user, with the command that undoes it.
     #[must_use]
     pub fn text(&self) -> String {
-        format!("{}. If that was not meant: potluck undelete --since {}", self.extent(), dates::exact(self.since_ms))
+        format!(
+            "{}. If that was not meant: potluck undelete --since {}",
+            self.extent(),
+            dates::format_exact(self.since_ms)
+        )
     }
 
     /// Describes what was lost and since when, as a sentence fragment.
@@ -191,11 +196,11 @@ async fn load_samples(
     // Skip pruned states if the vault has a grace period. They can then only have been pruned early by the owner, with
     // the recovery phrase.
     let mut commits =
-        Vec::from_iter(commit_log.moments().iter().filter(|commit| grace_period.is_zero() || !commit.is_pruned));
+        Vec::from_iter(commit_log.commits().iter().filter(|commit| grace_period.is_zero() || !commit.is_pruned));
     // Keep the last commit before the searched period as its starting point.
     commits.drain(..commits.partition_point(|commit| commit.time_ms < from_ms).saturating_sub(1));
 
-    let loads = Vec::from_iter(sampled_times(&commits).into_iter().map(|time_ms| commit_log.at(time_ms)));
+    let loads = Vec::from_iter(sampled_times(&commits).into_iter().map(|time_ms| commit_log.state_at(time_ms)));
     let mut states = Vec::from_iter(futures_util::future::join_all(loads).await.into_iter().flatten());
     let mut last_state = current_state.clone();
     last_state.committed_ms = commits.last().map_or(0, |commit| commit.time_ms);
@@ -267,12 +272,12 @@ async fn last_intact_state(
     commit_log: &CommitLog,
     mut intact: Sample,
 ) -> Result<Sample, SessionError> {
-    let commits = commit_log.moments();
+    let commits = commit_log.commits();
     let mut low = commits.partition_point(|commit| commit.time_ms <= intact.state.committed_ms);
     let mut high = commits.len();
     while low < high {
         let middle = low + (high - low) / 2;
-        let Ok(state) = commit_log.at(commits[middle].time_ms).await else {
+        let Ok(state) = commit_log.state_at(commits[middle].time_ms).await else {
             high = middle;
             continue;
         };
@@ -316,7 +321,7 @@ impl LostFiles {
         picture_rewrites: PictureRewrites,
     ) -> Result<Self, SessionError> {
         let mut lost = Self::default();
-        if before.files == 0 {
+        if before.file_count == 0 {
             return Ok(lost);
         }
         let [before, after] = [before, after].map(|state| session.reader(state));

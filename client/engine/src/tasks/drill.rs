@@ -80,7 +80,7 @@ impl Drill {
         let sample = sample(&reader, files, largest).await?;
         if sample.is_empty() {
             return Err(TaskError::NoSample {
-                snapshot: human::short(&snapshot.id).into(),
+                snapshot: human::short_id(&snapshot.id).into(),
                 largest: ByteSize(largest),
             });
         }
@@ -113,7 +113,7 @@ impl Drill {
             let started = Instant::now();
             let restore = Restore { session, reader: &self.reader, home, options, reporter: observer };
             // The copy must be readable, whatever the original's mode is.
-            match restore.get(key.clone(), Entry { mode: 0o600, ..entry.clone() }, restored_path).await {
+            match restore.restore_entry(key.clone(), Entry { mode: 0o600, ..entry.clone() }, restored_path).await {
                 Ok(stats) if stats.files > 0 => restore_time += started.elapsed(),
                 Err(error) if error.is_disk_full() => return Err(TaskError::ScratchDiskFull(error.into())),
                 failed => {
@@ -127,7 +127,7 @@ impl Drill {
             if let Some(original) = unchanged_original(key, entry).and_then(|path| hash(&path).ok()) {
                 report.compared += 1;
                 if original != hash(restored_path)? {
-                    observer.notice(Notice::Differs(key));
+                    observer.notice(Notice::DrillMismatch(key));
                     report.different += 1;
                 }
             }

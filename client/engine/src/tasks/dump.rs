@@ -53,9 +53,9 @@ pub enum ArchiveFormat {
 #[derive(Debug, Default)]
 pub struct DumpReport {
     /// The number of entries that the archive format cannot represent.
-    pub left_out: u64,
+    pub unsupported_count: u64,
     /// The number of unreadable files. Each was reported as [`Event::LeftOut`] or [`Notice::PackedWithZeros`].
-    pub lost: u64,
+    pub lost_count: u64,
     /// The parts of the folder that cannot be listed.
     pub unlisted: UnreadableParts,
 }
@@ -151,11 +151,11 @@ impl Dumper<'_> {
                 continue;
             }
             let attributes =
-                Attributes::of(&entry).map_err(|why| TaskError::Attributes(key.clone(), why.to_string()))?;
+                Attributes::of(&entry).map_err(|why| TaskError::MalformedAttributes(key.clone(), why.to_string()))?;
             let symlink_target = match link_target(self.reader, &entry).await {
                 Ok(target) => target,
                 Err(why) => {
-                    self.report_lost_file(&key.slice(prefix_len..), contents::loss(why)?);
+                    self.report_lost_file(&key.slice(prefix_len..), contents::tolerate_file_loss(why)?);
                     continue;
                 }
             };
@@ -209,7 +209,7 @@ impl Dumper<'_> {
             self.first_loss(member).await
         } else if member.bytes() <= MAX_BUFFERED_BYTES {
             contents.buffer_file().await
-        } else if may_have_lost_large_file || self.report.lost > 0 {
+        } else if may_have_lost_large_file || self.report.lost_count > 0 {
             self.first_loss(member).await
         } else {
             Ok(None)
@@ -227,23 +227,23 @@ impl Dumper<'_> {
         let mut stream = self.reader.open(member.entry.clone()).stream(0..u64::MAX);
         while let Some(bytes) = stream.next().await {
             if let Err(why) = bytes {
-                return contents::loss(why).map(Some);
+                return contents::tolerate_file_loss(why).map(Some);
             }
         }
         Ok(None)
     }
 
     fn record_lost_link_target(&mut self, member: &ArchiveMember) {
-        if member.attributes.linked.is_some() {
+        if member.attributes.hard_link_file_system.is_some() {
             self.lost_files.insert(member.key.clone());
         }
     }
 
     fn report_lost_file(&mut self, key: &[u8], why: SessionError) {
-        self.report.lost += 1;
+        self.report.lost_count += 1;
         let name = OsStr::from_bytes(key);
         let reason = FileError::Session(why);
-        self.observer.report(Event::LeftOut { path: Path::new(&name), reason, nth: self.report.lost });
+        self.observer.report(Event::LeftOut { path: Path::new(&name), reason, nth: self.report.lost_count });
     }
 
     /// Writes one member, followed by a damage note if some of its bytes were replaced by zeros.
@@ -259,15 +259,15 @@ impl Dumper<'_> {
             (Ok(true), _) => self.observer.report(Event::Advanced(member.bytes())),
             // The format cannot represent this kind of entry.
             (Ok(false), _) => {
-                self.report.left_out += 1;
-                self.observer.notice(Notice::NotPackable(&member.key));
+                self.report.unsupported_count += 1;
+                self.observer.notice(Notice::UnsupportedInArchive(&member.key));
             }
             (Err(_), Some(error)) => return Err(TaskError::ArchiveTruncated(member.key, error)),
             (Err(error), None) => return Err(TaskError::ArchiveWrite(error)),
         }
 
         let Some(note) = contents.damage_note() else { return Ok(()) };
-        self.report.lost += 1;
+        self.report.lost_count += 1;
         self.record_lost_link_target(&member);
         self.observer.notice(Notice::PackedWithZeros { key: &member.key, note_suffix: DAMAGE_NOTE_SUFFIX });
         let key = [&member.key[..], DAMAGE_NOTE_SUFFIX.as_bytes()].concat().into();

@@ -45,7 +45,7 @@ pub enum TaskError {
     AmbiguousId(String),
     /// The tags are too many, too long or empty.
     #[error("a snapshot has at most {TAGS_LIMIT} tags of 1 to {TAG_LIMIT} bytes, with commas between them")]
-    Tags,
+    InvalidTags,
     /// Snapshots are named, and there is also a rule or a filter, which would not protect them.
     #[error("snapshots are forgotten by their names, or by rules and filters, but not by both: nothing was forgotten")]
     NamesAndRules,
@@ -60,7 +60,7 @@ pub enum TaskError {
     #[error(
         "too many nodes were lost at once, and commits that this device does not know may come back: nothing was pruned"
     )]
-    Behind,
+    CommitsMayBeMissing,
     /// The state that was committed at `committed_ms` is unreadable. The `absent` nodes may hold it. `is_partial` means
     /// that the loss only keeps states from being merged, so accepting it keeps all that can be read.
     #[error("nothing was pruned: the vault's newest state, of {}, cannot be read", human::date(*committed_ms))]
@@ -71,7 +71,7 @@ pub enum TaskError {
     /// Parts of the vault are unreadable, and the `absent` nodes may have them. To go ahead, the user must pass the
     /// names in `accept`, such as a damaged snapshot's id, to `--accept-loss`.
     #[error("nothing was pruned")]
-    Losses { accept: Vec<String>, absent: UnavailableNodes },
+    LossesNotAccepted { accept: Vec<String>, absent: UnavailableNodes },
     /// Too few nodes answer to tell whether the vault was rolled back.
     #[error("cannot tell now whether the newest state of the vault is lost ({0}). Nothing was changed")]
     RollbackUnknown(String),
@@ -104,7 +104,7 @@ pub enum TaskError {
     ClockUncertain,
     /// The attributes of this path are malformed.
     #[error("{}: {}", human::name(.0), .1)]
-    Attributes(Bytes, String),
+    MalformedAttributes(Bytes, String),
     /// The contents of this path cannot be read, so the tar or zip file that `dump` writes is incomplete.
     #[error("the archive ends before {}", human::name(.0))]
     ArchiveTruncated(Bytes, #[source] SessionError),
@@ -122,20 +122,24 @@ impl TaskError {
             Self::Session(SessionError::Vault(VaultError::Path(_))) => ExitCode::Usage,
             Self::Session(error) | Self::ArchiveTruncated(_, error) => error.exit(),
             Self::Io(error) if error.kind() == io::ErrorKind::NotFound => ExitCode::Missing,
-            Self::Io(_) | Self::ScratchDiskFull(_) | Self::Attributes(..) | Self::ArchiveWrite(_) => ExitCode::Fault,
+            Self::Io(_) | Self::ScratchDiskFull(_) | Self::MalformedAttributes(..) | Self::ArchiveWrite(_) => {
+                ExitCode::Fault
+            }
             Self::NoMatch(_) | Self::NoSnapshot | Self::NoneForgotten | Self::UnknownId(_) | Self::NoSample { .. } => {
                 ExitCode::Missing
             }
             Self::NotAnId(_)
             | Self::AmbiguousId(_)
-            | Self::Tags
+            | Self::InvalidTags
             | Self::UnknownDevice(_)
             | Self::SameVault
             | Self::NamesAndRules
             | Self::KeepsNothing { .. }
-            | Self::Behind => ExitCode::Usage,
-            Self::Losses { absent: UnavailableNodes::AllAvailable, .. } | Self::NotCopied(_) => ExitCode::Damaged,
-            Self::Losses { .. }
+            | Self::CommitsMayBeMissing => ExitCode::Usage,
+            Self::LossesNotAccepted { absent: UnavailableNodes::NoneUnavailable, .. } | Self::NotCopied(_) => {
+                ExitCode::Damaged
+            }
+            Self::LossesNotAccepted { .. }
             | Self::LostState { .. }
             | Self::LossWasTemporary
             | Self::PartlyListed

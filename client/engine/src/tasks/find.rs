@@ -39,14 +39,14 @@ pub struct FindMatch {
     /// The snapshot ids of the series in which the version was found.
     snapshot_ids: Arc<[String]>,
     /// The indexes of the series' states that contain the version.
-    states: Range<usize>,
+    state_range: Range<usize>,
 }
 
 impl FindMatch {
     /// Returns the ids of the snapshots that contain this version, oldest first. A live file has none.
     #[must_use]
     pub fn snapshots(&self) -> &[String] {
-        self.snapshot_ids.get(self.states.clone()).unwrap_or_default()
+        self.snapshot_ids.get(self.state_range.clone()).unwrap_or_default()
     }
 }
 
@@ -82,7 +82,7 @@ impl StateSeries {
     fn match_for(&self, key: Bytes, entry: Entry, state_range: Range<usize>) -> FindMatch {
         let is_former_live_file = self.is_of_live_files() && state_range.end < self.states.len();
         let at_ms = is_former_live_file.then(|| self.states[state_range.end - 1].committed_ms);
-        FindMatch { key, entry, at_ms, forgotten: false, snapshot_ids: self.snapshot_ids.clone(), states: state_range }
+        FindMatch { key, entry, at_ms, forgotten: false, snapshot_ids: self.snapshot_ids.clone(), state_range }
     }
 }
 
@@ -152,7 +152,7 @@ pub async fn find(
 
     // Add the versions that only forgotten snapshots have. Their unreadable parts are not a loss, and so are not
     // reported.
-    let forgotten = filter.apply(&commit_log.forgotten(state).await?).unwrap_or_default();
+    let forgotten = filter.apply(&commit_log.forgotten_snapshots(state).await?).unwrap_or_default();
     // A diff against a partly unreadable snapshot would hide matches, so use diffs only if everything could be read.
     let diff_bases = if unreadable.last_error.is_none() { &listed[..] } else { &[] };
     let (forgotten_matches, _) =

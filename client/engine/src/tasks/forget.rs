@@ -112,7 +112,7 @@ pub async fn forget(
         // commits has listed.
         pruning::commit_pending_merge(&mut writer).await?;
     }
-    observer.notice(Notice::BuildsOn(writer.base()));
+    observer.notice(Notice::BaseState(writer.base()));
     let snapshots = readable_snapshots(session, writer.base(), observer).await?;
 
     let mut exit = ExitCode::Success;
@@ -219,12 +219,12 @@ fn apply_policy<'k>(
 ) -> Result<(KeepReasons<'k>, usize), TaskError> {
     let mut groups: BTreeMap<GroupKey<'_>, Vec<&'k ListedSnapshot>> = BTreeMap::new();
     let (future_dated, current): (Vec<&ListedSnapshot>, Vec<&ListedSnapshot>) =
-        snapshots.iter().partition(|listed| listed.snapshot.is_ahead(now_ms));
+        snapshots.iter().partition(|listed| listed.snapshot.is_dated_in_future(now_ms));
     for listed in current {
         let Snapshot { host, device, paths, tags, .. } = &listed.snapshot;
         let groups_by = |property| group_by.contains(&property);
         let key = GroupKey {
-            guest: listed.by,
+            guest: listed.guest,
             host: groups_by(GroupBy::Host).then_some((&host[..], *device)),
             paths: groups_by(GroupBy::Paths).then_some(&paths[..]),
             tags: groups_by(GroupBy::Tags).then_some(&tags[..]),
@@ -242,7 +242,7 @@ fn apply_policy<'k>(
         // A guest may be a thief, so it gets the corrected date. The owner's devices keep their stated dates: after one
         // snapshot from a fast clock, the corrected dates of all later ones would fall on the same day.
         let time_ms = |listed: &ListedSnapshot| {
-            let is_by_guest = listed.by.is_some();
+            let is_by_guest = listed.guest.is_some();
             if is_by_guest { made_ms(listed) } else { listed.snapshot.time_ms }
         };
         let dated: Vec<DatedSnapshot<'_>> = group
@@ -265,7 +265,7 @@ mod tests {
 
     fn listed(id: &str, time_ms: u64, host: &str) -> ListedSnapshot {
         let snapshot = Snapshot { time_ms, host: host.into(), complete: true, ..Snapshot::default() };
-        ListedSnapshot { id: id.into(), key: Bytes::new(), snapshot, by: None }
+        ListedSnapshot { id: id.into(), key: Bytes::new(), snapshot, guest: None }
     }
 
     #[test]
@@ -310,14 +310,14 @@ mod tests {
         let mut all: Vec<ListedSnapshot> =
             (1..=5).map(|day| listed(&format!("true {day}"), day * DAY + DAY / 2, "a")).collect();
         all.extend((1..=5).map(|day| listed(&format!("junk {day}"), day * DAY + DAY / 2 + 1, "a")));
-        all.iter_mut().for_each(|listed| listed.by = Some(DeviceId([1; 32])));
+        all.iter_mut().for_each(|listed| listed.guest = Some(DeviceId([1; 32])));
         let gone = |all: &[ListedSnapshot]| -> Vec<String> {
             let keep_reasons = apply_policy(&all.iter().collect::<Vec<_>>(), &policy, &[], 10 * DAY).unwrap().0;
             keep_reasons.into_iter().filter(|(_, why)| why.is_empty()).map(|(listed, _)| listed.id.clone()).collect()
         };
         assert!(gone(&all).contains(&"true 1".into()));
         // An owner's device first saw these on the seventh day.
-        all[5..].iter_mut().for_each(|junk| junk.snapshot.after_ms = 7 * DAY);
+        all[5..].iter_mut().for_each(|junk| junk.snapshot.not_before_ms = 7 * DAY);
         assert_eq!(gone(&all), ["junk 1", "junk 2", "junk 3", "junk 4"]);
     }
 

@@ -6,7 +6,7 @@ use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
 use crate::human;
-use crate::session::{CheckReport, DegradedStripe, ListedSnapshot, PrunePlan, TreeLoss, UnreadablePart};
+use crate::session::{CheckReport, DegradedStripe, ListedSnapshot, PrunePlan, TreeLoss, UnreadableItem};
 use crate::vault::entry::{Entry, EntryKind};
 
 impl Serialize for ListedSnapshot {
@@ -25,7 +25,7 @@ impl Serialize for ListedSnapshot {
             "new_bytes": snapshot.new_bytes,
             "not_read": snapshot.left_out,
             "seconds": snapshot.took_ms as f64 / 1e3,
-            "device": self.by.map(|device| device.to_string()),
+            "device": self.guest.map(|device| device.to_string()),
         });
         if snapshot.paths.iter().any(|path| str::from_utf8(path).is_err()) {
             value["paths_hex"] = snapshot.paths.iter().map(|path| human::hex(path)).collect();
@@ -36,12 +36,12 @@ impl Serialize for ListedSnapshot {
 
 impl Serialize for TreeLoss {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        json!({ "of": self.whose.name(), "entries": self.entries, "bytes": self.bytes, "why": self.why })
+        json!({ "of": self.tree.name(), "entries": self.entries, "bytes": self.bytes, "why": self.why })
             .serialize(serializer)
     }
 }
 
-impl Serialize for UnreadablePart {
+impl Serialize for UnreadableItem {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut value = json!({ "why": self.error.to_string(), "of": self.tree.name() });
         set_path(&mut value, "path", &self.near);
@@ -67,7 +67,7 @@ impl Serialize for CheckReport {
             "unproved": self.unproved,
             "nodes_away": self.unavailable_nodes,
             "read_bytes": self.bytes_read,
-            "wrong": self.broken,
+            "wrong": self.unreadable_parts,
             "lost": self.losses.all,
         })
         .serialize(serializer)
@@ -77,10 +77,10 @@ impl Serialize for CheckReport {
 impl Serialize for PrunePlan {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         json!({
-            "stripes": self.stripes,
-            "needed_bytes": self.needed,
+            "stripes": self.stripe_count,
+            "needed_bytes": self.needed_bytes,
             "moved_bytes": self.bytes_to_move,
-            "freed_by_moving_bytes": self.freed,
+            "freed_by_moving_bytes": self.freed_bytes,
             "lost": self.losses.all,
         })
         .serialize(serializer)
@@ -136,7 +136,8 @@ mod tests {
     async fn a_path_that_is_not_utf8_also_appears_in_hex() {
         let (session, _nodes) = crate::session::tests::losses::with_lost_leaves("").await;
         let state = session.state().await.unwrap();
-        let mut part = session.maintenance().check(&state, None, &Progress::default()).await.unwrap().broken.remove(0);
+        let mut part =
+            session.maintenance().check(&state, None, &Progress::default()).await.unwrap().unreadable_parts.remove(0);
         assert!(json!(part).get("path_hex").is_none());
         part.near = Bytes::from_static(b"a\xff");
         assert_eq!(json!(part)["path_hex"], "61ff");

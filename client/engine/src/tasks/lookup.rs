@@ -71,7 +71,7 @@ async fn stored_spelling(reader: &Reader, typed: &[u8]) -> Result<Vec<u8>, Sessi
 }
 
 /// Returns whether a file may be an SQLite database and has a non-empty journal next to it.
-pub async fn has_log(reader: &Reader, key: &[u8], entry: &Entry) -> Result<bool, SessionError> {
+pub async fn has_sqlite_journal(reader: &Reader, key: &[u8], entry: &Entry) -> Result<bool, SessionError> {
     if !databases::may_be_database(entry.size) {
         return Ok(false);
     }

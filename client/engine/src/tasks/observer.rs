@@ -45,14 +45,14 @@ impl Observer for Unobserved {
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum Notice<'a> {
     /// The task will build its change on this state. The front end warns if the state may be stale or lack commits.
-    BuildsOn(&'a State),
+    BaseState(&'a State),
     /// The commit has kept both versions of these files.
     Conflicts(&'a [Conflict]),
     /// The backup of the snapshot that was picked did not finish.
     Incomplete(&'a ListedSnapshot),
     /// The user has asked for the snapshot "latest". It is `picked`, because the newer one that is `ahead` is dated in
     /// the future.
-    PassedOver { ahead: &'a ListedSnapshot, picked: &'a ListedSnapshot },
+    FutureSnapshotSkipped { ahead: &'a ListedSnapshot, picked: &'a ListedSnapshot },
     /// This snapshot is newer than "latest", and does not count because its device is revoked.
     ByRevoked(&'a ListedSnapshot),
     /// "latest" was made by a device that is not the owner's.
@@ -64,24 +64,24 @@ pub enum Notice<'a> {
     /// This tag was to be removed, and the snapshot does not have it.
     NotTagged(&'a ListedSnapshot, &'a str),
     /// A recode, which re-encodes stripes with a stronger scheme, has stored its data and commits now.
-    Committing,
+    RecodeCommitting,
     /// A prune found lost data. The text says what it has repaired, and what remains damaged.
     TreesRepaired(&'a str),
     /// This gift, a file or folder that is shared with another member, was ended before its expiry.
     GiftEnded(&'a str),
     /// A prune has kept the data of this gift, which ends at `until_ms`.
-    GiftHolds { gift: &'a str, until_ms: u64 },
+    GiftKeepsData { gift: &'a str, until_ms: u64 },
     /// A prune has published its live set, and waits for the nodes to apply it.
     LiveSetPublished,
     /// The format of the archive that `dump` writes (tar or zip) cannot represent this path.
-    NotPackable(&'a [u8]),
+    UnsupportedInArchive(&'a [u8]),
     /// The file `key` proved partly lost while `dump` was writing it, so the archive has zeros in place of those bytes.
     /// An extra file in the archive lists them. Its name is `key` followed by `note_suffix`.
     PackedWithZeros { key: &'a [u8], note_suffix: &'a str },
     /// A drill, which is a test restore of random files, could not restore `key`.
     NotRestored { key: &'a [u8], why: Option<RestoreError> },
     /// A drill has restored this path, and it differs from its unchanged original.
-    Differs(&'a [u8]),
+    DrillMismatch(&'a [u8]),
 }
 
 /// Awaits `work`. If that takes long, reports to the observer that the task is waiting for `what`.

@@ -23,13 +23,13 @@ use crate::session::{
 };
 
 /// The default of [`PruneOptions::max_unused`], in percent.
-pub const MAX_UNUSED: u8 = 30;
+pub const DEFAULT_MAX_UNUSED_PERCENT: u8 = 30;
 
 /// The name that accepts the loss of commits that are stored only on lost nodes, and might reappear.
-pub const COMMITS: &str = "commits";
+pub const LOSS_OF_COMMITS: &str = "commits";
 
 /// The name that accepts the loss of an entirely unreadable newest state, with all its files and snapshots.
-pub const STATE: &str = "state";
+pub const LOSS_OF_STATE: &str = "state";
 
 /// How long to wait for the nodes after a prune, and how often to poll them.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -40,15 +40,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub struct PruneOptions {
     /// A stripe is repacked if more than this percentage of it is unused.
     pub max_unused: u8,
-    /// The losses that the user accepts: [`COMMITS`], [`STATE`], "files", "snapshots", or a snapshot's id.
+    /// The losses that the user accepts: [`LOSS_OF_COMMITS`], [`LOSS_OF_STATE`], "files", "snapshots", or a snapshot's
+    /// id.
     pub accept_loss: Vec<String>,
     /// Ends the grace period of all deleted data at once. If the vault has one, this needs the recovery phrase.
-    pub now: bool,
+    pub ends_grace_period: bool,
 }
 
 impl Default for PruneOptions {
     fn default() -> Self {
-        Self { max_unused: MAX_UNUSED, accept_loss: Vec::new(), now: false }
+        Self { max_unused: DEFAULT_MAX_UNUSED_PERCENT, accept_loss: Vec::new(), ends_grace_period: false }
     }
 }
 
@@ -77,7 +78,7 @@ pub struct Prune {
     /// The writer's state is uncommitted, and may refer to stripes that the last live set has moved to the trash. The
     /// nodes must then be asked to keep those.
     must_hold_stripes: bool,
-    now: bool,
+    ends_grace_period: bool,
     accept_loss: Vec<String>,
 }
 
@@ -145,11 +146,11 @@ impl Prune {
             }
         }
 
-        let may_lack_commits_of_lost_nodes = writer.base().behind;
+        let may_lack_commits_of_lost_nodes = writer.base().may_have_lost_commits;
         if may_lack_commits_of_lost_nodes {
-            let is_accepted = matches!(start, PruneStart::AbandonedState) || options.accepts(COMMITS);
+            let is_accepted = matches!(start, PruneStart::AbandonedState) || options.accepts(LOSS_OF_COMMITS);
             if !is_accepted {
-                return Err(TaskError::Behind);
+                return Err(TaskError::CommitsMayBeMissing);
             }
             writer.accept_loss();
         }
@@ -165,7 +166,7 @@ impl Prune {
             plan,
             writer,
             must_hold_stripes: !is_committed,
-            now: options.now,
+            ends_grace_period: options.ends_grace_period,
             accept_loss: options.accept_loss.clone(),
         })
     }
@@ -183,7 +184,7 @@ impl Prune {
             check_losses_accepted(
                 losses,
                 &self.accept_loss,
-                UnavailableNodes::of(self.writer.session(), losses.unavailable_nodes),
+                UnavailableNodes::classify(self.writer.session(), losses.unavailable_nodes),
             )?;
             losses::drop_lost_parts(&mut self.writer, losses).await?;
         }
@@ -200,36 +201,36 @@ impl AcceptedPrune {
 
     /// Carries out the plan, and waits up to half a minute for the nodes to apply the new live set.
     pub async fn run(self, progress: &Progress, observer: &dyn Observer) -> Result<PruneOutcome, TaskError> {
-        let Prune { plan, mut writer, must_hold_stripes, now, .. } = self.0;
+        let Prune { plan, mut writer, must_hold_stripes, ends_grace_period, .. } = self.0;
         let session = writer.session().clone();
         if must_hold_stripes {
             pruning::hold_all(&mut writer).await?;
         }
         let (pruned, gifts) = match pruning::prune_and_list_gifts(writer, &plan, progress).await {
-            Err(SessionError::Put(error)) if error.is_for_space() => return Err(TaskError::TooFullToPrune),
+            Err(SessionError::Put(error)) if error.is_out_of_space() => return Err(TaskError::TooFullToPrune),
             pruned => pruned?,
         };
         // Report the gifts, the files that are shared with other members. An unreadable one was ended.
         for (gift, _) in &gifts.readable {
-            observer.notice(Notice::GiftHolds { gift: &gift.label(), until_ms: gift.code.until_ms() });
+            observer.notice(Notice::GiftKeepsData { gift: &gift.label(), until_ms: gift.code.until_ms() });
         }
         for (gift, _) in &gifts.unreadable {
             observer.notice(Notice::GiftEnded(&gift.label()));
         }
-        if now {
+        if ends_grace_period {
             session.access().end_grace_period(pruned.live_set).await?;
         }
 
         observer.notice(Notice::LiveSetPublished);
         let is_node_done = |reply: &FollowLiveSetReply| {
             let is_grace_period_running = reply.delay_elapsed.is_some();
-            reply.live_set >= pruned.live_set && reply.done && !(now && is_grace_period_running)
+            reply.live_set >= pruned.live_set && reply.done && !(ends_grace_period && is_grace_period_running)
         };
         let (replies, done) = wait_for_nodes(&session, pruned.live_set, is_node_done).await;
         let sum = |field: fn(&FollowLiveSetReply) -> u64| replies.iter().map(field).fold(0, u64::saturating_add);
         Ok(PruneOutcome {
-            stripes: plan.stripes,
-            needed_bytes: plan.needed,
+            stripes: plan.stripe_count,
+            needed_bytes: plan.needed_bytes,
             moved_chunks: pruned.moved.chunks,
             stored_bytes: pruned.committed.bytes_stored,
             trash_shards: sum(|reply| reply.shards),
@@ -251,7 +252,7 @@ async fn wait_for_nodes(
 ) -> (Vec<FollowLiveSetReply>, bool) {
     let started = Instant::now();
     loop {
-        let replies = session.liveness().follow_live_set(live_set).await;
+        let replies = session.liveness().announce_live_set(live_set).await;
         let are_all_done = replies.iter().all(&is_done);
         if are_all_done || started.elapsed() >= APPLY_TIMEOUT {
             return (replies, are_all_done);
@@ -299,9 +300,13 @@ async fn abandon_lost_state(
     open_error: SessionError,
 ) -> Result<Writer, TaskError> {
     let Some(lost) = session.history().lost_state().await? else { return Err(open_error.into()) };
-    let absent = UnavailableNodes::of(session, lost.absent_nodes);
-    if matches!(absent, UnavailableNodes::Unreachable(_)) || !options.accepts(STATE) {
-        return Err(TaskError::LostState { committed_ms: lost.committed_ms, absent, is_partial: lost.is_partial() });
+    let absent = UnavailableNodes::classify(session, lost.absent_nodes);
+    if matches!(absent, UnavailableNodes::Unreachable(_)) || !options.accepts(LOSS_OF_STATE) {
+        return Err(TaskError::LostState {
+            committed_ms: lost.committed_ms,
+            absent,
+            is_partial: lost.only_blocks_merge(),
+        });
     }
     let mut writer = waiting(observer, "the vault's other states", writer::writer_abandoning(session, &lost)).await?;
     writer.record_abandoned_data();
@@ -313,19 +318,19 @@ fn check_losses_accepted(losses: &VaultLosses, accepted: &[String], absent: Unav
     if losses.is_transient {
         return Err(TaskError::LossWasTemporary);
     }
-    // `--accept-loss` without a value means `COMMITS`, and a script may always pass it. So it covers an unreadable
-    // commit only if no offline node may hold it.
+    // `--accept-loss` without a value means `LOSS_OF_COMMITS`, and a script may always pass it. So it covers an
+    // unreadable commit only if no offline node may hold it.
     let covers = |name: &str, loss: &TreeLoss| {
-        loss.whose.is_named(name) || (name == COMMITS && loss.is_commit() && losses.unavailable_nodes == 0)
+        loss.tree.is_named(name) || (name == LOSS_OF_COMMITS && loss.is_commit() && losses.unavailable_nodes == 0)
     };
     if losses.all.iter().all(|loss| accepted.iter().any(|name| covers(name, loss))) {
         return Ok(());
     }
     // Repeat the names that were already given, because the next run needs them as well.
-    let given = accepted.iter().map(String::as_str).filter(|name| [STATE, COMMITS].contains(name));
-    let mut names: Vec<&str> = given.chain(losses.all.iter().map(|loss| loss.whose.name())).collect();
+    let given = accepted.iter().map(String::as_str).filter(|name| [LOSS_OF_STATE, LOSS_OF_COMMITS].contains(name));
+    let mut names: Vec<&str> = given.chain(losses.all.iter().map(|loss| loss.tree.name())).collect();
     names.dedup();
-    Err(TaskError::Losses { accept: names.into_iter().map(String::from).collect(), absent })
+    Err(TaskError::LossesNotAccepted { accept: names.into_iter().map(String::from).collect(), absent })
 }
 
 #[cfg(test)]
@@ -338,13 +343,13 @@ mod tests {
         let (session, _nodes) = crate::session::tests::losses::with_lost_leaves("").await;
         let losses = session.maintenance().plan_prune(&session.state().await.unwrap(), 1.0).await.unwrap().losses;
         assert!(losses.appear_permanent());
-        let names: Vec<String> = losses.all.iter().map(|loss| loss.whose.name().into()).collect();
-        let wanted = |given: &[String]| match check_losses_accepted(&losses, given, UnavailableNodes::AllAvailable) {
-            Err(TaskError::Losses { accept, .. }) => accept,
+        let names: Vec<String> = losses.all.iter().map(|loss| loss.tree.name().into()).collect();
+        let wanted = |given: &[String]| match check_losses_accepted(&losses, given, UnavailableNodes::NoneUnavailable) {
+            Err(TaskError::LossesNotAccepted { accept, .. }) => accept,
             other => panic!("{other:?}"),
         };
         assert_eq!(wanted(&names[1..]), names);
-        check_losses_accepted(&losses, &names, UnavailableNodes::AllAvailable).unwrap();
-        assert_eq!(wanted(&[STATE.into()]), [&[STATE.into()], &names[..]].concat());
+        check_losses_accepted(&losses, &names, UnavailableNodes::NoneUnavailable).unwrap();
+        assert_eq!(wanted(&[LOSS_OF_STATE.into()]), [&[LOSS_OF_STATE.into()], &names[..]].concat());
     }
 }

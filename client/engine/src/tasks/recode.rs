@@ -41,14 +41,14 @@ pub struct RecodeOutcome {
     pub degraded: Option<String>,
     /// Why some parts could not be read.
     #[serde(skip)]
-    pub why_left: Option<SessionError>,
+    pub read_error: Option<SessionError>,
 }
 
 impl RecodeOutcome {
     /// Returns the exit code for this outcome.
     #[must_use]
     pub fn exit(&self) -> ExitCode {
-        self.why_left.as_ref().map_or(ExitCode::Success, SessionError::exit)
+        self.read_error.as_ref().map_or(ExitCode::Success, SessionError::exit)
     }
 }
 
@@ -112,7 +112,7 @@ impl<'a> Recode<'a> {
             if self.is_nightly { self.session.now_ms().saturating_add(NIGHTLY_TIME_LIMIT_MS) } else { u64::MAX };
         let RepackReport { chunks, unreadable: left, error } =
             recoding::recode_until(&mut writer, &self.weak, until_ms, progress).await?;
-        observer.notice(Notice::Committing);
+        observer.notice(Notice::RecodeCommitting);
         let committed = writer.commit().await?;
         observer.notice(Notice::Conflicts(&committed.conflicts));
         // Scan again, because another device may have written with the old scheme meanwhile. A nightly recode does no
@@ -127,7 +127,7 @@ impl<'a> Recode<'a> {
             scheme: self.session.scheme().to_string(),
             losses_survived: committed.losses_survived,
             degraded: committed.degraded,
-            why_left: error,
+            read_error: error,
         })
     }
 
@@ -135,7 +135,7 @@ impl<'a> Recode<'a> {
     /// each night until then.
     pub fn finish(self) -> Result<(), TaskError> {
         if self.weak.is_empty() && self.weak.unreadable_parts == 0 {
-            self.session.scheme_choice().set_recoded(&self.weak)?;
+            self.session.scheme_choice().record_recode(&self.weak)?;
         }
         Ok(())
     }

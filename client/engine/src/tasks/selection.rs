@@ -4,9 +4,9 @@
 //! snapshots of trusted devices that are not dated in the future. A *predecessor* is a lost computer from whose backups
 //! this one was recovered.
 //!
-//! A snapshot is *trusted* (`owns`) if one of the owner's own or nightly devices made it. `ListedSnapshot::by` is set
-//! if a guest signed it, and `signer_of` returns that guest or else the owner's device. A snapshot's *roots* are the
-//! paths that it was made of.
+//! A snapshot is *trusted* (`counts_as_own`) if one of the owner's own or nightly devices made it.
+//! `ListedSnapshot::guest` is set if a guest signed it, and `signer_of` returns that guest or else the owner's device.
+//! A snapshot's *roots* are the paths that it was made of.
 
 use std::collections::{BTreeSet, HashSet};
 use std::ffi::{OsStr, OsString};
@@ -141,7 +141,7 @@ pub fn narrow_latest_to_paths(snapshots: &mut Vec<ListedSnapshot>, name: &str, p
 
 /// Like [`pick`], for a command that reads these `paths`. Then "latest" is this computer's own backup of them, if it
 /// has a current one, and otherwise the newest backup of them.
-pub fn pick_for<'k>(
+pub fn pick_for_paths<'k>(
     observer: &dyn Observer,
     session: &Session,
     snapshots: &'k [ListedSnapshot],
@@ -168,7 +168,8 @@ fn current_backups(session: &Session, snapshots: &[ListedSnapshot], paths: &[OsS
         Vec::from_iter(snapshots.iter().filter(|listed| is_by_this_computer(session, &devices, listed)));
     let predecessors = recovery::predecessors(session.folder());
     let inherited_snapshots = Vec::from_iter(snapshots.iter().filter(|listed| {
-        session.snapshot_list().owns(listed) && signer_of(listed).is_some_and(|signer| predecessors.contains(&signer))
+        session.snapshot_list().counts_as_own(listed)
+            && signer_of(listed).is_some_and(|signer| predecessors.contains(&signer))
     }));
 
     // With a schedule, a backup is stale if it is much older than the computer's newest. Without one, no backup is.
@@ -202,14 +203,15 @@ fn is_by_this_computer(session: &Session, devices: &BTreeSet<DeviceId>, listed: 
     }
     // A revoked key with this host name may be this computer's former nightly key.
     let is_revoked = session.cluster().members().table().vault_states().has_revoked(session.vault_id(), signer);
-    is_revoked && session.snapshot_list().owns(listed) && listed.snapshot.host == session.host()
+    is_revoked && session.snapshot_list().counts_as_own(listed) && listed.snapshot.host == session.host()
 }
 
 /// Returns when a backup was made. Returns `None` if it is incomplete, is dated in the future, or is a snapshot of the
 /// live files.
 fn complete_backup_time_ms(listed: &ListedSnapshot, now_ms: u64) -> Option<u64> {
     let snapshot = &listed.snapshot;
-    (snapshot.complete && !snapshot.is_ahead(now_ms) && !snapshot.is_of_live_files()).then(|| snapshot.made_ms(now_ms))
+    (snapshot.complete && !snapshot.is_dated_in_future(now_ms) && !snapshot.is_of_live_files())
+        .then(|| snapshot.made_ms(now_ms))
 }
 
 /// Finds `name` among snapshots sorted by time. It is "latest", or the first digits of an id.
@@ -220,7 +222,7 @@ pub fn pick<'k>(
     name: &str,
 ) -> Result<&'k ListedSnapshot, TaskError> {
     let picked = match name {
-        "latest" => latest(snapshots, |listed| session.snapshot_list().owns(listed), session.now_ms())
+        "latest" => latest(snapshots, |listed| session.snapshot_list().counts_as_own(listed), session.now_ms())
             .ok_or(TaskError::NoSnapshot)?,
         name => pick_by_id(snapshots, name)?,
     };
@@ -236,16 +238,16 @@ pub fn pick<'k>(
 /// Warns if "latest" has skipped a newer snapshot, or has picked one that an untrusted guest made.
 fn explain_latest(observer: &dyn Observer, session: &Session, snapshots: &[ListedSnapshot], picked: &ListedSnapshot) {
     if let Some(ahead) = snapshots.iter().find(|listed| is_passed_over(session, listed, picked)) {
-        observer.notice(Notice::PassedOver { ahead, picked });
+        observer.notice(Notice::FutureSnapshotSkipped { ahead, picked });
     }
     let table = session.cluster().members().view().table;
     let mut newer = snapshots.iter().rev().take_while(|other| other.key != picked.key);
     if let Some(newer) =
-        newer.find(|other| other.by.is_some_and(|by| table.vault_states().distrusts(session.vault_id(), by)))
+        newer.find(|other| other.guest.is_some_and(|by| table.vault_states().distrusts(session.vault_id(), by)))
     {
         observer.notice(Notice::ByRevoked(newer));
     }
-    if picked.by.is_some() && !session.snapshot_list().owns(picked) {
+    if picked.guest.is_some() && !session.snapshot_list().counts_as_own(picked) {
         observer.notice(Notice::ByGuest(picked));
     }
 }
@@ -259,8 +261,10 @@ pub async fn last_stable_version<'k>(
     path: &str,
 ) -> Option<&'k ListedSnapshot> {
     let earlier = &all[..all.iter().position(|other| other.key == current.key)?];
-    for older in
-        earlier.iter().rev().filter(|older| (older.by, older.snapshot.device) == (current.by, current.snapshot.device))
+    for older in earlier
+        .iter()
+        .rev()
+        .filter(|older| (older.guest, older.snapshot.device) == (current.guest, current.snapshot.device))
     {
         let found = session.reader(&state.at(&older.snapshot)).lookup(path).await;
         if matches!(found, Ok(Some((_, entry))) if Attributes::changed_while_read(&entry).is_none()) {
@@ -273,7 +277,9 @@ pub async fn last_stable_version<'k>(
 /// Returns whether a snapshot is not "latest" only because it is dated in the future.
 fn is_passed_over(session: &Session, listed: &ListedSnapshot, latest: &ListedSnapshot) -> bool {
     let now_ms = session.now_ms();
-    session.snapshot_list().owns(listed) && listed.snapshot.is_ahead(now_ms) && !latest.snapshot.is_ahead(now_ms)
+    session.snapshot_list().counts_as_own(listed)
+        && listed.snapshot.is_dated_in_future(now_ms)
+        && !latest.snapshot.is_dated_in_future(now_ms)
 }
 
 /// Returns the one snapshot whose id begins with `name`.
@@ -295,7 +301,7 @@ pub(crate) fn pick_forgotten<'k>(
         return pick_by_id(forgotten, name);
     }
     let rank = |ListedSnapshot { snapshot, .. }: &&ListedSnapshot| {
-        (snapshot.complete, !snapshot.is_ahead(now_ms), snapshot.made_ms(now_ms))
+        (snapshot.complete, !snapshot.is_dated_in_future(now_ms), snapshot.made_ms(now_ms))
     };
     forgotten.iter().max_by_key(rank).ok_or(TaskError::NoneForgotten)
 }
@@ -346,7 +352,7 @@ mod tests {
     fn names_are_found_in_other_spellings_unless_those_tell_snapshots_apart() {
         let all = [("nas", "final,2026"), ("NAS", "Final"), ("bu\u{308}ro", "x")].map(|(host, tag)| {
             let snapshot = Snapshot { host: host.into(), tags: vec![tag.into()], ..Snapshot::default() };
-            ListedSnapshot { id: String::new(), key: Bytes::new(), snapshot, by: None }
+            ListedSnapshot { id: String::new(), key: Bytes::new(), snapshot, guest: None }
         });
         let count = |filter: SnapshotFilter| filter.apply(&all).map_or(0, |matching| matching.len());
         let host = |host: &str| count(SnapshotFilter { host: Some(host.into()), ..SnapshotFilter::default() });
@@ -358,7 +364,7 @@ mod tests {
 
     fn listed_at(id: &str, time_ms: u64) -> ListedSnapshot {
         let snapshot = Snapshot { time_ms, complete: true, ..Snapshot::default() };
-        ListedSnapshot { id: id.into(), key: Bytes::new(), snapshot, by: None }
+        ListedSnapshot { id: id.into(), key: Bytes::new(), snapshot, guest: None }
     }
 
     #[test]
@@ -376,9 +382,9 @@ mod tests {
         let mut all = vec![listed_at("whole", YEAR), listed_at("cut", YEAR + 1), listed_at("guest", YEAR + 2)];
         all.push(listed_at("future", 50 * YEAR));
         all[1].snapshot.complete = false;
-        all[2].by = Some(DeviceId([1; 32]));
+        all[2].guest = Some(DeviceId([1; 32]));
         let latest =
-            |all: &[ListedSnapshot]| latest(all, |listed| listed.by.is_none(), YEAR).map(|listed| listed.id.clone());
+            |all: &[ListedSnapshot]| latest(all, |listed| listed.guest.is_none(), YEAR).map(|listed| listed.id.clone());
         assert_eq!(latest(&all).as_deref(), Some("whole"));
         assert_eq!(latest(&all[1..]).as_deref(), Some("cut"));
         assert_eq!(latest(&all[2..]).as_deref(), Some("future"));

@@ -32,7 +32,7 @@ impl BrowseSource {
 }
 
 /// Returns the latest backups of each computer, and the live files.
-pub async fn computers(sources: &[BrowseSource]) -> Result<Vec<LastBackups<'_>>, SessionError> {
+pub async fn last_backups_by_computer(sources: &[BrowseSource]) -> Result<Vec<LastBackups<'_>>, SessionError> {
     let mut backups_by_computer = Vec::new();
     for history in group_by_history(sources) {
         backups_by_computer.extend(LastBackups::of(&history).await?);
@@ -41,7 +41,7 @@ pub async fn computers(sources: &[BrowseSource]) -> Result<Vec<LastBackups<'_>>,
 }
 
 /// Returns the latest backups of the computer that made the source `selected`.
-pub async fn computer_of<'a>(
+pub async fn last_backups_of_computer<'a>(
     sources: &'a [BrowseSource],
     selected: &BrowseSource,
 ) -> Result<Option<LastBackups<'a>>, SessionError> {
@@ -53,7 +53,8 @@ pub async fn space_breakdown(session: &Session, sources: &[BrowseSource]) -> Res
     let state = session.state().await?;
     let tree_root =
         |source: &BrowseSource| source.snapshot.as_ref().map_or(&state.root, |listed| &listed.snapshot.files).clone();
-    let current_roots = computers(sources).await?.iter().flat_map(LastBackups::sources).map(tree_root).collect();
+    let current_roots =
+        last_backups_by_computer(sources).await?.iter().flat_map(LastBackups::sources).map(tree_root).collect();
     let all_roots = sources.iter().map(tree_root).collect();
     let current_bytes = session.liveness().stored_bytes(&state, current_roots).await?;
     let total_bytes = session.liveness().stored_bytes(&state, all_roots).await?;
@@ -78,7 +79,7 @@ impl PendingDeletions {
     async fn query(session: &Session) -> Self {
         // Asking the nodes to follow live set 0 changes nothing, and only returns their status.
         const STATUS_ONLY: u64 = 0;
-        let mut replies = session.liveness().follow_live_set(STATUS_ONLY).await;
+        let mut replies = session.liveness().announce_live_set(STATUS_ONLY).await;
         replies.retain(|reply| reply.waiting > 0);
         let grace_seconds = session.access().lock_status().grace_period.as_secs();
         Self {

@@ -16,7 +16,7 @@ pub fn normalized<'a>(typed: impl Iterator<Item = &'a str>) -> Result<Vec<String
     tags.sort();
     tags.dedup();
     if tags.len() > TAGS_LIMIT || tags.iter().any(|tag| tag.is_empty() || tag.len() > TAG_LIMIT) {
-        return Err(TaskError::Tags);
+        return Err(TaskError::InvalidTags);
     }
     Ok(tags)
 }

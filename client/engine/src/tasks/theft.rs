@@ -115,8 +115,10 @@ impl<'a> TheftResponse<'a> {
         // A device that commits as the owner, but is not listed, must have the secret.
         let listed_devices =
             BTreeSet::from_iter(self.devices.iter().map(|device| device.cert.device()).chain([self.session.device()]));
-        let has_unlisted_owner_device =
-            commit_log.moments().iter().any(|commit| !commit.is_guests() && !listed_devices.contains(&commit.device()));
+        let has_unlisted_owner_device = commit_log
+            .commits()
+            .iter()
+            .any(|commit| !commit.is_from_guest() && !listed_devices.contains(&commit.device()));
 
         let is_stolen = |device: &Device| {
             // A second run names no devices, and finds the stolen ones already revoked.
@@ -159,7 +161,7 @@ impl MemberNode {
 async fn remaining_losses(session: &Session) -> Result<(u64, Vec<LargeDeletion>), SessionError> {
     let commit_log = session.history().past().await;
     let newest_state = session.state().await?;
-    let forgotten_count = commit_log.forgotten(&newest_state).await?.len() as u64;
+    let forgotten_count = commit_log.forgotten_snapshots(&newest_state).await?.len() as u64;
     Ok((forgotten_count, LargeDeletion::find(session, &commit_log, &newest_state).await?))
 }
 
@@ -170,11 +172,11 @@ async fn undo(session: &Session, commit_log: &CommitLog, since_ms: Option<u64>) 
     if since_ms.is_none() {
         let newest_state = match commit_log.last_readable().await {
             Some(state) => state,
-            None => commit_log.at(u64::MAX).await?,
+            None => commit_log.state_at(u64::MAX).await?,
         };
         let deletions = LargeDeletion::find(session, commit_log, &newest_state).await?;
         let first_suspicious = deletions.iter().find(|deletion| deletion.is_suspicious);
-        options.since_ms = first_suspicious.map_or(newest_state.committed_ms, |deletion| deletion.since_ms);
+        options.restore_to_ms = first_suspicious.map_or(newest_state.committed_ms, |deletion| deletion.since_ms);
         let grace_ms = session.access().lock_status().grace_period.as_millis() as u64;
         options.deleted_since_ms = Some(session.now_ms().saturating_sub(grace_ms));
     }

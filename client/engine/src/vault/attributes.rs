@@ -1,8 +1,8 @@
 //! Optional file metadata that a backup stores besides permissions and modification time: owner, inode, xattrs and
 //! more.
 //!
-//! An *entry* is a file's record in the vault's tree. Each value here is a tagged attribute in `Entry::other`, and the
-//! types decode and encode groups of them. Layout: FORMAT.md, "Entry".
+//! An *entry* is a file's record in the vault's tree. Each value here is a tagged attribute in
+//! `Entry::other_attributes`, and the types decode and encode groups of them. Layout: FORMAT.md, "Entry".
 
 mod excluded;
 
@@ -45,7 +45,7 @@ pub(crate) struct Provenance {
 impl Provenance {
     /// Decodes the provenance in an entry. Missing attributes give the defaults.
     pub(crate) fn of(entry: &Entry) -> Self {
-        let value = |wanted| entry.other.iter().find(|(tag, _)| *tag == wanted).map(|(_, value)| value);
+        let value = |wanted| entry.other_attributes.iter().find(|(tag, _)| *tag == wanted).map(|(_, value)| value);
         Self {
             altered_ns: value(TAG_ALTERED).and_then(|value| value.first_chunk().copied()).map(i64::from_le_bytes),
             disk: value(TAG_DISK).cloned(),
@@ -56,13 +56,13 @@ impl Provenance {
     /// Adds these attributes to a new entry.
     pub(crate) fn write_to(&self, entry: &mut Entry) {
         if let Some(altered_ns) = self.altered_ns {
-            entry.other.push((TAG_ALTERED, Bytes::copy_from_slice(&altered_ns.to_le_bytes())));
+            entry.other_attributes.push((TAG_ALTERED, Bytes::copy_from_slice(&altered_ns.to_le_bytes())));
         }
         if let Some(disk) = &self.disk {
-            entry.other.push((TAG_DISK, disk.clone()));
+            entry.other_attributes.push((TAG_DISK, disk.clone()));
         }
         if !self.excluded.is_empty() {
-            entry.other.push((TAG_EXCLUDED, self.excluded.0.clone()));
+            entry.other_attributes.push((TAG_EXCLUDED, self.excluded.0.clone()));
         }
     }
 }
@@ -79,7 +79,7 @@ pub struct Attributes {
     pub(crate) inode: u64,
     /// For a hard link, the number of its file system within the backup, from 1. Entries that share this number and the
     /// inode are the same file.
-    pub(crate) linked: Option<u64>,
+    pub(crate) hard_link_file_system: Option<u64>,
     /// A device file's device number. For a folder, 1 marks the root of another file system.
     pub(crate) device: u64,
     /// Extended attributes, including ACLs, sorted by name.
@@ -98,7 +98,7 @@ impl Attributes {
     /// Decodes an entry's attributes.
     pub(crate) fn of(entry: &Entry) -> Result<Self, DecodeError> {
         let mut attributes = Self::default();
-        for (tag, value) in &entry.other {
+        for (tag, value) in &entry.other_attributes {
             let mut decoder = Decoder::new(value);
             let id = |value: u64| {
                 u32::try_from(value).map_err(|_| DecodeError::Invalid { field: "owner", why: "over 32 bits" })
@@ -107,7 +107,7 @@ impl Attributes {
                 TAG_OWNER => attributes.owner = Some((id(decoder.varint("user")?)?, id(decoder.varint("group")?)?)),
                 TAG_CTIME => attributes.ctime_ns = i64::from_le_bytes(decoder.array("ctime")?),
                 TAG_INODE => attributes.inode = decoder.varint("inode")?,
-                TAG_LINKED => attributes.linked = Some(decoder.varint("file system")?),
+                TAG_LINKED => attributes.hard_link_file_system = Some(decoder.varint("file system")?),
                 TAG_DEVICE => attributes.device = decoder.varint("device")?,
                 TAG_XATTRS => {
                     for _ in 0..decoder.count("extended attributes", ENTRY_LIMIT)? {
@@ -129,7 +129,7 @@ impl Attributes {
 
     /// Returns the attribute flags that the file had on Windows.
     pub(crate) fn flags(entry: &Entry) -> Option<u32> {
-        let (_, value) = entry.other.iter().find(|(tag, _)| *tag == TAG_FLAGS)?;
+        let (_, value) = entry.other_attributes.iter().find(|(tag, _)| *tag == TAG_FLAGS)?;
         Decoder::new(value).varint("flags").ok()?.try_into().ok()
     }
 
@@ -137,29 +137,35 @@ impl Attributes {
     pub(crate) fn write_flags(entry: &mut Entry, flags: u32) {
         let mut encoder = Encoder::new();
         encoder.varint(flags.into());
-        entry.other.push((TAG_FLAGS, encoder.into_bytes().into()));
+        entry.other_attributes.push((TAG_FLAGS, encoder.into_bytes().into()));
     }
 
     /// Returns `Some` if the file kept changing while it was read. The value says whether an earlier snapshot has a
     /// version that was read without changes.
     #[must_use]
     pub fn changed_while_read(entry: &Entry) -> Option<bool> {
-        entry.other.iter().find(|(tag, _)| *tag == TAG_CHANGED_WHILE_READ).map(|(_, value)| value.first() == Some(&1))
+        entry
+            .other_attributes
+            .iter()
+            .find(|(tag, _)| *tag == TAG_CHANGED_WHILE_READ)
+            .map(|(_, value)| value.first() == Some(&1))
     }
 
     /// Marks a finished entry as changed while it was read. `has_stable_version` is the value of `changed_while_read`.
     pub(crate) fn mark_changed_while_read(entry: &mut Entry, has_stable_version: bool) {
-        entry.other.push((TAG_CHANGED_WHILE_READ, vec![has_stable_version.into()].into()));
-        entry.other.sort_by_key(|(tag, _)| *tag);
+        entry.other_attributes.push((TAG_CHANGED_WHILE_READ, vec![has_stable_version.into()].into()));
+        entry.other_attributes.sort_by_key(|(tag, _)| *tag);
     }
 
     /// Replaces the attributes that this type has fields for. An entry's other attributes stay.
     pub(crate) fn write_to(&self, entry: &mut Entry) {
-        entry.other.retain(|(tag, _)| !matches!(*tag, TAG_OWNER..=TAG_LACKS_XATTRS | TAG_ANCESTOR | TAG_ATIME));
+        entry
+            .other_attributes
+            .retain(|(tag, _)| !matches!(*tag, TAG_OWNER..=TAG_LACKS_XATTRS | TAG_ANCESTOR | TAG_ATIME));
         let mut put = |tag: u64, write: &dyn Fn(&mut Encoder)| {
             let mut encoder = Encoder::new();
             write(&mut encoder);
-            entry.other.push((tag, encoder.into_bytes().into()));
+            entry.other_attributes.push((tag, encoder.into_bytes().into()));
         };
         if let Some((user, group)) = self.owner {
             put(TAG_OWNER, &|value| _ = value.varint(user.into()).varint(group.into()));
@@ -173,7 +179,7 @@ impl Attributes {
         if self.inode != 0 {
             put(TAG_INODE, &|value| _ = value.varint(self.inode));
         }
-        if let Some(file_system) = self.linked {
+        if let Some(file_system) = self.hard_link_file_system {
             put(TAG_LINKED, &|value| _ = value.varint(file_system));
         }
         if self.device != 0 {
@@ -194,7 +200,7 @@ impl Attributes {
                 put(tag, &|_| {});
             }
         }
-        entry.other.sort_by_key(|(tag, _)| *tag);
+        entry.other_attributes.sort_by_key(|(tag, _)| *tag);
     }
 }
 
@@ -209,7 +215,7 @@ mod tests {
             owner: Some((1000, 5)),
             ctime_ns: 258,
             inode: 7,
-            linked: Some(1),
+            hard_link_file_system: Some(1),
             device: 9,
             xattrs: vec![("user.a".into(), "x".into())],
             sparse: true,
@@ -239,11 +245,11 @@ mod tests {
 
     #[test]
     fn writing_replaces_known_attributes_and_keeps_unknown_ones() {
-        let mut entry = Entry { other: vec![(99, "new".into())], ..Entry::dir() };
+        let mut entry = Entry { other_attributes: vec![(99, "new".into())], ..Entry::dir() };
         all().write_to(&mut entry);
         Attributes::default().write_to(&mut entry);
-        assert_eq!(entry.other, [(99, Bytes::from("new"))]);
-        entry.other = vec![(TAG_INODE, "\u{1}\u{1}".into())];
+        assert_eq!(entry.other_attributes, [(99, Bytes::from("new"))]);
+        entry.other_attributes = vec![(TAG_INODE, "\u{1}\u{1}".into())];
         assert!(Attributes::of(&entry).is_err(), "more than a number");
     }
 }

@@ -174,7 +174,7 @@ fn root_key(keys: &EpochKeys, nonce: &[u8; NONCE_LEN]) -> Zeroizing<[u8; KEY_LEN
 
 impl RootPointer {
     /// Encrypts the pointer for a head's `root` field, so that nodes cannot read it.
-    pub(crate) fn seal(&self, keys: &VaultKeys) -> Result<Vec<u8>, super::seal::SealError> {
+    pub(crate) fn encrypt(&self, keys: &VaultKeys) -> Result<Vec<u8>, super::seal::SealError> {
         let keys = &keys.newest_epoch();
         let mut plain = self.encode_plaintext();
         let (version, epoch_bytes) = match keys.epoch {
@@ -216,7 +216,7 @@ impl RootPointer {
     }
 
     /// Decrypts and decodes a head's `root` field.
-    pub fn open(keys: &VaultKeys, encrypted: &[u8]) -> Result<Self, VaultError> {
+    pub fn decrypt(keys: &VaultKeys, encrypted: &[u8]) -> Result<Self, VaultError> {
         let malformed = unreadable("a head's root pointer");
         let mut decoder = Decoder::new(encrypted);
         let version = decoder.u8("version").map_err(&malformed)?;
@@ -232,7 +232,7 @@ impl RootPointer {
         let keys = &keys.of_epoch(epoch).ok_or_else(|| too_new_error("key epoch", epoch, keys.newest_epoch().epoch))?;
         let ciphertext = decoder.raw("root pointer", decoder.left()).map_err(&malformed)?;
         let plain = cipher::decrypt(&root_key(keys, &nonce), nonce, &[version], ciphertext)
-            .map_err(|_| VaultError::Open(super::seal::OpenError::Tag))?;
+            .map_err(|_| VaultError::Decrypt(super::seal::OpenError::Tag))?;
         Self::decode_plaintext(&plain).map_err(&malformed)
     }
 }
@@ -300,16 +300,16 @@ mod tests {
     #[test]
     fn a_root_pointer_is_for_the_vault_only() {
         let keys = VaultSecret::from_bytes([3; 32]).keys();
-        let sealed = pointer(4).seal(&keys).unwrap();
+        let sealed = pointer(4).encrypt(&keys).unwrap();
         assert_eq!(sealed.len(), 133);
         assert!(sealed.len() <= potluck_proto::head::ROOT_LIMIT);
-        assert_eq!(RootPointer::open(&keys, &sealed).unwrap(), pointer(4));
-        assert!(RootPointer::open(&VaultSecret::from_bytes([4; 32]).keys(), &sealed).is_err());
+        assert_eq!(RootPointer::decrypt(&keys, &sealed).unwrap(), pointer(4));
+        assert!(RootPointer::decrypt(&VaultSecret::from_bytes([4; 32]).keys(), &sealed).is_err());
         for at in 0..sealed.len() {
             let mut damaged = sealed.clone();
             damaged[at] ^= 1;
-            assert!(RootPointer::open(&keys, &damaged).is_err(), "byte {at}");
-            assert!(RootPointer::open(&keys, &sealed[..at]).is_err(), "cut at {at}");
+            assert!(RootPointer::decrypt(&keys, &damaged).is_err(), "byte {at}");
+            assert!(RootPointer::decrypt(&keys, &sealed[..at]).is_err(), "cut at {at}");
         }
         assert_eq!(
             blake3::hash(&sealed).to_string(),

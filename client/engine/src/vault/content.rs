@@ -303,7 +303,7 @@ impl FileParts {
     /// Returns the next chunk list and its depth without loading it, if it lies wholly in the range. A file that is
     /// partly rewritten can reuse such a list as it is. The range's last list is never returned, so that appended
     /// chunks can join it.
-    pub(crate) async fn next_list<S: NodeStore>(
+    pub(crate) async fn next_reusable_list<S: NodeStore>(
         &mut self,
         store: &S,
         keys: &VaultKeys,
@@ -363,7 +363,7 @@ impl ContentRefs {
 
     /// Returns the next reference for which `should_skip` is false, with its depth (0 for a chunk). Skips the contents
     /// of known and unreadable lists.
-    pub async fn next_new<S: NodeStore>(
+    pub async fn next_unless<S: NodeStore>(
         &mut self,
         store: &S,
         keys: &VaultKeys,
@@ -486,7 +486,7 @@ mod tests {
             for (range, new) in [(0..at, Some(chunk(u64::MAX, 1))), (at..old.size, None)] {
                 let mut pieces = FileParts::new(&old, range);
                 loop {
-                    while let Some((list, depth)) = now(pieces.next_list(&store, &keys)).unwrap() {
+                    while let Some((list, depth)) = now(pieces.next_reusable_list(&store, &keys)).unwrap() {
                         now(file.push_at(&mut store, list, depth)).unwrap();
                     }
                     let Some(FilePart::Chunk { chunk, .. }) = now(pieces.next(&store, &keys)).unwrap() else { break };

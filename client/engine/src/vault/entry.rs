@@ -127,7 +127,7 @@ pub struct Entry {
     /// Its bytes.
     pub content: Content,
     /// Other attributes, sorted by tag: those in [`super::attributes`], and any unknown to this version.
-    pub other: Vec<(u64, Bytes)>,
+    pub other_attributes: Vec<(u64, Bytes)>,
 }
 
 const TAG_KIND: u64 = 1;
@@ -197,7 +197,7 @@ impl Entry {
     pub fn inline(kind: EntryKind, bytes: impl Into<Bytes>) -> Self {
         let bytes = bytes.into();
         let size = bytes.len() as u64;
-        Self { kind, size, mode: 0, mtime_ns: 0, content: Content::Inline(bytes), other: Vec::new() }
+        Self { kind, size, mode: 0, mtime_ns: 0, content: Content::Inline(bytes), other_attributes: Vec::new() }
     }
 
     /// Creates a directory's entry.
@@ -215,7 +215,7 @@ impl Entry {
     /// Returns the modification time, if one was recorded. Data from a pipe has neither a time nor a mode.
     #[must_use]
     pub fn modified_ns(&self) -> Option<i64> {
-        (self.mtime_ns != 0 || self.mode != 0 || !self.other.is_empty()).then_some(self.mtime_ns)
+        (self.mtime_ns != 0 || self.mode != 0 || !self.other_attributes.is_empty()).then_some(self.mtime_ns)
     }
 
     /// Encodes the entry for a tree node stored at `place`.
@@ -251,7 +251,7 @@ impl Entry {
     /// Returns a keyed hash of the content, independent of name, times and location.
     #[must_use]
     pub(crate) fn content_id(&self, keys: &VaultKeys) -> Digest {
-        let bare = Self { mode: 0, mtime_ns: 0, other: Vec::new(), ..self.clone() };
+        let bare = Self { mode: 0, mtime_ns: 0, other_attributes: Vec::new(), ..self.clone() };
         let bytes = [&b"content"[..], &bare.identity()].concat();
         Digest(*blake3::keyed_hash(&keys.tree_id, &bytes).as_bytes())
     }
@@ -295,7 +295,7 @@ impl Entry {
                 all.varint(TAG_LIST).bytes(value.as_slice());
             }
         }
-        for (tag, value) in &self.other {
+        for (tag, value) in &self.other_attributes {
             all.varint(*tag).bytes(value);
         }
         Ok(())
@@ -377,7 +377,7 @@ impl Entry {
                 depth == 0 || depth > LIST_DEPTH_LIMIT
             }
             _ => {
-                self.other.push((tag, Bytes::copy_from_slice(value)));
+                self.other_attributes.push((tag, Bytes::copy_from_slice(value)));
                 return Ok(());
             }
         };

@@ -254,7 +254,7 @@ impl Gaps {
 
     /// Stores the record in a folder's entry, for the snapshot of this time. Gaps are merged until the record fits.
     pub(crate) fn write_to(&self, entry: &mut Entry, time_ms: u64) {
-        entry.other.retain(|(tag, _)| *tag != GAPS_ATTRIBUTE);
+        entry.other_attributes.retain(|(tag, _)| *tag != GAPS_ATTRIBUTE);
         let mut gaps = self.clone();
         let entry_len = entry.identity().len();
         let available = ENTRY_LIMIT.saturating_sub(entry_len + RECORD_OVERHEAD);
@@ -272,23 +272,24 @@ impl Gaps {
             encoder.varint(*count).varint(*bytes).varint(*earlier_versions).bytes(path.as_bytes());
         }
         if fits(&gaps) {
-            entry.other.push((GAPS_ATTRIBUTE, encoder.into_bytes().into()));
+            entry.other_attributes.push((GAPS_ATTRIBUTE, encoder.into_bytes().into()));
         }
-        entry.other.sort_by_key(|(tag, _)| *tag);
+        entry.other_attributes.sort_by_key(|(tag, _)| *tag);
     }
 
     /// Whether a folder's entry has a record that names this path or one below it, even an earlier snapshot's record.
     pub(crate) fn mentions(entry: &Entry, path: &str) -> bool {
         // The first 8 bytes are the snapshot's time.
-        let record = entry.other.iter().find(|(tag, _)| *tag == GAPS_ATTRIBUTE).and_then(|(_, value)| value.get(8..));
+        let record =
+            entry.other_attributes.iter().find(|(tag, _)| *tag == GAPS_ATTRIBUTE).and_then(|(_, value)| value.get(8..));
         let Some(gaps) = record.and_then(|bytes| Self::decode(bytes).ok()) else { return false };
         gaps.0.iter().any(|gap| is_within(&gap.path, path))
     }
 
     /// Returns the record in a folder's entry, if it belongs to the snapshot of this time. A later snapshot without
     /// gaps inherits the entry unchanged.
-    pub(crate) fn of(entry: &Entry, time_ms: u64) -> Option<Self> {
-        let (_, value) = entry.other.iter().find(|(tag, _)| *tag == GAPS_ATTRIBUTE)?;
+    pub(crate) fn read_from(entry: &Entry, time_ms: u64) -> Option<Self> {
+        let (_, value) = entry.other_attributes.iter().find(|(tag, _)| *tag == GAPS_ATTRIBUTE)?;
         Self::decode(value.strip_prefix(&time_ms.to_le_bytes())?).ok()
     }
 
@@ -342,10 +343,10 @@ mod tests {
         let mut entry = Entry::dir();
         gaps.write_to(&mut entry, 258);
         assert_eq!(
-            entry.other.last(),
+            entry.other_attributes.last(),
             Some(&(23, Bytes::from_static(b"\x02\x01\0\0\0\0\0\0\x01\x05\0\x01\x05\x01\x02/a")))
         );
-        assert_eq!((Gaps::of(&entry, 258), Gaps::of(&entry, 259)), (Some(gaps), None));
+        assert_eq!((Gaps::read_from(&entry, 258), Gaps::read_from(&entry, 259)), (Some(gaps), None));
     }
 
     #[test]
@@ -378,10 +379,10 @@ mod tests {
                 accepted,
                 ..Gap::new(KINDS[kind], (path + &"x".repeat(long)).as_bytes(), 3, false)
             }));
-            let mut entry = Entry { other: vec![(99, vec![0; taken].into())], ..Entry::dir() };
+            let mut entry = Entry { other_attributes: vec![(99, vec![0; taken].into())], ..Entry::dir() };
             Gaps::from_iter(all.clone()).write_to(&mut entry, 1);
             prop_assert!(entry.check().is_ok());
-            let read = Gaps::of(&entry, 1).unwrap_or_default();
+            let read = Gaps::read_from(&entry, 1).unwrap_or_default();
             prop_assert_eq!(read.all().iter().map(|gap| gap.count).sum::<u64>(), all.len() as u64);
             prop_assert!(all.iter().all(|gap| read.all().iter().any(|named| named.covers(gap))));
         }

@@ -104,7 +104,7 @@ impl NodeStore for MemoryStore {
         self.stored += 1;
         let id = object.id(self.sealer.keys());
         loop {
-            match self.packer.place(&mut self.sealer, id, object)? {
+            match self.packer.append_object(&mut self.sealer, id, object)? {
                 PackOutcome::At(pointer) => return Ok((id, pointer)),
                 PackOutcome::Full => self.finish_stripe()?,
                 PackOutcome::NeedsStripeId(unsealed) => return Err(unsealed.into()),

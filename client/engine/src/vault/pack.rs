@@ -108,7 +108,7 @@ impl Packer {
     }
 
     /// Encodes an object, checks that it decodes, compresses it with `sealer`, and appends it to the open stripe.
-    pub(crate) fn place(
+    pub(crate) fn append_object(
         &mut self,
         sealer: &mut Sealer,
         id: ChunkId,
@@ -175,7 +175,7 @@ pub struct StripeSigner {
     /// The device's key, the one that the certificate names.
     pub key: SecretKey,
     /// The newest live set that the writer knows.
-    pub born: u64,
+    pub live_set_number: u64,
 }
 
 /// The chunks of one stripe.
@@ -217,7 +217,7 @@ pub(crate) struct ClosedStripe {
 
 /// Why a closed stripe could not be coded. Neither error depends on the data.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum CloseError {
+pub enum CodeStripeError {
     /// A chunk could not be encrypted.
     #[error(transparent)]
     Seal(#[from] SealError),
@@ -247,7 +247,7 @@ impl ClosedStripe {
     }
 
     /// Encrypts, pads, codes, hashes and signs, in milliseconds of CPU time. `created_ms` is only for display.
-    pub(crate) fn seal(self, signer: &StripeSigner, created_ms: u64) -> Result<SealedStripe, CloseError> {
+    pub(crate) fn seal(self, signer: &StripeSigner, created_ms: u64) -> Result<SealedStripe, CodeStripeError> {
         let Self { sequence, scheme, chunks, buffers } = self;
         let (header, shards) = code(scheme, &buffers, chunks.len, |buffer| chunks.write(buffer), signer, created_ms)?;
         Ok(SealedStripe { sequence, header, shards })
@@ -261,7 +261,7 @@ pub fn plain_stripe(
     data: &[u8],
     signer: &StripeSigner,
     created_ms: u64,
-) -> Result<(SignedHeader, Vec<Bytes>), CloseError> {
+) -> Result<(SignedHeader, Vec<Bytes>), CodeStripeError> {
     let write = |buffer: &mut [u8]| {
         buffer.copy_from_slice(data);
         Ok(())
@@ -277,7 +277,7 @@ fn code(
     write: impl FnOnce(&mut [u8]) -> Result<(), SealError>,
     signer: &StripeSigner,
     created_ms: u64,
-) -> Result<(SignedHeader, Vec<Bytes>), CloseError> {
+) -> Result<(SignedHeader, Vec<Bytes>), CodeStripeError> {
     let data_len = padded_len(len);
     let shard_bytes = shard_len(data_len, scheme.k());
     // With one data shard, all others are copies of it. Only that shard is then computed, and the others share its
@@ -302,7 +302,7 @@ fn code(
     let header = StripeHeader {
         vault: signer.cert.vault(),
         device: signer.cert.clone(),
-        born: signer.born,
+        born: signer.live_set_number,
         created_ms,
         scheme,
         // Both fit: a stripe's data is at most 16 MiB.
@@ -351,7 +351,7 @@ mod tests {
         let vault = VaultSecret::from_bytes([3; 32]).signing();
         let key = SecretKey::from_seed(&[8; 32]);
         let device = DeviceId::from(key.public());
-        StripeSigner { cert: DeviceCert::issue(&vault, device, Rights::ALL, 1, 0), key, born: 0 }
+        StripeSigner { cert: DeviceCert::issue(&vault, device, Rights::ALL, 1, 0), key, live_set_number: 0 }
     }
 
     fn noise(seed: u8, len: usize) -> Vec<u8> {
@@ -420,11 +420,11 @@ mod tests {
         let [mut data, mut metadata] = Packer::pair(Scheme::new(2, 2).unwrap(), Scheme::new(1, 3).unwrap());
         let child = data.append(&sealer.seal(b"child").unwrap()).unwrap();
         assert_eq!(
-            metadata.place(&mut sealer, PARENT, &Parent(child)).unwrap(),
+            metadata.append_object(&mut sealer, PARENT, &Parent(child)).unwrap(),
             PackOutcome::NeedsStripeId(Unsealed(0))
         );
         data.swap_open(&mut metadata);
-        let PackOutcome::At(near) = metadata.place(&mut sealer, PARENT, &Parent(child)).unwrap() else {
+        let PackOutcome::At(near) = metadata.append_object(&mut sealer, PARENT, &Parent(child)).unwrap() else {
             panic!("it is there")
         };
         assert_eq!((near.stripe, data.open_len()), (child.stripe, 0));
@@ -461,7 +461,7 @@ mod tests {
         let mut sealer = Sealer::new(&keys).unwrap();
         let mut packer = Packer::new(Scheme::new(1, 1).unwrap());
         let child = packer.append(&sealer.seal(b"child").unwrap()).unwrap();
-        let PackOutcome::At(near) = packer.place(&mut sealer, PARENT, &Parent(child)).unwrap() else {
+        let PackOutcome::At(near) = packer.append_object(&mut sealer, PARENT, &Parent(child)).unwrap() else {
             panic!("there is room")
         };
         assert_eq!(near.stripe, StripeRef::Open(0));
@@ -470,11 +470,14 @@ mod tests {
         }
         let rest = DATA_LIMIT - packer.open_len() - crate::vault::seal::OVERHEAD;
         packer.append(&sealer.seal(&noise(2, rest)).unwrap()).unwrap();
-        assert_eq!(packer.place(&mut sealer, PARENT, &Parent(child)).unwrap(), PackOutcome::Full);
+        assert_eq!(packer.append_object(&mut sealer, PARENT, &Parent(child)).unwrap(), PackOutcome::Full);
         packer.close().unwrap();
-        assert_eq!(packer.place(&mut sealer, PARENT, &Parent(child)).unwrap(), PackOutcome::NeedsStripeId(Unsealed(0)));
+        assert_eq!(
+            packer.append_object(&mut sealer, PARENT, &Parent(child)).unwrap(),
+            PackOutcome::NeedsStripeId(Unsealed(0))
+        );
         packer.record_id(0, StripeId([4; 32]));
-        let PackOutcome::At(far) = packer.place(&mut sealer, PARENT, &Parent(child)).unwrap() else {
+        let PackOutcome::At(far) = packer.append_object(&mut sealer, PARENT, &Parent(child)).unwrap() else {
             panic!("the id is known")
         };
         assert_eq!((far.stripe, far.offset), (StripeRef::Open(1), 0));

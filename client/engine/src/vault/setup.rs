@@ -48,16 +48,20 @@ pub struct ComputerSetup {
     pub(crate) selection: Option<String>,
     /// Whether the computer may prune without a passphrase.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) prunes: Option<bool>,
+    #[serde(rename = "prunes")]
+    pub(crate) may_prune_unattended: Option<bool>,
     /// Whether the computer runs a node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub has_node: Option<bool>,
     /// The text of `agent.toml`.
-    pub agent: Option<String>,
+    #[serde(rename = "agent")]
+    pub agent_toml: Option<String>,
     /// The text of `choices.json`.
-    pub choices: Option<String>,
+    #[serde(rename = "choices")]
+    pub choices_json: Option<String>,
     /// The text of `nightly.toml`.
-    pub profile: Option<String>,
+    #[serde(rename = "profile")]
+    pub profile_toml: Option<String>,
     /// The copies that the computer keeps up to date.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) copies: Vec<RecordedCopy>,
@@ -66,13 +70,14 @@ pub struct ComputerSetup {
     pub(crate) disks: BTreeMap<String, FolderOnDisk>,
     /// When the computer's last nightly backups began. They reveal a cloned computer.
     #[serde(skip_serializing_if = "BackupTimes::is_empty")]
-    pub(crate) trail: BackupTimes,
+    #[serde(rename = "trail")]
+    pub(crate) backup_times: BackupTimes,
     /// This is the final backup of a computer that another one replaces.
     ///
     /// The nightly run sets the flag before it backs up, and the backup clears it if it finds no successor. After a
     /// complete final backup without any unaccepted gap, the computer stops backing up.
     #[serde(rename = "last", skip_serializing_if = "std::ops::Not::not")]
-    pub is_last: bool,
+    pub is_final_backup: bool,
 }
 
 /// The location of a folder that is not on the computer's own disk.
@@ -80,7 +85,8 @@ pub struct ComputerSetup {
 #[serde(default)]
 pub(crate) struct FolderOnDisk {
     /// The folder's path from the top of the disk.
-    pub(crate) inside: std::path::PathBuf,
+    #[serde(rename = "inside")]
+    pub(crate) path_on_disk: std::path::PathBuf,
     /// The identities of the disks that are used in rotation for it, the latest first. Not every disk has one.
     pub(crate) ids: Vec<String>,
     /// The disk is not built into the computer, so it has probably survived the computer's loss.
@@ -94,7 +100,7 @@ pub(crate) struct FolderOnDisk {
 
 impl FolderOnDisk {
     pub(crate) fn is_same_as(&self, other: &Self) -> bool {
-        !self.ids.is_empty() && self.ids == other.ids && self.inside == other.inside
+        !self.ids.is_empty() && self.ids == other.ids && self.path_on_disk == other.path_on_disk
     }
 }
 
@@ -115,7 +121,9 @@ impl ComputerSetup {
 
     /// Drops the longest of the files' texts, or else one disk, or else one copy. Returns false if none is left.
     fn drop_one_part(&mut self) -> bool {
-        let texts = [&mut self.agent, &mut self.choices, &mut self.profile].into_iter().filter(|text| text.is_some());
+        let texts = [&mut self.agent_toml, &mut self.choices_json, &mut self.profile_toml]
+            .into_iter()
+            .filter(|text| text.is_some());
         if let Some(longest_text) = texts.max_by_key(|text| text.as_ref().map(String::len)) {
             *longest_text = None;
             return true;
@@ -132,13 +140,13 @@ impl ComputerSetup {
     }
 
     /// Encodes the record with the backup times, for which [`ComputerSetup::encode`] has left space.
-    pub(crate) fn with_backup_times(self, trail: BackupTimes) -> Bytes {
-        serde_json::to_vec(&Self { trail, ..self }).unwrap_or_default().into()
+    pub(crate) fn with_backup_times(self, backup_times: BackupTimes) -> Bytes {
+        serde_json::to_vec(&Self { backup_times, ..self }).unwrap_or_default().into()
     }
 
     /// Returns the encoded record in a folder's entry.
     pub(crate) fn record_in(entry: &Entry) -> Option<&Bytes> {
-        entry.other.iter().find(|(tag, _)| *tag == SETUP_ATTRIBUTE).map(|(_, record)| record)
+        entry.other_attributes.iter().find(|(tag, _)| *tag == SETUP_ATTRIBUTE).map(|(_, record)| record)
     }
 
     /// Returns the set-up in a folder's entry, if it has one that can be read.
@@ -149,11 +157,11 @@ impl ComputerSetup {
 
     /// Stores an encoded record in an entry, if it fits.
     pub(crate) fn write_to(record: Bytes, entry: &mut Entry) {
-        entry.other.retain(|(tag, _)| *tag != SETUP_ATTRIBUTE);
+        entry.other_attributes.retain(|(tag, _)| *tag != SETUP_ATTRIBUTE);
         let entry_len = entry.identity().len();
         if entry_len + record.len() + ENTRY_OVERHEAD <= ENTRY_LIMIT {
-            entry.other.push((SETUP_ATTRIBUTE, record));
-            entry.other.sort_by_key(|(tag, _)| *tag);
+            entry.other_attributes.push((SETUP_ATTRIBUTE, record));
+            entry.other_attributes.sort_by_key(|(tag, _)| *tag);
         }
     }
 }
@@ -178,18 +186,19 @@ mod tests {
     /// Golden: FORMAT.md, "A computer's set-up".
     #[test]
     fn a_record_is_as_documented() {
-        let setup = ComputerSetup { home: "/people/a".into(), profile: Some("p".into()), ..ComputerSetup::default() };
+        let setup =
+            ComputerSetup { home: "/people/a".into(), profile_toml: Some("p".into()), ..ComputerSetup::default() };
         let mut entry = Entry::dir();
         ComputerSetup::write_to(setup.clone().encode().0, &mut entry);
         let json = r#"{"home":"/people/a","devices":[],"agent":null,"choices":null,"profile":"p"}"#;
-        assert_eq!(entry.other, [(25, Bytes::from(json))]);
+        assert_eq!(entry.other_attributes, [(25, Bytes::from(json))]);
         assert_eq!(ComputerSetup::of(&entry), Some(setup));
     }
 
     #[test]
     fn copies_and_the_trail_are_as_documented() {
         let copies = vec![RecordedCopy { path: "/disk".into(), updated_ms: Some(1) }];
-        let record = ComputerSetup { copies, is_last: true, ..ComputerSetup::default() }
+        let record = ComputerSetup { copies, is_final_backup: true, ..ComputerSetup::default() }
             .with_backup_times(BackupTimes(vec![2, 3]));
         assert!(record.ends_with(br#""copies":[{"path":"/disk","updated_ms":1}],"trail":[2,3],"last":true}"#));
     }
@@ -214,11 +223,17 @@ mod tests {
 
     #[test]
     fn a_long_profile_does_not_displace_the_agents_settings() {
-        let setup =
-            ComputerSetup { agent: Some("a".into()), profile: Some("p".repeat(20_000)), ..ComputerSetup::default() };
+        let setup = ComputerSetup {
+            agent_toml: Some("a".into()),
+            profile_toml: Some("p".repeat(20_000)),
+            ..ComputerSetup::default()
+        };
         let (record, is_complete) = setup.clone().encode();
         let mut entry = Entry::dir();
         ComputerSetup::write_to(record, &mut entry);
-        assert_eq!((ComputerSetup::of(&entry), is_complete), (Some(ComputerSetup { profile: None, ..setup }), false));
+        assert_eq!(
+            (ComputerSetup::of(&entry), is_complete),
+            (Some(ComputerSetup { profile_toml: None, ..setup }), false)
+        );
     }
 }

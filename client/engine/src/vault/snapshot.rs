@@ -21,12 +21,12 @@ use super::keys::VaultKeys;
 use super::path::PATH_LIMIT;
 use super::subtree::{HEIGHT_LIMIT, Root, Subtree};
 
-// The numbers of the entry's attributes that hold the metadata, `device` and `after_ms`.
+// The numbers of the entry's attributes that hold the metadata, `device` and `not_before_ms`.
 const METADATA_ATTRIBUTE: u64 = 16;
 const DEVICE_ATTRIBUTE: u64 = 17;
 const TIME_BOUND_ATTRIBUTE: u64 = 18;
 
-/// The [`Snapshot::after_ms`] of a snapshot dated in the future, whose time is never trusted.
+/// The [`Snapshot::not_before_ms`] of a snapshot dated in the future, whose time is never trusted.
 pub(crate) const NEVER: u64 = u64::MAX;
 
 /// Most tags per snapshot.
@@ -71,7 +71,7 @@ pub struct Snapshot {
     /// - For a guest's snapshot, it is a time when the owner had not seen the snapshot yet. If the owner first sees it
     ///   on Tuesday, and had last checked on Monday, the guest cannot date it to last year. It is `NEVER` if the guest
     ///   has dated the snapshot in the future.
-    pub after_ms: u64,
+    pub not_before_ms: u64,
 }
 
 /// The placeholder in `paths` of a snapshot of the vault's live files.
@@ -113,20 +113,22 @@ impl Snapshot {
             Some(root) => Content::Chunks(vec![ChunkRef { id: root.id, size: root.size, pointer: root.pointer }]),
         };
         let size = self.size();
-        let mut other = vec![(METADATA_ATTRIBUTE, metadata.into_bytes().into())];
+        let mut other_attributes = vec![(METADATA_ATTRIBUTE, metadata.into_bytes().into())];
         if let Some(device) = self.device {
-            other.push((DEVICE_ATTRIBUTE, Bytes::copy_from_slice(device.as_bytes())));
+            other_attributes.push((DEVICE_ATTRIBUTE, Bytes::copy_from_slice(device.as_bytes())));
         }
-        if self.after_ms > 0 {
-            other.push((TIME_BOUND_ATTRIBUTE, Bytes::copy_from_slice(&self.after_ms.to_le_bytes())));
+        if self.not_before_ms > 0 {
+            other_attributes.push((TIME_BOUND_ATTRIBUTE, Bytes::copy_from_slice(&self.not_before_ms.to_le_bytes())));
         }
-        Entry { size, content, other, ..Entry::inline(EntryKind::Snapshot, Bytes::new()) }
+        Entry { size, content, other_attributes, ..Entry::inline(EntryKind::Snapshot, Bytes::new()) }
     }
 
     /// Like `entry`, but keeps the attributes of `old` that this version does not know.
-    pub(crate) fn entry_like(&self, old: &Entry) -> Entry {
+    pub(crate) fn to_entry_keeping_unknown(&self, old: &Entry) -> Entry {
         let mut entry = self.entry();
-        entry.other.extend(old.other.iter().filter(|(tag, _)| *tag > TIME_BOUND_ATTRIBUTE).cloned());
+        entry
+            .other_attributes
+            .extend(old.other_attributes.iter().filter(|(tag, _)| *tag > TIME_BOUND_ATTRIBUTE).cloned());
         entry
     }
 
@@ -139,7 +141,7 @@ impl Snapshot {
         if self.paths.iter().any(|path| path.len() > PATH_LIMIT) {
             return too_long("path");
         }
-        Self::of(&self.entry()).map(drop)
+        Self::from_entry(&self.entry()).map(drop)
     }
 
     /// Truncates host and paths to their limits. File names are unaffected.
@@ -153,8 +155,10 @@ impl Snapshot {
     }
 
     /// Decodes an entry. Accepts hosts and paths over their limits, which version 0.1.0 wrote.
-    pub fn of(entry: &Entry) -> Result<Self, DecodeError> {
-        let value = |wanted| entry.other.iter().find(|(tag, _)| *tag == wanted).map(|(_, value)| Decoder::new(value));
+    pub fn from_entry(entry: &Entry) -> Result<Self, DecodeError> {
+        let value = |wanted| {
+            entry.other_attributes.iter().find(|(tag, _)| *tag == wanted).map(|(_, value)| Decoder::new(value))
+        };
         let missing = || DecodeError::Invalid { field: "snapshot", why: "missing" };
         let mut metadata = value(METADATA_ATTRIBUTE).ok_or_else(missing)?;
         let height = metadata.u8("height")?;
@@ -182,8 +186,8 @@ impl Snapshot {
         metadata.finish()?;
 
         let device = value(DEVICE_ATTRIBUTE).map(|mut value| value.id("device")).transpose()?;
-        let after_ms = value(TIME_BOUND_ATTRIBUTE).map_or(Ok(0), |mut value| value.u64("heard of after"))?;
-        Ok(Self { files, time_ms, host, device, paths, tags, complete, left_out, new_bytes, took_ms, after_ms })
+        let not_before_ms = value(TIME_BOUND_ATTRIBUTE).map_or(Ok(0), |mut value| value.u64("heard of after"))?;
+        Ok(Self { files, time_ms, host, device, paths, tags, complete, left_out, new_bytes, took_ms, not_before_ms })
     }
 
     pub(crate) fn identity(&self) -> SnapshotIdentity {
@@ -198,25 +202,25 @@ impl Snapshot {
 
     /// Whether the snapshot is dated in the future. A clock was then wrong, and it does not count as newer than others.
     #[must_use]
-    pub fn is_ahead(&self, now_ms: u64) -> bool {
-        self.after_ms == NEVER || is_in_future(self.time_ms, now_ms)
+    pub fn is_dated_in_future(&self, now_ms: u64) -> bool {
+        self.not_before_ms == NEVER || is_in_future(self.time_ms, now_ms)
     }
 
     /// Returns the best estimate of when the snapshot was made, in milliseconds since 1970.
     #[must_use]
     pub fn made_ms(&self, now_ms: u64) -> u64 {
         // Ignore a bound that came from a wrong clock on an owner's device.
-        if is_in_future(self.after_ms, now_ms) { self.time_ms } else { self.time_ms.max(self.after_ms) }
+        if is_in_future(self.not_before_ms, now_ms) { self.time_ms } else { self.time_ms.max(self.not_before_ms) }
     }
 
-    /// Sets `after_ms` so that the snapshot sorts after all `older` ones, even if the clock was set back. Retention
-    /// would otherwise drop the newest snapshot.
+    /// Sets `not_before_ms` so that the snapshot sorts after all `older` ones, even if the clock was set back.
+    /// Retention would otherwise drop the newest snapshot.
     pub(crate) fn order_after<'a>(&mut self, older: impl IntoIterator<Item = &'a Self>) {
         // No current time is known here, so accept every bound, however late.
-        let times = older.into_iter().map(|snapshot| snapshot.time_ms.max(snapshot.after_ms));
+        let times = older.into_iter().map(|snapshot| snapshot.time_ms.max(snapshot.not_before_ms));
         // Skip the times for which the new bound would be `NEVER` or overflow.
         let newest_ms = times.filter(|&time_ms| time_ms < NEVER - 1).max();
-        self.after_ms = match newest_ms {
+        self.not_before_ms = match newest_ms {
             Some(newest_ms) if newest_ms >= self.time_ms => newest_ms + 1,
             _ => 0,
         };
@@ -226,7 +230,7 @@ impl Snapshot {
     /// it.
     #[must_use]
     pub fn id(&self, keys: &VaultKeys) -> String {
-        let encoding = Self { after_ms: 0, ..self.clone() }.entry().identity();
+        let encoding = Self { not_before_ms: 0, ..self.clone() }.entry().identity();
         blake3::keyed_hash(&keys.tree_id, &[&b"snapshot"[..], &encoding].concat()).to_hex().to_string()
     }
 
@@ -263,7 +267,7 @@ mod tests {
             left_out: 6,
             new_bytes: 7,
             took_ms: 8,
-            after_ms: 259,
+            not_before_ms: 259,
         }
     }
 
@@ -275,13 +279,13 @@ mod tests {
         let device = [4; 32];
         let after = [3, 1, 0, 0, 0, 0, 0, 0];
         let other = [(16, &metadata[..]), (17, &device[..]), (18, &after[..])];
-        assert_eq!(entry.other, other.map(|(tag, value)| (tag, Bytes::copy_from_slice(value))));
+        assert_eq!(entry.other_attributes, other.map(|(tag, value)| (tag, Bytes::copy_from_slice(value))));
         let bytes = entry.encode(&PlaceholderTarget).unwrap();
         let read = Entry::decode(&bytes, StripeRef::Open(0)).unwrap();
-        assert_eq!(Snapshot::of(&read), Ok(snapshot()));
+        assert_eq!(Snapshot::from_entry(&read), Ok(snapshot()));
         let keys = VaultSecret::from_bytes([3; 32]).keys();
         assert_eq!(snapshot().key(&keys), format!("0000000000000102-{}", &snapshot().id(&keys)[..16]));
-        assert!(Snapshot::of(&Entry::dir()).is_err());
+        assert!(Snapshot::from_entry(&Entry::dir()).is_err());
     }
 
     #[test]
@@ -290,9 +294,12 @@ mod tests {
         let snapshot = snapshot();
         assert_eq!(snapshot.made_ms(1_000), 259);
         assert_eq!(Snapshot { time_ms: 300, ..snapshot.clone() }.made_ms(1_000), 300);
-        assert_eq!(Snapshot { after_ms: 1_001 + MAX_CLOCK_LEAD_MS, ..snapshot.clone() }.made_ms(1_000), 258);
-        assert!(Snapshot { after_ms: NEVER, ..snapshot.clone() }.is_ahead(1_000) && !snapshot.is_ahead(1_000));
-        assert_eq!(Snapshot { after_ms: 0, ..snapshot.clone() }.id(&keys), snapshot.id(&keys));
+        assert_eq!(Snapshot { not_before_ms: 1_001 + MAX_CLOCK_LEAD_MS, ..snapshot.clone() }.made_ms(1_000), 258);
+        assert!(
+            Snapshot { not_before_ms: NEVER, ..snapshot.clone() }.is_dated_in_future(1_000)
+                && !snapshot.is_dated_in_future(1_000)
+        );
+        assert_eq!(Snapshot { not_before_ms: 0, ..snapshot.clone() }.id(&keys), snapshot.id(&keys));
     }
 
     #[test]
@@ -306,7 +313,7 @@ mod tests {
         next.order_after([&back, &old]);
         assert!(old.made_ms(now_ms) < back.made_ms(now_ms) && back.made_ms(now_ms) < next.made_ms(now_ms));
         right.order_after([&old, &back, &next]);
-        assert_eq!((right.after_ms, right.made_ms(now_ms)), (0, now_ms));
+        assert_eq!((right.not_before_ms, right.made_ms(now_ms)), (0, now_ms));
         // A clock that was years ahead does not affect other snapshots' times.
         right.order_after([&at(u64::MAX), &at(10_000 * HOUR)]);
         assert_eq!(right.made_ms(now_ms), now_ms);
@@ -315,7 +322,7 @@ mod tests {
     #[test]
     fn an_empty_snapshot_round_trips() {
         let empty = Snapshot { files: None, ..snapshot() };
-        assert_eq!(Snapshot::of(&empty.entry()), Ok(empty.clone()));
+        assert_eq!(Snapshot::from_entry(&empty.entry()), Ok(empty.clone()));
         let keys = VaultSecret::from_bytes([3; 32]).keys();
         assert_ne!(empty.id(&keys), snapshot().id(&keys));
     }

@@ -62,10 +62,10 @@ proptest! {
         };
         let (id, pending) = now(store.store(&commit)).unwrap();
         store.finish_stripe().unwrap();
-        let sealed = RootPointer { id, pointer: store.resolve(&pending).unwrap() }.seal(&keys).unwrap();
+        let sealed = RootPointer { id, pointer: store.resolve(&pending).unwrap() }.encrypt(&keys).unwrap();
 
         // From here on, only the secret and the head's bytes are known.
-        let root = RootPointer::open(&keys, &sealed).unwrap();
+        let root = RootPointer::decrypt(&keys, &sealed).unwrap();
         let commit = now(Commit::load(&store, &keys, &root)).unwrap();
         for (name, data) in &files {
             let entry = now(lookup(&store, &keys, &commit.files, name)).unwrap().and_then(|(_, entry)| entry).unwrap();

@@ -14,7 +14,7 @@ const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 impl Volume {
     /// Lets the next commit publish a file although it is open. Call it if the file had no writer for a moment.
     pub fn finish(&self, ino: u64) {
-        let finished = self.view().finish(ino);
+        let finished = self.view().finish_file(ino);
         if let Err(error) = finished {
             self.notifier.disk_failed(&error);
         }

@@ -50,19 +50,19 @@ pub(super) struct PreparedCommit {
     pub(super) new_versions: Vec<(Bytes, ContentVersion)>,
     pub(super) conflicts: Vec<Conflict>,
     /// The keys whose changes are left out.
-    pub(super) held: BTreeSet<Bytes>,
+    pub(super) held_keys: BTreeSet<Bytes>,
     /// The keys that are held because they failed or are outside the upload's scope, and not just as dependents.
-    pub(super) failed: BTreeSet<Bytes>,
-    /// The drafts whose data is uploaded but not yet visible to other devices (see `unpublished`).
-    uploaded: Vec<UploadedDraft>,
+    pub(super) failed_keys: BTreeSet<Bytes>,
+    /// The drafts whose data is uploaded but not yet visible to other devices (see `unpublished_record_keys`).
+    uploaded_drafts: Vec<UploadedDraft>,
     /// The keys of all hidden records that keep such data in the vault after the commit.
-    unpublished: BTreeSet<Bytes>,
+    unpublished_record_keys: BTreeSet<Bytes>,
     /// The file groups in which another device's version wins.
-    yielded: BTreeSet<FileGroup>,
+    groups_won_by_other_device: BTreeSet<FileGroup>,
     /// The error of the first change that failed.
     pub(super) first_error: Option<UploadError>,
     /// The files in which lost bytes were replaced by zeros, each with the number of those bytes.
-    pub(super) zeroed: Vec<(Bytes, u64)>,
+    pub(super) zeroed_files: Vec<(Bytes, u64)>,
 }
 
 /// What one staged change does to the vault.
@@ -87,14 +87,14 @@ struct CommitBuilder<'a> {
     session: &'a Session,
     writer: &'a mut Writer,
     /// The vault's current files, with the frozen moves applied but without the frozen changes.
-    before: MovedTree,
+    vault_tree: MovedTree,
     frozen: &'a FrozenChanges,
     scope: UploadScope,
     /// The new locations of the chunks that a prune has moved since the drafts were made.
-    found: Arc<ChunkLocations>,
+    relocated_chunks: Arc<ChunkLocations>,
     progress: &'a Progress,
     /// Whose version wins in each file group, such as a database with its journals, that has a frozen change.
-    groups: BTreeMap<FileGroup, GroupOutcome>,
+    group_outcomes: BTreeMap<FileGroup, GroupOutcome>,
 }
 
 impl PreparedCommit {
@@ -108,12 +108,21 @@ impl PreparedCommit {
         scope: UploadScope,
         progress: &Progress,
     ) -> Result<Self, UploadError> {
-        let mut before = MovedTree::new(session.reader(writer.base()));
-        before.apply(session, &frozen.moves).await?;
+        let mut vault_tree = MovedTree::new(session.reader(writer.base()));
+        vault_tree.apply(session, &frozen.moves).await?;
         let commit = Self::default();
-        let found = Arc::default();
-        let mut builder =
-            CommitBuilder { commit, session, writer, before, frozen, scope, found, progress, groups: BTreeMap::new() };
+        let relocated_chunks = Arc::default();
+        let mut builder = CommitBuilder {
+            commit,
+            session,
+            writer,
+            vault_tree,
+            frozen,
+            scope,
+            relocated_chunks,
+            progress,
+            group_outcomes: BTreeMap::new(),
+        };
         // Plan the steps, and upload the data.
         builder.decide_groups().await?;
         builder.find_relocated_chunks(search).await?;
@@ -151,14 +160,21 @@ impl PreparedCommit {
                 drafts.insert(draft.id, Arc::new(Draft::of(origin)));
             }
         }
-        for UploadedDraft { id, original_key, record_key } in self.uploaded {
+        for UploadedDraft { id, original_key, record_key } in self.uploaded_drafts {
             if let Some(entry) = UnpublishedUpload::get(session, &base.state, &record_key).await? {
                 let origin = DraftOrigin { key: original_key, live_set: base.state.live_set, entry };
                 drafts.insert(id, Arc::new(Draft::of(origin)));
             }
         }
-        let Self { versions, held, yielded, unpublished, .. } = self;
-        Ok(CommitOutcome { versions, drafts, held, yielded, unpublished, retained: BTreeSet::new() })
+        let Self { versions, held_keys, groups_won_by_other_device, unpublished_record_keys, .. } = self;
+        Ok(CommitOutcome {
+            versions,
+            drafts,
+            held_keys,
+            groups_won_by_other_device,
+            unpublished_record_keys,
+            retained_keys: BTreeSet::new(),
+        })
     }
 }
 
@@ -175,13 +191,14 @@ impl CommitBuilder<'_> {
         for (key, change) in &self.frozen.changes {
             for draft in change.drafts() {
                 // An error can be ignored here, because `upload_and_plan` gets it again.
-                if matches!(self.live_entry(key, &draft.origin).await, Ok(None)) && draft.needs_origin() {
+                if matches!(self.entry_with_unpruned_chunks(key, &draft.origin).await, Ok(None)) && draft.needs_origin()
+                {
                     pruned_entries.push(&draft.origin.entry);
                 }
             }
         }
         if !pruned_entries.is_empty() {
-            self.found = search.find(self.session, self.writer.base(), &pruned_entries).await?;
+            self.relocated_chunks = search.find(self.session, self.writer.base(), &pruned_entries).await?;
         }
         Ok(())
     }
@@ -195,19 +212,19 @@ impl CommitBuilder<'_> {
         self.hold(members.map(|(key, _)| key).collect());
         let mut steps = BTreeMap::new();
         for (key, change) in &frozen.changes {
-            if self.commit.held.contains(key) {
+            if self.commit.held_keys.contains(key) {
                 continue;
             }
             match self.upload_and_plan(key, change).await {
                 Ok(Some(step)) => _ = steps.insert(key.clone(), step),
                 // The change needs data to be uploaded, which the scope excludes.
-                Ok(None) => _ = self.commit.failed.insert(key.clone()),
+                Ok(None) => _ = self.commit.failed_keys.insert(key.clone()),
                 Err(error) => self.record_failure(key, change.draft.as_deref(), error).await?,
             }
         }
-        self.hold(frozen.changes.keys().filter(|key| self.commit.failed.contains(*key)).collect());
-        steps.retain(|key, _| !self.commit.held.contains(key));
-        self.commit.zeroed.retain(|(key, _)| steps.contains_key(key));
+        self.hold(frozen.changes.keys().filter(|key| self.commit.failed_keys.contains(*key)).collect());
+        steps.retain(|key, _| !self.commit.held_keys.contains(key));
+        self.commit.zeroed_files.retain(|(key, _)| steps.contains_key(key));
         Ok(steps)
     }
 
@@ -217,11 +234,11 @@ impl CommitBuilder<'_> {
         key: &Bytes,
         change: &StagedChange,
     ) -> Result<Option<CommitStep>, SessionError> {
-        let group_outcome = self.outcome_of(key);
+        let group_outcome = self.group_outcome_of(key);
         if group_outcome == Some(GroupOutcome::Theirs) {
             return Ok(Some(CommitStep::KeepTheirs));
         }
-        let vault_entry = self.before.get(key).await?;
+        let vault_entry = self.vault_tree.get(key).await?;
         let vault_version = vault_entry.as_ref().map(ContentVersion::of);
         // Conflicts in a file group are handled for the whole group, and not here.
         let is_conflicting =
@@ -233,14 +250,14 @@ impl CommitBuilder<'_> {
             return Ok(Some(if can_remove { CommitStep::Remove } else { CommitStep::KeepTheirs }));
         };
         let changes_only_metadata =
-            || draft.is_unwritten() && change.base_version == Some(ContentVersion::of(&draft.origin.entry));
+            || draft.has_original_content() && change.base_version == Some(ContentVersion::of(&draft.origin.entry));
         if conflicting_entry.is_some() && changes_only_metadata() {
             return Ok(Some(CommitStep::KeepTheirs));
         }
 
         let entry = match vault_entry {
             // An earlier attempt has already committed this content.
-            Some(entry) if self.frozen.has_sent_all(key, change, ContentVersion::of(&entry)) => Some(entry),
+            Some(entry) if self.frozen.has_sent_latest(key, change, ContentVersion::of(&entry)) => Some(entry),
             _ => self.upload_content(key, draft, vault_entry.as_ref()).await?,
         };
         let Some(entry) = entry else { return Ok(None) };
@@ -258,8 +275,8 @@ impl CommitBuilder<'_> {
         draft: &Draft,
         vault_entry: Option<&Entry>,
     ) -> Result<Option<Entry>, SessionError> {
-        let reusable_entry = self.live_entry(key, &draft.origin).await?;
-        if reusable_entry.is_some() && draft.is_unwritten() {
+        let reusable_entry = self.entry_with_unpruned_chunks(key, &draft.origin).await?;
+        if reusable_entry.is_some() && draft.has_original_content() {
             return Ok(reusable_entry);
         }
         if self.scope == UploadScope::NoData {
@@ -270,7 +287,7 @@ impl CommitBuilder<'_> {
             is_alive: reusable_entry.is_some(),
         };
         let mut salvage = SalvageOptions {
-            locations: Some(&self.found),
+            locations: Some(&self.relocated_chunks),
             accepts_loss: self.scope == UploadScope::AcceptLoss,
             lost_bytes: 0,
         };
@@ -279,26 +296,30 @@ impl CommitBuilder<'_> {
             splice::splice_with_salvage(self.writer, &mut salvage, origin_version, spans, vault_entry, self.progress)
                 .await?;
         if salvage.lost_bytes > 0 {
-            self.commit.zeroed.push((key.clone(), salvage.lost_bytes));
+            self.commit.zeroed_files.push((key.clone(), salvage.lost_bytes));
         }
         Ok(Some(Entry { size, content, ..origin_version.entry.clone() }))
     }
 
     /// Returns an entry with the origin's content whose chunks are all in the live set, so that a commit may refer to
     /// them. Returns `None` if a prune may have dropped them, and no search has found them elsewhere.
-    async fn live_entry(&self, key: &Bytes, origin: &DraftOrigin) -> Result<Option<Entry>, SessionError> {
+    async fn entry_with_unpruned_chunks(
+        &self,
+        key: &Bytes,
+        origin: &DraftOrigin,
+    ) -> Result<Option<Entry>, SessionError> {
         if matches!(origin.entry.content, Content::Inline(_)) {
             return Ok(Some(origin.entry.clone()));
         }
         // If the vault still has this content at the origin's key or the change's key, that entry is up to date.
-        for key in [Some(origin.key.clone()), self.before.stored_key(key)].into_iter().flatten() {
-            if let Some(entry) = self.before.stored.get(&key).await?
+        for key in [Some(origin.key.clone()), self.vault_tree.stored_key(key)].into_iter().flatten() {
+            if let Some(entry) = self.vault_tree.stored.get(&key).await?
                 && ContentVersion::of(&entry) == ContentVersion::of(&origin.entry)
             {
                 return Ok(Some(entry));
             }
         }
         let is_unpruned = origin.live_set.is_some() && origin.live_set == self.writer.base().live_set;
-        Ok(if is_unpruned { Some(origin.entry.clone()) } else { self.found.entry(&origin.entry) })
+        Ok(if is_unpruned { Some(origin.entry.clone()) } else { self.relocated_chunks.entry(&origin.entry) })
     }
 }

@@ -108,7 +108,7 @@ impl Connectivity {
     /// was reachable all along, the failure has another cause, and the result is `false`.
     pub(super) async fn wait_for_retry(&self) -> bool {
         loop {
-            let is_revoked = self.session.cluster().members().disconnection().is_some_and(|reason| reason.revoked);
+            let is_revoked = self.session.cluster().members().disconnection().is_some_and(|reason| reason.is_revoked);
             if is_revoked {
                 return false;
             }

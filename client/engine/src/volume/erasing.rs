@@ -56,7 +56,7 @@ impl Volume {
 
     /// Waits until a running upload has ended, and prevents further uploads until the guard is dropped.
     pub async fn pause_uploads(&self) -> UploadPause<'_> {
-        UploadPause { _upload_lock: self.committed.lock().await }
+        UploadPause { _upload_lock: self.upload_lock.lock().await }
     }
 
     /// Stages the removal of a path that has been erased from the vault. Handles that are open on it become stale.
@@ -175,7 +175,7 @@ impl Eraser<'_> {
             if children.is_empty() {
                 // Remove the entry, and make any handles that are open on it stale.
                 self.volume
-                    .with_view(|view| view.remove(inode.parent, &inode.name, is_folder).map(|()| view.revoke(ino)))
+                    .with_view(|view| view.remove(inode.parent, &inode.name, is_folder).map(|()| view.make_stale(ino)))
                     .await?;
                 continue;
             }

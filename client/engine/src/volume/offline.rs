@@ -31,9 +31,9 @@ pub(super) struct PinnedBases {
 
 impl Volume {
     /// Caches the tree of the newest known state. Returns immediately if it is cached already.
-    pub async fn fetch_names(&self) -> Result<(), SessionError> {
+    pub async fn cache_tree(&self) -> Result<(), SessionError> {
         let state = self.newest.borrow().clone();
-        self.session.offline().fetch_names(&state).await
+        self.session.offline().fetch_metadata(&state).await
     }
 
     /// Pins `next_base`, which may become the base, along with every base that the journal may refer to.
@@ -75,11 +75,11 @@ impl Volume {
     /// The background task that caches the tree of each new state.
     pub(super) async fn keep_tree_cached(&self) {
         // Turn off the session's own background caching of the tree, which this task replaces.
-        self.session.offline().leave_names_to_mount();
+        self.session.offline().leave_fetching_to_mount();
         let mut newest = self.newest.subscribe();
         let mut retry_delay = MIN_RETRY_DELAY;
         loop {
-            match self.fetch_names().await {
+            match self.cache_tree().await {
                 Ok(()) => {
                     retry_delay = MIN_RETRY_DELAY;
                     tokio::time::sleep(MIN_FETCH_INTERVAL).await;

@@ -84,7 +84,7 @@ impl OriginReader<'_> {
             Err(error) if is_loss(&error) => Box::pin(self.fetch_moved(offset, len)).await.unwrap_or(Err(error)),
             read => read,
         };
-        read.map_err(|error| self.volume.fail(self.volume.explain_revocation(error)))
+        read.map_err(|error| self.volume.report_io_error(self.volume.explain_revocation(error)))
     }
 
     /// Retries a read after a prune may have moved the file's chunks. Returns `None` if they have not moved.

@@ -194,7 +194,7 @@ impl Rebaser<'_> {
         }
         let old = match recorded_heads {
             Some(recorded_heads) => {
-                self.volume.session.offline().files_of_heads(&recorded_heads).await.unwrap_or_default()
+                self.volume.session.offline().state_from_encoded_heads(&recorded_heads).await.unwrap_or_default()
             }
             None => None,
         };
@@ -232,7 +232,7 @@ impl Rebaser<'_> {
         let plan =
             self.plan_rebase(OldBase::Known(&old_base.state), &new_base.state, ALL_CHANGES, if_unreadable).await?;
         // A running upload has copied its changes without these pins, so do nothing. It switches bases when it ends.
-        let is_uploading = || self.volume.committed.try_lock().is_err();
+        let is_uploading = || self.volume.upload_lock.try_lock().is_err();
         if !plan.is_empty() && is_uploading() {
             return Ok(());
         }
@@ -256,7 +256,7 @@ impl Rebaser<'_> {
         if let Some(staging) = &view.overlay.staging {
             plan.follow_moves(staging);
             for folder_move in staging.moves_since(frozen.position) {
-                outcome.follow(folder_move);
+                outcome.follow_move(folder_move);
             }
         }
 
@@ -266,12 +266,12 @@ impl Rebaser<'_> {
             BTreeMap::from_iter(contested.to_retain.iter().filter_map(|group| plan.pins.remove_entry(group)));
         let retaining_plan = RebasePlan { pins: retained_pins, position: plan.position, ..RebasePlan::default() };
         plan.pins.retain(|group, _| contested.to_keep_staged.contains(group));
-        plan.uncertain.retain(|group| contested.to_keep_staged.contains(group));
+        plan.uncertain_groups.retain(|group| contested.to_keep_staged.contains(group));
 
         plan.apply(&mut view, self.volume.session.now_ms())?;
-        outcome.held.extend(staged_members(&view, &contested.to_keep_staged));
-        outcome.retained.extend(staged_members(&view, &contested.to_retain));
-        view.settle(frozen, &outcome, base);
+        outcome.held_keys.extend(staged_members(&view, &contested.to_keep_staged));
+        outcome.retained_keys.extend(staged_members(&view, &contested.to_retain));
+        view.apply_commit(frozen, &outcome, base);
         retaining_plan.apply(&mut view, self.volume.session.now_ms())
     }
 }
@@ -289,10 +289,11 @@ impl ContestedGroups {
     /// compared.
     fn classify(view: &View, frozen: &FrozenChanges, outcome: &CommitOutcome, plan: &RebasePlan) -> Self {
         let mut contested = Self { to_keep_staged: BTreeSet::new(), to_retain: BTreeSet::new() };
-        for group in outcome.yielded.iter().chain(plan.pins.keys()).chain(&plan.uncertain) {
+        for group in outcome.groups_won_by_other_device.iter().chain(plan.pins.keys()).chain(&plan.uncertain_groups) {
             let members = group.members_in(view.overlay.changes());
-            let has_uncommitted_change =
-                members.iter().any(|(key, change)| outcome.held.contains(*key) || change.outlasts(frozen));
+            let has_uncommitted_change = members
+                .iter()
+                .any(|(key, change)| outcome.held_keys.contains(*key) || change.stays_staged_after(frozen));
             if has_uncommitted_change {
                 contested.to_keep_staged.insert(group.clone());
             } else if view.is_open_group(group) {

@@ -144,7 +144,7 @@ impl Redirects {
         probe: &mut impl FnMut(&[u8]) -> Result<ProbeResult, E>,
     ) -> Result<(), E> {
         // A folder that has only ever existed in this mount has no stored entries to redirect.
-        if !folder_move.moves_stored || self.occupancy(&folder_move.source, probe)? == Occupancy::Empty {
+        if !folder_move.moves_stored_entries || self.occupancy(&folder_move.source, probe)? == Occupancy::Empty {
             return Ok(());
         }
         let mut free_name = folder_move.target.clone();
@@ -333,12 +333,12 @@ impl MovedScan<'_> {
     }
 
     /// Returns the stored key of the folder that the last entry or error came from.
-    pub(super) fn source(&self) -> Option<&Bytes> {
+    pub(super) fn stored_folder(&self) -> Option<&Bytes> {
         self.regions.front()?.stored_folder.as_ref()
     }
 
     /// Skips the unreadable part after an error. Returns whether there was such a part.
-    pub(super) fn skip(&mut self) -> bool {
+    pub(super) fn skip_unreadable(&mut self) -> bool {
         self.scan.as_mut().and_then(EntryScan::skip).is_some()
     }
 }

@@ -20,7 +20,7 @@ impl ChunkSearch {
         entries: &[&Entry],
     ) -> Result<Arc<ChunkLocations>, SessionError> {
         let mut last = self.0.lock().await;
-        if !last.covers(state, entries) {
+        if !last.has_searched_for(state, entries) {
             *last = Arc::new(Box::pin(session.snapshot_list().find_chunks(state, entries)).await?);
         }
         Ok(last.clone())

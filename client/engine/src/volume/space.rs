@@ -72,11 +72,11 @@ pub(super) struct SpaceEstimate {
 impl SpaceEstimate {
     /// Makes the initial estimate. Only the quota is queried, because mounting waits for this.
     pub(super) async fn initial(session: &Session) -> Self {
-        let node_space = session.capacity().free_for_puts(None);
+        let node_space = session.capacity().free_with_reduced_parity(None);
         let space = Self {
             quota: None,
             node_space,
-            with_reduced_parity: node_space.saturating_sub(session.capacity().free_by_member_table()),
+            with_reduced_parity: node_space.saturating_sub(session.capacity().free_with_full_parity()),
             rough_since: None,
         };
         Self { rough_since: Some(Instant::now()), ..space.with_fresh_quota(session).await }
@@ -178,11 +178,11 @@ impl Volume {
                 Admission::VaultFull => {
                     let is_quota = self.space.lock().is_bound_by_quota();
                     let cause = if is_quota { "the vault's quota is used up" } else { "the machines' disks are full" };
-                    self.fail(Box::pin(self.shortage.explain(self, cause)).await);
+                    self.report_io_error(Box::pin(self.shortage_advisor.explain(self, cause)).await);
                     return Err(VolumeError::NoSpace);
                 }
                 // No upload will free space, but a checkpoint does, because it deletes the log's unused files.
-                Admission::StagingFull if is_stuck && self.has_garbage() => {
+                Admission::StagingFull if is_stuck && self.has_unused_segments() => {
                     self.checkpoint().await.map_err(|error| self.notifier.disk_failed(&error))?;
                 }
                 Admission::StagingFull if is_stuck && self.view().overlay.changes().is_empty() => {
@@ -194,7 +194,7 @@ impl Volume {
                 Admission::Throttled | Admission::StagingFull => tokio::time::sleep(SPACE_POLL_INTERVAL).await,
             }
         };
-        self.fail(reason);
+        self.report_io_error(reason);
         Err(VolumeError::NoSpace)
     }
 
@@ -247,14 +247,14 @@ impl SpaceMonitor<'_> {
             return;
         }
         // During an upload, the same bytes would count as stored and as staged, so wait until it has ended.
-        let _upload_lock = self.volume.committed.lock().await;
+        let _upload_lock = self.volume.upload_lock.lock().await;
         // Ask the nodes themselves, since the member records are too coarse to show that a large disk is full.
         let last_estimate = *self.volume.space.lock();
         let (nodes, space) = tokio::join!(
             self.volume.session.cluster().reports().status(),
             last_estimate.with_fresh_quota(&self.volume.session)
         );
-        let node_space = self.volume.session.capacity().free_for_puts(Some(&nodes));
+        let node_space = self.volume.session.capacity().free_with_reduced_parity(Some(&nodes));
         let with_reduced_parity = node_space.saturating_sub(free_on_nodes(&nodes, self.volume.session.scheme()));
         *self.volume.space.lock() = SpaceEstimate { node_space, with_reduced_parity, rough_since: None, ..space };
     }
@@ -267,7 +267,7 @@ impl SpaceMonitor<'_> {
         VolumeTotals {
             bytes: space.quota.map_or(state.bytes.saturating_add(space.node_space), |quota| quota.total),
             free_bytes: if is_out_of_space { 0 } else { space.free_after_storing(view.overlay.staging.as_ref()) },
-            entries: state.files,
+            entries: state.file_count,
         }
     }
 

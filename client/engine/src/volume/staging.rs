@@ -173,7 +173,7 @@ impl StagedPut {
 
     /// Stages a draft at the key where the mount shows it already.
     pub(super) fn update(key: Bytes, draft: Arc<Draft>) -> Self {
-        Self::new(key, Some(draft.version), Some(draft))
+        Self::new(key, Some(draft.original_version), Some(draft))
     }
 
     /// Stages the removal of a key. `previous_version` is what the mount has shown there, if anything.
@@ -229,7 +229,7 @@ pub struct Staging {
     /// The maximum size in bytes.
     limit: u64,
     /// The bytes at the journal's end that recovery could not replay.
-    torn: u64,
+    torn_bytes: u64,
     checkpoints: Arc<Checkpoints>,
     /// A recovery or a failed write has skipped the positions just before this one. A replay would stop at that *gap*,
     /// so no frame may be written until a checkpoint has passed it.
@@ -239,8 +239,8 @@ pub struct Staging {
 impl Staging {
     /// Returns how many bytes at the journal's end were incomplete after a crash, and were not replayed.
     #[must_use]
-    pub fn torn(&self) -> u64 {
-        self.torn
+    pub fn torn_bytes(&self) -> u64 {
+        self.torn_bytes
     }
 
     /// Summarizes the staged changes.
@@ -256,7 +256,12 @@ impl Staging {
             changes: self.changes().len() as u64,
             bytes: self.bytes(),
             since_ms: self.changes.since_ms,
-            open_files: self.held_back().iter().take(PATHS_SHOWN).map(|key| human::name(key)).collect(),
+            open_files: self
+                .paths_blocked_by_open_files()
+                .iter()
+                .take(PATHS_SHOWN)
+                .map(|key| human::name(key))
+                .collect(),
             paths: paths.collect(),
             ..PendingChanges::default()
         }
@@ -324,7 +329,7 @@ impl Staging {
 
     /// Returns the unfinished files that have no previous version and were created before `time_ms`.
     pub(super) fn new_files_unfinished_since(&self, time_ms: u64) -> Vec<Bytes> {
-        let is_due = |change: &StagedChange| !change.has_previous_version() && change.since_ms < time_ms;
+        let is_due = |change: &StagedChange| !change.has_previous_content() && change.since_ms < time_ms;
         self.unfinished().iter().filter(|key| self.changes().get(*key).is_some_and(is_due)).cloned().collect()
     }
 
@@ -340,11 +345,11 @@ impl Staging {
     /// Ends the current segment, so that later writes do not keep it on the disk.
     pub(super) fn end_segment(&mut self) {
         let min_len = 0;
-        self.journal.end_segment_from(min_len);
+        self.journal.end_segment_if_at_least(min_len);
     }
 
     /// Whether a checkpoint would free space.
-    pub(super) fn has_garbage(&self) -> bool {
+    pub(super) fn has_unused_segments(&self) -> bool {
         self.journal.unused().next().is_some()
     }
 
@@ -354,7 +359,7 @@ impl Staging {
     }
 
     /// Stages all puts, in memory only if the journal cannot be written.
-    pub(super) fn put_regardless(&mut self, puts: Vec<StagedPut>, now_ms: u64) -> io::Result<()> {
+    pub(super) fn put_or_keep_in_memory(&mut self, puts: Vec<StagedPut>, now_ms: u64) -> io::Result<()> {
         self.append_or_keep_in_memory(self.records_for_puts(puts, now_ms))
     }
 
@@ -366,7 +371,7 @@ impl Staging {
             let unfinished = Some(Arc::new(Draft { id: Draft::UNSTAGED_ID, ..Draft::clone(&shown) }));
             puts.push(StagedPut {
                 key: key.clone(),
-                previous_version: Some(shown.version),
+                previous_version: Some(shown.original_version),
                 draft: Some(shown),
                 unfinished,
             });

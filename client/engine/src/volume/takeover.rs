@@ -88,7 +88,7 @@ fn is_same_group(left: &GroupState, right: &GroupState) -> bool {
 
 /// Whether a draft has not been written to, and has the same content as an `entry` of the old vault.
 fn has_content_of(draft: &Draft, entry: &Entry) -> bool {
-    draft.is_unwritten() && ContentVersion::of(&draft.origin.entry) == ContentVersion::of(entry)
+    draft.has_original_content() && ContentVersion::of(&draft.origin.entry) == ContentVersion::of(entry)
 }
 
 /// Returns the entry that a draft will get, without its content.
@@ -104,7 +104,7 @@ impl Takeover {
     /// Lists the changes in a staging, without contacting the cluster of the `old` vault.
     pub async fn open(old: &Session, mut staging: Staging) -> Result<Self, TakeoverError> {
         let base = match staging.resumed_base(old) {
-            Some(heads) => old.offline().files_of_heads(&heads).await.unwrap_or_default(),
+            Some(heads) => old.offline().state_from_encoded_heads(&heads).await.unwrap_or_default(),
             None => None,
         };
         let blank_state = old.offline().blank_state().await?;

@@ -42,13 +42,13 @@ pub(super) struct UploadStatus {
     /// The progress of the running upload, if there is one.
     running: Weak<Progress>,
     /// The session's traffic in bytes when that upload began.
-    traffic: u64,
+    traffic_at_start: u64,
     /// Set if the last upload has failed.
     pub(super) failure: Option<UploadFailure>,
     /// The changes that the last upload has held, if it has stored the rest.
     pub(super) held: Option<HeldChanges>,
     /// The journal position up to which an upload has stored everything that it could.
-    covered: Option<u64>,
+    handled_position: Option<u64>,
     /// The last upload failed for lack of quota or free space.
     pub(super) is_out_of_space: bool,
 }
@@ -61,11 +61,11 @@ pub(super) struct UploadFailure {
     pub(super) since: Instant,
 }
 
-/// Changes that a commit has left out. They do not trigger an upload before `retry`.
+/// Changes that a commit has left out. They do not trigger an upload before `retry_at`.
 pub(super) struct HeldChanges {
     keys: BTreeSet<Bytes>,
     bytes: u64,
-    retry: Instant,
+    retry_at: Instant,
 }
 
 impl UploadStatus {
@@ -83,7 +83,7 @@ impl UploadStatus {
         let sent = session
             .connection()
             .traffic()
-            .saturating_sub(self.traffic)
+            .saturating_sub(self.traffic_at_start)
             .max(progress.bytes_sent.load(Ordering::Relaxed));
         let fraction = sent as f64 / expected.max(1.0);
         Some((self.bytes_read()? as f64 * fraction.min(1.0)) as u64)
@@ -112,7 +112,7 @@ impl Volume {
     /// Replaces an "unreachable" error by the revocation, if this device has been revoked. Both look the same at first.
     pub(super) fn explain_revocation(&self, error: SessionError) -> SessionError {
         match self.session.cluster().members().disconnection() {
-            Some(disconnection) if disconnection.revoked && error.exit_code() == UNAVAILABLE_EXIT_CODE => {
+            Some(disconnection) if disconnection.is_revoked && error.exit_code() == UNAVAILABLE_EXIT_CODE => {
                 disconnection.into()
             }
             _ => error,
@@ -128,21 +128,21 @@ impl Volume {
     /// Makes all changes so far durable, and lets the next commit include this file even if it is still open. With the
     /// setting `sync_cluster`, it also waits for that commit.
     pub async fn fsync(&self, ino: u64) -> Result<(), VolumeError> {
-        let result = self.view().finish(ino);
+        let result = self.view().finish_file(ino);
         result.map_err(|error| self.notifier.disk_failed(&error))?;
         self.sync().await.map_err(|error| self.notifier.disk_failed(&error))?;
         if !self.settings.sync_cluster {
             return Ok(());
         }
         if self.connectivity.is_offline() && self.staged_position().is_some() {
-            return Err(self.fail("the cluster is away, so the changes are only on this computer's disk"));
+            return Err(self.report_io_error("the cluster is away, so the changes are only on this computer's disk"));
         }
         loop {
             match self.flush().await {
                 Err(_) if self.has_stored(ino) => return Ok(()),
                 // The failure may be a short outage. Wait for the cluster, and try again.
                 Err(UploadError::Session(why)) if may_be_outage(&why) && self.connectivity.wait_for_retry().await => {}
-                flushed => return flushed.map_err(|error| self.fail(error)),
+                flushed => return flushed.map_err(|error| self.report_io_error(error)),
             }
         }
     }
@@ -170,7 +170,7 @@ impl Volume {
     pub async fn flush_scope(&self, scope: UploadScope) -> Result<(), UploadError> {
         let Some(position_at_call) = self.staged_position() else { return Ok(()) };
         // The upload lock also holds the position up to which all changes are committed.
-        let mut committed_position = self.committed.lock().await;
+        let mut committed_position = self.upload_lock.lock().await;
         // Another upload may have committed these changes while this call has waited for the lock.
         let Some(position) = self.staged_position() else { return Ok(()) };
         if *committed_position >= position_at_call {
@@ -178,7 +178,7 @@ impl Volume {
         }
 
         let progress = Arc::new(Progress::default());
-        self.uploads.lock().traffic = self.session.connection().traffic();
+        self.uploads.lock().traffic_at_start = self.session.connection().traffic();
         self.uploads.lock().running = Arc::downgrade(&progress);
         let attempt = UploadAttempt { volume: self, progress: &progress };
         let UploadOutcome { held, error } = attempt.run(scope).await;
@@ -197,13 +197,13 @@ impl Volume {
 
     /// Like `staged_position`, but `None` if the last upload has already dealt with every staged change.
     pub(super) fn unhandled_position(&self) -> Option<u64> {
-        let handled_position = self.uploads.lock().covered;
+        let handled_position = self.uploads.lock().handled_position;
         self.staged_position().filter(|position| Some(*position) != handled_position)
     }
 
     /// Whether a checkpoint would free disk space.
-    pub(super) fn has_garbage(&self) -> bool {
-        self.view().overlay.staging.as_ref().is_some_and(Staging::has_garbage)
+    pub(super) fn has_unused_segments(&self) -> bool {
+        self.view().overlay.staging.as_ref().is_some_and(Staging::has_unused_segments)
     }
 
     /// Saves the list of staged changes (a checkpoint), and deletes the journal's files that no change refers to.
@@ -215,7 +215,7 @@ impl Volume {
             let _guard = guard;
             let Some(job) = view.lock().overlay.staging.as_mut().map(Staging::checkpoint) else { return Ok(()) };
             let freed = job()?;
-            let closed_segments = view.lock().overlay.staging.as_mut().map(|staging| staging.release(freed));
+            let closed_segments = view.lock().overlay.staging.as_mut().map(|staging| staging.release_segments(freed));
             // Closing the files can be slow, so it happens after the view has been unlocked.
             drop(closed_segments);
             Ok(())

@@ -26,7 +26,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use self::base::SNAPSHOTS;
+use self::base::SNAPSHOTS_KEY;
 pub use self::base::{BaseState, Interruption, TreeNodes, snapshot_folders};
 pub use self::contents::{Allocation, OpenMode};
 pub(super) use self::inodes::ROOT;
@@ -107,7 +107,7 @@ impl View {
 
     /// Returns an inode's key, or `None` if it no longer has a name.
     pub(super) fn key(&self, ino: u64) -> Option<Bytes> {
-        self.inodes.key(if self.settings.content == VolumeContent::Snapshots { SNAPSHOTS } else { b"" }, ino)
+        self.inodes.key(if self.settings.content == VolumeContent::Snapshots { SNAPSHOTS_KEY } else { b"" }, ino)
     }
 
     /// Returns an inode's key, if it still has one, and its draft. `Stale` makes the kernel look the name up again.
@@ -123,7 +123,7 @@ impl View {
             let keeps_content = open_draft.is_some() && !self.overlay.changes().contains_key(&key);
             let draft_at_key = if keeps_content { open_draft.clone() } else { self.overlay.draft_at(&key)? };
             if let Some(draft) = draft_at_key
-                && draft.version == version
+                && draft.original_version == version
             {
                 return Ok((Some(key), draft));
             }
@@ -143,7 +143,7 @@ impl View {
         let error_if_missing = if name.len() > NAME_MAX { VolumeError::NameTooLong } else { VolumeError::NotFound };
         let (key, draft) = self.overlay.find(&folder, name)?.ok_or(error_if_missing)?;
         // A program is looking up files, so it will probably want the attributes in the next listings too.
-        if draft.version != ContentVersion::FOLDER {
+        if draft.original_version != ContentVersion::FOLDER {
             self.full_listings_left = FULL_LISTINGS_AFTER_LOOKUP;
         }
         Ok(self.register_lookup(parent, (key, draft)))
@@ -151,7 +151,7 @@ impl View {
 
     /// Assigns an inode to a directory entry and increments its lookup count.
     fn register_lookup(&mut self, parent: u64, (key, draft): KeyedDraft) -> Stat {
-        let ino = self.inodes.remember(parent, path::name(&key), draft.version);
+        let ino = self.inodes.remember(parent, path::name(&key), draft.original_version);
         let stat = self.stat_of(ino, Some(&key), &draft);
         if !draft.is_staged()
             && let Some(open_file) = self.open_files.get_mut(&ino)
@@ -173,23 +173,25 @@ impl View {
     /// Switches to the `base` that a commit has produced, and drops the committed changes. `frozen` has the changes
     /// that the commit was made from, and `outcome` is its result. The inodes of committed files, and their cached
     /// pages, stay valid.
-    pub(super) fn settle(&mut self, frozen: FrozenChanges, outcome: &CommitOutcome, base: BaseState) {
+    pub(super) fn apply_commit(&mut self, frozen: FrozenChanges, outcome: &CommitOutcome, base: BaseState) {
         self.overlay.set_base(base);
         self.overlay.reset_caches();
         let Some(staging) = &mut self.overlay.staging else { return };
         for (key, change) in staging.settle(frozen, outcome) {
             // Another device's version has won, but the file belongs to an open database, so keep showing ours.
-            if outcome.retained.contains(&key) {
+            if outcome.retained_keys.contains(&key) {
                 self.retain_after_lost_conflict(key, change);
                 continue;
             }
             let (Some(draft), Some(ino)) = (change.draft, self.inodes.at(&key)) else { continue };
-            let Some(inode) = self.inodes.get(ino).filter(|inode| inode.version == draft.version) else { continue };
+            let Some(inode) = self.inodes.get(ino).filter(|inode| inode.version == draft.original_version) else {
+                continue;
+            };
             // The inode now stands for the committed file, if the vault has it.
             let stored_draft = outcome.drafts.get(&draft.id).cloned();
             match &stored_draft {
-                Some(stored_draft) => inode.version = stored_draft.version,
-                None if draft.version == ContentVersion::FOLDER => {}
+                Some(stored_draft) => inode.version = stored_draft.original_version,
+                None if draft.original_version == ContentVersion::FOLDER => {}
                 // The vault has another device's version under this name.
                 None => self.inodes.detach_name(ino, NameStatus::Superseded),
             }

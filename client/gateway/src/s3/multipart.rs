@@ -242,7 +242,11 @@ impl MultipartUpload<'_> {
 }
 
 async fn remove(change: &mut ObjectTransaction, folder: &Bytes) -> GatewayResult {
-    Ok(change.list(folder, ObjectTransaction::LIMIT).await?.into_iter().try_for_each(|(key, _)| change.remove(key))?)
+    Ok(change
+        .list(folder, ObjectTransaction::MAX_CHANGED_KEYS)
+        .await?
+        .into_iter()
+        .try_for_each(|(key, _)| change.remove(key))?)
 }
 
 /// Lists a bucket's uploads, ordered by S3 key and upload id, starting behind the pair `after`. Returns one more than

@@ -153,8 +153,8 @@ impl RequestFileSystem {
             let folder = path::dir_of(folder);
             while steps.pop_if(|last| matches!(last, PlanStep::Remove(key) if key.starts_with(&folder))).is_some() {}
         }
-        if steps.len() >= ObjectTransaction::LIMIT {
-            return self.record_error(Err(ObjectTransaction::TOO_MANY));
+        if steps.len() >= ObjectTransaction::MAX_CHANGED_KEYS {
+            return self.record_error(Err(ObjectTransaction::TOO_MANY_KEYS));
         }
         steps.push(step);
         Ok(())

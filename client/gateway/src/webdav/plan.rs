@@ -80,7 +80,7 @@ impl ChangePlan {
                 PlanStep::MakeFolder(key) => caller.ensure_folder(change, &path::dir_of(&key)).await?,
                 PlanStep::Remove(key) => _ = remove(caller, change, &key).await?,
                 PlanStep::Copy(from, to) => {
-                    let entries = entries_at(change, &from, ObjectTransaction::LIMIT).await?;
+                    let entries = entries_at(change, &from, ObjectTransaction::MAX_CHANGED_KEYS).await?;
                     write_entries(caller, change, entries, &from, &to).await?;
                 }
                 PlanStep::Move(from, to) => {
@@ -120,7 +120,7 @@ async fn entries_at(change: &ObjectTransaction, key: &Bytes, most: usize) -> Gat
 
 /// Removes a file or a whole folder, and returns the removed entries. The parent folder stays even if it is empty now.
 async fn remove(caller: &Caller, change: &mut ObjectTransaction, key: &Bytes) -> GatewayResult<Vec<(Bytes, Entry)>> {
-    let entries = entries_at(change, key, ObjectTransaction::LIMIT).await?;
+    let entries = entries_at(change, key, ObjectTransaction::MAX_CHANGED_KEYS).await?;
     for (key, _) in &entries {
         caller.remove(change, key.clone())?;
     }

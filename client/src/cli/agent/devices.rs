@@ -3,7 +3,7 @@
 
 use anyhow::Context as _;
 use potluck_engine::message::Message;
-use potluck_engine::nightly::unattended;
+use potluck_engine::nightly::unattended_key_folder;
 use potluck_engine::session::Session;
 use potluck_engine::vault::keys::VaultSecret;
 use potluck_proto::cert::Rights;
@@ -32,10 +32,13 @@ pub(super) async fn revoke(context: &CommandContext<'_>, name: &str) -> anyhow::
 /// Opens the vault without a passphrase, and unlocks it with the words on standard input if it needs them.
 async fn open_as_owner(context: &CommandContext<'_>) -> anyhow::Result<Session> {
     let words = prompt::read_bounded(std::io::stdin().lock())?;
-    let session = Box::pin(Session::open(&context.environment, unattended(&context.folder()?)?, None)).await?;
+    let session =
+        Box::pin(Session::open(&context.environment, unattended_key_folder(&context.folder()?)?, None)).await?;
     if !session.is_owner() {
         let secret = VaultSecret::from_words(&words);
-        session.access().unlock(secret.context(Message::plain("this needs the 24 words of your recovery sheet"))?)?;
+        session
+            .access()
+            .provide_phrase(secret.context(Message::plain("this needs the 24 words of your recovery sheet"))?)?;
     }
     Ok(session)
 }

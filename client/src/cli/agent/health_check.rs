@@ -58,8 +58,8 @@ pub(super) async fn run_health_check(context: &CommandContext<'_>) -> anyhow::Re
         notifications.record_survey(&findings, now_ms);
     }
     // Record since when that is possible. The agent then schedules a run that adds the redundancy.
-    notifications.spreadable_ms =
-        may_spread(context, &vault).await.then(|| notifications.spreadable_ms.unwrap_or(now_ms));
+    notifications.redundancy_possible_since_ms =
+        may_spread(context, &vault).await.then(|| notifications.redundancy_possible_since_ms.unwrap_or(now_ms));
 
     let host = potluck_sys::os::host_name().to_string_lossy().into_owned();
     let sender = if vault.name() == DEFAULT_VAULT { host } else { format!("{host} ({})", vault.name()) };
@@ -70,9 +70,13 @@ pub(super) async fn run_health_check(context: &CommandContext<'_>) -> anyhow::Re
     for mut pending in std::mem::take(&mut notifications.outbox) {
         if let Entry::Vacant(failure) = failures.entry(pending.channel) {
             let urgency = pending.urgency.unwrap_or(Urgency::High);
-            let sent =
-                potluck_notify::send_with_urgency(&notifications.targets, pending.channel, &pending.notice, urgency)
-                    .await;
+            let sent = potluck_notify::send_with_urgency(
+                &notifications.targets,
+                pending.channel,
+                &pending.notification,
+                urgency,
+            )
+            .await;
             let Err(why) = sent else { continue };
             failure.insert(why.to_string());
         }

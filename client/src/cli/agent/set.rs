@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::BoolishValueParser;
-use potluck_engine::dates::time_of_day;
+use potluck_engine::dates::parse_time_of_day;
 use potluck_engine::local::choices::UserChoices;
 use potluck_engine::local::home::{VaultFolder, expanded};
 use potluck_engine::nightly::{AgentSettings, WorkingHours};
@@ -54,10 +54,10 @@ impl Thinning {
 )]
 pub(super) struct Set {
     /// The time between two backups, from 1h to 1d
-    #[arg(long, value_name = "TIME", value_parser = AgentSettings::interval)]
+    #[arg(long, value_name = "TIME", value_parser = AgentSettings::parse_interval)]
     every: Option<Duration>,
     /// When the daily backup starts
-    #[arg(long, value_name = "HH:MM", value_parser = time_of_day)]
+    #[arg(long, value_name = "HH:MM", value_parser = parse_time_of_day)]
     time: Option<(u8, u8)>,
     /// Work only in these hours, e.g. 22:00-06:00, or any
     #[arg(long, value_name = "HOURS")]

@@ -11,7 +11,7 @@ use potluck_engine::local::home::VaultFolder;
 use potluck_engine::local::lineage::ComputerLineage;
 use potluck_engine::nightly::{
     AgentFile, AgentJournal, AgentSettings, NotificationCause, Profile, RunOutcome, RunReport, StepFacts, StepKind,
-    lacks_key, unattended,
+    lacks_key, unattended_key_folder,
 };
 use potluck_engine::recovery::Recovery;
 use potluck_engine::session::{Environment, Session, SessionError};
@@ -50,8 +50,8 @@ pub(super) async fn work(context: &CommandContext<'_>) -> anyhow::Result<()> {
     // Skip maintenance if this computer was replaced, or if the member has ended the backups, which leaves no folders
     // and no key.
     let has_work = ComputerLineage::of(&vault).retired.is_none() && !(report.is_idle && lacks_key);
-    let facts = StepFacts { has_work, lacks_key, awaits_files: Recovery::is_pending(&vault) };
-    let housekeeping = report.plan(StepKind::Housekeeping, facts);
+    let facts = StepFacts { has_work, lacks_key, is_recovering: Recovery::is_pending(&vault) };
+    let housekeeping = report.try_begin(StepKind::Maintenance, facts);
     report.record_outcome(&mut journal, clock());
     journal.add_details(
         report.gaps.iter().filter(|it| !it.accepted && it.kind == GapKind::Link).take(3).map(gaps::format_gap),
@@ -62,20 +62,20 @@ pub(super) async fn work(context: &CommandContext<'_>) -> anyhow::Result<()> {
     }
     journal.write(&vault)?;
     ping(context, &vault, &settings, report.outcome()).await;
-    // An error from `plan` means that maintenance is not due.
+    // An error from `try_begin` means that maintenance is not due.
     if housekeeping.is_err() {
         return Ok(());
     }
 
     // Some deletions are allowed only after the member was warned, so record which warnings were delivered.
     let notifications = NotificationState::read(&vault);
-    if let Some(event_ms) = notifications.notified_event(NotificationCause::Adopted) {
-        journal.chores.record_retention_notification(event_ms, begun_ms);
+    if let Some(event_ms) = notifications.notified_event(NotificationCause::RetentionAnnounced) {
+        journal.maintenance.record_retention_notification(event_ms, begun_ms);
     }
-    if notifications.has_notified(NotificationCause::Thinning) {
-        journal.chores.record_space_warning(begun_ms);
+    if notifications.has_notified(NotificationCause::RetentionShortened) {
+        journal.maintenance.record_space_warning(begun_ms);
     }
-    journal.chores.begin(begun_ms);
+    journal.maintenance.begin(begun_ms);
     journal.write(&vault)?;
     let ended = tokio::select! {
         biased;
@@ -83,7 +83,7 @@ pub(super) async fn work(context: &CommandContext<'_>) -> anyhow::Result<()> {
         ended = run_maintenance(context, &settings, &report, &mut journal, begun_ms) => ended,
     };
     if let Err(why) = &ended {
-        journal.chores.record_result(false, begun_ms);
+        journal.maintenance.record_result(false, begun_ms);
         journal.add_details([format!("Old backups were not looked after: {why}.")]);
     }
     RunReport::save_maintenance(&vault, journal, ended.unwrap_or_else(|why| why.exit()), clock())?;
@@ -124,16 +124,17 @@ async fn run_maintenance(
     // The backup has already reported an unreadable profile.
     let speed = Profile::nightly(&vault).and_then(|profile| profile.speed()).unwrap_or_default();
     let session =
-        Session::open(&Environment { speed, ..context.environment.clone() }, unattended(&vault)?, None).await?;
+        Session::open(&Environment { speed, ..context.environment.clone() }, unattended_key_folder(&vault)?, None)
+            .await?;
     let retention = settings.thin.then_some(settings.keep);
     let housekeeping = AutoMaintenance {
         session: &session,
-        new_snapshots: &report.made,
+        new_snapshots: &report.snapshot_ids,
         started_ms,
         retention,
         observer: context.screen,
     };
-    let messages = housekeeping.run_after(report.outcome().is_good(), &mut journal.chores).await;
+    let messages = housekeeping.run_after(report.outcome().is_good(), &mut journal.maintenance).await;
     journal.add_details(messages);
     session.close().await;
     Ok(ExitCode::Success)

@@ -231,7 +231,7 @@ impl BackupArgs {
                 Err(UsageError("standard input is a backup of its own: leave out the other paths".into()).into())
             }
             all => {
-                let mut source = Source::files(all)?.without_disks(&self.disk_gone);
+                let mut source = Source::files(all)?.with_disks_gone(&self.disk_gone);
                 for (folder, image) in &self.read_from {
                     source = source.reading_from(folder, image)?;
                 }
@@ -344,7 +344,7 @@ async fn run_backup(
         print_dry_run(context, &stats)?;
         session.close().await;
         let mut ending = StepResult::of(ExitCode::of_left_out(stats.left_out));
-        ending.lacks_root = stats.lacks_root;
+        ending.missed_whole_source = stats.lacks_named_path_or_disk;
         return Ok((ending, None));
     };
     let reporter = |event: Event<'_>| match event {

@@ -12,7 +12,7 @@ use potluck_engine::archive::{Restore, RestoreOptions, size_of};
 use potluck_engine::local::home::expanded;
 use potluck_engine::tasks::dump::{ArchiveFormat, DumpReport};
 use potluck_engine::tasks::lookup::find_local_path;
-use potluck_engine::tasks::selection::pick_for;
+use potluck_engine::tasks::selection::pick_for_paths;
 use potluck_engine::tasks::{TaskError, dump as task};
 use potluck_engine::vault::entry::{Entry, EntryKind};
 use potluck_engine::{ExitCode, human};
@@ -71,7 +71,8 @@ pub(crate) async fn dump(context: &CommandContext<'_>, mut dump: DumpArgs) -> an
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
     let snapshots = dump.filter.filter().apply(&context.snapshots(&session, &state).await?)?;
-    let picked = pick_for(context.screen, &session, &snapshots, &dump.snapshot, std::slice::from_ref(&dump.source))?;
+    let picked =
+        pick_for_paths(context.screen, &session, &snapshots, &dump.snapshot, std::slice::from_ref(&dump.source))?;
     let reader = session.reader(&state.at(&picked.snapshot));
     let (key, entry) = find_local_path(&reader, &dump.source).await?;
     if dump.snapshot == "latest" {
@@ -93,10 +94,10 @@ pub(crate) async fn dump(context: &CommandContext<'_>, mut dump: DumpArgs) -> an
         dump.target.as_ref().filter(|target_path| !is_dir && !is_special(target_path) && !target_path.is_dir())
     {
         // Only the bytes are dumped: the new file is private, and has the current time.
-        let contents = Entry { kind: EntryKind::File, mode: 0, mtime_ns: 0, other: Vec::new(), ..entry };
+        let contents = Entry { kind: EntryKind::File, mode: 0, mtime_ns: 0, other_attributes: Vec::new(), ..entry };
         let options = RestoreOptions { overwrite: dump.overwrite, ..RestoreOptions::default() };
         let restore = Restore { session: &session, reader: &reader, home: &context.home, options, reporter: &console };
-        let stats = restore.get(key, contents, target_path).await.map_err(restore_error)?;
+        let stats = restore.restore_entry(key, contents, target_path).await.map_err(restore_error)?;
         drop(console);
         report_displaced(&stats.displaced, "moved", context.screen)?;
         session.close().await;
@@ -119,7 +120,7 @@ pub(crate) async fn dump(context: &CommandContext<'_>, mut dump: DumpArgs) -> an
         (None, None) => Box::new(io::stdout()),
     };
     let format = if dump.archive == Format::Zip { ArchiveFormat::Zip } else { ArchiveFormat::Tar };
-    let DumpReport { left_out, lost, unlisted, .. } =
+    let DumpReport { unsupported_count, lost_count, unlisted, .. } =
         match task::dump(&reader, (key, entry), format, output, &console).await {
             // The reader has closed the pipe. That is no error, but files that have failed so far still set the exit
             // code.
@@ -133,8 +134,8 @@ pub(crate) async fn dump(context: &CommandContext<'_>, mut dump: DumpArgs) -> an
         temporary.finish(target_path).with_context(|| write_error(target_path))?;
     }
     session.close().await;
-    if lost > 0 {
-        context.screen.warn(format!("the archive is incomplete: {} cannot be read", human::count(lost, "file")));
+    if lost_count > 0 {
+        context.screen.warn(format!("the archive is incomplete: {} cannot be read", human::count(lost_count, "file")));
     }
-    Ok(warn_of_unlisted(context.screen, &unlisted).max(ExitCode::of_left_out(left_out + lost)))
+    Ok(warn_of_unlisted(context.screen, &unlisted).max(ExitCode::of_left_out(unsupported_count + lost_count)))
 }

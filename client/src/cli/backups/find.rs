@@ -4,7 +4,7 @@
 use clap::Args;
 use owo_colors::Style;
 use potluck_engine::archive::{Pattern, Patterns};
-use potluck_engine::human::short;
+use potluck_engine::human::short_id;
 use potluck_engine::tasks::find as task;
 use potluck_engine::tasks::find::{FindMatch, MAX_MATCHES};
 use potluck_engine::vault::entry::EntryKind;
@@ -93,8 +93,8 @@ fn print_matches(context: &CommandContext<'_>, found: &[FindMatch]) -> anyhow::R
     for one in found {
         let FindMatch { key, entry, .. } = one;
         let snapshots = one.snapshots();
-        let live_version = || one.at_ms.map_or("now".into(), dates::exact);
-        let newest = snapshots.last().map_or_else(live_version, |id| short(id).into());
+        let live_version = || one.at_ms.map_or("now".into(), dates::format_exact);
+        let newest = snapshots.last().map_or_else(live_version, |id| short_id(id).into());
         let others = snapshots.len().saturating_sub(1);
         table.row([
             Cell::styled(newest, Style::new().bold()),

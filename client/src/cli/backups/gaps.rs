@@ -15,7 +15,7 @@ use potluck_engine::archive::paths::{absolute, as_stored};
 use potluck_engine::health::{ComputerBackups, LocalFacts};
 use potluck_engine::local::choices::UserChoices;
 use potluck_engine::local::home::{VaultFolder, expanded};
-use potluck_engine::nightly::unattended;
+use potluck_engine::nightly::unattended_key_folder;
 use potluck_engine::session::Session;
 use potluck_engine::vault::gaps::{Gap, GapKind};
 use potluck_engine::vault::path;
@@ -158,12 +158,12 @@ fn reopen(vault: &VaultFolder, typed: &Path) -> anyhow::Result<()> {
 
 /// Reads the state of this computer's backups, as the device that makes the nightly backup.
 async fn read_backups(context: &CommandContext<'_>, vault: &VaultFolder) -> anyhow::Result<ComputerBackups> {
-    let session = match unattended(vault)? {
+    let session = match unattended_key_folder(vault)? {
         own if own == *vault => context.open().await?,
         nightly => Session::open(&context.environment, nightly, None).await?,
     };
     let state = context.state(&session, false).await?;
-    let computer = ComputerBackups::among(&session, &state, &context.snapshots(&session, &state).await?).await;
+    let computer = ComputerBackups::from_snapshots(&session, &state, &context.snapshots(&session, &state).await?).await;
     session.close().await;
     Ok(computer)
 }

@@ -18,8 +18,8 @@ use potluck_engine::message::Message;
 use potluck_engine::session::gifts::{CreatedGift, GiftCode, GiftError, ReceivedGift, Recipient, giving, record};
 use potluck_engine::session::{Reader, Session, SessionError, State};
 use potluck_engine::tasks::browse::LIVE_FILES_ID;
-use potluck_engine::tasks::lookup::{find, find_local_path, has_log};
-use potluck_engine::tasks::selection::pick_for;
+use potluck_engine::tasks::lookup::{find, find_local_path, has_sqlite_journal};
+use potluck_engine::tasks::selection::pick_for_paths;
 use potluck_engine::tasks::waiting;
 use potluck_engine::vault::entry::{Entry, EntryKind};
 use potluck_engine::{ExitCode, human};
@@ -126,7 +126,7 @@ async fn find_source(
     let name = source.unwrap_or("latest");
     let all = context.snapshots(session, state).await?;
     ensure!(!all.is_empty(), missing("the vault"));
-    let snapshot = &pick_for(context.screen, session, &all, name, &[path.into()])?.snapshot;
+    let snapshot = &pick_for_paths(context.screen, session, &all, name, &[path.into()])?.snapshot;
     let origin =
         format!("the backup of {} on {}", human::name(snapshot.host.as_bytes()), human::date(snapshot.time_ms));
     let reader = session.reader(&state.at(snapshot));
@@ -176,7 +176,7 @@ pub(crate) async fn create_gift(
     let writer = context.writer(session).await?;
     let GiftSource { reader, found, origin } = find_source(context, session, writer.base(), source, path).await?;
     // Refuse an SQLite database whose journal is beside it, as it would be incomplete alone.
-    ensure!(!has_log(&reader, &found.0, &found.1).await?, GiftError::HasLog);
+    ensure!(!has_sqlite_journal(&reader, &found.0, &found.1).await?, GiftError::HasLog);
     let what = human::name(&found.0);
     let given =
         waiting(context.screen, "the list of the files", Box::pin(giving::give(writer, &reader, found, to))).await?;
@@ -297,7 +297,7 @@ pub(crate) async fn receive(context: &CommandContext<'_>, args: ReceiveArgs) -> 
             existing_file_counts(&stats),
             gift.from,
             human::size(bytes),
-            human::pace(bytes, start_time.elapsed()),
+            human::duration_and_speed(bytes, start_time.elapsed()),
             human::path(&place)
         ))?;
     }

@@ -12,11 +12,11 @@ use std::time::Instant;
 use bytes::Bytes;
 use clap::Args;
 use potluck_engine::archive::{Pattern, Patterns, Restore, RestoreOptions, Selection};
-use potluck_engine::human::short;
+use potluck_engine::human::short_id;
 use potluck_engine::local::home::expanded;
 use potluck_engine::session::{ListedSnapshot, Reader, Session, SessionError, State};
 use potluck_engine::tasks::lookup::find_local_path;
-use potluck_engine::tasks::selection::{last_stable_version, narrow_latest_to_paths, pick, pick_for};
+use potluck_engine::tasks::selection::{last_stable_version, narrow_latest_to_paths, pick, pick_for_paths};
 use potluck_engine::tasks::{TaskError, Unobserved};
 use potluck_engine::vault::entry::{Entry, EntryKind};
 use potluck_engine::vault::gaps::{Gap, GapKind};
@@ -117,7 +117,7 @@ async fn candidates(
     }
     // An unknown id may be that of a forgotten snapshot.
     if matches!(pick(&Unobserved, session, &all, &args.snapshot), Err(TaskError::UnknownId(_))) {
-        all.extend(session.history().past().await.forgotten(state).await?);
+        all.extend(session.history().past().await.forgotten_snapshots(state).await?);
     }
     Ok(all)
 }
@@ -132,7 +132,7 @@ pub(crate) async fn restore(context: &CommandContext<'_>, mut args: RestoreArgs)
     let session = context.open().await?;
     let state = context.state_at(&session, args.at, false).await?;
     let mut all = candidates(context, &session, &state, &mut args).await?;
-    let chosen = &pick_for(context.screen, &session, &all, &args.snapshot, &args.paths)?.clone();
+    let chosen = &pick_for_paths(context.screen, &session, &all, &args.snapshot, &args.paths)?.clone();
     narrow_latest_to_paths(&mut all, &args.snapshot, &args.paths);
     let reader = session.reader(&state.at(&chosen.snapshot));
 
@@ -186,7 +186,7 @@ pub(crate) async fn restore(context: &CommandContext<'_>, mut args: RestoreArgs)
         prefix = selection.folder().ok_or(UsageError("--flat needs paths that lie in one folder".into()))?;
     }
     let is_shortened = args.flat || !prefix.is_empty();
-    let stats = restore.below(prefix, &selection, &target).await.map_err(restore_error)?;
+    let stats = restore.restore_relative_to(prefix, &selection, &target).await.map_err(restore_error)?;
     drop(console);
 
     warn_of_patterns(context.screen, &selection.patterns().warnings());
@@ -196,7 +196,7 @@ pub(crate) async fn restore(context: &CommandContext<'_>, mut args: RestoreArgs)
     }
     if !stats.any_wanted && stats.left_out == 0 && !selection.patterns().is_empty() {
         let text =
-            format!("nothing was restored: 'potluck ls -R --snapshot {}' shows what there is", short(&chosen.id));
+            format!("nothing was restored: 'potluck ls -R --snapshot {}' shows what there is", short_id(&chosen.id));
         return Err(NotFoundError(text).into());
     }
 
@@ -226,7 +226,7 @@ pub(crate) async fn restore(context: &CommandContext<'_>, mut args: RestoreArgs)
         if args.dry_run {
             context.screen.remark(format!("would restore {files}{asides}, {size}; nothing was written"))?;
         } else {
-            let pace = human::pace(stats.bytes, start_time.elapsed());
+            let pace = human::duration_and_speed(stats.bytes, start_time.elapsed());
             let target = human::path(&target);
             let how = if is_shortened { "into" } else { "with their whole paths below" };
             context.screen.remark(format!("restored {files}{asides}, {size} in {pace}, {how} {target}"))?;
@@ -281,7 +281,7 @@ async fn suggest_flat_restore(
             "This computer has no /{}. To put its contents into the folder that takes its place: \
              potluck restore {} --flat --target FOLDER{}",
             human::name(&key),
-            short(&chosen.id),
+            short_id(&chosen.id),
             if context.options.sources.is_empty() { "" } else { ", with the same --from and --words" }
         ))?;
     }
@@ -296,10 +296,10 @@ async fn missing_path_error(
     chosen: &ListedSnapshot,
     path: &OsStr,
 ) -> anyhow::Error {
-    let lacking = format!("{} is not in the backup {}", human::path(path.as_ref()), short(&chosen.id));
+    let lacking = format!("{} is not in the backup {}", human::path(path.as_ref()), short_id(&chosen.id));
     for other in all.iter().rev().take(MAX_SEARCHED_SNAPSHOTS) {
         if find_local_path(&session.reader(&state.at(&other.snapshot)), path).await.is_ok() {
-            let id = short(&other.id);
+            let id = short_id(&other.id);
             let date = human::date(other.snapshot.time_ms);
             return NotFoundError(format!("{lacking}. The backup of {date} has it: give {id} as the snapshot")).into();
         }
@@ -327,8 +327,9 @@ async fn warn_of_gaps(
             GapKind::Changed if gap.count == 1 => last_stable_version(session, state, (all, chosen), &gap.path).await,
             _ => None,
         };
-        let offer = quiet
-            .map(|older| format!(": restore it from {}, of {}", short(&older.id), human::date(older.snapshot.time_ms)));
+        let offer = quiet.map(|older| {
+            format!(": restore it from {}, of {}", short_id(&older.id), human::date(older.snapshot.time_ms))
+        });
         context.screen.warn(format!("this backup has a gap at {}{}", gaps::format_gap(gap), offer.unwrap_or_default()));
     }
     gaps

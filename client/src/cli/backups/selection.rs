@@ -47,7 +47,7 @@ pub(crate) fn warn_of_other_backups(
     let describe = |ListedSnapshot { id, snapshot, .. }: &ListedSnapshot| {
         let paths = human::key(human::names(&snapshot.paths).as_bytes());
         let host = text::excerpt(&snapshot.host);
-        format!("{} ({paths} on {host}, {})", human::short(id), human::size(snapshot.size()))
+        format!("{} ({paths} on {host}, {})", human::short_id(id), human::size(snapshot.size()))
     };
     let others: Vec<String> = other_latest_snapshots(all, picked, requested).into_iter().map(describe).collect();
     if !others.is_empty() {

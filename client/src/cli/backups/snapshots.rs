@@ -6,7 +6,7 @@ mod forget;
 use clap::Args;
 use owo_colors::Style;
 use potluck_engine::archive::UnreadableParts;
-use potluck_engine::human::short;
+use potluck_engine::human::short_id;
 use potluck_engine::session::ListedSnapshot;
 use potluck_engine::tasks::json::set_path;
 use potluck_engine::tasks::retag::{RetagOptions, RetaggedSnapshot, retag};
@@ -69,7 +69,7 @@ fn tags(snapshot: &Snapshot) -> String {
 pub(crate) fn row(listed: &ListedSnapshot, last: impl Into<Cell>) -> [Cell; 7] {
     let snapshot = &listed.snapshot;
     [
-        Cell::styled(short(&listed.id), Style::new().bold()),
+        Cell::styled(short_id(&listed.id), Style::new().bold()),
         human::date(snapshot.time_ms).into(),
         Cell::shrinkable(human::name(snapshot.host.as_bytes())),
         human::size(snapshot.size()).into(),
@@ -97,20 +97,20 @@ pub(crate) async fn snapshots(context: &CommandContext<'_>, snapshots: Snapshots
         let mut table = Table::new(0, &[3]);
         table.header(&["ID", "TIME", "HOST", "SIZE", "TAGS", "PATHS", ""]);
         // `by` is set for a snapshot of a guest device, whose name is then shown.
-        let guests = if listed.iter().any(|listed| listed.by.is_some()) {
+        let guests = if listed.iter().any(|listed| listed.guest.is_some()) {
             session.devices().list(&state).await?
         } else {
             Vec::new()
         };
         for listed in &listed {
-            let by = listed.by.map(|device| match guests.iter().find(|guest| guest.cert.device() == device) {
+            let by = listed.guest.map(|device| match guests.iter().find(|guest| guest.cert.device() == device) {
                 Some(guest) => format!("by {}", human::name(guest.name.as_bytes())),
                 None => format!("by device {}", device.short()),
             });
             let notes = [
                 by,
                 (!listed.snapshot.complete).then(|| "incomplete".into()),
-                listed.snapshot.is_ahead(session.now_ms()).then(|| "dated in the future".into()),
+                listed.snapshot.is_dated_in_future(session.now_ms()).then(|| "dated in the future".into()),
             ];
             table.row(row(listed, notes.into_iter().flatten().collect::<Vec<_>>().join(", ")));
         }
@@ -128,7 +128,7 @@ pub(crate) async fn tag(context: &CommandContext<'_>, tag: TagArgs) -> anyhow::R
             context.screen.object(&json!(new))?;
         } else {
             let tags = if new.snapshot.tags.is_empty() { "no tags".into() } else { tags(&new.snapshot) };
-            context.screen.remark(format!("snapshot {} is {} now: {tags}", short(&old.id), short(&new.id)))?;
+            context.screen.remark(format!("snapshot {} is {} now: {tags}", short_id(&old.id), short_id(&new.id)))?;
         }
     }
     session.close().await;

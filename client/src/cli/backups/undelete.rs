@@ -4,7 +4,7 @@
 use clap::Args;
 use owo_colors::Style;
 use potluck_engine::erase::exclusions;
-use potluck_engine::human::short;
+use potluck_engine::human::short_id;
 use potluck_engine::session::{Session, UndoReport};
 use potluck_engine::tasks::undelete::{Revert, undelete_since};
 use potluck_engine::tasks::waiting;
@@ -67,7 +67,7 @@ pub(crate) async fn undelete(context: &CommandContext<'_>, undelete: UndeleteArg
         return Ok(ExitCode::Success);
     }
     for snapshot in tasks::undelete::undelete(&session, &forgotten, &undelete.ids, screen).await? {
-        screen.remark(format!("snapshot {} is back", short(&snapshot.id)))?;
+        screen.remark(format!("snapshot {} is back", short_id(&snapshot.id)))?;
     }
     resume_backup_of_unerased_paths(screen, &session).await;
     session.close().await;
@@ -92,7 +92,7 @@ async fn since(screen: &Screen, session: Session, since_ms: u64, revert: Revert)
 /// An *erase* removes a path from all backups, and excludes it from the nightly one. This ends that exclusion for each
 /// erase that has been undone. After a failure, the next nightly run tries again.
 pub(crate) async fn resume_backup_of_unerased_paths(screen: &Screen, session: &Session) {
-    match Box::pin(exclusions::end_undone(session)).await {
+    match Box::pin(exclusions::end_exclusions_of_undone(session)).await {
         Ok(sentences) => {
             for sentence in &sentences {
                 screen.warn(sentence);
@@ -130,7 +130,7 @@ pub(crate) fn print_undo_result(screen: &Screen, undone: &UndoReport) -> anyhow:
         screen.remark(format!(
             "Left as they are: {}. To revert them too, run 'potluck undelete --since {} --revert'.",
             human::count(undone.changed, "changed file"),
-            dates::exact(undone.state_ms)
+            dates::format_exact(undone.state_ms)
         ))?;
     }
     if undone.unreadable > 0 {
@@ -138,7 +138,7 @@ pub(crate) fn print_undo_result(screen: &Screen, undone: &UndoReport) -> anyhow:
             "{} of the history cannot be read, and were left out. If machines are away, run 'potluck undelete --since {}' \
              when they are back",
             human::count(undone.unreadable, "part"),
-            dates::exact(undone.state_ms)
+            dates::format_exact(undone.state_ms)
         ));
     }
     Ok(ExitCode::of_left_out(undone.unreadable))

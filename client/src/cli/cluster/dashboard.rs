@@ -48,7 +48,7 @@ fn configure(context: &CommandContext<'_>, data: Option<PathBuf>) -> anyhow::Res
         let vault = context.folder().ok().context(UsageError(
             "no node is set up here: 'potluck join' does that, and --data names the folder of another".into(),
         ))?;
-        return Ok((vault.profile()?.cluster.short(), None));
+        return Ok((vault.settings()?.cluster.short(), None));
     };
     let written = about.http.map(|mut page| {
         if page.ip().is_unspecified() {

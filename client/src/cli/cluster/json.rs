@@ -38,7 +38,7 @@ fn cluster_object(reports: &NodeReports) -> Value {
         "nodes": stripes.members,
         "nodes_silent": stripes.silent,
         "nodes_unsurveyed": stripes.unsurveyed,
-        "few_zones": reports.few_zones,
+        "few_zones": reports.has_few_zones,
     })
 }
 
@@ -53,7 +53,7 @@ fn short_object(short: &[Shortfall]) -> Value {
 
 /// Returns the value of a node's field `state`.
 fn state(node: &NodeStatus) -> &'static str {
-    match (node.standing, node.reply()) {
+    match (node.status, node.reply()) {
         (MemberStatus::Left, _) => "left",
         (MemberStatus::Lost, _) => "lost",
         (MemberStatus::Evicted, _) => "evicted",

@@ -31,7 +31,7 @@ pub(super) fn warnings(reports: &NodeReports) -> Vec<String> {
             ));
         }
     }
-    if reports.few_zones {
+    if reports.has_few_zones {
         let scheme = reports.scheme;
         warnings.push(format!(
             "there are too few zones for {scheme}: one may hold more than {} of a stripe's shards, all lost when a \

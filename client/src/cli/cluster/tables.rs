@@ -19,7 +19,7 @@ const LIST_COLUMNS: usize = 400;
 
 /// Returns a table with a row for each node, sorted by zone.
 pub(super) fn nodes(reports: &NodeReports) -> Table {
-    let is_listed = |node: &&NodeStatus| node.standing == MemberStatus::Evicted || reports.member(node.node).is_some();
+    let is_listed = |node: &&NodeStatus| node.status == MemberStatus::Evicted || reports.member(node.node).is_some();
     let mut nodes: Vec<&NodeStatus> = reports.nodes.iter().filter(is_listed).collect();
     nodes.sort_by_cached_key(|node| (node.record.cert.zone(), reports.label(node.node)));
     let mut table = Table::new(0, &[4, 5, 6]);
@@ -91,7 +91,7 @@ pub(super) fn facts(reports: &NodeReports) -> Table {
     let inviters = reports.inviters.iter().map(|node| reports.label(*node)).collect();
     let lists: [(_, Vec<String>); 2] = [("open", open), ("may invite", inviters)];
     for (name, list) in lists.into_iter().filter(|(_, list)| !list.is_empty()) {
-        facts.labelled_row(name, human::within(&list.join(", "), LIST_COLUMNS).into_owned());
+        facts.labelled_row(name, human::truncate_middle(&list.join(", "), LIST_COLUMNS).into_owned());
     }
     facts.labelled_row("stripes", if counts.is_empty() { "none".into() } else { counts.join(", ") });
     if let Some(failure_tolerance) = failure_tolerance(&stripes.by_spare) {

@@ -74,7 +74,7 @@ impl DemoFiles {
         let folder = self
             .folder
             .as_ref()
-            .map_or(0, |folder| Walk::for_copy(folder, &self.exclude).flatten().map(|found| found.size()).sum());
+            .map_or(0, |folder| Walk::for_put(folder, &self.exclude).flatten().map(|found| found.size()).sum());
         folder + if self.generated { GENERATED_BYTES } else { 0 }
     }
 
@@ -84,7 +84,7 @@ impl DemoFiles {
         let meta = || Meta { mode: 0o644, mtime_ns: stored_ns };
         let mut writer = session.writer().await?;
         let mut stored = StoredFiles { files: BTreeMap::new(), left_out: 0 };
-        for found in self.folder.iter().flat_map(|folder| Walk::for_copy(folder, &self.exclude)) {
+        for found in self.folder.iter().flat_map(|folder| Walk::for_put(folder, &self.exclude)) {
             let Ok(found) = found else {
                 stored.left_out += 1;
                 continue;

@@ -35,7 +35,7 @@ pub(super) async fn prepare(nodes: &mut DemoCluster, home: &Home, screen: &Scree
     let letters = nodes.folder().join("letters");
     std::fs::create_dir(&letters)?;
     std::fs::write(letters.join("welcome.txt"), "Everyone brings a dish, and everyone eats.\n")?;
-    let vault = home.vault(VAULT)?.profile()?.vault.short();
+    let vault = home.vault(VAULT)?.settings()?.vault.short();
     run_potluck(&["node", "vaults", "assign", &vault, NAMES[0], "--data"], &[&nodes.founders_data()]).await?;
     nodes.slow_down().await?;
     run_potluck(&["backup", "--home"], &[home.path(), &letters]).await?;

@@ -120,7 +120,7 @@ pub(crate) async fn get(context: &CommandContext<'_>, get: GetArgs) -> anyhow::R
     let start_time = Instant::now();
     let options = RestoreOptions { keep: get.keep, overwrite: get.overwrite, ..RestoreOptions::default() };
     let restore = Restore { session: &session, reader: &reader, home: &context.home, options, reporter: &console };
-    let stats = restore.get(key, entry, &destination).await.map_err(restore_error)?;
+    let stats = restore.restore_entry(key, entry, &destination).await.map_err(restore_error)?;
     drop(console);
     let time = start_time.elapsed();
     if context.screen.json {
@@ -140,7 +140,7 @@ pub(crate) async fn get(context: &CommandContext<'_>, get: GetArgs) -> anyhow::R
             human::count(stats.files, "file"),
             existing_file_counts(&stats),
             human::size(stats.bytes),
-            human::pace(stats.bytes, time)
+            human::duration_and_speed(stats.bytes, time)
         ))?;
         report_displaced(&stats.displaced, "moved", context.screen)?;
     }

@@ -91,7 +91,7 @@ fn kind_letter(kind: EntryKind) -> char {
 
 /// Formats the modification date. Returns an empty string if it is unknown.
 pub(crate) fn date_of(entry: &Entry) -> String {
-    entry.modified_ns().map(|ns| dates::shown(ns.div_euclid(1_000_000))).unwrap_or_default()
+    entry.modified_ns().map(|ns| dates::format_local(ns.div_euclid(1_000_000))).unwrap_or_default()
 }
 
 /// Buffers and prints the rows of `ls`.
@@ -144,7 +144,7 @@ impl ListingPrinter<'_> {
         Ok(())
     }
 
-    /// Adds the row for one entry, under the name `shown`.
+    /// Adds the row for one entry, under the name `format_local`.
     async fn add(&mut self, key: &[u8], entry: &Entry, shown: &[u8], reader: &Reader) -> anyhow::Result<()> {
         let screen = self.context.screen;
         let target = if self.long || screen.json { link_target(reader, entry).await? } else { None };

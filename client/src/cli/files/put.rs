@@ -196,8 +196,8 @@ fn print_summary(
             "{files}, {} ({} new) in {}; the new data {}",
             human::size(stats.bytes),
             human::size(new),
-            human::pace(stats.bytes, time),
-            human::survival_in_zones(committed.losses_survived, session.cluster().writer().vital_zone()),
+            human::duration_and_speed(stats.bytes, time),
+            human::survival_in_zones(committed.losses_survived, session.cluster().writer().critical_zone()),
         ))?;
     }
     if let Some(why) = &committed.degraded {

@@ -13,7 +13,7 @@ use clap::Args;
 use potluck_engine::health::TheftProtection;
 use potluck_engine::nightly::{ProfileError, ProfileSection};
 use potluck_engine::session::{
-    DegradedStripe, Progress, Session, SessionError, State, StripeSample, UnavailableNodes, UnreadablePart,
+    DegradedStripe, Progress, Session, SessionError, State, StripeSample, UnavailableNodes, UnreadableItem,
 };
 use potluck_engine::tasks::check::severity;
 use potluck_engine::tasks::waiting;
@@ -159,17 +159,17 @@ pub(crate) async fn check(context: &CommandContext<'_>, check: CheckArgs) -> any
             let why = if session.copies().has_only_folders() {
                 NOT_IN_FOLDERS
             } else {
-                unreadable(UnavailableNodes::of(&session, checked.unavailable_nodes))
+                unreadable(UnavailableNodes::classify(&session, checked.unavailable_nodes))
             };
             screen.warn(format!("{} {why}", human::count(lacking(None), "block")));
         }
         warn_of_losses(screen, &checked.losses);
-        let damaged_files = warn_of_damaged_files(screen, &checked.broken);
+        let damaged_files = warn_of_damaged_files(screen, &checked.unreadable_parts);
         if lacking(None) > 0 && damaged_files > 0 && !check.read_data {
             screen.note("some of these files may still be readable: 'potluck check --read-data' tries each of them");
         }
     }
-    if check.read_data_subset.is_some() && checked.bytes_read == 0 && checked.broken.is_empty() {
+    if check.read_data_subset.is_some() && checked.bytes_read == 0 && checked.unreadable_parts.is_empty() {
         screen.note("this sample holds no file contents, so none were read: choose a larger part, or --read-data");
     }
     // If only an earlier state of a copy could be read, the copy is damaged, even if that state is intact.
@@ -180,16 +180,16 @@ pub(crate) async fn check(context: &CommandContext<'_>, check: CheckArgs) -> any
 }
 
 /// Names the files that have unreadable parts, each once. Returns how many there are.
-fn warn_of_damaged_files(screen: &Screen, faults: &[UnreadablePart]) -> usize {
+fn warn_of_damaged_files(screen: &Screen, faults: &[UnreadableItem]) -> usize {
     // For each path, its first fault and the number of its faults. Lost tree nodes are skipped, as `warn_of_losses`
     // names them.
-    let mut files: BTreeMap<&Bytes, (&UnreadablePart, u64)> = BTreeMap::new();
-    for fault in faults.iter().filter(|fault| !fault.is_node()) {
+    let mut files: BTreeMap<&Bytes, (&UnreadableItem, u64)> = BTreeMap::new();
+    for fault in faults.iter().filter(|fault| !fault.is_lost_metadata()) {
         let (_, count) = files.entry(&fault.near).or_insert((fault, 0));
         *count += 1;
     }
 
-    for (path, (UnreadablePart { tree, error, .. }, count)) in files.iter().take(MAX_NAMED_FILES) {
+    for (path, (UnreadableItem { tree, error, .. }, count)) in files.iter().take(MAX_NAMED_FILES) {
         let name = format!("{} (in {tree})", human::name(path));
         let error = match error {
             SessionError::Read(error) => error.to_string(),
@@ -212,7 +212,7 @@ async fn check_for_theft(context: &CommandContext<'_>, session: &Session, state:
     if session.copies().has_only_folders() {
         return ExitCode::Success;
     }
-    if guard.delay_seconds > 0 {
+    if guard.grace_period_seconds > 0 {
         // A check can take hours, and compared with its old state, files added since would look deleted. So use the
         // newest state, unless a thief has made that unreadable.
         let newest = session.state().await;
@@ -221,7 +221,7 @@ async fn check_for_theft(context: &CommandContext<'_>, session: &Session, state:
         for deletion in &guard.large_deletions {
             screen.warn(deletion.text());
         }
-        if !guard.searched {
+        if !guard.is_search_complete {
             screen.warn(format!("the vault's history could not be searched for {}", guard.unchecked.join(" and ")));
         }
     }
@@ -236,7 +236,8 @@ async fn state(context: &CommandContext<'_>, session: &Session) -> anyhow::Resul
     if state.as_ref().map_or(true, State::lacks_commits)
         && let Ok(Some(lost)) = session.history().lost_state().await
     {
-        let advice = lost_state_advice(UnavailableNodes::of(session, lost.absent_nodes), lost.is_partial());
+        let advice =
+            lost_state_advice(UnavailableNodes::classify(session, lost.absent_nodes), lost.only_blocks_merge());
         let when = human::date(lost.committed_ms);
         context.screen.warn(format!("the vault's newest state, of {when}, cannot be read. {advice}"));
     }

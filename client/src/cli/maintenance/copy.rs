@@ -10,7 +10,7 @@ use std::time::Instant;
 use clap::Args;
 use potluck_engine::copy::{CopyError, CopyFolder};
 use potluck_engine::local::copies::RegisteredCopies;
-use potluck_engine::nightly::{Profile, unattended};
+use potluck_engine::nightly::{Profile, unattended_key_folder};
 use potluck_engine::session::{CopyUpdateOptions, CopyUpdateReport, Progress, Session};
 use potluck_engine::{ExitCode, human};
 use serde_json::json;
@@ -85,14 +85,22 @@ pub(crate) async fn copy(context: &CommandContext<'_>, args: CopyArgs) -> anyhow
         object["seconds"] = start_time.elapsed().as_secs_f64().into();
         screen.object(&object)?;
     }
-    let CopyUpdateReport { blocks, fetched_bytes, verified, deleted, leftovers, restored_to_cluster, rejected, .. } =
-        updated;
+    let CopyUpdateReport {
+        needed_stripes,
+        fetched_bytes,
+        verified,
+        deleted,
+        leftovers,
+        restored_to_cluster,
+        rejected,
+        ..
+    } = updated;
     let details = [(verified, "read back"), (deleted, "deleted"), (leftovers, "kept for earlier states")];
     let details = details.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!(", {count} {what}"));
-    let blocks = human::count(blocks, "block");
+    let needed_stripes = human::count(needed_stripes, "block");
     let fetched = human::size(fetched_bytes);
     screen.remark(format!(
-        "The {}copy in {name} is up to date: {blocks}{}; {fetched} fetched.",
+        "The {}copy in {name} is up to date: {needed_stripes}{}; {fetched} fetched.",
         if exists { "" } else { "new " },
         String::from_iter(details)
     ))?;
@@ -184,7 +192,7 @@ pub(crate) async fn update_due_copies(context: &CommandContext<'_>) -> anyhow::R
     let speed = potluck_engine::session::RateLimits { download, ..context.environment.speed };
     let environment = potluck_engine::session::Environment { speed, ..context.environment.clone() };
     for path in copies::due(&vault, clock()) {
-        match Session::open(&environment, unattended(&vault)?, None).await {
+        match Session::open(&environment, unattended_key_folder(&vault)?, None).await {
             Ok(session) => {
                 let copy = CopyFolder::open_for(&path, session.vault_id()).map_err(Into::into);
                 let updated = update(context, &session, &path, copy, CopyUpdateOptions::default()).await;

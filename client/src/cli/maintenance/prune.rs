@@ -9,7 +9,7 @@ use std::sync::Arc;
 use clap::Args;
 use potluck_engine::nightly::{ProfileError, ProfileSection};
 use potluck_engine::session::{Progress, PrunePlan, Session, TreeLoss, UnavailableNodes, VaultLosses};
-use potluck_engine::tasks::prune::{COMMITS, MAX_UNUSED, PruneOptions};
+use potluck_engine::tasks::prune::{DEFAULT_MAX_UNUSED_PERCENT, LOSS_OF_COMMITS, PruneOptions};
 use potluck_engine::tasks::{Notice, Observer, TaskError, prune as task};
 use potluck_engine::{ExitCode, human};
 use serde_json::json;
@@ -31,13 +31,13 @@ If part of a snapshot's file list cannot be read, nothing is pruned. If that par
 '--accept-loss ID': the snapshot keeps all other files.")]
 pub(crate) struct PruneArgs {
     /// Repack a block of data if more than this percentage of it is unused
-    #[arg(long, value_name = "PERCENT", default_value_t = MAX_UNUSED, value_parser = potluck_proto::human::Percent::whole)]
+    #[arg(long, value_name = "PERCENT", default_value_t = DEFAULT_MAX_UNUSED_PERCENT, value_parser = potluck_proto::human::Percent::whole)]
     max_unused: u8,
     /// Prune even if too many nodes were lost at once and unknown commits may come back; this also ends the warnings
     /// about that loss. With a snapshot's ID, 'files' or 'snapshots': give up the unreadable parts of that. With
     /// 'state': give up ALL files and snapshots, if the newest state cannot be read at all; if a loss only blocks a
     /// merge, all that can be read stays
-    #[arg(long, value_name = "ID", num_args = 0..=1, default_missing_value = COMMITS, value_delimiter = ',')]
+    #[arg(long, value_name = "ID", num_args = 0..=1, default_missing_value = LOSS_OF_COMMITS, value_delimiter = ',')]
     accept_loss: Vec<String>,
     /// In a locked vault: do not wait for the delay, and give up the history. It needs the vault's words
     #[arg(long)]
@@ -53,7 +53,9 @@ impl PruneArgs {
     /// Reads the options from a section of a profile.
     pub(crate) fn read(section: &ProfileSection<'_>) -> Result<Self, ProfileError> {
         Ok(Self {
-            max_unused: section.one("max-unused", potluck_proto::human::Percent::whole)?.unwrap_or(MAX_UNUSED),
+            max_unused: section
+                .one("max-unused", potluck_proto::human::Percent::whole)?
+                .unwrap_or(DEFAULT_MAX_UNUSED_PERCENT),
             accept_loss: accepted_losses(section)?,
             now: section.switch("now")?,
             dry_run: section.switch("dry-run")?,
@@ -66,7 +68,7 @@ impl PruneArgs {
 /// without ids.
 pub(crate) fn accepted_losses(section: &ProfileSection<'_>) -> Result<Vec<String>, ProfileError> {
     if matches!(section.switch("accept-loss"), Ok(true)) {
-        return Ok(vec![COMMITS.into()]);
+        return Ok(vec![LOSS_OF_COMMITS.into()]);
     }
     let lists: Vec<String> = section.all("accept-loss", str::parse)?;
     Ok(lists.iter().flat_map(|list| list.split(',')).map(String::from).collect())
@@ -85,18 +87,18 @@ pub(crate) async fn stats(context: &CommandContext<'_>) -> anyhow::Result<ExitCo
     let snapshots = context.snapshots(&session, &state).await?;
     let plan = PruneOptions::default().plan(&session, &state, screen).await?;
     warn_of_losses(screen, &plan.losses);
-    let leftover = session.capacity().used_on_nodes().await.map(|bytes| bytes.saturating_sub(plan.on_nodes));
+    let leftover = session.capacity().used_on_nodes().await.map(|bytes| bytes.saturating_sub(plan.bytes_on_nodes));
     let in_snapshots: u64 =
         snapshots.iter().filter_map(|snapshots| Some(snapshots.snapshot.files.as_ref()?.size)).sum();
     if screen.json {
         screen.object(&json!({
-            "files": state.files,
+            "files": state.file_count,
             "bytes": state.bytes,
             "snapshots": snapshots.len(),
             "snapshot_bytes": in_snapshots,
-            "stored_bytes": plan.needed,
-            "stripes": plan.stripes,
-            "node_bytes": plan.on_nodes,
+            "stored_bytes": plan.needed_bytes,
+            "stripes": plan.stripe_count,
+            "node_bytes": plan.bytes_on_nodes,
             "leftover_bytes": leftover,
             "lost": plan.losses.all,
         }))?;
@@ -104,7 +106,7 @@ pub(crate) async fn stats(context: &CommandContext<'_>) -> anyhow::Result<ExitCo
         let mut table = Table::new(0, &[]);
         table.labelled_row(
             "present files",
-            format!("{}, {}", human::count(state.files, "file"), human::size(state.bytes)),
+            format!("{}, {}", human::count(state.file_count, "file"), human::size(state.bytes)),
         );
         table.labelled_row(
             "snapshots",
@@ -112,9 +114,9 @@ pub(crate) async fn stats(context: &CommandContext<'_>) -> anyhow::Result<ExitCo
         );
         table.labelled_row(
             "stored",
-            format!("{}, compressed; what snapshots share counts once", human::size(plan.needed)),
+            format!("{}, compressed; what snapshots share counts once", human::size(plan.needed_bytes)),
         );
-        table.labelled_row("on nodes", format!("{}, parity included", human::size(plan.on_nodes)));
+        table.labelled_row("on nodes", format!("{}, parity included", human::size(plan.bytes_on_nodes)));
         if let Some(bytes @ 1..) = leftover {
             let when =
                 if session.access().lock_status().grace_period.is_zero() { "" } else { " after the vault's delay" };
@@ -129,7 +131,8 @@ pub(crate) async fn stats(context: &CommandContext<'_>) -> anyhow::Result<ExitCo
 
 pub(crate) async fn prune(context: &CommandContext<'_>, args: PruneArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let options = PruneOptions { max_unused: args.max_unused, accept_loss: args.accept_loss, now: args.now };
+    let options =
+        PruneOptions { max_unused: args.max_unused, accept_loss: args.accept_loss, ends_grace_period: args.now };
     if args.now && !args.dry_run && !session.access().lock_status().grace_period.is_zero() {
         context.unlock(&session)?;
     }
@@ -154,7 +157,7 @@ pub(crate) async fn run(
     warn_of_losses(screen, &prune.planned().losses);
     let prune = match prune.accept().await {
         // All nodes answer, so the loss is permanent: warn, and end without pruning.
-        Err(why @ TaskError::Losses { absent: UnavailableNodes::AllAvailable, .. }) => {
+        Err(why @ TaskError::LossesNotAccepted { absent: UnavailableNodes::NoneUnavailable, .. }) => {
             let code = why.exit();
             screen.warn(failure::text(&why.into()));
             return Ok(code);
@@ -173,7 +176,7 @@ pub(crate) async fn run(
     drop(meter);
     if screen.json {
         screen.object(&json!(pruned))?;
-    } else if !options.now && !session.access().lock_status().grace_period.is_zero() {
+    } else if !options.ends_grace_period && !session.access().lock_status().grace_period.is_zero() {
         screen.remark(format!(
             "pruned: the nodes keep {} of deleted data for up to {}, and it counts in your share until then. That \
              room returns by {}. With the words, 'potluck prune --now' frees it at once",
@@ -204,23 +207,23 @@ pub(crate) async fn run(
 
 /// Describes how much data stays and how much is repacked. Warns about data that must wait for the next prune.
 fn describe_plan(screen: &Screen, plan: &PrunePlan) -> String {
-    if plan.postponed > 0 {
+    if plan.postponed_bytes > 0 {
         screen.warn(format!(
             "{} are left for the next prune: there is not enough space to move the live data stored with them",
-            human::size(plan.postponed)
+            human::size(plan.postponed_bytes)
         ));
     }
     let moves = match plan.bytes_to_move {
         0 => String::new(),
-        moves => format!("; {} of them move, which frees {}", human::size(moves), human::size(plan.freed)),
+        moves => format!("; {} of them move, which frees {}", human::size(moves), human::size(plan.freed_bytes)),
     };
-    format!("files and snapshots need {}{moves}", human::size(plan.needed))
+    format!("files and snapshots need {}{moves}", human::size(plan.needed_bytes))
 }
 
 async fn dry_run(screen: &Screen, session: &Session, plan: &PrunePlan) -> anyhow::Result<ExitCode> {
     warn_of_losses(screen, &plan.losses);
     let needed = describe_plan(screen, plan);
-    let unneeded = session.capacity().used_on_nodes().await.map(|bytes| bytes.saturating_sub(plan.on_nodes));
+    let unneeded = session.capacity().used_on_nodes().await.map(|bytes| bytes.saturating_sub(plan.bytes_on_nodes));
     if screen.json {
         let mut object = json!(plan);
         object["unneeded_on_nodes_bytes"] = json!(unneeded);
@@ -242,9 +245,9 @@ pub(crate) fn warn_of_losses(screen: &Screen, losses: &VaultLosses) {
     for loss in &commits {
         screen.warn(&loss.why);
     }
-    for TreeLoss { whose, entries, bytes, why, .. } in parts {
+    for TreeLoss { tree, entries, bytes, why, .. } in parts {
         let what = if *entries == 1 { "1 entry".into() } else { format!("{entries} entries") };
-        screen.warn(format!("{whose}: {what} ({}) cannot be read: {why}", human::size(*bytes)));
+        screen.warn(format!("{tree}: {what} ({}) cannot be read: {why}", human::size(*bytes)));
     }
     if losses.appear_permanent() {
         screen.warn("all nodes answer: that is lost, unless a disk comes back. Everything else can be restored");
@@ -270,9 +273,9 @@ mod tests {
     #[test]
     fn a_loss_is_accepted_with_and_without_a_name() {
         for (words, accepted) in [
-            (&["--accept-loss"][..], &[COMMITS][..]),
-            (&["--accept-loss", "--dry-run"], &[COMMITS]),
-            (&["--accept-loss", "3f2a91bc,files", "--accept-loss"], &["3f2a91bc", "files", COMMITS]),
+            (&["--accept-loss"][..], &[LOSS_OF_COMMITS][..]),
+            (&["--accept-loss", "--dry-run"], &[LOSS_OF_COMMITS]),
+            (&["--accept-loss", "3f2a91bc,files", "--accept-loss"], &["3f2a91bc", "files", LOSS_OF_COMMITS]),
             (&[], &[]),
         ] {
             let read = TestParser::try_parse_from([&["prune"], words].concat()).map(|words| words.prune.accept_loss);

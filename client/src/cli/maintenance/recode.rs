@@ -76,7 +76,7 @@ pub(crate) async fn recode(context: &CommandContext<'_>, recode: RecodeArgs) -> 
         code = run_plan(context, &session, &mut planned).await?;
     }
     // `behind` means that so many nodes were lost that the state may lack commits.
-    if recode.is_nightly && state.behind {
+    if recode.is_nightly && state.may_have_lost_commits {
         context.screen.remark("Nothing is pruned while commits may be missing")?;
         session.close().await;
         return Ok(code);
@@ -126,7 +126,7 @@ async fn run_plan(
     meter.follow(&progress, session);
     let meter = Mutex::new(Some(meter));
     let observer = NoticeHandler::new(screen, |notice| match notice {
-        Notice::Committing => {
+        Notice::RecodeCommitting => {
             if let Some(meter) = meter.lock().as_ref() {
                 meter.set_activity("committing");
             }
@@ -149,7 +149,7 @@ async fn run_plan(
     if recoded.weak > 0 && recoded.left == 0 {
         screen.warn("another device wrote at the same time, and some data still has the old scheme: run this again");
     }
-    if let Some(why) = &recoded.why_left {
+    if let Some(why) = &recoded.read_error {
         screen.warn(format!("{} cannot be read now and stay as they were ({why})", human::count(recoded.left, "part")));
     }
     Ok(recoded.exit())

@@ -191,7 +191,7 @@ pub(super) async fn upload(
         };
         let waiting = staging.pending_changes();
         if session.is_none() || waiting.changes == 0 {
-            reporter.report(MountEvent::Torn(place.clone(), staging.torn()));
+            reporter.report(MountEvent::Torn(place.clone(), staging.torn_bytes()));
         }
         match session {
             _ if waiting.changes == 0 => return Ok(Vec::new()),
@@ -217,7 +217,7 @@ pub(super) async fn upload(
                 };
                 let (opened, cut_off) = start::open_folder(context, vault).await.with_context(left)?;
                 if let Some(why) = cut_off {
-                    let is_revoked = matches!(&why, SessionError::Disconnected(cut_off) if cut_off.revoked);
+                    let is_revoked = matches!(&why, SessionError::Disconnected(cut_off) if cut_off.is_revoked);
                     let new = if is_revoked { Box::pin(moved::successor(context, &opened)).await } else { None };
                     let Some(new) = new else { return Err(why).with_context(left) };
                     let taken = Box::pin(moved::take_over(context, &opened, &new, place, flush)).await;

@@ -37,7 +37,7 @@ async fn replaced_folders(context: &CommandContext<'_>, new: &Session) -> Vec<Va
     let Ok(state) = new.state().await else { return Vec::new() };
     let moved = predecessors(new, &state).await.unwrap_or_default();
     let folders = names.iter().filter_map(|name| context.home.vault(name).ok());
-    folders.filter(|folder| folder.profile().is_ok_and(|profile| moved.contains(&profile.vault))).collect()
+    folders.filter(|folder| folder.settings().is_ok_and(|profile| moved.contains(&profile.vault))).collect()
 }
 
 /// Commits the changes in a staging folder of the `old` vault to the `new` one, and removes that folder.

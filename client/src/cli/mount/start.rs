@@ -83,7 +83,7 @@ pub(super) async fn state(
         let snapshots = context.snapshots(session, &state).await?;
         state = state.at(&pick(context.screen, session, &snapshots, name)?.snapshot);
     }
-    let is_refused = matches!(why, SessionError::Disconnected(cut_off) if cut_off.revoked);
+    let is_refused = matches!(why, SessionError::Disconnected(cut_off) if cut_off.is_revoked);
     Ok((state, is_refused.then_some("this device may not use the vault any more")))
 }
 

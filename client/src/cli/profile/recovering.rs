@@ -14,7 +14,9 @@ use bytes::Bytes;
 use potluck_engine::ExitCode;
 use potluck_engine::archive::{FileError, RestoreError};
 use potluck_engine::local::home::{Home, VaultFolder};
-use potluck_engine::nightly::{FinishedStep, RunReport, StepFacts, StepKind, StepResult, nightly_vault, unattended};
+use potluck_engine::nightly::{
+    FinishedStep, RunReport, StepFacts, StepKind, StepResult, nightly_vault, unattended_key_folder,
+};
 use potluck_engine::recovery::{PendingRevocation, Recovery, local_setup_record};
 use potluck_engine::session::{Session, SessionError};
 use potluck_engine::vault::keyfile::Protection;
@@ -36,7 +38,7 @@ pub(super) fn setup_record(profile: &Path, ends_whole_run: bool, screen: &Screen
     let (home, vault) = nightly_vault(profile)?;
     let mut setup = local_setup_record(&vault);
     setup.has_node = Some(home.path().join(OWN_NODE).symlink_metadata().is_ok());
-    setup.is_last = ends_whole_run;
+    setup.is_final_backup = ends_whole_run;
     let (record, is_whole) = setup.encode();
     if !is_whole {
         screen
@@ -61,7 +63,7 @@ pub(super) async fn continue_recovery(
     let CommandContext { options, screen, .. } = context;
     let Some((home, vault)) = nightly_vault(profile) else { return };
     let facts = StepFacts { has_work: has_work(&vault), ..StepFacts::default() };
-    let Ok(step) = report.plan(StepKind::Recover, facts) else { return };
+    let Ok(step) = report.try_begin(StepKind::Recover, facts) else { return };
     // An error in the profile stops the backup, but must not stop the recovery.
     let options = super::steps(profile, options).map_or(options.clone(), |steps| steps[0].options.clone());
     let start_time = Instant::now();
@@ -86,10 +88,10 @@ pub(super) async fn continue_recovery(
         }
         _ => "Your files have not come back yet, and no backup is made until they have: 'potluck recover' says why.",
     };
-    report.cause = Some(cause);
+    report.failure_reason = Some(cause);
     report.end(FinishedStep {
         step,
-        ending: StepResult::of_error(exit_code(result, screen)),
+        result: StepResult::of_error(exit_code(result, screen)),
         took: start_time.elapsed(),
     });
 }
@@ -111,7 +113,8 @@ async fn restore(
     };
     let _turn = if is_agent_run { None } else { Some(AgentFolder::of(home).try_lock_work(vault).map_err(busy)?) };
     let mut recovery = Recovery::read(vault)?;
-    let session = Session::open(&CommandContext::new(options, screen)?.environment, unattended(vault)?, None).await?;
+    let session =
+        Session::open(&CommandContext::new(options, screen)?.environment, unattended_key_folder(vault)?, None).await?;
     session.copies().read_from_registered().await;
     let run = RecoveryRun { session: &session, home, vault, screen };
     let result = Box::pin(run.all_steps(&mut recovery)).await;
@@ -152,11 +155,11 @@ impl RecoveryRun<'_> {
 
     /// Revokes the lost computer's device, if that is still to be done.
     async fn revoke_lost_computer(&self) -> anyhow::Result<()> {
-        let Some(task) = PendingRevocation::of(self.session, self.vault)? else { return Ok(()) };
+        let Some(task) = PendingRevocation::load_or_resume(self.session, self.vault)? else { return Ok(()) };
         task.revoke(self.session).await?.ok_or(SystemError::UnreadBackup)?;
         // If requested, lock the vault, which removes the recovery phrase from this computer. The new key file gets no
         // passphrase, because it is used at night.
-        if task.locks && self.session.access().lock_status().has_secret {
+        if task.lock_afterwards && self.session.access().lock_status().has_secret {
             self.session.access().lock(Protection::Bare).await?;
         }
         Ok(PendingRevocation::clear(self.vault)?)
@@ -165,7 +168,7 @@ impl RecoveryRun<'_> {
     /// Restores the files that are still missing, and adds the folders that have arrived to the nightly backup.
     async fn restore_files(&self, recovery: &mut Recovery) -> anyhow::Result<()> {
         if recovery.has_missing_files(self.vault) {
-            let console = JobReporter::new(self.screen, JobKind::Restore { dry_run: false }, recovery.plan.total);
+            let console = JobReporter::new(self.screen, JobKind::Restore { dry_run: false }, recovery.plan.total_bytes);
             recovery.resume(self.session, (self.home, self.vault), &console).await?;
             anyhow::ensure!(
                 !recovery.waits_for_nodes(),

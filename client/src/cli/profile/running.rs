@@ -2,9 +2,9 @@
 //!
 //! A *profile* is a TOML file with a section for each command to run; the *nightly* one is the agent's. The order is:
 //! recovery, the `before` command, flushing mounts, backup, forget, prune, check, recode (adding parity to old data),
-//! and the `after` command. The engine's `RunReport` collects the results. Its `plan` decides from them whether a step
-//! is due, and otherwise returns the reason to skip it. An *erased* path was removed from all backups by the user, and
-//! is excluded from new ones.
+//! and the `after` command. The engine's `RunReport` collects the results. Its `try_begin` decides from them whether a
+//! step is due, and otherwise returns the reason to skip it. An *erased* path was removed from all backups by the user,
+//! and is excluded from new ones.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
@@ -17,7 +17,7 @@ use potluck_engine::local::home::VaultFolder;
 use potluck_engine::local::lineage::ComputerLineage;
 use potluck_engine::nightly::{
     AgentFile, AgentJournal, FinishedStep, Profile, RunOutcome, RunReport, SelectionLog, SkipReason, StepFacts, StepId,
-    StepKind, StepResult, nightly_vault, unattended, vault_to_recode, waits_for_first_friend,
+    StepKind, StepResult, nightly_vault, unattended_key_folder, vault_to_recode, waits_for_first_friend,
 };
 use potluck_engine::session::Session;
 use potluck_engine::{ExitCode, human};
@@ -94,11 +94,11 @@ impl ProfileRun<'_> {
         // From here on no signal may end the process before `after` has run.
         let is_interrupted = interruption::signal_received();
         let facts = |has_work: bool| StepFacts { has_work: has_work && !is_idle, ..StepFacts::default() };
-        if is_interrupted && report.plan(StepKind::Before, facts(true)).is_ok() {
+        if is_interrupted && report.try_begin(StepKind::Before, facts(true)).is_ok() {
             self.abort_run(Interrupted.into(), Duration::ZERO, report);
         }
         if let (Ok(_), Some(command)) =
-            (report.plan(StepKind::Before, facts(profile.before.is_some())), &profile.before)
+            (report.try_begin(StepKind::Before, facts(profile.before.is_some())), &profile.before)
         {
             self.run_before_command(command, report);
         }
@@ -112,17 +112,24 @@ impl ProfileRun<'_> {
         if let Some((_, vault)) = &nightly {
             self.end_exclusions(vault, report);
         }
-        let has_begun = report.done().iter().any(|done| done.step.kind != StepKind::Recover);
+        let has_begun = report.finished_steps().iter().any(|done| done.step.kind != StepKind::Recover);
         let is_postponed = self.is_agent_run && report.exit() == ExitCode::Interrupted;
         if has_begun && !is_postponed {
             // The jobs that `schedule` and `join` define all have `--retry`, which identifies a scheduled run.
             let is_scheduled = !self.retry.is_zero() || nightly.is_some();
-            let failures = report.write(&profile, &backup_vaults(&steps, screen), is_scheduled, (environment.clock)());
+            let failures = report.write_metrics_and_records(
+                &profile,
+                &backup_vaults(&steps, screen),
+                is_scheduled,
+                (environment.clock)(),
+            );
             for why in &failures {
                 screen.warn(why);
             }
         }
-        if let (Ok(_), Some(command)) = (report.plan(StepKind::After, facts(profile.after.is_some())), &profile.after) {
+        if let (Ok(_), Some(command)) =
+            (report.try_begin(StepKind::After, facts(profile.after.is_some())), &profile.after)
+        {
             self.run_after_command(command, report);
         }
         Ok(())
@@ -135,7 +142,7 @@ impl ProfileRun<'_> {
         {
             let wanted = self.steps_of(kind, sections).await;
             let facts = StepFacts { has_work: !wanted.is_empty() && !is_idle, ..StepFacts::default() };
-            let why = match report.plan(kind, facts) {
+            let why = match report.try_begin(kind, facts) {
                 Ok(_) => {
                     self.run_steps(wanted, report).await;
                     continue;
@@ -158,7 +165,7 @@ impl ProfileRun<'_> {
     /// Stops excluding paths whose erase another computer has undone. If the vault does not open, the backup will
     /// report that.
     async fn follow_erasures(&self, vault: &VaultFolder) {
-        if let Ok(device) = unattended(vault)
+        if let Ok(device) = unattended_key_folder(vault)
             && let Ok(session) = Session::open(&self.context.environment, device, None).await
         {
             resume_backup_of_unerased_paths(self.context.screen, &session).await;
@@ -170,11 +177,11 @@ impl ProfileRun<'_> {
     /// up.
     fn end_exclusions(&self, vault: &VaultFolder, report: &RunReport) {
         let screen = self.context.screen;
-        let backups = Vec::from_iter(report.done().iter().filter(|done| done.step.kind == StepKind::Backup));
-        if backups.is_empty() || backups.iter().any(|done| !done.ending.is_finished) {
+        let backups = Vec::from_iter(report.finished_steps().iter().filter(|done| done.step.kind == StepKind::Backup));
+        if backups.is_empty() || backups.iter().any(|done| !done.result.is_finished) {
             return;
         }
-        match exclusions::end_deleted(vault, &report.gaps) {
+        match exclusions::end_exclusions_of_deleted(vault, &report.gaps) {
             Ok(paths) => {
                 for path in paths {
                     let name = human::name(path.as_bytes());
@@ -235,7 +242,7 @@ impl ProfileRun<'_> {
         let screen = self.context.screen;
         let count = steps.len();
         for mut step in steps {
-            let Ok(id) = report.begin(step.kind) else { return };
+            let Ok(id) = report.try_begin_with_work(step.kind) else { return };
             if let StepCommand::Backup(backup) = &mut step.task {
                 backup.disk_gone.extend_from_slice(self.disk_gone);
                 let is_whole = report.exit() == ExitCode::Success && report.gaps.iter().all(|gap| gap.accepted);
@@ -244,21 +251,21 @@ impl ProfileRun<'_> {
             // Carry on even if standard output is on a full disk.
             let _ = screen.remark(format!("== {id}"));
             let start_time = Instant::now();
-            let ending = loop {
-                let ending = step.clone().run(report, screen).await.unwrap_or_else(|error| {
+            let result = loop {
+                let result = step.clone().run(report, screen).await.unwrap_or_else(|error| {
                     report.errors.push((id, failure::text(&error)));
                     if id.kind == StepKind::Backup {
-                        report.cause = Some(failure_summary(&error));
+                        report.failure_reason = Some(failure_summary(&error));
                     }
                     StepResult::of_error(exit_code(Err(error), screen))
                 });
-                let Some(pause) = report.retry(&ending) else { break ending };
+                let Some(pause) = report.retry_delay(&result) else { break result };
                 screen.warn(format!("trying again in {}", human::span(pause)));
                 if tokio::time::timeout(pause, signalled()).await.is_ok() {
                     break StepResult::of_error(ExitCode::Interrupted);
                 }
             };
-            report.end(FinishedStep { step: id, ending, took: start_time.elapsed() });
+            report.end(FinishedStep { step: id, result, took: start_time.elapsed() });
         }
     }
 
@@ -277,11 +284,11 @@ impl ProfileRun<'_> {
 
     /// Prints `error`, and records it as a failure of the `before` step, which stops the following steps.
     fn abort_run(&self, error: anyhow::Error, took: Duration, report: &mut RunReport) {
-        let ending = StepResult::of_error(exit_code(Err(error), self.context.screen));
-        if ending.code != ExitCode::Interrupted {
-            report.cause.get_or_insert(CANNOT_START);
+        let result = StepResult::of_error(exit_code(Err(error), self.context.screen));
+        if result.code != ExitCode::Interrupted {
+            report.failure_reason.get_or_insert(CANNOT_START);
         }
-        report.end(FinishedStep { step: StepId { kind: StepKind::Before, number: 1 }, ending, took });
+        report.end(FinishedStep { step: StepId { kind: StepKind::Before, number: 1 }, result, took });
     }
 
     /// Runs the `after` command.

@@ -79,7 +79,7 @@ impl ProfileStep {
             StepCommand::Backup(args) => {
                 let (ending, done) = Box::pin(backup(context, *args)).await?;
                 report.gaps.extend(done.iter().flat_map(|done| done.stats.gaps.all()).cloned());
-                report.made.extend(done.map(|done| done.id));
+                report.snapshot_ids.extend(done.map(|done| done.id));
                 return Ok(ending);
             }
             StepCommand::Flush => mount(Mount::flush(options), &context.options, screen).boxed_local(),
@@ -111,7 +111,7 @@ pub(super) fn failure_summary(error: &anyhow::Error) -> &'static str {
             "The backup has failed: its folders cannot be read, or their disk is absent."
         }
         (_, Some(SessionError::OverQuota(_)), _) => "The backup has failed: your share or quota has no room.",
-        (_, Some(SessionError::Put(put)), _) if put.is_for_space() => {
+        (_, Some(SessionError::Put(put)), _) if put.is_out_of_space() => {
             "The backup has failed: the machines have no room."
         }
         (.., ExitCode::Keys) => "The backup has failed: this computer's key was not accepted.",

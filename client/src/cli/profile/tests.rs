@@ -113,10 +113,12 @@ fn job_names_are_unique() {
 
 #[test]
 fn times_of_day_are_parsed_in_common_formats() {
-    assert_eq!((time_of_day("03:00"), time_of_day("23:59")), (Ok((3, 0)), Ok((23, 59))));
+    assert_eq!((parse_time_of_day("03:00"), parse_time_of_day("23:59")), (Ok((3, 0)), Ok((23, 59))));
     assert_eq!(
-        ["3:30 PM", " 15.30", "15:30:00", "12am"].map(time_of_day),
+        ["3:30 PM", " 15.30", "15:30:00", "12am"].map(parse_time_of_day),
         [(15, 30), (15, 30), (15, 30), (0, 0)].map(Ok)
     );
-    assert!(["", "3", "3.5", "3:00 UTC", "24:00", "12:60", "a:b"].iter().all(|wrong| time_of_day(wrong).is_err()));
+    assert!(
+        ["", "3", "3.5", "3:00 UTC", "24:00", "12:60", "a:b"].iter().all(|wrong| parse_time_of_day(wrong).is_err())
+    );
 }

@@ -171,7 +171,7 @@ pub(crate) async fn recover(context: &CommandContext<'_>, args: Recover) -> anyh
     let outcome =
         Box::pin(setup::set_up(host_context(context), &prompter, SetupMode::RecoverLost, &setup_options)).await;
     // Unregister the copies that turn out to belong to another vault.
-    for copy in copies.iter().filter(|copy| !vault.profile().is_ok_and(|it| it.vault == copy.vault())) {
+    for copy in copies.iter().filter(|copy| !vault.settings().is_ok_and(|it| it.vault == copy.vault())) {
         RegisteredCopies::forget(&vault, copy.path())?;
         if outcome.is_ok() {
             context.screen.warn(format!("{} is a copy of another vault, and is not used", human::path(copy.path())));
@@ -218,7 +218,7 @@ pub(super) async fn watch(
         screen.remark("The agent looks for missing files in its next run. Ctrl-C does not stop that.")?;
         AgentFolder::of(&context.home).request_backup(vault)?;
     }
-    let meter = ProgressMeter::bytes(screen, "fetching", before.recovery.as_ref().map_or(0, |it| it.plan.total));
+    let meter = ProgressMeter::bytes(screen, "fetching", before.recovery.as_ref().map_or(0, |it| it.plan.total_bytes));
 
     let mut interrupted = std::pin::pin!(signalled());
     loop {
@@ -286,7 +286,7 @@ fn print_summary(
     screen.remark(format!("Back from {host}: {files}. {next}"))?;
     if tally.put_aside > 0 {
         let files = human::count(tally.put_aside, "file");
-        let aside = human::path(&plan.locations.aside);
+        let aside = human::path(&plan.locations.aside_folder);
         screen.remark(format!("Put aside, so that nothing here is overwritten: {files}, in {aside}."))?;
     }
     for note in &plan.notes {

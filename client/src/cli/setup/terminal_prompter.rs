@@ -85,7 +85,7 @@ fn choose_computer(
         let size = human::size(*bytes);
         let folders = folders.join(", ");
         let remark = remark.map(|remark| format!(" ({remark})")).unwrap_or_default();
-        eprintln!("  {number}  {name}{remark}: last on {date}, {size} in {}", human::within(&folders, 200));
+        eprintln!("  {number}  {name}{remark}: last on {date}, {size} in {}", human::truncate_middle(&folders, 200));
     }
     eprintln!("  0  None: this is another computer of mine.");
     let question = if replaces { "Which one does this computer replace?" } else { "Which one is lost?" };

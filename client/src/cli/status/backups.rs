@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use potluck_engine::health::LatestBackups;
 use potluck_engine::human;
-use potluck_engine::human::short;
+use potluck_engine::human::short_id;
 use potluck_engine::session::ListedSnapshot;
 
 use crate::cli::terminal::table::Table;
@@ -30,7 +30,7 @@ fn describe(ListedSnapshot { id, snapshot, .. }: &ListedSnapshot, now_ms: u64) -
         paths => format!(", {} left out", human::count(paths, "path")),
     };
     let size = human::size(snapshot.size());
-    format!("{} by {:?}: {}, {size}{caveat}", time_with_age(snapshot.time_ms, now_ms), snapshot.host, short(id))
+    format!("{} by {:?}: {}, {size}{caveat}", time_with_age(snapshot.time_ms, now_ms), snapshot.host, short_id(id))
 }
 
 /// Formats a time in Unix milliseconds, with its age.

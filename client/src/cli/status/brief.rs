@@ -39,7 +39,7 @@ pub(super) fn table(status: &HealthStatus, agent: Option<&AgentReport>) -> Table
     }
     super::add_dht(status, &mut table);
     add_problems(status, &mut table);
-    for wait in status.unfinished_work() {
+    for wait in status.all_pending_work() {
         table.labelled_row("waiting", human::name(wait.as_bytes()));
     }
     table.labelled_row("more", "'potluck status --all'");
@@ -61,11 +61,11 @@ fn last_backup(status: &HealthStatus) -> String {
 }
 
 /// Formats the used space, the guaranteed free space, and what can be borrowed from other members' shares.
-fn room(SpaceUsage { used, sure, borrowed, .. }: SpaceUsage) -> String {
+fn room(SpaceUsage { used, guaranteed_free, borrowable, .. }: SpaceUsage) -> String {
     let used = used.map(|bytes| format!("{} used, ", human::size(bytes))).unwrap_or_default();
     let loan =
-        if borrowed > 0 { format!(", and {} that you can borrow", human::size(borrowed)) } else { String::new() };
-    format!("{used}{} left{loan}", human::size(sure))
+        if borrowable > 0 { format!(", and {} that you can borrow", human::size(borrowable)) } else { String::new() };
+    format!("{used}{} left{loan}", human::size(guaranteed_free))
 }
 
 /// Adds a row for each problem except the leading one, which the verdict above the table already states.
@@ -75,14 +75,14 @@ fn add_problems(status: &HealthStatus, table: &mut Table) {
     for (_, problem) in problems.iter().enumerate().filter(|(at, _)| Some(*at) != leading) {
         let is_informational = problem.effect == Effect::None && problem.kind.policy().urgency == Urgency::Normal;
         let (label, line) = match problem.kind {
-            ProblemKind::Deleted => ("MUCH IS GONE", problem.line()),
-            _ if is_informational => ("note", problem.short_line()),
-            _ => ("careful", problem.line()),
+            ProblemKind::MassDeletionInVault => ("MUCH IS GONE", problem.terminal_text()),
+            _ if is_informational => ("note", problem.headline_with_command()),
+            _ => ("careful", problem.terminal_text()),
         };
         table.labelled_row(label, human::name(line.as_bytes()));
     }
-    let cluster_verdict = status.verdict_on_stored();
-    if status.answer_on_stored().answer == SafetyAnswer::Yes && cluster_verdict.answer != SafetyAnswer::Yes {
+    let cluster_verdict = status.nodes_cluster_verdict();
+    if status.nodes_vault_verdict().answer == SafetyAnswer::Yes && cluster_verdict.answer != SafetyAnswer::Yes {
         table.labelled_row("others' data", cluster_verdict.text);
     }
 }

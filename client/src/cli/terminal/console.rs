@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use potluck_engine::archive::{Event, FileError, PatternWarnings, Phase, Reporter, SecretKind, UnreadableParts};
-use potluck_engine::human::short;
+use potluck_engine::human::short_id;
 use potluck_engine::session::OUTAGE_TIMEOUT;
 use potluck_engine::tasks::{Notice, Observer};
 use potluck_engine::{ExitCode, human};
@@ -147,7 +147,7 @@ impl Reporter for JobReporter<'_> {
 /// Prints the engine's notices with the progress bar hidden.
 impl Observer for JobReporter<'_> {
     fn notice(&self, notice: Notice<'_>) {
-        if matches!(notice, Notice::NotPackable(_)) {
+        if matches!(notice, Notice::UnsupportedInArchive(_)) {
             self.left_out_count.fetch_add(1, Ordering::Relaxed);
         }
         self.meter.suspend(|| self.screen.notice(notice));
@@ -204,7 +204,7 @@ impl Reporter for Screen {
             }
             Event::ParentUnreadable { id, error } => self.warn(format!(
                 "the file list of the last snapshot, {}, is partly unreadable: starting from scratch ({error})",
-                short(id)
+                short_id(id)
             )),
             Event::ParentDamaged { files } => self.warn(format!(
                 "{} of the last snapshot cannot be read any more, and are stored anew",

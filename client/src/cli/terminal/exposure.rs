@@ -15,7 +15,7 @@ use super::screen::Screen;
 pub(crate) fn warn_of_exposed_phrase(screen: &Screen, found: Result<PhraseExposure, SessionError>) -> PhraseExposure {
     let found = found.inspect_err(|why| screen.warn(format!("the vault cannot be read: {why}"))).unwrap_or_default();
     for file in &found.files {
-        let ids = Vec::from_iter(file.snapshots.iter().map(|id| human::short(id))).join(" ");
+        let ids = Vec::from_iter(file.snapshots.iter().map(|id| human::short_id(id))).join(" ");
         let mut steps = Vec::new();
         if file.present {
             steps.push("remove it with 'potluck rm'".to_string());

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use potluck_engine::archive::{Event, Reporter};
 use potluck_engine::health::staleness_warnings;
 use potluck_engine::human;
-use potluck_engine::human::short;
+use potluck_engine::human::short_id;
 use potluck_engine::session::{Progress, Session};
 use potluck_engine::tasks::{Notice, Observer};
 use potluck_engine::vault::merge::{Conflict, ConflictKind};
@@ -27,7 +27,7 @@ impl Observer for Screen {
 
     fn notice(&self, notice: Notice<'_>) {
         match notice {
-            Notice::BuildsOn(state) => {
+            Notice::BaseState(state) => {
                 for warning in staleness_warnings(state) {
                     self.warn(warning);
                 }
@@ -40,26 +40,26 @@ impl Observer for Screen {
             Notice::Incomplete(picked) => self.warn(format!(
                 "the backup of snapshot {} was interrupted: files that it did not reach are missing, or as in the \
                  previous snapshot",
-                short(&picked.id)
+                short_id(&picked.id)
             )),
-            Notice::PassedOver { ahead, picked } => self.warn(format!(
+            Notice::FutureSnapshotSkipped { ahead, picked } => self.warn(format!(
                 "snapshot {} of {} is in the future by this machine's clock, so 'latest' is {}: if the clock is \
                  wrong, give the id",
-                short(&ahead.id),
+                short_id(&ahead.id),
                 human::date(ahead.snapshot.time_ms),
-                short(&picked.id)
+                short_id(&picked.id)
             )),
             Notice::ByRevoked(newer) => self.warn(format!(
                 "snapshot {} of {} is newer than 'latest', but its device is revoked: if you trust it, give its id",
-                short(&newer.id),
+                short_id(&newer.id),
                 human::date(newer.snapshot.time_ms)
             )),
             Notice::ByGuest(picked) => self.warn(format!(
                 "snapshot {} was made by a device that was let in, not by one of the owner's",
-                short(&picked.id)
+                short_id(&picked.id)
             )),
             Notice::GiftEnded(gift) => self.warn(format!("{gift} has ended. Give it again if it is still wanted")),
-            Notice::GiftHolds { gift, until_ms } => self.note(format!(
+            Notice::GiftKeepsData { gift, until_ms } => self.note(format!(
                 "{gift} keeps data as it was stored until {}, and 'potluck status' counts that too. To free it \
                  sooner, run 'potluck give PATH --to NAME --end', and prune again",
                 human::date(until_ms)
@@ -70,9 +70,11 @@ impl Observer for Screen {
                 self.warn(format!("no snapshot has the tag \"{}\": it keeps nothing", excerpt(tag)))
             }
             Notice::NotTagged(snapshot, tag) => {
-                self.warn(format!("snapshot {} has no tag \"{}\"", short(&snapshot.id), excerpt(tag)))
+                self.warn(format!("snapshot {} has no tag \"{}\"", short_id(&snapshot.id), excerpt(tag)))
             }
-            Notice::NotPackable(key) => self.warn(format!("left out: {}: no archive can hold it", human::name(key))),
+            Notice::UnsupportedInArchive(key) => {
+                self.warn(format!("left out: {}: no archive can hold it", human::name(key)))
+            }
             Notice::PackedWithZeros { key, note_suffix } => self.warn(format!(
                 "damaged: {0}: the archive has zeros where it cannot be read; {0}{note_suffix} lists those places",
                 human::name(key)
@@ -81,7 +83,7 @@ impl Observer for Screen {
                 let why = why.map(|error| format!(": {}", failure::text(&error.into()))).unwrap_or_default();
                 self.warn(format!("/{} did not come back{why}", human::name(key)));
             }
-            Notice::Differs(key) => self
+            Notice::DrillMismatch(key) => self
                 .warn(format!("/{} differs from its backup, though its size and time are the same", human::name(key))),
             _ => {}
         }

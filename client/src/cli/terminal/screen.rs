@@ -212,5 +212,5 @@ impl Screen {
 /// Limits a message's length and escapes all control characters except newlines.
 fn sanitize(text: &str) -> String {
     let lines: Vec<String> = text.split('\n').map(|line| human::name(line.as_bytes())).collect();
-    human::within(&lines.join("\n"), MAX_MESSAGE_COLUMNS).into_owned()
+    human::truncate_middle(&lines.join("\n"), MAX_MESSAGE_COLUMNS).into_owned()
 }

@@ -97,7 +97,7 @@ impl Table {
         for row in &self.rows {
             let mut line = " ".repeat(self.indent);
             for (column, cell) in row.iter().enumerate() {
-                let text = human::within(&cell.text, widths[column]);
+                let text = human::truncate_middle(&cell.text, widths[column]);
                 let space = " ".repeat(widths[column].saturating_sub(text.width()));
                 let gap = if column == 0 { 0 } else { GAP };
                 let painted = screen.paint(&text, cell.style);

@@ -22,16 +22,16 @@ impl<'s> VaultContents<'s> {
         state: &'s State,
     ) -> Result<Self, SessionError> {
         let listed = context.snapshots(session, state).await?;
-        let latest = latest(&listed, |listed| session.snapshot_list().owns(listed), session.now_ms()).cloned();
+        let latest = latest(&listed, |listed| session.snapshot_list().counts_as_own(listed), session.now_ms()).cloned();
         Ok(Self { state, listed, latest })
     }
 
     /// Formats the numbers of snapshots and live files.
     pub(super) fn text(&self) -> String {
-        let entries = potluck_proto::human::pluralize(self.state.files, "entry", "entries");
+        let entries = potluck_proto::human::pluralize(self.state.file_count, "entry", "entries");
         let live_files = format!("{entries}, {}", human::size(self.state.bytes));
         let snapshots = human::count(self.listed.len() as u64, "snapshot");
-        match (self.listed.len(), self.state.files) {
+        match (self.listed.len(), self.state.file_count) {
             (0, _) => live_files,
             (_, 0) => snapshots,
             _ => format!("{snapshots}, plus {live_files}"),
@@ -43,7 +43,7 @@ impl<'s> VaultContents<'s> {
         let ListedSnapshot { id, snapshot, .. } = self.latest.as_ref()?;
         Some(format!(
             "{} of {} by {}, {}{}",
-            human::short(id),
+            human::short_id(id),
             human::date(snapshot.time_ms),
             human::name(snapshot.host.as_bytes()),
             human::size(snapshot.size()),
@@ -53,7 +53,7 @@ impl<'s> VaultContents<'s> {
 
     /// Returns the commands that fetch the contents, or `None` if the vault is empty.
     pub(super) fn advice(&self) -> Option<&'static str> {
-        match (self.listed.len(), self.state.files) {
+        match (self.listed.len(), self.state.file_count) {
             (0, 0) => None,
             (0, _) => Some("potluck get -r / FOLDER"),
             (_, 0) => Some("potluck restore latest --target FOLDER"),

@@ -168,7 +168,7 @@ async fn list(context: &CommandContext<'_>) -> anyhow::Result<ExitCode> {
     let (devices, unlisted) = session.devices().list_readable(&state).await?;
     let screen = context.screen;
     let now_ms = session.now_ms();
-    if unlisted.lost > 0 {
+    if unlisted.lost_entries > 0 {
         screen.warn("a part of the list of devices cannot be read: some may be missing here");
     }
     for name in unlisted.devices() {
@@ -218,7 +218,7 @@ async fn revoke(context: &CommandContext<'_>, revoke: RevokeArgs) -> anyhow::Res
     let is_guest_that_writes = |rights: Rights| rights.contains(Rights::WRITE) && !rights.contains(Rights::PRUNE);
     let may_have_own_backups = devices.iter().any(|it| it.name == *name && is_guest_that_writes(it.cert.rights()));
     let is_known = devices.into_iter().map(|device| device.name).chain(unlisted.devices()).any(|known| known == *name);
-    if !is_known && unlisted.lost > 0 {
+    if !is_known && unlisted.lost_entries > 0 {
         screen.warn(format!("the list of devices cannot be read: check that {name:?} is spelt as when it was let in"));
     } else if !is_known {
         let what = "'potluck device list' shows those that were. One that was set up with the vault's words knows its \

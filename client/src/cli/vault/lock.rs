@@ -62,7 +62,7 @@ pub(super) async fn lock(context: &CommandContext<'_>, args: LockArgs) -> anyhow
     let screen = context.screen;
     let passphrase = context.passphrase()?;
     let session = context.open_with(passphrase.clone()).await?;
-    session.access().unlock(require_phrase(context)?)?;
+    session.access().provide_phrase(require_phrase(context)?)?;
     // Drop the passphrase if the nightly backup has had a separate key without one, because it will now share this key.
     let has_nightly_device = session.folder().nightly_home().path().exists();
     let new_passphrase = if args.keep_passphrase || !has_nightly_device { passphrase.clone() } else { None };
@@ -122,10 +122,10 @@ fn print_protection(
 ) -> std::io::Result<()> {
     let screen = context.screen;
     let guard = TheftProtection::of(session);
-    let TheftProtection { locked, epoch, delay_seconds, outdated, .. } = &guard;
+    let TheftProtection { locked, epoch, grace_period_seconds, outdated, .. } = &guard;
     if screen.json {
         screen.object(&json!({
-            "locked": locked, "epoch": epoch, "delay_seconds": delay_seconds, "outdated": outdated, "words_in": exposure,
+            "locked": locked, "epoch": epoch, "delay_seconds": grace_period_seconds, "outdated": outdated, "words_in": exposure,
         }))
     } else {
         screen.line(format!("Vault {}: {}.", session.folder().name(), human::name(guard.text().as_bytes())))

@@ -74,7 +74,7 @@ pub(super) async fn recover(context: &CommandContext<'_>, args: VaultRecoverArgs
         let own = CommandContext { vault: Some(folder.name().into()), ..context.via_node(None) };
         let passphrase = own.passphrase()?;
         let session = own.open_with(passphrase.clone()).await?;
-        session.access().unlock(read_secret(file)?)?;
+        session.access().provide_phrase(read_secret(file)?)?;
         (session, passphrase, None)
     } else {
         let folder = new_folder(context, &args.keeping)?;

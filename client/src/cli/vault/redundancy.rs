@@ -45,7 +45,7 @@ pub(super) fn readability_facts(scheme: Scheme, planner: &SchemePlanner) -> [(&'
     [
         match scheme.m() {
             0 => ("new files", "have no spare copy: they are gone if one of their nodes is lost".into()),
-            losses => ("new files survive", format!("the loss of {}", human::losses(losses))),
+            losses => ("new files survive", format!("the loss of {}", human::tolerated_failures(losses))),
         },
         ("stores", format!("{:.2} bytes for each byte", scheme.n() as f64 / scheme.k() as f64)),
         (

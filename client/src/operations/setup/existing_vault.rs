@@ -217,7 +217,7 @@ async fn open_vault(
     if vault.is_set_up() {
         phrase_check::check_phrase(vault, secret, (environment.clock)())?;
         let session = host.open(vault, passphrase).await?;
-        session.access().unlock(secret.clone())?;
+        session.access().provide_phrase(secret.clone())?;
         session.copies().read_from_registered().await;
         let state = match waiting(host.observer, WAIT, session.state()).await {
             // An unreadable head from a thief must not lock the owner out.

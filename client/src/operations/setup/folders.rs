@@ -92,7 +92,7 @@ pub(super) fn is_covered_by_manual_profile(
 ) -> Result<bool, SystemError> {
     let mut profile = Profile::nightly(vault)?;
     let are_same = BTreeSet::from_iter(&profile.folders()?) == BTreeSet::from_iter(folders);
-    if profile.is_changed_by_hand() && are_same && !folders.is_empty() {
+    if profile.needs_manual_editing() && are_same && !folders.is_empty() {
         profile.exclude(unwanted, folders)?;
         return Ok(true);
     }

@@ -166,14 +166,14 @@ impl InheritedSettings {
     /// and everything in the profile but the default exclusions needs the user's consent.
     pub(super) fn of(lost: &LostComputer, plan: &RecoveryPlan) -> Self {
         let places = &plan.locations;
-        let awaited = Vec::from_iter(plan.absent_folders().into_iter().map(|folder| folder.place));
+        let awaited = Vec::from_iter(plan.absent_folders().into_iter().map(|folder| folder.local_path));
         let fetched = lost.main_backup().snapshot.paths.iter().filter(|path| !plan.is_on_surviving_disk(path));
         let folders = fetched.map(|path| places.local_path(path)).chain(awaited.clone()).collect();
         let Some((setup, _)) = &lost.setup else { return Self { folders, ..Self::default() } };
-        let mut settings = setup.agent.as_ref().and_then(|text| text.parse::<AgentSettings>().ok());
-        let mut choices = setup.choices.as_ref().and_then(|text| serde_json::from_str::<UserChoices>(text).ok());
+        let mut settings = setup.agent_toml.as_ref().and_then(|text| text.parse::<AgentSettings>().ok());
+        let mut choices = setup.choices_json.as_ref().and_then(|text| serde_json::from_str::<UserChoices>(text).ok());
         let read = |text: &str| Profile::parse(FORMER_PROFILE.as_ref(), text).ok().map(Profile::into_table);
-        let profile = setup.profile.as_ref().and_then(|text| Some((text.clone(), read(text)?)));
+        let profile = setup.profile_toml.as_ref().and_then(|text| Some((text.clone(), read(text)?)));
         let (mut harmless, mut needs_consent) =
             profile.clone().map(|(_, table)| split(table, places, &awaited)).unwrap_or_default();
 
@@ -356,8 +356,8 @@ pub(super) async fn copy_notification_targets(host: HostContext<'_>, vault: &Vau
         let computers = computers.await;
         session.close().await;
         let settings =
-            |it: &LostComputer| Some((it.host().to_owned(), it.setup.as_ref()?.0.agent.as_ref()?.parse().ok()?));
-        let mut computers = computers?.into_iter().filter(|it| it.is_owners && !it.is_revoked);
+            |it: &LostComputer| Some((it.host().to_owned(), it.setup.as_ref()?.0.agent_toml.as_ref()?.parse().ok()?));
+        let mut computers = computers?.into_iter().filter(|it| it.belongs_to_owner && !it.is_revoked);
         let Some((name, AgentSettings { notify, .. })) = computers.find_map(|it| settings(&it)) else {
             return Ok(None);
         };

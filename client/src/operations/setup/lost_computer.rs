@@ -89,7 +89,7 @@ pub(super) async fn renew_key<P: Prompter>(
         }
         let turn = AgentFolder::of(host.home).lock_work(vault).await;
         let _turn = turn.map_err(step("a backup is running: try again after it"))?;
-        potluck_engine::session::setup::device_replacement::renew_device(
+        potluck_engine::session::setup::device_replacement::replace_device_with_phrase(
             host.environment,
             vault,
             words.clone(),
@@ -311,10 +311,10 @@ async fn list_computers(
 ) -> Result<Vec<LostComputer>, SystemError> {
     let all = Box::pin(async {
         let kept = readable_snapshots(session, state, host.observer).await?;
-        let device = |kept: &ListedSnapshot| kept.by.or(kept.snapshot.device);
+        let device = |kept: &ListedSnapshot| kept.guest.or(kept.snapshot.device);
         // Add the deleted snapshots of those devices that have no snapshot left.
         // An unreadable history must not block the recovery of the snapshots that still exist.
-        let mut all = session.history().past().await.forgotten(state).await.unwrap_or_default();
+        let mut all = session.history().past().await.forgotten_snapshots(state).await.unwrap_or_default();
         all.retain(|gone| kept.iter().all(|kept| device(kept) != device(gone)));
         all.extend(kept);
         LostComputer::all(session, state, &all).await
@@ -336,7 +336,7 @@ async fn before_theft(
     if let Some(since_ms) = since_ms {
         kept.retain(|kept| kept.snapshot.time_ms <= since_ms);
         if let Ok(then) =
-            Box::pin(async { session.snapshots(&session.history().past().await.at(since_ms).await?).await }).await
+            Box::pin(async { session.snapshots(&session.history().past().await.state_at(since_ms).await?).await }).await
         {
             kept.retain(|kept| then.iter().any(|known| known.id == kept.id));
             is_trusted = true;
@@ -353,14 +353,14 @@ async fn before_theft(
 fn summarize(computer: &LostComputer) -> ComputerSummary {
     ComputerSummary {
         name: human::name(computer.host().as_bytes()),
-        snapshot: human::short(&computer.last_backup().id).into(),
+        snapshot: human::short_id(&computer.last_backup().id).into(),
         time_ms: computer.last_backup().snapshot.time_ms,
         bytes: computer.main_backup().snapshot.size(),
         folders: computer.main_backup().snapshot.paths.iter().map(|path| human::name(path)).collect(),
         remark: match computer {
             LostComputer { is_revoked: true, .. } => Some("shut out already"),
             LostComputer { has_twin: true, .. } => Some("shares its key with another one"),
-            LostComputer { is_owners: false, .. } => Some("added with a code, perhaps for somebody else"),
+            LostComputer { belongs_to_owner: false, .. } => Some("added with a code, perhaps for somebody else"),
             _ => None,
         },
     }
@@ -430,7 +430,7 @@ fn identify_lost_computer<P: Prompter>(
         // other one may then still be in use.
         let is_new = !vault.nightly_profile().exists() || Recovery::is_pending(vault);
         match computers {
-            [only] if is_new && (only.is_owners || only.is_revoked) => (Some(0), given.clone()),
+            [only] if is_new && (only.belongs_to_owner || only.is_revoked) => (Some(0), given.clone()),
             _ => return Err(ambiguous_computer_error(computers).into()),
         }
     };

@@ -70,7 +70,7 @@ pub(crate) async fn as_of(
 ) -> Result<LostComputer, SystemError> {
     let Some(typed) = backup else { return Ok(computer.clone()) };
     let line = |ListedSnapshot { id, snapshot, .. }: &ListedSnapshot| {
-        format!("\n  {}  {}, {}", human::short(id), human::date(snapshot.time_ms), human::size(snapshot.size()))
+        format!("\n  {}  {}, {}", human::short_id(id), human::date(snapshot.time_ms), human::size(snapshot.size()))
     };
     let unknown = || SystemError::WhichBackup(computer.backups.iter().map(line).collect());
     Ok(Box::pin(computer.as_of(session, state, computer.backup(bare(typed)).ok_or_else(unknown)?)).await?)
@@ -84,12 +84,12 @@ fn ask_for_disks<P: Prompter>(
     answers: &mut BTreeMap<PathBuf, bool>,
 ) -> Result<(), P::Error> {
     for absent in plan.absent_folders() {
-        if wizard.is_interactive && !answers.contains_key(&absent.place) {
-            let folder = &human::path(&absent.place);
+        if wizard.is_interactive && !answers.contains_key(&absent.local_path) {
+            let folder = &human::path(&absent.local_path);
             let question = YesNoQuestion::DiskSurvived { folder, bytes: absent.bytes, is_likely: absent.is_external() };
-            answers.insert(absent.place.clone(), wizard.confirm(question)?);
+            answers.insert(absent.local_path.clone(), wizard.confirm(question)?);
         }
-        plan.decide_on_disk(&absent, answers.get(&absent.place).copied());
+        plan.decide_on_disk(&absent, answers.get(&absent.local_path).copied());
     }
     Ok(())
 }
@@ -179,7 +179,8 @@ impl RecoveryPlanner<'_> {
         // Choosing another backup does not make a stolen computer trustworthy again.
         let was_stolen = earlier.is_some_and(|it| it.plan.is_stolen) && !self.loss.is_stolen;
         let target = (home, self.is_untrusted || was_stolen);
-        let plan = recovery::RecoveryPlan::of((self.session, self.state), computer, target, crate::os::may_write);
+        let plan =
+            recovery::RecoveryPlan::for_computer((self.session, self.state), computer, target, crate::os::may_write);
         let mut plan = Box::pin(plan).await?;
         plan.is_stolen = self.loss.is_stolen || was_stolen;
         if !is_interactive {
@@ -199,7 +200,7 @@ impl RecoveryPlanner<'_> {
         let replaces = !is_shut_out && (self.loss.still_works || recovery.awaits_last_backup());
         let mut notes = plan.messages();
         if plan.locations.is_untrusted {
-            let aside = human::path(&plan.locations.aside);
+            let aside = human::path(&plan.locations.aside_folder);
             let plain = format!(
                 "The thief may have changed the settings of your programs. So those settings are not used here: they \
                  go into {aside}."
@@ -239,9 +240,9 @@ impl RecoveryPlanner<'_> {
             backups: self.lost.backups.iter().rev().map(listed).collect(),
             asks_backup: !plan.is_chosen && !plan.losses.is_empty(),
             moves: plan.path_mappings().into_iter().map(|(old, new)| (old, human::path(&new))).collect(),
-            aside: human::path(&plan.locations.aside),
+            aside: human::path(&plan.locations.aside_folder),
             notes,
-            bytes: plan.total,
+            bytes: plan.total_bytes,
             free: free_in(&plan.locations.home)?.saturating_add(tally.bytes),
             settings,
             commands: inherited.map(InheritedSettings::commands).unwrap_or_default(),

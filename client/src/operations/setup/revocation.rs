@@ -42,7 +42,7 @@ pub(super) async fn revoke_lost_computer(
     if let Some(lost) = lost {
         task.add(lost);
     }
-    task.locks = locks;
+    task.lock_afterwards = locks;
     task.write(vault).map_err(step(UNSAVED))?;
 
     let name = lost.map_or("the lost computer", LostComputer::host);

@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use potluck_tests::process::{Processes, quick};
+use potluck_tests::process::{ProcessCluster, quick};
 
 use super::{LARGE, Restic, backup};
 use crate::load::{PATIENCE, forget_cached, make, make_small, plain};
@@ -28,7 +28,7 @@ pub(crate) fn run(effort: Effort) -> Result<Vec<Figure>> {
 }
 
 fn restored(case: &str, make_files: impl Fn(&Path) -> Result<u64>) -> Result<Figure> {
-    let mut cluster = Processes::found(quick())?;
+    let mut cluster = ProcessCluster::found(quick())?;
     let client = cluster.client("client");
     let stranger = cluster.client("stranger");
     let restic = Restic::new(&cluster)?.context("restic is not installed")?;

@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use potluck_tests::process::{Client, Processes, quick};
+use potluck_tests::process::{Client, ProcessCluster, quick};
 
 use super::{Restic, backup};
 use crate::load::{PATIENCE, forget_cached, get, make, make_small, plain, put};
@@ -43,7 +43,7 @@ pub(crate) fn run(effort: Effort) -> Result<Vec<Figure>> {
     let mut backups = Vec::new();
     let mut restores = Vec::new();
     for _ in 0..ROUNDS {
-        let mut cluster = Processes::found(quick())?;
+        let mut cluster = ProcessCluster::found(quick())?;
         cluster.grow(NODES, NODES)?;
         let client = cluster.client("client");
         client.run(["vault", "create", &cluster.invite(&["--vault"])?, "--no-passphrase"])?.ok()?;
@@ -69,7 +69,7 @@ fn backed_up(client: &Client, restic: &Restic, files: &Path) -> Result<Pair> {
     Ok((backup(client, files)?.time.as_secs_f64(), restic.backup(files)?.time.as_secs_f64()))
 }
 
-fn restored(cluster: &Processes, client: &Client, restic: &Restic, files: &Path) -> Result<Pair> {
+fn restored(cluster: &ProcessCluster, client: &Client, restic: &Restic, files: &Path) -> Result<Pair> {
     let [own, other] = ["own", "other"].map(|name| cluster.path(name).to_string_lossy().into_owned());
     (0..NODES).try_for_each(|number| forget_cached(cluster.data(number)))?;
     forget_cached(&restic.0)?;
@@ -81,7 +81,7 @@ fn restored(cluster: &Processes, client: &Client, restic: &Restic, files: &Path)
     Ok((done.time.as_secs_f64(), took.time.as_secs_f64()))
 }
 
-fn got(cluster: &Processes, client: &Client, file: &Path, hash: blake3::Hash) -> Result<Pair> {
+fn got(cluster: &ProcessCluster, client: &Client, file: &Path, hash: blake3::Hash) -> Result<Pair> {
     put(client, file, "large")?;
     // The first get fills the page cache.
     get(client, "large", &cluster.path("got"), hash)?;

@@ -10,7 +10,7 @@ use potluck_node::config::{HttpAddress, Settings};
 use potluck_proto::human::Span;
 use potluck_proto::stripe::Scheme;
 use potluck_tests::cluster::SimCluster;
-use potluck_tests::homes::{UPLINK, between};
+use potluck_tests::homes::{UPLINK, path_between_homes};
 use potluck_tests::shards::ready;
 use potluck_tests::sim;
 use tokio::time::Instant;
@@ -37,7 +37,7 @@ pub(crate) fn unequal(effort: Effort) -> Result<Vec<Figure>> {
 fn repair(effort: Effort, uplinks: [u64; NODES], goal: Option<Goal>) -> Result<Vec<Figure>> {
     let scheme = Scheme::new(2, 2)?;
     let stripes = effort.bytes(2_000_000_000, 400_000_000) / (2 * SHARD as u64);
-    sim::run(1, between(), LIMIT, async move |network| {
+    sim::run(1, path_between_homes(), LIMIT, async move |network| {
         network.limit_packets(1472);
         let http = Some(HttpAddress::Off);
         let repair_lazy_after = Some(Span(Duration::from_secs(60)));

@@ -14,7 +14,7 @@ use potluck_engine::vault::snapshot::Snapshot;
 use potluck_node::config::Settings;
 use potluck_node::metrics::label::Direction;
 use potluck_tests::homes::laptop::Laptop;
-use potluck_tests::homes::{Homes, between};
+use potluck_tests::homes::{Homes, path_between_homes};
 use potluck_tests::sim;
 use potluck_tests::vaults::{have_settled, noise, try_store};
 use rand::rngs::StdRng;
@@ -51,7 +51,7 @@ pub(crate) fn run(effort: Effort) -> Result<Vec<Figure>> {
 
 fn among_four(scenario: impl AsyncFnOnce(&mut Homes) -> Result<Vec<Figure>>) -> Result<Vec<Figure>> {
     let seed = sim::seed(SEED);
-    sim::run(seed, between(), Duration::from_secs(86_400), |network| async move {
+    sim::run(seed, path_between_homes(), Duration::from_secs(86_400), |network| async move {
         let mut homes = Homes::new(network, seed, 4, Settings::default()).await?;
         homes.cluster.until("the replicas settle", Duration::from_secs(120), have_settled).await?;
         scenario(&mut homes).await
@@ -61,8 +61,8 @@ fn among_four(scenario: impl AsyncFnOnce(&mut Homes) -> Result<Vec<Figure>>) -> 
 /// Runs `work` in real time. All homes send through the first one's uplink, which stands for the laptop's line.
 async fn measure(homes: &Homes, work: impl Future<Output = Result<()>>) -> Result<Cost> {
     let cluster = &homes.cluster;
-    (1..cluster.len()).for_each(|number| cluster.network.move_in(cluster.ip(number), cluster.ip(0)));
-    let sent = || cluster.network.passed(cluster.ip(0)).bytes;
+    (1..cluster.len()).for_each(|number| cluster.network.join_lan(cluster.ip(number), cluster.ip(0)));
+    let sent = || cluster.network.uplink_stats(cluster.ip(0)).bytes;
     tokio::time::resume();
     let began = Instant::now();
     let before = sent();

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use potluck_tests::homes::reading::{Friends, ReadJob, ReadResult};
-use potluck_tests::homes::{MBIT, USEFUL, between};
+use potluck_tests::homes::reading::{ReadBenchmark, ReadJob, ReadResult};
+use potluck_tests::homes::{MBIT, PAYLOAD_FRACTION, path_between_homes};
 use potluck_tests::sim;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -34,26 +34,26 @@ pub(crate) fn relayed(effort: Effort) -> Result<Vec<Figure>> {
     const RELAY: f64 = 40.0;
     let seed = sim::seed(SEED);
     let bytes = effort.bytes(300_000_000, 60_000_000);
-    sim::run(seed, between(), Duration::from_secs(86_400), |network| async move {
-        let mut friends = Friends::behind_relay(network, seed, 4).await?;
+    sim::run(seed, path_between_homes(), Duration::from_secs(86_400), |network| async move {
+        let mut friends = ReadBenchmark::behind_relay(network, seed, 4).await?;
         store_photos(&friends, bytes).await?;
         friends.set_uplinks(&[RELAY, 20.0, 20.0, 20.0]).await?;
         let alone = friends.read(ReadJob::Restore).await?.rate;
-        let household = friends.household(0);
+        let household = friends.competing_upload(0);
         let began = Instant::now();
         friends.read(ReadJob::Restore).await?;
         let kept = household.bytes() as f64 / MBIT / began.elapsed().as_secs_f64();
         Ok(vec![
-            rate_beside("a restore through a relay, beside the limit", alone, RELAY * USEFUL, 0.7),
+            rate_beside("a restore through a relay, beside the limit", alone, RELAY * PAYLOAD_FRACTION, 0.7),
             rate_beside("  the relay's household meanwhile, beside its line", kept, RELAY, 0.8),
         ])
     })
 }
 
-fn among(count: usize, scenario: impl AsyncFnOnce(Friends) -> Result<Vec<Figure>>) -> Result<Vec<Figure>> {
+fn among(count: usize, scenario: impl AsyncFnOnce(ReadBenchmark) -> Result<Vec<Figure>>) -> Result<Vec<Figure>> {
     let seed = sim::seed(SEED);
-    sim::run(seed, between(), Duration::from_secs(86_400), |network| async move {
-        scenario(Friends::new(network, seed, count).await?).await
+    sim::run(seed, path_between_homes(), Duration::from_secs(86_400), |network| async move {
+        scenario(ReadBenchmark::new(network, seed, count).await?).await
     })
 }
 
@@ -63,7 +63,7 @@ fn beside_attainable(case: &str, read: ReadResult, share: f64) -> [Figure; 2] {
 }
 
 /// Backs up photos of 1 to 7 MB.
-async fn store_photos(friends: &Friends, bytes: u64) -> Result<()> {
+async fn store_photos(friends: &ReadBenchmark, bytes: u64) -> Result<()> {
     let mut rng = StdRng::seed_from_u64(SEED);
     for number in 0..bytes / 4_000_000 {
         friends.write(&format!("{number:05}.jpg"), number, rng.random_range(1_000_000..7_000_000))?;
@@ -71,7 +71,7 @@ async fn store_photos(friends: &Friends, bytes: u64) -> Result<()> {
     friends.back_up().await
 }
 
-async fn photos_among_five(mut friends: Friends, bytes: u64) -> Result<Vec<Figure>> {
+async fn photos_among_five(mut friends: ReadBenchmark, bytes: u64) -> Result<Vec<Figure>> {
     store_photos(&friends, bytes).await?;
     friends.set_uplinks(&FIVE).await?;
     let all = friends.read(ReadJob::Restore).await?;
@@ -94,7 +94,7 @@ async fn photos_among_five(mut friends: Friends, bytes: u64) -> Result<Vec<Figur
     Ok(figures)
 }
 
-async fn photos_among_eight(mut friends: Friends, bytes: u64) -> Result<Vec<Figure>> {
+async fn photos_among_eight(mut friends: ReadBenchmark, bytes: u64) -> Result<Vec<Figure>> {
     store_photos(&friends, bytes).await?;
     let mut figures = Vec::new();
     for (uplinks, name) in [(EIGHT, "40, 20, 10, 10, 5, 1"), (EIGHT_EQUAL, "6 x 20")] {
@@ -107,7 +107,7 @@ async fn photos_among_eight(mut friends: Friends, bytes: u64) -> Result<Vec<Figu
     Ok(figures)
 }
 
-async fn film(mut friends: Friends, bytes: u64) -> Result<Vec<Figure>> {
+async fn film(mut friends: ReadBenchmark, bytes: u64) -> Result<Vec<Figure>> {
     friends.write("film", SEED, bytes as usize)?;
     friends.back_up().await?;
     friends.set_uplinks(&EIGHT).await?;
@@ -118,7 +118,7 @@ async fn film(mut friends: Friends, bytes: u64) -> Result<Vec<Figure>> {
 
 /// Files of 1 to 64 kB in 200 folders. Each night adds one file for every 400, and rewrites as many. Four of five
 /// rewritten files are among the same tenth. Nothing is pruned, so all old versions stay between the present ones.
-async fn small_files(mut friends: Friends, first: u64) -> Result<Vec<Figure>> {
+async fn small_files(mut friends: ReadBenchmark, first: u64) -> Result<Vec<Figure>> {
     let mut rng = StdRng::seed_from_u64(SEED);
     let write = |rng: &mut StdRng, number: u64| {
         let len = 1000.0 * rng.random_range(0.0..6.0_f64).exp2();

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
-use potluck_tests::process::{Client, Processes, Running};
+use potluck_tests::process::{Client, ProcessCluster, RunningProcess};
 
 use super::work::tool;
 use crate::load::{PATIENCE, cluster, forget_cached};
@@ -67,7 +67,7 @@ impl Drop for Point {
 /// A mounted folder and the process that serves it.
 pub(super) struct Mount {
     point: Point,
-    server: Running,
+    server: RunningProcess,
 }
 
 impl Mount {
@@ -75,7 +75,7 @@ impl Mount {
         fs::create_dir_all(&folder)?;
         let below = folder.metadata()?.dev();
         command.arg(&folder);
-        let mut server = Running::capture(command)?;
+        let mut server = RunningProcess::capture(command)?;
         let point = Point(folder);
         until("a mount", || !server.is_alive() || point.0.metadata().is_ok_and(|found| found.dev() != below))?;
         if !server.is_alive() {
@@ -111,7 +111,7 @@ impl Mount {
 
 /// A cluster with one vault.
 pub(super) struct Vault {
-    cluster: Processes,
+    cluster: ProcessCluster,
     pub(super) client: Client,
 }
 
@@ -146,7 +146,7 @@ impl Vault {
 pub(super) struct Rclone {
     local: PathBuf,
     address: SocketAddr,
-    _server: Running,
+    _server: RunningProcess,
 }
 
 impl Rclone {
@@ -158,7 +158,7 @@ impl Rclone {
         let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
         let mut command = Command::new("rclone");
         command.args(["serve", "webdav", "--config=", "--addr", &address.to_string()]).arg(local);
-        let mut server = Running::capture(command)?;
+        let mut server = RunningProcess::capture(command)?;
         until("rclone", || !server.is_alive() || TcpStream::connect(address).is_ok())?;
         ensure!(server.is_alive(), "{}", server.wait(PATIENCE)?);
         Ok(Some(Self { local: local.into(), address, _server: server }))

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
-use potluck_tests::process::{Done, Running};
+use potluck_tests::process::{FinishedProcess, RunningProcess};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rustix::fs::{Advice, fadvise};
@@ -25,10 +25,10 @@ const PAGE: usize = 4096;
 const READERS: usize = 16;
 
 /// Runs a program, which must succeed.
-pub(super) fn tool<const N: usize>(program: &str, words: [&Path; N]) -> Result<Done> {
+pub(super) fn tool<const N: usize>(program: &str, words: [&Path; N]) -> Result<FinishedProcess> {
     let mut command = Command::new(program);
     command.args(words);
-    Running::capture(command)?.wait(PATIENCE)?.ok()
+    RunningProcess::capture(command)?.wait(PATIENCE)?.ok()
 }
 
 /// How much a sequential reader asks for at once.

@@ -12,7 +12,7 @@ use anyhow::{Result, ensure};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use potluck_net::{Endpoint, EndpointLimits};
 use potluck_proto::member::peer::{Peer, RouteHints};
-use potluck_tests::peers::{Open, get, key};
+use potluck_tests::peers::{OpenGate, get, key};
 use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
 use quinn::{AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
 
@@ -79,7 +79,7 @@ fn walled(number: u8, door: SocketAddr) -> Result<Endpoint> {
     let socket = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
     UdpSocketState::new((&socket).into())?.set_recv_buffer_size((&socket).into(), 4 << 20)?;
     let socket = Arc::new(Walled { socket: TokioRuntime.wrap_udp_socket(socket)?, door });
-    let gate = Arc::new(Open(identity.public()));
+    let gate = Arc::new(OpenGate(identity.public()));
     Ok(Endpoint::with_socket(socket, Arc::new(TokioRuntime), None, &identity, gate, EndpointLimits::node())?)
 }
 

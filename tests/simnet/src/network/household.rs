@@ -23,12 +23,12 @@ const C: f64 = 0.4;
 
 /// A running TCP flow. Dropping it stops the flow.
 #[derive(Debug)]
-pub struct Household {
+pub struct CompetingUpload {
     task: JoinHandle<()>,
     bytes: Arc<AtomicU64>,
 }
 
-impl Household {
+impl CompetingUpload {
     /// Returns the bytes that the flow has sent through its uplink, including all headers.
     #[must_use]
     pub fn bytes(&self) -> u64 {
@@ -36,7 +36,7 @@ impl Household {
     }
 }
 
-impl Drop for Household {
+impl Drop for CompetingUpload {
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -45,9 +45,9 @@ impl Drop for Household {
 impl Network {
     /// Starts a flow through the uplink of `host`, which must be limited.
     #[must_use]
-    pub fn household(&self, host: IpAddr) -> Household {
+    pub fn competing_upload(&self, host: IpAddr) -> CompetingUpload {
         let bytes = Arc::<AtomicU64>::default();
-        Household { task: tokio::spawn(self.clone().flow(host, bytes.clone())), bytes }
+        CompetingUpload { task: tokio::spawn(self.clone().flow(host, bytes.clone())), bytes }
     }
 
     async fn flow(self, host: IpAddr, bytes: Arc<AtomicU64>) {

@@ -14,22 +14,22 @@ use potluck_proto::wire::admin;
 use rand::RngExt;
 
 use super::forecast::ClusterChange;
-use super::{ClubLife, MONTH};
+use super::{MONTH, MembershipLife};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-impl ClubLife {
+impl MembershipLife {
     /// Switches a member's machine off for a holiday of 3 to 21 days, or for two months.
     pub(super) async fn go_away(&mut self, at: usize) -> anyhow::Result<()> {
         let is_holiday = self.rng.random_ratio(2, 3);
         let days = if is_holiday { self.rng.random_range(3..=21) } else { 2 * MONTH };
-        let machine = self.friends[at].machine;
-        let name = self.friends[at].name.clone();
-        self.tell(format!("{name} is away for {days} days"));
+        let machine = self.members[at].machine;
+        let name = self.members[at].name.clone();
+        self.log_event(format!("{name} is away for {days} days"));
         let scheme = self.scheme().await?;
-        let rooms_before = self.rooms().await?;
+        let rooms_before = self.usable_capacities().await?;
         self.chosen = None;
-        self.friends[at].has_failed_club = true;
+        self.members[at].has_been_unreliable = true;
         self.desk.cluster.stop(machine).await;
         self.pass_days(1).await;
         self.settle().await;
@@ -40,13 +40,13 @@ impl ClubLife {
                 self.fault("a holiday weakens the scheme", format!("{scheme} has become {meanwhile}"));
             }
             // Only members who can invite are asked about an absence. The founder certainly can, on its first machine.
-            if at > 0 && self.friends[0].machine == 0 && days != 7 {
+            if at > 0 && self.members[0].machine == 0 && days != 7 {
                 let is_asked = self.problem(0, &["absent"]).await?.is_some();
                 if is_asked != (days > 7) {
                     self.fault("the question about an absence is not on time", format!("{days} days"));
                 }
             }
-            let rooms = self.rooms().await?;
+            let rooms = self.usable_capacities().await?;
             for (other, before) in self.of_present_members(rooms_before) {
                 if other != name && rooms[&other] < before / 100 * 95 {
                     self.fault("a holiday cuts a room", format!("{other} has {} of {before}", rooms[&other]));
@@ -54,7 +54,7 @@ impl ClubLife {
             }
         }
         for why in self.night().await?.into_iter().filter(|_| is_holiday) {
-            self.fault("a holiday stops a backup", format!("{why}{}", self.leftovers(machine)));
+            self.fault("a holiday stops a backup", format!("{why}{}", self.describe_shards(machine)));
         }
         self.desk.cluster.start(machine).await?;
         self.settle().await;
@@ -65,13 +65,13 @@ impl ClubLife {
 
     /// Lets other files occupy part of a member's disk for some days. The node may be left with no free space at all.
     pub(super) async fn fill_disk(&mut self, at: usize) -> anyhow::Result<()> {
-        let machine = self.friends[at].machine;
-        let offered = self.friends[at].capacity;
-        self.tell(format!("the disk of {} fills", self.friends[at].name));
+        let machine = self.members[at].machine;
+        let offered = self.members[at].capacity;
+        self.log_event(format!("the disk of {} fills", self.members[at].name));
         let scheme = self.scheme().await?;
-        self.friends[at].has_failed_club = true;
+        self.members[at].has_been_unreliable = true;
         self.chosen = None;
-        self.desk.cluster.crowd_disk(machine, Some(offered / 4 * 3));
+        self.desk.cluster.limit_disk(machine, Some(offered / 4 * 3));
         self.settle().await;
         if self.announced_after(HOUR, machine).await? != offered {
             self.fault("a disk that was full for an hour moves shards", String::new());
@@ -90,7 +90,7 @@ impl ClubLife {
             }
         }
         self.pass_days(2).await;
-        self.desk.cluster.crowd_disk(machine, None);
+        self.desk.cluster.limit_disk(machine, None);
         if self.announced_after(HOUR, machine).await? != offered {
             self.fault("a freed disk does not count again", String::new());
         }
@@ -101,7 +101,7 @@ impl ClubLife {
 
     /// Waits for `time`, and returns the capacity in the machine's member record.
     async fn announced_after(&mut self, time: Duration, machine: usize) -> anyhow::Result<u64> {
-        self.desk.sleep(time).await;
+        self.desk.advance_clock(time).await;
         tokio::time::sleep(Duration::from_secs(65)).await;
         self.settle().await;
         Ok(self.table()?.record(&self.desk.cluster.id(machine)).context("no record")?.capacity)
@@ -116,43 +116,46 @@ impl ClubLife {
     }
 
     pub(super) async fn die_and_replace(&mut self, at: usize) -> anyhow::Result<()> {
-        let dead = self.friends[at].machine;
-        let capacity = self.friends[at].capacity;
-        let zone = self.friends[at].name.clone();
+        let dead = self.members[at].machine;
+        let capacity = self.members[at].capacity;
+        let zone = self.members[at].name.clone();
         let has_words = self.rng.random();
-        self.tell(format!("the machine of {zone} dies, and is replaced{}", if has_words { " by words" } else { "" }));
-        self.friends[at].has_failed_club = true;
+        self.log_event(format!(
+            "the machine of {zone} dies, and is replaced{}",
+            if has_words { " by words" } else { "" }
+        ));
+        self.members[at].has_been_unreliable = true;
         self.desk.cluster.destroy(dead).await;
         self.settle().await;
         self.pass_days(1).await;
         self.night().await?;
         let node = self.desk.cluster.id(dead);
-        let forecast = self.foresee(&[ClusterChange::Join { zone, capacity }, ClusterChange::Retire(node)]).await?;
-        if !(has_words && self.succeed(at, LossKind::Lost).await?) {
+        let forecast = self.preview(&[ClusterChange::Join { zone, capacity }, ClusterChange::Retire(node)]).await?;
+        if !(has_words && self.replace_with_phrase(at, LossKind::Lost).await?) {
             if has_words && self.table()?.status(&node) != Some(MemberStatus::Lost) {
                 self.fault("the words do not retire a dead machine", String::new());
             }
             let invite = admin::Invite { replaces: self.state_of(dead).node, ..Default::default() };
-            self.friends[at].machine = self.bring_machine(invite, capacity).await?.0;
+            self.members[at].machine = self.invite_machine(invite, capacity).await?.0;
         }
         self.pass_days(MONTH).await;
-        self.check_forecast(forecast).await?;
+        self.check_preview(forecast).await?;
         self.night().await?;
-        self.look_after_club().await
+        self.fix_cluster_problems().await
     }
 
     /// Lets a thief keep a member's machine running, and checks that the theft is reported until the machine is
     /// evicted.
     pub(super) async fn steal(&mut self, at: usize) -> anyhow::Result<()> {
-        let stolen = self.friends[at].machine;
-        let capacity = self.friends[at].capacity;
-        let zone = self.friends[at].name.clone();
+        let stolen = self.members[at].machine;
+        let capacity = self.members[at].capacity;
+        let zone = self.members[at].name.clone();
         let node = self.desk.cluster.id(stolen);
-        self.tell(format!("the machine of {zone} is stolen"));
-        self.friends[at].has_failed_club = true;
+        self.log_event(format!("the machine of {zone} is stolen"));
+        self.members[at].has_been_unreliable = true;
         let forecast =
-            self.foresee(&[ClusterChange::Join { zone: zone.clone(), capacity }, ClusterChange::Retire(node)]).await?;
-        let has_successor = self.succeed(at, LossKind::Stolen).await?;
+            self.preview(&[ClusterChange::Join { zone: zone.clone(), capacity }, ClusterChange::Retire(node)]).await?;
+        let has_successor = self.replace_with_phrase(at, LossKind::Stolen).await?;
         for told in [at].into_iter().chain(self.inviter()?) {
             let step = self.problem(told, &["stolen"]).await?.map(|problem| problem["remedy"]["line"].clone());
             if step != Some(format!("potluck node evict {}", node.short()).into()) {
@@ -160,30 +163,30 @@ impl ClubLife {
             }
         }
         // The cluster's key is used on an honest machine.
-        let honest = self.friends.iter().map(|friend| friend.machine).find(|machine| *machine != stolen);
+        let honest = self.members.iter().map(|friend| friend.machine).find(|machine| *machine != stolen);
         let honest = honest.context("no other machine")?;
         let evict = admin::Kind::Evict(self.state_of(stolen));
-        self.desk.cluster.operate_with_paper(honest, 0, evict).await?;
+        self.desk.cluster.operate_with_cluster_key(honest, 0, evict).await?;
         self.desk.cluster.destroy(stolen).await;
         self.settle().await;
         if !has_successor {
             let invite = admin::Invite { zone, ..Default::default() };
-            self.friends[at].machine = self.bring_machine(invite, capacity).await?.0;
+            self.members[at].machine = self.invite_machine(invite, capacity).await?.0;
         }
         self.pass_days(MONTH).await;
         if let Some(problem) = self.problem(at, &["stolen"]).await? {
             self.fault("an eviction does not end the problem", problem.to_string());
         }
-        self.check_forecast(forecast).await?;
+        self.check_preview(forecast).await?;
         self.night().await?;
-        self.look_after_club().await
+        self.fix_cluster_problems().await
     }
 
     /// Returns a member whose machine is running, may invite, and is not stolen.
     fn inviter(&self) -> anyhow::Result<Option<usize>> {
         let cluster = &self.desk.cluster;
         let table = self.table()?;
-        Ok(self.friends.iter().position(|friend| {
+        Ok(self.members.iter().position(|friend| {
             let node = cluster.id(friend.machine);
             cluster.node(friend.machine).is_some()
                 && table.delegations().delegation(&node).is_some()
@@ -193,21 +196,21 @@ impl ClubLife {
 
     /// Reports the member's machine as lost or stolen and replaces it, as a recovery does. Returns whether it was
     /// replaced.
-    async fn succeed(&mut self, at: usize, fate: LossKind) -> anyhow::Result<bool> {
-        let former = self.desk.cluster.id(self.friends[at].machine);
-        let sheet: RecoverySheet = std::fs::read_to_string(&self.friends[at].sheet)?.parse()?;
-        self.seat(at);
+    async fn replace_with_phrase(&mut self, at: usize, fate: LossKind) -> anyhow::Result<bool> {
+        let former = self.desk.cluster.id(self.members[at].machine);
+        let sheet: RecoverySheet = std::fs::read_to_string(&self.members[at].sheet)?.parse()?;
+        self.switch_to(at);
         let (environment, sockets) = self.desk.processes.environments(&self.desk.cluster, self.desk.device.ip);
         let session = potluck_engine::session::Session::open(&environment(), self.desk.vault.clone(), None).await?;
-        session.access().unlock(sheet.secret)?;
+        session.access().provide_phrase(sheet.secret)?;
         anyhow::ensure!(session.own_node().report_node(former, fate).await?, "there is nothing to report");
         self.settle().await;
-        let is_first_loss = self.table()?.records().filter(|it| it.cert.zone() == self.friends[at].name).count() == 1;
+        let is_first_loss = self.table()?.records().filter(|it| it.cert.zone() == self.members[at].name).count() == 1;
         let token = session.own_node().invite_replacement().await;
         match &token {
             Ok(token) => {
-                self.friends[at].machine =
-                    self.start_machine(Invitation::Short(token.clone()), self.friends[at].capacity).await?;
+                self.members[at].machine =
+                    self.start_machine(Invitation::Short(token.clone()), self.members[at].capacity).await?;
                 session.own_node().claim_replacement(&environment(), token.clone()).await?;
                 self.report.remedies.insert("succeed".into());
             }

@@ -13,40 +13,40 @@ use potluck_proto::wire::{AdminReply, StatusReply, admin};
 use rand::RngExt;
 
 use super::forecast::ClusterChange;
-use super::{ClubLife, MB, MONTH};
-use crate::life::members::text;
+use super::{MB, MONTH, MembershipLife};
+use crate::life::members::path_string;
 
-impl ClubLife {
+impl MembershipLife {
     pub(super) fn state_of(&self, machine: usize) -> admin::State {
         admin::State { node: self.desk.cluster.id(machine).0.to_vec().into() }
     }
 
     /// Returns the oldest member whose machine is running.
     pub(super) fn host(&self) -> usize {
-        self.friends.iter().position(|friend| self.desk.cluster.node(friend.machine).is_some()).unwrap_or(0)
+        self.members.iter().position(|friend| self.desk.cluster.node(friend.machine).is_some()).unwrap_or(0)
     }
 
     /// Sends an admin request that is authorized with the cluster's key.
-    pub(super) async fn govern(&mut self, kind: admin::Kind) -> anyhow::Result<AdminReply> {
-        self.desk.cluster.operate_with_paper(self.friends[self.host()].machine, 0, kind).await
+    pub(super) async fn admin_call(&mut self, kind: admin::Kind) -> anyhow::Result<AdminReply> {
+        self.desk.cluster.operate_with_cluster_key(self.members[self.host()].machine, 0, kind).await
     }
 
     /// Makes the host's machine a delegate, as `potluck node restore-key` does.
     pub(super) async fn take_over(&mut self) -> anyhow::Result<()> {
-        self.govern(admin::Kind::Delegate(self.state_of(self.friends[self.host()].machine))).await.map(drop)
+        self.admin_call(admin::Kind::Delegate(self.state_of(self.members[self.host()].machine))).await.map(drop)
     }
 
     /// Invites and starts a machine. Returns its number and the token, which also admits a vault.
-    pub(super) async fn bring_machine(
+    pub(super) async fn invite_machine(
         &mut self,
         invite: admin::Invite,
         capacity: u64,
     ) -> anyhow::Result<(usize, String)> {
         let invite = admin::Kind::Invite(admin::Invite { both: true, valid_for_s: 86_400, ..invite });
-        let reply = match self.govern(invite.clone()).await {
+        let reply = match self.admin_call(invite.clone()).await {
             Err(why) if format!("{why:#}").contains("restore-key") => {
                 self.take_over().await?;
-                self.govern(invite).await?
+                self.admin_call(invite).await?
             }
             reply => reply?,
         };
@@ -62,9 +62,9 @@ impl ClubLife {
     }
 
     /// Changes the capacity that a member offers, as `potluck join --space` does.
-    pub(super) async fn give(&mut self, at: usize, capacity: u64) -> anyhow::Result<()> {
-        let machine = self.friends[at].machine;
-        self.friends[at].capacity = capacity;
+    pub(super) async fn set_capacity(&mut self, at: usize, capacity: u64) -> anyhow::Result<()> {
+        let machine = self.members[at].machine;
+        self.members[at].capacity = capacity;
         if !self.desk.cluster.offer_while_running(machine, capacity).await {
             self.desk.cluster.stop(machine).await;
             self.desk.cluster.offer(machine, capacity);
@@ -76,40 +76,40 @@ impl ClubLife {
 
     /// Doubles the capacity of the smallest running machine, not counting that of the `leaving` member.
     pub(super) async fn double_smallest_disk(&mut self, leaving: Option<usize>) -> anyhow::Result<()> {
-        let runs = |at: &usize| Some(*at) != leaving && self.desk.cluster.node(self.friends[*at].machine).is_some();
-        let at = (0..self.friends.len()).filter(runs).min_by_key(|at| self.friends[*at].capacity).unwrap_or(0);
-        self.give(at, 2 * self.friends[at].capacity).await
+        let runs = |at: &usize| Some(*at) != leaving && self.desk.cluster.node(self.members[*at].machine).is_some();
+        let at = (0..self.members.len()).filter(runs).min_by_key(|at| self.members[*at].capacity).unwrap_or(0);
+        self.set_capacity(at, 2 * self.members[at].capacity).await
     }
 
     /// Records the current step's event in the chronicle.
-    pub(super) fn tell(&mut self, what: String) {
+    pub(super) fn log_event(&mut self, what: String) {
         self.report.chronicle.event(self.step, what);
     }
 
     pub(super) async fn join(&mut self) -> anyhow::Result<()> {
-        let capacity = self.draw_disk();
+        let capacity = self.pick_disk_size();
         let name = format!("friend-{}", self.desk.cluster.len());
-        self.tell(format!("{name} joins with {} MB", capacity / MB));
-        let rooms_before = self.rooms().await?;
-        let forecast = self.foresee(&[ClusterChange::Join { zone: name.clone(), capacity }]).await?;
+        self.log_event(format!("{name} joins with {} MB", capacity / MB));
+        let rooms_before = self.usable_capacities().await?;
+        let forecast = self.preview(&[ClusterChange::Join { zone: name.clone(), capacity }]).await?;
         let invite = admin::Invite { zone: name.clone(), ..Default::default() };
-        let (machine, token) = self.bring_machine(invite, capacity).await?;
-        let mut computer = self.desk.buy(&name)?;
+        let (machine, token) = self.invite_machine(invite, capacity).await?;
+        let mut computer = self.desk.new_computer(&name)?;
         self.desk.swap(&mut computer);
-        let sheet = text(&self.desk.top.join(format!("sheet-{name}")));
+        let sheet = path_string(&self.desk.top.join(format!("sheet-{name}")));
         self.desk.create_vault(&token, &sheet).await?;
         self.enrol(&name, machine, capacity, sheet)?;
         if self.rng.random() {
-            self.govern(admin::Kind::Confirm(self.state_of(machine))).await?;
+            self.admin_call(admin::Kind::Confirm(self.state_of(machine))).await?;
             self.pass_days(1).await;
         } else {
             self.night_after_join().await?;
             self.pass_days(MONTH).await;
         }
-        let rooms = self.check_forecast(forecast).await?;
+        let rooms = self.check_preview(forecast).await?;
         for (name, before) in self.of_present_members(rooms_before) {
             // While the founder was alone, its room was estimated for future members with equal disks.
-            if self.friends.len() > 2 && rooms[&name] < before / 3 {
+            if self.members.len() > 2 && rooms[&name] < before / 3 {
                 self.fault(
                     "a join takes over two thirds of a room",
                     format!("{name} has {} of {before}", rooms[&name]),
@@ -117,11 +117,11 @@ impl ClubLife {
             }
         }
         self.night_after_join().await?;
-        self.look_after_club().await
+        self.fix_cluster_problems().await
     }
 
     pub(super) fn of_present_members(&self, mut rooms: BTreeMap<String, u64>) -> BTreeMap<String, u64> {
-        rooms.retain(|name, _| self.friends.iter().any(|friend| friend.name == *name));
+        rooms.retain(|name, _| self.members.iter().any(|friend| friend.name == *name));
         rooms
     }
 
@@ -133,35 +133,35 @@ impl ClubLife {
     }
 
     pub(super) async fn resize(&mut self, at: usize) -> anyhow::Result<()> {
-        let capacity = self.friends[at].capacity / 4 * if self.rng.random() { 3 } else { 8 };
-        self.tell(format!("{} gives {} MB", self.friends[at].name, capacity / MB));
-        let node = self.desk.cluster.id(self.friends[at].machine);
-        let forecast = self.foresee(&[ClusterChange::Resize { node, capacity }]).await?;
-        self.give(at, capacity).await?;
-        self.check_forecast(forecast).await?;
+        let capacity = self.members[at].capacity / 4 * if self.rng.random() { 3 } else { 8 };
+        self.log_event(format!("{} gives {} MB", self.members[at].name, capacity / MB));
+        let node = self.desk.cluster.id(self.members[at].machine);
+        let forecast = self.preview(&[ClusterChange::Resize { node, capacity }]).await?;
+        self.set_capacity(at, capacity).await?;
+        self.check_preview(forecast).await?;
         self.night().await.map(drop)
     }
 
     /// Removes a member's machine permanently, without announcing it.
     pub(super) async fn vanish(&mut self, at: usize) -> anyhow::Result<()> {
         self.compare_files(at).await?;
-        let friend = self.friends.remove(at);
-        self.tell(format!("{} vanishes", friend.name));
+        let friend = self.members.remove(at);
+        self.log_event(format!("{} vanishes", friend.name));
         self.desk.cluster.destroy(friend.machine).await;
         self.settle().await;
         self.pass_days(1).await;
         self.night().await?;
-        let forecast = self.foresee(&[ClusterChange::Retire(self.desk.cluster.id(friend.machine))]).await?;
+        let forecast = self.preview(&[ClusterChange::Retire(self.desk.cluster.id(friend.machine))]).await?;
         self.pass_days(MONTH).await;
-        self.check_forecast(forecast.clone()).await?;
+        self.check_preview(forecast.clone()).await?;
         self.after_departure(&forecast).await
     }
 
     /// Lets a member leave gracefully. The machine hands its shards over, and the member's vault stays in the cluster.
     pub(super) async fn leave(&mut self, at: usize) -> anyhow::Result<()> {
         self.compare_files(at).await?;
-        let machine = self.friends[at].machine;
-        self.tell(format!("{} leaves", self.friends[at].name));
+        let machine = self.members[at].machine;
+        self.log_event(format!("{} leaves", self.members[at].name));
         for tries in 0.. {
             let why = self.desk.cluster.operate_at(machine, admin::Kind::Weigh(admin::Leave {})).await?.text;
             if why.is_empty() {
@@ -169,7 +169,7 @@ impl ClubLife {
             }
             tracing::info!(why);
             let mut named = why.split('"').skip(1).step_by(2);
-            if named.any(|name| self.friends.iter().all(|friend| friend.name != name)) {
+            if named.any(|name| self.members.iter().all(|friend| friend.name != name)) {
                 self.fault("a departed member's data blocks a leave", why.clone());
             }
             ensure!(tries < 8, "no advice lets a member leave: {why}");
@@ -180,8 +180,8 @@ impl ClubLife {
             self.night().await?;
             self.pass_days(MONTH).await;
         }
-        let forecast = self.foresee(&[ClusterChange::Leave(self.desk.cluster.id(machine))]).await?;
-        self.friends.remove(at);
+        let forecast = self.preview(&[ClusterChange::Leave(self.desk.cluster.id(machine))]).await?;
+        self.members.remove(at);
         let cluster = &mut self.desk.cluster;
         cluster.operate_at(machine, admin::Kind::Leave(admin::Leave {})).await?;
         let has_left = |it: &crate::cluster::SimCluster| it.node(machine).is_some_and(|node| node.has_left());
@@ -192,7 +192,7 @@ impl ClubLife {
             let why = self.desk.cluster.operate_at(machine, admin::Kind::Weigh(admin::Leave {})).await?.text;
             // The member follows the advice to wait, but only once.
             if has_waited || !why.contains("emptied within a week") {
-                bail!("{error}; it says {why:?}{}", self.leftovers(machine));
+                bail!("{error}; it says {why:?}{}", self.describe_shards(machine));
             }
             self.report.remedies.insert("wait-for-trash".into());
             self.pass_days(7).await;
@@ -200,12 +200,12 @@ impl ClubLife {
         }
         self.desk.cluster.stop(machine).await;
         self.pass_days(1).await;
-        self.check_forecast(forecast.clone()).await?;
+        self.check_preview(forecast.clone()).await?;
         self.after_departure(&forecast).await
     }
 
     /// Describes, for error messages, how full the nodes are and where the shards of some of `machine`'s stripes are.
-    pub(super) fn leftovers(&self, machine: usize) -> String {
+    pub(super) fn describe_shards(&self, machine: usize) -> String {
         let cluster = &self.desk.cluster;
         let own = cluster.store(machine);
         let is_live = |stripe: &_| own.shards_of(stripe).iter().any(|it| it.state == ShardState::Live);
@@ -227,12 +227,12 @@ impl ClubLife {
     /// Recodes and prunes the vault of each member whom `advice` names. Returns whether all recodes succeeded.
     async fn recode_those_named_in(&mut self, advice: &str) -> anyhow::Result<bool> {
         let mut have_succeeded = true;
-        for at in 0..self.friends.len() {
-            if advice.contains(&format!("{:?} can follow a narrower scheme", self.friends[at].name)) {
-                self.seat(at);
+        for at in 0..self.members.len() {
+            if advice.contains(&format!("{:?} can follow a narrower scheme", self.members[at].name)) {
+                self.switch_to(at);
                 self.report.remedies.insert("recode".into());
-                have_succeeded &= self.desk.attempt(&["vault", "recode"]).await?.code == 0;
-                self.desk.attempt(&["prune", "--now", "--words", &self.friends[at].sheet]).await?;
+                have_succeeded &= self.desk.try_run(&["vault", "recode"]).await?.code == 0;
+                self.desk.try_run(&["prune", "--now", "--words", &self.members[at].sheet]).await?;
             }
         }
         Ok(have_succeeded)
@@ -241,15 +241,15 @@ impl ClubLife {
     /// Checks rule 3: after a departure, only members who were warned have their backups stopped.
     async fn after_departure(&mut self, forecast: &ChangePreview) -> anyhow::Result<()> {
         let mut unwarned = Vec::new();
-        for at in 0..self.friends.len() {
-            let name = self.friends[at].name.clone();
+        for at in 0..self.members.len() {
+            let name = self.members[at].name.clone();
             let is_named = forecast.members.iter().any(|member| member.name == name && member.is_crowded_out);
             if !(is_named || forecast.overfills || self.problem(at, &["room", "less-room"]).await?.is_some()) {
                 unwarned.push(format!("{name}:"));
             }
         }
         let mut stopped = self.night().await?;
-        self.look_after_club().await?;
+        self.fix_cluster_problems().await?;
         self.settle().await;
         let months = self.rng.random_range(1..=4);
         self.pass_days(months * MONTH).await;

@@ -13,12 +13,12 @@ use potluck_proto::member::{AgedNodes, Arrivals, MemberTable};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::wire::admin;
 
-use super::{ClubLife, MONTH};
+use super::{MONTH, MembershipLife};
 use crate::life::processes::field;
 
-impl ClubLife {
+impl MembershipLife {
     pub(super) fn table(&self) -> anyhow::Result<Arc<MemberTable>> {
-        let node = self.desk.cluster.node(self.friends[self.host()].machine).context("no machine runs")?;
+        let node = self.desk.cluster.node(self.members[self.host()].machine).context("no machine runs")?;
         Ok(node.membership().view().table.clone())
     }
 
@@ -33,18 +33,18 @@ impl ClubLife {
     fn is_vetting(&self) -> anyhow::Result<bool> {
         let table = self.table()?;
         let all: anyhow::Result<Vec<AgedNodes>> =
-            self.friends.iter().map(|friend| self.aged_for(friend.machine)).collect();
+            self.members.iter().map(|friend| self.aged_for(friend.machine)).collect();
         Ok(all?.iter().any(|aged| aged.vetted_nodes(&table).is_some()))
     }
 
     pub(super) async fn scheme(&mut self) -> anyhow::Result<Scheme> {
-        self.seat(self.host());
+        self.switch_to(self.host());
         let shown = field(&self.desk.run(&["vault", "scheme"]).await?, "scheme");
         Ok(shown.as_str().context("no scheme")?.parse()?)
     }
 
     /// Returns each member's room, by name.
-    pub(super) async fn rooms(&mut self) -> anyhow::Result<BTreeMap<String, u64>> {
+    pub(super) async fn usable_capacities(&mut self) -> anyhow::Result<BTreeMap<String, u64>> {
         let accounts = field(&self.status(self.host()).await?, "shares");
         let scheme = self.scheme().await?;
         let room = |account: &serde_json::Value| {
@@ -55,19 +55,19 @@ impl ClubLife {
     }
 
     pub(super) async fn choose(&mut self, scheme: Scheme) -> anyhow::Result<()> {
-        let forecast = self.foresee(&[ClusterChange::Choose(scheme)]).await?;
+        let forecast = self.preview(&[ClusterChange::Choose(scheme)]).await?;
         self.chosen = Some(scheme);
-        self.govern(admin::Kind::Scheme(admin::Scheme { k: scheme.k() as u32, m: scheme.m() as u32 })).await?;
+        self.admin_call(admin::Kind::Scheme(admin::Scheme { k: scheme.k() as u32, m: scheme.m() as u32 })).await?;
         self.settle().await;
-        self.check_forecast(forecast).await.map(drop)
+        self.check_preview(forecast).await.map(drop)
     }
 
-    pub(super) async fn foresee(&mut self, changes: &[ClusterChange]) -> anyhow::Result<ChangePreview> {
-        Ok(self.survey().await?.preview(changes))
+    pub(super) async fn preview(&mut self, changes: &[ClusterChange]) -> anyhow::Result<ChangePreview> {
+        Ok(self.capacity_model().await?.preview(changes))
     }
 
-    pub(super) async fn survey(&mut self) -> anyhow::Result<CapacityModel> {
-        self.seat(self.host());
+    pub(super) async fn capacity_model(&mut self) -> anyhow::Result<CapacityModel> {
+        self.switch_to(self.host());
         let (environment, sockets) = self.desk.processes.environments(&self.desk.cluster, self.desk.device.ip);
         let session = potluck_engine::session::Session::open(&environment(), self.desk.vault.clone(), None).await?;
         session.cluster().refresh().await?;
@@ -76,23 +76,23 @@ impl ClubLife {
         sockets.close();
         let table = self.table()?;
         let reports = nodes.iter().filter_map(|node| Some((node.node, node.reply()?)));
-        let club = CapacityModel::of(&table, &self.aged_for(self.friends[self.host()].machine)?)
+        let club = CapacityModel::of(&table, &self.aged_for(self.members[self.host()].machine)?)
             .with_status_replies(&table, reports);
         tracing::info!(?club);
         Ok(club)
     }
 
     /// Checks a preview against the current state, and returns the actual rooms.
-    pub(super) async fn check_forecast(&mut self, forecast: ChangePreview) -> anyhow::Result<BTreeMap<String, u64>> {
+    pub(super) async fn check_preview(&mut self, forecast: ChangePreview) -> anyhow::Result<BTreeMap<String, u64>> {
         if self.scheme().await?.to_string() != forecast.scheme {
             if self.is_vetting()? {
                 self.pass_days(MONTH).await;
             }
             // The nodes read the usage reports once an hour.
-            self.desk.sleep(Duration::from_secs(2 * 3600)).await;
+            self.desk.advance_clock(Duration::from_secs(2 * 3600)).await;
             tokio::time::sleep(Duration::from_secs(120)).await;
         }
-        let rooms = self.rooms().await?;
+        let rooms = self.usable_capacities().await?;
         let scheme = self.scheme().await?;
         self.report
             .chronicle
@@ -105,20 +105,20 @@ impl ClubLife {
             return Ok(rooms);
         }
         if scheme.to_string() != forecast.scheme {
-            let due = self.foresee(&[]).await?.scheme;
+            let due = self.preview(&[]).await?.scheme;
             self.fault("a forecast has the wrong scheme", format!("{} for {scheme}; {due} is due", forecast.scheme));
             return Ok(rooms);
         }
         for member in forecast.members {
             let room = rooms.get(&member.name).copied().unwrap_or(0);
-            self.report.rooms_compared += 1;
-            let is_steady = self.friends.iter().any(|friend| friend.name == member.name && !friend.has_failed_club);
+            self.report.capacities_compared += 1;
+            let is_steady = self.members.iter().any(|friend| friend.name == member.name && !friend.has_been_unreliable);
             // The share of a member with an unreliable machine moves from one figure to the other day by day.
             let at_first = if is_steady { member.room } else { member.room_at_first };
             let foreseen = room.clamp(member.room.min(at_first), member.room.max(at_first));
             if room.abs_diff(foreseen) > room / if is_steady { 20 } else { 10 } {
                 self.fault("a forecast has the wrong room", format!("{room} after {member:?}"));
-                self.survey().await?;
+                self.capacity_model().await?;
             }
         }
         Ok(rooms)

@@ -1,4 +1,4 @@
-//! The routine of each member (a `Friend`) in the cluster simulation: adding files, backing up, and applying the
+//! The routine of each member (a `ClusterMember`) in the cluster simulation: adding files, backing up, and applying the
 //! *remedies* that `status` proposes for problems. `at` is an index into `friends`.
 
 use std::fs;
@@ -12,9 +12,9 @@ use potluck_proto::wire::admin;
 use rand::RngExt;
 use serde_json::Value;
 
-use super::ClubLife;
+use super::MembershipLife;
 use crate::life::desk::{Computer, write_dated};
-use crate::life::members::text;
+use crate::life::members::path_string;
 use crate::life::processes::{field, objects};
 use crate::vaults::noise;
 
@@ -27,7 +27,7 @@ const ALBUM: u64 = 600_000;
 const REMEDIES: usize = 4;
 
 /// A member of the cluster, with one node and one computer.
-pub(super) struct Friend {
+pub(super) struct ClusterMember {
     pub(super) name: String,
     pub(super) machine: usize,
     pub(super) capacity: u64,
@@ -38,38 +38,48 @@ pub(super) struct Friend {
     pub(super) bytes: u64,
     pub(super) recoded: u64,
     /// Whether the member's machine has been off or full, so that the share may still be changing.
-    pub(super) has_failed_club: bool,
+    pub(super) has_been_unreliable: bool,
 }
 
-impl ClubLife {
+impl MembershipLife {
     /// Registers the computer on the desk as that of a new member.
     pub(super) fn enrol(&mut self, name: &str, machine: usize, capacity: u64, sheet: String) -> anyhow::Result<()> {
         let files = self.desk.top.join(name);
         fs::create_dir(&files)?;
-        fs::write(self.desk.vault.nightly_profile(), format!("[backup]\npaths = [{:?}]\n", text(&files)))?;
+        fs::write(self.desk.vault.nightly_profile(), format!("[backup]\npaths = [{:?}]\n", path_string(&files)))?;
         let computer = self.desk.computer();
         let name = name.into();
         let bytes = 0;
         let recoded = 0;
-        let has_failed_club = false;
-        self.friends.push(Friend { name, machine, capacity, computer, sheet, files, bytes, recoded, has_failed_club });
+        let has_been_unreliable = false;
+        self.members.push(ClusterMember {
+            name,
+            machine,
+            capacity,
+            computer,
+            sheet,
+            files,
+            bytes,
+            recoded,
+            has_been_unreliable,
+        });
         Ok(())
     }
 
     /// Puts a member's computer on the desk, so that commands run on it.
-    pub(super) fn seat(&mut self, at: usize) {
-        self.desk.swap(&mut self.friends[at].computer.clone());
+    pub(super) fn switch_to(&mut self, at: usize) {
+        self.desk.swap(&mut self.members[at].computer.clone());
     }
 
     fn add_file(&mut self, at: usize, bytes: u64) -> std::io::Result<()> {
-        let friend = &mut self.friends[at];
+        let friend = &mut self.members[at];
         friend.bytes += bytes;
         write_dated(&friend.files.join(friend.bytes.to_string()), &noise(self.rng.random(), bytes as usize), 1)
     }
 
     pub(super) async fn status(&mut self, at: usize) -> anyhow::Result<Exit> {
-        self.seat(at);
-        let status = self.desk.attempt(&["status"]).await?;
+        self.switch_to(at);
+        let status = self.desk.try_run(&["status"]).await?;
         let safety = field(&status, "safety");
         if safety["answer"] == "no" {
             self.fault("data is lost", safety.to_string());
@@ -84,25 +94,25 @@ impl ClubLife {
     }
 
     /// Returns whether `status` reports that the cluster tolerates a failure.
-    pub(super) async fn bears_a_loss(&mut self) -> anyhow::Result<bool> {
+    pub(super) async fn tolerates_a_failure(&mut self) -> anyhow::Result<bool> {
         Ok(field(&self.status(self.host()).await?, "safety")["may_fail"].as_u64() >= Some(1))
     }
 
     pub(super) async fn fill_half_of_each_share(&mut self) -> anyhow::Result<()> {
-        let rooms = self.rooms().await?;
+        let rooms = self.usable_capacities().await?;
         let accounts = field(&self.status(self.host()).await?, "shares");
-        let spares_founder = self.is_plain && self.friends.len() > 1;
-        for at in usize::from(spares_founder)..self.friends.len() {
-            let name = &self.friends[at].name;
+        let spares_founder = self.is_plain && self.members.len() > 1;
+        for at in usize::from(spares_founder)..self.members.len() {
+            let name = &self.members[at].name;
             let account =
                 accounts.as_array().into_iter().flatten().find(|it| it["name"] == **name).context("no account")?;
             let share = account["share_bytes"].as_f64().unwrap_or(f64::MAX);
             let wanted = ((0.5 - account["taken_bytes"].as_f64().unwrap_or(0.0) / share) * rooms[name] as f64) as u64;
             let albums = (wanted + ALBUM * 3 / 4) / ALBUM;
-            self.seat(at);
+            self.switch_to(at);
             for _ in 0..albums {
                 self.add_file(at, wanted / albums)?;
-                let exit = self.desk.attempt(&["backup", &text(&self.friends[at].files)]).await?;
+                let exit = self.desk.try_run(&["backup", &path_string(&self.members[at].files)]).await?;
                 if exit.code != 0 {
                     self.fault("half of a share cannot be used", exit.err);
                 }
@@ -113,22 +123,22 @@ impl ClubLife {
 
     /// Runs a member's agent. Returns the reason if the backup did not complete.
     async fn back_up(&mut self, at: usize) -> anyhow::Result<Option<String>> {
-        self.seat(at);
+        self.switch_to(at);
         let exit = self.desk.run(&["agent", "work"]).await?;
-        tracing::debug!(member = self.friends[at].name, exit.out, exit.err);
+        tracing::debug!(member = self.members[at].name, exit.out, exit.err);
         for recoded in objects(&exit).iter().filter(|object| object["weak"].is_u64()) {
             let scheme: Scheme = recoded["scheme"].as_str().context("no scheme")?.parse()?;
-            self.friends[at].recoded +=
+            self.members[at].recoded +=
                 recoded["stored_bytes"].as_u64().unwrap_or(0) * scheme.k() as u64 / scheme.n() as u64;
         }
         let outcome = AgentJournal::read(&self.desk.vault).runs.last().context("no run")?.outcome;
-        Ok((outcome != RunOutcome::Done).then(|| format!("{}: {outcome:?}: {}", self.friends[at].name, exit.err)))
+        Ok((outcome != RunOutcome::Done).then(|| format!("{}: {outcome:?}: {}", self.members[at].name, exit.err)))
     }
 
     /// Lets each member add a file and back up, applying remedies if necessary. Returns why first attempts failed.
     pub(super) async fn night(&mut self) -> anyhow::Result<Vec<String>> {
         let mut stopped = Vec::new();
-        for at in 0..self.friends.len() {
+        for at in 0..self.members.len() {
             self.add_file(at, NOTE)?;
             for remedies in 0.. {
                 let Some(why) = self.back_up(at).await? else { break };
@@ -136,12 +146,12 @@ impl ClubLife {
                     tracing::info!(self.step, why);
                     stopped.push(why.clone());
                     // This logs the usage reports on which the refusal was based.
-                    self.survey().await?;
+                    self.capacity_model().await?;
                 }
                 let problems = field(&self.status(at).await?, "problems");
                 let has = |kind: &str| problems.as_array().into_iter().flatten().any(|it| it["kind"] == kind);
                 // The remedy is to switch the machine on, which ends an absence.
-                if has("spaceless") && self.desk.cluster.node(self.friends[at].machine).is_none() {
+                if has("spaceless") && self.desk.cluster.node(self.members[at].machine).is_none() {
                     break;
                 }
                 if remedies == REMEDIES {
@@ -149,35 +159,35 @@ impl ClubLife {
                     break;
                 }
                 // Retiring a machine invalidates the advice about capacity.
-                self.follow(at, &problems, &[if has("quorum") { "quorum" } else { "room" }]).await?;
+                self.apply_remedies(at, &problems, &[if has("quorum") { "quorum" } else { "room" }]).await?;
             }
         }
         Ok(stopped)
     }
 
     /// Lets the oldest member fix cluster-wide problems. An offer of a safer scheme is accepted half of the time.
-    pub(super) async fn look_after_club(&mut self) -> anyhow::Result<()> {
+    pub(super) async fn fix_cluster_problems(&mut self) -> anyhow::Result<()> {
         let at = self.host();
         let problems = field(&self.status(at).await?, "problems");
         let kinds = ["scheme", "inviter", "departed"];
         let first = self.rng.random_range(0..2);
-        self.follow(at, &problems, &kinds[first..]).await?;
+        self.apply_remedies(at, &problems, &kinds[first..]).await?;
         if problems.as_array().into_iter().flatten().any(|problem| problem["kind"] == "behind") {
-            for at in 0..self.friends.len() {
+            for at in 0..self.members.len() {
                 let problems = field(&self.status(at).await?, "problems");
-                self.follow(at, &problems, &["behind"]).await?;
+                self.apply_remedies(at, &problems, &["behind"]).await?;
             }
         }
         Ok(())
     }
 
     /// Applies the remedies of those `problems` that have one of these kinds.
-    async fn follow(&mut self, at: usize, problems: &Value, kinds: &[&str]) -> anyhow::Result<()> {
+    async fn apply_remedies(&mut self, at: usize, problems: &Value, kinds: &[&str]) -> anyhow::Result<()> {
         for problem in
             problems.as_array().into_iter().flatten().filter(|it| kinds.iter().any(|kind| it["kind"] == *kind))
         {
             let words = problem["remedy"]["command"].as_array().into_iter().flatten().filter_map(Value::as_str);
-            let host = self.friends[self.host()].machine;
+            let host = self.members[self.host()].machine;
             let cluster = &mut self.desk.cluster;
             match Vec::from_iter(words)[..] {
                 ["node", "lost", id] => {
@@ -190,14 +200,14 @@ impl ClubLife {
                 ["node", "vaults", "end", id] => {
                     let view = cluster.node(host).context("no machine runs")?.membership().view();
                     let cert = view.table.vaults().find(|cert| cert.vault().short() == id).context("no such vault")?;
-                    self.govern(admin::Kind::End(admin::Vault { vault: cert.vault().0.to_vec().into() })).await?;
+                    self.admin_call(admin::Kind::End(admin::Vault { vault: cert.vault().0.to_vec().into() })).await?;
                 }
                 ["node", "scheme", scheme] => self.choose(scheme.parse()?).await?,
                 ["node", "restore-key"] => self.take_over().await?,
-                ["join", "--space", _] if cluster.node(self.friends[at].machine).is_some() => {
-                    self.give(at, 2 * self.friends[at].capacity).await?;
+                ["join", "--space", _] if cluster.node(self.members[at].machine).is_some() => {
+                    self.set_capacity(at, 2 * self.members[at].capacity).await?;
                 }
-                ["prune", flag] => _ = self.desk.run(&["prune", flag, "--words", &self.friends[at].sheet]).await?,
+                ["prune", flag] => _ = self.desk.run(&["prune", flag, "--words", &self.members[at].sheet]).await?,
                 [] if problem["advice"].to_string().contains("smallest disks") => {
                     self.double_smallest_disk(None).await?
                 }
@@ -209,15 +219,15 @@ impl ClubLife {
     }
 
     pub(super) async fn compare_files(&mut self, at: usize) -> anyhow::Result<()> {
-        self.seat(at);
+        self.switch_to(at);
         let target = self.desk.top.join("restored");
         fs::create_dir(&target)?;
-        let exit = self.desk.attempt(&["restore", "latest", "--target", &text(&target)]).await?;
-        for file in fs::read_dir(&self.friends[at].files)? {
+        let exit = self.desk.try_run(&["restore", "latest", "--target", &path_string(&target)]).await?;
+        for file in fs::read_dir(&self.members[at].files)? {
             let path = file?.path();
             self.report.files_compared += 1;
             if fs::read(target.join(path.strip_prefix("/")?)).ok() != Some(fs::read(&path)?) {
-                self.fault("a file does not come back", format!("{}: {}", text(&path), exit.err));
+                self.fault("a file does not come back", format!("{}: {}", path_string(&path), exit.err));
             }
         }
         Ok(fs::remove_dir_all(target)?)

@@ -10,20 +10,20 @@ use anyhow::Context;
 use potluck_engine::nightly::{AgentFile, AgentJournal, RunOutcome};
 use potluck_engine::recovery::Recovery;
 
-use super::Member;
-use super::problems::Inbox;
+use super::HouseholdUser;
+use super::problems::NotificationChecker;
 use crate::life::desk::{Computer, write_dated};
-use crate::life::members::text;
+use crate::life::members::path_string;
 use crate::life::processes::objects;
 use crate::vaults::noise;
 
 /// The second computer, with its own files. Its agent also runs maintenance.
 pub(super) struct Laptop {
     computer: Computer,
-    inbox: Inbox,
+    inbox: NotificationChecker,
 }
 
-impl Member {
+impl HouseholdUser {
     /// Joins the laptop on the first of these days, and backs it up on the others. It is revoked afterwards only in a
     /// run without troubles.
     pub(super) async fn use_laptop(&mut self, days: &Range<u32>, has_trouble: bool) -> anyhow::Result<()> {
@@ -43,14 +43,25 @@ impl Member {
         write_dated(&work.join(format!("note-{day}")), &noise((*day).into(), 300), (*day).into())?;
         let laptop = match &mut self.laptop {
             Some(laptop) => laptop,
-            none => none.insert(Laptop { computer: desk.buy("laptop")?, inbox: Inbox::default() }),
+            none => {
+                none.insert(Laptop { computer: desk.new_computer("laptop")?, inbox: NotificationChecker::default() })
+            }
         };
         desk.swap(&mut laptop.computer);
         if *day == days.start {
-            desk.run(&["join", "--yes", "--no-service", "--no-backup", "--words", &sheet, "--folder", &text(&work)])
-                .await?;
+            desk.run(&[
+                "join",
+                "--yes",
+                "--no-service",
+                "--no-backup",
+                "--words",
+                &sheet,
+                "--folder",
+                &path_string(&work),
+            ])
+            .await?;
         } else {
-            let notices = desk.wake().await?;
+            let notices = desk.run_agent().await?;
             laptop.inbox.compare(desk, &notices, judge).await?;
         }
         desk.swap(&mut laptop.computer);
@@ -72,9 +83,9 @@ impl Member {
             self.desk.run(&["agent", "work"]).await?;
         }
         self.desk.run(&["agent", "look"]).await?;
-        let notices = self.desk.wake().await?;
+        let notices = self.desk.run_agent().await?;
         self.inbox.compare(&mut self.desk, &notices, &mut self.judge).await?;
-        if !self.inbox.told_on.contains_key("replaced") {
+        if !self.inbox.notified_on.contains_key("replaced") {
             self.judge.fault("a replaced computer does not say so", format!("{notices:?}"));
         }
         self.judge.stored.extend(before.files.into_iter().max_by_key(|(_, version)| version.number));
@@ -87,7 +98,7 @@ impl Member {
     pub(super) async fn lose_computer(&mut self) -> anyhow::Result<()> {
         let lost = self.recover_on("heir", &[]).await?;
         let notes = Recovery::read(&self.desk.vault)?.context("no recovery")?.plan.notes;
-        if self.inbox.told_on.get("shrunk") == Some(&self.day) && !notes.iter().any(|it| it.contains("--backup")) {
+        if self.inbox.notified_on.get("shrunk") == Some(&self.day) && !notes.iter().any(|it| it.contains("--backup")) {
             self.judge.fault("a recovery does not name a large loss", format!("{notes:?}"));
         }
         if !self.judge.has_had_loss_lately() && notes.iter().any(|it| it.contains("--backup")) {
@@ -98,7 +109,7 @@ impl Member {
 
     /// Puts a new computer on the desk, and lets it fetch the files. Returns the old one.
     async fn recover_on(&mut self, host: &str, flags: &[&str]) -> anyhow::Result<Computer> {
-        let mut other = self.desk.buy(host)?;
+        let mut other = self.desk.new_computer(host)?;
         self.swap(&mut other)?;
         self.desk.recover(&other.device.host, &self.desk.top.join(host), flags).await?;
         self.desk.run(&["agent", "work"]).await?;
@@ -129,17 +140,17 @@ impl Member {
         if let Some((path, _)) =
             judge.stored.iter().find(|(path, version)| fs::read(path).ok() != Some(version.bytes()))
         {
-            judge.fault("a file has not come over to the new computer", text(path));
+            judge.fault("a file has not come over to the new computer", path_string(path));
         }
         desk.swap(&mut old);
-        if desk.attempt(&["snapshots"]).await?.code == 0 {
+        if desk.try_run(&["snapshots"]).await?.code == 0 {
             judge.fault("the old computer is not shut out", desk.device.host.clone());
         }
         desk.swap(&mut old);
         // The simulation continues with the original files, because the mail program still has its databases open.
         self.swap_disks()?;
         fs::remove_dir_all(self.desk.top.join("away"))?;
-        self.inbox = Inbox::default();
+        self.inbox = NotificationChecker::default();
         Ok(())
     }
 }

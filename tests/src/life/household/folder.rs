@@ -1,4 +1,4 @@
-//! The user's files in the household simulation. `Folder` makes daily edits and mishaps on the real file system, and
+//! The user's files in the household simulation. `UserFiles` makes daily edits and mishaps on the real file system, and
 //! keeps a model of which version each path should have.
 
 use std::collections::BTreeMap;
@@ -13,9 +13,9 @@ use rand::{RngExt, SeedableRng};
 use tokio::task::JoinHandle;
 
 use super::databases::Database;
-use super::{ROOM, habits};
+use super::{QUOTA_FILE_BYTES, habits};
 use crate::life::desk::{set_date, write_dated};
-use crate::life::members::text;
+use crate::life::members::path_string;
 use crate::vaults::noise;
 
 /// The pause between two writes of a running program.
@@ -23,7 +23,7 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(150);
 
 /// A condition that causes a gap in backups. Each lasts for some days.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Trouble {
+pub(super) enum GapCause {
     /// A subfolder of the home folder is a symbolic link to a disk that is not backed up.
     Link,
     /// An external disk that is backed up is unplugged.
@@ -69,7 +69,7 @@ impl Expected {
     }
 }
 
-pub(super) struct Folder {
+pub(super) struct UserFiles {
     top: PathBuf,
     rng: StdRng,
     day: u32,
@@ -80,10 +80,10 @@ pub(super) struct Folder {
     keeps_music: bool,
     excludes_photos: bool,
     /// The active troubles, each with its first and last day.
-    pub(super) troubles: BTreeMap<Trouble, (u32, u32)>,
+    pub(super) troubles: BTreeMap<GapCause, (u32, u32)>,
 }
 
-impl Folder {
+impl UserFiles {
     pub(super) fn fill(top: &Path, seed: u64) -> anyhow::Result<Self> {
         fs::create_dir_all(top.join("home/Mail"))?;
         let databases = Rc::new(Database::both(&top.join("home/Mail"))?);
@@ -103,7 +103,7 @@ impl Folder {
         for (place, count) in [("home/Letters", 25), ("home/Photos", 25), ("disk/Archive", 5), ("music", 3)] {
             (0..count).try_for_each(|_| folder.add(place, 600))?;
         }
-        folder.write(folder.place_of(Trouble::Rot), 3000)?;
+        folder.write(folder.place_of(GapCause::Rot), 3000)?;
         Ok(folder)
     }
 
@@ -129,15 +129,15 @@ impl Folder {
     }
 
     /// Returns the path that a trouble affects.
-    pub(super) fn place_of(&self, trouble: Trouble) -> PathBuf {
+    pub(super) fn place_of(&self, trouble: GapCause) -> PathBuf {
         self.top.join(match trouble {
-            Trouble::Link => "home/Pictures",
-            Trouble::AbsentDisk => "disk/Archive",
-            Trouble::Download => "home/Downloads",
-            Trouble::Films => "home/Films",
-            Trouble::RestlessFile => "home/Machines",
-            Trouble::Server => "home/Immich",
-            Trouble::Rot => "home/Scans/file-0.jpg",
+            GapCause::Link => "home/Pictures",
+            GapCause::AbsentDisk => "disk/Archive",
+            GapCause::Download => "home/Downloads",
+            GapCause::Films => "home/Films",
+            GapCause::RestlessFile => "home/Machines",
+            GapCause::Server => "home/Immich",
+            GapCause::Rot => "home/Scans/file-0.jpg",
         })
     }
 
@@ -155,15 +155,15 @@ impl Folder {
             (1 | 2, Some(path)) if some.len() == 30 => self.remove(path)?,
             _ => self.add(place, 900)?,
         }
-        if self.troubles.contains_key(&Trouble::Films) {
-            self.add("home/Films", ROOM / 16)?;
+        if self.troubles.contains_key(&GapCause::Films) {
+            self.add("home/Films", QUOTA_FILE_BYTES / 16)?;
             self.below("home/Films").iter().rev().skip(2).try_for_each(|path| self.remove(path))?;
         }
         habits::leave_traces(&self.top, day)?;
         self.databases.iter().try_for_each(Database::write)
     }
 
-    pub(super) fn begin(&mut self, trouble: Trouble) -> std::io::Result<()> {
+    pub(super) fn begin(&mut self, trouble: GapCause) -> std::io::Result<()> {
         if self.troubles.contains_key(&trouble) {
             return Ok(());
         }
@@ -171,40 +171,40 @@ impl Folder {
         let days = self.rng.random_range(1..25);
         self.troubles.insert(trouble, (self.day, self.day + days));
         match trouble {
-            Trouble::Link => {
+            GapCause::Link => {
                 fs::create_dir_all(self.top.join("second"))?;
                 std::os::unix::fs::symlink(self.top.join("second"), &place)?;
                 set_date(&place, self.versions)?;
                 (0..4).try_for_each(|_| self.add("home/Pictures", 500))
             }
-            Trouble::AbsentDisk => fs::rename(self.top.join("disk"), self.top.join("drawer")),
-            Trouble::Download => self.add("home/Downloads", ROOM + (1 << 20)),
-            Trouble::Films => Ok(()),
-            Trouble::RestlessFile => self.write(place.join("image"), 40_000),
-            Trouble::Server => {
+            GapCause::AbsentDisk => fs::rename(self.top.join("disk"), self.top.join("drawer")),
+            GapCause::Download => self.add("home/Downloads", QUOTA_FILE_BYTES + (1 << 20)),
+            GapCause::Films => Ok(()),
+            GapCause::RestlessFile => self.write(place.join("image"), 40_000),
+            GapCause::Server => {
                 fs::create_dir_all(place.join("pg_twophase"))?;
                 write_dated(&place.join("postmaster.pid"), b"1", self.versions)
             }
-            Trouble::Rot => habits::flip_a_bit(&place),
+            GapCause::Rot => habits::flip_a_bit(&place),
         }
     }
 
     /// Ends the selected troubles early.
-    pub(super) fn end_troubles(&mut self, ends: impl Fn(Trouble) -> bool) -> std::io::Result<()> {
+    pub(super) fn end_troubles(&mut self, ends: impl Fn(GapCause) -> bool) -> std::io::Result<()> {
         let ended = Vec::from_iter(self.troubles.extract_if(.., |trouble, _| ends(*trouble)));
         ended.into_iter().try_for_each(|(trouble, _)| self.end(trouble))
     }
 
-    fn end(&mut self, trouble: Trouble) -> std::io::Result<()> {
+    fn end(&mut self, trouble: GapCause) -> std::io::Result<()> {
         let place = self.place_of(trouble);
         match trouble {
-            Trouble::AbsentDisk => return fs::rename(self.top.join("drawer"), self.top.join("disk")),
-            Trouble::Server => return fs::remove_dir_all(place),
-            Trouble::Rot => return habits::flip_a_bit(&place),
+            GapCause::AbsentDisk => return fs::rename(self.top.join("drawer"), self.top.join("disk")),
+            GapCause::Server => return fs::remove_dir_all(place),
+            GapCause::Rot => return habits::flip_a_bit(&place),
             _ => {}
         }
-        self.below(&text(&place)).iter().try_for_each(|path| self.remove(path))?;
-        if trouble == Trouble::Link { fs::remove_file(place) } else { Ok(()) }
+        self.below(&path_string(&place)).iter().try_for_each(|path| self.remove(path))?;
+        if trouble == GapCause::Link { fs::remove_file(place) } else { Ok(()) }
     }
 
     pub(super) fn delete_many(&mut self) -> std::io::Result<()> {
@@ -264,7 +264,7 @@ impl Folder {
     }
 
     pub(super) fn profile(&self) -> String {
-        let places = ["home", "disk/Archive", "music"].map(|place| text(&self.top.join(place)));
+        let places = ["home", "disk/Archive", "music"].map(|place| path_string(&self.top.join(place)));
         format!(
             "[backup]\nexclude-kind = ['trash', 'caches']\npaths = {:?}\nexclude-path = {:?}\n",
             &places[..2 + usize::from(self.keeps_music)],
@@ -283,7 +283,7 @@ impl Folder {
     /// Starts the programs that write while a backup runs.
     pub(super) fn start_writers(&self) -> JoinHandle<anyhow::Result<()>> {
         let databases = self.databases.clone();
-        let image = self.place_of(Trouble::RestlessFile).join("image");
+        let image = self.place_of(GapCause::RestlessFile).join("image");
         tokio::task::spawn_local(async move {
             for round in 1..=40 {
                 tokio::time::sleep(WRITE_INTERVAL).await;

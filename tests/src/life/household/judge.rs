@@ -17,17 +17,17 @@ use rand::seq::IteratorRandom;
 use serde_json::Value;
 
 use super::databases::is_sound;
-use super::folder::{Expected, Folder, Trouble, Version};
-use super::{Household, ROOM};
-use crate::life::desk::Desk;
-use crate::life::members::text;
+use super::folder::{Expected, GapCause, UserFiles, Version};
+use super::{HouseholdReport, QUOTA_FILE_BYTES};
+use crate::life::desk::ComputerFixture;
+use crate::life::members::path_string;
 use crate::life::processes::{field, objects};
 
 const KEPT_DAYS: u32 = 90;
 
 /// The manual's threshold for a large loss is ten files. Two may be a link and a database's log, which are not
 /// modelled.
-const MANY: usize = 8;
+const LARGE_LOSS_FILES: usize = 8;
 
 /// The agent estimates growth from its last week of runs, and the computer may be off for another week.
 const GROWTH_DAYS: u32 = 16;
@@ -37,9 +37,9 @@ const REMINDER_DAYS: u32 = 7;
 
 /// The checker's memory of earlier days.
 #[derive(Default)]
-pub(super) struct Judge {
+pub(super) struct BackupChecker {
     pub(super) day: u32,
-    pub(super) year: Household,
+    pub(super) year: HouseholdReport,
     /// The versions that were restored from the last backup.
     pub(super) stored: BTreeMap<PathBuf, Version>,
     /// Versions that were stored and are gone, each with the day on which a backup first lacked it.
@@ -49,12 +49,12 @@ pub(super) struct Judge {
     /// The first day of each gap that the last backup has.
     lacking_since: BTreeMap<PathBuf, u32>,
     /// The last day with each trouble, and the last with a wrong clock.
-    troubled: BTreeMap<Trouble, u32>,
+    troubled: BTreeMap<GapCause, u32>,
     wrong_clock_on: Option<u32>,
     /// The last day on which many files of the last backup were gone.
     loss_seen_on: Option<u32>,
     /// The days of the last notification of a gap, and of the last warning that vanished files are dropped early.
-    told_on: Option<u32>,
+    gap_notified_on: Option<u32>,
     warned_on: Option<u32>,
     /// The first day of the current run of backups in which small files did not fit, although no films were being
     /// added.
@@ -73,7 +73,7 @@ fn read_restored(target: &Path, path: &Path) -> Option<Vec<u8>> {
     real.starts_with(target.canonicalize().ok()?).then(|| fs::read(real).ok())?
 }
 
-impl Judge {
+impl BackupChecker {
     pub(super) fn fault(&mut self, kind: &'static str, example: String) {
         self.year.chronicle.fault(kind, format!("day {}: {example}", self.day));
     }
@@ -94,23 +94,30 @@ impl Judge {
     }
 
     /// Checks that each notification has a cause. `room` is the remaining quota according to the nodes' disks.
-    pub(super) fn hear(&mut self, folder: &Folder, (room, is_clock_wrong): (u64, bool), notices: Vec<Notification>) {
+    pub(super) fn check_notifications(
+        &mut self,
+        folder: &UserFiles,
+        (room, is_clock_wrong): (u64, bool),
+        notices: Vec<Notification>,
+    ) {
         let day = self.day;
         self.troubled.extend(folder.troubles.keys().map(|trouble| (*trouble, day)));
         self.wrong_clock_on = is_clock_wrong.then_some(day).or(self.wrong_clock_on);
-        if self.stored.values().chain(&self.excluded).filter(|version| folder.has_lost(version)).count() >= MANY {
+        if self.stored.values().chain(&self.excluded).filter(|version| folder.has_lost(version)).count()
+            >= LARGE_LOSS_FILES
+        {
             self.loss_seen_on = Some(day);
         }
         let within = |days: u32, on: Option<u32>| on.is_some_and(|on| day <= on + days);
         for Notification { cause, text, .. } in notices {
             let had = |days, trouble| within(days, self.troubled.get(&trouble).copied());
             let has_cause = match &cause[..] {
-                "well" => self.year.notices.iter().any(|(_, cause)| cause != "well"),
-                "failed" => had(0, Trouble::AbsentDisk),
-                "left-out" => had(0, Trouble::Link) || had(0, Trouble::RestlessFile) || had(0, Trouble::Server),
-                "rotten" => had(0, Trouble::Rot),
-                "room" => had(0, Trouble::Download) || room < ROOM / 4,
-                "thinning" => had(GROWTH_DAYS, Trouble::Films) || room < ROOM / 2,
+                "well" => self.year.notifications.iter().any(|(_, cause)| cause != "well"),
+                "failed" => had(0, GapCause::AbsentDisk),
+                "left-out" => had(0, GapCause::Link) || had(0, GapCause::RestlessFile) || had(0, GapCause::Server),
+                "rotten" => had(0, GapCause::Rot),
+                "room" => had(0, GapCause::Download) || room < QUOTA_FILE_BYTES / 4,
+                "thinning" => had(GROWTH_DAYS, GapCause::Films) || room < QUOTA_FILE_BYTES / 2,
                 // One reminder follows.
                 "shrunk" => within(8, self.loss_seen_on),
                 "recovered" => self.has_had_loss_lately(),
@@ -122,32 +129,39 @@ impl Judge {
                 self.fault("a notice has no cause", format!("{cause}, with {room} bytes left: {text}"));
             }
             match &cause[..] {
-                "failed" | "left-out" | "room" => self.told_on = Some(day),
+                "failed" | "left-out" | "room" => self.gap_notified_on = Some(day),
                 "thinning" => self.warned_on = Some(day),
                 _ => {}
             }
-            self.year.notices.push((day, cause));
+            self.year.notifications.push((day, cause));
         }
     }
 
     /// Restores the newest snapshot, and compares it with the files as they were `before` the backup.
     pub(super) async fn after_backup(
         &mut self,
-        desk: &mut Desk,
-        folder: &Folder,
+        desk: &mut ComputerFixture,
+        folder: &UserFiles,
         before: Expected,
         status: &Exit,
     ) -> anyhow::Result<()> {
         let target = desk.top.join("restored");
         let answer = field(status, "safety");
         let mut lacking = Vec::new();
-        desk.attempt(&["restore", "latest", "--path", &text(&desk.top.join("home")), "--target", &text(&target)])
-            .await?;
+        desk.try_run(&[
+            "restore",
+            "latest",
+            "--path",
+            &path_string(&desk.top.join("home")),
+            "--target",
+            &path_string(&target),
+        ])
+        .await?;
         let mut stored = BTreeMap::new();
         for (path, version) in &before.files {
             let bytes = read_restored(&target, path).unwrap_or_default();
             let is = |version: &Version| bytes.len() as u64 == version.size && bytes == version.bytes();
-            if path.starts_with(folder.place_of(Trouble::RestlessFile)) {
+            if path.starts_with(folder.place_of(GapCause::RestlessFile)) {
                 let is_whole = !bytes.is_empty() && (is(version) || bytes.iter().all(|byte| *byte == bytes[0]));
                 lacking.extend((!is_whole).then(|| path.clone()));
             } else if is(version) {
@@ -156,7 +170,7 @@ impl Judge {
                 lacking.push(path.clone());
                 match self.stored.get(path) {
                     Some(old) if is(old) => _ = stored.insert(path.clone(), *old),
-                    Some(_) => self.fault("a file that exists has dropped out of the backup", text(path)),
+                    Some(_) => self.fault("a file that exists has dropped out of the backup", path_string(path)),
                     None => {}
                 }
             }
@@ -164,7 +178,7 @@ impl Judge {
         let torn = before.databases.iter().filter(|(path, rows)| !is_sound(&restored(&target, path), *rows));
         lacking.extend(torn.map(|(path, _)| path.clone()));
         self.year.judged.0 += (before.files.len() + before.databases.len()) as u64;
-        self.judge_gaps(folder, &lacking, &answer, &field(status, "gaps"));
+        self.check_gaps(folder, &lacking, &answer, &field(status, "gaps"));
         self.count_crowded_days(folder, &field(status, "gaps"));
         self.excluded.retain(|_| folder.excluded().is_some());
         for (path, version) in std::mem::replace(&mut self.stored, stored) {
@@ -179,9 +193,9 @@ impl Judge {
     }
 
     /// Checks that the files in `lacking`, which were not restored, were reported by a notification and by `status`.
-    fn judge_gaps(&mut self, folder: &Folder, lacking: &[PathBuf], answer: &Value, gaps: &Value) {
+    fn check_gaps(&mut self, folder: &UserFiles, lacking: &[PathBuf], answer: &Value, gaps: &Value) {
         // A link counts as one gap for as long as backups encounter it, whichever files are behind it.
-        let link = folder.place_of(Trouble::Link);
+        let link = folder.place_of(GapCause::Link);
         let gap = |path: &PathBuf| if path.starts_with(&link) { link.clone() } else { path.clone() };
         let first_day = |gap: PathBuf| (gap.clone(), self.lacking_since.get(&gap).copied().unwrap_or(self.day));
         self.lacking_since = lacking.iter().map(gap).map(first_day).collect();
@@ -190,19 +204,19 @@ impl Judge {
             let first = self.lacking_since[&gap(path)];
             trouble.map_or(
                 first,
-                |(trouble, (begun, _))| if *trouble == Trouble::Link { first.min(*begun) } else { *begun },
+                |(trouble, (begun, _))| if *trouble == GapCause::Link { first.min(*begun) } else { *begun },
             )
         };
-        if let Some(path) = lacking.iter().find(|file| self.told_on < Some(since(file))) {
-            self.fault("a file is lacking, and no notice has come", text(path));
+        if let Some(path) = lacking.iter().find(|file| self.gap_notified_on < Some(since(file))) {
+            self.fault("a file is lacking, and no notice has come", path_string(path));
         }
-        let in_doubt = [Trouble::AbsentDisk, Trouble::RestlessFile, Trouble::Server, Trouble::Rot];
+        let in_doubt = [GapCause::AbsentDisk, GapCause::RestlessFile, GapCause::Server, GapCause::Rot];
         let named = Vec::from_iter(gaps.as_array().into_iter().flatten().filter_map(|gap| gap["path"].as_str()));
         match lacking.iter().find(|path| !named.iter().any(|gap| path.starts_with(gap))) {
             _ if self.wrong_clock_on == Some(self.day) => {}
-            Some(path) if answer["answer"] == "yes" => self.fault("a file is lacking under a Yes", text(path)),
-            Some(path) => self.fault("a file is lacking, and status does not name it", text(path)),
-            None if folder.troubles.contains_key(&Trouble::Server) && answer["answer"] == "yes" => {
+            Some(path) if answer["answer"] == "yes" => self.fault("a file is lacking under a Yes", path_string(path)),
+            Some(path) => self.fault("a file is lacking, and status does not name it", path_string(path)),
+            None if folder.troubles.contains_key(&GapCause::Server) && answer["answer"] == "yes" => {
                 self.fault("a running database is stored under a Yes", answer.to_string())
             }
             None if lacking.is_empty() == (answer["answer"] == "yes") => {}
@@ -213,30 +227,34 @@ impl Judge {
         }
     }
 
-    fn count_crowded_days(&mut self, folder: &Folder, gaps: &Value) {
+    fn count_crowded_days(&mut self, folder: &UserFiles, gaps: &Value) {
         let without_room = gaps.as_array().into_iter().flatten().filter(|gap| gap["kind"] == "room");
         let mut paths = without_room.filter_map(|gap| gap["path"].as_str()).map(Path::new);
-        let is_crowded = !folder.troubles.contains_key(&Trouble::Films)
-            && paths.any(|path| !path.starts_with(folder.place_of(Trouble::Download)));
+        let is_crowded = !folder.troubles.contains_key(&GapCause::Films)
+            && paths.any(|path| !path.starts_with(folder.place_of(GapCause::Download)));
         self.crowded_since = is_crowded.then(|| self.crowded_since.unwrap_or(self.day));
         self.year.crowded_days = self.year.crowded_days.max(self.crowded_since.map_or(0, |first| self.day + 1 - first));
     }
 
     /// Searches for all recently vanished versions, and restores a random one.
-    pub(super) async fn look_for_vanished(&mut self, desk: &mut Desk, rng: &mut StdRng) -> anyhow::Result<()> {
+    pub(super) async fn look_for_vanished(
+        &mut self,
+        desk: &mut ComputerFixture,
+        rng: &mut StdRng,
+    ) -> anyhow::Result<()> {
         let day = self.day;
         self.vanished.retain(|(.., on)| day < on + KEPT_DAYS);
         if self.vanished.is_empty() {
             return Ok(());
         }
-        let found = objects(&desk.attempt(&["find", "file-*"]).await?);
+        let found = objects(&desk.try_run(&["find", "file-*"]).await?);
         let by_time = BTreeMap::from_iter(found.iter().filter_map(|it| Some((it["mtime_ns"].as_u64()?, it))));
         let hit = |version: &Version| by_time.get(&(version.number * 1_000_000_000)).copied();
         self.year.judged.1 += self.vanished.len() as u64;
         let missing = Vec::from_iter(self.vanished.extract_if(.., |(_, version, _)| hit(version).is_none()));
         let is_untold = |on: u32| self.warned_on.is_none_or(|warned_on| on > warned_on + REMINDER_DAYS);
         if let Some((path, _, on)) = missing.iter().find(|(.., on)| is_untold(*on)) {
-            self.fault("a file that vanished lately cannot be found", format!("{} of day {on}", text(path)));
+            self.fault("a file that vanished lately cannot be found", format!("{} of day {on}", path_string(path)));
         }
         let Some((version, hit)) = self.vanished.iter().choose(rng).and_then(|it| Some((it.1, hit(&it.1)?))) else {
             return Ok(());
@@ -244,16 +262,16 @@ impl Judge {
         let target = desk.top.join("found");
         let path = Path::new("/").join(hit["path"].as_str().unwrap_or_default());
         let id = hit["snapshots"].as_array().and_then(|ids| ids.last()?.as_str()).unwrap_or_default();
-        let exit = desk.attempt(&["restore", id, &text(&path), "--target", &text(&target)]).await?;
+        let exit = desk.try_run(&["restore", id, &path_string(&path), "--target", &path_string(&target)]).await?;
         if read_restored(&target, &path) != Some(version.bytes()) {
-            self.fault("a file that was found cannot be restored", format!("{}: {}", text(&path), exit.err));
+            self.fault("a file that was found cannot be restored", format!("{}: {}", path_string(&path), exit.err));
         }
         Ok(target.exists().then(|| fs::remove_dir_all(target)).transpose().map(drop)?)
     }
 
-    pub(super) fn end(mut self, has_trouble: bool) -> Household {
-        if !has_trouble && self.year.notices.len() > 2 {
-            self.fault("a member without trouble gets many notices", format!("{:?}", self.year.notices));
+    pub(super) fn end(mut self, has_trouble: bool) -> HouseholdReport {
+        if !has_trouble && self.year.notifications.len() > 2 {
+            self.fault("a member without trouble gets many notices", format!("{:?}", self.year.notifications));
         }
         self.year
     }

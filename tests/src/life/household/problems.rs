@@ -15,10 +15,10 @@ use potluck_proto::notification::Notification;
 use rand::RngExt;
 use serde_json::Value;
 
-use super::folder::Trouble;
-use super::judge::Judge;
-use super::{DAY_MS, Member};
-use crate::life::desk::Desk;
+use super::folder::GapCause;
+use super::judge::BackupChecker;
+use super::{DAY_MS, HouseholdUser};
+use crate::life::desk::ComputerFixture;
 use crate::life::processes::field;
 
 /// According to the manual, at most this much of the time between two checks counts towards a problem's wait.
@@ -52,30 +52,30 @@ impl ShownProblem {
 }
 
 #[derive(Clone, Copy)]
-struct Sighting {
+struct ProblemAge {
     first_day: u32,
     lasted_ms: u64,
 }
 
 /// The problems that one computer has shown, and the notifications that it has sent.
 #[derive(Default)]
-pub(super) struct Inbox {
+pub(super) struct NotificationChecker {
     shown: Vec<ShownProblem>,
-    looked_on: u32,
-    sightings: BTreeMap<ProblemKind, Sighting>,
+    checked_on: u32,
+    sightings: BTreeMap<ProblemKind, ProblemAge>,
     /// The day of the last notification for each cause.
-    pub(super) told_on: BTreeMap<String, u32>,
+    pub(super) notified_on: BTreeMap<String, u32>,
 }
 
-impl Inbox {
+impl NotificationChecker {
     /// Compares the notifications of one check with the status directly after it, and returns that status.
     pub(super) async fn compare(
         &mut self,
-        desk: &mut Desk,
+        desk: &mut ComputerFixture,
         notices: &[Notification],
-        judge: &mut Judge,
+        judge: &mut BackupChecker,
     ) -> anyhow::Result<Exit> {
-        let status = desk.attempt(&["status"]).await?;
+        let status = desk.try_run(&["status"]).await?;
         let host = &desk.device.host;
         let day = judge.day;
         self.shown = ShownProblem::all(&status)?;
@@ -87,18 +87,18 @@ impl Inbox {
             if !agrees {
                 judge.fault("status does not bear a notice out", format!("{host}: {text} But: {:?}", self.shown));
             }
-            self.told_on.insert(cause.clone(), day);
+            self.notified_on.insert(cause.clone(), day);
         }
         self.sightings.retain(|kind, _| self.shown.iter().any(|problem| problem.kind == *kind));
-        if std::mem::replace(&mut self.looked_on, day) < day {
+        if std::mem::replace(&mut self.checked_on, day) < day {
             self.sightings.values_mut().for_each(|sighting| sighting.lasted_ms += COUNTED_MS);
         }
         for problem in &self.shown {
-            let sighting = *self.sightings.entry(problem.kind).or_insert(Sighting { first_day: day, lasted_ms: 0 });
+            let sighting = *self.sightings.entry(problem.kind).or_insert(ProblemAge { first_day: day, lasted_ms: 0 });
             let reminder_days = (problem.kind.policy().reminder_ms / DAY_MS as u64) as u32;
             let is_fresh = |on: &u32| day <= on + reminder_days && (problem.is_lesser() || *on >= sighting.first_day);
             let is_due = Some(sighting.lasted_ms) >= problem.object["wait_ms"].as_u64();
-            if is_due && !self.told_on.get(problem.cause()).is_some_and(is_fresh) {
+            if is_due && !self.notified_on.get(problem.cause()).is_some_and(is_fresh) {
                 judge.fault("a problem has outlasted its wait without a notice", format!("{host}: {}", problem.object));
             }
         }
@@ -106,10 +106,10 @@ impl Inbox {
     }
 }
 
-impl Member {
+impl HouseholdUser {
     /// Applies the remedy for one of today's notifications: always the first time for a kind, then half of the time.
     pub(super) async fn try_a_remedy(&mut self) -> anyhow::Result<()> {
-        let is_news = |problem: &ShownProblem| self.inbox.told_on.get(problem.cause()) == Some(&self.day);
+        let is_news = |problem: &ShownProblem| self.inbox.notified_on.get(problem.cause()) == Some(&self.day);
         let offers = self.inbox.shown.iter().filter(|it| is_news(it) && it.object["remedy"]["ends"] == true);
         for problem in offers.cloned().collect::<Vec<_>>() {
             let kind = problem.kind.policy().name;
@@ -121,7 +121,7 @@ impl Member {
                 continue;
             };
             self.judge.year.remedied.insert(kind.into());
-            let status = self.desk.attempt(&["status"]).await?;
+            let status = self.desk.try_run(&["status"]).await?;
             let is_same =
                 |it: &&ShownProblem| it.kind == problem.kind && it.object["subject"] == problem.object["subject"];
             if let Some(left) = ShownProblem::all(&status)?.iter().find(is_same) {
@@ -138,7 +138,7 @@ impl Member {
         let mut words = Vec::from_iter(remedy["command"].as_array().into_iter().flatten().filter_map(Value::as_str));
         match words[..] {
             // The advice is to fix the cause first. The clock has already been corrected.
-            ["run", ..] => self.folder.end_troubles(|trouble| trouble == Trouble::AbsentDisk)?,
+            ["run", ..] => self.folder.end_troubles(|trouble| trouble == GapCause::AbsentDisk)?,
             ["agent", "now"] => words[1] = "work",
             ["join" | "leave" | "recover" | "agent", ..] => return Ok(None),
             _ => words.extend(["--words", &sheet]),
@@ -146,6 +146,6 @@ impl Member {
         if remedy["action"] == "retire" {
             self.judge.laptop_on = None;
         }
-        self.desk.attempt(&words).await.map(Some)
+        self.desk.try_run(&words).await.map(Some)
     }
 }

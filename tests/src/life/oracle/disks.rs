@@ -21,11 +21,11 @@ use potluck_proto::replica::Replica;
 use potluck_proto::stripe::SignedHeader;
 use tokio::time::Instant;
 
-use crate::life::machines::{Fate, Machines};
+use crate::life::machines::{MachineStatus, Machines};
 
 /// One shard on one machine.
 #[derive(Debug)]
-pub(super) struct Holding {
+pub(super) struct ObservedShard {
     /// The start of the latest uninterrupted period in which the shard was served. `until` is its end, if it has ended.
     pub(super) since: Instant,
     pub(super) until: Option<Instant>,
@@ -36,28 +36,28 @@ pub(super) struct Holding {
     pub(super) rotten: Option<RecordLocation>,
 }
 
-pub(super) struct Stripe {
+pub(super) struct ObservedStripe {
     pub(super) header: SignedHeader,
     /// By machine and index.
-    pub(super) holdings: BTreeMap<(usize, usize), Holding>,
+    pub(super) holdings: BTreeMap<(usize, usize), ObservedShard>,
     /// The decoded data, available once k shards have been seen. It is kept after the shards are gone.
     pub(super) data: Option<Bytes>,
     shards: BTreeMap<usize, Bytes>,
 }
 
 /// A head that some replica has held.
-pub(super) struct Head {
+pub(super) struct ObservedHead {
     pub(super) signed: SignedHead,
     /// The first and the last scan at which a replica held the head.
-    pub(super) born: Instant,
-    pub(super) seen: Instant,
+    pub(super) first_seen: Instant,
+    pub(super) last_seen: Instant,
     /// Whether a running replica held the head at the last scan.
     pub(super) is_served: bool,
 }
 
 /// Selects the holdings that count towards a stripe's redundancy.
 #[derive(Clone, Copy)]
-pub(super) enum Count<'a> {
+pub(super) enum ShardFilter<'a> {
     /// Shards that were served at any time since this instant. A corrupt shard counts until its node detects the
     /// damage.
     AtBest(Instant),
@@ -68,9 +68,9 @@ pub(super) enum Count<'a> {
 }
 
 #[derive(Default)]
-pub(super) struct Disks {
-    pub(super) stripes: BTreeMap<StripeId, Stripe>,
-    pub(super) heads: BTreeMap<HeadId, Head>,
+pub(super) struct ObservedDisks {
+    pub(super) stripes: BTreeMap<StripeId, ObservedStripe>,
+    pub(super) heads: BTreeMap<HeadId, ObservedHead>,
     /// The periods that all nodes have forgotten, because they were reverted to images.
     pub(super) forgotten: Vec<Range<Instant>>,
     /// The period that all running nodes have forgotten. Only stopped nodes may still have its data.
@@ -79,12 +79,12 @@ pub(super) struct Disks {
     replicas: BTreeMap<(usize, VaultId), (Bytes, Vec<HeadId>)>,
 }
 
-impl Disks {
-    pub(super) fn look(&mut self, machines: &Machines) {
+impl ObservedDisks {
+    pub(super) fn scan(&mut self, machines: &Machines) {
         let now = Instant::now();
         let mut found = BTreeSet::new();
         self.heads.values_mut().for_each(|head| head.is_served = false);
-        for number in machines.those(|_, machine| machine.exists()) {
+        for number in machines.matching(|_, machine| machine.exists()) {
             let store = machines.cluster.store(number);
             let disk = machines.cluster.disk(number);
             let is_linked = |place: RecordLocation| disk.has(&segment_name(place.segment));
@@ -95,7 +95,7 @@ impl Disks {
                 let Some(stripe) = self.stripe(store, held.stripe) else { continue };
                 let is_kept = is_linked(entry.location);
                 let is_trash = entry.info.state != ShardState::Live;
-                let new = Holding { since: now, until: Some(now), is_kept, is_trash, rotten: None };
+                let new = ObservedShard { since: now, until: Some(now), is_kept, is_trash, rotten: None };
                 let holding = stripe.holdings.entry((number, held.index)).or_insert(new);
                 (holding.is_kept, holding.is_trash) = (is_kept, is_trash);
                 if holding.rotten.take_if(|place| *place != entry.location).is_some() {
@@ -103,11 +103,11 @@ impl Disks {
                 }
                 holding.serve(is_kept && machines.runs(number), now);
                 if holding.rotten.is_none() {
-                    stripe.learn(store, held);
+                    stripe.collect_shard(store, held);
                 }
                 found.insert((held, number));
             }
-            self.look_at_heads(number, store, machines.runs(number), now);
+            self.scan_heads(number, store, machines.runs(number), now);
         }
         for (id, stripe) in &mut self.stripes {
             for ((number, index), holding) in &mut stripe.holdings {
@@ -119,17 +119,17 @@ impl Disks {
         }
     }
 
-    fn stripe(&mut self, store: &SegmentStore, id: StripeId) -> Option<&mut Stripe> {
+    fn stripe(&mut self, store: &SegmentStore, id: StripeId) -> Option<&mut ObservedStripe> {
         Some(match self.stripes.entry(id) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => {
                 let header = store.header(&id).ok()?;
-                new.insert(Stripe { header, holdings: BTreeMap::new(), data: None, shards: BTreeMap::new() })
+                new.insert(ObservedStripe { header, holdings: BTreeMap::new(), data: None, shards: BTreeMap::new() })
             }
         })
     }
 
-    fn look_at_heads(&mut self, number: usize, store: &SegmentStore, runs: bool, now: Instant) {
+    fn scan_heads(&mut self, number: usize, store: &SegmentStore, runs: bool, now: Instant) {
         for vault in store.fact_keys(RecordKind::Head) {
             let Ok(bytes) = store.read_fact(RecordKind::Head, vault) else { continue };
             let (known, ids) = self.replicas.entry((number, VaultId(vault))).or_default();
@@ -138,16 +138,18 @@ impl Disks {
                 let replica = Replica::decode(&bytes).unwrap_or_default();
                 (*known, *ids) = (bytes, replica.heads().iter().map(SignedHead::id).collect());
                 for signed in replica.heads().iter() {
-                    self.heads.entry(signed.id()).or_insert_with(|| Head {
+                    self.heads.entry(signed.id()).or_insert_with(|| ObservedHead {
                         signed: signed.clone(),
-                        born: now,
-                        seen: now,
+                        first_seen: now,
+                        last_seen: now,
                         is_served: runs,
                     });
                 }
             }
             for id in ids {
-                self.heads.entry(*id).and_modify(|head| (head.seen, head.is_served) = (now, head.is_served || runs));
+                self.heads
+                    .entry(*id)
+                    .and_modify(|head| (head.last_seen, head.is_served) = (now, head.is_served || runs));
             }
         }
     }
@@ -157,7 +159,7 @@ fn keys(store: &SegmentStore, stripe: StripeId) -> impl Iterator<Item = ShardKey
     store.shards_of(&stripe).into_iter().map(move |held| ShardKey { stripe, index: held.index })
 }
 
-impl Holding {
+impl ObservedShard {
     fn serve(&mut self, is_served: bool, now: Instant) {
         match (is_served, self.until) {
             (true, Some(_)) => (self.since, self.until) = (now, None),
@@ -166,21 +168,24 @@ impl Holding {
         }
     }
 
-    fn counts(&self, machine: usize, count: Count<'_>) -> bool {
+    fn counts(&self, machine: usize, count: ShardFilter<'_>) -> bool {
         let is_sound = self.is_kept && !self.is_trash && self.rotten.is_none();
         match count {
-            Count::AtBest(from) => self.until.is_none_or(|until| until > from),
-            Count::AtWorst(from, machines) => {
-                is_sound && self.until.is_none() && self.since <= from && machines.all[machine].fate == Fate::Member
+            ShardFilter::AtBest(from) => self.until.is_none_or(|until| until > from),
+            ShardFilter::AtWorst(from, machines) => {
+                is_sound
+                    && self.until.is_none()
+                    && self.since <= from
+                    && machines.all[machine].status == MachineStatus::Member
             }
-            Count::Kept => is_sound,
+            ShardFilter::Kept => is_sound,
         }
     }
 }
 
-impl Stripe {
+impl ObservedStripe {
     /// Collects a shard's bytes, and decodes the stripe once k shards are known.
-    fn learn(&mut self, store: &SegmentStore, key: ShardKey) {
+    fn collect_shard(&mut self, store: &SegmentStore, key: ShardKey) {
         if self.data.is_some() || self.shards.contains_key(&key.index) {
             return;
         }
@@ -195,7 +200,7 @@ impl Stripe {
     }
 
     /// Returns the shard indices that each machine holds, as a bit set.
-    pub(super) fn holders(&self, count: Count<'_>) -> BTreeMap<usize, u128> {
+    pub(super) fn holders(&self, count: ShardFilter<'_>) -> BTreeMap<usize, u128> {
         let mut holders = BTreeMap::new();
         for ((machine, index), _) in self.holdings.iter().filter(|(at, holding)| holding.counts(at.0, count)) {
             *holders.entry(*machine).or_default() |= 1 << index;
@@ -204,14 +209,14 @@ impl Stripe {
     }
 
     /// Returns how many arbitrary machine failures the stripe tolerates, or -1 if it is unreadable.
-    pub(super) fn spare(&self, count: Count<'_>) -> i64 {
-        spare(&Vec::from_iter(self.holders(count).into_values()), self.header.scheme.k())
+    pub(super) fn failures_tolerated(&self, count: ShardFilter<'_>) -> i64 {
+        failures_tolerated(&Vec::from_iter(self.holders(count).into_values()), self.header.scheme.k())
     }
 }
 
 /// Returns how many of the `holders` may fail, or -1 if they lack k distinct indices already. It tries every set of
 /// survivors: the largest set with fewer than k indices gives the smallest number of failures that loses the stripe.
-pub(super) fn spare(holders: &[u128], k: usize) -> i64 {
+pub(super) fn failures_tolerated(holders: &[u128], k: usize) -> i64 {
     fn most_in_vain(holders: &[u128], have: u128, k: usize) -> i64 {
         let Some((first, rest)) = holders.split_first() else { return 0 };
         let with = ((have | first).count_ones() < k as u32).then(|| 1 + most_in_vain(rest, have | first, k));
@@ -226,10 +231,13 @@ mod tests {
 
     #[test]
     fn only_different_shards_on_different_machines_are_spare() {
-        assert_eq!(spare(&[1, 2, 4, 8], 2), 2);
-        assert_eq!(spare(&[1, 2], 2), 0);
-        assert_eq!([spare(&[1], 2), spare(&[], 1), spare(&[1, 1, 1], 2)], [-1; 3]);
-        assert_eq!(spare(&[1, 1, 1, 2], 2), 0, "copies of one shard");
-        assert_eq!(spare(&[7, 8], 2), 0, "three shards on one machine");
+        assert_eq!(failures_tolerated(&[1, 2, 4, 8], 2), 2);
+        assert_eq!(failures_tolerated(&[1, 2], 2), 0);
+        assert_eq!(
+            [failures_tolerated(&[1], 2), failures_tolerated(&[], 1), failures_tolerated(&[1, 1, 1], 2)],
+            [-1; 3]
+        );
+        assert_eq!(failures_tolerated(&[1, 1, 1, 2], 2), 0, "copies of one shard");
+        assert_eq!(failures_tolerated(&[7, 8], 2), 0, "three shards on one machine");
     }
 }

@@ -18,11 +18,11 @@ use potluck_proto::head::SignedHead;
 use potluck_proto::id::{ChunkId, StripeId};
 use potluck_proto::sync::Mutex;
 
-use super::disks::Disks;
+use super::disks::ObservedDisks;
 
 /// A unit of data whose survival the oracle checks.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::life) enum Item {
+pub(in crate::life) enum VaultItem {
     /// A snapshot, identified by its id.
     Snapshot(String),
     /// One version of a live file, identified by its size. No two contents have the same size, so a rename does not
@@ -31,40 +31,41 @@ pub(in crate::life) enum Item {
 }
 
 /// The stripes that are required to read each item.
-pub(super) type Needs = BTreeMap<Item, BTreeSet<StripeId>>;
+pub(super) type RequiredStripes = BTreeMap<VaultItem, BTreeSet<StripeId>>;
 
 /// Reads a vault from the stripes that the oracle has decoded, and records which stripes it accesses.
 struct Reader<'a> {
-    disks: &'a Disks,
+    disks: &'a ObservedDisks,
     keys: &'a VaultKeys,
     opener: Mutex<Opener>,
     touched: Mutex<BTreeSet<StripeId>>,
 }
 
 /// Returns the stripes that each item of `head` needs, or `None` if the oracle could not decode the head's metadata.
-pub(super) fn of(disks: &Disks, keys: &VaultKeys, head: &SignedHead) -> Option<Needs> {
+pub(super) fn required_stripes(disks: &ObservedDisks, keys: &VaultKeys, head: &SignedHead) -> Option<RequiredStripes> {
     let reader = Reader { disks, keys, opener: Mutex::new(Opener::new(keys).ok()?), touched: Mutex::default() };
     reader.needs(head).now_or_never()?.ok()
 }
 
 impl Reader<'_> {
-    async fn needs(&self, head: &SignedHead) -> Result<Needs, VaultError> {
-        let commit = Commit::load(self, self.keys, &RootPointer::open(self.keys, &head.root)?).await?;
+    async fn needs(&self, head: &SignedHead) -> Result<RequiredStripes, VaultError> {
+        let commit = Commit::load(self, self.keys, &RootPointer::decrypt(self.keys, &head.root)?).await?;
         let of_commit = self.take();
-        let mut needs = Needs::new();
+        let mut needs = RequiredStripes::new();
         let files = self.entries(&commit.files).await?;
         let of_list = &of_commit | &self.take();
         for file in files.iter().filter(|entry| entry.kind == EntryKind::File) {
             self.touch(file).await?;
-            needs.insert(Item::File(file.size), &of_list | &self.take());
+            needs.insert(VaultItem::File(file.size), &of_list | &self.take());
         }
         let records = self.entries(&commit.snapshots).await?;
         let of_list = &of_commit | &self.take();
-        for snapshot in records.iter().filter(|entry| entry.kind == EntryKind::Snapshot).flat_map(Snapshot::of) {
+        for snapshot in records.iter().filter(|entry| entry.kind == EntryKind::Snapshot).flat_map(Snapshot::from_entry)
+        {
             for file in self.entries(&snapshot.files).await? {
                 self.touch(&file).await?;
             }
-            needs.insert(Item::Snapshot(snapshot.id(self.keys)), &of_list | &self.take());
+            needs.insert(VaultItem::Snapshot(snapshot.id(self.keys)), &of_list | &self.take());
         }
         Ok(needs)
     }
@@ -80,7 +81,7 @@ impl Reader<'_> {
 
     async fn touch(&self, file: &Entry) -> Result<(), VaultError> {
         let mut references = ContentRefs::of(file);
-        while let Some((chunk, _)) = references.next_new(self, self.keys, |_, _| false).await? {
+        while let Some((chunk, _)) = references.next_unless(self, self.keys, |_, _| false).await? {
             self.touched.lock().insert(chunk.pointer.sealed()?.stripe);
         }
         Ok(())

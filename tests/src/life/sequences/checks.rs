@@ -13,7 +13,7 @@ use super::SequenceLife;
 use super::computers::OwnComputer;
 use super::contents::read_folder;
 use super::files::{FileTree, read_tree};
-use crate::life::members::text;
+use crate::life::members::path_string;
 use crate::life::processes::{field, objects};
 
 impl SequenceLife {
@@ -30,7 +30,7 @@ impl SequenceLife {
     pub(super) async fn back_up(&mut self) -> anyhow::Result<()> {
         let begun_ms = self.now_ms();
         let exit = self.desk.run(&["agent", "work"]).await?;
-        self.here.told.extend(self.desk.wake().await?.into_iter().map(|notice| notice.cause));
+        self.here.notified_causes.extend(self.desk.run_agent().await?.into_iter().map(|notice| notice.cause));
         let Some((time_ms, _)) = self.newest_backup().await?.filter(|(time_ms, _)| *time_ms >= begun_ms) else {
             let awaits_files = self.model.has_had_loss && self.model.last(self.here.host()).is_none();
             if !awaits_files || self.says_yes().await? {
@@ -56,7 +56,7 @@ impl SequenceLife {
         for folder in Profile::nightly(&self.desk.vault)?.paths("paths")? {
             let has_cause = may_be_absent && folder.parent() == Some(&self.home());
             if !folder.exists() && !has_cause {
-                self.fault("the nightly backup waits for a folder without a cause", text(&folder));
+                self.fault("the nightly backup waits for a folder without a cause", path_string(&folder));
             }
         }
         Ok(())
@@ -65,7 +65,7 @@ impl SequenceLife {
     async fn restore(&mut self, choice: &[&str]) -> anyhow::Result<FileTree> {
         let target = self.desk.top.join("restored");
         fs::create_dir(&target)?;
-        self.desk.attempt(&[&["restore", "--wait", "0s", "--target", &text(&target)], choice].concat()).await?;
+        self.desk.try_run(&[&["restore", "--wait", "0s", "--target", &path_string(&target)], choice].concat()).await?;
         let files = read_tree(&target.join(self.home().strip_prefix("/")?))?;
         self.check_groups("a group in a backup is in a state that no computer had", &read_folder(&target)?);
         fs::remove_dir_all(target)?;
@@ -77,17 +77,19 @@ impl SequenceLife {
     pub(super) fn check_tree(&mut self, kind: &'static str, computer: &OwnComputer, found: &FileTree) {
         for (path, version) in self.model.latest_tree(computer.host()) {
             match found.get(&path).filter(|found| found.number == version.number) {
-                Some(found) if found.is_rotten && !version.is_rotten && !computer.told.contains("rotten") => {
-                    self.fault("rot is stored, and the member is not told", text(&path));
+                Some(found)
+                    if found.is_rotten && !version.is_rotten && !computer.notified_causes.contains("rotten") =>
+                {
+                    self.fault("rot is stored, and the member is not told", path_string(&path));
                 }
-                None if !self.model.may_be_lost(version) => self.fault(kind, text(&path)),
+                None if !self.model.may_be_lost(version) => self.fault(kind, path_string(&path)),
                 _ => {}
             }
         }
     }
 
     async fn says_yes(&mut self) -> anyhow::Result<bool> {
-        let is_yes = field(&self.desk.attempt(&["status"]).await?, "safety")["answer"] == "yes";
+        let is_yes = field(&self.desk.try_run(&["status"]).await?, "safety")["answer"] == "yes";
         self.report.yeses += usize::from(is_yes);
         Ok(is_yes)
     }
@@ -99,7 +101,7 @@ impl SequenceLife {
         let kept = self.kept_files()?;
         let mut stored = self.model.last(self.here.host()).into_iter().flat_map(|backup| &backup.files);
         if let Some(file) = stored.find(|file| file.is_erased() && kept.contains_key(&file.path)) {
-            self.fault("a Yes although another computer has erased a file", text(&file.path));
+            self.fault("a Yes although another computer has erased a file", path_string(&file.path));
         }
         if !self.here.had_disk {
             self.fault("a Yes although the disk was absent", String::new());
@@ -114,7 +116,7 @@ impl SequenceLife {
             let number = found["mtime_ns"].as_u64().context("no time")? / 1_000_000_000;
             let path = Path::new("/").join(found["path"].as_str().context("no path")?);
             if self.model.is_erased(path.strip_prefix(self.home())?, number) {
-                self.fault("an erased file is in a backup", text(&path));
+                self.fault("an erased file is in a backup", path_string(&path));
             }
             let ids = found["snapshots"].as_array().into_iter().flatten().filter_map(Value::as_str);
             listed.entry(number).or_default().extend(ids.map(String::from));
@@ -150,10 +152,11 @@ impl SequenceLife {
         Ok(())
     }
 
-    pub(super) async fn count_thinned(&mut self) -> anyhow::Result<()> {
+    pub(super) async fn count_removed_by_retention(&mut self) -> anyhow::Result<()> {
         let listed = objects(&self.desk.run(&["snapshots"]).await?);
         let times = self.model.backups.iter().map(|backup| backup.time_ms);
-        self.report.thinned = times.filter(|time_ms| listed.iter().all(|it| it["time_ms"] != *time_ms)).count();
+        self.report.removed_by_retention =
+            times.filter(|time_ms| listed.iter().all(|it| it["time_ms"] != *time_ms)).count();
         Ok(())
     }
 }

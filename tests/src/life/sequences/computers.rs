@@ -17,8 +17,8 @@ use super::SequenceLife;
 use super::files::{DISK, FOLDERS, FileTree, MUSIC, read_tree};
 use super::work::Attack;
 use crate::life::desk::Computer;
-use crate::life::members::text;
-use crate::life::processes::Device;
+use crate::life::members::path_string;
+use crate::life::processes::SimInstallation;
 
 /// The folders of the nightly backup.
 const KEPT_FOLDERS: [&str; 4] = ["Papers", "Photos", MUSIC, DISK];
@@ -44,7 +44,7 @@ pub(super) struct OwnComputer {
     pub(super) stored_choice: FolderChoice,
     pub(super) had_disk: bool,
     /// The causes of the notifications that it has sent.
-    pub(super) told: BTreeSet<String>,
+    pub(super) notified_causes: BTreeSet<String>,
 }
 
 impl OwnComputer {
@@ -56,7 +56,7 @@ impl OwnComputer {
             choice: FolderChoice::default(),
             stored_choice: FolderChoice::default(),
             had_disk: true,
-            told: BTreeSet::new(),
+            notified_causes: BTreeSet::new(),
         }
     }
 
@@ -64,7 +64,7 @@ impl OwnComputer {
         &self.computer.device.host
     }
 
-    pub(super) fn device(&self) -> &Device {
+    pub(super) fn device(&self) -> &SimInstallation {
         &self.computer.device
     }
 
@@ -107,7 +107,7 @@ impl SequenceLife {
     }
 
     pub(super) async fn set_computers_up(&mut self) -> anyhow::Result<()> {
-        let home = text(&self.home());
+        let home = path_string(&self.home());
         let folders = KEPT_FOLDERS.map(|folder| format!("{home}/{folder}"));
         for _ in 0..2 {
             for folder in FOLDERS.repeat(3) {
@@ -120,13 +120,13 @@ impl SequenceLife {
                 self.desk.set_agent_up()?;
             }
             fs::write(self.desk.vault.nightly_profile(), format!("[backup]\npaths = {folders:?}\n"))?;
-            self.change_seats()?;
+            self.switch_computers()?;
         }
         Ok(())
     }
 
     /// Puts a computer on the desk, and returns the one that was there.
-    fn seat(&mut self, next: OwnComputer) -> std::io::Result<OwnComputer> {
+    fn switch_to(&mut self, next: OwnComputer) -> std::io::Result<OwnComputer> {
         let shelf = |computer: &OwnComputer| self.desk.top.join(format!("files-of-{}", computer.host()));
         fs::rename(self.home(), shelf(&self.here))?;
         fs::create_dir_all(shelf(&next).join(DISK))?;
@@ -136,8 +136,8 @@ impl SequenceLife {
         Ok(std::mem::replace(&mut self.here, next))
     }
 
-    pub(super) fn change_seats(&mut self) -> std::io::Result<()> {
-        self.other = self.seat(self.other.clone())?;
+    pub(super) fn switch_computers(&mut self) -> std::io::Result<()> {
+        self.other = self.switch_to(self.other.clone())?;
         Ok(())
     }
 
@@ -179,11 +179,11 @@ impl SequenceLife {
     }
 
     /// Replaces the current computer with a new one that has a new disk. Returns the old computer.
-    fn seat_heir(&mut self) -> anyhow::Result<OwnComputer> {
-        let computer = self.desk.buy(&format!("heir-{}", self.report.chronicle.events.len()))?;
+    fn switch_to_replacement(&mut self) -> anyhow::Result<OwnComputer> {
+        let computer = self.desk.new_computer(&format!("heir-{}", self.report.chronicle.events.len()))?;
         let mut heir = OwnComputer::new(computer, self.here.is_first);
         heir.choice = self.here.stored_choice.clone();
-        Ok(self.seat(heir)?)
+        Ok(self.switch_to(heir)?)
     }
 
     /// Deletes an old computer's disks. Contents that existed only there do not count as lost by a command.
@@ -203,7 +203,7 @@ impl SequenceLife {
     }
 
     pub(super) async fn recover_from_loss(&mut self, flags: &[&str]) -> anyhow::Result<()> {
-        let old = self.seat_heir()?;
+        let old = self.switch_to_replacement()?;
         self.discard_disks(&old)?;
         self.recover(&old, flags).await
     }
@@ -215,13 +215,13 @@ impl SequenceLife {
         // newer versions aside.
         let is_quiet = self.here.choice == self.here.stored_choice
             && self.kept_files()? == self.model.latest_tree(self.here.host());
-        let old = self.seat_heir()?;
+        let old = self.switch_to_replacement()?;
         self.recover(&old, &["--replace"]).await?;
         self.audit().await?;
         if self.has_work_on_disk() && self.rng.random() {
             self.work_on_disk()?;
         }
-        let heir = self.seat(old)?;
+        let heir = self.switch_to(old)?;
         if !self.here.has_disk() {
             self.exchange_disk()?;
         }
@@ -235,17 +235,17 @@ impl SequenceLife {
         // Work may delete so many files that it counts as a large loss.
         let is_quiet = is_quiet && !has_worked;
         self.back_up().await?;
-        let old = self.seat(heir)?;
+        let old = self.switch_to(heir)?;
         self.back_up().await?;
         let mut files = read_tree(&self.home())?;
-        if !is_quiet && self.here.told.contains("recovered") {
-            let aside = Recovery::read(&self.desk.vault)?.context("no recovery")?.plan.locations.aside;
+        if !is_quiet && self.here.notified_causes.contains("recovered") {
+            let aside = Recovery::read(&self.desk.vault)?.context("no recovery")?.plan.locations.aside_folder;
             files.extend(read_tree(&aside.join(self.home().strip_prefix("/")?))?);
         }
         self.check_tree("a last change has not come over to the new computer", &old, &files);
         if let Some(path) = former_place.filter(|path| is_quiet && !self.model.has_had_loss && files.contains_key(path))
         {
-            self.fault("a handover leaves a moved file twice", text(&path));
+            self.fault("a handover leaves a moved file twice", path_string(&path));
         }
         self.audit().await?;
         self.discard_disks(&old)
@@ -264,9 +264,9 @@ impl SequenceLife {
         if !is_harmless {
             if self.rng.random_ratio(2, 3) {
                 let attack = if self.rng.random() { Attack::Remove } else { Attack::Scramble };
-                self.ravage_live_files(attack).await?;
+                self.attack_live_files(attack).await?;
             }
-            self.ravage_backups().await?;
+            self.attack_backups().await?;
         }
         self.recover_from_loss(&["--stolen", "--since", &since]).await?;
         self.audit().await?;
@@ -278,15 +278,15 @@ impl SequenceLife {
     async fn lock_out_without_a_time(&mut self) -> anyhow::Result<()> {
         self.reconnect().await?;
         let before = self.live_files().readable;
-        self.change_seats()?;
+        self.switch_computers()?;
         let sheet = self.desk.sheet();
         self.run_if_whole(&["vault", "recover", "--stolen", "--yes", "--no-passphrase", "--sheet", &sheet]).await?;
         self.audit().await?;
         self.check_live_files(CHANGED_BY_THEFT, &before);
-        Ok(self.change_seats()?)
+        Ok(self.switch_computers()?)
     }
 
-    async fn ravage_backups(&mut self) -> anyhow::Result<()> {
+    async fn attack_backups(&mut self) -> anyhow::Result<()> {
         match self.rng.random_range(0..3) {
             0 => self.run_erasure("Papers", &[]).await?,
             1 => self.run_if_whole(&["forget", "--keep-last", "1", "--group-by", "nothing", "--prune"]).await?,

@@ -14,7 +14,7 @@ use super::contents::FileSet;
 use super::files::{FOLDERS, FileTree, FileVersion, read_tree};
 use super::model::DAY_MS;
 use super::{MACHINES, STRONG_SCHEME, SequenceEvent, SequenceLife, WEAK_SCHEME};
-use crate::life::members::text;
+use crate::life::members::path_string;
 use crate::life::processes::{field, objects};
 
 /// The paths that may be erased: part of a backed-up folder, a whole one, and part of the external disk.
@@ -32,7 +32,7 @@ pub(super) struct OpenGift {
 
 impl SequenceLife {
     /// Runs an event. Returns false if it is impossible in the current state.
-    pub(super) async fn happen(&mut self, event: SequenceEvent) -> anyhow::Result<bool> {
+    pub(super) async fn apply_event(&mut self, event: SequenceEvent) -> anyhow::Result<bool> {
         // After a loss in the cluster, a new computer waits for its files before its first backup.
         if self.model.last(self.here.host()).is_none() && ![SequenceEvent::Copy, SequenceEvent::Month].contains(&event)
         {
@@ -89,7 +89,7 @@ impl SequenceLife {
 
     /// Runs a command that may fail only after the cluster has lost data.
     pub(super) async fn run_if_whole(&mut self, words: &[&str]) -> anyhow::Result<Exit> {
-        let exit = self.desk.attempt(words).await?;
+        let exit = self.desk.try_run(words).await?;
         ensure!(exit.code == 0 || self.model.has_had_loss, "{words:?}: {exit:?}");
         Ok(exit)
     }
@@ -175,21 +175,21 @@ impl SequenceLife {
             self.model.erase(&host, folder.as_ref(), now_ms);
             self.here.choice.erased.push((folder, now_ms));
         }
-        self.change_seats()?;
+        self.switch_computers()?;
         self.check_answer().await?;
         Ok(true)
     }
 
     async fn accept_unrecovered(&mut self) -> anyhow::Result<()> {
-        let listed = self.desk.attempt(&["gaps"]).await?;
+        let listed = self.desk.try_run(&["gaps"]).await?;
         for gap in objects(&listed).iter().filter(|gap| gap["kind"] == "unrecovered") {
-            self.desk.attempt(&["gaps", "--accept", gap["path"].as_str().context("no path")?]).await?;
+            self.desk.try_run(&["gaps", "--accept", gap["path"].as_str().context("no path")?]).await?;
         }
         Ok(())
     }
 
     pub(super) async fn run_erasure(&mut self, folder: &str, flags: &[&str]) -> anyhow::Result<Exit> {
-        let path = text(&self.home().join(folder));
+        let path = path_string(&self.home().join(folder));
         let exit = self.run_if_whole(&[&["forget", "--erase", &path], flags].concat()).await?;
         // Erasing a path may cancel a gift, but the command must report that.
         self.gift.take_if(|_| exit.err.contains("gift"));
@@ -232,7 +232,7 @@ impl SequenceLife {
     async fn give(&mut self) -> anyhow::Result<()> {
         self.receive_gift_that_ends_within(31).await?;
         let (_, id) = self.newest_backup().await?.context("no backup is left")?;
-        let folder = text(&self.home().join("Papers"));
+        let folder = path_string(&self.home().join("Papers"));
         let exit = self.run_if_whole(&["give", &folder, "--snapshot", &id, "--to", "zone-1"]).await?;
         let mut files = self.model.latest_tree(self.here.host());
         files.retain(|path, _| path.starts_with("Papers"));
@@ -250,7 +250,7 @@ impl SequenceLife {
         }
         let target = self.desk.cluster.new_folder()?;
         self.desk.swap(&mut self.friend);
-        self.desk.run(&["receive", &gift.code, "--target", &text(&target)]).await?;
+        self.desk.run(&["receive", &gift.code, "--target", &path_string(&target)]).await?;
         self.desk.swap(&mut self.friend);
         let numbers = |files: &FileTree| Vec::from_iter(files.values().map(|version| version.number));
         let received = read_tree(&target)?;
@@ -263,7 +263,7 @@ impl SequenceLife {
     pub(super) async fn update_copy(&mut self) -> anyhow::Result<()> {
         let [copy, drawer] = ["copy", "copy-in-drawer"].map(|name| self.desk.top.join(name));
         drawer.exists().then(|| fs::rename(&drawer, &copy)).transpose()?;
-        let words = ["copy", &text(&copy), "--free"];
+        let words = ["copy", &path_string(&copy), "--free"];
         let count = if copy.exists() && self.rng.random() { 3 } else { 2 };
         self.run_if_whole(&words[..count]).await?;
         fs::rename(copy, drawer)?;

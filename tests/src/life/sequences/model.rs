@@ -64,7 +64,7 @@ pub(super) struct VaultModel {
     /// Every backup that was ever made, in order.
     pub(super) backups: Vec<ModelBackup>,
     /// The intact versions whose bytes are certain to be in the cluster, and in the copy.
-    in_club: BTreeSet<u64>,
+    in_cluster: BTreeSet<u64>,
     in_copy: BTreeSet<u64>,
     /// The versions that a backup has already read in their corrupted form.
     met_rotten: BTreeSet<u64>,
@@ -89,7 +89,7 @@ impl VaultModel {
     /// Records a backup. It keeps the previous version of a corrupted file, even a moved one, and of files on an absent
     /// disk.
     pub(super) fn back_up(&mut self, host: &str, time_ms: u64, mut files: FileTree, has_disk: bool) {
-        self.in_club.extend(files.values().filter(|it| !it.is_rotten).map(|it| it.number));
+        self.in_cluster.extend(files.values().filter(|it| !it.is_rotten).map(|it| it.number));
         let latest = self.latest_tree(host);
         for file in files.values_mut().filter(|file| file.is_rotten) {
             let sound = FileVersion::sound(file.number);
@@ -169,19 +169,20 @@ impl VaultModel {
     }
 
     pub(super) fn lose_data(&mut self) {
-        self.in_club.clear();
+        self.in_cluster.clear();
         self.has_had_loss = true;
     }
 
     /// Records an update of the copy, in which the cluster and the copy supply each other with every owed version.
     pub(super) fn update_copy(&mut self, now_ms: u64) {
         let owed = self.owed(now_ms).into_iter().map(|file| file.version.number);
-        self.in_copy = owed.filter(|number| self.in_club.contains(number) || self.in_copy.contains(number)).collect();
-        self.in_club.extend(&self.in_copy);
+        self.in_copy =
+            owed.filter(|number| self.in_cluster.contains(number) || self.in_copy.contains(number)).collect();
+        self.in_cluster.extend(&self.in_copy);
     }
 
     pub(super) fn may_be_lost(&self, version: FileVersion) -> bool {
-        self.has_had_loss && (version.is_rotten || !self.in_club.contains(&version.number))
+        self.has_had_loss && (version.is_rotten || !self.in_cluster.contains(&version.number))
     }
 
     /// Returns the intact versions that some backup must contain, at any path.

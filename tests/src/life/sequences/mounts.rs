@@ -12,8 +12,8 @@ use potluck_engine::volume::{Staging, Volume, VolumeError, VolumeEvent, VolumeSe
 use tokio::sync::mpsc;
 
 use super::contents::{FileChange, FileSet};
-use crate::life::desk::Desk;
-use crate::life::processes::Device;
+use crate::life::desk::ComputerFixture;
+use crate::life::processes::SimInstallation;
 
 /// The inode of a volume's top folder.
 const TOP: u64 = 1;
@@ -43,8 +43,8 @@ pub(super) struct VaultFiles {
 /// Mounts, makes the changes, and unmounts. An online mount uploads them, together with any that earlier mounts staged.
 /// Returns both names of each conflict that the mount has reported.
 pub(super) async fn mount(
-    desk: &Desk,
-    device: &Device,
+    desk: &ComputerFixture,
+    device: &SimInstallation,
     connectivity: Connectivity,
     changes: &[FileChange],
 ) -> anyhow::Result<Vec<String>> {
@@ -66,7 +66,7 @@ pub(super) async fn mount(
         volume.sync().await?;
         if connectivity == Connectivity::Online {
             upload(&volume).await?;
-            volume.fetch_names().await?;
+            volume.cache_tree().await?;
         }
         drop(volume);
         session.close().await;
@@ -148,7 +148,7 @@ async fn find_or_create(volume: &Volume, parent: u64, name: &[u8], kind: EntryKi
 }
 
 /// Reads every live file from the nodes, bypassing the mounts' caches.
-pub(super) async fn read_live_files(desk: &Desk, device: &Device) -> anyhow::Result<VaultFiles> {
+pub(super) async fn read_live_files(desk: &ComputerFixture, device: &SimInstallation) -> anyhow::Result<VaultFiles> {
     desk.as_process(device, async |environment, folder| {
         let session = Session::open(&environment, folder, None).await?;
         let files = read_files(&session.reader(&session.state().await?), |_| true).await;
@@ -160,8 +160,8 @@ pub(super) async fn read_live_files(desk: &Desk, device: &Device) -> anyhow::Res
 
 /// Returns those of the `wanted` contents that cannot be read from any retained snapshot.
 pub(super) async fn missing_from_snapshots(
-    desk: &Desk,
-    device: &Device,
+    desk: &ComputerFixture,
+    device: &SimInstallation,
     mut wanted: BTreeSet<Bytes>,
 ) -> anyhow::Result<BTreeSet<Bytes>> {
     desk.as_process(device, async |environment, folder| {

@@ -16,8 +16,8 @@ use super::mounts::{self, Connectivity, VaultFiles};
 use super::programs::{Program, WORK, project_of};
 use super::{MACHINES, SequenceLife};
 use crate::life::desk::{set_date, write_dated};
-use crate::life::members::text;
-use crate::life::processes::{Device, objects};
+use crate::life::members::path_string;
+use crate::life::processes::{SimInstallation, objects};
 use crate::vaults::noise;
 
 /// The backed-up folder that holds a computer's own work folder.
@@ -32,7 +32,7 @@ const MASS_REWRITE_FILES: usize = 10;
 
 /// The time in which one computer has no network. Its mount keeps its changes in the staging.
 pub(super) struct OfflinePeriod {
-    device: Device,
+    device: SimInstallation,
     /// The live files at the start of the period.
     pub(super) base: VaultFiles,
     /// What its mount shows now.
@@ -59,7 +59,7 @@ impl SequenceLife {
         self.offline.as_ref().is_some_and(|period| period.device.host == self.here.host())
     }
 
-    pub(super) fn online_device(&self) -> Device {
+    pub(super) fn online_device(&self) -> SimInstallation {
         if self.is_offline() { self.other.device().clone() } else { self.here.device().clone() }
     }
 
@@ -93,14 +93,14 @@ impl SequenceLife {
         self.ledger.note_stored(&written);
     }
 
-    async fn upload(&mut self, device: &Device, changes: &[FileChange]) -> anyhow::Result<()> {
+    async fn upload(&mut self, device: &SimInstallation, changes: &[FileChange]) -> anyhow::Result<()> {
         mounts::mount(&self.desk, device, Connectivity::Online, changes).await?;
         self.ledger.live.get_or_insert_default();
         self.audit().await
     }
 
     /// Runs programs in the mount of a computer that is online.
-    async fn run_online(&mut self, device: &Device, programs: &[Program]) -> anyhow::Result<()> {
+    async fn run_online(&mut self, device: &SimInstallation, programs: &[Program]) -> anyhow::Result<()> {
         let changes = self.plan(&mut self.live_files(), programs)?;
         self.upload(device, &changes).await
     }
@@ -227,7 +227,7 @@ impl SequenceLife {
         let since_ms = self.mark_time().await;
         let mut is_mass_rewrite = false;
         if before.lost.is_empty() && self.rng.random() {
-            self.ravage_live_files(Attack::Scramble).await?;
+            self.attack_live_files(Attack::Scramble).await?;
             let counted =
                 before.readable.iter().filter(|(path, bytes)| !is_trace(path, bytes) && !path.contains("/objects/"));
             is_mass_rewrite = counted.count() >= MASS_REWRITE_FILES;
@@ -239,7 +239,7 @@ impl SequenceLife {
         self.run_undelete(since_ms, flags, before.readable).await
     }
 
-    pub(super) async fn ravage_live_files(&mut self, attack: Attack) -> anyhow::Result<()> {
+    pub(super) async fn attack_live_files(&mut self, attack: Attack) -> anyhow::Result<()> {
         let mut view = self.live_files().readable;
         if view.is_empty() {
             return Ok(());
@@ -280,7 +280,7 @@ impl SequenceLife {
         let changes = [FileChange::write(path, fs::read(&source)?)];
         self.note_changes(&mut self.live_files().readable, &changes);
         if self.rng.random_ratio(1, 4) {
-            self.desk.run(&["put", &text(&source), path]).await?;
+            self.desk.run(&["put", &path_string(&source), path]).await?;
         } else {
             mounts::mount(&self.desk, &device, Connectivity::Online, &changes).await?;
         }
@@ -299,7 +299,7 @@ impl SequenceLife {
         let command = self.rng.random_range(0..4);
         if command == 0 && self.live_files().readable.keys().any(|path| is_within(path, WORK)) {
             let target = self.home().join(LOCAL_PARENT).join(WORK);
-            self.run_if_whole(&["get", "--recursive", WORK, &text(&target)]).await?;
+            self.run_if_whole(&["get", "--recursive", WORK, &path_string(&target)]).await?;
             return Ok(());
         }
         let Some(FoundFile { snapshot: id, path: file, seconds }) = self.any_stored_file().await? else {
@@ -307,14 +307,15 @@ impl SequenceLife {
         };
         if command == 1 {
             fs::create_dir_all(file.parent().context("no folder")?)?;
-            if self.run_if_whole(&["dump", &id, &text(&file), "--target", &text(&file)]).await?.code == 0 {
+            if self.run_if_whole(&["dump", &id, &path_string(&file), "--target", &path_string(&file)]).await?.code == 0
+            {
                 // A dumped file gets the real time, which would differ from run to run.
                 set_date(&file, seconds)?;
             }
         } else {
             let home = self.home();
             let folders = file.ancestors().skip(1).take_while(|folder| *folder != home);
-            let folder = text(folders.choose(&mut self.rng).context("no folder")?);
+            let folder = path_string(folders.choose(&mut self.rng).context("no folder")?);
             self.run_if_whole(&["restore", "--wait", "0s", "--target", "/", &id, &folder]).await?;
         }
         Ok(())
@@ -325,7 +326,7 @@ impl SequenceLife {
         let host = if self.rng.random_ratio(3, 4) { self.here.host() } else { self.other.host() }.to_owned();
         let pattern = if self.has_work_on_disk() && self.rng.random_ratio(2, 3) { "note-*" } else { "file-*" };
         let mut stored = Vec::new();
-        for found in objects(&self.desk.attempt(&["find", pattern, "--host", &host]).await?) {
+        for found in objects(&self.desk.try_run(&["find", pattern, "--host", &host]).await?) {
             let path = Path::new("/").join(found["path"].as_str().context("no path")?);
             let is_on_own_disk = [LOCAL_PARENT, "Photos"].iter().any(|it| path.starts_with(self.home().join(it)));
             if is_on_own_disk && found["forgotten"] != true {

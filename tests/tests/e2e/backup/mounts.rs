@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 
 use potluck_tests::mount::{Mounted, skipped};
-use potluck_tests::process::Processes;
+use potluck_tests::process::ProcessCluster;
 use potluck_tests::vaults::noise;
 
 use super::{MIB, PATIENCE, cluster, cluster_of, objects};
@@ -44,7 +44,7 @@ fn a_mounted_vault_shows_its_files_and_is_not_backed_up() {
 
     // A mount in use ends only at a second Ctrl-C.
     let held = File::open(root.join("photo")).unwrap();
-    let end = |_: &Processes| Ok(!first.is_alive() || first.interrupt().is_err());
+    let end = |_: &ProcessCluster| Ok(!first.is_alive() || first.interrupt().is_err());
     cluster.until("Ctrl-C has ended the mount", PATIENCE, end).unwrap();
     let done = first.wait(PATIENCE).unwrap().ok().unwrap();
     assert!(done.err.contains("another Ctrl-C") && !is_mounted(), "{done}");

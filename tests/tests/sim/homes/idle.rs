@@ -28,7 +28,7 @@ fn among(count: usize, scenario: impl AsyncFnOnce(SimCluster)) {
 async fn megabytes_a_day(cluster: &SimCluster) -> u64 {
     cluster.network.limit_uplink(cluster.ip(0), 10 << 20, 1 << 20);
     sleep(seconds(240)).await;
-    cluster.network.passed(cluster.ip(0)).bytes * 360 / 1_000_000
+    cluster.network.uplink_stats(cluster.ip(0)).bytes * 360 / 1_000_000
 }
 
 async fn heads(cluster: &SimCluster, number: usize, vault: VaultId) -> Vec<Bytes> {

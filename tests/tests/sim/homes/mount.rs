@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use potluck_engine::volume::VolumeError;
 use potluck_node::config::Settings;
 use potluck_tests::homes::laptop::{Laptop, LaptopMount};
-use potluck_tests::homes::{Homes, between};
+use potluck_tests::homes::{Homes, path_between_homes};
 use potluck_tests::sim;
 use potluck_tests::vaults::{have_settled, newest, noise, read, store};
 use tokio::time::{Instant, sleep};
@@ -17,7 +17,7 @@ const PHOTO: usize = 1 << 20;
 
 /// Four homes with the photos `a` to `d`, each in a stripe of its own, and a laptop's mount.
 fn travelling(refresh: u64, scenario: impl AsyncFnOnce(&Homes, &Laptop, &LaptopMount)) {
-    sim::run(seed(), between(), seconds(3600), |network| async move {
+    sim::run(seed(), path_between_homes(), seconds(3600), |network| async move {
         let mut homes = Homes::new(network, seed(), 4, Settings::default()).await.unwrap();
         homes.cluster.until("the replicas settle", seconds(120), have_settled).await.unwrap();
         for (number, name) in (0..).zip(["a", "b", "c", "d"]) {

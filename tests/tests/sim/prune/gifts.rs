@@ -11,7 +11,9 @@ use potluck_engine::tasks::Unobserved;
 use potluck_proto::stripe::Scheme;
 use potluck_tests::cluster::{SimCluster, quick};
 use potluck_tests::sim::{self, NetConfig};
-use potluck_tests::vaults::{another, create, create_numbered, noise, prune, remove, store, swept};
+use potluck_tests::vaults::{
+    create, create_numbered, noise, open_on_another_device, prune, remove, store, wait_for_live_set,
+};
 use tokio::time::sleep;
 
 use crate::{seconds, seed};
@@ -88,12 +90,12 @@ fn a_gift_outlasts_a_recode_and_prunes_for_thirty_days_and_then_frees_its_room()
         remove(&ann, "diary").await;
 
         let later = friends.reopen(ann.clone(), 29).await;
-        swept(&later, prune(&later).await, NODES).await;
+        wait_for_live_set(&later, prune(&later).await, NODES).await;
         friends.receive(&code, 29).await.unwrap();
         assert!(matches!(friends.receive(&code, 31).await, Err(GiftError::Expired(_))));
         assert!(friends.live_bytes() > 1_000_000);
         let later = friends.reopen(ann, 31).await;
-        swept(&later, prune(&later).await, NODES).await;
+        wait_for_live_set(&later, prune(&later).await, NODES).await;
         assert!(friends.live_bytes() < 100_000);
     });
 }
@@ -102,15 +104,19 @@ fn a_gift_outlasts_a_recode_and_prunes_for_thirty_days_and_then_frees_its_room()
 fn a_gift_survives_a_prune_that_has_not_heard_of_it() {
     for is_prune_first in [true, false] {
         among_friends(async |mut friends| {
-            let other = another(&mut friends.cluster, &friends.ann).await;
+            let other = open_on_another_device(&mut friends.cluster, &friends.ann).await;
             let giving = friends.ann.writer().await.unwrap();
             remove(&other, "trip/day/photo").await;
             let pruning = other.writer().await.unwrap();
             let plan = other.maintenance().plan_prune(pruning.base(), 0.3).await.unwrap();
             assert!(plan.bytes_to_move > 0);
             let pruned = async {
-                swept(&other, pruning::prune(pruning, &plan, &Progress::default()).await.unwrap().live_set, NODES)
-                    .await;
+                wait_for_live_set(
+                    &other,
+                    pruning::prune(pruning, &plan, &Progress::default()).await.unwrap().live_set,
+                    NODES,
+                )
+                .await;
             };
             let code = if is_prune_first {
                 pruned.await;

@@ -13,7 +13,7 @@ use potluck_proto::stripe::Scheme;
 use potluck_proto::verdict::SafetyAnswer;
 use potluck_tests::cluster::{SimCluster, quick};
 use potluck_tests::sim::{self, NetConfig};
-use potluck_tests::vaults::{another, create, noise, store};
+use potluck_tests::vaults::{create, noise, open_on_another_device, store};
 
 use super::LIMIT;
 use crate::{seconds, seed};
@@ -123,9 +123,9 @@ fn housekeeping_mends_what_was_stored_again_and_gives_nothing_else_up() {
         store(&session, &BTreeMap::from([("found in the attic", letter)])).await;
         assert!(!keep_house().await.contains("still lost"));
         until_answer(&session, SafetyAnswer::Yes).await;
-        let other = another(&mut cluster, &session).await;
+        let other = open_on_another_device(&mut cluster, &session).await;
         let state = other.state().await.unwrap();
         let checked = other.maintenance().check(&state, Some(StripeSample::all()), &Progress::default()).await.unwrap();
-        assert!(checked.broken.is_empty() && listed(&other, &with_letter).await.is_some(), "{checked:?}");
+        assert!(checked.unreadable_parts.is_empty() && listed(&other, &with_letter).await.is_some(), "{checked:?}");
     });
 }

@@ -7,7 +7,7 @@ use potluck_node::store::{ShardKey, VerifyBy};
 use potluck_proto::id::StripeId;
 use potluck_proto::stripe::Scheme;
 use potluck_tests::cluster::{SimCluster, quick};
-use potluck_tests::shards::Writer;
+use potluck_tests::shards::StripeClient;
 use potluck_tests::sim::{self, NetConfig};
 
 use super::LIMIT;
@@ -34,7 +34,7 @@ fn an_alert_asks_far_nodes_only_when_too_few_shards_are_near() {
         let mut cluster = SimCluster::found(network, seed(), settings).await.unwrap();
         cluster.grow(10, 10).await.unwrap();
         cluster.settled(minute).await.unwrap();
-        let (stripe, _) = Writer::admitted(&mut cluster, seed()).await.unwrap().put(scheme, 1000).await.unwrap();
+        let (stripe, _) = StripeClient::admitted(&mut cluster, seed()).await.unwrap().put(scheme, 1000).await.unwrap();
         let node = |number| cluster.node(number).unwrap();
         let walk = node(0).membership().view().ring.stripe_preference_list(&stripe, scheme).take(10);
         let walk: Vec<usize> =

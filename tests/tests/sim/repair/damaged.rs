@@ -10,9 +10,9 @@ use potluck_proto::human::Span;
 use potluck_proto::id::StripeId;
 use potluck_proto::stripe::Scheme;
 use potluck_tests::cluster::{SimCluster, quick};
-use potluck_tests::shards::{Writer, ready, told_indices, whole};
+use potluck_tests::shards::{StripeClient, listed_indices, ready, whole};
 use potluck_tests::sim::{self, NetConfig};
-use potluck_tests::vaults::{create, noise, prune, remove, store, swept};
+use potluck_tests::vaults::{create, noise, prune, remove, store, wait_for_live_set};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -29,7 +29,7 @@ fn scheme() -> Scheme {
 }
 
 /// A cluster with one stripe that is known to be complete.
-async fn one_stripe(network: sim::Network, nodes: usize) -> (SimCluster, Writer, StripeId) {
+async fn one_stripe(network: sim::Network, nodes: usize) -> (SimCluster, StripeClient, StripeId) {
     let (cluster, mut writer) = ready(network, seed(), nodes, nodes, quick()).await;
     let (stripe, _) = writer.put(scheme(), (2 * ROWS * BLOCK) as usize).await.unwrap();
     let is_complete = |cluster: &SimCluster| {
@@ -67,7 +67,7 @@ fn a_stripe_whose_shards_are_all_damaged_in_different_rows_is_read_and_repaired(
                 assert!(cluster.damage_row(number, key, (index as u64 + 1) % ROWS));
                 assert!(!is_known || cluster.store(number).verify(key).is_err());
             }
-            assert_eq!(told_indices(&cluster, &stripe).is_empty(), is_known);
+            assert_eq!(listed_indices(&cluster, &stripe).is_empty(), is_known);
             writer.read_all().await.unwrap();
             // Checking with `whole` would find the damage for the nodes.
             let is_done = |cluster: &SimCluster| {
@@ -97,7 +97,7 @@ impl Damaged {
         (0..ROWS).all(|row| self.can_decode(row))
     }
 
-    async fn assert_exactly_the_decodable_blocks_are_read(&self, writer: &Writer) {
+    async fn assert_exactly_the_decodable_blocks_are_read(&self, writer: &StripeClient) {
         for block in 0..self.scheme.k() as u64 * ROWS {
             let row = block % ROWS;
             let range = block * BLOCK..(block + 1) * BLOCK;
@@ -233,7 +233,7 @@ fn what_is_left_of_a_lost_stripe_stays_until_it_is_pruned_and_the_trash_time_is_
         tokio::time::sleep(seconds(1200)).await;
         assert!(kept > 2_000_000 && damaged_bytes(&cluster) == kept);
         remove(&session, "film").await;
-        swept(&session, prune(&session).await, 4).await;
+        wait_for_live_set(&session, prune(&session).await, 4).await;
         tokio::time::sleep(seconds(800)).await;
         assert_eq!(damaged_bytes(&cluster), kept);
         cluster.until("its space is free", seconds(1800), |cluster| damaged_bytes(cluster) == 0).await.unwrap();

@@ -7,7 +7,7 @@ use potluck_node::store::segments::disk::Disk;
 use potluck_node::store::segments::log::segment_number;
 use potluck_node::store::{ShardKey, ShardState};
 use potluck_proto::verdict::ClusterOverview;
-use potluck_tests::sim::Ports;
+use potluck_tests::sim::PortMapping;
 use potluck_tests::vaults::{self, noise};
 use tokio::time::sleep;
 
@@ -189,7 +189,7 @@ fn a_stripe_without_holders_is_missed_by_later_members_and_after_a_check_until_i
         says(&cluster, 0, LOST, &[]).await;
 
         vaults::remove(&session, "lost").await;
-        vaults::swept(&session, vaults::prune(&session).await, 10).await;
+        vaults::wait_for_live_set(&session, vaults::prune(&session).await, 10).await;
         all_say(&cluster, "Yes").await;
     });
 }
@@ -286,7 +286,7 @@ fn a_zone_that_must_not_fail_is_named() {
         cluster.grow(4, 1).await.unwrap();
         cluster.grow(5, 5).await.unwrap();
         cluster.settled(seconds(60)).await.unwrap();
-        store(&mut Writer::admitted(&mut cluster, seed()).await.unwrap(), 3).await;
+        store(&mut StripeClient::admitted(&mut cluster, seed()).await.unwrap(), 3).await;
         let but = "But if all machines of the zone 'zone-0' fail together, some data cannot be read.";
         all_say(&cluster, &format!("{SAFE} {but}")).await;
         // With two zones of two holders, either may fail.
@@ -300,10 +300,10 @@ fn a_zone_that_must_not_fail_is_named() {
 fn the_only_open_node_is_named_before_and_after_it_dies() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let mut cluster = SimCluster::found(network, seed(), quick()).await.unwrap();
-        cluster.routers = |_| Some(Ports::Kept);
+        cluster.routers = |_| Some(PortMapping::Preserved);
         cluster.grow(4, 4).await.unwrap();
         cluster.settled(seconds(60)).await.unwrap();
-        store(&mut Writer::admitted(&mut cluster, seed()).await.unwrap(), 3).await;
+        store(&mut StripeClient::admitted(&mut cluster, seed()).await.unwrap(), 3).await;
         let open = label(&cluster, 0);
         all_say(&cluster, &format!("Only {open} can be reached from outside")).await;
         cluster.kill(0).await;
@@ -601,10 +601,10 @@ fn a_stripe_that_has_outlived_a_prune_is_missed() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = with_vault(network, 4, "2+2").await;
         commit(&cluster, &session, "old").await;
-        let mut late = vaults::another(&mut cluster, &session).await.writer().await.unwrap();
+        let mut late = vaults::open_on_another_device(&mut cluster, &session).await.writer().await.unwrap();
         late.copy("old", "copy").await.unwrap();
         vaults::remove(&session, "old").await;
-        vaults::swept(&session, vaults::prune(&session).await, 4).await;
+        vaults::wait_for_live_set(&session, vaults::prune(&session).await, 4).await;
         late.commit().await.unwrap();
         for store in (0..4).map(|number| cluster.store(number)) {
             for stripe in store.stripes(None, 999) {
@@ -628,7 +628,7 @@ fn a_node_that_wakes_alone_soon_follows_the_prune_that_it_missed() {
         cluster.settled(seconds(60)).await.unwrap();
         vaults::remove(&session, "old").await;
         let live_set = vaults::prune(&session).await;
-        vaults::swept(&session, live_set, 3).await;
+        vaults::wait_for_live_set(&session, live_set, 3).await;
         for number in 0..3 {
             cluster.stop(number).await;
         }

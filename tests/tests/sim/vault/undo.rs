@@ -38,7 +38,7 @@ async fn change(session: &Session, words: &str) {
 /// A time between the last commit and the next.
 async fn moment(session: &Session) -> u64 {
     sleep(seconds(5)).await;
-    let last_ms = session.history().past().await.moments().last().unwrap().time_ms;
+    let last_ms = session.history().past().await.commits().last().unwrap().time_ms;
     last_ms + 1000
 }
 

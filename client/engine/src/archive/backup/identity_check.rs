@@ -54,7 +54,7 @@ async fn has_new_key(
     }
     for backup in first_backups {
         if let Ok(Some(setup)) = read_setup(session, state, backup).await
-            && setup.trail.continues(&twin_backup.trail)
+            && setup.backup_times.continues(&twin_backup.trail)
         {
             return true;
         }
@@ -86,8 +86,11 @@ async fn detect_twin(
     time_ms: u64,
 ) {
     // These backups were signed with this computer's keys, but their trails differ from its own.
-    let diverged = diverged_backups(session, state, snapshots, &own_devices(session), &lineage.trail).await;
-    let Some(twin_backup) = diverged.iter().find(|backup| lineage.trail.is_active_clone(&backup.trail)) else { return };
+    let diverged = diverged_backups(session, state, snapshots, &own_devices(session), &lineage.own_backup_times).await;
+    let Some(twin_backup) = diverged.iter().find(|backup| lineage.own_backup_times.is_active_clone(&backup.trail))
+    else {
+        return;
+    };
     let known_twin = lineage.twin(time_ms);
     let twin = Twin {
         host: sanitize_host_name(&twin_backup.listed.snapshot.host),
@@ -113,7 +116,7 @@ impl IdentityCheck {
         let mut lineage = saved_lineage.clone();
         detect_twin(session, state, snapshots, &mut lineage, time_ms).await;
 
-        lineage.trail.push(time_ms);
+        lineage.own_backup_times.push(time_ms);
         if let Err(error) = lineage.write(session.folder()) {
             // If the time is not saved locally, this backup would later be mistaken for a twin's.
             tracing::warn!(%error, "cannot note that this computer has begun a backup");
@@ -123,9 +126,9 @@ impl IdentityCheck {
         let setup: ComputerSetup = serde_json::from_slice(setup_record).unwrap_or_default();
         // The caller sets `is_last` if it expects this to be the computer's final backup before it retires. The flag
         // stays set only if a successor exists.
-        let successor = if setup.is_last { successor_name(session, state, snapshots).await } else { None };
-        let setup_record =
-            ComputerSetup { is_last: successor.is_some(), ..setup }.with_backup_times(lineage.trail.clone());
+        let successor = if setup.is_final_backup { successor_name(session, state, snapshots).await } else { None };
+        let setup_record = ComputerSetup { is_final_backup: successor.is_some(), ..setup }
+            .with_backup_times(lineage.own_backup_times.clone());
         Self { lineage, successor, setup_record }
     }
 

@@ -27,7 +27,7 @@ pub(super) fn find_parent(
     let with_same_paths =
         Vec::from_iter(candidates.clone().filter(|listed| listed.snapshot.paths == new_snapshot.paths));
     // A snapshot that is dated in the future was made with a wrong clock, so it is only the second choice.
-    let last_in_past = with_same_paths.iter().rfind(|listed| !listed.snapshot.is_ahead(session.now_ms()));
+    let last_in_past = with_same_paths.iter().rfind(|listed| !listed.snapshot.is_dated_in_future(session.now_ms()));
     match last_in_past.or(with_same_paths.last()) {
         Some(&parent) => Some(parent.clone()),
         None => largest_within(candidates, &new_snapshot.paths).cloned(),

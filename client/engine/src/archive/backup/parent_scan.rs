@@ -195,7 +195,7 @@ impl<'r> ParentScan<'r> {
 
     /// Records that the disk at this mount point is absent, unless the user has declared it gone for good.
     pub(super) fn mark_disk_absent(&mut self, local_path: PathBuf) {
-        if self.source.expects_disk(&local_path) && !self.absent_paths.covers(&names::stored(&local_path)[1..]) {
+        if self.source.disk_may_return(&local_path) && !self.absent_paths.covers(&names::stored(&local_path)[1..]) {
             self.absent_paths.add(&local_path);
             self.new_absent_disks.push(local_path);
         }

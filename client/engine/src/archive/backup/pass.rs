@@ -87,7 +87,7 @@ type FileSource = PendingSource<StoppableReader<BoundedReader>>;
 fn file_version_id(log: &JobJournal, key: &[u8], metadata: &Stat) -> i64 {
     let (ctime_ns, inode) = ctime_and_inode(metadata);
     let numbers = [metadata.len(), inode, metadata.mtime_ns().cast_unsigned(), ctime_ns.cast_unsigned()];
-    log.name(&[key, numbers.map(u64::to_le_bytes).as_flattened()])
+    log.note_key(&[key, numbers.map(u64::to_le_bytes).as_flattened()])
 }
 
 /// A queued change to the draft.
@@ -188,7 +188,7 @@ impl<'a> BackupPass<'a> {
     /// Starts a pass and reports the named paths that are missing.
     pub(super) fn new(backup: &'a Backup<'a>, reporter: &'a dyn Reporter) -> Self {
         let mut job_name = vec![&b"backup"[..]];
-        job_name.extend(backup.source.paths.iter().map(|path| &path[..]));
+        job_name.extend(backup.source.recorded_paths.iter().map(|path| &path[..]));
         let mut pass = Self {
             resume_log: backup.session.journal(&job_name),
             partial_uploads: PartialUploads::default(),
@@ -272,7 +272,7 @@ impl<'a> BackupPass<'a> {
             if !is_in_parent {
                 self.keep_removed_mount_points(&key).await;
             }
-            if !is_empty_folder(root) || !self.backup.source.expects_disk(root) {
+            if !is_empty_folder(root) || !self.backup.source.disk_may_return(root) {
                 continue;
             }
             let had_files = listing.next().await?.is_some() || self.related.had_files(&key, is_in_parent).await;
@@ -290,7 +290,7 @@ impl<'a> BackupPass<'a> {
         for key in self.related.mount_points(folder).await {
             let mount_point = local_path_of(&key);
             let source = self.backup.source;
-            let is_absent_disk = is_removed(&mount_point) && source.expects_disk(&mount_point);
+            let is_absent_disk = is_removed(&mount_point) && source.disk_may_return(&mount_point);
             if is_absent_disk && !source.filter.patterns.matches_with_parents(&key) && !self.absent_paths.covers(&key) {
                 self.absent_paths.add(&mount_point);
                 self.recorder.record_absent_disk(&mount_point);
@@ -336,7 +336,7 @@ impl<'a> BackupPass<'a> {
         let mut parent = ParentScan::new(parent_reader, self.backup.source, self.absent_paths.clone()).await?;
         let mut walk = self.backup.source.walk();
         self.partial_uploads = PartialUploads::load(parent_reader).await?;
-        self.space = SpaceCheck::of(self.backup.session).await;
+        self.space = SpaceCheck::initial(self.backup.session).await;
         let roots: HashSet<&PathBuf> = self.backup.source.roots.iter().collect();
 
         for walked in &mut walk {

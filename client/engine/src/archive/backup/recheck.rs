@@ -210,7 +210,7 @@ impl<'a> Rechecker<'a> {
         if is_complete && self.backup.is_scheduled() {
             self.record.unsettled_ms.clear();
             // A damaged file within these folders that no longer has a gap was deleted.
-            let folders = Vec::from_iter(self.backup.source.paths.iter().flat_map(path::dir));
+            let folders = Vec::from_iter(self.backup.source.recorded_paths.iter().flat_map(path::dir));
             self.record.damaged.retain(|key, _| {
                 let is_inside = folders.iter().any(|folder| key.as_bytes().starts_with(folder));
                 !is_inside || gaps.all().iter().any(|gap| gap.touches(&format!("/{key}")))

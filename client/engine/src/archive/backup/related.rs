@@ -60,7 +60,7 @@ fn find_overlapping<'s>(
         let snapshot = &listed.snapshot;
         let is_run_of_this_backup = has_same_source(snapshot, new_snapshot);
         // A snapshot that is dated in the future was made with a wrong clock, and may not be the last.
-        let is_last_complete_run = is_run_of_this_backup && snapshot.complete && !snapshot.is_ahead(now_ms);
+        let is_last_complete_run = is_run_of_this_backup && snapshot.complete && !snapshot.is_dated_in_future(now_ms);
         if is_last_complete_run || overlapping.len() == MAX_RELATED_SNAPSHOTS {
             break;
         }

@@ -38,7 +38,7 @@ pub struct Source<'a> {
     /// If set, there are no roots.
     pub(super) stream: Option<OpenStream<'a>>,
     /// The paths that the snapshot records.
-    pub(super) paths: Vec<Bytes>,
+    pub(super) recorded_paths: Vec<Bytes>,
     pub(super) filter: WalkFilter,
     /// The mount points of disks that the user has declared gone for good.
     gone_disks: Vec<PathBuf>,
@@ -51,20 +51,25 @@ impl<'a> Source<'a> {
         let NamedPaths { roots, nested, unreadable } = classify_named_paths(paths, &disks)?;
         let named_paths = roots.iter().chain(unreadable.iter().map(|unreadable| &unreadable.path));
         let paths = recorded_paths(named_paths.map(PathBuf::as_path).collect());
-        let filter = WalkFilter { roots: roots.iter().cloned().collect(), nested, disks, ..WalkFilter::default() };
-        Ok(Self { roots, unreadable, paths, filter, ..Self::default() })
+        let filter = WalkFilter {
+            roots: roots.iter().cloned().collect(),
+            nested_named_paths: nested,
+            disks,
+            ..WalkFilter::default()
+        };
+        Ok(Self { roots, unreadable, recorded_paths: paths, filter, ..Self::default() })
     }
 
     /// Creates a source that stores a stream as the file `name`. Fails if that is not a valid path.
     pub fn stream(name: &[u8], open: OpenStream<'a>) -> Result<Self, SessionError> {
-        Ok(Self { stream: Some(open), paths: vec![path::file(name)?], ..Self::default() })
+        Ok(Self { stream: Some(open), recorded_paths: vec![path::file(name)?], ..Self::default() })
     }
 
     /// Sets what to exclude. If a pattern is ambiguous, that is, can be read in several ways, this walks the folders to
     /// find out which reading matches something.
     pub fn excluding(mut self, patterns: Vec<Pattern>, excludes: Excludes) -> Result<Self, PatternError> {
         let ignores_case = false;
-        self.filter.patterns = Patterns::new(patterns, &self.paths, ignores_case)?;
+        self.filter.patterns = Patterns::new(patterns, &self.recorded_paths, ignores_case)?;
         self.filter.excludes = excludes;
         if self.filter.patterns.are_ambiguous() {
             // The walk is run only for its side effect: the patterns record which of their readings have matched.
@@ -80,7 +85,7 @@ impl<'a> Source<'a> {
     /// Excludes the well-known paths of these kinds, such as caches and the trash, unless they are named explicitly.
     #[must_use]
     pub fn without_kinds(mut self, kinds: &[PathKind]) -> Self {
-        self.filter.kinds = kinds.into();
+        self.filter.excluded_kinds = kinds.into();
         self
     }
 
@@ -88,13 +93,13 @@ impl<'a> Source<'a> {
     /// backup skips.
     #[must_use]
     pub fn omitted_mounts(&self) -> Vec<&Path> {
-        let WalkFilter { kinds: excluded_kinds, disks, nested, .. } = &self.filter;
+        let WalkFilter { excluded_kinds, disks, nested_named_paths, .. } = &self.filter;
         if !excluded_kinds.contains(&PathKind::Mount) {
             return Vec::new();
         }
         let is_inside_root = |mount: &Path| self.roots.iter().any(|root| mount.starts_with(root) && mount != root);
         // An opt-in mount is backed up only if the user names it.
-        disks.opt_in_mounts().filter(|mount| is_inside_root(mount) && !nested.contains(*mount)).collect()
+        disks.opt_in_mounts().filter(|mount| is_inside_root(mount) && !nested_named_paths.contains(*mount)).collect()
     }
 
     /// Returns the size of the excluded trash and cache folders in bytes, as far as it can be measured in about `time`.
@@ -114,12 +119,14 @@ impl<'a> Source<'a> {
 
     /// Declares the disks at or below these paths gone for good. The new snapshot does not keep their files.
     #[must_use]
-    pub fn without_disks(mut self, mount_points: &[PathBuf]) -> Self {
+    pub fn with_disks_gone(mut self, mount_points: &[PathBuf]) -> Self {
         self.gone_disks = mount_points.iter().flat_map(|path| absolute(path)).collect();
         // A named path that has gone with its disk is no longer an error.
         self.unreadable = std::mem::take(&mut self.unreadable)
             .into_iter()
-            .filter(|unreadable| unreadable.error.kind() != ErrorKind::NotFound || self.expects_disk(&unreadable.path))
+            .filter(|unreadable| {
+                unreadable.error.kind() != ErrorKind::NotFound || self.disk_may_return(&unreadable.path)
+            })
             .collect();
         self
     }
@@ -157,7 +164,7 @@ impl<'a> Source<'a> {
     }
 
     /// Returns whether a disk that is missing at this path may come back.
-    pub(super) fn expects_disk(&self, path: &Path) -> bool {
+    pub(super) fn disk_may_return(&self, path: &Path) -> bool {
         !self.gone_disks.iter().any(|gone_disk| path.starts_with(gone_disk))
     }
 

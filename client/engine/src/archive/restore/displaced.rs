@@ -201,7 +201,7 @@ impl Displacer {
     /// Creates a dated folder. Each restore gets a new one, so that a database is never put beside the journals of
     /// another version.
     fn create_dated_folder(&self, base: &Path) -> io::Result<PathBuf> {
-        let first_choice = base.join(format!("{NAME_PREFIX}{}", dates::as_name(self.started_ms)));
+        let first_choice = base.join(format!("{NAME_PREFIX}{}", dates::format_as_folder_name(self.started_ms)));
         if self.is_dry_run {
             return Ok(first_choice);
         }

@@ -184,7 +184,7 @@ impl<'a> FileRestorer<'a> {
     /// Returns the file system number and the inode that all hard links to a file share, if it has any.
     pub(super) fn link_group(&self, entry: &Entry) -> Option<(u64, u64)> {
         let attributes = self.attributes(entry).ok()?;
-        Some((attributes.linked?, attributes.inode))
+        Some((attributes.hard_link_file_system?, attributes.inode))
     }
 
     /// Returns whether a large file can reuse chunks from an older or a partial local version.

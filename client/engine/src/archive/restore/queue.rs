@@ -55,13 +55,13 @@ type StoredAt = Option<(usize, u32)>;
 
 impl FetchQueue {
     /// Accounts for the memory of a file that waits until the queue is drained, in this queue or elsewhere.
-    pub(super) fn count(&mut self, item: &RestoreItem) {
-        let attributes: usize = item.entry.other.iter().map(|(_, value)| value.len()).sum();
+    pub(super) fn count_memory(&mut self, item: &RestoreItem) {
+        let attributes: usize = item.entry.other_attributes.iter().map(|(_, value)| value.len()).sum();
         self.memory += ITEM_OVERHEAD + item.key.len() + item.local_path.as_os_str().len() + attributes;
     }
 
     pub(super) fn push(&mut self, item: RestoreItem) {
-        self.count(&item);
+        self.count_memory(&item);
         self.bytes = self.bytes.saturating_add(item.entry.size);
         self.items.push((None, item));
     }
@@ -203,7 +203,7 @@ impl OrderedFiles {
     /// Returns more bytes of the current file. `None` means its end, or that the caller must fetch the rest separately.
     pub(super) async fn next_bytes(&mut self) -> Option<Bytes> {
         let stream = self.stream.as_mut().filter(|_| self.bytes_left > 0)?;
-        let bytes = stream.next_of(&mut self.bytes_left).await.ok();
+        let bytes = stream.next_bytes_of_file(&mut self.bytes_left).await.ok();
         if bytes.is_none() {
             self.stream = None;
             self.failed_stripe = self.stripe;

@@ -18,8 +18,8 @@ use potluck_proto::sync::Mutex;
 use tokio::sync::mpsc;
 
 use super::displaced::{Displacer, is_same_file};
-use super::replacing::ReplacePolicy;
 use super::queue::RestoreItem;
+use super::replacing::ReplacePolicy;
 use crate::archive::databases;
 use crate::archive::syncer::{MAX_OPEN_HANDLES, Syncer};
 use crate::archive::temporary::TempName;
@@ -120,7 +120,7 @@ fn rename_all(files: Vec<(RestoreItem, Option<TempName>)>, policy: &ReplacePolic
             name.delete_on_drop();
             Ok(RenameOutcome::LocalFileKept)
         } else if let Some(displacer) = policy.displacer_for([&**local_path])
-            && !databases::has_log(local_path)
+            && !databases::has_journal(local_path)
         {
             // Preserve all such files first, so that one sync covers them. A database with a SQLite journal is left to
             // `replace`, which moves the journal too.

@@ -55,7 +55,7 @@ impl ReplacePolicy {
     /// journal is always moved, because SQLite would apply that journal to the restored file.
     pub(super) fn displace_if_needed(&self, local_path: &Path) -> io::Result<Option<PathBuf>> {
         match self {
-            Self::Safely { displacer, .. } if databases::has_log(local_path) => {
+            Self::Safely { displacer, .. } if databases::has_journal(local_path) => {
                 displacer.move_aside(local_path, &COMPANION_SUFFIXES).map(Some)
             }
             _ => self.displacer_for([local_path]).map(|displacer| displacer.move_aside(local_path, &[])).transpose(),

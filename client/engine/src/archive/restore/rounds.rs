@@ -76,16 +76,16 @@ struct DeferredWork {
     /// Files that offline nodes may have, each with its read error.
     waiting: Vec<(RestoreItem, SessionError)>,
     /// The number of such files beyond `MAX_WAITING_FILES`.
-    overflow: u64,
+    overflow_count: u64,
     /// The parts of the tree that could not be read.
-    unlisted: UnreadableParts,
+    unreadable_parts: UnreadableParts,
 }
 
 impl DeferredWork {
     /// Returns the number of waiting files that only another full scan can find.
     fn unremembered_count(&self) -> u64 {
-        let may_be_listed_later = self.unlisted.last_error.as_ref().is_some_and(needs_offline_nodes);
-        self.overflow + if may_be_listed_later { self.unlisted.files } else { 0 }
+        let may_be_listed_later = self.unreadable_parts.last_error.as_ref().is_some_and(needs_offline_nodes);
+        self.overflow_count + if may_be_listed_later { self.unreadable_parts.files } else { 0 }
     }
 
     fn waiting_count(&self) -> u64 {
@@ -193,7 +193,7 @@ impl<'a> RestoreDriver<'a> {
         }
         match result {
             Ok(()) => Ok(self.into_stats()),
-            Err(error) => Err(self.error(Some(item.key), error)),
+            Err(error) => Err(self.build_error(Some(item.key), error)),
         }
     }
 
@@ -217,9 +217,9 @@ impl<'a> RestoreDriver<'a> {
             (Err(error), _) => {
                 // The files that were written by then still count. A second error would add nothing.
                 let _ = self.files.collect(WaitFor::AllFiles).await;
-                Err(self.error(None, error))
+                Err(self.build_error(None, error))
             }
-            (Ok(()), Some((key, error))) => Err(self.error(Some(key), error)),
+            (Ok(()), Some((key, error))) => Err(self.build_error(Some(key), error)),
             (Ok(()), None) => Ok(self.into_stats()),
         }
     }
@@ -237,7 +237,7 @@ impl<'a> RestoreDriver<'a> {
     }
 
     /// Builds the restore's error. If the disk is full while replaced files are being kept, the error says so.
-    fn error(&self, key: Option<Bytes>, source: FileError) -> RestoreError {
+    fn build_error(&self, key: Option<Bytes>, source: FileError) -> RestoreError {
         let source = match source {
             FileError::Write(path, error) if is_full(&error) && self.files.is_keeping_both => {
                 FileError::NoSpaceForBoth(path, error)
@@ -305,7 +305,7 @@ impl<'a> RestoreDriver<'a> {
                 continue;
             }
             let mut scan = self.reader.scan_whole(key.clone());
-            while let Some((key, entry)) = self.deferred.unlisted.next_entry(&mut scan).await? {
+            while let Some((key, entry)) = self.deferred.unreadable_parts.next_entry(&mut scan).await? {
                 let wanted = wanted(&key, &entry);
                 self.process_entry(key, entry, wanted).await?;
             }
@@ -406,7 +406,7 @@ impl<'a> RestoreDriver<'a> {
             Ok(PrepareOutcome::Done | PrepareOutcome::NeedsContent) => {}
             Err(FileError::Session(error)) if needs_offline_nodes(&error) => match self.deferred.waiting.len() {
                 ..MAX_WAITING_FILES => self.deferred.waiting.push((item, error)),
-                _ => self.deferred.overflow += 1,
+                _ => self.deferred.overflow_count += 1,
             },
             Err(error) => self.leave_out(&item.key, error)?,
         }

@@ -99,7 +99,7 @@ impl VaultTrees {
         let (listed, _) = session.snapshot_list().readable(&state).await.ok()?;
         // Use only the user's own snapshots. A guest device could list the right chunk ids without having stored the
         // chunks.
-        let own = listed.iter().rev().filter(|entry| session.snapshot_list().owns(entry));
+        let own = listed.iter().rev().filter(|entry| session.snapshot_list().counts_as_own(entry));
         let snapshots = own.map(|entry| session.reader(&state.at(&entry.snapshot)).with_catalog()).collect();
         Some(Self { snapshots, live: Some(session.reader(&state).with_catalog()) })
     }
@@ -117,7 +117,7 @@ async fn stripes_needed(reader: &Reader, key: &[u8]) -> Result<BTreeSet<StripeId
     if let Some(entry) = tree::get(&store, reader.keys(), &reader.root, key).await? {
         let mut references = ContentRefs::of(&entry);
         let should_skip = false;
-        while let Some((item, _)) = references.next_new(reader, reader.keys(), |_, _| should_skip).await? {
+        while let Some((item, _)) = references.next_unless(reader, reader.keys(), |_, _| should_skip).await? {
             store.record(&item.pointer);
         }
     }

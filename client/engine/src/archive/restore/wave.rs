@@ -29,11 +29,11 @@ pub(crate) struct RecoveryWave<'a> {
     /// The same mapping for the files that are put aside.
     pub(crate) aside: Option<(Bytes, &'a Path)>,
     /// Returns whether the entry with this path key belongs to this wave.
-    pub(crate) is_due: &'a (dyn Fn(&[u8]) -> bool + Sync),
+    pub(crate) includes: &'a (dyn Fn(&[u8]) -> bool + Sync),
     /// Returns whether a file is put aside even if its path is free.
-    pub(crate) diverts: &'a (dyn Fn(&[u8]) -> bool + Sync),
+    pub(crate) is_always_put_aside: &'a (dyn Fn(&[u8]) -> bool + Sync),
     /// The only local files that may be replaced.
-    pub(crate) outdated: &'a ReplaceableFiles,
+    pub(crate) replaceable: &'a ReplaceableFiles,
 }
 
 /// The reasons for missing files that no event has reported.
@@ -46,7 +46,7 @@ pub(crate) struct WaveOutcome {
 
 impl Restore<'_> {
     /// Restores one wave. The option `keep`, which forbids replacing local files, must be set.
-    pub(crate) async fn wave(self, wave: RecoveryWave<'_>) -> Result<WaveOutcome, RestoreError> {
+    pub(crate) async fn restore_wave(self, wave: RecoveryWave<'_>) -> Result<WaveOutcome, RestoreError> {
         self.session.connection().retry_total_outages_for(self.options.wait);
         // The displacer, which moves local files out of the way, is required but never used: a wave keeps those files.
         let displacer = &Displacer::new(self.session, self.home, &[]);
@@ -70,12 +70,12 @@ async fn restore_in_place(
 ) -> Result<bool, RestoreError> {
     let Some((base_key, local_folder)) = &wave.target else { return Ok(false) };
     let selector = |key: &[u8], entry: &Entry| {
-        if !(wave.is_due)(key) {
+        if !(wave.includes)(key) {
             Wanted::No
         } else if entry.kind == EntryKind::Dir && key == base_key {
             // This may be the user's home folder, which keeps its owner and its mode.
             Wanted::Ancestor
-        } else if (wave.diverts)(key) {
+        } else if (wave.is_always_put_aside)(key) {
             keys_to_put_aside.lock().insert(Bytes::copy_from_slice(key));
             Wanted::No
         } else {
@@ -83,7 +83,7 @@ async fn restore_in_place(
         }
     };
     let driver = RestoreDriver::new(Restore { ..*restore }, base_key.clone(), local_folder, JobLength::Long, displacer)
-        .replacing_only(wave.outdated)
+        .replacing_only(wave.replaceable)
         .collecting_occupied(keys_to_put_aside);
     let stats = driver.restore_all(std::slice::from_ref(wave.root), &selector).await?;
     Ok(stats.waiting > 0)
@@ -108,7 +108,7 @@ async fn put_aside(
         }
     };
     let selector = |key: &[u8], entry: &Entry| {
-        let is_file_of_wave = || entry.kind != EntryKind::Dir && (wave.is_due)(key);
+        let is_file_of_wave = || entry.kind != EntryKind::Dir && (wave.includes)(key);
         if keys.contains(key) || (all_go_aside && is_file_of_wave()) { Wanted::Yes } else { Wanted::No }
     };
     let driver = RestoreDriver::new(
@@ -118,7 +118,7 @@ async fn put_aside(
         JobLength::Long,
         displacer,
     )
-    .replacing_only(wave.outdated);
+    .replacing_only(wave.replaceable);
     let stats = driver.restore_all(std::slice::from_ref(wave.root), &selector).await?;
     // `kept` counts the local files that were in the way.
     Ok(WaveOutcome { needs_offline_nodes: stats.waiting > 0, lacks_free_paths: stats.kept > 0 })

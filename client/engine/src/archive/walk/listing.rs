@@ -13,7 +13,7 @@ use crate::archive::databases::DatabaseServerFolder;
 use crate::archive::filter::{CACHE_TAG_FILE, SNAPSHOTS_FOLDER, WalkFilter, has_store, is_store_file};
 use crate::archive::paths::{composed, join};
 use crate::archive::vanished::ListingOrigin;
-use crate::copy::{BLOCKS, is_copy};
+use crate::copy::{STRIPES_FOLDER, is_copy};
 use crate::known_paths::{DATABASES, PathKind};
 use crate::local::home::{CATALOG, MOUNT_DATA_FOLDERS, is_vault_folder};
 use crate::os::{NameBytes, files};
@@ -97,7 +97,7 @@ impl Walk<'_> {
             child.key.push(b'/');
         }
         let leads_to_nested =
-            |path: &Path| filter.nested.iter().any(|nested| nested.starts_with(path) && nested != path);
+            |path: &Path| filter.nested_named_paths.iter().any(|nested| nested.starts_with(path) && nested != path);
         if filter.patterns.matches(&child.key) {
             if !leads_to_nested(&child.path) {
                 return None;
@@ -110,8 +110,8 @@ impl Walk<'_> {
         // A well-known path, such as the trash, is excluded too. So is everything in an excluded folder, unless it is
         // named.
         let well_known_kind = filter.excluded_kind(&child.path, &child.key);
-        child.is_excluded_ancestor =
-            (child.is_excluded_ancestor || well_known_kind.is_some()) && !filter.nested.contains(&child.path);
+        child.is_excluded_ancestor = (child.is_excluded_ancestor || well_known_kind.is_some())
+            && !filter.nested_named_paths.contains(&child.path);
         if !child.is_excluded_ancestor {
             return Some(child);
         }
@@ -148,7 +148,7 @@ impl Walk<'_> {
         // Backing up a copy of a vault would make both grow with every run.
         if folder.was_listed() && is_copy(|wanted| names.iter().any(|(name, _)| name == wanted)) {
             self.skipped_stores.push(folder.path.clone());
-            names.retain(|(name, _)| name != BLOCKS);
+            names.retain(|(name, _)| name != STRIPES_FOLDER);
         }
     }
 

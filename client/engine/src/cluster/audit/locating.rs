@@ -54,8 +54,8 @@ impl StripeAuditor<'_> {
     /// Asks the members for their shards of these stripes. Members that seem unreachable are not asked, and count as
     /// `silent`.
     pub(crate) async fn locate(self, stripes: &[StripeId]) -> ShardLocations {
-        let members = self.cluster.members().view().holders();
-        let silent = members.iter().copied().filter(|node| self.cluster.is_away(node)).collect();
+        let members = self.cluster.members().view().all_members();
+        let silent = members.iter().copied().filter(|node| self.cluster.seems_absent(node)).collect();
         let mut found = ShardLocations { silent, failures_tolerated: Some(SHARDS_LIMIT), ..ShardLocations::default() };
         for batch in stripes.chunks(MAX_STRIPES_PER_REQUEST) {
             let mut holders = vec![StripeHolders::default(); batch.len()];

@@ -1,7 +1,7 @@
 //! The calls behind a read: finds the holders of a stripe's shards, and fetches a verified range from one of them.
 //!
 //! A *holder* is a pair of a shard's index and a node that has, or probably has, that shard. Shards are verified in
-//! *blocks* of 64 KiB; `damaged_rows` lists the numbers of the blocks that fail.
+//! *blocks* of 64 KiB; `damaged_blocks` lists the numbers of the blocks that fail.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::wire::{self, reply, request};
 
-use crate::cluster::headers::MAX_CONCURRENT_SEARCHES;
+use crate::cluster::headers::MAX_CONCURRENT_HOLDINGS_CALLS;
 use crate::cluster::members::ClusterView;
 use crate::cluster::schedule::{Distance, FetchFailure, SearchScope, ShardReply, ShardRequest};
 use crate::cluster::{StripeReader, verify};
@@ -46,11 +46,11 @@ impl<'c> StripeReader<'c> {
         seen.chain(guessed).filter(|holder| is_reachable(&holder.1) && !known.damaged.contains(holder)).collect()
     }
 
-    /// Keeps the `holders` that are connected, or that are neither reported down nor seem unreachable.
+    /// Keeps the `all_members` that are connected, or that are neither reported down nor seem unreachable.
     pub(super) fn reachable(self, holders: impl IntoIterator<Item = (usize, NodeId)>) -> Vec<(usize, NodeId)> {
         holders
             .into_iter()
-            .filter(|(_, node)| self.cluster.calls.is_connected(node) || !self.cluster.is_away(node))
+            .filter(|(_, node)| self.cluster.calls.is_connected(node) || !self.cluster.seems_absent(node))
             .collect()
     }
 
@@ -99,7 +99,7 @@ impl<'c> StripeReader<'c> {
         };
         stream::iter(nodes_in_scope(&self.cluster.members().view(), header, scope))
             .map(ask)
-            .buffer_unordered(MAX_CONCURRENT_SEARCHES)
+            .buffer_unordered(MAX_CONCURRENT_HOLDINGS_CALLS)
             .boxed()
     }
 
@@ -120,7 +120,7 @@ impl<'c> StripeReader<'c> {
             Ok((reply::Kind::GetShard(reply), payload)) => {
                 let header = header.clone();
                 let check = move || {
-                    let damaged_rows = verify::damaged_rows(&header, index, &range, &reply, &payload);
+                    let damaged_rows = verify::damaged_blocks(&header, index, &range, &reply, &payload);
                     damaged_rows.map(|damaged_rows| ShardReply { bytes: payload, damaged_rows })
                 };
                 let checked =
@@ -131,7 +131,7 @@ impl<'c> StripeReader<'c> {
             Err(error) => {
                 tracing::debug!(stripe = %stripe.short(), index, node = %node.short(), %error, "no shard");
                 if !matches!(error, CallError::Refused(_) | CallError::BadReply(_) | CallError::BadRequest(_)) {
-                    return Err(FetchFailure::Away);
+                    return Err(FetchFailure::Unreachable);
                 }
                 // The node has answered without the shard, so it is no holder.
                 self.cluster.cache.update(&stripe, |known| {
@@ -182,7 +182,7 @@ fn nodes_in_scope(view: &ClusterView, header: &SignedHeader, scope: SearchScope)
     match scope {
         SearchScope::Preferred => walk.among(&view.ring.present(up)).take(near),
         SearchScope::Up | SearchScope::All => {
-            let leaving = view.holders().into_iter().filter(|node| !view.ring.contains(node));
+            let leaving = view.all_members().into_iter().filter(|node| !view.ring.contains(node));
             walk.iter().chain(leaving).filter(|node| scope == SearchScope::All || up(node)).collect()
         }
     }

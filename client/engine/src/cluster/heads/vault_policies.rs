@@ -27,7 +27,7 @@ const REPLICA_TIMEOUT: Duration = Duration::from_secs(8);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PolicyVote {
     /// A quorum agrees.
-    Carried,
+    Accepted,
     /// Too many replicas have promised a rank to another issuer, or have another policy. The value is the highest such
     /// promise.
     Outbid(u64),
@@ -101,7 +101,7 @@ impl HeadClient<'_> {
         vault: VaultId,
         round: PolicyRound<'_>,
     ) -> Result<PolicyVote, StaleReason> {
-        let replica_list = self.cluster.members().view().head_list(&vault);
+        let replica_list = self.cluster.members().view().replica_list(&vault);
         let known_rank = self.vault_policy_rank(vault);
         let request = round_request(vault, round, known_rank);
         let ask = async |node| {
@@ -131,7 +131,7 @@ impl HeadClient<'_> {
             }
 
             if agreed_count >= needed {
-                return Ok(PolicyVote::Carried);
+                return Ok(PolicyVote::Accepted);
             }
             let is_quorum_impossible = refused_count + down > replicas - needed;
             if agreed_count + refused_count >= needed && is_quorum_impossible {

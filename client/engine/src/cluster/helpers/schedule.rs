@@ -58,9 +58,9 @@ const HISTORY_WEIGHT: f64 = 0.75;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct StripeLoad {
     /// Bytes of data in the stripe.
-    pub(super) data: usize,
+    pub(super) data_bytes: usize,
     /// Bytes in each shard.
-    pub(super) shard: usize,
+    pub(super) shard_bytes: usize,
     /// The number of shards for nodes outside the LAN.
     pub(super) remote_shards: usize,
     /// The writer has more stripes to send.
@@ -70,7 +70,7 @@ pub(super) struct StripeLoad {
 impl StripeLoad {
     /// Returns the bytes that cross the uplink without a helper.
     fn direct_bytes(&self) -> usize {
-        self.remote_shards * self.shard
+        self.remote_shards * self.shard_bytes
     }
 }
 
@@ -206,7 +206,7 @@ impl WriteSchedule {
         let is_free = match Vec::from_iter(self.stripes.values().filter(|stripe| stripe.stage.uses_uplink()))[..] {
             [] => true,
             [only] => {
-                let bytes = if only.stage.helper().is_some() { only.load.data } else { only.load.direct_bytes() };
+                let bytes = if only.stage.helper().is_some() { only.load.data_bytes } else { only.load.direct_bytes() };
                 self.uplink.time_for(bytes).is_some_and(|time| self.uplink_unchanged_for(now) >= time.mul_f64(OVERLAP))
             }
             _ => false,
@@ -254,7 +254,7 @@ impl WriteSchedule {
         if is_slow && let Some(helper) = helper {
             self.back_off(helper.node, now);
         }
-        self.uplink.finish_sample(Some(if helper.is_some() { load.data } else { load.direct_bytes() }));
+        self.uplink.finish_sample(Some(if helper.is_some() { load.data_bytes } else { load.direct_bytes() }));
     }
 
     /// Returns the longest time that a helper gets for a stripe: half as much again as the slowest acceptable helper
@@ -296,7 +296,7 @@ impl WriteSchedule {
         self.set_stage(ticket, if missing > 0 { UploadStage::Resending } else { UploadStage::Done }, now);
         let has_other_stripes = self.stripe_count_of(node) > 0;
         let helper = self.helpers.entry(node).or_default();
-        helper.meter.finish_sample((missing == 0).then_some(shards * load.shard));
+        helper.meter.finish_sample((missing == 0).then_some(shards * load.shard_bytes));
         if !has_other_stripes || helper.due.is_none() {
             helper.due = Some(now);
         }
@@ -321,7 +321,7 @@ impl WriteSchedule {
         if *found_idle || stripes_at_helpers >= MAX_STRIPES_AT_HELPERS {
             return None;
         }
-        let handed_over_at = now + self.uplink.time_for(load.data)?;
+        let handed_over_at = now + self.uplink.time_for(load.data_bytes)?;
         let deadline = self.helper_deadline(ticket, load, handed_over_at, now)?;
         offers
             .iter()
@@ -362,7 +362,7 @@ impl WriteSchedule {
         handed_over_at: Instant,
         now: Instant,
     ) -> Option<Instant> {
-        let bytes = offer.shards * load.shard;
+        let bytes = offer.shards * load.shard_bytes;
         let stripe_count = self.stripe_count_of(offer.node);
         let forwarding_time = match self.measured_time(offer.node, bytes, now) {
             // A measured helper may receive its next stripe while it forwards one.
@@ -380,8 +380,8 @@ impl WriteSchedule {
     fn is_useful(&self, offer: &HelperOffer, load: &StripeLoad, now: Instant) -> bool {
         let backoff_until = self.helpers.get(&offer.node).and_then(|helper| helper.backoff_until);
         let is_backing_off = backoff_until.is_some_and(|until| now < until);
-        let saved_time = self.uplink.time_for(load.direct_bytes().saturating_sub(load.data));
-        let forwarding_time = self.measured_time(offer.node, offer.shards * load.shard, now);
+        let saved_time = self.uplink.time_for(load.direct_bytes().saturating_sub(load.data_bytes));
+        let forwarding_time = self.measured_time(offer.node, offer.shards * load.shard_bytes, now);
         let pays_for_detour = saved_time
             .is_none_or(|saved_time| saved_time >= offer.round_trip * HELPER_ROUND_TRIPS + HELPER_CODING_TIME);
         let direct = self.uplink.time_for(load.direct_bytes());

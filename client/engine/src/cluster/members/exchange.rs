@@ -114,10 +114,10 @@ impl ConnectAttempt {
 
     fn disconnection(&self) -> Disconnected {
         Disconnected {
-            known: self.member_count,
-            tried: self.tried_count,
-            last: self.last_error.clone(),
-            revoked: self.is_revoked,
+            known_count: self.member_count,
+            tried_count: self.tried_count,
+            last_error: self.last_error.clone(),
+            is_revoked: self.is_revoked,
         }
     }
 

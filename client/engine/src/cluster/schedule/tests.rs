@@ -156,7 +156,7 @@ impl Model {
                 bytes: vec![request.index as u8; request.bytes() as usize].into(),
                 damaged_rows: Vec::new(),
             }),
-            Home::Away | Home::Hangs => Err(FetchFailure::Away),
+            Home::Away | Home::Hangs => Err(FetchFailure::Unreachable),
             Home::HasMovedIt => Err(FetchFailure::Refused),
         };
         self.schedule.on_reply(call, answer, self.now);

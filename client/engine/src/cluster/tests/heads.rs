@@ -83,12 +83,12 @@ async fn a_head_that_only_a_former_replica_keeps_is_found_when_all_are_asked() {
     let world = World::new(17);
     let client = world.client().await;
     client.heads().write_head(&head(&world, 1)).await.unwrap();
-    let replicas = client.members().view().head_list(&vault(&world));
+    let replicas = client.members().view().replica_list(&vault(&world));
     let former = world.nodes.iter().find(|(node, _)| !replicas.contains(node)).unwrap().1;
     former.1.state().replicas.entry(vault(&world)).or_default().write(head(&world, 2)).unwrap();
     assert_eq!(client.heads().read_heads(vault(&world)).await.heads, [head(&world, 1)]);
-    let read = client.heads().read_heads_of_all(vault(&world)).await;
-    assert_eq!((read.heads, read.stale, read.behind), (vec![head(&world, 2)], None, true));
+    let read = client.heads().read_heads_from_all_members(vault(&world)).await;
+    assert_eq!((read.heads, read.stale, read.may_have_lost_heads), (vec![head(&world, 2)], None, true));
     let read = world.client().await.heads().read_heads(vault(&world)).await;
     assert_eq!((read.heads, read.stale), (vec![head(&world, 2)], None), "it is the replicas' again");
 }
@@ -114,6 +114,6 @@ async fn nobody_waits_for_a_quorum_that_is_known_to_be_down() {
     assert!(begun.elapsed() < Duration::from_secs(12), "{:?}", begun.elapsed());
     let begun = Instant::now();
     let error = client.connect().await.unwrap_err();
-    assert_eq!((error.known, error.tried), (5, 5));
+    assert_eq!((error.known_count, error.tried_count), (5, 5));
     assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
 }

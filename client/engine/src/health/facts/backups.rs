@@ -18,8 +18,8 @@ const PRUNE_ADVICE_THRESHOLD: usize = 60;
 /// Returns advice if too many snapshots have accumulated from a device that cannot delete, or in a locked vault.
 pub(super) fn prune_advice(listed: &[ListedSnapshot], is_locked: bool) -> Option<String> {
     let mut counts = BTreeMap::<_, usize>::new();
-    for listed in listed.iter().filter(|listed| is_locked || listed.by.is_some()) {
-        *counts.entry((listed.by, &listed.snapshot.host, &listed.snapshot.paths)).or_default() += 1;
+    for listed in listed.iter().filter(|listed| is_locked || listed.guest.is_some()) {
+        *counts.entry((listed.guest, &listed.snapshot.host, &listed.snapshot.paths)).or_default() += 1;
     }
     let ((by, host, _), count) =
         counts.into_iter().max_by_key(|(_, count)| *count).filter(|(_, count)| *count >= PRUNE_ADVICE_THRESHOLD)?;
@@ -41,9 +41,13 @@ pub struct LatestBackups {
 impl LatestBackups {
     /// Selects the latest backups from snapshots that are sorted by time. `is_trusted` says whether a snapshot counts
     /// as the owner's own.
-    pub(super) fn among(listed: &[ListedSnapshot], is_trusted: impl Fn(&ListedSnapshot) -> bool, now_ms: u64) -> Self {
+    pub(super) fn from_snapshots(
+        listed: &[ListedSnapshot],
+        is_trusted: impl Fn(&ListedSnapshot) -> bool,
+        now_ms: u64,
+    ) -> Self {
         // A guest may claim any host name, so its snapshots are grouped separately from that host's own.
-        let computer = |listed: &ListedSnapshot| (listed.snapshot.host.clone(), listed.by);
+        let computer = |listed: &ListedSnapshot| (listed.snapshot.host.clone(), listed.guest);
         let last = latest(listed, &is_trusted, now_ms).cloned();
         let mut groups: BTreeMap<_, Vec<ListedSnapshot>> = BTreeMap::new();
         let last_computer = last.as_ref().map(computer);
@@ -56,12 +60,12 @@ impl LatestBackups {
         let mut others: Vec<ListedSnapshot> =
             groups.values().filter_map(|all| latest(all, &is_trusted, now_ms).cloned()).collect();
         others.sort_by_key(|listed| listed.snapshot.time_ms);
-        let newest = listed.iter().rfind(|listed| is_trusted(listed) && !listed.snapshot.is_ahead(now_ms));
+        let newest = listed.iter().rfind(|listed| is_trusted(listed) && !listed.snapshot.is_dated_in_future(now_ms));
         Self { last, others, interrupted: newest.filter(|listed| !listed.snapshot.complete).cloned() }
     }
 
     /// Returns a sentence about an interrupted backup, if the newest one is.
-    pub(super) fn unfinished(&self) -> Option<String> {
+    pub(super) fn interruption_warning(&self) -> Option<String> {
         let begun = human::date(self.interrupted.as_ref()?.snapshot.time_ms);
         Some(format!("the backup of {begun} has not finished: if it no longer runs, start it again"))
     }
@@ -81,7 +85,7 @@ mod tests {
         let by = |by: Option<u8>, count| {
             let by = by.map(|byte| potluck_proto::id::DeviceId([byte; 32]));
             vec![
-                ListedSnapshot { id: String::new(), key: bytes::Bytes::new(), snapshot: Snapshot::default(), by };
+                ListedSnapshot { id: String::new(), key: bytes::Bytes::new(), snapshot: Snapshot::default(), guest: by };
                 count
             ]
         };
@@ -104,12 +108,12 @@ mod tests {
         let all = [("nas", 1, true), ("pc", 2, true), ("nas", 3, false), ("pc", 4, false)].map(
             |(host, time_ms, complete)| {
                 let snapshot = Snapshot { host: host.into(), time_ms, complete, ..Snapshot::default() };
-                ListedSnapshot { id: time_ms.to_string(), key: bytes::Bytes::new(), snapshot, by: None }
+                ListedSnapshot { id: time_ms.to_string(), key: bytes::Bytes::new(), snapshot, guest: None }
             },
         );
-        let backups = LatestBackups::among(&all, |_| true, 5);
+        let backups = LatestBackups::from_snapshots(&all, |_| true, 5);
         assert!(backups.last.iter().chain(&backups.others).map(|listed| &listed.id).eq(["2", "1"]));
-        assert!(backups.unfinished().is_some());
-        assert_eq!(LatestBackups::among(&all[..2], |_| true, 5).unfinished(), None);
+        assert!(backups.interruption_warning().is_some());
+        assert_eq!(LatestBackups::from_snapshots(&all[..2], |_| true, 5).interruption_warning(), None);
     }
 }

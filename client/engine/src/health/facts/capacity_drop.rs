@@ -27,7 +27,8 @@ struct ShareCapacity {
     file_bytes: u64,
     scheme: String,
     /// Bytes that the scheme can use on all disks.
-    disks: u64,
+    #[serde(rename = "disks")]
+    disk_bytes: u64,
     /// Bytes that the member contributes.
     #[serde(default)]
     #[serde(rename = "given")]
@@ -65,8 +66,8 @@ impl StateFile for CapacityBaseline {
 /// A drop in the share's capacity, in bytes of files.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct CapacityDrop {
-    pub(crate) before: u64,
-    pub(crate) now: u64,
+    pub(crate) previous_bytes: u64,
+    pub(crate) current_bytes: u64,
     pub(crate) since_ms: u64,
     pub(crate) cause: CapacityDropCause,
 }
@@ -74,13 +75,13 @@ pub(crate) struct CapacityDrop {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum CapacityDropCause {
     /// The cluster has switched from this scheme to another.
-    Scheme(String),
+    SchemeChanged(String),
     /// The member contributes less space.
-    OwnOffer,
+    OwnContributionShrank,
     /// Another node has left, or contributes less space.
-    Disks,
+    ClusterShrank,
     /// The member's own nodes have earned a smaller share, for example by being offline.
-    Service,
+    ShareReduced,
 }
 
 impl CapacityBaseline {
@@ -102,7 +103,12 @@ impl CapacityBaseline {
             let since_ms = *self.below_since_ms.get_or_insert(now_ms);
             if now_ms.abs_diff(since_ms) < REPORT_PERIOD_MS {
                 let cause = drop_cause(&self.capacity, &current);
-                return Some(CapacityDrop { before: baseline_bytes, now: current.file_bytes, since_ms, cause });
+                return Some(CapacityDrop {
+                    previous_bytes: baseline_bytes,
+                    current_bytes: current.file_bytes,
+                    since_ms,
+                    cause,
+                });
             }
         }
         // A drop that has been reported long enough becomes the baseline. Small decreases leave the baseline unchanged,
@@ -127,13 +133,13 @@ impl CapacityBaseline {
 /// Determines why the `current` capacity is below the `baseline`.
 fn drop_cause(baseline: &ShareCapacity, current: &ShareCapacity) -> CapacityDropCause {
     if current.scheme != baseline.scheme {
-        CapacityDropCause::Scheme(baseline.scheme.clone())
+        CapacityDropCause::SchemeChanged(baseline.scheme.clone())
     } else if current.contributed_bytes < baseline.contributed_bytes {
-        CapacityDropCause::OwnOffer
-    } else if current.disks < baseline.disks {
-        CapacityDropCause::Disks
+        CapacityDropCause::OwnContributionShrank
+    } else if current.disk_bytes < baseline.disk_bytes {
+        CapacityDropCause::ClusterShrank
     } else {
-        CapacityDropCause::Service
+        CapacityDropCause::ShareReduced
     }
 }
 
@@ -142,12 +148,12 @@ impl CapacityDrop {
     pub(super) fn detect_and_record(session: &Session, reports: &NodeReports) -> Option<Self> {
         let account = reports.shares.of_vault(&session.vault_id())?;
         let share_bytes = account.share_bytes?;
-        let scheme = reports.club.scheme();
+        let scheme = reports.capacity_model.scheme();
         let file_bytes = share_bytes / scheme.n() as u64 * scheme.k() as u64;
         let current = ShareCapacity {
             file_bytes,
             scheme: scheme.to_string(),
-            disks: reports.club.disks().total(),
+            disk_bytes: reports.capacity_model.disks().total(),
             contributed_bytes: account.given_bytes,
         };
         let update_result =
@@ -163,26 +169,26 @@ mod tests {
     #[test]
     fn a_drop_is_reported_with_its_cause_for_two_weeks_and_a_slow_one_adds_up() {
         let mut baseline = CapacityBaseline::default();
-        let mut see = |day: u64, file_bytes, scheme: &str, disks| {
+        let mut see = |day: u64, file_bytes, scheme: &str, disk_bytes| {
             let loss = baseline.update(
                 ShareCapacity {
                     file_bytes,
                     scheme: scheme.into(),
-                    disks,
+                    disk_bytes,
                     contributed_bytes: if day < 40 { 50 } else { 30 },
                 },
                 day * DAY_MS,
             );
-            loss.map(|loss| (loss.before, loss.cause))
+            loss.map(|loss| (loss.previous_bytes, loss.cause))
         };
         assert_eq!(see(0, 900, "1+1", 100), None);
-        assert_eq!(see(1, 600, "2+2", 80), Some((900, CapacityDropCause::Scheme("1+1".into()))));
+        assert_eq!(see(1, 600, "2+2", 80), Some((900, CapacityDropCause::SchemeChanged("1+1".into()))));
         assert_eq!(see(15, 600, "2+2", 80), None);
-        assert_eq!(see(16, 400, "2+2", 60), Some((600, CapacityDropCause::Disks)));
+        assert_eq!(see(16, 400, "2+2", 60), Some((600, CapacityDropCause::ClusterShrank)));
         assert_eq!([see(17, 600, "2+2", 80), see(18, 580, "2+2", 80)], [None, None]);
-        assert_eq!(see(19, 560, "2+2", 80), Some((600, CapacityDropCause::Service)));
+        assert_eq!(see(19, 560, "2+2", 80), Some((600, CapacityDropCause::ShareReduced)));
         assert_eq!(see(35, 560, "2+2", 80), None);
-        assert_eq!(see(40, 300, "2+2", 60), Some((560, CapacityDropCause::OwnOffer)));
+        assert_eq!(see(40, 300, "2+2", 60), Some((560, CapacityDropCause::OwnContributionShrank)));
     }
 
     #[test]
@@ -191,7 +197,7 @@ mod tests {
         let mut see = |minute: u64, file_bytes| {
             baseline
                 .update(ShareCapacity { file_bytes, ..ShareCapacity::default() }, minute * 60_000)
-                .map(|loss| loss.before)
+                .map(|loss| loss.previous_bytes)
         };
         assert_eq!([see(0, 1000), see(5, 1100), see(10, 700)], [None; 3]);
         assert_eq!([see(20, 900), see(50, 900), see(81, 700)], [None, None, Some(900)]);

@@ -20,7 +20,7 @@ use crate::session::{ListedSnapshot, Session, State};
 use crate::vault::gaps::{Gap, GapKind, Gaps, is_within};
 
 /// How long a backup counts as recent, in milliseconds. It allows for a manual backup once a week.
-pub(crate) const MANUAL_BACKUP_VALIDITY_MS: u64 = 8 * DAY_MS;
+pub(crate) const RECENT_BACKUP_MS: u64 = 8 * DAY_MS;
 
 /// The state of this computer's own backups.
 #[derive(Debug, Clone, Default)]
@@ -40,7 +40,7 @@ fn unsaved_folders(session: &Session, own_backups: &[&ListedSnapshot]) -> Vec<Pa
     let vault = session.folder().shared_folder();
     let selection_log = SelectionLog::of(&vault);
     let last_nightly_ms = selection_log.saved_ms;
-    let since_ms = last_nightly_ms.max(session.now_ms().saturating_sub(MANUAL_BACKUP_VALIDITY_MS));
+    let since_ms = last_nightly_ms.max(session.now_ms().saturating_sub(RECENT_BACKUP_MS));
     let manual_backups = own_backups.iter().filter(|listed| listed.snapshot.time_ms > since_ms);
     let covered_paths = Vec::from_iter(manual_backups.flat_map(|listed| paths_of(listed)));
     let mut folders = selection_log.unsaved(&vault);
@@ -94,14 +94,14 @@ fn own_backups<'a>(session: &Session, snapshots: &'a [ListedSnapshot], now_ms: u
     let mut backups = Vec::new();
     for listed in snapshots {
         let snapshot = &listed.snapshot;
-        let author_device = listed.by.or(snapshot.device);
+        let author_device = listed.guest.or(snapshot.device);
         // The host name decides only for a backup with `--host`, which has no device ID, because a new computer may
         // reuse a lost one's name.
         let is_own = match author_device {
             Some(_) => own_devices.contains(&author_device),
             None => hosts::has_used_host_name(session, &snapshot.host),
         };
-        if is_own && snapshot.complete && !snapshot.is_of_live_files() && !snapshot.is_ahead(now_ms) {
+        if is_own && snapshot.complete && !snapshot.is_of_live_files() && !snapshot.is_dated_in_future(now_ms) {
             backups.push(listed);
         }
     }
@@ -122,7 +122,7 @@ async fn recent_gaps(
     let mut gaps = Vec::new();
     for listed in own_backups.iter().rev() {
         let backup_ms = ended_ms(listed, now_ms);
-        let is_recent = backup_ms.saturating_add(MANUAL_BACKUP_VALIDITY_MS) > newest_ms;
+        let is_recent = backup_ms.saturating_add(RECENT_BACKUP_MS) > newest_ms;
         if !is_recent {
             continue;
         }
@@ -154,7 +154,7 @@ async fn recent_gaps(
 
 impl ComputerBackups {
     /// Derives the facts from the vault's `snapshots`, which are sorted by time.
-    pub async fn among(session: &Session, state: &State, snapshots: &[ListedSnapshot]) -> Self {
+    pub async fn from_snapshots(session: &Session, state: &State, snapshots: &[ListedSnapshot]) -> Self {
         let now_ms = session.now_ms();
         let choices = UserChoices::of(session.folder());
         let own_backups = own_backups(session, snapshots, now_ms);

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::backups::{self, LatestBackups};
 use super::capacity_drop::CapacityDrop;
-use super::outlook::ClusterOutlook;
+use super::outlook::ClusterFacts;
 use super::{
     ComputerBackups, HealthStatus, NewNode, NodeReports, StateFault, TheftProtection, freshness_and_rollback_warnings,
     members, past_data, theft,
@@ -48,9 +48,9 @@ impl HealthStatus {
         self.local.recovery = recovery::recovery_status(session.folder());
 
         let (reports, quota) = tokio::join!(NodeReports::query(observer, session), session.capacity().quota());
-        self.id = Some(session.vault_id());
+        self.vault_id = Some(session.vault_id());
         self.quota = quota;
-        self.newcomers = NewNode::all(session);
+        self.new_nodes = NewNode::all(session);
         let read_timeout = read_timeout(self.reports.insert(reports?));
 
         let reported_at = Instant::now();
@@ -62,7 +62,7 @@ impl HealthStatus {
             let theft_search = theft_protection.search(session, state, theft_timeout);
             self.gather_details(session, state, theft_search).await;
         }
-        self.guard = Some(theft_protection);
+        self.theft_protection = Some(theft_protection);
         self.recheck_revocations(session);
         self.catalog_fault = session.catalog_fault().await;
 
@@ -111,12 +111,12 @@ impl HealthStatus {
     /// Derives the facts that follow from the nodes' reports and the member table.
     fn derive_cluster_facts(&mut self, session: &Session) {
         if let Some(reports) = &self.reports {
-            self.outlook =
-                ClusterOutlook::of(reports, &session.cluster().members().table(), session.vault_id(), session.now_ms());
+            self.cluster_facts =
+                ClusterFacts::of(reports, &session.cluster().members().table(), session.vault_id(), session.now_ms());
             self.capacity_drop = CapacityDrop::detect_and_record(session, reports);
         }
         self.outdated_sheet = session::outdated_sheet(session);
-        self.pending_work.extend(session.scheme_choice().weak_scheme_warning());
+        self.pending_vault_work.extend(session.scheme_choice().weak_scheme_warning());
     }
 
     /// Reads the vault's newest state, and derives the facts about its faults and backups.
@@ -133,10 +133,10 @@ impl HealthStatus {
         }
         let mut state = state?;
         state.rollback = state.rollback.or(nightly_rollback);
-        self.rolled_back = state.rollback.is_some();
-        self.pending_work.extend(freshness_and_rollback_warnings(&state));
-        if state.behind {
-            self.faults.push(StateFault::Behind);
+        self.is_rolled_back = state.rollback.is_some();
+        self.pending_vault_work.extend(freshness_and_rollback_warnings(&state));
+        if state.may_have_lost_commits {
+            self.faults.push(StateFault::HeadReplicasLost);
         }
         if state.lacks_commits() {
             let are_lost = session.maintenance().lost_commits(&state).await?.appear_permanent();
@@ -160,17 +160,21 @@ impl HealthStatus {
         state: &session::State,
         snapshots: &[ListedSnapshot],
     ) -> Result<(), SessionError> {
-        let backups = LatestBackups::among(snapshots, |listed| session.snapshot_list().owns(listed), session.now_ms());
-        self.pending_work.extend(backups.unfinished());
+        let backups = LatestBackups::from_snapshots(
+            snapshots,
+            |listed| session.snapshot_list().counts_as_own(listed),
+            session.now_ms(),
+        );
+        self.pending_vault_work.extend(backups.interruption_warning());
         // Locking a vault replaces its keys, which begins a new key epoch.
         let is_locked = session.access().lock_status().epoch > 0;
         let prune_advice = backups::prune_advice(snapshots, is_locked);
         if prune_advice.is_some() && session.may_remove().is_ok() && !self.applies_retention {
-            self.pending_work.extend(prune_advice);
+            self.pending_vault_work.extend(prune_advice);
         }
         self.computers = computers::list(session, state, snapshots).await?;
         self.conflicts = open_conflicts(session.folder(), &session.reader(state)).await;
-        self.computer = Some(ComputerBackups::among(session, state, snapshots).await);
+        self.own_backups = Some(ComputerBackups::from_snapshots(session, state, snapshots).await);
         self.backups = Some(backups);
         Ok(())
     }
@@ -181,10 +185,10 @@ impl HealthStatus {
             tokio::time::timeout(DELETION_SEARCH_TIMEOUT, session.maintenance().forgotten_recently(state)).await
         {
             // A backup replaces its own incomplete snapshots.
-            self.forgotten = Some(forgotten.iter().filter(|listed| listed.snapshot.complete).count() as u64);
+            self.forgotten_count = Some(forgotten.iter().filter(|listed| listed.snapshot.complete).count() as u64);
         }
-        let is_empty = state.files == 0 && self.last_backup().is_none();
-        let has_forgotten = self.forgotten.is_some_and(|count| count > 0);
+        let is_empty = state.file_count == 0 && self.last_backup().is_none();
+        let has_forgotten = self.forgotten_count.is_some_and(|count| count > 0);
         if !is_empty || has_forgotten {
             past_data::remember(session);
         }

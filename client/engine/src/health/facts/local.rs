@@ -28,13 +28,13 @@ pub struct LocalFacts {
     /// The agent's journal of runs, if the agent is enabled for this vault.
     pub(crate) journal: Option<AgentJournal>,
     /// Why the agent is currently not starting any work.
-    pub hold: Option<HoldReason>,
+    pub hold_reason: Option<HoldReason>,
     /// The agent is currently working on this vault.
     pub is_working: bool,
     /// The agent cannot write its own files.
     pub is_disk_full: bool,
     /// The check has tried to query the cluster, with a key that was available.
-    pub has_asked: bool,
+    pub has_queried_cluster: bool,
     /// This computer's node is not running, and `potluck join` can start it.
     pub can_start_node: bool,
     /// When the agent first saw each kind of problem that still exists.
@@ -64,7 +64,7 @@ pub struct LocalFacts {
     /// The folders that the nightly backup excludes by their kind, each with that kind's name.
     pub omitted_folders: BTreeMap<String, String>,
     /// The last run's *remarks*: gaps that are accepted automatically, and reported only once.
-    pub(crate) remarks: Gaps,
+    pub(crate) auto_accepted_gaps: Gaps,
     /// This program's version, and the version that each node reports.
     pub(crate) version: String,
     pub(crate) node_versions: Vec<String>,
@@ -91,13 +91,13 @@ impl LocalFacts {
             (vault.unreadable_state::<Erasures>(), "what is left to do of an erasure"),
         ];
         Self {
-            remarks: if has_agent { choices.apply(&journal.gaps.auto_accepted()) } else { Gaps::default() },
+            auto_accepted_gaps: if has_agent { choices.apply(&journal.gaps.auto_accepted()) } else { Gaps::default() },
             journal: has_agent.then_some(journal),
             nightly_profile: vault.nightly_profile(),
             settings_error: settings.err().map(|why| why.to_string()),
             lost_decisions: decisions.into_iter().filter_map(|(path, held)| Some((path?, held))).collect(),
             recovery: recovery::recovery_status(vault),
-            is_revoking_lost_computer: recovery::shut_out_file(vault).exists(),
+            is_revoking_lost_computer: recovery::pending_revocation_file(vault).exists(),
             waits_for_first_friend: waits_for_first_friend(vault),
             lineage: ComputerLineage::of(vault),
             phrase_checked_ms: phrase_check::phrase_checked_ms(vault),

@@ -18,11 +18,13 @@ use crate::session::Session;
 pub(crate) struct MemberOverview {
     pub(crate) name: String,
     /// This is the member who runs the check.
-    pub(crate) own: bool,
+    #[serde(rename = "own")]
+    pub(crate) is_own: bool,
     /// `None` if no reachable node has received a backup time from the member's devices.
     pub(crate) last_backup_ms: Option<u64>,
     /// The member has agreed that the others are notified when the backups stop.
-    pub(crate) tells_club: bool,
+    #[serde(rename = "tells_club")]
+    pub(crate) notifies_members: bool,
     /// The label and state of each of the member's nodes.
     pub(crate) machines: Vec<(String, &'static str)>,
     /// The details of the same nodes.
@@ -132,8 +134,8 @@ fn vault_owners(
         if report.backup_ms > 0 {
             member.last_backup_ms = member.last_backup_ms.max(Some(report.backup_ms));
         }
-        member.own |= vault == session.vault_id();
-        member.tells_club |= report.notifies_members;
+        member.is_own |= vault == session.vault_id();
+        member.notifies_members |= report.notifies_members;
     }
     members
 }

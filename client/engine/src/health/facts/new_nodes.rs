@@ -18,7 +18,7 @@ pub(crate) struct NewNode {
     pub(crate) name: String,
     /// The node's name and owner, for the web UI.
     #[serde(skip)]
-    pub(crate) plain_name: String,
+    pub(crate) ui_label: String,
     pub(crate) id: String,
     /// The node that invited it; `None` if it was invited with the cluster key.
     pub(crate) admitted_by: Option<String>,
@@ -26,7 +26,7 @@ pub(crate) struct NewNode {
     pub(crate) vetted: bool,
     /// The node runs on this computer.
     #[serde(skip)]
-    pub(crate) is_here: bool,
+    pub(crate) is_local: bool,
 }
 
 impl NewNode {
@@ -45,7 +45,7 @@ impl NewNode {
         let name = |node| table.names().name(&node).map_or_else(|| node.short(), String::from);
         Vec::from_iter(recent.into_iter().map(|(record, seen_ms)| Self {
             name: name(record.node()),
-            plain_name: match (table.names().name(&record.node()), record.cert.zone()) {
+            ui_label: match (table.names().name(&record.node()), record.cert.zone()) {
                 (Some(name), owner) if Some(owner) == own_zone => {
                     human::name(format!("your machine {name}").as_bytes())
                 }
@@ -56,7 +56,7 @@ impl NewNode {
             admitted_by: record.cert.delegation().map(|delegation| name(delegation.node())),
             seen_ms,
             vetted: members.is_vetted(&record.node()),
-            is_here: Some(record.node()) == local_node,
+            is_local: Some(record.node()) == local_node,
         }))
     }
 
@@ -83,7 +83,7 @@ impl NewNode {
 
     /// Names the first few nodes, for the web UI.
     pub(crate) fn ui_names(nodes: &[&Self]) -> String {
-        let mut named = Vec::from_iter(nodes.iter().take(MAX_NAMED_NODES).map(|newcomer| newcomer.plain_name.clone()));
+        let mut named = Vec::from_iter(nodes.iter().take(MAX_NAMED_NODES).map(|newcomer| newcomer.ui_label.clone()));
         if nodes.len() > MAX_NAMED_NODES {
             named.push(format!("and {} more", nodes.len() - MAX_NAMED_NODES));
         }

@@ -21,11 +21,11 @@ const RECOVERING_MS: u64 = 30 * DAY_MS;
 
 /// The cluster's condition, from one member's point of view.
 #[derive(Debug, Default)]
-pub(crate) struct ClusterOutlook {
+pub(crate) struct ClusterFacts {
     /// One of this member's nodes can invite, so the member probably has the cluster key.
     pub(crate) is_operator: bool,
     /// The cluster has three or more nodes, but tolerates only one failure.
-    pub(crate) misses_goal: bool,
+    pub(crate) tolerates_only_one_failure: bool,
     /// A scheme that tolerates more failures, if one is possible.
     pub(crate) safer_scheme: Option<SchemeOffer>,
     /// The disks that the cluster needs in order to tolerate one more failure.
@@ -88,7 +88,7 @@ pub(crate) struct DhtChoice {
 pub(crate) struct SmallDisk {
     pub(crate) names: NodeNames,
     /// The bytes that the disk really has space for.
-    pub(crate) holds_bytes: u64,
+    pub(crate) actual_capacity_bytes: u64,
 }
 
 #[derive(Debug)]
@@ -130,7 +130,7 @@ fn has_failing_disk(status: &StatusReply) -> bool {
 pub(crate) struct SchemeOffer {
     pub(crate) scheme: Scheme,
     /// A description of the capacity that this member would have with it.
-    pub(crate) price: String,
+    pub(crate) capacity_change: String,
 }
 
 #[derive(Debug)]
@@ -140,18 +140,18 @@ pub(crate) struct DepartedMember {
     pub(crate) taken_bytes: u64,
 }
 
-impl ClusterOutlook {
+impl ClusterFacts {
     /// Derives the facts for the member with the vault `own_vault`.
     pub(super) fn of(reports: &NodeReports, table: &MemberTable, own_vault: VaultId, now_ms: u64) -> Self {
         let view = MemberView { reports, table, own_vault };
-        let capacity_model = &reports.club;
-        let misses_goal = capacity_model.misses_goal();
+        let capacity_model = &reports.capacity_model;
+        let tolerates_only_one_failure = capacity_model.misses_goal();
         let is_operator = reports.inviters.iter().any(|node| view.is_own(node));
         Self {
             is_operator,
-            misses_goal,
+            tolerates_only_one_failure,
             safer_scheme: capacity_model.safer_scheme().and_then(|scheme| view.preview_scheme(scheme)),
-            needed_disks: if misses_goal { capacity_model.disks_for_more_parity() } else { None },
+            needed_disks: if tolerates_only_one_failure { capacity_model.disks_for_more_parity() } else { None },
             is_limited_by_others: !capacity_model.gains_by_giving(&own_vault),
             higher_capacity_scheme: capacity_model
                 .scheme_with_more_capacity(&own_vault)
@@ -173,7 +173,7 @@ impl ClusterOutlook {
 }
 
 /// The nodes' reports and the member table, as the owner of `own_vault` sees them. Each method computes a field of
-/// `ClusterOutlook`, or helps with that.
+/// `ClusterFacts`, or helps with that.
 struct MemberView<'a> {
     reports: &'a NodeReports,
     table: &'a MemberTable,
@@ -189,9 +189,9 @@ impl MemberView<'_> {
 
     /// Previews what `scheme` would mean for this member's capacity.
     fn preview_scheme(&self, scheme: Scheme) -> Option<SchemeOffer> {
-        let members = self.reports.club.preview(&[ClusterChange::Choose(scheme)]).members;
+        let members = self.reports.capacity_model.preview(&[ClusterChange::Choose(scheme)]).members;
         let own_preview = members.iter().find(|member| member.vaults.contains(&self.own_vault))?;
-        Some(SchemeOffer { scheme, price: own_preview.describe_change() })
+        Some(SchemeOffer { scheme, capacity_change: own_preview.describe_change() })
     }
 
     /// Whether a vault still has a share, although its owner no longer has a node.
@@ -234,8 +234,8 @@ impl MemberView<'_> {
         let mut disks = Vec::new();
         for (node, status) in self.own_replies() {
             // A node reports this figure only if its disk holds less than it offers.
-            if let Some(holds_bytes) = status.disk_holds {
-                disks.push(SmallDisk { names: NodeNames::of(self.reports, node), holds_bytes });
+            if let Some(actual_capacity_bytes) = status.disk_holds {
+                disks.push(SmallDisk { names: NodeNames::of(self.reports, node), actual_capacity_bytes });
             }
         }
         disks

@@ -31,8 +31,8 @@ pub(super) async fn has_held_data(session: &Session) -> bool {
     }
     let past = session.history().past().await.with_catalog();
     // Search the vault's earlier commits, except those of guests, which contain only snapshots.
-    let commits = past.moments().iter().filter(|moment| !moment.is_guests()).collect();
-    let had_files = past.states(commits).await.iter().any(|state| state.files > 0);
+    let commits = past.commits().iter().filter(|moment| !moment.is_from_guest()).collect();
+    let had_files = past.states_of_commits(commits).await.iter().any(|state| state.file_count > 0);
     if had_files {
         remember(session);
     }

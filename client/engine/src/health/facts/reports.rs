@@ -30,9 +30,9 @@ pub struct NodeReports {
     /// The scheme for new data. Without a vault, it is the cluster's scheme.
     pub scheme: Scheme,
     /// There are so few zones that one zone may hold more shards of a stripe than the scheme can lose.
-    pub few_zones: bool,
+    pub has_few_zones: bool,
     /// The availability and durability of the vault's least protected data or, without a vault, of new data.
-    pub odds: DurabilityEstimate,
+    pub durability: DurabilityEstimate,
     /// The publicly reachable nodes, each with its best address.
     pub public_nodes: Vec<(NodeId, Address)>,
     /// The nodes that may invite.
@@ -40,17 +40,17 @@ pub struct NodeReports {
     /// The space that each member contributes and uses.
     pub shares: Shares,
     /// The weakest scheme of the vault's data, as far as this device knows it.
-    pub(in crate::health) weakest: Scheme,
+    pub(in crate::health) weakest_scheme: Scheme,
     /// The verdict on this vault alone.
-    pub(super) own: Option<Verdict>,
+    pub(super) vault_verdict: Option<Verdict>,
     /// The verdict for this member, worded for the terminal and the web UI.
-    pub(super) worded: Option<MemberVerdict>,
+    pub(super) member_verdict: Option<MemberVerdict>,
     /// Set if too few of this vault's head replicas are up to commit a backup.
     pub(crate) missing_quorum: Option<MissingQuorum>,
     /// The free capacity of the nodes.
-    pub(crate) room: FreeCapacity,
+    pub(crate) free_capacity: FreeCapacity,
     /// The model of the cluster that decides the scheme and previews changes.
-    pub(super) club: CapacityModel,
+    pub(super) capacity_model: CapacityModel,
     /// The nodes' names for the terminal, and for the web UI.
     labels: BTreeMap<NodeId, String>,
     ui_labels: BTreeMap<NodeId, String>,
@@ -68,14 +68,15 @@ impl NodeReports {
     ) -> Self {
         nodes.sort_by(|left, right| (left.record.cert.zone(), left.node).cmp(&(right.record.cert.zone(), right.node)));
         let overview = ClusterOverview::of(table, replies(&nodes), min_shard_count);
-        let few_zones = ring.has_few_zones(scheme);
+        let has_few_zones = ring.has_few_zones(scheme);
         let replies_by_node: BTreeMap<_, _> = replies(&nodes).collect();
-        let room = FreeCapacity::of(table, scheme, |node| replies_by_node.get(node).copied());
-        let odds = SchemePlanner::estimate_for_cluster(table, replies_by_node.values().copied(), scheme);
+        let free_capacity = FreeCapacity::of(table, scheme, |node| replies_by_node.get(node).copied());
+        let durability = SchemePlanner::estimate_for_cluster(table, replies_by_node.values().copied(), scheme);
         // No node is assumed to be vetted (known for 30 days) here. `query` corrects that.
-        let club = CapacityModel::of(table, &AgedNodes::default()).with_status_replies(table, replies(&nodes));
-        let shares = shares(table, &club, &nodes).without_departed(table, None);
-        let inviters = club.inviters().collect();
+        let capacity_model =
+            CapacityModel::of(table, &AgedNodes::default()).with_status_replies(table, replies(&nodes));
+        let shares = shares(table, &capacity_model, &nodes).without_departed(table, None);
+        let inviters = capacity_model.inviters().collect();
         let public_nodes = table.routes().public_addresses();
         let labelled_nodes = table.names().labels().into_keys();
         let ui_labels = labelled_nodes.map(|node| (node, table.names().plain_label(&node))).collect();
@@ -87,14 +88,14 @@ impl NodeReports {
             overview,
             nodes,
             scheme,
-            few_zones,
-            odds,
-            weakest: scheme,
-            own: None,
-            worded: None,
+            has_few_zones,
+            durability,
+            weakest_scheme: scheme,
+            vault_verdict: None,
+            member_verdict: None,
             missing_quorum: None,
-            room,
-            club,
+            free_capacity,
+            capacity_model,
             ui_labels,
             labels: table.names().labels(),
         }
@@ -114,22 +115,22 @@ impl NodeReports {
     fn add_vault_figures(&mut self, session: &Session, table: &MemberTable, ring: &Ring) {
         let vault = session.vault_id();
         // The session's capacity model knows which nodes this device has vetted (known for 30 days).
-        self.club = CapacityModel::clone(&session.cluster().members().cluster_plan())
+        self.capacity_model = CapacityModel::clone(&session.cluster().members().cluster_plan())
             .with_status_replies(table, self.replies());
-        self.shares = shares(table, &self.club, &self.nodes).without_departed(table, Some(vault));
+        self.shares = shares(table, &self.capacity_model, &self.nodes).without_departed(table, Some(vault));
 
         let min_shard_count = Some(session.scheme_choice().fewest_shards());
-        self.own = ClusterOverview::for_owner(table, self.replies(), min_shard_count, vault);
-        self.worded = Some(MemberVerdict::of(table, self.replies(), min_shard_count, vault));
+        self.vault_verdict = ClusterOverview::for_owner(table, self.replies(), min_shard_count, vault);
+        self.member_verdict = Some(MemberVerdict::of(table, self.replies(), min_shard_count, vault));
         let head_replicas = ring.head_replicas(&vault);
         self.missing_quorum =
             MissingQuorum::among(&head_replicas, |replica| self.replies().any(|(node, _)| node == *replica));
 
         // Old data may have a weaker scheme than new data, so report the worse of the two estimates.
-        self.weakest = session.scheme_choice().weakest_known();
+        self.weakest_scheme = session.scheme_choice().recorded_weakest_scheme();
         let weakest_estimate =
-            SchemePlanner::estimate_for_cluster(table, self.replies().map(|(_, reply)| reply), self.weakest);
-        keep_worse_figures(&mut self.odds, &weakest_estimate);
+            SchemePlanner::estimate_for_cluster(table, self.replies().map(|(_, reply)| reply), self.weakest_scheme);
+        keep_worse_figures(&mut self.durability, &weakest_estimate);
     }
 
     /// Returns the number of nodes that have not answered.
@@ -143,7 +144,7 @@ impl NodeReports {
     }
 
     pub(in crate::health) fn cluster_scheme(&self) -> Scheme {
-        self.club.scheme()
+        self.capacity_model.scheme()
     }
 
     /// Returns the sum of one figure over all replies.
@@ -168,18 +169,18 @@ impl NodeReports {
 
     /// Estimates how many more bytes of files the nodes can store.
     #[must_use]
-    pub fn room(&self) -> u64 {
-        self.room.bytes
+    pub fn free_capacity(&self) -> u64 {
+        self.free_capacity.bytes
     }
 
     /// Returns a sentence about the nodes that limit the free capacity, if any do.
     #[must_use]
-    pub fn room_limit(&self) -> Option<&str> {
-        self.room.limit.as_deref()
+    pub fn capacity_limit(&self) -> Option<&str> {
+        self.free_capacity.limit.as_deref()
     }
 
     /// Returns the number of nodes in each state.
-    pub fn machines(&self) -> impl Iterator<Item = (&'static str, usize)> {
+    pub fn count_by_state(&self) -> impl Iterator<Item = (&'static str, usize)> {
         let states = [
             MemberState::Up,
             MemberState::Full,

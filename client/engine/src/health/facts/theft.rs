@@ -33,20 +33,25 @@ pub struct TheftProtection {
     /// The number of times that the vault's encryption keys have been replaced.
     pub epoch: u16,
     /// The deletion grace period: how long the nodes keep what a device deletes.
-    pub delay_seconds: u64,
+    #[serde(rename = "delay_seconds")]
+    pub grace_period_seconds: u64,
     /// Always empty, since every supported node keeps to the grace period. It remains as a field of the JSON output.
     pub outdated: Vec<String>,
     /// Bytes of shards that are only kept because of the grace period, on the reachable nodes.
-    pub(crate) waiting_bytes: u64,
+    #[serde(rename = "waiting_bytes")]
+    pub(crate) retained_bytes: u64,
     /// When the last of those shards is freed, in milliseconds since 1970.
-    pub(crate) waiting_until_ms: Option<u64>,
+    #[serde(rename = "waiting_until_ms")]
+    pub(crate) retained_until_ms: Option<u64>,
     /// Large deletions and rewrites that can be undone.
     pub large_deletions: Vec<LargeDeletion>,
     /// Set if a faulty prune was found. The value is the time of the last state before that prune, in milliseconds
     /// since 1970, or 0 if it is unknown.
-    pub misled_since_ms: Option<u64>,
+    #[serde(rename = "misled_since_ms")]
+    pub faulty_prune_ms: Option<u64>,
     /// Both searches, for large deletions and for such prunes, have completed.
-    pub searched: bool,
+    #[serde(rename = "searched")]
+    pub is_search_complete: bool,
     /// A description of each search that has not completed.
     pub unchecked: Vec<&'static str>,
 }
@@ -57,8 +62,8 @@ impl TheftProtection {
     pub fn of(session: &Session) -> Self {
         let lock_status = session.access().lock_status();
         let locked = !lock_status.has_secret;
-        let delay_seconds = lock_status.grace_period.as_secs();
-        Self { locked, epoch: lock_status.epoch, delay_seconds, ..Self::default() }
+        let grace_period_seconds = lock_status.grace_period.as_secs();
+        Self { locked, epoch: lock_status.epoch, grace_period_seconds, ..Self::default() }
     }
 
     /// Searches for signs of theft until `timeout`. What has been found by then is kept.
@@ -74,8 +79,8 @@ impl TheftProtection {
             let is_needed_data_unlisted = session.maintenance().endangered_parts(state).await? > 0;
             if is_needed_data_unlisted {
                 // Record the finding before reading the history, which may time out.
-                self.misled_since_ms = Some(UNKNOWN_TIME_MS);
-                self.misled_since_ms = Some(history().await.before_prunes_ms().unwrap_or(UNKNOWN_TIME_MS));
+                self.faulty_prune_ms = Some(UNKNOWN_TIME_MS);
+                self.faulty_prune_ms = Some(history().await.earliest_undo_ms().unwrap_or(UNKNOWN_TIME_MS));
             }
             Ok::<_, SessionError>(())
         };
@@ -87,20 +92,20 @@ impl TheftProtection {
             Ok(Ok(found)) => self.large_deletions = found,
             _ => self.unchecked.push("large deletions"),
         }
-        if !matches!(faulty_prunes, Ok(Ok(()))) && self.misled_since_ms.is_none() {
+        if !matches!(faulty_prunes, Ok(Ok(()))) && self.faulty_prune_ms.is_none() {
             self.unchecked.push("prunes that leave out data in use");
         }
-        self.searched = self.unchecked.is_empty();
+        self.is_search_complete = self.unchecked.is_empty();
     }
 
     /// Asks the nodes how much deleted data they keep because of the grace period, and until when.
     async fn query_retained_data(&mut self, session: &Session) {
-        if self.delay_seconds == 0 {
+        if self.grace_period_seconds == 0 {
             return;
         }
         // A node's reply to the announcement of a live set has these figures.
-        let replies = session.liveness().follow_live_set(NO_LIVE_SET).await;
-        self.waiting_bytes = replies.iter().map(|reply| reply.waiting).fold(0, u64::saturating_add);
+        let replies = session.liveness().announce_live_set(NO_LIVE_SET).await;
+        self.retained_bytes = replies.iter().map(|reply| reply.waiting).fold(0, u64::saturating_add);
         let mut longest_wait_s = 0;
         for reply in &replies {
             // After a prune or a restart, a node reports the date long before it has counted the bytes.
@@ -109,21 +114,21 @@ impl TheftProtection {
                 longest_wait_s = longest_wait_s.max(reply.waits_s);
             }
         }
-        self.waiting_until_ms =
-            (longest_wait_s > 0).then(|| session.now_ms() + 1000 * longest_wait_s.min(self.delay_seconds));
+        self.retained_until_ms =
+            (longest_wait_s > 0).then(|| session.now_ms() + 1000 * longest_wait_s.min(self.grace_period_seconds));
     }
 
     /// Describes the lock and the grace period in one line.
     #[must_use]
     pub fn text(&self) -> String {
-        let grace_period = Span(Duration::from_secs(self.delay_seconds));
-        let mut text = match self.delay_seconds {
+        let grace_period = Span(Duration::from_secs(self.grace_period_seconds));
+        let mut text = match self.grace_period_seconds {
             0 => "deleting has no delay".into(),
             _ => format!("what a device deletes is kept for {grace_period}"),
         };
-        if self.waiting_bytes > 0 {
-            let until = self.waiting_until_ms.map(|ms| format!(", free again on {}", human::date(ms)));
-            text += &format!(" ({} on the nodes now{})", human::size(self.waiting_bytes), until.unwrap_or_default());
+        if self.retained_bytes > 0 {
+            let until = self.retained_until_ms.map(|ms| format!(", free again on {}", human::date(ms)));
+            text += &format!(" ({} on the nodes now{})", human::size(self.retained_bytes), until.unwrap_or_default());
         }
         if self.locked {
             format!("this machine does not have the words; {text}")

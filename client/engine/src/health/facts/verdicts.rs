@@ -18,16 +18,16 @@ fn unknown_verdict(reason: &str) -> Verdict {
 impl HealthStatus {
     /// Returns the nodes' verdict on this vault, or that on the cluster if they give none on the vault.
     #[must_use]
-    pub fn answer_on_stored(&self) -> Verdict {
+    pub fn nodes_vault_verdict(&self) -> Verdict {
         match self.reported_vault_verdict() {
             Some(verdict) => self.adjust_verdict(Some(verdict)),
-            None => self.verdict_on_stored(),
+            None => self.nodes_cluster_verdict(),
         }
     }
 
     /// Returns the nodes' verdict on the whole cluster. If only other vaults are at risk, its text says so.
     #[must_use]
-    pub fn verdict_on_stored(&self) -> Verdict {
+    pub fn nodes_cluster_verdict(&self) -> Verdict {
         let mut verdict = self.adjust_verdict(self.reports.as_ref().map(|reports| &reports.overview.verdict));
         let is_cluster_at_risk = matches!(verdict.answer, SafetyAnswer::No | SafetyAnswer::Careful);
         if is_cluster_at_risk && self.adjust_verdict(self.reported_vault_verdict()).answer == SafetyAnswer::Yes {
@@ -37,7 +37,7 @@ impl HealthStatus {
     }
 
     /// Returns the reason for the verdict on this vault, and the advice, as worded for the web UI.
-    pub(in crate::health) fn ui_text_on_stored(&self) -> (String, Option<&VerdictAdvice>) {
+    pub(in crate::health) fn verdict_reason_and_advice(&self) -> (String, Option<&VerdictAdvice>) {
         match self.verdict_wordings().map(|wordings| &wordings.on_page) {
             None => ("No machine of your club answers. Check this computer's connection.".into(), None),
             Some(wording) if wording.answer == SafetyAnswer::Yes && self.is_state_unreadable() => {
@@ -49,8 +49,8 @@ impl HealthStatus {
 
     /// Returns the verdict on this vault as a line for the terminal. A Yes without reservations gives only its reason.
     #[must_use]
-    pub fn line_on_stored(&self) -> String {
-        let verdict = self.answer_on_stored();
+    pub fn verdict_line(&self) -> String {
+        let verdict = self.nodes_vault_verdict();
         match self.verdict_wordings().map(|wordings| &wordings.at_terminal) {
             Some(wording) if verdict.answer == SafetyAnswer::Yes && !wording.is_qualified => wording.reason.clone(),
             _ => verdict.text,
@@ -58,16 +58,16 @@ impl HealthStatus {
     }
 
     fn reported_vault_verdict(&self) -> Option<&Verdict> {
-        self.reports.as_ref()?.own.as_ref()
+        self.reports.as_ref()?.vault_verdict.as_ref()
     }
 
     fn verdict_wordings(&self) -> Option<&MemberVerdict> {
-        self.reports.as_ref()?.worded.as_ref()
+        self.reports.as_ref()?.member_verdict.as_ref()
     }
 
     /// Whether the vault's newest state could not be read.
     fn is_state_unreadable(&self) -> bool {
-        self.vault.is_some() && (self.backups.is_none() || self.rolled_back)
+        self.vault.is_some() && (self.backups.is_none() || self.is_rolled_back)
     }
 
     /// Adjusts a verdict of the nodes to what this computer knows. The result is Unknown if there is no verdict, or if
@@ -81,8 +81,8 @@ impl HealthStatus {
             return unknown_verdict("the machines miss nothing, but this vault's newest state cannot be read");
         }
         let mut verdict = verdict.clone();
-        // If only this computer's own node is down, `own_absence` replaces the general advice.
-        let is_only_own_node_down = self.own_absence.is_some() && reports.down_node_count() == 1;
+        // If only this computer's own node is down, `own_node_down_reason` replaces the general advice.
+        let is_only_own_node_down = self.own_node_down_reason.is_some() && reports.down_node_count() == 1;
         if is_only_own_node_down && verdict.answer == SafetyAnswer::Unknown {
             verdict.advice = None;
         }

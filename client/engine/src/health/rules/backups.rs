@@ -46,7 +46,7 @@ pub(super) fn report_local_faults(facts: &HealthStatus, list: &mut ProblemList<'
 
 /// Reports newly selected folders that no backup has yet.
 pub(super) fn report_new_folders(facts: &HealthStatus, list: &mut ProblemList<'_>) {
-    let Some(folders) = facts.computer.as_ref().map(|computer| &computer.unsaved_folders) else { return };
+    let Some(folders) = facts.own_backups.as_ref().map(|computer| &computer.unsaved_folders) else { return };
     let Some(job) = facts.scheduled.iter().find(|job| job.is_nightly) else { return };
     if folders.is_empty() || list.has(&[ProblemKind::NoRecentBackup]) {
         return;
@@ -60,14 +60,14 @@ pub(super) fn report_new_folders(facts: &HealthStatus, list: &mut ProblemList<'_
         .add(ProblemKind::NoRecentBackup, format!("the {what} no backup yet: {names}"))
         .ui_headline(format!("The {what} no backup yet: {names}."))
         .notification_text(format!("The {what} no backup yet."));
-    let advice = match facts.local.hold {
+    let advice = match facts.local.hold_reason {
         _ if facts.local.is_working => "A backup is running.".into(),
         Some(hold) => format!("Potluck waits for {}.", hold.text()),
         None => "The next backup includes the new selection.".into(),
     };
     problem.ui_advice(&advice).advise(advice);
     if !facts.local.is_working {
-        problem.offer(run_remedy(job));
+        problem.offer_remedy(run_remedy(job));
     }
 }
 
@@ -75,7 +75,7 @@ pub(super) fn report_new_folders(facts: &HealthStatus, list: &mut ProblemList<'_
 /// agent's journal, which has only those of the last run. When gaps grow, they are notified again.
 pub(super) fn report_gaps(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     let journal = facts.local.journal.as_ref();
-    let vault_gaps = facts.computer.as_ref().map(|computer| &computer.gaps);
+    let vault_gaps = facts.own_backups.as_ref().map(|computer| &computer.gaps);
     let Some(gaps) = vault_gaps.or(journal.map(|journal| &journal.gaps)) else { return };
     for kind in
         [ProblemKind::GapMissingDisk, ProblemKind::GapNoSpace, ProblemKind::GapDamagedFile, ProblemKind::GapOther]
@@ -100,9 +100,9 @@ pub(super) fn report_gaps(facts: &HealthStatus, list: &mut ProblemList<'_>) {
             problem.ui_advice(facts.ui_space_advice());
         }
         problem
-            .event(journal.and_then(|journal| journal.grown_ms.get(&cause).copied()).unwrap_or(0))
+            .event(journal.and_then(|journal| journal.gaps_grew_ms.get(&cause).copied()).unwrap_or(0))
             .advise(advice)
-            .offer(Remedy::ReviewGaps);
+            .offer_remedy(Remedy::ReviewGaps);
     }
 }
 
@@ -119,10 +119,11 @@ const AUTO_ACCEPTED_GAPS: &[(GapKind, ProblemKind, &str)] = &[
 
 /// Reports the last run's gaps of the kinds in `AUTO_ACCEPTED_GAPS`.
 pub(super) fn report_auto_accepted_gaps(facts: &HealthStatus, list: &mut ProblemList<'_>) {
-    let gaps = &facts.local.remarks;
+    let gaps = &facts.local.auto_accepted_gaps;
     for &(reported_kind, kind, advice) in AUTO_ACCEPTED_GAPS {
         let Some(text) = gaps.text(|gap_kind| gap_kind == reported_kind) else { continue };
-        let event = facts.local.journal.as_ref().and_then(|journal| journal.remarked_ms.get(&reported_kind).copied());
+        let event =
+            facts.local.journal.as_ref().and_then(|journal| journal.accepted_gaps_grew_ms.get(&reported_kind).copied());
         let names = gaps.open().filter(|gap| gap.kind == reported_kind).map(|gap| human::name(gap.path.as_bytes()));
         let names = Vec::from_iter(names.take(MAX_NAMED_PATHS)).join(", ");
         list.add(kind, format!("this computer has {text}: {names}"))
@@ -152,7 +153,7 @@ pub(super) fn report_skipped_mounts(facts: &HealthStatus, list: &mut ProblemList
 pub(super) fn report_mount_and_gateway(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     if facts.is_staging_stuck {
         list.add(ProblemKind::MountUploadStuck, "changes made in a mount do not reach the cluster")
-            .offer(Remedy::ReviewMount);
+            .offer_remedy(Remedy::ReviewMount);
     }
     if facts.is_gateway_down {
         list.add(

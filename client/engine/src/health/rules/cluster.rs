@@ -3,7 +3,7 @@
 //!
 //! A member's *share* is how much they may store. The *founder* (`is_operator`) is the member with the cluster key.
 //! Each problem has a text and advice for the terminal, and `ui_*` versions for the web UI, which say "club" for the
-//! cluster and "machine" for a node. `about` names a problem's subject, and `offer` its remedy.
+//! cluster and "machine" for a node. `about` names a problem's subject, and `offer_remedy` its remedy.
 
 use std::time::Duration;
 
@@ -25,32 +25,34 @@ const ASK_AFTER_MS: u64 = 7 * DAY_MS;
 const ASK_BLOCKED_AFTER_MS: u64 = DAY_MS;
 
 /// Describes a scheme's fault tolerance and capacity in a sentence.
-pub(super) fn describe_scheme(SchemeOffer { scheme, price }: &SchemeOffer) -> String {
+pub(super) fn describe_scheme(SchemeOffer { scheme, capacity_change }: &SchemeOffer) -> String {
     let machines = human::count(scheme.m() as u64, "machine");
-    format!("With the scheme {scheme}, data survives the loss of {machines}, and you have room for {price}.")
+    format!("With the scheme {scheme}, data survives the loss of {machines}, and you have room for {capacity_change}.")
 }
 
 /// Reports that this computer's own node is down.
 pub(super) fn report_own_node_down(facts: &HealthStatus, list: &mut ProblemList<'_>) {
-    let Some(absence) = &facts.own_absence else { return };
+    let Some(absence) = &facts.own_node_down_reason else { return };
     let problem = list.add(ProblemKind::OwnNodeDown, absence);
     problem.notification_text("This computer has stopped serving the club, so your share will shrink.");
     if facts.local.can_start_node {
-        problem.offer(Remedy::StartNode);
+        problem.offer_remedy(Remedy::StartNode);
     }
 }
 
 /// Reports that the cluster could tolerate more failures, with another scheme or with more disks.
 pub(super) fn report_weak_scheme(facts: &HealthStatus, list: &mut ProblemList<'_>) {
-    let outlook = &facts.outlook;
-    if !outlook.misses_goal && outlook.safer_scheme.is_none() {
+    let outlook = &facts.cluster_facts;
+    if !outlook.tolerates_only_one_failure && outlook.safer_scheme.is_none() {
         return;
     }
     let mut sentences = Vec::new();
     let mut remedy = Remedy::ReviewSchemes;
     if let Some(reports) = &facts.reports {
-        sentences
-            .push(format!("The chance of a loss within a year is now {}.", human::chance(reports.odds.yearly_loss)));
+        sentences.push(format!(
+            "The chance of a loss within a year is now {}.",
+            human::chance(reports.durability.yearly_loss)
+        ));
     }
     if let Some(offer) = &outlook.safer_scheme {
         sentences.push(describe_scheme(offer));
@@ -61,7 +63,7 @@ pub(super) fn report_weak_scheme(facts: &HealthStatus, list: &mut ProblemList<'_
     }
     let problem =
         list.add(ProblemKind::WeakScheme, "the club's data could survive more losses, but that would cost room");
-    problem.advise(sentences.join(" ")).offer(remedy);
+    problem.advise(sentences.join(" ")).offer_remedy(remedy);
     if outlook.is_operator {
         problem.ui_advice("That would cost room, so it is your choice.");
     }
@@ -79,13 +81,13 @@ pub(super) fn report_blocked_repair(facts: &HealthStatus, list: &mut ProblemList
             "repair needs another machine, as each one has a piece of that data already",
         )
         .advise(format!("Unless a machine comes back, somebody must bring one with at least {disk}."))
-        .offer(Remedy::Invite);
+        .offer_remedy(Remedy::Invite);
     }
 }
 
 /// Reports this member's nodes whose disks are failing or too small.
 pub(super) fn report_own_disks(facts: &HealthStatus, list: &mut ProblemList<'_>) {
-    let outlook = &facts.outlook;
+    let outlook = &facts.cluster_facts;
     for disk in outlook.failing_disks.iter().filter(|disk| disk.is_own) {
         list.add(ProblemKind::OwnDiskFailing, format!("your machine {} cannot write to its disk", disk.names.terminal))
             .ui_headline(format!("Your machine {} cannot write to its disk.", disk.names.web_ui))
@@ -96,7 +98,7 @@ pub(super) fn report_own_disks(facts: &HealthStatus, list: &mut ProblemList<'_>)
             );
     }
     for disk in &outlook.small_disks {
-        let holds = human::size(disk.holds_bytes);
+        let holds = human::size(disk.actual_capacity_bytes);
         list.add(
             ProblemKind::OwnDiskTooSmall,
             format!("the disk of your machine {} has room for only {holds}", disk.names.terminal),
@@ -112,7 +114,9 @@ pub(super) fn report_own_disks(facts: &HealthStatus, list: &mut ProblemList<'_>)
 
 /// Reports this member's nodes that need a decision about publishing their address on the DHT.
 pub(super) fn report_dht_choices(facts: &HealthStatus, list: &mut ProblemList<'_>) {
-    for DhtChoice { names: NodeNames { terminal: label, web_ui: ui_name }, publishes } in &facts.outlook.dht_choices {
+    for DhtChoice { names: NodeNames { terminal: label, web_ui: ui_name }, publishes } in
+        &facts.cluster_facts.dht_choices
+    {
         let problem = if *publishes {
             list.add(
                 ProblemKind::DhtUndecided,
@@ -133,22 +137,22 @@ pub(super) fn report_dht_choices(facts: &HealthStatus, list: &mut ProblemList<'_
         problem
             .about(label)
             .advise("On that machine, --dht publishes its address, and --dht=off keeps it private.")
-            .offer(Remedy::ChooseDht);
+            .offer_remedy(Remedy::ChooseDht);
     }
 }
 
 /// Reports that no node can invite new members.
 pub(super) fn report_missing_inviter(facts: &HealthStatus, list: &mut ProblemList<'_>) {
-    if facts.outlook.lacks_inviter {
+    if facts.cluster_facts.lacks_inviter {
         list.add(ProblemKind::NoInviter, "no machine of the club can invite")
             .advise("Use the founder's paper with the club's key, on a machine that gives space.")
-            .offer(Remedy::TakeOver);
+            .offer_remedy(Remedy::TakeOver);
     }
 }
 
 /// Reports nodes that run an unsupported version.
 pub(super) fn report_outdated_nodes(facts: &HealthStatus, list: &mut ProblemList<'_>) {
-    let outlook = &facts.outlook;
+    let outlook = &facts.cluster_facts;
     if !outlook.outdated.is_empty() {
         let names = outlook.outdated.join(", ");
         list.add(ProblemKind::NodesOutdated, format!("these machines run a Potluck before 0.6: {names}"))
@@ -158,12 +162,12 @@ pub(super) fn report_outdated_nodes(facts: &HealthStatus, list: &mut ProblemList
 
 /// Reports stolen nodes that have not been evicted yet.
 pub(super) fn report_stolen_nodes(facts: &HealthStatus, list: &mut ProblemList<'_>) {
-    let ui_advice = if facts.outlook.is_operator {
+    let ui_advice = if facts.cluster_facts.is_operator {
         "Ask its owner whether that is true. Then shut it out, with the paper that has the club's key."
     } else {
         "The founder's page shows this too. If it stays, remind the founder to shut it out."
     };
-    for StolenNode { node, names: NodeNames { terminal: label, web_ui: name } } in &facts.outlook.stolen {
+    for StolenNode { node, names: NodeNames { terminal: label, web_ui: name } } in &facts.cluster_facts.stolen {
         list.add(ProblemKind::NodeStolen, format!("the machine {label} is reported stolen, and is not shut out yet"))
             .ui_headline(format!("The machine {name} is reported stolen. Until it is shut out, the thief can use it in the club."))
             .ui_advice(ui_advice)
@@ -172,7 +176,7 @@ pub(super) fn report_stolen_nodes(facts: &HealthStatus, list: &mut ProblemList<'
                 "Ask its owner whether that is true. The club relies on it whenever it runs. Evicting it needs the club's \
                  key. The owner stays a member, and keeps all backups.",
             )
-            .offer(Remedy::EvictMachine { node: *node });
+            .offer_remedy(Remedy::EvictMachine { node: *node });
     }
 }
 
@@ -187,7 +191,7 @@ pub(super) fn report_long_absences(facts: &HealthStatus, list: &mut ProblemList<
     let blocked_since_ms = missing_quorum.and(facts.local.first_seen_ms.get(&ProblemKind::NoQuorum));
     let blocked_ms = blocked_since_ms.map_or(0, |ms| facts.now_ms.saturating_sub(*ms));
     let threshold_ms = if missing_quorum.is_some() { ASK_BLOCKED_AFTER_MS } else { ASK_AFTER_MS };
-    for node in facts.outlook.offline.iter().filter(|node| node.away_ms.max(blocked_ms) >= threshold_ms) {
+    for node in facts.cluster_facts.offline.iter().filter(|node| node.away_ms.max(blocked_ms) >= threshold_ms) {
         let time = human::span(Duration::from_millis(node.away_ms));
         let (text, ui_headline) = if node.away_ms >= threshold_ms {
             (
@@ -204,31 +208,31 @@ pub(super) fn report_long_absences(facts: &HealthStatus, list: &mut ProblemList<
             .ui_headline(ui_headline)
             .about(&node.names.terminal)
             .advise("Ask its owner whether it is gone for good. If it will come back, do nothing.")
-            .offer(Remedy::RetireMachine { node: node.node });
+            .offer_remedy(Remedy::RetireMachine { node: node.node });
     }
 }
 
 /// Reports that the capacity of this member's share has dropped.
 pub(super) fn report_capacity_drop(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     let Some((capacity_drop, reports)) = facts.capacity_drop.as_ref().zip(facts.reports.as_ref()) else { return };
-    if facts.outlook.has_no_node {
+    if facts.cluster_facts.has_no_node {
         return;
     }
     let reason = match &capacity_drop.cause {
-        CapacityDropCause::Scheme(before) => {
+        CapacityDropCause::SchemeChanged(before) => {
             let scheme = reports.cluster_scheme();
             let machines = human::count(scheme.m() as u64, "machine");
             format!("The club's scheme has changed from {before} to {scheme}, which survives the loss of {machines}.")
         }
-        CapacityDropCause::OwnOffer => "One of your machines has gone, or gives less space.".into(),
-        CapacityDropCause::Disks => "Another member's machine has gone, or gives less space.".into(),
-        CapacityDropCause::Service => {
+        CapacityDropCause::OwnContributionShrank => "One of your machines has gone, or gives less space.".into(),
+        CapacityDropCause::ClusterShrank => "Another member's machine has gone, or gives less space.".into(),
+        CapacityDropCause::ShareReduced => {
             "Your machine has been off more than the others, is full, or has failed checks.".into()
         }
     };
-    let [now, before] = [capacity_drop.now, capacity_drop.before].map(human::size);
+    let [now, before] = [capacity_drop.current_bytes, capacity_drop.previous_bytes].map(human::size);
     let ui_reason = match capacity_drop.cause {
-        CapacityDropCause::Scheme(_) => "The club keeps more spare copies now.",
+        CapacityDropCause::SchemeChanged(_) => "The club keeps more spare copies now.",
         _ => &reason,
     };
     list.add(ProblemKind::CapacityDropped, format!("your share holds {now} of files instead of {before}"))
@@ -241,12 +245,12 @@ pub(super) fn report_capacity_drop(facts: &HealthStatus, list: &mut ProblemList<
 
 /// Reports members, including this one, who no longer contribute a node.
 pub(super) fn report_departed_members(facts: &HealthStatus, list: &mut ProblemList<'_>) {
-    if facts.outlook.has_no_node && !facts.scheduled.is_empty() {
+    if facts.cluster_facts.has_no_node && !facts.scheduled.is_empty() {
         list.add(ProblemKind::NoOwnNode, "no machine of yours gives space any more, so your share runs out")
             .advise("If your machine is only off, switch it on. Otherwise ask for an invitation under your name.")
-            .offer(Remedy::JoinAgain);
+            .offer_remedy(Remedy::JoinAgain);
     }
-    for member in &facts.outlook.departed {
+    for member in &facts.cluster_facts.departed {
         let taken = human::size(member.taken_bytes);
         let name = human::name(member.name.as_bytes());
         let problem = list
@@ -260,8 +264,8 @@ pub(super) fn report_departed_members(facts: &HealthStatus, list: &mut ProblemLi
                 "Ask that member first: if only its machine has died, it needs an invitation. If it has left for good, \
                  its backups can be deleted after 90 more days.",
             )
-            .offer(Remedy::EndVault { vault: member.vault });
-        if facts.outlook.is_operator {
+            .offer_remedy(Remedy::EndVault { vault: member.vault });
+        if facts.cluster_facts.is_operator {
             problem
                 .ui_advice("Ask first: a member whose machine has died only needs a new invitation.")
                 .remedy_label(format!("Delete {name}'s backups"));

@@ -8,7 +8,7 @@ use super::maintenance::report_losses;
 use super::runs::run_remedy;
 use super::{ProblemList, age_if_overdue, days};
 use crate::computers::RetentionConsent;
-use crate::health::facts::{HealthStatus, MANUAL_BACKUP_VALIDITY_MS};
+use crate::health::facts::{HealthStatus, RECENT_BACKUP_MS};
 use crate::health::policy::{OVERDUE_MS, ProblemKind};
 use crate::human;
 use crate::message::Remedy;
@@ -21,7 +21,7 @@ pub(super) fn report_stopped_backups(facts: &HealthStatus, list: &mut ProblemLis
     let now_ms = facts.corrected_now_ms();
     for computer in facts.computers.iter().filter(|computer| computer.is_active()) {
         let name = &computer.name;
-        if !computer.is_this {
+        if !computer.is_this_computer {
             report_losses(&computer.losses, Some(name), list);
         }
         let Some(last_ms) = computer.expected_since_ms() else { continue };
@@ -31,13 +31,13 @@ pub(super) fn report_stopped_backups(facts: &HealthStatus, list: &mut ProblemLis
             None => format!("the vault has no backup by {name:?}, set up {age} ago"),
         };
         let time = days(now_ms.saturating_sub(last_ms));
-        if !computer.is_this {
+        if !computer.is_this_computer {
             list.add(ProblemKind::BackupsStopped, text)
                 .ui_headline(format!("Your computer {} has made no backup for {time}.", human::name(name.as_bytes())))
                 .about(name)
                 .since(last_ms + OVERDUE_MS)
                 .advise("Switch it on, and run 'potluck status' on that machine. Retire it only if it is to back up no more.")
-                .offer(computer.device_name.clone().map_or(Remedy::ByHand, |device| Remedy::Retire { device }));
+                .offer_remedy(computer.device_name.clone().map_or(Remedy::ByHand, |device| Remedy::Retire { device }));
         } else if let Some(job) = facts.scheduled.iter().find(|job| job.is_nightly && !job.awaits_recovery)
             && !list.has(&OVERDUE_KINDS)
             && !facts.local.waits_for_first_friend
@@ -47,7 +47,7 @@ pub(super) fn report_stopped_backups(facts: &HealthStatus, list: &mut ProblemLis
                 .ui_headline(format!("The club has got no backup from this computer for {time}."))
                 .ui_advice("Back up now, and look whether that ends well.")
                 .since(last_ms + OVERDUE_MS)
-                .offer(run_remedy(job));
+                .offer_remedy(run_remedy(job));
         }
     }
 }
@@ -59,7 +59,11 @@ pub(super) fn report_missing_retention(facts: &HealthStatus, list: &mut ProblemL
         .any(|computer| computer.is_scheduled && computer.retention.consent != RetentionConsent::Refused);
     let may_any_prune = active_computers().any(|computer| computer.may_prune);
     let is_retention_applied = active_computers().any(|computer| {
-        if computer.is_this { computer.may_prune && facts.applies_retention } else { computer.applies_retention() }
+        if computer.is_this_computer {
+            computer.may_prune && facts.applies_retention
+        } else {
+            computer.applies_retention()
+        }
     });
     // This computer wants retention, but needs another one to apply it.
     let requester = active_computers()
@@ -78,7 +82,7 @@ pub(super) fn report_missing_retention(facts: &HealthStatus, list: &mut ProblemL
 
 /// Reports that this computer has no recent backup, unless another problem already explains why.
 pub(super) fn report_no_recent_backup(facts: &HealthStatus, list: &mut ProblemList<'_>) {
-    let Some(computer) = &facts.computer else { return };
+    let Some(computer) = &facts.own_backups else { return };
     let job = facts.scheduled.first();
     if (computer.restores_only && job.is_none()) || list.has(&[ProblemKind::NoRecentBackup]) || list.has(&OVERDUE_KINDS)
     {
@@ -89,7 +93,7 @@ pub(super) fn report_no_recent_backup(facts: &HealthStatus, list: &mut ProblemLi
         // Other rules report a scheduled backup that is overdue.
         Some(_) if job.is_some() => return,
         Some(last_ms) => {
-            let Some(age) = age_if_overdue(last_ms, MANUAL_BACKUP_VALIDITY_MS, facts.now_ms) else { return };
+            let Some(age) = age_if_overdue(last_ms, RECENT_BACKUP_MS, facts.now_ms) else { return };
             format!("this computer's last backup was {age} ago")
         }
     };
@@ -106,9 +110,9 @@ pub(super) fn report_no_recent_backup(facts: &HealthStatus, list: &mut ProblemLi
             .ui_advice("Its first backup has not finished.")
             .advise("Its first backup has not finished. If that runs now, let it work.")
             .notification_text("This computer's first backup has not finished.")
-            .offer(run_remedy(job)),
+            .offer_remedy(run_remedy(job)),
         None => problem
             .advise("If it only restores or mounts, say so with 'potluck gaps --restores-only on'.")
-            .offer(Remedy::SetUp),
+            .offer_remedy(Remedy::SetUp),
     };
 }

@@ -2,8 +2,8 @@
 //! after each backup: what those steps have found, and which of them keep failing.
 //!
 //! Maintenance also detects *large losses*: many files that are missing from one backup to the next. A problem's
-//! *event* number triggers a new notification whenever it increases; `about` names its subject, and `offer` its remedy.
-//! The texts for users say "thin out" for applying retention.
+//! *event* number triggers a new notification whenever it increases; `about` names its subject, and `offer_remedy` its
+//! remedy. The texts for users say "thin out" for applying retention.
 
 use std::time::Duration;
 
@@ -30,39 +30,39 @@ pub(super) fn report_damage_and_wrong_clock(facts: &HealthStatus, list: &mut Pro
     if was_sample_damaged {
         list.add(ProblemKind::DataDamaged, "some data came back damaged")
             .advise("No old backup is thinned out until that sample is sound.")
-            .offer(Remedy::CheckData);
+            .offer_remedy(Remedy::CheckData);
     }
     let is_clock_wrong = facts.maintenance.corrected_time_ms.is_some();
     if is_clock_wrong {
         list.add(ProblemKind::WrongClock, "this computer's clock differs from the other machines' by more than a day")
             .advise("Set the clock. Until then, no old backup is thinned out.")
-            .offer(Remedy::RunAgent);
+            .offer_remedy(Remedy::RunAgent);
     }
 }
 
 /// Reports steps of the nightly run that fail or make no progress.
 pub(super) fn report_failing_steps(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     // The journal lists the steps that cannot succeed without the user's help.
-    for stuck in facts.local.journal.iter().flat_map(|journal| &journal.stuck) {
+    for stuck in facts.local.journal.iter().flat_map(|journal| &journal.stuck_steps) {
         let kind = if stuck.has_met_damage { ProblemKind::DataDamaged } else { ProblemKind::MaintenanceFailed };
         list.add(kind, format!("the nightly step \"{}\" does not succeed", stuck.step.name()))
             .about(stuck.step.name())
             .since(stuck.since_ms)
             .event(stuck.since_ms)
             .advise(format!("{} {SEE_LOG}", stuck.why))
-            .offer(Remedy::RunAgent);
+            .offer_remedy(Remedy::RunAgent);
     }
     // An older version has recorded a failure without naming the step.
     if facts.local.journal.as_ref().is_some_and(|journal| journal.has_unnamed_failure()) {
         list.add(ProblemKind::MaintenanceFailed, "a step that follows the backup has failed")
             .advise(SEE_LOG)
-            .offer(Remedy::RunAgent);
+            .offer_remedy(Remedy::RunAgent);
     }
     // The automatic maintenance tracks its own progress: it may keep failing, or just never get to finish.
     if facts.maintenance.is_stuck() {
         list.add(ProblemKind::MaintenanceFailed, "thinning or checking has failed for two weeks")
             .advise(SEE_LOG)
-            .offer(Remedy::RunAgent);
+            .offer_remedy(Remedy::RunAgent);
     }
     if let Some(ms) = facts.maintenance.stalled_ms(facts.corrected_now_ms()) {
         let time = human::span(Duration::from_millis(ms));
@@ -71,7 +71,7 @@ pub(super) fn report_failing_steps(facts: &HealthStatus, list: &mut ProblemList<
             format!("checking or pruning the backups has made no progress for {time}"),
         )
         .advise(SEE_LOG)
-        .offer(Remedy::RunAgent);
+        .offer_remedy(Remedy::RunAgent);
     }
 }
 
@@ -90,7 +90,7 @@ pub(super) fn report_retention_changes(facts: &HealthStatus, list: &mut ProblemL
                 "The oldest go {WARNING_DAYS} days after the first such notice. Put back what you still need. {}",
                 facts.space_advice()
             ))
-            .offer(facts.space_remedy());
+            .offer_remedy(facts.space_remedy());
     }
     // This computer is about to apply retention to another computer's backups, and announces that in advance.
     for announcement in facts.maintenance.pending_retentions() {
@@ -131,11 +131,14 @@ pub(super) fn report_losses(losses: &[LargeLoss], other_computer: Option<&str>, 
     let reminder_ms = found_ms.saturating_add(LOSS_REMINDER_MS);
     let is_reminder_day = (reminder_ms..reminder_ms.saturating_add(DAY_MS)).contains(&now_ms);
     let ui_computer_name = other_computer.map_or("this computer".into(), |name| human::name(name.as_bytes()));
-    list.add(ProblemKind::Shrunk, other_computer.map_or(text.clone(), |name| format!("on {name:?}, {text}")))
-        .ui_headline(format!("Many files have disappeared from {ui_computer_name}: {text}."))
-        .about(other_computer.unwrap_or_default())
-        .since(found_ms)
-        .event(if is_reminder_day { reminder_ms } else { found_ms })
-        .advise(advice)
-        .offer(remedy);
+    list.add(
+        ProblemKind::MassDeletionOnComputer,
+        other_computer.map_or(text.clone(), |name| format!("on {name:?}, {text}")),
+    )
+    .ui_headline(format!("Many files have disappeared from {ui_computer_name}: {text}."))
+    .about(other_computer.unwrap_or_default())
+    .since(found_ms)
+    .event(if is_reminder_day { reminder_ms } else { found_ms })
+    .advise(advice)
+    .offer_remedy(remedy);
 }

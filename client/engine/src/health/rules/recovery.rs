@@ -27,14 +27,14 @@ pub(super) fn report_unattended_decisions(facts: &HealthStatus, list: &mut Probl
     let host = &recovery.plan.host;
     // The recovered backup lacked many files that an earlier one had, and nobody was there to choose between them.
     if let Some(loss) = &recovery.plan.unasked_loss {
-        let files = human::count(loss.files, "file");
+        let files = human::count(loss.file_count, "file");
         list.add(ProblemKind::RecoveryDecision, format!("{host:?} had lost {files} before the backup that came back"))
             .ui_headline(format!("{} had lost {files} before the backup that came back.", human::name(host.as_bytes())))
             .ui_advice("If that was not on purpose, an earlier backup has them.")
             .about(host)
             .since(ended_ms)
             .advise("If that was not on purpose, an earlier backup has them.")
-            .offer(Remedy::RecoverEarlier { backup: loss.before.clone() });
+            .offer_remedy(Remedy::RecoverEarlier { backup: loss.last_good_snapshot.clone() });
     }
     // A later backup of the old computer brought files whose paths were already taken here.
     if recovery.late_conflicts > 0 {
@@ -56,14 +56,14 @@ pub(super) fn report_suspended_backups(facts: &HealthStatus, list: &mut ProblemL
             .ui_headline("Your files are still coming back.")
             .ui_advice("Backups begin after that.")
             .advise("Backups begin after that.")
-            .offer(Remedy::Recover);
+            .offer_remedy(Remedy::Recover);
     }
     if local.waits_for_first_friend {
         list.add(ProblemKind::NoRecentBackup, "your backups wait for the first friend, as you have chosen")
             .ui_headline("Your backups wait for the first friend, as you have chosen.")
             .ui_advice("They begin by themselves once a friend has joined.")
             .advise("With 'potluck join --disk FOLDER' they begin at once, on another disk.")
-            .offer(Remedy::Invite);
+            .offer_remedy(Remedy::Invite);
     }
 }
 
@@ -77,8 +77,8 @@ pub(super) fn report_unfinished_recovery(facts: &HealthStatus, list: &mut Proble
             .advise("Switch it on, and run 'potluck agent now' there.")
             // The old computer may be off for days.
             .with_long_delay()
-            .offer(Remedy::Recover);
-    } else if local.recovery.as_ref().is_some_and(|recovery| recovery.provisional_ms.is_some()) {
+            .offer_remedy(Remedy::Recover);
+    } else if local.recovery.as_ref().is_some_and(|recovery| recovery.provisional_plan_made_ms.is_some()) {
         list.add(
             ProblemKind::RecoveryUnfinished,
             "the lost computer may have a newer backup than the one that came back",
@@ -87,14 +87,14 @@ pub(super) fn report_unfinished_recovery(facts: &HealthStatus, list: &mut Proble
         .ui_advice("Its files follow once enough machines are on.")
         .advise("Its files follow once enough machines are on.")
         .with_long_delay()
-        .offer(Remedy::Recover);
+        .offer_remedy(Remedy::Recover);
     }
     if local.is_revoking_lost_computer {
         list.add(ProblemKind::RecoveryUnfinished, "shutting the lost computer out is not finished")
             .ui_headline("The lost computer is not shut out yet.")
             .ui_advice("Potluck keeps trying. If this stays, shut it out under Settings.")
             .advise("If 'potluck agent log' says that it needs your words, run 'potluck device revoke NAME'.")
-            .offer(Remedy::RunAgent);
+            .offer_remedy(Remedy::RunAgent);
     }
 }
 
@@ -109,6 +109,6 @@ pub(super) fn report_duplicated_key(facts: &HealthStatus, list: &mut ProblemList
         .about(&twin.host)
         .since(twin.since_ms)
         .advise("That happens when a home folder is copied, and it mixes the backups of both.")
-        .offer(Remedy::NewKey);
+        .offer_remedy(Remedy::NewKey);
     }
 }

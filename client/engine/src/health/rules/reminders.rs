@@ -30,7 +30,7 @@ pub(super) fn report_due_reminders(facts: &HealthStatus, list: &mut ProblemList<
                 "Without its 24 words, nobody can get your files back once this computer is gone. If it is lost, \
                  'potluck vault sheet --help' says what to do.",
             )
-            .offer(Remedy::CheckSheet);
+            .offer_remedy(Remedy::CheckSheet);
     }
     for (folder, copy) in &local.copies.all {
         // A copy may rotate between several disks. Report the first one that is out of date.
@@ -79,9 +79,9 @@ pub(super) fn report_cluster_news(facts: &HealthStatus, list: &mut ProblemList<'
     if let Some(text) = &facts.outdated_sheet {
         list.add(ProblemKind::SheetOutdated, text)
             .advise("If none of them is up, you must know another's address.")
-            .offer(Remedy::PrintSheet);
+            .offer_remedy(Remedy::PrintSheet);
     }
-    for member in facts.members.iter().filter(|member| !member.own && member.tells_club) {
+    for member in facts.members.iter().filter(|member| !member.is_own && member.notifies_members) {
         // Wait one more day, so that the member's own agent notifies them first.
         if let Some(last_ms) = member
             .last_backup_ms
@@ -103,17 +103,17 @@ pub(super) fn report_cluster_news(facts: &HealthStatus, list: &mut ProblemList<'
 
 /// Reports the nodes that have joined in the last week. The operator is asked to confirm those that are not vetted yet.
 fn report_new_nodes(facts: &HealthStatus, list: &mut ProblemList<'_>) {
-    let is_news = |node: &&NewNode| node.seen_ms + NEW_NODE_REPORT_PERIOD_MS > facts.now_ms && !node.is_here;
-    let joined = Vec::from_iter(facts.newcomers.iter().filter(is_news));
+    let is_news = |node: &&NewNode| node.seen_ms + NEW_NODE_REPORT_PERIOD_MS > facts.now_ms && !node.is_local;
+    let joined = Vec::from_iter(facts.new_nodes.iter().filter(is_news));
     if let Some(newest) = joined.first() {
         let unconfirmed = Vec::from_iter(joined.iter().copied().filter(|node| !node.vetted));
-        let needs_confirmation = facts.outlook.is_operator && !unconfirmed.is_empty();
+        let needs_confirmation = facts.cluster_facts.is_operator && !unconfirmed.is_empty();
         let (ui_headline, ui_advice) = if needs_confirmation {
             (
                 format!("New in the club, and not confirmed yet: {}.", NewNode::ui_names(&unconfirmed)),
                 "Under Club, confirm each machine that you know, and remove any other.",
             )
-        } else if facts.outlook.is_operator {
+        } else if facts.cluster_facts.is_operator {
             (
                 format!("All machines that joined in the last week are confirmed: {}.", NewNode::ui_names(&joined)),
                 "Under Club, you can still remove one.",
@@ -121,7 +121,7 @@ fn report_new_nodes(facts: &HealthStatus, list: &mut ProblemList<'_>) {
         } else {
             (format!("New in the club: {}.", NewNode::ui_names(&joined)), "If that surprises you, ask the founder.")
         };
-        list.add(ProblemKind::Joined, format!("new in your cluster: {}", NewNode::names(&joined)))
+        list.add(ProblemKind::NodeJoined, format!("new in your cluster: {}", NewNode::names(&joined)))
             .ui_headline(ui_headline)
             .ui_advice(ui_advice)
             .since(newest.seen_ms)

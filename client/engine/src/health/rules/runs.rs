@@ -28,7 +28,7 @@ pub(super) fn report_scheduled_backups(facts: &HealthStatus, list: &mut ProblemL
     // from `scheduled`. Check it anyway, from the agent's journal.
     let last_run = facts.local.journal.as_ref().and_then(|journal| journal.runs.last());
     let has_nightly_job = facts.scheduled.iter().any(|job| job.is_nightly);
-    let is_unrecorded = !has_nightly_job && last_run.is_some_and(|run| run.outcome != RunOutcome::Nothing);
+    let is_unrecorded = !has_nightly_job && last_run.is_some_and(|run| run.outcome != RunOutcome::NoFolders);
     let nightly =
         ScheduledBackup { profile: facts.local.nightly_profile.clone(), is_nightly: true, ..Default::default() };
     for job in facts.scheduled.iter().chain(is_unrecorded.then_some(&nightly)) {
@@ -37,7 +37,7 @@ pub(super) fn report_scheduled_backups(facts: &HealthStatus, list: &mut ProblemL
                 .ui_headline("The nightly backup cannot run, as this computer was shut out.")
                 .ui_advice("Set it up again with your 24 words.")
                 .advise("If this computer is to back up no more, 'potluck join --no-folders' ends that backup.")
-                .offer(Remedy::SetUp);
+                .offer_remedy(Remedy::SetUp);
             continue;
         }
         let history = RunHistory::of(facts, job);
@@ -45,7 +45,7 @@ pub(super) fn report_scheduled_backups(facts: &HealthStatus, list: &mut ProblemL
         report_last_failure(job, &history, list);
         if job.lacks_agent {
             list.add(ProblemKind::SchedulerDown, "the agent does not run, so no backup will start")
-                .offer(Remedy::StartAgent);
+                .offer_remedy(Remedy::StartAgent);
         }
         if let Some(timer) = &job.dead_timer {
             list.add(ProblemKind::SchedulerDown, format!("{timer} does not run, so no backup will start"))
@@ -106,9 +106,9 @@ fn last_success_ms(job: &ScheduledBackup, journal: Option<&AgentJournal>, now_ms
         // A run without a selected folder is no success if the profile has a record, which shows that it should back
         // up.
         let is_success =
-            |outcome: RunOutcome| outcome.is_good() && (outcome != RunOutcome::Nothing || job.record.is_none());
+            |outcome: RunOutcome| outcome.is_good() && (outcome != RunOutcome::NoFolders || job.record.is_none());
         success_times.extend(journal.runs.iter().filter(|run| is_success(run.outcome)).map(|run| run.ended_ms));
-        setup_times.push(journal.since_ms);
+        setup_times.push(journal.set_up_ms);
     }
     let latest = |times: Vec<u64>| times.into_iter().filter(|ms| is_plausible_time(*ms, now_ms)).max();
     latest(success_times).or(latest(setup_times)).unwrap_or(now_ms)
@@ -133,7 +133,7 @@ fn report_overdue(facts: &HealthStatus, job: &ScheduledBackup, history: &RunHist
 
     let reason: String = if !job.is_nightly {
         "If that profile is to run no more, remove or rename its file.".into()
-    } else if let Some(hold_reason) = local.hold {
+    } else if let Some(hold_reason) = local.hold_reason {
         format!("Potluck waits for {}.", hold_reason.text())
     } else {
         history.failure_cause.or(history.last_bad_outcome.map(RunOutcome::text)).unwrap_or("None has begun.").into()
@@ -143,7 +143,7 @@ fn report_overdue(facts: &HealthStatus, job: &ScheduledBackup, history: &RunHist
     let problem = list.add(kind, format!("no backup by {profile_name} has succeeded for {age}"));
     if job.is_nightly && local.is_working {
         problem.ui_advice("A backup runs now. Leave this computer on until it has ended.");
-    } else if job.is_nightly && local.hold.is_some() {
+    } else if job.is_nightly && local.hold_reason.is_some() {
         problem.ui_advice(&reason);
     }
     problem
@@ -152,7 +152,7 @@ fn report_overdue(facts: &HealthStatus, job: &ScheduledBackup, history: &RunHist
         .since(since_ms + OVERDUE_MS)
         .notification_text(format!("No backup has succeeded for {age}. {reason}"))
         .advise(reason)
-        .offer(run_remedy(job));
+        .offer_remedy(run_remedy(job));
 }
 
 /// Reports that a profile cannot start, or that its last run has not succeeded.
@@ -170,5 +170,5 @@ fn report_last_failure(job: &ScheduledBackup, history: &RunHistory<'_>, list: &m
         .about(human::path(&job.profile))
         .advise(if history.needs_help { "Correct that first." } else { "" })
         .notification_text(history.failure_cause.unwrap_or("A scheduled backup has not succeeded."))
-        .offer(run_remedy(job));
+        .offer_remedy(run_remedy(job));
 }

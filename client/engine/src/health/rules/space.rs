@@ -42,7 +42,7 @@ pub(super) fn report_low_space(facts: &HealthStatus, list: &mut ProblemList<'_>)
         .ui_advice(facts.ui_space_advice())
         .advise(advice)
         .delay_if_nodes_down(are_nodes_down(facts) && days_left.is_none())
-        .offer(facts.space_remedy());
+        .offer_remedy(facts.space_remedy());
 }
 
 /// Reports that backups cannot be stored because the nodes with free space are down.
@@ -71,9 +71,9 @@ impl HealthStatus {
     /// members' disks can match it.
     pub(super) fn space_remedy(&self) -> Remedy {
         let has_share = self.account().is_some_and(|account| account.share_bytes.is_some());
-        if has_share && self.is_limited_by_quota() && !self.outlook.is_limited_by_others {
+        if has_share && self.is_limited_by_quota() && !self.cluster_facts.is_limited_by_others {
             Remedy::GiveSpace
-        } else if let Some(offer) = &self.outlook.higher_capacity_scheme {
+        } else if let Some(offer) = &self.cluster_facts.higher_capacity_scheme {
             Remedy::ChooseScheme { scheme: offer.scheme }
         } else {
             Remedy::ByHand
@@ -84,7 +84,7 @@ impl HealthStatus {
     pub(super) fn ui_space_advice(&self) -> &'static str {
         match self.space_remedy() {
             Remedy::GiveSpace => "Give more space, or keep less.",
-            Remedy::ChooseScheme { .. } if self.outlook.is_operator => {
+            Remedy::ChooseScheme { .. } if self.cluster_facts.is_operator => {
                 "Keep less, or let the club keep fewer spare copies."
             }
             _ => "Keep less, or ask the members with the smallest disks to give more.",
@@ -94,24 +94,25 @@ impl HealthStatus {
     /// Returns the terminal's advice on low space. It mentions space that will be freed without any action.
     pub(super) fn space_advice(&self) -> String {
         let is_limited_by_disks = !self.is_limited_by_quota();
-        if is_limited_by_disks && let Some(disk) = self.outlook.failing_disks.first() {
+        if is_limited_by_disks && let Some(disk) = self.cluster_facts.failing_disks.first() {
             return format!(
                 "The machine {} cannot write to its disk: have its owner look at that.",
                 disk.names.terminal
             );
         }
         let has_share = self.account().is_some_and(|account| account.share_bytes.is_some() && account.given_bytes > 0);
-        let mut advice = String::from(if has_share && (is_limited_by_disks || self.outlook.is_limited_by_others) {
-            "You can keep less, or have the members with the smallest disks give more."
-        } else {
-            "You can keep less, ask for a larger quota, or give more."
-        });
+        let mut advice =
+            String::from(if has_share && (is_limited_by_disks || self.cluster_facts.is_limited_by_others) {
+                "You can keep less, or have the members with the smallest disks give more."
+            } else {
+                "You can keep less, ask for a larger quota, or give more."
+            });
         if let Some(grace_period_end_ms) =
-            self.guard.as_ref().and_then(|theft_protection| theft_protection.waiting_until_ms)
+            self.theft_protection.as_ref().and_then(|theft_protection| theft_protection.retained_until_ms)
         {
             advice += &format!(" The room of pruned data returns by {}.", human::date(grace_period_end_ms));
         }
-        if let Some(offer) = &self.outlook.higher_capacity_scheme {
+        if let Some(offer) = &self.cluster_facts.higher_capacity_scheme {
             advice += &format!(" {}", super::cluster::describe_scheme(offer));
         }
         advice

@@ -1,7 +1,7 @@
 //! The health rules about the stored data: the nodes' verdict, faults in the vault's state, and signs of theft.
 //!
 //! The *verdict* is the nodes' answer to "is the data safe?". Each problem has a text and advice for the terminal,
-//! `ui_*` versions for the web UI, and a remedy that is set with `offer`.
+//! `ui_*` versions for the web UI, and a remedy that is set with `offer_remedy`.
 
 use potluck_proto::verdict::SafetyAnswer;
 
@@ -31,7 +31,7 @@ pub(super) fn report_missing_quorum(facts: &HealthStatus, list: &mut ProblemList
                 "Have {labels} switched on. If it is gone for good, say so on the machine that still runs."
             ))
             .ui_advice(format!("Have {ui_labels} switched on. Go on without it only if it is gone for good."))
-            .offer(Remedy::RetireMachine { node }),
+            .offer_remedy(Remedy::RetireMachine { node }),
         _ => problem
             .advise(format!("Ask their owners to switch these on: {labels}."))
             .ui_advice(format!("Ask their owners to switch these on: {ui_labels}.")),
@@ -41,17 +41,17 @@ pub(super) fn report_missing_quorum(facts: &HealthStatus, list: &mut ProblemList
 /// Reports any verdict of the nodes other than Yes.
 pub(super) fn report_verdict(facts: &HealthStatus, list: &mut ProblemList<'_>) {
     // Without reports, the cluster counts as unreachable only if this check has tried to reach it.
-    if facts.reports.is_none() && !facts.local.has_asked {
+    if facts.reports.is_none() && !facts.local.has_queried_cluster {
         return;
     }
-    let verdict = facts.answer_on_stored();
+    let verdict = facts.nodes_vault_verdict();
     let kind = match verdict.answer {
         SafetyAnswer::Yes => return,
-        SafetyAnswer::No => ProblemKind::No,
-        SafetyAnswer::Careful => ProblemKind::Careful,
-        SafetyAnswer::Unknown => ProblemKind::Unknown,
+        SafetyAnswer::No => ProblemKind::VerdictNo,
+        SafetyAnswer::Careful => ProblemKind::VerdictCareful,
+        SafetyAnswer::Unknown => ProblemKind::VerdictUnknown,
     };
-    let (reason, advice) = facts.ui_text_on_stored();
+    let (reason, advice) = facts.verdict_reason_and_advice();
     list.add(kind, verdict.text.trim_end_matches('.'))
         .ui_headline(reason)
         .ui_advice(advice.map(|advice| advice.text.clone()).unwrap_or_default())
@@ -65,31 +65,31 @@ pub(super) fn report_vault_faults(facts: &HealthStatus, list: &mut ProblemList<'
     for fault in &facts.faults {
         match fault {
             StateFault::StateLost => {
-                list.add(ProblemKind::DataLost, "this vault's newest state is lost").offer(Remedy::Check)
+                list.add(ProblemKind::DataLost, "this vault's newest state is lost").offer_remedy(Remedy::Check)
             }
             StateFault::CommitsLost => list
                 .add(ProblemKind::DataLost, "some backups are lost")
                 .advise("'potluck prune --accept-loss snapshots' gives them up.")
-                .offer(Remedy::Check),
+                .offer_remedy(Remedy::Check),
             StateFault::CommitsUnread => list
                 .add(ProblemKind::CommitsUnreadable, "some changes of this vault cannot be read now")
                 .delay_if_nodes_down(facts.may_miss_a_node())
-                .offer(Remedy::Check),
-            StateFault::Behind => list
+                .offer_remedy(Remedy::Check),
+            StateFault::HeadReplicasLost => list
                 .add(
                     ProblemKind::HeadReplicasLost,
                     "too many nodes were lost at once: commits that were acknowledged may be missing",
                 )
                 .advise("Backups go on, but nothing is pruned. Wait if those machines may come back.")
-                .offer(Remedy::AcceptLoss),
+                .offer_remedy(Remedy::AcceptLoss),
             // No snapshot was forgotten recently, so there is nothing to undelete.
-            StateFault::Emptied if facts.forgotten == Some(0) => {
+            StateFault::Emptied if facts.forgotten_count == Some(0) => {
                 list.add(ProblemKind::VaultEmptied, EMPTIED).advise("'potluck backup FOLDER' fills it again.")
             }
             StateFault::Emptied => list
                 .add(ProblemKind::VaultEmptied, EMPTIED)
                 .advise("If that was not meant, act now.")
-                .offer(Remedy::ReviewDeleted),
+                .offer_remedy(Remedy::ReviewDeleted),
             StateFault::Ended { kept_until_ms } => {
                 let until = human::date(*kept_until_ms);
                 let text =
@@ -112,19 +112,19 @@ pub(super) fn report_vault_faults(facts: &HealthStatus, list: &mut ProblemList<'
 
 /// Reports large deletions, and prunes that would delete data in use.
 pub(super) fn report_signs_of_theft(facts: &HealthStatus, list: &mut ProblemList<'_>) {
-    let Some(theft_protection) = &facts.guard else { return };
-    if let Some(since_ms) = theft_protection.misled_since_ms {
+    let Some(theft_protection) = &facts.theft_protection else { return };
+    if let Some(since_ms) = theft_protection.faulty_prune_ms {
         list.add(ProblemKind::FaultyPrune, "a device has told the nodes to delete data that this vault still needs")
             .since(since_ms)
             .advise("It may be stolen or infected.")
-            .offer(Remedy::ShutOutThief { since_ms });
+            .offer_remedy(Remedy::ShutOutThief { since_ms });
     }
     for deletion in &theft_protection.large_deletions {
-        list.add(ProblemKind::Deleted, deletion.extent())
+        list.add(ProblemKind::MassDeletionInVault, deletion.extent())
             .ui_headline(format!("Much was deleted from your backups since {}.", human::date(deletion.since_ms)))
             .since(deletion.since_ms)
             .event(deletion.since_ms)
             .advise("If that was not meant, it can still come back.")
-            .offer(Remedy::Undelete { since_ms: deletion.since_ms });
+            .offer_remedy(Remedy::Undelete { since_ms: deletion.since_ms });
     }
 }

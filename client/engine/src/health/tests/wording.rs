@@ -11,19 +11,19 @@ fn render(facts: &HealthStatus, kind: Kind) -> String {
     for word in ["potluck ", " --", "vault", "cluster", "node", "shard", "snapshot", "device", "\u{202e}"] {
         assert!(!page.contains(word), "{kind:?} has {word:?} on the page: {page}");
     }
-    assert!(!problem.line().contains('\u{202e}'), "{kind:?}");
+    assert!(!problem.terminal_text().contains('\u{202e}'), "{kind:?}");
     let button = problem.command().map(|(_, label, _)| format!(" [{label}]")).unwrap_or_default();
-    format!("  page:     {}{button}\n  terminal: {}\n", page.trim_end(), problem.line())
+    format!("  page:     {}{button}\n  terminal: {}\n", page.trim_end(), problem.terminal_text())
 }
 
 #[test]
 fn every_kind_is_worded_as_the_file_has_it() {
     let mut all = String::new();
     // These two only repeat the verdict, which has its own tests.
-    for kind in Kind::ALL.iter().copied().filter(|kind| !matches!(kind, Kind::No | Kind::Careful)) {
+    for kind in Kind::ALL.iter().copied().filter(|kind| !matches!(kind, Kind::VerdictNo | Kind::VerdictCareful)) {
         let mut facts = troubled(kind);
         let for_member = render(&facts, kind);
-        facts.outlook.is_operator = true;
+        facts.cluster_facts.is_operator = true;
         let for_founder = render(&facts, kind);
         all += &format!("{}\n{for_member}", kind.policy().name);
         if for_founder != for_member {
@@ -32,7 +32,7 @@ fn every_kind_is_worded_as_the_file_has_it() {
     }
     // Dates depend on the time zone.
     for ms in [0, 1, NOW, NOW + 30 * super::DAY_MS] {
-        all = all.replace(&human::date(ms), "DATE").replace(&crate::dates::exact(ms), "TIME");
+        all = all.replace(&human::date(ms), "DATE").replace(&crate::dates::format_exact(ms), "TIME");
     }
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/src/health/tests/wording.txt");
     if std::env::var_os("POTLUCK_REWORD").is_some() {
@@ -49,8 +49,8 @@ fn the_page_names_whom_a_problem_is_about() {
         Kind::NodeLongAbsent,
         Kind::MemberDeparted,
         Kind::FriendOverdue,
-        Kind::Joined,
-        Kind::Shrunk,
+        Kind::NodeJoined,
+        Kind::MassDeletionOnComputer,
     ] {
         let problems = troubled(kind).problems();
         assert!(problems[0].summary.headline.contains(&shown()), "{kind:?}");
@@ -60,17 +60,17 @@ fn the_page_names_whom_a_problem_is_about() {
 #[test]
 fn a_first_backup_takes_the_headline_but_hides_no_loss() {
     let under_way = |mut facts: HealthStatus| {
-        facts.computer.as_mut().unwrap().backed_up_ms = None;
+        facts.own_backups.as_mut().unwrap().backed_up_ms = None;
         json!(facts.for_web_ui())["under_way"].clone()
     };
     assert_eq!(under_way(healthy()), "first-backup");
-    assert_eq!(under_way(troubled(Kind::Careful)), "first-backup");
-    assert!(under_way(troubled(Kind::No)).is_null());
+    assert_eq!(under_way(troubled(Kind::VerdictCareful)), "first-backup");
+    assert!(under_way(troubled(Kind::VerdictNo)).is_null());
     assert!(json!(healthy().for_web_ui())["under_way"].is_null());
 }
 
 #[test]
 fn room_counts_files_and_not_their_spare_copies() {
     let room = HealthStatus { quota: Some(Quota { limit: 1000, used: 200 }), ..healthy() }.space_usage().unwrap();
-    assert_eq!((room.used, room.sure, room.borrowed), (Some(100), 400, 0));
+    assert_eq!((room.used, room.guaranteed_free, room.borrowable), (Some(100), 400, 0));
 }

@@ -23,7 +23,7 @@ fn next(now_ms: u64, settings: &str, journal: &AgentJournal, how: RunConditions)
 #[test]
 fn backups_keep_to_their_times_and_survive_a_clock_that_is_set_back() {
     let due = |settings, last_minute: u64, now_ms| {
-        let journal = AgentJournal { since_ms: START_MS + last_minute * MINUTE_MS, ..AgentJournal::default() };
+        let journal = AgentJournal { set_up_ms: START_MS + last_minute * MINUTE_MS, ..AgentJournal::default() };
         (next(now_ms, settings, &journal, RunConditions::default()).due_ms - START_MS) / MINUTE_MS
     };
     let later = START_MS + 9 * DAY_MS;
@@ -34,13 +34,14 @@ fn backups_keep_to_their_times_and_survive_a_clock_that_is_set_back() {
 
 #[test]
 fn hours_metering_battery_and_pauses_hold_the_work() {
-    let hold = |settings, hour, how| next(START_MS + hour * HOUR_MS, settings, &AgentJournal::default(), how).hold;
+    let hold =
+        |settings, hour, how| next(START_MS + hour * HOUR_MS, settings, &AgentJournal::default(), how).hold_reason;
     let calm = RunConditions::default();
     assert_eq!(
         [21, 22, 5, 6].map(|hour| hold("hours = '22:00-06:00'", hour, calm).is_some()),
         [true, false, false, true]
     );
-    let journal = AgentJournal { since_ms: START_MS, ..AgentJournal::default() };
+    let journal = AgentJournal { set_up_ms: START_MS, ..AgentJournal::default() };
     assert_eq!(next(START_MS, "hours = '9:00-17:00'", &journal, calm).start_ms, START_MS + 9 * HOUR_MS);
     let metered = RunConditions { is_metered: true, ..calm };
     assert_eq!([hold("", 0, metered), hold("metered = true", 0, metered)], [Some(HoldReason::Metered), None]);
@@ -57,7 +58,7 @@ fn in_a_year_every_outage_is_reported_in_time_and_nothing_else_is() {
     for seed in 0..10 {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut state = NotificationState::default();
-        let mut journal = AgentJournal { since_ms: START_MS, ..AgentJournal::default() };
+        let mut journal = AgentJournal { set_up_ms: START_MS, ..AgentJournal::default() };
         let mut trouble = None;
         let mut good_ms = START_MS;
         let mut late_for = 0;
@@ -78,8 +79,8 @@ fn in_a_year_every_outage_is_reported_in_time_and_nothing_else_is() {
                 let now = START_MS + day * DAY_MS + time;
                 let how =
                     RunConditions { is_metered: trouble == Some(RunOutcome::Postponed), ..RunConditions::default() };
-                let NextRun { due_ms, hold, .. } = NextRun::at(now, &zone, &settings, &journal, how);
-                if due_ms <= now && hold.is_none() {
+                let NextRun { due_ms, hold_reason, .. } = NextRun::at(now, &zone, &settings, &journal, how);
+                if due_ms <= now && hold_reason.is_none() {
                     let usual =
                         if time < friends_wake * HOUR_MS { RunOutcome::NodesUnavailable } else { RunOutcome::Done };
                     let outcome = trouble.unwrap_or(usual);
@@ -95,24 +96,25 @@ fn in_a_year_every_outage_is_reported_in_time_and_nothing_else_is() {
                         state.record_survey(&HealthFindings::of(&healthy()), now);
                     }
                     state.process_check(
-                        findings_for_runs(&journal, hold, now),
+                        findings_for_runs(&journal, hold_reason, now),
                         &[NotificationChannel::Mail],
                         "desk",
                         now,
                     );
                 }
                 late_for = if now - good_ms > 2 * DAY_MS { late_for + STEP_MS } else { 0 };
-                for PendingNotification { notice, .. } in state.outbox.drain(..) {
-                    let has_cause = match &notice.cause[..] {
+                for PendingNotification { notification, .. } in state.outbox.drain(..) {
+                    let has_cause = match &notification.cause[..] {
                         "well" => good_ms == now && !std::mem::take(&mut sent).is_empty(),
                         "failed" => has_failed,
                         other => other == "overdue" && late_for > 0,
                     };
                     // A failure is reported once more when it has made the backup overdue.
-                    let news = format!("{} {}", notice.cause, notice.text.contains("No backup has succeeded"));
+                    let news =
+                        format!("{} {}", notification.cause, notification.text.contains("No backup has succeeded"));
                     let is_repeated = sent.iter().any(|(old, ms)| *old == news && now - ms < 7 * DAY_MS);
-                    assert!(has_cause && !is_repeated, "seed {seed}, day {day}: {notice:?}");
-                    sent.extend((!notice.is_good).then_some((news, now)));
+                    assert!(has_cause && !is_repeated, "seed {seed}, day {day}: {notification:?}");
+                    sent.extend((!notification.is_good).then_some((news, now)));
                     notices += 1;
                 }
                 let must_know = has_failed || late_for > 8 * HOUR_MS;
@@ -128,9 +130,9 @@ fn in_a_year_every_outage_is_reported_in_time_and_nothing_else_is() {
 }
 
 /// Returns the agent's findings from its journal alone, without a survey.
-fn findings_for_runs(journal: &AgentJournal, hold: Option<HoldReason>, now_ms: u64) -> HealthFindings {
+fn findings_for_runs(journal: &AgentJournal, hold_reason: Option<HoldReason>, now_ms: u64) -> HealthFindings {
     let record = ProfileRecord { profile: "nightly.toml".into(), since_ms: 0, succeeded_ms: None, failure: None };
-    let facts = LocalFacts { journal: Some(journal.clone()), hold, ..LocalFacts::default() };
+    let facts = LocalFacts { journal: Some(journal.clone()), hold_reason, ..LocalFacts::default() };
     let mut status = HealthStatus::from_local_facts(facts, now_ms);
     status.scheduled.push(ScheduledBackup { is_nightly: true, record: Some(record), ..ScheduledBackup::default() });
     HealthFindings::of(&status)

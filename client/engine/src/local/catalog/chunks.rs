@@ -3,8 +3,8 @@
 //!
 //! - A *pack* is an encrypted (*sealed*) record of some chunks of one stripe, with a number. Packs are in the table
 //!   `packs`.
-//! - The *lookup table*, `chunks`, maps a chunk's *lookup key* (a keyed hash of its id; `name` in the SQL) to its
-//!   packs.
+//! - The *lookup table*, `chunks`, maps a chunk's *lookup key* (a keyed hash of its id; `database_key` in the SQL) to
+//!   its packs.
 //! - The table `covered` lists the tree nodes and chunk lists below which all chunks are indexed.
 //! - The table `uncommitted` lists the stripes that were stored, but that no commit references yet.
 //! - The table `roles` has a row for each device, with its generation and its last pack in the lookup table.
@@ -58,9 +58,9 @@ type LookupRow = (LookupKey, PackNumber);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LivenessBasis {
     /// This device stored the stripe while the live set with this number was the newest.
-    Born(u64),
+    StoredUnder(u64),
     /// The stripe is referenced by a commit that names the live set with this hash.
-    Needed(Digest),
+    ReferencedUnder(Digest),
     /// The stripe is referenced by a merge of commits that name different live sets.
     Unknown,
 }
@@ -82,8 +82,9 @@ impl FollowedLiveSet {
     fn keeps(&self, stripe: &StripeId, basis: LivenessBasis) -> bool {
         let Self((number, hash), live_set) = self;
         let was_never_pruned = *number == 0;
-        let is_stored_after_prune = matches!(basis, LivenessBasis::Born(stored_under) if stored_under >= *number);
-        let is_referenced_after_prune = basis == LivenessBasis::Needed(*hash);
+        let is_stored_after_prune =
+            matches!(basis, LivenessBasis::StoredUnder(stored_under) if stored_under >= *number);
+        let is_referenced_after_prune = basis == LivenessBasis::ReferencedUnder(*hash);
         was_never_pruned
             || is_stored_after_prune
             || is_referenced_after_prune
@@ -94,7 +95,7 @@ impl FollowedLiveSet {
 /// One writer's view of its device's index.
 pub(crate) struct ChunkIndex {
     catalog: Arc<Catalog>,
-    sealing: RecordCipher,
+    cipher: RecordCipher,
     /// Selects this device's rows: 1 for the device that runs scheduled backups, and otherwise 0.
     role: i64,
     /// A hash of the index's keys, which shows whether the rows belong to this generation.
@@ -119,8 +120,8 @@ impl Pack {
         let mut encoder = Encoder::new();
         match basis {
             LivenessBasis::Unknown => encoder.u8(0),
-            LivenessBasis::Born(live_set) => encoder.u8(1).varint(live_set),
-            LivenessBasis::Needed(live_set_hash) => encoder.u8(2).raw(live_set_hash.as_bytes()),
+            LivenessBasis::StoredUnder(live_set) => encoder.u8(1).varint(live_set),
+            LivenessBasis::ReferencedUnder(live_set_hash) => encoder.u8(2).raw(live_set_hash.as_bytes()),
         };
         encoder.raw(stripe.as_bytes());
         for (chunk, location) in chunks {
@@ -137,8 +138,8 @@ impl Pack {
     fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut decoder = Decoder::new(bytes);
         let basis = match decoder.u8("basis")? {
-            1 => LivenessBasis::Born(decoder.varint("sweep")?),
-            2 => LivenessBasis::Needed(decoder.id("list")?),
+            1 => LivenessBasis::StoredUnder(decoder.varint("sweep")?),
+            2 => LivenessBasis::ReferencedUnder(decoder.id("list")?),
             _ => LivenessBasis::Unknown,
         };
         let stripe = decoder.id("stripe")?;
@@ -159,12 +160,12 @@ impl Pack {
 impl ChunkIndex {
     /// Opens a device's index. Returns `None` if the catalog cannot be written.
     pub(crate) fn open(catalog: Arc<Catalog>, owner: &IndexOwner, followed: FollowedLiveSet) -> Option<Self> {
-        let sealing = catalog.sealing.within(&[b"chunks", owner.device.as_bytes(), &owner.generation]);
+        let cipher = catalog.cipher.for_family(&[b"chunks", owner.device.as_bytes(), &owner.generation]);
         let role = i64::from(owner.is_nightly);
-        let generation = sealing.name(&[]);
+        let generation = cipher.database_key(&[]);
         let index = Self {
             catalog,
-            sealing,
+            cipher,
             role,
             generation,
             followed,
@@ -204,15 +205,19 @@ impl ChunkIndex {
     }
 
     fn chunk_key(&self, id: &ChunkId) -> LookupKey {
-        self.sealing.name(&[id.as_bytes()])
+        self.cipher.database_key(&[id.as_bytes()])
     }
 
     fn location_key(&self, location: &Pointer) -> LookupKey {
-        self.sealing.name(&[location.stripe.as_bytes(), &location.offset.to_le_bytes(), location.hash.as_bytes()])
+        self.cipher.database_key(&[
+            location.stripe.as_bytes(),
+            &location.offset.to_le_bytes(),
+            location.hash.as_bytes(),
+        ])
     }
 
     fn open_pack(&self, sealed: &[u8]) -> Option<Pack> {
-        Pack::decode(&self.sealing.open(b"pack", sealed)?).ok()
+        Pack::decode(&self.cipher.open(b"pack", sealed)?).ok()
     }
 
     /// Returns the newest usable location of a chunk, in a stripe that is `wanted`.
@@ -252,7 +257,7 @@ impl ChunkIndex {
     }
 
     /// Returns whether all chunks below the tree node or chunk list at this location have been indexed.
-    pub(crate) fn covers(&self, object: &PendingPointer) -> bool {
+    pub(crate) fn is_subtree_indexed(&self, object: &PendingPointer) -> bool {
         // An object that has no location in a stripe yet cannot have been indexed.
         let Ok(location) = object.sealed() else { return false };
         let key = self.location_key(&location);
@@ -302,19 +307,19 @@ impl ChunkIndex {
     /// Returns whether that succeeded.
     pub(crate) fn add(&self, basis: LivenessBasis, chunks: &mut [(ChunkRef, Pointer)], covered: &[Pointer]) -> bool {
         chunks.sort_unstable_by_key(|(_, location)| (location.stripe, location.offset));
-        self.catalog.add(|connection| self.insert(connection, basis, chunks, covered)).is_some()
+        self.catalog.write_if_space(|connection| self.insert(connection, basis, chunks, covered)).is_some()
     }
 
-    /// Like `add`, for a stripe that this writer has just stored under the live set number `stored_under`. The stripe
-    /// is marked as uncommitted.
-    pub(crate) fn add_own(&self, stored_under: u64, chunks: &[(ChunkRef, Pointer)], covered: &[Pointer]) {
+    /// Like `write_if_space`, for a stripe that this writer has just stored under the live set number `stored_under`.
+    /// The stripe is marked as uncommitted.
+    pub(crate) fn add_uncommitted(&self, stored_under: u64, chunks: &[(ChunkRef, Pointer)], covered: &[Pointer]) {
         let stripe = chunks.first().map(|(_, location)| location.stripe);
-        let packs = self.catalog.add(|connection| {
+        let packs = self.catalog.write_if_space(|connection| {
             let mut insert = connection.prepare_cached("INSERT OR REPLACE INTO uncommitted VALUES (?, ?)")?;
             if let Some(stripe) = &stripe {
                 insert.execute([stripe_key(stripe), self.role])?;
             }
-            self.insert(connection, LivenessBasis::Born(stored_under), chunks, covered)
+            self.insert(connection, LivenessBasis::StoredUnder(stored_under), chunks, covered)
         });
         self.usable_uncommitted.lock().extend(stripe);
         let mut rows: Vec<LookupRow> = Vec::new();
@@ -347,7 +352,7 @@ impl ChunkIndex {
             let stripe = same_stripe[0].1.stripe;
             upsert_stripe(connection, &stripe, 0, None)?;
             for batch in same_stripe.chunks(PACK_SIZE) {
-                let sealed = self.sealing.seal(b"pack", &Pack::encode(&stripe, basis, batch));
+                let sealed = self.cipher.seal(b"pack", &Pack::encode(&stripe, basis, batch));
                 packs.push(insert.insert(params![self.role, stripe_key(&stripe), sealed])?);
             }
         }
@@ -372,7 +377,7 @@ impl ChunkIndex {
         let (mut rows, last_pack) = self.rows_after(last_indexed_pack)?;
         rows.sort_unstable();
         for batch in rows.chunks(ROWS_PER_TRANSACTION) {
-            self.catalog.add(|connection| {
+            self.catalog.write_if_space(|connection| {
                 let mut insert = connection.prepare_cached("INSERT OR IGNORE INTO chunks VALUES (?, ?)")?;
                 batch.iter().try_for_each(|row| insert.execute(*row).map(drop))
             })?;
@@ -405,12 +410,12 @@ impl ChunkIndex {
     }
 
     /// Lets this writer use uncommitted stripes that the nodes have proved to hold.
-    pub(crate) fn adopt(&self, stripes: impl IntoIterator<Item = StripeId>) {
+    pub(crate) fn allow_uncommitted(&self, stripes: impl IntoIterator<Item = StripeId>) {
         self.usable_uncommitted.lock().extend(stripes);
     }
 
     /// Drops the chunks of stripes that the nodes do not have.
-    pub(crate) fn erase(&self, stripes: &[StripeId]) {
+    pub(crate) fn remove_stripes(&self, stripes: &[StripeId]) {
         self.execute_for_stripes(
             stripes,
             &["DELETE FROM packs WHERE stripe = ?", "DELETE FROM uncommitted WHERE stripe = ?"],

@@ -52,10 +52,10 @@ fn remove(connection: &Connection, job: i64) -> rusqlite::Result<()> {
 impl JobJournal {
     /// Opens the journal of the job that `job` identifies, and deletes all expired journals.
     pub(crate) fn open(catalog: Arc<Catalog>, clock: WallClock, job: &[&[u8]]) -> Self {
-        let sealing = catalog.sealing.within(&[&[&b"journal"[..]], job].concat());
+        let sealing = catalog.cipher.for_family(&[&[&b"journal"[..]], job].concat());
         let jobs: Option<Vec<(i64, i64)>> = catalog
             .read(|it| it.prepare("SELECT job, saved_ms FROM jobs")?.query_map([], |row| row.try_into())?.collect());
-        let job = sealing.name(&[]);
+        let job = sealing.database_key(&[]);
         let mut has_saved = false;
         for (other, saved_ms) in jobs.unwrap_or_default() {
             if clock().abs_diff(saved_ms.cast_unsigned()) > EXPIRY_MS {
@@ -80,8 +80,8 @@ impl JobJournal {
     }
 
     /// Returns the name of the note about `subject`, which is a keyed 64-bit hash.
-    pub(crate) fn name(&self, subject: &[&[u8]]) -> i64 {
-        self.sealing.name(subject)
+    pub(crate) fn note_key(&self, subject: &[&[u8]]) -> i64 {
+        self.sealing.database_key(subject)
     }
 
     /// Returns the note with this name, whether saved or not.
@@ -132,7 +132,7 @@ impl JobJournal {
         let mut state = self.state.lock();
         let mut notes = Vec::from_iter(state.notes.drain());
         notes.sort_unstable_by_key(|(name, _)| *name);
-        let saved = self.catalog.add(|connection| {
+        let saved = self.catalog.write_if_space(|connection| {
             connection
                 .execute("INSERT OR REPLACE INTO jobs VALUES (?, ?)", [self.job, (self.clock)().cast_signed()])?;
             let mut insert = connection.prepare_cached("INSERT OR REPLACE INTO notes VALUES (?, ?, ?)")?;

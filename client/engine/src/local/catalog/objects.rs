@@ -30,7 +30,7 @@ fn insert(connection: &Connection, objects: &[(Pointer, Bytes)]) -> rusqlite::Re
 impl Catalog {
     /// Records an uploaded stripe's header fields and objects.
     pub(crate) fn store_written(&self, written: &WrittenStripe) {
-        self.add(|connection| {
+        self.write_if_space(|connection| {
             self.upsert_with_facts(connection, &written.stripe, &written.facts)?;
             insert(connection, &written.objects)
         });
@@ -54,7 +54,7 @@ impl Catalog {
 
     /// Stores objects that were fetched from the cluster and verified. Returns whether that succeeded.
     pub(crate) fn store_objects(&self, objects: &[(Pointer, Bytes)]) -> bool {
-        let kept = self.add(|connection| {
+        let kept = self.write_if_space(|connection| {
             for same_stripe in objects.chunk_by(|(left, _), (right, _)| left.stripe == right.stripe) {
                 let (at, _) = &same_stripe[0];
                 // Make sure that the stripe has a row, without a live set number or header fields of its own.
@@ -89,17 +89,17 @@ impl Catalog {
         let subject = fingerprint.to_le_bytes();
         let sealed: Vec<u8> = self.read(|connection| {
             let mut query = connection.prepare_cached("SELECT sealed FROM footprints WHERE name = ?")?;
-            query.query_row([self.sealing.name(&[&subject])], |row| row.get(0))
+            query.query_row([self.cipher.database_key(&[&subject])], |row| row.get(0))
         })?;
-        self.sealing.open(&subject, &sealed)
+        self.cipher.open(&subject, &sealed)
     }
 
     /// Stores a footprint. It is deleted together with `stripe`, which holds the subtree's top node.
     pub(crate) fn store_footprint(&self, fingerprint: u128, stripe: &StripeId, footprint: &[u8]) {
         let subject = fingerprint.to_le_bytes();
-        let name = self.sealing.name(&[&subject]);
-        let sealed = self.sealing.seal(&subject, footprint);
-        self.add(|connection| {
+        let name = self.cipher.database_key(&[&subject]);
+        let sealed = self.cipher.seal(&subject, footprint);
+        self.write_if_space(|connection| {
             let mut insert = connection.prepare_cached("INSERT OR REPLACE INTO footprints VALUES (?, ?, ?)")?;
             insert.execute(params![name, stripe_key(stripe), sealed])
         });

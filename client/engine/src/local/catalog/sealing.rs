@@ -32,12 +32,12 @@ impl RecordCipher {
     }
 
     /// Derives independent keys for a family of records within this one.
-    pub(crate) fn within(&self, family: &[&[u8]]) -> Self {
+    pub(crate) fn for_family(&self, family: &[&[u8]]) -> Self {
         Self::new(&self.cipher, family)
     }
 
     /// Returns the database key for the record about `parts`.
-    pub(crate) fn name(&self, parts: &[&[u8]]) -> i64 {
+    pub(crate) fn database_key(&self, parts: &[&[u8]]) -> i64 {
         i64::from_le_bytes(hash(&self.names, parts).as_chunks().0[0])
     }
 

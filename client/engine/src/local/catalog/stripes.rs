@@ -37,18 +37,23 @@ pub(crate) struct StripeFacts {
     pub(crate) data_len: u32,
     pub(crate) shard_len: u32,
     /// The number of the newest live set when the stripe was written.
-    pub(crate) born: u64,
+    pub(crate) live_set_at_write: u64,
 }
 
 impl StripeFacts {
     pub(crate) fn of(header: &StripeHeader) -> Self {
-        Self { scheme: header.scheme, data_len: header.data_len, shard_len: header.shard_len, born: header.born }
+        Self {
+            scheme: header.scheme,
+            data_len: header.data_len,
+            shard_len: header.shard_len,
+            live_set_at_write: header.born,
+        }
     }
 
     fn encode(&self) -> Vec<u8> {
         let mut encoder = Encoder::new();
         encoder.u8(self.scheme.k() as u8).u8(self.scheme.m() as u8).u32(self.data_len).u32(self.shard_len);
-        encoder.varint(self.born);
+        encoder.varint(self.live_set_at_write);
         encoder.into_bytes()
     }
 
@@ -57,7 +62,7 @@ impl StripeFacts {
         let scheme = Scheme::new(decoder.u8("k").ok()?.into(), decoder.u8("m").ok()?.into()).ok()?;
         let data_len = decoder.u32("data").ok()?;
         let shard_len = decoder.u32("shard").ok()?;
-        Some(Self { scheme, data_len, shard_len, born: decoder.varint("born").ok()? })
+        Some(Self { scheme, data_len, shard_len, live_set_at_write: decoder.varint("born").ok()? })
     }
 }
 
@@ -120,7 +125,7 @@ impl Catalog {
             let mut query = connection.prepare_cached("SELECT facts FROM stripes WHERE stripe = ?")?;
             query.query_row([stripe_key(stripe)], |row| row.get(0))
         })?;
-        StripeFacts::decode(&self.sealing.open(&stripe.0, &encrypted?)?)
+        StripeFacts::decode(&self.cipher.open(&stripe.0, &encrypted?)?)
     }
 
     /// Inserts or updates a stripe's row, with its header fields encrypted.
@@ -130,12 +135,12 @@ impl Catalog {
         stripe: &StripeId,
         facts: &StripeFacts,
     ) -> rusqlite::Result<()> {
-        upsert_stripe(connection, stripe, facts.born, Some(&self.sealing.seal(&stripe.0, &facts.encode())))
+        upsert_stripe(connection, stripe, facts.live_set_at_write, Some(&self.cipher.seal(&stripe.0, &facts.encode())))
     }
 
     /// Caches the header fields of stripes, unless the disk is nearly full.
     pub(crate) fn store_facts(&self, stripes: &[(StripeId, StripeFacts)]) {
-        self.add(|connection| {
+        self.write_if_space(|connection| {
             stripes.iter().try_for_each(|(stripe, facts)| self.upsert_with_facts(connection, stripe, facts))
         });
     }
@@ -144,7 +149,7 @@ impl Catalog {
     pub(crate) fn live_set(&self, live_set_hash: &Digest) -> Option<LiveSet> {
         let encrypted: Vec<u8> =
             self.read(|connection| connection.query_row("SELECT list FROM sweep", [], |row| row.get(0)))?;
-        let encoded = self.sealing.within(&[b"sweep"]).open(&live_set_hash.0, &encrypted)?;
+        let encoded = self.cipher.for_family(&[b"sweep"]).open(&live_set_hash.0, &encrypted)?;
         LiveSet::decode(&encoded).ok()
     }
 
@@ -154,7 +159,7 @@ impl Catalog {
     /// rows in `stripes` all the same, so nothing assumes that the cluster still has them.
     pub(crate) fn follow_live_set(&self, live_set_hash: &Digest, live_set: &LiveSet, spared: &BTreeSet<StripeId>) {
         let number = live_set.number().cast_signed();
-        let encrypted = self.sealing.within(&[b"sweep"]).seal(&live_set_hash.0, &live_set.encode());
+        let encrypted = self.cipher.for_family(&[b"sweep"]).seal(&live_set_hash.0, &live_set.encode());
         let deleted_packs = self.write(|connection| {
             delete_omitted_stripes(connection, live_set)?;
             connection.execute("INSERT OR REPLACE INTO sweep VALUES (1, ?, ?)", params![number, encrypted])?;

@@ -43,10 +43,10 @@ fn found<const N: usize>(index: &ChunkIndex, numbers: [u8; N]) -> [bool; N] {
 fn uncommitted_stripes_are_used_only_after_adoption() {
     let folder = tempfile::tempdir().unwrap();
     let first = index(&open(folder.path()), 1, NO_LIVE_SET);
-    first.add_own(0, &[chunk(1, 7)], &[]);
+    first.add_uncommitted(0, &[chunk(1, 7)], &[]);
     first.set_committed();
-    first.add_own(0, &[chunk(2, 8)], &[]);
-    first.add_own(0, &[chunk(3, 9)], &[]);
+    first.add_uncommitted(0, &[chunk(2, 8)], &[]);
+    first.add_uncommitted(0, &[chunk(3, 9)], &[]);
     assert_eq!(found(&first, [1, 2, 3, 4]), [true, true, true, false]);
     // The first writer is killed.
     let second = index(&open(folder.path()), 1, NO_LIVE_SET);
@@ -54,10 +54,10 @@ fn uncommitted_stripes_are_used_only_after_adoption() {
         (second.uncommitted(), found(&second, [1, 2, 3])),
         ([stripe(8), stripe(9)].into(), [true, false, false])
     );
-    second.adopt([stripe(9)]);
+    second.allow_uncommitted([stripe(9)]);
     second.set_committed();
     assert_eq!((second.uncommitted(), found(&second, [1, 2, 3])), ([stripe(8)].into(), [true, false, true]));
-    second.erase(&[stripe(8)]);
+    second.remove_stripes(&[stripe(8)]);
     assert_eq!((second.uncommitted().len(), second.stripes()), (0, [stripe(7), stripe(9)].into()));
 }
 
@@ -68,10 +68,10 @@ fn records_that_the_live_set_omits_are_not_used() {
     let [older, newer] = [Digest([1; 32]), Digest([2; 32])];
     let catalog = open(folder.path());
     let bases = [
-        LivenessBasis::Born(1),
-        LivenessBasis::Born(2),
-        LivenessBasis::Needed(older),
-        LivenessBasis::Needed(newer),
+        LivenessBasis::StoredUnder(1),
+        LivenessBasis::StoredUnder(2),
+        LivenessBasis::ReferencedUnder(older),
+        LivenessBasis::ReferencedUnder(newer),
         LivenessBasis::Unknown,
         LivenessBasis::Unknown,
     ];
@@ -97,7 +97,7 @@ fn following_a_live_set_deletes_only_the_records_of_dead_stripes() {
     let index = index(&catalog, 1, FollowedLiveSet((1, list), catalog.live_set(&list)));
     assert_eq!((index.find(&ChunkId([1; 32]), &|_| true), found(&index, [2])), (Some(chunk(1, 8).0), [false]));
     assert_eq!(
-        [dead, live].map(|at| (catalog.has_object(&at), index.covers(&at.into()))),
+        [dead, live].map(|at| (catalog.has_object(&at), index.is_subtree_indexed(&at.into()))),
         [(false, false), (true, true)]
     );
     assert_eq!((catalog.footprint(1), catalog.live_set(&Digest([2; 32]))), (None, None));
@@ -118,7 +118,7 @@ fn a_new_generation_starts_empty_and_rejects_old_writers() {
     );
     old.flush_lookup_table();
     new.flush_lookup_table();
-    assert_eq!((found(&new, [1, 2, 3]), new.covers(&object.into())), ([false, false, true], false));
+    assert_eq!((found(&new, [1, 2, 3]), new.is_subtree_indexed(&object.into())), ([false, false, true], false));
 }
 
 #[tokio::test]

@@ -30,8 +30,8 @@ impl Eviction {
     pub(crate) fn keep(&mut self, cipher: &PageCipher) {
         // The index still lists chunks that have been overwritten. Reading the first page detects that, because it is
         // overwritten first.
-        if let Ok(Some((offset, len))) = self.files.find(cipher.label, WaitMode::Yes)
-            && let Ok(Some(_)) = read(&self.files, cipher, &(0..1), WaitMode::Yes)
+        if let Ok(Some((offset, len))) = self.files.find(cipher.label, WaitMode::Blocking)
+            && let Ok(Some(_)) = read(&self.files, cipher, &(0..1), WaitMode::Blocking)
         {
             self.kept.push(offset..offset + PageCipher::sealed_len(len) as u64);
         }

@@ -52,11 +52,11 @@ const ZERO_BATCH: u64 = 1 << 20;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WaitMode {
     /// The read may wait.
-    Yes,
+    Blocking,
     /// The read may wait, and the rest of its plaintext is loaded too.
-    AndPrefetch,
+    BlockingWithPrefetch,
     /// The read fails unless the kernel has the bytes in memory.
-    No,
+    NonBlocking,
 }
 
 /// How written bytes reach the disk.
@@ -254,5 +254,5 @@ pub(crate) fn allowed_size(filled: u64, size: u64, free: u64) -> u64 {
 }
 
 fn read(file: &File, into: &mut [u8], offset: u64, wait: WaitMode) -> io::Result<()> {
-    if wait == WaitMode::No { read_cached(file, into, offset) } else { file.read_exact_at(into, offset) }
+    if wait == WaitMode::NonBlocking { read_cached(file, into, offset) } else { file.read_exact_at(into, offset) }
 }

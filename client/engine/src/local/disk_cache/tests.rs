@@ -20,7 +20,7 @@ fn plain(number: u8) -> Bytes {
 }
 
 async fn fill(cache: &DiskCache, numbers: Range<u8>) {
-    numbers.for_each(|number| cache.keep([(pages(number), plain(number))], WriteMode::Buffered));
+    numbers.for_each(|number| cache.insert([(pages(number), plain(number))], WriteMode::Buffered));
     until_written(cache).await;
 }
 
@@ -32,7 +32,7 @@ async fn until_written(cache: &DiskCache) {
 async fn cached(cache: &DiskCache) -> Vec<u8> {
     let mut cached = Vec::new();
     for number in 0..40 {
-        if let Ok(bytes) = cache.read_or(pages(number), WHOLE, ready(Err(()))).await {
+        if let Ok(bytes) = cache.read_or_fetch(pages(number), WHOLE, ready(Err(()))).await {
             assert!(bytes == plain(number));
             cached.push(number);
         }
@@ -71,7 +71,7 @@ async fn direct_and_buffered_writes_replace_each_other() {
     let folder = tempfile::tempdir().unwrap();
     let cache = DiskCache::open(folder.path(), MIB).unwrap();
     for first in (0..40).step_by(4) {
-        cache.keep((first..first + 3).map(|number| (pages(number), plain(number))), WriteMode::Direct);
+        cache.insert((first..first + 3).map(|number| (pages(number), plain(number))), WriteMode::Direct);
         fill(&cache, first + 3..first + 4).await;
         // Reading brings pages into the kernel's cache, where a later write must not leave them.
         assert!(cached(&cache).await.ends_with(&Vec::from_iter(first.saturating_sub(4)..first + 4)), "{first}");
@@ -83,7 +83,7 @@ async fn direct_and_buffered_writes_replace_each_other() {
 async fn more_than_a_batch_leaves_its_end_in_a_small_cache() {
     let folder = tempfile::tempdir().unwrap();
     let cache = DiskCache::open(folder.path(), 16 * MIB).unwrap();
-    cache.keep((0..200).rev().map(|number| (pages(number), plain(number))), WriteMode::Direct);
+    cache.insert((0..200).rev().map(|number| (pages(number), plain(number))), WriteMode::Direct);
     until_written(&cache).await;
     assert_eq!(cached(&cache).await.len(), 40);
 }
@@ -119,8 +119,8 @@ async fn a_blocked_writer_does_not_block_reads() {
     let key = pages(1);
     let bytes = plain(1);
     (0..QUEUE_BYTES as usize / bytes.len())
-        .for_each(|_| cache.keep([(key.clone(), bytes.clone())], WriteMode::Buffered));
-    cache.keep([(pages(2), plain(2))], WriteMode::Buffered);
+        .for_each(|_| cache.insert([(key.clone(), bytes.clone())], WriteMode::Buffered));
+    cache.insert([(pages(2), plain(2))], WriteMode::Buffered);
     assert_eq!(cached(&cache).await, [0]);
     other.unlock().unwrap();
     fill(&cache, 0..0).await;

@@ -15,10 +15,10 @@ use super::{DEFAULT_VAULT, HomeError, MEMBERS, VaultFolder, io_at};
 impl VaultFolder {
     /// Returns the cached member table merged with the nightly device's, without verifying the records.
     /// Damaged tables are skipped.
-    pub(crate) fn all_members(&self) -> Result<wire::Table, HomeError> {
-        let nightly_table = self.nightly_home().vault(DEFAULT_VAULT)?.members();
+    pub(crate) fn unverified_members(&self) -> Result<wire::Table, HomeError> {
+        let nightly_table = self.nightly_home().vault(DEFAULT_VAULT)?.encoded_members();
         let mut all = wire::Table::default();
-        for bytes in self.members()?.into_iter().chain(nightly_table.ok().flatten()) {
+        for bytes in self.encoded_members()?.into_iter().chain(nightly_table.ok().flatten()) {
             // Decode into a copy, so that a damaged table leaves nothing behind.
             let mut merged = all.clone();
             if merged.merge(&bytes[..]).is_ok() {
@@ -30,8 +30,8 @@ impl VaultFolder {
 
     /// Returns the cached member table, verified.
     pub fn known_members(&self) -> Result<MemberTable, HomeError> {
-        let mut table = MemberTable::new(self.profile()?.cluster);
-        table.merge(&self.all_members()?);
+        let mut table = MemberTable::new(self.settings()?.cluster);
+        table.merge(&self.unverified_members()?);
         Ok(table)
     }
 
@@ -43,14 +43,14 @@ impl VaultFolder {
     }
 
     /// Returns the cached member table, still encoded, or `None` if there is none.
-    pub(crate) fn members(&self) -> Result<Option<Vec<u8>>, HomeError> {
+    pub(crate) fn encoded_members(&self) -> Result<Option<Vec<u8>>, HomeError> {
         self.read(MEMBERS)
     }
 
     /// Saves an encoded table. The file's modification time records when the table was last confirmed.
-    pub(crate) fn set_members(&self, bytes: &[u8]) -> Result<(), HomeError> {
+    pub(crate) fn set_encoded_members(&self, bytes: &[u8]) -> Result<(), HomeError> {
         // Every command saves the table, but it seldom changes. Skip the sync if it is the same.
-        if matches!(self.members(), Ok(Some(saved)) if saved == bytes) {
+        if matches!(self.encoded_members(), Ok(Some(saved)) if saved == bytes) {
             let path = self.path.join(MEMBERS);
             let saved = File::options().append(true).open(&path);
             return saved.and_then(|file| file.set_modified(SystemTime::now())).map_err(io_at(&path));

@@ -35,10 +35,11 @@ pub struct VaultSettings {
     /// The name of the scheme choice that this device last wrote to the vault or found there. It is `None` if the
     /// device has done neither, and an empty string if the user has made a new choice that is not in the vault yet.
     #[serde(rename = "noted_scheme", default, skip_serializing_if = "Option::is_none")]
-    pub(crate) noted: Option<String>,
+    pub(crate) recorded_scheme_choice: Option<String>,
     /// The weakest scheme of the vault's data that this device is aware of.
     #[serde(default, with = "text_option", skip_serializing_if = "Option::is_none")]
-    pub coded: Option<Scheme>,
+    #[serde(rename = "coded")]
+    pub weakest_scheme_in_use: Option<Scheme>,
     /// The nodes on the recovery sheet that this device last showed.
     #[serde(rename = "sheet_nodes", default, with = "text_list", skip_serializing_if = "Vec::is_empty")]
     pub(crate) sheet: Vec<SheetNode>,
@@ -46,7 +47,7 @@ pub struct VaultSettings {
 
 impl VaultFolder {
     /// Reads the vault's settings. Fails with [`HomeError::NoVault`] if the vault is not set up.
-    pub fn profile(&self) -> Result<VaultSettings, HomeError> {
+    pub fn settings(&self) -> Result<VaultSettings, HomeError> {
         let path = self.path.join(PROFILE);
         let text = match File::open(&path).map_err(TextError::Read).and_then(|file| Text::read(file, PROFILE_LIMIT)) {
             Err(TextError::Read(error)) if error.kind() == io::ErrorKind::NotFound => {
@@ -61,28 +62,28 @@ impl VaultFolder {
         toml::from_str(text).map_err(|error| damaged(self, PROFILE, why(error)))
     }
 
-    pub(crate) fn set_profile(&self, profile: &VaultSettings) -> Result<(), HomeError> {
+    pub(crate) fn set_settings(&self, profile: &VaultSettings) -> Result<(), HomeError> {
         let text = toml::to_string(profile).map_err(|error| damaged(self, PROFILE, error))?;
         self.replace(PROFILE, text.as_bytes())
     }
 
     /// Returns the weakest scheme in use, on a ring of `node_count` nodes, as far as this device and its nightly device
     /// know.
-    pub(crate) fn weakest_coded(&self, node_count: usize) -> Option<Scheme> {
+    pub(crate) fn weakest_scheme(&self, node_count: usize) -> Option<Scheme> {
         let devices = [self.clone()].into_iter().chain(self.nightly_device());
-        let known = devices.filter_map(|device| device.profile().ok()?.coded);
-        let too_wide = self.widest_coded().filter(|scheme| scheme.n() > node_count);
+        let known = devices.filter_map(|device| device.settings().ok()?.weakest_scheme_in_use);
+        let too_wide = self.widest_scheme().filter(|scheme| scheme.n() > node_count);
         known.chain(too_wide).min_by_key(|scheme| strength(*scheme, node_count))
     }
 
     /// Returns the recorded scheme with the largest k. It becomes the weakest when the cluster shrinks.
-    pub(crate) fn widest_coded(&self) -> Option<Scheme> {
+    pub(crate) fn widest_scheme(&self) -> Option<Scheme> {
         let json = self.shared_folder().read(WIDEST).ok().flatten()?;
         let name: String = serde_json::from_slice(&json).ok()?;
         name.parse().ok()
     }
 
-    pub(crate) fn set_widest_coded(&self, scheme: Scheme) -> Result<(), HomeError> {
+    pub(crate) fn set_widest_scheme(&self, scheme: Scheme) -> Result<(), HomeError> {
         self.shared_folder().replace(WIDEST, format!("\"{scheme}\"").as_bytes())
     }
 }

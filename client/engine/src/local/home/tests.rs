@@ -22,12 +22,12 @@ fn vault_names_are_validated_and_resolved() {
             cluster: ClusterId([1; 32]),
             vault: VaultId([2; 32]),
             scheme,
-            noted: Some("auto".into()),
-            coded: scheme,
+            recorded_scheme_choice: Some("auto".into()),
+            weakest_scheme_in_use: scheme,
             sheet: vec![SheetNode::at(NodeId([3; 32]), vec!["192.0.2.1:4701".parse().unwrap()])],
         };
-        vault.set_profile(&profile).unwrap();
-        assert_eq!(vault.profile().unwrap(), profile);
+        vault.set_settings(&profile).unwrap();
+        assert_eq!(vault.settings().unwrap(), profile);
     };
     set_up("photos", None);
     assert_eq!(home.only_or_default(None).unwrap().name(), "photos");
@@ -48,7 +48,7 @@ fn state_is_kept_and_damage_is_noticed() {
     vault.make().unwrap();
     let seat = vault.seat(1).unwrap();
     assert_eq!((seat.counter().unwrap(), vault.seen().unwrap()), (None, SeenState::default()));
-    let counter = WriterCounter { number: 7, counter: 9, clean: true };
+    let counter = WriterCounter { writer_number: 7, counter: 9, is_all_acknowledged: true };
     assert!(!vault.has_written());
     seat.set_counter(&counter).unwrap();
     assert_eq!((seat.counter().unwrap(), vault.has_written()), (Some(counter), true));
@@ -74,7 +74,7 @@ fn each_writer_has_a_seat_of_its_own() {
     let first = vault.seat(1).unwrap();
     assert!(matches!(vault.seat(1), Err(HomeError::Busy(_))));
     let second = vault.seat(2).unwrap();
-    let counter = WriterCounter { number: 7, counter: 9, clean: true };
+    let counter = WriterCounter { writer_number: 7, counter: 9, is_all_acknowledged: true };
     second.set_counter(&counter).unwrap();
     assert_eq!((first.counter().unwrap(), second.counter().unwrap()), (None, Some(counter)));
     drop(first);
@@ -87,6 +87,6 @@ fn the_widest_scheme_counts_as_weak_once_the_cluster_is_smaller() {
     let vault = Home::at(folder.path().join("home")).vault("default").unwrap();
     vault.make().unwrap();
     let wide = Scheme::new(3, 3).unwrap();
-    vault.set_widest_coded(wide).unwrap();
-    assert_eq!([6, 4].map(|nodes| vault.weakest_coded(nodes)), [None, Some(wide)]);
+    vault.set_widest_scheme(wide).unwrap();
+    assert_eq!([6, 4].map(|nodes| vault.weakest_scheme(nodes)), [None, Some(wide)]);
 }

@@ -33,12 +33,12 @@ pub(crate) const MAX_WRITER_SEATS: usize = 8;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct WriterCounter {
     /// The number that identifies the writer in version vectors.
-    pub(crate) number: u64,
+    pub(crate) writer_number: u64,
     /// The last counter value that the writer may have sent.
     pub(crate) counter: u64,
     /// Whether every head that was sent has been acknowledged, so that none is in flight or stranded on too few
     /// replicas.
-    pub(crate) clean: bool,
+    pub(crate) is_all_acknowledged: bool,
 }
 
 /// The newest state that this device has seen. It is used to detect a rollback of the vault.
@@ -70,7 +70,11 @@ impl WriterSeat {
     /// Saves the counter. It is durable when this returns.
     pub(crate) fn set_counter(&self, counter: &WriterCounter) -> Result<(), HomeError> {
         let mut encoder = Encoder::new();
-        encoder.u16(STATE_VERSION).u64(counter.number).u64(counter.counter).u8(counter.clean.into());
+        encoder
+            .u16(STATE_VERSION)
+            .u64(counter.writer_number)
+            .u64(counter.counter)
+            .u8(counter.is_all_acknowledged.into());
         let file = seat_file_name(COUNTER, self.seat_index);
         let bytes = with_checksum(encoder);
         match self.folder.replace(&file, &bytes) {
@@ -178,9 +182,9 @@ fn decode_checked<T>(
 }
 
 fn decode_counter(decoder: &mut Decoder<'_>) -> Result<WriterCounter, DecodeError> {
-    let number = decoder.u64("device number")?;
+    let writer_number = decoder.u64("device number")?;
     let counter = decoder.u64("counter")?;
-    Ok(WriterCounter { number, counter, clean: decoder.u8("clean")? == 1 })
+    Ok(WriterCounter { writer_number, counter, is_all_acknowledged: decoder.u8("clean")? == 1 })
 }
 
 fn decode_seen(decoder: &mut Decoder<'_>) -> Result<SeenState, DecodeError> {

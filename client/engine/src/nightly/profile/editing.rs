@@ -43,13 +43,13 @@ impl Profile {
 
     /// Whether the profile has no single `[backup]` section, and so can only be edited manually.
     #[must_use]
-    pub fn is_changed_by_hand(&self) -> bool {
+    pub fn needs_manual_editing(&self) -> bool {
         self.backup().is_err()
     }
 
     /// Returns the folders of all its backups, without duplicates.
     pub fn folders(&self) -> Result<Vec<PathBuf>, ProfileError> {
-        if !self.is_changed_by_hand() {
+        if !self.needs_manual_editing() {
             return self.paths("paths");
         }
         let mut folders = Vec::new();

@@ -13,8 +13,11 @@ const MAX_TWINS: usize = 4;
 /// Splits a computer into its twins. The result is the computer itself if it has none.
 async fn split(session: &Session, state: &State, shared: LostComputer) -> Result<Vec<LostComputer>, SessionError> {
     // The last backup of each twin.
-    let mut last_backups = vec![DivergedBackup { listed: shared.main_backup(), trail: shared.trail.clone() }];
-    for diverged in diverged_backups(session, state, &shared.backups, &shared.devices, &shared.trail).await {
+    let mut last_backups =
+        vec![DivergedBackup { listed: shared.main_backup(), trail: shared.recent_backup_times.clone() }];
+    for diverged in
+        diverged_backups(session, state, &shared.backups, &shared.devices, &shared.recent_backup_times).await
+    {
         if last_backups.len() < MAX_TWINS
             && last_backups.iter().all(|last| last.trail.has_diverged_from(&diverged.trail))
         {
@@ -35,7 +38,7 @@ async fn split(session: &Session, state: &State, shared: LostComputer) -> Result
         };
         let backups = shared.backups.iter().filter(is_of_twin).collect();
         let twin = shared.with_backups(session, state, backups).await?;
-        twins.push(LostComputer { trail: trail.clone(), ..twin });
+        twins.push(LostComputer { recent_backup_times: trail.clone(), ..twin });
     }
     Ok(twins)
 }
@@ -55,8 +58,11 @@ pub(super) async fn separate_twins(
 
     // Move the backups of a twin with a new key to the computer that is listed under that key.
     for index in (0..all.len()).rev() {
-        let is_continuation =
-            |other: &LostComputer| other.is_owners && !other.has_twin && other.trail.continues(&all[index].trail);
+        let is_continuation = |other: &LostComputer| {
+            other.belongs_to_owner
+                && !other.has_twin
+                && other.recent_backup_times.continues(&all[index].recent_backup_times)
+        };
         if all[index].has_twin
             && let Some(continuation_index) = all.iter().position(is_continuation)
         {

@@ -101,7 +101,7 @@ fn name_from_key(key: &[u8]) -> String {
 impl UnreadableRecords {
     /// Returns the names of the devices whose entries cannot be read.
     pub fn devices(&self) -> impl Iterator<Item = String> {
-        self.unreadable.iter().map(|key| name_from_key(key))
+        self.undecodable_keys.iter().map(|key| name_from_key(key))
     }
 }
 
@@ -114,9 +114,9 @@ impl VaultFolder {
 
     /// Returns whether the vault had revoked a device when this folder's last session ended. Contacts no node.
     pub fn has_revoked(&self, device: DeviceId) -> Result<bool, SessionError> {
-        let settings = self.profile()?;
+        let settings = self.settings()?;
         let mut table = MemberTable::new(settings.cluster);
-        table.merge(&self.members()?.and_then(|bytes| Members::decode_table(&bytes)).unwrap_or_default());
+        table.merge(&self.encoded_members()?.and_then(|bytes| Members::decode_table(&bytes)).unwrap_or_default());
         Ok(table.vault_states().has_revoked(settings.vault, device))
     }
 }
@@ -259,7 +259,7 @@ impl<'a> Devices<'a> {
     }
 
     /// Returns this computer's nightly device. After a data loss, the vault may no longer list it.
-    pub(crate) fn own_nightly(self) -> Option<Device> {
+    pub(crate) fn local_nightly_device(self) -> Option<Device> {
         let (cert, _) = self.session.inner.folder.nightly_home().vault(DEFAULT_VAULT).ok()?.certs().ok()?;
         let name = nightly_name(self.nightly_ids().iter().position(|id| *id == cert.device())?);
         Some(Device { name, revoked: self.session.cluster().members().table().vault_states().is_revoked(&cert), cert })
@@ -336,11 +336,11 @@ impl SnapshotList<'_> {
     /// Returns whether a snapshot counts as the user's own when the latest one is chosen. That is the case if this
     /// device may build on it (see `trusts`), or if it was made by a nightly device that is not distrusted.
     #[must_use]
-    pub fn owns(self, snapshot: &ListedSnapshot) -> bool {
+    pub fn counts_as_own(self, snapshot: &ListedSnapshot) -> bool {
         if self.trusts(snapshot) {
             return true;
         }
-        let Some(guest) = snapshot.by else { return false };
+        let Some(guest) = snapshot.guest else { return false };
         let is_distrusted = || {
             self.session.inner.cluster.members().view().table.vault_states().distrusts(self.session.vault_id(), guest)
         };
@@ -349,12 +349,12 @@ impl SnapshotList<'_> {
 
     /// Returns whether a snapshot was made by a nightly device whose work a locked computer has taken over. Such a
     /// device is retired: it is revoked, but its snapshots still count as the user's own.
-    pub(crate) fn inherits(self, snapshot: &ListedSnapshot) -> bool {
+    pub(crate) fn is_by_replaced_nightly(self, snapshot: &ListedSnapshot) -> bool {
         let table = self.session.cluster().members().table();
         let vault = self.session.vault_id();
         let has_vault_policy = table.vault_states().vault_policy(&vault).is_some();
-        let is_by_revoked_guest = snapshot.by.is_some_and(|guest| table.vault_states().has_revoked(vault, guest));
-        has_vault_policy && is_by_revoked_guest && self.owns(snapshot)
+        let is_by_revoked_guest = snapshot.guest.is_some_and(|guest| table.vault_states().has_revoked(vault, guest));
+        has_vault_policy && is_by_revoked_guest && self.counts_as_own(snapshot)
     }
 }
 

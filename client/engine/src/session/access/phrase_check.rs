@@ -10,7 +10,7 @@ const FILE: &str = "words.checked";
 
 /// Fails unless `words` is the vault's recovery phrase. On success, records the time. Contacts no node.
 pub fn check_phrase(folder: &VaultFolder, words: &VaultSecret, now_ms: u64) -> Result<(), SessionError> {
-    if folder.profile()?.vault != words.signing().public().into() {
+    if folder.settings()?.vault != words.signing().public().into() {
         return Err(SessionError::WrongPhrase);
     }
     Ok(folder.replace(FILE, now_ms.to_string().as_bytes())?)

@@ -146,7 +146,7 @@ impl VaultAccess<'_> {
     }
 
     /// Gives this session the recovery phrase. It is kept in memory only.
-    pub fn unlock(self, secret: VaultSecret) -> Result<(), SessionError> {
+    pub fn provide_phrase(self, secret: VaultSecret) -> Result<(), SessionError> {
         if self.session.vault_id() != secret.signing().public().into() {
             return Err(SessionError::WrongPhrase);
         }
@@ -200,7 +200,7 @@ impl VaultAccess<'_> {
         }
 
         // After a data loss, the vault may no longer list the device that runs this computer's scheduled backups.
-        let local_nightly_device = self.session.devices().own_nightly();
+        let local_nightly_device = self.session.devices().local_nightly_device();
         let state = self.session.history().state_of(&heads).await?;
         let listed_devices = self.session.devices().list(&state).await?;
         for device in local_nightly_device.into_iter().chain(listed_devices) {
@@ -224,7 +224,7 @@ impl VaultAccess<'_> {
         let initial_keys = self.session.secret()?.keys();
         let heads = self.session.history().read_heads().await?.heads;
         let mut non_guest_heads = heads.iter().filter(|head| !head.is_from_guest());
-        if non_guest_heads.all(|head| RootPointer::open(&initial_keys, &head.root).is_ok()) {
+        if non_guest_heads.all(|head| RootPointer::decrypt(&initial_keys, &head.root).is_ok()) {
             let committed = async { self.session.writer().await?.force_commit().await }.await;
             // Ignore a failure that is due to lost data.
             unless_lost(committed)?;
@@ -318,7 +318,7 @@ impl PolicyIssuer<'_> {
     /// Runs a voting round, and returns whether it was carried. If not, remembers the rank that has outbid it.
     async fn wins_vote(&mut self, round: PolicyRound<'_>) -> Result<bool, SessionError> {
         match self.session.access().vote(round).await? {
-            PolicyVote::Carried => Ok(true),
+            PolicyVote::Accepted => Ok(true),
             PolicyVote::Outbid(rank) => {
                 self.highest_rank_seen = self.highest_rank_seen.max(rank);
                 Ok(false)
@@ -359,7 +359,7 @@ async fn lock(session: &Session, protection: Protection<'_>) -> Result<(), Sessi
     session.access().amend_policy(&[], add_to_roster).await?;
     session.access().lock_out_older_programs().await?;
     // The secret is removed last, and atomically. Until then, the lock can be repeated without the recovery sheet.
-    inner.folder.set_members(&inner.cluster.members().table_bytes())?;
+    inner.folder.set_encoded_members(&inner.cluster.members().table_bytes())?;
     // Setting `locked` makes `protect` leave the secret out when it rewrites the key file.
     inner.locked.get_or_init(|| ());
     session.access().protect(protection).await

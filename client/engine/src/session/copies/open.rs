@@ -48,7 +48,14 @@ pub(crate) async fn open(
     let (vault_cert, table) = sources.table().ok_or(CopyError::NoState)?;
     let cluster = vault_cert.cluster();
     let vault = vault_cert.vault();
-    let profile = VaultSettings { cluster, vault, scheme: None, noted: None, coded: None, sheet: Vec::new() };
+    let profile = VaultSettings {
+        cluster,
+        vault,
+        scheme: None,
+        recorded_scheme_choice: None,
+        weakest_scheme_in_use: None,
+        sheet: Vec::new(),
+    };
     // Use a temporary vault folder, so that this session's state does not mix with what a real device has seen of the
     // cluster.
     let scratch = tempfile::Builder::new().prefix("potluck-").tempdir();

@@ -86,7 +86,8 @@ pub struct CopyUpdateOptions {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct CopyUpdateReport {
     /// Stripes that the newest state needs.
-    pub blocks: u64,
+    #[serde(rename = "blocks")]
+    pub needed_stripes: u64,
     /// Stripes fetched from the cluster.
     pub(crate) fetched: u64,
     /// The bytes in the fetched stripes.
@@ -197,7 +198,9 @@ async fn update_once(update: &CopyUpdate<'_>, options: CopyUpdateOptions) -> Res
     let has_nodes = !session.cluster().is_local_only();
     // The new state's time decides when its leftovers are deleted, so the clock must be right.
     if has_nodes && session.connection().check_clock().await == ClockStatus::Uncertain {
-        return Err(CopyError::Uncertain("this computer's clock differs from the nodes' clocks".into()).into());
+        return Err(
+            CopyError::NewestStateUncertain("this computer's clock differs from the nodes' clocks".into()).into()
+        );
     }
 
     let target = match update.load_target(&last_state).await {
@@ -211,10 +214,10 @@ async fn update_once(update: &CopyUpdate<'_>, options: CopyUpdateOptions) -> Res
     let has_dropped_lost_data =
         !last_state.heads.is_empty() && dropped_loss_count(&target.heads) > dropped_loss_count(&last_state.heads);
     if has_dropped_lost_data && !options.accept_loss {
-        return Err(CopyError::LossAccepted(human::shell_word(update.copy.path())).into());
+        return Err(CopyError::VaultGaveUpData(human::shell_word(update.copy.path())).into());
     }
 
-    let mut report = CopyUpdateReport { blocks: target.needed.len() as u64, ..CopyUpdateReport::default() };
+    let mut report = CopyUpdateReport { needed_stripes: target.needed.len() as u64, ..CopyUpdateReport::default() };
     let plan = update.plan_stripes(&target, &in_copy, options, &mut report).await?;
     // Delete leftovers first, because that may free the space for the new stripes. Do so only if the cluster has
     // everything that the copy lacks.
@@ -246,7 +249,7 @@ fn failure_after_freeing(error: CopyUpdateError) -> CopyUpdateError {
         CopyUpdateError::Copy(error) => error.cause(),
         CopyUpdateError::Session(error) => error.to_string(),
     };
-    CopyError::Freed(cause).into()
+    CopyError::FailedAfterFreeing(cause).into()
 }
 
 fn newest_live_set(heads: &[SignedHead]) -> u64 {
@@ -313,7 +316,7 @@ impl CopyUpdate<'_> {
         let session = self.session;
         let cluster_heads = session.history().read_heads().await?;
         if let Some(stale) = &cluster_heads.stale {
-            return Err(CopyError::Uncertain(stale.to_string()).into());
+            return Err(CopyError::NewestStateUncertain(stale.to_string()).into());
         }
         let merged = self.merge_copy_heads(&cluster_heads.heads, last_state)?;
         session.inner.keyring.derive_keys_for(&merged.copy_only);
@@ -334,7 +337,7 @@ impl CopyUpdate<'_> {
         let (heads, copy_only_heads) = self.read_merged_heads(last_state).await?;
         let (state, origin) = session.history().state_and_origin(&heads, MetadataSource::Cluster).await?;
         if let Freshness::PossiblyStale(why) = &state.freshness {
-            return Err(CopyError::Uncertain(why.clone()).into());
+            return Err(CopyError::NewestStateUncertain(why.clone()).into());
         }
 
         let reader = session.reader(&state).with_catalog();
@@ -345,12 +348,12 @@ impl CopyUpdate<'_> {
         if non_guest_heads.len() > 1 {
             let newest_live_set = non_guest_heads.iter().map(|head| head.live_set).max();
             for head in non_guest_heads.iter().filter(|head| Some(head.live_set) == newest_live_set) {
-                let commit = async { Commit::load(&reader, keys, &RootPointer::open(keys, &head.root)?).await };
+                let commit = async { Commit::load(&reader, keys, &RootPointer::decrypt(keys, &head.root)?).await };
                 trees.push((TreeLabel::Files, commit.await.map_err(SessionError::from)?.files));
             }
         }
         let survey = reader.survey(trees).await;
-        if let Some(unreadable) = survey.broken.into_iter().next() {
+        if let Some(unreadable) = survey.unreadable.into_iter().next() {
             return Err(unreadable.error.into());
         }
 

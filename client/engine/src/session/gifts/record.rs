@@ -28,14 +28,14 @@ const GIFT_PREFIX: &str = "gift/";
 pub(crate) struct GiftRecord {
     pub(crate) code: GiftCode,
     /// The path of what was given, in the giver's tree.
-    pub(super) given: Bytes,
+    pub(super) given_path: Bytes,
     /// The recipient's name.
-    pub(super) to: String,
+    pub(super) recipient: String,
 }
 
 impl GiftRecord {
     fn key(&self) -> Bytes {
-        [format!("{GIFT_PREFIX}{}/", self.code.stripe).as_bytes(), &self.given].concat().into()
+        [format!("{GIFT_PREFIX}{}/", self.code.stripe).as_bytes(), &self.given_path].concat().into()
     }
 
     pub(in crate::session) fn is_same_as(&self, other: &Self) -> bool {
@@ -45,7 +45,7 @@ impl GiftRecord {
     /// Returns the change that adds this record to the snapshot tree.
     pub(super) fn to_change(&self) -> TreeChange {
         let mut encoder = self.code.encode();
-        encoder.bytes(self.to.as_bytes());
+        encoder.bytes(self.recipient.as_bytes());
         (self.key(), Some(Entry::inline(EntryKind::File, encoder.into_bytes())))
     }
 
@@ -53,8 +53,8 @@ impl GiftRecord {
         let Content::Inline(value) = &entry.content else { return None };
         let mut decoder = Decoder::new(value);
         let code = GiftCode::decode(&mut decoder).ok()?;
-        let given = key.slice_ref(key.strip_prefix(format!("{GIFT_PREFIX}{}/", code.stripe).as_bytes())?);
-        Some(Self { code, given, to: decoder.text("recipient", INLINE_LIMIT).ok()?.into() })
+        let given_path = key.slice_ref(key.strip_prefix(format!("{GIFT_PREFIX}{}/", code.stripe).as_bytes())?);
+        Some(Self { code, given_path, recipient: decoder.text("recipient", INLINE_LIMIT).ok()?.into() })
     }
 
     /// Returns all records in a snapshot tree, skipping unreadable parts.
@@ -85,14 +85,14 @@ impl GiftRecord {
     }
 
     /// Returns whether `key` is the path that was given, or lies above or below it.
-    pub(crate) fn touches(&self, key: &[u8]) -> bool {
-        let [Ok(given), Ok(other)] = [&self.given[..], key].map(path::dir) else { return false };
+    pub(crate) fn overlaps_path(&self, key: &[u8]) -> bool {
+        let [Ok(given), Ok(other)] = [&self.given_path[..], key].map(path::dir) else { return false };
         given.starts_with(&other) || other.starts_with(&given)
     }
 
     /// Returns a description such as "the gift of /photos/holiday to Bob".
     pub(crate) fn label(&self) -> String {
-        format!("the gift of /{} to {}", human::name(&self.given), human::name(self.to.as_bytes()))
+        format!("the gift of /{} to {}", human::name(&self.given_path), human::name(self.recipient.as_bytes()))
     }
 
     /// Returns the stripes of the gift's files.
@@ -182,12 +182,13 @@ pub(crate) async fn drop_gifts(writer: &mut Writer, gifts: &[GiftRecord]) -> Res
     writer.change_snapshots(gifts.iter().map(|gift| (gift.key(), None)).collect()).await
 }
 
-/// Ends the open gifts to the member `to` whose path is one of `keys`, or lies above or below one. Returns their
+/// Ends the open gifts to the member `recipient` whose path is one of `keys`, or lies above or below one. Returns their
 /// descriptions.
 pub async fn end_gifts(session: &Session, keys: &[&[u8]], to: &str) -> Result<Vec<String>, GiftError> {
     session.may_remove().map_err(|_| GiftError::NoRight)?;
     let mut writer = session.writer().await?;
-    let is_selected = |gift: &GiftRecord| same_name(&gift.to, to) && keys.iter().any(|key| gift.touches(key));
+    let is_selected =
+        |gift: &GiftRecord| same_name(&gift.recipient, to) && keys.iter().any(|key| gift.overlaps_path(key));
     let (selected, others): (Vec<_>, Vec<_>) =
         GiftRecord::list_open(session, writer.base()).await?.into_iter().partition(is_selected);
     if selected.is_empty() {

@@ -89,7 +89,7 @@ impl OwnerHeads {
         let store = MergeStore::new(session, MetadataSource::default());
         let mut sorted = Self::default();
         for head in heads.into_iter().filter(|head| !head.is_from_guest()) {
-            let root = RootPointer::open(keys, &head.root)?;
+            let root = RootPointer::decrypt(keys, &head.root)?;
             match Commit::load(&store, keys, &root).await.map_err(SessionError::from) {
                 Ok(_) => sorted.readable.push(head),
                 Err(SessionError::Read(ReadError::NotFound { .. } | ReadError::Unreadable { .. })) => {
@@ -109,13 +109,13 @@ impl OwnerHeads {
 
 impl LostState {
     /// Treats these heads as lost, whatever they reference.
-    pub(crate) fn of(heads: Vec<SignedHead>) -> Self {
+    pub(crate) fn from_heads(heads: Vec<SignedHead>) -> Self {
         Self { committed_ms: 0, absent_nodes: 0, heads, blocks_merge: false }
     }
 
     /// Whether the loss only keeps states from being merged, so that accepting it keeps all that can be read.
     #[must_use]
-    pub fn is_partial(&self) -> bool {
+    pub fn only_blocks_merge(&self) -> bool {
         self.heads.is_empty()
     }
 
@@ -134,7 +134,7 @@ impl LostState {
             merged.live_set = merged.live_set.max(LiveSetId::named_by(head));
         }
         // Make the commit protect its stripes, because the last live set may not list them.
-        merged.has_mixed_live_sets = true;
+        merged.needs_prune_protection = true;
         // The user has accepted only this loss, so later merges must fail on unreadable data again.
         merged.drops_unreadable = false;
     }

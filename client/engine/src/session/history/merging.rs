@@ -32,7 +32,7 @@ use potluck_proto::time_units::DAY_MS;
 pub(in crate::session) use self::guests::{FormerHeads, refuse_newer};
 pub(in crate::session) use self::late_heads::LiveSetId;
 use self::late_heads::{EnforcedLiveSets, StatePosition};
-pub(in crate::session) use self::offer::{CommitLink, GUEST_LIMIT, UnmergedCause, UnmergedCommit};
+pub(in crate::session) use self::offer::{CommitLink, MAX_GUEST_ENTRIES, UnmergedCause, UnmergedCommit};
 use crate::cluster::ReadError;
 use crate::session::error::is_loss;
 use crate::session::history::VaultHistory;
@@ -63,7 +63,7 @@ pub(in crate::session) struct MergedState {
     pub(in crate::session) live_set: LiveSetId,
     /// Some parts come from states that are based on another live set, so `live_set` may omit their stripes. A commit
     /// of this state must first place holds on them.
-    pub(in crate::session) has_mixed_live_sets: bool,
+    pub(in crate::session) needs_prune_protection: bool,
     /// Whether a writer will commit on top of this state. A reader's merge tolerates more failures.
     pub(in crate::session) is_for_writer: bool,
     /// Late heads that were skipped because too little of their data is left, and heads whose loss the user has
@@ -171,7 +171,7 @@ impl<'a> VaultHistory<'a> {
 
     /// Returns the heads that this device must merge, because its next head replaces them. An owner's head replaces all
     /// heads, and a guest's only those of the same guest.
-    pub(in crate::session) fn superseded_heads(self, heads: &[SignedHead]) -> Vec<SignedHead> {
+    pub(in crate::session) fn heads_to_merge(self, heads: &[SignedHead]) -> Vec<SignedHead> {
         let is_replaced =
             |head: &&SignedHead| !self.session.is_guest() || head.device.device() == self.session.device();
         heads.iter().filter(is_replaced).cloned().collect()
@@ -185,7 +185,7 @@ impl<'a> VaultHistory<'a> {
         let newest = enforced.newest(&owners).unwrap_or(merged.live_set);
         if newest != merged.live_set && newest.number >= merged.live_set.number {
             merged.live_set = newest;
-            merged.has_mixed_live_sets = true;
+            merged.needs_prune_protection = true;
         }
     }
 
@@ -238,11 +238,11 @@ impl<'a> VaultHistory<'a> {
     ) -> Result<(), SessionError> {
         let keys = &self.session.inner.keys;
         let liveness = self.session.liveness();
-        let commit = Commit::load(store, keys, &RootPointer::open(keys, &head.root)?).await?;
+        let commit = Commit::load(store, keys, &RootPointer::decrypt(keys, &head.root)?).await?;
         let reader = self.session.catalog_reader();
-        let mut needed = liveness.needed_by(&reader, all_trees(&commit.files, &commit.snapshots)).await;
-        if !needed.broken.is_empty() {
-            return Err(needed.broken.swap_remove(0).error);
+        let mut needed = liveness.survey_trees(&reader, all_trees(&commit.files, &commit.snapshots)).await;
+        if !needed.unreadable.is_empty() {
+            return Err(needed.unreadable.swap_remove(0).error);
         }
         let listed = liveness.live_set_of(live_set.number_and_hash()).await?;
         liveness.hold(needed.footprint.stripes().filter(|stripe| !listed.contains(stripe)), live_set.number).await
@@ -258,7 +258,7 @@ struct TimelyMerge {
 }
 
 /// The key prefix of one guest's snapshots.
-pub(in crate::session) fn guest_folder(device: &DeviceId) -> Bytes {
+pub(in crate::session) fn guest_key_prefix(device: &DeviceId) -> Bytes {
     format!("{GUEST_PREFIX}{device}/").into()
 }
 
@@ -303,7 +303,7 @@ impl MergedState {
         head: &SignedHead,
     ) -> Result<TreeIds, SessionError> {
         let keys = &session.inner.keys;
-        let root = RootPointer::open(keys, &head.root)?;
+        let root = RootPointer::decrypt(keys, &head.root)?;
         let live_set = LiveSetId::named_by(head);
         let mut commit = Commit::load(store, keys, &root).await?;
         if commit.vector != head.vector {
@@ -319,7 +319,7 @@ impl MergedState {
             trees::merge_trees(store, session, self, &mut commit, root).await?;
         }
         self.vector.join(&commit.vector);
-        self.has_mixed_live_sets |= !self.parents.is_empty() && self.live_set != live_set;
+        self.needs_prune_protection |= !self.parents.is_empty() && self.live_set != live_set;
         self.parents.retain(|(_, vector)| vector.compare(&commit.vector) != Causality::Before);
         self.parents.push((parent, commit.vector));
         self.live_set = self.live_set.max(live_set);

@@ -62,15 +62,15 @@ pub struct State {
     /// The host that committed it.
     pub host: String,
     /// Files, directories and links.
-    pub files: u64,
+    pub file_count: u64,
     /// Bytes of all files.
     pub bytes: u64,
     /// If set, the cluster hides or has lost a newer state. Warn the user.
     pub rollback: Option<Rollback>,
     /// Too many former head replicas were lost at once, so acknowledged commits may be lost for good.
-    pub behind: bool,
+    pub may_have_lost_commits: bool,
     /// Heads merged into this state. More than 1 means concurrent writes, which the next commit joins.
-    pub heads: usize,
+    pub head_count: usize,
     /// Paths that two devices changed, and where the other version was saved.
     pub conflicts: Vec<Conflict>,
     /// The hash of the live set that all its merged heads name, or `None` if they differ. A later state with the same
@@ -87,7 +87,7 @@ pub struct State {
     pub(in crate::session) source: MetadataSource,
     /// Whether the state was built from heads that this computer saved for offline use, instead of those on the
     /// replicas.
-    pub(in crate::session) is_recalled: bool,
+    pub(in crate::session) is_from_saved_heads: bool,
     /// The heads that the cluster returned for it. A state from the past, or one that was rolled back, has none.
     pub(in crate::session) newest_heads: Arc<[SignedHead]>,
     /// The heads that its files were merged from. Those of guests add only snapshots.
@@ -131,8 +131,8 @@ pub(in crate::session) struct Heads {
     pub(in crate::session) heads: Vec<SignedHead>,
     /// Why the heads may be out of date, or `None` if a settled quorum returned them.
     pub(in crate::session) stale: Option<StaleReason>,
-    /// See `State::behind`.
-    pub(in crate::session) behind: bool,
+    /// See `State::may_have_lost_commits`.
+    pub(in crate::session) may_have_lost_commits: bool,
     pub(in crate::session) rollback: Option<Rollback>,
     /// Whether merges may drop the parts that they cannot read.
     pub(in crate::session) drops_unreadable: bool,
@@ -221,7 +221,7 @@ impl<'a> VaultHistory<'a> {
         self.session.offline().save_initial_heads(&state);
         // Without a quorum, a head may never have been acknowledged. Later reads need not show it then.
         if heads.stale.is_none()
-            && let Err(error) = self.remember(heads)
+            && let Err(error) = self.record_as_seen(heads)
         {
             // Keep reading, even on a full disk. At worst a rollback is noticed later.
             tracing::warn!(%error, "cannot save the newest state seen");
@@ -241,7 +241,7 @@ impl<'a> VaultHistory<'a> {
     /// Like `read_heads`, but asks every member. For a device with no local state.
     pub(in crate::session) async fn read_heads_of_all(self) -> Result<Heads, SessionError> {
         let seen = self.session.inner.folder.seen()?;
-        let read = self.session.inner.cluster.heads().read_heads_of_all(self.session.vault_id()).await;
+        let read = self.session.inner.cluster.heads().read_heads_from_all_members(self.session.vault_id()).await;
         self.adopt_rotated_keys(&read.heads)?;
         Ok(self.check_against_seen(read, &seen))
     }
@@ -259,10 +259,10 @@ impl<'a> VaultHistory<'a> {
 
     /// Drops heads of other vaults and clusters, and sets `rollback` if the rest lack a commit of the `seen` state.
     fn check_against_seen(self, read: HeadsRead, seen: &SeenState) -> Heads {
-        let HeadsRead { mut heads, stale, behind } = read;
+        let HeadsRead { mut heads, stale, may_have_lost_heads: behind } = read;
         let cluster = self.session.cluster_id();
         heads.retain(|head| head.vault() == self.session.vault_id() && head.cluster == cluster);
-        let heads = Heads { heads, stale, behind, rollback: None, drops_unreadable: false };
+        let heads = Heads { heads, stale, may_have_lost_commits: behind, rollback: None, drops_unreadable: false };
         Heads { rollback: heads.lacks(seen).then_some(Rollback { seen_ms: seen.committed_ms }), ..heads }
     }
 
@@ -290,10 +290,10 @@ impl<'a> VaultHistory<'a> {
         // Without a quorum, an older answer is expected and is not a rollback.
         let rollback = heads.rollback.clone().filter(|_| heads.stale.is_none());
         let state = State {
-            is_recalled: false,
+            is_from_saved_heads: false,
             newest_heads: Arc::default(),
             file_heads: heads.heads.iter().filter(|head| !head.is_from_guest()).cloned().collect(),
-            files: merged.files.as_ref().map_or(0, |root| root.count),
+            file_count: merged.files.as_ref().map_or(0, |root| root.count),
             bytes: merged.files.as_ref().map_or(0, |root| root.size),
             root: merged.files,
             snapshots: merged.snapshots,
@@ -301,10 +301,10 @@ impl<'a> VaultHistory<'a> {
             committed_ms: merged.time_ms,
             host: merged.host,
             rollback,
-            behind: heads.behind,
-            heads: heads.heads.len(),
+            may_have_lost_commits: heads.may_have_lost_commits,
+            head_count: heads.heads.len(),
             conflicts: merged.conflicts,
-            live_set: (!merged.has_mixed_live_sets).then_some(merged.live_set.hash),
+            live_set: (!merged.needs_prune_protection).then_some(merged.live_set.hash),
             vector: merged.vector,
             has_unmerged_owner: merged.owner_merge_error.is_some(),
             unmerged_guests: merged.unmerged_guests,
@@ -315,13 +315,13 @@ impl<'a> VaultHistory<'a> {
     }
 
     /// Records these heads as seen, if they are new.
-    pub(in crate::session) fn remember(self, heads: &Heads) -> Result<(), SessionError> {
+    pub(in crate::session) fn record_as_seen(self, heads: &Heads) -> Result<(), SessionError> {
         let committed_ms = heads.heads.iter().map(|head| head.created_ms).max().unwrap_or(0);
-        self.remember_vector(&combined_vector(&heads.heads), committed_ms)
+        self.record_vector_as_seen(&combined_vector(&heads.heads), committed_ms)
     }
 
     /// Adds the commits in `vector` to the saved record of the newest seen state.
-    pub(in crate::session) fn remember_vector(
+    pub(in crate::session) fn record_vector_as_seen(
         self,
         vector: &VersionVector,
         committed_ms: u64,

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use potluck_proto::id::StripeId;
 
-use super::Liveness;
+use super::StripeLiveness;
 use crate::session::read::footprint::Footprint;
 use crate::session::read::traversal::{LabeledRoots, TreeLabel, all_trees};
 use crate::session::{Progress, Reader, SessionError, State, Writer};
@@ -13,13 +13,13 @@ use crate::vault::tree::Root;
 
 async fn complete_footprint(reader: &Reader, trees: LabeledRoots) -> Result<Footprint, SessionError> {
     let survey = reader.survey(trees).await;
-    match survey.broken.into_iter().next() {
+    match survey.unreadable.into_iter().next() {
         Some(broken) => Err(broken.error),
         None => Ok(survey.footprint),
     }
 }
 
-impl Liveness<'_> {
+impl StripeLiveness<'_> {
     /// Returns the stored bytes that these trees of a state need together: compressed, deduplicated, and without
     /// parity.
     pub(crate) async fn stored_bytes(self, state: &State, roots: Vec<Root>) -> Result<u64, SessionError> {
@@ -46,6 +46,6 @@ pub(crate) async fn stripes_with_dropped_data(writer: &mut Writer) -> Result<Vec
     let before = complete_footprint(&base, all_trees(&writer.base.root, &writer.base.snapshots)).await?;
     let (reader, trees) = writer.stored_trees(&Progress::default()).await?;
     let after = complete_footprint(&reader, trees).await?;
-    let tainted = after.iter().filter(|(stripe, used)| used.has_objects || used.bytes() < before.bytes_in(stripe));
+    let tainted = after.iter().filter(|(stripe, used)| used.has_metadata || used.bytes() < before.bytes_in(stripe));
     Ok(tainted.map(|(stripe, _)| *stripe).collect())
 }

@@ -28,7 +28,7 @@ use crate::session::read::sample::StripeSample;
 use crate::session::read::survey::TreeSurvey;
 use crate::session::read::traversal::{Traversal, TreeLabel, Visit, all_trees, chunk_fingerprint};
 use crate::session::read::{READ_WINDOW, window_cost};
-use crate::session::{Progress, Reader, Session, SessionError, State, UnreadablePart, VaultLosses};
+use crate::session::{Progress, Reader, Session, SessionError, State, UnreadableItem, VaultLosses};
 use crate::vault::entry::ChunkRef;
 
 /// The journal records of the bytes read so far: as plaintext, and as stored in the stripes.
@@ -92,7 +92,7 @@ pub struct CheckReport {
     /// Nodes that did not answer and may hold the missing shards.
     pub unavailable_nodes: usize,
     /// The tree nodes, chunk lists and chunks that cannot be read, in the order found.
-    pub broken: Vec<UnreadablePart>,
+    pub unreadable_parts: Vec<UnreadableItem>,
     /// The entries that snapshots and the live files have lost below unreadable parts.
     pub losses: VaultLosses,
 }
@@ -134,8 +134,8 @@ impl Maintenance<'_> {
         CheckRun { session: self.session, journal, scope, progress }.run(state.clone()).await
     }
 
-    /// Like `check`, but reads and proves only the stripes in `sample`.
-    pub(crate) async fn sample(
+    /// Like `check`, but reads and proves only the stripes in `check_sample`.
+    pub(crate) async fn check_sample(
         self,
         state: &State,
         sample: StripeSample,
@@ -164,8 +164,8 @@ impl Maintenance<'_> {
         }
 
         let reader = self.session.reader(state).with_catalog();
-        let asked = self.session.inner.cluster.members().view().holders().len();
-        let mut traversal = Traversal::of(reader.keys(), state.root.clone(), state.snapshots.clone());
+        let asked = self.session.inner.cluster.members().view().all_members().len();
+        let mut traversal = Traversal::of_all_trees(reader.keys(), state.root.clone(), state.snapshots.clone());
         let mut seen_chunks = Footprint::default();
         let is_object = false;
         while let Some(visit) = traversal.next(&reader).await {
@@ -178,7 +178,7 @@ impl Maintenance<'_> {
             seen_chunks.add(&location, is_object);
 
             // Report each file only once.
-            let is_reported = report.broken.last().is_some_and(|last| last.near == path);
+            let is_reported = report.unreadable_parts.last().is_some_and(|last| last.near == path);
             if is_reported {
                 continue;
             }
@@ -186,8 +186,8 @@ impl Maintenance<'_> {
                 Some(scheme) => ReadError::Unreadable { stripe, needed: scheme.k(), reachable: proved },
                 None => ReadError::NotFound { stripe, asked },
             });
-            report.broken.push(UnreadablePart {
-                tree: traversal.whose().clone(),
+            report.unreadable_parts.push(UnreadableItem {
+                tree: traversal.current_tree().clone(),
                 near: path,
                 object: None,
                 entries: 1,
@@ -222,7 +222,7 @@ fn open_check_journal(session: &Session, sample: StripeSample) -> (Arc<JobJourna
         &sample.to.to_le_bytes(),
         &[is_fixed.into()],
     ]));
-    let seed_key = journal.name(&[b"seed"]);
+    let seed_key = journal.note_key(&[b"seed"]);
     let seed = journal.number(seed_key).unwrap_or(sample.seed);
     journal.set(seed_key, &seed.to_le_bytes());
     (journal, seed)
@@ -244,7 +244,7 @@ struct ChunkRead {
     /// The chunk's length in its stripe.
     stored_len: u32,
     /// Set if the chunk could not be read.
-    failure: Option<UnreadablePart>,
+    failure: Option<UnreadableItem>,
 }
 
 impl<'a> CheckRun<'a> {
@@ -253,17 +253,17 @@ impl<'a> CheckRun<'a> {
         Box::pin(async move {
             let mut report = self.check_state(&state).await;
             for _ in 0..MAX_RESTARTS {
-                if report.broken.is_empty() && report.degraded.is_empty() {
+                if report.unreadable_parts.is_empty() && report.degraded.is_empty() {
                     break;
                 }
-                let Some(newer) = self.session.liveness().pruned_since(&state).await else { break };
+                let Some(newer) = self.session.liveness().newer_state_if_pruned(&state).await else { break };
                 state = newer;
                 self.progress.bytes_read.store(0, Ordering::Relaxed);
                 self.progress.files.store(0, Ordering::Relaxed);
                 report = self.check_state(&state).await;
             }
 
-            report.losses = self.session.maintenance().losses(&state, &report.broken).await?;
+            report.losses = self.session.maintenance().losses(&state, &report.unreadable_parts).await?;
             self.session.maintenance().report_degraded(&state, &report.degraded).await;
             self.session.maintenance().add_unreadable_files(&state, self.scope, &mut report).await;
             self.journal.clear();
@@ -288,7 +288,7 @@ impl<'a> CheckRun<'a> {
             }
             CheckScope::SampleOnly(sample) => {
                 // As a side effect, this records in the catalog which trees the nodes have lost.
-                drop(self.session.liveness().needed(state).await);
+                drop(self.session.liveness().survey_state(state).await);
                 reader.clone().with_catalog().survey_for(trees.clone(), &|stripe| sample.contains(stripe)).await
             }
         };
@@ -298,7 +298,7 @@ impl<'a> CheckRun<'a> {
         self.progress.total.store(counted.map(|(_, used)| used.bytes()).sum(), Ordering::Relaxed);
 
         let mut report = CheckReport::default();
-        let traversal = Traversal::over(reader.keys(), trees).without(skipped_subtrees);
+        let traversal = Traversal::of_roots(reader.keys(), trees).with_visited(skipped_subtrees);
         let stripes = self.walk(&reader, traversal, &mut report).await;
         let silent_nodes = self.prove(stripes, &footprint, &mut report).await;
         report.unavailable_nodes = self.session.maintenance().with_lost_nodes(silent_nodes).len();
@@ -331,7 +331,7 @@ impl<'a> CheckRun<'a> {
             let Some(visit) = next_visit else { break };
             let Some((path, chunk)) = self.record_visit(visit, &mut stripes, report) else { continue };
             let fingerprint = chunk_fingerprint(&chunk, CHUNK_DEPTH);
-            let tree = traversal.whose().clone();
+            let tree = traversal.current_tree().clone();
             if self.journal.has(self.journal_key(fingerprint)) || !pending.fingerprints.insert(fingerprint) {
                 continue;
             }
@@ -352,7 +352,7 @@ impl<'a> CheckRun<'a> {
 
     /// Continues the byte counts of an interrupted run.
     fn resume_totals(&self, report: &mut CheckReport) {
-        let journaled = |record: &[u8]| self.journal.number(self.journal.name(&[record])).unwrap_or(0);
+        let journaled = |record: &[u8]| self.journal.number(self.journal.note_key(&[record])).unwrap_or(0);
         report.bytes_read = journaled(PLAIN_BYTES_RECORD);
         Progress::add(&self.progress.bytes_read, journaled(STORED_BYTES_RECORD));
     }
@@ -381,7 +381,7 @@ impl<'a> CheckRun<'a> {
                 report.entries += 1;
                 Progress::add(&self.progress.files, 1);
             }
-            Visit::Unreadable(part) => report.broken.push(part),
+            Visit::Unreadable(part) => report.unreadable_parts.push(part),
             Visit::Chunk(..) | Visit::Object(_) => {}
         }
         None
@@ -389,21 +389,21 @@ impl<'a> CheckRun<'a> {
 
     /// Fetches and verifies a chunk of the file at `path` in `tree`.
     async fn read_chunk(&self, tree: TreeLabel, path: Bytes, chunk: ChunkRef, fingerprint: u128) -> ChunkRead {
-        let error = self.session.inner.fetcher.fetch_uncached(&chunk, READ_WINDOW).await.err();
-        let failure = error.map(|error| UnreadablePart { tree, near: path, object: None, entries: 1, error });
+        let error = self.session.inner.fetcher.fetch_without_caching(&chunk, READ_WINDOW).await.err();
+        let failure = error.map(|error| UnreadableItem { tree, near: path, object: None, entries: 1, error });
         ChunkRead { fingerprint, plain_len: chunk.size, stored_len: chunk.pointer.len, failure }
     }
 
     /// Returns the key under which the journal marks a chunk as verified.
     fn journal_key(&self, fingerprint: u128) -> i64 {
-        self.journal.name(&[b"chunk", &fingerprint.to_le_bytes()])
+        self.journal.note_key(&[b"chunk", &fingerprint.to_le_bytes()])
     }
 
     /// Adds a finished read to the report and, if it succeeded, to the journal.
     fn record_read(&self, read: ChunkRead, pending: &mut PendingReads, report: &mut CheckReport) {
         pending.bytes -= window_cost(read.stored_len.into());
         if let Some(part) = read.failure {
-            report.broken.push(part);
+            report.unreadable_parts.push(part);
             return;
         }
 
@@ -412,8 +412,8 @@ impl<'a> CheckRun<'a> {
         Progress::add(&self.progress.bytes_read, read.stored_len.into());
         self.journal.set(self.journal_key(read.fingerprint), &[]);
         let stored_bytes = self.progress.bytes_read.load(Ordering::Relaxed);
-        self.journal.set(self.journal.name(&[PLAIN_BYTES_RECORD]), &report.bytes_read.to_le_bytes());
-        self.journal.set(self.journal.name(&[STORED_BYTES_RECORD]), &stored_bytes.to_le_bytes());
+        self.journal.set(self.journal.note_key(&[PLAIN_BYTES_RECORD]), &report.bytes_read.to_le_bytes());
+        self.journal.set(self.journal.note_key(&[STORED_BYTES_RECORD]), &stored_bytes.to_le_bytes());
         self.journal.save_if_due();
     }
 
@@ -424,7 +424,7 @@ impl<'a> CheckRun<'a> {
         footprint: &Footprint,
         report: &mut CheckReport,
     ) -> BTreeSet<NodeId> {
-        let complete_key = |stripe: &StripeId| self.journal.name(&[b"whole", stripe.as_bytes()]);
+        let complete_key = |stripe: &StripeId| self.journal.note_key(&[b"whole", stripe.as_bytes()]);
         let reads_contents = self.scope.contents_sample().is_some();
         let advance_progress = |stripe: &StripeId| {
             Progress::add(&self.progress.bytes_read, if reads_contents { 0 } else { footprint.bytes_in(stripe) });

@@ -29,7 +29,7 @@ impl Maintenance<'_> {
         // An eviction overwrites everything in the cache except for the chunks that are passed to `keep`.
         let Some(mut eviction) = self.run_blocking_io(move || Eviction::begin(&cache)).await? else { return Ok(()) };
         let reader = self.session.reader(state).with_catalog();
-        let mut traversal = Traversal::of(reader.keys(), state.root.clone(), state.snapshots.clone());
+        let mut traversal = Traversal::of_all_trees(reader.keys(), state.root.clone(), state.snapshots.clone());
         loop {
             let mut batch = Vec::new();
             // The chunks below an unreadable part are evicted too.
@@ -66,13 +66,13 @@ impl Maintenance<'_> {
     /// the previous one. They contain the erased file names.
     pub(crate) async fn evict_erased_names(self, state: &State) -> Result<(), SessionError> {
         // Fetch the state's tree into the catalog, and make it the offline state.
-        self.session.offline().fetch_names(state).await?;
+        self.session.offline().fetch_metadata(state).await?;
         let Some(live_set_hash) = state.live_set else { return Ok(()) };
         // Applying the live set to the catalog again drops the tree nodes that it omits and that no offline state
         // needs.
         let catalog = self.session.inner.fetcher.catalog().clone();
         if let Some(live_set) = self.session.blocking(move || catalog.live_set(&live_set_hash)).await? {
-            self.session.liveness().follow_in_catalog(live_set_hash, live_set).await?;
+            self.session.liveness().save_live_set_and_evict(live_set_hash, live_set).await?;
         }
         Ok(())
     }

@@ -1,5 +1,5 @@
 //! Works out which snapshots and files are affected by unreadable *objects* (tree nodes and chunk lists), and drops
-//! those objects on request. A traversal reports each as an `UnreadablePart`.
+//! those objects on request. A traversal reports each as an `UnreadableItem`.
 //!
 //! A lost tree node hides everything below it, even if the data survives. Readers continue with the rest. A prune must
 //! not: its live set would omit the hidden stripes, and they would be deleted. So it first drops the lost objects, and
@@ -18,7 +18,7 @@ use potluck_proto::member::MemberStatus;
 use super::Maintenance;
 use crate::session::error::is_loss;
 use crate::session::history::merging::{UnmergedCause, UnmergedCommit};
-use crate::session::read::traversal::{Traversal, TreeLabel, UnreadablePart, Visit};
+use crate::session::read::traversal::{Traversal, TreeLabel, UnreadableItem, Visit};
 use crate::session::write::writer::Writer;
 use crate::session::{ListedSnapshot, Progress, Session, SessionError, State};
 use crate::vault::pointer::PendingPointer;
@@ -59,7 +59,7 @@ fn message_without_advice(why: &SessionError) -> String {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TreeLoss {
     /// The affected tree.
-    pub whose: TreeLabel,
+    pub tree: TreeLabel,
     /// The number of files, folders and links that cannot be read.
     pub entries: u64,
     /// The total size of those files in bytes.
@@ -83,7 +83,7 @@ impl TreeLoss {
 
     fn of_commit(commit: &UnmergedCommit) -> Self {
         Self {
-            whose: TreeLabel::Snapshots,
+            tree: TreeLabel::Snapshots,
             entries: commit.entries,
             bytes: 0,
             why: commit.to_string(),
@@ -117,7 +117,7 @@ impl VaultLosses {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UnavailableNodes {
     /// All nodes answer.
-    AllAvailable,
+    NoneUnavailable,
     /// This many nodes do not answer.
     Unreachable(usize),
     /// All current members answer, but this many former nodes were declared lost.
@@ -127,9 +127,9 @@ pub enum UnavailableNodes {
 impl UnavailableNodes {
     /// Classifies the nodes that a check has counted as unavailable.
     #[must_use]
-    pub fn of(session: &Session, unavailable_count: usize) -> Self {
+    pub fn classify(session: &Session, unavailable_count: usize) -> Self {
         if unavailable_count == 0 {
-            return Self::AllAvailable;
+            return Self::NoneUnavailable;
         }
         match unavailable_count.saturating_sub(session.maintenance().lost_node_count()) {
             0 => Self::DeclaredLost(unavailable_count),
@@ -149,12 +149,12 @@ impl Maintenance<'_> {
     pub(crate) async fn losses(
         self,
         state: &State,
-        unreadable: &[UnreadablePart],
+        unreadable: &[UnreadableItem],
     ) -> Result<VaultLosses, SessionError> {
         // A part without an `object` is a single entry or chunk. It hides nothing else, unless it is in the snapshot
         // tree, where each entry leads to a whole tree.
-        let hides_subtree = |part: &UnreadablePart| part.object.is_some() || part.tree == TreeLabel::Snapshots;
-        let lost_parts: Vec<&UnreadablePart> =
+        let hides_subtree = |part: &UnreadableItem| part.object.is_some() || part.tree == TreeLabel::Snapshots;
+        let lost_parts: Vec<&UnreadableItem> =
             unreadable.iter().filter(|part| hides_subtree(part) && is_loss(&part.error)).collect();
         let lost_commits: Vec<TreeLoss> =
             state.unmerged_guests.iter().filter(|commit| commit.is_loss()).map(TreeLoss::of_commit).collect();
@@ -232,7 +232,7 @@ async fn losses_per_tree(
         let missing = LostEntries::of(&reader, &session.inner.keys, &root, lost_objects, &mut intact_subtrees).await?;
         if !missing.is_empty() {
             losses.push(TreeLoss {
-                whose: label,
+                tree: label,
                 entries: missing.entries,
                 bytes: missing.bytes,
                 why: why.to_string(),
@@ -254,8 +254,8 @@ pub(crate) async fn without_unreadable_parts(
     let keys = writer.session.inner.keys.clone();
     let mut lost = HashSet::new();
     // Start without the live files and the snapshot tree, so that only this snapshot is traversed.
-    let mut traversal = Traversal::of(&keys, None, None);
-    traversal.add(snapshot);
+    let mut traversal = Traversal::of_all_trees(&keys, None, None);
+    traversal.add_snapshot(snapshot);
     while let Some(visit) = traversal.next(&writer.upload).await {
         let Visit::Unreadable(part) = visit else { continue };
         match part.object {
@@ -275,8 +275,8 @@ pub(crate) async fn drop_lost_parts(writer: &mut Writer, losses: &VaultLosses) -
     writer.session.may_remove()?;
     writer.apply_changes().await?;
     let keys = writer.session.inner.keys.clone();
-    for TreeLoss { whose, entries, missing, snapshot, .. } in losses.all.iter().filter(|loss| !loss.is_commit()) {
-        match (whose, snapshot) {
+    for TreeLoss { tree, entries, missing, snapshot, .. } in losses.all.iter().filter(|loss| !loss.is_commit()) {
+        match (tree, snapshot) {
             (TreeLabel::Files, _) => {
                 writer.working.files = without_lost(&mut writer.upload, &keys, &writer.working.files, missing).await?;
             }
@@ -295,11 +295,11 @@ pub(crate) async fn drop_lost_parts(writer: &mut Writer, losses: &VaultLosses) -
     let commits: Vec<&UnmergedCommit> = losses.all.iter().filter_map(|loss| loss.commit.as_ref()).collect();
     let mut changes = writer.working.abandon_guest_commits(&commits);
     // Guests whose snapshots belong in a dropped part of the snapshot tree can now be merged.
-    changes.extend(writer.working.unblock());
+    changes.extend(writer.working.reset_waiting_records());
     writer.change_snapshots(changes).await?;
     // A local copy of the vault may still have the dropped data, and must learn that the loss was accepted.
     writer.record_abandoned_data();
-    writer.dirty = true;
+    writer.needs_commit = true;
     // This flag keeps the commit from being skipped if a concurrent commit has the same tree ids.
     writer.has_moved_data = true;
     Ok(())

@@ -31,7 +31,7 @@ use crate::session::capacity::{SparseStripe, worth_moving};
 use crate::session::gifts::record;
 use crate::session::gifts::record::{GiftRecord, PinnedGifts};
 use crate::session::history::merging::{LiveSetId, UnmergedCause, refuse_newer};
-use crate::session::read::traversal::{LabeledRoots, Traversal, UnreadablePart, Visit, all_trees};
+use crate::session::read::traversal::{LabeledRoots, Traversal, UnreadableItem, Visit, all_trees};
 use crate::session::write::outcome::CommitResult;
 use crate::session::write::unpublished;
 use crate::session::write::writer::Writer;
@@ -43,11 +43,11 @@ use crate::vault::{VaultError, unwritable};
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PrunePlan {
     /// Stripes that files and snapshots need.
-    pub stripes: u64,
+    pub stripe_count: u64,
     /// Live bytes in them: compressed and deduplicated, before coding.
-    pub needed: u64,
+    pub needed_bytes: u64,
     /// Bytes of all of their shards, on all nodes together.
-    pub on_nodes: u64,
+    pub bytes_on_nodes: u64,
     /// Mostly dead stripes to repack.
     sparse: HashSet<StripeId>,
     /// Stripes that no node knows. Their tree nodes may still be readable if identical ones are stored elsewhere.
@@ -57,9 +57,9 @@ pub struct PrunePlan {
     /// Bytes to move.
     pub bytes_to_move: u64,
     /// Bytes freed by repacking.
-    pub freed: u64,
+    pub freed_bytes: u64,
     /// Dead bytes left for a later prune, because there is not enough free space to repack their stripes now.
-    pub postponed: u64,
+    pub postponed_bytes: u64,
     /// Unreadable parts of files and snapshots. The stripes below them are unknown, so a prune would lose them
     /// permanently. See `losses::drop_lost_parts`.
     pub losses: VaultLosses,
@@ -100,8 +100,8 @@ impl Maintenance<'_> {
 
     /// Plans a prune. A stripe is repacked if more than `max_dead_fraction` (0 to 1) of it is dead.
     pub async fn plan_prune(self, state: &State, max_dead_fraction: f64) -> Result<PrunePlan, SessionError> {
-        let needed = self.session.liveness().needed(state).await;
-        let mut plan = PrunePlan { losses: self.losses(state, &needed.broken).await?, ..PrunePlan::default() };
+        let needed = self.session.liveness().survey_state(state).await;
+        let mut plan = PrunePlan { losses: self.losses(state, &needed.unreadable).await?, ..PrunePlan::default() };
         let mut sparse = Vec::new();
         plan.lacks_data = needed.lacks_data;
         // Stripes that still hold erased files are repacked, however little of them is dead.
@@ -111,14 +111,14 @@ impl Maintenance<'_> {
         let gift_stripes =
             PinnedGifts::load(self.session, GiftRecord::list_open(self.session, state).await?).await.stripes();
         let mut add_stripe = |stripe, live: u64, facts: Option<StripeFacts>| {
-            plan.stripes += 1;
-            plan.needed += live;
+            plan.stripe_count += 1;
+            plan.needed_bytes += live;
             // An unavailable stripe stays where it is.
             let Some(StripeFacts { scheme, data_len, shard_len, .. }) = facts else {
                 plan.unknown_stripes.insert(stripe);
                 return;
             };
-            plan.on_nodes += u64::from(shard_len) * scheme.n() as u64;
+            plan.bytes_on_nodes += u64::from(shard_len) * scheme.n() as u64;
             let dead = u64::from(data_len).saturating_sub(live);
             let is_sparse = dead as f64 > max_dead_fraction * f64::from(data_len) && !gift_stripes.contains(&stripe);
             if is_sparse || erased.contains(&stripe) {
@@ -133,12 +133,12 @@ impl Maintenance<'_> {
         } else {
             self.session.capacity().repack_budget(self.growth_in_grace_period(state).await).await
         };
-        plan.postponed = sparse.iter().map(|sparse| sparse.dead).sum();
+        plan.postponed_bytes = sparse.iter().map(|sparse| sparse.dead).sum();
         for SparseStripe { stripe, live, dead } in worth_moving(sparse, budget) {
             plan.sparse.insert(stripe);
             plan.bytes_to_move += live;
-            plan.freed += dead;
-            plan.postponed -= dead;
+            plan.freed_bytes += dead;
+            plan.postponed_bytes -= dead;
         }
         Ok(plan)
     }
@@ -235,10 +235,10 @@ async fn publish_live_set(
     let hash = Digest(stripe_id.0);
 
     writer.working.live_set = LiveSetId { number, hash };
-    writer.dirty = true;
+    writer.needs_commit = true;
     writer.has_moved_data = true;
     // This lock pauses the commits of gateways on this computer, which could otherwise win every race against ours.
-    let claim = writer.session.inner.folder.claim_live_set();
+    let claim = writer.session.inner.folder.announce_prune();
     writer.checkpoint(progress).await?;
     drop(claim);
 
@@ -247,7 +247,7 @@ async fn publish_live_set(
     let session = writer.session.clone();
     let committed = writer.commit().await?;
     if winner.hash == hash {
-        session.liveness().follow_in_catalog(hash, live_set).await?;
+        session.liveness().save_live_set_and_evict(hash, live_set).await?;
     }
     Ok(PruneReport { committed, moved, live_set: winner.number })
 }
@@ -261,7 +261,7 @@ pub(crate) async fn live_stripes(writer: &mut Writer, progress: &Progress) -> Re
     // The survey's result is not used. It runs only because it fetches in batches the tree nodes that the catalog
     // lacks.
     drop(reader.survey(trees.clone()).await);
-    let mut traversal = Traversal::over(reader.keys(), trees);
+    let mut traversal = Traversal::of_roots(reader.keys(), trees);
     let mut stripes = BTreeSet::new();
     let mut broken = Vec::new();
     while let Some(visit) = traversal.next(&reader).await {
@@ -278,7 +278,7 @@ pub(crate) async fn live_stripes(writer: &mut Writer, progress: &Progress) -> Re
 
 /// Fails on any unreadable part, because the stripes below it are unknown. A writer that accepts partial data
 /// (`allows_lost_data`) tolerates losses that appear permanent.
-async fn fail_unless_tolerated(writer: &Writer, broken: Vec<UnreadablePart>) -> Result<(), SessionError> {
+async fn fail_unless_tolerated(writer: &Writer, broken: Vec<UnreadableItem>) -> Result<(), SessionError> {
     let mut lost_objects = HashMap::new();
     let mut last_error = None;
     for part in broken {

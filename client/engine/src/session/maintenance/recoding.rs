@@ -123,19 +123,19 @@ impl SchemeScan {
 /// Implements `Maintenance::find_weak_within`.
 async fn find_weak_stripes(session: &Session, state: &State, budget: Option<u64>) -> Result<WeakStripes, SessionError> {
     // Another device may have chosen a new scheme.
-    session.scheme_choice().follow(state).await?;
-    let needed = session.liveness().needed(state).await;
+    session.scheme_choice().adopt_recorded(state).await?;
+    let needed = session.liveness().survey_state(state).await;
     let goal = session.scheme();
     let node_count = session.cluster().members().ring().len().max(goal.n());
     // The headers of new stripes may name a stronger scheme than the goal, to allow for a copy that repair adds later.
-    let header_scheme = session.scheme_choice().signed_as(goal);
+    let header_scheme = session.scheme_choice().header_scheme(goal);
 
     let mut scan = SchemeScan { goal, node_count, weak_stripes: Vec::new(), has_goal_stripe: false, widest: None };
     let mut visit_stripe = |id, live_bytes, facts: Option<StripeFacts>| {
         scan.add(ScannedStripe { id, scheme: facts.map(|facts| facts.scheme), live_bytes });
     };
     session.liveness().for_each_stripe(&needed, &mut visit_stripe).await;
-    let unreadable_parts = needed.broken.len() as u64;
+    let unreadable_parts = needed.unreadable.len() as u64;
     drop(needed);
 
     // A stripe with the goal's scheme is not recoded, so then the stronger one does not hold for all data.
@@ -150,7 +150,7 @@ impl SchemeChoice<'_> {
     /// Returns a warning with advice if older data is known to have a weaker scheme and this device may recode it.
     #[must_use]
     pub fn weak_scheme_warning(self) -> Option<String> {
-        let weakest = self.weakest_known();
+        let weakest = self.recorded_weakest_scheme();
         let scheme = self.session.scheme();
         let nodes = self.session.cluster().members().ring().len();
         let is_significant =
@@ -173,39 +173,40 @@ impl SchemeChoice<'_> {
     /// Returns the smallest shard count among the vault's stripes, according to this device's settings.
     #[must_use]
     pub(crate) fn fewest_shards(self) -> usize {
-        let weakest = self.session.inner.profile().coded.unwrap_or(self.session.scheme());
+        let weakest = self.session.inner.profile().weakest_scheme_in_use.unwrap_or(self.session.scheme());
         weakest.n().min(self.session.scheme().n())
     }
 
     /// Records that all data in the vault has this scheme or a stronger one.
     pub fn set_coded(self, scheme: Scheme) -> Result<(), SessionError> {
-        self.session.change_profile(|profile| home::VaultSettings { coded: Some(scheme), ..profile })
+        self.session.change_profile(|profile| home::VaultSettings { weakest_scheme_in_use: Some(scheme), ..profile })
     }
 
     /// Records the weakest scheme that remains after a recode, also in the settings of the device that runs this
     /// computer's scheduled backups.
-    pub(crate) fn set_recoded(self, recoded: &WeakStripes) -> Result<(), SessionError> {
+    pub(crate) fn record_recode(self, recoded: &WeakStripes) -> Result<(), SessionError> {
         let scheme = recoded.weakest_remaining.unwrap_or(self.session.scheme());
-        self.session.folder().set_widest_coded(recoded.widest.unwrap_or(scheme))?;
+        self.session.folder().set_widest_scheme(recoded.widest.unwrap_or(scheme))?;
         if let Some(nightly) = self.session.folder().nightly_device() {
-            nightly.set_profile(&home::VaultSettings { coded: Some(scheme), ..nightly.profile()? })?;
+            nightly
+                .set_settings(&home::VaultSettings { weakest_scheme_in_use: Some(scheme), ..nightly.settings()? })?;
         }
         self.set_coded(scheme)
     }
 
     /// Returns the weakest scheme of the vault's data that is recorded on this computer.
-    pub(crate) fn weakest_known(self) -> Scheme {
+    pub(crate) fn recorded_weakest_scheme(self) -> Scheme {
         self.session
             .folder()
-            .weakest_coded(self.session.cluster().members().ring().len())
+            .weakest_scheme(self.session.cluster().members().ring().len())
             .unwrap_or(self.session.scheme())
     }
 
     /// Returns the weakest scheme in a state and its snapshots, or `None` if no stripe header is found.
-    pub(crate) async fn weakest(self, state: &State) -> Result<Option<Scheme>, SessionError> {
-        let mut needed = self.session.liveness().needed(state).await;
+    pub(crate) async fn scan_weakest_scheme(self, state: &State) -> Result<Option<Scheme>, SessionError> {
+        let mut needed = self.session.liveness().survey_state(state).await;
         let mut weakest = None::<Scheme>;
-        if let Some(part) = needed.broken.pop() {
+        if let Some(part) = needed.unreadable.pop() {
             return Err(part.error);
         }
         let mut visit_stripe = |_, _, facts: Option<StripeFacts>| {

@@ -256,8 +256,8 @@ pub(super) fn repack_stripes<'a>(
         // A repack frees the old copy of all that it stores, so the quota must not block it. It reads the trees many
         // times, so it caches them in the catalog.
         writer.upload.ignore_quota();
-        writer.upload.write_to_catalog();
-        writer.upload.read_through_catalog();
+        writer.upload.enable_catalog_recording();
+        writer.upload.enable_catalog_reads();
         if job.stripes.is_empty() && job.lost.is_empty() {
             return Ok(RepackReport::default());
         }
@@ -301,7 +301,7 @@ async fn copy_all(
     let (reader, trees) = writer.stored_trees(progress).await?;
     let unaffected_subtrees =
         reader.survey_for(trees.clone(), &|stripe| job.stripes.contains(stripe)).await.unwanted_parts;
-    let mut traversal = Traversal::over(reader.keys(), trees).without(unaffected_subtrees);
+    let mut traversal = Traversal::of_roots(reader.keys(), trees).with_visited(unaffected_subtrees);
     let mut is_complete = true;
     while is_complete && let Some(visit) = traversal.next(&reader).await {
         // Unreadable parts are skipped here, and counted by `repoint_trees`.
@@ -354,7 +354,7 @@ pub(super) async fn repoint_trees(
         if location_of(&new_files) != location_of(&files) || location_of(&new_snapshots) != location_of(&snapshots) {
             writer.working.files = new_files;
             writer.working.snapshots = new_snapshots;
-            writer.dirty = true;
+            writer.needs_commit = true;
             writer.has_moved_data = true;
         }
         if !has_paused {

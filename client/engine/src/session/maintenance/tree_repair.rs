@@ -26,7 +26,7 @@ use crate::session::read::survey::TreeSurvey;
 use crate::session::read::traversal::{LabeledRoots, Traversal, TreeLabel, Visit};
 use crate::session::read::{READ_WINDOW, window_cost};
 use crate::session::write::writer::{CHECKPOINT_INTERVAL, Writer};
-use crate::session::{CheckReport, Progress, Reader, Session, SessionError, UnreadablePart};
+use crate::session::{CheckReport, Progress, Reader, Session, SessionError, UnreadableItem};
 use crate::vault::entry::ChunkRef;
 use crate::vault::pointer::PendingPointer;
 
@@ -48,7 +48,7 @@ impl TreeRepairReport {
     /// Removes the findings that the lost stripes explain from a check's report, so that only other faults remain.
     pub(crate) fn remove_explained_findings(&self, report: &mut CheckReport) {
         report.degraded.retain(|degraded| !self.lost.contains(&degraded.stripe));
-        report.broken.retain(|part| match &part.error {
+        report.unreadable_parts.retain(|part| match &part.error {
             SessionError::Read(ReadError::NotFound { stripe, .. } | ReadError::Unreadable { stripe, .. }) => {
                 !self.lost.contains(stripe)
             }
@@ -85,7 +85,7 @@ impl DuplicateSearch {
     async fn for_chunks_in(lost: &HashSet<StripeId>, reader: &Reader, trees: LabeledRoots) -> Self {
         // The survey lists the subtrees that have no lost stripe, and those need no visit.
         let intact_subtrees = reader.survey_for(trees.clone(), &|stripe| lost.contains(stripe)).await.unwanted_parts;
-        let mut damaged = Traversal::over(reader.keys(), trees).without(intact_subtrees);
+        let mut damaged = Traversal::of_roots(reader.keys(), trees).with_visited(intact_subtrees);
         let mut missing_ids = HashSet::new();
         while missing_ids.len() < MAX_WANTED_CHUNKS
             && let Some(visit) = damaged.next(reader).await
@@ -114,8 +114,9 @@ impl DuplicateSearch {
         self.unverified_bytes = 0;
         // The results are needed at once, which gives these reads the highest priority.
         let no_lead = 0;
-        let reads =
-            Vec::from_iter(candidates.iter().map(|candidate| session.inner.fetcher.fetch_uncached(candidate, no_lead)));
+        let reads = Vec::from_iter(
+            candidates.iter().map(|candidate| session.inner.fetcher.fetch_without_caching(candidate, no_lead)),
+        );
         let results = join_all(reads).await;
         for (candidate, result) in candidates.iter().zip(results) {
             if let Err(error) = result {
@@ -155,12 +156,12 @@ pub(crate) fn repair_from_copy<'a>(
     Box::pin(async move {
         writer.session.may_remove()?;
         // Cache the rewritten tree nodes in the catalog.
-        writer.upload.write_to_catalog();
+        writer.upload.enable_catalog_recording();
         let (mut reader, trees) = writer.stored_trees(progress).await?;
         // Read tree nodes from the catalog even if the cluster has lost them.
         reader.source = MetadataSource::Salvage;
-        let TreeSurvey { footprint, broken, .. } = reader.survey(trees.clone()).await;
-        let lost = find_lost_stripes(writer, &footprint, broken).await;
+        let TreeSurvey { footprint, unreadable, .. } = reader.survey(trees.clone()).await;
+        let lost = find_lost_stripes(writer, &footprint, unreadable).await;
         if lost.is_empty() {
             return Ok(TreeRepairReport::default());
         }
@@ -189,7 +190,7 @@ pub(crate) fn repair_from_copy<'a>(
 async fn find_lost_stripes(
     writer: &Writer,
     footprint: &Footprint,
-    unreadable: Vec<UnreadablePart>,
+    unreadable: Vec<UnreadableItem>,
 ) -> HashSet<StripeId> {
     let mut stripes = Vec::from_iter(footprint.stripes());
     stripes.extend(unreadable.into_iter().filter_map(|part| Some(part.object?.sealed().ok()?.stripe)));
@@ -224,7 +225,7 @@ async fn repoint_to_duplicates(
     progress: &Progress,
 ) -> Result<HashSet<u64>, SessionError> {
     let mut search = DuplicateSearch::for_chunks_in(lost, reader, trees.clone()).await;
-    let mut traversal = Traversal::over(reader.keys(), trees);
+    let mut traversal = Traversal::of_roots(reader.keys(), trees);
     loop {
         let visit = if search.missing_ids.is_empty() { None } else { traversal.next(reader).await };
         let is_done = visit.is_none();
@@ -257,7 +258,7 @@ async fn upload_from_copy(
     copied: CopiedData,
     progress: &Progress,
 ) -> Result<(), SessionError> {
-    let mut traversal = Traversal::over(reader.keys(), copied.trees);
+    let mut traversal = Traversal::of_roots(reader.keys(), copied.trees);
     let mut locations = HashMap::new();
     loop {
         let visit = if missing_ids.is_empty() { None } else { traversal.next(reader).await };
@@ -299,7 +300,7 @@ async fn damaged_trees(
     let mut damaged = Vec::new();
     for (label, root) in trees {
         let survey = reader.survey(vec![(label.clone(), root)]).await;
-        if !survey.broken.is_empty() || bytes_among(&survey.footprint, lost) > 0 {
+        if !survey.unreadable.is_empty() || bytes_among(&survey.footprint, lost) > 0 {
             damaged.push(label);
         }
     }

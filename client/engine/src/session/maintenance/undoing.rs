@@ -47,20 +47,20 @@ const MAX_NAME_ATTEMPTS: u32 = 1000;
 #[derive(Debug, Clone, Copy, Default)]
 pub struct UndoOptions {
     /// The files that existed at this time are restored.
-    pub(crate) since_ms: u64,
-    /// All snapshots and files that were deleted after this time are restored too. Defaults to `since_ms`.
+    pub(crate) restore_to_ms: u64,
+    /// All snapshots and files that were deleted after this time are restored too. Defaults to `restore_to_ms`.
     pub deleted_since_ms: Option<u64>,
-    /// Whether files that have changed since `since_ms` get their old contents back.
+    /// Whether files that have changed since `restore_to_ms` get their old contents back.
     pub(crate) revert: bool,
-    /// Whether to build on nothing that was written after `since_ms`. This implies `revert`.
+    /// Whether to build on nothing that was written after `restore_to_ms`. This implies `revert`.
     pub distrust: bool,
 }
 
 impl UndoOptions {
-    /// Returns the options that restore everything deleted after `since_ms`.
+    /// Returns the options that restore everything deleted after `restore_to_ms`.
     #[must_use]
-    pub fn since(since_ms: u64) -> Self {
-        Self { since_ms, ..Self::default() }
+    pub fn since(restore_to_ms: u64) -> Self {
+        Self { restore_to_ms, ..Self::default() }
     }
 }
 
@@ -113,12 +113,12 @@ impl Maintenance<'_> {
 async fn run_undo(session: &Session, log: &CommitLog, options: &UndoOptions) -> Result<UndoReport, SessionError> {
     session.may_remove()?;
     let first_ms = log.begins_ms().ok_or(SessionError::NoHistory(None))?;
-    let since_ms = options.since_ms.max(first_ms);
-    let then = log.at(since_ms).await?;
+    let since_ms = options.restore_to_ms.max(first_ms);
+    let then = log.state_at(since_ms).await?;
     let mut report = UndoReport::default();
     // Rebasing is possible only if the old state's data has not been pruned.
     let is_rebased =
-        options.distrust && log.moments().iter().any(|moment| moment.time_ms == then.committed_ms && !moment.is_pruned);
+        options.distrust && log.commits().iter().any(|moment| moment.time_ms == then.committed_ms && !moment.is_pruned);
     let (writer, now) = if is_rebased {
         let (writer, now) = rebased_writer(session, log, since_ms).await?;
         report.unreadable += u64::from(now.as_ref().is_none_or(State::lacks_commits));
@@ -147,9 +147,9 @@ async fn run_undo(session: &Session, log: &CommitLog, options: &UndoOptions) -> 
 
 /// Returns the readable states from `time_ms` on, beginning with the one that was current at that time.
 async fn states_since(log: &CommitLog, time_ms: u64) -> Vec<State> {
-    let later_moments = log.moments().iter().filter(|moment| moment.time_ms > time_ms);
-    let mut states = Vec::from_iter(log.at(time_ms).await);
-    states.extend(log.states(later_moments.collect()).await);
+    let later_moments = log.commits().iter().filter(|moment| moment.time_ms > time_ms);
+    let mut states = Vec::from_iter(log.state_at(time_ms).await);
+    states.extend(log.states_of_commits(later_moments.collect()).await);
     states
 }
 
@@ -161,16 +161,16 @@ async fn rebased_writer(
     time_ms: u64,
 ) -> Result<(Writer, Option<State>), SessionError> {
     let heads = read_quorum_heads(session, QUORUM_TIMEOUT).await?;
-    let weakest_scheme = session.inner.profile().coded;
+    let weakest_scheme = session.inner.profile().weakest_scheme_in_use;
     let now = session.history().state_of(&heads).await.ok();
     // Treating all heads as lost gives an empty writer. If it has a head nevertheless, another device has just
     // committed.
-    let mut writer = writer::writer_abandoning(session, &LostState::of(heads.heads)).await?;
-    if writer.base.heads > 0 {
+    let mut writer = writer::writer_abandoning(session, &LostState::from_heads(heads.heads)).await?;
+    if writer.base.head_count > 0 {
         return Err(SessionError::Contended { attempts: 1 });
     }
     // Opening that writer treated the vault as empty, which reset this device's record of the vault's weakest scheme.
-    session.change_profile(|profile| home::VaultSettings { coded: weakest_scheme, ..profile })?;
+    session.change_profile(|profile| home::VaultSettings { weakest_scheme_in_use: weakest_scheme, ..profile })?;
     let mut old = MergedState::default();
     session.history().merge(&mut writer.upload, &mut old, &log.heads_at(time_ms)?).await?;
     writer.working.files = old.files;
@@ -258,7 +258,7 @@ impl UndoRun<'_> {
         Ok(())
     }
 
-    /// Restores the last version of each file that exists only in the intermediate `states`.
+    /// Restores the last version of each file that exists only in the intermediate `states_of_commits`.
     async fn restore_intermediate_files(&mut self, states: &[State], now: &State) -> Result<(), SessionError> {
         let mut newer = self.session.reader(now);
         for older in states.iter().rev().filter(|state| state.root.is_some()).map(|state| self.session.reader(state)) {
@@ -331,11 +331,11 @@ impl UndoRun<'_> {
     /// Commits the restored entries, and makes sure that no earlier prune deletes their data.
     async fn commit(mut self) -> Result<UndoReport, SessionError> {
         // The last live set may omit the restored stripes, so the commit must make the nodes keep them.
-        self.writer.working.has_mixed_live_sets = true;
+        self.writer.working.needs_prune_protection = true;
         // In a vault with a grace period, a thief may have published that live set, so it is replaced. That takes a
         // prune, which is unsafe if the state may lack commits.
         let has_grace_period = !self.session.access().lock_status().grace_period.is_zero();
-        let may_lack_commits = self.writer.base.behind || self.writer.base.lacks_commits();
+        let may_lack_commits = self.writer.base.may_have_lost_commits || self.writer.base.lacks_commits();
         if !has_grace_period || may_lack_commits {
             self.writer.commit().await?;
         } else {

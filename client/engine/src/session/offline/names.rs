@@ -36,7 +36,7 @@ const CLOSING_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A session's progress in fetching metadata.
 #[derive(Default)]
-pub(crate) struct NameFetcher {
+pub(crate) struct MetadataFetcher {
     fetched: tokio::sync::Mutex<FetchedMetadata>,
     pending: Mutex<PendingFetch>,
     /// Set if a mount fetches the metadata instead. It decides itself how long that may delay unmounting.
@@ -68,21 +68,21 @@ fn are_same_heads(left: &[SignedHead], right: &[SignedHead]) -> bool {
 impl<'a> Offline<'a> {
     /// Fetches the metadata of a state that was read from the cluster, and makes it the offline state. After an error,
     /// the next call continues where this one stopped.
-    pub(crate) async fn fetch_names(self, state: &State) -> Result<(), SessionError> {
-        if !self.has_offline_state() {
+    pub(crate) async fn fetch_metadata(self, state: &State) -> Result<(), SessionError> {
+        if !self.maintains_offline_state() {
             return Ok(());
         }
         self.fetch_metadata_of(&state.newest_heads).await
     }
 
-    /// Turns the background fetching off. The caller must then call `fetch_names` after this session's commits.
-    pub(crate) fn leave_names_to_mount(self) {
-        self.session.inner.names.is_left_to_mount.store(true, Ordering::Relaxed);
+    /// Turns the background fetching off. The caller must then call `fetch_metadata` after this session's commits.
+    pub(crate) fn leave_fetching_to_mount(self) {
+        self.session.inner.metadata_fetcher.is_left_to_mount.store(true, Ordering::Relaxed);
     }
 
     /// Schedules fetching the metadata of these heads in the background.
-    pub(super) fn fetch_names_soon(self, heads: Vec<SignedHead>) {
-        let fetcher = &self.session.inner.names;
+    pub(super) fn fetch_metadata_soon(self, heads: Vec<SignedHead>) {
+        let fetcher = &self.session.inner.metadata_fetcher;
         if fetcher.is_left_to_mount.load(Ordering::Relaxed) {
             return;
         }
@@ -98,9 +98,9 @@ impl<'a> Offline<'a> {
     async fn fetch_in_background(self) {
         loop {
             tokio::time::sleep(FETCH_INTERVAL).await;
-            let heads = self.session.inner.names.pending.lock().heads.clone();
+            let heads = self.session.inner.metadata_fetcher.pending.lock().heads.clone();
             self.try_fetch_metadata_of(&heads).await;
-            let mut pending = self.session.inner.names.pending.lock();
+            let mut pending = self.session.inner.metadata_fetcher.pending.lock();
             if are_same_heads(&pending.heads, &heads) {
                 pending.task = None;
                 return;
@@ -109,8 +109,8 @@ impl<'a> Offline<'a> {
     }
 
     /// Fetches the metadata of this session's last commit, within a timeout. Called when the session closes.
-    pub(crate) async fn finish_names(self) {
-        let PendingFetch { heads, task } = std::mem::take(&mut *self.session.inner.names.pending.lock());
+    pub(crate) async fn finish_fetching_metadata(self) {
+        let PendingFetch { heads, task } = std::mem::take(&mut *self.session.inner.metadata_fetcher.pending.lock());
         if let Some(task) = task {
             task.abort();
         }
@@ -129,7 +129,7 @@ impl<'a> Offline<'a> {
     /// Fetches the metadata of the state with these heads, and makes it the durable offline state.
     fn fetch_metadata_of(self, heads: &'a [SignedHead]) -> BoxFuture<'a, Result<(), SessionError>> {
         Box::pin(async move {
-            let mut fetched = self.session.inner.names.fetched.lock().await;
+            let mut fetched = self.session.inner.metadata_fetcher.fetched.lock().await;
             if heads.is_empty() || are_same_heads(heads, &fetched.heads) {
                 return Ok(());
             }
@@ -154,7 +154,7 @@ impl<'a> Offline<'a> {
         let mut surveys = stream::iter(surveys).buffer_unordered(CONCURRENT_PARTS);
         let mut last_error = None;
         while let Some((fingerprint, survey)) = surveys.next().await {
-            let mut errors = survey.broken.into_iter().map(|unreadable| unreadable.error);
+            let mut errors = survey.unreadable.into_iter().map(|unreadable| unreadable.error);
             if let Some(error) = errors.find(|error| !self.is_permanent_loss(error)) {
                 last_error = Some(error);
             } else {
@@ -167,7 +167,7 @@ impl<'a> Offline<'a> {
     /// Reads the upper levels of the state's file tree, and returns the parts below them.
     async fn list_parts(self, reader: &Reader, state: &State) -> Result<Vec<(TreeLabel, Subtree)>, SessionError> {
         let mut upper_levels =
-            Traversal::over(reader.keys(), vec![(TreeLabel::Files, state.root.clone())]).collecting_parts();
+            Traversal::of_roots(reader.keys(), vec![(TreeLabel::Files, state.root.clone())]).collecting_parts();
         while let Some(visit) = upper_levels.next(reader).await {
             if let Visit::Unreadable(unreadable) = visit
                 && !self.is_permanent_loss(&unreadable.error)
@@ -201,7 +201,7 @@ impl<'a> Offline<'a> {
                     continue;
                 }
                 let survey = self.session.reader(&state).survey(vec![(TreeLabel::Files, state.root.clone())]).await;
-                let metadata_stripes = survey.footprint.iter().filter(|(_, used)| used.has_objects);
+                let metadata_stripes = survey.footprint.iter().filter(|(_, used)| used.has_metadata);
                 stripes.extend(metadata_stripes.map(|(stripe, _)| *stripe));
                 surveyed_roots.push(state.root);
             }

@@ -162,7 +162,7 @@ impl Fetcher {
     }
 
     /// Enables a disk cache of up to `bytes` in `folder`. Only the first call with a nonzero size has an effect.
-    pub(in crate::session) fn cache_on_disk(&self, folder: &Path, bytes: u64) -> io::Result<()> {
+    pub(in crate::session) fn enable_disk_cache(&self, folder: &Path, bytes: u64) -> io::Result<()> {
         if bytes > 0 && self.disk.get().is_none() {
             let opened = DiskCache::open(folder, bytes)?;
             let disk = self.disk.get_or_init(|| Arc::new(opened)).clone();
@@ -175,7 +175,7 @@ impl Fetcher {
         &self.openers.gift_keys
     }
 
-    pub(in crate::session) fn has_disk(&self) -> bool {
+    pub(in crate::session) fn has_disk_cache(&self) -> bool {
         self.disk.get().is_some()
     }
 
@@ -195,7 +195,7 @@ impl Fetcher {
     }
 
     /// Caches a plaintext that is likely to be read again soon.
-    pub(in crate::session) fn cache(&self, hash: Digest, plain: Bytes) {
+    pub(in crate::session) fn cache_plaintext(&self, hash: Digest, plain: Bytes) {
         self.cache_in_memory(hash, CachedPlaintext { bytes: plain, verified_id: None });
     }
 
@@ -212,7 +212,7 @@ impl Fetcher {
     ) {
         if let Some(disk) = self.disk.get() {
             let keys = &self.openers.keys;
-            disk.keep(
+            disk.insert(
                 chunks.into_iter().map(|(id, plain)| (PageCipher::of_chunk(keys, id), plain.clone())),
                 write_mode,
             );
@@ -228,7 +228,7 @@ impl Fetcher {
     ) {
         if let Some(disk) = self.disk.get() {
             let keys = &self.openers.keys;
-            disk.keep_once(
+            disk.insert_if_absent(
                 chunks.into_iter().map(|(id, plain)| (PageCipher::of_chunk(keys, id), plain.clone())),
                 write_mode,
             );
@@ -236,17 +236,17 @@ impl Fetcher {
     }
 
     /// Returns the cached plaintext with this hash.
-    pub(in crate::session) fn kept(&self, hash: &Digest) -> Option<Bytes> {
+    pub(in crate::session) fn cached_plaintext(&self, hash: &Digest) -> Option<Bytes> {
         self.lock_memory_cache().get(hash).map(|cached| cached.bytes.clone())
     }
 
     /// Returns the plaintext of an object. The caller verifies the object's id.
     pub(in crate::session) async fn object(&self, pointer: &Pointer) -> Result<Bytes, VaultError> {
-        if let Some(plain) = self.kept(&pointer.hash) {
+        if let Some(plain) = self.cached_plaintext(&pointer.hash) {
             return Ok(plain);
         }
         let plain = self.load_object(pointer).await?;
-        self.cache(pointer.hash, plain.clone());
+        self.cache_plaintext(pointer.hash, plain.clone());
         Ok(plain)
     }
 
@@ -256,7 +256,7 @@ impl Fetcher {
         let disk = self.disk.get();
         let from_cluster = Box::pin(async move {
             if let Some(coalescer) = self.coalescer.get() {
-                coalescer.report_whole_fetch(pointer.len.into());
+                coalescer.earn_credit_for(pointer.len.into());
             }
             let FetchedObject { stored, plain, .. } = self.fetch_object(&pointer).await?;
             if let Some(disk) = disk {
@@ -264,7 +264,7 @@ impl Fetcher {
                 // thread's queue does not keep a whole block in memory.
                 let catalog = self.catalog.clone();
                 let objects = [(pointer, Bytes::copy_from_slice(&stored))];
-                disk.keep_other(stored.len(), move || _ = catalog.store_objects(&objects));
+                disk.queue_foreign_write(stored.len(), move || _ = catalog.store_objects(&objects));
             }
             Ok(plain)
         });
@@ -275,7 +275,7 @@ impl Fetcher {
             let stored = catalog.object(&pointer)?;
             openers.with_opener(|opener| opener.open(&pointer.hash, &stored)).ok()
         };
-        Box::pin(disk.find_or(from_catalog, from_cluster))
+        Box::pin(disk.find_or_fetch(from_catalog, from_cluster))
     }
 
     /// Returns whether a read of this stripe has failed within `SEARCH_PAUSE`.
@@ -337,7 +337,7 @@ impl Fetcher {
     async fn fetch_object(&self, pointer: &Pointer) -> Result<FetchedObject, VaultError> {
         let read = self.read_stripe(pointer.stripe, pointer.range(), VerifyWhen::Now, NO_LEAD).await;
         let stored = read.map_err(SessionError::from)?.join();
-        let error = match self.open(pointer.hash, stored.clone()).await {
+        let error = match self.open_object(pointer.hash, stored.clone()).await {
             Ok(plain) => return Ok(FetchedObject { pointer: *pointer, stored, plain }),
             Err(error) => error,
         };
@@ -346,12 +346,12 @@ impl Fetcher {
             .await
             .ok_or(error)?
             .join();
-        let plain = self.open(pointer.hash, stored.clone()).await?;
+        let plain = self.open_object(pointer.hash, stored.clone()).await?;
         Ok(FetchedObject { pointer: *pointer, stored, plain })
     }
 
     /// Opens an object's stored bytes.
-    pub(in crate::session) async fn open(&self, hash: Digest, stored: Bytes) -> Result<Bytes, VaultError> {
+    pub(in crate::session) async fn open_object(&self, hash: Digest, stored: Bytes) -> Result<Bytes, VaultError> {
         let openers = self.openers.clone();
         let len = stored.len();
         let opened =
@@ -373,7 +373,8 @@ impl Fetcher {
         match self.disk.get() {
             // If a reader holds the chunk's slot, the chunk is in memory or on its way, so the disk is skipped.
             Some(disk) if !self.slots.is_held(&chunk.id) => {
-                let part = disk.read_or(PageCipher::of_chunk(&self.openers.keys, &chunk.id), range, fetch).await?;
+                let part =
+                    disk.read_or_fetch(PageCipher::of_chunk(&self.openers.keys, &chunk.id), range, fetch).await?;
                 slice_chunk(&part, 0, end - start)
             }
             _ => fetch.await,
@@ -396,7 +397,7 @@ impl Fetcher {
     /// prefetched.
     pub(super) async fn is_cached(&self, chunk: &ChunkRef) -> bool {
         match (self.chunk_in_memory(chunk), self.disk.get()) {
-            (None, Some(disk)) => disk.prefetch(PageCipher::of_chunk(&self.openers.keys, &chunk.id)).await,
+            (None, Some(disk)) => disk.check_and_prefetch(PageCipher::of_chunk(&self.openers.keys, &chunk.id)).await,
             (found, _) => found.is_some(),
         }
     }
@@ -408,7 +409,7 @@ impl Fetcher {
             && size <= coalescing::SMALL_READ_LEN
             && !self.is_cached(first).await
         {
-            coalescer.report_whole_fetch(size);
+            coalescer.earn_credit_for(size);
         }
     }
 
@@ -425,21 +426,21 @@ impl Fetcher {
         if let Some(plain) = slot.clone().or_else(|| self.cached_verified_chunk(chunk)) {
             return Ok(plain);
         }
-        let plain = self.fetch_uncached(chunk, NO_LEAD).await?;
+        let plain = self.fetch_without_caching(chunk, NO_LEAD).await?;
         self.cache_in_memory(chunk.pointer.hash, CachedPlaintext { bytes: plain.clone(), verified_id: Some(chunk.id) });
         self.cache_verified_on_disk([(&chunk.id, &plain)], WriteMode::Buffered);
         Ok(slot.insert(plain).clone())
     }
 
     /// Returns a verified data chunk without adding it to any cache, for a job that reads each chunk once.
-    pub(in crate::session) fn fetch_uncached<'a>(
+    pub(in crate::session) fn fetch_without_caching<'a>(
         &'a self,
         chunk: &'a ChunkRef,
         lead: u64,
     ) -> BoxFuture<'a, Result<Bytes, SessionError>> {
         Box::pin(async move {
             let pointer = chunk.pointer.sealed().map_err(VaultError::from)?;
-            if let Some(plain) = self.kept(&pointer.hash) {
+            if let Some(plain) = self.cached_plaintext(&pointer.hash) {
                 // Equal hashes mean equal plaintexts, but the reference's id may still be wrong.
                 let openers = self.openers.clone();
                 let to_hash = plain.clone();

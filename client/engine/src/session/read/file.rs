@@ -114,7 +114,7 @@ impl FileReader {
 
     /// Streams the whole file. Chunks that an older `local_version` of it has at the same offset are not fetched.
     #[must_use]
-    pub fn stream_over(&self, local_version: File) -> FileStream {
+    pub fn stream_reusing(&self, local_version: File) -> FileStream {
         self.stream_from(0, Some(local_version))
     }
 

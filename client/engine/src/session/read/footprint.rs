@@ -21,7 +21,7 @@ pub(in crate::session) struct StripeUsage {
     /// Sorted `(start, end)` offsets. No two ranges overlap or touch.
     ranges: SmallVec<[(u32, u32); 2]>,
     /// Whether the ranges include tree nodes or chunk lists.
-    pub(in crate::session) has_objects: bool,
+    pub(in crate::session) has_metadata: bool,
 }
 
 impl StripeUsage {
@@ -47,7 +47,7 @@ impl Footprint {
     pub(in crate::session) fn add(&mut self, at: &Pointer, is_object: bool) {
         let used = self.0.entry(at.stripe).or_default();
         used.add(range(at));
-        used.has_objects |= is_object;
+        used.has_metadata |= is_object;
     }
 
     pub(in crate::session) fn merge(&mut self, other: &Self) {
@@ -56,7 +56,7 @@ impl Footprint {
             for range in &more.ranges {
                 used.add(*range);
             }
-            used.has_objects |= more.has_objects;
+            used.has_metadata |= more.has_metadata;
         }
     }
 
@@ -84,7 +84,7 @@ impl Footprint {
     pub(in crate::session) fn encode(&self) -> Vec<u8> {
         let mut encoder = Encoder::new();
         for (stripe, used) in &self.0 {
-            encoder.raw(stripe.as_bytes()).u8(used.has_objects.into()).varint(used.ranges.len() as u64);
+            encoder.raw(stripe.as_bytes()).u8(used.has_metadata.into()).varint(used.ranges.len() as u64);
             for (start, end) in &used.ranges {
                 encoder.u32(*start).u32(end - start);
             }
@@ -97,7 +97,7 @@ impl Footprint {
         let mut all = Self::default();
         while decoder.left() > 0 {
             let used = all.0.entry(decoder.id("stripe")?).or_default();
-            used.has_objects = decoder.u8("objects")? != 0;
+            used.has_metadata = decoder.u8("objects")? != 0;
             for _ in 0..decoder.count("ranges", bytes.len())? {
                 let start = decoder.u32("start")?;
                 used.add((start, start.saturating_add(decoder.u32("length")?)));

@@ -166,7 +166,7 @@ impl Reader {
     }
 
     /// Reads all names and attributes, and fails if any is unreadable.
-    pub async fn read_tree(&self) -> Result<(), SessionError> {
+    pub async fn ensure_tree_readable(&self) -> Result<(), SessionError> {
         let mut scan = self.scan(Bytes::new());
         while scan.next().await?.is_some() {}
         Ok(())
@@ -259,8 +259,8 @@ pub struct Differences<'r> {
 
 impl Differences<'_> {
     /// Returns whether any data that was skipped as equal is stored in different places.
-    pub(crate) fn has_moved(&self) -> bool {
-        self.diff.has_moved()
+    pub(crate) fn has_relocated_data(&self) -> bool {
+        self.diff.saw_relocated_data()
     }
 
     /// See [`EntryScan::skip`]. The skipped keys are omitted from both states.

@@ -17,7 +17,7 @@ use potluck_proto::id::StripeId;
 use super::fetch::MetadataSource;
 use super::footprint::Footprint;
 use super::reader::Reader;
-use super::traversal::{LabeledRoots, Traversal, TreeLabel, UnreadablePart, Visit, node_fingerprint};
+use super::traversal::{LabeledRoots, Traversal, TreeLabel, UnreadableItem, Visit, node_fingerprint};
 use crate::vault::NodeStore;
 use crate::vault::entry::Content;
 use crate::vault::tree::{Subtree, TreeItem, Walk};
@@ -30,7 +30,7 @@ pub(in crate::session) const MAX_CONCURRENT_PARTS: usize = 16;
 pub(in crate::session) struct TreeSurvey {
     pub(in crate::session) footprint: Footprint,
     /// The unreadable subtrees and lists. What lies below them is not in the footprint.
-    pub(in crate::session) broken: Vec<UnreadablePart>,
+    pub(in crate::session) unreadable: Vec<UnreadableItem>,
     /// The fingerprints of the readable parts that use none of the stripes which the caller of `survey_for` is looking
     /// for. A later traversal can skip them.
     pub(in crate::session) unwanted_parts: HashSet<u128>,
@@ -45,7 +45,7 @@ impl TreeSurvey {
                 let is_metadata = matches!(visit, Visit::Object(_));
                 self.footprint.add(&pointer, is_metadata);
             } else if let Visit::Unreadable(unreadable) = visit {
-                self.broken.push(unreadable);
+                self.unreadable.push(unreadable);
             }
         }
     }
@@ -65,13 +65,13 @@ impl Reader {
     ) -> BoxFuture<'a, TreeSurvey> {
         Box::pin(async move {
             let mut survey = TreeSurvey::default();
-            let mut upper_levels = Traversal::over(self.keys(), trees).collecting_parts();
+            let mut upper_levels = Traversal::of_roots(self.keys(), trees).collecting_parts();
             survey.add_all(&mut upper_levels, self).await;
             let mut parts = stream::iter(upper_levels.into_parts())
                 .map(|part| self.survey_part(part))
                 .buffered(MAX_CONCURRENT_PARTS);
             let mut reported = HashSet::new();
-            while let Some((fingerprint, TreeSurvey { footprint, broken, .. })) = parts.next().await {
+            while let Some((fingerprint, TreeSurvey { footprint, unreadable: broken, .. })) = parts.next().await {
                 if broken.is_empty() && !footprint.stripes().any(|stripe| wanted(&stripe)) {
                     survey.unwanted_parts.insert(fingerprint);
                 }
@@ -79,7 +79,7 @@ impl Reader {
                 // Several parts may share an unreadable chunk list, so report each location once.
                 for unreadable in broken {
                     if unreadable.object.is_none_or(|pointer| reported.insert(pointer)) {
-                        survey.broken.push(unreadable);
+                        survey.unreadable.push(unreadable);
                     }
                 }
             }
@@ -108,9 +108,9 @@ impl Reader {
             }
 
             let mut survey = TreeSurvey::default();
-            survey.add_all(&mut Traversal::over(self.keys(), vec![(tree, Some(part))]), self).await;
+            survey.add_all(&mut Traversal::of_roots(self.keys(), vec![(tree, Some(part))]), self).await;
             if let Some(location) = stored_location
-                && survey.broken.is_empty()
+                && survey.unreadable.is_empty()
             {
                 let catalog = self.shared.fetcher.catalog().clone();
                 let footprint = survey.footprint.encode();
@@ -126,7 +126,7 @@ impl Reader {
     fn cached_footprint(&self, fingerprint: u128) -> Option<Footprint> {
         let fetcher = &self.shared.fetcher;
         let footprint = Footprint::decode(&fetcher.catalog().footprint(fingerprint)?).ok()?;
-        let may_be_lost = footprint.iter().any(|(stripe, used)| used.has_objects && fetcher.is_suspect(stripe));
+        let may_be_lost = footprint.iter().any(|(stripe, used)| used.has_metadata && fetcher.is_suspect(stripe));
         (!may_be_lost).then_some(footprint)
     }
 

@@ -80,7 +80,7 @@ impl fmt::Display for TreeLabel {
 
 /// A tree node, a chunk list or a snapshot's record that a traversal could not read.
 #[derive(Debug)]
-pub struct UnreadablePart {
+pub struct UnreadableItem {
     /// The tree in which it was found. Other trees may share it.
     pub tree: TreeLabel,
     /// The path of the file that it belongs to, or of the last one before it.
@@ -93,11 +93,11 @@ pub struct UnreadablePart {
     pub error: SessionError,
 }
 
-impl UnreadablePart {
+impl UnreadableItem {
     /// Whether it is a tree node or a chunk list whose bytes are missing or damaged, rather than, say, in an unknown
     /// format.
     #[must_use]
-    pub fn is_node(&self) -> bool {
+    pub fn is_lost_metadata(&self) -> bool {
         self.object.is_some() && is_loss(&self.error)
     }
 }
@@ -111,7 +111,7 @@ pub(in crate::session) enum Visit {
     /// A chunk, with the key of a file that uses it.
     Chunk(Bytes, ChunkRef),
     /// An unreadable item. Anything below it is unknown.
-    Unreadable(UnreadablePart),
+    Unreadable(UnreadableItem),
 }
 
 impl Visit {
@@ -180,12 +180,12 @@ type SkipFilter<'k> = Box<dyn Fn(&PendingPointer) -> bool + Send + Sync + 'k>;
 
 impl<'k> Traversal<'k> {
     /// Covers the live files, the snapshot list and every snapshot's files.
-    pub(in crate::session) fn of(keys: &'k VaultKeys, files: Root, snapshots: Root) -> Self {
-        Self::over(keys, all_trees(&files, &snapshots))
+    pub(in crate::session) fn of_all_trees(keys: &'k VaultKeys, files: Root, snapshots: Root) -> Self {
+        Self::of_roots(keys, all_trees(&files, &snapshots))
     }
 
     /// Covers these trees, the last one first.
-    pub(in crate::session) fn over(keys: &'k VaultKeys, roots: LabeledRoots) -> Self {
+    pub(in crate::session) fn of_roots(keys: &'k VaultKeys, roots: LabeledRoots) -> Self {
         Self {
             keys,
             roots,
@@ -201,7 +201,7 @@ impl<'k> Traversal<'k> {
     }
 
     /// Leaves out the subtrees with these fingerprints.
-    pub(in crate::session) fn without(self, visited: HashSet<u128>) -> Self {
+    pub(in crate::session) fn with_visited(self, visited: HashSet<u128>) -> Self {
         Self { visited, ..self }
     }
 
@@ -220,12 +220,12 @@ impl<'k> Traversal<'k> {
     }
 
     /// Adds a snapshot's tree to those to be traversed.
-    pub(in crate::session) fn add(&mut self, snapshot: &Snapshot) {
+    pub(in crate::session) fn add_snapshot(&mut self, snapshot: &Snapshot) {
         self.roots.push((TreeLabel::Snapshot(snapshot.id(self.keys).into()), snapshot.files.clone()));
     }
 
     /// Returns the tree to which the last item belongs.
-    pub(in crate::session) fn whose(&self) -> &TreeLabel {
+    pub(in crate::session) fn current_tree(&self) -> &TreeLabel {
         &self.current_tree
     }
 
@@ -238,8 +238,8 @@ impl<'k> Traversal<'k> {
             match self.next_in_tree(store).await {
                 Ok(Some(TreeItem::Subtree(_, node))) => return Some(Visit::Object(node.pointer)),
                 Ok(Some(TreeItem::Entry(key, entry))) if entry.kind == EntryKind::Snapshot => {
-                    match Snapshot::of(&entry) {
-                        Ok(snapshot) => self.add(&snapshot),
+                    match Snapshot::from_entry(&entry) {
+                        Ok(snapshot) => self.add_snapshot(&snapshot),
                         Err(error) => {
                             return Some(self.unreadable_snapshot(key, unreadable("a snapshot")(error).into()));
                         }
@@ -271,14 +271,14 @@ impl<'k> Traversal<'k> {
             let is_first_visit = self.visited.insert(chunk_fingerprint(reference, depth));
             !is_first_visit || (self.is_excluded)(&reference.pointer)
         };
-        match file.remaining_refs.next_new(store, self.keys, should_skip).await {
+        match file.remaining_refs.next_unless(store, self.keys, should_skip).await {
             Ok(Some((chunk, 0))) => Some(Visit::Chunk(file.key.clone(), chunk)),
             Ok(Some((list, _))) => Some(Visit::Object(list.pointer)),
             Ok(None) => {
                 self.current_file = None;
                 None
             }
-            Err(error) => Some(Visit::Unreadable(UnreadablePart {
+            Err(error) => Some(Visit::Unreadable(UnreadableItem {
                 tree: self.current_tree.clone(),
                 near: file.key.clone(),
                 object: file.top_list,
@@ -316,7 +316,7 @@ impl<'k> Traversal<'k> {
     }
 
     fn unreadable_snapshot(&self, key: Bytes, error: SessionError) -> Visit {
-        Visit::Unreadable(UnreadablePart {
+        Visit::Unreadable(UnreadableItem {
             tree: self.current_tree.clone(),
             near: key,
             object: None,
@@ -328,7 +328,7 @@ impl<'k> Traversal<'k> {
     /// Moves past the subtree whose read has just failed, and reports it.
     fn skip_unreadable_subtree(&mut self, error: SessionError) -> Visit {
         let skipped = self.walk.skip();
-        Visit::Unreadable(UnreadablePart {
+        Visit::Unreadable(UnreadableItem {
             tree: self.current_tree.clone(),
             near: self.last_key.clone(),
             object: skipped.as_ref().map(|subtree| subtree.pointer),
@@ -380,7 +380,7 @@ mod tests {
         let lies = Entry { size, content: Content::Chunks(names.to_vec()), ..own };
         let guest = now(tree::apply(&mut store, &keys, &None, [("x".into(), Some(lies))])).unwrap();
 
-        let mut traversal = Traversal::of(&keys, root, guest);
+        let mut traversal = Traversal::of_all_trees(&keys, root, guest);
         let mut entries = 0;
         let mut chunks = Vec::new();
         while let Some(visited) = now(traversal.next(&store)) {

@@ -19,7 +19,7 @@ use crate::vault::token::DeviceToken;
 
 /// Replaces the folder's device by the one in `token`. Fails with `AlreadyExists` if the token is for another vault or
 /// cluster, or if the old device is still valid.
-pub(crate) async fn replace_device(
+pub(crate) async fn replace_device_with_token(
     env: &Environment,
     folder: VaultFolder,
     token: &DeviceToken,
@@ -27,7 +27,7 @@ pub(crate) async fn replace_device(
 ) -> Result<(Session, RecoveredVault), SessionError> {
     let (old_cert, _) = folder.certs()?;
     let already_exists = HomeError::AlreadyExists(folder.name().into());
-    if old_cert.vault() != token.cert.vault() || folder.profile()?.cluster != token.cluster() {
+    if old_cert.vault() != token.cert.vault() || folder.settings()?.cluster != token.cluster() {
         return Err(already_exists.into());
     }
     let mut table = folder.known_members()?;
@@ -55,7 +55,7 @@ pub(crate) async fn replace_device(
 }
 
 /// Gives a folder that is set up a new device, using the recovery phrase. The former device stays valid.
-pub async fn renew_device(
+pub async fn replace_device_with_phrase(
     env: &Environment,
     folder: &VaultFolder,
     secret: VaultSecret,
@@ -83,9 +83,15 @@ async fn install_successor(
     let (secrets, _) = load_or_create_owner_keys(env, successor, protection_copy.borrow(), Some(secret)).await?;
     let device_cert = owner_cert(env, successor, &secrets, secret);
     let (_, vault_cert) = folder.certs()?;
-    let session =
-        connect_new_device(env, successor.clone(), secrets, (device_cert, vault_cert), &folder.all_members()?, None)
-            .await?;
+    let session = connect_new_device(
+        env,
+        successor.clone(),
+        secrets,
+        (device_cert, vault_cert),
+        &folder.unverified_members()?,
+        None,
+    )
+    .await?;
 
     // If the vault's computers are locked, that is, keep no copy of its secret, remove the secret from the new key file
     // too.

@@ -28,7 +28,7 @@ use crate::session::clock::SessionClock;
 use crate::session::keyring::Keyring;
 use crate::session::outage::{Connection, OutagePolicy};
 use crate::session::read::ReaderContext;
-use crate::session::{Environment, Fetcher, Session, SessionError, SessionState, host_name};
+use crate::session::{Environment, Fetcher, Session, SessionError, SessionInner, host_name};
 use crate::vault::keyfile::DeviceSecrets;
 use crate::vault::keys::VaultKeys;
 
@@ -53,12 +53,12 @@ pub(in crate::session) async fn open_allowing_offline(
     folder: VaultFolder,
     passphrase: Option<&str>,
 ) -> Result<(Session, Option<SessionError>), SessionError> {
-    let profile = folder.profile()?;
+    let profile = folder.settings()?;
     let keyfile = folder.keyfile()?.ok_or(SessionError::Mismatch("the key file is missing"))?;
     let passphrase = passphrase.map(|passphrase| Zeroizing::new(passphrase.to_string()));
     let secrets = decrypt_keyfile(env, keyfile, passphrase).await?;
     let certs = folder.certs()?;
-    let table = folder.all_members()?;
+    let table = folder.unverified_members()?;
     let session = assemble(env, folder, secrets, certs, &table, profile)?;
     let connect_error = connect(&session, env).await.err();
     Ok((session, connect_error))
@@ -74,7 +74,7 @@ async fn connect(session: &Session, env: &Environment) -> Result<(), SessionErro
     }
     if let Err(error) = session.inner.cluster.connect().await {
         // Other addresses would not help a device that was refused as revoked.
-        let is_connected = !error.revoked && Box::pin(session.connection().connect_by_dht(env)).await.is_some();
+        let is_connected = !error.is_revoked && Box::pin(session.connection().connect_by_dht(env)).await.is_some();
         if !is_connected {
             // The error of the node that the user gave is more useful than a report of outdated addresses.
             return Err(match user_node_error {
@@ -125,7 +125,9 @@ impl Connection<'_> {
     /// Saves the member table in the vault's folder, and records newly seen nodes.
     pub(in crate::session) fn save_members(self) {
         // The table is only a cache: the next session asks anyway.
-        if let Err(error) = self.session.inner.folder.set_members(&self.session.inner.cluster.members().table_bytes()) {
+        if let Err(error) =
+            self.session.inner.folder.set_encoded_members(&self.session.inner.cluster.members().table_bytes())
+        {
             tracing::warn!(%error, "cannot save the member table");
         }
         self.vet_members();
@@ -189,7 +191,7 @@ pub(in crate::session) fn assemble(
         tracing::debug!(%error, "the saved charter has no keys for this device: the cluster may have a newer one");
     }
 
-    let inner = SessionState {
+    let inner = SessionInner {
         keyring,
         locked: Default::default(),
         folder,
@@ -203,7 +205,7 @@ pub(in crate::session) fn assemble(
         fetcher,
         readers,
         former_heads: Default::default(),
-        names: Default::default(),
+        metadata_fetcher: Default::default(),
         scratch: Default::default(),
         fallback_warning: Default::default(),
         outage,

@@ -34,7 +34,7 @@ impl SchemeChoice<'_> {
             }
         }
         let weakest_in_use = self.weakest_scheme_in_use(state).await;
-        self.session.change_profile(|profile| VaultSettings { coded: weakest_in_use, ..profile })
+        self.session.change_profile(|profile| VaultSettings { weakest_scheme_in_use: weakest_in_use, ..profile })
     }
 
     /// Returns the scheme with the least parity among the stored stripes and the scheme for new data. Stored stripes
@@ -42,7 +42,8 @@ impl SchemeChoice<'_> {
     ///
     /// Returns `None` if the vault is too large or nodes are offline, so that recovery is not delayed.
     async fn weakest_scheme_in_use(self, state: &State) -> Option<Scheme> {
-        let Ok(Ok(weakest_stored)) = tokio::time::timeout(OPTIONAL_WORK_TIMEOUT, self.weakest(state)).await else {
+        let Ok(Ok(weakest_stored)) = tokio::time::timeout(OPTIONAL_WORK_TIMEOUT, self.scan_weakest_scheme(state)).await
+        else {
             return None;
         };
         let current = self.session.scheme();
@@ -54,7 +55,7 @@ impl SchemeChoice<'_> {
     async fn adopt_scheme_of_commit(self, heads: &[SignedHead], node_count: usize) -> Result<(), SessionError> {
         let non_guest_heads = heads.iter().filter(|head| !head.is_from_guest());
         let Some(newest) = non_guest_heads.max_by_key(|head| (head.created_ms, head.id())) else { return Ok(()) };
-        let root = RootPointer::open(&self.session.inner.keys, &newest.root)?;
+        let root = RootPointer::decrypt(&self.session.inner.keys, &newest.root)?;
         let commit_scheme = self.session.inner.cluster.reader().header(root.pointer.stripe).await?.scheme;
         let was_chosen = !was_default(commit_scheme, node_count) && fits_cluster(commit_scheme, node_count);
         let scheme = was_chosen.then_some(commit_scheme);

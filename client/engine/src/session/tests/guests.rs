@@ -271,7 +271,7 @@ async fn a_lost_commit_of_a_guest_is_a_loss_until_it_is_accepted() {
     let state = owner.state().await.unwrap();
     let losses = owner.maintenance().check(&state, None, &Progress::default()).await.unwrap().losses;
     assert!(
-        matches!(losses.all[..], [TreeLoss { whose: TreeLabel::Snapshots, .. }]) && losses.appear_permanent(),
+        matches!(losses.all[..], [TreeLoss { tree: TreeLabel::Snapshots, .. }]) && losses.appear_permanent(),
         "{losses:?}"
     );
     owner.maintenance().forgotten(&state).await.unwrap();
@@ -366,7 +366,7 @@ async fn a_head_of_a_newer_format_stops_a_prune() {
         let (id, pending) = writer.upload.store(&NewerCommit).await.unwrap();
         writer.upload.flush(&Progress::default()).await.unwrap();
         let pointer = writer.upload.resolve(&pending).unwrap();
-        let mut root = RootPointer { id, pointer }.seal(&guest.inner.keys).unwrap();
+        let mut root = RootPointer { id, pointer }.encrypt(&guest.inner.keys).unwrap();
         root[0] += u8::from(is_root_newer);
         drop(writer);
         nights.head_with(root).await;

@@ -68,7 +68,7 @@ async fn metadata_tolerates_more_failures_than_data() {
     let (other, _home) = Setup::device(&world, 9).await;
     let state = other.state().await.unwrap();
     let reader = other.reader(&state);
-    reader.read_tree().await.unwrap();
+    reader.ensure_tree_readable().await.unwrap();
     let read = async |name: &str| {
         let entry = reader.get(name.as_bytes()).await.unwrap().unwrap();
         reader.open(entry).read_at(0, 5 << 20).await
@@ -103,7 +103,9 @@ async fn a_device_that_is_new_to_a_vault_codes_data_as_was_chosen_last() {
     assert_eq!(chosen, None, "the cluster's size decides");
     // Set the profile as an older program would after one of our commits.
     let taken = other.inner.profile();
-    other.change_profile(|profile| VaultSettings { scheme: "1+3".parse().ok(), noted: None, ..profile }).unwrap();
+    other
+        .change_profile(|profile| VaultSettings { scheme: "1+3".parse().ok(), recorded_scheme_choice: None, ..profile })
+        .unwrap();
     put(&other, "d").await;
     assert_eq!(other.inner.profile(), taken);
 }
@@ -135,7 +137,7 @@ async fn broken(setup: &Setup, folder: &str) -> (Session, TempDir) {
     writer.save_snapshot(&mut draft, about("second", 2), None).await.unwrap();
     writer.commit().await.unwrap();
     // This fills the first device's catalog.
-    setup.device.liveness().needed(&setup.device.state().await.unwrap()).await;
+    setup.device.liveness().survey_state(&setup.device.state().await.unwrap()).await;
     for (_, fake) in setup.world.nodes.values() {
         fake.state().shards.retain(|(stripe, _), _| !lost.contains(stripe));
     }
@@ -199,10 +201,10 @@ async fn a_lost_subtree_blocks_only_prune_and_only_until_dropped() {
         (TreeLabel::Snapshot(kept.id.clone().into()), entries)
     };
     let lost =
-        |losses: &VaultLosses| losses.all.iter().map(|loss| (loss.whose.clone(), loss.entries)).collect::<Vec<_>>();
+        |losses: &VaultLosses| losses.all.iter().map(|loss| (loss.tree.clone(), loss.entries)).collect::<Vec<_>>();
     let all = [(TreeLabel::Files, lacking), expected("first", 300), expected("second", lacking)];
     assert_eq!(lost(&checked.losses), all);
-    assert!(checked.broken.iter().all(UnreadablePart::is_node));
+    assert!(checked.unreadable_parts.iter().all(UnreadableItem::is_lost_metadata));
 
     // A prune refuses to run while parts are unreadable.
     let plan = device.maintenance().plan_prune(&state, 1.0).await.unwrap();
@@ -218,8 +220,8 @@ async fn a_lost_subtree_blocks_only_prune_and_only_until_dropped() {
     );
     let state = device.state().await.unwrap();
     let checked = device.maintenance().check(&state, Some(StripeSample::all()), &Progress::default()).await.unwrap();
-    assert!(checked.broken.is_empty() && checked.complete_stripes == checked.stripes, "{checked:?}");
-    assert_eq!(state.files, found);
+    assert!(checked.unreadable_parts.is_empty() && checked.complete_stripes == checked.stripes, "{checked:?}");
+    assert_eq!(state.file_count, found);
     let kept = device.snapshots(&state).await.unwrap();
     let left =
         kept.iter().map(|kept| (kept.snapshot.files.as_ref().map_or(0, |root| root.count), kept.snapshot.left_out));
@@ -238,7 +240,10 @@ async fn lost_parts_of_trees_are_stored_again_from_a_catalog_that_has_them() {
     }
     let state = newcomer.state().await.unwrap();
     let checked = newcomer.maintenance().check(&state, Some(StripeSample::all()), &progress).await.unwrap();
-    assert!(checked.broken.is_empty() && checked.degraded.is_empty() && state.files == 300, "{checked:?}");
+    assert!(
+        checked.unreadable_parts.is_empty() && checked.degraded.is_empty() && state.file_count == 300,
+        "{checked:?}"
+    );
 }
 
 #[tokio::test]
@@ -302,7 +307,7 @@ async fn a_commit_that_is_lost_keeps_nobody_from_reading_what_others_wrote() {
     }
     let (third, _home) = Setup::device(&setup.world, 10).await;
     let state = third.state().await.unwrap();
-    assert_eq!((state.heads, state.files), (2, 2));
+    assert_eq!((state.head_count, state.file_count), (2, 2));
     assert!(matches!(state.freshness, Freshness::PossiblyStale(_)), "{:?}", state.freshness);
     assert!(writer::writer_with_timeout(&third, PATIENCE).await.is_err(), "nobody writes as if it had never been");
 }
@@ -335,10 +340,10 @@ async fn states_that_a_loss_keeps_from_being_merged_keep_all_that_can_be_read() 
     let (device, _home) = Setup::device(&setup.world, 10).await;
     assert!(device.state().await.unwrap().lacks_commits() && device.writer().await.is_err());
     let lost = device.history().lost_state().await.unwrap().expect("there is a way on");
-    assert!(lost.is_partial());
+    assert!(lost.only_blocks_merge());
     let writer = writer::writer_abandoning(&device, &lost).await.unwrap();
     let plan = device.maintenance().plan_prune(writer.base(), 1.0).await.unwrap();
     pruning::prune(writer, &plan, &Progress::default()).await.unwrap();
     let state = device.state().await.unwrap();
-    assert_eq!((state.lacks_commits(), state.files, device.snapshots(&state).await.unwrap().len()), (false, 2, 1));
+    assert_eq!((state.lacks_commits(), state.file_count, device.snapshots(&state).await.unwrap().len()), (false, 2, 1));
 }

@@ -108,7 +108,7 @@ async fn the_next_session_reads_from_the_disk_and_fetches_only_damage() {
     let mut setup = Setup::holding([("file".into(), bytes.clone())]).await;
     let mut session = async |fault| {
         setup.set([fault; 3]);
-        setup.device.inner.fetcher.cache_on_disk(folder.path(), 64 << 20).unwrap();
+        setup.device.inner.fetcher.enable_disk_cache(folder.path(), 64 << 20).unwrap();
         compare(&ReadAhead::new(setup.file().await), &bytes).await;
         setup.restart().await;
         std::fs::read(folder.path().join("data")).unwrap()
@@ -129,7 +129,7 @@ async fn what_a_long_run_has_fetched_is_on_the_disk_too() {
     let mut setup = Setup::holding([("file".into(), bytes.clone())]).await;
     for fault in [Fault::None, Fault::NotFound] {
         setup.set([fault; 3]);
-        setup.device.inner.fetcher.cache_on_disk(folder.path(), 64 << 20).unwrap();
+        setup.device.inner.fetcher.enable_disk_cache(folder.path(), 64 << 20).unwrap();
         let file = ReadAhead::new(setup.file().await);
         for (number, expected) in bytes.chunks(16 * MIB).enumerate() {
             assert!(file.read_at((number * 16 * MIB) as u64, 16 * MIB).await.unwrap() == expected);

@@ -32,7 +32,7 @@ async fn nothing_is_committed_that_cannot_be_read() {
     for about in too_long().into_iter().chain([Snapshot { tags: vec!["x".repeat(101)], ..Snapshot::default() }]) {
         assert!(is_refused(writer.save_snapshot(&mut draft, about, None).await.unwrap_err()));
     }
-    let without_group = Entry { other: vec![(8, Bytes::from_static(&[1]))], ..Entry::dir() };
+    let without_group = Entry { other_attributes: vec![(8, Bytes::from_static(&[1]))], ..Entry::dir() };
     writer.set_in_draft(&mut draft, "a/".into(), Some(without_group)).await.unwrap_err();
     (1..=VECTOR_LIMIT as u64).for_each(|number| writer.working.vector.set(number, 1));
     assert!(is_refused(writer.force_commit().await.unwrap_err()));
@@ -59,7 +59,7 @@ async fn an_entry_that_cannot_be_read_is_named_and_goes_only_when_asked() {
     plant(device, "1", Snapshot::default().entry()).await;
     let state = plant(device, "device/odd", Entry::inline(EntryKind::File, "no certificate")).await;
     let (kept, unlisted) = device.snapshot_list().readable(&state).await.unwrap();
-    assert_eq!((kept.len(), unlisted.unreadable), (1, vec!["0".into()]));
+    assert_eq!((kept.len(), unlisted.undecodable_keys), (1, vec!["0".into()]));
     assert!(device.devices().list_readable(&state).await.unwrap().1.devices().eq(["odd"]));
     device.inner.folder.set_certs(&device.inner.cert, &setup.world.vault_cert()).unwrap();
     device.devices().add("odd", Rights::READ, 0).await.unwrap();
@@ -67,7 +67,7 @@ async fn an_entry_that_cannot_be_read_is_named_and_goes_only_when_asked() {
     assert!(matches!(setup.prune().await.unwrap_err(), SessionError::Vault(_)));
     let mut writer = writer::writer_with_timeout(device, PATIENCE).await.unwrap();
     let plan = device.maintenance().plan_prune(writer.base(), 1.0).await.unwrap();
-    assert!(matches!(plan.losses.all[..], [TreeLoss { whose: TreeLabel::Snapshots, entries: 1, .. }]));
+    assert!(matches!(plan.losses.all[..], [TreeLoss { tree: TreeLabel::Snapshots, entries: 1, .. }]));
     losses::drop_lost_parts(&mut writer, &plan.losses).await.unwrap();
     pruning::prune(writer, &plan, &Progress::default()).await.unwrap();
     let state = device.state().await.unwrap();

@@ -37,7 +37,7 @@ impl Setup {
         let home = Home::at(self._home.path().into());
         let restore =
             Restore { session: &self.device, reader, home: &home, options: RestoreOptions::default(), reporter };
-        restore.get(Bytes::new(), Entry::dir(), target).await.unwrap()
+        restore.restore_entry(Bytes::new(), Entry::dir(), target).await.unwrap()
     }
 }
 

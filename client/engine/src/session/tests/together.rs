@@ -30,16 +30,18 @@ async fn what_is_merged_in_memory_names_no_stripe_that_never_was() {
     let setup = Setup::new().await;
     let (_other, _home) = two_wrote_at_once(&setup).await;
     let state = setup.device.state().await.unwrap();
-    assert_eq!((state.heads, state.files), (2, 300));
+    assert_eq!((state.head_count, state.file_count), (2, 300));
     assert!(!state.overlay.is_empty());
     let checked =
         setup.device.maintenance().check(&state, Some(StripeSample::all()), &Progress::default()).await.unwrap();
     assert!(
-        checked.degraded.is_empty() && checked.broken.is_empty() && checked.complete_stripes == checked.stripes,
+        checked.degraded.is_empty()
+            && checked.unreadable_parts.is_empty()
+            && checked.complete_stripes == checked.stripes,
         "{checked:?}"
     );
     assert!(setup.device.maintenance().find_weak(&state).await.unwrap().is_empty());
-    assert_eq!(setup.device.maintenance().plan_prune(&state, 1.0).await.unwrap().stripes, checked.stripes);
+    assert_eq!(setup.device.maintenance().plan_prune(&state, 1.0).await.unwrap().stripe_count, checked.stripes);
 }
 
 /// Replicas hold only one of two guest heads with equal vectors. Here no owner's device commits before they drop the
@@ -115,7 +117,7 @@ async fn devices_that_always_commit_at_once_revive_nothing_and_do_not_conflict_w
             while let Some((key, entry)) = scan.next().await.unwrap() {
                 found.push((key, entry.content));
             }
-            assert_eq!((state.heads, found), (count.into(), expected), "round {round}");
+            assert_eq!((state.head_count, found), (count.into(), expected), "round {round}");
         }
     }
 }

@@ -14,10 +14,10 @@ use crate::vault::entry::ChunkRef;
 #[derive(Default)]
 pub(crate) struct FileChunks {
     pub(super) content: ContentBuilder,
-    pub(super) stored: UploadStats,
+    pub(super) stats: UploadStats,
     /// The ids of the chunks added since the last save, or `None` if the upload is not resumable.
-    pub(super) ids: Option<Vec<ChunkId>>,
-    /// The file offset of the first chunk in `ids`.
+    pub(super) unsaved_ids: Option<Vec<ChunkId>>,
+    /// The file offset of the first chunk in `unsaved_ids`.
     pub(super) saved_offset: u64,
 }
 
@@ -29,7 +29,7 @@ impl FileChunks {
 
     /// Appends a chunk. `store` receives the chunk lists that fill up.
     pub(super) async fn push(&mut self, store: &mut impl NodeStore, chunk: ChunkRef) -> Result<(), SessionError> {
-        if let Some(ids) = &mut self.ids {
+        if let Some(ids) = &mut self.unsaved_ids {
             ids.push(chunk.id);
         }
         Ok(self.content.push_ref(store, chunk).await?)
@@ -37,7 +37,7 @@ impl FileChunks {
 
     /// Saves the unsaved chunk ids for the file that the journal knows as `file_id`. Call it after a commit.
     pub(crate) fn save(&mut self, journal: &JobJournal, file_id: i64) {
-        let Some(ids) = self.ids.as_mut().filter(|ids| !ids.is_empty()) else { return };
+        let Some(ids) = self.unsaved_ids.as_mut().filter(|ids| !ids.is_empty()) else { return };
         journal
             .set(journal_key(journal, file_id, self.saved_offset), &Vec::from_iter(ids.drain(..).flat_map(|id| id.0)));
         journal.save();
@@ -48,5 +48,5 @@ impl FileChunks {
 /// Returns the journal name of the record that lists a file's chunks from `offset` on. Since the offset is part of the
 /// name, each record is valid on its own, whichever run saved the previous one.
 pub(super) fn journal_key(journal: &JobJournal, file: i64, offset: u64) -> i64 {
-    journal.name(&[b"chunks", &file.to_le_bytes(), &offset.to_le_bytes()])
+    journal.note_key(&[b"chunks", &file.to_le_bytes(), &offset.to_le_bytes()])
 }

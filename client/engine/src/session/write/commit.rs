@@ -73,14 +73,14 @@ impl Writer {
         Ok(())
     }
 
-    /// Accepts in the next commit that earlier commits may be lost for good ([`crate::State::behind`]). Commands
-    /// stop warning about it until a new loss occurs.
+    /// Accepts in the next commit that earlier commits may be lost for good ([`crate::State::may_have_lost_commits`]).
+    /// Commands stop warning about it until a new loss occurs.
     pub fn accept_loss(&mut self) {
-        if std::mem::take(&mut self.base.behind) {
+        if std::mem::take(&mut self.base.may_have_lost_commits) {
             // The count of accepted losses is kept in a reserved entry of the version vector.
             let accepted = self.working.vector.get(ACCEPTED_LOSSES_SLOT);
             self.working.vector.set(ACCEPTED_LOSSES_SLOT, accepted.saturating_add(1));
-            self.dirty = true;
+            self.needs_commit = true;
         }
     }
 
@@ -92,7 +92,7 @@ impl Writer {
 
     /// Commits even if nothing changed, which makes this device known as a writer.
     pub(in crate::session) async fn force_commit(mut self) -> Result<CommitResult, SessionError> {
-        self.dirty = true;
+        self.needs_commit = true;
         self.commit().await
     }
 
@@ -103,7 +103,7 @@ impl Writer {
             session.history().adopt_owners_live_set(&mut self.working, &newest.heads).await;
             guest::drop_adopted_snapshots(self, newest).await?;
         }
-        let mut new_heads = session.history().superseded_heads(&newest.heads);
+        let mut new_heads = session.history().heads_to_merge(&newest.heads);
         new_heads.retain(|head| !self.working.includes(head));
         if new_heads.is_empty() {
             return Ok(());
@@ -126,7 +126,7 @@ impl Writer {
         let adds_to_their_state = self.has_moved_data
             || self.working.parents.len() > 1
             || tree_ids(&self.working.files, &self.working.snapshots) != their_trees;
-        self.dirty = adds_to_their_state || !has_quorum;
+        self.needs_commit = adds_to_their_state || !has_quorum;
         Ok(())
     }
 
@@ -198,7 +198,7 @@ async fn flush_and_commit(writer: &mut Writer, progress: &Progress) -> Result<Co
         if let Some(newest) = &newest {
             writer.merge_heads(newest).await?;
         }
-        if !writer.dirty {
+        if !writer.needs_commit {
             let outcome = finish_without_writing(writer, newest);
             return Ok(take_commit_result(writer, outcome));
         }
@@ -207,8 +207,8 @@ async fn flush_and_commit(writer: &mut Writer, progress: &Progress) -> Result<Co
         }
         // Protect stripes that the newest live set may omit. The flag stays set until that has succeeded, because a
         // failed checkpoint may be retried.
-        writer.working.has_mixed_live_sets |= writer.upload.take_reused_after_prune();
-        if writer.working.has_mixed_live_sets {
+        writer.working.needs_prune_protection |= writer.upload.take_reused_after_prune();
+        if writer.working.needs_prune_protection {
             writer.protect_from_prune(progress).await?;
         }
         match try_commit(writer, progress).await? {
@@ -280,7 +280,7 @@ fn advance_offline_state(writer: &Writer, heads: Vec<SignedHead>) {
 fn save_seen_state(writer: &mut Writer) -> Result<(), SessionError> {
     let Some((vector, time_ms)) = writer.unsaved_seen.take() else { return Ok(()) };
     writer.seen_saved_at = Some(Instant::now());
-    writer.session.history().remember_vector(&vector, time_ms)
+    writer.session.history().record_vector_as_seen(&vector, time_ms)
 }
 
 /// Saves the two things that checkpoints defer: the newest seen state, and the counter's clean flag. Without the

@@ -30,7 +30,7 @@ impl StreamedFile {
     /// Buffers enough of the stream to determine the next chunk boundary.
     async fn fill(&mut self, stream: &mut FileStream) -> Result<(), SessionError> {
         while self.remaining > 0 && self.buffer.len() < CHUNK_MAX {
-            self.buffer.extend_from_slice(&stream.next_of(&mut self.remaining).await?);
+            self.buffer.extend_from_slice(&stream.next_bytes_of_file(&mut self.remaining).await?);
         }
         Ok(())
     }

@@ -75,7 +75,7 @@ impl Writer {
 /// Stops deduplicating against these stripes, and stops reading their metadata from the catalog.
 fn mark_lost(writer: &Writer, stripes: Vec<StripeId>) {
     writer.session.inner.fetcher.mark_suspect(stripes.iter().copied());
-    writer.upload.lost().extend(stripes);
+    writer.upload.lost_stripes().extend(stripes);
 }
 
 /// Stops deduplicating against lost stripes in the index and in `trees`, if there is any sign of data loss. Call it
@@ -83,7 +83,7 @@ fn mark_lost(writer: &Writer, stripes: Vec<StripeId>) {
 ///
 /// Data that offline nodes may still have does not count as lost: uploading it again would often waste bandwidth.
 pub(crate) async fn avoid_lost(writer: &mut Writer, trees: Vec<Root>) {
-    writer.upload.read_through_catalog();
+    writer.upload.enable_catalog_reads();
     let session = &writer.session;
     let k = writer.upload.scheme().k();
     // Nodes take a while to notice a loss, and the catalog would hide it meanwhile, so also probe a random sample.
@@ -108,7 +108,7 @@ pub(crate) async fn avoid_lost(writer: &mut Writer, trees: Vec<Root>) {
     // Check every stripe that the upload might reference.
     let mut known = writer.upload.index().map(|index| index.stripes()).unwrap_or_default();
     known.extend(survey.footprint.stripes());
-    known.extend(survey.broken.iter().filter_map(|part| Some(part.object?.sealed().ok()?.stripe)));
+    known.extend(survey.unreadable.iter().filter_map(|part| Some(part.object?.sealed().ok()?.stripe)));
     mark_lost(writer, session.cluster().auditor().find_missing(&Vec::from_iter(known)).await.lost(k));
 }
 
@@ -123,7 +123,7 @@ pub(crate) fn skip_reuse_checks(writer: &Writer) {
 /// Whether a stored file needs data that was found to be lost. It must then be read again, changed or not.
 pub(crate) async fn needs_lost_data(writer: &Writer, file: &Entry) -> bool {
     let keys = &writer.session.inner.keys;
-    let lost = writer.upload.lost();
+    let lost = writer.upload.lost_stripes();
     let mut has_lost = false;
     let mut references = ContentRefs::of(file);
     // The closure sees each reference to a chunk or a chunk list. Returning true skips a list, so a lost list is not
@@ -134,7 +134,7 @@ pub(crate) async fn needs_lost_data(writer: &Writer, file: &Entry) -> bool {
     };
     // The closure does all the work, so the loop only drives it to the end.
     while !lost.is_empty()
-        && matches!(references.next_new(&writer.upload, keys, &mut check_and_skip).await, Ok(Some(_)))
+        && matches!(references.next_unless(&writer.upload, keys, &mut check_and_skip).await, Ok(Some(_)))
     {}
     has_lost
 }
@@ -144,7 +144,7 @@ pub(super) async fn is_readable(writer: &Writer, file: &Entry) -> bool {
     let mut references = ContentRefs::of(file);
     let mut stripes = BTreeSet::new();
     loop {
-        match references.next_new(&writer.upload, &writer.session.inner.keys, |_, _| false).await {
+        match references.next_unless(&writer.upload, &writer.session.inner.keys, |_, _| false).await {
             Ok(Some((chunk, _))) => stripes.extend(chunk.pointer.sealed().map(|location| location.stripe)),
             Ok(None) => break,
             Err(_) => return false,
@@ -157,7 +157,7 @@ pub(super) async fn is_readable(writer: &Writer, file: &Entry) -> bool {
 pub(in crate::session) async fn open_index(
     writer: &mut Writer,
 ) -> Result<BTreeMap<StripeId, StripeAudit>, SessionError> {
-    writer.upload.write_to_catalog();
+    writer.upload.enable_catalog_recording();
     if writer.upload.index().is_some() {
         return Ok(BTreeMap::new());
     }
@@ -166,7 +166,7 @@ pub(in crate::session) async fn open_index(
     // The identity tells this device's index from those of other devices in the same catalog.
     let identity = session.inner.folder.index_owner(session.device(), || session.inner.with_rng(RngExt::random));
     let catalog = session.inner.fetcher.catalog().clone();
-    let identity = identity.inspect_err(|error| catalog.warn(error)).ok();
+    let identity = identity.inspect_err(|error| catalog.record_error(error)).ok();
     let open = move || identity.and_then(|identity| ChunkIndex::open(catalog, &identity, live_set));
     let opened = session.inner.executor.run(open).await?;
     let Some(index) = opened.map(Arc::new) else { return Ok(BTreeMap::new()) };
@@ -208,14 +208,14 @@ fn index_all_trees(writer: &mut Writer) -> BoxFuture<'_, Result<(), SessionError
         let mut predecessors = recovery::predecessors(session.folder());
         predecessors.retain(|device| !table.vault_states().distrusts(session.vault_id(), *device));
         let trusted = snapshots.iter().filter(|listed| {
-            let is_from_owner_or_predecessor = listed.by.is_none_or(|guest| predecessors.contains(&guest));
+            let is_from_owner_or_predecessor = listed.guest.is_none_or(|guest| predecessors.contains(&guest));
             is_from_owner_or_predecessor
                 || session.snapshot_list().trusts(listed)
-                || session.snapshot_list().inherits(listed)
+                || session.snapshot_list().is_by_replaced_nightly(listed)
         });
         let roots = [&base.root].into_iter().chain(trusted.map(|listed| &listed.snapshot.files));
         // The base needs these trees, so their stripes have survived its live set, if it has a single one.
-        let basis = base.live_set.map_or(LivenessBasis::Unknown, LivenessBasis::Needed);
+        let basis = base.live_set.map_or(LivenessBasis::Unknown, LivenessBasis::ReferencedUnder);
         let indexer = TreeIndexer { session, reader: session.reader(base).with_catalog(), index, basis };
         if indexer.index_trees(roots.map(|root| (TreeLabel::Files, root.clone())).collect()).await? {
             writer.upload.set_index_complete(true);
@@ -237,15 +237,15 @@ async fn adopt_uncommitted(session: &Session, index: &ChunkIndex) -> BTreeMap<St
             unproved.retain(|stripe| !adopted.contains_key(stripe));
             // If all nodes have answered, the stripes that are still unproved are gone.
             if silent_nodes.is_empty() {
-                index.erase(&unproved);
+                index.remove_stripes(&unproved);
             }
             // Stop if retrying cannot help. The stripes of nodes that are offline stay in the index for a later writer.
-            if unproved.is_empty() || silent_nodes.iter().all(|node| session.cluster().is_away(node)) {
+            if unproved.is_empty() || silent_nodes.iter().all(|node| session.cluster().seems_absent(node)) {
                 break;
             }
         }
     }
-    index.adopt(adopted.keys().copied());
+    index.allow_uncommitted(adopted.keys().copied());
     adopted
 }
 
@@ -300,7 +300,7 @@ impl TreeIndexer<'_> {
     }
 
     fn traversal(&self, trees: LabeledRoots) -> Traversal<'_> {
-        Traversal::over(self.reader.keys(), trees).skipping(|object| self.index.covers(object))
+        Traversal::of_roots(self.reader.keys(), trees).skipping(|object| self.index.is_subtree_indexed(object))
     }
 
     /// Indexes the chunks of a traversal, in batches.

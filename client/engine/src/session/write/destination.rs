@@ -37,7 +37,7 @@ impl UploadDestination {
             fetcher: inner.fetcher.clone(),
             executor: inner.executor.clone(),
             clock: inner.clock.clone(),
-            has_offline_state: session.offline().has_offline_state(),
+            has_offline_state: session.offline().maintains_offline_state(),
             outage: inner.outage.clone(),
             keyring: inner.keyring.clone(),
         }
@@ -55,7 +55,7 @@ impl UploadDestination {
         let mut until = RetryDeadline::default();
         loop {
             // Stop if a revoked device has the current keys.
-            self.keyring.may_seal()?;
+            self.keyring.ensure_keys_not_exposed()?;
             // `true` means that the next commit adds the stripe to the vault's inventory.
             match self.cluster.writer().put(header, shards.to_vec(), live_set, true, flow).await {
                 // Retry only if the nodes that do not answer (`away`) would make up the difference.

@@ -119,7 +119,7 @@ impl ObjectStore {
     /// Like `upload`, but may exceed the quota slightly. Use it for a file that a client must write in order to free
     /// space.
     #[must_use]
-    pub fn upload_with_grace(&self) -> ObjectUpload {
+    pub fn upload_over_quota(&self) -> ObjectUpload {
         self.upload().allow_over_quota()
     }
 
@@ -166,7 +166,7 @@ impl ObjectStore {
             let scheme = session.scheme();
             let (quota, shard_bytes) = tokio::join!(session.capacity().quota(), session.capacity().used_on_nodes());
             let free_quota = quota.map_or(u64::MAX, |quota| quota.free_bytes(scheme));
-            let free_bytes = free_quota.min(session.capacity().free_by_member_table());
+            let free_bytes = free_quota.min(session.capacity().free_with_full_parity());
             let used_bytes = shard_bytes? / scheme.n() as u64 * scheme.k() as u64;
             Some((used_bytes, free_bytes))
         })

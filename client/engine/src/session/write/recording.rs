@@ -56,7 +56,7 @@ impl CatalogRecording {
             catalog.store_written(&WrittenStripe { stripe, facts: StripeFacts::of(&header), objects: stored });
             let chunks = Vec::from_iter(contents.chunks.iter().map(|chunk| (chunk.clone(), placed(&chunk.pointer))));
             if let Some(index) = index {
-                index.add_own(header.born, &chunks, if self == Self::Covering { &objects } else { &[] });
+                index.add_uncommitted(header.born, &chunks, if self == Self::Covering { &objects } else { &[] });
             }
         };
         Ok(destination.executor.run(record).await?)

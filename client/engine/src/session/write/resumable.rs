@@ -33,7 +33,7 @@ pub(crate) struct ResumableUpload<R> {
 
 impl<R> ResumableUpload<R> {
     /// Returns the part of the file that has been packed.
-    pub(crate) fn so_far(&self) -> PackedFile {
+    pub(crate) fn packed_so_far(&self) -> PackedFile {
         PackedFile::Chunks(self.chunks.content.clone())
     }
 }
@@ -94,7 +94,7 @@ pub(crate) async fn saved_chunks(
     progress: &Progress,
 ) -> Result<FileChunks, SessionError> {
     // With `ids` set, the ids of further chunks are collected, so that they can be saved too.
-    let mut chunks = FileChunks { ids: Some(Vec::new()), ..FileChunks::default() };
+    let mut chunks = FileChunks { unsaved_ids: Some(Vec::new()), ..FileChunks::default() };
     while let Some(record) = journal.note(journal_key(journal, file_id, chunks.saved_offset))
         && !record.is_empty()
     {

@@ -50,7 +50,7 @@ enum LastSeenRecord<'a> {
 
 impl<'a> LastSeenRecord<'a> {
     fn from_profile(profile: &'a home::VaultSettings) -> Self {
-        match profile.noted.as_deref() {
+        match profile.recorded_scheme_choice.as_deref() {
             None => Self::Never,
             Some("") => Self::NewChoicePending,
             Some(name) => Self::Named(name),
@@ -133,11 +133,15 @@ impl SchemeChoice<'_> {
             availability::check_cluster_size(scheme, self.session.inner.cluster.members().ring().len())?;
         }
         // The empty name marks the choice as not recorded yet.
-        self.session.change_profile(|profile| home::VaultSettings { scheme, noted: Some(String::new()), ..profile })
+        self.session.change_profile(|profile| home::VaultSettings {
+            scheme,
+            recorded_scheme_choice: Some(String::new()),
+            ..profile
+        })
     }
 
     /// Adopts the choice that another device has recorded in this state. Every writer does this when it opens.
-    pub async fn follow(self, state: &State) -> Result<(), SessionError> {
+    pub async fn adopt_recorded(self, state: &State) -> Result<(), SessionError> {
         // There is nothing to adopt if the vault has no record, or that part of its tree is lost.
         let Some(recorded) = unless_lost(self.recorded_choice(state).await)?.flatten() else { return Ok(()) };
         let nodes = self.session.inner.cluster.members().ring().len();
@@ -149,7 +153,11 @@ impl SchemeChoice<'_> {
             tracing::warn!(%error, "the scheme that the vault records needs more nodes: keeping this device's");
             return Ok(());
         }
-        self.session.change_profile(|profile| home::VaultSettings { scheme, noted: Some(name_of(recorded)), ..profile })
+        self.session.change_profile(|profile| home::VaultSettings {
+            scheme,
+            recorded_scheme_choice: Some(name_of(recorded)),
+            ..profile
+        })
     }
 
     /// Returns the scheme for a writer that opens now. The planner's scheme gets less parity while too few nodes are up
@@ -176,7 +184,7 @@ impl SchemeChoice<'_> {
     ///
     /// In a cluster of two, a stripe stored as 1+1 may be signed as 1+2, so that repair can add a third copy once a
     /// third node joins. That does not apply to a vault with a quota, which reserves no space for that copy.
-    pub(crate) fn signed_as(self, scheme: Scheme) -> Scheme {
+    pub(crate) fn header_scheme(self, scheme: Scheme) -> Scheme {
         let members = self.session.cluster().members();
         let has_quota = members.table().vault(&self.session.vault_id()).is_some_and(|cert| cert.quota() > 0);
         let plan = members.cluster_plan();
@@ -186,7 +194,11 @@ impl SchemeChoice<'_> {
 
     /// Saves a choice in the profile, as one that the vault has recorded.
     pub(in crate::session) fn adopt_choice(self, scheme: Option<Scheme>) -> Result<(), SessionError> {
-        self.session.change_profile(|profile| home::VaultSettings { scheme, noted: Some(name_of(scheme)), ..profile })
+        self.session.change_profile(|profile| home::VaultSettings {
+            scheme,
+            recorded_scheme_choice: Some(name_of(scheme)),
+            ..profile
+        })
     }
 
     /// The choice recorded in the vault. `Some(None)` lets the planner decide; `None` means that only older
@@ -220,7 +232,7 @@ impl SchemeChoice<'_> {
 pub(super) async fn stage_choice(writer: &mut Writer) -> Result<(), SessionError> {
     let session = writer.session.clone();
     let profile = writer.session.inner.profile();
-    if session.is_guest() || profile.noted.as_ref() == Some(&name_of(profile.scheme)) {
+    if session.is_guest() || profile.recorded_scheme_choice.as_ref() == Some(&name_of(profile.scheme)) {
         return Ok(());
     }
     // If the record cannot be read, do not fail the commit over it: a later one records the choice.
@@ -271,7 +283,7 @@ mod tests {
     fn the_record_wins_over_all_but_a_newer_choice() {
         use potluck_proto::id::{ClusterId, VaultId};
         let scheme = |text: &str| text.parse::<Scheme>().ok();
-        for (own, noted, is_guest, then) in [
+        for (own, recorded_scheme_choice, is_guest, then) in [
             ("1+1", Some("1+1"), false, Some("4+4")),
             ("auto", None, false, Some("4+4")),
             // An older program took this from a commit.
@@ -288,9 +300,15 @@ mod tests {
         ] {
             let cluster = ClusterId([1; 32]);
             let vault = VaultId([2; 32]);
-            let noted = noted.map(String::from);
-            let profile =
-                home::VaultSettings { cluster, vault, scheme: scheme(own), noted, coded: None, sheet: Vec::new() };
+            let recorded_scheme_choice = recorded_scheme_choice.map(String::from);
+            let profile = home::VaultSettings {
+                cluster,
+                vault,
+                scheme: scheme(own),
+                recorded_scheme_choice,
+                weakest_scheme_in_use: None,
+                sheet: Vec::new(),
+            };
             assert_eq!(
                 choice_to_adopt(&profile, scheme("4+4"), is_guest, 12),
                 then.map(scheme),

@@ -45,7 +45,7 @@ impl<'a> SizeEstimate<'a> {
 /// Adds a chunk to the journal, and returns whether it was new there. Once the journal has failed, no chunk counts as
 /// new.
 fn insert_chunk(journal: &JobJournal, id: &ChunkId) -> bool {
-    let key = journal.name(&[b"weighed", id.as_bytes()]);
+    let key = journal.note_key(&[b"weighed", id.as_bytes()]);
     let is_new = !journal.has_failed() && !journal.has(key);
     journal.set(key, &[]);
     journal.save_if_due();

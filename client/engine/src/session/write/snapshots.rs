@@ -13,7 +13,7 @@ use potluck_proto::encoding::DecodeError;
 use potluck_proto::id::{DeviceId, Digest};
 
 pub use self::drafts::SnapshotDraft;
-use crate::session::history::merging::{guest_folder, guest_of, tombstones};
+use crate::session::history::merging::{guest_key_prefix, guest_of, tombstones};
 use crate::session::{Session, SessionError, State};
 use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::gaps::Gaps;
@@ -44,16 +44,16 @@ pub struct ListedSnapshot {
     /// The snapshot itself.
     pub snapshot: Snapshot,
     /// The guest that made it; `None` if one of the owner's devices did.
-    pub by: Option<DeviceId>,
+    pub guest: Option<DeviceId>,
 }
 
 /// Entries missing from a list of snapshots or devices.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UnreadableRecords {
     /// Entries in parts of the list that cannot be read.
-    pub lost: u64,
+    pub lost_entries: u64,
     /// Keys of entries that exist but that this program cannot decode.
-    pub(crate) unreadable: Vec<Bytes>,
+    pub(crate) undecodable_keys: Vec<Bytes>,
 }
 
 /// Returns the newest snapshot. It prefers a backup to a snapshot of the live files, then a trusted device, then a time
@@ -69,7 +69,7 @@ pub fn latest(
         (
             !listed.snapshot.is_of_live_files(),
             is_trusted(listed),
-            !listed.snapshot.is_ahead(now_ms),
+            !listed.snapshot.is_dated_in_future(now_ms),
             listed.snapshot.complete,
         )
     })
@@ -80,9 +80,9 @@ impl State {
     #[must_use]
     pub fn at(&self, snapshot: &Snapshot) -> Self {
         let root = snapshot.files.clone();
-        let (files, bytes) = root.as_ref().map_or((0, 0), |root| (root.count, root.size));
+        let (file_count, bytes) = root.as_ref().map_or((0, 0), |root| (root.count, root.size));
         let host = snapshot.host.clone();
-        Self { root, files, bytes, host, committed_ms: snapshot.time_ms, conflicts: Vec::new(), ..self.clone() }
+        Self { root, file_count, bytes, host, committed_ms: snapshot.time_ms, conflicts: Vec::new(), ..self.clone() }
     }
 }
 
@@ -111,7 +111,7 @@ impl SnapshotList<'_> {
     #[must_use]
     pub(crate) fn trusts(self, listed: &ListedSnapshot) -> bool {
         let this_guest = if self.session.is_guest() { Some(self.session.device()) } else { None };
-        listed.by == this_guest
+        listed.guest == this_guest
     }
 
     /// Returns the files that a snapshot lacks or may hold inconsistently. If that record is unreadable, the gaps have
@@ -127,7 +127,7 @@ impl SnapshotList<'_> {
         let mut scan = reader.scan(Bytes::new());
         while let Some((_, entry)) = scan.next().await? {
             if entry.kind == EntryKind::Dir {
-                return Ok(Gaps::of(&entry, snapshot.time_ms));
+                return Ok(Gaps::read_from(&entry, snapshot.time_ms));
             }
         }
         Ok(None)
@@ -153,7 +153,7 @@ impl SnapshotList<'_> {
         // Erasing a path rewrites the backups that have it. If an undo then restores the originals, a backup is listed
         // in several versions with the same time. Among those, the one with the most entries counts as the newest.
         for versions in
-            listed.chunk_by_mut(|one, other| one.snapshot.time_ms == other.snapshot.time_ms && one.by == other.by)
+            listed.chunk_by_mut(|one, other| one.snapshot.time_ms == other.snapshot.time_ms && one.guest == other.guest)
         {
             versions.sort_by_key(|listed| {
                 (listed.snapshot.made_ms(now_ms), listed.snapshot.files.as_ref().map(|root| root.count))
@@ -163,7 +163,7 @@ impl SnapshotList<'_> {
     }
 
     fn to_listed(self, key: &Bytes, snapshot: Snapshot) -> ListedSnapshot {
-        ListedSnapshot { id: snapshot.id(&self.session.inner.keys), by: guest_of(key), key: key.clone(), snapshot }
+        ListedSnapshot { id: snapshot.id(&self.session.inner.keys), guest: guest_of(key), key: key.clone(), snapshot }
     }
 
     /// Returns the identities of the readable, complete snapshots. It computes no ids, as a history search lists many
@@ -212,23 +212,23 @@ impl SnapshotList<'_> {
                 Ok(Some((key, _))) if tombstones::is_tombstone(&key) => scan.seek(tombstones::END_KEY.into()),
                 Ok(Some((key, entry))) => match decode(&key, &entry) {
                     Ok(record) => records.extend(record),
-                    Err(_) => unlisted.unreadable.push(key),
+                    Err(_) => unlisted.undecodable_keys.push(key),
                 },
                 Ok(None) => return Ok((records, unlisted)),
                 Err(error) => match scan.skip() {
-                    Some(subtree) if skips_lost_parts => unlisted.lost += subtree.entries,
+                    Some(subtree) if skips_lost_parts => unlisted.lost_entries += subtree.entries,
                     _ => return Err(error),
                 },
             }
         }
     }
 
-    /// The key of a snapshot made by the guest `by`, or by the owner. A guest always writes to its own folder.
+    /// The key of a snapshot made by the guest `guest`, or by the owner. A guest always writes to its own folder.
     pub(in crate::session) fn snapshot_key(self, snapshot: &Snapshot, by: Option<DeviceId>) -> Bytes {
         let key = snapshot.key(&self.session.inner.keys);
         let guest = if self.session.is_guest() { Some(self.session.device()) } else { by };
         match guest {
-            Some(guest) => [guest_folder(&guest), key].concat().into(),
+            Some(guest) => [guest_key_prefix(&guest), key].concat().into(),
             None => key,
         }
     }
@@ -242,5 +242,5 @@ impl SnapshotList<'_> {
 
 /// Decodes the snapshot in an entry, or returns `None` if the entry is of another kind.
 fn snapshot_in(entry: &Entry) -> Result<Option<Snapshot>, DecodeError> {
-    (entry.kind == EntryKind::Snapshot).then(|| Snapshot::of(entry)).transpose()
+    (entry.kind == EntryKind::Snapshot).then(|| Snapshot::from_entry(entry)).transpose()
 }

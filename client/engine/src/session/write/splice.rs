@@ -207,8 +207,11 @@ impl<'a, 'b> Splice<'a, 'b> {
         let mut file_parts = FileParts::new(stored.entry, range.clone());
         let mut remaining = range.end - range.start;
         while remaining > 0 {
-            let next_list =
-                if reuses_lists { file_parts.next_list(&self.writer.upload, &inner.keys).await } else { Ok(None) };
+            let next_list = if reuses_lists {
+                file_parts.next_reusable_list(&self.writer.upload, &inner.keys).await
+            } else {
+                Ok(None)
+            };
             let next_part = match next_list {
                 Ok(Some((list, depth))) => {
                     remaining -= list.size;
@@ -256,7 +259,7 @@ impl<'a, 'b> Splice<'a, 'b> {
         let inner = self.writer.session.inner.clone();
         let merges_with_next = short_chunk == ShortChunk::MergeWithNext
             && chunk.size < SHORT_CHUNK_LEN
-            && inner.fetcher.kept(&chunk.pointer.hash).is_some();
+            && inner.fetcher.cached_plaintext(&chunk.pointer.hash).is_some();
         let is_whole_chunk = (to - from) as u64 == chunk.size;
         if is_alive && is_whole_chunk && !merges_with_next && !self.is_accepted_loss(&chunk).await {
             return self.reuse(chunk, 0).await;
@@ -316,7 +319,7 @@ impl<'a, 'b> Splice<'a, 'b> {
                 let plain = read.await?.map_err(SessionError::Source)?;
                 let chunk = self.writer.upload.upload_chunk(plain.clone(), self.progress).await?;
                 // Keep the short chunk in memory, so that the next commit can extend it without a fetch.
-                inner.fetcher.cache(chunk.pointer.hash, plain);
+                inner.fetcher.cache_plaintext(chunk.pointer.hash, plain);
                 Ok(self.builder.push_ref(&mut self.writer.upload, chunk).await?)
             }
             _ => {

@@ -169,7 +169,7 @@ impl Upload {
     }
 
     /// Records all further stripes and their tree nodes in the catalog. Short commands skip this.
-    pub(in crate::session) fn write_to_catalog(&mut self) {
+    pub(in crate::session) fn enable_catalog_recording(&mut self) {
         if self.recording == CatalogRecording::Off {
             self.recording = CatalogRecording::On;
         }
@@ -186,7 +186,7 @@ impl Upload {
     }
 
     /// Makes the upload read tree nodes through the catalog.
-    pub(in crate::session) fn read_through_catalog(&mut self) {
+    pub(in crate::session) fn enable_catalog_reads(&mut self) {
         self.source = MetadataSource::Catalog;
     }
 
@@ -197,7 +197,7 @@ impl Upload {
 
     /// Disables the quota check. Repacking needs this, and frees the old copy of everything that it stores.
     pub(in crate::session) fn ignore_quota(&mut self) {
-        self.allowance = QuotaAllowance::Any;
+        self.allowance = QuotaAllowance::Unlimited;
     }
 
     pub(super) fn index(&self) -> Option<&Arc<ChunkIndex>> {
@@ -205,7 +205,7 @@ impl Upload {
     }
 
     /// Returns the stripes that were found to be unreadable, and are excluded from deduplication.
-    pub(in crate::session) fn lost(&self) -> &LostStripes {
+    pub(in crate::session) fn lost_stripes(&self) -> &LostStripes {
         &self.sealers.lost
     }
 
@@ -319,8 +319,8 @@ impl Upload {
 
     /// Writes this live set number into all further stripes, which makes them survive all live sets up to it.
     pub(in crate::session) fn set_live_set(&mut self, live_set: u64) {
-        self.was_pruned |= self.signer.born != live_set;
-        self.signer.born = live_set;
+        self.was_pruned |= self.signer.live_set_number != live_set;
+        self.signer.live_set_number = live_set;
     }
 
     /// Stops deduplicating against the chunks seen so far. The upload must have no index.
@@ -344,7 +344,7 @@ impl Upload {
         let scheme = if data.len() <= self.metadata.stripe_limit { self.metadata.scheme } else { self.data.scheme };
         let signer = self.signer.clone();
         let now = self.destination.clock.now_ms();
-        let live_set = signer.born;
+        let live_set = signer.live_set_number;
         let coded = self.destination.executor.run(move || pack::plain_stripe(scheme, &data, &signer, now)).await?;
         let (header, shards) = coded.map_err(|error| SessionError::Internal(error.to_string()))?;
         let joins_inventory_on_commit = true;

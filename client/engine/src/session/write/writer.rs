@@ -71,7 +71,7 @@ pub struct Writer {
     /// The working state: the merged heads, with the changes applied so far.
     pub(in crate::session) working: MergedState,
     /// There are applied but uncommitted changes.
-    pub(in crate::session) dirty: bool,
+    pub(in crate::session) needs_commit: bool,
     /// A head was sent, but too few replicas acknowledged it. It may still reach a quorum later.
     pub(super) has_unconfirmed_head: bool,
     /// Data has moved to other stripes since the last commit. Tree ids do not show that, as they do not cover
@@ -156,7 +156,7 @@ impl Writer {
             rollback_guard,
             working,
             upload,
-            dirty: false,
+            needs_commit: false,
             has_unconfirmed_head: false,
             has_moved_data: false,
             references_old_chunks: false,
@@ -386,7 +386,7 @@ impl Writer {
             // The same files may have new locations, if their old stripes were lost.
             let id = |root: &Root| root.as_ref().map(|root| root.id);
             self.has_moved_data |= id(&root) == id(&self.working.files);
-            self.dirty = true;
+            self.needs_commit = true;
             self.working.files = root;
         }
         self.changes.clear();

@@ -18,7 +18,7 @@ impl AutoMaintenance<'_> {
     ) -> Result<Option<String>, TaskError> {
         let mut has_changed = false;
         // Most vaults hold only backups, and those need no writer here.
-        let live_file_count = self.session.state().await?.files;
+        let live_file_count = self.session.state().await?.file_count;
         if live_file_count > 0 {
             let mut writer = self.session.writer().await?;
             let state = pruning::commit_pending_merge(&mut writer).await?.with_catalog();
@@ -45,11 +45,11 @@ impl AutoMaintenance<'_> {
         let choices = UserChoices::of(self.session.folder());
         let live = session.reader(state);
         // Only the owner's snapshots count. `by` is set if a guest has signed one.
-        let last_listed = snapshots.iter().rfind(|listed| listed.snapshot.is_of_live_files() && listed.by.is_none());
+        let last_listed = snapshots.iter().rfind(|listed| listed.snapshot.is_of_live_files() && listed.guest.is_none());
         let empty_snapshot = Snapshot::default();
         let last_snapshot = last_listed.map_or(&empty_snapshot, |listed| &listed.snapshot);
         let last_reader = session.reader(&state.at(last_snapshot));
-        let has_live_files = state.files > 0;
+        let has_live_files = state.file_count > 0;
         if !has_live_files || !differs_outside_rotating_folders(&last_reader, &live, &choices).await? {
             return Ok(false);
         }

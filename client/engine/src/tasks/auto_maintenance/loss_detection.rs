@@ -9,7 +9,7 @@ use super::policy::applies_own_retention;
 use super::state::FirstSeenTimes;
 use super::{AutoMaintenance, MaintenanceState};
 use crate::computers::facts::signer_of;
-use crate::computers::losses::{complete_backups, files_were, fullest_versions, losses_of};
+use crate::computers::losses::{complete_backups, files_were, find_large_losses, without_superseded_versions};
 use crate::computers::notes::ComputerNotes;
 use crate::computers::{self, ComputerNote, DELETED_FILE_RETENTION_MS, LargeLoss, own_devices};
 use crate::session::{ListedSnapshot, Session, SessionError, State};
@@ -45,7 +45,7 @@ impl AutoMaintenance<'_> {
         session.maintenance().exchange_last_backups(Some(now_ms)).await;
 
         // Besides this run's backups, compare those since the last comparison: manual ones, and those of a killed run.
-        let last_compared_ms = saved_state.compared_ms;
+        let last_compared_ms = saved_state.last_compared_backup_ms;
         let has_compared_before = last_compared_ms > 0;
         let needs_comparison = |listed: &ListedSnapshot| {
             self.is_from_this_run(listed) || (has_compared_before && listed.snapshot.made_ms(now_ms) > last_compared_ms)
@@ -56,7 +56,7 @@ impl AutoMaintenance<'_> {
         let earlier_loss_count = saved_state.large_losses.len();
         for (index, backup) in backups.iter().enumerate() {
             if needs_comparison(backup) {
-                let mut losses = losses_of(session, &state, &backups[..index], backup, now_ms).await?;
+                let mut losses = find_large_losses(session, &state, &backups[..index], backup, now_ms).await?;
                 losses.retain(|loss| !loss.is_among(&saved_state.large_losses));
                 saved_state.large_losses.append(&mut losses);
             }
@@ -66,7 +66,7 @@ impl AutoMaintenance<'_> {
         let summary = (!new_losses.is_empty())
             .then(|| format!("Since the backup before, {} deleted or rewritten.", files_were(new_losses)));
         saved_state.large_losses.drain(..saved_state.large_losses.len().saturating_sub(MAX_LOSSES));
-        saved_state.compared_ms = newest.snapshot.made_ms(now_ms).min(session.now_ms());
+        saved_state.last_compared_backup_ms = newest.snapshot.made_ms(now_ms).min(session.now_ms());
         Ok(summary)
     }
 
@@ -83,15 +83,15 @@ impl AutoMaintenance<'_> {
         for listed in snapshots.iter().filter(|listed| listed.snapshot.complete && !listed.snapshot.is_of_live_files())
         {
             let is_signed_here = signer_of(listed).is_some_and(|signer| devices.contains(&signer));
-            let has_same_origin = listed.by == newest.by && listed.snapshot.is_of_same_computer(&newest.snapshot);
+            let has_same_origin = listed.guest == newest.guest && listed.snapshot.is_of_same_computer(&newest.snapshot);
             // A backup that a fast clock has dated in the future must not count as the newest.
-            let has_plausible_date = self.is_from_this_run(listed) || !listed.snapshot.is_ahead(now_ms);
+            let has_plausible_date = self.is_from_this_run(listed) || !listed.snapshot.is_dated_in_future(now_ms);
             if (is_signed_here || has_same_origin) && has_plausible_date {
                 backups.push(listed);
             }
         }
         backups.sort_by_key(|listed| (self.is_from_this_run(listed), listed.snapshot.made_ms(now_ms)));
-        fullest_versions(&backups)
+        without_superseded_versions(&backups)
     }
 
     /// Searches the new backups of the computers that do not apply retention themselves, and records their losses in
@@ -104,11 +104,11 @@ impl AutoMaintenance<'_> {
         let now_ms = self.started_ms;
         let state = session.state().await?.with_catalog();
         let snapshots = session.snapshots(&state).await?;
-        let mut notes = ComputerNotes::read(session, &state).await?;
+        let mut notes = ComputerNotes::read_all(session, &state).await?;
         let mut other_computers = computers::list_with_notes(session, &state, &snapshots, &notes).await?;
         other_computers.retain(|computer| {
             let has_agent = computer.is_scheduled || computer.signed_retention.is_some();
-            !computer.is_this && has_agent && !applies_own_retention(computer, now_ms)
+            !computer.is_this_computer && has_agent && !applies_own_retention(computer, now_ms)
         });
 
         let mut first_seen = saved_state.first_seen.clone();
@@ -180,7 +180,7 @@ impl UnseenBackupSearch<'_> {
             let is_recent = self.now_ms.saturating_sub(found_ms) < DELETED_FILE_RETENTION_MS;
             if is_recent {
                 let mut new_losses =
-                    match losses_of(self.session, self.state, &backups[..index], backup, found_ms).await {
+                    match find_large_losses(self.session, self.state, &backups[..index], backup, found_ms).await {
                         Ok(new_losses) => new_losses,
                         Err(error) => {
                             self.last_error = Some(error);
@@ -200,7 +200,7 @@ impl UnseenBackupSearch<'_> {
     /// Returns the time from which a loss in this backup counts.
     fn loss_time_ms(&self, backup: &ListedSnapshot) -> u64 {
         let made_ms = backup.snapshot.made_ms(self.now_ms);
-        let is_by_guest = backup.by.is_some();
+        let is_by_guest = backup.guest.is_some();
         // A guest must not be able to backdate a new loss. Only its backups from before the tracking began keep their
         // dates.
         if is_by_guest && made_ms >= self.tracking_since_ms { self.now_ms } else { made_ms }

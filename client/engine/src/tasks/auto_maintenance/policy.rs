@@ -57,7 +57,7 @@ pub(super) struct KnownBackup<'a> {
     /// When this computer first saw it, and searched it for mass deletions or rewrites.
     pub(super) seen_ms: Option<u64>,
     /// The backup was signed by a guest that has since been revoked. It is unknown since when a thief had that key.
-    pub(super) is_suspect: bool,
+    pub(super) is_by_revoked_guest: bool,
 }
 
 /// All inputs of the policy for one computer, except for the backups themselves.
@@ -69,7 +69,7 @@ pub(super) struct RetentionContext<'a> {
     /// This agent's retention periods.
     pub(super) periods: RetentionPeriods,
     /// The series that the computer has recorded as scheduled, each with its end time if it has ended.
-    pub(super) series: BTreeMap<String, Option<u64>>,
+    pub(super) scheduled_series: BTreeMap<String, Option<u64>>,
     /// When the member was notified that retention will be applied to the computer's backups.
     pub(super) announced_ms: Option<u64>,
     /// The recent mass deletions and rewrites. The snapshot before each of them is kept for 90 days.
@@ -93,14 +93,14 @@ pub(super) enum ProtectedFiles {
     /// each version is kept too, because a recovery after a theft uses no later one.
     EveryVersion,
     /// All files. The next backup is a more complete version of this one, as after an `--erase` was undone.
-    OwnFiles,
+    AllFiles,
 }
 
 /// A backup that no rule keeps.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ForgetCandidate {
     /// The index of its series in the proposal, and its position in that series. It is never the last backup.
-    pub(super) series: usize,
+    pub(super) series_index: usize,
     pub(super) position: usize,
     pub(super) protected: ProtectedFiles,
     /// The backup is untrusted, so the next one may have been made by a thief.
@@ -147,7 +147,7 @@ impl RetentionContext<'_> {
         }
         proposal.daily_limit = proposal.series.iter().map(Vec::len).sum::<usize>() / DAILY_REMOVAL_DIVISOR;
         proposal.candidates.sort_by_key(|candidate| {
-            proposal.series[candidate.series][candidate.position].snapshot.made_ms(self.now_ms)
+            proposal.series[candidate.series_index][candidate.position].snapshot.made_ms(self.now_ms)
         });
         proposal
     }
@@ -171,14 +171,14 @@ impl RetentionContext<'_> {
                 continue;
             }
             let protected = if is_kept {
-                ProtectedFiles::OwnFiles
+                ProtectedFiles::AllFiles
             } else {
                 let next_distinct_backup =
                     series[position..].iter().find(|later| later.time_ms() != backup.time_ms()).unwrap_or(next);
                 self.protected_files(backup, next_distinct_backup)
             };
             proposal.candidates.push(ForgetCandidate {
-                series: proposal.series.len(),
+                series_index: proposal.series.len(),
                 position,
                 protected,
                 is_untrusted,
@@ -194,13 +194,13 @@ impl RetentionContext<'_> {
 
     /// Returns whether this backup still has the files of a recent mass deletion or rewrite.
     fn precedes_large_loss(&self, listed: &ListedSnapshot) -> bool {
-        self.losses.iter().any(|loss| loss.follows(listed) && loss.is_protected(self.now_ms))
+        self.losses.iter().any(|loss| loss.protects(listed) && loss.is_protected(self.now_ms))
     }
 
     /// Returns whether the backup was signed by another computer's guest key, which may have been stolen.
     fn is_untrusted(&self, listed: &ListedSnapshot) -> bool {
-        let is_by_guest = listed.by.is_some();
-        is_by_guest && !self.computer.is_this
+        let is_by_guest = listed.guest.is_some();
+        is_by_guest && !self.computer.is_this_computer
     }
 
     /// Groups the scheduled backups into series, oldest first, and determines the preference in effect for each backup.
@@ -215,8 +215,8 @@ impl RetentionContext<'_> {
         let mut series_by_id = BTreeMap::<String, Vec<EligibleBackup<'b>>>::new();
         for backup in backups.iter().rev() {
             let listed = backup.listed;
-            let is_dated_in_future = listed.snapshot.is_ahead(self.now_ms);
-            if backup.is_suspect || is_dated_in_future {
+            let is_dated_in_future = listed.snapshot.is_dated_in_future(self.now_ms);
+            if backup.is_by_revoked_guest || is_dated_in_future {
                 continue;
             }
             let series_id = series_of(listed);
@@ -247,7 +247,7 @@ impl RetentionContext<'_> {
     /// Returns the computer's preference from a source that no guest can forge: this agent's own settings, or those
     /// that the other computer has signed.
     fn trusted_preference(&self) -> RetentionPreference {
-        if self.computer.is_this {
+        if self.computer.is_this_computer {
             return RetentionPreference { consent: RetentionConsent::Given, keep: self.periods };
         }
         self.computer.signed_retention.unwrap_or(self.undecided_preference())
@@ -294,7 +294,8 @@ impl RetentionContext<'_> {
     ///
     /// An agent that no longer applies retention still counts for the time before its last backup.
     fn periods_of_other_agents(&self, made_ms: u64) -> impl Iterator<Item = RetentionPeriods> {
-        let other_agents = self.all_computers.iter().filter(|agent| !self.computer.is_this && !agent.is_this);
+        let other_agents =
+            self.all_computers.iter().filter(|agent| !self.computer.is_this_computer && !agent.is_this_computer);
         other_agents
             .filter(move |agent| {
                 agent.applies_retention() || agent.backed_up_ms.is_none_or(|last_ms| made_ms <= last_ms)
@@ -304,17 +305,22 @@ impl RetentionContext<'_> {
             .map(|preference| preference.keep)
     }
 
-    /// Returns whether a backup appears to be scheduled. `has_later` means that its series has later scheduled backups.
+    /// Returns whether a backup appears to be scheduled. `has_state_after` means that its series has later scheduled
+    /// backups.
     fn is_scheduled(&self, backup: &KnownBackup<'_>, series: &str, has_later: bool) -> bool {
-        let ListedSnapshot { by: guest_signer, snapshot, .. } = backup.listed;
-        match self.series.get(series) {
+        let ListedSnapshot { guest: guest_signer, snapshot, .. } = backup.listed;
+        match self.scheduled_series.get(series) {
             // The computer has recorded this series as scheduled.
             Some(until_ms) => until_ms.is_none_or(|until_ms| snapshot.time_ms <= until_ms),
             None if backup.preference.is_some() => true,
             // The owner's key made it, and it stores no preference.
             None if guest_signer.is_none() => has_later || snapshot.is_of_live_files(),
             // Before version 0.4.0, only the device showed that a schedule had made a backup.
-            None => !self.computer.is_this && *guest_signer == self.computer.nightly && snapshot.tags.is_empty(),
+            None => {
+                !self.computer.is_this_computer
+                    && *guest_signer == self.computer.nightly_device
+                    && snapshot.tags.is_empty()
+            }
         }
     }
 
@@ -324,7 +330,7 @@ impl RetentionContext<'_> {
             ProtectedFiles::Nothing
         } else if self.is_untrusted(backup.listed) {
             ProtectedFiles::EveryVersion
-        } else if self.needs_space && self.computer.is_this {
+        } else if self.needs_space && self.computer.is_this_computer {
             ProtectedFiles::SacrificedForSpace
         } else {
             ProtectedFiles::VanishedFiles
@@ -347,7 +353,7 @@ impl RetentionContext<'_> {
     fn apply_calendar(&self, series: &[EligibleBackup<'_>], positions: &[usize]) -> BTreeSet<usize> {
         // Agents in two time zones end a month with different backups, and each would forget the other's choice. So for
         // another computer, the choice in UTC is kept as well.
-        let zones = [Some(self.zone.clone()), (!self.computer.is_this).then_some(TimeZone::UTC)];
+        let zones = [Some(self.zone.clone()), (!self.computer.is_this_computer).then_some(TimeZone::UTC)];
         let dated = Vec::from_iter(
             positions
                 .iter()
@@ -376,7 +382,7 @@ impl RetentionContext<'_> {
     /// The owner's devices are trusted to state it. A guest gets `made_ms`, the corrected date, which is less exact:
     /// after one snapshot from a fast clock, it can be the same for all later ones.
     fn calendar_time_ms(&self, listed: &ListedSnapshot) -> u64 {
-        let is_by_guest = listed.by.is_some();
+        let is_by_guest = listed.guest.is_some();
         if is_by_guest { listed.snapshot.made_ms(self.now_ms) } else { listed.snapshot.time_ms }
     }
 }

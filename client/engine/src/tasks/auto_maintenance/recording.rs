@@ -15,7 +15,7 @@ use super::{AutoMaintenance, MaintenanceState};
 use crate::computers::facts::series_of;
 use crate::computers::notes::ComputerNotes;
 use crate::computers::{
-    AgentRule, ComputerNote, RetentionConsent, RetentionPreference, own_devices, sanitize_host_name,
+    ComputerNote, NotedAgentSettings, RetentionConsent, RetentionPreference, own_devices, sanitize_host_name,
 };
 use crate::local::choices::UserChoices;
 use crate::session::{ClockStatus, ListedSnapshot};
@@ -35,9 +35,9 @@ impl AutoMaintenance<'_> {
         if snapshots.is_empty() {
             return Ok(());
         }
-        let mut notes = ComputerNotes::read(session, &state).await?;
+        let mut notes = ComputerNotes::read_all(session, &state).await?;
         self.record_settings(&mut notes, backup_succeeded);
-        self.record_series(&mut notes, &snapshots, backup_succeeded, &saved_state.series);
+        self.record_series(&mut notes, &snapshots, backup_succeeded, &saved_state.last_run_snapshot_ids);
         self.sync_losses(&mut notes, saved_state);
         // These two changes allow backups to be deleted, so they need the right time.
         if clock == ClockStatus::Correct {
@@ -45,7 +45,7 @@ impl AutoMaintenance<'_> {
             self.record_notifications(&mut notes, saved_state);
         }
         notes.commit(session).await?;
-        saved_state.series = self.new_snapshots.to_vec();
+        saved_state.last_run_snapshot_ids = self.new_snapshots.to_vec();
         Ok(())
     }
 
@@ -68,7 +68,7 @@ impl AutoMaintenance<'_> {
         let retention = RetentionPreference { consent, keep: self.retention.unwrap_or_default() };
         // A run succeeds without making a snapshot only if no folders are configured.
         let has_folders = !backup_succeeded || !self.new_snapshots.is_empty();
-        notes.set(this_device, ComputerNote::Rule(AgentRule { retention, backs_up: has_folders }));
+        notes.set(this_device, ComputerNote::Rule(NotedAgentSettings { retention, backs_up: has_folders }));
         notes.set(this_device, ComputerNote::Name(sanitize_host_name(session.host())));
         notes.remove(|device, note| device == this_device && matches!(note, ComputerNote::Nightly(_)));
         let table = session.cluster().members().table();
@@ -94,7 +94,7 @@ impl AutoMaintenance<'_> {
         let this_device = self.session.device();
         let devices = own_devices(self.session);
         // A guest can copy a snapshot including its id, so prefer the one that this computer signed.
-        let is_foreign = |listed: &&ListedSnapshot| listed.by.is_some_and(|guest| !devices.contains(&guest));
+        let is_foreign = |listed: &&ListedSnapshot| listed.guest.is_some_and(|guest| !devices.contains(&guest));
         let find_snapshot = |id: &String| snapshots.iter().filter(|listed| listed.id == *id).min_by_key(is_foreign);
         let mut newest_ms_by_series = BTreeMap::<String, u64>::new();
         for listed in snapshots {

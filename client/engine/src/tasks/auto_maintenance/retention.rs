@@ -51,7 +51,7 @@ impl AutoMaintenance<'_> {
         let state = pruning::commit_pending_merge(&mut writer).await?.with_catalog();
         let inputs = RetentionInputs {
             snapshots: session.snapshots(&state).await?,
-            notes: ComputerNotes::read(session, &state).await?,
+            notes: ComputerNotes::read_all(session, &state).await?,
             damaged: repair_report.map(|repair_report| repair_report.damaged.clone()).unwrap_or_default(),
             state,
         };
@@ -61,13 +61,13 @@ impl AutoMaintenance<'_> {
         // which one's backups would be kept instead of the other's.
         let has_twin = ComputerLineage::of(session.folder()).twin(now_ms).is_some();
         let is_handled_here = |computer: &&ComputerRecord| {
-            if computer.is_this { !has_twin } else { !applies_own_retention(computer, now_ms) }
+            if computer.is_this_computer { !has_twin } else { !applies_own_retention(computer, now_ms) }
         };
         let handled_computers = Vec::from_iter(computers.iter().filter(is_handled_here));
         // The backup before each mass deletion or rewrite is protected.
         let losses = [notes.losses(&notes.devices()), saved_state.large_losses.clone()].concat();
         let has_warning_expired =
-            saved_state.warned_ms.is_some_and(|warned_ms| warned_ms + WARNING_DAYS * DAY_MS <= self.started_ms);
+            saved_state.space_warning_ms.is_some_and(|warned_ms| warned_ms + WARNING_DAYS * DAY_MS <= self.started_ms);
         let needs_space = is_low_on_space && has_warning_expired;
 
         let mut pending_retentions = Vec::new();
@@ -78,7 +78,7 @@ impl AutoMaintenance<'_> {
                 computer,
                 all_computers: &computers,
                 periods,
-                series: notes.series(&computer.devices),
+                scheduled_series: notes.series(&computer.devices),
                 announced_ms: notes.announced_ms(&computer.devices),
                 losses: &losses,
                 needs_space,
@@ -87,13 +87,13 @@ impl AutoMaintenance<'_> {
             };
             let mut outcome =
                 match self.select_backups_to_forget(&inputs, &context, saved_state, &mut pending_retentions).await {
-                    Err(error) if !computer.is_this => {
+                    Err(error) if !computer.is_this_computer => {
                         *other_computer_error = Some(error.into());
                         continue;
                     }
                     outcome => outcome?,
                 };
-            if computer.is_this {
+            if computer.is_this_computer {
                 self.track_low_space(saved_state, is_low_on_space, &outcome);
             }
             summaries.extend(summary(&context, &outcome));
@@ -118,7 +118,7 @@ impl AutoMaintenance<'_> {
             saved_state.low_space_since_ms.get_or_insert(self.started_ms);
         }
         if saved_state.low_space_since_ms.is_none() {
-            saved_state.warned_ms = None;
+            saved_state.space_warning_ms = None;
         }
     }
 
@@ -161,14 +161,14 @@ impl AutoMaintenance<'_> {
         let mut backups = Vec::new();
         for listed in inputs.snapshots.iter().filter(|listed| listed.snapshot.complete) {
             // A guest cannot write notes, so another computer's guest states its preference only in its backups.
-            let is_by_other_guest = !computer.is_this && listed.by.is_some();
+            let is_by_other_guest = !computer.is_this_computer && listed.guest.is_some();
             let is_damaged = inputs.damaged.contains(&TreeLabel::Snapshot(listed.id.as_str().into()));
             if is_damaged && !is_by_other_guest {
                 continue;
             }
             // A backup belongs to the computer whose notes list its series, and otherwise to the one that signed it.
             let series = series_of(listed);
-            let is_in_noted_series = context.series.contains_key(&series);
+            let is_in_noted_series = context.scheduled_series.contains_key(&series);
             let belongs_to_computer =
                 is_in_noted_series || (!series_of_all_computers.contains_key(&series) && computer.has_signed(listed));
             if !belongs_to_computer {
@@ -176,7 +176,7 @@ impl AutoMaintenance<'_> {
             }
 
             let is_by_revoked_guest =
-                listed.by.is_some_and(|guest| table.vault_states().distrusts(session.vault_id(), guest));
+                listed.guest.is_some_and(|guest| table.vault_states().distrusts(session.vault_id(), guest));
             let mut preference = None;
             if !is_by_revoked_guest && (is_by_other_guest || !is_in_noted_series) {
                 preference = match BackupFacts::read(session, &inputs.state, listed).await {
@@ -188,7 +188,7 @@ impl AutoMaintenance<'_> {
             }
             // A guest's damaged backup counts as not yet searched for losses. The policy then uses only its preference.
             let seen_ms = if is_damaged { None } else { saved_state.first_seen.seen_ms(listed) };
-            backups.push(KnownBackup { listed, preference, seen_ms, is_suspect: is_by_revoked_guest });
+            backups.push(KnownBackup { listed, preference, seen_ms, is_by_revoked_guest });
         }
         Ok(backups)
     }
@@ -197,7 +197,7 @@ impl AutoMaintenance<'_> {
 /// Describes one computer's forgotten backups for the log, if there are any.
 fn summary(context: &RetentionContext<'_>, outcome: &RetentionOutcome) -> Option<String> {
     let count = human::count(outcome.to_forget.len() as u64, "old backup");
-    let detail = if !context.computer.is_this {
+    let detail = if !context.computer.is_this_computer {
         format!(" of {:?}", context.computer.name)
     } else if context.needs_space && outcome.has_vanished_files {
         ", some with deleted files, as room is short".into()

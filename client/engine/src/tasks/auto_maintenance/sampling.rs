@@ -32,14 +32,14 @@ impl AutoMaintenance<'_> {
         let _shown = self.observer.working_on(CHECKING, &progress, session);
         let mut report = session
             .maintenance()
-            .sample(&session.state().await?, StripeSample::random(fraction, seed), &progress)
+            .check_sample(&session.state().await?, StripeSample::random(fraction, seed), &progress)
             .await?;
         // Ignore the losses that the tree repair already knows to be irreparable. The nodes' verdict reports them, and
         // they must not block retention and pruning forever.
         if let Some(repaired) = repaired {
             repaired.remove_explained_findings(&mut report);
         }
-        let is_partly_unreadable = !report.broken.is_empty()
+        let is_partly_unreadable = !report.unreadable_parts.is_empty()
             || !report.losses.all.is_empty()
             || report.degraded.iter().any(|it| it.tolerated_losses().is_none());
         Ok(Some(match check::severity(&report) {

@@ -33,9 +33,9 @@ const MAX_PRUNE_INTERVAL_MS: u64 = 30 * DAY_MS;
 impl MaintenanceState {
     /// Records the vault's stored bytes, at most once a day.
     fn record_size(&mut self, bytes: u64, now_ms: u64) {
-        if self.sizes.last().is_none_or(|last| now_ms.abs_diff(last.time_ms) >= DAILY_MS) {
-            self.sizes.drain(..self.sizes.len().saturating_sub(GROWTH_DAYS));
-            self.sizes.push(SizeRecord { time_ms: now_ms, bytes });
+        if self.daily_sizes.last().is_none_or(|last| now_ms.abs_diff(last.time_ms) >= DAILY_MS) {
+            self.daily_sizes.drain(..self.daily_sizes.len().saturating_sub(GROWTH_DAYS));
+            self.daily_sizes.push(SizeRecord { time_ms: now_ms, bytes });
         }
     }
 
@@ -45,7 +45,7 @@ impl MaintenanceState {
             let days = (pair[1].time_ms.abs_diff(pair[0].time_ms) / DAY_MS).max(1);
             pair[1].bytes.saturating_sub(pair[0].bytes) / days
         };
-        let mut growths = Vec::from_iter(self.sizes.windows(2).map(growth_per_day));
+        let mut growths = Vec::from_iter(self.daily_sizes.windows(2).map(growth_per_day));
         growths.resize(GROWTH_DAYS, 0);
         growths.sort_unstable();
         growths[GROWTH_DAYS / 2]
@@ -66,12 +66,13 @@ impl AutoMaintenance<'_> {
         let grace_period_bytes = self.bytes_in_grace_period().await;
         let Some(quota) = session.capacity().quota().await else {
             // Without a quota, only the nodes' free space limits the vault.
-            let free_bytes = session.capacity().free_for_puts(None).saturating_add(to_file_bytes(grace_period_bytes));
+            let free_bytes =
+                session.capacity().free_with_reduced_parity(None).saturating_add(to_file_bytes(grace_period_bytes));
             return free_bytes < expected_growth;
         };
         let quota_after_release = Quota { used: quota.used.saturating_sub(grace_period_bytes), ..quota };
         // Even a vault that does not grow counts as short of space when it comes close to the quota's reserve.
-        let min_free_bytes = 2 * quota.reserve(scheme);
+        let min_free_bytes = 2 * quota.small_file_reserve(scheme);
         quota_after_release.free_bytes(scheme) < expected_growth.max(min_free_bytes)
     }
 
@@ -79,7 +80,7 @@ impl AutoMaintenance<'_> {
     async fn bytes_in_grace_period(&self) -> u64 {
         // Asking the nodes to follow live set 0 changes nothing, and only returns their status.
         const STATUS_ONLY: u64 = 0;
-        let replies = self.session.liveness().follow_live_set(STATUS_ONLY).await;
+        let replies = self.session.liveness().announce_live_set(STATUS_ONLY).await;
         replies.iter().map(|reply| reply.waiting).fold(0, u64::saturating_add)
     }
 
@@ -107,8 +108,8 @@ impl AutoMaintenance<'_> {
 
         let prune = Prune::plan(session, &PruneOptions::default(), self.observer).await?.accept().await?;
         // The prune releases the stripes that nothing needs, plus what it frees by repacking the others.
-        let needed_bytes = prune.planned().on_nodes;
-        let releasable_bytes = stored_bytes.saturating_sub(needed_bytes).saturating_add(prune.planned().freed);
+        let needed_bytes = prune.planned().bytes_on_nodes;
+        let releasable_bytes = stored_bytes.saturating_sub(needed_bytes).saturating_add(prune.planned().freed_bytes);
         let gain_divisor = if is_low_on_space { LOW_SPACE_MIN_GAIN_DIVISOR } else { MIN_GAIN_DIVISOR };
         let ends_loss_report = has_repaired || (is_lost_data_unused && !prune.planned().lacks_data);
         let is_worthwhile =

@@ -45,10 +45,12 @@ pub struct MaintenanceState {
     #[serde(rename = "shrunk")]
     pub(crate) large_losses: Vec<LargeLoss>,
     /// The time of the last backup that was searched for large losses.
-    pub(crate) compared_ms: u64,
+    #[serde(rename = "compared_ms")]
+    pub(crate) last_compared_backup_ms: u64,
     /// The ids of the snapshots that the last run made. Older versions stored here the last snapshot of each set of
     /// paths under retention.
-    pub(crate) series: Vec<String>,
+    #[serde(rename = "series")]
+    pub(crate) last_run_snapshot_ids: Vec<String>,
     /// When this computer first saw each backup of the other computers, and searched it for large losses.
     #[serde(rename = "sightings")]
     pub(crate) first_seen: FirstSeenTimes,
@@ -59,9 +61,11 @@ pub struct MaintenanceState {
     #[serde(rename = "crowded_ms")]
     pub(crate) low_space_since_ms: Option<u64>,
     /// When the member was warned that those backups will be removed early.
-    pub(crate) warned_ms: Option<u64>,
+    #[serde(rename = "warned_ms")]
+    pub(crate) space_warning_ms: Option<u64>,
     /// The vault's size on each of the last days.
-    pub(crate) sizes: Vec<SizeRecord>,
+    #[serde(rename = "sizes")]
+    pub(crate) daily_sizes: Vec<SizeRecord>,
     /// The time of the last run by the nodes' clocks, if this computer's clock was wrong.
     #[serde(rename = "true_ms")]
     pub(crate) corrected_time_ms: Option<u64>,
@@ -238,9 +242,9 @@ impl MaintenanceState {
     pub fn record_space_warning(&mut self, now_ms: u64) {
         if self.low_space_since_ms.is_some() {
             // Keep the time of the first warning.
-            self.warned_ms.get_or_insert(now_ms);
+            self.space_warning_ms.get_or_insert(now_ms);
         } else {
-            self.warned_ms = None;
+            self.space_warning_ms = None;
         }
     }
 

@@ -58,7 +58,7 @@ impl LastVersionCheck<'_> {
             if outcome.to_forget.len() >= proposal.daily_limit {
                 break;
             }
-            let series = &proposal.series[candidate.series];
+            let series = &proposal.series[candidate.series_index];
             let decision = self.decide(candidate, series, &choices).await?;
             if matches!(decision, Decision::KeepForVanishedFiles | Decision::ForgetForSpace) {
                 outcome.has_vanished_files = true;
@@ -97,7 +97,7 @@ impl LastVersionCheck<'_> {
         let has_vanished_files = match candidate.protected {
             ProtectedFiles::Nothing => false,
             // `next` is the fuller version of this backup, and must have all of its files.
-            ProtectedFiles::OwnFiles => {
+            ProtectedFiles::AllFiles => {
                 let is_needed = self.has_files_missing_from(backup, next).await?;
                 return Ok(if is_needed { Decision::Keep } else { Decision::Forget });
             }
@@ -146,7 +146,7 @@ impl LastVersionCheck<'_> {
         }
         // The diff omits files whose chunks are the same but are stored elsewhere, and only records that there were
         // some.
-        Ok(differences.has_moved())
+        Ok(differences.has_relocated_data())
     }
 
     /// Returns whether `backup` has a file that is missing from, or different in, its `fuller` version.

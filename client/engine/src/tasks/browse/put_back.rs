@@ -55,10 +55,9 @@ impl BrowseSource {
     pub fn has_local_paths(&self, session: &Session) -> bool {
         let has_local_path = |path: &Bytes| path.starts_with(b"/") && names::local(&self.current_key(path)).is_some();
         self.origin.as_ref().is_some_and(|origin| !origin.has_foreign_home)
-            && self
-                .snapshot
-                .as_ref()
-                .is_some_and(|it| session.snapshot_list().owns(it) && it.snapshot.paths.iter().all(has_local_path))
+            && self.snapshot.as_ref().is_some_and(|it| {
+                session.snapshot_list().counts_as_own(it) && it.snapshot.paths.iter().all(has_local_path)
+            })
     }
 }
 
@@ -81,7 +80,7 @@ impl SelectionRestore<'_> {
 
         let existing = local_path.symlink_metadata();
         // A journal left by a deleted database also makes the path count as occupied.
-        if *self.placement == RestorePlacement::Replace || (existing.is_err() && !databases::has_log(&local_path)) {
+        if *self.placement == RestorePlacement::Replace || (existing.is_err() && !databases::has_journal(&local_path)) {
             return Ok(local_path);
         }
 
@@ -91,14 +90,14 @@ impl SelectionRestore<'_> {
             && !existing.is_placeholder()
             && existing.len() == entry.size
             && entry.kind == EntryKind::File
-            && !databases::has_log(&local_path)
+            && !databases::has_journal(&local_path)
             && let Ok(file) = File::open(&local_path)
             && self.source.reader.matches(entry, BoundedReader::new(file, &existing)).await.is_ok_and(|is_same| is_same)
         {
             return Ok(local_path);
         }
 
-        let day: String = dates::shown(self.source.time_ms as i64).chars().take(10).collect();
+        let day: String = dates::format_local(self.source.time_ms as i64).chars().take(10).collect();
         let names = (1..1000).map(|number| dated_name(&local_path, entry.kind, &day, number));
         names.into_iter().find(|name| name.symlink_metadata().is_err()).ok_or("too many copies are there already")
     }
@@ -118,7 +117,7 @@ impl SelectionRestore<'_> {
         let options =
             RestoreOptions { preserve_all: source.has_local_paths(session), keep, ..RestoreOptions::default() };
         Restore { session, reader: &source.reader, home, options, reporter }
-            .get_with(key, entry, target, displacer)
+            .restore_entry_with(key, entry, target, displacer)
             .await
     }
 }

@@ -13,7 +13,7 @@ use tokio::runtime::Handle;
 use crate::session::{FileStream, SessionError};
 
 /// Returns `Ok(why)` if the error affects only one file, and `Err(why)` if the whole dump must stop.
-pub(super) fn loss(why: SessionError) -> Result<SessionError, SessionError> {
+pub(super) fn tolerate_file_loss(why: SessionError) -> Result<SessionError, SessionError> {
     if matches!(why, SessionError::Read(_) | SessionError::Vault(_)) { Ok(why) } else { Err(why) }
 }
 
@@ -72,7 +72,7 @@ impl ContentReader {
     /// Takes the next part from the stream. Returns the part's error if it is lost.
     async fn advance(&mut self) -> Result<Option<SessionError>, SessionError> {
         let ended = || SessionError::Internal("a file's bytes do not add up to its size".into());
-        match self.stream.next_part().await?.ok_or_else(ended)? {
+        match self.stream.next_item().await?.ok_or_else(ended)? {
             Ok(bytes) => {
                 self.position += bytes.len() as u64;
                 self.buffered.push_back(bytes);
@@ -86,7 +86,7 @@ impl ContentReader {
                 }
                 self.position = end;
                 self.pending_zeros = unreadable.len;
-                loss(unreadable.error).map(Some)
+                tolerate_file_loss(unreadable.error).map(Some)
             }
         }
     }

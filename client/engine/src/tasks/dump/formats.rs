@@ -65,7 +65,7 @@ impl Tar {
 
 impl Archive for Tar {
     fn hard_link_target(&mut self, key: &Bytes, entry: &Entry, attributes: &Attributes) -> Option<Bytes> {
-        let file_system = attributes.linked.filter(|_| entry.kind == EntryKind::File)?;
+        let file_system = attributes.hard_link_file_system.filter(|_| entry.kind == EntryKind::File)?;
         let first = self.linked.entry((file_system, attributes.inode));
         let (first, identity) = first.or_insert_with(|| (key.clone(), entry.identity()));
         (*first != key && *identity == entry.identity()).then(|| first.clone())

@@ -48,7 +48,7 @@ impl Comparer<'_> {
     fn journal_key(&self, key: &[u8], range: Range<u64>) -> i64 {
         let [original, copy] =
             [&self.original, &self.copy].map(|reader| reader.root.as_ref().map_or([0; 32], |root| root.id.0));
-        self.journal.name(&[&original, &copy, key, &range.start.to_le_bytes(), &range.end.to_le_bytes()])
+        self.journal.note_key(&[&original, &copy, key, &range.start.to_le_bytes(), &range.end.to_le_bytes()])
     }
 
     /// Fails unless the copy has the same entries and contents for this batch of the original.
@@ -98,7 +98,7 @@ impl Comparer<'_> {
 async fn digest(stream: &mut FileStream, mut remaining_bytes: u64) -> Result<blake3::Hash, SessionError> {
     let mut hasher = blake3::Hasher::new();
     while remaining_bytes > 0 {
-        hasher.update(&stream.next_of(&mut remaining_bytes).await?);
+        hasher.update(&stream.next_bytes_of_file(&mut remaining_bytes).await?);
     }
     Ok(hasher.finalize())
 }

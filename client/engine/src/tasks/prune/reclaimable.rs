@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use crate::human;
 use crate::session::{Session, State};
-use crate::tasks::prune::MAX_UNUSED;
+use crate::tasks::prune::DEFAULT_MAX_UNUSED_PERCENT;
 
 /// How long the estimate may take. The catalog keeps its progress, so a later attempt gets further.
 const ESTIMATE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -28,7 +28,7 @@ impl ReclaimableSpace {
     /// Returns `None` if the amount is insignificant, or cannot be computed in time. `uncommitted_bytes` is the number
     /// of file bytes that may be on the nodes for a future commit, and must not count as deleted.
     pub(crate) async fn estimate(session: &Session, state: &State, uncommitted_bytes: u64) -> Option<Self> {
-        let max_unused_fraction = f64::from(MAX_UNUSED) / 100.0;
+        let max_unused_fraction = f64::from(DEFAULT_MAX_UNUSED_PERCENT) / 100.0;
         let plan = Box::pin(session.maintenance().plan_prune(state, max_unused_fraction));
         let queries = async { tokio::join!(plan, session.capacity().used_on_nodes()) };
         let (plan, used_shard_bytes) = tokio::time::timeout(ESTIMATE_TIMEOUT, queries).await.ok()?;
@@ -43,9 +43,9 @@ impl ReclaimableSpace {
         let scheme = session.scheme();
         let without_parity = |shard_bytes: u64| shard_bytes / scheme.n() as u64 * scheme.k() as u64;
         let stored_bytes = without_parity(used_shard_bytes?);
-        let referenced_bytes = without_parity(plan.on_nodes);
+        let referenced_bytes = without_parity(plan.bytes_on_nodes);
         let unreferenced_bytes = stored_bytes.saturating_sub(referenced_bytes).saturating_sub(uncommitted_bytes);
-        let freed_by_repacking = plan.freed;
+        let freed_by_repacking = plan.freed_bytes;
         let bytes = unreferenced_bytes.saturating_add(freed_by_repacking);
         if bytes <= stored_bytes / SIGNIFICANCE_DIVISOR {
             return None;

@@ -32,9 +32,9 @@ pub struct SizedPath<'a> {
 /// A folder's largest files and folders.
 pub struct LargestChildren<'a> {
     /// The largest children, in descending order of size.
-    pub named: Vec<SizedPath<'a>>,
+    pub largest: Vec<SizedPath<'a>>,
     /// The total size of all other children.
-    pub rest: u64,
+    pub other_bytes: u64,
 }
 
 /// A backed-up path, with the newest backup that covers it.
@@ -166,11 +166,11 @@ impl<'a> LastBackups<'a> {
                 children.insert(child.clone(), SizedPath { source, key: child, bytes });
             }
         }
-        let mut named = Vec::from_iter(children.into_values());
-        named.sort_by_key(|child| Reverse(child.bytes));
-        named.truncate(MAX_LISTED_CHILDREN);
-        let rest = named.iter().map(|child| child.bytes).fold(self.size(folder).await?, u64::saturating_sub);
-        Ok(LargestChildren { named, rest })
+        let mut largest = Vec::from_iter(children.into_values());
+        largest.sort_by_key(|child| Reverse(child.bytes));
+        largest.truncate(MAX_LISTED_CHILDREN);
+        let other_bytes = largest.iter().map(|child| child.bytes).fold(self.size(folder).await?, u64::saturating_sub);
+        Ok(LargestChildren { largest, other_bytes })
     }
 
     /// Adds the children that one backup has in a folder, unless newer backups have them.

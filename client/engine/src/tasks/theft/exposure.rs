@@ -126,7 +126,7 @@ impl PhraseExposure {
         let mut candidates = Candidates::new();
         let listed =
             timeout_at(Instant::now() + PHASE_TIMEOUT, collect_candidates(session, &states, &mut candidates)).await;
-        let mut complete = unreadable.lost == 0 && matches!(listed, Ok(Ok(true)));
+        let mut complete = unreadable.lost_entries == 0 && matches!(listed, Ok(Ok(true)));
 
         let reader = session.reader(&state);
         let secrets = SecretFinder::of(session);

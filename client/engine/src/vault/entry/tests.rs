@@ -29,11 +29,13 @@ fn content() -> impl Strategy<Value = (u64, Content)> {
 }
 
 fn entry() -> impl Strategy<Value = Entry> {
-    let other = prop::collection::btree_map(100u64..200, prop::collection::vec(any::<u8>(), 0..9), 0..3);
-    (1u8..9, content(), any::<u32>(), any::<i64>(), other).prop_map(|(kind, (size, content), mode, mtime_ns, other)| {
-        let other = other.into_iter().map(|(tag, value)| (tag, Bytes::from(value))).collect();
-        Entry { kind: EntryKind::from_code(kind), size, mode, mtime_ns, content, other }
-    })
+    let other_attributes = prop::collection::btree_map(100u64..200, prop::collection::vec(any::<u8>(), 0..9), 0..3);
+    (1u8..9, content(), any::<u32>(), any::<i64>(), other_attributes).prop_map(
+        |(kind, (size, content), mode, mtime_ns, other_attributes)| {
+            let other_attributes = other_attributes.into_iter().map(|(tag, value)| (tag, Bytes::from(value))).collect();
+            Entry { kind: EntryKind::from_code(kind), size, mode, mtime_ns, content, other_attributes }
+        },
+    )
 }
 
 proptest! {

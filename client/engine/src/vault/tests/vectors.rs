@@ -32,7 +32,7 @@ fn vectors_are_as_documented() {
         let chunk = Sealer::new(&keys).unwrap().seal(b"potluck").unwrap();
         let parts = [&chunk.id.0[..], &chunk.hash.0, &chunk.stored().unwrap()].concat();
         blocks.push(block(&format!("chunk in epoch {epoch}"), &parts));
-        let root = RootPointer { id: ChunkId([9; 32]), pointer }.seal(&keys).unwrap();
+        let root = RootPointer { id: ChunkId([9; 32]), pointer }.encrypt(&keys).unwrap();
         blocks.push(block(&format!("root pointer in epoch {epoch}"), &root));
     }
 

@@ -30,7 +30,7 @@ pub(crate) struct Diff<'k> {
     right: Walker<'k>,
     /// The side of the last attempted load.
     opening: Side,
-    has_moved: bool,
+    saw_relocated_data: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -44,13 +44,13 @@ impl<'k> Diff<'k> {
     #[must_use]
     pub(crate) fn new(keys: &'k VaultKeys, left: &Root, right: &Root) -> Self {
         let [left, right] = [left, right].map(|root| Walker::new(keys, root, Bytes::new()));
-        Self { left, right, opening: Side::Left, has_moved: false }
+        Self { left, right, opening: Side::Left, saw_relocated_data: false }
     }
 
     /// Whether any data that was skipped because of equal ids is stored at different locations in the two trees. One of
     /// the two copies may then be damaged, which only reading it would show.
-    pub(crate) fn has_moved(&self) -> bool {
-        self.has_moved
+    pub(crate) fn saw_relocated_data(&self) -> bool {
+        self.saw_relocated_data
     }
 
     /// Returns the next difference, or `None` at the end. May be retried after an error.
@@ -60,7 +60,7 @@ impl<'k> Diff<'k> {
                 (None, None) => return Ok(None),
                 (Some(TreeItem::Subtree(_, left)), Some(TreeItem::Subtree(_, right))) => {
                     if left.id == right.id {
-                        self.has_moved |= left.pointer != right.pointer;
+                        self.saw_relocated_data |= left.pointer != right.pointer;
                         self.left.pop();
                         self.right.pop();
                         continue;
@@ -122,7 +122,7 @@ impl<'k> Diff<'k> {
         match (left, right) {
             (Some((key, left)), Some((_, right))) => {
                 let differs = left.identity() != right.identity();
-                self.has_moved |= !differs && left.content != right.content;
+                self.saw_relocated_data |= !differs && left.content != right.content;
                 differs.then_some(Difference { key, left: Some(left), right: Some(right) })
             }
             (Some((key, left)), None) => Some(Difference { key, left: Some(left), right: None }),

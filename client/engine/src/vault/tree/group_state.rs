@@ -51,11 +51,11 @@ impl GroupState {
 
     /// Whether these versions of the same keys really are a group, and not ordinary files with similar names.
     pub(crate) fn form_a_group(states: &[&Self]) -> bool {
-        states.iter().any(|state| state.has_implying_name()) && states.iter().any(|state| state.has_plausible_root())
+        states.iter().any(|state| state.has_group_only_name()) && states.iter().any(|state| state.has_plausible_root())
     }
 
     /// Whether a member has a name that only occurs in a group, such as a journal's.
-    pub(crate) fn has_implying_name(&self) -> bool {
+    pub(crate) fn has_group_only_name(&self) -> bool {
         self.members.keys().any(|key| self.group.is_implied_by(key))
     }
 

@@ -85,7 +85,8 @@ impl LostEntries {
                     for (key, entry) in entries {
                         let has_lost_list =
                             matches!(&entry.content, Content::List { list, .. } if lost.contains(&list.pointer));
-                        let is_broken_snapshot = entry.kind == EntryKind::Snapshot && Snapshot::of(entry).is_err();
+                        let is_broken_snapshot =
+                            entry.kind == EntryKind::Snapshot && Snapshot::from_entry(entry).is_err();
                         if has_lost_list || is_broken_snapshot {
                             self.files.push(key.clone());
                             self.entries += 1;

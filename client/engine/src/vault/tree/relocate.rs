@@ -140,7 +140,7 @@ async fn relocate_snapshot<S: Relocate + Send>(
     entry: &mut Entry,
     new_locations: &mut Relocated,
 ) -> Result<bool, VaultError> {
-    let snapshot = match Snapshot::of(entry) {
+    let snapshot = match Snapshot::from_entry(entry) {
         Ok(snapshot) => snapshot,
         Err(error) => {
             store.skip_unreadable(unreadable("a snapshot")(error))?;
@@ -153,7 +153,7 @@ async fn relocate_snapshot<S: Relocate + Send>(
         return Ok(false);
     }
     let moved_snapshot = Snapshot { files: Some(Subtree { pointer, ..root.clone() }), ..snapshot };
-    *entry = moved_snapshot.entry_like(entry);
+    *entry = moved_snapshot.to_entry_keeping_unknown(entry);
     Ok(true)
 }
 

@@ -64,7 +64,7 @@ fn a_comparison_notices_equal_ids_that_point_elsewhere() {
     forged.as_mut().unwrap().pointer.offset += 1;
     for (other, has_moved) in [(&root, false), (&forged, true)] {
         let mut diff = Diff::new(&keys, &root, other);
-        assert_eq!((now(diff.next(&store)).unwrap(), diff.has_moved()), (None, has_moved));
+        assert_eq!((now(diff.next(&store)).unwrap(), diff.saw_relocated_data()), (None, has_moved));
     }
 }
 

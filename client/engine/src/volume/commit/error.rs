@@ -82,7 +82,7 @@ impl From<SessionError> for UploadError {
     fn from(error: SessionError) -> Self {
         match &error {
             SessionError::OverQuota(_) => Self::OverQuota(error),
-            SessionError::Put(put) if put.is_for_space() => Self::Full(error),
+            SessionError::Put(put) if put.is_out_of_space() => Self::Full(error),
             _ => Self::Session(error),
         }
     }

@@ -34,8 +34,8 @@ pub(super) enum GroupOutcome {
 
 impl CommitBuilder<'_> {
     /// Returns the outcome for the group that contains `key`, or `None` for an ordinary file.
-    pub(super) fn outcome_of(&self, key: &Bytes) -> Option<GroupOutcome> {
-        self.groups.get(&FileGroup::of(key)?).copied()
+    pub(super) fn group_outcome_of(&self, key: &Bytes) -> Option<GroupOutcome> {
+        self.group_outcomes.get(&FileGroup::of(key)?).copied()
     }
 
     /// Decides the outcome of every group that has a frozen change. Ordinary files get no outcome.
@@ -44,16 +44,16 @@ impl CommitBuilder<'_> {
         let implied_group = |key: &Bytes| FileGroup::of(key).filter(|group| group.is_implied_by(key));
         for group in BTreeSet::from_iter(self.frozen.changes.keys().filter_map(implied_group)) {
             match self.decide_group(&group).await {
-                Ok(Some(outcome)) => _ = self.groups.insert(group, outcome),
+                Ok(Some(outcome)) => _ = self.group_outcomes.insert(group, outcome),
                 Ok(None) => {}
                 // A member cannot be read, so assume the outcome that discards neither version. Planning that member's
                 // step will get the same error, and the whole group then stays out of the commit.
-                Err(error) if is_loss(&error) => _ = self.groups.insert(group, GroupOutcome::Conflict),
+                Err(error) if is_loss(&error) => _ = self.group_outcomes.insert(group, GroupOutcome::Conflict),
                 Err(error) => return Err(error),
             }
         }
-        let their_groups = self.groups.iter().filter(|(_, outcome)| **outcome == GroupOutcome::Theirs);
-        self.commit.yielded = their_groups.map(|(group, _)| group.clone()).collect();
+        let their_groups = self.group_outcomes.iter().filter(|(_, outcome)| **outcome == GroupOutcome::Theirs);
+        self.commit.groups_won_by_other_device = their_groups.map(|(group, _)| group.clone()).collect();
         Ok(())
     }
 
@@ -66,9 +66,9 @@ impl CommitBuilder<'_> {
         let mut is_changed_here = false;
         let mut still_exists_here = false;
         for (key, change) in group.members_in(&self.frozen.changes) {
-            let stored = self.before.get(key).await?;
+            let stored = self.vault_tree.get(key).await?;
             is_changed_elsewhere |= self.is_member_changed_elsewhere(group, key, change, stored.as_ref());
-            is_changed_here |= change.alters(group, key);
+            is_changed_here |= change.alters_group(group, key);
             still_exists_here |= change.draft.as_ref().is_some_and(|draft| group.is_significant(key, draft.size));
         }
         Ok(Some(if !is_changed_elsewhere {
@@ -87,7 +87,7 @@ impl CommitBuilder<'_> {
         if staged.is_some_and(|change| change.drafts().any(|draft| group.allows_root_size(draft.size))) {
             return Ok(true);
         }
-        Ok(self.before.get(database).await?.is_some_and(|stored| group.allows_root_size(stored.size)))
+        Ok(self.vault_tree.get(database).await?.is_some_and(|stored| group.allows_root_size(stored.size)))
     }
 
     /// Whether another device has created, changed or deleted a significant member. `stored` is the vault's entry at
@@ -111,7 +111,7 @@ impl CommitBuilder<'_> {
         &mut self,
         steps: &BTreeMap<Bytes, CommitStep>,
     ) -> Result<(), SessionError> {
-        let conflicting = self.groups.iter().filter(|(_, outcome)| **outcome == GroupOutcome::Conflict);
+        let conflicting = self.group_outcomes.iter().filter(|(_, outcome)| **outcome == GroupOutcome::Conflict);
         for group in Vec::from_iter(conflicting.map(|(group, _)| group.clone())) {
             let changes_content = |key: &Bytes| {
                 matches!(steps.get(key), Some(CommitStep::Remove | CommitStep::Put { has_new_content: true, .. }))
@@ -125,7 +125,7 @@ impl CommitBuilder<'_> {
 
     /// Copies the vault's version of a group to the first free conflict name, and records the conflict.
     async fn copy_group(&mut self, group: &FileGroup) -> Result<(), SessionError> {
-        let their_group = self.before.group_state(group).await?;
+        let their_group = self.vault_tree.group_state(group).await?;
         let Some((key, entry)) = self.member_changed_by_other_device(&their_group) else { return Ok(()) };
         // The copy's name has the device that wrote this member, the current time, and a number.
         let device = self.author_of(key, entry).await;
@@ -137,7 +137,7 @@ impl CommitBuilder<'_> {
             let copy_root = their_group.fitting_root(copy_name(group.root(), entry, &author, number));
             let copied_members = their_group.copied_to(&copy_root);
             let is_used_by_mount = copied_members.keys().any(|key| self.frozen.changes.contains_key(key));
-            if !is_used_by_mount && self.before.is_free(&copy_root).await? {
+            if !is_used_by_mount && self.vault_tree.is_free(&copy_root).await? {
                 for (key, entry) in copied_members {
                     self.put_entry(&key, entry).await?;
                 }

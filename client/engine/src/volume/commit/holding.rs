@@ -26,20 +26,20 @@ impl CommitBuilder<'_> {
         let mut pending_keys = keys;
         let mut held_groups = HashSet::new();
         while let Some(key) = pending_keys.pop() {
-            let was_held = !self.commit.held.insert(key.clone());
+            let was_held = !self.commit.held_keys.insert(key.clone());
             if was_held {
                 continue;
             }
             pending_keys.extend(keys_blocked_by_file(frozen, key));
             // The files of a group, such as a database and its journals, are only committed together.
-            if let Some(group) = FileGroup::of(key).filter(|group| self.groups.contains_key(group))
+            if let Some(group) = FileGroup::of(key).filter(|group| self.group_outcomes.contains_key(group))
                 && held_groups.insert(group.clone())
             {
                 pending_keys.extend(group.members_in(&frozen.changes).into_iter().map(|(member, _)| member));
             }
             // A renamed file must keep its old name until it is stored under the new one.
             if let Some(draft) = &frozen.changes[key].draft
-                && let Some((old_key, _)) = frozen.changes.get_key_value(&self.before.shown_key(&draft.origin.key))
+                && let Some((old_key, _)) = frozen.changes.get_key_value(&self.vault_tree.shown_key(&draft.origin.key))
             {
                 pending_keys.push(old_key);
             }
@@ -59,18 +59,19 @@ impl CommitBuilder<'_> {
         if self.commit.first_error.is_none() {
             self.commit.first_error = Some(self.error_for_user(key, draft, error).await);
         }
-        self.commit.failed.insert(key.clone());
+        self.commit.failed_keys.insert(key.clone());
         Ok(())
     }
 
     /// Chooses the `UploadError` that tells the user why a file cannot be stored.
     async fn error_for_user(&self, key: &Bytes, draft: Option<&Draft>, source: SessionError) -> UploadError {
         let may_be_pruned = match draft {
-            Some(draft) => matches!(self.live_entry(key, &draft.origin).await, Ok(None)),
+            Some(draft) => matches!(self.entry_with_unpruned_chunks(key, &draft.origin).await, Ok(None)),
             None => false,
         };
         // A complete search of the vault has not found the chunks.
-        let is_nowhere = self.found.is_complete() && matches!(source, SessionError::Read(ReadError::NotFound { .. }));
+        let is_nowhere =
+            self.relocated_chunks.is_complete() && matches!(source, SessionError::Read(ReadError::NotFound { .. }));
         let are_all_nodes_up = || self.session.cluster().unresponsive_nodes().is_empty();
         let path = human::name(key);
         match source {

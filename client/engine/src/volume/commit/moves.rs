@@ -45,22 +45,24 @@ impl CommitBuilder<'_> {
         let mut damaged_folders = BTreeSet::new();
         let mut is_reported = false;
         for pass in [Pass::FindLosses, Pass::Remove, Pass::Put] {
-            let mut scan = self.before.scan_moved();
+            let mut scan = self.vault_tree.scan_moved();
             loop {
                 let MovedEntry { key, stored_key, entry } = match scan.next().await {
                     Ok(Some(moved)) => moved,
                     Ok(None) => break,
                     Err(error)
-                        if is_loss(&error) && self.session.cluster().unresponsive_nodes().is_empty() && scan.skip() =>
+                        if is_loss(&error)
+                            && self.session.cluster().unresponsive_nodes().is_empty()
+                            && scan.skip_unreadable() =>
                     {
-                        damaged_folders.extend(scan.source().cloned());
+                        damaged_folders.extend(scan.stored_folder().cloned());
                         continue;
                     }
                     Err(error) => return Err(error),
                 };
                 match pass {
                     Pass::FindLosses => {}
-                    Pass::Remove if scan.source().is_some_and(|source| damaged_folders.contains(source)) => {}
+                    Pass::Remove if scan.stored_folder().is_some_and(|source| damaged_folders.contains(source)) => {}
                     Pass::Remove => self.writer.remove_entry(stored_key).await?,
                     Pass::Put => {
                         let target_key = storable_key(&key);
@@ -81,7 +83,7 @@ impl CommitBuilder<'_> {
     /// copy. Also reports the folders that were moved to a conflict copy's name because their path was taken.
     pub(super) async fn place_moved_folders(&mut self) -> Result<(), SessionError> {
         let mut checked_folders = HashSet::new();
-        for (source, target) in self.before.moved_folders().clone() {
+        for (source, target) in self.vault_tree.moved_folders().clone() {
             if !self.writer.has_below(&target).await? {
                 continue;
             }

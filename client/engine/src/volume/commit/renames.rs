@@ -38,9 +38,9 @@ impl CommitBuilder<'_> {
         for (key, change) in &self.frozen.changes {
             let Some(draft) = change.draft.as_ref().filter(|draft| draft.kind() != EntryKind::Dir) else { continue };
             // The origin's key is the vault's. `shown_key` applies the mount's folder renames to it.
-            let old_key = &self.before.shown_key(&draft.origin.key);
+            let old_key = &self.vault_tree.shown_key(&draft.origin.key);
             let origin_version = ContentVersion::of(&draft.origin.entry);
-            let can_follow = draft.is_unwritten()
+            let can_follow = draft.has_original_content()
                 && self.is_plain_rename(old_key, key, steps)
                 && edits.get(old_key).is_some_and(|edit| edit.base_version == origin_version);
             if can_follow && let Some(edit) = edits.remove(old_key) {
@@ -64,7 +64,7 @@ impl CommitBuilder<'_> {
     /// Whether an edit may follow this rename: it is no move to the trash, nothing conflicts at the new name, and
     /// neither name is in a file group, such as a database with its journals.
     fn is_plain_rename(&self, old_key: &Bytes, new_key: &Bytes, steps: &BTreeMap<Bytes, CommitStep>) -> bool {
-        let is_in_group = |key| self.outcome_of(key).is_some();
+        let is_in_group = |key| self.group_outcome_of(key).is_some();
         !is_in_trash(new_key)
             && matches!(steps.get(new_key), Some(CommitStep::Put { conflicting_entry: None, .. }))
             && !is_in_group(new_key)
@@ -84,9 +84,9 @@ impl CommitBuilder<'_> {
             let StagedChange { draft: None, base_version: Some(base_version), .. } = self.frozen.changes[key] else {
                 continue;
             };
-            let Some(their_entry) = self.before.get(key).await? else { continue };
+            let Some(their_entry) = self.vault_tree.get(key).await? else { continue };
             let is_file_edited = ContentVersion::of(&their_entry) != base_version;
-            let is_group_edited = self.outcome_of(key) == Some(GroupOutcome::Theirs);
+            let is_group_edited = self.group_outcome_of(key) == Some(GroupOutcome::Theirs);
             if is_file_edited || is_group_edited {
                 edits.insert(key.clone(), ConcurrentEdit { base_version, their_entry });
             }

@@ -35,7 +35,9 @@ impl CommitBuilder<'_> {
         let mut groups = HashSet::new();
         for (key, change) in self.frozen.changes.iter().filter(|(_, change)| change.unfinished.is_some()) {
             // `self.groups` has only the real groups, and not ordinary files with similar names.
-            let Some(group) = FileGroup::of(key).filter(|group| self.groups.contains_key(group)) else { continue };
+            let Some(group) = FileGroup::of(key).filter(|group| self.group_outcomes.contains_key(group)) else {
+                continue;
+            };
             // A file that is open merely for reading the group, such as SQLite's `-shm`, holds nothing back.
             if change.drafts().any(|draft| group.is_significant(key, draft.size)) {
                 groups.insert(group);
@@ -50,10 +52,10 @@ impl CommitBuilder<'_> {
         let mut added_records = Vec::new();
         let mut needed_versions = BTreeSet::new();
         for (key, change) in &frozen.changes {
-            let held_draft = if self.commit.held.contains(key) { change.draft.as_ref() } else { None };
+            let held_draft = if self.commit.held_keys.contains(key) { change.draft.as_ref() } else { None };
             for draft in held_draft.into_iter().chain(&change.unfinished) {
                 // If uploading this file has just failed, it would fail again.
-                let needs_upload = draft.has_data() && !self.commit.failed.contains(key);
+                let needs_upload = draft.has_data() && !self.commit.failed_keys.contains(key);
                 if needs_upload && let Some(record) = self.upload_draft(key, draft).await? {
                     added_records.push(record);
                 } else {
@@ -66,7 +68,7 @@ impl CommitBuilder<'_> {
         let mut obsolete_record_keys = Vec::new();
         for (record_key, version) in frozen.unpublished() {
             if needed_versions.contains(&version) {
-                self.commit.unpublished.insert(record_key);
+                self.commit.unpublished_record_keys.insert(record_key);
             } else {
                 obsolete_record_keys.push(record_key);
             }
@@ -76,12 +78,12 @@ impl CommitBuilder<'_> {
 
     /// Uploads one draft. Returns its new record, or `None` if the data cannot be uploaded and stays in the staging.
     async fn upload_draft(&mut self, key: &Bytes, draft: &Draft) -> Result<Option<UnpublishedUpload>, UploadError> {
-        let vault_entry = self.before.get(key).await.ok().flatten();
+        let vault_entry = self.vault_tree.get(key).await.ok().flatten();
         let entry = match self.upload_content(key, draft, vault_entry.as_ref()).await {
             Ok(Some(entry)) => draft.metadata.apply_to(entry),
             // This upload's scope excludes data.
             Ok(None) => {
-                self.commit.failed.insert(key.clone());
+                self.commit.failed_keys.insert(key.clone());
                 return Ok(None);
             }
             Err(error) => return self.record_failure(key, Some(draft), error).await.map(|()| None),
@@ -91,9 +93,9 @@ impl CommitBuilder<'_> {
         // The staging remembers the record along with the files' new versions. `unpublished_key` adds a prefix that
         // distinguishes it from a file.
         self.commit.new_versions.push((unpublished_key(&record.key), version));
-        self.commit.unpublished.insert(record.key.clone());
-        let original_key = self.before.shown_key(&draft.origin.key);
-        self.commit.uploaded.push(UploadedDraft { id: draft.id, original_key, record_key: record.key.clone() });
+        self.commit.unpublished_record_keys.insert(record.key.clone());
+        let original_key = self.vault_tree.shown_key(&draft.origin.key);
+        self.commit.uploaded_drafts.push(UploadedDraft { id: draft.id, original_key, record_key: record.key.clone() });
         Ok(Some(record))
     }
 }

@@ -33,16 +33,16 @@ impl CommitBuilder<'_> {
             let is_folder = key.ends_with(b"/");
             // A folder's removal is held while any change inside the folder is held.
             if is_folder
-                && self.commit.held.range(key.clone()..).next().is_some_and(|held_key| held_key.starts_with(key))
+                && self.commit.held_keys.range(key.clone()..).next().is_some_and(|held_key| held_key.starts_with(key))
             {
-                self.commit.held.insert(key.clone());
+                self.commit.held_keys.insert(key.clone());
                 continue;
             }
             if matches!(step, CommitStep::Remove) && (!is_folder || self.becomes_empty(key, &removed_keys).await?) {
                 self.writer.remove_entry(storable_key(key)).await?;
                 removed_keys.insert(key.clone());
                 // For a member of a file group, a retry must be able to recognize the removal as this mount's own.
-                let is_group_member = self.outcome_of(key).is_some();
+                let is_group_member = self.group_outcome_of(key).is_some();
                 if is_group_member {
                     self.commit.new_versions.push((key.clone(), ContentVersion::ABSENT));
                 }
@@ -80,7 +80,7 @@ impl CommitBuilder<'_> {
 
     /// Whether all of a folder's contents are in `removed_keys`. If not, the folder keeps its entry and thus its mode.
     async fn becomes_empty(&self, folder: &Bytes, removed_keys: &HashSet<Bytes>) -> Result<bool, SessionError> {
-        let mut contents = self.before.scan(folder);
+        let mut contents = self.vault_tree.scan(folder);
         loop {
             match contents.next().await {
                 Ok(Some(item)) if item.key == folder || removed_keys.contains(&item.key) => {}
@@ -105,7 +105,7 @@ impl CommitBuilder<'_> {
             if self.frozen.changes.contains_key(&folder) || !checked_folders.insert(folder.clone()) {
                 continue;
             }
-            let is_missing = matches!(self.before.has_name(&folder).await, Ok(false));
+            let is_missing = matches!(self.vault_tree.has_name(&folder).await, Ok(false));
             if is_missing {
                 let former_entry = history_lookup::deleted_folder_entry(self.writer, &folder).await;
                 let entry = former_entry.unwrap_or_else(|| Entry { mode: PRIVATE_MODE, ..Entry::dir() });
@@ -126,7 +126,8 @@ impl CommitBuilder<'_> {
 
     /// Returns the name of the device that stored an entry.
     pub(super) async fn author_of(&mut self, key: &Bytes, entry: &Entry) -> String {
-        history_lookup::last_writing_host(self.writer, &self.before.stored_key(key).unwrap_or_default(), entry).await
+        history_lookup::last_writing_host(self.writer, &self.vault_tree.stored_key(key).unwrap_or_default(), entry)
+            .await
     }
 
     /// Stores an entry that collides with a file at a parent's path, or with a folder at its own path.
@@ -160,7 +161,7 @@ impl CommitBuilder<'_> {
             let copy = copy_name(path, &entry, &author, number);
             let is_taken = self.frozen.changes.contains_key(&copy)
                 || self.writer.get(&copy).await?.is_some()
-                || self.before.has_name(&copy).await?;
+                || self.vault_tree.has_name(&copy).await?;
             if !is_taken {
                 self.commit.conflicts.push(Conflict { path: path.clone(), copy: copy.clone() });
                 return self.writer.put_entry(storable_key(&copy), entry).await;

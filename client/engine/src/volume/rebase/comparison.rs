@@ -32,7 +32,7 @@ pub(super) struct ComparedBase<'a> {
     pub(super) state: &'a State,
     pub(super) tree: MovedTree,
     /// The moves before this offset in the log of staged changes have been applied to `tree`.
-    pub(super) moved_until: u64,
+    pub(super) moves_applied_until: u64,
 }
 
 impl ComparedBase<'_> {
@@ -40,7 +40,7 @@ impl ComparedBase<'_> {
     pub(super) fn pin(&self, key: Bytes, entry: Entry) -> StagedPut {
         let stored_key = self.tree.stored_key(&key).unwrap_or_default();
         let draft = Draft::of(DraftOrigin { key: stored_key, live_set: self.state.live_set, entry });
-        StagedPut::new(key, Some(draft.version), Some(Arc::new(draft)))
+        StagedPut::new(key, Some(draft.original_version), Some(Arc::new(draft)))
     }
 }
 
@@ -119,7 +119,8 @@ impl Comparison<'_> {
         }
         let group = &old.group;
         let changes = group.members_in(view.overlay.changes());
-        let is_edited_here = changes.iter().any(|(key, change)| change.draft.is_some() && change.alters(group, key));
+        let is_edited_here =
+            changes.iter().any(|(key, change)| change.draft.is_some() && change.alters_group(group, key));
         GroupFindings { is_edited_on_both_sides: is_edited_here, pin_need: pin_need(&view, old, new) }
     }
 
@@ -156,10 +157,10 @@ impl Comparison<'_> {
         if !is_real_group {
             return;
         }
-        self.plan.uncertain.insert(group.clone());
+        self.plan.uncertain_groups.insert(group.clone());
         // The vault's journals may belong to another version than the database that was written here, so stage their
         // removal.
-        let is_written = |root: &StagedChange| root.draft.is_some() && root.alters(group, group.root());
+        let is_written = |root: &StagedChange| root.draft.is_some() && root.alters_group(group, group.root());
         if let Some(new) = new
             && self.volume.view().overlay.changes().get(group.root()).is_some_and(is_written)
         {
@@ -207,8 +208,8 @@ fn pin_need(view: &View, old: &GroupState, new: &GroupState) -> PinNeed {
         || old.has_plausible_root()
         || new.has_plausible_root();
     let has_group_name = group.members_in(changes).iter().any(|(key, _)| group.is_implied_by(key))
-        || old.has_implying_name()
-        || new.has_implying_name();
+        || old.has_group_only_name()
+        || new.has_group_only_name();
     let is_real_group = has_plausible_root && has_group_name;
     // An earlier rebase may have kept the group's pins in memory, because its database is open.
     let is_already_pinned = view.overlay.retains(group);

@@ -27,19 +27,19 @@ use crate::volume::staging::{FolderMove, StagedPut};
 impl<'a> ComparedBase<'a> {
     /// Wraps `state` for a comparison. Moves that a commit in `state` already contains will not be applied again.
     pub(super) fn new(volume: &Volume, state: &'a State) -> Self {
-        let moved_until =
+        let moves_applied_until =
             volume.view().overlay.staging.as_ref().map_or(0, |staging| staging.first_move_missing_in(state));
-        Self { state, tree: MovedTree::new(volume.session.reader(state)), moved_until }
+        Self { state, tree: MovedTree::new(volume.session.reader(state)), moves_applied_until }
     }
 
     /// Applies the staged moves that come before `position` and have not been applied yet.
     pub(super) async fn apply_moves(&mut self, volume: &Volume, position: u64) -> Result<(), SessionError> {
         let moves: Vec<FolderMove> = {
             let view = volume.view();
-            let later = view.overlay.staging.iter().flat_map(|staging| staging.moves_since(self.moved_until));
+            let later = view.overlay.staging.iter().flat_map(|staging| staging.moves_since(self.moves_applied_until));
             later.take_while(|folder_move| folder_move.position < position).cloned().collect()
         };
-        self.moved_until = self.moved_until.max(position);
+        self.moves_applied_until = self.moves_applied_until.max(position);
         if moves.is_empty() { Ok(()) } else { self.tree.apply(&volume.session, &moves).await }
     }
 
@@ -60,7 +60,7 @@ impl<'a> ComparedBase<'a> {
                 Ok(Some(_)) => continue,
                 Ok(None) => return Ok(pins),
                 // Continue after a lost part of the tree.
-                Err(error) if is_loss(&error) && scan.skip() => continue,
+                Err(error) if is_loss(&error) && scan.skip_unreadable() => continue,
                 Err(error) => return Err(error),
             };
             let is_in_new_base = new.tree.get(&item.key).await?.is_some();
@@ -79,7 +79,7 @@ impl Comparison<'_> {
         let Some(old) = &self.old else { return Ok(()) };
         for (source, target) in old.tree.moved_folders() {
             let pins = old.pins_if_emptied(&self.new, source, target).await?;
-            self.plan.rescued.extend(pins);
+            self.plan.rescued_files.extend(pins);
         }
         Ok(())
     }
@@ -106,7 +106,7 @@ impl Comparison<'_> {
                 let pin = self.new.pin(new.shown_key(&key), entry);
                 // Stage the entry as a new file at its old path, in addition to the one that follows the move.
                 let previous_version = None;
-                self.plan.rescued.push(StagedPut::new(key, previous_version, pin.draft));
+                self.plan.rescued_files.push(StagedPut::new(key, previous_version, pin.draft));
             }
             // The file in the trash counts as the original, and the rescued one at the old path as its conflict copy.
             let conflict = Conflict { path: new.shown_key(group.root()), copy: group.root().clone() };

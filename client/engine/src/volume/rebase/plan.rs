@@ -19,17 +19,17 @@ pub(in crate::volume) struct RebasePlan {
     /// The groups that another device has changed, each with the pins that preserve this mount's version.
     pub(super) pins: BTreeMap<FileGroup, Vec<StagedPut>>,
     /// The groups that could not be compared. The commit treats them as conflicts.
-    pub(super) uncertain: BTreeSet<FileGroup>,
+    pub(super) uncertain_groups: BTreeSet<FileGroup>,
     /// Pins for files that a folder's rename would lose, for example because another device has deleted the folder
     /// under its old name. They are always staged.
-    pub(super) rescued: Vec<StagedPut>,
+    pub(super) rescued_files: Vec<StagedPut>,
     /// The keys in this plan reflect all folder renames before this offset in the log of staged changes.
     pub(super) position: u64,
 }
 
 impl RebasePlan {
     pub(super) fn is_empty(&self) -> bool {
-        self.pins.is_empty() && self.uncertain.is_empty() && self.rescued.is_empty()
+        self.pins.is_empty() && self.uncertain_groups.is_empty() && self.rescued_files.is_empty()
     }
 
     /// Updates the keys for the folder moves that have been staged since the plan was made.
@@ -43,12 +43,12 @@ impl RebasePlan {
     }
 
     fn follow_move(&mut self, folder_move: &FolderMove) {
-        for pin in self.pins.values_mut().flatten().chain(&mut self.rescued) {
+        for pin in self.pins.values_mut().flatten().chain(&mut self.rescued_files) {
             pin.key = folder_move.moved_key(pin.key.clone());
         }
         let pins = std::mem::take(&mut self.pins);
         self.pins = pins.into_iter().map(|(group, pins)| (folder_move.moved_group(&group), pins)).collect();
-        self.uncertain = self.uncertain.iter().map(|group| folder_move.moved_group(group)).collect();
+        self.uncertain_groups = self.uncertain_groups.iter().map(|group| folder_move.moved_group(group)).collect();
     }
 
     /// Carries the plan out.
@@ -66,16 +66,16 @@ impl RebasePlan {
                 pins_to_stage.extend(pins.into_iter().map(|pin| (pin.key.clone(), pin)));
             } else if view.is_open_group(&group) {
                 for pin in pins {
-                    view.overlay.retain(pin);
+                    view.overlay.retain_in_memory(pin);
                 }
             }
         }
-        pins_to_stage.extend(self.rescued.into_iter().map(|pin| (pin.key.clone(), pin)));
+        pins_to_stage.extend(self.rescued_files.into_iter().map(|pin| (pin.key.clone(), pin)));
         // A pin must not overwrite a change that is staged already.
         pins_to_stage.retain(|key, _| !view.overlay.changes().contains_key(key));
-        view.overlay.pin(pins_to_stage.into_values().collect(), now_ms)?;
+        view.overlay.stage_pins(pins_to_stage.into_values().collect(), now_ms)?;
 
         let Some(staging) = &mut view.overlay.staging else { return Ok(()) };
-        self.uncertain.iter().try_for_each(|group| staging.force_conflict(group))
+        self.uncertain_groups.iter().try_for_each(|group| staging.force_conflict(group))
     }
 }

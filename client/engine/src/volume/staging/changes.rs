@@ -56,12 +56,12 @@ impl StagedChange {
 
     /// Whether part of this change stays staged after a commit of `frozen`, the copy of the changes that an upload
     /// took.
-    pub(in crate::volume) fn outlasts(&self, frozen: &FrozenChanges) -> bool {
+    pub(in crate::volume) fn stays_staged_after(&self, frozen: &FrozenChanges) -> bool {
         self.frame_position >= frozen.position || self.unfinished.is_some()
     }
 
     /// Whether the unfinished file replaces a file that is not empty.
-    pub(in crate::volume) fn has_previous_version(&self) -> bool {
+    pub(in crate::volume) fn has_previous_content(&self) -> bool {
         self.draft.as_ref().is_some_and(|draft| draft.size > 0)
     }
 
@@ -69,11 +69,11 @@ impl StagedChange {
     ///
     /// Only *significant* files count. Those that a program creates merely by reading, such as SQLite's `-shm` file or
     /// an empty journal, do not.
-    pub(in crate::volume) fn alters(&self, group: &FileGroup, key: &[u8]) -> bool {
+    pub(in crate::volume) fn alters_group(&self, group: &FileGroup, key: &[u8]) -> bool {
         if let Some(draft) = &self.draft
             && group.is_significant(key, draft.size)
         {
-            let is_written = !draft.is_unwritten();
+            let is_written = !draft.has_original_content();
             let is_different_file = || self.base_version != Some(ContentVersion::of(&draft.origin.entry));
             return is_written || is_different_file();
         }

@@ -47,10 +47,10 @@ struct PendingCheckpoint {
 }
 
 impl Staging {
-    /// Returns a job that writes a checkpoint and deletes unused segments. Pass its result to [`Staging::release`].
-    /// `record_sent` must not be called in between.
+    /// Returns a job that writes a checkpoint and deletes unused segments. Pass its result to
+    /// [`Staging::release_segments`]. `record_sent` must not be called in between.
     pub(in crate::volume) fn checkpoint(&mut self) -> impl FnOnce() -> io::Result<Vec<u64>> + use<> {
-        let unused_segments = self.journal.retire();
+        let unused_segments = self.journal.close_unused_segments();
         // A checkpoint without changes does not say which state of the vault they are based on, so the next
         // operation must record that again.
         self.has_base_record &= !self.changes().is_empty();
@@ -58,10 +58,10 @@ impl Staging {
         let position = self.journal.end;
         let checkpoint = PendingCheckpoint {
             position,
-            encoded_changes: format::encode_state(position, &self.changes),
+            encoded_changes: format::encode_checkpoint(position, &self.changes),
             done_file: self.changes().is_empty().then(|| format!("{position:016x}{DONE_SUFFIX}")),
             encoded_sent: (!self.sent.is_empty()).then(|| format::encode_sent(position, &self.sent)),
-            was_journal_truncated: self.torn > 0,
+            was_journal_truncated: self.torn_bytes > 0,
             obsolete_attempt_files: self.move_attempts.remove_obsolete(&self.changes.moves),
             unused_segments,
         };
@@ -76,14 +76,14 @@ impl Staging {
         if self.checkpoints.last_position.load(Ordering::Acquire) < self.gap_end {
             let write_checkpoint = self.checkpoint();
             let deleted_segments = write_checkpoint()?;
-            self.release(deleted_segments);
+            self.release_segments(deleted_segments);
         }
         Ok(())
     }
 
     /// Forgets the segments that a checkpoint has deleted. Dropping the result closes their files, which can be slow.
-    pub(in crate::volume) fn release(&mut self, deleted_segments: Vec<u64>) -> impl Sized + use<> {
-        deleted_segments.into_iter().map(|start| self.journal.take(start)).collect::<Vec<_>>()
+    pub(in crate::volume) fn release_segments(&mut self, deleted_segments: Vec<u64>) -> impl Sized + use<> {
+        deleted_segments.into_iter().map(|start| self.journal.remove_segment(start)).collect::<Vec<_>>()
     }
 }
 

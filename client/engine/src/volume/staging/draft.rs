@@ -122,7 +122,7 @@ pub(in crate::volume) struct Draft {
     pub(in crate::volume) id: u64,
     /// The version that the draft began with. A file gets a new inode when its version changes, so that the kernel
     /// drops its cached pages. Local writes go through that cache, and so leave the version as it is.
-    pub(in crate::volume) version: ContentVersion,
+    pub(in crate::volume) original_version: ContentVersion,
     pub(in crate::volume) origin: Arc<DraftOrigin>,
     pub(in crate::volume) metadata: DraftMetadata,
     pub(in crate::volume) size: u64,
@@ -139,12 +139,12 @@ impl Draft {
     /// Creates an unmodified draft of a stored entry.
     pub(in crate::volume) fn of(origin: DraftOrigin) -> Self {
         let entry = &origin.entry;
-        let version = ContentVersion::of(entry);
+        let original_version = ContentVersion::of(entry);
         let metadata = DraftMetadata::of(entry);
         let size = entry.size;
         Self {
             id: Self::UNSTAGED_ID,
-            version,
+            original_version,
             origin: Arc::new(origin),
             metadata,
             size,
@@ -167,7 +167,7 @@ impl Draft {
     }
 
     /// Whether its content is still that of its origin.
-    pub(in crate::volume) fn is_unwritten(&self) -> bool {
+    pub(in crate::volume) fn has_original_content(&self) -> bool {
         self.extents.is_empty() && self.size == self.origin.entry.size
     }
 

@@ -104,7 +104,7 @@ pub(super) fn replay(frame: &Frame, frame_position: u64, journal: &Journal, chan
 }
 
 /// Encodes a checkpoint of the `changes` before `position`.
-pub(super) fn encode_state(position: u64, changes: &ChangeSet) -> Vec<u8> {
+pub(super) fn encode_checkpoint(position: u64, changes: &ChangeSet) -> Vec<u8> {
     with_checksum(|out| {
         out.varint(position);
         encode_optional(out, changes.base_in_use(), |out, heads| _ = out.bytes(heads));
@@ -119,7 +119,7 @@ pub(super) fn encode_state(position: u64, changes: &ChangeSet) -> Vec<u8> {
 }
 
 /// Decodes a checkpoint: the position at which the replay begins, and the changes before it.
-pub(super) fn decode_state(bytes: &[u8], journal: &Journal) -> Decoded<(u64, ChangeSet)> {
+pub(super) fn decode_checkpoint(bytes: &[u8], journal: &Journal) -> Decoded<(u64, ChangeSet)> {
     let (format_version, input) = &mut open_checked(bytes)?;
     let position = decode_position(input)?;
     let mut changes = ChangeSet::default();
@@ -138,7 +138,7 @@ pub(super) fn decode_state(bytes: &[u8], journal: &Journal) -> Decoded<(u64, Cha
 }
 
 /// Decodes only the position of a checkpoint.
-pub(super) fn position_of_state(bytes: &[u8]) -> Decoded<u64> {
+pub(super) fn decode_checkpoint_position(bytes: &[u8]) -> Decoded<u64> {
     let (_, input) = &mut open_checked(bytes)?;
     decode_position(input)
 }
@@ -208,7 +208,7 @@ fn decode_change(tag: u8, input: &mut Decoder<'_>, journal: &Journal) -> Decoded
 
 /// Encodes a move without its source and position, which the caller has written.
 fn encode_move(out: &mut Encoder, folder_move: &FolderMove) {
-    out.bytes(&folder_move.target).u8(folder_move.moves_stored.into()).varint(folder_move.time_ms);
+    out.bytes(&folder_move.target).u8(folder_move.moves_stored_entries.into()).varint(folder_move.time_ms);
 }
 
 fn decode_move(source: Bytes, position: u64, input: &mut Decoder<'_>) -> Decoded<FolderMove> {
@@ -216,7 +216,13 @@ fn decode_move(source: Bytes, position: u64, input: &mut Decoder<'_>) -> Decoded
     if !source.ends_with(b"/") || !target.ends_with(b"/") {
         return Err(invalid("moved folder"));
     }
-    Ok(FolderMove { source, target, position, moves_stored: input.u8("move")? != 0, time_ms: input.varint("time")? })
+    Ok(FolderMove {
+        source,
+        target,
+        position,
+        moves_stored_entries: input.u8("move")? != 0,
+        time_ms: input.varint("time")?,
+    })
 }
 
 fn encode_draft(out: &mut Encoder, draft: &Draft) {

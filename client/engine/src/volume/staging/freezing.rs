@@ -38,21 +38,22 @@ pub(in crate::volume) struct CommitOutcome {
     /// The drafts as the vault now stores them, by their IDs in the staging.
     pub(in crate::volume) drafts: HashMap<u64, Arc<Draft>>,
     /// The keys whose changes the commit has left out. They stay staged.
-    pub(in crate::volume) held: BTreeSet<Bytes>,
+    pub(in crate::volume) held_keys: BTreeSet<Bytes>,
     /// The file groups whose changes were dropped in favour of another device's.
-    pub(in crate::volume) yielded: BTreeSet<FileGroup>,
+    pub(in crate::volume) groups_won_by_other_device: BTreeSet<FileGroup>,
     /// The keys at which the mount keeps showing its own version from memory, because their database is open.
-    pub(in crate::volume) retained: BTreeSet<Bytes>,
+    pub(in crate::volume) retained_keys: BTreeSet<Bytes>,
     /// The keys of the hidden records in the vault that keep the uploaded data of this mount's unfinished files.
-    pub(in crate::volume) unpublished: BTreeSet<Bytes>,
+    pub(in crate::volume) unpublished_record_keys: BTreeSet<Bytes>,
 }
 
 impl CommitOutcome {
     /// Updates the keys for a folder rename that was staged during the commit.
-    pub(in crate::volume) fn follow(&mut self, folder_move: &FolderMove) {
+    pub(in crate::volume) fn follow_move(&mut self, folder_move: &FolderMove) {
         folder_move.rekey(&mut self.versions);
-        folder_move.rekey_set(&mut self.held);
-        self.yielded = self.yielded.iter().map(|group| folder_move.moved_group(group)).collect();
+        folder_move.rekey_set(&mut self.held_keys);
+        self.groups_won_by_other_device =
+            self.groups_won_by_other_device.iter().map(|group| folder_move.moved_group(group)).collect();
     }
 }
 
@@ -93,7 +94,7 @@ impl Staging {
         self.small_save = None;
         // A file of the journal is only deleted as a whole. Begin a new one, so that later writes do not keep much of
         // the uploaded data on the disk.
-        self.journal.end_segment_from(self.journal.segment_len / 4);
+        self.journal.end_segment_if_at_least(self.journal.segment_len / 4);
         self.begin_commit(self.changes().clone(), self.journal.end, time_ms)
     }
 
@@ -120,9 +121,9 @@ impl Staging {
 
         let mut committed_changes = Vec::new();
         for (key, mut change) in by_key {
-            if outcome.held.contains(&key) {
+            if outcome.held_keys.contains(&key) {
                 self.held_memory += change.memory();
-            } else if change.outlasts(&frozen) {
+            } else if change.stays_staged_after(&frozen) {
                 // What remains of the change now applies to the committed version.
                 change.base_version = outcome.versions.get(&key).copied().unwrap_or(change.base_version);
                 if change.unfinished.is_none() {
@@ -140,7 +141,7 @@ impl Staging {
             }
             self.changes.insert(key, change);
         }
-        self.forget_sent_after_commit(&outcome.held, &outcome.unpublished);
+        self.forget_sent_after_commit(&outcome.held_keys, &outcome.unpublished_record_keys);
         committed_changes
     }
 }

@@ -24,7 +24,7 @@ impl Staging {
 
     /// Returns the paths of the first unfinished files, to show to the user, and the roots of their groups. Files that
     /// SQLite or Git create merely to read are left out.
-    pub(super) fn held_back(&self) -> BTreeSet<Bytes> {
+    pub(super) fn paths_blocked_by_open_files(&self) -> BTreeSet<Bytes> {
         let mut keys = BTreeSet::new();
         for key in self.unfinished().iter().take(PATHS_SHOWN) {
             let size = self.changes().get(key).and_then(StagedChange::visible_draft).map_or(0, |draft| draft.size);
@@ -48,7 +48,7 @@ impl Staging {
     /// Makes the commit keep the vault's version of a group as a conflict copy, if the mount has changed the group.
     pub(in crate::volume) fn force_conflict(&mut self, group: &FileGroup) -> io::Result<()> {
         let members = group.members_in(self.changes());
-        let Some((key, change)) = members.into_iter().find(|(key, change)| change.alters(group, key)) else {
+        let Some((key, change)) = members.into_iter().find(|(key, change)| change.alters_group(group, key)) else {
             return Ok(());
         };
         // No stored version equals `UNKNOWN`, so the commit sees a conflict.

@@ -178,7 +178,7 @@ impl Journal {
 
     /// Appends a frame and returns its data. After an error the journal is unchanged.
     pub(super) fn append(&mut self, records: &[u8], data: &[u8]) -> io::Result<JournalData> {
-        self.end_segment_from(self.segment_len);
+        self.end_segment_if_at_least(self.segment_len);
         if !self.segments.contains_key(&self.current) {
             self.segments.insert(self.current, Segment::open(&*self.disk, &segment_name(self.current), self.current)?);
         }
@@ -205,7 +205,7 @@ impl Journal {
     }
 
     /// Ends the current segment if it has at least `len` bytes.
-    pub(super) fn end_segment_from(&mut self, len: u64) {
+    pub(super) fn end_segment_if_at_least(&mut self, len: u64) {
         if self.end - self.current >= len {
             self.current = self.end;
         }
@@ -218,7 +218,7 @@ impl Journal {
     }
 
     /// Like [`Journal::unused`], and also ensures that no further frame is written to those segments.
-    pub(super) fn retire(&mut self) -> Vec<u64> {
+    pub(super) fn close_unused_segments(&mut self) -> Vec<u64> {
         let unused: Vec<u64> = self.unused().collect();
         if unused.contains(&self.current) {
             self.current = self.end;
@@ -231,7 +231,7 @@ impl Journal {
     }
 
     /// Removes a deleted segment from the journal, and returns it.
-    pub(super) fn take(&mut self, start: u64) -> Option<Arc<Segment>> {
+    pub(super) fn remove_segment(&mut self, start: u64) -> Option<Arc<Segment>> {
         self.segments.remove(&start).inspect(|segment| self.bytes -= segment.len())
     }
 }

@@ -119,7 +119,7 @@ impl Staging {
 
     /// Returns a function that records an attempt to commit the moves in `frozen`, the copy of the changes that an
     /// upload has taken. It must succeed before the commit is sent.
-    pub(in crate::volume) fn record_move_attempt(
+    pub(in crate::volume) fn move_attempt_recorder(
         &self,
         frozen: &FrozenChanges,
     ) -> impl Fn(CommitStamp) -> io::Result<()> + Send + Sync + use<> {

@@ -42,7 +42,7 @@ impl Staging {
         };
         let move_attempts = MoveAttempts::read(&*disk).map_err(io_error(path))?;
 
-        let torn = journal.end.saturating_sub(replay_end);
+        let torn_bytes = journal.end.saturating_sub(replay_end);
         journal.preserve_tail(replay_end).map_err(io_error(path))?;
         // Continue after every position that a commit has seen, so that no position is used twice.
         let commit_positions = sent.values().flatten().map(|sent_version| sent_version.commit_position);
@@ -61,7 +61,7 @@ impl Staging {
             has_base_record: false,
             small_save: None,
             limit: u64::MAX,
-            torn,
+            torn_bytes,
             checkpoints: Arc::default(),
         };
         staging.rekey_sent(sent_keys_position);
@@ -87,7 +87,7 @@ fn load_changes(journal: &Journal, path: &Path) -> Result<(u64, ChangeSet), Stag
 fn load_checkpoint(journal: &Journal, path: &Path) -> Result<(u64, ChangeSet), StagingError> {
     let checkpoint = journal.disk.read(CHECKPOINT_FILE).map_err(io_error(path))?;
     let checkpoint_position =
-        checkpoint.as_deref().map(format::position_of_state).transpose().map_err(damage_error(path))?;
+        checkpoint.as_deref().map(format::decode_checkpoint_position).transpose().map_err(damage_error(path))?;
     // A `.done` file is a checkpoint without changes that was written on a full disk. It counts unless it is older.
     let last_done_position = done_files(&*journal.disk).map_err(io_error(path))?.into_keys().next_back();
     if let Some(done_position) = last_done_position
@@ -96,7 +96,7 @@ fn load_checkpoint(journal: &Journal, path: &Path) -> Result<(u64, ChangeSet), S
         return Ok((done_position, ChangeSet::default()));
     }
     match checkpoint {
-        Some(bytes) => format::decode_state(&bytes, journal).map_err(damage_error(path)),
+        Some(bytes) => format::decode_checkpoint(&bytes, journal).map_err(damage_error(path)),
         None if journal.bytes == 0 => Ok((0, ChangeSet::default())),
         None => Err(damage_error(path)(DecodeError::Invalid { field: "the file 'state'", why: "missing" })),
     }

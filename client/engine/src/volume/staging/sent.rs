@@ -39,7 +39,12 @@ impl FrozenChanges {
     }
 
     /// Whether an earlier attempt has sent this version, and it is the latest content of `change`.
-    pub(in crate::volume) fn has_sent_all(&self, key: &Bytes, change: &StagedChange, version: ContentVersion) -> bool {
+    pub(in crate::volume) fn has_sent_latest(
+        &self,
+        key: &Bytes,
+        change: &StagedChange,
+        version: ContentVersion,
+    ) -> bool {
         let last_modified_position = change.frame_position;
         commit_position_of(&self.sent, key, version)
             .is_some_and(|commit_position| last_modified_position < commit_position)

@@ -185,7 +185,7 @@ fn step(staging: &mut Staging, files: &mut Files, rng: &mut StdRng) -> io::Resul
             // An operation comes between the checkpoint's start and its end.
             let job = staging.checkpoint();
             staging.put(Vec::new(), 2)?;
-            staging.release(job()?);
+            staging.release_segments(job()?);
             return Ok(true);
         }
         2 | 3 => {
@@ -259,7 +259,7 @@ fn what_follows_a_damaged_frame_is_kept_and_its_commit_is_not_overwritten() {
     let mut bytes = disk.read(&journal::segment_name(1)).unwrap().unwrap();
     bytes[20] ^= 1;
     disk.replace(&journal::segment_name(1), &bytes).unwrap();
-    assert_eq!(disk.staging().unwrap().torn(), bytes.len() as u64);
+    assert_eq!(disk.staging().unwrap().torn_bytes(), bytes.len() as u64);
     assert!(!disk.staging().unwrap().freeze(0).has_sent(&key, sent));
     assert_eq!(disk.read("0000000000000001.kept").unwrap(), Some(bytes));
 }
@@ -288,7 +288,7 @@ fn a_full_disk_lists_commits_and_frees_its_changes_and_loses_no_later_one() {
     assert!(!disk.names().unwrap().iter().any(|name| name.ends_with(".log")));
     disk.cut_power(rng);
     let mut staging = disk.staging().unwrap();
-    assert_eq!((staging.pending_changes().changes, staging.torn()), (0, 0));
+    assert_eq!((staging.pending_changes().changes, staging.torn_bytes()), (0, 0));
 
     disk.disk_state().is_full = false;
     write(&mut staging, &key, 0, b"afresh").unwrap();
@@ -336,7 +336,7 @@ fn a_damaged_state_is_refused_and_deletes_nothing() {
         assert_eq!(disk.names().unwrap(), names);
         // With a fitting checksum, it still names no bytes that the journal lacks.
         if let Ok((_, changes)) =
-            format::decode_state(&format::with_checksum(|out| _ = out.raw(&wrong[2..state.len() - 4])), &journal)
+            format::decode_checkpoint(&format::with_checksum(|out| _ = out.raw(&wrong[2..state.len() - 4])), &journal)
         {
             changes.by_key.values().flat_map(|change| &change.draft).for_each(|draft| _ = bytes_of(draft));
         }

@@ -78,7 +78,7 @@ impl<'a> ContentUploader<'a> {
         // No existing entry is offered for deduplication.
         let replaced_entry = None;
         let (size, content) = match self.copy_of_origin(draft).await? {
-            Some(copy) if draft.is_unwritten() => (copy.size, copy.content),
+            Some(copy) if draft.has_original_content() => (copy.size, copy.content),
             Some(copy) => {
                 // The copy is in the new vault's current tree, so its chunks can be referred to as they are.
                 let stored_version = StoredVersion { entry: &copy, is_alive: true };
@@ -89,7 +89,7 @@ impl<'a> ContentUploader<'a> {
                 if spooled.lost_bytes > 0 {
                     // The mount has written nothing to this file, and the new vault lacks its origin, so another device
                     // has changed or removed it. That change wins.
-                    if draft.is_unwritten() && self.is_single_file(key) {
+                    if draft.has_original_content() && self.is_single_file(key) {
                         return Ok(None);
                     }
                     if !self.accepts_loss {

@@ -212,7 +212,7 @@ async fn a_mount_falls_back_to_the_last_state_whose_names_are_all_here() {
     let mount = volume_of(&laptop).await;
     mount.write("own", 0, b"saved").await;
     mount.flush().await.unwrap();
-    mount.fetch_names().await.unwrap();
+    mount.cache_tree().await.unwrap();
     change(&setup.device, async |writer| {
         // These are more than a refresh reads, with all their neighbours.
         for number in 0..40_000 {

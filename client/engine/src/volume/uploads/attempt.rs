@@ -104,9 +104,10 @@ impl UploadAttempt<'_> {
 
         let has_committed = error.is_none() || !held.is_empty();
         // The delay is as long as the failures have lasted, so it doubles with each attempt.
-        let retry = now + (now - failing_since).clamp(QUIET_PERIOD, MAX_RETRY_DELAY);
-        uploads.covered = has_committed.then_some(position);
-        uploads.held = if held.is_empty() { None } else { Some(HeldChanges { keys: held, bytes: held_bytes, retry }) };
+        let retry_at = now + (now - failing_since).clamp(QUIET_PERIOD, MAX_RETRY_DELAY);
+        uploads.handled_position = has_committed.then_some(position);
+        uploads.held =
+            if held.is_empty() { None } else { Some(HeldChanges { keys: held, bytes: held_bytes, retry_at }) };
         uploads.is_out_of_space = error.is_some_and(UploadError::is_out_of_space);
     }
 
@@ -174,7 +175,7 @@ impl UploadAttempt<'_> {
             if let Some(staging) = &volume.view().overlay.staging
                 && !frozen.moves.is_empty()
             {
-                writer.before_sending(staging.record_move_attempt(&frozen));
+                writer.before_sending(staging.move_attempt_recorder(&frozen));
             }
             let is_on_shown_base = writer.base().files_id() == volume.base().state.files_id();
             let frozen_bytes: u64 = frozen.changes.values().map(StagedChange::bytes).sum();
@@ -228,7 +229,7 @@ impl UploadAttempt<'_> {
         for conflict in prepared.conflicts.drain(..).chain(merge_conflicts) {
             self.volume.notifier.report_conflict(conflict);
         }
-        for (key, lost_bytes) in prepared.zeroed.drain(..) {
+        for (key, lost_bytes) in prepared.zeroed_files.drain(..) {
             self.volume.notifier.send(VolumeEvent::Zeroed(human::name(&key), lost_bytes));
         }
     }
@@ -247,7 +248,7 @@ impl UploadAttempt<'_> {
         let plan = if has_other_devices_commit {
             let shown_base = self.volume.base();
             // Only the changes that stay staged matter. Those are the ones after the freeze, unless some were held.
-            let since = if outcome.held.is_empty() { frozen.position } else { ALL_CHANGES };
+            let since = if outcome.held_keys.is_empty() { frozen.position } else { ALL_CHANGES };
             rebaser.plan_rebase(OldBase::Known(&shown_base.state), &base.state, since, IfUnreadable::Fail).await?
         } else {
             RebasePlan::default()
@@ -259,9 +260,9 @@ impl UploadAttempt<'_> {
 
 /// Moves the failures out of a prepared commit. Changes that only wait for a file to be closed are no failure.
 fn take_failures(prepared: &mut PreparedCommit) -> UploadOutcome {
-    let mut held = std::mem::take(&mut prepared.failed);
+    let mut held = std::mem::take(&mut prepared.failed_keys);
     if !held.is_empty() {
-        held.extend(prepared.held.iter().cloned());
+        held.extend(prepared.held_keys.iter().cloned());
     }
     UploadOutcome { held, error: prepared.first_error.take() }
 }

@@ -52,7 +52,7 @@ impl UploadScheduler<'_> {
     }
 
     /// Syncs the journal during a large copy. Otherwise the commit would have to wait for all of it to be synced.
-    pub(in crate::volume) async fn write_behind(&self) {
+    pub(in crate::volume) async fn keep_journal_synced(&self) {
         let mut synced = self.volume.view().overlay.staging.as_ref().map_or(0, Staging::position);
         loop {
             self.volume.write_admitted.notified().await;
@@ -99,7 +99,7 @@ impl UploadScheduler<'_> {
             // This is `None` if no change is waiting, apart from the held ones.
             let position = self.volume.unhandled_position();
             let now = Instant::now();
-            if self.volume.uploads.lock().held.as_ref().is_some_and(|held| now >= held.retry) {
+            if self.volume.uploads.lock().held.as_ref().is_some_and(|held| now >= held.retry_at) {
                 return;
             }
             if position != last_position {
@@ -117,7 +117,7 @@ impl UploadScheduler<'_> {
 
     /// Frees unused segments of the journal. A failure only delays that.
     async fn collect_garbage(&self) {
-        if self.volume.has_garbage()
+        if self.volume.has_unused_segments()
             && let Err(error) = self.volume.checkpoint().await
         {
             self.volume.notifier.disk_failed(&error);

@@ -1,7 +1,7 @@
 //! The *base* is the committed state below a mount's changes: the vault's files, plus a virtual folder for each
 //! snapshot and for each earlier version of the live files. Those versions are the *history*.
 //!
-//! All of these share one space of *keys* (paths). The virtual folders have keys below `SNAPSHOTS`.
+//! All of these share one space of *keys* (paths). The virtual folders have keys below `SNAPSHOTS_KEY`.
 //!
 //! Searches never wait. One that needs a *tree node*, a page of the vault's tree, returns an `Interruption`, and
 //! [`BaseState::load`] fetches the node. A tree node is *lost* if too few of its shards can be read.
@@ -23,10 +23,10 @@ use crate::volume::VolumeError;
 use crate::volume::staging::DraftOrigin;
 
 /// The key of the folder of snapshots. No file can have it, because it begins with a zero byte.
-pub(super) const SNAPSHOTS: &[u8] = b"\0/";
+pub(super) const SNAPSHOTS_KEY: &[u8] = b"\0/";
 
 /// The key of the folder that holds earlier versions of the live files.
-const HISTORY: &[u8] = b"\0/history/";
+const HISTORY_KEY: &[u8] = b"\0/history/";
 
 /// Digits of a snapshot's id in its folder's name, as `potluck snapshots` shows them.
 const ID_DIGITS: usize = 8;
@@ -41,7 +41,7 @@ pub enum Interruption {
     /// The operation must be retried after this tree node has been fetched.
     NeedsTreeNode(Box<UnloadedNode>),
     /// The operation must be retried after the list of earlier versions has been loaded.
-    NeedsVersions,
+    NeedsHistory,
     /// A tree node is lost. The value is the first key after it, if there is one.
     LostTreeNode(Option<Bytes>),
 }
@@ -64,7 +64,7 @@ pub struct TreeNodes {
     loaded: PinnedNodes,
     lost: Vec<UnloadedNode>,
     /// The history was loaded for this request, so it does not expire during it.
-    pub(in crate::volume) has_versions: bool,
+    pub(in crate::volume) has_history: bool,
 }
 
 /// A folder that shows a snapshot or an earlier version of the live files.
@@ -113,31 +113,31 @@ impl BaseState {
             && let Ok((snapshots, unlisted)) = session.snapshot_list().readable(&state).await
         {
             virtual_folders = Arc::new(virtual_folders_of(session, &snapshots));
-            listed_snapshot_tree = if unlisted.lost == 0 { state.snapshots.clone() } else { None };
+            listed_snapshot_tree = if unlisted.lost_entries == 0 { state.snapshots.clone() } else { None };
         }
-        if !virtual_folders.contains_key(HISTORY) {
+        if !virtual_folders.contains_key(HISTORY_KEY) {
             show_history(Arc::make_mut(&mut virtual_folders), history.as_deref(), state.committed_ms);
         }
         Self { reader: session.reader(&state), state, virtual_folders, listed_snapshot_tree, history }
     }
 
     /// Returns a copy of this base with the given history.
-    pub(in crate::volume) fn with_versions(&self, history: FileHistory) -> Self {
+    pub(in crate::volume) fn with_history(&self, history: FileHistory) -> Self {
         let mut base = self.clone();
         show_history(Arc::make_mut(&mut base.virtual_folders), Some(&history), self.state.committed_ms);
         Self { history: Some(Arc::new(history)), ..base }
     }
 
     /// Whether a history has been loaded, however old it is.
-    pub(in crate::volume) fn knows_versions(&self) -> bool {
+    pub(in crate::volume) fn has_history(&self) -> bool {
         self.history.is_some()
     }
 
     /// Whether a listing of this folder would be incomplete.
     pub(super) fn lacks_names_in(&self, folder: &[u8]) -> bool {
         match folder {
-            SNAPSHOTS => self.listed_snapshot_tree != self.state.snapshots,
-            HISTORY => self.history.as_ref().is_some_and(|history| history.lacks_some),
+            SNAPSHOTS_KEY => self.listed_snapshot_tree != self.state.snapshots,
+            HISTORY_KEY => self.history.as_ref().is_some_and(|history| history.lacks_some),
             _ => false,
         }
     }
@@ -146,7 +146,7 @@ impl BaseState {
     /// location (a prune may have moved it).
     pub(in crate::volume) fn keep_files_of(&mut self, previous: &Self) {
         let tree_id = |root: &Root| root.as_ref().map(|root| root.id);
-        let snapshot_folders = self.virtual_folders.iter().filter(|(key, _)| !key.starts_with(HISTORY));
+        let snapshot_folders = self.virtual_folders.iter().filter(|(key, _)| !key.starts_with(HISTORY_KEY));
         let current_root = snapshot_folders
             .map(|(_, folder)| &folder.root)
             .find(|root| tree_id(root) == tree_id(&previous.state.root));
@@ -168,11 +168,11 @@ impl BaseState {
         from: &[u8],
         detail: EntryDetail,
     ) -> Result<Option<DraftOrigin>, Interruption> {
-        let is_in_history = from.starts_with(HISTORY);
+        let is_in_history = from.starts_with(HISTORY_KEY);
         let is_history_loaded =
-            nodes.has_versions || self.history.as_ref().is_some_and(|history| history.is_valid_for(&self.state));
-        if is_in_history && from != HISTORY && !is_history_loaded {
-            return Err(Interruption::NeedsVersions);
+            nodes.has_history || self.history.as_ref().is_some_and(|history| history.is_valid_for(&self.state));
+        if is_in_history && from != HISTORY_KEY && !is_history_loaded {
+            return Err(Interruption::NeedsHistory);
         }
         // The current live set does not cover chunks that only the history refers to.
         let live_set = if is_in_history { None } else { self.state.live_set };
@@ -196,12 +196,14 @@ impl BaseState {
 
     /// Returns the tree that `key` belongs to.
     fn locate(&self, key: &[u8]) -> KeyLocation<'_> {
-        if !key.starts_with(SNAPSHOTS) {
+        if !key.starts_with(SNAPSHOTS_KEY) {
             return KeyLocation::Tree { prefix: b"", root: &self.state.root };
         }
         // Only the last folder that sorts before the key can contain it. `history/` has no tree, only further folders.
         match self.virtual_folders.range::<[u8], _>((Unbounded, Included(key))).next_back() {
-            Some((folder_key, folder)) if key.starts_with(folder_key) && key != folder_key && folder_key != HISTORY => {
+            Some((folder_key, folder))
+                if key.starts_with(folder_key) && key != folder_key && folder_key != HISTORY_KEY =>
+            {
                 KeyLocation::Tree { prefix: folder_key, root: &folder.root }
             }
             _ => KeyLocation::FolderList,
@@ -221,21 +223,21 @@ impl BaseState {
 /// Adds a folder `history/DATE/` for each version, with milliseconds if a second has several. `history/` itself exists
 /// even before the versions are loaded, and has the time `changed_ms`.
 fn show_history(folders: &mut BTreeMap<Bytes, VirtualFolder>, history: Option<&FileHistory>, changed_ms: u64) {
-    folders.retain(|key, _| !key.starts_with(HISTORY));
-    folders.insert(HISTORY.into(), VirtualFolder { root: None, time_ms: changed_ms });
+    folders.retain(|key, _| !key.starts_with(HISTORY_KEY));
+    folders.insert(HISTORY_KEY.into(), VirtualFolder { root: None, time_ms: changed_ms });
     let mut previous_second = None;
     for (&time_ms, root) in history.iter().flat_map(|history| &history.roots) {
         let second = time_ms / 1000;
         let suffix = if previous_second == Some(second) { format!("_{:03}", time_ms % 1000) } else { String::new() };
         previous_second = Some(second);
-        let name = format!("{}{suffix}/", dates::as_name(time_ms));
-        folders.insert([HISTORY, name.as_bytes()].concat().into(), VirtualFolder { root: root.clone(), time_ms });
+        let name = format!("{}{suffix}/", dates::format_as_folder_name(time_ms));
+        folders.insert([HISTORY_KEY, name.as_bytes()].concat().into(), VirtualFolder { root: root.clone(), time_ms });
     }
 }
 
 /// Returns the snapshots' folders: `HOST/DATE/`, `ids/ID/` and `latest/`.
 fn virtual_folders_of(session: &Session, snapshots: &[ListedSnapshot]) -> BTreeMap<Bytes, VirtualFolder> {
-    let folders = snapshot_folders(session, snapshots, SNAPSHOTS).into_iter();
+    let folders = snapshot_folders(session, snapshots, SNAPSHOTS_KEY).into_iter();
     folders.map(|(key, snapshot)| (key, VirtualFolder { root: snapshot.files, time_ms: snapshot.time_ms })).collect()
 }
 
@@ -258,12 +260,12 @@ pub fn snapshot_folders(
         let host = listed.snapshot.host.replace(|letter: char| letter == '/' || letter.is_control(), "-");
         // A host's name must not collide with the other folders.
         let prefix = if matches!(&*host, "" | "." | ".." | "history" | "ids" | "latest") { "_" } else { "" };
-        let dated_name = format!("{prefix}{host}/{}", dates::as_name(listed.snapshot.time_ms));
+        let dated_name = format!("{prefix}{host}/{}", dates::format_as_folder_name(listed.snapshot.time_ms));
         let short_id = &listed.id[..ID_DIGITS];
         add(listed, &[dated_name.clone(), format!("{dated_name}_{short_id}")]);
         add(listed, &[format!("ids/{short_id}"), format!("ids/{}", listed.id)]);
     }
-    let is_own = |listed: &ListedSnapshot| session.snapshot_list().owns(listed);
+    let is_own = |listed: &ListedSnapshot| session.snapshot_list().counts_as_own(listed);
     if let Some(newest) = latest(listed_snapshots, is_own, session.now_ms()) {
         add(newest, &["latest".into()]);
     }

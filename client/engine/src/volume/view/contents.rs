@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::base::{Interruption, SNAPSHOTS};
+use super::base::{Interruption, SNAPSHOTS_KEY};
 use super::inodes::{NameStatus, ROOT};
 use super::{OpenFile, View};
 use crate::session::FileSpan;
@@ -61,8 +61,8 @@ impl View {
         // A large file is streamed until a program opens it for writing, or has read beyond its first chunk.
         let mut is_stream = false;
         if let Some(inode) = self.inodes.get(ino) {
-            inode.was_used |= is_writer;
-            is_stream = !inode.was_used && draft.size > CHUNK_MIN as u64;
+            inode.needs_kernel_cache |= is_writer;
+            is_stream = !inode.needs_kernel_cache && draft.size > CHUNK_MIN as u64;
         }
         // A second reference to a staged draft would make the next write copy it.
         let draft = Some(draft).filter(|draft| !draft.is_staged());
@@ -89,7 +89,7 @@ impl View {
         open_file.writers = open_file.writers.saturating_sub(u64::from(access != OpenMode::Read));
         let was_last_writer = access != OpenMode::Read && open_file.writers == 0;
         // A removed file's draft exists nowhere else, so it is kept until the kernel forgets the inode.
-        if open_file.handles == 0 && self.inodes.get(ino).is_none_or(|inode| inode.link != NameStatus::Removed) {
+        if open_file.handles == 0 && self.inodes.get(ino).is_none_or(|inode| inode.name_status != NameStatus::Removed) {
             self.open_files.remove(&ino);
         }
         if !was_last_writer {
@@ -97,7 +97,7 @@ impl View {
         }
         self.release_closed_databases();
         // The file is complete now, so the next commit may publish it.
-        if let Err(error) = self.finish(ino) {
+        if let Err(error) = self.finish_file(ino) {
             tracing::warn!(%error, "a file was closed, but the journal could not record that");
         }
     }
@@ -106,7 +106,7 @@ impl View {
     pub(super) fn is_in_snapshot(&self, ino: u64, key: Option<&[u8]>) -> bool {
         key.map_or_else(
             || self.open_files.get(&ino).is_some_and(|open_file| open_file.is_in_snapshot),
-            |key| key.starts_with(SNAPSHOTS),
+            |key| key.starts_with(SNAPSHOTS_KEY),
         )
     }
 
@@ -118,7 +118,7 @@ impl View {
     ) -> Result<(Vec<FileSpan<JournalData>>, Arc<DraftOrigin>), Interruption> {
         let (_, draft) = self.resolve(ino)?;
         if let Some(inode) = self.inodes.get(ino) {
-            inode.was_used |= range.end > CHUNK_FIRST as u64;
+            inode.needs_kernel_cache |= range.end > CHUNK_FIRST as u64;
         }
         Ok((draft.spans(range), draft.origin.clone()))
     }
@@ -145,7 +145,7 @@ impl View {
         let changes_content = !matches!(edit, DraftEdit::SetMetadata(_));
         if key.is_none()
             && changes_content
-            && self.inodes.get(ino).is_some_and(|inode| inode.link != NameStatus::Removed)
+            && self.inodes.get(ino).is_some_and(|inode| inode.name_status != NameStatus::Removed)
         {
             key = Some(self.restore_name(ino, draft.clone())?);
         }

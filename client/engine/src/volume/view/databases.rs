@@ -42,7 +42,11 @@ impl View {
 
     /// Retains a member whose staged change a commit has dropped in favour of another computer's version.
     pub(super) fn retain_after_lost_conflict(&mut self, key: Bytes, change: StagedChange) {
-        self.overlay.retain(StagedPut::new(key.clone(), change.base_version, change.visible_draft().cloned()));
+        self.overlay.retain_in_memory(StagedPut::new(
+            key.clone(),
+            change.base_version,
+            change.visible_draft().cloned(),
+        ));
         if let Some(open_file) = self.inodes.at(&key).and_then(|ino| self.open_files.get_mut(&ino)) {
             open_file.draft = self.overlay.retained[&key].draft.clone();
         }
@@ -79,7 +83,7 @@ impl Overlay {
     }
 
     /// Keeps showing a member of an open database, unless it is retained already.
-    pub(in crate::volume) fn retain(&mut self, mut member: StagedPut) {
+    pub(in crate::volume) fn retain_in_memory(&mut self, mut member: StagedPut) {
         if let Some(draft) = &mut member.draft {
             Arc::make_mut(draft).id = Draft::UNSTAGED_ID;
         }

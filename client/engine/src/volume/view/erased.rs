@@ -13,7 +13,7 @@ use crate::file_group::FileGroup;
 
 impl View {
     /// Drops the content that is kept for an open or removed inode.
-    pub(in crate::volume) fn revoke(&mut self, ino: u64) {
+    pub(in crate::volume) fn make_stale(&mut self, ino: u64) {
         self.open_files.remove(&ino);
     }
 
@@ -27,7 +27,7 @@ impl View {
         self.overlay.retained.retain(|key, _| !retained.contains(key));
         for ino in Vec::from_iter(self.open_files.keys().copied()) {
             if self.inodes.last_key(ino).is_some_and(|key| path.covers(&key) || retained.contains(&key)) {
-                self.revoke(ino);
+                self.make_stale(ino);
             }
         }
     }

@@ -63,9 +63,9 @@ pub(super) struct Inode {
     pub(super) name: Name,
     /// The content that the kernel's cached pages belong to. Different content gets a different inode.
     pub(super) version: ContentVersion,
-    pub(super) link: NameStatus,
+    pub(super) name_status: NameStatus,
     /// The file was opened for writing, or read beyond its first chunk.
-    pub(super) was_used: bool,
+    pub(super) needs_kernel_cache: bool,
     /// The kernel's lookup count. Once it saturates, the inode is never freed.
     lookups: u32,
 }
@@ -79,7 +79,7 @@ pub(super) struct Inodes {
 }
 
 /// Returns the inode number that a name gets unless it is taken.
-pub(super) fn usual_number(parent: u64, name: &[u8]) -> u64 {
+pub(super) fn default_inode_number(parent: u64, name: &[u8]) -> u64 {
     let mut hasher = DefaultHasher::new();
     (parent, name).hash(&mut hasher);
     // Keep 52 bits, because some programs store inode numbers in floating point. The sum skips 0 and `ROOT`.
@@ -93,9 +93,9 @@ impl Inodes {
 
     /// Returns the inode with this name.
     pub(super) fn named(&self, parent: u64, name: &[u8]) -> Option<u64> {
-        let usual = usual_number(parent, name);
+        let usual = default_inode_number(parent, name);
         match self.by_number.get(&usual) {
-            Some(inode) if inode.link == NameStatus::Named && inode.parent == parent && *inode.name == *name => {
+            Some(inode) if inode.name_status == NameStatus::Named && inode.parent == parent && *inode.name == *name => {
                 Some(usual)
             }
             _ if self.displaced.is_empty() => None,
@@ -115,7 +115,7 @@ impl Inodes {
         while number != ROOT {
             let inode = self.by_number.get(&number)?;
             // The limit ends the loop even if the parents form a cycle.
-            if inode.link != NameStatus::Named || parts.len() > 2 * PATH_LIMIT {
+            if inode.name_status != NameStatus::Named || parts.len() > 2 * PATH_LIMIT {
                 return None;
             }
             parts.extend([if inode.version == ContentVersion::FOLDER { &b"/"[..] } else { b"" }, &inode.name]);
@@ -148,13 +148,20 @@ impl Inodes {
             }
             self.detach_name(number, NameStatus::Superseded);
         }
-        let mut number = usual_number(parent, name);
+        let mut number = default_inode_number(parent, name);
         while self.by_number.contains_key(&number) {
             number += 1;
         }
         // Insert the inode without a name. `rename` sets the name and updates the index.
         let none = Name::Short(0, [0; MAX_INLINE_NAME]);
-        let inode = Inode { parent, name: none, version, link: NameStatus::Removed, was_used: false, lookups: 1 };
+        let inode = Inode {
+            parent,
+            name: none,
+            version,
+            name_status: NameStatus::Removed,
+            needs_kernel_cache: false,
+            lookups: 1,
+        };
         self.by_number.insert(number, inode);
         self.rename(number, parent, name);
         number
@@ -168,16 +175,16 @@ impl Inodes {
         let Some(inode) = self.get(number) else { return };
         inode.parent = parent;
         inode.name = name.into();
-        inode.link = NameStatus::Named;
-        if number != usual_number(parent, name) {
+        inode.name_status = NameStatus::Named;
+        if number != default_inode_number(parent, name) {
             self.displaced.insert((parent, name.into()), number);
         }
     }
 
     /// Records that an inode's name no longer leads to it.
     pub(super) fn detach_name(&mut self, number: u64, why: NameStatus) {
-        if let Some(inode) = self.by_number.get_mut(&number).filter(|inode| inode.link == NameStatus::Named) {
-            inode.link = why;
+        if let Some(inode) = self.by_number.get_mut(&number).filter(|inode| inode.name_status == NameStatus::Named) {
+            inode.name_status = why;
             self.displaced.remove(&(inode.parent, inode.name[..].into()));
         }
     }

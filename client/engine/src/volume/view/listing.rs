@@ -8,7 +8,7 @@
 use bytes::Bytes;
 
 use super::base::{Interruption, next_key};
-use super::inodes::{ROOT, usual_number};
+use super::inodes::{ROOT, default_inode_number};
 use super::overlay::{Overlay, ScanItem, implied_folder};
 use super::stat::visible_kind;
 use super::{Stat, View};
@@ -176,7 +176,7 @@ impl View {
                 self.register_lookup(ino, (key.clone(), item.into_draft()))
             } else {
                 // A name that has no inode yet is listed with the number that it would normally get.
-                let number = self.inodes.named(ino, name).unwrap_or_else(|| usual_number(ino, name));
+                let number = self.inodes.named(ino, name).unwrap_or_else(|| default_inode_number(ino, name));
                 Stat { ino: number, kind: visible_kind(item.kind()).unwrap_or(EntryKind::File), ..template_stat }
             };
             let is_reply_full =

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::base::{Interruption, SNAPSHOTS, next_key};
+use super::base::{Interruption, SNAPSHOTS_KEY, next_key};
 use super::inodes::{NameStatus, ROOT};
 use super::overlay::Overlay;
 use super::stat::{Caller, SETGID, permissions, stored_mode};
@@ -43,14 +43,14 @@ fn key_for(folder: &[u8], name: &[u8], kind: EntryKind) -> Result<Bytes, VolumeE
 }
 
 fn removal((key, draft): &KeyedDraft) -> StagedPut {
-    StagedPut::removal(key.clone(), Some(draft.version))
+    StagedPut::removal(key.clone(), Some(draft.original_version))
 }
 
 impl View {
     /// Resolves a folder whose entries are about to change. Fails if it is in a snapshot or has been removed.
     fn parent(&mut self, ino: u64) -> Result<KeyedDraft, Interruption> {
         match self.resolve(ino)? {
-            (Some(key), _) if key.starts_with(SNAPSHOTS) => Err(VolumeError::ReadOnly.into()),
+            (Some(key), _) if key.starts_with(SNAPSHOTS_KEY) => Err(VolumeError::ReadOnly.into()),
             (Some(key), draft) => Ok((key, draft)),
             (None, _) => Err(VolumeError::NotFound.into()),
         }
@@ -161,7 +161,7 @@ impl View {
     fn keep_for_open_handles(&mut self, parent: u64, (key, mut draft): KeyedDraft) {
         let Some(ino) = self.inodes.named(parent, path::name(&key)) else { return };
         self.inodes.detach_name(ino, NameStatus::Removed);
-        if self.inodes.get(ino).is_some_and(|inode| inode.version == draft.version) {
+        if self.inodes.get(ino).is_some_and(|inode| inode.version == draft.original_version) {
             Arc::make_mut(&mut draft).metadata.attributes.ctime_ns = self.overlay.now_ns;
             let open_file = self.open_files.entry(ino).or_default();
             *open_file = OpenFile {
@@ -183,7 +183,7 @@ impl View {
         let target = key_for(&new_folder, new_name, draft.kind())?;
         let is_folder = source.ends_with(b"/");
         let replaced = self.overlay.find(&new_folder, new_name)?;
-        if source == SNAPSHOTS {
+        if source == SNAPSHOTS_KEY {
             return Err(VolumeError::ReadOnly.into());
         } else if replaced.is_some() && !replace {
             return Err(VolumeError::Exists.into());
@@ -252,7 +252,7 @@ impl Overlay {
     /// Checks that an entry can be removed or replaced: it is of the expected kind and, if it is a folder, empty.
     fn check_removable(&mut self, (key, _): &KeyedDraft, expects_folder: bool) -> Result<(), Interruption> {
         let is_folder = key.ends_with(b"/");
-        let error = if key == SNAPSHOTS {
+        let error = if key == SNAPSHOTS_KEY {
             VolumeError::ReadOnly
         } else if is_folder && !expects_folder {
             VolumeError::IsFolder
@@ -273,9 +273,9 @@ impl Overlay {
         target: Bytes,
         replaced: Option<&KeyedDraft>,
     ) -> Vec<StagedPut> {
-        let removal = StagedPut::removal(source.clone(), Some(draft.version));
+        let removal = StagedPut::removal(source.clone(), Some(draft.original_version));
         Arc::make_mut(&mut draft).metadata.attributes.ctime_ns = self.now_ns;
-        let mut put = StagedPut::new(target, replaced.map(|(_, old)| old.version), Some(draft));
+        let mut put = StagedPut::new(target, replaced.map(|(_, old)| old.original_version), Some(draft));
         if let Some(source_change) = self.changes().get(&source)
             && source_change.unfinished.is_some()
         {
@@ -295,7 +295,7 @@ impl Overlay {
         target: &Bytes,
         replaced: Option<&KeyedDraft>,
     ) -> Option<Arc<Draft>> {
-        if source_change.has_previous_version() {
+        if source_change.has_previous_content() {
             return source_change.draft.clone();
         }
         let target_content = match self.changes().get(target) {

@@ -19,15 +19,15 @@ use bytes::Bytes;
 
 pub(super) use self::empty_ranges::EmptyRanges;
 use self::moves::{AppliedMoves, SeekResult};
-use super::base::{BaseState, Interruption, SNAPSHOTS, TreeNodes, next_key};
+use super::base::{BaseState, Interruption, SNAPSHOTS_KEY, TreeNodes, next_key};
 use super::{KeyedDraft, stat};
 use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::path;
 use crate::vault::tree::EntryDetail;
 use crate::volume::staging::{ContentVersion, Draft, DraftOrigin, StagedChange, StagedPut, Staging};
 
-/// The name under which programs see the folder whose key is `SNAPSHOTS`. A file of the vault with this name hides that
-/// folder.
+/// The name under which programs see the folder whose key is `SNAPSHOTS_KEY`. A file of the vault with this name hides
+/// that folder.
 const SNAPSHOTS_NAME: &[u8] = b".snapshots";
 
 /// An entry that a scan has found. A plain listing needs no draft, so a stored entry's is only built on demand.
@@ -205,7 +205,9 @@ impl Overlay {
         loop {
             match self.first_draft(key, from.clone()) {
                 // The folder has an entry of its own. All folders have the same content version.
-                Ok(Some((first_key, draft))) if first_key == key && draft.version == ContentVersion::FOLDER => {
+                Ok(Some((first_key, draft)))
+                    if first_key == key && draft.original_version == ContentVersion::FOLDER =>
+                {
                     return Ok(Some(draft));
                 }
                 Ok(Some(_)) => return Ok(Some(implied_folder())),
@@ -213,7 +215,7 @@ impl Overlay {
                 // exists.
                 Ok(None) if from != key => return Err(Interruption::LostTreeNode(None)),
                 // The virtual folder of snapshots exists even if it is empty.
-                Ok(None) if key == SNAPSHOTS => return Ok(Some(implied_folder())),
+                Ok(None) if key == SNAPSHOTS_KEY => return Ok(Some(implied_folder())),
                 Ok(None) => return Ok(None),
                 // The folder continues after a lost tree node, so search on from there.
                 Err(Interruption::LostTreeNode(Some(resume_key))) if resume_key.starts_with(key) => from = resume_key,
@@ -243,20 +245,21 @@ impl Overlay {
             }
         }
         if folder.is_empty() && name == SNAPSHOTS_NAME {
-            return Ok(Some((SNAPSHOTS.into(), implied_folder())));
+            return Ok(Some((SNAPSHOTS_KEY.into(), implied_folder())));
         }
         loss.map_or(Ok(None), Err)
     }
 
     /// Stages entries unchanged, so that a new base does not replace them.
-    pub(in crate::volume) fn pin(&mut self, pins: Vec<StagedPut>, now_ms: u64) -> io::Result<()> {
+    pub(in crate::volume) fn stage_pins(&mut self, pins: Vec<StagedPut>, now_ms: u64) -> io::Result<()> {
         if !pins.is_empty() {
             self.empty_ranges = EmptyRanges::default();
         }
         self.staging.as_mut().map_or(Ok(()), |staging| staging.pin(pins, now_ms))
     }
 
-    /// Replaces the base. The caller must first have passed the entries that the new base must not replace to `pin`.
+    /// Replaces the base. The caller must first have passed the entries that the new base must not replace to
+    /// `stage_pins`.
     pub(in crate::volume) fn set_base(&mut self, base: BaseState) {
         let mut first_move_position = 0;
         if let Some(staging) = &mut self.staging {

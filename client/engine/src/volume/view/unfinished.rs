@@ -34,7 +34,7 @@ impl View {
     }
 
     /// Lets the next commit publish a file, if it is unfinished.
-    pub(in crate::volume) fn finish(&mut self, ino: u64) -> io::Result<()> {
+    pub(in crate::volume) fn finish_file(&mut self, ino: u64) -> io::Result<()> {
         if self.overlay.staging.as_ref().is_none_or(|staging| staging.unfinished().is_empty()) {
             return Ok(());
         }
@@ -53,7 +53,7 @@ impl View {
             // A file that SQLite or Git creates merely to read is not worth a conflict copy.
             let is_created_by_reading =
                 FileGroup::of(&key).is_some_and(|group| group.is_reader_trace(&key, unfinished.size));
-            let copy = if change.has_previous_version() && !is_created_by_reading {
+            let copy = if change.has_previous_content() && !is_created_by_reading {
                 Some(self.free_copy_name(&key)?)
             } else {
                 None
@@ -70,7 +70,7 @@ impl View {
                 StagedPut::new(key.clone(), None, change.draft),
                 StagedPut::new(copy.clone(), None, change.unfinished),
             ];
-            let _ = staging.put_regardless(puts, now_ms);
+            let _ = staging.put_or_keep_in_memory(puts, now_ms);
             self.overlay.empty_ranges = EmptyRanges::default();
             if let Some((ino, parent)) = self.inodes.at(&key).zip(self.inodes.at(path::parent(&key))) {
                 self.inodes.rename(ino, parent, path::name(&copy));

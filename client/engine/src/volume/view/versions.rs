@@ -32,12 +32,13 @@ impl FileHistory {
     pub(in crate::volume) async fn load(session: &Session, state: &State) -> Result<Self, SessionError> {
         // Check for a quorum first, since unreachable nodes would look like an empty history.
         session.history().confirmed_state().await?;
-        let (mut all, unread) = Box::pin(async { session.history().past().await.readable_versions().await }).await;
+        let (mut all, unread) =
+            Box::pin(async { session.history().past().await.versions_and_unreadable_count().await }).await;
         all.pop_if(|newest| newest.files_id() == state.files_id());
         Ok(Self {
             roots: all
                 .into_iter()
-                .filter(|version| version.files > 0)
+                .filter(|version| version.file_count > 0)
                 .map(|version| (version.committed_ms, version.root))
                 .collect(),
             lacks_some: unread > 0,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use potluck_engine::archive::{BackupResult, BackupStats};
 use potluck_engine::human;
-use potluck_engine::human::short;
+use potluck_engine::human::short_id;
 use potluck_engine::session::Session;
 use potluck_engine::vault::gaps::GapKind;
 
@@ -75,7 +75,7 @@ pub(super) fn print_summary(
     }
     warn_of_vault_problems(context, session, done);
     warn_of_gaps(context, stats);
-    let id = short(&done.id);
+    let id = short_id(&done.id);
     if !done.complete {
         screen.warn(format!(
             "interrupted. The files stored so far are kept as the incomplete snapshot {id}: run the same command \
@@ -91,8 +91,8 @@ pub(super) fn print_summary(
         change_counts(stats),
         human::size(stats.bytes),
         human::size(done.new_bytes),
-        human::pace(stats.bytes, time),
-        human::survival_in_zones(committed.losses_survived, session.cluster().writer().vital_zone()),
+        human::duration_and_speed(stats.bytes, time),
+        human::survival_in_zones(committed.losses_survived, session.cluster().writer().critical_zone()),
     ))?;
     Ok(())
 }

@@ -101,7 +101,7 @@ pub(super) async fn erase(
         for sentence in &sentences {
             screen.remark(sentence)?;
         }
-        code = ExitCode::of_left_out(erased.blocks_left);
+        code = ExitCode::of_left_out(erased.stripes_left);
         object["erased"] = json!(erased);
     }
     if let Some(advice) = advice {

@@ -8,7 +8,7 @@ use owo_colors::Style;
 use potluck_engine::dates::CalendarDuration;
 use potluck_engine::nightly::{ProfileError, ProfileSection};
 use potluck_engine::tasks::forget::{ForgetDecision, ForgetOptions, ForgetOutcome, GroupBy};
-use potluck_engine::tasks::prune::{COMMITS, PruneOptions};
+use potluck_engine::tasks::prune::{LOSS_OF_COMMITS, PruneOptions};
 use potluck_engine::tasks::{Notice, Observer, forget as task};
 use potluck_engine::{ExitCode, human};
 use serde_json::json;
@@ -87,7 +87,7 @@ pub(crate) struct ForgetArgs {
     prune: bool,
     /// With --prune: continue despite a loss, as 'potluck prune --accept-loss' does
     #[arg(
-        long, value_name = "ID", num_args = 0..=1, require_equals = true, default_missing_value = COMMITS, value_delimiter = ',',
+        long, value_name = "ID", num_args = 0..=1, require_equals = true, default_missing_value = LOSS_OF_COMMITS, value_delimiter = ',',
         requires = "prune"
     )]
     accept_loss: Vec<String>,
@@ -196,9 +196,9 @@ pub(crate) async fn forget(context: &CommandContext<'_>, args: ForgetArgs) -> an
     let screen = context.screen;
     let options = args.task()?;
     let session = context.open().await?;
-    // Drop the notice about a stale state (`BuildsOn`) if a prune follows, which repeats it.
+    // Drop the notice about a stale state (`BaseState`) if a prune follows, which repeats it.
     let observer = NoticeHandler::new(screen, |notice| match notice {
-        Notice::BuildsOn(_) if args.prune => {}
+        Notice::BaseState(_) if args.prune => {}
         notice => screen.notice(notice),
     });
     let forgotten = task::forget(&session, &options, &observer).await?;
@@ -237,7 +237,7 @@ fn print_decisions(screen: &Screen, forgotten: &ForgetOutcome, dry_run: bool) ->
     }
     if let Some(last) = last_of_paths {
         let paths = human::key(human::names(&last.snapshot.paths).as_bytes());
-        let id = human::short(&last.id);
+        let id = human::short_id(&last.id);
         screen.warn(format!(
             "that was the last snapshot of {paths}: for some days 'potluck undelete {id}' brings it back"
         ));

@@ -32,9 +32,9 @@ pub(crate) async fn through_node(screen: &Screen, data: &Path) -> anyhow::Result
     // Only current members were asked. Nodes that have left, are lost or were evicted get no `answer`.
     let nodes = table.records().filter_map(|record| {
         let node = record.node();
-        let standing = table.status(&record.node())?;
-        let answer = (standing == MemberStatus::Member).then(|| replies.remove(&node).ok_or(CallError::Deadline));
-        Some(NodeStatus { node, record: (**record).clone(), standing, answer })
+        let status = table.status(&record.node())?;
+        let answer = (status == MemberStatus::Member).then(|| replies.remove(&node).ok_or(CallError::Deadline));
+        Some(NodeStatus { node, record: (**record).clone(), status, answer })
     });
     let ring = table.ring();
     Ok(NodeReports::new(

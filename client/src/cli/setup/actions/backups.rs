@@ -138,7 +138,7 @@ pub(super) async fn remedy(ui: &FormDialogue<'_>, action: &str, subject: &str) -
         Remedy::Check | Remedy::ReviewDeleted | Remedy::ReviewMount | Remedy::StartAgent => {}
         // Refuse the other remedies: they can run the user's own commands, or would give the phrase to a possibly
         // infected computer.
-        _ => bail!(Message::new("That needs a terminal.", problem.guidance())),
+        _ => bail!(Message::new("That needs a terminal.", problem.terminal_advice())),
     }
     run_command(ui, words)
 }
@@ -155,7 +155,7 @@ pub(super) async fn free_deleted(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
         ui.verify_phrase(&answer.text).and_then(|()| ui.context.unlock(&session))
     })?;
     let screen = ui.context.screen;
-    let options = PruneOptions { now: true, ..PruneOptions::default() };
+    let options = PruneOptions { ends_grace_period: true, ..PruneOptions::default() };
     let prune = Box::pin(Prune::plan(&session, &options, screen)).await?.accept().await?;
     let pruned = Box::pin(prune.run(&Progress::default(), screen)).await?;
     session.close().await;

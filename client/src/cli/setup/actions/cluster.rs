@@ -140,7 +140,7 @@ pub(crate) fn remove(
     if for_good && admin.nodes_by_id(machines).is_empty() {
         return ui.show(Form::result("That machine is shut out already"));
     }
-    let removal = admin.plan_removal(machines, vaults, ui.context.folder()?.profile()?.vault, for_good)?;
+    let removal = admin.plan_removal(machines, vaults, ui.context.folder()?.settings()?.vault, for_good)?;
     let owner = removal.vaults.first().and_then(|vault| admin.table.admin_records().owner_name(vault));
     let labels = || Vec::from_iter(removal.nodes.iter().map(|node| admin.table.names().plain_label(node))).join(", ");
     let name = owner.map_or_else(labels, |name| human::name(name.as_bytes()));
@@ -169,7 +169,7 @@ pub(crate) fn remove(
 pub(crate) fn scheme(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let admin = ClusterAdmin::find(host_context(ui.context))?;
     let choices = admin.scheme_choices()?;
-    let own = ui.context.folder()?.profile()?.vault;
+    let own = ui.context.folder()?.settings()?.vault;
     let mut form = Form::question("Safety or room");
     for consequences in choices.iter().map(|choice| &choice.consequences) {
         let name = admin.table.admin_records().owner_name(&own);

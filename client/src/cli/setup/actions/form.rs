@@ -3,7 +3,7 @@
 //! An *action* is a task such as inviting a friend. It runs in a child process of the agent, which relays each form.
 
 use potluck_engine::human;
-use potluck_engine::nightly::unattended;
+use potluck_engine::nightly::unattended_key_folder;
 use potluck_engine::session::Session;
 use potluck_engine::session::access::phrase_check;
 use potluck_engine::vault::keys::VaultSecret;
@@ -180,7 +180,8 @@ impl FormDialogue<'_> {
 
     /// Opens the vault with a device key that needs no passphrase.
     pub(super) async fn session(&self) -> anyhow::Result<Session> {
-        Ok(Box::pin(Session::open(&self.context.environment, unattended(&self.context.folder()?)?, None)).await?)
+        Ok(Box::pin(Session::open(&self.context.environment, unattended_key_folder(&self.context.folder()?)?, None))
+            .await?)
     }
 
     /// Verifies the recovery phrase, and keeps it in the context for the rest of the action.

@@ -29,7 +29,7 @@ use crate::system::join::record_sheet_shown;
 
 pub(crate) async fn move_to_new_words(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let context = ui.context;
-    let old = context.folder()?.profile()?;
+    let old = context.folder()?.settings()?;
     let new = context.home.vault(&format!("after-{}", old.vault.short()))?;
     let form = Form::question("Move your backups to new words")
         .paragraph("Whoever has your 24 words can read and delete your backups. Only new words end that.")

@@ -140,7 +140,7 @@ pub(crate) fn move_to_disk(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
 /// Gives a computer without a node a new one, with an invite or the founder's cluster key.
 pub(crate) async fn join_again(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let vault = ui.context.folder()?;
-    let profile = vault.profile()?;
+    let profile = vault.settings()?;
     let holds_key = vault.known_members()?.losses().may_hold_cluster_key(&profile.vault);
     let form = Form::new("Give space on this computer", "Continue");
     let form = if holds_key {

@@ -50,7 +50,8 @@ pub(super) async fn recover(
     let home: PathBuf = args.target.clone().or_else(std::env::home_dir).ok_or(SystemError::NoHome)?;
     potluck_sys::durable::make_plain_folder(&home)?;
     let home = potluck_sys::os::canonical(&home)?;
-    let mut plan = Box::pin(RecoveryPlan::of((session, &state), &lost, (&home, false), crate::os::may_write)).await?;
+    let mut plan =
+        Box::pin(RecoveryPlan::for_computer((session, &state), &lost, (&home, false), crate::os::may_write)).await?;
     plan.accept_losses_unasked();
     // `notes` stands in for the vault folder, in which a recovery normally saves its progress.
     let notes = Home::at(home.clone()).vault(STATE_FOLDER)?;
@@ -63,7 +64,7 @@ pub(super) async fn recover(
     let plan = &recovery.plan;
     let moves =
         String::from_iter(plan.path_mappings().iter().map(|(old, new)| format!("\n  {old}  ->  {}", human::path(new))));
-    let size = human::size(plan.total);
+    let size = human::size(plan.total_bytes);
     let host = human::name(plan.host.as_bytes());
     let date = human::date(plan.backup_ms);
     let text = format!("{size} come back from {host}, as they were on {date}:{moves}\nNothing here is overwritten.\n");
@@ -73,7 +74,7 @@ pub(super) async fn recover(
     } else {
         confirm(&text)?
     }
-    let console = JobReporter::new(context.screen, JobKind::Restore { dry_run: false }, plan.total);
+    let console = JobReporter::new(context.screen, JobKind::Restore { dry_run: false }, plan.total_bytes);
     potluck_sys::durable::make_plain_folder(notes.path())?;
     recovery.resume(session, (&context.home, &notes), &console).await?;
     if !recovery.has_missing_files(&notes) {

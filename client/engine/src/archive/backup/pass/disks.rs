@@ -110,7 +110,7 @@ async fn has_files_elsewhere(
     mut needed_matches: u64,
 ) -> Result<bool, SessionError> {
     let mut sample = HashSet::new();
-    for file in Walk::for_copy(&mount_point.path, &[]).take(MAX_SAMPLED_PATHS).flatten() {
+    for file in Walk::for_put(&mount_point.path, &[]).take(MAX_SAMPLED_PATHS).flatten() {
         if file.size() > 0 {
             sample.insert((file.size(), file.metadata.mtime_ns(), path::name(&file.key).to_vec()));
         }
@@ -140,7 +140,7 @@ fn recorded_identity(backup: &Backup<'_>, mount_point: &WalkEntry, stored_entry:
     let disks_by_folder = disks::known_disks(backup.session.folder()).0;
     for (folder, disk) in &disks_by_folder {
         // `inside` is the folder's path relative to its disk's mount point.
-        let is_on_this_mount = mount_point.path.join(&disk.inside) == *folder;
+        let is_on_this_mount = mount_point.path.join(&disk.path_on_disk) == *folder;
         if was_mount_point(stored_entry) && backup.source.roots.contains(folder) && is_on_this_mount {
             return disk.ids.first().map(|identity| hash_identity(identity));
         }
@@ -162,7 +162,7 @@ pub(super) async fn check_disk_identity(
     }
     folder.provenance.disk = source.filter.disks.identity_at(&folder.path).map(|identity| hash_identity(&identity));
     // Only scheduled backups check. A user or a script may well back up one memory card after another at one path.
-    if !pass.backup.is_scheduled() || !source.expects_disk(&folder.path) {
+    if !pass.backup.is_scheduled() || !source.disk_may_return(&folder.path) {
         return Ok(DiskAction::Read);
     }
 
@@ -188,7 +188,7 @@ pub(super) async fn check_disk_identity(
         DiskAction::Read
     } else {
         parent.absent_paths.add(&folder.path);
-        pass.recorder.stats.lacks_root = true;
+        pass.recorder.stats.lacks_named_path_or_disk = true;
         pass.recorder.queue_gap(gap_kind, &folder.path, None);
         DiskAction::Skip
     };
@@ -232,7 +232,7 @@ impl BackupPass<'_> {
         let is_disk_gap = |gap: &Gap| gap.kind == GapKind::Disk || UNCONFIRMED_DISK_GAPS.contains(&gap.kind);
         let gaps = self.recorder.stats.gaps.all();
         disks::change_known_disks(vault, |known_disks| {
-            for folder in source.roots.iter().chain(&source.filter.nested) {
+            for folder in source.roots.iter().chain(&source.filter.nested_named_paths) {
                 let stored_path = String::from_utf8_lossy(&names::stored(folder)).into_owned();
                 let has_disk_gap = gaps.iter().any(|gap| is_disk_gap(gap) && gap.touches(&stored_path));
                 if known_disks.0.contains_key(folder) && !has_disk_gap {

@@ -76,7 +76,7 @@ fn read_attributes(pass: &mut BackupPass<'_>, local: &WalkEntry) -> io::Result<A
         owner: if simulated::is_on() { None } else { metadata.owner() },
         ctime_ns,
         inode,
-        linked: file_system,
+        hard_link_file_system: file_system,
         device: match kind(metadata) {
             EntryKind::CharDevice | EntryKind::BlockDevice => metadata.rdev(),
             // For other kinds, the field is 1 at a mount point and 0 elsewhere.

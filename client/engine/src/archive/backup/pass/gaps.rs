@@ -97,7 +97,7 @@ impl<'a> GapRecorder<'a> {
             reporter,
             choices: UserChoices::of(backup.session.folder()),
             parent_gaps: Gaps::default(),
-            skipped: SkippedFiles::load(backup.session.folder().path(), &backup.source.paths),
+            skipped: SkippedFiles::load(backup.session.folder().path(), &backup.source.recorded_paths),
             pending_gaps: Vec::new(),
             reported_count: 0,
             stats: BackupStats::default(),
@@ -171,7 +171,7 @@ impl<'a> GapRecorder<'a> {
 
     /// Returns whether a gap lies within, or contains, one of this backup's paths.
     fn overlaps_source(&self, gap: &Gap) -> bool {
-        self.backup.source.paths.iter().any(|path| gap.touches(&String::from_utf8_lossy(path)))
+        self.backup.source.recorded_paths.iter().any(|path| gap.touches(&String::from_utf8_lossy(path)))
     }
 
     /// Records gaps for the running database servers and the skipped mounts that the walk found. Call this after all
@@ -224,7 +224,7 @@ impl<'a> GapRecorder<'a> {
         let is_absent = error.kind() == ErrorKind::TimedOut || (is_named && error.kind() == ErrorKind::NotFound);
         let kind = if is_absent { GapKind::Disk } else { GapKind::Unreadable };
         if self.queue_gap(kind, path, None).is_open() {
-            self.stats.lacks_root |= is_named || is_absent;
+            self.stats.lacks_named_path_or_disk |= is_named || is_absent;
             self.report_left_out(path, FileError::Read(error));
         }
     }
@@ -232,7 +232,7 @@ impl<'a> GapRecorder<'a> {
     /// Records that the disk at this mount point is absent.
     pub(super) fn record_absent_disk(&mut self, mount_point: &Path) {
         if self.queue_gap(GapKind::Disk, mount_point, None).is_open() {
-            self.stats.lacks_root = true;
+            self.stats.lacks_named_path_or_disk = true;
             self.report_left_out(mount_point, FileError::Unmounted);
         }
     }

@@ -138,7 +138,7 @@ async fn find_journals(
     for suffix in JOURNAL_SUFFIXES {
         let mut journal = database.with_suffix(suffix);
         let is_excluded = pass.backup.source.filter.patterns.matches(&journal.key);
-        if is_excluded && !is_missing_or_empty(journal.read_path()) && !databases::is_log(journal.read_path()) {
+        if is_excluded && !is_missing_or_empty(journal.read_path()) && !databases::is_journal(journal.read_path()) {
             return Ok(None);
         }
         let old_entry = parent.get(&journal.key).await?;

@@ -105,7 +105,7 @@ impl LastScheduledBackup {
         parent: &Snapshot,
     ) -> Option<Self> {
         // The trail lists the times of this computer's recent scheduled backups.
-        let trail = ComputerLineage::of(session.folder()).trail;
+        let trail = ComputerLineage::of(session.folder()).own_backup_times;
         let is_scheduled = |listed: &&ListedSnapshot| {
             listed.snapshot.complete && session.snapshot_list().trusts(listed) && trail.has(listed.snapshot.time_ms)
         };

@@ -108,7 +108,7 @@ fn size_class(size: u64) -> u64 {
 
 impl SpaceBudget {
     /// Allots `room`, the free space in bytes, to the size classes, the smallest first.
-    fn of(sizes: &BytesBySizeClass, room: u64, reserve: u64) -> Self {
+    fn divide(sizes: &BytesBySizeClass, room: u64, reserve: u64) -> Self {
         let mut budget = Self { spare_bytes: room, reserve, ..Self::default() };
         for (class, bytes) in sizes {
             let available =
@@ -143,13 +143,13 @@ impl SpaceBudget {
 
 impl SpaceCheck {
     /// Returns the initial state, with the free space that the quota and the member table show.
-    pub(super) async fn of(session: &Session) -> Self {
+    pub(super) async fn initial(session: &Session) -> Self {
         let quota = session.capacity().quota().await;
         let scheme = session.scheme_choice().effective();
         Self::Unchecked(FreeSpace {
             in_quota: quota.map_or(u64::MAX, |quota| quota.free_bytes(scheme)),
-            on_nodes: session.capacity().free_for_puts(None),
-            quota_reserve: quota.map_or(0, |quota| quota.reserve(scheme)),
+            on_nodes: session.capacity().free_with_reduced_parity(None),
+            quota_reserve: quota.map_or(0, |quota| quota.small_file_reserve(scheme)),
         })
     }
 
@@ -232,7 +232,7 @@ impl BackupPass<'_> {
         if self.estimate_exceeds(first, remaining_bytes, free_bytes, &journal, writer, parent).await? {
             self.recorder.stats.is_limited_by_nodes = node_limit.is_some();
             let reserve = if node_limit.is_some() { session.capacity().reserve_on_disks() } else { free.quota_reserve };
-            self.space = SpaceCheck::Short(SpaceBudget::of(&sizes, free_bytes, reserve), journal.into());
+            self.space = SpaceCheck::Short(SpaceBudget::divide(&sizes, free_bytes, reserve), journal.into());
         }
         Ok(())
     }
@@ -267,7 +267,7 @@ impl BackupPass<'_> {
     ) -> Result<bool, SessionError> {
         let mut scan = ParentScan::new(parent, self.backup.source, PathSet::default()).await?;
         // An interrupted run may have recorded a total size that fits.
-        let fitting_size_id = journal.name(&[b"fits"]);
+        let fitting_size_id = journal.note_key(&[b"fits"]);
         if journal.number(fitting_size_id).is_some_and(|fitting_size| total_size <= fitting_size) {
             return Ok(false);
         }
@@ -351,7 +351,7 @@ mod tests {
         let sizes = BytesBySizeClass::from_iter(
             [(900, 3), (5 * MIB, 10), (50 * MIB, 1)].map(|(size, files)| (size_class(size), size * files)),
         );
-        let of = |free_bytes| SpaceBudget::of(&sizes, free_bytes, 8 * MIB);
+        let of = |free_bytes| SpaceBudget::divide(&sizes, free_bytes, 8 * MIB);
         assert_eq!([2000, 55 * MIB, 60 * MIB].map(|free_bytes| of(free_bytes).guaranteed_size), [0, 960, 5 * MIB]);
         assert_eq!(
             [2000, 5 * MIB, 60 * MIB].map(|free_bytes| of(free_bytes).allot(5 * MIB + 1)),

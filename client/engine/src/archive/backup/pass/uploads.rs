@@ -28,7 +28,7 @@ const QUEUE_LIMIT: usize = 4096;
 impl BackupPass<'_> {
     /// Starts to read and chunk an opened `file` in the background, and to search it for the vault's secrets.
     pub(super) fn start_chunking(&self, writer: &Writer, handle: BoundedReader, file: &WalkEntry) -> FileSource {
-        let reader = handle.screened(self.secrets_to_search(file));
+        let reader = handle.with_secret_search(self.secrets_to_search(file));
         writer.prepare_sparse(StoppableReader { file: reader, stop: self.backup.stop.clone() })
     }
 
@@ -156,7 +156,7 @@ impl BackupPass<'_> {
             if let Some(content) = resumable::continue_file(writer, &mut upload, progress).await? {
                 return Ok(content);
             }
-            let uploaded_part = upload.so_far();
+            let uploaded_part = upload.packed_so_far();
             self.partial_uploads.record(writer, &mut snapshot.draft, file, uploaded_part).await?;
             self.checkpoint_if_due(writer, snapshot).await?;
             upload.chunks.save(&self.resume_log, version_id);

@@ -78,7 +78,7 @@ pub(super) fn local_vault(session: &Session, home: &Home) -> Option<VaultFolder>
         return Some(session.folder().clone());
     }
     let mut vaults = home.vaults().ok()?.into_iter().filter_map(|name| home.vault(&name).ok());
-    vaults.find(|vault| vault.profile().is_ok_and(|settings| settings.vault == session.vault_id()))
+    vaults.find(|vault| vault.settings().is_ok_and(|settings| settings.vault == session.vault_id()))
 }
 
 /// Records a new folder. A failure does not stop the restore, whose summary names the folder too.

@@ -32,7 +32,7 @@ impl RestoreDriver<'_> {
             self.deferred.links.push(item);
         } else if self.files.link_group(&item.entry).is_some_and(|group| !self.link_groups.insert(group)) {
             // Another hard link to this file was seen before. Link to that one once it exists.
-            self.queue.count(&item);
+            self.queue.count_memory(&item);
             self.further_hard_links.push(item);
         } else if is_single_file {
             self.create_or_queue_file(item).await?;

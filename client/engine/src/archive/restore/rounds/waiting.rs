@@ -105,10 +105,10 @@ impl RestoreDriver<'_> {
             self.leave_out(&item.key, error.into())?;
         }
         // `unlisted` are the unreadable parts of the tree, and `overflow` the waiting files that were not remembered.
-        if deferred.unlisted.last_error.is_some() {
-            self.reporter.report(Event::Unlisted(&deferred.unlisted));
+        if deferred.unreadable_parts.last_error.is_some() {
+            self.reporter.report(Event::Unlisted(&deferred.unreadable_parts));
         }
-        self.files.stats.left_out += deferred.overflow + deferred.unlisted.files;
+        self.files.stats.left_out += deferred.overflow_count + deferred.unreadable_parts.files;
         if waiting_count > 0 {
             self.files.stats.waiting += if offline_nodes.is_empty() { 0 } else { waiting_count };
             self.reporter.report(Event::Unavailable { files: waiting_count, away: offline_nodes });

@@ -28,7 +28,8 @@ fn time_relative_to_direct(stripes: usize, helpers: &[f64]) -> f64 {
     let mut all = Vec::<Moving>::new();
     let mut now = began;
     let mut made = 0;
-    let load = |has_more_stripes| StripeLoad { data: 2 * SHARD, shard: SHARD, remote_shards: 3, has_more_stripes };
+    let load =
+        |has_more_stripes| StripeLoad { data_bytes: 2 * SHARD, shard_bytes: SHARD, remote_shards: 3, has_more_stripes };
     while made < stripes || !all.is_empty() {
         if made < stripes && all.len() < 6 && all.iter().filter(|it| !it.is_handed_over).count() < 3 {
             made += 1;
@@ -108,7 +109,7 @@ fn measured(load: StripeLoad) -> (WriteSchedule, Instant) {
 
 #[test]
 fn a_helper_backs_off_exponentially_and_only_for_its_own_faults() {
-    let load = StripeLoad { data: 2 * SHARD, shard: SHARD, remote_shards: 3, has_more_stripes: true };
+    let load = StripeLoad { data_bytes: 2 * SHARD, shard_bytes: SHARD, remote_shards: 3, has_more_stripes: true };
     let (mut schedule, now) = measured(load);
     let offers = [HelperOffer { node: node(0), shards: 2, round_trip: Duration::ZERO }];
     let mut helps = |now, missing| {
@@ -128,7 +129,7 @@ fn a_helper_backs_off_exponentially_and_only_for_its_own_faults() {
 
 #[test]
 fn a_slow_handover_is_the_helpers_fault_only_if_a_later_stripe_was_faster() {
-    let load = StripeLoad { data: 2 * SHARD, shard: SHARD, remote_shards: 3, has_more_stripes: true };
+    let load = StripeLoad { data_bytes: 2 * SHARD, shard_bytes: SHARD, remote_shards: 3, has_more_stripes: true };
     let offers = [HelperOffer { node: node(0), shards: 2, round_trip: Duration::ZERO }];
     for is_overtaken in [false, true] {
         let (mut schedule, now) = measured(load);
@@ -145,7 +146,8 @@ fn a_slow_handover_is_the_helpers_fault_only_if_a_later_stripe_was_faster() {
 
 #[test]
 fn a_far_helper_saves_nothing_on_a_short_stripe() {
-    let load = StripeLoad { data: 2 * SHARD / 10, shard: SHARD / 10, remote_shards: 3, has_more_stripes: true };
+    let load =
+        StripeLoad { data_bytes: 2 * SHARD / 10, shard_bytes: SHARD / 10, remote_shards: 3, has_more_stripes: true };
     let (mut schedule, now) = measured(load);
     let offers = [HelperOffer { node: node(0), shards: 2, round_trip: Duration::from_millis(200) }];
     let tickets = [(); 2].map(|()| schedule.add(load, now));

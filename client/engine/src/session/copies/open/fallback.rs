@@ -16,7 +16,7 @@ use potluck_proto::id::{HeadId, StripeId};
 use crate::copy::{CopyError, FolderSources};
 use crate::session::copies::update::CopyUpdateError;
 use crate::session::error::{is_loss, unless_lost};
-use crate::session::read::traversal::{Traversal, TreeLabel, UnreadablePart, Visit, node_fingerprint};
+use crate::session::read::traversal::{Traversal, TreeLabel, UnreadableItem, Visit, node_fingerprint};
 use crate::session::{Session, State};
 use crate::vault::tree::Subtree;
 use crate::{dates, human};
@@ -42,7 +42,7 @@ struct MissingData {
 
 impl MissingData {
     /// Counts the entries below an unreadable tree node as missing.
-    fn add(&mut self, unreadable: &UnreadablePart) {
+    fn add(&mut self, unreadable: &UnreadableItem) {
         // An unknown format is not a loss, and no reason to read older files.
         if is_loss(&unreadable.error) {
             let count = if unreadable.tree == TreeLabel::Snapshots { &mut self.snapshots } else { &mut self.files };
@@ -136,8 +136,8 @@ async fn partial_restore_advice(session: &Session, newest_ms: u64) -> String {
     // The history moves commits with equal times apart by a millisecond each, so `--at newest_ms` could miss some of
     // that state's heads. The time of the last commit includes them all.
     let history = session.history().past().await;
-    let last_commit_ms = history.moments().last().map_or(newest_ms, |commit| commit.time_ms);
-    format!(". 'potluck restore' with --at {} gets what is there of those", dates::exact(last_commit_ms))
+    let last_commit_ms = history.commits().last().map_or(newest_ms, |commit| commit.time_ms);
+    format!(". 'potluck restore' with --at {} gets what is there of those", dates::format_exact(last_commit_ms))
 }
 
 impl StateSearch<'_> {
@@ -213,7 +213,8 @@ impl StateSearch<'_> {
         // This traversal does not enter small subtrees, but collects them.
         let reader = self.session.reader(&state);
         let mut upper_levels =
-            Traversal::of(&self.session.inner.keys, state.root.clone(), state.snapshots.clone()).collecting_parts();
+            Traversal::of_all_trees(&self.session.inner.keys, state.root.clone(), state.snapshots.clone())
+                .collecting_parts();
         while let Some(visit) = upper_levels.next(&reader).await {
             if let Visit::Unreadable(unreadable) = visit {
                 missing_above.add(&unreadable);
@@ -233,7 +234,7 @@ impl StateSearch<'_> {
         // The survey reads the subtrees. Its footprint has the bytes that they reference in each stripe.
         let survey = self.session.reader(&outline.state).survey(roots).await;
         let mut missing = outline.missing_above.clone();
-        for unreadable in &survey.broken {
+        for unreadable in &survey.unreadable {
             missing.add(unreadable);
         }
         let needed = Vec::from_iter(survey.footprint.iter().map(|(stripe, used)| (*stripe, used.bytes())));

@@ -35,12 +35,12 @@ impl CopyUpdate<'_> {
         }
         let vault = self.session.folder().clone();
         self.run_on_disk(PASS_TIMEOUT, move |copy| {
-            if let lacking @ 1.. = copy.shortfall_without(bytes, unneeded.iter())? {
+            if let lacking @ 1.. = copy.missing_space_after_deleting(bytes, unneeded.iter())? {
                 return Err(CopyError::TooSmall(copy.path().into(), lacking));
             }
             // `u64::MAX` expires all superseded states, however recent they are.
             let mut deleted = copy.expire(u64::MAX, &unneeded)?;
-            if copy.shortfall_without(bytes, [].iter())? > 0 {
+            if copy.missing_space_after_deleting(bytes, [].iter())? > 0 {
                 RegisteredCopies::record_incomplete(&vault, copy.path())
                     .map_err(|why| CopyError::Io(vault.path().into(), why))?;
                 for stripe in &deleted {

@@ -19,7 +19,7 @@ pub(crate) async fn read_beside(session: &Session, sources: FolderSources) -> Re
     session.cluster().add_local_sources(sources);
     let read = session.history().read_heads().await?;
     if !merge_heads(session, &read.heads, &copy_heads).copy_only.is_empty() {
-        return Err(CopyError::Behind.into());
+        return Err(CopyError::SourcesNewerThanCluster.into());
     }
     Ok(session.history().state_of(&read).await?.freshness)
 }

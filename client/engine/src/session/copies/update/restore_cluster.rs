@@ -78,8 +78,8 @@ impl CopyUpdate<'_> {
     }
 
     /// Like `merge_heads`, but fails if a head that only the copy has belongs to a revoked device. The nodes would not
-    /// accept that head, and a state without it would drop its backups. `CopyError::Ahead` means that the copy has
-    /// backups which the cluster lacks and does not take.
+    /// accept that head, and a state without it would drop its backups. `CopyError::ClusterRefusesNewerState` means
+    /// that the copy has backups which the cluster lacks and does not take.
     pub(super) fn merge_copy_heads(
         &self,
         cluster_heads: &[SignedHead],
@@ -89,7 +89,7 @@ impl CopyUpdate<'_> {
         let is_by_revoked_device =
             |head: &SignedHead| self.session.cluster().members().table().vault_states().is_revoked(&head.device);
         if merged.copy_only.iter().any(is_by_revoked_device) {
-            return Err(CopyError::Ahead("the device that made them has been revoked".into()));
+            return Err(CopyError::ClusterRefusesNewerState("the device that made them has been revoked".into()));
         }
         Ok(merged)
     }
@@ -128,9 +128,13 @@ impl CopyUpdate<'_> {
         }
         for head in copy_only_heads {
             if let Some(why) = &report.refusal {
-                return Err(CopyError::Ahead(why.clone()).into());
+                return Err(CopyError::ClusterRefusesNewerState(why.clone()).into());
             }
-            cluster.heads().write_head(head).await.map_err(|why| CopyError::Ahead(why.to_string()))?;
+            cluster
+                .heads()
+                .write_head(head)
+                .await
+                .map_err(|why| CopyError::ClusterRefusesNewerState(why.to_string()))?;
         }
         Ok(())
     }

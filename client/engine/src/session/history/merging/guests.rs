@@ -17,7 +17,7 @@ use potluck_proto::id::DeviceId;
 use tokio::time::Instant;
 
 use super::offer::{CommitLink, GuestOffer, OfferedSnapshot, UnmergedCause, UnmergedCommit};
-use super::{MergedState, guest_folder, tombstones};
+use super::{MergedState, guest_key_prefix, tombstones};
 use crate::session::SessionError;
 use crate::session::error::is_loss;
 use crate::session::history::VaultHistory;
@@ -100,7 +100,7 @@ impl VaultHistory<'_> {
             if first_unreadable_counter.is_none_or(|counter| CommitLink::to(head).counter < counter) {
                 merged.vector.join(&head.vector);
             }
-            merged.has_mixed_live_sets |= head.live_set < merged.live_set.number;
+            merged.needs_prune_protection |= head.live_set < merged.live_set.number;
         }
         merged.unmerged_guests.append(&mut offer.unmerged);
         Ok(())
@@ -119,7 +119,7 @@ impl VaultHistory<'_> {
         let waiting = tree::get(&*store, keys, root, &waiting_key(&device)).await?;
         // The guest's clock is not trusted, so its new snapshots count as made after the owner's last commit. If that
         // commit could not read them, the time in the waiting record applies instead.
-        let after_ms = waiting.as_ref().map_or(merged.time_ms, |entry| entry.mtime_ns.unsigned_abs() / NS_PER_MS);
+        let not_before_ms = waiting.as_ref().map_or(merged.time_ms, |entry| entry.mtime_ns.unsigned_abs() / NS_PER_MS);
         // A clock that is behind the last commit is wrong.
         let now_ms = merged.time_ms.max(self.session.now_ms());
         let (new, mut changes) = diff_offer(&*store, keys, root, device, offer).await?;
@@ -129,8 +129,13 @@ impl VaultHistory<'_> {
             }
             // Never trust a future date: in time it would turn valid, as would many more forged today.
             let snapshot = &offered.snapshot;
-            let after_ms = if snapshot.is_ahead(now_ms) { NEVER } else { after_ms.max(snapshot.after_ms.min(now_ms)) };
-            let entry = Snapshot { after_ms, ..snapshot.clone().clipped() }.entry_like(&offered.entry);
+            let not_before_ms = if snapshot.is_dated_in_future(now_ms) {
+                NEVER
+            } else {
+                not_before_ms.max(snapshot.not_before_ms.min(now_ms))
+            };
+            let entry =
+                Snapshot { not_before_ms, ..snapshot.clone().clipped() }.to_entry_keeping_unknown(&offered.entry);
             // An oversized entry would fail every commit and lock everyone out of the vault.
             if entry.check().is_ok() {
                 changes.insert(key.clone(), Some(entry));
@@ -139,12 +144,12 @@ impl VaultHistory<'_> {
         // Add the waiting record when snapshots go missing, and remove it once none is missing.
         let is_waiting = !offer.unmerged.is_empty();
         if merged.is_for_writer && waiting.is_some() != is_waiting {
-            changes.insert(waiting_key(&device), is_waiting.then(|| waiting_since(after_ms)));
+            changes.insert(waiting_key(&device), is_waiting.then(|| waiting_since(not_before_ms)));
         }
         Ok(tree::apply(store, keys, root, changes).await?)
     }
 
-    /// Like `former_heads`, but reuses the last answer for a while if the heads are the same.
+    /// Like `unmerged_guest_heads`, but reuses the last answer for a while if the heads are the same.
     pub(in crate::session) async fn cached_former_heads(self, heads: &[SignedHead]) -> Vec<SignedHead> {
         let is_valid = |last: &&FormerHeads| last.heads == heads && last.fetched_at.elapsed() < FORMER_HEADS_TTL;
         let last = self.session.inner.former_heads.lock().as_ref().filter(is_valid).map(|last| last.former.clone());
@@ -160,7 +165,7 @@ impl VaultHistory<'_> {
         if !heads.iter().any(|head| head.is_from_guest()) {
             return Vec::new();
         }
-        let mut former = self.session.inner.cluster.heads().former_heads(self.session.vault_id()).await;
+        let mut former = self.session.inner.cluster.heads().unmerged_guest_heads(self.session.vault_id()).await;
         let is_included = |head: &SignedHead| {
             heads.iter().any(|other| !other.is_from_guest() && other.compare(head) == Causality::After)
         };
@@ -179,13 +184,13 @@ async fn diff_offer<'o, S: NodeStore>(
     device: DeviceId,
     offer: &'o GuestOffer,
 ) -> Result<(Vec<(&'o Bytes, &'o OfferedSnapshot)>, Changes), SessionError> {
-    let mut scan = tree::Scan::new(keys, root, guest_folder(&device));
+    let mut scan = tree::Scan::new(keys, root, guest_key_prefix(&device));
     let mut known = BTreeSet::new();
     let mut changes = Changes::new();
     while let Some((key, entry)) = scan.next(store).await? {
         if offer.snapshots.contains_key(&key) {
             known.insert(key);
-        } else if Snapshot::of(&entry).is_ok_and(|old| offer.replaces(&old)) {
+        } else if Snapshot::from_entry(&entry).is_ok_and(|old| offer.replaces(&old)) {
             changes.insert(key, None);
         }
     }
@@ -239,7 +244,7 @@ impl MergedState {
     ///
     /// It is unknown how long they have waited, so the time 0 lets their snapshots keep their own times. With the last
     /// commit's time, retention would treat them all as snapshots of one day.
-    pub(in crate::session) fn unblock(&self) -> Vec<TreeChange> {
+    pub(in crate::session) fn reset_waiting_records(&self) -> Vec<TreeChange> {
         let blocked = self.unmerged_guests.iter().filter(|unmerged| unmerged.cause == UnmergedCause::Blocked);
         blocked.map(|unmerged| (waiting_key(&unmerged.device), Some(waiting_since(0)))).collect()
     }

@@ -83,7 +83,7 @@ impl EnforcedLiveSets {
             Some(newest) if distinct.len() > 1 => newest,
             _ => return Self::default(),
         };
-        let replies = session.liveness().follow_live_set(newest.number).await;
+        let replies = session.liveness().announce_live_set(newest.number).await;
         let live_set_in = |reply: &wire::FollowLiveSetReply| LiveSetId {
             number: reply.live_set,
             hash: Digest::from_slice(&reply.list).unwrap_or_default(),

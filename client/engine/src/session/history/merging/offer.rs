@@ -16,7 +16,7 @@ use potluck_proto::encoding::DecodeError;
 use potluck_proto::head::{SignedHead, VersionVector};
 use potluck_proto::id::{ChunkId, DeviceId, Digest};
 
-use super::guest_folder;
+use super::guest_key_prefix;
 use crate::session::error::SessionError;
 use crate::vault::commit::{Commit, RootPointer};
 use crate::vault::entry::{Content, Entry, EntryKind};
@@ -27,11 +27,11 @@ use crate::vault::tree::{Root, TreeItem, Walk};
 use crate::vault::{NodeStore, VaultError};
 
 /// Most entries that a guest puts into its commit. Version 0.2.0 ignores any further ones.
-pub(in crate::session) const GUEST_LIMIT: u64 = 10_000;
+pub(in crate::session) const MAX_GUEST_ENTRIES: u64 = 10_000;
 
 /// Most entries read from one commit, and most snapshots gathered from all commits of one guest. It leaves a margin
 /// above what a guest writes, and bounds the work that a stolen key can cause.
-const MAX_ENTRIES_READ: usize = 2 * GUEST_LIMIT as usize;
+const MAX_ENTRIES_READ: usize = 2 * MAX_GUEST_ENTRIES as usize;
 
 /// Most links followed for one guest.
 const MAX_LINKS: usize = 1024;
@@ -253,7 +253,8 @@ impl GuestOffer {
     fn drop_replaced(&mut self) {
         // A snapshot was made no earlier than `after_ms`, even if its clock says so. At the same time, a complete
         // snapshot is the later one, and then the one whose backup had run longer.
-        let rank = |snapshot: &Snapshot| (snapshot.time_ms.max(snapshot.after_ms), snapshot.complete, snapshot.took_ms);
+        let rank =
+            |snapshot: &Snapshot| (snapshot.time_ms.max(snapshot.not_before_ms), snapshot.complete, snapshot.took_ms);
         let source = |snapshot: &Snapshot| (snapshot.host.clone(), snapshot.paths.clone());
         let mut latest = BTreeMap::new();
         for OfferedSnapshot { snapshot, .. } in self.snapshots.values() {
@@ -276,7 +277,7 @@ impl GuestOffer {
 
 /// Brings a head's commit and the root of its tree into the cache. Errors show again when the commit is read.
 async fn prefetch<S: NodeStore>(store: &S, keys: &VaultKeys, head: &SignedHead) -> Option<Bytes> {
-    let commit = Commit::load(store, keys, &RootPointer::open(keys, &head.root).ok()?).await.ok()?;
+    let commit = Commit::load(store, keys, &RootPointer::decrypt(keys, &head.root).ok()?).await.ok()?;
     store.load(&commit.snapshots?.pointer).await.ok()
 }
 
@@ -294,7 +295,7 @@ impl CommitContents {
         read_nodes: &HashSet<ChunkId>,
     ) -> Self {
         let mut contents = Self::default();
-        let root = match RootPointer::open(keys, &link.root) {
+        let root = match RootPointer::decrypt(keys, &link.root) {
             Ok(root) => root,
             Err(VaultError::Decode { source, .. }) if is_newer(&source) => {
                 contents.record_missing(1, UnmergedCause::Newer(source));
@@ -311,7 +312,7 @@ impl CommitContents {
             Err(error) => contents.record_missing(1, UnmergedCause::from_error(error, root.pointer.into())),
         }
         let mut walk = Walk::new(keys, &contents.tree);
-        let snapshot_prefix = guest_folder(&device);
+        let snapshot_prefix = guest_key_prefix(&device);
         for _ in 0..MAX_ENTRIES_READ {
             match walk.next_new(store, |node| read_nodes.contains(&node.id)).await {
                 Ok(None) => return contents,
@@ -335,7 +336,7 @@ impl CommitContents {
         if entry.kind != EntryKind::Snapshot {
             return;
         }
-        match Snapshot::of(&entry) {
+        match Snapshot::from_entry(&entry) {
             Ok(snapshot) => self.snapshots.push((key, OfferedSnapshot { snapshot, entry })),
             Err(error) => {
                 self.record_missing(1, UnmergedCause::Damaged(format!("a snapshot cannot be decoded ({error})")))

@@ -9,8 +9,8 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use super::offer::GUEST_LIMIT;
-use super::{GUEST_PREFIX, guest_folder, guest_of};
+use super::offer::MAX_GUEST_ENTRIES;
+use super::{GUEST_PREFIX, guest_key_prefix, guest_of};
 use crate::vault::entry::{Entry, EntryKind};
 use crate::vault::keys::VaultKeys;
 use crate::vault::path::check_key;
@@ -42,7 +42,7 @@ pub(super) async fn has_tombstone<S: NodeStore>(
     Ok(tree::get(store, keys, root, &tombstone_key(snapshot)).await?.is_some())
 }
 
-/// Returns the tombstone changes that an owner's `changes` require. A guest's commit holds at most `GUEST_LIMIT`
+/// Returns the tombstone changes that an owner's `changes` require. A guest's commit holds at most `MAX_GUEST_ENTRIES`
 /// snapshots, so only that many earlier tombstones of each guest are kept.
 pub(in crate::session) async fn changes_for<S: NodeStore>(
     store: &S,
@@ -61,15 +61,15 @@ pub(in crate::session) async fn changes_for<S: NodeStore>(
         }
     }
 
-    if root.as_ref().is_none_or(|root| root.count <= GUEST_LIMIT) {
+    if root.as_ref().is_none_or(|root| root.count <= MAX_GUEST_ENTRIES) {
         return Ok(tombstone_changes);
     }
     for guest in &guests {
-        let mut scan = Scan::new(keys, root, tombstone_key(&guest_folder(guest)));
+        let mut scan = Scan::new(keys, root, tombstone_key(&guest_key_prefix(guest)));
         let mut newest = VecDeque::new();
         while let Some((key, _)) = scan.next(store).await? {
             newest.push_back(key);
-            if newest.len() as u64 > GUEST_LIMIT {
+            if newest.len() as u64 > MAX_GUEST_ENTRIES {
                 tombstone_changes.extend(newest.pop_front().map(|oldest| (oldest, None)));
             }
         }
@@ -116,9 +116,10 @@ mod tests {
         let device = DeviceId([4; 32]);
         let forget = |number: u64| (Bytes::from(format!("by/{device}/{number:05}")), None);
         let tombstone = |number: u64| Bytes::from(format!("gone/by/{device}/{number:05}"));
-        let all: Vec<TreeChange> = (0..GUEST_LIMIT + 2).map(forget).chain([("the owner's".into(), None)]).collect();
+        let all: Vec<TreeChange> =
+            (0..MAX_GUEST_ENTRIES + 2).map(forget).chain([("the owner's".into(), None)]).collect();
         let all = now(changes_for(&store, &keys, &None, &all)).unwrap();
-        assert_eq!(all.len() as u64, GUEST_LIMIT + 2);
+        assert_eq!(all.len() as u64, MAX_GUEST_ENTRIES + 2);
         assert_eq!(all[7], (tombstone(7), Some(Entry::inline(EntryKind::File, ""))));
         let root = now(tree::apply(&mut store, &keys, &None, all)).unwrap();
         let next = now(changes_for(&store, &keys, &root, &[forget(20_000)])).unwrap();

@@ -35,7 +35,7 @@ async fn count_endangered_parts(session: &Session, state: &State) -> Result<u64,
             return Ok(count);
         }
         // An honest prune that came after `state` may omit its stripes too.
-        let Some(newer) = session.liveness().pruned_since(&state).await else { return Ok(count) };
+        let Some(newer) = session.liveness().newer_state_if_pruned(&state).await else { return Ok(count) };
         state = newer;
         restarts += 1;
     }
@@ -48,7 +48,8 @@ async fn count_in_state(session: &Session, state: &State) -> u64 {
         return 0;
     }
     let survey = session.reader(state).with_catalog().survey(all_trees(&state.root, &state.snapshots)).await;
-    let invalid_parts = survey.broken.iter().filter(|part| matches!(part.error, SessionError::Vault(_))).count() as u64;
+    let invalid_parts =
+        survey.unreadable.iter().filter(|part| matches!(part.error, SessionError::Vault(_))).count() as u64;
     // Only a stripe that one of those live sets omits can be awaiting deletion. If a live set cannot be read, any
     // stripe may be.
     let mut suspects = BTreeSet::new();
@@ -66,7 +67,7 @@ async fn count_in_state(session: &Session, state: &State) -> u64 {
 /// Asks the nodes for the hashes of the live sets whose grace period they are timing.
 async fn live_sets_in_grace_period(session: &Session) -> BTreeSet<Digest> {
     // The number 0 announces no live set, and only queries the nodes.
-    let replies = session.liveness().follow_live_set(0).await;
+    let replies = session.liveness().announce_live_set(0).await;
     let timed = replies.into_iter().filter(|reply| reply.delay_elapsed.is_some());
     timed.map(|reply| Digest::from_slice(&reply.list).unwrap_or_default()).collect()
 }

@@ -98,7 +98,7 @@ async fn load_head_commits(session: &Session, reader: &Reader) -> Result<VecDequ
     let keys = &session.inner.keys;
     let mut commits = VecDeque::new();
     for head in session.history().read_heads().await?.heads {
-        let commit = async { Commit::load(reader, keys, &RootPointer::open(keys, &head.root)?).await };
+        let commit = async { Commit::load(reader, keys, &RootPointer::decrypt(keys, &head.root)?).await };
         match commit.await {
             Ok(commit) => commits.push_back(commit),
             // A guest's unreadable commit is already reported as a loss in the state.
@@ -116,8 +116,8 @@ pub async fn restore_forgotten(
     forgotten: &ListedSnapshot,
 ) -> Result<ListedSnapshot, SessionError> {
     // Make the commit place holds, because the last live set may omit the snapshot's stripes.
-    writer.working.has_mixed_live_sets = true;
-    writer.insert_snapshot(forgotten.by, None, forgotten.snapshot.clone().clipped()).await
+    writer.working.needs_prune_protection = true;
+    writer.insert_snapshot(forgotten.guest, None, forgotten.snapshot.clone().clipped()).await
 }
 
 /// Fails if part of a forgotten snapshot has been deleted. Otherwise places holds on its stripes.
@@ -136,12 +136,12 @@ pub async fn check_restorable(writer: &Writer, forgotten: &ListedSnapshot) -> Re
     };
     let reader = session.catalog_reader();
     let files = vec![(TreeLabel::Files, forgotten.snapshot.files.clone())];
-    let mut needed = session.liveness().needed_by(&reader, files.clone()).await;
-    match needed.broken.drain(..).next() {
+    let mut needed = session.liveness().survey_trees(&reader, files.clone()).await;
+    match needed.unreadable.drain(..).next() {
         // A part of the snapshot's tree is gone, so the affected files and bytes are unknown.
-        Some(part) if part.is_node() => {
+        Some(part) if part.is_lost_metadata() => {
             let view = session.inner.cluster.members().view();
-            let down_count = view.holders().iter().filter(|node| !view.up.contains(*node)).count();
+            let down_count = view.all_members().iter().filter(|node| !view.up.contains(*node)).count();
             return Err(data_gone(0, None, down_count));
         }
         Some(part) => return Err(part.error),
@@ -168,7 +168,7 @@ pub async fn check_restorable(writer: &Writer, forgotten: &ListedSnapshot) -> Re
 
 /// Returns the path of the first file in `trees` that has a chunk in one of these stripes.
 async fn first_file_in_stripes(reader: &Reader, trees: LabeledRoots, stripes: &BTreeSet<StripeId>) -> Option<String> {
-    let mut traversal = Traversal::over(reader.keys(), trees);
+    let mut traversal = Traversal::of_roots(reader.keys(), trees);
     while let Some(visit) = traversal.next(reader).await {
         if let (Some(location), Visit::Chunk(path, _)) = (visit.location(), visit)
             && stripes.contains(&location.stripe)

@@ -15,7 +15,7 @@ use potluck_proto::wire;
 use super::fail_unless_tolerated;
 use crate::cluster::ReadError;
 use crate::session::gifts::record::PinnedGifts;
-use crate::session::liveness::Liveness;
+use crate::session::liveness::StripeLiveness;
 use crate::session::read::footprint::Footprint;
 use crate::session::write::writer::Writer;
 use crate::session::{Progress, SessionError};
@@ -35,11 +35,11 @@ pub(super) struct FailedHolds {
     pub(super) silent_nodes: BTreeSet<NodeId>,
 }
 
-impl Liveness<'_> {
+impl StripeLiveness<'_> {
     /// Announces the live set with this number to all reachable nodes. Each replies with the live set that it enforces,
     /// and its progress.
-    pub async fn follow_live_set(self, live_set: u64) -> Vec<wire::FollowLiveSetReply> {
-        self.session.inner.cluster.auditor().follow_live_set(self.session.vault_id(), live_set).await
+    pub async fn announce_live_set(self, live_set: u64) -> Vec<wire::FollowLiveSetReply> {
+        self.session.inner.cluster.auditor().announce_live_set(self.session.vault_id(), live_set).await
     }
 
     /// Places holds on stripes, so that they survive the live set with this number. Fails if one is already deleted.
@@ -83,7 +83,7 @@ impl Liveness<'_> {
                     .inner
                     .cluster
                     .auditor()
-                    .prove_held(&unconfirmed, Some(live_set), &mut failed.silent_nodes)
+                    .prove_and_protect(&unconfirmed, Some(live_set), &mut failed.silent_nodes)
                     .await;
                 unconfirmed.retain(|stripe| {
                     proved.get(stripe).map_or(0, |proved| proved.shards.len()) < required_shards[stripe]
@@ -129,7 +129,7 @@ impl Writer {
             }
         }
         // If the job still holds references to older chunks, its next commit needs protection again.
-        self.working.has_mixed_live_sets = self.references_old_chunks;
+        self.working.needs_prune_protection = self.references_old_chunks;
         Ok(())
     }
 }
@@ -145,5 +145,5 @@ pub(crate) async fn hold_all(writer: &mut Writer) -> Result<(), SessionError> {
 async fn needed_footprint(writer: &mut Writer, progress: &Progress) -> Result<Footprint, SessionError> {
     let (reader, trees) = writer.stored_trees(progress).await?;
     let survey = reader.survey(trees).await;
-    fail_unless_tolerated(writer, survey.broken).await.map(|()| survey.footprint)
+    fail_unless_tolerated(writer, survey.unreadable).await.map(|()| survey.footprint)
 }

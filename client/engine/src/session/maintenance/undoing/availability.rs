@@ -25,7 +25,7 @@ impl<'a> AvailabilityCache<'a> {
     /// Returns whether a tree can be read completely, and all stripes that it references are available.
     pub(super) async fn has_tree(&mut self, reader: &Reader, files: &Root) -> bool {
         let survey = reader.clone().with_catalog().survey(vec![(TreeLabel::Files, files.clone())]).await;
-        survey.broken.is_empty() && self.has_all(survey.footprint.stripes().collect()).await
+        survey.unreadable.is_empty() && self.has_all(survey.footprint.stripes().collect()).await
     }
 
     /// Returns whether a file's chunk lists can be read, and the stripes of all its chunks are available.
@@ -34,7 +34,7 @@ impl<'a> AvailabilityCache<'a> {
         let mut stripes = BTreeSet::new();
         loop {
             // The closure selects the references to skip: none.
-            match references.next_new(reader, &self.session.inner.keys, |_, _| false).await {
+            match references.next_unless(reader, &self.session.inner.keys, |_, _| false).await {
                 Ok(Some((chunk, _))) => stripes.extend(chunk.pointer.sealed().map(|at| at.stripe)),
                 Ok(None) => return self.has_all(stripes).await,
                 Err(_) => return false,

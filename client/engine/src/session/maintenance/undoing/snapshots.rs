@@ -42,7 +42,7 @@ impl UndoRun<'_> {
         let table = self.session.cluster().members().table();
         for state in states.iter().chain([now]) {
             let later_commit = log
-                .moments()
+                .commits()
                 .iter()
                 .find(|commit| commit.time_ms == state.committed_ms && commit.time_ms > then.committed_ms);
             let is_thief =
@@ -103,7 +103,7 @@ impl UndoRun<'_> {
                 continue;
             }
             if self.availability.has_tree(&self.session.reader(state), &listed.snapshot.files).await {
-                search.to_restore.push(ListedSnapshot { by: listed.by.or(thief), ..listed });
+                search.to_restore.push(ListedSnapshot { guest: listed.guest.or(thief), ..listed });
                 search.later_tags.insert(identity.clone(), BTreeSet::new());
                 search.in_next_commit.insert(identity);
             } else {
@@ -131,8 +131,8 @@ impl UndoRun<'_> {
             {
                 search.in_next_commit.insert(listed.identity());
                 let may_be_from_thief = self.is_rebased && listed.snapshot.time_ms > then.committed_ms;
-                let author = if may_be_from_thief { listed.by.or(listed.snapshot.device) } else { listed.by };
-                pruning::restore_forgotten(&mut self.writer, &ListedSnapshot { by: author, ..listed }).await?;
+                let author = if may_be_from_thief { listed.guest.or(listed.snapshot.device) } else { listed.guest };
+                pruning::restore_forgotten(&mut self.writer, &ListedSnapshot { guest: author, ..listed }).await?;
             }
         }
         Ok(())
@@ -141,15 +141,15 @@ impl UndoRun<'_> {
     /// Lists a state's snapshots. If a part of the list is lost, that is counted as unreadable.
     async fn readable_snapshots(&mut self, state: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
         let (listed, unlisted) = self.session.snapshot_list().readable(state).await?;
-        self.report.unreadable += u64::from(unlisted.lost > 0);
+        self.report.unreadable += u64::from(unlisted.lost_entries > 0);
         Ok(listed)
     }
 
     /// Takes over, as the owner's own, the snapshots that a device for scheduled backups made before it was stolen.
     async fn adopt_snapshots(&mut self, before_theft: Vec<ListedSnapshot>) -> Result<(), SessionError> {
         for listed in before_theft {
-            if listed.by.is_some_and(|guest| self.session.devices().is_nightly(guest))
-                && !self.session.snapshot_list().owns(&listed)
+            if listed.guest.is_some_and(|guest| self.session.devices().is_nightly(guest))
+                && !self.session.snapshot_list().counts_as_own(&listed)
             {
                 self.writer.insert_snapshot(None, Some(listed.key), listed.snapshot.clipped()).await?;
             }

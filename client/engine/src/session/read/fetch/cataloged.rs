@@ -67,7 +67,7 @@ impl MetadataSource {
         if !sample.contains(&pointer.stripe) {
             return None;
         }
-        Some((&**journal, journal.name(&[b"object", &pointer.stripe.0, &pointer.offset.to_le_bytes()])))
+        Some((&**journal, journal.note_key(&[b"object", &pointer.stripe.0, &pointer.offset.to_le_bytes()])))
     }
 }
 
@@ -128,11 +128,11 @@ impl Fetcher {
     async fn local_object(&self, pointer: &Pointer) -> Option<Bytes> {
         if let Some(stored) = self.catalog.object(pointer)
             && stored.len() == pointer.len as usize
-            && let Ok(plain) = self.open(pointer.hash, stored).await
+            && let Ok(plain) = self.open_object(pointer.hash, stored).await
         {
             return Some(plain);
         }
-        self.kept(&pointer.hash).filter(|_| self.has_unsaved_objects(&pointer.stripe))
+        self.cached_plaintext(&pointer.hash).filter(|_| self.has_unsaved_objects(&pointer.stripe))
     }
 
     /// Returns whether objects of this stripe were fetched but could not be saved in the catalog.
@@ -152,7 +152,7 @@ impl Fetcher {
             if !is_saved {
                 let lru_cost = 1;
                 self.unsaved_stripes.lock().insert(pointer.stripe, (), lru_cost);
-                self.cache(pointer.hash, plain);
+                self.cache_plaintext(pointer.hash, plain);
             }
         }
         if let MetadataSource::Recheck(recheck) = source {
@@ -186,7 +186,7 @@ impl Fetcher {
             return true;
         }
         let is_local = self.catalog.has_object(pointer)
-            || (self.has_unsaved_objects(&pointer.stripe) && self.kept(&pointer.hash).is_some());
+            || (self.has_unsaved_objects(&pointer.stripe) && self.cached_plaintext(&pointer.hash).is_some());
         !is_local
     }
 
@@ -206,7 +206,7 @@ impl Fetcher {
         for pointer in run {
             let range = pointer.range();
             let stored = bytes.get((range.start - start) as usize..(range.end - start) as usize)?;
-            if let Ok(plain) = self.open(pointer.hash, stored.clone()).await {
+            if let Ok(plain) = self.open_object(pointer.hash, stored.clone()).await {
                 objects.push(FetchedObject { pointer, stored, plain });
             }
         }

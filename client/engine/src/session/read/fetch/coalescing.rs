@@ -213,7 +213,7 @@ impl ReadCoalescer {
 
     /// Reports that a whole file or a tree node of `len` bytes must be fetched. Small ones indicate a folder traversal,
     /// and earn credit. The first chunk of a large file is small too, but must not be reported.
-    pub(super) fn report_whole_fetch(&self, len: u64) {
+    pub(super) fn earn_credit_for(&self, len: u64) {
         self.areas.lock().earn(if len <= SMALL_READ_LEN { CREDIT_PER_BYTE * len } else { 0 });
     }
 
@@ -261,7 +261,7 @@ impl ReadCoalescer {
             let bytes = area.get(range_in_area.clone()).ok_or(NotCoalesced)?;
             Ok::<_, NotCoalesced>(area.slice_ref(bytes))
         });
-        match self.disk.read_or(self.cache_cipher(key), range_in_area.clone(), from_fetched_area).await {
+        match self.disk.read_or_fetch(self.cache_cipher(key), range_in_area.clone(), from_fetched_area).await {
             Ok(bytes) if bytes.len() as u64 == len => CoalescedRead::Cached(bytes),
             _ => CoalescedRead::Uncached(range),
         }
@@ -284,7 +284,7 @@ impl ReadCoalescer {
             if self.areas.lock().has_fetch(key) {
                 continue;
             }
-            let is_on_disk = self.disk.prefetch(self.cache_cipher(key)).await;
+            let is_on_disk = self.disk.check_and_prefetch(self.cache_cipher(key)).await;
             if is_on_disk {
                 continue;
             }
@@ -305,7 +305,7 @@ impl ReadCoalescer {
             let len = u64::from(self.cluster.reader().header(stripe).await.ok()?.data_len);
             let range = number * AREA_LEN..len.min((number + 1) * AREA_LEN);
             let bytes = self.cluster.reader().read_ahead(stripe, range, VerifyWhen::Now, lead).await.ok()?.join();
-            self.disk.keep([(self.cache_cipher(key), bytes.clone())], WriteMode::Buffered);
+            self.disk.insert([(self.cache_cipher(key), bytes.clone())], WriteMode::Buffered);
             Some(bytes)
         };
         area.get_or_init(|| Box::pin(fetch())).await.clone()

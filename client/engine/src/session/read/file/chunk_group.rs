@@ -93,7 +93,8 @@ impl ChunkGroup {
     }
 
     async fn read_individually(&self, fetcher: &Fetcher, bytes_ahead: u64) -> Vec<Result<Bytes, SessionError>> {
-        let reads = Vec::from_iter(self.slices.iter().map(|slice| fetcher.fetch_uncached(&slice.chunk, bytes_ahead)));
+        let reads =
+            Vec::from_iter(self.slices.iter().map(|slice| fetcher.fetch_without_caching(&slice.chunk, bytes_ahead)));
         stream::iter(reads).buffered(MAX_SINGLE_READS).collect::<Vec<_>>().boxed().await
     }
 }

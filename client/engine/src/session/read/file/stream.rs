@@ -102,7 +102,7 @@ impl FileStream {
 
     /// Returns the next bytes, or `None` at the end and after an error.
     pub async fn next(&mut self) -> Option<Result<Bytes, SessionError>> {
-        let error = match self.next_part().await {
+        let error = match self.next_item().await {
             Ok(None) => return None,
             Ok(Some(Ok(bytes))) => return Some(Ok(bytes)),
             Ok(Some(Err(unreadable))) => unreadable.error,
@@ -115,7 +115,7 @@ impl FileStream {
     }
 
     /// Returns the next bytes of a file of which `bytes_left` remain, and subtracts them from `bytes_left`.
-    pub(crate) async fn next_of(&mut self, bytes_left: &mut u64) -> Result<Bytes, SessionError> {
+    pub(crate) async fn next_bytes_of_file(&mut self, bytes_left: &mut u64) -> Result<Bytes, SessionError> {
         let size_mismatch = || SessionError::Internal("a file's bytes do not add up to its size".into());
         let bytes = self.next().await.ok_or_else(size_mismatch)??;
         *bytes_left = bytes_left.checked_sub(bytes.len() as u64).ok_or_else(size_mismatch)?;
@@ -124,7 +124,7 @@ impl FileStream {
 
     /// Returns the next bytes or the next unreadable range, after which the stream continues. Returns `None` at the
     /// end.
-    pub(crate) async fn next_part(&mut self) -> Result<Option<StreamItem>, SessionError> {
+    pub(crate) async fn next_item(&mut self) -> Result<Option<StreamItem>, SessionError> {
         // At the start, fetch only the first chunk and wait briefly for it, so that the first bytes arrive sooner.
         let is_at_start = !self.has_started_fetching && self.window_used == 0;
         if is_at_start && self.may_read_ahead() {

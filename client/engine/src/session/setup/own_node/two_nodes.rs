@@ -52,7 +52,7 @@ impl OwnNode<'_> {
         let endpoint = vault_key_endpoint(env, self.session.secret()?, cluster)?;
         let reply = match initial_contacts(env, &endpoint, &known_contacts).await {
             // The retirement is a part of the request with which a recovery fetches the vault's certificate.
-            Ok(contacts) => join::fetch_vault_without(&endpoint, cluster, &contacts, Some(lost)).await,
+            Ok(contacts) => join::fetch_vault_reporting_lost_node(&endpoint, cluster, &contacts, Some(lost)).await,
             Err(error) => Err(error),
         };
         endpoint.close(CLOSE_TIMEOUT).await;

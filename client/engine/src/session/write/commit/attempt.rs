@@ -69,7 +69,7 @@ pub(super) async fn try_commit(writer: &mut Writer, progress: &Progress) -> Resu
 
     // The counter is clean only now: a head that too few replicas accepted may still appear, and others may build on
     // it.
-    writer.unsaved_counter = Some(WriterCounter { clean: true, ..counter });
+    writer.unsaved_counter = Some(WriterCounter { is_all_acknowledged: true, ..counter });
     if let Some(sync) = catalog_sync
         && let Ok(Err(error)) = sync.result().await
     {
@@ -85,7 +85,7 @@ pub(super) async fn try_commit(writer: &mut Writer, progress: &Progress) -> Resu
 /// Builds the commit object of the working state, with `counter` in its version vector.
 fn build_commit(writer: &Writer, counter: WriterCounter) -> Commit {
     let mut vector = writer.working.vector.clone();
-    vector.set(counter.number, counter.counter);
+    vector.set(counter.writer_number, counter.counter);
     Commit {
         files: writer.working.files.clone(),
         snapshots: writer.working.snapshots.clone(),
@@ -99,7 +99,7 @@ fn build_commit(writer: &Writer, counter: WriterCounter) -> Commit {
 /// Signs a head for the commit that is stored at `root`, and checks that readers can decode it.
 fn sign_head(writer: &Writer, commit: &Commit, root: &RootPointer) -> Result<SignedHead, SessionError> {
     let inner = &writer.session.inner;
-    let encrypted_root = root.seal(&inner.keys).map_err(VaultError::from)?;
+    let encrypted_root = root.encrypt(&inner.keys).map_err(VaultError::from)?;
     let head = Head {
         cluster: writer.session.cluster_id(),
         device: inner.cert.clone(),
@@ -111,7 +111,7 @@ fn sign_head(writer: &Writer, commit: &Commit, root: &RootPointer) -> Result<Sig
     };
     let head = head.sign(&inner.secrets.device);
     SignedHead::decode(head.bytes().clone()).map_err(unwritable("the new state"))?;
-    RootPointer::open(&inner.keys, &head.root)?;
+    RootPointer::decrypt(&inner.keys, &head.root)?;
     Ok(head)
 }
 
@@ -121,10 +121,10 @@ fn record_before_sending(writer: &mut Writer, counter: WriterCounter) -> Result<
     // a crash. A guest never changes its number, though, so it must save every count.
     let is_saved_as_not_clean = writer.unsaved_counter.take().is_some();
     if !is_saved_as_not_clean || writer.session.is_guest() {
-        writer.seat.set_counter(&WriterCounter { clean: false, ..counter })?;
+        writer.seat.set_counter(&WriterCounter { is_all_acknowledged: false, ..counter })?;
     }
     if let Some(hook) = &writer.before_sending {
-        hook(CommitStamp { number: counter.number, counter: counter.counter }).map_err(SessionError::Source)?;
+        hook(CommitStamp { number: counter.writer_number, counter: counter.counter }).map_err(SessionError::Source)?;
     }
     Ok(())
 }
@@ -150,7 +150,7 @@ fn adopt_as_base(
     writer.working.vector = vector;
     writer.working.time_ms = time_ms;
     writer.working.host = host.clone();
-    writer.dirty = false;
+    writer.needs_commit = false;
     writer.has_moved_data = false;
     writer.has_unconfirmed_head = false;
     if writer.session.is_guest() {
@@ -173,9 +173,9 @@ fn copy_working_to_base(writer: &mut Writer, host: String) {
     base.unmerged_guests = working.unmerged_guests.clone();
     base.committed_ms = working.time_ms;
     base.host = host;
-    base.files = base.root.as_ref().map_or(0, |root| root.count);
+    base.file_count = base.root.as_ref().map_or(0, |root| root.count);
     base.bytes = base.root.as_ref().map_or(0, |root| root.size);
-    base.heads = 1;
+    base.head_count = 1;
     base.live_set = Some(working.live_set.hash);
     base.rollback = None;
     base.overlay = std::sync::Arc::default();

@@ -22,12 +22,12 @@ pub(super) fn next_counter(writer: &Writer) -> Result<WriterCounter, SessionErro
         Some(counter) => Some(counter),
         None => writer.seat.counter()?,
     };
-    if let Some(number) = inner.cert.guest_number() {
+    if let Some(writer_number) = inner.cert.guest_number() {
         // A guest never changes its number. The vault may know a higher count than a restored machine does.
-        let last_sent = saved.filter(|saved| saved.number == number).map_or(0, |saved| saved.counter);
-        let last_in_vault = writer.working.vector.get(number).max(writer.base.vector.get(number));
+        let last_sent = saved.filter(|saved| saved.writer_number == writer_number).map_or(0, |saved| saved.counter);
+        let last_in_vault = writer.working.vector.get(writer_number).max(writer.base.vector.get(writer_number));
         let counter = last_sent.max(last_in_vault).saturating_add(1);
-        return Ok(WriterCounter { number, counter, clean: true });
+        return Ok(WriterCounter { writer_number, counter, is_all_acknowledged: true });
     }
     Ok(counter_after(saved, &writer.working.vector, || inner.with_rng(Rng::next_u64)))
 }
@@ -38,17 +38,17 @@ pub(super) fn next_counter(writer: &Writer) -> Result<WriterCounter, SessionErro
 /// If another computer shares our number, its acknowledged heads are merged by now and take precedence.
 pub(super) fn include_refused(writer: &mut Writer, newest: &Heads) {
     let refused = writer.refused_counter.take().filter(|_| newest.stale.is_none());
-    if let Some(WriterCounter { number, counter, .. }) = refused
-        && writer.working.vector.get(number) < counter
+    if let Some(WriterCounter { writer_number, counter, .. }) = refused
+        && writer.working.vector.get(writer_number) < counter
     {
-        writer.working.vector.set(number, counter);
+        writer.working.vector.set(writer_number, counter);
     }
 }
 
 /// Finds a head that includes the one sent under `counter`. A higher count does not qualify: it comes from a clone of
 /// this machine, whose head need not include ours.
 pub(super) fn head_including(heads: &[SignedHead], counter: WriterCounter) -> Option<&SignedHead> {
-    heads.iter().find(|head| !head.is_from_guest() && head.vector.get(counter.number) == counter.counter)
+    heads.iter().find(|head| !head.is_from_guest() && head.vector.get(counter.writer_number) == counter.counter)
 }
 
 /// Returns the counter for a head built on the state with the version vector `merged`. The saved number continues if
@@ -63,17 +63,18 @@ fn counter_after(
     random_number: impl FnMut() -> u64,
 ) -> WriterCounter {
     if let Some(saved) = saved
-        && saved.clean
-        && merged.get(saved.number) == saved.counter
+        && saved.is_all_acknowledged
+        && merged.get(saved.writer_number) == saved.counter
         && saved.counter < u64::MAX
     {
         return WriterCounter { counter: saved.counter + 1, ..saved };
     }
     // A collision of 64 random bits is very unlikely, but free to rule out.
-    let is_unused =
-        |number: &u64| ![ACCEPTED_LOSSES_SLOT, ABANDONED_DATA_SLOT].contains(number) && merged.get(*number) == 0;
-    let number = std::iter::repeat_with(random_number).find(is_unused).unwrap_or_default();
-    WriterCounter { number, counter: 1, clean: true }
+    let is_unused = |writer_number: &u64| {
+        ![ACCEPTED_LOSSES_SLOT, ABANDONED_DATA_SLOT].contains(writer_number) && merged.get(*writer_number) == 0
+    };
+    let writer_number = std::iter::repeat_with(random_number).find(is_unused).unwrap_or_default();
+    WriterCounter { writer_number, counter: 1, is_all_acknowledged: true }
 }
 
 #[cfg(test)]
@@ -82,16 +83,18 @@ mod tests {
 
     #[test]
     fn a_number_is_reused_only_if_the_state_includes_all_its_heads() {
-        let next = |number: u64, counter, clean, seen| {
+        let next = |writer_number: u64, counter, is_all_acknowledged, seen| {
             let mut merged = VersionVector::default();
             merged.set(5, 1);
             if seen > 0 {
-                merged.set(number, seen);
+                merged.set(writer_number, seen);
             }
             let mut drawn = [5, 9].into_iter();
             let after =
-                counter_after(Some(WriterCounter { number, counter, clean }), &merged, || drawn.next().unwrap());
-            (after.number, after.counter)
+                counter_after(Some(WriterCounter { writer_number, counter, is_all_acknowledged }), &merged, || {
+                    drawn.next().unwrap()
+                });
+            (after.writer_number, after.counter)
         };
         assert_eq!(next(7, 3, true, 3), (7, 4));
         assert_eq!(next(7, 3, true, 2), (9, 1), "the state lacks the last head of this device");
@@ -101,7 +104,7 @@ mod tests {
         assert_eq!(next(7, u64::MAX, true, u64::MAX), (9, 1));
         assert_eq!(
             counter_after(None, &VersionVector::default(), || 4),
-            WriterCounter { number: 4, counter: 1, clean: true }
+            WriterCounter { writer_number: 4, counter: 1, is_all_acknowledged: true }
         );
     }
 }

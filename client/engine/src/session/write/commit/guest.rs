@@ -22,7 +22,7 @@ pub(super) async fn merge_twin_heads(writer: &mut Writer) -> bool {
     }
     let Some((our_commit, our_vector)) = writer.working.parents.first().cloned() else { return false };
     let session = writer.session.clone();
-    let mut twins = session.inner.cluster.heads().former_heads(session.vault_id()).await;
+    let mut twins = session.inner.cluster.heads().unmerged_guest_heads(session.vault_id()).await;
     twins.retain(|head| head.device.device() == session.device() && head.vector == our_vector);
     if twins.is_empty() {
         return false;
@@ -31,7 +31,7 @@ pub(super) async fn merge_twin_heads(writer: &mut Writer) -> bool {
     // The former head may be ours, and then its twin is among the current heads.
     if let Ok(newest) = session.history().read_heads().await {
         let is_new = |head: &SignedHead| head.vector == our_vector || !writer.working.includes(head);
-        twins.extend(session.history().superseded_heads(&newest.heads).into_iter().filter(is_new));
+        twins.extend(session.history().heads_to_merge(&newest.heads).into_iter().filter(is_new));
     }
     twins.retain(|head| head.id() != our_commit.head);
     let trees_before = tree_ids(&writer.working.files, &writer.working.snapshots);
@@ -39,8 +39,8 @@ pub(super) async fn merge_twin_heads(writer: &mut Writer) -> bool {
         // Ours is still acknowledged, and replicas keep the other for the owner's next commit.
         tracing::warn!(%error, "cannot merge the commit of another machine with this device's key");
     }
-    writer.dirty |= tree_ids(&writer.working.files, &writer.working.snapshots) != trees_before;
-    writer.dirty
+    writer.needs_commit |= tree_ids(&writer.working.files, &writer.working.snapshots) != trees_before;
+    writer.needs_commit
 }
 
 /// Resets a guest's snapshot tree to its uncommitted changes, once an owner's head includes its last head. The owner

@@ -132,7 +132,7 @@ impl BulkUploader {
     pub(super) fn follow_live_set(&self, live_set: u64) {
         let mut state = self.state.lock();
         // A stripe's `born` is the number of the newest live set that it survives.
-        state.signer.born = live_set;
+        state.signer.live_set_number = live_set;
         self.preparer.sealers.remembered.lock().clear();
     }
 
@@ -234,7 +234,7 @@ impl BulkUploader {
         context: UploadContext<'_>,
     ) -> Result<StripeId, SessionError> {
         let now = self.destination.clock.now_ms();
-        let live_set = signer.born;
+        let live_set = signer.live_set_number;
         let coded = self.destination.executor.run(move || stripe.seal(&signer, now)).await?;
         let coded = coded.map_err(|error| SessionError::Internal(error.to_string()))?;
         self.destination.put(&coded.header, &coded.shards, live_set, context).await?;

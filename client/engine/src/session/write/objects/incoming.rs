@@ -224,7 +224,7 @@ impl UploadedObject {
         // A prune during the upload has not listed the file's first stripes, since no tree referenced them. The flag
         // makes the commit protect them.
         Box::pin(upload.append_placed_chunks(open)).await?;
-        open.writer.working.has_mixed_live_sets |= open.was_pruned_since(upload.binding()?);
+        open.writer.working.needs_prune_protection |= open.was_pruned_since(upload.binding()?);
         for chunk in small_file_chunks {
             let packed = open.writer.upload.pack_new(chunk, &mut UploadStats::default(), &Progress::default()).await;
             let packed = open.fail_on_error(packed)?;

@@ -29,7 +29,7 @@ impl ObjectStore {
     /// be wrong.
     #[must_use]
     pub fn notes(&self, entry: &Entry) -> ObjectNotes {
-        let value = entry.other.iter().find(|(tag, _)| *tag == TAG_NOTES);
+        let value = entry.other_attributes.iter().find(|(tag, _)| *tag == TAG_NOTES);
         let value = value.and_then(|(_, value)| value.strip_prefix(&self.content_id(entry).0[..CONTENT_ID_PREFIX_LEN]));
         value.and_then(|value| decode(value).ok()).unwrap_or_default()
     }
@@ -37,15 +37,15 @@ impl ObjectStore {
     /// Returns `entry` with its notes replaced by `notes`.
     #[must_use]
     pub fn with_notes(&self, mut entry: Entry, notes: &ObjectNotes) -> Entry {
-        entry.other.retain(|(tag, _)| *tag != TAG_NOTES);
+        entry.other_attributes.retain(|(tag, _)| *tag != TAG_NOTES);
         if !notes.is_empty() {
             let mut value = Encoder::new();
             value.raw(&self.content_id(&entry).0[..CONTENT_ID_PREFIX_LEN]);
             for (name, text) in notes {
                 value.bytes(name.as_bytes()).bytes(text.as_bytes());
             }
-            entry.other.push((TAG_NOTES, value.into_bytes().into()));
-            entry.other.sort_by_key(|(tag, _)| *tag);
+            entry.other_attributes.push((TAG_NOTES, value.into_bytes().into()));
+            entry.other_attributes.sort_by_key(|(tag, _)| *tag);
         }
         entry
     }

@@ -177,7 +177,7 @@ impl SharedWriter {
     async fn prepare_writer(self: &Arc<Self>, slot: &mut Option<OpenWriter>) -> Result<(), ObjectError> {
         // Let a prune on this computer commit first. It might otherwise lose every race against our commits.
         let deadline = Instant::now() + PRUNE_TIMEOUT;
-        while self.session.inner.folder.is_live_set_claimed() && Instant::now() < deadline {
+        while self.session.inner.folder.is_prune_announced() && Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;
         }
         let open = match slot {

@@ -39,10 +39,10 @@ pub struct ObjectTransaction {
 
 impl ObjectTransaction {
     /// Maximum keys that one transaction may change.
-    pub const LIMIT: usize = 200_000;
+    pub const MAX_CHANGED_KEYS: usize = 200_000;
 
-    /// The error for a transaction that exceeds `LIMIT`.
-    pub const TOO_MANY: ObjectError =
+    /// The error for a transaction that exceeds `MAX_CHANGED_KEYS`.
+    pub const TOO_MANY_KEYS: ObjectError =
         ObjectError::LimitExceeded("that is too many files at once: do it folder by folder");
 
     pub(super) fn new(mut guard: WriterGuard) -> Self {
@@ -144,7 +144,7 @@ impl ObjectTransaction {
     fn set(&mut self, key: Bytes, entry: Option<Entry>) -> Result<(), ObjectError> {
         let before = self.guard.open.writer.changes.insert(key.clone(), entry);
         self.undo.entry(key).or_insert(before.map_or(EarlierChange::Unbuffered, EarlierChange::Buffered));
-        if self.undo.len() > Self::LIMIT { Err(Self::TOO_MANY) } else { Ok(()) }
+        if self.undo.len() > Self::MAX_CHANGED_KEYS { Err(Self::TOO_MANY_KEYS) } else { Ok(()) }
     }
 
     /// Commits the transaction if `result` is `Ok`, and rolls it back otherwise.

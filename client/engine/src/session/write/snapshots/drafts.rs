@@ -145,7 +145,7 @@ impl Writer {
         snapshot: Snapshot,
     ) -> Result<ListedSnapshot, SessionError> {
         self.session.may_remove()?;
-        self.insert_snapshot(replaced.by, Some(replaced.key.clone()), snapshot.clipped()).await
+        self.insert_snapshot(replaced.guest, Some(replaced.key.clone()), snapshot.clipped()).await
     }
 
     /// Inserts a snapshot, and removes the one with the key `replaced`, if given. `by` is the guest that made it.
@@ -161,7 +161,7 @@ impl Writer {
         let key = self.session.snapshot_list().snapshot_key(&snapshot, by);
         let replaced = replaced.filter(|replaced| *replaced != key).map(|replaced| (replaced, None));
         self.change_snapshots(replaced.into_iter().chain([(key.clone(), Some(snapshot.entry()))]).collect()).await?;
-        Ok(ListedSnapshot { id, by: guest_of(&key), key, snapshot })
+        Ok(ListedSnapshot { id, guest: guest_of(&key), key, snapshot })
     }
 
     /// Forgets snapshots. Unknown keys are ignored.
@@ -191,7 +191,7 @@ impl Writer {
             self.guest_snapshot_changes.extend(changes);
         }
         let id = |root: &Root| root.as_ref().map(|root| root.id);
-        self.dirty |= id(&root) != id(&self.working.snapshots);
+        self.needs_commit |= id(&root) != id(&self.working.snapshots);
         self.working.snapshots = root;
         Ok(())
     }

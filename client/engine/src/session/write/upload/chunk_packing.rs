@@ -85,7 +85,7 @@ impl Upload {
         std::mem::swap(&mut chunks.content, file);
         let appended = self.append_until(source, &mut chunks, None, progress).await;
         *file = chunks.content;
-        appended.map(|_| chunks.stored)
+        appended.map(|_| chunks.stats)
     }
 
     /// Like `append`, but pauses soon after `until`, and then returns the rest of the source.
@@ -176,7 +176,7 @@ impl Upload {
         let destination = self.destination.clone();
         let sealers = self.sealers.clone();
         tokio::spawn(async move {
-            let plain = destination.fetcher.fetch_uncached(&chunk, READ_WINDOW).await?;
+            let plain = destination.fetcher.fetch_without_caching(&chunk, READ_WINDOW).await?;
             let sealed = destination
                 .executor
                 .run(move || sealers.with_sealer(|sealer| sealer.seal_chunk(chunk.id, plain)))
@@ -230,7 +230,7 @@ impl Upload {
         progress: &Progress,
     ) -> Result<(), SessionError> {
         for chunk in sealed {
-            let chunk = self.pack_new(chunk, &mut file.stored, progress).await?;
+            let chunk = self.pack_new(chunk, &mut file.stats, progress).await?;
             file.push(self, chunk).await?;
         }
         self.report_progress(progress);
@@ -275,7 +275,7 @@ impl Upload {
 
     /// Charges `bytes` to the quota, or fails if they do not fit.
     pub(in crate::session::write) async fn charge_quota(&mut self, bytes: u64) -> Result<(), SessionError> {
-        if self.allowance.take(bytes) {
+        if self.allowance.try_reserve(bytes) {
             return Ok(());
         }
         // Space may have been freed since we last asked. Wait for stripes in flight, which nodes do not count yet.
@@ -284,7 +284,7 @@ impl Upload {
         let scheme = self.scheme;
         let open_len = self.data.packer.open_len() + self.unplaced_bulk.load(Ordering::Relaxed);
         self.allowance = QuotaAllowance::ask(cluster, keys.vault(), scheme, open_len).await;
-        if !self.allowance.take(bytes)
+        if !self.allowance.try_reserve(bytes)
             && let QuotaAllowance::Left(_, quota) = self.allowance
             && !(self.may_exceed_quota && open_len as u64 + bytes <= quota.free_with_excess(scheme))
         {

@@ -94,7 +94,7 @@ pub(super) async fn place<F: Future<Output = Result<(), SessionError>>>(
     record: impl FnOnce(SealedStripe) -> F,
 ) -> Result<(), SessionError> {
     let now = destination.clock.now_ms();
-    let live_set = signer.born;
+    let live_set = signer.live_set_number;
     let coded = destination.executor.run(move || stripe.seal(&signer, now)).await?;
     let coded = coded.map_err(|error| SessionError::Internal(error.to_string()))?;
     tracker.change(|status| {

@@ -21,12 +21,12 @@ impl NodeStore for Upload {
     // An object may be cached, in an open stripe, in a stripe that is in flight, or on the nodes.
     async fn load(&self, pointer: &PendingPointer) -> Result<Bytes, VaultError> {
         let fetcher = &self.destination.fetcher;
-        if let Some(cached) = fetcher.kept(&pointer.hash) {
+        if let Some(cached) = fetcher.cached_plaintext(&pointer.hash) {
             return Ok(cached);
         }
         let in_open_stripe = [&self.data, &self.metadata].into_iter().find_map(|lane| lane.packer.read_open(pointer));
         if let Some(encrypted) = in_open_stripe {
-            return fetcher.open(pointer.hash, encrypted.stored()?.into()).await;
+            return fetcher.open_object(pointer.hash, encrypted.stored()?.into()).await;
         }
         // The object's stripe is closed. Wait until it has an id.
         if let StripeRef::Open(sequence) = pointer.stripe
@@ -65,7 +65,7 @@ impl NodeStore for Upload {
         loop {
             self.collect_stripe_ids();
             let lane = if kind == LaneKind::Metadata { &mut self.metadata } else { &mut self.data };
-            match lane.packer.place(&mut self.sealer, id, object)? {
+            match lane.packer.append_object(&mut self.sealer, id, object)? {
                 Packed::At(pointer) => {
                     if self.recording != CatalogRecording::Off {
                         lane.contents.objects.push(pointer);

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::Writer;
 use crate::local::home::{HomeError, MAX_WRITER_SEATS, WriterSeat};
-use crate::session::history::merging::{CommitLink, GUEST_LIMIT, LiveSetId, MergedState};
+use crate::session::history::merging::{CommitLink, LiveSetId, MAX_GUEST_ENTRIES, MergedState};
 use crate::session::history::quorum::read_quorum_heads;
 use crate::session::history::state::Heads;
 use crate::session::write::destination::UploadDestination;
@@ -61,7 +61,7 @@ pub(super) async fn open_writer(
     let mut base = session.history().state_of(&heads).await?;
     let (mut upload, header_scheme) = start_upload(session, &base, live_set).await?;
 
-    let mut to_merge = session.history().superseded_heads(&heads.heads);
+    let mut to_merge = session.history().heads_to_merge(&heads.heads);
     to_merge.splice(..0, former_heads);
     let mut working =
         MergedState { is_for_writer: true, drops_unreadable: heads.drops_unreadable, ..MergedState::default() };
@@ -84,7 +84,7 @@ pub(super) async fn open_writer(
 
     record_written_scheme(session, &base, header_scheme).await?;
     let mut writer = Writer::new(session.clone(), seat, base, rollback_guard, working, upload);
-    writer.dirty = needs_commit || lost.is_some();
+    writer.needs_commit = needs_commit || lost.is_some();
     writer.has_moved_data = lost.is_some();
     writer.heads_read_at = heads.stale.is_none().then(Instant::now);
     Ok(writer)
@@ -95,7 +95,7 @@ fn check_for_rollback(session: &Session, heads: &mut Heads, lost: Option<&LostSt
     match (heads.rollback.take(), lost) {
         (Some(rollback), None) => Err(SessionError::RolledBack { seen_ms: rollback.seen_ms }),
         (Some(_), Some(_)) => session.history().accept_heads(heads),
-        (None, _) => session.history().remember(heads),
+        (None, _) => session.history().record_as_seen(heads),
     }
 }
 
@@ -108,7 +108,8 @@ async fn ensure_cluster_can_store(session: &Session, heads: &Heads) -> Result<()
     }
     let scheme = session.scheme_choice().effective();
     let Err(refusal) = ensure_storable(session, scheme).await else { return Ok(()) };
-    let adopt_recorded = async { session.scheme_choice().follow(&session.history().state_of(heads).await?).await };
+    let adopt_recorded =
+        async { session.scheme_choice().adopt_recorded(&session.history().state_of(heads).await?).await };
     match tokio::time::timeout(SCHEME_LOOKUP_TIMEOUT, adopt_recorded).await {
         Ok(Ok(())) if session.scheme_choice().effective() != scheme => Ok(()),
         _ => Err(refusal),
@@ -118,15 +119,15 @@ async fn ensure_cluster_can_store(session: &Session, heads: &Heads) -> Result<()
 /// Adopts the scheme that `base` records, and creates an upload whose stripes survive the live set with this number.
 /// Also returns the scheme that the stripes' headers name, which may allow for a copy that repair adds later.
 async fn start_upload(session: &Session, base: &State, live_set: u64) -> Result<(Upload, Scheme), SessionError> {
-    session.scheme_choice().follow(base).await?;
+    session.scheme_choice().adopt_recorded(base).await?;
     let scheme = session.scheme_choice().effective();
     ensure_storable(session, scheme).await?;
     let signer = pack::StripeSigner {
         cert: session.inner.cert.clone(),
         key: session.inner.secrets.device.clone(),
-        born: live_set,
+        live_set_number: live_set,
     };
-    let header_scheme = session.scheme_choice().signed_as(scheme);
+    let header_scheme = session.scheme_choice().header_scheme(scheme);
     Ok((Upload::new(UploadDestination::of(session), signer, scheme, header_scheme)?, header_scheme))
 }
 
@@ -139,9 +140,9 @@ fn prepare_guest_state(
 ) -> Result<(), SessionError> {
     // A guest's earlier backups are already protected under their live set. The commit needs to protect them again only
     // if there has been a prune since.
-    working.has_mixed_live_sets = base.live_set != Some(working.live_set.hash)
+    working.needs_prune_protection = base.live_set != Some(working.live_set.hash)
         || own_heads.iter().any(|head| LiveSetId::named_by(head) != working.live_set);
-    if working.snapshots.as_ref().is_some_and(|root| root.count >= GUEST_LIMIT) {
+    if working.snapshots.as_ref().is_some_and(|root| root.count >= MAX_GUEST_ENTRIES) {
         return Err(SessionError::TooManySnapshots);
     }
     // If the guest's last commit is unreadable, its chunks may be gone too, so stop deduplicating against them.
@@ -155,13 +156,13 @@ fn prepare_guest_state(
 
 /// Updates this device's records of the weakest and the widest scheme with which the vault's data is coded.
 async fn record_written_scheme(session: &Session, base: &State, scheme: Scheme) -> Result<(), SessionError> {
-    let weakest = session.inner.profile().coded.unwrap_or(session.scheme());
+    let weakest = session.inner.profile().weakest_scheme_in_use.unwrap_or(session.scheme());
     let nodes = session.cluster().members().ring().len();
     if strength(scheme, nodes) < strength(weakest, nodes) || session.scheme_choice().is_vault_empty(base).await? {
         session.scheme_choice().set_coded(scheme)?;
     }
-    if scheme.k() > session.folder().widest_coded().map_or(1, Scheme::k)
-        && let Err(error) = session.folder().set_widest_coded(scheme)
+    if scheme.k() > session.folder().widest_scheme().map_or(1, Scheme::k)
+        && let Err(error) = session.folder().set_widest_scheme(scheme)
     {
         tracing::warn!(%error, "the scheme cannot be noted: the next upload tries again");
     }

@@ -43,14 +43,14 @@ impl ModelVault {
         self.made += 1;
         let snapshot = Snapshot {
             time_ms: self.now_ms,
-            after_ms: self.committed_ms,
+            not_before_ms: self.committed_ms,
             host: "pc".into(),
             device: Some(DEVICE),
             complete: true,
             ..Snapshot::default()
         };
         let id = self.made.to_string();
-        let listed = ListedSnapshot { key: id.clone().into(), id, snapshot, by: Some(DEVICE) };
+        let listed = ListedSnapshot { key: id.clone().into(), id, snapshot, guest: Some(DEVICE) };
         self.backups.push(MadeBackup { listed, wish, seen_ms: None, version });
         &mut self.backups.last_mut().unwrap().listed
     }
@@ -65,23 +65,23 @@ impl ModelVault {
             computer: &self.computer,
             all_computers: &self.household,
             periods: self.keep,
-            series: BTreeMap::new(),
+            scheduled_series: BTreeMap::new(),
             announced_ms: self.announced_ms,
             losses: &self.losses,
             needs_space: true,
             now_ms,
             zone: TimeZone::UTC,
         };
-        let is_suspect = self.is_revoked;
+        let is_by_revoked_guest = self.is_revoked;
         let known = self.backups.iter().map(|it| KnownBackup {
             listed: &it.listed,
             preference: it.wish,
             seen_ms: it.seen_ms,
-            is_suspect,
+            is_by_revoked_guest,
         });
         let proposal = terms.propose(&Vec::from_iter(known));
         let versions = BTreeMap::from_iter(self.backups.iter().map(|it| (it.listed.id.clone(), it.version)));
-        let id = |it: &ForgetCandidate, step: usize| proposal.series[it.series][it.position + step].id.clone();
+        let id = |it: &ForgetCandidate, step: usize| proposal.series[it.series_index][it.position + step].id.clone();
         // A thief changes files in steps that are too small to count as vanishing.
         let goes = |it: &&ForgetCandidate| {
             it.protected != ProtectedFiles::EveryVersion || versions[&id(it, 0)] == versions[&id(it, 1)]
@@ -113,8 +113,8 @@ impl ModelVault {
                 1 => now_ms + rng.random_range(0..DAY_MS),
                 _ => now_ms + rng.random_range(0..50 * DAY_MS),
             };
-            if snapshot.is_ahead(now_ms) {
-                snapshot.after_ms = NEVER;
+            if snapshot.is_dated_in_future(now_ms) {
+                snapshot.not_before_ms = NEVER;
             }
             snapshot.host = ["pc", "pc", "other", "third"][rng.random_range(0..4)].into();
             snapshot.tags.extend(rng.random_bool(0.2).then(|| "mine".into()));
@@ -228,7 +228,7 @@ fn the_rule_of_a_lost_agent_holds_for_the_backups_of_its_time() {
     let mut vault = ModelVault { keep: WEEK, household: vec![agent], ..ModelVault::default() };
     vault.nights(20, RetentionConsent::Given, WEEK);
     vault.household[0].backed_up_ms = Some(vault.now_ms);
-    vault.household[0].status = ComputerStatus::Revoked;
+    vault.household[0].status = ComputerStatus::Distrusted;
     vault.nights(20, RetentionConsent::Given, WEEK);
     assert_eq!(vault.backups.len(), 20 + 7);
 }

@@ -19,7 +19,7 @@ use crate::volume::VolumeError;
 use crate::volume::redirects::{Occupancy, ProbeResult, Redirects};
 use crate::volume::staging::{DraftOrigin, FolderMove, StagedPut};
 use crate::volume::view::KeyedDraft;
-use crate::volume::view::base::{Interruption, SNAPSHOTS, next_key};
+use crate::volume::view::base::{Interruption, SNAPSHOTS_KEY, next_key};
 
 /// A rename checks the new path lengths of at most this many entries, so that its cost is independent of the folder's
 /// size. The commit relocates any other path that has become too long.
@@ -85,7 +85,7 @@ impl Overlay {
         self.apply_moves()?;
         // Moves do not apply to the virtual folder of snapshots.
         let no_redirects = Redirects::default();
-        let redirects = if from.starts_with(SNAPSHOTS) { &no_redirects } else { &self.moves.redirects };
+        let redirects = if from.starts_with(SNAPSHOTS_KEY) { &no_redirects } else { &self.moves.redirects };
         let root_folder = Bytes::new();
         let region = redirects.region(&root_folder, from.clone());
         // A region without a stored start is a folder that was moved away.
@@ -122,7 +122,7 @@ impl Overlay {
         self.stage_retained_in(&source)?;
         let staged_move = self.folder_move(source.clone(), target.clone())?;
         let mut moves = Vec::new();
-        puts.extend(replaced.map(|(key, old)| StagedPut::removal(key.clone(), Some(old.version))));
+        puts.extend(replaced.map(|(key, old)| StagedPut::removal(key.clone(), Some(old.original_version))));
         // After `rm b/x; mv a b`, the staged removal of `b/x` must not hide the former `a/x`. So the old `b/`, with its
         // removals, is first moved to a conflict copy's name. That copy only appears if another device has changed
         // something in it.
@@ -146,8 +146,8 @@ impl Overlay {
         let mut seek = |key: &[u8]| probe(self.base.seek(&mut self.nodes, key, EntryDetail::Kind));
         let is_stored = self.moves.redirects.occupancy(&source, &mut seek)? != Occupancy::Empty;
         // A commit with an unknown outcome may have stored the folder, although the base lacks it.
-        let moves_stored = is_stored || self.staging.as_ref().is_some_and(|staging| staging.may_be_committed());
-        Ok(FolderMove { source, target, moves_stored, time_ms: self.now_ms(), position: 0 })
+        let moves_stored_entries = is_stored || self.staging.as_ref().is_some_and(|staging| staging.may_be_committed());
+        Ok(FolderMove { source, target, moves_stored_entries, time_ms: self.now_ms(), position: 0 })
     }
 
     /// Returns an unused conflict copy's name for the move's target.
