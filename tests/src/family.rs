@@ -8,13 +8,13 @@
 #![allow(clippy::unwrap_used, reason = "a test harness")]
 
 mod archive;
-pub mod club;
 mod copying;
+pub mod full_cluster;
 pub mod generated;
 pub mod heap;
-mod hollow;
 mod jobs;
 mod spinning;
+mod synthetic;
 mod vanishing;
 
 use std::collections::BTreeMap;
@@ -46,12 +46,12 @@ use tokio::time::Instant;
 
 use self::archive::Archive;
 pub use self::archive::ChunkListPlacement;
-use self::hollow::{SyntheticSegment, SyntheticStripe};
 use self::spinning::{DiskHead, SpinningDisk};
+use self::synthetic::{SyntheticSegment, SyntheticStripe};
 use crate::cluster::{Device, SimCluster};
 use crate::homes::UPLINK;
+use crate::locks::FixedFolder;
 use crate::sim::Network;
-use crate::turn::FixedFolder;
 
 /// Files in the vault at its full size.
 pub const FILES: u64 = 2_000_000;

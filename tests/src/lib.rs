@@ -13,6 +13,7 @@ pub mod family;
 pub mod homes;
 pub mod http;
 pub mod life;
+pub mod locks;
 pub mod mount;
 pub mod peers;
 pub mod process;
@@ -20,7 +21,6 @@ pub mod prometheus;
 pub mod raw_key;
 pub mod shards;
 pub mod store_writer;
-pub mod turn;
 pub mod vaults;
 
 pub use potluck_simnet as sim;

@@ -16,23 +16,23 @@
 
 mod acts;
 mod audit;
-mod chronicle;
-pub mod club;
 pub mod copies;
 mod desk;
-mod greed;
+mod event_log;
 pub mod household;
 mod machines;
 mod members;
+pub mod membership;
 mod oracle;
 mod processes;
 mod report;
 pub mod script;
 pub mod sequences;
+mod shares;
 mod shrink;
 pub mod stopping;
 mod theft;
-pub mod year;
+pub mod unattended;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -49,7 +49,7 @@ use tokio::task::{Id, LocalSet};
 use tokio::time::{Instant, sleep_until};
 
 use self::acts::RunningAct;
-pub use self::chronicle::{EventLog, LifeSeed};
+pub use self::event_log::{EventLog, LifeSeed};
 use self::machines::Machines;
 use self::members::Member;
 use self::oracle::{Oracle, ReportedVerdict, VerdictSource};
@@ -57,8 +57,8 @@ use self::processes::{SimInstallation, SimProcesses, field};
 pub use self::report::{LifeCoverage, LifeReport, Violation};
 use self::script::{LifeEvent, MachineFailure, MachineSelector, Script};
 pub use self::shrink::shrink;
+use crate::locks::FixedFolder;
 use crate::sim::{self, NetConfig, Network};
-use crate::turn::FixedFolder;
 
 /// How long after the last change to a machine verdicts must be exact.
 const CALM_PERIOD: Duration = Duration::from_secs(60);
@@ -323,7 +323,7 @@ impl Life {
         match purpose {
             ProcessPurpose::Act(deed) => {
                 // No member of a life needs more than its share.
-                if exit.code != 0 && said.contains(greed::SHARE_EXCEEDED_PHRASE) {
+                if exit.code != 0 && said.contains(shares::SHARE_EXCEEDED_PHRASE) {
                     self.oracle.fault("a share is refused", said.clone());
                 }
                 self.record_result(deed, exit);

@@ -25,7 +25,7 @@ use tempfile::TempDir;
 pub use self::client::Client;
 pub use self::program::{build_folder, program};
 pub use self::running::{FinishedProcess, ResourceUsage, RunningProcess, SlowdownGuard, cpu_time};
-use crate::turn::TestLock;
+use crate::locks::TestLock;
 
 /// Timeout for a node's start, its stop, and an operator's command.
 const NODE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -7,10 +7,10 @@
 //!
 //! It never writes anything but the store's folder and these lines.
 
-pub mod careless;
 pub mod content;
 pub mod ledger;
 pub mod lines;
+pub mod unsynced;
 
 use std::fs::File;
 use std::io::Write;
@@ -28,9 +28,9 @@ use potluck_node::store::{ShardKey, ShardState, StoreError, VerifyBy};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use self::careless::NeverSyncedDisk;
 use self::content::{Content, SHARDS, Stripe};
 use self::lines::{HeadName, Line, Operation, ShardName};
+use self::unsynced::NeverSyncedDisk;
 
 /// The pause after finding nothing to compact.
 const COMPACTION_PAUSE: Duration = Duration::from_millis(2);

@@ -146,7 +146,7 @@ fn a_loss_can_be_accepted_while_a_merge_waits_for_it() {
 #[ignore = "slow"]
 fn without_a_person_backups_stay_bounded_and_each_stop_is_told() {
     let months = given("POTLUCK_MONTHS").unwrap_or(2) as u32;
-    let year = life::year::unattended(sim::seed(1), months).unwrap();
+    let year = life::unattended::unattended(sim::seed(1), months).unwrap();
     println!("{year:?}");
     let monthly = [(10..=10, "failed"), (11..=11, "well"), (21..=22, "overdue"), (24..=24, "well")];
     assert_eq!(year.notices.len(), monthly.len() * months as usize);
@@ -159,7 +159,7 @@ fn without_a_person_backups_stay_bounded_and_each_stop_is_told() {
         assert!((lately..=lately + 13 + month).contains(&snapshots), "month {month}: {snapshots} snapshots");
         // With 2+2 a byte takes two. Waste waits 7 days for a prune, 3 for the delay, 7 in the trash, and 7 in which
         // its node is off.
-        assert!(bytes <= (snapshots as u64 + 24) * 2 * life::year::DAILY_BYTES, "month {month}: {bytes} bytes");
+        assert!(bytes <= (snapshots as u64 + 24) * 2 * life::unattended::DAILY_BYTES, "month {month}: {bytes} bytes");
     }
 }
 
@@ -204,7 +204,7 @@ fn fresh_years() {
 #[ignore = "slow"]
 fn a_club_grows_and_shrinks_and_nobody_is_harmed() {
     for (seed, most) in [(sim::seed(1) * 10, 4), (sim::seed(1), 5)] {
-        let club = life::club::live(&LifeSeed::whole(seed), most).unwrap();
+        let club = life::membership::live(&LifeSeed::whole(seed), most).unwrap();
         assert_eq!(club.chronicle.faults, BTreeMap::new(), "{:?}", club.chronicle.events);
         assert!(club.capacities_compared > 10 && club.files_compared > 20 && club.founder_recodes < 2.2, "{club:?}");
         assert!(club.remedies.contains("end-vault"), "{club:?}");
@@ -224,7 +224,7 @@ fn shrunk_club(seed: u64, steps: &[usize], last: &str) {
         let said = String::from_utf8_lossy(&ended.stdout);
         return assert!(said.contains("test result: ok. 1 passed"), "{said}");
     }
-    let chronicle = life::club::live(&LifeSeed { seed, steps: Some(steps.into()) }, 8).unwrap().chronicle;
+    let chronicle = life::membership::live(&LifeSeed { seed, steps: Some(steps.into()) }, 8).unwrap().chronicle;
     assert_eq!(chronicle.faults, BTreeMap::new());
     assert_eq!(chronicle.events.values().next_back().unwrap(), last);
 }
@@ -246,7 +246,7 @@ fn a_recode_of_unevenly_spread_data_overdraws_no_share() {
 #[ignore = "tests/soak clubs runs it"]
 fn fresh_clubs() {
     let faults = fresh_seeds("clubs", threads(), |seed| {
-        let club = life::club::live(seed, given("POTLUCK_MEMBERS").unwrap_or(8) as usize).unwrap();
+        let club = life::membership::live(seed, given("POTLUCK_MEMBERS").unwrap_or(8) as usize).unwrap();
         let summary = format!(
             "the founder uploads {:.2} times again; remedies: {:?}\n  {}",
             club.founder_recodes,

@@ -31,7 +31,7 @@ mod simple;
 mod snapshot_id;
 pub(crate) mod syncer;
 pub mod temporary;
-mod unlisted;
+mod unreadable_parts;
 mod upload;
 mod vanished;
 pub mod walk;
@@ -57,6 +57,6 @@ pub use self::simple::{
 };
 pub(crate) use self::snapshot_id::find_by_id;
 pub use self::snapshot_id::{MIN_ID_DIGITS, SnapshotIdError};
-pub use self::unlisted::UnreadableParts;
+pub use self::unreadable_parts::UnreadableParts;
 pub use self::upload::{OpenStream, check_quota, report_stall};
 pub use crate::known_paths::PathKind;

@@ -14,7 +14,7 @@ use potluck_node::config::{HttpAddress, Settings};
 use potluck_node::store::segments::disk::STORE_FOLDER;
 use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::stripe::{SHARD_ALIGN, Scheme};
-use potluck_tests::family::club::ClusterFiller;
+use potluck_tests::family::full_cluster::ClusterFiller;
 use potluck_tests::family::generated;
 use potluck_tests::http::get;
 use potluck_tests::process::{ProcessCluster, quick};

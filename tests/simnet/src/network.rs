@@ -3,7 +3,7 @@
 //! A *way* is the path from one host to another. A *house* is a LAN whose hosts share one uplink. The *trace* is a hash
 //! of all events, with which tests verify that a seed reproduces the same run.
 
-mod household;
+mod competing;
 mod socket;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -22,7 +22,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
-pub use self::household::CompetingUpload;
+pub use self::competing::CompetingUpload;
 use self::socket::{SimRuntime, SimSocket};
 use super::router::{PortMapping, Router};
 use super::{NetConfig, PORT, seed_of};

@@ -26,7 +26,7 @@ use potluck_proto::stripe::{Scheme, padded_len};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::hollow::{StripeShape, SyntheticStripe};
+use super::synthetic::{StripeShape, SyntheticStripe};
 use crate::vaults::noise;
 
 /// With these, 2 million files have 4 TB in 9 million chunks and 409,000 stripes. Each tenth file is large.

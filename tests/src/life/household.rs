@@ -5,10 +5,10 @@
 //! `problems` for notifications and remedies, and `history` for the web UI's lists. They use only what the member can
 //! see: notifications, local disks, those lists, and the output of commands.
 
+mod background;
 mod computers;
 mod databases;
 mod folder;
-mod habits;
 mod history;
 mod judge;
 mod problems;
@@ -203,7 +203,7 @@ async fn year(
 impl HouseholdUser {
     /// Erases a folder from all snapshots. The judge still expects all other files in them, and no notification.
     async fn erase_modules(&mut self) -> anyhow::Result<()> {
-        let path = self.desk.top.join(habits::MODULES);
+        let path = self.desk.top.join(background::MODULES);
         let exit = self.desk.try_run(&["forget", "--erase", &path.to_string_lossy()]).await?;
         tracing::info!(exit.code, exit.err, "an erasure");
         let again = self.desk.try_run(&["forget", "--dry-run", "--erase", &path.to_string_lossy()]).await?;

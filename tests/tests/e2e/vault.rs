@@ -13,9 +13,9 @@ use potluck_node::config::Settings;
 use potluck_node::store::segments::disk::STORE_FOLDER;
 use potluck_node::store::segments::format::{BLOCK, RecordHeader, RecordKind};
 use potluck_proto::human::Span;
+use potluck_tests::locks::TestLock;
 use potluck_tests::mount::{Mounted, skipped};
 use potluck_tests::process::{Client, ProcessCluster, quick};
-use potluck_tests::turn::TestLock;
 use potluck_tests::vaults::noise;
 
 /// Longest wait for anything, on a busy machine.

@@ -21,10 +21,10 @@ use potluck_proto::wire::{self, reply, request};
 use potluck_tests::cluster::{SimCluster, quick};
 use potluck_tests::life::script::Script;
 use potluck_tests::life::{self, LifeCoverage};
+use potluck_tests::locks::TestLock;
 use potluck_tests::process::run_script;
 use potluck_tests::shards::{ready, whole};
 use potluck_tests::sim::{self, NetConfig, Network};
-use potluck_tests::turn::TestLock;
 use potluck_tests::vaults::{
     self, compare, have_settled, noise, open_on_another_device, prune, put, remove, store, try_store, used,
     wait_for_live_set,

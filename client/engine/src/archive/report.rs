@@ -14,7 +14,7 @@ use potluck_proto::id::NodeId;
 use super::error::FileError;
 use super::patterns::PatternWarnings;
 use super::secrets::SecretKind;
-use super::unlisted::UnreadableParts;
+use super::unreadable_parts::UnreadableParts;
 use crate::session::SessionError;
 
 /// Receives the events of a job. Any closure that takes an [`Event`] is a reporter.

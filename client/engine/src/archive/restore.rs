@@ -12,14 +12,14 @@
 //! A *key* is a path as a snapshot's tree stores it: without the leading slash, and with a trailing one for a folder.
 
 mod displaced;
+mod driver;
 mod files;
 mod journal;
 mod metadata;
-mod outdated;
 mod queue;
 mod renamer;
+mod replaceable;
 mod replacing;
-mod rounds;
 mod sparse;
 mod target_tree;
 mod versions;
@@ -31,14 +31,14 @@ use std::time::Duration;
 use bytes::Bytes;
 
 pub use self::displaced::{DisplacedFiles, DisplacedFolder, Displacer};
+use self::driver::{JobLength, RestoreDriver, Wanted};
 pub use self::metadata::MetadataErrors;
-pub(crate) use self::outdated::ReplaceableFiles;
-use self::rounds::{JobLength, RestoreDriver, Wanted};
+pub(crate) use self::replaceable::ReplaceableFiles;
 pub(crate) use self::wave::RecoveryWave;
 use super::error::RestoreError;
 use super::patterns::Patterns;
 use super::report::Reporter;
-use super::unlisted::UnreadableParts;
+use super::unreadable_parts::UnreadableParts;
 use crate::local::home::Home;
 use crate::os::names;
 use crate::session::gifts::ReceivedGift;

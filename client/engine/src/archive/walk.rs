@@ -22,7 +22,7 @@ use super::vanished::{DeletionCheck, ListingOrigin};
 use crate::disks::{DiskKind, MountedDisks};
 use crate::known_paths::PathKind;
 use crate::os::metadata::{Stat, lstat, stat};
-use crate::os::{FileIdentity, FileMetadata, NameBytes, mount_table, names, simulated};
+use crate::os::{FileIdentity, FileMetadata, mount_table, names, simulated};
 use crate::vault::attributes::{ExcludedNames, Provenance};
 
 /// The Windows attributes "hidden" and "system", as `FileMetadata::flags` returns them.

@@ -15,7 +15,7 @@
 //!
 //! All of this is a cache: losing it loses no data. See LOCAL-STATE.md, "Disk cache", for the layout.
 
-mod names;
+mod metadata;
 pub(crate) mod pins;
 
 use std::io::{self, Write};
@@ -27,7 +27,7 @@ use potluck_proto::head::{Causality, SignedHead};
 use potluck_sys::durable;
 use potluck_sys::executor::StartedWork;
 
-pub(crate) use self::names::MetadataFetcher;
+pub(crate) use self::metadata::MetadataFetcher;
 use crate::cluster::StaleReason;
 use crate::local::disk_cache::last_limit;
 use crate::session::history::state::{Heads, StateOrigin, combined_vector};

@@ -13,7 +13,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::task::JoinHandle;
 
 use super::databases::Database;
-use super::{QUOTA_FILE_BYTES, habits};
+use super::{QUOTA_FILE_BYTES, background};
 use crate::life::desk::{set_date, write_dated};
 use crate::life::members::path_string;
 use crate::vaults::noise;
@@ -159,7 +159,7 @@ impl UserFiles {
             self.add("home/Films", QUOTA_FILE_BYTES / 16)?;
             self.below("home/Films").iter().rev().skip(2).try_for_each(|path| self.remove(path))?;
         }
-        habits::leave_traces(&self.top, day)?;
+        background::leave_traces(&self.top, day)?;
         self.databases.iter().try_for_each(Database::write)
     }
 
@@ -185,7 +185,7 @@ impl UserFiles {
                 fs::create_dir_all(place.join("pg_twophase"))?;
                 write_dated(&place.join("postmaster.pid"), b"1", self.versions)
             }
-            GapCause::Rot => habits::flip_a_bit(&place),
+            GapCause::Rot => background::flip_a_bit(&place),
         }
     }
 
@@ -200,7 +200,7 @@ impl UserFiles {
         match trouble {
             GapCause::AbsentDisk => return fs::rename(self.top.join("drawer"), self.top.join("disk")),
             GapCause::Server => return fs::remove_dir_all(place),
-            GapCause::Rot => return habits::flip_a_bit(&place),
+            GapCause::Rot => return background::flip_a_bit(&place),
             _ => {}
         }
         self.below(&path_string(&place)).iter().try_for_each(|path| self.remove(path))?;

@@ -19,9 +19,9 @@ use bytes::Bytes;
 
 use super::displaced::{TreeSize, is_same_file};
 use super::journal::RestoreJournal;
-use super::outdated::ReplaceableFiles;
 use super::queue::RestoreItem;
 use super::renamer::{RenameOutcome, Renamer, WaitFor};
+use super::replaceable::ReplaceableFiles;
 use super::replacing::ReplacePolicy;
 use super::versions::StoredVersions;
 use super::{RestoreOptions, RestoreStats};

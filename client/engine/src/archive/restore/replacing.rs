@@ -5,7 +5,7 @@ use std::{fs, io};
 
 use super::RestoreOptions;
 use super::displaced::Displacer;
-use super::outdated::ReplaceableFiles;
+use super::replaceable::ReplaceableFiles;
 use crate::archive::databases;
 use crate::file_group::COMPANION_SUFFIXES;
 

@@ -13,8 +13,8 @@ use potluck_proto::sync::Mutex;
 
 use super::Restore;
 use super::displaced::Displacer;
-use super::outdated::ReplaceableFiles;
-use super::rounds::{JobLength, RestoreDriver, Wanted};
+use super::driver::{JobLength, RestoreDriver, Wanted};
+use super::replaceable::ReplaceableFiles;
 use crate::archive::error::RestoreError;
 use crate::archive::report::Event;
 use crate::vault::entry::{Entry, EntryKind};

@@ -35,7 +35,7 @@ use crate::archive::error::{FileError, RestoreError, is_full, needs_offline_node
 use crate::archive::local_repository::LocalRepository;
 use crate::archive::report::{Event, Reporter, leave_out};
 use crate::archive::syncer::Syncer;
-use crate::archive::unlisted::UnreadableParts;
+use crate::archive::unreadable_parts::UnreadableParts;
 use crate::local::home::Home;
 use crate::os::NameBytes;
 use crate::session::{Reader, Session, SessionError};
