@@ -353,6 +353,7 @@ mod tests {
     use super::*;
     use crate::archive::filter::{CACHE_TAG_SIGNATURE, Excludes};
     use crate::archive::patterns::{Pattern, Patterns};
+    use crate::os::NameBytes;
 
     fn names(root: &Path, filter: &WalkFilter) -> Vec<String> {
         let begin = key_of(root, true);
