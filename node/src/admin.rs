@@ -3,6 +3,8 @@
 //! The `potluck node` commands call the submodules directly. The setup wizard and the web UI may lack permission to
 //! open the node's data folder, so they send one `Request` as JSON to a privileged process of the same program, which
 //! calls `handle`. Most operations then connect to the running node with an `AdminClient`.
+//!
+//! The *cluster key* is the signing key that governs membership. A request carries it as its 32-byte *seed*.
 
 pub mod about;
 pub mod client;
@@ -18,7 +20,7 @@ mod request;
 pub mod selector;
 pub mod setup;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use futures_util::future::LocalBoxFuture;
 use potluck_proto::capacity::cluster::ChangePreview;
@@ -28,6 +30,7 @@ use potluck_proto::member::MemberTable;
 use serde::{Deserialize, Serialize};
 
 pub use self::about::{NodeFacts, NodeInfo};
+use self::about::DescribeWhen;
 use self::client::AdminClient;
 use self::disks::AddOptions;
 pub use self::doctor::ReachabilityReport;
@@ -42,21 +45,27 @@ use crate::identity;
 #[derive(Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the requests describe them")]
 pub enum Reply {
+    /// The request has succeeded, and has no result.
     Done,
+    /// A description of the node, or `None` if the data folder has no node.
     Facts(Option<Box<NodeFacts>>),
     /// The new capacity was saved. Unless `is_live`, it takes effect only when the node restarts.
-    Resized {
-        is_live: bool,
-    },
-    /// The display name of the member that was found.
+    Resized { is_live: bool },
+    /// The display name of the member that was found at the given addresses.
     Met(String),
+    /// The result of a reachability test.
     Examined(ReachabilityReport),
+    /// How a change would affect the cluster's capacity and redundancy.
     #[serde(rename = "Foreseen")]
     Preview(ChangePreview),
+    /// How a new node would affect them.
     #[serde(rename = "JoinForeseen")]
     JoinPreview(JoinForecast),
+    /// The schemes that the cluster can choose, the current one first.
     Choices(Vec<SchemeChoice>),
+    /// The invite that was created.
     Invited(CreatedInvite),
+    /// The invites that can still be redeemed, or those that the request has cancelled.
     Invites(Vec<OpenInvite>),
     /// The 24 words of the cluster key, numbered.
     Key(String),
@@ -66,8 +75,11 @@ pub enum Reply {
 
 /// Resolves a node's name, or a prefix of its id, as a person has typed it.
 pub fn find_node(table: &MemberTable, typed: &str) -> Result<NodeId, String> {
-    let which = typed.parse::<selector::NodeSelector>().map_err(|why| why.to_string())?;
-    which.full_id().map_or_else(|| which.find(table).map_err(|why| why.to_string()), Ok)
+    let selector = typed.parse::<selector::NodeSelector>().map_err(|error| error.to_string())?;
+    match selector.full_id() {
+        Some(id) => Ok(id),
+        None => selector.find(table).map_err(|error| error.to_string()),
+    }
 }
 
 /// Executes a request on the node whose data folder is `data`. `parse` validates the settings in the request.
@@ -81,9 +93,9 @@ async fn with_node<T>(
     data: &Path,
     work: impl AsyncFnOnce(&AdminClient) -> Result<T, AdminError>,
 ) -> Result<T, AdminError> {
-    let operator = AdminClient::connect(data)?;
-    let result = work(&operator).await;
-    operator.close().await;
+    let node = AdminClient::connect(data)?;
+    let result = work(&node).await;
+    node.close().await;
     result
 }
 
@@ -91,33 +103,35 @@ fn parse_addresses(texts: &[String]) -> Result<Vec<Address>, AdminError> {
     texts.iter().map(|text| Ok(Address::read(text, NODE_PORT)?)).collect()
 }
 
+/// Dispatches a request to the submodule that carries it out.
 async fn execute(data: &Path, request: Request, parse: SettingsParser) -> Result<Reply, AdminError> {
-    let update = |settings: &[(Setting, String)]| ConfigUpdate::parse(data, settings, parse);
+    let parse_settings = |settings: &[(Setting, String)]| ConfigUpdate::parse(data, settings, parse);
     Ok(match request {
-        Request::About { wait } => Reply::Facts(about::node_facts(data, wait).await?.map(Box::new)),
-        Request::Ping => with_node(data, async |node| node.status().await).await.map(|_| Reply::Done)?,
-        Request::Found { settings } => create_node(data, &update(&settings)?, NodeOrigin::NewCluster).await?,
-        Request::Join { token, doors, settings } => {
-            let origin = NodeOrigin::Invite { token, extra_addresses: parse_addresses(&doors)? };
-            create_node(data, &update(&settings)?, origin).await?
+        // Creating the node.
+        Request::Found { settings } => create_node(data, &parse_settings(&settings)?, NodeOrigin::NewCluster).await?,
+        Request::Join { token, doors: addresses, settings } => {
+            let origin = NodeOrigin::Invite { token, extra_addresses: parse_addresses(&addresses)? };
+            create_node(data, &parse_settings(&settings)?, origin).await?
         }
         Request::Rejoin { readmission, settings } => {
-            create_node(data, &update(&settings)?, NodeOrigin::ClusterKey(readmission)).await?
+            create_node(data, &parse_settings(&settings)?, NodeOrigin::ClusterKey(readmission)).await?
         }
-        Request::Set { settings } => {
-            let update = update(&settings)?;
-            setup::set(&update.sources, |flag| update.is_explicit(flag))?;
-            Reply::Done
+
+        // Its state and its settings.
+        Request::About { wait } => {
+            let when = if wait { DescribeWhen::Ready } else { DescribeWhen::Now };
+            Reply::Facts(about::describe_node(data, when).await?.map(Box::new))
         }
+        Request::Ping => with_node(data, async |node| node.status().await).await.map(|_| Reply::Done)?,
+        Request::Set { settings } => parse_settings(&settings)?.save().map(|()| Reply::Done)?,
         Request::Resize { bytes } => Reply::Resized { is_live: setup::resize(data, bytes, parse).await? },
-        Request::AddDisks { disks, moves, dry_run } => {
-            if !dry_run {
-                identity::read_credentials(data)?;
-            }
-            disks::add_disks(data, &disks, AddOptions { move_shards: moves, dry_run }).map(|_| Reply::Done)?
+        Request::AddDisks { disks, moves: move_shards, dry_run } => {
+            add_disks(data, &disks, AddOptions { move_shards, dry_run })?
         }
-        Request::Meet { doors } => Reply::Met(setup::meet(data, &parse_addresses(&doors)?).await?),
+        Request::Meet { doors: addresses } => Reply::Met(setup::meet(data, &parse_addresses(&addresses)?).await?),
         Request::Examine => Reply::Examined(with_node(data, doctor::test_reachability).await?.report),
+
+        // Previews, which change nothing.
         Request::PreviewCapacity { bytes } => {
             Reply::Preview(with_node(data, async |node| preview::preview_capacity(node, bytes).await).await?)
         }
@@ -125,13 +139,13 @@ async fn execute(data: &Path, request: Request, parse: SettingsParser) -> Result
             let replaced = replaces.map(|AsText(node)| node);
             Reply::JoinPreview(with_node(data, async |node| preview::preview_join(node, &name, replaced).await).await?)
         }
-        Request::PreviewDecisions { decisions } => {
-            let changes = Vec::from_iter(decisions.into_iter().filter_map(ClusterDecision::effect));
-            let (_, cluster) = with_node(data, preview::cluster_model).await?;
-            Reply::Preview(cluster.preview(&changes))
-        }
+        Request::PreviewDecisions { decisions } => preview_decisions(data, decisions).await?,
         Request::Choices => Reply::Choices(with_node(data, preview::scheme_choices).await?),
-        Request::Decide { decisions, key } => with_node(data, async |node| decide(node, &decisions, key).await).await?,
+
+        // Governing the cluster.
+        Request::Decide { decisions, key } => {
+            with_node(data, async |node| apply_decisions(node, &decisions, key).await).await?
+        }
         Request::Invite(terms) => {
             Reply::Invited(with_node(data, async |node| invite::create(node, &terms).await).await?)
         }
@@ -141,10 +155,29 @@ async fn execute(data: &Path, request: Request, parse: SettingsParser) -> Result
         Request::ShowKey => Reply::Key(key::recovery_phrase(&key::read_from_disk(data)?)?),
         Request::LockKey { key } => key::lock(data, key).await.map(|()| Reply::Done)?,
         Request::TakeOver { key } => key::restore(data, key).await.map(|_| Reply::Done)?,
+
+        // Leaving the cluster.
         Request::CheckLeave => Reply::Obstacle(with_node(data, leave::obstacle).await?),
         Request::Leave => with_node(data, leave_and_wait).await?,
         Request::CancelLeave => with_node(data, leave::cancel).await.map(|()| Reply::Done)?,
     })
+}
+
+/// Adds the disks that `folders` are on to the node's store.
+fn add_disks(data: &Path, folders: &[PathBuf], options: AddOptions) -> Result<Reply, AdminError> {
+    if !options.dry_run {
+        // Reading the credentials fails unless a node exists. A dry run also works before the node is created.
+        identity::read_credentials(data)?;
+    }
+    disks::add_disks(data, folders, options)?;
+    Ok(Reply::Done)
+}
+
+/// Predicts the combined effect of the decisions on the cluster's capacity and redundancy.
+async fn preview_decisions(data: &Path, decisions: Vec<ClusterDecision>) -> Result<Reply, AdminError> {
+    let changes = Vec::from_iter(decisions.into_iter().filter_map(ClusterDecision::effect));
+    let (_, model) = with_node(data, preview::cluster_model).await?;
+    Ok(Reply::Preview(model.preview(&changes)))
 }
 
 /// How a new node gets its member certificate.
@@ -162,6 +195,7 @@ enum NodeOrigin {
 /// Creates a node in `data`, and saves its settings. Those are checked first, so that a mistake uses up no invite.
 async fn create_node(data: &Path, update: &ConfigUpdate, origin: NodeOrigin) -> Result<Reply, AdminError> {
     let config = update.sources.load()?;
+    // An existing `node.toml` changes only for the settings that the request itself has given.
     let edit = config_file::ConfigFileEdit::plan(&config, &update.sources, |flag| update.is_explicit(flag))?;
 
     match origin {
@@ -174,7 +208,7 @@ async fn create_node(data: &Path, update: &ConfigUpdate, origin: NodeOrigin) -> 
             setup::add_bootstrap_addresses(&mut token, &extra_addresses).await?;
             setup::join(&config, token).await?;
         }
-        NodeOrigin::ClusterKey(readmission) => setup::rejoin(data, &readmission)?,
+        NodeOrigin::ClusterKey(readmission) => setup::readmit(data, &readmission)?,
     }
 
     if let Some(edit) = edit {
@@ -184,7 +218,11 @@ async fn create_node(data: &Path, update: &ConfigUpdate, origin: NodeOrigin) -> 
 }
 
 /// Applies the decisions in order. `key` is the seed of the cluster key, for a node that does not have it on its disk.
-async fn decide(node: &AdminClient, decisions: &[ClusterDecision], key: Option<[u8; 32]>) -> Result<Reply, AdminError> {
+async fn apply_decisions(
+    node: &AdminClient,
+    decisions: &[ClusterDecision],
+    key: Option<[u8; 32]>,
+) -> Result<Reply, AdminError> {
     if let Some(seed) = key {
         node.set_cluster_key(seed)?;
     }
@@ -194,6 +232,7 @@ async fn decide(node: &AdminClient, decisions: &[ClusterDecision], key: Option<[
     Ok(Reply::Done)
 }
 
+/// Starts the node's departure from the cluster, and prints the progress to standard error until the node has left.
 async fn leave_and_wait(node: &AdminClient) -> Result<Reply, AdminError> {
     let report = |line: &str| eprintln!("{line}");
     leave::begin(node, report).await?;

@@ -54,14 +54,14 @@ pub struct Config {
     pub listen: SocketAddr,
     /// Addresses at which others reach this node. If empty, the node discovers them.
     pub advertise: Vec<SocketAddr>,
-    /// Host names of this node, each with its port.
+    /// The advertised host names of this node, each with its port.
     pub names: Vec<(String, u16)>,
     /// Whether the router is asked to open a port.
     pub port_mapping: bool,
-    /// Whether to discover members on the local network.
+    /// Whether to discover members on the local network, by mDNS.
     pub beacon: bool,
-    /// Whether to use BitTorrent's DHT. With `None` the node only looks addresses up, unless it already published its
-    /// own under version 0.5.
+    /// Whether to publish the node's address on BitTorrent's DHT. With `None` the node only looks addresses up there.
+    /// The exception is a node that was already publishing under version 0.5, which continues.
     pub dht: Option<bool>,
     /// TCP address of the HTTP page, if it is enabled.
     pub http: Option<SocketAddr>,
@@ -311,7 +311,7 @@ impl Settings {
         let merged = Self { relay_budget, ..self }.over(Self::defaults());
 
         let missing = |key| ConfigError::Invalid { key, reason: "is not set".into() };
-        let time = |key, span: Option<Span>, min: Duration| match span {
+        let checked_time = |key, span: Option<Span>, min: Duration| match span {
             None => Err(missing(key)),
             Some(Span(time)) if time < min => Err(invalid(key, format!("must be at least {}", Span(min)))),
             Some(Span(time)) => Ok(time),
@@ -321,11 +321,14 @@ impl Settings {
         let listen = merged.listen.ok_or_else(|| missing("listen"))?;
         let mut advertise = Vec::new();
         let mut names = Vec::new();
-        let port = |named: u16| if named == 0 { listen.port() } else { named };
+        // Port 0 in an advertised address stands for the listening port.
+        let port_or_default = |port: u16| if port == 0 { listen.port() } else { port };
         for address in merged.advertise.unwrap_or_default() {
             match address {
-                Address::Numeric(address) => advertise.push(SocketAddr::new(address.ip(), port(address.port()))),
-                Address::Named(name, named) => names.push((name, port(named))),
+                Address::Numeric(address) => {
+                    advertise.push(SocketAddr::new(address.ip(), port_or_default(address.port())))
+                }
+                Address::Named(name, port) => names.push((name, port_or_default(port))),
             }
         }
 
@@ -348,11 +351,11 @@ impl Settings {
             limit_upload: merged.limit_upload.map(|size| size.0),
             relay_budget: merged.relay_budget.ok_or_else(|| missing("relay_budget"))?.0,
             helper_budget: merged.helper_budget.ok_or_else(|| missing("helper_budget"))?.0,
-            repair_lazy_after: time("repair_lazy_after", merged.repair_lazy_after, Duration::ZERO)?,
-            lost_after: time("lost_after", merged.lost_after, min_time)?,
-            trash_time: time("trash_time", merged.trash_time, min_time)?,
-            survey_interval: time("survey_interval", merged.survey_interval, min_time)?,
-            scrub_time: time("scrub_time", merged.scrub_time, min_time)?,
+            repair_lazy_after: checked_time("repair_lazy_after", merged.repair_lazy_after, Duration::ZERO)?,
+            lost_after: checked_time("lost_after", merged.lost_after, min_time)?,
+            trash_time: checked_time("trash_time", merged.trash_time, min_time)?,
+            survey_interval: checked_time("survey_interval", merged.survey_interval, min_time)?,
+            scrub_time: checked_time("scrub_time", merged.scrub_time, min_time)?,
             log_format: merged.log_format.ok_or_else(|| missing("log_format"))?,
             log: log::filter(&merged.log.ok_or_else(|| missing("log"))?).map_err(|why| invalid("log", why))?,
         };

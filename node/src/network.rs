@@ -32,18 +32,18 @@ pub(crate) struct Network {
 
     /// The ports that the router forwards to this node.
     pub(crate) mapping: Arc<Mapping>,
-    pub(crate) last_reach_test: Mutex<ReachTest>,
-    /// Whether the node may publish its address on the DHT without its owner's consent. See `dht::follows_founder`.
-    pub(crate) dht_follows_founder: bool,
+    pub(crate) last_reach_test: Mutex<LastReachabilityTest>,
+    /// Whose choice counts for publishing on the DHT while the node's owner has not set `dht`.
+    pub(crate) dht_consent_source: dht::ConsentSource,
 }
 
 /// The result of asking some members to dial this node.
 #[derive(Default)]
-pub(crate) struct ReachTest {
+pub(crate) struct LastReachabilityTest {
     /// What each of those members observed.
     witnesses: Vec<ReachabilityTest>,
     /// When the test ended, or `None` before the first test.
-    at: Option<Instant>,
+    ended_at: Option<Instant>,
 }
 
 impl Subsystem for Network {

@@ -99,6 +99,8 @@ pub struct Node {
 
 impl Node {
     /// Starts the node of the data folder in `config`. The node is serving calls when this returns.
+    ///
+    /// `parts` supplies the replaceable parts of the environment: the socket, the store, the clock and the executor.
     pub fn start(config: Config, parts: Parts) -> BoxFuture<'static, Result<Self, StartError>> {
         // The future is large, so it is boxed here for all callers.
         Box::pin(Self::start_unboxed(config, parts))
@@ -108,7 +110,7 @@ impl Node {
         let (identity, lock) = Identity::open(&config.data)?;
         warn_of_other_zone(&config, &identity);
         let cluster = identity.cert.cluster();
-        let seeds = match parts.seed {
+        let rng = match parts.seed {
             Some(seed) => StdRng::seed_from_u64(seed),
             None => StdRng::try_from_rng(&mut rand::rngs::SysRng)
                 .map_err(|error| io::Error::other(format!("no randomness: {error}")))?,
@@ -129,7 +131,7 @@ impl Node {
         let store = parts.executor.run(open_store).await.map_err(io::Error::other)??;
         import::import_table_file(&config.data, cluster, &store)?;
 
-        let (subsystems, gossip) = Subsystems::open(config, identity, parts, store, seeds, http)?;
+        let (subsystems, gossip) = Subsystems::open(config, identity, parts, store, rng, http)?;
         announce_start(&subsystems)?;
         subsystems.start(gossip, &mut tasks, &stopping);
         page.set_running(subsystems.monitor.clone());

@@ -1,10 +1,13 @@
 //! Describes the node in a data folder, whether or not it is running. Setup and status commands start from this.
+//!
+//! The certificate, the settings and a saved copy of the member table are read from the folder. If the node runs, its
+//! answers add the current state. The *cluster key* is the signing key that governs membership.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use potluck_proto::id::NodeId;
+use potluck_proto::id::{ClusterId, NodeId};
 use potluck_proto::member::{MemberStatus, MemberTable};
 use potluck_proto::wire;
 use potluck_proto::wire::StatusReply;
@@ -25,7 +28,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(20);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The identity, settings and membership of the local node.
+/// The identity, settings and membership of the local node: all that its description has, except its disk usage.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct NodeInfo {
     /// The cluster's id.
@@ -42,13 +45,13 @@ pub struct NodeInfo {
     pub capacity: Option<u64>,
     /// The configured UDP address.
     pub listen: SocketAddr,
-    /// Whether the node asks the router to forward a port.
+    /// Whether the setting `port_mapping` is on, so that the node asks the router to forward a port.
     pub maps_port: bool,
     /// The shard directories on additional disks.
     pub disks: Vec<PathBuf>,
-    /// The address of the node's HTTP page.
+    /// The address of the node's HTTP server.
     pub http: Option<SocketAddr>,
-    /// The numbers of reachable members and of all members, or `None` if the node does not answer.
+    /// The pair `(reachable members, all members)`, or `None` if the node does not answer.
     pub members: Option<(u64, u64)>,
     /// The ids of the members that the node cannot reach.
     pub absent: Vec<String>,
@@ -75,15 +78,7 @@ impl NodeInfo {
     }
 }
 
-/// Fetches the running node's status and member table. Returns `None` if it does not answer.
-async fn query_node(data: &Path) -> Option<(StatusReply, MemberTable)> {
-    let operator = AdminClient::connect(data).ok()?;
-    let answers = async { Some((operator.status().await.ok()?, operator.members().await.ok()?)) }.await;
-    operator.close().await;
-    answers
-}
-
-/// The reply to `Request::About`.
+/// The complete description of the local node, which is the reply to `Request::About`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct NodeFacts {
     /// The node's identity, settings and membership.
@@ -92,67 +87,122 @@ pub struct NodeFacts {
     pub held_bytes: Option<u64>,
 }
 
-/// Describes the node in `data`, or returns `None` if there is no node.
-///
-/// With `wait`, this polls for up to 20 s until the node runs, reaches another member and has finished its port
-/// mapping.
-pub(crate) async fn node_facts(data: &Path, wait: bool) -> Result<Option<NodeFacts>, AdminError> {
-    let Some(cert) = identity::read_certificate(data)? else { return Ok(None) };
+/// When to describe the node.
+#[derive(Clone, Copy)]
+pub(super) enum DescribeWhen {
+    /// At once, whether or not the node runs.
+    Now,
+    /// When the node has finished starting, or after `START_TIMEOUT` at the latest.
+    Ready,
+}
 
-    let mut held_bytes = None;
+/// Describes the node whose data folder is `data`, or returns `None` if that folder has no node.
+pub(super) async fn describe_node(data: &Path, when: DescribeWhen) -> Result<Option<NodeFacts>, AdminError> {
+    let Some(cert) = identity::read_certificate(data)? else { return Ok(None) };
     let config = ConfigSources { data: Some(data.into()), ..ConfigSources::default() }.load()?;
-    let deadline = Instant::now() + START_TIMEOUT;
-    let mut members = None;
-    let mut table = MemberTable::new(cert.cluster());
-    let mut asks_router = false;
-    let mut absent = Vec::new();
-    let mut http = config.http;
-    let saved = durable::read(&data.join(TABLE_FILE))?.and_then(|bytes| wire::Table::decode(&bytes[..]).ok());
-    table.merge(&saved.unwrap_or_default());
-    let has_left_or_is_leaving = |table: &MemberTable, is_running: bool| {
-        table.record(&cert.node()).is_some_and(|record| record.left || (record.leaving && is_running))
+    let saved_table = read_saved_table(data, cert.cluster())?;
+    let running = match when {
+        DescribeWhen::Now if is_folder_in_use(data) => RunningNode::query(data).await,
+        DescribeWhen::Now => None,
+        // The folder's lock is not tried here, because that could disturb a node that is starting.
+        DescribeWhen::Ready => wait_until_ready(data, cert.node()).await,
     };
 
-    // A running node holds the folder's lock, so query it only if the lock is taken. With `wait` the lock is not tried,
-    // as that could disturb a node that is starting.
-    while wait || matches!(Identity::open(data), Err(IdentityError::Locked(_))) {
-        if let Some((status, current)) = query_node(data).await {
-            let is_up = |node: &NodeId| status.up.iter().any(|up| **up == node.0);
-            absent =
-                current.members_ignoring_votes().filter(|node| !is_up(node)).map(|node| node.to_string()).collect();
-            held_bytes = Some(status.used.saturating_add(status.trash));
-            http = status.http.parse().ok();
-            asks_router = status.reach.is_some_and(|reach| reach.asks_router);
-            (members, table) = (Some((status.members_up, status.members)), current);
-        }
-        let is_ready = members.is_some_and(|(up, all)| up >= all.min(2) || has_left_or_is_leaving(&table, true));
-        // Also wait until the members have voted that a node which this one replaces is lost. Until then, a new vault
-        // would wait for it as a head replica.
-        let awaits_votes =
-            table.admin_records().replaced_nodes().any(|(node, _)| table.status(&node) == Some(MemberStatus::Member));
-        if !wait || (is_ready && !asks_router && !awaits_votes) || Instant::now() >= deadline {
-            break;
-        }
-        sleep(POLL_INTERVAL).await;
-    }
-    let is_leaving_or_left = has_left_or_is_leaving(&table, members.is_some());
-    let table = table.to_wire().encode_to_vec();
-    let cluster = cert.cluster().to_string();
-    let has_cluster_key = identity::has_cluster_key(data);
+    let running = running.as_ref();
+    let table = running.map_or(&saved_table, |running| &running.table);
+    let is_leaving_or_left = match running {
+        Some(running) => running.is_leaving_or_left(cert.node()),
+        None => saved_table.record(&cert.node()).is_some_and(|record| record.left),
+    };
     let about = NodeInfo {
-        cluster,
+        cluster: cert.cluster().to_string(),
         node: cert.node().to_string(),
-        has_cluster_key,
+        has_cluster_key: identity::has_cluster_key(data),
         key_locked: identity::is_key_locked(data),
         capacity: config.capacity,
-        http,
+        http: running.map_or(config.http, |running| running.status.http.parse().ok()),
         listen: config.listen,
         maps_port: config.port_mapping,
         disks: data_dirs::listed(&data.join(STORE_FOLDER))?,
-        members,
-        absent,
+        members: running.map(|running| (running.status.members_up, running.status.members)),
+        absent: running.map(RunningNode::absent_node_ids).unwrap_or_default(),
         is_leaving_or_left,
-        table,
+        table: table.to_wire().encode_to_vec(),
     };
+    let held_bytes = running.map(|running| running.status.used.saturating_add(running.status.trash));
     Ok(Some(NodeFacts { about, held_bytes }))
+}
+
+/// Reads the copy of the member table in the data folder. A missing or undecodable copy gives an empty table.
+fn read_saved_table(data: &Path, cluster: ClusterId) -> Result<MemberTable, AdminError> {
+    let saved = durable::read(&data.join(TABLE_FILE))?.and_then(|bytes| wire::Table::decode(&bytes[..]).ok());
+    let mut table = MemberTable::new(cluster);
+    table.merge(&saved.unwrap_or_default());
+    Ok(table)
+}
+
+/// Returns whether another process holds the data folder's lock, as a running node does.
+fn is_folder_in_use(data: &Path) -> bool {
+    matches!(Identity::open(data), Err(IdentityError::Locked(_)))
+}
+
+/// Polls the node until it is ready or `START_TIMEOUT` has passed. Returns its last answer, if it gave any.
+async fn wait_until_ready(data: &Path, node_id: NodeId) -> Option<RunningNode> {
+    let deadline = Instant::now() + START_TIMEOUT;
+    let mut last_answer = None;
+    loop {
+        if let Some(answer) = RunningNode::query(data).await {
+            last_answer = Some(answer);
+        }
+        let is_ready = last_answer.as_ref().is_some_and(|running| running.is_ready(node_id));
+        if is_ready || Instant::now() >= deadline {
+            return last_answer;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// What a running node has answered about itself.
+struct RunningNode {
+    status: StatusReply,
+    table: MemberTable,
+}
+
+impl RunningNode {
+    /// Fetches the node's status and member table. Returns `None` if the node does not answer.
+    async fn query(data: &Path) -> Option<Self> {
+        let client = AdminClient::connect(data).ok()?;
+        let answer =
+            async { Some(Self { status: client.status().await.ok()?, table: client.members().await.ok()? }) }.await;
+        client.close().await;
+        answer
+    }
+
+    /// Returns whether this node, whose id is `node_id`, has finished starting.
+    fn is_ready(&self, node_id: NodeId) -> bool {
+        // Both counts include the node itself.
+        let is_sole_member_or_reaches_another = self.status.members_up >= self.status.members.min(2);
+        let is_port_mapping_pending = self.status.reach.as_ref().is_some_and(|reach| reach.asks_router);
+        (is_sole_member_or_reaches_another || self.is_leaving_or_left(node_id))
+            && !is_port_mapping_pending
+            && !self.is_replaced_node_still_member()
+    }
+
+    /// A new node can replace a dead one, which stays a member until the others have voted it lost. Returns whether
+    /// such a vote is still pending. Until it is done, a new vault would wait for the dead node as a head replica.
+    fn is_replaced_node_still_member(&self) -> bool {
+        let is_member = |node: &NodeId| self.table.status(node) == Some(MemberStatus::Member);
+        self.table.admin_records().replaced_nodes().any(|(node, _)| is_member(&node))
+    }
+
+    fn is_leaving_or_left(&self, node_id: NodeId) -> bool {
+        self.table.record(&node_id).is_some_and(|record| record.left || record.leaving)
+    }
+
+    /// Returns the ids of the nodes that are not up. That includes nodes that were voted lost, since they may come
+    /// back.
+    fn absent_node_ids(&self) -> Vec<String> {
+        let is_up = |node: &NodeId| self.status.up.iter().any(|id| **id == node.0);
+        self.table.members_ignoring_votes().filter(|node| !is_up(node)).map(|node| node.to_string()).collect()
+    }
 }

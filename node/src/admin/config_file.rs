@@ -20,36 +20,37 @@ pub struct ConfigFileEdit {
     /// The file's new contents.
     text: String,
     /// The existing file's metadata, if there is one.
-    old: Option<Metadata>,
+    existing_file: Option<Metadata>,
     /// The flags that change, for error messages.
     flags: String,
 }
 
 impl ConfigFileEdit {
     /// Plans the edit, or returns `None` if the file already has these settings. `config` is the result of loading
-    /// `args`.
+    /// `sources`.
     ///
     /// A new file gets all given settings. An existing file changes only for flags for which `is_explicit` is true.
     pub fn plan(
         config: &Config,
-        args: &ConfigSources,
+        sources: &ConfigSources,
         is_explicit: impl Fn(&str) -> bool,
     ) -> Result<Option<Self>, AdminError> {
         let path = config.data.join(FILE_NAME);
+        // Save the advertised addresses as `config` has them, because there a missing port has been filled in.
         let names = config.names.iter().map(|(name, port)| Address::Named(name.clone(), *port));
         let addresses = config.advertise.iter().copied().map(Address::Numeric).chain(names);
-        let advertise = args.settings.advertise.as_ref().map(|_| addresses.collect());
-        let mut given = Table::try_from(Settings { advertise, ..args.settings.clone() })?;
-        let old = path.symlink_metadata().ok().filter(|_| path.exists());
+        let advertise = sources.settings.advertise.as_ref().map(|_| addresses.collect());
+        let mut given = Table::try_from(Settings { advertise, ..sources.settings.clone() })?;
+        let existing_file = path.symlink_metadata().ok().filter(|_| path.exists());
 
         // Only explicit flags change an existing file, because a container's image sets environment variables that its
         // user never chose.
-        given.retain(|key, _| old.is_none() || is_explicit(&flag(key)));
+        given.retain(|key, _| existing_file.is_none() || is_explicit(&flag(key)));
         if given.is_empty() {
             return Ok(None);
         }
 
-        let (mut text, saved) = if old.is_some() { config::read(&path)? } else { Default::default() };
+        let (mut text, saved) = if existing_file.is_some() { config::read(&path)? } else { Default::default() };
         let saved = Table::try_from(saved)?;
         // The zone is stored in the certificate. It is written to the file only to replace a different value.
         given.retain(|key, value| saved.get(key).map_or(key != "zone", |saved| saved != value));
@@ -59,28 +60,31 @@ impl ConfigFileEdit {
 
         let flags = given.keys().map(|key| flag(key)).collect::<Vec<_>>().join(", ");
         let file = path.display();
-        let may_change = |old: &Metadata| old.is_file() && !old.permissions().readonly() && os::may_write(&path);
-        if !old.as_ref().is_none_or(may_change) {
+        let may_change = |existing_file: &Metadata| {
+            existing_file.is_file() && !existing_file.permissions().readonly() && os::may_write(&path)
+        };
+        if !existing_file.as_ref().is_none_or(may_change) {
             return Err(AdminError::ConfigReadOnly { flags, path });
         }
-        if args.config.as_ref().is_some_and(|named| fs::canonicalize(named).ok() != fs::canonicalize(&path).ok()) {
+        if sources.config.as_ref().is_some_and(|named| fs::canonicalize(named).ok() != fs::canonicalize(&path).ok()) {
             eprintln!("warning: {file} keeps {flags}, but a node that runs with --config does not read that file");
         }
 
         for (key, value) in &given {
             text = text::toml::set(&text, None, key, &value.to_string())?;
         }
-        Ok(Some(Self { path, text, old, flags }))
+        Ok(Some(Self { path, text, existing_file, flags }))
     }
 
     /// Replaces the file, with the owner and mode that it had.
     pub fn write(self) -> Result<(), AdminError> {
-        let Self { path, text, old, flags } = self;
+        let Self { path, text, existing_file, flags } = self;
         if let Err(source) = durable::replace(&path, text.as_bytes()) {
             return Err(AdminError::ConfigNotSaved { flags, path, source });
         }
-        if let Some(old) = old {
-            os::inherit(&path, &old);
+        if let Some(existing_file) = existing_file {
+            // The replacement is a new file, so it has to be given the owner and mode again.
+            os::inherit(&path, &existing_file);
         }
         Ok(())
     }

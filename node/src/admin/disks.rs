@@ -29,6 +29,7 @@ pub fn add_disks(data: &Path, folders: &[PathBuf], options: AddOptions) -> Resul
 
     for folder in folders {
         let unusable = |source| AdminError::UnusableDisk { folder: folder.clone(), source };
+        // There is no new data directory if the store already has this one.
         let Some(data_dir) = data_dirs::prepare(folder, &data_dirs).map_err(unusable)? else { continue };
         if !options.dry_run {
             data_dirs::add(&store, &data_dir).map_err(unusable)?;

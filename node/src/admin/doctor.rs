@@ -47,50 +47,58 @@ pub struct Diagnosis {
 }
 
 /// Makes the running node test its reachability now.
-pub async fn test_reachability(operator: &AdminClient) -> Result<Diagnosis, AdminError> {
-    operator.admin(admin::Kind::Examine(admin::Examine {})).await?;
-    let mut status = operator.status().await?;
-    let found = status.reach.take().ok_or(AdminError::NoReachability)?;
-    let table = operator.members().await?;
+pub async fn test_reachability(client: &AdminClient) -> Result<Diagnosis, AdminError> {
+    client.admin(admin::Kind::Examine(admin::Examine {})).await?;
+    let mut status = client.status().await?;
+    let reach = status.reach.take().ok_or(AdminError::NoReachability)?;
+    let table = client.members().await?;
 
-    let port = operator.peer.addresses.first().map_or(NODE_PORT, SocketAddr::port);
-    let is_founder = identity::has_cluster_key(&operator.data) || identity::is_key_locked(&operator.data);
-    let (steps, suggested_delegate) = steps(&table, operator.peer.key.into(), found.way(), port, is_founder);
+    let port = client.peer.addresses.first().map_or(NODE_PORT, SocketAddr::port);
+    let is_founder = identity::has_cluster_key(&client.data) || identity::is_key_locked(&client.data);
+    let FollowUp { steps, suggested_delegate } =
+        follow_up(&table, client.peer.key.into(), reach.way(), port, is_founder);
     let report = ReachabilityReport {
-        reachability: found.way().name(),
-        why: found.why.clone(),
+        reachability: reach.way().name(),
+        why: reach.why.clone(),
         forwarding_advice: port_forwarding_advice(port),
         public_nodes: table.routes().public_addresses().len(),
         steps,
         suggested_delegate,
     };
-    Ok(Diagnosis { reach: found, status, report })
+    Ok(Diagnosis { reach, status, report })
+}
+
+/// What the user should do after a test. The fields are those of `ReachabilityReport`.
+#[derive(Default)]
+struct FollowUp {
+    steps: Vec<String>,
+    suggested_delegate: Option<String>,
 }
 
 /// Returns the steps that remain until the cluster survives the loss of any one site: it needs two publicly reachable
-/// nodes, and two nodes that may invite. Also returns the id of a member that would make a good delegate.
-fn steps(
+/// nodes, and two nodes that may invite. `reachability` and `port` are those of this node.
+fn follow_up(
     table: &MemberTable,
-    own: NodeId,
-    way: Reachability,
+    this_node: NodeId,
+    reachability: Reachability,
     port: u16,
     is_founder: bool,
-) -> (Vec<String>, Option<String>) {
-    let open = Vec::from_iter(table.routes().public_addresses().into_iter().map(|(node, _)| node));
+) -> FollowUp {
+    let public_nodes = Vec::from_iter(table.routes().public_addresses().into_iter().map(|(node, _)| node));
     let labels = table.names().labels();
     let mut steps = Vec::new();
-    let mut deputy = None;
-    if table.routes().reachability(&own) == Reachability::Unknown || labels.len() < 2 {
-        return (steps, deputy);
+    let mut suggested_delegate = None;
+    if table.routes().reachability(&this_node) == Reachability::Unknown || labels.len() < 2 {
+        return FollowUp::default();
     }
 
-    if open.len() < 2 && way.is_public() {
+    if public_nodes.len() < 2 && reachability.is_public() {
         steps.push(
             "Only this machine can be reached from outside, so all depend on it. Ask a friend in another house to run \
              'potluck node doctor', which says what to forward there."
                 .into(),
         );
-    } else if open.len() < 2 {
+    } else if public_nodes.len() < 2 {
         steps.push(format!(
             "Fewer than two machines can be reached from outside. To open this one, {}. Then run this test again. \
              'potluck join --port-mapping' asks the router instead.",
@@ -98,13 +106,14 @@ fn steps(
         ));
     }
 
-    let has_delegate =
-        table.members().any(|record| record.node() != own && table.delegations().delegation(&record.node()).is_some());
+    let has_delegate = table
+        .members()
+        .any(|record| record.node() != this_node && table.delegations().delegation(&record.node()).is_some());
     if is_founder && !has_delegate {
-        let best = open.iter().find(|node| **node != own).map(|node| (node.short(), &labels[node]));
-        deputy = best.as_ref().map(|(id, _)| id.clone());
-        let (id, who) = best.map_or(("NAME".into(), "that friend".into()), |(id, label)| (id, label.clone()));
+        let candidate = public_nodes.iter().find(|node| **node != this_node).map(|node| (node.short(), &labels[node]));
+        suggested_delegate = candidate.as_ref().map(|(id, _)| id.clone());
+        let (id, who) = candidate.map_or(("NAME".into(), "that friend".into()), |(id, label)| (id, label.clone()));
         steps.push(format!("Only this machine can invite. To make {who} your deputy: potluck node delegate {id}"));
     }
-    (steps, deputy)
+    FollowUp { steps, suggested_delegate }
 }

@@ -1,7 +1,8 @@
 //! Creates, lists and cancels the running node's invites, and warns if a new token is unlikely to work.
 //!
-//! An invite admits a node, a vault or both. Its *token* is the text that the invitee gets, and includes *bootstrap
-//! addresses* (`doors`) at which to reach the cluster. An invite for both has a *short* token. The invitee's name
+//! An invite admits a node, a vault or both, and is *open* until it is redeemed, cancelled or expired. Its *token* is
+//! the text that the invitee gets. The token includes *bootstrap addresses*, at which the invitee first contacts the
+//! cluster. An invite for both a node and a vault has its own kind of token, the `ShortToken`. The invitee's name
 //! becomes the zone of their node.
 
 use std::net::SocketAddr;
@@ -51,44 +52,56 @@ pub struct OpenInvite {
 }
 
 impl OpenInvite {
-    /// Formats a list of open or cancelled invites for `potluck invite` and `potluck node invite`.
+    /// Formats invites for `potluck invite` and `potluck node invite`, one on each line. `were_cancelled` says that the
+    /// command has just cancelled them.
     #[must_use]
-    pub fn lines(all: &[Self], were_cancelled: bool, as_json: bool) -> Vec<String> {
-        match all {
-            _ if as_json => all.iter().map(|invite| serde_json::json!(invite).to_string()).collect(),
-            [] => vec!["No invite of this machine is open.".into()],
-            _ => all.iter().map(|invite| invite.line(were_cancelled)).collect(),
+    pub fn lines(invites: &[Self], were_cancelled: bool, as_json: bool) -> Vec<String> {
+        if as_json {
+            return invites.iter().map(|invite| serde_json::json!(invite).to_string()).collect();
         }
+        if invites.is_empty() {
+            return vec!["No invite of this machine is open.".into()];
+        }
+        let line = |invite: &Self| {
+            let state =
+                if were_cancelled { "cancelled".into() } else { format!("{} left", invite.rounded_time_left()) };
+            format!("{}; {state}", invite.description())
+        };
+        invites.iter().map(line).collect()
     }
 
-    fn line(&self, was_cancelled: bool) -> String {
-        let Self { id, name, left_s, node, vault } = self;
-        let what = match (node, vault) {
+    /// Returns the invite's id, its invitee, and what it admits.
+    fn description(&self) -> String {
+        let admitted = match (self.node, self.vault) {
             (true, true) => "a machine and a vault",
             (true, false) => "a machine",
             (false, _) => "a vault",
         };
-        let whom = if name.is_empty() { "anybody".into() } else { format!("{name:?}") };
-        // Round up to hours, or to minutes in the last hour.
-        let left = Span(Duration::from_secs(left_s.next_multiple_of(if *left_s > 3600 { 3600 } else { 60 })));
-        format!("{id}  for {whom}: {what}; {}", if was_cancelled { "cancelled".into() } else { format!("{left} left") })
+        let invitee = if self.name.is_empty() { "anybody".into() } else { format!("{:?}", self.name) };
+        format!("{}  for {invitee}: {admitted}", self.id)
+    }
+
+    /// Returns the time until the invite expires, rounded up to hours, or to minutes in the last hour.
+    fn rounded_time_left(&self) -> Span {
+        let unit_s = if self.left_s > 3600 { 3600 } else { 60 };
+        Span(Duration::from_secs(self.left_s.next_multiple_of(unit_s)))
     }
 }
 
 /// Returns the open invites. If `cancel` is a name or an id, cancels the matching invites and returns those.
-pub async fn list_or_cancel(operator: &AdminClient, cancel: Option<&str>) -> Result<Vec<OpenInvite>, AdminError> {
-    let call = admin::Invites { cancel: cancel.map(|named| bare(named).into()) };
-    let open = operator.admin(admin::Kind::Invites(call)).await?.invites;
-    if cancel.is_some() && open.is_empty() {
+pub async fn list_or_cancel(client: &AdminClient, cancel: Option<&str>) -> Result<Vec<OpenInvite>, AdminError> {
+    let call = admin::Invites { cancel: cancel.map(|name_or_id| bare(name_or_id).into()) };
+    let invites = client.admin(admin::Kind::Invites(call)).await?.invites;
+    if cancel.is_some() && invites.is_empty() {
         return Err(AdminError::NoSuchInvite);
     }
     let from_wire =
         |wire::OpenInvite { id, zone, left_s, node, vault }| OpenInvite { id, name: zone, left_s, node, vault };
-    Ok(open.into_iter().map(from_wire).collect())
+    Ok(invites.into_iter().map(from_wire).collect())
 }
 
 /// Creates an invite on the running node.
-pub async fn create(operator: &AdminClient, terms: &InviteTerms) -> Result<CreatedInvite, AdminError> {
+pub async fn create(client: &AdminClient, terms: &InviteTerms) -> Result<CreatedInvite, AdminError> {
     let name = if bare(&terms.name).is_empty() {
         String::new()
     } else {
@@ -103,66 +116,68 @@ pub async fn create(operator: &AdminClient, terms: &InviteTerms) -> Result<Creat
         valid_for_s: terms.valid_for.as_secs(),
         replaces: terms.replaces.map(|AsText(node)| node.0.to_vec()).unwrap_or_default().into(),
     };
-    let token = operator.admin(admin::Kind::Invite(invite)).await?.token;
+    let token = client.admin(admin::Kind::Invite(invite)).await?.token;
     // An older node ignores `both`, and returns the wrong kind of token.
-    let is_short = token.parse::<ShortToken>().is_ok();
-    if is_short != (terms.scope == InviteScope::Both) {
+    let is_short_token = token.parse::<ShortToken>().is_ok();
+    let expects_short_token = terms.scope == InviteScope::Both;
+    if is_short_token != expects_short_token {
         return Err(AdminError::OutdatedNode);
     }
-    Ok(CreatedInvite { warnings: remarks(operator, terms, &token).await, token, name })
+    Ok(CreatedInvite { warnings: collect_warnings(client, terms, &token).await, token, name })
 }
 
-/// Returns notes and warnings about a new invite. The invite already exists, so failed calls are ignored.
-async fn remarks(operator: &AdminClient, terms: &InviteTerms, token: &str) -> Vec<String> {
-    let is_short = terms.scope == InviteScope::Both;
-    let status = operator.status().await.unwrap_or_default();
-    let members = operator.members().await.ok();
-    let mut remarks = Vec::new();
+/// Returns the warnings about a new invite. The invite already exists, so failed calls to the node are ignored.
+async fn collect_warnings(client: &AdminClient, terms: &InviteTerms, token: &str) -> Vec<String> {
+    let status = client.status().await.unwrap_or_default();
+    let table = client.members().await.ok();
 
-    if is_short
-        && let Some(table) = &members
-        && let Some(AsText(replaced)) = terms.replaces
-        && let Some(vault) = vault_of(table, replaced)
-    {
-        remarks.push(format!(
-            "note: that member has the vault {0}. At a terminal, 'join' offers to get its files back. With --yes, run \
-             'potluck recover' before 'join'. Otherwise it takes from the member's share until 'potluck node vaults end \
-             {0}' has freed it",
-            vault.short()
-        ));
+    let mut warnings = Vec::new();
+    let mut has_public_entry_node = false;
+    let mut address_warning = None;
+    if terms.scope == InviteScope::Both {
+        if let Some(table) = &table {
+            warnings.extend(existing_vault_warning(table, terms));
+            has_public_entry_node = has_public_bootstrap_node(table);
+        }
+        address_warning = status.reach.as_ref().and_then(|reach| bootstrap_address_warning(token, reach));
     }
 
-    let is_open = |table: &MemberTable| {
-        table
-            .routes()
-            .bootstrap_addresses(None, |_| true)
-            .iter()
-            .any(|(node, _)| table.routes().reachability(node).is_public())
-    };
-    let has_public_node = is_short && members.as_ref().is_some_and(is_open);
-    let doors = token.parse::<Invitation>().map(|token| token.bootstrap_addresses()).unwrap_or_default();
-    if is_short
-        && let Some(reach) = &status.reach
-        && let Some(warning) = address_warning(&doors, reach)
-    {
-        remarks.push(format!(
-            "warning: {warning}. For a friend elsewhere, run 'potluck join --port-mapping' here. Or forward UDP port {} to \
-             this machine, and run 'potluck join --advertise NAME' with the home's outside name or address. Then make a \
-             new invite",
-            doors.first().map_or(NODE_PORT, Address::port)
-        ));
-    } else if !has_public_node && status.reach.is_some_and(|reach| reach.way().is_behind_nat()) {
-        let warning = "a newcomer has to dial this node, which works only from its own network";
-        remarks.push(format!("warning: {warning}: see 'potluck node doctor'"));
+    let is_behind_nat = status.reach.as_ref().is_some_and(|reach| reach.way().is_behind_nat());
+    if let Some(warning) = address_warning {
+        warnings.push(warning);
+    } else if is_behind_nat && !has_public_entry_node {
+        let problem = "a newcomer has to dial this node, which works only from its own network";
+        warnings.push(format!("warning: {problem}: see 'potluck node doctor'"));
     }
+    warnings.extend(clock_warning(&status));
+    warnings
+}
 
-    if let Some(off) = clocks::describe_skew(status.clock_ahead_ms) {
-        remarks.push(format!(
-            "warning: this machine's clock is {off} of the other nodes' clocks, and it decides when the invite expires: \
-             correct it, then make a new invite"
-        ));
-    }
-    remarks
+/// Warns if the invite replaces a node whose member already has a vault, since the invite admits another vault.
+fn existing_vault_warning(table: &MemberTable, terms: &InviteTerms) -> Option<String> {
+    let AsText(replaced_node) = terms.replaces?;
+    let vault = vault_of(table, replaced_node)?;
+    Some(format!(
+        "note: that member has the vault {0}. At a terminal, 'join' offers to get its files back. With --yes, run \
+         'potluck recover' before 'join'. Otherwise it takes from the member's share until 'potluck node vaults end \
+         {0}' has freed it",
+        vault.short()
+    ))
+}
+
+/// Warns if this machine's clock differs from those of the other nodes.
+fn clock_warning(status: &wire::StatusReply) -> Option<String> {
+    let skew = clocks::describe_skew(status.clock_ahead_ms)?;
+    Some(format!(
+        "warning: this machine's clock is {skew} of the other nodes' clocks, and it decides when the invite expires: \
+         correct it, then make a new invite"
+    ))
+}
+
+/// Returns whether any node that supplies the cluster's bootstrap addresses is publicly reachable.
+fn has_public_bootstrap_node(table: &MemberTable) -> bool {
+    let bootstrap_nodes = table.routes().bootstrap_addresses(None, |_| true);
+    bootstrap_nodes.iter().any(|(node, _)| table.routes().reachability(node).is_public())
 }
 
 /// Returns the vault that joined together with `node`.
@@ -173,29 +188,56 @@ fn vault_of(table: &MemberTable, node: NodeId) -> Option<VaultId> {
         .find(|vault| table.admin_records().owner(vault).is_some_and(|owner| owner.node == Some(node)))
 }
 
-/// Returns why a token with these bootstrap addresses may not work from outside the LAN. `reach` is what the node has
-/// found out about its own reachability.
-fn address_warning(doors: &[Address], reach: &wire::Reach) -> Option<String> {
-    let public: Vec<&Address> = doors.iter().filter(|door| !door.is_lan_only()).collect();
-    let seen = reach.seen_at.iter().filter_map(|at| at.parse::<SocketAddr>().ok()).find(|at| is_global_ipv4(at.ip()));
-    match (doors.first()?, &public[..]) {
-        // The node was configured to listen on loopback.
-        (Address::Numeric(at), _) if at.ip().is_loopback() && reach.way().is_public() => None,
-        (Address::Numeric(at), []) if at.ip().is_loopback() && doors.len() == 1 => {
-            Some(format!("this token works only on this machine, as it leads to {at}"))
+/// Warns if the token's bootstrap addresses may not work from outside the LAN, and says how to fix that. `reach` is the
+/// result of the node's reachability test.
+fn bootstrap_address_warning(token: &str, reach: &wire::Reach) -> Option<String> {
+    let addresses = token.parse::<Invitation>().map(|token| token.bootstrap_addresses()).unwrap_or_default();
+    let problem = address_problem(&addresses, reach)?;
+    Some(format!(
+        "warning: {problem}. For a friend elsewhere, run 'potluck join --port-mapping' here. Or forward UDP port {} to \
+         this machine, and run 'potluck join --advertise NAME' with the home's outside name or address. Then make a \
+         new invite",
+        addresses.first().map_or(NODE_PORT, Address::port)
+    ))
+}
+
+/// Returns why these bootstrap addresses may not work from outside the LAN, or `None` if no problem is known.
+fn address_problem(addresses: &[Address], reach: &wire::Reach) -> Option<String> {
+    let first_address = addresses.first()?;
+    let is_node_public = reach.way().is_public();
+    // A node that counts as public with a loopback address was configured to listen there.
+    if is_node_public && matches!(first_address, Address::Numeric(address) if address.ip().is_loopback()) {
+        return None;
+    }
+
+    let public_addresses: Vec<&Address> = addresses.iter().filter(|address| !address.is_lan_only()).collect();
+    if public_addresses.is_empty() {
+        return lan_only_problem(addresses);
+    }
+    if is_node_public {
+        return outdated_address_problem(&public_addresses, reach);
+    }
+    let is_ipv6_only = public_addresses.iter().all(|address| matches!(address, Address::Numeric(SocketAddr::V6(_))));
+    is_ipv6_only.then(|| "from outside, this token works only over IPv6, which most routers block".into())
+}
+
+/// Describes where a token works that has no public address.
+fn lan_only_problem(addresses: &[Address]) -> Option<String> {
+    match addresses.first()? {
+        Address::Numeric(address) if address.ip().is_loopback() && addresses.len() == 1 => {
+            Some(format!("this token works only on this machine, as it leads to {address}"))
         }
         // The founder has deliberately set the cluster up on that private network.
-        (Address::Numeric(at), []) if is_in_private_network(at.ip()) => None,
-        (first, []) => Some(format!("this token works only inside this network, as it leads to {first}")),
-        _ if public.iter().all(|door| matches!(door, Address::Numeric(SocketAddr::V6(_))))
-            && !reach.way().is_public() =>
-        {
-            Some("from outside, this token works only over IPv6, which most routers block".into())
-        }
-        (_, [Address::Numeric(at @ SocketAddr::V4(_))]) if reach.way().is_public() => {
-            let seen = seen.map(|seen| seen.ip()).filter(|seen| *seen != at.ip())?;
-            Some(format!("this token leads to {at}, but the members see this machine at {seen}"))
-        }
-        _ => None,
+        Address::Numeric(address) if is_in_private_network(address.ip()) => None,
+        address => Some(format!("this token works only inside this network, as it leads to {address}")),
     }
+}
+
+/// Describes the mismatch if the token's only public address is IPv4, and the members see this node at another IP.
+fn outdated_address_problem(public_addresses: &[&Address], reach: &wire::Reach) -> Option<String> {
+    let [Address::Numeric(token_address @ SocketAddr::V4(_))] = public_addresses else { return None };
+    let mut observed_addresses = reach.seen_at.iter().filter_map(|text| text.parse::<SocketAddr>().ok());
+    let observed_ip = observed_addresses.find(|address| is_global_ipv4(address.ip()))?.ip();
+    (observed_ip != token_address.ip())
+        .then(|| format!("this token leads to {token_address}, but the members see this machine at {observed_ip}"))
 }

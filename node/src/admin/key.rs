@@ -2,6 +2,9 @@
 //!
 //! The cluster key governs membership, and is derived from a 32-byte *seed*. To *lock* the key is to delete it from the
 //! node's disk, so that it exists only as the founder's recovery phrase.
+//!
+//! Inviting normally needs the key. A *delegate* is a node that the key has authorised to invite without it, so a node
+//! becomes a delegate before its key is locked.
 
 use std::path::Path;
 
@@ -13,14 +16,16 @@ use super::client::{AdminClient, check_key};
 use super::error::AdminError;
 use crate::identity::{self, IdentityError};
 
+const WORDS_PER_LINE: usize = 6;
+
 /// Formats the key as its 24 numbered BIP-39 words, in four lines.
 pub fn recovery_phrase(key: &SecretKey) -> Result<String, AdminError> {
-    let words = bip39::Mnemonic::from_entropy(&*key.seed()).map_err(AdminError::KeyEncoding)?;
-    let words: Vec<&str> = words.words().collect();
+    let mnemonic = bip39::Mnemonic::from_entropy(&*key.seed()).map_err(AdminError::KeyEncoding)?;
+    let numbered_words: Vec<String> =
+        mnemonic.words().enumerate().map(|(index, word)| format!("{:>2} {word:<10}", index + 1)).collect();
     let mut text = String::new();
-    for (row, line) in words.chunks(6).enumerate() {
-        let numbered = line.iter().enumerate().map(|(column, word)| format!("{:>2} {word:<10}", row * 6 + column + 1));
-        text.push_str(&format!("  {}\n", numbered.collect::<Vec<_>>().join(" ").trim_end()));
+    for line in numbered_words.chunks(WORDS_PER_LINE) {
+        text.push_str(&format!("  {}\n", line.join(" ").trim_end()));
     }
     Ok(text)
 }
@@ -33,10 +38,11 @@ pub fn read_from_disk(folder: &Path) -> Result<SecretKey, AdminError> {
     Ok(identity::cluster_key(folder)?)
 }
 
-/// Makes the running node a delegate, so that it can invite without the key.
-async fn delegate_itself(operator: AdminClient) -> Result<(), AdminError> {
-    operator.admin(admin::Kind::Delegate(admin::State { node: operator.peer.key.0.to_vec().into() })).await?;
-    operator.close().await;
+/// Makes the running node a delegate, and closes the connection to it.
+async fn make_delegate(client: AdminClient) -> Result<(), AdminError> {
+    let this_node = admin::State { node: client.peer.key.0.to_vec().into() };
+    client.admin(admin::Kind::Delegate(this_node)).await?;
+    client.close().await;
     Ok(())
 }
 
@@ -46,24 +52,32 @@ pub async fn lock(folder: &Path, seed: [u8; 32]) -> Result<(), AdminError> {
         return Ok(());
     }
     check_key(identity::cluster_key(folder)?.public().into(), seed)?;
-    delegate_itself(AdminClient::connect(folder)?).await?;
+    make_delegate(AdminClient::connect(folder)?).await?;
     Ok(identity::lock_cluster_key(folder)?)
 }
 
-/// Saves the key on a stopped node, and returns that node's certificate.
+/// Lets the node govern the cluster again, with the `seed` from the recovery phrase.
 ///
-/// A running node does not get the key. It is made a delegate and its key is marked as locked, and the result is
-/// `None`.
+/// - A stopped node gets the key saved on its disk. The result is that node's certificate.
+/// - A running node that lacks the key ends up as if its key had been locked. The result is `None`.
 pub async fn restore(folder: &Path, seed: [u8; 32]) -> Result<Option<MemberCert>, AdminError> {
-    match identity::restore_cluster_key(folder, &seed) {
-        // Here `Locked` means that a running node holds the folder's lock.
-        Err(IdentityError::Locked(_)) if !identity::has_cluster_key(folder) => {
-            let operator = AdminClient::connect(folder)?;
-            operator.set_cluster_key(seed)?;
-            delegate_itself(operator).await?;
-            identity::mark_key_locked(folder)?;
-            Ok(None)
-        }
-        restored => Ok(Some(restored?)),
+    let error = match identity::restore_cluster_key(folder, &seed) {
+        Ok(cert) => return Ok(Some(cert)),
+        Err(error) => error,
+    };
+    let is_node_running = matches!(error, IdentityError::Locked(_));
+    if is_node_running && !identity::has_cluster_key(folder) {
+        restore_as_locked_key(folder, seed).await?;
+        return Ok(None);
     }
+    Err(error.into())
+}
+
+/// Makes the running node a delegate, and marks its key as locked, so that later commands ask for the recovery phrase.
+async fn restore_as_locked_key(folder: &Path, seed: [u8; 32]) -> Result<(), AdminError> {
+    let client = AdminClient::connect(folder)?;
+    // The seed only authorises this client's calls. It is not saved.
+    client.set_cluster_key(seed)?;
+    make_delegate(client).await?;
+    Ok(identity::mark_key_locked(folder)?)
 }

@@ -19,23 +19,23 @@ const STALL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 pub const CANCEL_HINT: &str = "'potluck node leave --cancel' calls the leave off";
 
 /// Cancels a departure that has not finished.
-pub async fn cancel(operator: &AdminClient) -> Result<(), AdminError> {
-    let reply = operator.admin(admin::Kind::Stay(admin::Leave {})).await;
+pub async fn cancel(client: &AdminClient) -> Result<(), AdminError> {
+    let reply = client.admin(admin::Kind::Stay(admin::Leave {})).await;
     reply.map(drop).map_err(|error| AdminError::LeaveNotCancelled(error.into()))
 }
 
 /// Returns the node's explanation of why it could not hand over all its shards, or `None` if it could.
-pub async fn obstacle(operator: &AdminClient) -> Result<Option<String>, AdminError> {
-    Ok(Some(operator.admin(admin::Kind::Weigh(admin::Leave {})).await?.text).filter(|why| !why.is_empty()))
+pub async fn obstacle(client: &AdminClient) -> Result<Option<String>, AdminError> {
+    Ok(Some(client.admin(admin::Kind::Weigh(admin::Leave {})).await?.text).filter(|why| !why.is_empty()))
 }
 
 /// Starts the departure. Warnings for the user go to `report`.
-pub async fn begin(operator: &AdminClient, report: impl Fn(&str)) -> Result<(), AdminError> {
-    let reply = operator.admin(admin::Kind::Leave(admin::Leave {})).await?;
+pub async fn begin(client: &AdminClient, report: impl Fn(&str)) -> Result<(), AdminError> {
+    let reply = client.admin(admin::Kind::Leave(admin::Leave {})).await?;
     if !reply.text.is_empty() {
         report(&format!("{}. {CANCEL_HINT}.", reply.text));
     }
-    if identity::has_cluster_key(&operator.data) {
+    if identity::has_cluster_key(&client.data) {
         report(
             "This node has the cluster's key. Unless another has it too, nobody can invite, evict, or change a quota \
              from now on: give it to one that stays, with its 24 words and 'potluck node restore-key'.",
@@ -45,12 +45,12 @@ pub async fn begin(operator: &AdminClient, report: impl Fn(&str)) -> Result<(), 
 }
 
 /// Reports progress until the node has left. That may take days, and the node continues if this future is dropped.
-pub async fn watch(operator: &AdminClient, report: impl Fn(&str)) -> Result<(), AdminError> {
+pub async fn watch(client: &AdminClient, report: impl Fn(&str)) -> Result<(), AdminError> {
     report("The node is leaving. Ctrl-C stops only this display; keep the node running until it has left.");
     let mut reported_shards = None;
     let mut last_report = Instant::now();
     loop {
-        let status = operator.status().await.map_err(|error| AdminError::NoLeaveProgress(error.into()))?;
+        let status = client.status().await.map_err(|error| AdminError::NoLeaveProgress(error.into()))?;
         if status.left {
             return Ok(());
         }

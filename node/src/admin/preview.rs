@@ -54,52 +54,53 @@ pub struct SchemeChoice {
 }
 
 /// Returns the member table, and the status of each member that answers.
-pub async fn collect_statuses(operator: &AdminClient) -> Result<(MemberTable, StatusReplies), AdminError> {
-    let table = operator.members().await?;
-    let queries = stream::iter(table.members()).map(|record| report(operator, record.node()));
+pub async fn collect_statuses(client: &AdminClient) -> Result<(MemberTable, StatusReplies), AdminError> {
+    let table = client.members().await?;
+    let queries = stream::iter(table.members()).map(|record| fetch_status(client, record.node()));
     let replies: Vec<_> = queries.buffer_unordered(MAX_CONCURRENT_QUERIES).try_collect().await?;
     Ok((table, replies.into_iter().flatten().collect()))
 }
 
 /// Fetches one member's status through the local node. Returns `None` if that member does not answer.
-async fn report(operator: &AdminClient, node: NodeId) -> Result<Option<(NodeId, StatusReply)>, AdminError> {
-    if node == NodeId::from(operator.peer.key) {
-        return Ok(Some((node, operator.status().await?)));
+async fn fetch_status(client: &AdminClient, node: NodeId) -> Result<Option<(NodeId, StatusReply)>, AdminError> {
+    if node == NodeId::from(client.peer.key) {
+        return Ok(Some((node, client.status().await?)));
     }
-    let reply = operator.admin(admin::Kind::Report(admin::State { node: node.0.to_vec().into() })).await;
+    let reply = client.admin(admin::Kind::Report(admin::State { node: node.0.to_vec().into() })).await;
     let reply = reply.map_err(|error| AdminError::NoReports(error.into()))?;
     Ok(reply.report.map(|status| (node, status)))
 }
 
 /// Returns the member table, and a model of the cluster for previews.
-pub async fn cluster_model(operator: &AdminClient) -> Result<(MemberTable, CapacityModel), AdminError> {
-    let (table, replies) = collect_statuses(operator).await?;
+pub async fn cluster_model(client: &AdminClient) -> Result<(MemberTable, CapacityModel), AdminError> {
+    let (table, replies) = collect_statuses(client).await?;
     let reports = replies.iter().map(|(node, report)| (*node, report));
     // The file says since when each node is a member, and so which are old enough to be trusted (vetted). If it is
     // unreadable, none is. The running node does the same.
-    let aged = identity::read_arrivals(&operator.data).unwrap_or_default().aged_at(system_clock()());
-    let cluster = CapacityModel::of(&table, &aged).with_status_replies(&table, reports);
+    let vetted_nodes = identity::read_arrivals(&client.data).unwrap_or_default().aged_at(system_clock()());
+    let cluster = CapacityModel::of(&table, &vetted_nodes).with_status_replies(&table, reports);
     Ok((table, cluster))
 }
 
 /// Previews a change of this node's capacity, or its departure if `capacity` is 0.
-pub(crate) async fn preview_capacity(operator: &AdminClient, capacity: u64) -> Result<ChangePreview, AdminError> {
-    let node = NodeId::from(operator.peer.key);
-    let (table, cluster) = cluster_model(operator).await?;
+pub(crate) async fn preview_capacity(client: &AdminClient, capacity: u64) -> Result<ChangePreview, AdminError> {
+    let node = NodeId::from(client.peer.key);
+    let (table, cluster) = cluster_model(client).await?;
     let limit = table.record(&node).map(|record| record.cert.capacity_limit()).filter(|limit| *limit > 0);
-    Ok(cluster.preview(&[match capacity.min(limit.unwrap_or(u64::MAX)) {
+    let change = match capacity.min(limit.unwrap_or(u64::MAX)) {
         0 => ClusterChange::Leave(node),
         capacity => ClusterChange::Resize { node, capacity },
-    }]))
+    };
+    Ok(cluster.preview(&[change]))
 }
 
 /// Previews the arrival of a typical node that belongs to the member `name`, optionally replacing another node.
 pub async fn preview_join(
-    operator: &AdminClient,
+    client: &AdminClient,
     name: &str,
     replaced: Option<NodeId>,
 ) -> Result<JoinForecast, AdminError> {
-    let (table, cluster) = cluster_model(operator).await?;
+    let (table, cluster) = cluster_model(client).await?;
     let zone = match name {
         "" => replaced.and_then(|node| table.record(&node)).map_or("your friend", |record| record.cert.zone()),
         name => table.admin_records().zone_of(name),
@@ -117,8 +118,8 @@ pub async fn preview_join(
 }
 
 /// Returns the schemes that the cluster can choose, the current one first.
-pub(crate) async fn scheme_choices(operator: &AdminClient) -> Result<Vec<SchemeChoice>, AdminError> {
-    let (table, cluster) = cluster_model(operator).await?;
+pub(crate) async fn scheme_choices(client: &AdminClient) -> Result<Vec<SchemeChoice>, AdminError> {
+    let (table, cluster) = cluster_model(client).await?;
     cluster.check_choice(&table, cluster.scheme()).map_err(|why| AdminError::NoSchemeChoice(why.to_string()))?;
     let mut schemes = cluster.choices();
     schemes.sort_by_key(|scheme| *scheme != cluster.scheme());

@@ -2,6 +2,10 @@
 //!
 //! The process that handles them may run as root, and accepts only these. A running agent of the previous release may
 //! send them too, so the serialized names must not change.
+//!
+//! The *cluster key* is the signing key that governs membership, and its *seed* is the 32 secret bytes that its
+//! recovery phrase encodes. A *token* is the text of an invite, with *bootstrap addresses* at which to contact the
+//! cluster.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,11 +18,12 @@ use potluck_proto::wire::admin;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-/// An administrative request. Its reply is `Reply::Done` unless stated otherwise. A `key` is the cluster key's seed.
+/// An administrative request. The parent module's `handle` answers it with a `Reply`, which is `Reply::Done` unless
+/// stated otherwise. Each field `key` is the cluster key's seed.
 #[derive(Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum Request {
-    /// Returns `Facts`. With `wait`, first waits for a node that has just started.
+    /// Describes the node in `Reply::Facts`. With `wait`, first waits until a node that has just started is ready.
     About { wait: bool },
     /// Fails unless the node answers.
     Ping,
@@ -30,40 +35,40 @@ pub enum Request {
     Rejoin { readmission: Readmission, settings: Vec<(Setting, String)> },
     /// Saves settings for the next start.
     Set { settings: Vec<(Setting, String)> },
-    /// Changes the node's capacity. Returns `Resized`.
+    /// Changes the node's capacity. Returns `Reply::Resized`.
     Resize { bytes: u64 },
     /// Adds disks, and with `moves` moves all shards to them. A `dry_run` only runs the checks.
     AddDisks { disks: Vec<PathBuf>, moves: bool, dry_run: bool },
-    /// Makes the running node look for a member at the addresses `doors`. Returns `Met`.
+    /// Makes the running node contact a member at these addresses. Returns the member's name in `Reply::Met`.
     Meet { doors: Vec<String> },
-    /// Tests the node's reachability. Returns `Examined`.
+    /// Tests the node's reachability. Returns `Reply::Examined`.
     Examine,
-    /// Previews a change of the node's capacity, or its departure if `bytes` is 0. Returns `Preview`.
+    /// Previews a change of the node's capacity, or its departure if `bytes` is 0. Returns `Reply::Preview`.
     #[serde(rename = "ForeseeGiving")]
     PreviewCapacity { bytes: u64 },
-    /// Previews the arrival of a typical node of the member `name`, which optionally `replaces` one. Returns
-    /// `JoinPreview`.
+    /// Previews that the member `name` adds a node with the cluster's usual capacity, which optionally `replaces`
+    /// another node. Returns `Reply::JoinPreview`.
     #[serde(rename = "ForeseeJoin")]
     PreviewJoin { name: String, replaces: Option<AsText<NodeId>> },
-    /// Previews these decisions. Returns `Preview`.
+    /// Previews these decisions. Returns `Reply::Preview`.
     #[serde(rename = "Foresee")]
     PreviewDecisions { decisions: Vec<ClusterDecision> },
-    /// Lists the schemes that the cluster can choose. Returns `Choices`.
+    /// Lists the schemes that the cluster can choose. Returns `Reply::Choices`.
     Choices,
     /// Applies the decisions in order. The node refuses them if it needs the `key` and none is given.
     Decide { decisions: Vec<ClusterDecision>, key: Option<[u8; 32]> },
-    /// Creates an invite. Returns `Invited`.
+    /// Creates an invite. Returns `Reply::Invited`.
     Invite(InviteTerms),
-    /// Returns `Invites`: the open invites. If `cancel` is a name or an id, cancels the matching ones and returns
-    /// those.
+    /// Lists the unredeemed invites in `Reply::Invites`. If `cancel` is an invitee's name or an invite's id, cancels
+    /// the matching invites instead, and lists those.
     Invites { cancel: Option<String> },
-    /// Returns `Key`, the cluster key's recovery phrase.
+    /// Returns the cluster key's recovery phrase in `Reply::Key`.
     ShowKey,
     /// Deletes the cluster key from the disk. `key` proves that the user has its recovery phrase.
     LockKey { key: [u8; 32] },
-    /// Gives the node the founder's role, by restoring the cluster key there.
+    /// Restores the cluster key on this node, so that the node can govern the cluster.
     TakeOver { key: [u8; 32] },
-    /// Checks whether the node could leave. Returns `Obstacle`.
+    /// Checks whether the node could leave. Returns any reason against that in `Reply::Obstacle`.
     #[serde(rename = "WeighLeave")]
     CheckLeave,
     /// Leaves the cluster, and returns when that is done. Progress goes to standard error.
@@ -156,12 +161,13 @@ pub enum ClusterDecision {
 impl ClusterDecision {
     /// Returns the call that applies this decision.
     pub fn to_call(self) -> admin::Kind {
-        let state = |node: NodeId| admin::State { node: node.0.to_vec().into() };
+        // `admin::State` is the wire message that holds just a node's id.
+        let node_argument = |node: NodeId| admin::State { node: node.0.to_vec().into() };
         match self {
-            Self::Confirm(node) => admin::Kind::Confirm(state(node)),
-            Self::Delegate(node) => admin::Kind::Delegate(state(node)),
-            Self::Lost(node) => admin::Kind::Lost(state(node)),
-            Self::Evict(node) => admin::Kind::Evict(state(node)),
+            Self::Confirm(node) => admin::Kind::Confirm(node_argument(node)),
+            Self::Delegate(node) => admin::Kind::Delegate(node_argument(node)),
+            Self::Lost(node) => admin::Kind::Lost(node_argument(node)),
+            Self::Evict(node) => admin::Kind::Evict(node_argument(node)),
             Self::End(vault) => admin::Kind::End(admin::Vault { vault: vault.0.to_vec().into() }),
             Self::Assign(vault, node) => {
                 admin::Kind::Assign(admin::Assign { vault: vault.0.to_vec().into(), node: node.0.to_vec().into() })
@@ -188,7 +194,7 @@ pub enum InviteScope {
     Node,
     /// A vault.
     Vault,
-    /// One of each, with a short token.
+    /// A node and a vault, with a single token for both.
     Both,
 }
 
@@ -224,17 +230,20 @@ impl InviteTerms {
 #[serde(bound(serialize = "T: std::fmt::Display", deserialize = "T: std::str::FromStr<Err: std::fmt::Display>"))]
 pub struct AsText<T>(#[serde(with = "as_text")] pub T);
 
+/// Does the same for one field, as `#[serde(with = "as_text")]`.
 pub(super) mod as_text {
     use std::fmt::Display;
     use std::str::FromStr;
 
     use serde::{Deserialize, Deserializer, Serializer, de};
 
-    pub(crate) fn serialize<S: Serializer>(value: &impl Display, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_str(value)
+    pub(crate) fn serialize<S: Serializer>(value: &impl Display, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(value)
     }
 
-    pub(crate) fn deserialize<'de, T: FromStr<Err: Display>, D: Deserializer<'de>>(from: D) -> Result<T, D::Error> {
-        String::deserialize(from)?.parse().map_err(de::Error::custom)
+    pub(crate) fn deserialize<'de, T: FromStr<Err: Display>, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<T, D::Error> {
+        String::deserialize(deserializer)?.parse().map_err(de::Error::custom)
     }
 }

@@ -50,11 +50,11 @@ impl FromStr for NodeSelector {
 
     fn from_str(text: &str) -> Result<Self, NodeSelectorError> {
         let text = bare(text);
-        let whole = text.to_ascii_lowercase();
+        let lowercase = text.to_ascii_lowercase();
         let is_id =
             (MIN_PREFIX_LEN..=2 * ID_LEN).contains(&text.len()) && text.bytes().all(|digit| digit.is_ascii_hexdigit());
         if is_id {
-            Ok(Self(whole))
+            Ok(Self(lowercase))
         } else {
             NodeName::new(text).map(|name| Self(name.as_str().into())).or(Err(NodeSelectorError::Invalid))
         }
@@ -76,15 +76,16 @@ impl NodeSelector {
     /// Explains why nothing matched. A member's name never selects a node, because any node may give itself that name.
     fn unknown(&self, table: &MemberTable) -> NodeSelectorError {
         // A member's name is the zone of their nodes.
-        let own = table.members().filter(|record| zone::is_same(record.cert.zone(), &self.0));
+        let member_nodes = table.members().filter(|record| zone::is_same(record.cert.zone(), &self.0));
         let labels = table.names().labels();
-        let own = Vec::from_iter(
-            own.filter_map(|record| Some(format!("{} {}", record.node().short(), labels.get(&record.node())?))),
+        let member_nodes = Vec::from_iter(
+            member_nodes
+                .filter_map(|record| Some(format!("{} {}", record.node().short(), labels.get(&record.node())?))),
         );
-        if own.is_empty() {
+        if member_nodes.is_empty() {
             NodeSelectorError::Unknown(self.clone())
         } else {
-            NodeSelectorError::Member(self.clone(), own.join(", "))
+            NodeSelectorError::Member(self.clone(), member_nodes.join(", "))
         }
     }
 
@@ -92,6 +93,7 @@ impl NodeSelector {
     /// current one.
     pub fn find(&self, table: &MemberTable) -> Result<NodeId, NodeSelectorError> {
         let is_named = |node: &NodeId| table.names().name(node).is_some_and(|name| zone::is_same(name, &self.0));
+        // Nodes that were voted lost still count as current, because they may come back.
         let named: Vec<NodeId> = table.members_ignoring_votes().filter(is_named).collect();
         let matches_node = |node: NodeId| {
             let by_name = if named.is_empty() { is_named(&node) } else { named.contains(&node) };

@@ -1,4 +1,8 @@
 //! Creates a node by founding or joining a cluster, and changes its settings and the peer addresses that it knows.
+//!
+//! A node joins with an invite's *token*, which has *bootstrap addresses* at which to contact the cluster. There are
+//! two kinds: `Invitation::Short` admits a node and a vault together, and `Invitation::Single` admits one of the two.
+//! The *cluster key* signs the nodes' certificates, so whoever has that key needs no invite.
 
 use std::io;
 use std::net::{Ipv6Addr, SocketAddr};
@@ -39,6 +43,7 @@ pub(super) struct ConfigUpdate {
 }
 
 impl ConfigUpdate {
+    /// Parses the `settings` for the node in `data`, by passing them to `parse` as command-line flags.
     pub(super) fn parse(
         data: &Path,
         settings: &[(Setting, String)],
@@ -52,42 +57,49 @@ impl ConfigUpdate {
         })
     }
 
+    /// Returns whether the request itself has set this flag.
     pub(super) fn is_explicit(&self, flag: &str) -> bool {
         self.explicit_flags.contains(&flag)
     }
+
+    /// Saves the settings for the node's next start.
+    pub(super) fn save(&self) -> Result<(), AdminError> {
+        set(&self.sources, |flag| self.is_explicit(flag))?;
+        Ok(())
+    }
 }
 
-fn rng() -> Result<rand::rngs::StdRng, AdminError> {
+fn system_seeded_rng() -> Result<rand::rngs::StdRng, AdminError> {
     rand::rngs::StdRng::try_from_rng(&mut rand::rngs::SysRng).map_err(AdminError::Random)
 }
 
 /// Creates the first node of a new cluster. Returns the cluster key and the node's certificate.
 pub fn found(config: &Config) -> Result<(SecretKey, MemberCert), AdminError> {
-    Ok(identity::found(&config.data, config.zone.as_deref(), system_clock()(), &mut rng()?)?)
+    Ok(identity::found(&config.data, config.zone.as_deref(), system_clock()(), &mut system_seeded_rng()?)?)
 }
 
 /// Enables shares, which limit each member to the space that it contributes. The node must not have run yet.
-pub fn enable_shares(data: &Path, key: &SecretKey) -> Result<(), AdminError> {
-    write_shares(data, key).map_err(AdminError::SharesOff)
+pub fn enable_shares(data: &Path, cluster_key: &SecretKey) -> Result<(), AdminError> {
+    write_shares(data, cluster_key).map_err(AdminError::SharesOff)
 }
 
 /// Writes a member table with only the decision to enable shares. The node imports it at its first start.
-fn write_shares(data: &Path, cluster: &SecretKey) -> io::Result<()> {
-    let table = MemberTable::new(cluster.public().into())
+fn write_shares(data: &Path, cluster_key: &SecretKey) -> io::Result<()> {
+    let table = MemberTable::new(cluster_key.public().into())
         .admin_records()
-        .sign_decisions(cluster.into(), [RecordedDecision::Shares(true)]);
+        .sign_decisions(cluster_key.into(), [RecordedDecision::Shares(true)]);
     durable::replace(&data.join(TABLE_FILE), &table.encode_to_vec())
 }
 
 /// Creates a node for an existing member without an invite, by signing its certificate with the cluster key. That key
 /// is not saved.
-pub(crate) fn rejoin(data: &Path, readmission: &Readmission) -> Result<(), AdminError> {
+pub(super) fn readmit(data: &Path, readmission: &Readmission) -> Result<(), AdminError> {
     let key = SecretKey::from_seed(&readmission.key);
     // Merging accepts only entries that belong to this key's cluster.
     let mut table = MemberTable::new(key.public().into());
     table.merge(&wire::Table::decode(&readmission.table[..])?);
 
-    let node = identity::prepare_node_key(data, &mut rng()?)?.public().into();
+    let node = identity::prepare_node_key(data, &mut system_seeded_rng()?)?.public().into();
     let cert = table.readmit(&key, readmission.vault.0, node, system_clock()());
     let cert = cert.ok_or(AdminError::NeverAMember)?;
     // There is no log yet. The node imports this file when it starts.
@@ -95,42 +107,51 @@ pub(crate) fn rejoin(data: &Path, readmission: &Readmission) -> Result<(), Admin
     Ok(identity::save_certificate(data, &cert)?)
 }
 
-/// Adds bootstrap addresses, at which the inviter is looked for, to a token. A short token takes host names as they
-/// are. For the other kind they are resolved now, and put first.
+/// Adds `hosts` to the bootstrap addresses of a token.
 pub async fn add_bootstrap_addresses(token: &mut Invitation, hosts: &[Address]) -> Result<(), AdminError> {
     match token {
         Invitation::Short(token) => token.addresses.extend_from_slice(hosts),
-        Invitation::Single(token) => drop(token.addresses.splice(..0, resolve(hosts).await?)),
+        Invitation::Single(token) => {
+            // This kind of token holds only numeric addresses, so host names are resolved now. The new addresses go
+            // first.
+            let mut addresses = resolve(hosts).await?;
+            addresses.append(&mut token.addresses);
+            token.addresses = addresses;
+        }
     }
     Ok(())
 }
 
 /// Redeems a token. A node that is already a member only uses it to find the cluster again.
 pub async fn join(config: &Config, token: Invitation) -> Result<MemberCert, AdminError> {
-    let is_inner = token.bootstrap_addresses().iter().all(Address::is_lan_only);
+    let has_only_lan_addresses = token.bootstrap_addresses().iter().all(Address::is_lan_only);
     let bind = bind_udp((Ipv6Addr::UNSPECIFIED, 0).into());
     let is_member = identity::read_certificate(&config.data)?.is_some_and(|cert| cert.cluster() == token.cluster());
     let result = if is_member {
         join::rejoin(&config.data, token, &bind).await
     } else {
-        join::join(&config.data, token, config.zone.as_deref().unwrap_or_default(), &bind, &mut rng()?).await
+        join::join(&config.data, token, config.zone.as_deref().unwrap_or_default(), &bind, &mut system_seeded_rng()?)
+            .await
     };
     result.map_err(|error| match error {
-        JoinError::Unreachable(_) if is_inner => AdminError::PrivateToken(error),
+        JoinError::Unreachable(_) if has_only_lan_addresses => AdminError::PrivateToken(error),
         error => AdminError::Join(error),
     })
 }
 
-/// Saves settings for the next start, and returns whether any has changed. See `ConfigFileEdit::plan`.
-pub fn set(args: &ConfigSources, is_explicit: impl Fn(&str) -> bool) -> Result<bool, AdminError> {
-    let config = args.load()?;
+/// Saves settings in `node.toml` for the next start, and returns whether any has changed.
+///
+/// If the file exists, only those settings change whose flag `is_explicit`: the user gave that flag, and it did not
+/// merely come from the environment.
+pub fn set(sources: &ConfigSources, is_explicit: impl Fn(&str) -> bool) -> Result<bool, AdminError> {
+    let config = sources.load()?;
     let (_, cert) = identity::read_credentials(&config.data)?;
-    let changes_zone = args.settings.zone.is_some() && config.zone.as_deref() != Some(cert.zone());
+    let changes_zone = sources.settings.zone.is_some() && config.zone.as_deref() != Some(cert.zone());
     if changes_zone {
         return Err(AdminError::ZoneChange);
     }
 
-    let Some(edit) = ConfigFileEdit::plan(&config, args, is_explicit)? else { return Ok(false) };
+    let Some(edit) = ConfigFileEdit::plan(&config, sources, is_explicit)? else { return Ok(false) };
     edit.write()?;
     Ok(true)
 }
@@ -138,30 +159,31 @@ pub fn set(args: &ConfigSources, is_explicit: impl Fn(&str) -> bool) -> Result<b
 /// Saves a new capacity, and then sends it to the running node. Returns whether the node has applied it.
 pub(crate) async fn resize(data: &Path, bytes: u64, parse: SettingsParser) -> Result<bool, AdminError> {
     let update = ConfigUpdate::parse(data, &[(Setting::Capacity, ByteSize(bytes).to_string())], parse)?;
-    set(&update.sources, |flag| update.is_explicit(flag))?;
+    update.save()?;
+    // Send the capacity as it was parsed back from the setting's text, so that it equals the value of the next start.
     let bytes = update.sources.load()?.capacity.unwrap_or(bytes);
 
     // A stopped node reads the capacity from the file at its next start.
-    let Ok(operator) = AdminClient::connect(data) else { return Ok(false) };
-    let is_applied = operator.admin(admin::Kind::Offer(admin::Offer { bytes })).await.is_ok();
-    operator.close().await;
+    let Ok(client) = AdminClient::connect(data) else { return Ok(false) };
+    let is_applied = client.admin(admin::Kind::Offer(admin::Offer { bytes })).await.is_ok();
+    client.close().await;
     Ok(is_applied)
 }
 
 /// Resolves host names. Fails only if every lookup fails.
 async fn resolve(hosts: &[Address]) -> Result<Vec<SocketAddr>, AdminError> {
-    let found = join_all(hosts.iter().map(look_up)).await;
-    match found.first() {
-        Some(Err(why)) if found.iter().all(Result::is_err) => Err(AdminError::Lookup(why.clone())),
-        _ => Ok(found.into_iter().flatten().flatten().collect()),
+    let lookups = join_all(hosts.iter().map(look_up)).await;
+    match lookups.first() {
+        Some(Err(why)) if lookups.iter().all(Result::is_err) => Err(AdminError::Lookup(why.clone())),
+        _ => Ok(lookups.into_iter().flatten().flatten().collect()),
     }
 }
 
 /// Makes the running node look for a member at these addresses. Returns the display name of the member that it found.
 pub async fn meet(data: &Path, hosts: &[Address]) -> Result<String, AdminError> {
     let addresses = resolve(hosts).await?.iter().map(ToString::to_string).collect();
-    let operator = AdminClient::connect(data)?;
-    let reply = operator.admin(admin::Kind::Meet(admin::Meet { addresses })).await?;
-    operator.close().await;
+    let client = AdminClient::connect(data)?;
+    let reply = client.admin(admin::Kind::Meet(admin::Meet { addresses })).await?;
+    client.close().await;
     Ok(reply.text)
 }

@@ -1,4 +1,6 @@
 //! The labels of the metrics: closed sets of values, so that no input from outside can make a new time series.
+//!
+//! A *survey* is repair's periodic check of the stripes that have a shard on this node.
 
 use potluck_proto::verdict::shortfall::Reason;
 use potluck_proto::wire::{Code, request};
@@ -41,11 +43,11 @@ macro_rules! labels {
 labels! {
     /// The health of a stripe.
     StripeState = "state" {
-        /// Every index is on a live node.
+        /// Every shard is on a live node.
         Whole = "whole",
-        /// Some are on nodes that are temporarily away.
+        /// Some shards are on nodes that are temporarily away.
         Waiting = "waiting",
-        /// Some are missing, and the margin is comfortable.
+        /// Some shards are missing, but the stripe still tolerates several more losses.
         Degraded = "degraded",
         /// It survives few more losses, and is repaired at once.
         AtRisk = "at_risk",
@@ -110,7 +112,7 @@ labels! {
     }
     /// The loops that run in the background.
     Loop = "loop" {
-        /// Surveys the stripes that this node is first responsible for.
+        /// Surveys the stripes whose repair this node leads.
         Survey = "survey",
         /// Rebuilds missing shards.
         Repair = "repair",

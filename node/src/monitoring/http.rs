@@ -105,7 +105,7 @@ pub trait Page: Send + Sync + 'static {
     }
 
     /// Waits until the figures of the cluster are current, for less than `CONNECTION_TIME`.
-    fn freshen(&self) -> BoxFuture<'_, ()> {
+    fn wait_until_current(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
 }
@@ -141,13 +141,13 @@ async fn serve_within(
     for (path, kind, report) in REPORTS {
         let page = page.clone();
         let access = access.clone();
-        let answer = move |ConnectInfo(line): ConnectInfo<ConnectionInfo>, headers: HeaderMap| async move {
-            if let Err(refusal) = access.admit(&line.caller(), &headers) {
-                return refusal.response(format!("{}\n", why(refusal)));
+        let answer = move |ConnectInfo(connection): ConnectInfo<ConnectionInfo>, headers: HeaderMap| async move {
+            if let Err(refusal) = access.admit(&connection.caller(), &headers) {
+                return refusal.response(format!("{}\n", explain_refusal(refusal)));
             }
             if report != Report::Activity {
-                line.extend_deadline();
-                page.freshen().await;
+                connection.extend_deadline();
+                page.wait_until_current().await;
             }
             match page.report(report) {
                 Ok(text) => ([(header::CONTENT_TYPE, kind)], text).into_response(),
@@ -178,22 +178,22 @@ async fn health(State(page): State<Arc<dyn Page>>) -> (StatusCode, String) {
 
 /// Serves the status to any caller. The verdict's text names other members' nodes, so it is guarded like a `Report`.
 async fn status(
-    ConnectInfo(line): ConnectInfo<ConnectionInfo>,
+    ConnectInfo(connection): ConnectInfo<ConnectionInfo>,
     State((page, access)): State<(Arc<dyn Page>, HttpAccess)>,
     headers: HeaderMap,
 ) -> Json<serde_json::Value> {
-    line.extend_deadline();
-    let _ = tokio::time::timeout(STATUS_WAIT, page.freshen()).await;
+    connection.extend_deadline();
+    let _ = tokio::time::timeout(STATUS_WAIT, page.wait_until_current()).await;
     let mut status = page.status();
-    if let (Err(refusal), Some(verdict)) = (access.admit(&line.caller(), &headers), status.get_mut("verdict")) {
-        verdict["text"] = format!("The reason is not shown: {}.", why(refusal)).into();
+    if let (Err(refusal), Some(verdict)) = (access.admit(&connection.caller(), &headers), status.get_mut("verdict")) {
+        verdict["text"] = format!("The reason is not shown: {}.", explain_refusal(refusal)).into();
         verdict["advice"].take();
     }
     Json(status)
 }
 
 /// Explains a refusal to the caller.
-fn why(refusal: AccessRefusal) -> &'static str {
+fn explain_refusal(refusal: AccessRefusal) -> &'static str {
     match refusal {
         AccessRefusal::Origin => "pages of other sites may not read this",
         AccessRefusal::Unencrypted => "this node has a certificate: use https://",

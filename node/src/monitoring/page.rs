@@ -100,7 +100,7 @@ impl Page for NodePage {
         })
     }
 
-    fn freshen(&self) -> BoxFuture<'_, ()> {
+    fn wait_until_current(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             if let Some(monitor) = self.running.get() {
                 monitor.await_overview().await;
@@ -134,7 +134,7 @@ pub fn status_json(status: &wire::StatusReply) -> serde_json::Value {
             "unknown": status.stripes_unknown,
             "by_spare_shards": status.stripes_by_spare,
         },
-        "short_stripes": short_json(&status.shortfalls),
+        "short_stripes": shortfalls_json(&status.shortfalls),
         "repair_queue": status.repair_queue,
         "repair_left_ms": status.repair_left_ms,
         "suspect": status.suspect.iter().filter_map(id).collect::<Vec<_>>(),
@@ -171,10 +171,10 @@ pub fn status_json(status: &wire::StatusReply) -> serde_json::Value {
 }
 
 /// Returns the totals of the stripes that lack shards, keyed by the reason.
-fn short_json(short: &[wire::Shortfall]) -> serde_json::Value {
+fn shortfalls_json(short: &[wire::Shortfall]) -> serde_json::Value {
     let parts = short.iter().map(|part| {
-        let told = serde_json::json!({ "stripes": part.stripes, "bytes": part.bytes, "wait_ms": part.wait_ms });
-        (part.reason().name().to_string(), told)
+        let totals = serde_json::json!({ "stripes": part.stripes, "bytes": part.bytes, "wait_ms": part.wait_ms });
+        (part.reason().name().to_string(), totals)
     });
     parts.collect::<serde_json::Map<_, _>>().into()
 }

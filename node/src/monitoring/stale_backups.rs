@@ -52,7 +52,8 @@ struct WatchState {
     /// When one of them last grew, by this node's clock.
     changed_ms: u64,
     /// When each channel was last notified of the silence.
-    told_ms: BTreeMap<NotificationChannel, u64>,
+    #[serde(rename = "told_ms")]
+    notified_ms: BTreeMap<NotificationChannel, u64>,
 }
 
 impl WatchState {
@@ -69,14 +70,14 @@ impl WatchState {
             self.counters = counters;
             self.changed_ms = now_ms;
         }
-        let is_good = now_ms - self.changed_ms < watch.after_ms;
-        // A channel that was notified of the silence gets the all-clear or a reminder. Any other gets the first alarm,
-        // and a ping is also sent after each write.
-        let is_due = |channel: &NotificationChannel| match self.told_ms.get(channel) {
-            Some(ms) => is_good || now_ms.abs_diff(*ms) >= REMINDER_MS,
-            None => !is_good || (has_written && *channel == NotificationChannel::Ping),
+        let is_active = now_ms - self.changed_ms < watch.after_ms;
+        // A channel that was notified of the silence gets the all-clear or a reminder. Any other gets the first alarm.
+        // The channel `Ping` is a heartbeat for an outside monitor, so it is also notified after each write.
+        let is_due = |channel: &NotificationChannel| match self.notified_ms.get(channel) {
+            Some(ms) => is_active || now_ms.abs_diff(*ms) >= REMINDER_MS,
+            None => !is_active || (has_written && *channel == NotificationChannel::Ping),
         };
-        (is_good, watch.notify.channels().into_iter().filter(is_due).collect())
+        (is_active, watch.notify.channels().into_iter().filter(is_due).collect())
     }
 }
 
@@ -96,7 +97,7 @@ pub(crate) async fn run(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
 async fn keep_watching(vaults: &Arc<Vaults>) {
     let folder = &vaults.ctx.identity.folder;
     let mut checked_ms = 0_u64;
-    let mut all: BTreeMap<String, WatchState> = read(&folder.join(STATE_FILE)).unwrap_or_else(|error| {
+    let mut states: BTreeMap<String, WatchState> = read(&folder.join(STATE_FILE)).unwrap_or_else(|error| {
         tracing::warn!(%error, "the silence of watched vaults is counted anew");
         BTreeMap::new()
     });
@@ -104,6 +105,7 @@ async fn keep_watching(vaults: &Arc<Vaults>) {
         tokio::time::sleep(READ_INTERVAL).await;
         let watches = read::<VaultWatch>(&folder.join(WATCHES));
         let now_ms = vaults.ctx.now_ms();
+        // Check each vault at least four times within the period after which its silence is reported.
         let interval = watches.iter().flatten().map(|(_, watch)| watch.after_ms / 4).fold(CHECK_INTERVAL_MS, u64::min);
         if now_ms.abs_diff(checked_ms) < interval {
             continue;
@@ -112,16 +114,16 @@ async fn keep_watching(vaults: &Arc<Vaults>) {
         let Ok(watches) = watches.inspect_err(|error| tracing::error!(%error, "{WATCHES} cannot be read")) else {
             continue;
         };
-        let before = all.clone();
-        all.retain(|vault, _| watches.contains_key(vault));
+        let before = states.clone();
+        states.retain(|vault, _| watches.contains_key(vault));
         for cert in vaults.membership.view().table.vaults() {
             if let Some((id, watch)) = watches.get_key_value(&cert.vault().to_string()) {
-                check_vault(vaults, cert.vault(), watch, all.entry(id.clone()).or_default()).await;
+                check_vault(vaults, cert.vault(), watch, states.entry(id.clone()).or_default()).await;
             }
         }
-        if all != before {
+        if states != before {
             let path = folder.join(STATE_FILE);
-            let bytes = serde_json::to_vec(&all);
+            let bytes = serde_json::to_vec(&states);
             if let Err(error) = vaults.blocking(move |_| durable::replace(&path, &bytes?)).await.flatten() {
                 tracing::warn!(%error, "{STATE_FILE} cannot be written");
             }
@@ -132,9 +134,9 @@ async fn keep_watching(vaults: &Arc<Vaults>) {
 /// Reads a vault's heads, updates what has been `seen` of it, and sends the notifications that are due.
 async fn check_vault(vaults: &Arc<Vaults>, vault: VaultId, watch: &VaultWatch, seen: &mut WatchState) {
     let view = vaults.membership.view();
-    let list = view.head_replicas(&vault);
+    let replicas = view.head_replicas(&vault);
     let answers = head_reads::ask_replicas(vaults, &view, vault).await;
-    let could_miss_one = list.members().count() - answers.len() >= list.quorum();
+    let could_miss_commit = replicas.members().count() - answers.len() >= replicas.quorum();
     let heads = BTreeSet::from_iter(answers.into_iter().flat_map(|answer| answer.heads));
     let mut counters = BTreeMap::<u64, u64>::new();
     for head in heads.into_iter().filter_map(|head| SignedHead::decode(head).ok()).filter(|it| it.vault() == vault) {
@@ -144,25 +146,29 @@ async fn check_vault(vaults: &Arc<Vaults>, vault: VaultId, watch: &VaultWatch, s
         }
     }
     // Conclude nothing if the absent replicas alone form a quorum, since they could have accepted a commit.
-    if could_miss_one {
+    if could_miss_commit {
         return;
     }
     let now_ms = vaults.ctx.now_ms();
-    let (is_good, channels) = seen.update(counters, watch, now_ms);
-    let whose = view.table.admin_records().owner_name(&vault).map_or(vault.short(), |name| format!("{name:?}"));
-    let (cause, title, text) = if is_good {
+    let (is_active, channels) = seen.update(counters, watch, now_ms);
+    let owner_name = view.table.admin_records().owner_name(&vault).map_or(vault.short(), |name| format!("{name:?}"));
+    let (cause, title, text) = if is_active {
         ("well", "run again", "The vault has stored something new.".into())
     } else {
         let time = Span(Duration::from_millis(watch.after_ms));
         let advice = "Its machine may be off or broken. Run 'potluck status' there.";
         ("silent", "have stopped", format!("The vault has stored nothing for more than {time}. {advice}"))
     };
-    let notice =
-        Notification { cause: cause.into(), title: format!("Potluck: the backups of {whose} {title}"), text, is_good };
+    let notice = Notification {
+        cause: cause.into(),
+        title: format!("Potluck: the backups of {owner_name} {title}"),
+        text,
+        is_good: is_active,
+    };
     for channel in channels {
         match potluck_notify::send(&watch.notify, channel, &notice).await {
-            Ok(()) if is_good => _ = seen.told_ms.remove(&channel),
-            Ok(()) => _ = seen.told_ms.insert(channel, now_ms),
+            Ok(()) if is_active => _ = seen.notified_ms.remove(&channel),
+            Ok(()) => _ = seen.notified_ms.insert(channel, now_ms),
             Err(error) => tracing::warn!(%error, "a notice cannot be sent now"),
         }
     }
@@ -182,7 +188,7 @@ mod tests {
             let count = if hour >= 300 { hour } else { 5 + hour % 2 };
             let (is_good, channels) = seen.update([(1, count)].into(), &watch, hour * CHECK_INTERVAL_MS);
             for channel in channels {
-                seen.told_ms = BTreeMap::from_iter((!is_good).then_some((channel, hour * CHECK_INTERVAL_MS)));
+                seen.notified_ms = BTreeMap::from_iter((!is_good).then_some((channel, hour * CHECK_INTERVAL_MS)));
                 told.push((hour, is_good));
             }
         }

@@ -3,8 +3,12 @@
 //! Peers combine these replies into the verdict, and `potluck node status` and the HTTP server show them. `status`
 //! returns the latest figures at once. `report` answers the `Status` call, and first waits briefly for current ones.
 //!
-//! The figures come from two places. The *count* is the inventory's summary of which nodes hold each vault's stripes. A
-//! *pass* (or *survey*) is repair's scan of the local stripes.
+//! The figures about stripes come from two places:
+//!
+//! - The *inventory summary* (`wire::Count`) says which nodes hold the stripes of each vault that this node is a head
+//!   replica of.
+//! - A *survey* is repair's scan of the stripes that have a shard on this node. It leaves their totals by health in
+//!   `last_survey`, and the repair work that remains in `progress`.
 
 use std::cmp::Reverse;
 use std::sync::atomic::Ordering;
@@ -31,56 +35,95 @@ use crate::storage::scrub::schedule;
 /// The maximum number of absent members that a status names.
 const ABSENCES_LIMIT: usize = 64;
 
-/// How long a calling node waits for a new count and a new pass. After that it gets the last ones, which still give a
-/// bound.
-const NODE_WAIT: Duration = Duration::from_millis(1200);
+/// How long a call may wait for current figures. After that it gets the last ones.
+#[derive(Clone, Copy)]
+struct WaitLimits {
+    inventory: Duration,
+    survey: Duration,
+}
 
-/// The same for a command, which a person waits for.
-const COMMAND_COUNT_WAIT: Duration = Duration::from_millis(500);
-const COMMAND_PASS_WAIT: Duration = Duration::from_millis(250);
+/// The limits for a call from another node.
+const NODE_WAIT: WaitLimits =
+    WaitLimits { inventory: Duration::from_millis(1200), survey: Duration::from_millis(1200) };
 
-/// A call triggers a new pass if the last is older than this, while stripes need repair.
-const MAX_PASS_AGE_WHILE_CHANGING: Duration = Duration::from_secs(2);
-/// The same while none do.
-const MAX_PASS_AGE: Duration = Duration::from_secs(300);
+/// The limits for a call from a device. They are shorter, because a person is waiting for the command.
+const DEVICE_WAIT: WaitLimits =
+    WaitLimits { inventory: Duration::from_millis(500), survey: Duration::from_millis(250) };
+
+/// While stripes need repair, a call triggers a new survey if the last one is older than this.
+const MAX_SURVEY_AGE_WHILE_CHANGING: Duration = Duration::from_secs(2);
+/// The same limit while no stripe needs repair.
+const MAX_SURVEY_AGE: Duration = Duration::from_secs(300);
+
+/// On the wire, this duration means "never".
+const NEVER_MS: u64 = u64::MAX;
 
 impl Monitor {
-    /// Answers a `Status` call, with new figures if the last are outdated.
-    ///
-    /// `is_node` is false if the caller is a device. A device learns what each vault uses only if members are limited
-    /// to shares of the space. A device that asks for a brief status is about to write, and gets the last figures at
-    /// once.
-    pub(crate) async fn report(&self, call: wire::Status, is_node: bool) -> wire::StatusReply {
-        if call.brief && !is_node {
+    /// Answers a `Status` call from a node or, unless `is_caller_a_node`, from a device. First waits briefly for new
+    /// figures if the last ones are outdated.
+    pub(crate) async fn report(&self, call: wire::Status, is_caller_a_node: bool) -> wire::StatusReply {
+        // A device that asks for a brief status is about to write, so it gets the last figures at once.
+        if call.brief && !is_caller_a_node {
             return wire::StatusReply { up: Vec::new(), ..self.status() };
         }
-        let last_backups = if is_node { self.vaults.last_backups().await } else { Vec::new() };
-        let mut progress = self.repair.progress.subscribe();
-        let last = progress.borrow().clone();
-        let pass = async {
-            if last.is_none_or(|last| self.is_outdated(&last)) {
-                self.repair.alerts.pass_wanted.notify_one();
-                while progress.changed().await.is_ok() && progress.borrow().as_ref().is_some_and(|it| it.is_interim) {}
-            }
-        };
-        let (for_count, for_pass) =
-            if is_node { (NODE_WAIT, NODE_WAIT) } else { (COMMAND_COUNT_WAIT, COMMAND_PASS_WAIT) };
-        let began = Instant::now();
-        let _ = join(sync::settle(&self.inventory_sync, for_count), tokio::time::timeout(for_pass, pass)).await;
-        // A commit may have come while the pass ran.
-        sync::settle(&self.inventory_sync, for_count.saturating_sub(began.elapsed())).await;
+        let last_backups = if is_caller_a_node { self.vaults.last_backups().await } else { Vec::new() };
+        self.wait_for_current_figures(if is_caller_a_node { NODE_WAIT } else { DEVICE_WAIT }).await;
+
+        // `usage_report` says what each vault uses, but only if members are limited to shares of the space. Otherwise
+        // only nodes learn that, from `vaults`.
         let mut status = wire::StatusReply { usage_report: self.vaults.usage_report(), last_backups, ..self.status() };
         if call.brief {
             status.up.clear();
         }
-        if is_node {
+        if is_caller_a_node {
             status.vaults = self.largest_vaults();
-            status.work = Some(self.work());
+            status.work = Some(self.work_counters());
         }
         status
     }
 
-    fn work(&self) -> wire::Work {
+    /// Waits until the inventory summary is as complete as it can get, and for a new survey if the last is outdated.
+    async fn wait_for_current_figures(&self, limits: WaitLimits) {
+        let mut progress = self.repair.progress.subscribe();
+        let last_progress = progress.borrow().clone();
+        let survey = async {
+            if last_progress.is_some_and(|last_progress| !self.is_survey_outdated(&last_progress)) {
+                return;
+            }
+            self.repair.alerts.pass_wanted.notify_one();
+            // A running survey publishes interim figures. Wait for its final ones.
+            while progress.changed().await.is_ok() {
+                let is_interim = progress.borrow().as_ref().is_some_and(|progress| progress.is_interim);
+                if !is_interim {
+                    break;
+                }
+            }
+        };
+        let started_at = Instant::now();
+        let inventory = sync::settle(&self.inventory_sync, limits.inventory);
+        let _ = join(inventory, tokio::time::timeout(limits.survey, survey)).await;
+        // A commit may have changed the inventory while the survey ran, so wait for the inventory once more.
+        sync::settle(&self.inventory_sync, limits.inventory.saturating_sub(started_at.elapsed())).await;
+    }
+
+    /// Returns whether the figures of the last survey, which published this `progress`, may no longer be true.
+    fn is_survey_outdated(&self, progress: &RepairProgress) -> bool {
+        let is_changing = progress.is_changing || self.repair.alerts.has_moves();
+        let max_age = if is_changing { MAX_SURVEY_AGE_WHILE_CHANGING } else { MAX_SURVEY_AGE };
+        progress.is_interim
+            || !self.has_same_nodes_up_as_last_survey()
+            || progress.shards != self.store.usage().shards
+            || self.repair.alerts.has_losses()
+            || progress.at.elapsed() >= max_age
+    }
+
+    fn has_same_nodes_up_as_last_survey(&self) -> bool {
+        let last_survey = self.repair.last_survey.lock();
+        last_survey.as_ref().is_some_and(|survey| survey.up.iter().eq(self.membership.view().up.keys()))
+    }
+
+    /// Returns the node's totals of traffic, audits and scrubbing since its start.
+    fn work_counters(&self) -> wire::Work {
         let transport = self.ctx.endpoint.stats();
         let audits = |result| self.ctx.metrics.audits.with(result).get();
         wire::Work {
@@ -94,151 +137,177 @@ impl Monitor {
         }
     }
 
-    /// Returns whether the figures of repair's last pass may no longer be true.
-    fn is_outdated(&self, last: &RepairProgress) -> bool {
-        let is_changing = last.is_changing || self.repair.alerts.has_moves();
-        last.is_interim
-            || self
-                .repair
-                .last_survey
-                .lock()
-                .as_ref()
-                .is_none_or(|survey| !survey.up.iter().eq(self.membership.view().up.keys()))
-            || last.shards != self.store.usage().shards
-            || self.repair.alerts.has_losses()
-            || last.at.elapsed() >= if is_changing { MAX_PASS_AGE_WHILE_CHANGING } else { MAX_PASS_AGE }
-    }
-
+    /// Returns the vaults that use the most space on this node, the largest first.
     fn largest_vaults(&self) -> Vec<wire::VaultBytes> {
         let view = self.membership.view();
-        let used = |vault| wire::VaultBytes { vault: vault_prefix(&vault), bytes: self.store.vault_bytes(&vault) };
-        let mut all: Vec<_> = view.table.vaults().map(|cert| used(cert.vault())).filter(|it| it.bytes > 0).collect();
-        all.sort_by_key(|vault| Reverse(vault.bytes));
-        all.truncate(VAULTS_LIMIT);
-        all
+        let usage_of = |vault| wire::VaultBytes { vault: vault_prefix(&vault), bytes: self.store.vault_bytes(&vault) };
+        let mut usages: Vec<_> =
+            view.table.vaults().map(|cert| usage_of(cert.vault())).filter(|usage| usage.bytes > 0).collect();
+        usages.sort_by_key(|usage| Reverse(usage.bytes));
+        usages.truncate(VAULTS_LIMIT);
+        usages
     }
 
+    /// Returns the nodes of the ring that are down, the longest absence first.
     fn longest_absences(&self, view: &View) -> Vec<wire::Absence> {
-        let away =
-            self.repair.scores.absences().into_iter().filter(|(node, _)| view.ring.contains(node) && !view.is_up(node));
-        let mut all = Vec::from_iter(away.map(|(node, absence)| wire::Absence {
-            node: Bytes::copy_from_slice(node.as_bytes()),
-            ms: absence.time.as_millis() as u64,
-        }));
-        all.sort_by_key(|absence| Reverse(absence.ms));
-        all.truncate(ABSENCES_LIMIT);
-        all
+        let mut absences = Vec::new();
+        for (node, absence) in self.repair.scores.absences() {
+            if view.ring.contains(&node) && !view.is_up(&node) {
+                absences.push(wire::Absence {
+                    node: Bytes::copy_from_slice(node.as_bytes()),
+                    ms: absence.time.as_millis() as u64,
+                });
+            }
+        }
+        absences.sort_by_key(|absence| Reverse(absence.ms));
+        absences.truncate(ABSENCES_LIMIT);
+        absences
     }
 
     /// Returns the ids of the peers that have this reduced level of trust.
-    fn doubted(&self, trust: Trust) -> Vec<Bytes> {
-        let doubted = self.repair.scores.distrusted().into_iter().filter(|(_, found)| *found == trust);
-        doubted.map(|(node, _)| Bytes::copy_from_slice(node.as_bytes())).collect()
+    fn peers_with_trust(&self, trust: Trust) -> Vec<Bytes> {
+        let peers = self.repair.scores.distrusted().into_iter().filter(|(_, peer_trust)| *peer_trust == trust);
+        peers.map(|(node, _)| Bytes::copy_from_slice(node.as_bytes())).collect()
     }
 
     /// Returns the node's current status, without waiting for anything.
     #[must_use]
     pub(crate) fn status(&self) -> wire::StatusReply {
         let view = self.membership.view();
-        let usage = self.store.usage();
-        let stats = self.store.stats();
-        let (counts, survey_age_ms, survey_outdated) = match &*self.repair.last_survey.lock() {
-            Some(survey) => {
-                let age = survey.ended.elapsed().as_millis() as u64;
-                (survey.counts, age, !survey.up.iter().eq(view.up.keys()))
-            }
-            // There was no pass yet. An age of `u64::MAX` means "never".
-            None => (StripeCounts { unknown: usage.shards, ..StripeCounts::default() }, u64::MAX, true),
-        };
-        let progress = self.repair.progress.borrow().clone();
-        let count = sync::count(&self.inventory_sync, &view);
-        let mut margin = report::margin(&count);
-        let repair_rate = self.repair.speed.lock().rate(&self.ctx.config);
-        let repair_bytes = progress.as_ref().map_or(0, |progress| progress.repair_bytes);
-        if let Some(progress) = progress {
-            margin.replaced = progress.replaced.iter().map(|node| short_id_prefix(&node.0)).collect();
-            margin.repairing_ms = (progress.repairing_bytes * 1000).div_ceil(repair_rate);
-        }
-        let record = view.table.record(&view.me);
-        wire::StatusReply {
+        let mut status = wire::StatusReply {
             node: Bytes::copy_from_slice(view.me.as_bytes()),
             software: SOFTWARE.into(),
             zone: self.ctx.identity.cert.zone().into(),
             uptime_ms: self.ctx.uptime().as_millis() as u64,
-            capacity: record.map_or(0, |record| record.weight()),
-            used: usage.live,
-            trash: usage.trash,
-            trash_ready: self.store.reclaimable_trash(),
-            shards: usage.shards,
-            stripes_whole: counts.whole,
-            stripes_waiting: counts.waiting,
-            stripes_degraded: counts.degraded,
-            stripes_at_risk: counts.at_risk,
-            stripes_unreadable: counts.unreadable,
-            stripes_unconfirmed: counts.unconfirmed,
-            stripes_by_spare: counts.by_spare.to_vec(),
-            stripes_malformed: counts.malformed,
-            stripes_unknown: counts.unknown,
-            shortfalls: short_on_wire(&counts, Instant::now()),
-            excess: self.record.excess_bytes(),
-            excess_left_ms: if counts.is_stuck {
-                u64::MAX
-            } else {
-                self.record.excess_bytes().saturating_mul(1000) / repair_rate
-            },
-            repair_queue: self.ctx.metrics.repair_queue.get().max(0) as u64,
-            repaired_shards: self.ctx.metrics.repaired_shards.get(),
-            repaired_bytes: self.ctx.metrics.repaired_bytes.get(),
-            members: view.table.members().count() as u64,
-            members_up: view.table.members().filter(|record| view.is_up(&record.node())).count() as u64,
-            rebalanced_shards: self.ctx.metrics.rebalanced_shards.get(),
-            moving_shards: self.ctx.metrics.moving_shards.get().max(0) as u64,
-            corrupt_shards: self.store.lost_count(),
-            full: self.store.is_full(),
-            leaving: self.record.is_leaving(),
-            left: self.record.has_left(),
-            survey_age_ms,
-            survey_outdated,
             http: self.http.map(|address| address.to_string()).unwrap_or_default(),
-            up: view.up_on_wire(),
-            repair_left_ms: repair_bytes * 1000 / repair_rate,
-            repair_rate,
-            scrub_ms: schedule::period(&self.ctx.config, stats.bytes).as_millis() as u64,
-            suspect: self.doubted(Trust::Suspect),
-            excluded: self.doubted(Trust::Excluded),
-            clock_ahead_ms: self.membership.clocks.ahead_ms(self.membership.now()),
-            key_also_at: self.membership.rival_addresses().iter().map(ToString::to_string).collect(),
-            margin: Some(margin),
-            count: Some(count),
-            stalls: self.vaults.heads.stalls(),
-            disk_holds: record.and_then(|record| self.record.disk_shortage(record.capacity)),
-            absences: self.longest_absences(&view),
+            // A node governs the cluster if it has the cluster's key.
             governs: self.ctx.identity.cluster_key.is_some(),
             reach: Some(reach::status(&self.network)),
-            store: Some(wire::StoreStatus {
-                segments: stats.segments,
-                bytes: stats.bytes,
-                live: stats.live,
-                indexed: stats.indexed,
-                gaps: stats.gaps,
-                unusable: stats.unusable,
-                failures: stats.failures,
-                deleted: self.storage.deleted_segments.load(Ordering::Relaxed),
-            }),
             ..wire::StatusReply::default()
+        };
+        self.fill_storage(&mut status, &view);
+        let counts = self.fill_survey(&mut status, &view);
+        self.fill_inventory_and_repair(&mut status, &view, &counts);
+        self.fill_membership(&mut status, &view);
+        status
+    }
+
+    /// Fills in the node's capacity, and the state of its store.
+    fn fill_storage(&self, status: &mut wire::StatusReply, view: &View) {
+        let usage = self.store.usage();
+        let stats = self.store.stats();
+        if let Some(record) = view.table.record(&view.me) {
+            status.capacity = record.weight();
+            // This is set only if the disks hold clearly less than the node offers.
+            status.disk_holds = self.record.disk_shortage(record.capacity);
         }
+        status.used = usage.live;
+        status.trash = usage.trash;
+        status.trash_ready = self.store.reclaimable_trash();
+        status.shards = usage.shards;
+        status.corrupt_shards = self.store.lost_count();
+        status.full = self.store.is_full();
+        status.scrub_ms = schedule::period(&self.ctx.config, stats.bytes).as_millis() as u64;
+        status.store = Some(wire::StoreStatus {
+            segments: stats.segments,
+            bytes: stats.bytes,
+            live: stats.live,
+            indexed: stats.indexed,
+            gaps: stats.gaps,
+            unusable: stats.unusable,
+            failures: stats.failures,
+            deleted: self.storage.deleted_segments.load(Ordering::Relaxed),
+        });
+    }
+
+    /// Fills in the last survey's totals of stripes by health, and returns them. `status.shards` must already be set.
+    fn fill_survey(&self, status: &mut wire::StatusReply, view: &View) -> StripeCounts {
+        let counts = match &*self.repair.last_survey.lock() {
+            Some(survey) => {
+                status.survey_age_ms = survey.ended.elapsed().as_millis() as u64;
+                let has_same_nodes_up = survey.up.iter().eq(view.up.keys());
+                status.survey_outdated = !has_same_nodes_up;
+                survey.counts
+            }
+            None => {
+                status.survey_age_ms = NEVER_MS;
+                status.survey_outdated = true;
+                StripeCounts { unknown: status.shards, ..StripeCounts::default() }
+            }
+        };
+        status.stripes_whole = counts.whole;
+        status.stripes_waiting = counts.waiting;
+        status.stripes_degraded = counts.degraded;
+        status.stripes_at_risk = counts.at_risk;
+        status.stripes_unreadable = counts.unreadable;
+        status.stripes_unconfirmed = counts.unconfirmed;
+        status.stripes_by_spare = counts.by_spare.to_vec();
+        status.stripes_malformed = counts.malformed;
+        status.stripes_unknown = counts.unknown;
+        status.shortfalls = shortfalls_on_wire(&counts, Instant::now());
+        counts
+    }
+
+    /// Fills in the inventory summary, and the work that repair has done and has left. `counts` are the last survey's.
+    fn fill_inventory_and_repair(&self, status: &mut wire::StatusReply, view: &View, counts: &StripeCounts) {
+        let progress = self.repair.progress.borrow().clone();
+        let inventory_summary = sync::count(&self.inventory_sync, view);
+        // The *margin* is a digest of the summary, which clients of version 0.6 need. It also carries two of repair's
+        // figures.
+        let mut margin = report::margin(&inventory_summary);
+        let bytes_per_second = self.repair.speed.lock().rate(&self.ctx.config);
+        if let Some(progress) = progress {
+            // `repair_bytes` is all remaining work. `repairing_bytes` is the part that no longer waits for absent
+            // nodes.
+            status.repair_left_ms = progress.repair_bytes * 1000 / bytes_per_second;
+            margin.repairing_ms = (progress.repairing_bytes * 1000).div_ceil(bytes_per_second);
+            // These are the nodes whose shards are being rebuilt elsewhere.
+            margin.replaced = progress.replaced.iter().map(|node| short_id_prefix(&node.0)).collect();
+        }
+        status.count = Some(inventory_summary);
+        status.margin = Some(margin);
+        status.repair_rate = bytes_per_second;
+
+        // The *excess* is what the node holds beyond its capacity, and has to move to other nodes.
+        status.excess = self.record.excess_bytes();
+        status.excess_left_ms =
+            if counts.is_stuck { NEVER_MS } else { status.excess.saturating_mul(1000) / bytes_per_second };
+
+        let metrics = &self.ctx.metrics;
+        status.repair_queue = metrics.repair_queue.get().max(0) as u64;
+        status.repaired_shards = metrics.repaired_shards.get();
+        status.repaired_bytes = metrics.repaired_bytes.get();
+        status.rebalanced_shards = metrics.rebalanced_shards.get();
+        status.moving_shards = metrics.moving_shards.get().max(0) as u64;
+    }
+
+    /// Fills in the state of this node's own membership, and what it knows about its peers.
+    fn fill_membership(&self, status: &mut wire::StatusReply, view: &View) {
+        status.leaving = self.record.is_leaving();
+        status.left = self.record.has_left();
+        status.members = view.table.members().count() as u64;
+        status.members_up = view.table.members().filter(|record| view.is_up(&record.node())).count() as u64;
+        status.up = view.up_on_wire();
+        status.absences = self.longest_absences(view);
+        status.suspect = self.peers_with_trust(Trust::Suspect);
+        status.excluded = self.peers_with_trust(Trust::Excluded);
+        status.clock_ahead_ms = self.membership.clocks.ahead_ms(self.membership.now());
+        // These are the addresses of any other process that runs with this node's key.
+        status.key_also_at = self.membership.rival_addresses().iter().map(ToString::to_string).collect();
+        // These are the head replicas here that cannot catch up with the others, because nodes are down.
+        status.stalls = self.vaults.heads.stalls();
     }
 }
 
-/// Returns the totals of the stripes that lack shards, for each reason that some stripe has.
-fn short_on_wire(counts: &StripeCounts, now: Instant) -> Vec<wire::Shortfall> {
-    let parts = Reason::ALL.iter().zip(&counts.short).filter(|(_, short)| short.stripes > 0);
-    let wait_ms = |until: Instant| until.saturating_duration_since(now).as_millis() as u64;
-    let totals = parts.map(|(reason, short)| wire::Shortfall {
+/// Returns the *shortfalls*: for each reason why some stripes lack shards, the totals of those stripes.
+fn shortfalls_on_wire(counts: &StripeCounts, now: Instant) -> Vec<wire::Shortfall> {
+    let by_reason = Reason::ALL.iter().zip(&counts.short).filter(|(_, totals)| totals.stripes > 0);
+    let ms_until = |deadline: Instant| deadline.saturating_duration_since(now).as_millis() as u64;
+    let shortfalls = by_reason.map(|(reason, totals)| wire::Shortfall {
         reason: (*reason).into(),
-        stripes: short.stripes,
-        bytes: short.bytes,
-        wait_ms: short.until.map_or(0, wait_ms),
+        stripes: totals.stripes,
+        bytes: totals.bytes,
+        wait_ms: totals.until.map_or(0, ms_until),
     });
-    totals.collect()
+    shortfalls.collect()
 }

@@ -1,9 +1,18 @@
 //! Uses BitTorrent's DHT to find the cluster again after all known addresses have changed.
 //!
-//! A publicly reachable node announces itself there, but only if its own owner has switched `dht` on. Once any member
-//! has, every node searches the DHT while it reaches no publicly reachable member.
+//! A publicly reachable node *announces* its address there, under the ids of the cluster and its vaults. While a node
+//! reaches no publicly reachable member, it *searches* the DHT for one, provided that the cluster uses the DHT.
+//!
+//! Announcing reveals the address to anybody, so it needs consent. The owner's setting `dht` decides:
+//!
+//! | `dht` | announces | searches |
+//! |---|---|---|
+//! | on | yes | yes |
+//! | off | no | no |
+//! | not set | only if it did so under version 0.5 (see `ConsentSource`) | yes |
 
 use std::io::ErrorKind;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,70 +33,103 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The time between two announcements. Nodes of the DHT forget one after 30 minutes or more.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(20 * 60);
 
-/// While a node is cut off, its pauses double up to these. Together they stay below a quarter of an hour.
-const LONGEST_ANNOUNCING_PAUSE: Duration = Duration::from_secs(8 * 60);
-const LONGEST_SEARCHING_PAUSE: Duration = Duration::from_secs(4 * 60);
+/// While a node is cut off, the intervals between its attempts double up to these limits. After an address has changed,
+/// one node must announce and then another must search, so the sum of the two bounds the time until they meet again.
+const MAX_ANNOUNCE_RETRY_INTERVAL: Duration = Duration::from_secs(8 * 60);
+const MAX_SEARCH_RETRY_INTERVAL: Duration = Duration::from_secs(4 * 60);
 
 /// The maximum number of vaults that are announced.
 const MAX_VAULTS: usize = 256;
 
-/// The file in the data folder that records whose consent counts. It holds one of the next two words.
+/// The file in the data folder that records the `ConsentSource`. It holds one of the next two words.
 const CONSENT_FILE: &str = "dht";
-const FOLLOWS_FOUNDER: &str = "founder";
-const ASKS_OWNER: &str = "owner";
+const FOUNDER_WORD: &str = "founder";
+const OWNER_WORD: &str = "owner";
 
-/// Returns whether this node may publish its address on the DHT because the cluster's founder chose so. Under version
-/// 0.5 the founder chose for all nodes, and the cluster may still depend on that. `chosen` is the owner's own setting.
+/// Whose consent allows this node to announce itself.
 ///
-/// The first start under a later version decides, and saves the result. A new node is not yet known to be publicly
-/// reachable, so the result is always false for it.
-pub(crate) fn follows_founder(data: &Path, chosen: Option<bool>, view: &View) -> bool {
-    let file = data.join(CONSENT_FILE);
-    match std::fs::read_to_string(&file) {
-        Err(error) if error.kind() == ErrorKind::NotFound => {}
-        word => return word.is_ok_and(|word| word.trim() == FOLLOWS_FOUNDER),
-    }
-    let follows = chosen.is_none() && is_public_in_dht_cluster(view);
-    if follows {
-        tracing::warn!(
-            "this node publishes its address on BitTorrent's DHT, by the founder's choice: set dht to decide"
-        );
-    }
-    if let Err(error) = durable::replace(&file, if follows { FOLLOWS_FOUNDER } else { ASKS_OWNER }.as_bytes()) {
-        tracing::error!(%error, "it cannot be saved whose choice the DHT follows: the next start decides again");
-    }
-    follows
+/// Under version 0.5 the cluster's founder switched the DHT on for all nodes, and the cluster may still depend on that.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ConsentSource {
+    /// The node was announcing by the founder's choice before its upgrade. It continues until its owner sets `dht`.
+    Founder,
+    /// The node announces only if its owner switches `dht` on.
+    Owner,
 }
 
-fn is_public_in_dht_cluster(view: &View) -> bool {
+impl ConsentSource {
+    /// Reads the consent source from the data folder. The first start after version 0.5 decides it, and saves it.
+    /// `owner_setting` is the setting `dht`.
+    ///
+    /// A new node is not yet known to be publicly reachable, so it always gets `Owner`.
+    pub(crate) fn load_or_decide(data: &Path, owner_setting: Option<bool>, view: &View) -> Self {
+        let path = data.join(CONSENT_FILE);
+        match std::fs::read_to_string(&path) {
+            Ok(word) if word.trim() == FOUNDER_WORD => Self::Founder,
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                let source = Self::decide(owner_setting, view);
+                source.save(&path);
+                source
+            }
+            Ok(_) | Err(_) => Self::Owner,
+        }
+    }
+
+    fn decide(owner_setting: Option<bool>, view: &View) -> Self {
+        if owner_setting.is_none() && is_covered_by_founders_choice(view) {
+            tracing::warn!(
+                "this node publishes its address on BitTorrent's DHT, by the founder's choice: set dht to decide"
+            );
+            Self::Founder
+        } else {
+            Self::Owner
+        }
+    }
+
+    fn save(self, path: &Path) {
+        let word = match self {
+            Self::Founder => FOUNDER_WORD,
+            Self::Owner => OWNER_WORD,
+        };
+        if let Err(error) = durable::replace(path, word.as_bytes()) {
+            tracing::error!(%error, "it cannot be saved whose choice the DHT follows: the next start decides again");
+        }
+    }
+}
+
+/// Returns whether the founder has switched the DHT on, and this node is one of the publicly reachable nodes to which
+/// that choice applies.
+fn is_covered_by_founders_choice(view: &View) -> bool {
     view.table.routes().reachability(&view.me).is_public() && view.table.routes().has_founder_chosen_dht()
 }
 
-fn may_use_dht(network: &Network) -> bool {
-    network.ctx.config.dht != Some(false)
-        && !network.ctx.endpoint.local_address().ip().is_loopback()
-        && Dht::is_allowed()
+/// Returns whether this node may contact the DHT at all, to announce or to search.
+fn may_contact_dht(network: &Network) -> bool {
+    let is_switched_off = network.ctx.config.dht == Some(false);
+    let is_loopback_only = network.ctx.endpoint.local_address().ip().is_loopback();
+    // `is_allowed` is false if the list of the DHT's bootstrap nodes has been emptied.
+    !is_switched_off && !is_loopback_only && Dht::is_allowed()
 }
 
-/// Returns whether this node could publish in a cluster that uses the DHT, and its owner has said neither yes nor no.
-pub(crate) fn is_undecided(network: &Network, view: &View) -> bool {
-    network.ctx.config.dht.is_none() && may_use_dht(network) && is_public_in_dht_cluster(view)
+/// Returns whether the founder's choice covers this node, and its owner has yet to set `dht` on or off.
+pub(crate) fn awaits_owner_choice(network: &Network, view: &View) -> bool {
+    network.ctx.config.dht.is_none() && may_contact_dht(network) && is_covered_by_founders_choice(view)
 }
 
-/// Returns whether this node publishes its address now.
-pub(crate) fn publishes(network: &Network, view: &View) -> bool {
-    // A node whose reachability is still untested may be behind NAT. It publishes only if its own owner has said yes.
-    let is_chosen =
-        network.ctx.config.dht.unwrap_or_else(|| network.dht_follows_founder && is_public_in_dht_cluster(view));
-    is_chosen
-        && may_use_dht(network)
-        && !view.table.routes().reachability(&view.me).is_behind_nat()
-        && !network.record.has_left()
+/// Returns whether this node should announce its address now.
+pub(crate) fn should_announce(network: &Network, view: &View) -> bool {
+    let has_consent = match network.ctx.config.dht {
+        Some(is_switched_on) => is_switched_on,
+        None => network.dht_consent_source == ConsentSource::Founder && is_covered_by_founders_choice(view),
+    };
+    // A node whose reachability is still untested is not known to be behind NAT, so it may announce.
+    let is_behind_nat = view.table.routes().reachability(&view.me).is_behind_nat();
+    has_consent && may_contact_dht(network) && !is_behind_nat && !network.record.has_left()
 }
 
-/// Runs until `stop` is set.
+/// Announces and searches as needed, until `stop` is set.
 pub(crate) async fn run(network: Arc<Network>, mut stop: watch::Receiver<bool>) {
-    if !may_use_dht(&network) {
+    if !may_contact_dht(&network) {
         return;
     }
     tokio::select! {
@@ -98,96 +140,123 @@ pub(crate) async fn run(network: Arc<Network>, mut stop: watch::Receiver<bool>) 
     }
 }
 
+/// Announces this node whenever its announcement has changed or is due for renewal.
 async fn keep_announcing(network: &Network) {
-    let mut last: Option<(Instant, Announcement)> = None;
-    let mut pause = CHECK_INTERVAL;
-    let mut has_failed = false;
+    let mut last_attempt: Option<(Instant, Announcement)> = None;
+    let mut has_last_attempt_failed = false;
+    let mut retry_interval = CHECK_INTERVAL;
     let mut announcer = Announcer::default();
     loop {
         sleep(CHECK_INTERVAL).await;
         let view = network.membership.view();
-        let Some(announcement) = Announcement::of(network, &view) else { continue };
+        let Some(announcement) = Announcement::current(network, &view) else { continue };
+
         // A node behind a router cannot see its address change. It only notices that no peer from outside is connected,
         // and then announces more often.
-        let is_outside =
-            |node: NodeId| network.ctx.endpoint.direct_address(node.into()).is_some_and(|at| is_global(at.ip()));
-        let is_urgent = has_failed || !view.others_up().any(is_outside);
-        if !is_urgent {
-            pause = CHECK_INTERVAL;
-        }
-        let lifetime = if is_urgent { pause } else { ANNOUNCE_INTERVAL };
-        if last.as_ref().is_some_and(|(at, last)| *last == announcement && at.elapsed() < lifetime) {
+        let interval = if has_last_attempt_failed || !has_peer_outside_lan(network, &view) {
+            retry_interval
+        } else {
+            retry_interval = CHECK_INTERVAL;
+            ANNOUNCE_INTERVAL
+        };
+        if let Some((attempted_at, last_announcement)) = &last_attempt
+            && *last_announcement == announcement
+            && attempted_at.elapsed() < interval
+        {
             continue;
         }
-        let made = announcer.announce(&announcement.ids, announcement.port, network.ctx.now_ms()).await;
-        match &made {
-            Ok(()) if has_failed || last.is_none() => tracing::info!(port = announcement.port, "announced on the DHT"),
-            Err(error) if !has_failed => tracing::warn!(%error, "this node is not announced: will retry"),
+
+        let result = announcer.announce(&announcement.ids, announcement.port, network.ctx.now_ms()).await;
+        // Log only the first result, and each change between success and failure.
+        match &result {
+            Ok(()) if has_last_attempt_failed || last_attempt.is_none() => {
+                tracing::info!(port = announcement.port, "announced on the DHT")
+            }
+            Err(error) if !has_last_attempt_failed => tracing::warn!(%error, "this node is not announced: will retry"),
             _ => {}
         }
-        has_failed = made.is_err();
-        last = Some((Instant::now(), announcement));
-        pause = LONGEST_ANNOUNCING_PAUSE.min(2 * pause);
+        has_last_attempt_failed = result.is_err();
+        last_attempt = Some((Instant::now(), announcement));
+        retry_interval = MAX_ANNOUNCE_RETRY_INTERVAL.min(2 * retry_interval);
     }
+}
+
+/// Returns whether some peer that is up is connected directly, from a global address.
+fn has_peer_outside_lan(network: &Network, view: &View) -> bool {
+    let is_outside_lan =
+        |node: NodeId| network.ctx.endpoint.direct_address(node.into()).is_some_and(|address| is_global(address.ip()));
+    view.others_up().any(is_outside_lan)
 }
 
 /// What this node publishes on the DHT.
 #[derive(PartialEq)]
 struct Announcement {
-    /// The ids under which it is found: the cluster's and its vaults'.
+    /// The ids under which the node is found: the cluster's, and its vaults' for a device that knows only its vault.
     ids: Vec<[u8; 32]>,
     port: u16,
-    /// The DHT sees the address for itself, but a change here calls for a new announcement.
-    addresses: Vec<std::net::SocketAddr>,
+    /// These are not sent, because the DHT takes the sender's address. But a change here calls for a new announcement.
+    addresses: Vec<SocketAddr>,
 }
 
 impl Announcement {
-    /// `None` if this node is not to be announced.
-    fn of(network: &Network, view: &View) -> Option<Self> {
-        if !publishes(network, view) {
+    /// Returns what this node should announce now, or `None` if it should not announce.
+    fn current(network: &Network, view: &View) -> Option<Self> {
+        if !should_announce(network, view) {
             return None;
         }
-        let addresses = Vec::from_iter(view.peer(&view.me)?.addresses.into_iter().filter(|at| is_global_ipv4(at.ip())));
+        let mut addresses = view.peer(&view.me)?.addresses;
+        addresses.retain(|address| is_global_ipv4(address.ip()));
+
         // Prefer a configured or mapped port to the listening one, since that is the port which the router forwards.
-        let listening = network.ctx.endpoint.local_address().port();
-        let mut ports =
-            network.ctx.config.names.iter().map(|(_, port)| *port).chain(addresses.iter().map(|at| at.port()));
-        let port = ports.find(|port| *port != listening).unwrap_or(listening);
-        let vaults =
+        let listening_port = network.ctx.endpoint.local_address().port();
+        let host_name_ports = network.ctx.config.names.iter().map(|(_, port)| *port);
+        let mut ports = host_name_ports.chain(addresses.iter().map(SocketAddr::port));
+        let port = ports.find(|port| *port != listening_port).unwrap_or(listening_port);
+
+        let active_vaults =
             view.table.vaults().map(|cert| cert.vault()).filter(|vault| !view.table.vault_states().has_ended(vault));
-        let ids = [view.table.cluster().0].into_iter().chain(vaults.take(MAX_VAULTS).map(|vault| vault.0)).collect();
+        let mut ids = vec![view.table.cluster().0];
+        ids.extend(active_vaults.take(MAX_VAULTS).map(|vault| vault.0));
         Some(Self { ids, port, addresses })
     }
 }
 
+/// Searches the DHT at growing intervals, for as long as this node is cut off.
 async fn keep_searching(network: &Network) {
-    let mut pause = CHECK_INTERVAL;
+    let mut retry_interval = CHECK_INTERVAL;
     loop {
-        sleep(pause).await;
+        sleep(retry_interval).await;
         let view = network.membership.view();
-        if !view.table.routes().uses_dht() || !is_stranded(&view) {
-            pause = CHECK_INTERVAL;
-            continue;
-        }
-        pause = LONGEST_SEARCHING_PAUSE.min(2 * pause);
-        match Dht::hints(view.table.cluster().0, network.ctx.now_ms()).await {
-            Ok(hints) => {
-                match exchange::at_addresses(&network.membership, &network.swim, &network.ctx.endpoint, &hints).await {
-                    Ok(node) => tracing::info!(node = %node.short(), "found through the DHT"),
-                    Err(error) => tracing::debug!(?hints, %error, "no member answers where the DHT says"),
-                }
-            }
-            Err(error) => tracing::debug!(%error, "the other members cannot be looked for"),
+        if view.table.routes().uses_dht() && is_cut_off(&view) {
+            retry_interval = MAX_SEARCH_RETRY_INTERVAL.min(2 * retry_interval);
+            search(network, &view).await;
+        } else {
+            retry_interval = CHECK_INTERVAL;
         }
     }
 }
 
+/// Looks up the addresses that were announced for the cluster, and exchanges member tables with a node that answers
+/// there.
+async fn search(network: &Network, view: &View) {
+    let announced_addresses = match Dht::hints(view.table.cluster().0, network.ctx.now_ms()).await {
+        Ok(addresses) => addresses,
+        Err(error) => {
+            tracing::debug!(%error, "the other members cannot be looked for");
+            return;
+        }
+    };
+    match exchange::at_addresses(&network.membership, &network.swim, &network.ctx.endpoint, &announced_addresses).await
+    {
+        Ok(node) => tracing::info!(node = %node.short(), "found through the DHT"),
+        Err(error) => tracing::debug!(hints = ?announced_addresses, %error, "no member answers where the DHT says"),
+    }
+}
+
 /// Returns whether some members may be publicly reachable, and none of them is up. Peers on the LAN may still be up.
-fn is_stranded(view: &View) -> bool {
-    let open = Vec::from_iter(
-        view.table
-            .members_ignoring_votes()
-            .filter(|node| *node != view.me && !view.table.routes().reachability(node).is_behind_nat()),
-    );
-    !open.is_empty() && !open.iter().any(|node| view.is_up(node))
+fn is_cut_off(view: &View) -> bool {
+    let may_be_public = |node: &NodeId| *node != view.me && !view.table.routes().reachability(node).is_behind_nat();
+    // Nodes that were voted lost are included, because they may only have moved to another address.
+    let public_peers = Vec::from_iter(view.table.members_ignoring_votes().filter(may_be_public));
+    !public_peers.is_empty() && !public_peers.iter().any(|node| view.is_up(node))
 }

@@ -28,12 +28,19 @@ pub(crate) struct Mapping {
 
 impl Mapping {
     pub(crate) fn new(config: &Config, listening: SocketAddr) -> Self {
-        let first = |is_served: bool| match (config.port_mapping, is_served && listening.ip().is_unspecified()) {
-            (_, false) => State::NotApplicable,
-            (false, true) => State::Off,
-            (true, true) => State::Asking,
+        let initial_state = |listens_on_family: bool| {
+            let listens_on_all_addresses = listens_on_family && listening.ip().is_unspecified();
+            if !listens_on_all_addresses {
+                State::NotApplicable
+            } else if config.port_mapping {
+                State::Asking
+            } else {
+                State::Off
+            }
         };
-        let families = [first(true), first(listening.is_ipv6())];
+        // The wildcard `[::]` serves IPv4 too.
+        let listens_on_ipv4 = true;
+        let families = [initial_state(listens_on_ipv4), initial_state(listening.is_ipv6())];
         Self { families: Mutex::new(families) }
     }
 
@@ -44,7 +51,7 @@ impl Mapping {
     }
 
     /// Adds the mapped addresses to those that the node publishes.
-    pub(crate) fn added_to(&self, addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
+    pub(crate) fn with_mapped_addresses(&self, addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
         self.state_for(IpFamily::V4).added_to(self.state_for(IpFamily::V6).added_to(addresses))
     }
 

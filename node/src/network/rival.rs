@@ -4,6 +4,9 @@
 //! other's gossip and records forever. So a process that has just started exits if the other is older. If it cannot
 //! reach the other, both log the conflict and *supersede* the other's record with a newer one, at a limited rate. When
 //! one stops, peers then reach the other.
+//!
+//! A folder that was restored from an older copy looks the same at first: peers know a record that the folder does not.
+//! But once that record is superseded no further one appears, whereas a rival signs again.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -40,53 +43,70 @@ const LOG_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Reports and supersedes records of this node that this process did not sign, until `stop` is set.
 pub(crate) async fn run(network: Arc<Network>, heads: Arc<HeadReplicas>, mut stop: watch::Receiver<bool>) {
-    let mut changes = network.membership.watch();
-    let mut pace = Backoff::new(QUIET_PERIOD);
+    let mut views = network.membership.watch();
+    let mut backoff = Backoff::new(QUIET_PERIOD);
     let mut rng = network.ctx.rng();
-    let mut last_logged: Option<(Vec<SocketAddr>, Instant)> = None;
+    let mut last_logged = None;
     loop {
+        // A conflict shows in one of two ways: the member table gets a record that this process did not sign, or gossip
+        // says that this process is *outlived*, which means that peers know a later start of this node.
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
-            _ = changes.changed() => {}
+            _ = views.changed() => {}
             () = network.membership.outlived() => {}
         }
-        let rival = network.membership.rival();
-        // Gossip may also report that peers know a later start of this node. A new record fixes that too.
-        let outlived = network.membership.take_outlived();
-        if rival.is_none() && !outlived {
+        let foreign_record = network.membership.rival();
+        let peers_know_later_start = network.membership.take_outlived();
+        if foreign_record.is_none() && !peers_know_later_start {
             continue;
         }
-        let wait = pace.wait(Instant::now(), rng.random());
-        if rival.is_some() {
-            // The other process may have acknowledged heads that this one lacks.
+
+        let delay = backoff.wait(Instant::now(), rng.random());
+        if let Some(record) = foreign_record {
+            // The record's signer may have acknowledged heads that this process lacks. So the head replicas here stop
+            // counting in quorums until they have caught up with the others.
             heads.mark_forgotten().await;
+            let consecutive_conflicts = backoff.attempts();
+            if is_from_restored_folder(&network, &record, consecutive_conflicts) {
+                log_restored_folder(&network, &record);
+            } else {
+                report_rival(&network, &record, &mut last_logged);
+                if should_yield_to(&network, &record).await {
+                    tracing::error!(
+                        there = ?record.addresses,
+                        "this node runs already, and has for longer there: this process ends"
+                    );
+                    network.ctx.end(StopReason::KeyInUse);
+                    return;
+                }
+            }
         }
-        if let Some(rival) = rival
-            && report(&network, &rival, pace.attempts(), &mut last_logged)
-            && network.ctx.uptime() < MAX_AGE_TO_YIELD
-            && is_older(&network, &rival).await
-        {
-            tracing::error!(there = ?rival.addresses, "this node runs already, and has for longer there: this process ends");
-            network.ctx.end(StopReason::KeyInUse);
-            return;
-        }
+
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
-            () = tokio::time::sleep(wait) => {}
+            () = tokio::time::sleep(delay) => {}
         }
-        let shared = network.clone();
-        match network.ctx.executor.run(move || shared.record.renew(Renewal::NewLife)).await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::error!(%error, "this node's record cannot be written to disk"),
-            Err(error) => tracing::error!(%error, "this node's record cannot be written to disk"),
-        }
+        supersede(&network).await;
     }
 }
 
-/// Returns whether the other process answers, and has run for longer than this one.
-async fn is_older(network: &Network, rival: &SignedRecord) -> bool {
+/// Signs a record as for a new start of this node, which supersedes all records that are known so far.
+async fn supersede(network: &Arc<Network>) {
+    let job_network = network.clone();
+    match network.ctx.executor.run(move || job_network.record.renew(Renewal::NewLife)).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => tracing::error!(%error, "this node's record cannot be written to disk"),
+        Err(error) => tracing::error!(%error, "this node's record cannot be written to disk"),
+    }
+}
+
+/// Returns whether this process should exit: it has started recently, and the rival answers with a longer uptime.
+async fn should_yield_to(network: &Network, rival: &SignedRecord) -> bool {
+    if network.ctx.uptime() >= MAX_AGE_TO_YIELD {
+        return false;
+    }
     let peer = Peer { key: network.ctx.identity.key.public(), addresses: rival.addresses.clone() };
     let call = request::Kind::Status(wire::Status::default());
     match network.ctx.endpoint.call(&peer, call, Vec::new(), CALL_TIMEOUT).await {
@@ -99,34 +119,47 @@ async fn is_older(network: &Network, rival: &SignedRecord) -> bool {
     }
 }
 
-/// Logs the conflict. Returns false if the record is only from this node's own past. `row` is the number of conflicts
-/// in a row, including this one.
-fn report(
-    network: &Network,
-    rival: &SignedRecord,
-    row: u32,
-    last_logged: &mut Option<(Vec<SocketAddr>, Instant)>,
-) -> bool {
-    let here = network.membership.last_signed_record().map(|made| made.addresses.clone()).unwrap_or_default();
-    // A first conflict is put down to a restored folder if it comes soon after the start or has this node's addresses.
-    // A real rival will sign again, and is reported then.
-    if row == 1 && (network.ctx.uptime() < RESTORE_WINDOW || rival.addresses == here) {
-        tracing::warn!(
-            here = ?here, there = ?rival.addresses,
-            "others know a newer record of this node than its folder: the folder is an older copy"
-        );
-        return false;
-    }
+/// Returns the addresses in the last record that this process signed.
+fn own_addresses(network: &Network) -> Vec<SocketAddr> {
+    network.membership.last_signed_record().map(|record| record.addresses.clone()).unwrap_or_default()
+}
+
+/// Returns whether the record probably comes from this node's own past, and not from a rival. That is assumed for a
+/// first conflict that comes soon after the start or has this node's addresses. `consecutive_conflicts` includes this
+/// one.
+fn is_from_restored_folder(network: &Network, record: &SignedRecord, consecutive_conflicts: u32) -> bool {
+    consecutive_conflicts == 1 && (network.ctx.uptime() < RESTORE_WINDOW || record.addresses == own_addresses(network))
+}
+
+fn log_restored_folder(network: &Network, record: &SignedRecord) {
+    let addresses = own_addresses(network);
+    tracing::warn!(
+        here = ?addresses, there = ?record.addresses,
+        "others know a newer record of this node than its folder: the folder is an older copy"
+    );
+}
+
+/// The last error that was logged about a rival.
+struct LoggedRival {
+    addresses: Vec<SocketAddr>,
+    logged_at: Instant,
+}
+
+/// Shows the rival in the metrics and the status. Also logs it, unless the same rival was logged within `LOG_INTERVAL`.
+fn report_rival(network: &Network, rival: &SignedRecord, last_logged: &mut Option<LoggedRival>) {
+    let addresses = own_addresses(network);
     network.ctx.metrics.identity_conflicts.inc();
     network.membership.set_rival_addresses(rival.addresses.clone());
+
     let now = Instant::now();
-    let known = last_logged.as_ref().is_some_and(|(there, at)| *there == rival.addresses && now - *at < LOG_INTERVAL);
-    if !known {
+    let was_logged_recently = last_logged
+        .as_ref()
+        .is_some_and(|last| last.addresses == rival.addresses && now - last.logged_at < LOG_INTERVAL);
+    if !was_logged_recently {
         tracing::error!(
-            here = ?here, there = ?rival.addresses,
+            here = ?addresses, there = ?rival.addresses,
             "this node's key is in use elsewhere: two machines must not run copies of one data folder; stop one of them"
         );
-        *last_logged = Some((rival.addresses.clone(), now));
+        *last_logged = Some(LoggedRival { addresses: rival.addresses.clone(), logged_at: now });
     }
-    true
 }

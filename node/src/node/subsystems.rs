@@ -95,7 +95,7 @@ impl Subsystems {
         let endpoint = bind(&identity.key, Arc::new(new_gate()), limits)?;
         let gate = new_gate();
         let (swim, queue) = handle::queue();
-        let dht_follows_founder = dht::follows_founder(&folder, config.dht, &membership.view());
+        let dht_consent_source = dht::ConsentSource::load_or_decide(&folder, config.dht, &membership.view());
         heads.load_history(&folder);
 
         // A unique id of this run. The clock is mixed in because a simulation gives each run of a node the same seed.
@@ -111,7 +111,7 @@ impl Subsystems {
         let mapping = Arc::new(Mapping::new(&ctx.config, ctx.endpoint.local_address()));
         let add_mapped_addresses = {
             let mapping = mapping.clone();
-            Box::new(move |addresses| mapping.added_to(addresses))
+            Box::new(move |addresses| mapping.with_mapped_addresses(addresses))
         };
         let record = Arc::new(OwnRecord::open(ctx.clone(), membership.clone(), store.clone(), add_mapped_addresses)?);
         let scores = Arc::new(PeerScores::read(&folder)?);
@@ -182,7 +182,7 @@ impl Subsystems {
             swim: swim.clone(),
             record: record.clone(),
             mapping,
-            dht_follows_founder,
+            dht_consent_source,
             last_reach_test: Default::default(),
         });
         let monitor = Arc::new(Monitor {
@@ -238,7 +238,7 @@ impl Subsystems {
         let cluster_key = &ctx.identity.cluster_key;
         let refutations = ctx.metrics.refutations.clone();
         let detector = Swim::new(gossip.queue, membership.clone(), endpoint.clone(), refutations, gossip.seed);
-        reach::install_directions(network);
+        reach::install_route_lookup(network);
         endpoint.serve(Arc::new(NodeService(Arc::downgrade(rpc))));
 
         // All tasks are boxed, so that tokio's code for a task is compiled only once.

@@ -19,10 +19,10 @@ pub(super) struct NodeSnapshot {
     /// The node reaches at most half of the ring.
     pub(crate) is_cut_off: bool,
     /// The number of unreadable stripes among those that it is responsible for.
-    pub(crate) unreadable: u64,
+    pub(crate) unreadable_stripes: u64,
     /// Shards found damaged since its start.
-    pub(crate) damaged: u64,
-    pub(crate) others: BTreeMap<NodeId, Presence>,
+    pub(crate) damaged_shards: u64,
+    pub(crate) peers: BTreeMap<NodeId, Presence>,
 }
 
 /// The state of a peer, as this node sees it.
@@ -36,37 +36,85 @@ pub(super) enum Presence {
     /// It was declared lost.
     Lost,
     /// It has left, or was evicted.
-    Gone,
+    LeftOrEvicted,
+}
+
+/// How a peer's presence has changed. Events are listed in this order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum PeerChange {
+    Joined,
+    WentAway,
+    /// The peer is up again after it was lost, or had left or been evicted.
+    ReturnedUnexpectedly,
+    /// The peer is up again after it was away.
+    Returned,
+    DeclaredLost,
+    LeftOrEvicted,
+}
+
+impl PeerChange {
+    /// Returns the change, if it is worth an event. `before` is `None` for a new peer.
+    fn between(before: Option<Presence>, now: Presence) -> Option<Self> {
+        if before == Some(now) {
+            return None;
+        }
+        match (before, now) {
+            (_, Presence::Awaited) | (Some(Presence::Awaited), Presence::Up) => None,
+            (None, Presence::Up) => Some(Self::Joined),
+            (Some(Presence::Away), Presence::Up) => Some(Self::Returned),
+            (Some(_), Presence::Up) => Some(Self::ReturnedUnexpectedly),
+            (_, Presence::Away) => Some(Self::WentAway),
+            (_, Presence::Lost) => Some(Self::DeclaredLost),
+            (_, Presence::LeftOrEvicted) => Some(Self::LeftOrEvicted),
+        }
+    }
+
+    /// Returns the event which says that these nodes have changed in this way.
+    fn event(self, nodes: &[NodeId], labels: &BTreeMap<NodeId, String>) -> ActivityEvent {
+        let text = |verb, state| sentence(nodes, labels, verb, state) + ".";
+        match self {
+            Self::Joined => ActivityEvent::routine(text(HAVE, "joined")),
+            Self::WentAway => ActivityEvent::routine(text(BE, "away")),
+            Self::ReturnedUnexpectedly => ActivityEvent::new(Level::Info, text(BE, "back")),
+            Self::Returned => ActivityEvent::routine(text(BE, "back")),
+            Self::DeclaredLost => ActivityEvent::new(Level::Warn, text(BE, "declared lost")),
+            Self::LeftOrEvicted => ActivityEvent::new(Level::Info, text(BE, "no longer in the cluster")),
+        }
+    }
 }
 
 impl NodeSnapshot {
     /// Converts this to the state at a node's start: without trouble, and with the peers that are down marked as
     /// awaited.
     pub(super) fn at_start(mut self) -> Self {
-        for presence in self.others.values_mut() {
+        for presence in self.peers.values_mut() {
             if *presence == Presence::Away {
                 *presence = Presence::Awaited;
             }
         }
-        Self { others: self.others, ..Self::default() }
+        Self { peers: self.peers, ..Self::default() }
     }
 
     /// Returns the state that follows from what is `seen` now. While this node `is_starting`, peers that have not
     /// answered yet stay awaited.
     pub(super) fn next(&self, mut seen: Self, is_starting: bool) -> Self {
-        let mut awaits = false;
-        seen.others.retain(|node, presence| {
-            let before = self.others.get(node);
+        let mut has_awaited_peers = false;
+        seen.peers.retain(|node, presence| {
+            let before = self.peers.get(node);
             let is_silent = *presence == Presence::Away;
             if is_silent && is_starting && matches!(before, None | Some(Presence::Awaited)) {
                 *presence = Presence::Awaited;
-                awaits = true;
+                has_awaited_peers = true;
             }
             // Omit a new member until it is first up, because its record arrives before its first sign of life.
             before.is_some() || !is_silent || is_starting
         });
         // While peers are awaited, keep the earlier values of the facts that depend on them.
-        if awaits { Self { is_cut_off: self.is_cut_off, unreadable: self.unreadable, ..seen } } else { seen }
+        if has_awaited_peers {
+            Self { is_cut_off: self.is_cut_off, unreadable_stripes: self.unreadable_stripes, ..seen }
+        } else {
+            seen
+        }
     }
 
     /// Returns the events since `before`, causes first. `labels` has the nodes' display names.
@@ -88,56 +136,52 @@ impl NodeSnapshot {
             _ => {}
         }
         // A growing count is reported again each time it gains a digit.
-        let has_grown = |of: fn(&Self) -> u64| of(self).checked_ilog10() > of(before).checked_ilog10();
-        if has_grown(|state| state.damaged) {
-            let pieces = pluralize(self.damaged, "damaged piece", "damaged pieces");
+        let has_grown = |count: fn(&Self) -> u64| count(self).checked_ilog10() > count(before).checked_ilog10();
+        if has_grown(|state| state.damaged_shards) {
+            let pieces = pluralize(self.damaged_shards, "damaged piece", "damaged pieces");
             add(Level::Warn, &format!("This node has found {pieces} of data since it started. Check its disk."));
         }
-        if has_grown(|state| state.unreadable) {
-            let blocks = pluralize(self.unreadable, "block", "blocks");
+        if has_grown(|state| state.unreadable_stripes) {
+            let blocks = pluralize(self.unreadable_stripes, "block", "blocks");
             let why = self.why_unreadable(labels);
             add(Level::Error, &format!("This node looks after {blocks} of data that cannot be read: {why}."));
-        } else if before.unreadable > 0 && self.unreadable == 0 {
+        } else if before.unreadable_stripes > 0 && self.unreadable_stripes == 0 {
             add(Level::Info, "No data that this node looks after is unreadable any more.");
         }
         events
     }
 
     fn why_unreadable(&self, labels: &BTreeMap<NodeId, String>) -> String {
-        let absent = self.others.iter().filter(|(_, presence)| matches!(presence, Presence::Away | Presence::Lost));
+        let absent = self.peers.iter().filter(|(_, presence)| matches!(presence, Presence::Away | Presence::Lost));
         match &absent.map(|(node, _)| *node).collect::<Vec<_>>()[..] {
             [] => "too many pieces are damaged or gone, though no machine is known to be away".into(),
-            absent => format!("too few pieces can be reached. {}", sentence(absent, labels, ["is", "are"], "away")),
+            absent => format!("too few pieces can be reached. {}", sentence(absent, labels, BE, "away")),
         }
     }
 
     /// Returns one event for each group of peers that have changed in the same way.
     fn membership_events(&self, before: &Self, labels: &BTreeMap<NodeId, String>) -> Vec<ActivityEvent> {
-        let mut groups = BTreeMap::<_, Vec<NodeId>>::new();
-        for (node, now) in &self.others {
-            let be = ["is", "are"];
-            let have = ["has", "have"];
-            let (verb, what, is_routine) = match (before.others.get(node), now) {
-                (Some(was), now) if was == now => continue,
-                (_, Presence::Awaited) | (Some(Presence::Awaited), Presence::Up) => continue,
-                (None, Presence::Up) => (have, "joined", true),
-                (Some(was), Presence::Up) => (be, "back", *was == Presence::Away),
-                (_, Presence::Away) => (be, "away", true),
-                (_, Presence::Lost) => (be, "declared lost", false),
-                (_, Presence::Gone) => (be, "no longer in the cluster", false),
-            };
-            groups.entry((verb, what, is_routine, *now == Presence::Lost)).or_default().push(*node);
+        let mut groups = BTreeMap::<PeerChange, Vec<NodeId>>::new();
+        for (node, presence) in &self.peers {
+            if let Some(change) = PeerChange::between(before.peers.get(node).copied(), *presence) {
+                groups.entry(change).or_default().push(*node);
+            }
         }
-        let events = groups.into_iter().map(|((verb, what, routine, is_bad), nodes)| {
-            let level = if is_bad { Level::Warn } else { Level::Info };
-            ActivityEvent { level, text: sentence(&nodes, labels, verb, what) + ".", routine }
-        });
-        events.collect()
+        groups.into_iter().map(|(change, nodes)| change.event(&nodes, labels)).collect()
     }
 }
 
-/// Builds a sentence like `The machines "attic" and "barn" are away`. `verb` has the singular and the plural.
-fn sentence(nodes: &[NodeId], labels: &BTreeMap<NodeId, String>, verb: [&str; 2], what: &str) -> String {
+#[derive(Clone, Copy)]
+struct Verb {
+    singular: &'static str,
+    plural: &'static str,
+}
+
+const BE: Verb = Verb { singular: "is", plural: "are" };
+const HAVE: Verb = Verb { singular: "has", plural: "have" };
+
+/// Builds a sentence like `The machines "attic" and "barn" are away`, in which `state` is the last word.
+fn sentence(nodes: &[NodeId], labels: &BTreeMap<NodeId, String>, verb: Verb, state: &str) -> String {
     let mut names: Vec<_> = nodes.iter().map(|node| labels.get(node).cloned().unwrap_or(node.short())).collect();
     names.sort();
     names.truncate(MAX_NAMED_NODES);
@@ -147,20 +191,20 @@ fn sentence(nodes: &[NodeId], labels: &BTreeMap<NodeId, String>, verb: [&str; 2]
         names.pop().unwrap_or_default()
     };
     if names.is_empty() {
-        format!("The machine {last} {} {what}", verb[0])
+        format!("The machine {last} {} {state}", verb.singular)
     } else {
-        format!("The machines {} and {last} {} {what}", names.join(", "), verb[1])
+        format!("The machines {} and {last} {} {state}", names.join(", "), verb.plural)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Presence::{Away, Gone, Lost, Up};
+    use super::Presence::{Away, LeftOrEvicted, Lost, Up};
     use super::*;
 
-    fn seeing(others: &[Presence]) -> NodeSnapshot {
+    fn seeing(peers: &[Presence]) -> NodeSnapshot {
         NodeSnapshot {
-            others: (0..).map(|at| NodeId([at; 32])).zip(others.iter().copied()).collect(),
+            peers: (0..).map(|at| NodeId([at; 32])).zip(peers.iter().copied()).collect(),
             ..NodeSnapshot::default()
         }
     }
@@ -168,7 +212,7 @@ mod tests {
     /// Takes one step, and checks that each event has its part of `expected`.
     #[track_caller]
     fn step(state: &mut NodeSnapshot, seen: &NodeSnapshot, is_starting: bool, expected: &[&str]) {
-        let labels = seen.others.keys().map(|node| (*node, format!("n{}", node.0[0]))).collect();
+        let labels = seen.peers.keys().map(|node| (*node, format!("n{}", node.0[0]))).collect();
         let next = state.next(seen.clone(), is_starting);
         let events = next.events(state, &labels);
         assert_eq!(events.len(), expected.len(), "{events:?}");
@@ -178,13 +222,18 @@ mod tests {
 
     #[test]
     fn a_start_raises_no_alarm_until_the_others_had_time_to_answer() {
-        let alone = NodeSnapshot { is_cut_off: true, unreadable: 3, ..seeing(&[Away, Away, Gone]) };
+        let alone = NodeSnapshot { is_cut_off: true, unreadable_stripes: 3, ..seeing(&[Away, Away, LeftOrEvicted]) };
         let state = &mut alone.clone().at_start();
         step(state, &alone, true, &[]);
-        step(&mut state.clone(), &seeing(&[Up, Up, Gone]), true, &[]);
+        step(&mut state.clone(), &seeing(&[Up, Up, LeftOrEvicted]), true, &[]);
         step(state, &alone, false, &["n0 and n1 are away.", "majority is lost", "reached. The machines n0 and n1"]);
         step(state, &alone, false, &[]);
-        step(state, &seeing(&[Up, Lost, Gone]), false, &["n0 is back", "n1 is declared", "is back:", "any more"]);
+        step(
+            state,
+            &seeing(&[Up, Lost, LeftOrEvicted]),
+            false,
+            &["n0 is back", "n1 is declared", "is back:", "any more"],
+        );
     }
 
     #[test]
@@ -192,7 +241,12 @@ mod tests {
         let state = &mut seeing(&[]);
         step(state, &seeing(&[Away; 9]), false, &[]);
         step(state, &seeing(&[Up; 9]), false, &["The machines n0, n1, n2, n3, n4 and 4 more have joined."]);
-        let bad = |count| NodeSnapshot { is_full: true, damaged: count, unreadable: count, ..seeing(&[Up; 9]) };
+        let bad = |count| NodeSnapshot {
+            is_full: true,
+            damaged_shards: count,
+            unreadable_stripes: count,
+            ..seeing(&[Up; 9])
+        };
         step(state, &bad(1), false, &["is full", "1 damaged piece of", "damaged or gone"]);
         step(state, &bad(9), false, &[]);
         step(state, &NodeSnapshot { is_full: false, ..bad(10) }, false, &["no longer full", "10 damaged", "10 blocks"]);

@@ -9,32 +9,68 @@ use potluck_proto::time_units::HOUR_MS;
 use serde::{Deserialize, Serialize};
 
 /// The maximum number of hours kept: two days.
-const HOURS: usize = 48;
+const MAX_HOURS: usize = 48;
 
 /// The maximum number of events kept.
-const EVENTS: usize = 100;
+const MAX_EVENTS: usize = 100;
 
 /// The longest file, in bytes: several times what the longest events fill.
-const FILE_LIMIT: u64 = 1 << 20;
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
-/// The hours and the events with their times, oldest first.
+/// The figures of each hour, and the events. Both lists are ordered oldest first.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct ActivityHistory {
     hours: Vec<HourlyFigures>,
+    /// Each event comes after its time, in milliseconds since 1970.
     events: Vec<(u64, ActivityEvent)>,
 }
 
-/// The work of one hour, or of a part of it.
+/// The node's work in one hour, or in a part of it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct HourlyFigures {
-    pub(crate) start_ms: u64,
-    pub(crate) in_bytes: u64,
-    pub(crate) out_bytes: u64,
-    pub(crate) scrubbed_bytes: u64,
-    pub(crate) audits: u64,
-    /// Bytes stored at its end.
-    pub(crate) used_bytes: u64,
+    /// The start of the hour, in milliseconds since 1970.
+    start_ms: u64,
+    /// The bytes that the node received and sent.
+    in_bytes: u64,
+    out_bytes: u64,
+    /// The bytes of its own shards that it reread and verified.
+    scrubbed_bytes: u64,
+    /// The number of its audits of other nodes.
+    audits: u64,
+    /// The bytes that it stored at the end of that time.
+    used_bytes: u64,
+}
+
+/// The node's counters at one moment. They are those of `HourlyFigures`, but as totals since the node started.
+#[derive(Clone, Copy, Default)]
+pub(super) struct CounterReading {
+    /// The time of the reading, in milliseconds since 1970.
+    pub(super) time_ms: u64,
+    pub(super) in_bytes: u64,
+    pub(super) out_bytes: u64,
+    pub(super) scrubbed_bytes: u64,
+    pub(super) audits: u64,
+    /// The bytes that are stored at this moment.
+    pub(super) used_bytes: u64,
+}
+
+impl CounterReading {
+    /// Returns the work since an `earlier` reading. All of it counts for the hour of this reading.
+    pub(super) fn work_since(self, earlier: Self) -> HourlyFigures {
+        HourlyFigures {
+            start_ms: start_of_hour(self.time_ms),
+            in_bytes: self.in_bytes.saturating_sub(earlier.in_bytes),
+            out_bytes: self.out_bytes.saturating_sub(earlier.out_bytes),
+            scrubbed_bytes: self.scrubbed_bytes.saturating_sub(earlier.scrubbed_bytes),
+            audits: self.audits.saturating_sub(earlier.audits),
+            used_bytes: self.used_bytes,
+        }
+    }
+}
+
+fn start_of_hour(time_ms: u64) -> u64 {
+    time_ms - time_ms % HOUR_MS
 }
 
 /// Something that happened.
@@ -42,7 +78,8 @@ pub(crate) struct HourlyFigures {
 pub(crate) struct ActivityEvent {
     pub(crate) level: Level,
     pub(crate) text: String,
-    /// An everyday event. It is not logged, because the log has its own line for it.
+    /// Whether this is an everyday event, such as a peer going away. Such events are dropped first when the history is
+    /// full, and are not copied to the log.
     pub(crate) routine: bool,
 }
 
@@ -65,51 +102,69 @@ impl ActivityEvent {
 }
 
 impl ActivityHistory {
+    /// Parses a saved history.
     pub(crate) fn read(file: impl Read) -> io::Result<Self> {
-        let saved: Self = serde_json::from_reader(BufReader::new(file.take(FILE_LIMIT)))?;
+        let saved: Self = serde_json::from_reader(BufReader::new(file.take(MAX_FILE_BYTES)))?;
+        // Add the entries one by one, so that the bounds and the order of the hours hold whatever the file contains.
         let mut history = Self::default();
-        saved.hours.into_iter().for_each(|hour| history.count(HourlyFigures::default(), hour));
-        saved.events.into_iter().for_each(|(time_ms, event)| history.note(time_ms, event));
+        for hour in saved.hours {
+            history.add_work(hour);
+        }
+        for (time_ms, event) in saved.events {
+            history.add_event(time_ms, event);
+        }
         Ok(history)
     }
 
-    /// Adds the work between two readings of the counters to the hour of the second.
-    pub(crate) fn count(&mut self, before: HourlyFigures, now: HourlyFigures) {
-        let start_ms = now.start_ms - now.start_ms % HOUR_MS;
-        let place = self.hours.binary_search_by_key(&start_ms, |hour| hour.start_ms).unwrap_or_else(|place| {
-            self.hours.insert(place, HourlyFigures { start_ms, ..HourlyFigures::default() });
-            place
-        });
-        let sum =
-            |of: fn(HourlyFigures) -> u64| of(self.hours[place]).saturating_add(of(now).saturating_sub(of(before)));
-        self.hours[place] = HourlyFigures {
-            start_ms,
-            in_bytes: sum(|hour| hour.in_bytes),
-            out_bytes: sum(|hour| hour.out_bytes),
-            scrubbed_bytes: sum(|hour| hour.scrubbed_bytes),
-            audits: sum(|hour| hour.audits),
-            used_bytes: now.used_bytes,
+    /// Adds `work` to the figures of its hour, which is inserted if it is new.
+    pub(crate) fn add_work(&mut self, work: HourlyFigures) {
+        let start_ms = start_of_hour(work.start_ms);
+        let index = match self.hours.binary_search_by_key(&start_ms, |hour| hour.start_ms) {
+            Ok(index) => index,
+            Err(index) => {
+                self.hours.insert(index, HourlyFigures { start_ms, ..HourlyFigures::default() });
+                index
+            }
         };
-        if self.hours.len() > HOURS {
-            // Drop the oldest hour. But if the clock was set back, drop the last one, which lies in the future.
-            self.hours.remove(if place == HOURS { 0 } else { HOURS });
+        let hour = &mut self.hours[index];
+        hour.in_bytes = hour.in_bytes.saturating_add(work.in_bytes);
+        hour.out_bytes = hour.out_bytes.saturating_add(work.out_bytes);
+        hour.scrubbed_bytes = hour.scrubbed_bytes.saturating_add(work.scrubbed_bytes);
+        hour.audits = hour.audits.saturating_add(work.audits);
+        hour.used_bytes = work.used_bytes;
+
+        if self.hours.len() > MAX_HOURS {
+            let is_latest_hour = index == self.hours.len() - 1;
+            if is_latest_hour {
+                self.hours.remove(0);
+            } else {
+                // The clock was set back, so the last hour lies in the future. Drop that one instead of the oldest.
+                self.hours.pop();
+            }
         }
     }
 
-    /// Adds an event. When the list is full, the oldest routine event is dropped if those fill more than half of it,
-    /// and otherwise the oldest of all.
-    pub(crate) fn note(&mut self, time_ms: u64, event: ActivityEvent) {
+    /// Adds an event. If the list is full, the oldest event is dropped. But while routine events fill more than half of
+    /// the list, the oldest of those is dropped, so that they cannot push out the important ones.
+    pub(crate) fn add_event(&mut self, time_ms: u64, event: ActivityEvent) {
         self.events.push((time_ms, event));
-        if self.events.len() > EVENTS {
-            let routine: Vec<usize> = (0..=EVENTS).filter(|at| self.events[*at].1.routine).collect();
-            self.events.remove(if routine.len() > EVENTS / 2 { routine[0] } else { 0 });
+        if self.events.len() <= MAX_EVENTS {
+            return;
         }
+        let routine_count = self.events.iter().filter(|(_, event)| event.routine).count();
+        let oldest_routine = self.events.iter().position(|(_, event)| event.routine);
+        let dropped_index = match oldest_routine {
+            Some(index) if routine_count > MAX_EVENTS / 2 => index,
+            _ => 0,
+        };
+        self.events.remove(dropped_index);
     }
 
     /// The hours of the last two days in which the node ran, oldest first.
     pub(crate) fn hours(&self, now_ms: u64) -> Vec<HourlyFigures> {
-        let is_recent =
-            |hour: &HourlyFigures| now_ms.checked_sub(hour.start_ms).is_some_and(|age| age < HOURS as u64 * HOUR_MS);
+        let is_recent = |hour: &HourlyFigures| {
+            now_ms.checked_sub(hour.start_ms).is_some_and(|age| age < MAX_HOURS as u64 * HOUR_MS)
+        };
         self.hours.iter().copied().filter(is_recent).collect()
     }
 
@@ -126,23 +181,25 @@ mod tests {
     #[test]
     fn two_days_are_kept_whatever_the_clock_does() {
         let mut history = ActivityHistory::default();
-        let reading =
+        let figures =
             |start_ms, in_bytes| HourlyFigures { start_ms, in_bytes, used_bytes: 7, ..HourlyFigures::default() };
+        let counters =
+            |time_ms, in_bytes| CounterReading { time_ms, in_bytes, used_bytes: 7, ..CounterReading::default() };
         for half in [9000].into_iter().chain(100..300) {
-            history.count(reading(0, 10), reading(half * HOUR_MS / 2, 13));
+            history.add_work(counters(half * HOUR_MS / 2, 13).work_since(counters(0, 10)));
         }
-        let expected: Vec<HourlyFigures> = (102..150).map(|hour| reading(hour * HOUR_MS, 6)).collect();
+        let expected: Vec<HourlyFigures> = (102..150).map(|hour| figures(hour * HOUR_MS, 6)).collect();
         assert_eq!((&history.hours, &history.hours(150 * HOUR_MS - 1)), (&expected, &expected));
         // A machine without a battery starts in 1970.
-        history.count(reading(0, 0), reading(5, 1));
-        assert_eq!((history.hours(5), history.hours(149 * HOUR_MS).len()), (vec![reading(0, 1)], HOURS - 1));
+        history.add_work(counters(5, 1).work_since(counters(0, 0)));
+        assert_eq!((history.hours(5), history.hours(149 * HOUR_MS).len()), (vec![figures(0, 1)], MAX_HOURS - 1));
     }
 
     #[test]
     fn routine_does_not_bury_what_matters() {
         let mut history = ActivityHistory::default();
-        history.note(0, ActivityEvent::new(Level::Warn, "full"));
-        (1..=500).for_each(|time| history.note(time, ActivityEvent::routine("away")));
+        history.add_event(0, ActivityEvent::new(Level::Warn, "full"));
+        (1..=500).for_each(|time| history.add_event(time, ActivityEvent::routine("away")));
         assert!(history.events().map(|(time, _)| *time).eq((402..=500).rev().chain([0])));
     }
 

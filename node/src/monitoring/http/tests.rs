@@ -37,7 +37,7 @@ impl Page for Sample {
         serde_json::json!({ "shards": 7, "verdict": { "answer": "no", "text": "attic", "advice": "attic" } })
     }
 
-    fn freshen(&self) -> BoxFuture<'_, ()> {
+    fn wait_until_current(&self) -> BoxFuture<'_, ()> {
         Box::pin(tokio::time::sleep(Duration::from_millis(1500)))
     }
 }

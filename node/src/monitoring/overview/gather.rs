@@ -1,7 +1,15 @@
 //! The task that builds the *overview*, the state of the whole cluster with its verdict, on demand. It asks all members
 //! for their status.
 //!
-//! One such *round* runs at a time, however many clients ask, and its result is cached for a few seconds.
+//! Asking all of them once is a *round*. One round runs at a time, however many clients want the overview, and its
+//! result is cached. The age of the cached overview decides what happens when a client requests it:
+//!
+//! | age | what happens |
+//! |---|---|
+//! | under `REFRESH_AGE` | it is served |
+//! | from `REFRESH_AGE` | it is served, and a round starts in the background |
+//! | from `WAIT_AGE` | the client waits for that round |
+//! | from `EXPIRY_AGE` | if no round has finished, it is served with the verdict "unknown" |
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,16 +29,16 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::membership::View;
 use crate::monitoring::Monitor;
-use crate::monitoring::overview::{ClusterSnapshot, MemberWork};
+use crate::monitoring::overview::{GatheredOverview, NodeCounters};
 
 /// The shortest time from one round's start to the next.
 const MIN_ROUND_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A request for an overview that is older than this starts a round.
+/// The age of the overview from which a request starts a new round.
 const REFRESH_AGE: Duration = Duration::from_secs(3);
 
-/// A request for an overview that is older than this also waits for the round. A page that polls every five seconds
-/// does not.
+/// The age of the overview from which a request waits for the new round. It is long enough that a web page that polls
+/// every five seconds never waits.
 const WAIT_AGE: Duration = Duration::from_secs(7);
 
 /// An overview that is older than this gives no verdict.
@@ -44,9 +52,9 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(6);
 /// The longest wait for a round. Prometheus gives a scrape ten seconds.
 const MAX_WAIT: Duration = Duration::from_secs(8);
 
-const ASKED_AT_ONCE: usize = 128;
+const MAX_CONCURRENT_CALLS: usize = 128;
 
-/// A node with a shorter uptime may not have found all members that are up, so it asks the others too.
+/// For this long after its start, a node may not know yet which members are up, so it asks all of them.
 const STARTUP_PERIOD: Duration = Duration::from_secs(30);
 
 /// A longer reply than this is ignored.
@@ -60,11 +68,14 @@ const MAX_ROUND_GAP_MS: u64 = 120_000;
 /// What members have reported in earlier rounds, which still matters while they are down.
 #[derive(Default)]
 struct EarlierReports {
-    /// The smallest number of shards (k + m) of any stripe that each member has reported.
-    narrowest: BTreeMap<NodeId, u32>,
+    /// The *width* of a stripe is its number of shards, k + m. This is the smallest width that each member has
+    /// reported. The verdict needs it to judge whether the absent members could hold all shards of some stripe.
+    min_stripe_width: BTreeMap<NodeId, u32>,
     /// The address of each member's HTTP server.
-    pages: BTreeMap<NodeId, SocketAddr>,
-    backed_up_ms: BTreeMap<VaultId, u64>,
+    http_addresses: BTreeMap<NodeId, SocketAddr>,
+    /// The time of each vault's last backup, in milliseconds since 1970.
+    last_backup_ms: BTreeMap<VaultId, u64>,
+    /// Since when each absent member has been away, in milliseconds since 1970.
     away_since_ms: BTreeMap<NodeId, u64>,
     /// The time of the last round, in milliseconds since 1970.
     last_round_ms: u64,
@@ -76,69 +87,73 @@ impl Monitor {
     /// Await this before calling `verdict_json`, `cluster_json`, `cluster_metrics` or `discovery_json`. Otherwise the
     /// first request after a pause gets the verdict "unknown".
     pub async fn await_overview(&self) {
-        let mut gathered = self.overview.gathered.subscribe();
+        let mut latest = self.overview.latest.subscribe();
         if !self.is_overview_fresh(WAIT_AGE) {
-            self.overview.gather_wanted.notify_one();
-            let _ = timeout(MAX_WAIT, gathered.changed()).await;
+            self.overview.round_wanted.notify_one();
+            let _ = timeout(MAX_WAIT, latest.changed()).await;
         }
     }
 
-    /// Returns whether the overview can be served without a new round, given its `max_age`.
+    /// Returns whether the cached overview is younger than `max_age`, or than the shorter lifetime that applies to it.
     fn is_overview_fresh(&self, max_age: Duration) -> bool {
-        let Some(last) = self.overview.gathered.borrow().clone() else { return false };
-        let lasts = match (last.overview.verdict.answer, last.overview.verdict.may_fail) {
-            // The overview says that nothing is stored, which is no longer true.
-            (SafetyAnswer::Yes, None) if self.store.usage().shards > 0 => Duration::ZERO,
-            // Only a verdict that says how many nodes may fail lasts for `max_age`, and only while the same nodes are
-            // up.
-            (_, Some(_)) if last.view.up == self.membership.view().up => max_age,
-            _ => MIN_ROUND_INTERVAL,
-        };
-        last.at.elapsed() < lasts
+        let Some(cached) = self.overview.latest.borrow().clone() else { return false };
+        cached.started_at.elapsed() < self.overview_lifetime(&cached, max_age)
+    }
+
+    /// Returns for how long an overview stays fresh. That is less than `max_age` if its verdict may soon change.
+    fn overview_lifetime(&self, overview: &GatheredOverview, max_age: Duration) -> Duration {
+        let verdict = &overview.summary.verdict;
+        let states_tolerated_failures = verdict.may_fail.is_some();
+        let says_nothing_is_stored = verdict.answer == SafetyAnswer::Yes && !states_tolerated_failures;
+        if says_nothing_is_stored && self.store.usage().shards > 0 {
+            return Duration::ZERO;
+        }
+        let is_stable = states_tolerated_failures && overview.view.up == self.membership.view().up;
+        if is_stable { max_age } else { MIN_ROUND_INTERVAL }
     }
 
     /// Returns the latest overview, without its verdict if that has expired. Starts a round if one is due.
-    pub(super) fn latest_overview(&self) -> Arc<ClusterSnapshot> {
+    pub(super) fn latest_overview(&self) -> Arc<GatheredOverview> {
         if !self.is_overview_fresh(REFRESH_AGE) {
-            self.overview.gather_wanted.notify_one();
+            self.overview.round_wanted.notify_one();
         }
-        let last = self.overview.gathered.borrow().clone();
-        let mut old = match last {
-            Some(last) if last.at.elapsed() < EXPIRY_AGE => return last,
-            Some(last) => Arc::unwrap_or_clone(last),
-            // There was no round yet, so build an overview without replies.
-            None => EarlierReports::default().build_overview(
-                self.membership.view(),
-                &[],
-                Instant::now() - self.ctx.uptime(),
-            ),
+        let cached = self.overview.latest.borrow().clone();
+        let mut expired = match cached {
+            Some(cached) if cached.started_at.elapsed() < EXPIRY_AGE => return cached,
+            Some(cached) => Arc::unwrap_or_clone(cached),
+            None => {
+                // There was no round yet, so build an overview without replies.
+                let node_started_at = Instant::now() - self.ctx.uptime();
+                EarlierReports::default().build_overview(self.membership.view(), &[], node_started_at)
+            }
         };
-        old.overview.verdict = Verdict::pending("this node is asking the other machines");
-        old.wording = None;
-        for verdict in old.by_vault.values_mut() {
-            verdict.clone_from(&old.overview.verdict);
+        expired.summary.verdict = Verdict::pending("this node is asking the other machines");
+        expired.dashboard_verdict = None;
+        for verdict in expired.vault_verdicts.values_mut() {
+            verdict.clone_from(&expired.summary.verdict);
         }
-        old.overview.majority = self.membership.view().has_majority();
-        Arc::new(old)
+        expired.summary.majority = self.membership.view().has_majority();
+        Arc::new(expired)
     }
 }
 
-/// Gathers on demand until `stop` is set.
+/// Runs a round whenever one is wanted, until `stop` is set.
 pub(crate) async fn run(monitor: Arc<Monitor>, mut stop: watch::Receiver<bool>) {
-    let mut earlier = EarlierReports::default();
+    let mut reports = EarlierReports::default();
     let rounds = async {
         loop {
-            monitor.overview.gather_wanted.notified().await;
+            monitor.overview.round_wanted.notified().await;
             if monitor.is_overview_fresh(REFRESH_AGE) {
                 continue;
             }
             let view = monitor.membership.view();
-            let at = Instant::now();
-            let replies = ask_all(&monitor, &view).await;
-            earlier.update_backups(&view, &replies, monitor.ctx.now_ms());
-            earlier.update_absences(view.table.members().map(|record| record.node()), &replies, monitor.ctx.now_ms());
-            monitor.overview.gathered.send_replace(Some(Arc::new(earlier.build_overview(view, &replies, at))));
-            sleep_until(at + MIN_ROUND_INTERVAL).await;
+            let started_at = Instant::now();
+            let replies = fetch_statuses(&monitor, &view).await;
+            reports.update_backups(&view, &replies, monitor.ctx.now_ms());
+            reports.update_absences(view.table.members().map(|record| record.node()), &replies, monitor.ctx.now_ms());
+            reports.update_widths_and_addresses(&replies);
+            monitor.overview.latest.send_replace(Some(Arc::new(reports.build_overview(view, &replies, started_at))));
+            sleep_until(started_at + MIN_ROUND_INTERVAL).await;
         }
     };
     tokio::select! {
@@ -152,12 +167,12 @@ impl EarlierReports {
     /// Keeps the latest backup time of each vault over all replies. Any one node may have been off when a device
     /// reported it.
     fn update_backups(&mut self, view: &View, replies: &[(NodeId, StatusReply)], now_ms: u64) {
-        for last in replies.iter().flat_map(|(_, status)| &status.last_backups) {
-            // Ignore a time in the future, which would hide all real ones.
-            let vault = VaultId::from_slice(&last.vault).filter(|it| view.table.vault(it).is_some());
-            if let Some(vault) = vault.filter(|_| last.made_ms <= now_ms) {
-                let known = self.backed_up_ms.entry(vault).or_default();
-                *known = last.made_ms.max(*known);
+        for backup in replies.iter().flat_map(|(_, status)| &status.last_backups) {
+            let Some(vault) = VaultId::from_slice(&backup.vault) else { continue };
+            // A time in the future is ignored, because it would hide all real ones.
+            if view.table.vault(&vault).is_some() && backup.made_ms <= now_ms {
+                let latest_ms = self.last_backup_ms.entry(vault).or_default();
+                *latest_ms = backup.made_ms.max(*latest_ms);
             }
         }
     }
@@ -169,87 +184,128 @@ impl EarlierReports {
         replies: &[(NodeId, StatusReply)],
         now_ms: u64,
     ) {
-        let mut reported: BTreeMap<NodeId, Vec<u64>> = BTreeMap::new();
-        for absence in replies.iter().flat_map(|(_, status)| &status.absences) {
-            if let Some(node) = NodeId::from_slice(&absence.node) {
-                reported.entry(node).or_default().push(absence.ms);
+        let confirmed_absence_ms = confirmed_absences_ms(replies);
+        let has_no_gap = now_ms.abs_diff(self.last_round_ms) < MAX_ROUND_GAP_MS;
+        let absent_since_ms = |node: NodeId| {
+            let reported_since_ms = now_ms.saturating_sub(confirmed_absence_ms.get(&node).copied().unwrap_or(0));
+            match self.away_since_ms.get(&node) {
+                Some(&missed_since_ms) if has_no_gap => missed_since_ms.min(reported_since_ms),
+                _ => reported_since_ms,
             }
-        }
-        let is_unbroken = now_ms.abs_diff(self.last_round_ms) < MAX_ROUND_GAP_MS;
-        let since_ms = |node: NodeId| {
-            let mut lengths_ms = reported.remove(&node).unwrap_or_default();
-            lengths_ms.sort_unstable_by_key(|ms| Reverse(*ms));
-            // Take the longest absence that more than half of the replies confirm.
-            let reported_ms = now_ms.saturating_sub(lengths_ms.get(replies.len() / 2).copied().unwrap_or(0));
-            let seen_ms = self.away_since_ms.get(&node).copied().filter(|_| is_unbroken);
-            (node, seen_ms.map_or(reported_ms, |seen_ms| seen_ms.min(reported_ms)))
         };
-        let answered = BTreeSet::from_iter(replies.iter().map(|(node, _)| *node));
-        self.away_since_ms = members.filter(|node| !answered.contains(node)).map(since_ms).collect();
+        let answering_nodes = BTreeSet::from_iter(replies.iter().map(|(node, _)| *node));
+        let absent_nodes = members.filter(|node| !answering_nodes.contains(node));
+        self.away_since_ms = absent_nodes.map(|node| (node, absent_since_ms(node))).collect();
         self.last_round_ms = now_ms;
     }
 
-    /// Builds the overview from the replies of one round.
-    fn build_overview(&mut self, view: Arc<View>, replies: &[(NodeId, StatusReply)], at: Instant) -> ClusterSnapshot {
+    /// Replaces the smallest stripe width and the HTTP address of each member that has answered.
+    fn update_widths_and_addresses(&mut self, replies: &[(NodeId, StatusReply)]) {
         for (node, status) in replies {
-            self.narrowest.remove(node);
-            self.narrowest.extend(status.margin.as_ref().and_then(|margin| Some((*node, margin.narrowest?))));
-            self.pages.remove(node);
-            self.pages.extend(status.http.parse().map(|page: SocketAddr| (*node, page)));
+            match status.margin.as_ref().and_then(|margin| margin.narrowest) {
+                Some(width) => self.min_stripe_width.insert(*node, width),
+                None => self.min_stripe_width.remove(node),
+            };
+            match status.http.parse() {
+                Ok(address) => self.http_addresses.insert(*node, address),
+                Err(_) => self.http_addresses.remove(node),
+            };
         }
-        let narrowest =
-            view.table.members_ignoring_votes().filter_map(|node| self.narrowest.get(&node)).min().map(|n| *n as usize);
-        let reports = replies.iter().map(|(node, status)| (*node, status));
-        let (ClusterAssessment { overview, by_vault, vaults_without_quorum }, wording) =
-            ClusterAssessment::new(&view.table, &view.ring, reports, narrowest);
-        let answered: BTreeMap<_, _> = replies.iter().map(|(node, status)| (node, status)).collect();
+    }
+
+    /// Returns the smallest stripe width in the cluster. Nodes that were voted lost count too, as they still hold
+    /// shards.
+    fn cluster_min_stripe_width(&self, view: &View) -> Option<usize> {
+        let widths = view.table.members_ignoring_votes().filter_map(|node| self.min_stripe_width.get(&node));
+        widths.min().map(|width| *width as usize)
+    }
+
+    /// Builds the overview from the replies of the round that began at `started_at`.
+    fn build_overview(
+        &self,
+        view: Arc<View>,
+        replies: &[(NodeId, StatusReply)],
+        started_at: Instant,
+    ) -> GatheredOverview {
+        let statuses = replies.iter().map(|(node, status)| (*node, status));
+        let (assessment, dashboard_verdict) =
+            ClusterAssessment::new(&view.table, &view.ring, statuses, self.cluster_min_stripe_width(&view));
+
+        let status_by_node: BTreeMap<_, _> = replies.iter().map(|(node, status)| (node, status)).collect();
         let scheme = view.layout().scheme();
-        let planned = (scheme, FreeCapacity::of(&view.table, scheme, |node| answered.get(node).copied()));
-        let books = replies.iter().filter_map(|(node, status)| Some((*node, status.usage_report.as_ref()?)));
-        let shares = Shares::of(&view.table, &view.layout().disks(), books).without_departed(&view.table, None);
-        let work = |status: &StatusReply| MemberWork { repaired_bytes: status.repaired_bytes, rest: status.work };
-        ClusterSnapshot {
-            work: replies.iter().map(|(node, status)| (*node, work(status))).collect(),
+        let free_capacity = FreeCapacity::of(&view.table, scheme, |node| status_by_node.get(node).copied());
+
+        let counters =
+            |status: &StatusReply| NodeCounters { repaired_bytes: status.repaired_bytes, other_counters: status.work };
+        GatheredOverview {
+            summary: assessment.overview,
+            dashboard_verdict: Some(dashboard_verdict),
+            vault_verdicts: assessment.by_vault,
+            vaults_without_quorum: assessment.vaults_without_quorum,
+            scheme,
+            free_capacity,
+            shares: current_shares(&view, replies),
+            last_backup_ms: self.last_backup_ms.clone(),
+            node_counters: replies.iter().map(|(node, status)| (*node, counters(status))).collect(),
             away_since_ms: self.away_since_ms.clone(),
-            overview,
-            wording: Some(wording),
-            by_vault,
-            vaults_without_quorum,
-            planned,
-            shares,
-            pages: self.pages.clone(),
-            backed_up_ms: self.backed_up_ms.clone(),
+            http_addresses: self.http_addresses.clone(),
             view,
-            at,
+            started_at,
         }
     }
 }
 
-/// Asks the members for their status, and returns the replies that arrive in time.
-async fn ask_all(monitor: &Monitor, view: &View) -> Vec<(NodeId, StatusReply)> {
+/// Returns, for each node that some reply calls absent, the longest absence that more than half of the replies confirm.
+fn confirmed_absences_ms(replies: &[(NodeId, StatusReply)]) -> BTreeMap<NodeId, u64> {
+    let mut reported_lengths_ms: BTreeMap<NodeId, Vec<u64>> = BTreeMap::new();
+    for absence in replies.iter().flat_map(|(_, status)| &status.absences) {
+        if let Some(node) = NodeId::from_slice(&absence.node) {
+            reported_lengths_ms.entry(node).or_default().push(absence.ms);
+        }
+    }
+    let mut confirmed_ms = BTreeMap::new();
+    for (node, mut lengths_ms) in reported_lengths_ms {
+        lengths_ms.sort_unstable_by_key(|ms| Reverse(*ms));
+        confirmed_ms.insert(node, lengths_ms.get(replies.len() / 2).copied().unwrap_or(0));
+    }
+    confirmed_ms
+}
+
+/// Computes how much space each person contributes and uses. It omits those who have departed and store next to
+/// nothing.
+fn current_shares(view: &View, replies: &[(NodeId, StatusReply)]) -> Shares {
+    let usage_reports = replies.iter().filter_map(|(node, status)| Some((*node, status.usage_report.as_ref()?)));
+    let always_shown_vault = None;
+    Shares::of(&view.table, &view.layout().disks(), usage_reports).without_departed(&view.table, always_shown_vault)
+}
+
+/// Asks the members for their status, those that are up first. Returns the replies that arrive in time.
+async fn fetch_statuses(monitor: &Monitor, view: &View) -> Vec<(NodeId, StatusReply)> {
     let mut nodes: Vec<NodeId> = view.table.members().map(|record| record.node()).collect();
     nodes.retain(|node| view.is_up(node) || monitor.ctx.uptime() < STARTUP_PERIOD);
     nodes.sort_by_key(|node| !view.is_up(node));
-    let replies = stream::iter(nodes).map(|node| async move { Some((node, ask(monitor, view, node).await?)) });
-    let replies = replies.buffer_unordered(ASKED_AT_ONCE).take_until(sleep(ROUND_TIMEOUT));
+    let calls = stream::iter(nodes).map(|node| async move { Some((node, fetch_status(monitor, view, node).await?)) });
+    let replies = calls.buffer_unordered(MAX_CONCURRENT_CALLS).take_until(sleep(ROUND_TIMEOUT));
     replies.filter_map(std::future::ready).collect().await
 }
 
-async fn ask(monitor: &Monitor, view: &View, node: NodeId) -> Option<StatusReply> {
+/// Asks one member for its status. Gives up early if the member goes down during the call.
+async fn fetch_status(monitor: &Monitor, view: &View, node: NodeId) -> Option<StatusReply> {
     let call = wire::Status { brief: true };
     if node == view.me {
-        return Some(monitor.report(call, true).await);
+        let is_caller_a_node = true;
+        return Some(monitor.report(call, is_caller_a_node).await);
     }
-    let most = MAX_REPLY_BYTES + REPLY_BYTES_PER_NODE * view.table.records().count();
+    let max_bytes = MAX_REPLY_BYTES + REPLY_BYTES_PER_NODE * view.table.records().count();
     let peer = view.peer(&node)?;
     let mut views = monitor.membership.watch();
     let answer = tokio::select! {
         biased;
         answer = monitor.ctx.endpoint.call(&peer, request::Kind::Status(call), Vec::new(), CALL_TIMEOUT) => answer,
-        _ = views.wait_for(|now| view.is_up(&node) && !now.is_up(&node)) => return None,
+        _ = views.wait_for(|new_view| view.is_up(&node) && !new_view.is_up(&node)) => return None,
     };
     match answer {
-        Ok((reply::Kind::Status(status), _)) if status.encoded_len() <= most => Some(status),
+        Ok((reply::Kind::Status(status), _)) if status.encoded_len() <= max_bytes => Some(status),
         Ok(_) => None,
         Err(error) => {
             tracing::debug!(%error, "a node did not tell its status");

@@ -12,158 +12,215 @@ use potluck_proto::capacity::shares::{MemberAccount, Shares};
 use potluck_proto::cert::VaultCert;
 use potluck_proto::id::{ClusterId, VaultId};
 use potluck_proto::member::MemberTable;
-use potluck_proto::text::gauges::{Gauges, label};
+use potluck_proto::text::gauges::{Gauges, Labels, label};
 use potluck_proto::verdict::shortfall::Reason;
-use potluck_proto::verdict::{ClusterOverview, MemberSummary, SafetyAnswer, Verdict};
+use potluck_proto::verdict::{ClusterOverview, MemberSummary, SafetyAnswer, StripeTotals, Verdict};
 
 use crate::monitoring::Monitor;
-use crate::monitoring::overview::ClusterSnapshot;
+use crate::monitoring::overview::GatheredOverview;
 
 /// The maximum number of vaults that have series about their backups.
 const MAX_VAULTS_WITH_SERIES: usize = 256;
+/// A vault counts as full when no more than one part in this many of its limit is left, which is 5 %.
+const FULL_VAULT_DIVISOR: u64 = 20;
 
 impl Monitor {
     /// Returns the body of `/metrics/cluster`. Call `await_overview` first.
     #[must_use]
     pub fn cluster_metrics(&self) -> String {
-        let last = self.latest_overview();
-        let table = &last.view.table;
-        text(table.cluster(), &last.overview, last.vaults_without_quorum, last.at.elapsed())
-            + &headline(&last)
-            + &shares(table, &last.shares)
-            + &backups(&last)
-            + &machines::text(&last)
-            + &repair::text(table.cluster(), &last.overview)
+        let overview = self.latest_overview();
+        let table = &overview.view.table;
+        let age = overview.started_at.elapsed();
+        render_summary(table.cluster(), &overview.summary, overview.vaults_without_quorum, age)
+            + &render_verdict_text(&overview)
+            + &render_shares(table, &overview.shares)
+            + &render_vault_states(&overview)
+            + &machines::render(&overview)
+            + &repair::render(table.cluster(), &overview.summary)
     }
 }
 
-/// Returns the metric that carries the verdict's text.
-fn headline(last: &ClusterSnapshot) -> String {
-    let mut gauges = Gauges::new("potluck_cluster_", label("cluster", &last.view.table.cluster().short()));
-    let verdict = last.wording.clone().map_or_else(|| last.overview.verdict.clone(), Verdict::from);
-    let words = label("text", &single_line(&verdict.text))
-        .and("advice", &single_line(verdict.advice.as_deref().unwrap_or_default()));
-    gauges.add("verdict_info", "The verdict in words, and what to do.", [(words, 1)]);
-    gauges.into_text()
+/// Starts a group of metrics, which all get the cluster's id as a label.
+fn cluster_gauges(cluster: ClusterId) -> Gauges {
+    Gauges::new("potluck_cluster_", label("cluster", &cluster.short()))
 }
 
 fn single_line(text: &str) -> String {
     text.replace(char::is_control, " ")
 }
 
-/// Returns the metrics of each vault's backups. It omits vaults that were ended, or whose members have left.
-fn backups(last: &ClusterSnapshot) -> String {
-    let table = &last.view.table;
-    let mut gauges = Gauges::new("potluck_cluster_", label("cluster", &table.cluster().short()));
-    let has_machine = |zone: &str| last.overview.members.iter().any(|machine| machine.zone == zone);
-    let has_left = |vault| {
-        table.admin_records().has_departed(vault)
-            && table.admin_records().owner(vault).is_some_and(|it| !has_machine(&it.zone))
-    };
-    let vaults = || {
-        last.by_vault.iter().filter(|(vault, _)| !has_left(vault)).take(MAX_VAULTS_WITH_SERIES).map(
-            |(vault, verdict)| {
-                let name = table
-                    .admin_records()
-                    .owner_name(vault)
-                    .map_or_else(|| format!("vault {}", vault.short()), String::from);
-                (label("vault", &vault.short()).and("member", &single_line(&name)), vault, verdict)
-            },
-        )
-    };
-    let times = vaults().map(|(named, vault, _)| (named, last.backed_up_ms.get(vault).map_or(0, |ms| ms / 1000)));
-    gauges.add("vault_backup_time_seconds", "When its last backup was made; 0 if none is known.", times);
-    let answers = vaults().map(|(named, _, verdict)| (named.and("answer", verdict.answer.name()), 1));
-    gauges.add("vault_verdict", "Whether a vault's data is safe.", answers);
-    let spares = vaults().filter_map(|(named, _, verdict)| Some((named, verdict.may_fail?)));
-    gauges.add("vault_may_fail", "Machines that a vault's data can still do without.", spares);
-
-    let (_, room) = &last.planned;
-    let is_full = |vault: &VaultId| {
-        let share = last.shares.of_vault(vault).and_then(|it| Some((it.taken_bytes, it.allowed_bytes?)));
-        let own = last.overview.vaults.iter().find(|it| it.vault == *vault);
-        let limit = share.or_else(|| Some((own?.used_bytes, own?.quota_bytes?)));
-        room.bytes == 0 || limit.is_some_and(|(taken, allowed)| taken >= allowed - allowed / 20)
-    };
-    let full = vaults().map(|(named, vault, _)| (named, u64::from(is_full(vault))));
-    gauges.add("vault_full", "1 if it takes 95 % of what it may, or the disks are full.", full);
-    gauges.one("room_bytes", "Files that still fit, with all their parity.", room.bytes);
-    gauges.into_text()
-}
-
-/// Returns the metrics of each vault's owner and each member's *share*: the space that it contributes, uses and may
-/// use. A share is labelled by its first vault, as names need not differ.
-fn shares(table: &MemberTable, shares: &Shares) -> String {
-    let mut gauges = Gauges::new("potluck_cluster_", label("cluster", &table.cluster().short()));
-    let named = |vault: &VaultId, name: &str| label("vault", &vault.short()).and("member", &single_line(name));
-    let owned = table
-        .vaults()
-        .map(VaultCert::vault)
-        .map(|vault| (named(&vault, table.admin_records().owner_name(&vault).unwrap_or_default()), 1));
-    gauges.add("vault_info", "A vault and its member.", owned);
-    let each = |figure: fn(&MemberAccount) -> Option<u64>| {
-        shares.accounts().iter().filter_map(move |it| Some((named(it.vaults.first()?, &it.name), figure(it)?)))
-    };
-    gauges.add("share_given_bytes", "Space that a member's machines offer.", each(|it| Some(it.given_bytes)));
-    gauges.add("share_taken_bytes", "Space that a member's vaults take.", each(|it| Some(it.taken_bytes)));
-    gauges.add("share_allowed_bytes", "Space that they may take now.", each(|it| it.allowed_bytes));
-    gauges.into_text()
-}
-
-/// Returns the value of the label `machine`, for use in selectors. The label `name` is for sentences, and has quotes.
+/// Returns a node's name without decoration, such as `attic`, or its short id if it has no name. This is the label
+/// `machine`, for use in selectors. The label `name` instead has the form for sentences, such as `"attic"` with quotes.
 pub(super) fn plain_name(member: &MemberSummary) -> String {
     member.name.clone().unwrap_or_else(|| member.id.short())
 }
 
-/// Returns the main metrics: the verdict, the stripes, and the space of each vault and member. `age` is the overview's.
-fn text(cluster: ClusterId, overview: &ClusterOverview, vaults_without_quorum: usize, age: Duration) -> String {
-    let ClusterOverview { verdict, stripes, vaults, members, .. } = overview;
-    let mut gauges = Gauges::new("potluck_cluster_", label("cluster", &cluster.short()));
+/// Renders the main metrics: the verdict, the stripes, and the space of each vault and node. `age` is the overview's.
+fn render_summary(
+    cluster: ClusterId,
+    summary: &ClusterOverview,
+    vaults_without_quorum: usize,
+    age: Duration,
+) -> String {
+    let verdict = &summary.verdict;
+    let mut gauges = cluster_gauges(cluster);
     let answers = SafetyAnswer::ALL.map(|answer| (label("answer", answer.name()), u64::from(answer == verdict.answer)));
     gauges.add("verdict", "Whether the data is safe: 1 for the answer that holds.", answers);
     gauges.one("spare_shards_min", "Shards that the weakest stripe may still lose.", verdict.may_fail);
-    gauges.one("majority", "1 if more than half of the ring answers.", u64::from(overview.majority));
+    gauges.one("majority", "1 if more than half of the ring answers.", u64::from(summary.majority));
     let help = "Vaults that can save no backup, because too few of their head replicas answer.";
     gauges.one("vaults_without_quorum", help, vaults_without_quorum as u64);
     gauges.one("age_seconds", "Time since the members were asked.", age.as_secs());
-    gauges.one("capacity_bytes", "Space that the members offer.", overview.capacity_bytes);
-    gauges.one("used_bytes", "Space that their shards take.", overview.used_bytes);
+    gauges.one("capacity_bytes", "Space that the members offer.", summary.capacity_bytes);
+    gauges.one("used_bytes", "Space that their shards take.", summary.used_bytes);
     let help = "Data that bears no further failure, or only one while repair is stuck.";
-    gauges.one("at_risk_bytes", help, overview.at_risk_bytes);
-    gauges.one("unreadable_bytes", "Data that cannot be read now.", overview.unreadable_bytes);
+    gauges.one("at_risk_bytes", help, summary.at_risk_bytes);
+    gauges.one("unreadable_bytes", "Data that cannot be read now.", summary.unreadable_bytes);
+    add_stripe_gauges(&mut gauges, &summary.stripes);
+    add_vault_space_gauges(&mut gauges, summary);
+    add_node_gauges(&mut gauges, &summary.members);
+    gauges.into_text()
+}
+
+/// Adds the number of stripes in each condition, and the *shortfalls*: the stripes that lack shards, for each reason.
+fn add_stripe_gauges(gauges: &mut Gauges, stripes: &StripeTotals) {
     let conditions = stripes.conditions().map(|(name, count)| (label("condition", name), count));
-    gauges.add(
-        "stripes",
-        "Stripes by condition; at_risk ones are repaired first, and may still bear a failure.",
-        conditions,
-    );
+    let help = "Stripes by condition; at_risk ones are repaired first, and may still bear a failure.";
+    gauges.add("stripes", help, conditions);
     gauges.one("repair_left_seconds", "Due repairs of the busiest node.", stripes.repairing_ms.div_ceil(1000));
 
-    let short = Reason::ALL.map(|reason| {
-        let short = stripes.shortfalls.iter().find(|short| short.reason() == reason);
-        (label("reason", reason.name()), short.copied().unwrap_or_default())
+    let shortfalls = Reason::ALL.map(|reason| {
+        let shortfall = stripes.shortfalls.iter().find(|shortfall| shortfall.reason() == reason);
+        (label("reason", reason.name()), shortfall.copied().unwrap_or_default())
     });
-    gauges.add("short_stripes", "Stripes that lack shards.", short.clone().map(|(why, short)| (why, short.stripes)));
-    gauges.add("short_bytes", "Size of the missing shards.", short.map(|(why, short)| (why, short.bytes)));
+    let stripe_counts = shortfalls.clone().map(|(labels, shortfall)| (labels, shortfall.stripes));
+    gauges.add("short_stripes", "Stripes that lack shards.", stripe_counts);
+    let missing_bytes = shortfalls.map(|(labels, shortfall)| (labels, shortfall.bytes));
+    gauges.add("short_bytes", "Size of the missing shards.", missing_bytes);
+}
 
-    let vaults = || vaults.iter().map(|vault| (label("vault", &vault.vault.short()), vault));
-    let used = vaults().map(|(id, vault)| (id, vault.used_bytes));
-    gauges.add("vault_used_bytes", "A vault's shards; estimated on silent members.", used);
-    let quotas = vaults().filter_map(|(id, vault)| Some((id, vault.quota_bytes?)));
+/// Adds each vault's used space and quota.
+fn add_vault_space_gauges(gauges: &mut Gauges, summary: &ClusterOverview) {
+    let vaults = || summary.vaults.iter().map(|usage| (label("vault", &usage.vault.short()), usage));
+    let used_bytes = vaults().map(|(labels, usage)| (labels, usage.used_bytes));
+    gauges.add("vault_used_bytes", "A vault's shards; estimated on silent members.", used_bytes);
+    let quotas = vaults().filter_map(|(labels, usage)| Some((labels, usage.quota_bytes?)));
     gauges.add("vault_quota_bytes", "A vault's quota.", quotas);
+}
 
-    let members = || members.iter().map(|member| (label("id", &member.id.short()), member));
-    let infos = members().map(|(id, member)| {
-        let named = id.and("name", &single_line(&member.label)).and("machine", &single_line(&plain_name(member)));
-        let placed = named.and("zone", &single_line(&member.zone)).and("state", member.state.name());
-        (placed.and("reached", &single_line(member.reachability.as_deref().unwrap_or_default())), 1)
-    });
-    gauges.add("member_info", "A member and its state.", infos);
-    let used = members().map(|(id, member)| (id, member.used_bytes));
-    gauges.add("member_used_bytes", "Space that a member's shards take.", used);
-    let offered = members().map(|(id, member)| (id, member.capacity_bytes));
-    gauges.add("member_capacity_bytes", "Space that a member offers.", offered);
+/// Adds each node's description, used space and capacity.
+fn add_node_gauges(gauges: &mut Gauges, nodes: &[MemberSummary]) {
+    let id_label = |node: &MemberSummary| label("id", &node.id.short());
+    let description = |node: &MemberSummary| {
+        id_label(node)
+            .and("name", &single_line(&node.label))
+            .and("machine", &single_line(&plain_name(node)))
+            .and("zone", &single_line(&node.zone))
+            .and("state", node.state.name())
+            .and("reached", &single_line(node.reachability.as_deref().unwrap_or_default()))
+    };
+    gauges.add("member_info", "A member and its state.", nodes.iter().map(|node| (description(node), 1)));
+    let used_bytes = nodes.iter().map(|node| (id_label(node), node.used_bytes));
+    gauges.add("member_used_bytes", "Space that a member's shards take.", used_bytes);
+    let capacities = nodes.iter().map(|node| (id_label(node), node.capacity_bytes));
+    gauges.add("member_capacity_bytes", "Space that a member offers.", capacities);
+}
+
+/// Renders the metric whose labels carry the verdict's text, in the wording for a dashboard.
+fn render_verdict_text(overview: &GatheredOverview) -> String {
+    let verdict = match &overview.dashboard_verdict {
+        Some(dashboard_verdict) => Verdict::from(dashboard_verdict.clone()),
+        // The overview has expired, and its summary has the verdict "unknown".
+        None => overview.summary.verdict.clone(),
+    };
+    let labels = label("text", &single_line(&verdict.text))
+        .and("advice", &single_line(verdict.advice.as_deref().unwrap_or_default()));
+    let mut gauges = cluster_gauges(overview.view.table.cluster());
+    gauges.add("verdict_info", "The verdict in words, and what to do.", [(labels, 1)]);
     gauges.into_text()
+}
+
+fn vault_labels(vault: &VaultId, owner_name: &str) -> Labels {
+    label("vault", &vault.short()).and("member", &single_line(owner_name))
+}
+
+/// Renders each vault's owner, and each person's *share*: the space that they contribute, use and may use. A share is
+/// labelled by the person's first vault, because two people may have the same name.
+fn render_shares(table: &MemberTable, shares: &Shares) -> String {
+    let mut gauges = cluster_gauges(table.cluster());
+    let owners = table
+        .vaults()
+        .map(VaultCert::vault)
+        .map(|vault| (vault_labels(&vault, table.admin_records().owner_name(&vault).unwrap_or_default()), 1));
+    gauges.add("vault_info", "A vault and its member.", owners);
+
+    let per_account = |bytes_of: fn(&MemberAccount) -> Option<u64>| {
+        shares
+            .accounts()
+            .iter()
+            .filter_map(move |account| Some((vault_labels(account.vaults.first()?, &account.name), bytes_of(account)?)))
+    };
+    let given_bytes = per_account(|account| Some(account.given_bytes));
+    gauges.add("share_given_bytes", "Space that a member's machines offer.", given_bytes);
+    let taken_bytes = per_account(|account| Some(account.taken_bytes));
+    gauges.add("share_taken_bytes", "Space that a member's vaults take.", taken_bytes);
+    gauges.add("share_allowed_bytes", "Space that they may take now.", per_account(|account| account.allowed_bytes));
+    gauges.into_text()
+}
+
+/// Renders each vault's last backup, verdict and fullness, and the free capacity that all vaults draw on. It omits
+/// vaults that were ended, or whose owners have left.
+fn render_vault_states(overview: &GatheredOverview) -> String {
+    let table = &overview.view.table;
+    let labels = |vault: &VaultId| match table.admin_records().owner_name(vault) {
+        Some(owner_name) => vault_labels(vault, owner_name),
+        None => vault_labels(vault, &format!("vault {}", vault.short())),
+    };
+    let vaults = || {
+        overview
+            .vault_verdicts
+            .iter()
+            .filter(|(vault, _)| !has_owner_left(overview, vault))
+            .take(MAX_VAULTS_WITH_SERIES)
+    };
+
+    let mut gauges = cluster_gauges(table.cluster());
+    let last_backup_s = |vault: &VaultId| overview.last_backup_ms.get(vault).map_or(0, |ms| ms / 1000);
+    let backup_times = vaults().map(|(vault, _)| (labels(vault), last_backup_s(vault)));
+    gauges.add("vault_backup_time_seconds", "When its last backup was made; 0 if none is known.", backup_times);
+    let answers = vaults().map(|(vault, verdict)| (labels(vault).and("answer", verdict.answer.name()), 1));
+    gauges.add("vault_verdict", "Whether a vault's data is safe.", answers);
+    let tolerated_failures = vaults().filter_map(|(vault, verdict)| Some((labels(vault), verdict.may_fail?)));
+    gauges.add("vault_may_fail", "Machines that a vault's data can still do without.", tolerated_failures);
+    let fullness = vaults().map(|(vault, _)| (labels(vault), u64::from(is_vault_full(overview, vault))));
+    gauges.add("vault_full", "1 if it takes 95 % of what it may, or the disks are full.", fullness);
+    gauges.one("room_bytes", "Files that still fit, with all their parity.", overview.free_capacity.bytes);
+    gauges.into_text()
+}
+
+/// Returns whether the vault's owner has departed, and the overview lists none of their nodes any more. A person's
+/// nodes are recognised by their zone.
+fn has_owner_left(overview: &GatheredOverview, vault: &VaultId) -> bool {
+    let table = &overview.view.table;
+    let has_listed_node = |zone: &str| overview.summary.members.iter().any(|node| node.zone == zone);
+    table.admin_records().has_departed(vault)
+        && table.admin_records().owner(vault).is_some_and(|owner| !has_listed_node(&owner.zone))
+}
+
+/// Returns whether the cluster is full, or the vault has nearly reached its limit. That limit is its owner's share if
+/// the share has one, and otherwise the vault's quota.
+fn is_vault_full(overview: &GatheredOverview, vault: &VaultId) -> bool {
+    if overview.free_capacity.bytes == 0 {
+        return true;
+    }
+    let is_near_limit = |used_bytes: u64, limit: u64| used_bytes >= limit - limit / FULL_VAULT_DIVISOR;
+    if let Some(account) = overview.shares.of_vault(vault)
+        && let Some(allowed_bytes) = account.allowed_bytes
+    {
+        return is_near_limit(account.taken_bytes, allowed_bytes);
+    }
+    let Some(usage) = overview.summary.vaults.iter().find(|usage| usage.vault == *vault) else { return false };
+    usage.quota_bytes.is_some_and(|quota| is_near_limit(usage.used_bytes, quota))
 }
 
 #[cfg(test)]
@@ -197,13 +254,10 @@ mod tests {
             });
         }
         let began = std::time::Instant::now();
-        let text = text(cluster, &overview, 0, Duration::ZERO);
+        let text = render_summary(cluster, &overview, 0, Duration::ZERO);
         println!("{} bytes in {:?}", text.len(), began.elapsed());
         assert!(text.len() <= 300_000);
         assert_eq!(text.matches(r#",zone="\\\"} 1 upz"#).count(), 300);
-        assert!(
-            text.lines()
-                .all(|single_line| single_line.starts_with("# ") || single_line.starts_with("potluck_cluster_"))
-        );
+        assert!(text.lines().all(|line| line.starts_with("# ") || line.starts_with("potluck_cluster_")));
     }
 }

@@ -1,5 +1,5 @@
 //! A *lease* is one port mapping that a router has granted for a limited time. This file acquires, renews and releases
-//! it, by whichever protocol the router speaks. `renew` decides when.
+//! it, by whichever protocol the router speaks. The task in the module `renew` decides when.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -109,7 +109,7 @@ impl Lease {
     }
 
     /// Returns the time until the next renewal: half the remaining lifetime (RFC 6887, 11.2.1).
-    pub(super) fn pause(&self, now: Instant) -> Duration {
+    pub(super) fn time_until_renewal(&self, now: Instant) -> Duration {
         (self.expires_at.saturating_duration_since(now) / 2).clamp(MIN_RENEWAL_INTERVAL, MAX_RENEWAL_INTERVAL)
     }
 

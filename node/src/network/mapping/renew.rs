@@ -45,8 +45,8 @@ async fn maintain_mapping(network: &Arc<Network>, family: IpFamily, mut stop: wa
         return;
     }
     let port = network.ctx.endpoint.local_address().port();
-    let mut held = None;
-    let mut retry = MIN_RETRY_DELAY;
+    let mut held_lease = None;
+    let mut retry_delay = MIN_RETRY_DELAY;
     let mut rng = network.ctx.rng();
     let mut error_cache = PcpErrorCache::default();
     loop {
@@ -56,7 +56,7 @@ async fn maintain_mapping(network: &Arc<Network>, family: IpFamily, mut stop: wa
             Some(route) => {
                 renew_or_acquire(
                     MappingRequest::new(route, port, &network.ctx.identity.key),
-                    held.take(),
+                    held_lease.take(),
                     &mut error_cache,
                 )
                 .await
@@ -65,25 +65,25 @@ async fn maintain_mapping(network: &Arc<Network>, family: IpFamily, mut stop: wa
         };
         let (state, pause) = match result {
             Ok(lease) => {
-                retry = MIN_RETRY_DELAY;
-                let lease = held.insert(lease);
-                (lease.state(), lease.pause(Instant::now()))
+                retry_delay = MIN_RETRY_DELAY;
+                let lease = held_lease.insert(lease);
+                (lease.state(), lease.time_until_renewal(Instant::now()))
             }
             Err(why) => {
-                let pause = retry;
-                retry = (2 * retry).min(MAX_RETRY_DELAY);
+                let pause = retry_delay;
+                retry_delay = (2 * retry_delay).min(MAX_RETRY_DELAY);
                 (State::Failed { why }, pause)
             }
         };
         publish(network, family, state).await;
         tokio::select! {
-                    biased;
-                    _ = stop.wait_for(|stop| *stop) => break,
-                    () = sleep(pause.mul_f64(rng.random_range(0.8..1.0))) => {}
-        () = route_changed(family, route) => retry = MIN_RETRY_DELAY,
-                }
+            biased;
+            _ = stop.wait_for(|stop| *stop) => break,
+            () = sleep(pause.mul_f64(rng.random_range(0.8..1.0))) => {}
+            () = route_changed(family, route) => retry_delay = MIN_RETRY_DELAY,
+        }
     }
-    if let Some(lease) = held {
+    if let Some(lease) = held_lease {
         lease.release().await;
     }
 }
@@ -91,26 +91,26 @@ async fn maintain_mapping(network: &Arc<Network>, family: IpFamily, mut stop: wa
 /// Renews the lease that is held, or gets a new one.
 async fn renew_or_acquire(
     mapping: MappingRequest,
-    held: Option<Lease>,
+    held_lease: Option<Lease>,
     error_cache: &mut PcpErrorCache,
 ) -> Result<Lease, Failure> {
-    let Some(held) = held else { return Lease::get(mapping, error_cache).await };
-    if held.mapping != mapping {
+    let Some(held_lease) = held_lease else { return Lease::get(mapping, error_cache).await };
+    if held_lease.mapping != mapping {
         // The machine has changed networks. If the old router is out of reach, this fails at once and the lease
         // expires.
-        held.release().await;
+        held_lease.release().await;
         return Lease::get(mapping, error_cache).await;
     }
     // A restarted router may serve at another URL or by another protocol. One that does not answer still honours the
     // lease.
-    let result = match held.renewed(error_cache).await {
+    let result = match held_lease.renewed(error_cache).await {
         Err(_) => Lease::get(mapping, error_cache).await,
         renewed => renewed,
     };
     match result {
-        Err(Failure::Silent) if Instant::now() < held.expires_at => Ok(held),
-        Ok(new) if held.needs_release_after(&new) => {
-            held.release().await;
+        Err(Failure::Silent) if Instant::now() < held_lease.expires_at => Ok(held_lease),
+        Ok(new) if held_lease.needs_release_after(&new) => {
+            held_lease.release().await;
             Ok(new)
         }
         result => result,

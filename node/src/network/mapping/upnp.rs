@@ -56,7 +56,7 @@ const GARBLED: Failure = Failure::Garbled(Protocol::Upnp);
 #[derive(Clone)]
 pub(super) struct UpnpService {
     route: DefaultRoute,
-    kind: &'static str,
+    service_type: &'static str,
     control: Url,
     /// The router's id for this node's IPv6 pinhole.
     pinhole: Option<u16>,
@@ -76,7 +76,7 @@ impl UpnpService {
 
     pub(super) async fn close(&self, port: u16, external_port: u16) -> Result<(), Failure> {
         match self.pinhole {
-            Some(id) => self.call("DeletePinhole", &[tag("UniqueID", id)]).await.map(drop),
+            Some(id) => self.call("DeletePinhole", &[xml_element("UniqueID", id)]).await.map(drop),
             None => self.remove_forwarding(port, external_port).await,
         }
     }
@@ -84,32 +84,32 @@ impl UpnpService {
     /// Opens or renews the IPv6 pinhole.
     async fn open_pinhole(&mut self, port: u16) -> Result<SocketAddr, Failure> {
         if let Some(id) = self.pinhole {
-            self.call("UpdatePinhole", &[tag("UniqueID", id), tag("NewLeaseTime", LEASE_S)]).await?;
+            self.call("UpdatePinhole", &[xml_element("UniqueID", id), xml_element("NewLeaseTime", LEASE_S)]).await?;
         } else {
             let arguments = [
-                tag("RemoteHost", ""),
-                tag("RemotePort", 0),
-                tag("InternalClient", self.route.own),
-                tag("InternalPort", port),
-                tag("Protocol", UDP),
-                tag("LeaseTime", LEASE_S),
+                xml_element("RemoteHost", ""),
+                xml_element("RemotePort", 0),
+                xml_element("InternalClient", self.route.own),
+                xml_element("InternalPort", port),
+                xml_element("Protocol", UDP),
+                xml_element("LeaseTime", LEASE_S),
             ];
-            self.pinhole = Some(value(&self.call("AddPinhole", &arguments).await?, "UniqueID").ok_or(GARBLED)?);
+            self.pinhole = Some(xml_value(&self.call("AddPinhole", &arguments).await?, "UniqueID").ok_or(GARBLED)?);
         }
         Ok((self.route.own, port).into())
     }
 
     /// Makes a SOAP call, and returns the body of its response.
     async fn call(&self, action: &str, arguments: &[String]) -> Result<String, Failure> {
-        let kind = self.kind;
+        let service_type = self.service_type;
         let arguments = arguments.concat();
         let body = format!(
             "<?xml version=\"1.0\"?>\r\n<s:Envelope xmlns:s=\"http://schemas.xmlsoap.org/soap/envelope/\" \
              s:encodingStyle=\"http://schemas.xmlsoap.org/soap/encoding/\"><s:Body>\
-             <u:{action} xmlns:u=\"{kind}\">{arguments}</u:{action}></s:Body></s:Envelope>\r\n"
+             <u:{action} xmlns:u=\"{service_type}\">{arguments}</u:{action}></s:Body></s:Envelope>\r\n"
         );
-        let answer = self.control.post(self.route, &format!("{kind}#{action}"), &body).await?;
-        match (answer.status, value(&answer.body, "errorCode")) {
+        let answer = self.control.post(self.route, &format!("{service_type}#{action}"), &body).await?;
+        match (answer.status, xml_value(&answer.body, "errorCode")) {
             (200, None) => Ok(answer.body),
             (status, code) => Err(Failure::Refused(Protocol::Upnp, code.unwrap_or(status))),
         }
@@ -127,15 +127,16 @@ async fn search(route: DefaultRoute) -> std::io::Result<Vec<UpnpService>> {
     let mut tried_urls = Vec::new();
     let mut answer = vec![0; 2048];
     for domains in SEARCHES {
-        // Also ask the router directly: only then does this machine's firewall let the answer in.
+        // Also ask the router directly: only then does this machine's firewall let the answer in. Each query has a
+        // destination, a device domain, and the version of the gateway device that it asks for.
         let queries = |domain: &&'static str| [(route.router, *domain, 1), (group, *domain, 2), (group, *domain, 1)];
-        for (to, domain, version) in Vec::from_iter(domains.iter().flat_map(queries)) {
-            let host = SocketAddr::new(to, SEARCH_PORT);
+        for (destination, domain, version) in Vec::from_iter(domains.iter().flat_map(queries)) {
+            let host = SocketAddr::new(destination, SEARCH_PORT);
             let query = format!(
                 "M-SEARCH * HTTP/1.1\r\nHOST: {host}\r\nST: urn:{domain}{GATEWAY}{version}\r\n\
                  MAN: \"ssdp:discover\"\r\nMX: 1\r\n\r\n"
             );
-            socket.send_to(query.as_bytes(), route.on_link(to, SEARCH_PORT)).await?;
+            socket.send_to(query.as_bytes(), route.on_link(destination, SEARCH_PORT)).await?;
         }
         let end = Instant::now() + SEARCH_TIMEOUT;
         while Instant::now() < end
@@ -169,31 +170,34 @@ fn location(answer: &str) -> Option<Url> {
 
 /// Extracts the usable services from a device description that was fetched from `location`.
 fn parse_services(route: DefaultRoute, location: &Url, description: &str) -> Vec<UpnpService> {
-    let kinds: &[&str] = if route.own.is_ipv4() { &IPV4_SERVICES } else { &IPV6_SERVICES };
-    let base = text(description, "URLBase").and_then(Url::parse).unwrap_or_else(|| location.clone());
+    let service_types: &[&str] = if route.own.is_ipv4() { &IPV4_SERVICES } else { &IPV6_SERVICES };
+    let base = xml_text(description, "URLBase").and_then(Url::parse).unwrap_or_else(|| location.clone());
     let services = description.split("service>").filter_map(|part| {
-        let named = text(part, "serviceType")?;
-        let kind = kinds.iter().find(|kind| **kind == named)?;
-        let control = base.join(&text(part, "controlURL")?.replace("&amp;", "&"))?;
-        Some(UpnpService { route, kind, control, pinhole: None, created: None })
+        let named = xml_text(part, "serviceType")?;
+        let service_type = service_types.iter().find(|service_type| **service_type == named)?;
+        let control = base.join(&xml_text(part, "controlURL")?.replace("&amp;", "&"))?;
+        Some(UpnpService { route, service_type, control, pinhole: None, created: None })
     });
     services.take(FOUND_LIMIT).collect()
 }
 
-fn tag(name: &str, value: impl std::fmt::Display) -> String {
-    format!("<{name}>{value}</{name}>")
+fn xml_element(name: &str, content: impl std::fmt::Display) -> String {
+    format!("<{name}>{content}</{name}>")
 }
 
 /// Returns the text of the first element called `name`, in any namespace. The XML is not validated.
-fn text<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
+fn xml_text<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
     xml.split('<').find_map(|part| {
-        let (tag, text) = part.split_once('>')?;
-        (tag.split_whitespace().next()?.rsplit(':').next()? == name).then(|| text.trim())
+        let (start_tag, content) = part.split_once('>')?;
+        let qualified_name = start_tag.split_whitespace().next()?;
+        let local_name = qualified_name.rsplit(':').next()?;
+        (local_name == name).then(|| content.trim())
     })
 }
 
-fn value<T: std::str::FromStr>(xml: &str, name: &str) -> Option<T> {
-    text(xml, name)?.parse().ok()
+/// Parses the text of the first element called `name`.
+fn xml_value<T: std::str::FromStr>(xml: &str, name: &str) -> Option<T> {
+    xml_text(xml, name)?.parse().ok()
 }
 
 /// For fuzzing: parses `answer` as an SSDP answer, a description and a SOAP answer. Returns the heads of the requests
@@ -205,8 +209,8 @@ pub fn parse_upnp(own: IpAddr, answer: &[u8]) -> (Vec<String>, bool) {
     let body = http::parse_response(answer, true).map(|answer| answer.body).unwrap_or_default();
     let services = Url::parse("http://router/").map(|base| parse_services(route, &base, &body)).unwrap_or_default();
     let urls = services.into_iter().map(|service| service.control).chain(location(&String::from_utf8_lossy(answer)));
-    let has_value = value::<Ipv4Addr>(&body, "NewExternalIPAddress").is_some()
-        | ["UniqueID", "errorCode"].iter().any(|name| value::<u16>(&body, name).is_some());
+    let has_value = xml_value::<Ipv4Addr>(&body, "NewExternalIPAddress").is_some()
+        | ["UniqueID", "errorCode"].iter().any(|name| xml_value::<u16>(&body, name).is_some());
     (urls.map(|url| url.head("GET")).collect(), has_value)
 }
 
@@ -217,15 +221,17 @@ mod tests {
     #[test]
     fn values_are_found_whatever_their_prefix_and_attributes() {
         for (xml, id) in [("<a><m:Id dt='ui2'>\n 7 </m:Id></a>", Some(7)), ("<Id/>", None), ("<NoId>7<Id", None)] {
-            assert_eq!(value::<u16>(xml, "Id"), id, "{xml}");
+            assert_eq!(xml_value::<u16>(xml, "Id"), id, "{xml}");
         }
     }
 
     #[test]
     fn a_description_gives_the_services_of_one_family() {
-        let service = |kind, url| tag("service", tag("controlURL", url) + &tag("serviceType", kind));
+        let service = |service_type, url| {
+            xml_element("service", xml_element("controlURL", url) + &xml_element("serviceType", service_type))
+        };
         let description = [
-            tag("URLBase", "http://10.0.0.1:81"),
+            xml_element("URLBase", "http://10.0.0.1:81"),
             service(IPV6_SERVICES[0], "/six"),
             service(IPV4_SERVICES[2], "ppp?a&amp;b"),
         ];

@@ -1,8 +1,13 @@
 //! Concludes how this node is reached, and explains the result to its operator. This file does no I/O.
 //!
 //! The input comes from *witnesses*: members that have tried to reach this node with an unsolicited packet (a *knock*),
-//! and report the address at which they see it. The result, the *way*, is a `Reachability`: direct, through a mapped
-//! port, by hole punching, or relayed.
+//! and report the address at which they see it. The result is a `Reachability`, which the wire and JSON call the *way*:
+//!
+//! - `Direct`: knocks arrive.
+//! - `Mapped`: knocks arrive, and the router has opened a port at the node's request.
+//! - `Punched`: knocks do not arrive, but a rendezvous node can introduce callers (hole punching).
+//! - `Relayed`: the router uses another external port for each destination (symmetric NAT), which defeats hole
+//!   punching.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -13,193 +18,278 @@ use potluck_proto::records::advertisement::{Reachability, is_global};
 use potluck_proto::wire;
 
 use crate::membership::public_addresses::routers_address;
-use crate::network::mapping::{Failure, State};
+use crate::network::mapping::{Failure, State as MappingState};
 
-const KEPT_OUT: &str = "a router or firewall keeps others out";
-const CHANGING: &str = "its router has another port for each destination";
+const FIREWALL_REASON: &str = "a router or firewall keeps others out";
+const SYMMETRIC_NAT_REASON: &str = "its router has another port for each destination";
 
 /// Everything that is known about how this node can be reached.
 #[derive(Debug)]
 pub(super) struct ReachFacts {
     pub(super) listening: SocketAddr,
-    /// The addresses in its record, and whether the operator configured them.
+    /// The addresses that the node publishes.
     pub(super) addresses: Vec<SocketAddr>,
-    pub(super) is_advertised: bool,
-    /// The operator has configured host names.
-    pub(super) has_names: bool,
-    /// The port mappings for IPv4 and IPv6.
-    pub(super) mapping: [State; 2],
+    /// Whether the operator has configured those addresses. Otherwise the node has discovered them.
+    pub(super) has_configured_addresses: bool,
+    /// Whether the operator has configured host names for the node.
+    pub(super) has_host_names: bool,
+    /// The results of asking the router to open a port.
+    pub(super) ipv4_mapping: MappingState,
+    pub(super) ipv6_mapping: MappingState,
+    /// What each witness of the last test has observed.
     pub(super) witnesses: Vec<ReachabilityTest>,
-    /// The way that it last published.
-    pub(super) before: Reachability,
-    /// The connected rendezvous nodes, and how many of them relay.
-    pub(super) rendezvous_nodes: u64,
-    pub(super) relays: u64,
+    /// The reachability that the node last published.
+    pub(super) last_published: Reachability,
+    /// The number of connected rendezvous nodes, and how many of them relay.
+    pub(super) rendezvous_node_count: u64,
+    pub(super) relay_count: u64,
     /// The number of publicly reachable members.
-    pub(super) open: usize,
+    pub(super) public_member_count: usize,
 }
 
-impl ReachFacts {
-    /// Returns the witnesses that count: those outside the LAN if the node was ever seen from there, preferring IPv4.
-    fn farthest(&self) -> Vec<&ReachabilityTest> {
-        // Smaller is farther: witnesses outside the LAN sort first, and then those that use IPv4.
-        let nearness = |witness: &ReachabilityTest| {
-            let is_same_lan = match (witness.tester_address.ip(), witness.external_address.ip()) {
-                (IpAddr::V6(there), IpAddr::V6(here)) => there.segments()[..4] == here.segments()[..4],
-                (there, here) => there == here,
-            };
-            (is_same_lan || !is_global(witness.external_address.ip()), witness.external_address.is_ipv6())
+/// How much a witness's report says about the node's reachability from the internet. The best rank sorts first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum WitnessRank {
+    OutsideIpv4,
+    OutsideIpv6,
+    LanIpv4,
+    LanIpv6,
+}
+
+impl WitnessRank {
+    fn of(witness: &ReachabilityTest) -> Self {
+        let observed_ip = witness.external_address.ip();
+        // Machines on one LAN share their public IPv4 address, or the first 64 bits of their IPv6 addresses.
+        let has_same_public_network = match (witness.tester_address.ip(), observed_ip) {
+            (IpAddr::V6(witness_ip), IpAddr::V6(node_ip)) => witness_ip.segments()[..4] == node_ip.segments()[..4],
+            (witness_ip, node_ip) => witness_ip == node_ip,
         };
-        let least = self
-            .witnesses
-            .iter()
-            .map(nearness)
-            .min()
-            .filter(|(is_near, _)| !is_near || routers_address(&self.addresses).is_none());
-        self.witnesses.iter().filter(|witness| Some(nearness(witness)) == least).collect()
-    }
-
-    /// Returns whether the address that a witness has dialled is one that this node publishes.
-    fn is_known(&self, witness: &ReachabilityTest) -> bool {
-        self.has_names || self.addresses.iter().any(|address| address.ip() == witness.external_address.ip())
-    }
-
-    fn is_mapped(&self, witness: &ReachabilityTest) -> bool {
-        matches!(self.mapping[usize::from(witness.external_address.is_ipv6())], State::Opened { .. })
-    }
-
-    /// Returns whether packets leave by another address than the advertised one, which witnesses then cannot test.
-    fn is_untried(&self) -> bool {
-        let is_outside = self.addresses.iter().any(|address| is_global(address.ip()));
-        self.is_advertised && is_outside && !self.farthest().iter().any(|witness| self.is_known(witness))
-    }
-
-    fn seen_at(&self) -> BTreeSet<SocketAddr> {
-        self.farthest().iter().map(|witness| witness.external_address).collect()
-    }
-
-    /// The way to publish.
-    pub(super) fn way(&self) -> Reachability {
-        let farthest = self.farthest();
-        let came_in = farthest.iter().filter(|witness| witness.knock_arrived && self.is_known(witness)).count();
-        // A tie counts as publicly reachable, so that one witness of two cannot cost a small cluster its only
-        // rendezvous node.
-        let is_open = 2 * came_in >= farthest.len();
-        match () {
-            () if self.listening.ip().is_loopback() => Reachability::Unknown,
-            () if farthest.is_empty() => self.before,
-            () if is_open && farthest.iter().any(|witness| self.is_mapped(witness)) => Reachability::Mapped,
-            () if is_open || self.is_untried() => Reachability::Direct,
-            // The router uses another port for each destination, which defeats hole punching.
-            () if self.seen_at().len() > 1 => Reachability::Relayed,
-            // A lone witness cannot compare ports. A router that changes this one probably changes them all.
-            () if farthest.len() == 1 && farthest[0].external_address.port() != self.listening.port() => {
-                Reachability::Relayed
-            }
-            () => Reachability::Punched,
+        let is_on_lan = has_same_public_network || !is_global(observed_ip);
+        match observed_ip {
+            IpAddr::V4(_) if is_on_lan => Self::LanIpv4,
+            IpAddr::V6(_) if is_on_lan => Self::LanIpv6,
+            IpAddr::V4(_) => Self::OutsideIpv4,
+            IpAddr::V6(_) => Self::OutsideIpv6,
         }
     }
 
-    /// Returns the way and its explanation, for the node's status.
+    fn is_on_lan(self) -> bool {
+        matches!(self, Self::LanIpv4 | Self::LanIpv6)
+    }
+}
+
+/// A reachability as it is shown to the operator, with its reason.
+struct Explanation {
+    reachability: Reachability,
+    reason: String,
+}
+
+impl ReachFacts {
+    /// Returns the witnesses whose reports count, which are those of the best rank.
+    fn relevant_witnesses(&self) -> Vec<&ReachabilityTest> {
+        let Some(best_rank) = self.witnesses.iter().map(WitnessRank::of).min() else { return Vec::new() };
+        // If the node publishes its router's public address, the cluster reaches beyond the LAN. Witnesses on the LAN
+        // then prove nothing, because they always get through.
+        let is_known_outside_lan = routers_address(&self.addresses).is_some();
+        if best_rank.is_on_lan() && is_known_outside_lan {
+            return Vec::new();
+        }
+        self.witnesses.iter().filter(|witness| WitnessRank::of(witness) == best_rank).collect()
+    }
+
+    /// Returns whether the witness has dialled an address that this node publishes. A host name is assumed to match.
+    fn has_dialled_published_address(&self, witness: &ReachabilityTest) -> bool {
+        self.has_host_names || self.addresses.iter().any(|address| address.ip() == witness.external_address.ip())
+    }
+
+    /// Returns whether the router has opened a port for the IP version that the witness uses.
+    fn has_mapping_for(&self, witness: &ReachabilityTest) -> bool {
+        let mapping = if witness.external_address.is_ipv6() { self.ipv6_mapping } else { self.ipv4_mapping };
+        matches!(mapping, MappingState::Opened { .. })
+    }
+
+    /// Returns whether packets leave by another address than the configured public one. Witnesses dial only the address
+    /// that they see, so they cannot test the configured one, and the operator is believed.
+    fn is_configured_address_untestable(&self) -> bool {
+        let has_global_address = self.addresses.iter().any(|address| is_global(address.ip()));
+        let was_tested = self.relevant_witnesses().iter().any(|witness| self.has_dialled_published_address(witness));
+        self.has_configured_addresses && has_global_address && !was_tested
+    }
+
+    /// Returns the distinct addresses at which the relevant witnesses see this node.
+    fn observed_addresses(&self) -> BTreeSet<SocketAddr> {
+        self.relevant_witnesses().iter().map(|witness| witness.external_address).collect()
+    }
+
+    /// Returns whether the router seems to use another external port for each destination.
+    fn is_behind_symmetric_nat(&self) -> bool {
+        match self.relevant_witnesses()[..] {
+            // A lone witness cannot compare ports. A router that changes this one probably changes them all.
+            [witness] => witness.external_address.port() != self.listening.port(),
+            _ => self.observed_addresses().len() > 1,
+        }
+    }
+
+    /// Returns the reachability to publish.
+    pub(super) fn reachability(&self) -> Reachability {
+        if self.listening.ip().is_loopback() {
+            return Reachability::Unknown;
+        }
+        let witnesses = self.relevant_witnesses();
+        if witnesses.is_empty() {
+            return self.last_published;
+        }
+
+        let arrived_knocks = witnesses
+            .iter()
+            .filter(|witness| witness.knock_arrived && self.has_dialled_published_address(witness))
+            .count();
+        // A tie counts as publicly reachable, so that one witness of two cannot cost a small cluster its only
+        // rendezvous node.
+        let is_public = 2 * arrived_knocks >= witnesses.len();
+        if is_public && witnesses.iter().any(|witness| self.has_mapping_for(witness)) {
+            Reachability::Mapped
+        } else if is_public || self.is_configured_address_untestable() {
+            Reachability::Direct
+        } else if self.is_behind_symmetric_nat() {
+            Reachability::Relayed
+        } else {
+            Reachability::Punched
+        }
+    }
+
+    /// Returns the reachability with its explanation, for the node's status.
     pub(super) fn status(&self) -> wire::Reach {
-        let seen_at: Vec<String> = self.seen_at().iter().map(ToString::to_string).collect();
-        let open = self.how_to_open();
-        let (way, why) = match self.way() {
-            _ if self.listening.ip().is_loopback() => {
-                (Reachability::Direct, "it listens on loopback, so from this machine only".into())
-            }
-            Reachability::Unknown => {
-                (Reachability::Unknown, "that takes another node that is up, and newer than 0.1.0".into())
-            }
-            way if way.is_public() && seen_at.is_empty() => (way, "so it was when it was last tried".into()),
-            way if way.is_public() && self.is_untried() => {
-                (way, format!("as advertised, which cannot be tried: it is seen at {}", seen_at.join(", ")))
-            }
-            way if way.is_public() => (way, "other members have dialled it unasked".into()),
-            _ if self.rendezvous_nodes == 0 => {
-                (Reachability::Nobody, format!("{KEPT_OUT}, and no member is up that could introduce them. {open}"))
-            }
-            Reachability::Punched if self.open < 2 => {
-                (Reachability::Punched, format!("{KEPT_OUT} until a member introduces them, and only one can. {open}"))
-            }
-            Reachability::Punched => {
-                (Reachability::Punched, format!("{KEPT_OUT} until a member introduces them. Nothing needs doing"))
-            }
-            _ if self.relays == 0 => {
-                (Reachability::Nobody, format!("{CHANGING}, and no member relays for those behind routers. {open}"))
-            }
-            way => (way, format!("{CHANGING}, so machines behind routers take a slow detour. {open}")),
-        };
+        let observed_addresses: Vec<String> = self.observed_addresses().iter().map(ToString::to_string).collect();
+        let Explanation { reachability, reason } = self.explain(&observed_addresses);
         wire::Reach {
-            way: way.into(),
-            rendezvous_nodes: self.rendezvous_nodes,
-            relays: self.relays,
-            findings: self.findings(&seen_at),
-            seen_at,
-            why,
-            age_ms: None,
-            asks_router: match self.mapping[0] {
-                State::Opened { outside, .. } => !self.is_advertised && !self.addresses.contains(&outside),
-                state => state == State::Asking,
-            },
+            way: reachability.into(),
+            rendezvous_nodes: self.rendezvous_node_count,
+            relays: self.relay_count,
+            findings: self.findings(&observed_addresses),
+            seen_at: observed_addresses,
+            why: reason,
+            asks_router: self.is_ipv4_mapping_pending(),
             ..wire::Reach::default()
         }
     }
 
+    /// Returns whether the router has yet to answer, or the address that it has opened is yet to be published.
+    fn is_ipv4_mapping_pending(&self) -> bool {
+        match self.ipv4_mapping {
+            MappingState::Asking => true,
+            MappingState::Opened { outside, .. } => {
+                !self.has_configured_addresses && !self.addresses.contains(&outside)
+            }
+            _ => false,
+        }
+    }
+
+    /// Explains the reachability to the operator. What is shown differs from what is published in two cases: a node on
+    /// loopback is shown as `Direct`, and a node that lacks the rendezvous node or relay that it needs as `Nobody`.
+    fn explain(&self, observed_addresses: &[String]) -> Explanation {
+        if self.listening.ip().is_loopback() {
+            let reason = "it listens on loopback, so from this machine only".into();
+            return Explanation { reachability: Reachability::Direct, reason };
+        }
+        let reachability = self.reachability();
+        if reachability == Reachability::Unknown {
+            return Explanation {
+                reachability,
+                reason: "that takes another node that is up, and newer than 0.1.0".into(),
+            };
+        }
+        if !reachability.is_public() {
+            return self.explain_behind_router(reachability);
+        }
+        let reason = if observed_addresses.is_empty() {
+            "so it was when it was last tried".into()
+        } else if self.is_configured_address_untestable() {
+            format!("as advertised, which cannot be tried: it is seen at {}", observed_addresses.join(", "))
+        } else {
+            "other members have dialled it unasked".into()
+        };
+        Explanation { reachability, reason }
+    }
+
+    /// Explains a `reachability` that depends on the help of other members.
+    fn explain_behind_router(&self, reachability: Reachability) -> Explanation {
+        let advice = self.port_advice();
+        if self.rendezvous_node_count == 0 {
+            let reason = format!("{FIREWALL_REASON}, and no member is up that could introduce them. {advice}");
+            return Explanation { reachability: Reachability::Nobody, reason };
+        }
+        if reachability == Reachability::Punched {
+            let reason = if self.public_member_count < 2 {
+                format!("{FIREWALL_REASON} until a member introduces them, and only one can. {advice}")
+            } else {
+                format!("{FIREWALL_REASON} until a member introduces them. Nothing needs doing")
+            };
+            return Explanation { reachability, reason };
+        }
+        if self.relay_count == 0 {
+            let reason = format!("{SYMMETRIC_NAT_REASON}, and no member relays for those behind routers. {advice}");
+            return Explanation { reachability: Reachability::Nobody, reason };
+        }
+        let reason = format!("{SYMMETRIC_NAT_REASON}, so machines behind routers take a slow detour. {advice}");
+        Explanation { reachability, reason }
+    }
+
     /// Returns advice on how to make this node publicly reachable.
-    fn how_to_open(&self) -> String {
+    fn port_advice(&self) -> String {
         let port = self.listening.port();
-        match self.mapping[0] {
-            State::Off => format!("Set port_mapping = \"on\", or forward UDP port {port} to this machine"),
-            State::Opened { .. } => {
+        match self.ipv4_mapping {
+            MappingState::Off => format!("Set port_mapping = \"on\", or forward UDP port {port} to this machine"),
+            MappingState::Opened { .. } => {
                 format!("The router has opened a port: allow UDP port {port} in this machine's firewall")
             }
-            State::Failed { why } if why != Failure::NoRouter => format!("No port is open, as {why}"),
+            MappingState::Failed { why } if why != Failure::NoRouter => format!("No port is open, as {why}"),
             _ => format!("Forward UDP port {port} to this machine, or switch IPv6 on"),
         }
     }
 
-    fn findings(&self, seen_at: &[String]) -> Vec<String> {
-        let ipv6 = match self.addresses.iter().find(|address| address.is_ipv6() && is_global(address.ip())) {
+    /// Returns one line for each technique of reaching the node, with what is known about it.
+    fn findings(&self, observed_addresses: &[String]) -> Vec<String> {
+        let ipv6_finding = match self.addresses.iter().find(|address| address.is_ipv6() && is_global(address.ip())) {
             Some(address) => format!("it has {address}"),
             None if self.listening.is_ipv4() => format!("it listens on {} alone", self.listening),
             None => "this machine has no global address".into(),
         };
-        let farthest = self.farthest();
-        let came_in = farthest.iter().filter(|witness| witness.knock_arrived).count();
-        let seen = match seen_at {
+        let witnesses = self.relevant_witnesses();
+        let arrived_knocks = witnesses.iter().filter(|witness| witness.knock_arrived).count();
+        let address_finding = match observed_addresses {
             [] => "nobody has said where it is seen".into(),
-            [one] => format!("it is seen at {one}"),
-            several => format!("it is seen at other ports by each: {}", several.join(", ")),
+            [address] => format!("it is seen at {address}"),
+            addresses => format!("it is seen at other ports by each: {}", addresses.join(", ")),
         };
         vec![
-            format!("IPv6: {ipv6}"),
-            format!("port mapping: {}", State::best(self.mapping)),
-            format!("dialling: {} knocked unasked, {came_in} came in", members(farthest.len() as u64)),
-            format!("punching: {seen}; {} would introduce others", members(self.rendezvous_nodes)),
-            format!("relaying: {} would", members(self.relays)),
+            format!("IPv6: {ipv6_finding}"),
+            format!("port mapping: {}", MappingState::best([self.ipv4_mapping, self.ipv6_mapping])),
+            format!("dialling: {} knocked unasked, {arrived_knocks} came in", members_text(witnesses.len() as u64)),
+            format!("punching: {address_finding}; {} would introduce others", members_text(self.rendezvous_node_count)),
+            format!("relaying: {} would", members_text(self.relay_count)),
         ]
     }
 }
 
-fn members(count: u64) -> String {
+fn members_text(count: u64) -> String {
     pluralize(count, "member", "members")
 }
 
-/// The way and its reason, for people.
+/// Formats a node's reachability and its reason as a line for people.
 pub fn describe(reach: &wire::Reach) -> String {
     let way = match reach.way() {
         Reachability::Unknown => "not known yet".into(),
         Reachability::Direct => "directly".into(),
         Reachability::Mapped => "through a port that the router opened".into(),
         Reachability::Punched => "punched".into(),
-        Reachability::Relayed => format!("relayed by {}", members(reach.relays)),
+        Reachability::Relayed => format!("relayed by {}", members_text(reach.relays)),
         Reachability::Nobody => "by nobody".into(),
     };
     format!("{way}: {}", reach.why)
 }
 
-/// The way and its reason, as JSON.
+/// Formats a node's reachability and its reason as JSON.
 pub fn json(reach: &wire::Reach) -> serde_json::Value {
     let wire::Reach { rendezvous_nodes, relays, seen_at, why, findings, .. } = reach;
     serde_json::json!({
@@ -223,9 +313,10 @@ mod tests {
         ReachFacts {
             listening: at("[::]:4701"),
             addresses: vec![at("192.168.1.2:4701"), at("192.0.2.7:4701")],
-            is_advertised: false,
-            has_names: false,
-            mapping: [State::Off; 2],
+            has_configured_addresses: false,
+            has_host_names: false,
+            ipv4_mapping: MappingState::Off,
+            ipv6_mapping: MappingState::Off,
             witnesses: witnesses
                 .iter()
                 .map(|&(sees, knock_arrived)| ReachabilityTest {
@@ -234,10 +325,10 @@ mod tests {
                     knock_arrived,
                 })
                 .collect(),
-            before: Reachability::Unknown,
-            rendezvous_nodes: 2,
-            relays: 2,
-            open: 2,
+            last_published: Reachability::Unknown,
+            rendezvous_node_count: 2,
+            relay_count: 2,
+            public_member_count: 2,
         }
     }
 
@@ -245,35 +336,39 @@ mod tests {
     fn the_own_house_counts_only_where_there_is_no_other() {
         let inside = ("192.168.1.2:4701", true);
         assert_eq!(
-            ReachFacts { addresses: vec![inside.0.parse().unwrap()], ..home(&[inside]) }.way(),
+            ReachFacts { addresses: vec![inside.0.parse().unwrap()], ..home(&[inside]) }.reachability(),
             Reachability::Direct
         );
         assert_eq!(
-            ReachFacts { before: Reachability::Punched, ..home(&[inside]) }.way(),
+            ReachFacts { last_published: Reachability::Punched, ..home(&[inside]) }.reachability(),
             Reachability::Punched,
             "the others are off"
         );
-        assert_eq!(home(&[inside, inside, ("192.0.2.7:4701", false)]).way(), Reachability::Punched);
-        assert_eq!(home(&[inside, ("192.0.2.7:9", true)]).way(), Reachability::Direct);
-        assert_eq!(home(&[("192.0.2.8:4701", true)]).way(), Reachability::Punched, "nobody knows that address yet");
+        assert_eq!(home(&[inside, inside, ("192.0.2.7:4701", false)]).reachability(), Reachability::Punched);
+        assert_eq!(home(&[inside, ("192.0.2.7:9", true)]).reachability(), Reachability::Direct);
+        assert_eq!(
+            home(&[("192.0.2.8:4701", true)]).reachability(),
+            Reachability::Punched,
+            "nobody knows that address yet"
+        );
     }
 
     #[test]
     fn a_port_counts_as_opened_once_somebody_has_come_in() {
-        let opened = State::Opened {
+        let opened = MappingState::Opened {
             outside: "192.0.2.7:4701".parse().unwrap(),
             protocol: crate::network::mapping::Protocol::Pcp,
         };
-        let shared = State::Failed { why: Failure::Shared([100, 64, 0, 1].into()) };
+        let shared = MappingState::Failed { why: Failure::Shared([100, 64, 0, 1].into()) };
         for (state, came_in, words) in [
             (opened, true, "through a port that the router opened"),
             (opened, false, "this machine's firewall"),
-            (State::Off, false, "port_mapping"),
+            (MappingState::Off, false, "port_mapping"),
             (shared, false, "Switch IPv6 on"),
         ] {
-            let told =
-                describe(&ReachFacts { mapping: [state, State::Off], ..home(&[("192.0.2.7:1", came_in)]) }.status());
-            assert!(told.contains(words), "{told}");
+            let description =
+                describe(&ReachFacts { ipv4_mapping: state, ..home(&[("192.0.2.7:1", came_in)]) }.status());
+            assert!(description.contains(words), "{description}");
         }
     }
 
@@ -282,11 +377,16 @@ mod tests {
         let changing = || home(&[("192.0.2.7:1", false), ("192.0.2.7:2", false)]);
         assert!(describe(&changing().status()).starts_with("relayed by 2 members: its router has another port"));
         for (facts, why) in [
-            (ReachFacts { relays: 0, ..changing() }, "no member relays"),
-            (ReachFacts { rendezvous_nodes: 0, ..changing() }, "no member is up"),
+            (ReachFacts { relay_count: 0, ..changing() }, "no member relays"),
+            (ReachFacts { rendezvous_node_count: 0, ..changing() }, "no member is up"),
         ] {
-            let told = describe(&facts.status());
-            assert!(told.starts_with("by nobody") && told.contains(why) && told.contains("UDP port 4701"), "{told}");
+            let description = describe(&facts.status());
+            assert!(
+                description.starts_with("by nobody")
+                    && description.contains(why)
+                    && description.contains("UDP port 4701"),
+                "{description}"
+            );
         }
     }
 }

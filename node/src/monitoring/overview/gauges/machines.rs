@@ -1,5 +1,7 @@
-//! The cluster metrics for each member: its part of the ring and its work. Prometheus then needs to reach only one
-//! node.
+//! Renders the metrics of `/metrics/cluster` that have one series for each node: whether it is away, its part of the
+//! ring, and its counters. With these, Prometheus needs to scrape only one node.
+//!
+//! The figures come from the *overview*, which combines the statuses of all nodes.
 
 use std::collections::BTreeMap;
 
@@ -7,54 +9,91 @@ use potluck_proto::text::gauges::{Gauges, Labels, label};
 use potluck_proto::verdict::{MemberState, MemberSummary};
 use potluck_proto::wire::Work;
 
-use super::plain_name;
-use crate::monitoring::overview::ClusterSnapshot;
+use super::{plain_name, single_line};
+use crate::monitoring::overview::GatheredOverview;
 
-/// Returns a member's labels. Graphs group by `machine`, so that gets the id added if several members (`namesakes`)
-/// share the name.
-fn labels(member: &MemberSummary, namesakes: usize) -> Labels {
-    let name = plain_name(member).replace(char::is_control, " ");
-    let id = member.id.short();
-    label("id", &id).and("machine", &if namesakes > 1 { format!("{name} ({id})") } else { name })
+/// Renders the metrics of all nodes in Prometheus' text format.
+pub(super) fn render(overview: &GatheredOverview) -> String {
+    let nodes = label_nodes(&overview.summary.members);
+    let mut gauges = Gauges::new("potluck_cluster_member_", label("cluster", &overview.view.table.cluster().short()));
+    add_state_gauges(&mut gauges, overview, &nodes);
+    add_counters(&mut gauges, overview, &nodes);
+    gauges.into_text()
 }
 
-/// Formats the metrics from the `last` overview of the cluster.
-pub(super) fn text(last: &ClusterSnapshot) -> String {
-    let mut gauges = Gauges::new("potluck_cluster_member_", label("cluster", &last.view.table.cluster().short()));
-    let members = || last.overview.members.iter();
-    let mut namesakes = BTreeMap::<_, usize>::new();
-    for member in members() {
-        *namesakes.entry(&member.name).or_default() += usize::from(member.name.is_some());
-    }
-    let labels = |member: &MemberSummary| labels(member, namesakes[&member.name]);
-    let gone = members()
-        .map(|member| (labels(member), u8::from(matches!(member.state, MemberState::Away | MemberState::Lost))));
-    gauges.add("away", "1 while a member is away or lost.", gone);
-    let parts = members().map(|member| (labels(member), format!("{:.6}", last.view.ring.share(&member.id))));
-    gauges.add("ring_ratio", "A member's part of the ring, from 0 to 1.", parts);
-    let since_s = |member: &MemberSummary| last.away_since_ms.get(&member.id).map_or(0, |ms| ms / 1000);
-    let help = "Since when a member has been away, in seconds since 1970; 0 if it is not.";
-    gauges.add("away_since_seconds", help, members().map(|member| (labels(member), since_s(member))));
+/// A node, with the labels that identify its series.
+struct LabelledNode<'a> {
+    summary: &'a MemberSummary,
+    labels: Labels,
+}
 
-    let repaired = members().filter_map(|member| Some((labels(member), last.work.get(&member.id)?.repaired_bytes)));
-    gauges.counter("repaired_bytes_total", "Shards that a member has rebuilt.", repaired);
-    let each = |figure: fn(&Work) -> u64| {
-        members().filter_map(move |member| Some((labels(member), figure(&last.work.get(&member.id)?.rest?))))
+/// Gives each node the labels `id` and `machine`. Graphs group by `machine`, so that label must be unique: it is the
+/// node's name, followed by its id if several nodes have that name.
+fn label_nodes(nodes: &[MemberSummary]) -> Vec<LabelledNode<'_>> {
+    let mut name_counts = BTreeMap::<_, usize>::new();
+    for name in nodes.iter().filter_map(|node| node.name.as_ref()) {
+        *name_counts.entry(name).or_default() += 1;
+    }
+
+    let mut labelled_nodes = Vec::new();
+    for summary in nodes {
+        let id = summary.id.short();
+        let name = single_line(&plain_name(summary));
+        let is_name_shared = summary.name.as_ref().is_some_and(|name| name_counts[name] > 1);
+        let machine = if is_name_shared { format!("{name} ({id})") } else { name };
+        labelled_nodes.push(LabelledNode { summary, labels: label("id", &id).and("machine", &machine) });
+    }
+    labelled_nodes
+}
+
+/// Adds whether and since when each node is away, and its part of the ring.
+fn add_state_gauges(gauges: &mut Gauges, overview: &GatheredOverview, nodes: &[LabelledNode<'_>]) {
+    let away_flags = nodes.iter().map(|node| {
+        let is_away = matches!(node.summary.state, MemberState::Away | MemberState::Lost);
+        (node.labels.clone(), u8::from(is_away))
+    });
+    gauges.add("away", "1 while a member is away or lost.", away_flags);
+
+    let ring_ratios =
+        nodes.iter().map(|node| (node.labels.clone(), format!("{:.6}", overview.view.ring.share(&node.summary.id))));
+    gauges.add("ring_ratio", "A member's part of the ring, from 0 to 1.", ring_ratios);
+
+    let away_times = nodes.iter().map(|node| {
+        let since_s = overview.away_since_ms.get(&node.summary.id).map_or(0, |ms| ms / 1000);
+        (node.labels.clone(), since_s)
+    });
+    let help = "Since when a member has been away, in seconds since 1970; 0 if it is not.";
+    gauges.add("away_since_seconds", help, away_times);
+}
+
+/// Adds the counters of the work that each node has done since its start. A node that did not report a counter gets no
+/// series for it.
+fn add_counters(gauges: &mut Gauges, overview: &GatheredOverview, nodes: &[LabelledNode<'_>]) {
+    let repaired_bytes = nodes.iter().filter_map(|node| {
+        let counters = overview.node_counters.get(&node.summary.id)?;
+        Some((node.labels.clone(), counters.repaired_bytes))
+    });
+    gauges.counter("repaired_bytes_total", "Shards that a member has rebuilt.", repaired_bytes);
+
+    // The remaining counters are the fields of `Work`, an optional part of a node's status.
+    let per_node = |read_counter: fn(&Work) -> u64| {
+        nodes.iter().filter_map(move |node| {
+            let work = overview.node_counters.get(&node.summary.id)?.other_counters?;
+            Some((node.labels.clone(), read_counter(&work)))
+        })
     };
-    gauges.counter("received_bytes_total", "Requests and replies to a member.", each(|it| it.received_bytes));
-    gauges.counter("sent_bytes_total", "Requests and replies from a member.", each(|it| it.sent_bytes));
+    gauges.counter("received_bytes_total", "Requests and replies to a member.", per_node(|work| work.received_bytes));
+    gauges.counter("sent_bytes_total", "Requests and replies from a member.", per_node(|work| work.sent_bytes));
     let help = "Calls that a member could not serve: for damage, space, load or a fault of its own.";
-    gauges.counter("failed_requests_total", help, each(|it| it.failed_requests));
-    gauges.counter(
-        "scrubbed_bytes_total",
-        "Own shards that a member has read and checked.",
-        each(|it| it.scrubbed_bytes),
-    );
-    let with = |result: &'static str| move |(labels, count): (Labels, u64)| (labels.and("result", result), count);
-    let audits = each(|it| it.audits_passed)
-        .map(with("passed"))
-        .chain(each(|it| it.audits_failed).map(with("failed")))
-        .chain(each(|it| it.audits_unanswered).map(with("unanswered")));
-    gauges.counter("audits_total", "A member's audits of the others.", audits);
-    gauges.into_text()
+    gauges.counter("failed_requests_total", help, per_node(|work| work.failed_requests));
+    let help = "Own shards that a member has read and checked.";
+    gauges.counter("scrubbed_bytes_total", help, per_node(|work| work.scrubbed_bytes));
+
+    let audits_with_result = |result: &'static str, read_counter: fn(&Work) -> u64| {
+        per_node(read_counter).map(move |(labels, count)| (labels.and("result", result), count))
+    };
+    let passed = audits_with_result("passed", |work| work.audits_passed);
+    let failed = audits_with_result("failed", |work| work.audits_failed);
+    let unanswered = audits_with_result("unanswered", |work| work.audits_unanswered);
+    gauges.counter("audits_total", "A member's audits of the others.", passed.chain(failed).chain(unanswered));
 }

@@ -13,7 +13,7 @@ enum RepairStage {
     Stuck = 2,
 }
 
-pub(super) fn text(cluster: ClusterId, overview: &ClusterOverview) -> String {
+pub(super) fn render(cluster: ClusterId, overview: &ClusterOverview) -> String {
     let (stage, words) = outlook(&overview.stripes, overview.verdict.answer != SafetyAnswer::Unknown);
     let mut gauges = Gauges::new("potluck_cluster_", label("cluster", &cluster.short()));
     let help = "When repair is done, in words. 0: it is done; 1: it runs or waits; 2: it lacks something.";

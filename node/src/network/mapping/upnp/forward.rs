@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use potluck_proto::human::NODE_PORT;
 use tokio::time::Instant;
 
-use super::{UpnpService, tag, text, value};
+use super::{UpnpService, xml_element, xml_text, xml_value};
 use crate::network::mapping::request::{LEASE_S, check_external_ip};
 use crate::network::mapping::{Failure, Protocol};
 
@@ -34,7 +34,7 @@ const TAKEN_OTHERWISE: u16 = 729;
 /// A mapping that the router has accepted.
 #[derive(Clone, Copy)]
 pub(super) struct CreatedMapping {
-    at: Instant,
+    created_at: Instant,
     /// Its lifetime; 0 if it is permanent.
     seconds: u32,
     /// Whether this node has created it, whatever description the router shows.
@@ -58,10 +58,10 @@ impl UpnpService {
     /// Opens or renews the mapping to `port`, at `external_port` or soon after it.
     pub(super) async fn forward(&mut self, port: u16, external_port: u16) -> Result<SocketAddr, Failure> {
         let answer = self.call("GetExternalIPAddress", &[]).await?;
-        let ip: Ipv4Addr = value(&answer, "NewExternalIPAddress").ok_or(Failure::Offline)?;
+        let ip: Ipv4Addr = xml_value(&answer, "NewExternalIPAddress").ok_or(Failure::Offline)?;
         check_external_ip(ip.into())?;
-        if let Some(CreatedMapping { at, seconds, .. }) = self.created {
-            let is_young = at.elapsed().as_secs() < u64::from(LEASE_S / 2);
+        if let Some(CreatedMapping { created_at, seconds, .. }) = self.created {
+            let is_young = created_at.elapsed().as_secs() < u64::from(LEASE_S / 2);
             let is_still_valid = match self.entry(port, external_port).await? {
                 RouterEntry::NotOurs | RouterEntry::Ours(1..MIN_REMAINING_S) => false,
                 RouterEntry::Ours(_) => is_young || seconds == 0,
@@ -72,51 +72,51 @@ impl UpnpService {
                 return Ok((ip, external_port).into());
             }
         }
-        Ok((ip, self.write(port, external_port).await?).into())
+        Ok((ip, self.add_mapping(port, external_port).await?).into())
     }
 
     /// Adds a mapping at the external port `preferred_port`, or at a later one if that is taken. Returns the port that
     /// the router has accepted.
-    async fn write(&mut self, port: u16, preferred_port: u16) -> Result<u16, Failure> {
+    async fn add_mapping(&mut self, port: u16, preferred_port: u16) -> Result<u16, Failure> {
         let mut external_port = preferred_port;
         let mut seconds = LEASE_S;
         // The port whose old entry was already deleted once.
-        let mut cleared = None;
+        let mut cleared_port = None;
         for _ in 0..MAX_ATTEMPTS {
             let arguments = [
                 mapping_key(external_port),
-                tag("NewInternalPort", port),
-                tag("NewInternalClient", self.route.own),
-                tag("NewEnabled", 1),
-                tag("NewPortMappingDescription", DESCRIPTION),
-                tag("NewLeaseDuration", seconds),
+                xml_element("NewInternalPort", port),
+                xml_element("NewInternalClient", self.route.own),
+                xml_element("NewEnabled", 1),
+                xml_element("NewPortMappingDescription", DESCRIPTION),
+                xml_element("NewLeaseDuration", seconds),
             ];
-            let next = external_port.checked_add(1).unwrap_or(NODE_PORT);
+            let next_port = external_port.checked_add(1).unwrap_or(NODE_PORT);
             match self.call("AddPortMapping", &arguments).await {
                 Ok(_) => {
-                    self.created = Some(CreatedMapping { at: Instant::now(), seconds, is_own: true });
+                    self.created = Some(CreatedMapping { created_at: Instant::now(), seconds, is_own: true });
                     return Ok(external_port);
                 }
                 // The router may support only permanent mappings, which have a lifetime of 0.
                 Err(Failure::Refused(_, ONLY_PERMANENT | INVALID_ARGUMENTS)) if seconds > 0 => seconds = 0,
                 Err(Failure::Refused(_, NOT_AUTHORIZED)) if external_port < LOW_PORTS => external_port = NODE_PORT,
                 // Some routers report a conflict with the very entry that is being renewed.
-                Err(Failure::Refused(_, PORT_TAKEN)) if cleared != Some(external_port) => {
+                Err(Failure::Refused(_, PORT_TAKEN)) if cleared_port != Some(external_port) => {
                     let was_ours = self.created.is_some() && external_port == preferred_port;
                     match (self.entry(port, external_port).await?, was_ours) {
                         (entry @ (RouterEntry::Ours(0) | RouterEntry::Manual), _) => {
                             let is_own = matches!(entry, RouterEntry::Ours(_));
-                            self.created = Some(CreatedMapping { at: Instant::now(), seconds: 0, is_own });
+                            self.created = Some(CreatedMapping { created_at: Instant::now(), seconds: 0, is_own });
                             return Ok(external_port);
                         }
                         (RouterEntry::Ours(_), _) | (RouterEntry::Unknown, true) => {
                             self.delete(external_port).await?;
-                            cleared = Some(external_port);
+                            cleared_port = Some(external_port);
                         }
-                        _ => external_port = next,
+                        _ => external_port = next_port,
                     }
                 }
-                Err(Failure::Refused(_, PORT_TAKEN | TAKEN_OTHERWISE)) => external_port = next,
+                Err(Failure::Refused(_, PORT_TAKEN | TAKEN_OTHERWISE)) => external_port = next_port,
                 Err(why) => return Err(why),
             }
         }
@@ -143,12 +143,12 @@ impl UpnpService {
             entry => entry?,
         };
         let is_own = self.created.is_some_and(|created| created.is_own)
-            || text(&entry, "NewPortMappingDescription").is_none_or(|by| by == DESCRIPTION);
-        Ok(match value::<IpAddr>(&entry, "NewInternalClient").zip(value(&entry, "NewInternalPort")) {
+            || xml_text(&entry, "NewPortMappingDescription").is_none_or(|description| description == DESCRIPTION);
+        Ok(match xml_value::<IpAddr>(&entry, "NewInternalClient").zip(xml_value(&entry, "NewInternalPort")) {
             Some(inner) if inner != (self.route.own, port) => RouterEntry::NotOurs,
-            Some(_) if !is_own && value(&entry, "NewEnabled") == Some(0) => RouterEntry::NotOurs,
+            Some(_) if !is_own && xml_value(&entry, "NewEnabled") == Some(0) => RouterEntry::NotOurs,
             Some(_) if !is_own => RouterEntry::Manual,
-            Some(_) => RouterEntry::Ours(value(&entry, "NewLeaseDuration").unwrap_or(0)),
+            Some(_) => RouterEntry::Ours(xml_value(&entry, "NewLeaseDuration").unwrap_or(0)),
             None => RouterEntry::Unknown,
         })
     }
@@ -156,5 +156,5 @@ impl UpnpService {
 
 /// The arguments that identify a port mapping.
 fn mapping_key(port: u16) -> String {
-    [tag("NewRemoteHost", ""), tag("NewExternalPort", port), tag("NewProtocol", "UDP")].concat()
+    [xml_element("NewRemoteHost", ""), xml_element("NewExternalPort", port), xml_element("NewProtocol", "UDP")].concat()
 }
