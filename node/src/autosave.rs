@@ -1,8 +1,10 @@
-//! Two tasks that save small files in the data folder while the node runs, so that a crash loses little.
+//! Two tasks that save small files in the data directory while the node runs, so that a crash loses little.
 //!
 //! One keeps a copy of the member table outside the log. The other saves the daily usage figures and the *running
-//! time*, the total time for which the node has run, by which the trash expires. It also renews this node's member
-//! record when that is out of date.
+//! time*, the total time for which the node has run, by which the trash expires.
+//!
+//! The second task also renews this node's record in the member table when that is out of date. Peers may have declared
+//! this node lost after a long absence; a newly signed record proves that the node is back.
 
 use std::io;
 use std::sync::Arc;
@@ -23,45 +25,61 @@ use crate::vaults::Vaults;
 /// The time between two saves of the running time, while the log changes.
 const RUNNING_TIME_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The pause after a copy of the member table, for each node in it. A large table is long, and changes often.
-const TABLE_PAUSE_PER_NODE: Duration = Duration::from_millis(200);
+/// The minimum time between two saves of the member table, per node in it. A large table is long, and changes often.
+const TABLE_INTERVAL_PER_NODE: Duration = Duration::from_millis(200);
 
-/// The pause after a copy of the member table has failed, for example because the disk is full.
+/// The time before a retry after saving the member table has failed, for example because the disk is full.
 const TABLE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Decides when the running time is saved. An idle node saves rarely, to let its disk spin down. A crash then only
+/// keeps the trash for longer.
+struct SaveSchedule {
+    saved_at: Instant,
+    /// The size of the log at the last save.
+    saved_log_bytes: u64,
+}
+
+impl SaveSchedule {
+    /// Returns whether a save is due, and if so, counts it as made.
+    fn claim_due_save(&mut self, vaults: &Vaults) -> bool {
+        let log_bytes = vaults.store.with_table(|table| table.bytes());
+        let has_log_changed = log_bytes != self.saved_log_bytes;
+        let is_due = has_log_changed || disk_hours::is_time_to_save(vaults.ctx.now_ms(), self.saved_at.elapsed());
+        if is_due {
+            self.saved_at = Instant::now();
+            self.saved_log_bytes = log_bytes;
+        }
+        is_due
+    }
+}
 /// Saves the running time and refreshes this node's record periodically, until `stop` is set. If the node is declared
 /// lost, it renews the record at once.
 pub(crate) async fn run_for_running_time(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
     let mut views = vaults.membership.watch();
     let mut next_tick = Instant::now() + RUNNING_TIME_INTERVAL;
-    // The node contests being declared lost only once in each tick, so that a failing disk causes no busy loop.
-    let mut has_contested = false;
-    let mut saved_at = Instant::now();
-    let mut saved_log_bytes = 0;
+    let mut schedule = SaveSchedule { saved_at: Instant::now(), saved_log_bytes: 0 };
+    // After reacting to being declared lost, the task waits for the next tick, so that a failing disk causes no busy
+    // loop.
+    let mut reacts_to_loss = true;
     loop {
         let declared_lost = async { views.wait_for(|view| is_declared_lost(view)).await.is_ok() };
         let is_lost = tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
-            is_lost = declared_lost, if !has_contested => is_lost,
+            is_lost = declared_lost, if reacts_to_loss => is_lost,
             () = sleep_until(next_tick) => false,
         };
-        has_contested = is_lost;
         if is_lost {
             tracing::warn!("this node was declared lost: announcing that it is back");
+            reacts_to_loss = false;
         } else {
             next_tick = Instant::now() + RUNNING_TIME_INTERVAL;
+            reacts_to_loss = true;
         }
 
-        // An idle node saves rarely, to let its disk spin down. A crash then only keeps the trash for longer.
-        let log_bytes = vaults.store.with_table(|table| table.bytes());
-        let must_save =
-            log_bytes != saved_log_bytes || disk_hours::is_time_to_save(vaults.ctx.now_ms(), saved_at.elapsed());
-        if must_save {
-            saved_at = Instant::now();
-            saved_log_bytes = log_bytes;
-        }
-        let written = vaults.blocking(move |vaults| {
+        let must_save = schedule.claim_due_save(&vaults);
+        let result = vaults.blocking(move |vaults| {
+            // If this node was declared lost, `refresh` signs the new record that announces its return.
             vaults.record.refresh()?;
             if must_save {
                 vaults.record.save_running_time()?;
@@ -69,7 +87,7 @@ pub(crate) async fn run_for_running_time(vaults: Arc<Vaults>, mut stop: watch::R
             }
             Ok(())
         });
-        if let Err(error) = written.await.flatten() {
+        if let Err(error) = result.await.flatten() {
             tracing::error!(%error, "the node's state cannot be written to disk");
         }
     }
@@ -105,7 +123,7 @@ pub(crate) async fn run_for_member_table(
                     sleep(TABLE_RETRY_INTERVAL).await;
                 }
             }
-            sleep(TABLE_PAUSE_PER_NODE * membership.view().table.records().count() as u32).await;
+            sleep(TABLE_INTERVAL_PER_NODE * membership.view().table.records().count() as u32).await;
         }
     };
     tokio::select! {

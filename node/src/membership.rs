@@ -5,9 +5,14 @@
 //! the failure detector in `swim`. Every change to either publishes a new immutable `View`, which the rest of the node
 //! reads.
 //!
-//! A node is *vetted* once it has been a member for long enough to be trusted. It has *caught up* once it has fetched
-//! the changes that it missed while it was off. Its *life* is a number in its record (`start_count`) that rises with
-//! each restart. A *rival* is another process that runs with this node's key.
+//! Terms:
+//!
+//! - A node's *record* has its addresses and capacity. The record's `generation` rises whenever the node signs it anew.
+//!   Its *incarnation* (`start_count`) rises only when the node restarts, loses shards or supersedes a rival's record.
+//! - A node's *advertisement* is a second signed entry, with its report about itself and its vote on the scheme.
+//! - A node is *vetted* once it has been a member for long enough to be trusted.
+//! - A node has *caught up* once it has fetched the changes that it missed while it was off.
+//! - A *rival* is another process that runs with this node's key.
 
 pub(crate) mod absence;
 pub(crate) mod backoff;
@@ -25,30 +30,25 @@ pub(crate) mod replacements;
 pub mod scores;
 pub mod swim;
 pub(crate) mod vetting;
+mod view;
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bytes::Bytes;
-use potluck_proto::capacity::cluster::CapacityModel;
 use potluck_proto::cert::VaultCert;
 use potluck_proto::clocks::DualTimestamp;
-use potluck_proto::id::{Digest, NodeId, VaultId};
+use potluck_proto::id::{Digest, NodeId};
 use potluck_proto::key::SecretKey;
-use potluck_proto::member::peer::Peer;
 use potluck_proto::member::{
     AgedNodes, MemberRecord, MemberStatus, MemberTable, MergeStats, RemovalStatement, SignedRecord,
 };
-use potluck_proto::placement::ring::{PresentNodes, Ring};
 use potluck_proto::records::advertisement::{Advertisement, Capabilities, SchemeVote};
 use potluck_proto::records::loss_vote::LossVote;
 use potluck_proto::records::vault_ending::VaultEnding;
-use potluck_proto::replica::ReplicaList;
-use potluck_proto::stripe::Scheme;
 use potluck_proto::sync::Mutex;
 use potluck_proto::wire;
 use prost::Message;
@@ -57,6 +57,7 @@ use tokio::time::Instant;
 
 use self::clocks::PeerClocks;
 use self::public_addresses::PublicAddresses;
+pub use self::view::View;
 use crate::WallClock;
 use crate::store::StoreError;
 use crate::store::segments::SegmentStore;
@@ -64,159 +65,6 @@ use crate::store::segments::format::RecordKind;
 
 /// How long the status shows a rival's addresses after the rival was last seen.
 const RIVAL_REPORT_LIFETIME: Duration = Duration::from_secs(3600);
-
-/// A snapshot of the member table, the ring, and the set of nodes that are up.
-#[derive(Debug, Clone)]
-pub struct View {
-    /// This node.
-    pub me: NodeId,
-    /// The member table.
-    pub table: Arc<MemberTable>,
-    /// The table's digest.
-    pub digest: Digest,
-    /// Caches `entry_hashes`. It is shared by all views of the same table.
-    entry_hashes: Arc<OnceLock<Vec<u64>>>,
-    /// The ring of the members.
-    pub ring: Arc<Ring>,
-    /// The nodes that are up, including this one, and since when.
-    pub up: BTreeMap<NodeId, Instant>,
-    /// Caches the nodes that are up, split into those on the ring and the others.
-    present: OnceLock<(PresentNodes, Vec<NodeId>)>,
-    /// The nodes that have been members for long enough to count as vetted.
-    pub(crate) aged: Arc<AgedNodes>,
-    /// Caches the cluster's layout. It is shared by all views with the same table and the same vetted nodes.
-    layout: Arc<OnceLock<CapacityModel>>,
-}
-
-impl View {
-    /// Creates the view of the node `me`.
-    pub(crate) fn new(me: NodeId, table: &MemberTable, ring: Arc<Ring>, up: BTreeMap<NodeId, Instant>) -> Self {
-        let digest = table.digest();
-        let table = Arc::new(table.clone());
-        Self {
-            me,
-            table,
-            digest,
-            entry_hashes: Arc::default(),
-            ring,
-            up,
-            present: OnceLock::new(),
-            aged: Arc::default(),
-            layout: Arc::default(),
-        }
-    }
-
-    /// Returns the cluster's layout, including the erasure scheme that is in force.
-    pub(crate) fn layout(&self) -> &CapacityModel {
-        self.layout.get_or_init(|| CapacityModel::of(&self.table, &self.aged))
-    }
-
-    /// Returns whether a stripe with this many distinct holders lacks only an optional third copy.
-    ///
-    /// A cluster of two nodes writes 1+2 stripes, in anticipation of a third node. Repair adds the third copy if a node
-    /// has space for it, but does not report it as missing.
-    pub(crate) fn lacks_only_optional_copy(&self, scheme: Scheme, holders: usize) -> bool {
-        (scheme.k(), scheme.n(), holders) == (1, 3, 2) && self.layout().is_recorded() && self.layout().scheme().n() == 2
-    }
-
-    /// Returns whether a node has been a member for long enough to be trusted with the only copy of a shard.
-    pub(crate) fn is_vetted(&self, node: &NodeId) -> bool {
-        self.aged.is_vetted(&self.table, node)
-    }
-
-    /// Returns whether some nodes are new, and there are enough vetted nodes to do without them.
-    pub(crate) fn has_vetted_nodes(&self) -> bool {
-        self.aged.vetted_nodes(&self.table).is_some()
-    }
-
-    /// Returns the key and addresses of a node, or `None` if it is unknown.
-    #[must_use]
-    pub fn peer(&self, node: &NodeId) -> Option<Peer> {
-        self.table.routes().peer(node)
-    }
-
-    /// Returns the short hashes of the table's entries, with which a peer finds the entries that this node lacks.
-    pub(crate) fn entry_hashes(&self) -> &[u64] {
-        self.entry_hashes.get_or_init(|| self.table.exchange().entry_hashes(&self.digest))
-    }
-
-    /// Returns the nodes of the ring that are up.
-    pub fn present(&self) -> &PresentNodes {
-        &self.by_ring().0
-    }
-
-    /// Returns the peers that are up but not on the ring, such as those that are leaving.
-    pub(crate) fn off_ring(&self) -> &[NodeId] {
-        &self.by_ring().1
-    }
-
-    fn by_ring(&self) -> &(PresentNodes, Vec<NodeId>) {
-        let off_ring = || self.others_up().filter(|node| !self.ring.contains(node)).collect();
-        self.present.get_or_init(|| (self.ring.present(|node| self.is_up(node)), off_ring()))
-    }
-
-    /// Returns whether a node is up.
-    #[must_use]
-    pub fn is_up(&self, node: &NodeId) -> bool {
-        self.up.contains_key(node)
-    }
-
-    /// Returns the ids of the nodes that are up, in wire format. They share one allocation.
-    #[must_use]
-    pub(crate) fn up_on_wire(&self) -> Vec<Bytes> {
-        let mut ids = Bytes::from_iter(self.up.keys().flat_map(|node| node.0));
-        self.up.keys().map(|node| ids.split_to(node.0.len())).collect()
-    }
-
-    /// Returns the peers that are up, including leaving ones. It omits nodes without a record, which may be made up.
-    pub(crate) fn others_up(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.up.keys().copied().filter(|node| *node != self.me && self.table.record(node).is_some())
-    }
-
-    /// Returns the members that a joining node should contact first: this node, and the peers that are up.
-    pub(crate) fn contacts(&self) -> impl Iterator<Item = NodeId> + '_ {
-        [self.me].into_iter().chain(self.others_up())
-    }
-
-    /// Returns the nodes that were evicted and whose addresses are known.
-    pub(crate) fn evicted(&self) -> impl Iterator<Item = NodeId> + '_ {
-        let records = self.table.records().map(|record| record.node());
-        records.filter(|node| self.table.status(node) == Some(MemberStatus::Evicted))
-    }
-
-    /// Returns whether more than half of the ring is up, counting this node.
-    #[must_use]
-    pub fn has_majority(&self) -> bool {
-        let up = self.ring.nodes().iter().filter(|node| self.is_up(node)).count();
-        2 * up > self.ring.len()
-    }
-
-    /// Returns the nodes that replicate a vault's heads.
-    #[must_use]
-    pub(crate) fn head_replicas(&self, vault: &VaultId) -> ReplicaList {
-        ReplicaList::new(self.ring.head_replicas(vault))
-    }
-
-    /// Returns the head replicas that a vault had before this node joined the ring.
-    #[must_use]
-    pub(crate) fn head_replicas_before_joining(&self, vault: &VaultId) -> ReplicaList {
-        let others = self.table.members().filter(|record| !record.leaving && record.node() != self.me);
-        let ring = Ring::new(others.map(|record| potluck_proto::placement::ring::RingEntry {
-            node: record.node(),
-            zone: record.cert.zone().to_string(),
-            capacity: record.weight(),
-        }));
-        ReplicaList::new(ring.head_replicas(vault))
-    }
-
-    /// Returns whether the table says that a node has left, is lost or was evicted.
-    ///
-    /// An unknown node is not gone: its record may not have arrived yet, or it may be made up.
-    #[must_use]
-    pub fn is_gone(&self, node: &NodeId) -> bool {
-        matches!(self.table.status(node), Some(MemberStatus::Left | MemberStatus::Lost | MemberStatus::Evicted))
-    }
-}
 
 /// The maximum number of forged or stale entries that are verified in one merge, at about 50 µs each. A member that
 /// was down for long sends one stale entry for each node.
@@ -240,59 +88,56 @@ impl LocalTime {
     }
 }
 
+/// Where a rival was last seen, and when.
+struct RivalSighting {
+    addresses: Vec<SocketAddr>,
+    seen_at: Instant,
+}
+
 /// Owns the member table, and publishes the current `View`.
 pub struct Membership {
     me: NodeId,
     key: SecretKey,
     store: Arc<SegmentStore>,
-    /// Held while the table is copied and written, so that a later write is newer. Holds the last written digest.
-    writing: Mutex<Option<Digest>>,
+    /// The digest of the table on disk, if known. The lock is held while the table is copied and written, so that a
+    /// later write is newer.
+    saved_digest: Mutex<Option<Digest>>,
     table: Mutex<MemberTable>,
     /// The last record that this process signed. It changes only under the table's lock.
     last_signed_record: Mutex<Option<SignedRecord>>,
-    /// Set when peers know a newer life of this node than its current one.
-    outlived: (AtomicBool, Notify),
+    /// Set when peers know a later incarnation of this node than its current one.
+    is_superseded: AtomicBool,
+    /// Notified whenever `is_superseded` is set.
+    superseded_signal: Notify,
     clock: WallClock,
     /// The start of the last exchange in which this node caught up, or found its peers unreachable.
-    caught_up: watch::Sender<Option<LocalTime>>,
+    caught_up_at: watch::Sender<Option<LocalTime>>,
     /// Notified when a call is waiting for such an exchange.
-    catch_up_wanted: Notify,
+    catch_up_requested: Notify,
     /// The last member that has sent gossip although the table lacks its record.
     unknown_sender: watch::Sender<Option<NodeId>>,
     /// Held while the pages of a long table are fetched, so that each page is fetched from only one member.
     paging: tokio::sync::Mutex<()>,
-    /// Where another process with this node's key was last seen, and when.
-    rival_addresses: Mutex<Option<(Vec<SocketAddr>, Instant)>>,
+    rival_sighting: Mutex<Option<RivalSighting>>,
     /// This node's public addresses, as peers report them.
     pub(crate) public_addresses: PublicAddresses,
     /// How the peers' clocks compare with this node's.
     pub(crate) clocks: PeerClocks,
     /// Becomes true when the vetting task has first reported which nodes are vetted.
-    knows_ages: watch::Sender<bool>,
+    is_vetting_known: watch::Sender<bool>,
     view: watch::Sender<Arc<View>>,
 }
 
 impl Membership {
-    /// Reads the table from the store. At first only this node is up.
+    /// Reads the saved table from the store into `empty_table`, which names the cluster. At first only this node is up.
     pub(crate) fn open(
         store: Arc<SegmentStore>,
         key: SecretKey,
-        empty: MemberTable,
+        empty_table: MemberTable,
         clock: WallClock,
     ) -> io::Result<Self> {
-        let mut table = empty;
-        let stored = match store.read_fact(RecordKind::Member, table.cluster().0) {
-            Ok(bytes) => wire::Table::decode(bytes).map(Some).map_err(|error| error.to_string()),
-            Err(StoreError::NotFound) => Ok(None),
-            Err(error) if error.is_shard_lost() => Err(error.to_string()),
-            Err(error) => return Err(io::Error::other(error)),
-        };
-        match stored {
-            Ok(Some(stored)) => _ = table.merge(&stored),
-            Ok(None) => {}
-            // Every record in it can be fetched again from any other member.
-            Err(error) => tracing::warn!(%error, "the member table on disk is damaged: fetching it again"),
-        }
+        let mut table = empty_table;
+        merge_saved_table(&store, &mut table)?;
         let me = NodeId::from(key.public());
         let up = BTreeMap::from([(me, Instant::now())]);
         let view = View::new(me, &table, Arc::new(table.ring()), up);
@@ -303,18 +148,19 @@ impl Membership {
             store,
             clock,
             view,
-            writing: Mutex::default(),
+            saved_digest: Mutex::default(),
             table: Mutex::new(table),
             last_signed_record: Mutex::default(),
-            outlived: Default::default(),
-            caught_up: watch::Sender::new(None),
-            catch_up_wanted: Notify::new(),
+            is_superseded: AtomicBool::new(false),
+            superseded_signal: Notify::new(),
+            caught_up_at: watch::Sender::new(None),
+            catch_up_requested: Notify::new(),
             unknown_sender: watch::Sender::new(None),
             paging: tokio::sync::Mutex::default(),
-            rival_addresses: Mutex::default(),
+            rival_sighting: Mutex::default(),
             public_addresses: PublicAddresses::default(),
             clocks: PeerClocks::default(),
-            knows_ages: watch::Sender::new(false),
+            is_vetting_known: watch::Sender::new(false),
         })
     }
 
@@ -324,8 +170,11 @@ impl Membership {
         self.view.borrow().clone()
     }
 
-    /// Returns the current time for periods that a wrong clock must not cut short. The wall clock time is included only
-    /// if peers confirm it.
+    /// Returns the current time, for measuring a period that a wrong clock must not cut short, such as a deletion grace
+    /// period.
+    ///
+    /// The result has the node's total running time, `running_ms`. It has the wall clock time only if peers confirm
+    /// that.
     pub(crate) fn stamp(&self, running_ms: u64) -> DualTimestamp {
         DualTimestamp { wall_ms: self.clocks.confirmed_ms(self.now()), running_ms }
     }
@@ -337,77 +186,79 @@ impl Membership {
     }
 
     /// Merges the validly signed entries of a peer's table. Stops after too many forged or stale ones.
-    pub fn merge(&self, table: &wire::Table) -> MergeStats {
-        let mut merged = MergeStats::default();
-        self.change(|own| {
-            merged = own.merge_within(table, MAX_USELESS_ENTRIES);
-            merged.added > 0
+    pub fn merge(&self, peer_table: &wire::Table) -> MergeStats {
+        let mut stats = MergeStats::default();
+        self.update_table(|table| {
+            stats = table.merge_within(peer_table, MAX_USELESS_ENTRIES);
+            stats.added > 0
         });
-        merged
+        stats
     }
 
     /// Adds a vault's certificate. Returns whether it is new.
     pub(crate) fn add_vault(&self, cert: VaultCert) -> bool {
-        self.change(|own| own.add_vault(cert))
+        self.update_table(|table| table.add_vault(cert))
     }
 
-    /// Adds a vault's ending, or its cancellation. Returns whether it is new.
+    /// Adds a record that ends a vault, or cancels its ending. Returns whether it is new.
     pub(crate) fn add_ending(&self, ending: VaultEnding) -> bool {
-        self.change(|own| own.add_ending(ending))
+        self.update_table(|table| table.add_ending(ending))
     }
 
     /// Adds the cluster key's statement that a node is lost or evicted. Returns whether it is new.
     pub(crate) fn add_statement(&self, statement: RemovalStatement) -> bool {
-        self.change(|own| own.add_statement(statement))
+        self.update_table(|table| table.add_statement(statement))
     }
 
     /// Publishes this node's advertisement and capabilities, keeping its vote on the scheme. Returns whether they
     /// changed.
-    pub(crate) fn advertise(&self, said: Advertisement, mut capabilities: Capabilities) -> bool {
-        self.change(|own| {
-            capabilities.vote = own.advertisement(&self.me).and_then(|old| old.capabilities.vote);
-            self.sign_advertisement(own, said, capabilities)
+    pub(crate) fn advertise(&self, content: Advertisement, mut capabilities: Capabilities) -> bool {
+        self.update_table(|table| {
+            capabilities.vote = table.advertisement(&self.me).and_then(|current| current.capabilities.vote);
+            self.sign_advertisement(table, content, capabilities)
         })
     }
 
     /// Publishes this node's vote on the cluster's scheme, if it has an advertisement. Returns whether the vote
     /// changed.
     pub(crate) fn vote_on_scheme(&self, vote: Option<SchemeVote>) -> bool {
-        self.change(|own| {
-            let Some(mut old) = own.advertisement(&self.me).cloned() else { return false };
-            old.capabilities.vote = vote;
-            self.sign_advertisement(own, old.content, old.capabilities)
+        self.update_table(|table| {
+            let Some(mut current) = table.advertisement(&self.me).cloned() else { return false };
+            current.capabilities.vote = vote;
+            self.sign_advertisement(table, current.content, current.capabilities)
         })
     }
 
     /// Signs and adds an advertisement with the next number, unless it equals the current one. Returns whether it did.
-    fn sign_advertisement(&self, own: &mut MemberTable, said: Advertisement, capabilities: Capabilities) -> bool {
-        let old = own.advertisement(&self.me);
-        let number = old.map_or(1, |old| old.number.saturating_add(1));
-        old.is_none_or(|old| old.content != said || old.capabilities != capabilities)
-            && own.add_advertisement(said.sign_with(capabilities, own.cluster(), number, &self.key))
+    fn sign_advertisement(&self, table: &mut MemberTable, content: Advertisement, capabilities: Capabilities) -> bool {
+        let current = table.advertisement(&self.me);
+        if current.is_some_and(|current| current.content == content && current.capabilities == capabilities) {
+            return false;
+        }
+        let number = current.map_or(1, |current| current.number.saturating_add(1));
+        table.add_advertisement(content.sign_with(capabilities, table.cluster(), number, &self.key))
     }
 
     /// Adds a vote that a node is lost. Returns whether it is new.
     pub fn add_vote(&self, vote: LossVote) -> bool {
-        self.change(|own| own.add_vote(vote))
+        self.update_table(|table| table.add_vote(vote))
     }
 
     /// Signs a new record of this node, and makes it durable before publishing it. Blocks on the disk.
     ///
-    /// `change` builds the new record from the old one. After an error, the old one stays in force.
-    pub(crate) fn renew(&self, change: impl FnOnce(Option<&MemberRecord>) -> MemberRecord) -> io::Result<()> {
-        let mut writing = self.writing.lock();
+    /// `build` makes the new record from the old one. After an error, the old one stays in force.
+    pub(crate) fn renew(&self, build: impl FnOnce(Option<&MemberRecord>) -> MemberRecord) -> io::Result<()> {
+        let mut saved_digest = self.saved_digest.lock();
         let record = {
             let table = self.table.lock();
             let old = table.record(&self.me);
             let generation = old.map_or(1, |old| old.generation + 1);
-            MemberRecord { generation, ..change(old.map(|old| &**old)) }.sign(&self.key)
+            MemberRecord { generation, ..build(old.map(|old| &**old)) }.sign(&self.key)
         };
         let mut with_record = self.table.lock().clone();
         with_record.add_record(record.clone());
-        self.write(&mut writing, &with_record)?;
-        self.adopt(record);
+        self.save_if_changed(&mut saved_digest, &with_record)?;
+        self.publish_own_record(record);
         Ok(())
     }
 
@@ -416,18 +267,20 @@ impl Membership {
     ///
     /// If the node restarts before the record is saved, it supersedes the record as it would a rival's.
     pub(crate) fn renew_capacity_unsaved(&self, capacity: u64, full: bool) {
-        let _turn = self.writing.lock();
+        let _write_guard = self.saved_digest.lock();
         let old = self.table.lock().record(&self.me).map(|old| MemberRecord::clone(old));
         if let Some(old) = old.filter(|old| (old.capacity, old.full) != (capacity, full)) {
-            self.adopt(MemberRecord { generation: old.generation + 1, capacity, full, ..old }.sign(&self.key));
+            self.publish_own_record(
+                MemberRecord { generation: old.generation + 1, capacity, full, ..old }.sign(&self.key),
+            );
         }
     }
 
     /// Publishes a record that this process has signed.
-    fn adopt(&self, record: SignedRecord) {
-        self.change(|own| {
+    fn publish_own_record(&self, record: SignedRecord) {
+        self.update_table(|table| {
             *self.last_signed_record.lock() = Some(record.clone());
-            own.add_record(record)
+            table.add_record(record)
         });
     }
 
@@ -441,24 +294,24 @@ impl Membership {
     #[must_use]
     pub(crate) fn rival(&self) -> Option<SignedRecord> {
         let table = self.table.lock();
-        let made = self.last_signed_record()?;
-        table.record(&self.me).filter(|record| **record != made).cloned()
+        let signed_here = self.last_signed_record()?;
+        table.record(&self.me).filter(|record| **record != signed_here).cloned()
     }
 
-    /// Records that peers know a newer life of this node, and therefore do not believe that it is up.
+    /// Records that peers know a later incarnation of this node, and therefore do not believe that it is up.
     pub(crate) fn set_outlived(&self) {
-        self.outlived.0.store(true, Ordering::Relaxed);
-        self.outlived.1.notify_one();
+        self.is_superseded.store(true, Ordering::Relaxed);
+        self.superseded_signal.notify_one();
     }
 
     /// Waits until `set_outlived` is called.
     pub(crate) async fn outlived(&self) {
-        self.outlived.1.notified().await;
+        self.superseded_signal.notified().await;
     }
 
     /// Returns whether `set_outlived` was called since the last call of this method.
     pub(crate) fn take_outlived(&self) -> bool {
-        self.outlived.0.swap(false, Ordering::Relaxed)
+        self.is_superseded.swap(false, Ordering::Relaxed)
     }
 
     /// Returns the current time on both clocks.
@@ -469,17 +322,17 @@ impl Membership {
 
     /// Records that this node has caught up with the table as of `until`, or has found its peers unreachable.
     pub(crate) fn set_caught_up(&self, until: LocalTime) {
-        self.caught_up.send_replace(Some(until));
+        self.caught_up_at.send_replace(Some(until));
     }
 
     /// Returns whether this node has caught up with the changes that it missed while it was off or suspended.
     #[must_use]
     pub(crate) fn is_caught_up(&self) -> bool {
-        self.is_fresh(&self.caught_up.borrow())
+        self.is_recent(&self.caught_up_at.borrow())
     }
 
-    fn is_fresh(&self, informed: &Option<LocalTime>) -> bool {
-        informed.is_some_and(|until| until.is_recent(self.now()))
+    fn is_recent(&self, caught_up_at: &Option<LocalTime>) -> bool {
+        caught_up_at.is_some_and(|time| time.is_recent(self.now()))
     }
 
     /// Waits until this node has caught up, as far as peers are reachable. Returns whether it had to wait.
@@ -487,118 +340,132 @@ impl Membership {
         if self.is_caught_up() {
             return false;
         }
-        self.catch_up_wanted.notify_one();
+        self.catch_up_requested.notify_one();
         // This cannot fail, since `self` owns the sender.
-        let _ = self.caught_up.subscribe().wait_for(|informed| self.is_fresh(informed)).await;
+        let _ = self.caught_up_at.subscribe().wait_for(|time| self.is_recent(time)).await;
         true
     }
 
     /// Waits until some task needs this node to catch up.
     pub(crate) async fn catch_up_wanted(&self) {
-        self.catch_up_wanted.notified().await;
+        self.catch_up_requested.notified().await;
     }
 
     /// Records the addresses of a rival.
     pub(crate) fn set_rival_addresses(&self, addresses: Vec<SocketAddr>) {
-        let seen = Some((addresses, Instant::now()));
-        *self.rival_addresses.lock() = seen;
+        let sighting = RivalSighting { addresses, seen_at: Instant::now() };
+        *self.rival_sighting.lock() = Some(sighting);
     }
 
     /// Returns the addresses at which a rival was seen in the last hour.
     #[must_use]
     pub(crate) fn rival_addresses(&self) -> Vec<SocketAddr> {
-        let seen = self.rival_addresses.lock();
-        seen.iter()
-            .filter(|(_, at)| at.elapsed() < RIVAL_REPORT_LIFETIME)
-            .flat_map(|(there, _)| there.clone())
-            .collect()
+        match &*self.rival_sighting.lock() {
+            Some(sighting) if sighting.seen_at.elapsed() < RIVAL_REPORT_LIFETIME => sighting.addresses.clone(),
+            _ => Vec::new(),
+        }
     }
 
     /// Saves the table. Everything known before the call is durable when it returns. Blocks on the disk.
     pub fn persist(&self) -> io::Result<()> {
-        let mut writing = self.writing.lock();
+        let mut saved_digest = self.saved_digest.lock();
         let table = self.table.lock().clone();
-        self.write(&mut writing, &table)
+        self.save_if_changed(&mut saved_digest, &table)
     }
 
     /// Saves the table even if unchanged, to replace a damaged copy. Blocks on the disk.
     pub(crate) fn rewrite(&self) -> io::Result<()> {
-        let mut writing = self.writing.lock();
-        *writing = None;
+        let mut saved_digest = self.saved_digest.lock();
+        *saved_digest = None;
         let table = self.table.lock().clone();
-        self.write(&mut writing, &table)
+        self.save_if_changed(&mut saved_digest, &table)
     }
 
-    fn write(&self, written: &mut Option<Digest>, table: &MemberTable) -> io::Result<()> {
-        if *written == Some(table.digest()) {
+    /// Writes `table` to the store's log, unless `saved_digest` shows that it is there already.
+    fn save_if_changed(&self, saved_digest: &mut Option<Digest>, table: &MemberTable) -> io::Result<()> {
+        if *saved_digest == Some(table.digest()) {
             return Ok(());
         }
         // The disk's contents are unknown until the write succeeds.
-        *written = None;
-        let kept = self.store.put_fact(RecordKind::Member, table.cluster().0, &table.to_wire().encode_to_vec());
-        kept.map_err(|error| io::Error::other(format!("cannot write the member table: {error}")))?;
-        *written = Some(table.digest());
+        *saved_digest = None;
+        let result = self.store.put_fact(RecordKind::Member, table.cluster().0, &table.to_wire().encode_to_vec());
+        result.map_err(|error| io::Error::other(format!("cannot write the member table: {error}")))?;
+        *saved_digest = Some(table.digest());
         Ok(())
     }
 
     /// Records that a node is up or down. Returns whether that changed.
-    pub(crate) fn set_up(&self, node: NodeId, up: bool) -> bool {
+    pub(crate) fn set_up(&self, node: NodeId, is_up: bool) -> bool {
         self.view.send_if_modified(|view| {
-            if node == view.me
-                || view.is_up(&node) == up
-                || (up && view.table.status(&node) == Some(MemberStatus::Evicted))
-            {
+            if node == view.me || view.is_up(&node) == is_up {
                 return false;
             }
-            let mut new = View { present: OnceLock::new(), ..(**view).clone() };
-            if up {
-                new.up.insert(node, Instant::now());
-            } else {
-                new.up.remove(&node);
+            // An evicted node never counts as up.
+            if is_up && view.table.status(&node) == Some(MemberStatus::Evicted) {
+                return false;
             }
-            *view = Arc::new(new);
+            *view = Arc::new(view.with_liveness(node, is_up));
             true
         })
     }
 
     /// Sets which nodes have been members for long enough to count as vetted.
-    pub(crate) fn set_aged(&self, aged: AgedNodes) {
+    pub(crate) fn set_aged(&self, vetted: AgedNodes) {
         self.view.send_if_modified(|view| {
-            let aged = Arc::new(aged);
-            let is_news = aged != view.aged;
-            if is_news {
-                *view = Arc::new(View { aged, layout: Arc::default(), ..(**view).clone() });
+            let vetted = Arc::new(vetted);
+            let has_changed = vetted != view.aged;
+            if has_changed {
+                *view = Arc::new(view.with_vetted_nodes(vetted));
             }
-            is_news
+            has_changed
         });
-        self.knows_ages.send_replace(true);
+        self.is_vetting_known.send_replace(true);
     }
 
     /// Waits until `set_aged` has been called once.
     pub(crate) async fn ages_are_known(&self) {
         // This cannot fail, since `self` owns the sender.
-        let _ = self.knows_ages.subscribe().wait_for(|knows| *knows).await;
+        let _ = self.is_vetting_known.subscribe().wait_for(|is_known| *is_known).await;
     }
 
     /// Applies `change` to the table. If that returns true, publishes a new view and returns true.
-    fn change(&self, change: impl FnOnce(&mut MemberTable) -> bool) -> bool {
+    fn update_table(&self, change: impl FnOnce(&mut MemberTable) -> bool) -> bool {
         let mut table = self.table.lock();
         let changed = change(&mut table);
         if changed {
             self.view.send_modify(|view| {
                 let mut up = view.up.clone();
                 up.retain(|node, _| !matches!(table.status(node), Some(MemberStatus::Evicted)));
-                let new = View::new(self.me, &table, table.ring_after(&view.ring), up);
-                *view = Arc::new(View { aged: view.aged.clone(), ..new });
+                let mut new_view = View::new(self.me, &table, table.ring_after(&view.ring), up);
+                new_view.aged = view.aged.clone();
+                *view = Arc::new(new_view);
             });
         }
         changed
     }
 }
 
+/// Merges the table that is saved in the store's log into `table`. A missing or damaged one is skipped.
+fn merge_saved_table(store: &SegmentStore, table: &mut MemberTable) -> io::Result<()> {
+    let saved = match store.read_fact(RecordKind::Member, table.cluster().0) {
+        Ok(bytes) => wire::Table::decode(bytes).map_err(|error| error.to_string()),
+        Err(StoreError::NotFound) => return Ok(()),
+        // The store reports any damaged record in the same way as a lost shard.
+        Err(error) if error.is_shard_lost() => Err(error.to_string()),
+        Err(error) => return Err(io::Error::other(error)),
+    };
+    match saved {
+        Ok(saved) => _ = table.merge(&saved),
+        // Every record in it can be fetched again from any other member.
+        Err(error) => tracing::warn!(%error, "the member table on disk is damaged: fetching it again"),
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use potluck_proto::cert::MemberCert;
+    use potluck_proto::id::VaultId;
 
     use super::*;
     use crate::store::segments::disk::faults::{Faults, FaultyDisk};

@@ -67,7 +67,7 @@ pub(crate) fn log_store() -> OpenStore {
     })
 }
 
-/// Files of a data folder that a node writes only once it has a store.
+/// The files that a node writes only once it has a store, which therefore show that it has run before.
 pub const TRACES: [&str; 6] = [RUNNING_TIME_FILE, LISTENING_FILE, "scrub", "peers", "capacity", "invites"];
 
 /// Fails if the node has run before and its store is missing. Most likely the disk is not mounted, and a new store

@@ -98,10 +98,13 @@ impl Service for NodeService {
         .boxed()
     }
 
+    /// Returns the most bytes that the payload of the answer to `request` can have. The transport reserves that much
+    /// memory.
     fn answer_bytes(&self, request: &request::Kind) -> usize {
         match request {
             request::Kind::GetShard(call) | request::Kind::GetGivenShard(call) if call.length > 0 => {
                 let asked = usize::try_from(call.length).unwrap_or(usize::MAX);
+                // A range is extended to whole blocks at both ends.
                 asked.saturating_add(2 * BLOCK_LEN).min(DATA_LIMIT)
             }
             request::Kind::GetShard(call) | request::Kind::GetGivenShard(call) => {
@@ -121,11 +124,30 @@ impl Service for NodeService {
 /// Returns the most bytes that a request for a whole shard can return.
 fn whole_shard_len(rpc: &Rpc, call: &wire::GetShard) -> usize {
     let Some(stripe) = StripeId::from_slice(&call.stripe) else { return 0 };
-    let held = rpc.store.shards_of(&stripe);
-    let asked = held.iter().filter(|held| call.index.is_none_or(|index| held.index == index as usize));
-    asked.map(|held| held.len as usize).max().unwrap_or(0)
+    let local_shards = rpc.store.shards_of(&stripe);
+    let requested = local_shards.iter().filter(|shard| call.index.is_none_or(|index| shard.index == index as usize));
+    requested.map(|shard| shard.len as usize).max().unwrap_or(0)
 }
 
+/// Waits until the member table is current, unless `request` can be answered without that.
+///
+/// A node that was off for months must first learn of evictions, revoked devices and new head replicas. Fails if the
+/// caller then turns out to be revoked.
+async fn wait_for_current_table(rpc: &Rpc, caller: &Caller, request: &request::Kind) -> Result<(), wire::Error> {
+    use request::Kind;
+    let may_use_stale_table = matches!(
+        request,
+        Kind::Members(_) | Kind::Redeem(_) | Kind::Claim(_) | Kind::FetchVault(_) | Kind::Status(_) | Kind::Admin(_)
+    );
+    if may_use_stale_table {
+        return Ok(());
+    }
+    let had_to_wait = rpc.membership.caught_up().await;
+    if had_to_wait {
+        rpc.gate.still_admitted(caller)?;
+    }
+    Ok(())
+}
 /// Checks the caller's rights, and handles one call.
 async fn answer(
     rpc: &Arc<Rpc>,
@@ -134,92 +156,95 @@ async fn answer(
     payload: Bytes,
 ) -> Result<ServiceResponse, wire::Error> {
     use request::Kind;
-    // A node that was off for months must first learn of evictions, revoked devices and new head replicas.
-    let may_use_stale_table = matches!(
-        request,
-        Kind::Members(_) | Kind::Redeem(_) | Kind::Claim(_) | Kind::FetchVault(_) | Kind::Status(_) | Kind::Admin(_)
-    );
-    // `caught_up` waits for that, and returns whether it had to. The caller may then turn out to be revoked.
-    if !may_use_stale_table && rpc.membership.caught_up().await {
-        rpc.gate.still_admitted(caller)?;
-    }
+    wait_for_current_table(rpc, caller, &request).await?;
     let reply = match request {
+        // Admission: redeeming invites, adding devices, and recovering from the loss of a computer.
         Kind::Redeem(call) => admission::redeem(&rpc.admission, caller, call).await?,
         Kind::Claim(call) => admission::claim(&rpc.admission, caller, call).await?,
-        Kind::KeyBundle(call) => {
-            reply::Kind::KeyBundle(admission::key_bundle(&rpc.admission, vault_of_owner(caller)?, call).await?)
-        }
+        Kind::KeyBundle(call) => reply::Kind::KeyBundle(
+            admission::store_key_bundle(&rpc.admission, require_owner_device(caller)?, call).await?,
+        ),
         Kind::Succeed(_) => {
-            reply::Kind::Admin(admission::invite_successor(&rpc.admission, vault_of_owner(caller)?).await?)
+            reply::Kind::Admin(admission::invite_successor(&rpc.admission, require_owner_device(caller)?).await?)
         }
         Kind::FetchVault(call) => reply::Kind::FetchVault(admission::fetch_vault(&rpc.admission, caller, &call).await?),
-        Kind::Members(call) => {
-            let node = match &caller.role {
-                PeerRole::Node(cert) => Some(cert.node()),
-                PeerRole::Device(_) => None,
-                PeerRole::Stranger => return Err(not_admitted()),
-            };
-            let from = (!caller.is_relayed()).then(|| caller.address.ip());
-            reply::Kind::Members(exchange::answer(&rpc.membership, &rpc.swim, (node, from), &call)?)
-        }
+
+        // Membership.
+        Kind::Members(call) => reply::Kind::Members(exchange_members(rpc, caller, &call)?),
+
+        // Shards. A "given" shard belongs to a gift from another member.
         Kind::PutShard(call) => reply::Kind::PutShard(shards::put(rpc, caller, call, payload).await?),
         Kind::Spread(call) => reply::Kind::Spread(spread::answer(rpc, caller, call, payload).await?),
         Kind::GetShard(call) => return shards::get(rpc, caller, call).await,
-        Kind::HaveShards(call) => reply::Kind::HaveShards(shards::have(rpc, caller, call).await?),
+        Kind::HaveShards(call) => reply::Kind::HaveShards(shards::list(rpc, caller, call).await?),
         Kind::GetGivenShard(call) => return shards::get_given(rpc, caller, call).await,
-        Kind::HaveGivenShards(call) => reply::Kind::HaveShards(shards::have_given(rpc, caller, call).await?),
+        Kind::HaveGivenShards(call) => reply::Kind::HaveShards(shards::list_given(rpc, caller, call).await?),
+
+        // Audits and repair.
         Kind::CheckShard(call) => reply::Kind::CheckShard(shards::check(rpc, caller, call).await?),
         Kind::ProveShard(call) => reply::Kind::ProveShard(shards::prove(rpc, caller, call).await?),
         Kind::Alert(call) => reply::Kind::Alert(shards::alert(rpc, caller, call).await?),
-        Kind::Rebuilding(call) => reply::Kind::Rebuilding(shards::rebuilding(rpc, node_of(caller)?, &call)?),
+        Kind::Rebuilding(call) => reply::Kind::Rebuilding(shards::assign_rebuild(rpc, require_node(caller)?, &call)?),
+
+        // Heads.
         Kind::ReadHeads(call) => {
-            may_use_vault(caller, &call.vault, Rights::READ)?;
-            if call.is_new && device_of(caller, Rights::ALL)?.is_none() {
+            require_vault_access(caller, &call.vault, Rights::READ)?;
+            // `is_new` claims that the vault was only just created, so that no replica can have its heads yet.
+            if call.is_new && require_rights(caller, Rights::ALL)?.is_none() {
                 return Err(wire::Error::new(Code::Forbidden, "only a vault's device can say that it is new"));
             }
             reply::Kind::Heads(head_reads::read_heads(&rpc.vaults, &call).await?)
         }
         Kind::WriteHead(call) => {
             // Readers also write heads back to replicas that lack them. The head's signer needs the right to write.
-            may_use_vault(caller, &call.vault, Rights::READ)?;
+            require_vault_access(caller, &call.vault, Rights::READ)?;
             reply::Kind::Heads(write_head(rpc, caller, &call).await?)
         }
+        Kind::ExchangeHeads(call) => reply::Kind::Heads(exchange_heads(rpc, require_node(caller)?, &call).await?),
+
+        // The inventory. `Enroll` adds stripes to it, and a node's "holdings" are the shards that it has.
         Kind::Enroll(call) => {
-            may_use_vault(caller, &call.vault, Rights::WRITE)?;
+            require_vault_access(caller, &call.vault, Rights::WRITE)?;
             check_stripes(rpc, caller, &call.stripes).await?;
-            reply::Kind::Enroll(replicate::answer(&rpc.inventory_sync, node_of(caller).ok(), call).await?)
+            reply::Kind::Enroll(replicate::answer(&rpc.inventory_sync, require_node(caller).ok(), call).await?)
         }
         Kind::Holdings(call) => {
-            node_of(caller)?;
+            require_node(caller)?;
             reply::Kind::Holdings(sync::serve::holdings(&rpc.inventory_sync, call).await?)
         }
         Kind::HoldingsChanged(call) => {
-            rpc.inventory_sync.inventory.poll_node(&node_of(caller)?);
+            rpc.inventory_sync.inventory.poll_node(&require_node(caller)?);
             reply::Kind::HoldingsChanged(call)
         }
-        Kind::ExchangeHeads(call) => reply::Kind::Heads(exchange_heads(rpc, node_of(caller)?, &call).await?),
+
+        // A vault's garbage collection, usage and backup times.
         Kind::FollowLiveSet(call) => {
-            may_use_vault(caller, &call.vault, Rights::READ)?;
+            require_vault_access(caller, &call.vault, Rights::READ)?;
             let vault = wire::id("vault", &call.vault)?;
             reply::Kind::FollowLiveSet(follow_live_set(&rpc.vaults, vault, call.live_set).await?)
         }
         Kind::VaultUse(call) => {
-            may_use_vault(caller, &call.vault, Rights::READ)?;
+            require_vault_access(caller, &call.vault, Rights::READ)?;
             let bytes = rpc.vaults.charged_bytes(&wire::id("vault", &call.vault)?);
             reply::Kind::VaultUse(wire::VaultUseReply { bytes, usage_report: rpc.vaults.usage_report() })
         }
         Kind::LastBackups(call) => {
-            may_use_vault(caller, &call.vault, Rights::READ)?;
-            let may_report = matches!(device_of(caller, Rights::WRITE), Ok(Some(_)));
+            require_vault_access(caller, &call.vault, Rights::READ)?;
+            let may_report = matches!(require_rights(caller, Rights::WRITE), Ok(Some(_)));
             reply::Kind::LastBackups(last_backups::answer(&rpc.vaults, call, may_report).await?)
         }
+
+        // Monitoring and administration.
         Kind::Status(call) => {
             if matches!(caller.role, PeerRole::Stranger) {
                 return Err(not_admitted());
             }
-            reply::Kind::Status(rpc.monitor.report(call, matches!(caller.role, PeerRole::Node(_))).await)
+            let is_node = matches!(caller.role, PeerRole::Node(_));
+            reply::Kind::Status(rpc.monitor.report(call, is_node).await)
         }
         Kind::Admin(call) => reply::Kind::Admin(operator::admin(rpc, caller, call).await?),
+
+        // The handshake and hole punching, which the transport answers by itself.
         Kind::Hello(_) | Kind::Introduce(_) | Kind::Summon(_) | Kind::Knock(_) => {
             return Err(wire::Error::new(Code::BadRequest, "this call is the transport's own"));
         }
@@ -227,15 +252,25 @@ async fn answer(
     Ok(ServiceResponse::without_payload(reply))
 }
 
+/// Answers an exchange of member tables with a node or a device.
+fn exchange_members(rpc: &Rpc, caller: &Caller, call: &wire::Members) -> Result<wire::MembersReply, wire::Error> {
+    let node = match &caller.role {
+        PeerRole::Node(cert) => Some(cert.node()),
+        PeerRole::Device(_) => None,
+        PeerRole::Stranger => return Err(not_admitted()),
+    };
+    let address = (!caller.is_relayed()).then(|| caller.address.ip());
+    exchange::answer(&rpc.membership, &rpc.swim, (node, address), call)
+}
 /// Stores a head, and adds the stripes that come with it to the inventory.
 async fn write_head(rpc: &Arc<Rpc>, caller: &Caller, call: &wire::WriteHead) -> Result<wire::HeadsReply, wire::Error> {
     let vault = wire::id("vault", &call.vault)?;
     let stripes = EnrolledStripe::read(&call.stripes)?;
     check_stripes(rpc, caller, &call.stripes).await?;
-    let is_known = rpc.membership.view().table.vault(&vault).is_some();
+    let is_known_vault = rpc.membership.view().table.vault(&vault).is_some();
     // The stripes are listed even if the head is refused, because their puts were acknowledged.
     let (enrolled, reply) = tokio::join!(
-        replicate::enroll(&rpc.inventory_sync, vault, if is_known { stripes } else { Vec::new() }),
+        replicate::enroll(&rpc.inventory_sync, vault, if is_known_vault { stripes } else { Vec::new() }),
         rpc.vaults.heads.write(call)
     );
     enrolled.and(reply)
@@ -254,11 +289,13 @@ async fn exchange_heads(
     Ok(reply)
 }
 
-/// Fails unless the caller may add these stripes to the inventory. A device needs the right to write, and may only name
-/// a live set that its vault has reached, because no prune would remove a stripe with a later one from the inventory.
+/// Fails unless the caller may add these stripes to the inventory. A device needs the right to write.
+///
+/// Each stripe comes with the number of a live set, and only a later live set can remove it from the inventory. So a
+/// device may not name a number that its vault has not reached, or the stripe would never be pruned.
 async fn check_stripes(rpc: &Arc<Rpc>, caller: &Caller, stripes: &[wire::Enrolled]) -> Result<(), wire::Error> {
     let Some(newest) = stripes.iter().map(|stripe| stripe.live_set).max() else { return Ok(()) };
-    match device_of(caller, Rights::WRITE)? {
+    match require_rights(caller, Rights::WRITE)? {
         Some(cert) => check_claimed_live_set(&rpc.vaults, cert.vault(), newest).await,
         None => Ok(()),
     }
@@ -269,7 +306,7 @@ fn not_admitted() -> wire::Error {
 }
 
 /// Returns the calling node, or fails if the caller is none.
-fn node_of(caller: &Caller) -> Result<NodeId, wire::Error> {
+fn require_node(caller: &Caller) -> Result<NodeId, wire::Error> {
     match &caller.role {
         PeerRole::Node(cert) => Ok(cert.node()),
         PeerRole::Device(_) => Err(wire::Error::new(Code::Forbidden, "this call is for nodes")),
@@ -277,8 +314,8 @@ fn node_of(caller: &Caller) -> Result<NodeId, wire::Error> {
     }
 }
 
-/// Returns the calling device, which must have `rights`. Returns `None` for a node, and fails for a stranger.
-fn device_of(caller: &Caller, rights: Rights) -> Result<Option<&DeviceCert>, wire::Error> {
+/// Fails unless the caller is a node, or a device with these `rights`. Returns the certificate if it is a device.
+fn require_rights(caller: &Caller, rights: Rights) -> Result<Option<&DeviceCert>, wire::Error> {
     match &caller.role {
         PeerRole::Node(_) => Ok(None),
         PeerRole::Device(cert) if cert.rights().contains(rights) => Ok(Some(cert)),
@@ -288,14 +325,14 @@ fn device_of(caller: &Caller, rights: Rights) -> Result<Option<&DeviceCert>, wir
 }
 
 /// Returns the vault of a calling device, which must have all rights.
-fn vault_of_owner(caller: &Caller) -> Result<VaultId, wire::Error> {
-    let owner = device_of(caller, Rights::ALL)?.map(DeviceCert::vault);
+fn require_owner_device(caller: &Caller) -> Result<VaultId, wire::Error> {
+    let owner = require_rights(caller, Rights::ALL)?.map(DeviceCert::vault);
     owner.ok_or_else(|| wire::Error::new(Code::Forbidden, "this call is for devices"))
 }
 
 /// Fails unless the caller is a node, or a device of this vault with these `rights`.
-fn may_use_vault(caller: &Caller, vault: &Bytes, rights: Rights) -> Result<(), wire::Error> {
-    match device_of(caller, rights)? {
+fn require_vault_access(caller: &Caller, vault: &Bytes, rights: Rights) -> Result<(), wire::Error> {
+    match require_rights(caller, rights)? {
         Some(cert) if cert.vault().as_bytes()[..] != vault[..] => {
             Err(wire::Error::new(Code::Forbidden, "the device belongs to another vault"))
         }

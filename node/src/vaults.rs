@@ -67,6 +67,7 @@ impl Subsystem for Vaults {
 impl Vaults {
     /// Returns the bytes of a vault's local shards that count towards its quota, or its member's share of the cluster.
     pub(crate) fn charged_bytes(&self, vault: &VaultId) -> u64 {
+        // `shares` determines which bytes are not held against the vault.
         let uncharged = self.shares.uncharged.lock().of(vault);
         self.store.vault_bytes(vault).saturating_sub(uncharged)
     }
@@ -77,7 +78,7 @@ impl Vaults {
         self.endings.is_ending(held) || self.live_sets.is_in_grace_period(stripe, held)
     }
 
-    /// Returns the current time as grace periods measure it.
+    /// Returns the current wall clock time and running time, by which grace periods are measured.
     fn stamp(&self) -> DualTimestamp {
         self.membership.stamp(self.ctx.running_ms())
     }

@@ -1,11 +1,15 @@
 //! The task that votes to declare a node lost once it has been down for `lost_after`. A lost node leaves the ring.
 //!
 //! Only the votes of a node's *witnesses* count, which are a few members chosen by its id. Repair never waits for the
-//! vote, which only changes where shards belong, so the rules can be cautious. At most a tenth of the ring is declared
-//! lost per day. An absence is measured by the wall clock, because many witnesses are off for most of the day. A
-//! witness that was off, or did not reach a majority, first waits a while in case the node has returned.
+//! vote, which only changes where shards belong, so the rules can be cautious:
 //!
-//! *Away* and *absent* both mean down. A record's *generation* rises whenever its node signs it anew.
+//! - At most a tenth of the ring is declared lost per day. This is the *daily limit*.
+//! - A node's *absence*, the time for which it has been down, is measured by the wall clock, because many witnesses are
+//!   off for most of the day.
+//! - A witness that was off, or did not reach a majority of the ring, first waits a while in case the node has
+//!   returned.
+//!
+//! A record's *generation* rises whenever its node signs it anew.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,9 +28,10 @@ use crate::membership::View;
 /// The time between two checks.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// Per day, one in `ONE_IN` of the ring's nodes may be declared lost, and always at least one.
 const DAY: Duration = Duration::from_secs(86_400);
-const ONE_IN: usize = 10;
+
+/// Per day, one in this many of the ring's nodes may be declared lost, and always at least one.
+const RING_NODES_PER_DAILY_LOSS: usize = 10;
 
 /// After a gap in its checks, a witness must itself see a node down for `lost_after` divided by this, and at most for
 /// `MAX_OWN_OBSERVATION`. By then gossip would have reported a return.
@@ -42,12 +47,13 @@ const SIMULTANEOUS_WINDOW: Duration = Duration::from_secs(600);
 
 /// What one check observes.
 struct Observation {
-    /// The members that are down or lost by votes alone, with the generations of their records.
-    away: BTreeMap<NodeId, u64>,
+    /// The members that are down, with the generations of their records. This includes those that votes have declared
+    /// lost, but not those that the cluster key has removed.
+    down: BTreeMap<NodeId, u64>,
     /// Nodes that are declared lost.
     lost: BTreeSet<NodeId>,
     /// How many nodes the ring has.
-    ring: usize,
+    ring_size: usize,
     /// Whether this node reaches a majority of them.
     has_majority: bool,
     /// Milliseconds since 1970.
@@ -55,26 +61,28 @@ struct Observation {
 }
 
 impl Observation {
-    fn of(view: &View, now_ms: u64) -> Self {
-        let away = view.table.members_ignoring_votes().filter(|node| !view.is_up(node));
-        let away = away.filter_map(|node| Some((node, view.table.record(&node)?.generation)));
-        let all = view.table.records().map(|record| record.node());
-        let lost = all.filter(|node| view.table.status(node) == Some(MemberStatus::Lost));
+    fn from_view(view: &View, now_ms: u64) -> Self {
+        let down_nodes = view.table.members_ignoring_votes().filter(|node| !view.is_up(node));
+        let with_generations = down_nodes.filter_map(|node| Some((node, view.table.record(&node)?.generation)));
+        let all_nodes = view.table.records().map(|record| record.node());
+        let lost = all_nodes.filter(|node| view.table.status(node) == Some(MemberStatus::Lost));
         Self {
-            away: away.collect(),
+            down: with_generations.collect(),
             lost: lost.collect(),
-            ring: view.ring.len(),
+            ring_size: view.ring.len(),
             has_majority: view.has_majority(),
             now_ms,
         }
     }
 }
 
-/// How long each node has been down, and how long ago each was declared lost or became due for that.
+/// What a witness remembers between checks: how long each node has been down, and how much of the daily limit is used.
 #[derive(Debug, Default)]
 struct Absences {
-    away: BTreeMap<NodeId, Absence>,
-    lost: BTreeMap<NodeId, Duration>,
+    down: BTreeMap<NodeId, Absence>,
+    /// The nodes that were declared lost or picked for a vote, and how long ago. Those of the last day use up the daily
+    /// limit.
+    counted_losses: BTreeMap<NodeId, Duration>,
     /// The date of the last check that reached a majority, in milliseconds since 1970.
     checked_ms: Option<u64>,
     /// The previous check was made by this process, and reached a majority.
@@ -85,80 +93,102 @@ struct Absences {
 
 impl Absences {
     /// Resumes from an earlier process's counts.
-    fn after(away: BTreeMap<NodeId, Absence>, checked_ms: Option<u64>) -> Self {
-        Self { away, checked_ms, ..Self::default() }
+    fn resume(down: BTreeMap<NodeId, Absence>, checked_ms: Option<u64>) -> Self {
+        Self { down, checked_ms, ..Self::default() }
     }
 
-    /// Adds the time since the last check that reached a majority.
-    fn count(&mut self, seen: &Observation, passed: Duration, lost_after: Duration) {
+    /// Adds the time since the last check that reached a majority to each absence.
+    fn advance_absences(&mut self, observation: &Observation, elapsed: Duration, lost_after: Duration) {
         // `watched` is the time in which this node observed the absences itself, and `gap` is the rest.
-        let watched = if self.is_watching { passed } else { Duration::ZERO };
-        let by_date = Duration::from_millis(self.checked_ms.map_or(0, |ms| seen.now_ms.saturating_sub(ms)));
-        let gap = by_date.saturating_sub(watched).min(MAX_GAP);
+        let watched = if self.is_watching { elapsed } else { Duration::ZERO };
+        let wall_elapsed = Duration::from_millis(self.checked_ms.map_or(0, |ms| observation.now_ms.saturating_sub(ms)));
+        let gap = wall_elapsed.saturating_sub(watched).min(MAX_GAP);
         let has_gap = !self.is_watching || gap > INTERVAL;
         // After a gap, cap each absence just below `lost_after`, so that this node must observe the rest itself.
-        let most = if has_gap {
+        let max_absence = if has_gap {
             lost_after - MAX_OWN_OBSERVATION.min(lost_after / OWN_OBSERVATION_DIVISOR)
         } else {
             Duration::MAX
         };
-        // A new record shows that the node ran meanwhile, unseen by this one.
-        self.away.retain(|node, absence| seen.away.get(node) == Some(&absence.generation));
-        for absence in self.away.values_mut() {
-            absence.time = absence.time.saturating_add(watched + gap).min(most);
+        // An absence ends when the node is up, or has a new record, which shows that it ran meanwhile.
+        self.down.retain(|node, absence| observation.down.get(node) == Some(&absence.generation));
+        for absence in self.down.values_mut() {
+            absence.time = absence.time.saturating_add(watched + gap).min(max_absence);
         }
-        for (&node, &generation) in &seen.away {
-            self.away.entry(node).or_insert(Absence { generation, time: Duration::ZERO });
+        for (&node, &generation) in &observation.down {
+            self.down.entry(node).or_insert(Absence { generation, time: Duration::ZERO });
         }
-        self.checked_ms = Some(seen.now_ms);
+        self.checked_ms = Some(observation.now_ms);
     }
 
-    /// Applies a check that is made `passed` of running time after the previous one. Returns the nodes to vote lost
-    /// now.
-    fn apply(&mut self, seen: &Observation, passed: Duration, lost_after: Duration) -> Vec<NodeId> {
-        if seen.has_majority {
-            self.count(seen, passed, lost_after);
+    /// Applies a check that is made `elapsed` after the previous one. Returns the nodes to vote lost now.
+    fn check(&mut self, observation: &Observation, elapsed: Duration, lost_after: Duration) -> Vec<NodeId> {
+        if observation.has_majority {
+            self.advance_absences(observation, elapsed, lost_after);
         }
-        self.is_watching = seen.has_majority;
-        for time in self.lost.values_mut() {
-            *time += passed;
-        }
-        // A node that is already lost at the first check does not count for today.
-        let before = if self.has_checked { Duration::ZERO } else { DAY };
-        self.has_checked = true;
-        for node in &seen.lost {
-            self.lost.entry(*node).or_insert(before);
-        }
-        // A node that got too few votes stays here, or it would take the place of the next one every day.
-        self.lost.retain(|node, time| *time < DAY || seen.lost.contains(node) || self.away.contains_key(node));
-        if !seen.has_majority {
+        self.is_watching = observation.has_majority;
+        self.update_counted_losses(observation, elapsed);
+        if !observation.has_majority {
             return Vec::new();
         }
-        let today = self.lost.values().filter(|time| **time < DAY).count();
-        let most = (seen.ring / ONE_IN).max(1);
-        // Count each node once, even if this node is not its witness.
-        let due = self.next_to_lose(most.saturating_sub(today), lost_after);
-        self.lost.extend(due.into_iter().map(|node| (node, Duration::ZERO)));
-        // Earlier votes are repeated: as members join, they may become too few, and this node may become a witness.
-        let needs_vote = |(node, absence): &(&NodeId, &Absence)| {
-            seen.lost.contains(node) || (self.lost.contains_key(node) && absence.time >= lost_after)
-        };
-        self.away.iter().filter(needs_vote).map(|(node, _)| *node).collect()
+        // A picked node uses up the daily limit even if this node is not its witness.
+        let picked = self.pick_due_nodes(self.remaining_daily_limit(observation.ring_size), lost_after);
+        self.counted_losses.extend(picked.into_iter().map(|node| (node, Duration::ZERO)));
+        self.nodes_to_vote_lost(observation, lost_after)
     }
 
-    /// Picks at most `count` nodes that have been away for `lost_after`.
+    /// Ages the entries of `counted_losses`, adds the nodes that were declared lost, and drops those that have
+    /// returned.
+    fn update_counted_losses(&mut self, observation: &Observation, elapsed: Duration) {
+        for age in self.counted_losses.values_mut() {
+            *age += elapsed;
+        }
+        // A node that is already lost at the first check does not count for today.
+        let initial_age = if self.has_checked { Duration::ZERO } else { DAY };
+        self.has_checked = true;
+        for node in &observation.lost {
+            self.counted_losses.entry(*node).or_insert(initial_age);
+        }
+        // A node keeps its entry while it is down, so it is picked only once. Otherwise, if A and B are down and the
+        // vote on A fails, A would be picked again every day, and B never.
+        self.counted_losses
+            .retain(|node, age| *age < DAY || observation.lost.contains(node) || self.down.contains_key(node));
+    }
+
+    /// Returns how many more nodes may be picked today.
+    fn remaining_daily_limit(&self, ring_size: usize) -> usize {
+        let daily_limit = (ring_size / RING_NODES_PER_DAILY_LOSS).max(1);
+        let losses_today = self.counted_losses.values().filter(|age| **age < DAY).count();
+        daily_limit.saturating_sub(losses_today)
+    }
+
+    /// Returns the nodes that are down and were picked or are lost already.
+    ///
+    /// Earlier votes are repeated: as members join, the votes may become too few, and this node may become a witness.
+    fn nodes_to_vote_lost(&self, observation: &Observation, lost_after: Duration) -> Vec<NodeId> {
+        let needs_vote = |(node, absence): &(&NodeId, &Absence)| {
+            observation.lost.contains(node) || (self.counted_losses.contains_key(node) && absence.time >= lost_after)
+        };
+        self.down.iter().filter(needs_vote).map(|(node, _)| *node).collect()
+    }
+
+    /// Picks at most `count` nodes that have been down for `lost_after`.
     ///
     /// All witnesses must pick the same ones, or their votes are split for a day. So they go by id, and reserve a slot
     /// for a node that is about to be due.
-    fn next_to_lose(&self, count: usize, lost_after: Duration) -> Vec<NodeId> {
-        let nearly = lost_after - SIMULTANEOUS_WINDOW.min(lost_after / 2);
-        let queue = self.away.iter().filter(|(node, absence)| absence.time >= nearly && !self.lost.contains_key(node));
-        queue.take(count).filter(|(_, absence)| absence.time >= lost_after).map(|(node, _)| *node).collect()
+    fn pick_due_nodes(&self, count: usize, lost_after: Duration) -> Vec<NodeId> {
+        let almost_due_after = lost_after - SIMULTANEOUS_WINDOW.min(lost_after / 2);
+        let candidates = self
+            .down
+            .iter()
+            .filter(|(node, absence)| absence.time >= almost_due_after && !self.counted_losses.contains_key(node));
+        candidates.take(count).filter(|(_, absence)| absence.time >= lost_after).map(|(node, _)| *node).collect()
     }
 }
 
 /// In a newly joined node, repeats the votes that most of a node's earlier witnesses have cast. In a small cluster the
-/// newcomer is a witness too, and without its vote a lost node would lose its majority and return to the ring.
+/// newcomer is a witness too, and without its vote the votes on a lost node would fall below a majority, which would
+/// put that node back on the ring.
 fn repeat_earlier_votes(ctx: &NodeContext, membership: &Membership) {
     let view = membership.view();
     let table = &view.table;
@@ -169,15 +199,17 @@ fn repeat_earlier_votes(ctx: &NodeContext, membership: &Membership) {
     for record in table.members_ignoring_votes().filter(|node| *node != view.me).filter_map(|node| table.record(&node))
     {
         let node = record.node();
-        let earlier = witnesses(&node, table.members().map(|record| record.node()).filter(|by| *by != view.me));
-        if 2 * earlier.iter().filter(|by| table.has_vote(node, **by)).count() > earlier.len() {
+        let earlier_members = table.members().map(|record| record.node()).filter(|member| *member != view.me);
+        let earlier_witnesses = witnesses(&node, earlier_members);
+        let vote_count = earlier_witnesses.iter().filter(|witness| table.has_vote(node, **witness)).count();
+        if 2 * vote_count > earlier_witnesses.len() {
             let key = &ctx.identity.key;
             membership.add_vote(LossVote::cast(table.cluster(), node, record.generation, key, ctx.now_ms()));
         }
     }
 }
 
-/// Votes on absent nodes until `stop` is set.
+/// Votes on nodes that are down until `stop` is set.
 pub(crate) async fn run(
     ctx: Arc<NodeContext>,
     membership: Arc<Membership>,
@@ -186,9 +218,9 @@ pub(crate) async fn run(
 ) {
     repeat_earlier_votes(&ctx, &membership);
     let lost_after = ctx.config.lost_after;
-    let mut absences = Absences::after(scores.absences(), scores.checked_ms());
+    let mut absences = Absences::resume(scores.absences(), scores.checked_ms());
     let interval = INTERVAL.min(lost_after / 4).max(Duration::from_secs(1));
-    let mut last = ctx.uptime();
+    let mut uptime_at_last_check = ctx.uptime();
     loop {
         tokio::select! {
             biased;
@@ -196,9 +228,9 @@ pub(crate) async fn run(
             () = tokio::time::sleep(interval) => {}
         }
         let view = membership.view();
-        let passed = ctx.uptime().saturating_sub(last);
-        last += passed;
-        for node in absences.apply(&Observation::of(&view, ctx.now_ms()), passed, lost_after) {
+        let elapsed = ctx.uptime().saturating_sub(uptime_at_last_check);
+        uptime_at_last_check += elapsed;
+        for node in absences.check(&Observation::from_view(&view, ctx.now_ms()), elapsed, lost_after) {
             let Some(record) = view.table.record(&node) else { continue };
             let is_witness = witnesses(&node, view.table.members().map(|record| record.node())).contains(&view.me);
             if is_witness && !view.table.has_vote(node, view.me) {
@@ -208,7 +240,7 @@ pub(crate) async fn run(
                 membership.add_vote(vote);
             }
         }
-        scores.set_absences(&absences.away);
+        scores.set_absences(&absences.down);
         scores.set_checked_ms(absences.checked_ms);
     }
 }
@@ -240,12 +272,13 @@ mod tests {
         /// Lets hours pass for one witness, with which all others agree.
         fn hours(&mut self, witness: &mut Absences, hours: u32) {
             for _ in 0..hours {
-                let away = self.dead.iter().map(|node| (*node, 1)).collect();
-                let ring = usize::from(self.count) - self.lost.len();
-                let has_majority = 2 * (usize::from(self.count) - self.dead.len()) > ring;
+                let down = self.dead.iter().map(|node| (*node, 1)).collect();
+                let ring_size = usize::from(self.count) - self.lost.len();
+                let has_majority = 2 * (usize::from(self.count) - self.dead.len()) > ring_size;
                 self.now_ms += HOUR.as_millis() as u64;
-                let seen = Observation { away, lost: self.lost.clone(), ring, has_majority, now_ms: self.now_ms };
-                self.lost.extend(witness.apply(&seen, HOUR, LOST_AFTER));
+                let observation =
+                    Observation { down, lost: self.lost.clone(), ring_size, has_majority, now_ms: self.now_ms };
+                self.lost.extend(witness.check(&observation, HOUR, LOST_AFTER));
             }
         }
     }
@@ -281,17 +314,17 @@ mod tests {
         let [low, high] = [1, 2].map(|number| NodeId([number; 32]));
         for first in [low, high] {
             let mut witness = Absences::default();
-            let mut seen = Observation {
-                away: [(first, 1)].into(),
+            let mut observation = Observation {
+                down: [(first, 1)].into(),
                 lost: BTreeSet::new(),
-                ring: 8,
+                ring_size: 8,
                 has_majority: true,
                 now_ms: 0,
             };
             let mut votes = BTreeSet::new();
             for _ in 0..(LOST_AFTER + HOUR).as_secs() / INTERVAL.as_secs() {
-                votes.extend(witness.apply(&seen, INTERVAL, LOST_AFTER));
-                seen.away = [(low, 1), (high, 1)].into();
+                votes.extend(witness.check(&observation, INTERVAL, LOST_AFTER));
+                observation.down = [(low, 1), (high, 1)].into();
             }
             assert_eq!(votes, [low].into());
         }
@@ -301,10 +334,11 @@ mod tests {
     fn a_witness_joins_the_vote_on_a_node_that_is_already_lost() {
         let mut witness = Absences::default();
         let node = NodeId([1; 32]);
-        let away = BTreeMap::from([(node, 1)]);
-        let seen = Observation { away, lost: BTreeSet::from([node]), ring: 9, has_majority: true, now_ms: 0 };
-        assert_eq!(witness.apply(&seen, HOUR, LOST_AFTER), [node]);
-        assert!(witness.apply(&Observation { has_majority: false, ..seen }, HOUR, LOST_AFTER).is_empty());
+        let down = BTreeMap::from([(node, 1)]);
+        let observation =
+            Observation { down, lost: BTreeSet::from([node]), ring_size: 9, has_majority: true, now_ms: 0 };
+        assert_eq!(witness.check(&observation, HOUR, LOST_AFTER), [node]);
+        assert!(witness.check(&Observation { has_majority: false, ..observation }, HOUR, LOST_AFTER).is_empty());
     }
 
     #[test]
@@ -316,7 +350,7 @@ mod tests {
             assert!(ring.lost.is_empty(), "day {day}");
             ring.hours(&mut witness, 3);
             ring.now_ms += 21 * HOUR.as_millis() as u64;
-            witness = Absences::after(witness.away, witness.checked_ms);
+            witness = Absences::resume(witness.down, witness.checked_ms);
         }
         assert_eq!(ring.lost, ring.dead);
     }
@@ -337,10 +371,10 @@ mod tests {
     #[test]
     fn a_vote_that_finds_no_majority_holds_the_next_one_up_for_a_day_only() {
         let [low, high] = [1, 2].map(|number| NodeId([number; 32]));
-        let away = BTreeMap::from([(low, 1), (high, 1)]);
-        let seen = Observation { away, lost: BTreeSet::new(), ring: 8, has_majority: true, now_ms: 0 };
+        let down = BTreeMap::from([(low, 1), (high, 1)]);
+        let observation = Observation { down, lost: BTreeSet::new(), ring_size: 8, has_majority: true, now_ms: 0 };
         let mut witness = Absences::default();
-        let last = (0..4 * 24 + 2).map(|_| witness.apply(&seen, HOUR, LOST_AFTER)).last();
+        let last = (0..4 * 24 + 2).map(|_| witness.check(&observation, HOUR, LOST_AFTER)).last();
         assert_eq!(last, Some(vec![low, high]));
     }
 
@@ -348,22 +382,22 @@ mod tests {
     fn time_without_a_majority_does_not_count_and_a_return_resets_the_absence() {
         let mut witness = Absences::default();
         let node = NodeId([1; 32]);
-        let seen = |away: bool, has_majority| Observation {
-            away: if away { BTreeMap::from([(node, 1)]) } else { BTreeMap::new() },
+        let observation = |down: bool, has_majority| Observation {
+            down: if down { BTreeMap::from([(node, 1)]) } else { BTreeMap::new() },
             lost: BTreeSet::new(),
-            ring: 9,
+            ring_size: 9,
             has_majority,
             now_ms: 0,
         };
-        assert!(witness.apply(&seen(true, true), HOUR, LOST_AFTER).is_empty());
-        assert!(witness.apply(&seen(true, false), 2 * LOST_AFTER, LOST_AFTER).is_empty());
-        assert!(witness.apply(&seen(true, true), HOUR, LOST_AFTER).is_empty());
-        assert!(witness.apply(&seen(true, true), LOST_AFTER - HOUR, LOST_AFTER).is_empty());
-        assert!(witness.apply(&seen(false, true), HOUR, LOST_AFTER).is_empty());
-        assert!(witness.apply(&seen(true, true), LOST_AFTER, LOST_AFTER).is_empty());
+        assert!(witness.check(&observation(true, true), HOUR, LOST_AFTER).is_empty());
+        assert!(witness.check(&observation(true, false), 2 * LOST_AFTER, LOST_AFTER).is_empty());
+        assert!(witness.check(&observation(true, true), HOUR, LOST_AFTER).is_empty());
+        assert!(witness.check(&observation(true, true), LOST_AFTER - HOUR, LOST_AFTER).is_empty());
+        assert!(witness.check(&observation(false, true), HOUR, LOST_AFTER).is_empty());
+        assert!(witness.check(&observation(true, true), LOST_AFTER, LOST_AFTER).is_empty());
         // It ran while this node did not.
-        let again = Observation { away: BTreeMap::from([(node, 2)]), ..seen(true, true) };
-        assert!(witness.apply(&again, LOST_AFTER, LOST_AFTER).is_empty());
-        assert_eq!(witness.apply(&again, LOST_AFTER, LOST_AFTER), [node]);
+        let again = Observation { down: BTreeMap::from([(node, 2)]), ..observation(true, true) };
+        assert!(witness.check(&again, LOST_AFTER, LOST_AFTER).is_empty());
+        assert_eq!(witness.check(&again, LOST_AFTER, LOST_AFTER), [node]);
     }
 }

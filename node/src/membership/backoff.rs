@@ -18,7 +18,7 @@ const MAX_WAIT: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(crate) struct Backoff {
     /// The backoff resets after this long without an action, or twice the last wait if that is longer.
-    quiet: Duration,
+    quiet_period: Duration,
     /// Actions since the last reset.
     attempts: u32,
     /// When the latest action ran or will run, and how long it had to wait.
@@ -26,22 +26,22 @@ pub(crate) struct Backoff {
 }
 
 impl Backoff {
-    pub(crate) fn new(quiet: Duration) -> Self {
-        Self { quiet, attempts: 0, last: None }
+    pub(crate) fn new(quiet_period: Duration) -> Self {
+        Self { quiet_period, attempts: 0, last: None }
     }
 
     /// Schedules an action and returns its wait. `jitter`, from 0 to 1, scales the wait from half to full, so that two
     /// nodes that trigger each other fall out of step.
     pub(crate) fn wait(&mut self, now: Instant, jitter: f64) -> Duration {
-        let is_quiet = |(last, wait)| now.saturating_duration_since(last) >= self.quiet.max(2 * wait);
+        let is_quiet = |(last, wait)| now.saturating_duration_since(last) >= self.quiet_period.max(2 * wait);
         if self.last.is_none_or(is_quiet) {
             self.attempts = 0;
         }
-        let whole = match self.attempts {
+        let full_wait = match self.attempts {
             0 => Duration::ZERO,
-            row => MIN_WAIT.saturating_mul(1 << (row - 1).min(16)).min(MAX_WAIT),
+            attempts => MIN_WAIT.saturating_mul(1 << (attempts - 1).min(16)).min(MAX_WAIT),
         };
-        let wait = whole.mul_f64(0.5 + 0.5 * jitter.clamp(0.0, 1.0));
+        let wait = full_wait.mul_f64(0.5 + 0.5 * jitter.clamp(0.0, 1.0));
         self.attempts = self.attempts.saturating_add(1);
         self.last = Some((now + wait, wait));
         wait

@@ -38,7 +38,7 @@ struct ClockReport {
 
 #[derive(Default)]
 struct ClockReports {
-    heard: VecDeque<ClockReport>,
+    reports: VecDeque<ClockReport>,
     /// The time of the last warning, while the clock stays wrong.
     warned_at: Option<LocalTime>,
 }
@@ -54,15 +54,15 @@ impl PeerClocks {
             return;
         }
         let mut state = self.0.lock();
-        state.heard.retain(|heard| heard.from != from && heard.is_valid(now));
-        state.heard.push_back(ClockReport { from, ahead_ms: ahead_of(now.wall_ms, time_ms, round_trip), at: now });
-        let surplus = state.heard.len().saturating_sub(MAX_REPORTS);
-        state.heard.drain(..surplus);
+        state.reports.retain(|report| report.from != from && report.is_valid(now));
+        state.reports.push_back(ClockReport { from, ahead_ms: ahead_of(now.wall_ms, time_ms, round_trip), at: now });
+        let surplus = state.reports.len().saturating_sub(MAX_REPORTS);
+        state.reports.drain(..surplus);
         match describe_skew(state.ahead_ms(now)) {
-            Some(off)
+            Some(skew)
                 if state.warned_at.is_none_or(|warned_at| now.running - warned_at.running >= WARNING_INTERVAL) =>
             {
-                tracing::warn!("this machine's clock is {off} of the other nodes' clocks: {WRONG_CLOCK_ADVICE}");
+                tracing::warn!("this machine's clock is {skew} of the other nodes' clocks: {WRONG_CLOCK_ADVICE}");
                 state.warned_at = Some(now);
             }
             Some(_) => {}
@@ -80,24 +80,25 @@ impl PeerClocks {
     /// Returns the wall clock time if at least one peer confirms it and at most half of the peers contradict it.
     pub(crate) fn confirmed_ms(&self, now: LocalTime) -> Option<u64> {
         let state = self.0.lock();
-        let heard = || state.heard.iter().filter(|heard| heard.is_valid(now));
-        let near = heard().filter(|heard| u128::from(heard.ahead_ms.unsigned_abs()) < TOLERANCE.as_millis()).count();
-        (near > 0 && 2 * near >= heard().count()).then_some(now.wall_ms)
+        let reports = || state.reports.iter().filter(|report| report.is_valid(now));
+        let agreeing_count =
+            reports().filter(|report| u128::from(report.ahead_ms.unsigned_abs()) < TOLERANCE.as_millis()).count();
+        (agreeing_count > 0 && 2 * agreeing_count >= reports().count()).then_some(now.wall_ms)
     }
 }
 
 impl ClockReports {
     fn ahead_ms(&self, now: LocalTime) -> Option<i64> {
-        median_skew(self.heard.iter().filter(|heard| heard.is_valid(now)).map(|heard| heard.ahead_ms).collect())
+        median_skew(self.reports.iter().filter(|report| report.is_valid(now)).map(|report| report.ahead_ms).collect())
     }
 }
 
 impl ClockReport {
     fn is_valid(&self, now: LocalTime) -> bool {
         let running = now.running.duration_since(self.at.running);
-        let by_wall = i128::from(now.wall_ms) - i128::from(self.at.wall_ms);
+        let wall_elapsed_ms = i128::from(now.wall_ms) - i128::from(self.at.wall_ms);
         running < REPORT_LIFETIME
-            && (by_wall - running.as_millis() as i128).unsigned_abs() < CLOCK_JUMP_THRESHOLD.as_millis()
+            && (wall_elapsed_ms - running.as_millis() as i128).unsigned_abs() < CLOCK_JUMP_THRESHOLD.as_millis()
     }
 }
 
@@ -133,6 +134,6 @@ mod tests {
         assert_eq!(clocks.ahead_ms(at(6, 0)), Some(0));
         assert_eq!(clocks.ahead_ms(at(4000, 0)), None, "others' clocks may have been set since");
         (0..100).for_each(|node| hear(node, 4000, 0));
-        assert_eq!(clocks.0.lock().heard.len(), MAX_REPORTS);
+        assert_eq!(clocks.0.lock().reports.len(), MAX_REPORTS);
     }
 }

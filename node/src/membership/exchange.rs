@@ -1,11 +1,17 @@
 //! Spreads the member table by exchanging it with random peers (anti-entropy).
 //!
-//! In an exchange, each side sends the entries that the other lacks, so both end with equal tables. Three tasks run:
-//! `run` exchanges after the start and after each change, and then at intervals that grow to a minute. `search` tries
-//! members that are down. `greet` contacts members that send gossip but are missing from the table.
+//! In an exchange, the two sides first compare their tables' digests. If those differ, lists of short hashes show which
+//! entries each side lacks, and those entries are sent, in pages if there are many. `TableSync` builds each call and
+//! decides when the exchange is over. Each exchange also informs `swim`, the failure detector, which nodes are up.
 //!
-//! A node has *caught up* once it has exchanged with a few peers after being off or suspended. Most calls wait for
-//! that.
+//! Three tasks run:
+//!
+//! - `run` exchanges after the start and after each change, and then at intervals that grow to a minute.
+//! - `search` tries members that are down.
+//! - `greet` contacts members that send gossip but are missing from the table.
+//!
+//! A node has *caught up* once it has exchanged with a few peers after being off or suspended. Most incoming RPCs wait
+//! for that.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -29,7 +35,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::handle::SwimHandle;
-use super::{Membership, View};
+use super::{LocalTime, Membership, View};
 
 /// The time between two exchanges with a random member.
 const MAX_INTERVAL: Duration = Duration::from_secs(60);
@@ -70,11 +76,11 @@ pub(crate) type ExchangeParts = (Arc<Membership>, SwimHandle, Endpoint, StdRng);
 
 /// Answers an exchange or a probe. A stopping node refuses with `Code::Stopping`, so that probes find it down.
 ///
-/// `caller` is `None` for a device. `from` is the caller's address, or `None` if the call was relayed.
+/// `caller` is `None` for a device. `caller_address` is `None` if the call was relayed.
 pub(crate) fn answer(
     membership: &Membership,
     swim: &SwimHandle,
-    (caller, from): (Option<NodeId>, Option<IpAddr>),
+    (caller, caller_address): (Option<NodeId>, Option<IpAddr>),
     call: &wire::Members,
 ) -> Result<wire::MembersReply, wire::Error> {
     if swim.has_ended() {
@@ -91,17 +97,19 @@ pub(crate) fn answer(
     if call.probe {
         return Ok(wire::MembersReply { digest, ..Default::default() });
     }
-    let differs = call.digest != digest;
+    let tables_differ = call.digest != digest;
+    // A caller that `pulls` only fetches entries, and needs no hashes to find those that this node lacks.
+    let sends_hashes = tables_differ && !call.pulls;
     let reply = wire::MembersReply {
         table: None,
-        entry_hashes: if differs && !call.pulls { view.entry_hashes().to_vec() } else { Vec::new() },
+        entry_hashes: if sends_hashes { view.entry_hashes().to_vec() } else { Vec::new() },
         digest,
         up: view.up_on_wire(),
-        seen_from: from.map(|from| from.to_string()).unwrap_or_default(),
+        seen_from: caller_address.map(|address| address.to_string()).unwrap_or_default(),
         time_ms: membership.now().wall_ms,
         more: false,
     };
-    if differs { view.table.exchange().answer(call, reply, view.contacts()) } else { Ok(reply) }
+    if tables_differ { view.table.exchange().answer(call, reply, view.contacts()) } else { Ok(reply) }
 }
 
 /// Returns the request that only checks whether a peer is up.
@@ -109,18 +117,20 @@ pub(super) fn probe() -> request::Kind {
     request::Kind::Members(wire::Members { probe: true, ..Default::default() })
 }
 
-/// Exchanges tables with `node`, and learns which nodes it sees as up. `news` holds the entries that it probably lacks.
+/// Exchanges tables with `node`, and learns which nodes it sees as up. `new_entries` are those that it probably lacks.
 pub(crate) async fn with_node(
     membership: &Membership,
     swim: &SwimHandle,
     endpoint: &Endpoint,
     node: NodeId,
-    news: Option<wire::Table>,
+    new_entries: Option<wire::Table>,
 ) -> Result<(), CallError> {
-    let linked = || endpoint.is_connected(node.into()).then(|| Peer { key: node.into(), addresses: Vec::new() });
-    let Some(peer) = membership.view().peer(&node).or_else(linked) else { return Ok(()) };
-    let mut sync = TableSync::new(news);
-    let mut turn = None;
+    // A node that is missing from the table can still be called over an open connection.
+    let connected_peer =
+        || endpoint.is_connected(node.into()).then(|| Peer { key: node.into(), addresses: Vec::new() });
+    let Some(peer) = membership.view().peer(&node).or_else(connected_peer) else { return Ok(()) };
+    let mut sync = TableSync::new(new_entries);
+    let mut paging_guard = None;
     loop {
         let view = membership.view();
         let call = request::Kind::Members(sync.call(view.digest, view.entry_hashes().to_vec()));
@@ -129,27 +139,39 @@ pub(crate) async fn with_node(
         let reply::Kind::Members(answer) = answer else {
             return Err(CallError::BadReply("not an answer to an exchange of members".into()));
         };
-        if let Some(theirs) = &answer.table {
-            let merged = membership.merge(theirs);
-            if merged.refused > 0 {
-                tracing::warn!(from = %node.short(), refused = merged.refused, "records that are not genuine");
-            }
-        }
-        if let Ok(seen) = answer.seen_from.parse() {
-            membership.public_addresses.record(node, seen);
-        }
-        membership.clocks.record(node, answer.time_ms, began.elapsed(), membership.now());
-        swim.report_contact(node);
-        swim.report_up(answer.up.iter().filter_map(|id| NodeId::from_slice(id)).collect());
+        apply_answer(membership, swim, node, &answer, began);
         let view = membership.view();
         if sync.is_over(&view.table, view.digest, &answer)? {
             return Ok(());
         }
         // A long table comes in pages. Fetch them from one member at a time, so that no page is fetched twice.
-        if answer.more && turn.is_none() {
-            turn = Some(membership.paging.lock().await);
+        if answer.more && paging_guard.is_none() {
+            paging_guard = Some(membership.paging.lock().await);
         }
     }
+}
+
+/// Merges the entries in the answer of `node`, and records what it reports about this node's address, the time, and the
+/// nodes that are up.
+fn apply_answer(
+    membership: &Membership,
+    swim: &SwimHandle,
+    node: NodeId,
+    answer: &wire::MembersReply,
+    called_at: Instant,
+) {
+    if let Some(peer_table) = &answer.table {
+        let merged = membership.merge(peer_table);
+        if merged.refused > 0 {
+            tracing::warn!(from = %node.short(), refused = merged.refused, "records that are not genuine");
+        }
+    }
+    if let Ok(own_address) = answer.seen_from.parse() {
+        membership.public_addresses.record(node, own_address);
+    }
+    membership.clocks.record(node, answer.time_ms, called_at.elapsed(), membership.now());
+    swim.report_contact(node);
+    swim.report_up(answer.up.iter().filter_map(|id| NodeId::from_slice(id)).collect());
 }
 
 /// Exchanges tables with whichever member answers first at these addresses, and returns its id.
@@ -159,7 +181,7 @@ pub(crate) async fn at_addresses(
     endpoint: &Endpoint,
     addresses: &[SocketAddr],
 ) -> Result<NodeId, CallError> {
-    let met = |address| async move {
+    let exchange_at = |address| async move {
         let node = NodeId::from(endpoint.connect_to_address(address).await?);
         if node == membership.me {
             return Err(CallError::Unreachable { peer: node.into(), reason: "that is this node itself".into() });
@@ -169,7 +191,7 @@ pub(crate) async fn at_addresses(
     if addresses.is_empty() {
         return Err(CallError::BadRequest("no address is given".into()));
     }
-    Ok(select_ok(addresses.iter().copied().map(met).map(Box::pin)).await?.0)
+    Ok(select_ok(addresses.iter().copied().map(exchange_at).map(Box::pin)).await?.0)
 }
 
 /// Logs a warning periodically while no peer answers, because all their addresses may have changed.
@@ -180,8 +202,11 @@ struct IsolationWarning {
 
 impl IsolationWarning {
     fn update(&mut self, is_alone: bool) {
-        let since = self.since.filter(|_| is_alone).unwrap_or_else(Instant::now);
-        self.since = is_alone.then_some(since);
+        if !is_alone {
+            self.since = None;
+            return;
+        }
+        let since = *self.since.get_or_insert_with(Instant::now);
         if since.elapsed() >= WARNING_INTERVAL {
             tracing::warn!("none of the other nodes answers. {CUT_OFF_ADVICE}");
             self.since = None;
@@ -193,81 +218,95 @@ impl IsolationWarning {
 pub(crate) async fn run((membership, swim, endpoint, mut rng): ExchangeParts, mut stop: watch::Receiver<bool>) {
     let mut changes = membership.watch();
     let mut last_sent = membership.view();
-    let mut next = Instant::now();
+    let mut next_round_at = Instant::now();
     let mut pauses = ExchangeSchedule::new();
     let mut isolation_warning = IsolationWarning::default();
     // When this node began trying to catch up.
     let mut catching_up_since: Option<Instant> = None;
     loop {
         let view = membership.view();
-        let changed = view.digest != last_sent.digest;
-        let wake = if changed { Instant::now() + BATCH_DELAY } else { next };
+        let has_changed = view.digest != last_sent.digest;
+        let wake_at = if has_changed { Instant::now() + BATCH_DELAY } else { next_round_at };
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
             () = membership.catch_up_wanted() => {}
-            () = tokio::time::sleep_until(wake) => {}
-            _ = changes.changed(), if !changed => continue,
+            () = tokio::time::sleep_until(wake_at) => {}
+            _ = changes.changed(), if !has_changed => continue,
         }
         let view = membership.view();
         let began = membership.now();
-        let up: Vec<NodeId> = view.others_up().collect();
-        isolation_warning.update(up.is_empty() && possible_peers(&view).next().is_some());
+        let is_alone = view.others_up().next().is_none();
+        isolation_warning.update(is_alone && possible_peers(&view).next().is_some());
         catching_up_since = if membership.is_caught_up() { None } else { catching_up_since.or(Some(Instant::now())) };
-        // After a suspension, the list of nodes that are up is stale.
-        let is_isolated = up.is_empty() || catching_up_since.is_some();
-        let partners: Vec<NodeId> = if is_isolated {
-            let known: Vec<NodeId> = possible_peers(&view).collect();
-            known.sample(&mut rng, ISOLATED_FAN_OUT).copied().collect()
+        // A node that is catching up counts as isolated, because its list of nodes that are up is stale.
+        let is_isolated = is_alone || catching_up_since.is_some();
+        let partners = if is_isolated {
+            choose_partners(possible_peers(&view), ISOLATED_FAN_OUT, &mut rng)
         } else {
-            let count = if changed { FAN_OUT } else { 1 };
-            up.sample(&mut rng, count).copied().collect()
+            choose_partners(view.others_up(), if has_changed { FAN_OUT } else { 1 }, &mut rng)
         };
-        let news = changed
+        let new_entries = has_changed
             .then(|| view.table.exchange().entries_missing_from(last_sent.digest.as_bytes(), last_sent.entry_hashes()));
         last_sent = view.clone();
-        let exchanges = partners.into_iter().map(|node| {
-            let membership = &membership;
-            let swim = &swim;
-            let endpoint = &endpoint;
-            let news = news.clone();
-            async move {
-                let exchanged = with_node(membership, swim, endpoint, node, news).await;
-                exchanged.inspect_err(|error| tracing::debug!(with = %node.short(), %error, "no exchange of members"))
-            }
-        });
-        let mut exchanges: FuturesUnordered<_> = exchanges.collect();
-        let enough = CATCH_UP_PEERS.min(exchanges.len());
-        let all = async {
-            let mut successes = 0;
-            while let Some(exchanged) = exchanges.next().await {
-                successes += usize::from(exchanged.is_ok());
-                if successes == CATCH_UP_PEERS {
-                    membership.set_caught_up(began);
-                }
-            }
-            if successes >= enough || catching_up_since.is_none_or(|since| since.elapsed() >= CATCH_UP_TIMEOUT) {
-                membership.set_caught_up(began);
-            }
-        };
+        let round = ExchangeRound { partners, new_entries, began, catching_up_since };
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
-            () = all => {}
+            () = round.run(&membership, &swim, &endpoint) => {}
         }
-        let news = changed || view.digest != membership.view().digest;
-        if news && let Err(error) = membership.persist() {
+        let has_new_entries = has_changed || view.digest != membership.view().digest;
+        if has_new_entries && let Err(error) = membership.persist() {
             tracing::error!(%error, "the member table cannot be written to disk");
         }
-        next = Instant::now() + pauses.after(news, is_isolated);
+        next_round_at = Instant::now() + pauses.next_pause(has_new_entries, is_isolated);
+    }
+}
+
+/// Picks at most `count` of the candidates at random.
+fn choose_partners(candidates: impl Iterator<Item = NodeId>, count: usize, rng: &mut StdRng) -> Vec<NodeId> {
+    let candidates: Vec<NodeId> = candidates.collect();
+    candidates.sample(rng, count).copied().collect()
+}
+
+/// Concurrent exchanges with a few peers.
+struct ExchangeRound {
+    partners: Vec<NodeId>,
+    /// The entries that were added to the table since the last round.
+    new_entries: Option<wire::Table>,
+    began: LocalTime,
+    /// When this node began trying to catch up, or `None` if it has caught up.
+    catching_up_since: Option<Instant>,
+}
+
+impl ExchangeRound {
+    /// Exchanges tables with all partners, and records whether this node has thereby caught up.
+    async fn run(&self, membership: &Membership, swim: &SwimHandle, endpoint: &Endpoint) {
+        let exchange_with_partner = |node: NodeId| async move {
+            let result = with_node(membership, swim, endpoint, node, self.new_entries.clone()).await;
+            result.inspect_err(|error| tracing::debug!(with = %node.short(), %error, "no exchange of members"))
+        };
+        let mut exchanges: FuturesUnordered<_> = self.partners.iter().copied().map(exchange_with_partner).collect();
+        let mut success_count = 0;
+        while let Some(result) = exchanges.next().await {
+            success_count += usize::from(result.is_ok());
+            // Release the waiting RPCs at once, since the remaining partners may be down and slow to fail.
+            if success_count == CATCH_UP_PEERS {
+                membership.set_caught_up(self.began);
+            }
+        }
+        // With few partners, all of them suffice. If too few answer, the node stops waiting for them after a timeout.
+        let has_enough_answers = success_count >= CATCH_UP_PEERS.min(self.partners.len());
+        if has_enough_answers || self.catching_up_since.is_none_or(|since| since.elapsed() >= CATCH_UP_TIMEOUT) {
+            membership.set_caught_up(self.began);
+        }
     }
 }
 
 /// Returns the peers that may answer some day. A lost node may only be on the other side of a partition.
 fn possible_peers(view: &View) -> impl Iterator<Item = NodeId> + '_ {
-    let may_be_there =
-        |node: &NodeId| matches!(view.table.status(node), Some(MemberStatus::Member | MemberStatus::Lost));
-    view.table.records().map(|record| record.node()).filter(|node| *node != view.me).filter(may_be_there)
+    let may_answer = |node: &NodeId| matches!(view.table.status(node), Some(MemberStatus::Member | MemberStatus::Lost));
+    view.table.records().map(|record| record.node()).filter(|node| *node != view.me).filter(may_answer)
 }
 
 /// Tries members that are down, one at a time, until `stop` is set.
@@ -277,7 +316,7 @@ fn possible_peers(view: &View) -> impl Iterator<Item = NodeId> + '_ {
 pub(crate) async fn search((membership, swim, endpoint, mut rng): ExchangeParts, mut stop: watch::Receiver<bool>) {
     loop {
         let pause = SEARCH_INTERVAL.mul_f64(rng.random_range(0.5..1.5));
-        let update = async {
+        let try_one_member = async {
             tokio::time::sleep(pause).await;
             let view = membership.view();
             let Some(node) = possible_peers(&view).filter(|node| !view.is_up(node)).choose(&mut rng) else { return };
@@ -288,7 +327,7 @@ pub(crate) async fn search((membership, swim, endpoint, mut rng): ExchangeParts,
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
-            () = update => {}
+            () = try_one_member => {}
         }
     }
 }
@@ -302,11 +341,13 @@ pub(crate) async fn greet(
     endpoint: Endpoint,
     mut stop: watch::Receiver<bool>,
 ) {
-    let mut unrecorded = membership.unknown_sender.subscribe();
-    let greetings = async {
-        while unrecorded.changed().await.is_ok() {
-            let last = *unrecorded.borrow_and_update();
-            let Some(node) = last.filter(|node| membership.view().table.record(node).is_none()) else { continue };
+    let mut unknown_senders = membership.unknown_sender.subscribe();
+    let contact_senders = async {
+        while unknown_senders.changed().await.is_ok() {
+            let last_sender = *unknown_senders.borrow_and_update();
+            let Some(node) = last_sender.filter(|node| membership.view().table.record(node).is_none()) else {
+                continue;
+            };
             if let Err(error) = with_node(&membership, &swim, &endpoint, node, None).await {
                 tracing::debug!(with = %node.short(), %error, "no exchange with an unknown member");
             }
@@ -316,7 +357,7 @@ pub(crate) async fn greet(
     tokio::select! {
         biased;
         _ = stop.wait_for(|stop| *stop) => {}
-        () = greetings => {}
+        () = contact_senders => {}
     }
 }
 
@@ -331,9 +372,9 @@ impl ExchangeSchedule {
         Self { next: MIN_INTERVAL }
     }
 
-    /// Returns the pause after an exchange. `news` means that the table changed, and `is_isolated` that no peer was up.
-    fn after(&mut self, news: bool, is_isolated: bool) -> Duration {
-        if news {
+    /// Returns the pause after a round. `is_isolated` means that no peer was up, or that this node was catching up.
+    fn next_pause(&mut self, has_table_changed: bool, is_isolated: bool) -> Duration {
+        if has_table_changed {
             self.next = MIN_INTERVAL;
         }
         if is_isolated {
@@ -350,16 +391,16 @@ mod tests {
     use super::*;
 
     fn seconds(pauses: &mut ExchangeSchedule, count: usize) -> Vec<u64> {
-        (0..count).map(|_| pauses.after(false, false).as_secs()).collect()
+        (0..count).map(|_| pauses.next_pause(false, false).as_secs()).collect()
     }
 
     #[test]
     fn exchanges_come_at_growing_intervals_after_the_start_and_after_news() {
         let mut pauses = ExchangeSchedule::new();
         assert_eq!(seconds(&mut pauses, 8), [1, 2, 4, 8, 16, 32, 60, 60]);
-        assert_eq!(pauses.after(true, false), MIN_INTERVAL);
+        assert_eq!(pauses.next_pause(true, false), MIN_INTERVAL);
         assert_eq!(seconds(&mut pauses, 3), [2, 4, 8]);
-        assert_eq!(pauses.after(true, false), MIN_INTERVAL);
+        assert_eq!(pauses.next_pause(true, false), MIN_INTERVAL);
         assert_eq!(seconds(&mut pauses, 1), [2]);
     }
 
@@ -367,10 +408,10 @@ mod tests {
     fn an_isolated_node_retries_often_and_then_restarts_the_backoff() {
         let mut pauses = ExchangeSchedule::new();
         for _ in 0..100 {
-            assert_eq!(pauses.after(false, true), ISOLATED_INTERVAL);
+            assert_eq!(pauses.next_pause(false, true), ISOLATED_INTERVAL);
         }
         assert_eq!(seconds(&mut pauses, 3), [1, 2, 4]);
-        assert_eq!(pauses.after(true, true), ISOLATED_INTERVAL);
+        assert_eq!(pauses.next_pause(true, true), ISOLATED_INTERVAL);
         assert_eq!(seconds(&mut pauses, 2), [1, 2]);
     }
 }

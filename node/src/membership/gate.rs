@@ -3,6 +3,10 @@
 //! The transport authenticates keys. The gates here check that certificates belong to this cluster and are neither
 //! revoked nor evicted. A *stranger*, who has no certificate, may connect too, but `rpc` lets it only ask for
 //! admission.
+//!
+//! A *delegate* is a member to which the cluster key has given the right to invite, and its *delegation* is the proof
+//! of that right. When the cluster key *dismisses* a delegate, the certificates that the delegate has issued become
+//! *void*, except for those that the dismissal lists as known.
 
 use std::sync::Arc;
 
@@ -36,9 +40,9 @@ impl MemberGate {
         Self { cert: identity.cert.clone(), membership: membership.clone(), clock: clock.clone() }
     }
 
-    /// Checks a device's certificate and its vault's encoded certificate (`vault`), which it adds to the member table.
-    fn admit_device(&self, key: PublicKey, cert: DeviceCert, vault: &[u8]) -> Result<PeerRole, wire::Error> {
-        let vault = VaultCert::decode(vault)?;
+    /// Checks a device's certificate and its vault's encoded certificate, which it adds to the member table.
+    fn admit_device(&self, key: PublicKey, cert: DeviceCert, vault_cert: &[u8]) -> Result<PeerRole, wire::Error> {
+        let vault = VaultCert::decode(vault_cert)?;
         if vault.cluster() != self.cert.cluster() {
             return Err(foreign_cluster_error(vault.cluster()));
         }
@@ -49,25 +53,29 @@ impl MemberGate {
             ));
         }
         let table = self.membership.view().table.clone();
-        if table.delegations().is_valid(vault.delegation()) {
-            self.check_certificate(&cert)?;
+        let has_valid_issuer = table.delegations().is_valid(vault.delegation());
+        if has_valid_issuer {
+            // Check the device first, so that a refused device adds nothing to the table.
+            self.check_not_revoked_or_expired(&cert)?;
             self.membership.add_vault(vault);
         } else if table.vault(&vault.vault()).is_none() {
+            // The issuer was dismissed, and the table has no other certificate for this vault.
             return Err(void_vault_error(vault.vault()));
         }
-        self.check_device(&cert)?;
+        self.check_device_and_vault(&cert)?;
         Ok(PeerRole::Device(cert))
     }
 
     /// Fails if the device is revoked or expired, or its vault's inviter has lost the right to invite.
-    fn check_device(&self, cert: &DeviceCert) -> Result<(), wire::Error> {
-        if self.membership.view().table.delegations().void_vault(&cert.vault()).is_some() {
+    fn check_device_and_vault(&self, cert: &DeviceCert) -> Result<(), wire::Error> {
+        let is_vault_void = self.membership.view().table.delegations().void_vault(&cert.vault()).is_some();
+        if is_vault_void {
             return Err(void_vault_error(cert.vault()));
         }
-        self.check_certificate(cert)
+        self.check_not_revoked_or_expired(cert)
     }
 
-    fn check_certificate(&self, cert: &DeviceCert) -> Result<(), wire::Error> {
+    fn check_not_revoked_or_expired(&self, cert: &DeviceCert) -> Result<(), wire::Error> {
         if self.membership.view().table.vault_states().is_revoked(cert) {
             return Err(wire::Error::new(Code::Revoked, "this device's certificate was revoked by its vault"));
         }
@@ -87,23 +95,36 @@ pub(crate) fn void_vault_error(vault: VaultId) -> wire::Error {
     wire::Error::new(Code::Forbidden, message)
 }
 
-fn foreign_cluster_error(theirs: ClusterId) -> wire::Error {
-    let message = format!("the certificate is of another cluster, {}", theirs.short());
+fn foreign_cluster_error(peer_cluster: ClusterId) -> wire::Error {
+    let message = format!("the certificate is of another cluster, {}", peer_cluster.short());
     wire::Error::new(Code::ForeignCluster, message)
 }
 
-fn hello_of(cert: &MemberCert) -> wire::Hello {
+/// Checks that the peer's member certificate belongs to `cluster`, and to the peer's authenticated `key`.
+fn check_member_cert(cluster: ClusterId, key: PublicKey, hello: &wire::Hello) -> Result<PeerRole, wire::Error> {
+    let cert = MemberCert::decode(&hello.member_cert)?;
+    if cert.cluster() != cluster {
+        return Err(foreign_cluster_error(cert.cluster()));
+    }
+    if NodeId::from(key) != cert.node() {
+        return Err(wire::Error::new(Code::Forbidden, "the member certificate is another node's"));
+    }
+    Ok(PeerRole::Node(cert))
+}
+
+/// Returns the handshake message of a node that has a certificate.
+fn member_hello(cert: &MemberCert) -> wire::Hello {
     wire::Hello { member_cert: cert.as_bytes().clone(), ..StrangerGate { cluster: cert.cluster() }.hello() }
 }
 
 impl Gate for MemberGate {
     fn hello(&self) -> wire::Hello {
-        hello_of(&self.cert)
+        member_hello(&self.cert)
     }
 
     fn admit(&self, key: PublicKey, hello: &wire::Hello) -> Result<PeerRole, wire::Error> {
         if !hello.member_cert.is_empty() {
-            return StrangerGate { cluster: self.cert.cluster() }.admit(key, hello);
+            return check_member_cert(self.cert.cluster(), key, hello);
         }
         if !hello.device_cert.is_empty() {
             return self.admit_device(key, DeviceCert::decode(&hello.device_cert)?, &hello.vault_cert);
@@ -114,6 +135,8 @@ impl Gate for MemberGate {
         }
     }
 
+    /// Checks for evictions and revocations. The transport calls this for each RPC, so they also affect open
+    /// connections.
     fn still_admitted(&self, caller: &Caller) -> Result<(), wire::Error> {
         match &caller.role {
             PeerRole::Node(cert)
@@ -124,7 +147,7 @@ impl Gate for MemberGate {
             PeerRole::Node(cert) if self.membership.view().table.delegations().is_void(cert) => {
                 Err(wire::Error::new(Code::Revoked, "this node's inviter has lost the right to invite: join again"))
             }
-            PeerRole::Device(cert) => self.check_device(cert),
+            PeerRole::Device(cert) => self.check_device_and_vault(cert),
             _ => Ok(()),
         }
     }
@@ -142,14 +165,7 @@ impl Gate for StrangerGate {
     }
 
     fn admit(&self, key: PublicKey, hello: &wire::Hello) -> Result<PeerRole, wire::Error> {
-        let cert = MemberCert::decode(&hello.member_cert)?;
-        if cert.cluster() != self.cluster {
-            return Err(foreign_cluster_error(cert.cluster()));
-        }
-        if NodeId::from(key) != cert.node() {
-            return Err(wire::Error::new(Code::Forbidden, "the member certificate is another node's"));
-        }
-        Ok(PeerRole::Node(cert))
+        check_member_cert(self.cluster, key, hello)
     }
 }
 
@@ -161,11 +177,11 @@ pub struct OperatorGate {
 
 impl Gate for OperatorGate {
     fn hello(&self) -> wire::Hello {
-        hello_of(&self.cert)
+        member_hello(&self.cert)
     }
 
     fn admit(&self, key: PublicKey, hello: &wire::Hello) -> Result<PeerRole, wire::Error> {
-        let role = StrangerGate { cluster: self.cert.cluster() }.admit(key, hello)?;
+        let role = check_member_cert(self.cert.cluster(), key, hello)?;
         if NodeId::from(key) != self.cert.node() {
             return Err(wire::Error::new(Code::Forbidden, "that is another node"));
         }

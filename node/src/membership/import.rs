@@ -20,18 +20,20 @@ use crate::store::segments::format::RecordKind;
 /// Merges the member table file in `folder` into the table in the log.
 pub(crate) fn import_table_file(folder: &Path, cluster: ClusterId, store: &SegmentStore) -> Result<(), StoreError> {
     let path = folder.join(TABLE_FILE);
-    let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
-    if let Some(bytes) = durable::read(&path).map_err(named)? {
+    let add_path = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
+    if let Some(bytes) = durable::read(&path).map_err(add_path)? {
         let mut table = MemberTable::new(cluster);
         match store.read_fact(RecordKind::Member, cluster.0) {
-            Ok(known) => merge(&mut table, &known),
+            Ok(saved_bytes) => merge(&mut table, &saved_bytes),
             Err(StoreError::NotFound) => {}
+            // The store reports any damaged record in the same way as a lost shard. The file then replaces the copy in
+            // the log.
             Err(error) if error.is_shard_lost() => {}
             Err(error) => return Err(error),
         }
-        let known = table.digest();
+        let digest_in_log = table.digest();
         merge(&mut table, &bytes);
-        if table.digest() != known {
+        if table.digest() != digest_in_log {
             store.put_fact(RecordKind::Member, cluster.0, &table.to_wire().encode_to_vec())?;
         }
     }

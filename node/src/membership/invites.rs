@@ -1,8 +1,8 @@
 //! The invites that this node has issued, and the rule that each can be redeemed by only one key.
 //!
 //! They are kept in a synced file (FORMAT.md, "Invites"), so a crash loses no token or certificate. The file holds only
-//! a hash of each token: an `InviteHash`, which the code calls its *mark*. A token that admits both a node and a vault
-//! has two *parts*: two `Invite`s with the same mark.
+//! an `InviteHash` of each token. A token that admits both a node and a vault has two *parts*: two `Invite`s with the
+//! same hash, stored next to each other, the node part first. The vault's owner is identified by that node's zone.
 //!
 //! A node's capacity decides how often it is a head replica, and nobody can verify that claim. So each node is admitted
 //! with a capacity limit, and any capacity beyond the limit does not count.
@@ -28,7 +28,7 @@ const VERSION: u16 = 1;
 /// The maximum number of invites. When it is reached, expired ones are dropped.
 const MAX_INVITES: usize = 10_000;
 
-/// The key that is recorded as the redeemer of a cancelled invite.
+/// The key that is stored as the redeemer of a cancelled invite.
 const NOBODY: PublicKey = PublicKey([0; 32]);
 
 /// The default capacity limit, as a multiple of the median capacity. More would help little, as a node holds one shard
@@ -42,11 +42,12 @@ const SMALL_CLUSTER_LIMIT: u64 = 4 << 40;
 
 /// Returns the default capacity limit of a new node, in bytes, given the members' capacities.
 #[must_use]
-pub(crate) fn default_capacity_limit(offered: impl IntoIterator<Item = u64>) -> u64 {
-    let mut offered: Vec<u64> = offered.into_iter().collect();
-    offered.sort_unstable();
-    let usual = offered.get(offered.len() / 2).map_or(0, |median| median.saturating_mul(DEFAULT_LIMIT_FACTOR)).max(1);
-    if offered.len() < HEAD_REPLICAS_LIMIT { usual.max(SMALL_CLUSTER_LIMIT) } else { usual }
+pub(crate) fn default_capacity_limit(capacities: impl IntoIterator<Item = u64>) -> u64 {
+    let mut capacities: Vec<u64> = capacities.into_iter().collect();
+    capacities.sort_unstable();
+    let limit =
+        capacities.get(capacities.len() / 2).map_or(0, |median| median.saturating_mul(DEFAULT_LIMIT_FACTOR)).max(1);
+    if capacities.len() < HEAD_REPLICAS_LIMIT { limit.max(SMALL_CLUSTER_LIMIT) } else { limit }
 }
 
 /// The hash that identifies an invite without revealing its token.
@@ -54,24 +55,32 @@ pub(crate) fn default_capacity_limit(offered: impl IntoIterator<Item = u64>) -> 
 pub struct InviteHash(Digest);
 
 impl InviteHash {
-    /// Returns the mark of a token whose secret is sent to the inviter.
+    /// Returns the hash of a token whose secret is sent to the inviter.
     #[must_use]
     pub fn of_secret(secret: &[u8]) -> Self {
         Self(Digest::of(secret))
     }
 
-    /// Returns the mark of a short token, from its `name`: the public key that is derived from the token. Members that
-    /// forward the request see that name, so the hash differs from `of_secret`.
+    /// Returns the hash of a short token, one whose secret is never sent. Such a token is identified by a public key
+    /// that is derived from it. Members that forward the request see that key, so the hash differs from `of_secret`.
     #[must_use]
-    pub(crate) fn of_name(name: PublicKey) -> Self {
-        Self(Digest(blake3::derive_key("potluck 2026 token 1 mark", &name.0)))
+    pub(crate) fn of_name(public_key: PublicKey) -> Self {
+        Self(Digest(blake3::derive_key("potluck 2026 token 1 mark", &public_key.0)))
     }
 }
 
+/// How an invite was used up: by a redemption, or by a cancellation.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Redemption {
+    /// The key that redeemed the invite, or `NOBODY`.
+    key: PublicKey,
+    /// The encoded certificate that was issued.
+    cert: Vec<u8>,
+}
 /// An invite for one node or one vault.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Invite {
-    mark: InviteHash,
+    hash: InviteHash,
     /// What it admits.
     pub(crate) kind: InviteKind,
     /// The node's zone. If empty, the new node chooses.
@@ -83,40 +92,52 @@ pub struct Invite {
     pub(crate) expires_s: u64,
     /// The absent node that the new node replaces. It is cleared when the invite is redeemed.
     pub(crate) replaces: Option<NodeId>,
-    /// The key that redeemed it, and the certificate issued.
-    redeemed: Option<(PublicKey, Vec<u8>)>,
+    /// `None` while the invite is open.
+    redeemed: Option<Redemption>,
 }
 
 impl Invite {
     /// Creates an invite that nobody has redeemed yet.
     #[must_use]
-    pub fn new(mark: InviteHash, kind: InviteKind, zone: &str, bytes: u64, expires_s: u64) -> Self {
-        Self { mark, kind, zone: zone.into(), bytes, expires_s, replaces: None, redeemed: None }
+    pub fn new(hash: InviteHash, kind: InviteKind, zone: &str, bytes: u64, expires_s: u64) -> Self {
+        Self { hash, kind, zone: zone.into(), bytes, expires_s, replaces: None, redeemed: None }
     }
 
-    /// Fails if this invite is redeemed, cancelled or expired. `all` is searched for the other part of its token.
-    fn check_open(&self, all: &[Self], now_s: u64) -> Result<(), wire::Error> {
-        let used = "this invite was already used by someone else: ask for a new one";
-        let is_void = |part: &Self| part.redeemed.as_ref().is_some_and(|(by, _)| *by == NOBODY);
-        match self.redeemed {
-            Some(_) if all.iter().filter(|part| part.mark == self.mark).all(is_void) => {
-                Err(wire::Error::new(Code::InviteUsed, CANCELLED))
-            }
-            Some(_) => Err(wire::Error::new(Code::InviteUsed, used)),
-            None if self.expires_s <= now_s => {
-                Err(wire::Error::new(Code::InviteExpired, "this invite has run out: ask for a new one"))
-            }
-            None => Ok(()),
+    fn is_cancelled(&self) -> bool {
+        self.redeemed.as_ref().is_some_and(|redemption| redemption.key == NOBODY)
+    }
+
+    /// Returns the key that has redeemed this invite, or `None` if it is open or cancelled.
+    fn redeemer(&self) -> Option<PublicKey> {
+        self.redeemed.as_ref().map(|redemption| redemption.key).filter(|key| *key != NOBODY)
+    }
+
+    /// Fails if this invite is redeemed, cancelled or expired. `all_invites` is searched for the other part of its
+    /// token.
+    fn check_open(&self, all_invites: &[Self], now_s: u64) -> Result<(), wire::Error> {
+        if self.redeemed.is_some() {
+            let is_token_cancelled = all_invites.iter().filter(|part| part.hash == self.hash).all(Self::is_cancelled);
+            let message = if is_token_cancelled {
+                CANCELLED
+            } else {
+                "this invite was already used by someone else: ask for a new one"
+            };
+            return Err(wire::Error::new(Code::InviteUsed, message));
         }
+        if self.expires_s <= now_s {
+            return Err(wire::Error::new(Code::InviteExpired, "this invite has run out: ask for a new one"));
+        }
+        Ok(())
     }
 
     /// Returns the zone of the node that has redeemed this invite. The member table has a node only once it has run.
     pub(crate) fn assigned_zone(&self) -> Option<String> {
-        Some(MemberCert::decode(&self.redeemed.as_ref()?.1).ok()?.zone().into())
+        let cert = MemberCert::decode(&self.redeemed.as_ref()?.cert).ok()?;
+        Some(cert.zone().into())
     }
 }
 
-fn unknown() -> wire::Error {
+fn unknown_invite_error() -> wire::Error {
     wire::Error::new(Code::InviteUnknown, "no such invite: ask for a new one")
 }
 
@@ -141,27 +162,29 @@ impl Invites {
 
     /// Stores new invites; durable on return.
     pub fn add(&self, new: &[Invite], now_s: u64) -> io::Result<()> {
-        self.add_to(&mut self.invites.lock(), new, now_s)
+        self.append_and_save(&mut self.invites.lock(), new, now_s)
     }
 
-    /// Stores the invite of a replacement `node` for the owner of `vault`, or extends it if it is stored already.
-    pub(crate) fn add_successor(&self, node: Invite, vault: &VaultCert, now_s: u64) -> io::Result<()> {
+    /// Stores the invite of a node that replaces one of the owner of `vault`, or extends it if it is stored already.
+    pub(crate) fn add_successor(&self, node_invite: Invite, vault: &VaultCert, now_s: u64) -> io::Result<()> {
         let mut invites = self.invites.lock();
         let mut is_known = false;
-        for part in invites.iter_mut().filter(|part| part.mark == node.mark) {
-            part.expires_s = node.expires_s;
+        for part in invites.iter_mut().filter(|part| part.hash == node_invite.hash) {
+            part.expires_s = node_invite.expires_s;
             is_known = true;
         }
         if is_known {
-            return self.add_to(&mut invites, &[], now_s);
+            // Nothing is added, but the new expiry must be saved.
+            return self.append_and_save(&mut invites, &[], now_s);
         }
         // Add a vault part that `vault` has already redeemed. It records the owner, and admits no further vault.
-        let mut used = Invite::new(node.mark, InviteKind::Vault, "", 0, node.expires_s);
-        used.redeemed = Some((vault.vault().into(), vault.as_bytes().to_vec()));
-        self.add_to(&mut invites, &[node, used], now_s)
+        let mut vault_part = Invite::new(node_invite.hash, InviteKind::Vault, "", 0, node_invite.expires_s);
+        vault_part.redeemed = Some(Redemption { key: vault.vault().into(), cert: vault.as_bytes().to_vec() });
+        self.append_and_save(&mut invites, &[node_invite, vault_part], now_s)
     }
 
-    fn add_to(&self, invites: &mut Vec<Invite>, new: &[Invite], now_s: u64) -> io::Result<()> {
+    /// Appends `new` to `invites` and saves them all. If there would be too many, it first drops the expired ones.
+    fn append_and_save(&self, invites: &mut Vec<Invite>, new: &[Invite], now_s: u64) -> io::Result<()> {
         if invites.len() + new.len() > MAX_INVITES {
             invites.retain(|invite| invite.expires_s > now_s);
         }
@@ -176,33 +199,38 @@ impl Invites {
     /// The certificate is durable on return.
     pub(crate) fn redeem(
         &self,
-        mark: InviteHash,
+        hash: InviteHash,
         kind: InviteKind,
         key: PublicKey,
         now_s: u64,
         issue: impl FnOnce(&Invite, &[Invite]) -> Vec<u8>,
     ) -> Result<Vec<u8>, wire::Error> {
         let mut invites = self.invites.lock();
-        let position = invites.iter().position(|invite| invite.mark == mark && invite.kind == kind);
-        let position = position.ok_or_else(unknown)?;
+        let position = invites.iter().position(|invite| invite.hash == hash && invite.kind == kind);
+        let position = position.ok_or_else(unknown_invite_error)?;
         let invite = &invites[position];
-        match &invite.redeemed {
-            Some((by, cert)) if *by == key && key != NOBODY => return Ok(cert.clone()),
-            _ => invite.check_open(&invites, now_s)?,
+        // The same key gets the same certificate again, so that an interrupted join can be repeated.
+        if let Some(redemption) = &invite.redeemed
+            && invite.redeemer() == Some(key)
+        {
+            return Ok(redemption.cert.clone());
         }
+        invite.check_open(&invites, now_s)?;
         let cert = issue(invite, &invites);
-        let mut changed = invites.clone();
-        changed[position].redeemed = Some((key, cert.clone()));
-        changed[position].replaces = None;
-        self.write(&changed)?;
-        *invites = changed;
+        let mut updated_invites = invites.clone();
+        updated_invites[position].redeemed = Some(Redemption { key, cert: cert.clone() });
+        updated_invites[position].replaces = None;
+        self.write(&updated_invites)?;
+        *invites = updated_invites;
         Ok(cert)
     }
 
     /// Returns the zone and the quota of an invite whose vault part can still be redeemed.
-    pub(crate) fn terms(&self, mark: InviteHash, now_s: u64) -> Result<(String, u64), wire::Error> {
+    pub(crate) fn terms(&self, hash: InviteHash, now_s: u64) -> Result<(String, u64), wire::Error> {
         let invites = self.invites.lock();
-        let part = |kind| invites.iter().find(|it| it.mark == mark && it.kind == kind).ok_or_else(unknown);
+        let part = |kind| {
+            invites.iter().find(|invite| invite.hash == hash && invite.kind == kind).ok_or_else(unknown_invite_error)
+        };
         let node = part(InviteKind::Node)?;
         let vault = part(InviteKind::Vault)?;
         vault.check_open(&invites, now_s)?;
@@ -211,50 +239,60 @@ impl Invites {
 
     /// Cancels the parts of an invite that nobody has redeemed; durable on return. A redeemed part still gives its
     /// redeemer the same certificate.
-    pub(crate) fn cancel(&self, mark: InviteHash) -> Result<(), wire::Error> {
+    pub(crate) fn cancel(&self, hash: InviteHash) -> Result<(), wire::Error> {
         let mut invites = self.invites.lock();
-        let mut changed = invites.clone();
-        for invite in changed.iter_mut().filter(|invite| invite.mark == mark) {
-            invite.redeemed.get_or_insert((NOBODY, Vec::new()));
+        let mut updated_invites = invites.clone();
+        for invite in updated_invites.iter_mut().filter(|invite| invite.hash == hash) {
+            invite.redeemed.get_or_insert(Redemption { key: NOBODY, cert: Vec::new() });
             invite.replaces = None;
         }
-        if changed != *invites {
-            self.write(&changed)?;
-            *invites = changed;
+        if updated_invites != *invites {
+            self.write(&updated_invites)?;
+            *invites = updated_invites;
         }
         Ok(())
     }
 
     /// Returns the invites of which some part can still be redeemed, sorted by expiry.
     pub(crate) fn redeemable(&self, now_s: u64) -> Vec<(InviteHash, wire::OpenInvite)> {
-        let mut open: BTreeMap<(u64, InviteHash), wire::OpenInvite> = BTreeMap::new();
+        let mut summaries: BTreeMap<(u64, InviteHash), wire::OpenInvite> = BTreeMap::new();
         for part in self.invites.lock().iter().filter(|part| part.expires_s > now_s) {
-            let all = open.entry((part.expires_s, part.mark)).or_default();
-            (all.id, all.left_s) = (part.mark.0.short(), part.expires_s - now_s);
+            let summary = summaries.entry((part.expires_s, part.hash)).or_default();
+            summary.id = part.hash.0.short();
+            summary.left_s = part.expires_s - now_s;
+            let is_open = part.redeemed.is_none();
             match part.kind {
-                InviteKind::Node => (all.node, all.zone) = (part.redeemed.is_none(), part.zone.clone()),
-                InviteKind::Vault => all.vault = part.redeemed.is_none(),
+                InviteKind::Node => {
+                    summary.node = is_open;
+                    summary.zone.clone_from(&part.zone);
+                }
+                InviteKind::Vault => summary.vault = is_open,
             }
         }
-        open.into_iter().filter(|(_, it)| it.node || it.vault).map(|((_, mark), it)| (mark, it)).collect()
+        summaries.retain(|_, summary| summary.node || summary.vault);
+        summaries.into_iter().map(|((_, hash), summary)| (hash, summary)).collect()
     }
 
     /// Returns the node that an invite's node would replace if it joined now.
-    pub(crate) fn replaces(&self, mark: InviteHash) -> Option<NodeId> {
-        self.invites.lock().iter().filter(|part| part.mark == mark).find_map(|part| part.replaces)
+    pub(crate) fn replaces(&self, hash: InviteHash) -> Option<NodeId> {
+        self.invites.lock().iter().filter(|part| part.hash == hash).find_map(|part| part.replaces)
     }
 
     /// Returns the vaults that were admitted by a two-part token, each with its owner as the node part implies it.
     pub(crate) fn owners(&self) -> Vec<(InviteHash, VaultId, VaultOwner)> {
-        let redeemer = |part: &Invite| part.redeemed.as_ref().map(|(key, _)| *key).filter(|key| *key != NOBODY);
-        let owner = |pair: &[Invite]| {
-            let [node, vault] = pair else { return None };
-            let vault = VaultId::from(redeemer(vault)?);
-            let zone = node.assigned_zone().or_else(|| Some(node.zone.clone()).filter(|zone| !zone.is_empty()));
-            let zone = zone.unwrap_or_else(|| format!("vault-{}", vault.short()));
-            Some((node.mark, vault, VaultOwner { zone, node: redeemer(node).map(NodeId::from) }))
-        };
-        self.invites.lock().chunk_by(|one, other| one.mark == other.mark).filter_map(owner).collect()
+        let invites = self.invites.lock();
+        let mut owners = Vec::new();
+        for token_parts in invites.chunk_by(|first, second| first.hash == second.hash) {
+            let [node_part, vault_part] = token_parts else { continue };
+            let Some(vault) = vault_part.redeemer().map(VaultId::from) else { continue };
+            let zone = match node_part.assigned_zone() {
+                Some(zone) => zone,
+                None if node_part.zone.is_empty() => format!("vault-{}", vault.short()),
+                None => node_part.zone.clone(),
+            };
+            owners.push((node_part.hash, vault, VaultOwner { zone, node: node_part.redeemer().map(NodeId::from) }));
+        }
+        owners
     }
 
     fn write(&self, invites: &[Invite]) -> Result<(), wire::Error> {
@@ -270,7 +308,7 @@ fn encode(invites: &[Invite]) -> Vec<u8> {
     encoder.u16(VERSION).varint(invites.len() as u64);
     for invite in invites {
         encoder
-            .raw(invite.mark.0.as_bytes())
+            .raw(invite.hash.0.as_bytes())
             // The kind: 0 is a node, 1 a vault, and 2 a node that replaces another, whose id follows.
             .u8(if invite.replaces.is_some() { 2 } else { u8::from(invite.kind == InviteKind::Vault) })
             .raw(invite.replaces.as_ref().map_or(&[], |node| &node.0))
@@ -279,7 +317,7 @@ fn encode(invites: &[Invite]) -> Vec<u8> {
             .u64(invite.expires_s);
         match &invite.redeemed {
             None => encoder.u8(0),
-            Some((by, cert)) => encoder.u8(1).raw(&by.0).bytes(cert),
+            Some(redemption) => encoder.u8(1).raw(&redemption.key.0).bytes(&redemption.cert),
         };
     }
     encoder.into_bytes()
@@ -290,7 +328,7 @@ fn decode(bytes: &[u8]) -> Result<Vec<Invite>, DecodeError> {
     decoder.version("invites", VERSION)?;
     let mut invites = Vec::new();
     for _ in 0..decoder.count("invites", MAX_INVITES)? {
-        let mark = InviteHash(decoder.id("mark")?);
+        let hash = InviteHash(decoder.id("mark")?);
         let (kind, replaces) = match decoder.u8("kind")? {
             1 => (InviteKind::Vault, None),
             2 => (InviteKind::Node, Some(decoder.id("replaced node")?)),
@@ -301,9 +339,9 @@ fn decode(bytes: &[u8]) -> Result<Vec<Invite>, DecodeError> {
         let expires_s = decoder.u64("expiry")?;
         let redeemed = match decoder.u8("redeemed")? {
             0 => None,
-            _ => Some((decoder.id("key")?, decoder.bytes("certificate", CERT_LIMIT)?.to_vec())),
+            _ => Some(Redemption { key: decoder.id("key")?, cert: decoder.bytes("certificate", CERT_LIMIT)?.to_vec() }),
         };
-        invites.push(Invite { mark, kind, zone, bytes, expires_s, replaces, redeemed });
+        invites.push(Invite { hash, kind, zone, bytes, expires_s, replaces, redeemed });
     }
     decoder.finish()?;
     Ok(invites)
@@ -348,20 +386,20 @@ mod tests {
     #[test]
     fn using_a_token_up_voids_only_its_open_half() {
         let folder = tempfile::tempdir().unwrap();
-        let [mark, other] = [1, 2].map(|name| InviteHash::of_name(PublicKey([name; 32])));
-        let halves = |mark| [InviteKind::Node, InviteKind::Vault].map(|kind| Invite::new(mark, kind, "", 0, 100));
-        let redeem = |invites: &Invites, mark, kind, key| {
-            invites.redeem(mark, kind, key, 0, |_, _| vec![7]).map_err(|error| error.code())
+        let [hash, other] = [1, 2].map(|name| InviteHash::of_name(PublicKey([name; 32])));
+        let halves = |hash| [InviteKind::Node, InviteKind::Vault].map(|kind| Invite::new(hash, kind, "", 0, 100));
+        let redeem = |invites: &Invites, hash, kind, key| {
+            invites.redeem(hash, kind, key, 0, |_, _| vec![7]).map_err(|error| error.code())
         };
         let invites = Invites::open(folder.path()).unwrap();
         let key = PublicKey([3; 32]);
-        invites.add(&[halves(mark), halves(other)].concat(), 0).unwrap();
-        redeem(&invites, mark, InviteKind::Node, key).unwrap();
-        invites.cancel(mark).unwrap();
+        invites.add(&[halves(hash), halves(other)].concat(), 0).unwrap();
+        redeem(&invites, hash, InviteKind::Node, key).unwrap();
+        invites.cancel(hash).unwrap();
         let invites = Invites::open(folder.path()).unwrap();
-        assert_eq!(redeem(&invites, mark, InviteKind::Node, key), Ok(vec![7]));
+        assert_eq!(redeem(&invites, hash, InviteKind::Node, key), Ok(vec![7]));
         for key in [key, NOBODY] {
-            assert_eq!(redeem(&invites, mark, InviteKind::Vault, key), Err(Code::InviteUsed));
+            assert_eq!(redeem(&invites, hash, InviteKind::Vault, key), Err(Code::InviteUsed));
         }
         assert_eq!(redeem(&invites, other, InviteKind::Vault, key), Ok(vec![7]));
     }
@@ -371,15 +409,15 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let invites = Invites::open(folder.path()).unwrap();
         let is_called_cancelled = |name, is_half_used: bool| {
-            let mark = InviteHash::of_name(PublicKey([name; 32]));
+            let hash = InviteHash::of_name(PublicKey([name; 32]));
             invites
-                .add(&[InviteKind::Node, InviteKind::Vault].map(|kind| Invite::new(mark, kind, "", 0, 100)), 0)
+                .add(&[InviteKind::Node, InviteKind::Vault].map(|kind| Invite::new(hash, kind, "", 0, 100)), 0)
                 .unwrap();
             if is_half_used {
-                invites.redeem(mark, InviteKind::Node, PublicKey([3; 32]), 0, |_, _| vec![7]).unwrap();
+                invites.redeem(hash, InviteKind::Node, PublicKey([3; 32]), 0, |_, _| vec![7]).unwrap();
             }
-            invites.cancel(mark).unwrap();
-            invites.terms(mark, 0).unwrap_err().message == CANCELLED
+            invites.cancel(hash).unwrap();
+            invites.terms(hash, 0).unwrap_err().message == CANCELLED
         };
         assert!(is_called_cancelled(1, false) && !is_called_cancelled(2, true));
     }
@@ -388,10 +426,10 @@ mod tests {
     fn a_successors_invite_admits_one_node_and_no_other_vault_however_often_it_is_asked_for() {
         let folder = tempfile::tempdir().unwrap();
         let invites = Invites::open(folder.path()).unwrap();
-        let mark = InviteHash::of_name(PublicKey([1; 32]));
+        let hash = InviteHash::of_name(PublicKey([1; 32]));
         let cert = VaultCert::issue(&potluck_proto::key::SecretKey::from_seed(&[0; 32]), VaultId([2; 32]), 0, 0);
-        let ask = |now_s| invites.add_successor(Invite::new(mark, InviteKind::Node, "", 0, now_s + 1), &cert, now_s);
-        let redeem = |kind, key| invites.redeem(mark, kind, PublicKey([key; 32]), 5, |_, _| vec![7]).is_ok();
+        let ask = |now_s| invites.add_successor(Invite::new(hash, InviteKind::Node, "", 0, now_s + 1), &cert, now_s);
+        let redeem = |kind, key| invites.redeem(hash, kind, PublicKey([key; 32]), 5, |_, _| vec![7]).is_ok();
         ask(0).unwrap();
         assert!(!redeem(InviteKind::Node, 3));
         for (key, is_admitted) in [(3, true), (4, false)] {
@@ -426,10 +464,10 @@ mod tests {
         invites
             .redeem(InviteHash::of_secret(&[2; SECRET_LEN]), InviteKind::Vault, key, 5, |_, _| b"cert".to_vec())
             .unwrap();
-        let hash = |byte: u8| *blake3::hash(&[byte; SECRET_LEN]).as_bytes();
-        let first = [&hash(1)[..], &[0, 5], b"attic", &7u64.to_le_bytes(), &99u64.to_le_bytes(), &[0]].concat();
+        let digest = |byte: u8| *blake3::hash(&[byte; SECRET_LEN]).as_bytes();
+        let first = [&digest(1)[..], &[0, 5], b"attic", &7u64.to_le_bytes(), &99u64.to_le_bytes(), &[0]].concat();
         let second =
-            [&hash(2)[..], &[1, 0], &0u64.to_le_bytes(), &100u64.to_le_bytes(), &[1], &key.0, &[4], b"cert"].concat();
+            [&digest(2)[..], &[1, 0], &0u64.to_le_bytes(), &100u64.to_le_bytes(), &[1], &key.0, &[4], b"cert"].concat();
         assert_eq!(std::fs::read(path).unwrap(), [&[1, 0, 2][..], &first, &second].concat());
     }
 }

@@ -115,7 +115,7 @@ pub async fn rejoin(folder: &Path, token: impl Into<Invitation>, bind: &Bind) ->
         return Err(JoinError::Gone { folder: folder.into() });
     }
     durable::replace(&folder.join(TABLE_FILE), &table.encode_to_vec())?;
-    if is_void || allows_more(&renewed, &cert) {
+    if is_void || raises_capacity_limit(&renewed, &cert) {
         identity::save_certificate(folder, &renewed)?;
         cert = renewed;
     }
@@ -130,7 +130,7 @@ fn check_kind(token: &Invitation) -> Result<(), JoinError> {
 }
 
 /// Returns whether `renewed` raises the capacity limit and keeps the zone. A new zone would move all the node's shards.
-fn allows_more(renewed: &MemberCert, old: &MemberCert) -> bool {
+fn raises_capacity_limit(renewed: &MemberCert, old: &MemberCert) -> bool {
     let limit = |cert: &MemberCert| if cert.capacity_limit() == 0 { u64::MAX } else { cert.capacity_limit() };
     renewed.zone() == old.zone() && limit(renewed) > limit(old)
 }
@@ -142,6 +142,7 @@ async fn fetch_certificate(
     zone: &str,
     bind: &Bind,
 ) -> Result<(MemberCert, wire::Table), JoinError> {
+    // Without a certificate, this node can connect only as a stranger, which may do nothing but redeem an invite.
     let gate = Arc::new(StrangerGate { cluster: token.cluster() });
     let endpoint = bind(key, gate, EndpointLimits::client())?;
     let redeemed = redeem(&endpoint, token, zone).await;
@@ -187,8 +188,8 @@ mod tests {
         for (limit, old, more) in
             [(2, 1, true), (1, 1, false), (1, 2, false), (0, 9, true), (9, 0, false), (0, 0, false)]
         {
-            assert_eq!(allows_more(&cert("attic", limit), &cert("attic", old)), more, "{limit} after {old}");
-            assert!(!allows_more(&cert("cellar", limit), &cert("attic", old)));
+            assert_eq!(raises_capacity_limit(&cert("attic", limit), &cert("attic", old)), more, "{limit} after {old}");
+            assert!(!raises_capacity_limit(&cert("cellar", limit), &cert("attic", old)));
         }
     }
 }

@@ -1,8 +1,11 @@
 //! Maintains this node's own signed record in the member table: its addresses, its capacity, and whether it is leaving.
 //!
-//! Each renewal raises the record's *generation*, and gossip then spreads it. The record also has a *life* number
-//! (`start_count`), which rises when the node restarts or loses shards. A new life makes peers ask again which shards
-//! the node holds. A *rival* is another process that runs with this node's key.
+//! Each renewal raises the record's *generation*, and gossip then spreads it. The record also has an *incarnation*
+//! (`start_count`), which rises when the node restarts or loses shards. A new incarnation makes peers ask again which
+//! shards the node holds. A *rival* is another process that runs with this node's key.
+//!
+//! The *published* capacity is the one in the record. It follows the capacity that the operator has *configured*,
+//! limited by what the disk can hold. If none is configured, it is *measured* from the free space.
 
 mod capacity;
 pub(crate) mod farewell;
@@ -17,7 +20,7 @@ use potluck_proto::member::{ADDRESS_LIMIT, MemberRecord, MemberStatus};
 use potluck_proto::sync::Mutex;
 use potluck_sys::durable;
 
-use self::capacity::{AnnouncedCapacity, OfferCap};
+use self::capacity::{CapacityLimiter, MeasuredCapacity};
 use self::uptime::UptimeMeter;
 use super::{Membership, View};
 use crate::context::{NodeContext, SOFTWARE, Subsystem};
@@ -49,10 +52,11 @@ pub(crate) struct OwnRecord {
     add_mapped_addresses: AddMappedAddresses,
     uptime: UptimeMeter,
     /// The capacity that was derived from the free space. Only used if none is configured. Held while it is saved.
-    measured_capacity: std::sync::Mutex<Option<AnnouncedCapacity>>,
-    offer_cap: Mutex<OfferCap>,
-    /// The capacity in bytes that the operator has set since the start. It overrides the configured one.
-    offered: Mutex<Option<u64>>,
+    measured_capacity: std::sync::Mutex<Option<MeasuredCapacity>>,
+    /// Limits a configured capacity to what the disk can hold.
+    capacity_limiter: Mutex<CapacityLimiter>,
+    /// The capacity in bytes that the operator has set since the start. It overrides the one in the settings.
+    capacity_override: Mutex<Option<u64>>,
     is_leaving: AtomicBool,
     /// The node has left, and enough peers know that.
     has_left: AtomicBool,
@@ -73,10 +77,10 @@ impl OwnRecord {
         add_mapped_addresses: AddMappedAddresses,
     ) -> io::Result<Self> {
         Ok(Self {
-            measured_capacity: AnnouncedCapacity::read(&ctx.config.data)?.into(),
+            measured_capacity: MeasuredCapacity::read(&ctx.config.data)?.into(),
             uptime: UptimeMeter::open(&ctx.config.data)?,
-            offer_cap: Mutex::default(),
-            offered: Mutex::default(),
+            capacity_limiter: Mutex::default(),
+            capacity_override: Mutex::default(),
             is_leaving: AtomicBool::new(is_marked_leaving(&membership.view())),
             has_left: AtomicBool::new(false),
             ctx,
@@ -103,9 +107,14 @@ impl OwnRecord {
         renewed.inspect_err(|_| self.reset_leaving())
     }
 
-    /// Publishes that the node stays, unless it has left already. If it was leaving, `on_return` runs first.
-    pub(crate) async fn cancel_leaving(self: &Arc<Self>, on_return: impl FnOnce() + Send + 'static) -> io::Result<()> {
-        let renewed = self.blocking(|record| record.sign(Renewal::Stay, on_return)).await.flatten();
+    /// Publishes that the node stays, unless it has left already. If it was leaving, `on_departure_cancelled` runs
+    /// first.
+    pub(crate) async fn cancel_leaving(
+        self: &Arc<Self>,
+        on_departure_cancelled: impl FnOnce() + Send + 'static,
+    ) -> io::Result<()> {
+        let renewed =
+            self.blocking(|record| record.sign_and_publish(Renewal::Stay, on_departure_cancelled)).await.flatten();
         renewed.inspect_err(|_| self.reset_leaving())
     }
 
@@ -116,21 +125,22 @@ impl OwnRecord {
 
     /// Signs and publishes a new record. After an error the old one stays in force. Blocks on the disk.
     pub(crate) fn renew(&self, reason: Renewal) -> io::Result<()> {
-        self.sign(reason, || {})
+        self.sign_and_publish(reason, || {})
     }
 
-    /// Does the work of `renew`. `on_return` runs if the new record cancels a departure.
-    fn sign(&self, reason: Renewal, on_return: impl FnOnce()) -> io::Result<()> {
+    /// Does the work of `renew`. For `Renewal::Stay`, it also clears `is_leaving`, after calling
+    /// `on_departure_cancelled` if that was set.
+    fn sign_and_publish(&self, reason: Renewal, on_departure_cancelled: impl FnOnce()) -> io::Result<()> {
         let addresses = self.addresses();
-        let capacity = self.capacity()?;
-        // Another process's record has its own life, which the new record must exceed.
-        let is_new_life = reason == Renewal::NewLife || self.membership.rival().is_some();
+        let capacity = self.capacity_to_publish()?;
+        // A rival's record has its own incarnation, which the new record must exceed.
+        let is_new_incarnation = reason == Renewal::NewLife || self.membership.rival().is_some();
         self.membership.renew(|old| {
             // Renewals are serialized, so only one of `Left` and `Stay` takes effect.
             let left = (reason == Renewal::Left && self.is_leaving()) || old.is_some_and(|old| old.left);
             if reason == Renewal::Stay && !left {
                 if self.is_leaving() {
-                    on_return();
+                    on_departure_cancelled();
                 }
                 self.is_leaving.store(false, Ordering::Relaxed);
             }
@@ -138,7 +148,7 @@ impl OwnRecord {
                 cert: self.ctx.identity.cert.clone(),
                 // `Membership::renew` sets the generation.
                 generation: 0,
-                start_count: old.map_or(0, |old| old.start_count) + u64::from(is_new_life),
+                start_count: old.map_or(0, |old| old.start_count) + u64::from(is_new_incarnation),
                 addresses: (self.add_mapped_addresses)(addresses),
                 capacity,
                 left,
@@ -156,7 +166,8 @@ impl OwnRecord {
         let is_due = self.is_stale()? && self.membership.rival().is_none();
         let renewed = if is_due { self.renew(Renewal::Change) } else { Ok(()) };
         if renewed.is_err() {
-            self.membership.renew_capacity_unsaved(self.capacity()?, self.store.is_full());
+            // The disk may be completely full, and peers must still learn that, so that they stop sending shards.
+            self.membership.renew_capacity_unsaved(self.capacity_to_publish()?, self.store.is_full());
         }
         renewed
     }
@@ -167,7 +178,7 @@ impl OwnRecord {
         let Some(record) = view.table.record(&view.me) else { return Ok(true) };
         Ok(record.full != self.store.is_full()
             || record.addresses != (self.add_mapped_addresses)(self.addresses())
-            || record.capacity != self.capacity()?
+            || record.capacity != self.capacity_to_publish()?
             || record.fill != self.fill(Some(record.fill), record.capacity)
             || is_declared_lost(&view))
     }
@@ -190,14 +201,14 @@ impl OwnRecord {
         if !self.store.resize(bytes)? {
             return Ok(false);
         }
-        *self.offered.lock() = Some(bytes);
+        *self.capacity_override.lock() = Some(bytes);
         self.refresh()?;
         Ok(true)
     }
 
     /// Returns the capacity that the operator has chosen, if any.
-    fn offered(&self) -> Option<u64> {
-        self.offered.lock().or(self.ctx.config.capacity)
+    fn configured_capacity(&self) -> Option<u64> {
+        self.capacity_override.lock().or(self.ctx.config.capacity)
     }
 
     /// Returns the bytes of live shards beyond the capacity. There are some only after the operator has lowered it.
@@ -205,44 +216,55 @@ impl OwnRecord {
         self.store.usage().live.saturating_sub(self.store.capacity())
     }
 
-    /// Returns the bytes that the disks can hold, if that is clearly less than this node offers.
-    pub(crate) fn disk_shortage(&self, announced: u64) -> Option<u64> {
-        let offered = self.offered().unwrap_or(announced);
-        self.store.max_size_on_disk().ok().filter(|holds| capacity::falls_short(*holds, offered))
+    /// Returns the bytes that the disks can hold, if that is clearly less than the configured capacity, or without one,
+    /// than `published`.
+    pub(crate) fn disk_shortage(&self, published: u64) -> Option<u64> {
+        let promised = self.configured_capacity().unwrap_or(published);
+        self.store.max_size_on_disk().ok().filter(|disk_limit| capacity::falls_short(*disk_limit, promised))
     }
 
-    /// Returns the capacity to publish: the operator's choice, or else one that is derived from the free space.
-    fn capacity(&self) -> io::Result<u64> {
-        if let Some(offered) = self.offered() {
-            let view = self.membership.view();
-            let before = view.table.record(&view.me).map(|record| record.capacity);
-            // A failing disk must not prevent the record that says that the node is full.
-            let holds = self.store.max_size_on_disk().unwrap_or(before.unwrap_or(offered));
-            return Ok(self.offer_cap.lock().next(before, offered, holds, self.ctx.running_ms()));
+    /// Returns the capacity for the next record. May block on the disk.
+    fn capacity_to_publish(&self) -> io::Result<u64> {
+        match self.configured_capacity() {
+            Some(configured) => Ok(self.limit_to_disk(configured)),
+            None => self.measure_capacity(),
         }
+    }
 
-        let mut announced = self.measured_capacity.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    /// Returns the `configured` capacity, or less if the disk is too small for it.
+    fn limit_to_disk(&self, configured: u64) -> u64 {
+        let view = self.membership.view();
+        let published = view.table.record(&view.me).map(|record| record.capacity);
+        // A failing disk must not prevent the record that says that the node is full.
+        let disk_limit = self.store.max_size_on_disk().unwrap_or(published.unwrap_or(configured));
+        self.capacity_limiter.lock().next(published, configured, disk_limit, self.ctx.running_ms())
+    }
+
+    /// Derives a capacity from the free space, and saves it. The previous result is kept unless it is old and clearly
+    /// wrong.
+    fn measure_capacity(&self) -> io::Result<u64> {
+        let mut saved = self.measured_capacity.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let folder = &self.ctx.identity.folder;
         // The store may be on a separate disk.
         let store = folder.join(STORE_FOLDER);
         let disk = data_dirs::space(if store.is_dir() { &store } else { folder }, &data_dirs::in_use(&store)?)?;
         let usage = self.store.usage();
         let measured = self.ctx.config.capacity_on(disk.free, usage.live + usage.trash);
-        let next = AnnouncedCapacity::next(*announced, measured, self.ctx.running_ms());
-        if *announced != Some(next) {
-            next.write(folder)?;
-            *announced = Some(next);
+        let updated = MeasuredCapacity::next(*saved, measured, self.ctx.running_ms());
+        if *saved != Some(updated) {
+            updated.write(folder)?;
+            *saved = Some(updated);
         }
-        Ok(next.bytes)
+        Ok(updated.bytes)
     }
 
     /// Returns the fill level to publish, in sixteenths of the capacity, given the last one.
-    fn fill(&self, before: Option<u8>, capacity: u64) -> u8 {
-        // A full node counts its trash too. Its member may store only as much as the node holds, and after a change of
-        // the ring much of that is trash, which must stay for a week.
+    fn fill(&self, published_level: Option<u8>, capacity: u64) -> u8 {
+        // A full node counts its trash too. Otherwise it would look half empty when shards have moved away and wait in
+        // its trash, and its member, who is credited only with what a full node holds, would lose storage space.
         let usage = self.store.usage();
         let trash = if self.store.is_full() { usage.trash } else { 0 };
-        capacity::fill(before, usage.live + trash, capacity)
+        capacity::fill(published_level, usage.live + trash, capacity)
     }
 
     /// Returns this node's addresses: the configured ones, and then the discovered ones.
@@ -252,13 +274,21 @@ impl OwnRecord {
         let view = self.membership.view();
         let configured = &self.ctx.config.advertise;
         let published = view.table.record(&view.me).map_or(&[][..], |record| &record.addresses);
-        let discovered_before = Vec::from_iter(published.iter().filter(|at| !configured.contains(at)).copied());
-        let peers = view.ring.len().saturating_sub(1);
-        let discovered =
-            self.membership.public_addresses.addresses(self.ctx.endpoint.local_address(), peers, &discovered_before);
-        let is_useful =
-            |at: &SocketAddr| configured.iter().all(|other| other.ip() != at.ip() && !at.ip().is_loopback());
-        configured.iter().copied().chain(discovered.into_iter().filter(is_useful)).take(ADDRESS_LIMIT).collect()
+        let discovered_before =
+            Vec::from_iter(published.iter().filter(|address| !configured.contains(address)).copied());
+        let peer_count = view.ring.len().saturating_sub(1);
+        let mut discovered = self.membership.public_addresses.addresses(
+            self.ctx.endpoint.local_address(),
+            peer_count,
+            &discovered_before,
+        );
+        if !configured.is_empty() {
+            // Beside configured addresses, loopback is of no use, and neither is one of their IPs with another port.
+            discovered.retain(|address| {
+                !address.ip().is_loopback() && configured.iter().all(|known| known.ip() != address.ip())
+            });
+        }
+        configured.iter().copied().chain(discovered).take(ADDRESS_LIMIT).collect()
     }
 }
 

@@ -27,82 +27,98 @@ pub(crate) struct PublicAddresses(Mutex<VecDeque<(NodeId, IpAddr)>>);
 
 impl PublicAddresses {
     /// Records the address at which a peer sees this node.
-    pub(crate) fn record(&self, from: NodeId, seen: IpAddr) {
-        let mut heard = self.0.lock();
-        heard.retain(|(node, _)| *node != from);
-        heard.push_back((from, seen));
-        let surplus = heard.len().saturating_sub(MAX_REPORTS);
-        heard.drain(..surplus);
+    pub(crate) fn record(&self, peer: NodeId, reported_ip: IpAddr) {
+        let mut reports = self.0.lock();
+        reports.retain(|(node, _)| *node != peer);
+        reports.push_back((peer, reported_ip));
+        let surplus = reports.len().saturating_sub(MAX_REPORTS);
+        reports.drain(..surplus);
     }
 
-    /// Returns the addresses that enough of the `others` peers report, in a stable order.
+    /// Returns the addresses that enough of this node's peers report, in a stable order.
     #[must_use]
-    pub(crate) fn agreed(&self, others: usize) -> Vec<IpAddr> {
+    pub(crate) fn agreed(&self, peer_count: usize) -> Vec<IpAddr> {
         let mut counts: BTreeMap<IpAddr, usize> = BTreeMap::new();
-        for (_, seen) in &*self.0.lock() {
-            *counts.entry(*seen).or_default() += 1;
+        for (_, ip) in &*self.0.lock() {
+            *counts.entry(*ip).or_default() += 1;
         }
         let can_be_dialled = |ip: &IpAddr| !ip.is_loopback() && !ip.is_unspecified();
-        counts.retain(|ip, count| *count >= MIN_AGREEING_REPORTS.min(others) && can_be_dialled(ip));
+        counts.retain(|ip, count| *count >= MIN_AGREEING_REPORTS.min(peer_count) && can_be_dialled(ip));
         counts.into_keys().take(MAX_ADDRESSES).collect()
     }
 
     /// Returns the addresses to publish for a socket bound to `listening`: those of the system and those that peers
     /// report.
     ///
-    /// `others` is the number of peers, and `before` the list that was last published. The fallback is loopback.
+    /// If the socket is bound to one address, only that is returned. The fallback is loopback.
     #[must_use]
-    pub(crate) fn addresses(&self, listening: SocketAddr, others: usize, before: &[SocketAddr]) -> Vec<SocketAddr> {
+    pub(crate) fn addresses(
+        &self,
+        listening: SocketAddr,
+        peer_count: usize,
+        last_published: &[SocketAddr],
+    ) -> Vec<SocketAddr> {
         if !listening.ip().is_unspecified() {
             return vec![listening];
         }
         let own_ipv6 = listening.is_ipv6().then(|| own_address(IpFamily::V6)).flatten();
-        let ips = addresses_to_publish(
+        let ips = merge_addresses(
             own_address(IpFamily::V4),
             own_ipv6,
-            with_last_router_address(self.agreed(others), before),
+            with_last_router_address(self.agreed(peer_count), last_published),
         );
         ips.into_iter().map(|ip| SocketAddr::new(ip, listening.port())).collect()
     }
 }
 
-/// Returns the router's public IPv4 address among a record's addresses, of which the first is the machine's own.
-pub(crate) fn routers_address(record: &[SocketAddr]) -> Option<IpAddr> {
-    record.iter().skip(1).map(SocketAddr::ip).find(|ip| is_global_ipv4(*ip))
+/// Returns the router's public IPv4 address among the `addresses` of a member record. The first is the machine's own.
+pub(crate) fn routers_address(addresses: &[SocketAddr]) -> Option<IpAddr> {
+    addresses.iter().skip(1).map(SocketAddr::ip).find(|ip| is_global_ipv4(*ip))
 }
 
 /// Adds the router's last known address if no peer reports one, as happens just after a start or over IPv6.
-fn with_last_router_address(mut seen: Vec<IpAddr>, before: &[SocketAddr]) -> Vec<IpAddr> {
-    if !seen.iter().any(|ip| is_global_ipv4(*ip)) {
-        seen.extend(routers_address(before));
-        seen.sort_unstable();
+fn with_last_router_address(mut reported: Vec<IpAddr>, last_published: &[SocketAddr]) -> Vec<IpAddr> {
+    if !reported.iter().any(|ip| is_global_ipv4(*ip)) {
+        reported.extend(routers_address(last_published));
+        reported.sort_unstable();
     }
-    seen
+    reported
 }
 
-/// Returns the addresses for the record, in the order in which peers try them.
+/// Merges the machine's own IPs and the `reported` ones into the order in which peers try them.
 ///
-/// The local address is first, for peers on the LAN. But if the members meet only in a private network, such as
-/// Tailscale's, the address in that network is first, because tokens and recovery sheets use the first one.
-fn addresses_to_publish(own_ipv4: Option<IpAddr>, own_ipv6: Option<IpAddr>, mut seen: Vec<IpAddr>) -> Vec<IpAddr> {
-    // Keep only the reported addresses that add something to the machine's own.
-    seen.retain(|seen| match (*seen, own_ipv6) {
-        // Peers see a temporary IPv6 address that changes daily, so it is dropped. The exception is a unique local
-        // address, which a router translates into another network.
-        (IpAddr::V6(seen), Some(IpAddr::V6(own))) => own.is_unique_local() && !same_network(seen, own),
-        (IpAddr::V6(seen), _) => !seen.is_unicast_link_local(),
-        (seen, _) => Some(seen) != own_ipv4,
-    });
-    let is_in_other_subnet = |seen: &IpAddr| match (seen, own_ipv4) {
-        // Ignore addresses in the same /24: a router that loops a call back into its LAN replaces the sender's address
-        // by its own.
-        (IpAddr::V4(seen), Some(IpAddr::V4(own))) => seen.octets()[..3] != own.octets()[..3],
-        _ => false,
-    };
-    let is_private = !own_ipv4.iter().chain(&seen).any(|ip| is_global_ipv4(*ip));
-    let first = seen.iter().position(is_in_other_subnet).filter(|_| is_private).map(|at| seen.remove(at));
-    let ips: Vec<IpAddr> = first.into_iter().chain(own_ipv4).chain(own_ipv6).chain(seen).collect();
+/// The machine's own address is normally first, for peers on the LAN. But if the members meet only in a VPN, the
+/// address in the VPN is first, because tokens and recovery sheets use the first one.
+fn merge_addresses(own_ipv4: Option<IpAddr>, own_ipv6: Option<IpAddr>, mut reported: Vec<IpAddr>) -> Vec<IpAddr> {
+    reported.retain(|ip| adds_information(*ip, own_ipv4, own_ipv6));
+    let vpn_ip = take_vpn_address(&mut reported, own_ipv4);
+    let ips: Vec<IpAddr> = vpn_ip.into_iter().chain(own_ipv4).chain(own_ipv6).chain(reported).collect();
     if ips.is_empty() { vec![Ipv4Addr::LOCALHOST.into()] } else { ips }
+}
+
+/// Returns whether a reported address is worth publishing beside the machine's own.
+fn adds_information(reported: IpAddr, own_ipv4: Option<IpAddr>, own_ipv6: Option<IpAddr>) -> bool {
+    let IpAddr::V6(reported_v6) = reported else { return Some(reported) != own_ipv4 };
+    let Some(IpAddr::V6(own_v6)) = own_ipv6 else { return !reported_v6.is_unicast_link_local() };
+    // Peers normally see a temporary IPv6 address that changes daily, which is of no use. But if the machine's own
+    // address is unique local (private), a reported one in another network is the router's translation of it.
+    own_v6.is_unique_local() && !same_network(reported_v6, own_v6)
+}
+
+/// Removes the machine's address in a VPN from `reported` and returns it, unless the machine has a public IPv4 address.
+///
+/// For example, a machine at 192.168.2.2 that peers see only at 100.64.0.2 is reached through Tailscale.
+fn take_vpn_address(reported: &mut Vec<IpAddr>, own_ipv4: Option<IpAddr>) -> Option<IpAddr> {
+    let Some(IpAddr::V4(own_v4)) = own_ipv4 else { return None };
+    let has_public_ipv4 = is_global_ipv4(own_v4.into()) || reported.iter().any(|ip| is_global_ipv4(*ip));
+    if has_public_ipv4 {
+        return None;
+    }
+    // An address in the same /24 is not in a VPN: a router that loops a call back into its LAN replaces the sender's
+    // address by its own.
+    let is_in_other_subnet = |ip: &IpAddr| matches!(ip, IpAddr::V4(v4) if v4.octets()[..3] != own_v4.octets()[..3]);
+    let position = reported.iter().position(is_in_other_subnet)?;
+    Some(reported.remove(position))
 }
 
 #[cfg(test)]
@@ -112,7 +128,7 @@ mod tests {
     #[test]
     fn temporary_addresses_that_others_see_stay_out_of_the_record() {
         let ips = |text: &str| text.split_whitespace().map(|ip| ip.parse().unwrap()).collect::<Vec<IpAddr>>();
-        for (ipv4, ipv6, seen, told) in [
+        for (ipv4, ipv6, reported, expected) in [
             ("10.0.0.2", "2001:db8::2", "203.0.113.7 2001:db8::77 2001:db8:9::7", "10.0.0.2 2001:db8::2 203.0.113.7"),
             ("", "fd00::2", "2001:db8::7 fd00::77", "fd00::2 2001:db8::7"),
             ("203.0.113.7", "", "203.0.113.7 fe80::7", "203.0.113.7"),
@@ -121,7 +137,7 @@ mod tests {
             ("192.168.2.2", "", "100.64.0.2 203.0.113.7", "192.168.2.2 100.64.0.2 203.0.113.7"),
             ("192.168.2.2", "", "192.168.2.1", "192.168.2.2 192.168.2.1"),
         ] {
-            assert_eq!(addresses_to_publish(ipv4.parse().ok(), ipv6.parse().ok(), ips(seen)), ips(told));
+            assert_eq!(merge_addresses(ipv4.parse().ok(), ipv6.parse().ok(), ips(reported)), ips(expected));
         }
     }
 
@@ -129,9 +145,9 @@ mod tests {
     fn the_routers_address_holds_until_another_is_seen() {
         let [own, old, new, six] =
             ["10.0.0.2", "203.0.113.7", "203.0.113.8", "2001:db8::2"].map(|ip| ip.parse().unwrap());
-        let before = [own, six, old].map(|ip| SocketAddr::new(ip, 4701));
-        assert_eq!(with_last_router_address(vec![six], &before), [old, six]);
-        assert_eq!(with_last_router_address(vec![new], &before), [new]);
+        let last_published = [own, six, old].map(|ip| SocketAddr::new(ip, 4701));
+        assert_eq!(with_last_router_address(vec![six], &last_published), [old, six]);
+        assert_eq!(with_last_router_address(vec![new], &last_published), [new]);
     }
 
     #[test]

@@ -17,7 +17,7 @@ use super::Membership;
 pub(crate) async fn run(membership: Arc<Membership>, key: Option<SecretKey>, mut stop: watch::Receiver<bool>) {
     let mut views = membership.watch();
     views.mark_changed();
-    let follow = async {
+    let on_each_change = async {
         while views.changed().await.is_ok() {
             if abandoned_nodes(&membership.view().table).next().is_some() {
                 membership.caught_up().await;
@@ -28,7 +28,7 @@ pub(crate) async fn run(membership: Arc<Membership>, key: Option<SecretKey>, mut
     tokio::select! {
         biased;
         _ = stop.wait_for(|stop| *stop) => {}
-        () = follow => {}
+        () = on_each_change => {}
     }
 }
 
@@ -47,7 +47,7 @@ fn declare_lost(membership: &Membership, key: Option<&SecretKey>) {
     let table = &view.table;
     for (node, generation) in abandoned_nodes(table).filter(|(node, _)| !view.is_up(node)) {
         // Skip a node that has left or that the cluster key has already removed.
-        if !table.members_ignoring_votes().any(|elector| elector == node) {
+        if !table.members_ignoring_votes().any(|member| member == node) {
             continue;
         }
         let is_witness = || witnesses(&node, table.members().map(|record| record.node())).contains(&view.me);

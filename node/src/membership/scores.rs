@@ -6,6 +6,9 @@
 //! often, and recovers by passing. Other nodes' opinions do not count. FORMAT.md has the file's layout.
 //!
 //! Audits feed a beta reputation with forgetting (Jøsang and Ismail, 2002).
+//!
+//! The file also stores each peer's current *absence*, the time for which it has been down. The task in `absence`
+//! computes those, and keeps them here only so that they survive a restart.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -35,6 +38,9 @@ const UNANSWERED_INTERVAL: Duration = Duration::from_secs(600);
 /// Minimum weighted failures for an exclusion: three in a row.
 const MIN_FAILURES: f64 = 2.5;
 
+/// For a peer's credit, its audits count as if it had passed this many more. So one damaged shard at the first audit
+/// does not cost everything.
+const PRIOR_PASSES: f64 = 2.5;
 /// Uptime is recorded in windows of this node's running time, for 30 days.
 const WINDOW: Duration = Duration::from_secs(6 * 3600);
 const WINDOWS: usize = 120;
@@ -44,8 +50,8 @@ pub(crate) const HISTORY_LEN: Duration = WINDOW.saturating_mul(WINDOWS as u32);
 /// Windows that must be known before absence counts: a week.
 const MIN_WINDOWS: usize = 28;
 
-/// A floor for the cluster's typical uptime: no scheme makes up for nodes that are up less than this.
-const MIN_USUAL_UPTIME: f64 = 1.0 / 3.0;
+/// A floor for the cluster's mean uptime: no scheme makes up for nodes that are up less than this.
+const MIN_MEAN_UPTIME: f64 = 1.0 / 3.0;
 
 /// A peer is suspect once it has lost all its shards this often in 30 days. One broken disk is normal.
 const SUSPECT_LOSSES: usize = 2;
@@ -73,12 +79,25 @@ pub(crate) enum Trust {
 #[repr(u8)]
 enum WindowState {
     Unknown = 0,
-    Away = 1,
+    Down = 1,
     Up = 2,
     /// Not a window, but a marker: the peer lost its shards at this point.
     Lost = 3,
 }
 
+/// How many of the recorded windows a peer was up and down in.
+struct WindowCounts {
+    up: usize,
+    down: usize,
+}
+
+impl WindowCounts {
+    fn total(&self) -> usize {
+        self.up + self.down
+    }
+}
+
+/// What this node has observed of one peer.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct PeerScore {
     /// The exponentially decayed sums of passed and failed audits.
@@ -88,32 +107,34 @@ struct PeerScore {
     window: u64,
     samples: u32,
     up_count: u32,
+    /// The finished windows, oldest first.
     history: VecDeque<WindowState>,
     /// Its current unbroken absence.
     absence: Absence,
     /// When it last left a challenge unanswered.
-    evaded: Option<Instant>,
+    last_unanswered: Option<Instant>,
 }
 
-/// How long a node has been away.
+/// How long a node has been down.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Absence {
     /// The generation (version) of its member record throughout the absence. Each start raises it.
     pub(crate) generation: u64,
-    /// The length, up to the observer's last check.
+    /// The length, up to this node's last check.
     pub(crate) time: Duration,
 }
 
 impl PeerScore {
-    fn audited(&mut self, passed: f64, failed: f64) {
+    /// Decays the earlier audits, and adds one with these weights.
+    fn add_audit(&mut self, passed: f64, failed: f64) {
         self.passed = self.passed * AUDIT_DECAY + passed;
         self.failed = self.failed * AUDIT_DECAY + failed;
     }
 
     /// Adds a sample. If it starts a new window, the previous one goes into the history.
-    fn saw(&mut self, up: bool, window: u64) {
+    fn add_uptime_sample(&mut self, is_up: bool, window: u64) {
         if window > self.window && self.samples > 0 {
-            self.history.push_back(if 2 * self.up_count >= self.samples { WindowState::Up } else { WindowState::Away });
+            self.history.push_back(if 2 * self.up_count >= self.samples { WindowState::Up } else { WindowState::Down });
             let missed = (window - self.window - 1).min(WINDOWS as u64);
             for _ in 0..missed {
                 self.history.push_back(WindowState::Unknown);
@@ -124,30 +145,50 @@ impl PeerScore {
         }
         self.window = window;
         self.samples += 1;
-        self.up_count += u32::from(up);
+        self.up_count += u32::from(is_up);
     }
 
-    /// Returns the numbers of windows in which the peer was up and absent.
-    fn uptime_windows(&self) -> (usize, usize) {
-        let count = |what: WindowState| self.history.iter().filter(|window| **window == what).count();
-        (count(WindowState::Up), count(WindowState::Away))
+    fn count_windows(&self, state: WindowState) -> usize {
+        self.history.iter().filter(|window| **window == state).count()
+    }
+
+    fn window_counts(&self) -> WindowCounts {
+        WindowCounts { up: self.count_windows(WindowState::Up), down: self.count_windows(WindowState::Down) }
     }
 
     /// Estimates the fraction of the time that the peer is up. Without any history, it is a half.
-    fn presence(&self) -> f64 {
-        let (up_count, away) = self.uptime_windows();
-        (up_count + 1) as f64 / (up_count + away + 2) as f64
+    fn uptime(&self) -> f64 {
+        let windows = self.window_counts();
+        (windows.up + 1) as f64 / (windows.total() + 2) as f64
+    }
+
+    /// Returns the peer's uptime relative to the cluster's `mean_uptime`, at most 1.
+    ///
+    /// Until a week is known, each missing window counts as `INITIAL_CREDIT`.
+    fn uptime_credit(&self, mean_uptime: f64) -> f64 {
+        let windows = self.window_counts();
+        let earned = (windows.up as f64 / mean_uptime).min(windows.total() as f64);
+        let missing_windows = MIN_WINDOWS.saturating_sub(windows.total()) as f64;
+        (earned + INITIAL_CREDIT * missing_windows) / windows.total().max(MIN_WINDOWS) as f64
+    }
+
+    /// Returns whether the peer has failed more than this fraction of its audits.
+    fn fails_more_than(&self, fraction: f64) -> bool {
+        self.failed > fraction * (self.passed + self.failed)
     }
 
     fn trust(&self) -> Trust {
-        let audits = self.passed + self.failed;
-        if self.failed >= MIN_FAILURES && self.failed > EXCLUDED_FROM * audits {
+        if self.failed >= MIN_FAILURES && self.fails_more_than(EXCLUDED_FROM) {
             return Trust::Excluded;
         }
-        let (up_count, away) = self.uptime_windows();
-        let seldom = up_count + away >= MIN_WINDOWS && 2 * up_count < away;
-        let loses = self.history.iter().filter(|window| **window == WindowState::Lost).count() >= SUSPECT_LOSSES;
-        if seldom || loses || self.failed > SUSPECT_FROM * audits { Trust::Suspect } else { Trust::Full }
+        let windows = self.window_counts();
+        let is_up_less_than_a_third = windows.total() >= MIN_WINDOWS && 3 * windows.up < windows.total();
+        let loses_shards_often = self.count_windows(WindowState::Lost) >= SUSPECT_LOSSES;
+        if is_up_less_than_a_third || loses_shards_often || self.fails_more_than(SUSPECT_FROM) {
+            Trust::Suspect
+        } else {
+            Trust::Full
+        }
     }
 }
 
@@ -162,7 +203,11 @@ pub struct PeerScores {
 impl PeerScores {
     /// Records whether a peer proved a shard that it claimed.
     pub fn record_audit(&self, node: NodeId, passed: bool) {
-        self.count(node, f64::from(u8::from(passed)), f64::from(u8::from(!passed)));
+        if passed {
+            self.add_audit(node, 1.0, 0.0);
+        } else {
+            self.add_audit(node, 0.0, 1.0);
+        }
     }
 
     /// Records that a peer has lost its shards, as when its disk was replaced.
@@ -175,21 +220,22 @@ impl PeerScores {
 
     /// Records that a peer which is up did not answer a challenge for a shard that it claimed.
     pub(crate) fn record_unanswered(&self, node: NodeId, now: Instant) {
-        let last = self.peers.lock().entry(node).or_default().evaded;
+        let last = self.peers.lock().entry(node).or_default().last_unanswered;
         if last.is_none_or(|last| now.saturating_duration_since(last) >= UNANSWERED_INTERVAL) {
-            self.count(node, 0.0, UNANSWERED_WEIGHT);
-            self.peers.lock().entry(node).or_default().evaded = Some(now);
+            self.add_audit(node, 0.0, UNANSWERED_WEIGHT);
+            self.peers.lock().entry(node).or_default().last_unanswered = Some(now);
         }
     }
 
-    fn count(&self, node: NodeId, passed: f64, failed: f64) {
+    /// Adds an audit with these weights to a peer's score, and logs a resulting change of its trust.
+    fn add_audit(&self, node: NodeId, passed: f64, failed: f64) {
         let mut peers = self.peers.lock();
         let peer = peers.entry(node).or_default();
         let before = peer.trust();
-        peer.audited(passed, failed);
-        let now = peer.trust();
-        if now != before {
-            tracing::warn!(node = %node.short(), ?before, ?now, "a peer's trust level has changed");
+        peer.add_audit(passed, failed);
+        let after = peer.trust();
+        if after != before {
+            tracing::warn!(node = %node.short(), ?before, now = ?after, "a peer's trust level has changed");
         }
     }
 
@@ -197,10 +243,10 @@ impl PeerScores {
     pub(crate) fn sample_uptime(&self, members: impl IntoIterator<Item = (NodeId, bool)>, running_ms: u64) {
         let window = running_ms / WINDOW.as_millis() as u64;
         let mut peers = self.peers.lock();
-        let mut before = std::mem::take(&mut *peers);
-        for (node, up) in members {
-            let mut peer = before.remove(&node).unwrap_or_default();
-            peer.saw(up, window);
+        let mut previous_scores = std::mem::take(&mut *peers);
+        for (node, is_up) in members {
+            let mut peer = previous_scores.remove(&node).unwrap_or_default();
+            peer.add_uptime_sample(is_up, window);
             peers.insert(node, peer);
         }
     }
@@ -214,50 +260,52 @@ impl PeerScores {
     /// Returns the fraction of the time that a peer is up, or a half if little is known.
     #[must_use]
     pub(crate) fn uptime(&self, node: &NodeId) -> f64 {
-        self.peers.lock().get(node).map_or(0.5, PeerScore::presence)
+        self.peers.lock().get(node).map_or(0.5, PeerScore::uptime)
     }
 
-    /// Returns the mean uptime of the cluster's nodes, including this node's `own` if that is measured.
-    pub(crate) fn usual_uptime(&self, own: Option<f64>) -> f64 {
-        let uptime_windows = Vec::from_iter(
-            self.peers.lock().values().map(PeerScore::uptime_windows).filter(|(up_count, _)| *up_count > 0),
-        );
-        let sum: f64 = uptime_windows.iter().map(|(up_count, away)| *up_count as f64 / (up_count + away) as f64).sum();
-        ((sum + own.unwrap_or(1.0)) / (uptime_windows.len() + 1) as f64).max(MIN_USUAL_UPTIME)
+    /// Returns the mean uptime of this node and the peers that were ever up. This node counts as always up until
+    /// `own_uptime` is measured.
+    pub(crate) fn usual_uptime(&self, own_uptime: Option<f64>) -> f64 {
+        let peer_windows =
+            Vec::from_iter(self.peers.lock().values().map(PeerScore::window_counts).filter(|windows| windows.up > 0));
+        let sum: f64 = peer_windows.iter().map(|windows| windows.up as f64 / windows.total() as f64).sum();
+        ((sum + own_uptime.unwrap_or(1.0)) / (peer_windows.len() + 1) as f64).max(MIN_MEAN_UPTIME)
     }
 
-    /// Returns the fraction of a peer's capacity that counts towards what its member may store: its uptime relative to
-    /// the `usual` one, times the fraction of its audits that it has passed. The scheme's parity covers the downtime
-    /// that is typical for the cluster.
+    /// Returns a peer's *credit*: the fraction of its capacity that counts towards what its member may store.
     ///
-    /// A newcomer gets a week of credit in advance. `owes_proof` means that the peer should hold enough shards to have
-    /// been audited. If it has not been after a month, it gets no credit.
-    pub(crate) fn credited_fraction(&self, node: &NodeId, owes_proof: bool, usual: f64) -> f64 {
+    /// It is the peer's uptime relative to the cluster's `mean_uptime`, times the fraction of its audits that it has
+    /// passed. For example, a peer that passes all audits and is up 40 % of the time gets 0.5 if the mean is 80 %. The
+    /// mean downtime costs nothing, because the scheme's parity covers it.
+    ///
+    /// A peer without audits gets at most `INITIAL_CREDIT`. It gets nothing after a month if it
+    /// `should_have_been_audited`, because it ought to hold enough shards for that.
+    pub(crate) fn credited_fraction(&self, node: &NodeId, should_have_been_audited: bool, mean_uptime: f64) -> f64 {
         let peers = self.peers.lock();
         let Some(peer) = peers.get(node) else { return INITIAL_CREDIT };
-        let (up_count, away) = peer.uptime_windows();
+        let uptime_credit = peer.uptime_credit(mean_uptime);
         let audits = peer.passed + peer.failed;
-        let unseen = MIN_WINDOWS.saturating_sub(up_count + away) as f64;
-        let served = (up_count as f64 / usual).min((up_count + away) as f64);
-        let uptime = (served + INITIAL_CREDIT * unseen) / (up_count + away).max(MIN_WINDOWS) as f64;
         if audits > 0.0 {
-            // One damaged shard at the first audit must not cost everything.
-            uptime * (peer.passed + MIN_FAILURES) / (audits + MIN_FAILURES)
-        } else if owes_proof && peer.history.len() >= WINDOWS {
+            uptime_credit * (peer.passed + PRIOR_PASSES) / (audits + PRIOR_PASSES)
+        } else if should_have_been_audited && peer.history.len() >= WINDOWS {
             0.0
         } else {
-            uptime.min(INITIAL_CREDIT)
+            uptime_credit.min(INITIAL_CREDIT)
         }
     }
 
     /// Returns whether a peer had one continuous absence of about this length within the recorded history.
     pub(crate) fn was_away_for(&self, node: &NodeId, time: Duration) -> bool {
         let peers = self.peers.lock();
-        let mut run = Duration::ZERO;
-        peers.get(node).into_iter().flat_map(|peer| &peer.history).any(|window| {
-            run = if *window == WindowState::Away { run + WINDOW } else { Duration::ZERO };
-            run >= time.max(WINDOW)
-        })
+        let Some(peer) = peers.get(node) else { return false };
+        let mut downtime = Duration::ZERO;
+        for window in &peer.history {
+            downtime = if *window == WindowState::Down { downtime + WINDOW } else { Duration::ZERO };
+            if downtime >= time.max(WINDOW) {
+                return true;
+            }
+        }
+        false
     }
 
     /// Returns the peers that are not fully trusted.
@@ -272,7 +320,7 @@ impl PeerScores {
     #[must_use]
     pub(crate) fn failing(&self) -> BTreeSet<NodeId> {
         let peers = self.peers.lock();
-        let failing = peers.iter().filter(|(_, peer)| peer.failed > SUSPECT_FROM * (peer.passed + peer.failed));
+        let failing = peers.iter().filter(|(_, peer)| peer.fails_more_than(SUSPECT_FROM));
         failing.map(|(node, _)| *node).collect()
     }
 
@@ -286,8 +334,8 @@ impl PeerScores {
     #[must_use]
     pub(crate) fn absences(&self) -> BTreeMap<NodeId, Absence> {
         let peers = self.peers.lock();
-        let away = peers.iter().filter(|(_, peer)| !peer.absence.time.is_zero());
-        away.map(|(node, peer)| (*node, peer.absence)).collect()
+        let absences = peers.iter().filter(|(_, peer)| !peer.absence.time.is_zero());
+        absences.map(|(node, peer)| (*node, peer.absence)).collect()
     }
 
     /// Returns when a peer with this record generation went down, or `now` if this node has not noticed.
@@ -299,9 +347,9 @@ impl PeerScores {
     }
 
     /// Stores the absences, so that they survive a restart.
-    pub(crate) fn set_absences(&self, away: &BTreeMap<NodeId, Absence>) {
+    pub(crate) fn set_absences(&self, absences: &BTreeMap<NodeId, Absence>) {
         for (node, peer) in self.peers.lock().iter_mut() {
-            peer.absence = away.get(node).copied().unwrap_or_default();
+            peer.absence = absences.get(node).copied().unwrap_or_default();
         }
     }
 
@@ -358,7 +406,7 @@ fn decode(bytes: &[u8]) -> Result<PeerScores, DecodeError> {
         let samples = decoder.u32("looks")?;
         let up_count = decoder.u32("there")?;
         let history = decoder.bytes("past windows", WINDOWS)?.iter().map(|window| match window {
-            1 => WindowState::Away,
+            1 => WindowState::Down,
             2 => WindowState::Up,
             3 => WindowState::Lost,
             _ => WindowState::Unknown,
@@ -368,7 +416,10 @@ fn decode(bytes: &[u8]) -> Result<PeerScores, DecodeError> {
             Absence { generation: decoder.u64("generation")?, time: Duration::from_secs(decoder.u64("absence")?) };
         let passed = f64::from(passed) / 1000.0;
         let failed = f64::from(failed) / 1000.0;
-        peers.insert(node, PeerScore { passed, failed, window, samples, up_count, history, absence, evaded: None });
+        peers.insert(
+            node,
+            PeerScore { passed, failed, window, samples, up_count, history, absence, last_unanswered: None },
+        );
     }
     let checked_ms = if version < 3 { 0 } else { decoder.u64("last check")? };
     decoder.finish()?;
@@ -416,10 +467,10 @@ mod tests {
         scores.trust(&PEER)
     }
 
-    /// Samples hourly for `count` days. `up_count` says whether the peer is up in an hour.
-    fn days(scores: &PeerScores, from: u64, count: u64, up_count: impl Fn(u64) -> bool) -> Trust {
+    /// Samples hourly for `count` days. `is_up_in` says whether the peer is up in an hour.
+    fn days(scores: &PeerScores, from: u64, count: u64, is_up_in: impl Fn(u64) -> bool) -> Trust {
         for hour in 24 * from..24 * (from + count) {
-            scores.sample_uptime([(PEER, up_count(hour))], hour * 3_600_000);
+            scores.sample_uptime([(PEER, is_up_in(hour))], hour * 3_600_000);
         }
         scores.trust(&PEER)
     }

@@ -37,8 +37,8 @@ pub(crate) async fn run(ctx: Arc<NodeContext>, membership: Arc<Membership>, mut 
         let view = membership.view();
         let now = membership.stamp(ctx.running_ms());
         // Record arrivals only with a current member table: a node that has just joined does not know the others yet.
-        let is_informed = membership.is_caught_up();
-        is_unsaved |= is_informed && arrivals.observe(&view.table, now);
+        let is_caught_up = membership.is_caught_up();
+        is_unsaved |= is_caught_up && arrivals.observe(&view.table, now);
         // Use the last wall clock time that peers have confirmed, so that no node becomes new again while they cannot.
         confirmed_ms = now.wall_ms.or(confirmed_ms);
         membership.set_aged(arrivals.aged(DualTimestamp { wall_ms: confirmed_ms, ..now }));
@@ -53,7 +53,7 @@ pub(crate) async fn run(ctx: Arc<NodeContext>, membership: Arc<Membership>, mut 
         }
         let next_check = async {
             tokio::time::sleep(MIN_CHECK_INTERVAL).await;
-            if is_informed {
+            if is_caught_up {
                 let _ = tokio::time::timeout(MAX_CHECK_INTERVAL, views.wait_for(|new| new.digest != view.digest)).await;
             }
         };

@@ -15,10 +15,11 @@ use potluck_proto::stripe::SignedHeader;
 use potluck_proto::wire::{self, Code};
 
 use super::Rpc;
+use crate::membership::View;
 use crate::membership::scores::Trust;
 use crate::repair::poll;
 use crate::store::ShardState;
-use crate::vaults::quota::{QuotaAccount, is_stored, part_of};
+use crate::vaults::quota::{QuotaAccount, StripeLookup, node_allowance, was_stored_before};
 use crate::vaults::shares::ShareBalance;
 
 /// The maximum number of nodes asked about a stripe.
@@ -29,7 +30,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The reason why a put is admitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum PutGrounds {
+pub(crate) enum AdmissionReason {
     /// It fits the quota.
     Quota,
     /// It uses the reserve.
@@ -39,81 +40,105 @@ pub(crate) enum PutGrounds {
 }
 
 /// Returns the account of a stripe's vault under its quota, or `None` if it has no quota.
-fn account(rpc: &Rpc, header: &SignedHeader) -> Option<QuotaAccount> {
+fn account_by_quota(rpc: &Rpc, header: &SignedHeader) -> Option<QuotaAccount> {
     let view = rpc.membership.view();
     let quota = view.table.vault(&header.vault).map_or(0, VaultCert::quota);
+    let ring_fraction = view.ring.share(&view.me);
     (quota > 0).then(|| QuotaAccount {
-        allowed: part_of(quota, view.ring.share(&view.me), header.scheme),
+        allowed: node_allowance(quota, ring_fraction, header.scheme),
         used: rpc.vaults.charged_bytes(&header.vault),
-        baseline: rpc.vaults.quotas.baseline(&header.vault),
+        saved_baseline: rpc.vaults.quotas.baseline(&header.vault),
     })
 }
 
-/// Returns the account of a vault with a share. It may use what it has `here`, plus this node's part of what its member
-/// has left. If the member has `taken` more than is `allowed`, the allowance here shrinks in proportion.
-fn account_by_share(
-    rpc: &Rpc,
-    header: &SignedHeader,
-    ShareBalance { here, taken, allowed, .. }: ShareBalance,
-) -> QuotaAccount {
+/// Returns the account of a vault with a share.
+///
+/// The vault may use what it already has on this node, plus this node's part of what its member has left. If the member
+/// is over its limit, the allowance on this node shrinks in proportion.
+fn account_by_share(rpc: &Rpc, header: &SignedHeader, balance: ShareBalance) -> QuotaAccount {
+    let ShareBalance { here: local_bytes, taken: member_used, allowed: member_limit, .. } = balance;
     let view = rpc.membership.view();
-    let part = match allowed.checked_sub(taken) {
-        Some(left) => here.saturating_add(part_of(left, view.ring.share(&view.me), header.scheme)),
-        None => (here as f64 * allowed as f64 / taken as f64) as u64,
+    let ring_fraction = view.ring.share(&view.me);
+    let allowed = match member_limit.checked_sub(member_used) {
+        Some(member_free) => local_bytes.saturating_add(node_allowance(member_free, ring_fraction, header.scheme)),
+        None => (local_bytes as f64 * member_limit as f64 / member_used as f64) as u64,
     };
-    let baseline = rpc.vaults.quotas.baseline(&header.vault);
-    QuotaAccount { allowed: part, used: rpc.vaults.charged_bytes(&header.vault), baseline }
+    let saved_baseline = rpc.vaults.quotas.baseline(&header.vault);
+    QuotaAccount { allowed, used: rpc.vaults.charged_bytes(&header.vault), saved_baseline }
 }
 
-/// Checks a shard against its vault's quota. `by_node` means that a node sent it, not a device. May block on the disk.
-pub(crate) fn check(rpc: &Rpc, header: &SignedHeader, index: usize, by_node: bool) -> Result<PutGrounds, wire::Error> {
-    let has_share = rpc.membership.view().table.admin_records().has_share(&header.vault);
-    if has_share && by_node {
-        // A share never limits what a node sends. No other node could confirm the repair of a last copy, and exceeding
-        // a share is no abuse.
-        return Ok(PutGrounds::Repair);
-    }
-    let balance = has_share.then(|| rpc.vaults.shares.balance(&header.vault)).flatten();
-    let by_share = balance.map(|balance| account_by_share(rpc, header, balance));
-    let Some(account) = by_share.or_else(|| account(rpc, header)) else { return Ok(PutGrounds::Quota) };
+/// Checks a shard against its vault's limit. `is_from_repair` means that a node sent it on its own behalf, not for a
+/// device. May block on the disk.
+pub(crate) fn check(
+    rpc: &Rpc,
+    header: &SignedHeader,
+    index: usize,
+    is_from_repair: bool,
+) -> Result<AdmissionReason, wire::Error> {
     let vault = header.vault;
-    let bytes = u64::from(header.shard_len);
-    if account.is_within(bytes) {
-        if account.baseline.is_some() {
+    let has_share = rpc.membership.view().table.admin_records().has_share(&vault);
+    if has_share && is_from_repair {
+        // Under a share, a repair needs no confirmation. A vault can exceed its share without any abuse, when its
+        // member's contribution shrinks. Demanding a confirmation would then block the repair of a last copy, which no
+        // other node could confirm.
+        return Ok(AdmissionReason::Repair);
+    }
+    let balance = if has_share { rpc.vaults.shares.balance(&vault) } else { None };
+    let account = match balance {
+        Some(balance) => Some(account_by_share(rpc, header, balance)),
+        None => account_by_quota(rpc, header),
+    };
+    let Some(account) = account else { return Ok(AdmissionReason::Quota) };
+    if account.fits_quota(u64::from(header.shard_len)) {
+        if account.saved_baseline.is_some() {
             rpc.vaults.quotas.set_baseline(vault, None);
         }
-        return Ok(PutGrounds::Quota);
+        return Ok(AdmissionReason::Quota);
     }
-    let held = rpc.store.shards_of(&header.id());
     // A shard that is already here takes no more space.
-    if held.iter().any(|held| held.index == index && held.state == ShardState::Live) {
-        return Ok(PutGrounds::Quota);
+    if rpc.store.shards_of(&header.id()).iter().any(|shard| shard.index == index && shard.state == ShardState::Live) {
+        return Ok(AdmissionReason::Quota);
     }
-    if by_node && rpc.vaults.quotas.cached_lookup(&header.id()) == Some(true) {
-        return Ok(PutGrounds::Repair);
+    let is_confirmed_repair =
+        is_from_repair && rpc.vaults.quotas.cached_lookup(&header.id()) == Some(StripeLookup::StoredBefore);
+    if is_confirmed_repair {
+        return Ok(AdmissionReason::Repair);
     }
-    let epoch =
-        rpc.membership.view().table.vault_states().vault_policy(&vault).map_or(0, |vault_policy| vault_policy.epoch);
-    // A stripe that was written for a later live set belongs to a prune, which gets a larger reserve.
-    if account.fits_reserve(bytes, header.born > rpc.vaults.live_sets.number(&vault), epoch) {
-        rpc.vaults.quotas.set_baseline(vault, Some(account.baseline()));
-        return Ok(PutGrounds::Reserve);
+    if fits_reserve(rpc, header, &account) {
+        rpc.vaults.quotas.set_baseline(vault, Some(account.effective_baseline()));
+        return Ok(AdmissionReason::Reserve);
     }
-    Err(match balance {
+    Err(refusal(balance))
+}
+
+/// Returns whether a shard fits its vault's reserve, which is larger for a prune and after each change of the vault's
+/// keys.
+fn fits_reserve(rpc: &Rpc, header: &SignedHeader, account: &QuotaAccount) -> bool {
+    let key_epoch =
+        rpc.membership.view().table.vault_states().vault_policy(&header.vault).map_or(0, |policy| policy.epoch);
+    // `born` is the number of the live set for which the stripe was written. Only a prune writes for a future one.
+    let is_prune = header.born > rpc.vaults.live_sets.number(&header.vault);
+    account.fits_reserve(u64::from(header.shard_len), is_prune, key_epoch)
+}
+
+/// Returns the error for a put that does not fit. `balance` is `None` if a fixed quota was applied.
+fn refusal(balance: Option<ShareBalance>) -> wire::Error {
+    match balance {
         None => wire::Error::new(Code::Quota, "the vault's quota is used up on this node"),
         Some(balance) if balance.is_current() => {
             wire::Error::new(Code::Quota, "the vault's member has used up its share")
         }
         Some(_) => wire::Error::new(Code::Overloaded, "this node is working out the vault's share"),
-    })
+    }
 }
 
-/// Raises the baseline after a repaired shard is stored, so that the repair uses none of the reserve. `room` is the
+/// Raises the baseline after a repaired shard is stored, so that the repair uses none of the reserve. `reason` is the
 /// result of `check`. Blocks on the disk.
-pub(crate) fn stored(rpc: &Rpc, header: &SignedHeader, room: PutGrounds) {
-    let ground = rpc.vaults.quotas.baseline(&header.vault);
-    if let (PutGrounds::Repair, Some(ground)) = (room, ground) {
-        rpc.vaults.quotas.set_baseline(header.vault, Some(ground + u64::from(header.shard_len)));
+pub(crate) fn after_put(rpc: &Rpc, header: &SignedHeader, reason: AdmissionReason) {
+    if reason == AdmissionReason::Repair
+        && let Some(baseline) = rpc.vaults.quotas.baseline(&header.vault)
+    {
+        rpc.vaults.quotas.set_baseline(header.vault, Some(baseline + u64::from(header.shard_len)));
     }
 }
 
@@ -121,46 +146,48 @@ pub(crate) fn stored(rpc: &Rpc, header: &SignedHeader, room: PutGrounds) {
 /// for `check`. It asks other nodes, because the sender's own claim does not count.
 pub(crate) async fn confirm_repair(rpc: &Arc<Rpc>, header: &SignedHeader, sender: NodeId) -> Result<(), wire::Error> {
     let stripe = header.id();
-    let exceeds_quota = account(rpc, header).is_some_and(|account| !account.is_within(u64::from(header.shard_len)));
+    let exceeds_quota =
+        account_by_quota(rpc, header).is_some_and(|account| !account.fits_quota(u64::from(header.shard_len)));
     if !exceeds_quota || rpc.vaults.quotas.cached_lookup(&stripe).is_some() {
         return Ok(());
     }
-    let k = header.scheme.k();
-    let found = tokio::time::timeout(LOOKUP_TIMEOUT, async {
-        let _turn = rpc.vaults.quotas.lookups.acquire().await.ok()?;
-        let view = rpc.membership.view();
-        let mut others: BTreeSet<usize> = rpc.store.shards_of(&stripe).iter().map(|held| held.index).collect();
-        let walk: Vec<NodeId> = view.ring.stripe_preference_list(&stripe, header.scheme).iter().collect();
-        let leaving = view.others_up().filter(|node| !walk.contains(node));
-        let asked: Vec<NodeId> = walk
-            .iter()
-            .copied()
-            .filter(|node| view.is_up(node) && *node != view.me)
-            .chain(leaving)
-            .filter(|node| *node != sender && rpc.repair.scores.trust(node) != Trust::Excluded)
-            .take(MAX_ASKED_NODES)
-            .collect();
-        let mut answers = poll::ask_each(&rpc.repair, &view, asked.into_iter().map(|node| (node, vec![stripe])));
-        while !is_stored(k, &others) {
-            let Some((_, _, answer)) = answers.next().await else { return Some(false) };
-            let holding = answer.and_then(|answer| answer.holdings.into_iter().next()).unwrap_or_default();
-            // Ignore a holder for which the stripe is garbage: it needs no repair.
-            if !holding.condemned {
-                let indices = holding.live.iter().chain(&holding.trash).map(|index| *index as usize);
-                others.extend(indices.filter(|index| *index < header.scheme.n()));
-            }
-        }
-        Some(true)
-    });
-    match found.await {
-        Ok(Some(found)) => {
-            rpc.vaults.quotas.cache_lookup(stripe, found);
-            Ok(())
-        }
+    let Ok(Some(lookup)) = tokio::time::timeout(LOOKUP_TIMEOUT, look_up_stripe(rpc, header, sender)).await else {
         // Not a quota error, which would stop the sender from retrying.
-        _ => Err(wire::Error::new(
+        return Err(wire::Error::new(
             Code::Overloaded,
             "the stripe's other holders did not answer in time: try again later",
-        )),
+        ));
+    };
+    rpc.vaults.quotas.cache_lookup(stripe, lookup);
+    Ok(())
+}
+
+/// Asks peers for their shards of a stripe, until those and the local ones would allow a repair. Returns `None` if no
+/// lookup can be started.
+async fn look_up_stripe(rpc: &Arc<Rpc>, header: &SignedHeader, sender: NodeId) -> Option<StripeLookup> {
+    let stripe = header.id();
+    let _permit = rpc.vaults.quotas.lookups.acquire().await.ok()?;
+    let view = rpc.membership.view();
+    let mut known_indices: BTreeSet<usize> = rpc.store.shards_of(&stripe).iter().map(|shard| shard.index).collect();
+    let nodes = nodes_to_ask(rpc, &view, header, sender);
+    let mut answers = poll::ask_each(&rpc.repair, &view, nodes.into_iter().map(|node| (node, vec![stripe])));
+    while !was_stored_before(header.scheme.k(), &known_indices) {
+        let Some((_, _, answer)) = answers.next().await else { return Some(StripeLookup::Unconfirmed) };
+        let holding = answer.and_then(|answer| answer.holdings.into_iter().next()).unwrap_or_default();
+        // Ignore a holder that has condemned the stripe as garbage, since garbage needs no repair.
+        if !holding.condemned {
+            let indices = holding.live.iter().chain(&holding.trash).map(|index| *index as usize);
+            known_indices.extend(indices.filter(|index| *index < header.scheme.n()));
+        }
     }
+    Some(StripeLookup::StoredBefore)
+}
+
+/// Returns the peers that may hold a stripe: those on its preference list, and then the others, such as leaving nodes.
+fn nodes_to_ask(rpc: &Rpc, view: &View, header: &SignedHeader, sender: NodeId) -> Vec<NodeId> {
+    let preference_list: Vec<NodeId> = view.ring.stripe_preference_list(&header.id(), header.scheme).iter().collect();
+    let listed_peers = preference_list.iter().copied().filter(|node| view.is_up(node) && *node != view.me);
+    let unlisted_peers = view.others_up().filter(|node| !preference_list.contains(node));
+    let is_credible = |node: &NodeId| *node != sender && rpc.repair.scores.trust(node) != Trust::Excluded;
+    listed_peers.chain(unlisted_peers).filter(is_credible).take(MAX_ASKED_NODES).collect()
 }

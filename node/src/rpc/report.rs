@@ -15,7 +15,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 const STARTUP_PERIOD: Duration = Duration::from_secs(30);
 
 /// Returns a reply with the status of `node`, or an empty one if it does not answer.
-pub(super) async fn of(rpc: &Rpc, node: NodeId) -> wire::AdminReply {
+pub(super) async fn fetch_status(rpc: &Rpc, node: NodeId) -> wire::AdminReply {
     let view = rpc.membership.view();
     let mut answer = wire::AdminReply::default();
     let call = request::Kind::Status(wire::Status::default());

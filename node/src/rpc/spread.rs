@@ -21,8 +21,8 @@ use potluck_proto::wire;
 use potluck_proto::wire::{Code, request};
 use tokio::time::{Instant, sleep};
 
-use super::shards::{read_header, work};
-use super::{Rpc, device_of, shards};
+use super::shards::{read_header, run_blocking};
+use super::{Rpc, require_rights, shards};
 
 /// The maximum number of bytes of all shards of a stripe. Devices make none above 32 MiB.
 const MAX_STRIPE_BYTES: usize = 40 << 20;
@@ -30,122 +30,154 @@ const MAX_STRIPE_BYTES: usize = 40 << 20;
 /// How often a helper checks whether it is sending fast enough.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(4);
 
-/// Starts spreading a stripe in the background. A call without `data` only asks whether this node is ready to.
+/// A shard to send, and the node that is to hold it.
+struct Target {
+    index: usize,
+    node: NodeId,
+}
+
+/// Starts spreading a stripe in the background.
+///
+/// A call without `data` waits until this stripe is no longer being spread, and asks whether this node is ready for
+/// another.
 pub(super) async fn answer(
     rpc: &Arc<Rpc>,
     caller: &Caller,
     call: wire::Spread,
     data: Bytes,
 ) -> Result<wire::SpreadReply, wire::Error> {
-    let device = device_of(caller, Rights::WRITE)?;
+    let device = require_rights(caller, Rights::WRITE)?;
     let vault = device.ok_or_else(|| wire::Error::new(Code::Forbidden, "this call is for devices"))?.vault();
-    let header = work(rpc, move |rpc| read_header(rpc, call.header, Some(vault))).await?;
+    let header = run_blocking(rpc, move |rpc| read_header(rpc, call.header, Some(vault))).await?;
     let targets = read_targets(&header, &call.targets)?;
-    let others = targets.iter().filter(|(_, node)| *node != rpc.ctx.identity.node()).count();
-    let bytes = u64::from(header.shard_len) * others.max(1) as u64;
+    let remote_count = targets.iter().filter(|target| target.node != rpc.ctx.identity.node()).count();
+    let upload_bytes = u64::from(header.shard_len) * remote_count.max(1) as u64;
     if data.is_empty() {
-        return Ok(wire::SpreadReply {
-            ready: rpc.helping.is_ready_after(header.id(), bytes).await && !rpc.throttle.is_paused(),
-        });
+        let has_budget = rpc.helping.wait_for_readiness(header.id(), upload_bytes).await;
+        return Ok(wire::SpreadReply { ready: has_budget && !rpc.throttle.is_paused() });
     }
-    let Some(job) = rpc.helping.begin(header.id(), bytes) else { return Ok(wire::SpreadReply { ready: false }) };
-    let put = wire::PutShard {
+    let Some(permit) = rpc.helping.begin(header.id(), upload_bytes) else {
+        return Ok(wire::SpreadReply { ready: false });
+    };
+    let put_template = wire::PutShard {
         header: header.bytes().clone(),
-        // The index is set for each shard below.
         index: 0,
+        // `born` is the number of the live set for which the device wrote the stripe.
         live_set: header.born,
+        // Whether the device will name the stripe with its next head.
         enrolls: call.enrolls,
         helped: true,
+        // Only repair sends shards as a precaution.
         is_precaution: false,
     };
-    let shards = work(rpc, move |_| code(&header, &data)).await?;
-    let rpc = rpc.clone();
-    let caller = caller.clone();
+    let encoded_shards = run_blocking(rpc, move |_| encode_and_verify(&header, &data)).await?;
     let time_limit = Duration::from_millis(call.timeout_ms.into());
+    let job = SpreadJob { rpc: rpc.clone(), put_template, shards: encoded_shards, targets };
+    let caller = caller.clone();
     tokio::spawn(async move {
-        let own = async {
-            if let Some(&(index, _)) = targets.iter().find(|(_, node)| *node == rpc.ctx.identity.node()) {
-                let put = wire::PutShard { index: index as u32, ..put.clone() };
-                if let Err(error) = shards::put(&rpc, &caller, put, shards[index].clone()).await {
-                    tracing::debug!(index, error = error.message, "a helper cannot keep its own shard");
-                }
-            }
-        };
-        let others = async {
-            tokio::select! {
-                biased;
-                () = send_to_holders(&rpc, &put, &shards, &targets) => {}
-                () = falls_behind(&rpc, bytes, time_limit), if !time_limit.is_zero() => {
-                    tracing::debug!("this line is too slow to help now");
-                }
-            }
-        };
-        tokio::join!(own, others);
-        drop(job);
+        tokio::join!(job.store_own_shard(&caller), job.send_unless_too_slow(upload_bytes, time_limit));
+        drop(permit);
     });
     Ok(wire::SpreadReply { ready: true })
 }
 
-/// Returns the index and the holder of each shard to send. No node gets two.
-fn read_targets(header: &SignedHeader, named: &[Bytes]) -> Result<Vec<(usize, NodeId)>, wire::Error> {
+/// An encoded stripe on its way to its holders.
+struct SpreadJob {
+    rpc: Arc<Rpc>,
+    /// The request for each shard, apart from its index.
+    put_template: wire::PutShard,
+    shards: Vec<Bytes>,
+    targets: Vec<Target>,
+}
+
+impl SpreadJob {
+    fn put_request(&self, index: usize) -> wire::PutShard {
+        wire::PutShard { index: index as u32, ..self.put_template.clone() }
+    }
+
+    /// If this node is a target, stores its shard as if the device `caller` had sent it.
+    async fn store_own_shard(&self, caller: &Caller) {
+        let me = self.rpc.ctx.identity.node();
+        let Some(&Target { index, .. }) = self.targets.iter().find(|target| target.node == me) else { return };
+        if let Err(error) = shards::put(&self.rpc, caller, self.put_request(index), self.shards[index].clone()).await {
+            tracing::debug!(index, error = error.message, "a helper cannot keep its own shard");
+        }
+    }
+
+    /// Sends the other shards, and gives up if that will take longer than `time_limit`. A zero limit means no limit.
+    async fn send_unless_too_slow(&self, upload_bytes: u64, time_limit: Duration) {
+        tokio::select! {
+            biased;
+            () = self.send_to_holders() => {}
+            () = wait_until_too_slow(&self.rpc, upload_bytes, time_limit), if !time_limit.is_zero() => {
+                tracing::debug!("this line is too slow to help now");
+            }
+        }
+    }
+
+    /// Tries each of the other targets once. The device sends whatever is missing then.
+    async fn send_to_holders(&self) {
+        let ctx = &self.rpc.ctx;
+        let view = self.rpc.membership.view();
+        let remote_targets = self.targets.iter().filter(|target| target.node != view.me);
+        let with_peers = remote_targets.filter_map(|target| Some((target.index, view.peer(&target.node)?)));
+        let sends = with_peers.map(|(index, peer)| async move {
+            let call = request::Kind::PutShard(self.put_request(index));
+            let shard = &self.shards[index];
+            match ctx.endpoint.call(&peer, call, vec![shard.clone()], frame_timeout(shard.len())).await {
+                Ok(_) => ctx.metrics.helped_bytes.inc_by(shard.len() as u64),
+                Err(error) => tracing::debug!(index, %error, "a shard was not passed on"),
+            }
+        });
+        join_all(sends).await;
+    }
+}
+
+/// Decodes `node_ids`, which name a holder for each shard. An empty id skips its shard, and so does a repeated one.
+fn read_targets(header: &SignedHeader, node_ids: &[Bytes]) -> Result<Vec<Target>, wire::Error> {
     let n = header.scheme.n();
-    if named.len() != n || header.shard_len as usize > MAX_STRIPE_BYTES / n {
+    if node_ids.len() != n || header.shard_len as usize > MAX_STRIPE_BYTES / n {
         return Err(wire::Error::new(Code::BadRequest, "the stripe is too large, or has another number of shards"));
     }
     let mut seen = BTreeSet::new();
     let mut targets = Vec::new();
-    for (index, node) in named.iter().enumerate().filter(|(_, node)| !node.is_empty()) {
+    for (index, node) in node_ids.iter().enumerate().filter(|(_, node)| !node.is_empty()) {
         let node: NodeId = wire::id("target", node)?;
         if seen.insert(node) {
-            targets.push((index, node));
+            targets.push(Target { index, node });
         }
     }
     Ok(targets)
 }
 
 /// Encodes a stripe's data into all its shards, and checks them against the header.
-fn code(header: &SignedHeader, data: &[u8]) -> Result<Vec<Bytes>, wire::Error> {
-    let wrong = || wire::Error::new(Code::BadRequest, "the data does not match its header");
+fn encode_and_verify(header: &SignedHeader, data: &[u8]) -> Result<Vec<Bytes>, wire::Error> {
+    let mismatch = || wire::Error::new(Code::BadRequest, "the data does not match its header");
     let scheme = header.scheme;
     let len = header.shard_len as usize;
-    let mut all = vec![0; scheme.n() * len];
-    let (front, parity) = all.split_at_mut(scheme.k() * len);
-    front.get_mut(..data.len()).ok_or_else(wrong)?.copy_from_slice(data);
-    Codec::new(scheme).encode(front, parity).map_err(|_| wrong())?;
-    let mut all = Bytes::from(all);
-    let shards = header.shards.iter().map(|hash| Some(all.split_to(len)).filter(|shard| Digest::of(shard) == *hash));
-    shards.collect::<Option<_>>().ok_or_else(wrong)
+    let mut buffer = vec![0; scheme.n() * len];
+    let (data_part, parity) = buffer.split_at_mut(scheme.k() * len);
+    data_part.get_mut(..data.len()).ok_or_else(mismatch)?.copy_from_slice(data);
+    Codec::new(scheme).encode(data_part, parity).map_err(|_| mismatch())?;
+    let mut buffer = Bytes::from(buffer);
+    let shards = header.shards.iter().map(|hash| Some(buffer.split_to(len)).filter(|shard| Digest::of(shard) == *hash));
+    shards.collect::<Option<_>>().ok_or_else(mismatch)
 }
 
 /// Returns once it is clear that `bytes` will not be sent within `time_limit`. The helper then gives up, because the
 /// device is faster by itself.
-async fn falls_behind(rpc: &Rpc, bytes: u64, time_limit: Duration) {
+async fn wait_until_too_slow(rpc: &Rpc, bytes: u64, time_limit: Duration) {
     let began = Instant::now();
-    let mut before = rpc.ctx.endpoint.delivered();
+    let mut delivered_before = rpc.ctx.endpoint.delivered();
     let mut sent = 0;
     loop {
         sleep(PROGRESS_INTERVAL).await;
         let delivered = rpc.ctx.endpoint.delivered();
         // The total drops when a connection closes. The progress is then unknown, so assume that all was sent.
-        sent += delivered.checked_sub(before).unwrap_or(bytes);
-        before = delivered;
+        sent += delivered.checked_sub(delivered_before).unwrap_or(bytes);
+        delivered_before = delivered;
         if (sent.min(bytes) as f64) < bytes as f64 * began.elapsed().div_duration_f64(time_limit) {
             return;
         }
     }
-}
-
-/// Tries each of the other targets once. The device sends whatever is missing then.
-async fn send_to_holders(rpc: &Rpc, put: &wire::PutShard, shards: &[Bytes], targets: &[(usize, NodeId)]) {
-    let view = rpc.membership.view();
-    let others = targets.iter().filter(|(_, node)| *node != view.me);
-    let sends = others.filter_map(|(index, node)| Some((*index, view.peer(node)?))).map(|(index, peer)| async move {
-        let call = request::Kind::PutShard(wire::PutShard { index: index as u32, ..put.clone() });
-        let shard = &shards[index];
-        match rpc.ctx.endpoint.call(&peer, call, vec![shard.clone()], frame_timeout(shard.len())).await {
-            Ok(_) => rpc.ctx.metrics.helped_bytes.inc_by(shard.len() as u64),
-            Err(error) => tracing::debug!(index, %error, "a shard was not passed on"),
-        }
-    });
-    join_all(sends).await;
 }

@@ -100,11 +100,11 @@ async fn a_device_is_told_nothing_of_another_vaults_stripes() {
     let stranger = device_of_vault(&key(4));
     // Its member has no node.
     assert_eq!(shards::get_given(rpc, &stranger, get.clone()).await.unwrap_err().code(), Code::Forbidden);
-    assert_eq!(shards::have_given(rpc, &stranger, have.clone()).await.unwrap_err().code(), Code::Forbidden);
+    assert_eq!(shards::list_given(rpc, &stranger, have.clone()).await.unwrap_err().code(), Code::Forbidden);
     assert_eq!(shards::get(rpc, &stranger, get.clone()).await.unwrap_err().code(), Code::NotFound);
     assert_eq!(shards::check(rpc, &stranger, check.clone()).await.unwrap_err().code(), Code::NotFound);
     assert_eq!(shards::prove(rpc, &stranger, prove(0)).await.unwrap_err().code(), Code::NotFound);
-    let told = shards::have(rpc, &stranger, have.clone()).await.unwrap();
+    let told = shards::list(rpc, &stranger, have.clone()).await.unwrap();
     assert_eq!(told.holdings, [wire::Holding::default()]);
     rpc.repair.alerts.take_losses();
     shards::alert(rpc, &stranger, alert.clone()).await.unwrap();
@@ -128,7 +128,7 @@ async fn a_device_is_told_nothing_of_another_vaults_stripes() {
         for behind in [len, u64::MAX] {
             assert_eq!(shards::prove(rpc, &caller, prove(behind)).await.unwrap_err().code(), Code::BadRequest);
         }
-        let told = shards::have(rpc, &caller, have.clone()).await.unwrap();
+        let told = shards::list(rpc, &caller, have.clone()).await.unwrap();
         assert_eq!(told.holdings[0].live, [2]);
         shards::alert(rpc, &caller, alert.clone()).await.unwrap();
         assert!(rpc.repair.alerts.take_losses().contains(&header.id()));

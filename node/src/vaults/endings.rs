@@ -44,26 +44,26 @@ impl Countdown {
     }
 }
 
-/// Returns the updated countdowns, and the vaults whose time is up. `stated` has each ended vault with the number of
-/// its statement, and `counts` has the countdowns so far.
+/// Returns the updated countdowns, and the vaults whose time is up. `ended` has each ended vault with the number of
+/// its statement, and `countdowns` has the countdowns so far.
 ///
 /// A countdown starts when its statement is first seen, and lasts as long as the statement. A start in the future means
 /// that the running time was lost, so that countdown restarts now.
 #[must_use]
 pub(crate) fn update_countdowns(
-    stated: impl IntoIterator<Item = (VaultId, u64)>,
-    counts: &BTreeMap<VaultId, Countdown>,
+    ended: impl IntoIterator<Item = (VaultId, u64)>,
+    countdowns: &BTreeMap<VaultId, Countdown>,
     running_ms: u64,
 ) -> (BTreeMap<VaultId, Countdown>, BTreeSet<VaultId>) {
-    let count = |(vault, number)| {
-        let known = counts.get(&vault).filter(|count| count.number == number);
-        let since_ms = known.map_or(running_ms, |count| count.since_ms.min(running_ms));
+    let countdown = |(vault, number)| {
+        let known = countdowns.get(&vault).filter(|countdown| countdown.number == number);
+        let since_ms = known.map_or(running_ms, |countdown| countdown.since_ms.min(running_ms));
         (vault, Countdown { number, since_ms })
     };
-    let counts: BTreeMap<VaultId, Countdown> = stated.into_iter().take(MAX_VAULTS).map(count).collect();
-    let over = counts.iter().filter(|(_, count)| count.remaining(running_ms).is_zero());
-    let over = over.map(|(vault, _)| *vault).collect();
-    (counts, over)
+    let countdowns: BTreeMap<VaultId, Countdown> = ended.into_iter().take(MAX_VAULTS).map(countdown).collect();
+    let expired = countdowns.iter().filter(|(_, countdown)| countdown.remaining(running_ms).is_zero());
+    let expired = expired.map(|(vault, _)| *vault).collect();
+    (countdowns, expired)
 }
 
 /// Returns the vaults that a member table ends, each with the number of its statement.
@@ -87,15 +87,15 @@ impl Endings {
     /// Reads the countdowns saved in `folder`. If the file is damaged, they all restart.
     pub fn open(folder: &Path) -> io::Result<Self> {
         let file = folder.join(FILE);
-        let counts = match durable::read(&file)?.map(|bytes| decode(&bytes)) {
-            Some(Ok(counts)) => counts,
+        let countdowns = match durable::read(&file)?.map(|bytes| decode(&bytes)) {
+            Some(Ok(countdowns)) => countdowns,
             Some(Err(error)) => {
                 tracing::warn!(%error, "the countdowns of ended vaults are damaged: their 90 days restart");
                 BTreeMap::new()
             }
             None => BTreeMap::new(),
         };
-        Ok(Self { file, countdowns: Mutex::new(counts) })
+        Ok(Self { file, countdowns: Mutex::new(countdowns) })
     }
 
     /// Returns a vault's countdown, if it has one.
@@ -107,26 +107,26 @@ impl Endings {
     /// Returns whether these shards belong to a vault with a countdown.
     #[must_use]
     pub(crate) fn is_ending(&self, held: &[ShardInfo]) -> bool {
-        let counts = self.countdowns.lock();
-        held.first().is_some_and(|held| counts.keys().any(|vault| VaultTag::from(vault) == held.vault))
+        let countdowns = self.countdowns.lock();
+        held.first().is_some_and(|held| countdowns.keys().any(|vault| VaultTag::from(vault) == held.vault))
     }
 
     /// Replaces and saves the countdowns. Blocks on the disk if they changed.
     pub(crate) fn set(&self, next: BTreeMap<VaultId, Countdown>) -> io::Result<()> {
-        let mut counts = self.countdowns.lock();
-        if *counts != next {
+        let mut countdowns = self.countdowns.lock();
+        if *countdowns != next {
             durable::replace(&self.file, &encode(&next))?;
-            *counts = next;
+            *countdowns = next;
         }
         Ok(())
     }
 }
 
-fn encode(counts: &BTreeMap<VaultId, Countdown>) -> Vec<u8> {
+fn encode(countdowns: &BTreeMap<VaultId, Countdown>) -> Vec<u8> {
     let mut encoder = Encoder::new();
-    encoder.u16(1).varint(counts.len() as u64);
-    for (vault, count) in counts {
-        encoder.raw(vault.as_bytes()).u64(count.number).u64(count.since_ms);
+    encoder.u16(1).varint(countdowns.len() as u64);
+    for (vault, countdown) in countdowns {
+        encoder.raw(vault.as_bytes()).u64(countdown.number).u64(countdown.since_ms);
     }
     encoder.into_bytes()
 }
@@ -134,13 +134,13 @@ fn encode(counts: &BTreeMap<VaultId, Countdown>) -> Vec<u8> {
 fn decode(bytes: &[u8]) -> Result<BTreeMap<VaultId, Countdown>, DecodeError> {
     let mut decoder = Decoder::new(bytes);
     decoder.version("endings", 1)?;
-    let mut counts = BTreeMap::new();
+    let mut countdowns = BTreeMap::new();
     for _ in 0..decoder.count("vaults", MAX_VAULTS)? {
         let vault = decoder.id("vault")?;
-        counts.insert(vault, Countdown { number: decoder.u64("number")?, since_ms: decoder.u64("since")? });
+        countdowns.insert(vault, Countdown { number: decoder.u64("number")?, since_ms: decoder.u64("since")? });
     }
     decoder.finish()?;
-    Ok(counts)
+    Ok(countdowns)
 }
 
 #[cfg(test)]
@@ -155,40 +155,40 @@ mod tests {
 
     #[test]
     fn a_vault_is_over_after_90_days_of_this_nodes_running_time() {
-        let (counts, over) = update_countdowns([(vault(1), 1)], &BTreeMap::new(), 500 * DAY_MS);
-        assert_eq!((counts[&vault(1)].since_ms, over.len()), (500 * DAY_MS, 0), "however long it ran before");
-        let at = |days: u64| update_countdowns([(vault(1), 1)], &counts, days * DAY_MS).1;
+        let (countdowns, expired) = update_countdowns([(vault(1), 1)], &BTreeMap::new(), 500 * DAY_MS);
+        assert_eq!((countdowns[&vault(1)].since_ms, expired.len()), (500 * DAY_MS, 0), "however long it ran before");
+        let at = |days: u64| update_countdowns([(vault(1), 1)], &countdowns, days * DAY_MS).1;
         assert!(at(589).is_empty());
         assert_eq!(at(590), BTreeSet::from([vault(1)]));
-        assert_eq!(counts[&vault(1)].remaining(580 * DAY_MS), Duration::from_secs(10 * 86_400));
+        assert_eq!(countdowns[&vault(1)].remaining(580 * DAY_MS), Duration::from_secs(10 * 86_400));
     }
 
     #[test]
     fn a_newer_statement_begins_anew_and_a_withdrawal_drops_the_count() {
-        let counts = BTreeMap::from([
+        let countdowns = BTreeMap::from([
             (vault(1), Countdown { number: 1, since_ms: 0 }),
             (vault(2), Countdown { number: 1, since_ms: 0 }),
         ]);
-        let (next, over) = update_countdowns([(vault(1), 3), (vault(2), 1)], &counts, 100 * DAY_MS);
-        assert_eq!(over, BTreeSet::from([vault(2)]));
+        let (next, expired) = update_countdowns([(vault(1), 3), (vault(2), 1)], &countdowns, 100 * DAY_MS);
+        assert_eq!(expired, BTreeSet::from([vault(2)]));
         assert_eq!(next[&vault(1)], Countdown { number: 3, since_ms: 100 * DAY_MS });
-        let (none, over) = update_countdowns([], &next, 1000 * DAY_MS);
-        assert!(none.is_empty() && over.is_empty());
+        let (none, expired) = update_countdowns([], &next, 1000 * DAY_MS);
+        assert!(none.is_empty() && expired.is_empty());
     }
 
     #[test]
     fn where_the_running_time_was_lost_the_days_begin_anew() {
-        let counts = BTreeMap::from([(vault(1), Countdown { number: 1, since_ms: 400 * DAY_MS })]);
-        let (next, over) = update_countdowns([(vault(1), 1)], &counts, DAY_MS);
-        assert_eq!((next[&vault(1)].since_ms, over.len()), (DAY_MS, 0));
+        let countdowns = BTreeMap::from([(vault(1), Countdown { number: 1, since_ms: 400 * DAY_MS })]);
+        let (next, expired) = update_countdowns([(vault(1), 1)], &countdowns, DAY_MS);
+        assert_eq!((next[&vault(1)].since_ms, expired.len()), (DAY_MS, 0));
     }
 
     #[test]
     fn counts_are_the_same_after_a_start() {
         let folder = tempfile::tempdir().unwrap();
-        let counts = BTreeMap::from([(vault(1), Countdown { number: 7, since_ms: 8 })]);
-        std::fs::write(folder.path().join(FILE), encode(&counts)).unwrap();
-        assert_eq!(Endings::open(folder.path()).unwrap().of(&vault(1)), counts.get(&vault(1)).copied());
+        let countdowns = BTreeMap::from([(vault(1), Countdown { number: 7, since_ms: 8 })]);
+        std::fs::write(folder.path().join(FILE), encode(&countdowns)).unwrap();
+        assert_eq!(Endings::open(folder.path()).unwrap().of(&vault(1)), countdowns.get(&vault(1)).copied());
         std::fs::write(folder.path().join(FILE), b"damaged").unwrap();
         assert_eq!(Endings::open(folder.path()).unwrap().of(&vault(1)), None);
     }

@@ -1,7 +1,7 @@
 //! Both sides of the `ReadHeads` call: answering it, and sending it to all head replicas of a vault.
 //!
-//! The reply holds the vault's heads, its policy, and `delay_elapsed`: the number of the newest live set whose deletion
-//! grace period is over. On request, it has the vault's earlier heads instead.
+//! The reply holds the vault's heads, its policy, and the number of the newest live set whose deletion grace period is
+//! over (`delay_elapsed` on the wire). On request, it has the vault's earlier heads instead.
 //!
 //! A policy's *rank* is its version number. A device that wants to change the policy attaches a *promise*, which
 //! reserves the next rank on this replica, as in Paxos.
@@ -18,6 +18,7 @@ use potluck_proto::wire;
 use potluck_proto::wire::{reply, request};
 
 use super::Vaults;
+use super::promises::PromiseOutcome;
 use crate::context::Subsystem;
 use crate::membership::View;
 use crate::vaults::history::timeline::Timeline;
@@ -42,43 +43,49 @@ pub(crate) async fn read_heads(vaults: &Arc<Vaults>, call: &wire::ReadHeads) -> 
     }
     let mut reply = vaults.heads.read(call).await?;
     let view = if call.promise.is_empty() {
-        reply.promised = Bytes::new();
+        reply.promised = Bytes::new(); // Only a caller that sends a promise learns of earlier ones.
         vaults.membership.view()
     } else {
-        let (promised, view) = promise(vaults, vault, RankPromise::decode(&call.promise)?).await?;
-        reply.promised = promised;
-        view
+        let outcome = record_promise(vaults, vault, RankPromise::decode(&call.promise)?).await?;
+        reply.promised = outcome.previous.unwrap_or_default();
+        outcome.view
     };
-    let vault_policy = view.table.vault_states().vault_policy(&vault);
-    reply.vault_policy_rank = Some(vault_policy.map_or(0, VaultPolicy::rank));
-    // Send the policy itself only if the caller has named the rank of an older one.
-    if let Some(newer) =
-        vault_policy.filter(|vault_policy| call.vault_policy.is_some_and(|known| known < vault_policy.rank()))
-    {
-        reply.vault_policy = newer.as_bytes().clone();
-    }
-    // Peers take a missing value to mean that the grace period is over, so it must be sent whenever there is one.
-    reply.delay_elapsed = vault_policy
-        .filter(|it| !it.delay.is_zero())
-        .map(|it| it.exempt_up_to.max(vaults.live_sets.delay_elapsed(&vault)));
+    add_policy(&mut reply, vaults, &view, vault, call.vault_policy);
     Ok(reply)
 }
 
-/// Records a promise. Returns the highest earlier promise, and a snapshot of the member table (`View`) that is already
-/// saved, so that the vault policy in the reply survives a crash.
-async fn promise(
+/// Adds the vault's policy and the progress of its grace period to a reply. `known_rank` is the rank of the policy that
+/// the caller has.
+fn add_policy(reply: &mut wire::HeadsReply, vaults: &Vaults, view: &View, vault: VaultId, known_rank: Option<u64>) {
+    let policy = view.table.vault_states().vault_policy(&vault);
+    reply.vault_policy_rank = Some(policy.map_or(0, VaultPolicy::rank));
+    reply.delay_elapsed = None;
+    let Some(policy) = policy else { return };
+    if known_rank.is_some_and(|known_rank| known_rank < policy.rank()) {
+        reply.vault_policy = policy.as_bytes().clone();
+    }
+    // Peers take a missing value to mean that the grace period is over, so it must be sent whenever there is one. The
+    // owner has waived the grace period for the live sets up to `exempt_up_to`.
+    let has_grace_period = !policy.delay.is_zero();
+    if has_grace_period {
+        reply.delay_elapsed = Some(policy.exempt_up_to.max(vaults.live_sets.delay_elapsed(&vault)));
+    }
+}
+
+/// Records a promise. It also saves the member table, so that the vault policy in the reply survives a crash.
+async fn record_promise(
     vaults: &Arc<Vaults>,
     vault: VaultId,
     promise: RankPromise,
-) -> Result<(Bytes, Arc<View>), wire::Error> {
+) -> Result<PromiseOutcome, wire::Error> {
     if promise.vault != vault {
         return Err(wire::Error::new(wire::Code::BadRequest, "the promise is for another vault"));
     }
-    let made = vaults.blocking(move |vaults| {
-        let made = vaults.promises.make(promise, || vaults.membership.view())?;
-        vaults.membership.persist().map(|()| made)
+    let outcome = vaults.blocking(move |vaults| {
+        let outcome = vaults.promises.record(promise, &vaults.membership)?;
+        vaults.membership.persist().map(|()| outcome)
     });
-    made.await.map_err(io::Error::other).flatten().map_err(|error| {
+    outcome.await.map_err(io::Error::other).flatten().map_err(|error| {
         tracing::error!(%vault, %error, "a promise for a charter cannot be written to disk");
         wire::Error::new(wire::Code::Internal, "this node cannot write to its disk")
     })
@@ -86,14 +93,14 @@ async fn promise(
 
 /// Reads the heads from all replicas of a vault, and returns the replies that arrive. Merges any newer vault policy.
 pub(crate) async fn ask_replicas(vaults: &Arc<Vaults>, view: &View, vault: VaultId) -> Vec<wire::HeadsReply> {
-    let list = view.head_replicas(&vault);
+    let replicas = view.head_replicas(&vault);
     let call = wire::ReadHeads {
         vault: Bytes::copy_from_slice(vault.as_bytes()),
-        list: Bytes::copy_from_slice(list.id().as_bytes()),
+        list: Bytes::copy_from_slice(replicas.id().as_bytes()),
         vault_policy: Some(view.table.vault_states().vault_policy(&vault).map_or(0, VaultPolicy::rank)),
         ..Default::default()
     };
-    let answers = stream::iter(list.members()).map(|node| {
+    let answers = stream::iter(replicas.members()).map(|node| {
         let call = call.clone();
         async move {
             if node == view.me {
@@ -109,7 +116,7 @@ pub(crate) async fn ask_replicas(vaults: &Arc<Vaults>, view: &View, vault: Vault
     let answers: Vec<Option<wire::HeadsReply>> = answers.buffer_unordered(MAX_CONCURRENT_CALLS).collect().await;
     let answers = Vec::from_iter(answers.into_iter().flatten());
     let vault_policies =
-        Vec::from_iter(answers.iter().map(|answer| answer.vault_policy.clone()).filter(|it| !it.is_empty()));
+        Vec::from_iter(answers.iter().map(|answer| answer.vault_policy.clone()).filter(|policy| !policy.is_empty()));
     if !vault_policies.is_empty() {
         vaults.membership.merge(&wire::Table { vault_policies, ..Default::default() });
     }

@@ -4,7 +4,7 @@
 //! reuses a stripe names the newest live set that it knows, and the highest such number is kept as the shard's
 //! `touched` number. A stripe is *condemned* (garbage) if a live set with a higher number omits it, and the vault's
 //! deletion grace period, if any, has passed. Condemned shards go to the trash. A writer revives them with a *hold*, a
-//! call that raises their `touched` number.
+//! call that raises their `touched` number. The log messages call a live set a "sweep".
 //!
 //! A node *follows* (collects garbage by) a live set only if a quorum of the vault's head replicas report it directly,
 //! and those are *settled*: caught up with the other replicas. They accepted it only with a head that includes all the
@@ -39,7 +39,7 @@ use crate::store::segments::format::RecordKind;
 use crate::store::segments::table::LogTable;
 use crate::store::{ShardInfo, ShardKey, ShardRead, ShardState, StoreError, VaultTag, VerifyBy};
 
-/// The live set number of an ended vault. No number named for a stripe exceeds it.
+/// The live set number of an ended vault. No `touched` number exceeds it.
 const ENDED: u64 = u64::MAX;
 
 #[derive(Default)]
@@ -56,26 +56,32 @@ struct GcState {
 impl GcState {
     /// See [`LiveSets::condemns`].
     fn condemns(&self, header: &SignedHeader, touched: u64) -> bool {
-        self.fate(header, touched) == Liveness::Garbage
+        self.liveness(header, touched) == Liveness::Garbage
     }
 
-    /// If the followed live set omits a stripe and is still in its grace period, returns that live set and the number
+    /// If the followed live set is still in its grace period and omits a stripe, returns that live set and the number
     /// of the last one that needed the stripe. `held` is the stripe's local shards.
-    fn waiting(&self, stripe: &StripeId, held: &[ShardInfo]) -> Option<(&FollowedLiveSet, u64)> {
-        let held = held.iter().max_by_key(|held| held.touched)?;
-        let (_, own) =
-            self.followed.iter().find(|(vault, it)| it.is_in_grace_period() && VaultTag::from(*vault) == held.vault)?;
-        match own.liveness(stripe, held.touched) {
+    fn omitted_in_grace_period(&self, stripe: &StripeId, held: &[ShardInfo]) -> Option<(&FollowedLiveSet, u64)> {
+        let shard = held.iter().max_by_key(|shard| shard.touched)?;
+        let (_, followed) = self
+            .followed
+            .iter()
+            .find(|(vault, followed)| followed.is_in_grace_period() && VaultTag::from(*vault) == shard.vault)?;
+        match followed.liveness(stripe, shard.touched) {
             Liveness::Needed => None,
-            Liveness::InGracePeriod(last_needed) => Some((own, last_needed)),
-            Liveness::Garbage => Some((own, held.touched)),
+            Liveness::InGracePeriod(last_needed) => Some((followed, last_needed)),
+            // An earlier live set has made the stripe garbage already, so it is not needed either.
+            Liveness::Garbage => Some((followed, shard.touched)),
         }
     }
 
     /// Returns whether a stripe is needed, in its grace period, or garbage.
-    fn fate(&self, header: &SignedHeader, touched: u64) -> Liveness {
+    fn liveness(&self, header: &SignedHeader, touched: u64) -> Liveness {
+        if self.ended.contains(&header.vault) {
+            return Liveness::Garbage;
+        }
         match self.followed.get(&header.vault) {
-            _ if self.ended.contains(&header.vault) => Liveness::Garbage,
+            // `born` is the newest live set that the stripe's writer knew.
             Some(followed) => followed.liveness(&header.id(), header.born.max(touched)),
             None => Liveness::Needed,
         }
@@ -86,6 +92,7 @@ impl GcState {
 pub struct LiveSets {
     store: Arc<SegmentStore>,
     state: Mutex<GcState>,
+    /// Caches the checks of the live set numbers that devices name.
     pub(crate) claims: ClaimCache,
     /// Wakes the task when a newer live set is reported.
     pub(crate) wake: Notify,
@@ -97,11 +104,11 @@ impl LiveSets {
     pub(crate) fn open(store: Arc<SegmentStore>) -> Self {
         let mut state = GcState::default();
         // A crash may have brought trashed shards back to life. In that case all live sets are applied again.
-        let done = !store.with_table(LogTable::needs_any_rewrite);
+        let is_log_complete = !store.with_table(LogTable::needs_any_rewrite);
         for vault in store.fact_keys(RecordKind::LiveSet).into_iter().map(VaultId) {
             let record = store.read_fact(RecordKind::LiveSet, vault.0).map_err(|error| error.to_string());
             match record.and_then(|bytes| FollowedLiveSet::decode(&bytes).map_err(|error| error.to_string())) {
-                Ok(followed) => state.followed.entry(vault).or_insert(followed).is_applied &= done,
+                Ok(followed) => state.followed.entry(vault).or_insert(followed).is_applied &= is_log_complete,
                 Err(error) => tracing::warn!(%vault, error, "a sweep on disk cannot be read: fetching it again"),
             }
         }
@@ -126,11 +133,14 @@ impl LiveSets {
         self.condemns(header, self.newest_named(&header.id()))
     }
 
-    /// Returns whether a vault no longer needs a stripe that it needed at `live_set`.
+    /// Returns whether a vault no longer needs a stripe that it needed at `live_set`. This ignores the grace period.
     pub(crate) fn has_dropped(&self, vault: &VaultId, stripe: &StripeId, live_set: u64) -> bool {
         let state = self.state.lock();
         state.ended.contains(vault)
-            || state.followed.get(vault).is_some_and(|it| it.live_set.is_unreferenced(stripe, live_set, live_set))
+            || state
+                .followed
+                .get(vault)
+                .is_some_and(|followed| followed.live_set.is_unreferenced(stripe, live_set, live_set))
     }
 
     /// Returns the liveness of a damaged shard's stripe, without reading its header, which may be damaged too.
@@ -162,9 +172,9 @@ impl LiveSets {
         self.state.lock().followed.get(vault).map_or(0, FollowedLiveSet::delay_elapsed)
     }
 
-    /// Returns whether only the grace period still keeps a stripe with these local shards.
+    /// Returns whether a stripe with these local shards is omitted by a live set whose grace period is still running.
     pub(crate) fn is_in_grace_period(&self, stripe: &StripeId, held: &[ShardInfo]) -> bool {
-        self.state.lock().waiting(stripe, held).is_some()
+        self.state.lock().omitted_in_grace_period(stripe, held).is_some()
     }
 
     /// Returns whether a stripe must be neither repaired nor moved: it is condemned here, or its grace period is
@@ -173,7 +183,7 @@ impl LiveSets {
         let state = self.state.lock();
         state.condemned.contains_key(stripe)
             || state
-                .waiting(stripe, held)
+                .omitted_in_grace_period(stripe, held)
                 .is_some_and(|(followed, last_needed)| last_needed < followed.delay_elapsed_elsewhere)
     }
 
@@ -195,24 +205,19 @@ impl LiveSets {
             let condemned = state.condemned.iter().filter(|(_, owner)| *owner == vault).map(|(stripe, _)| *stripe);
             (state.followed.get(vault).cloned(), condemned.collect::<Vec<_>>())
         };
-        let held = condemned.iter().flat_map(|stripe| self.store.shards_of(stripe));
-        let (shards, bytes) = held.fold((0, 0), |(shards, bytes), held| (shards + 1, bytes + u64::from(held.len)));
-        let delay_elapsed =
-            followed.as_ref().filter(|followed| followed.is_in_grace_period()).map(FollowedLiveSet::delay_elapsed);
-        let Some(FollowedLiveSet { live_set, is_applied: done, list, bytes_in_grace_period: waiting, .. }) = followed
-        else {
-            return wire::FollowLiveSetReply { shards, bytes, ..wire::FollowLiveSetReply::default() };
-        };
-        let list = Bytes::copy_from_slice(list.as_bytes());
+        let mut progress = wire::FollowLiveSetReply::default();
+        for shard in condemned.iter().flat_map(|stripe| self.store.shards_of(stripe)) {
+            progress.shards += 1;
+            progress.bytes += u64::from(shard.len);
+        }
+        let Some(followed) = followed else { return progress };
         wire::FollowLiveSetReply {
-            live_set: live_set.number(),
-            done,
-            shards,
-            bytes,
-            list,
-            delay_elapsed,
-            waiting,
-            waits_s: 0,
+            live_set: followed.live_set.number(),
+            done: followed.is_applied,
+            list: Bytes::copy_from_slice(followed.list.as_bytes()),
+            delay_elapsed: followed.is_in_grace_period().then(|| followed.delay_elapsed()),
+            waiting: followed.bytes_in_grace_period,
+            ..progress
         }
     }
 
@@ -248,7 +253,7 @@ impl LiveSets {
         Ok(())
     }
 
-    /// Returns the newest live set that was named for any local shard of a stripe.
+    /// Returns the highest `touched` number of a stripe's local shards.
     #[must_use]
     pub(crate) fn newest_named(&self, stripe: &StripeId) -> u64 {
         self.store.shards_of(stripe).iter().map(|held| held.touched).max().unwrap_or(0)
@@ -266,43 +271,58 @@ impl LiveSets {
         stripes: &[StripeId],
         running_ms: u64,
     ) -> Result<GcBatchResult, StoreError> {
-        let lists = self.lists(vaults);
-        let mut sorted = GcBatchResult::default();
+        let live_sets = self.lists(vaults);
+        let mut result = GcBatchResult::default();
         for stripe in stripes {
-            let held = self.store.shards_of(stripe);
-            let header = match list_status(&lists, stripe, held.iter().map(|held| held.vault)) {
-                ListStatus::Foreign => continue,
-                ListStatus::Needed => None,
+            let shards = self.store.shards_of(stripe);
+            match list_status(&live_sets, stripe, shards.iter().map(|shard| shard.vault)) {
+                ListStatus::Foreign => {}
+                ListStatus::Needed => self.forget(stripe),
                 ListStatus::Unlisted => {
-                    sorted.headers_read += 1;
+                    result.headers_read += 1;
                     match self.store.header(stripe) {
-                        Ok(header) if !vaults.contains(&header.vault) => continue,
-                        Ok(header) => Some(header),
+                        Ok(header) if !vaults.contains(&header.vault) => {}
+                        Ok(header) => {
+                            *result.waiting.entry(header.vault).or_default() +=
+                                self.save_last_needed(&header, &shards)?;
+                            result.trashed += self.trash_if_condemned(stripe, &header, &shards, running_ms)?;
+                        }
                         // A stripe with a damaged header is left to repair.
-                        Err(error) if error.is_shard_lost() || matches!(error, StoreError::NotFound) => None,
+                        Err(error) if error.is_shard_lost() || matches!(error, StoreError::NotFound) => {
+                            self.forget(stripe)
+                        }
                         Err(error) => return Err(error),
                     }
                 }
-            };
-            if let Some(header) = &header {
-                *sorted.waiting.entry(header.vault).or_default() += self.save_last_needed(header, &held)?;
-            }
-            let Some(header) = header.filter(|header| self.condemns_held(header)) else {
-                self.forget(stripe);
-                continue;
-            };
-            let number = if self.has_ended(&header.vault) { ENDED } else { self.number(&header.vault) };
-            for held in held.iter().filter(|held| held.state == ShardState::Live) {
-                let key = ShardKey { stripe: *stripe, index: held.index };
-                sorted.trashed += u64::from(self.store.trash_if_untouched(key, number, running_ms)?);
-            }
-            // Check again, since a hold may have come meanwhile. A later hold removes the entry itself.
-            let mut state = self.state.lock();
-            if state.condemns(&header, self.newest_named(stripe)) {
-                state.condemned.insert(*stripe, header.vault);
             }
         }
-        Ok(sorted)
+        Ok(result)
+    }
+
+    /// Moves a stripe's live shards to the trash if it is condemned, and returns their number. Blocks on the disk.
+    fn trash_if_condemned(
+        &self,
+        stripe: &StripeId,
+        header: &SignedHeader,
+        shards: &[ShardInfo],
+        running_ms: u64,
+    ) -> Result<u64, StoreError> {
+        if !self.condemns_held(header) {
+            self.forget(stripe);
+            return Ok(0);
+        }
+        let number = if self.has_ended(&header.vault) { ENDED } else { self.number(&header.vault) };
+        let mut trashed_count = 0;
+        for shard in shards.iter().filter(|shard| shard.state == ShardState::Live) {
+            let key = ShardKey { stripe: *stripe, index: shard.index };
+            trashed_count += u64::from(self.store.trash_if_untouched(key, number, running_ms)?);
+        }
+        // Check again, since a hold may have come meanwhile. A later hold removes the entry itself.
+        let mut state = self.state.lock();
+        if state.condemns(header, self.newest_named(stripe)) {
+            state.condemned.insert(*stripe, header.vault);
+        }
+        Ok(trashed_count)
     }
 
     /// If a stripe is in its grace period, saves the last live set that needed it as its `touched` number, and returns
@@ -310,7 +330,7 @@ impl LiveSets {
     fn save_last_needed(&self, header: &SignedHeader, held: &[ShardInfo]) -> Result<u64, StoreError> {
         let touched = self.newest_named(&header.id());
         let mut bytes = 0;
-        let Liveness::InGracePeriod(last_needed) = self.state.lock().fate(header, touched) else { return Ok(0) };
+        let Liveness::InGracePeriod(last_needed) = self.state.lock().liveness(header, touched) else { return Ok(0) };
         for held in held.iter().filter(|held| held.state == ShardState::Live) {
             self.store.touch(ShardKey { stripe: header.id(), index: held.index }, last_needed)?;
             bytes += u64::from(held.len);
@@ -346,8 +366,8 @@ impl LiveSets {
     /// `only_pending`, it omits those that are already applied to all local stripes.
     pub(crate) fn versions(&self, only_pending: bool) -> BTreeMap<VaultId, (StripeId, u64)> {
         let state = self.state.lock();
-        let some = state.followed.iter().filter(|(_, followed)| !only_pending || !followed.is_applied);
-        some.map(|(vault, followed)| (*vault, followed.version())).collect()
+        let selected = state.followed.iter().filter(|(_, followed)| !only_pending || !followed.is_applied);
+        selected.map(|(vault, followed)| (*vault, followed.version())).collect()
     }
 
     /// Takes the vaults that are reported to have a newer live set.
@@ -355,19 +375,19 @@ impl LiveSets {
         std::mem::take(&mut self.state.lock().hinted)
     }
 
-    /// Records that this `version` of a live set is applied to all local stripes, and that `waiting` bytes are in their
+    /// Records that this `version` of a live set is applied to all local stripes, and that `waiting_bytes` are in their
     /// grace period. Returns false if the live set has changed meanwhile.
-    pub(crate) fn mark_applied(&self, vault: &VaultId, version: (StripeId, u64), waiting: u64) -> bool {
+    pub(crate) fn mark_applied(&self, vault: &VaultId, version: (StripeId, u64), waiting_bytes: u64) -> bool {
         let mut state = self.state.lock();
         let followed = state.followed.get_mut(vault).filter(|followed| followed.version() == version);
         let Some(followed) = followed else { return false };
-        followed.mark_applied(waiting);
+        followed.mark_applied(waiting_bytes);
         true
     }
 
     /// Reads or changes a vault's followed live set.
-    pub(crate) fn with<T: Default>(&self, vault: &VaultId, act: impl FnOnce(&mut FollowedLiveSet) -> T) -> T {
-        self.state.lock().followed.get_mut(vault).map(act).unwrap_or_default()
+    pub(crate) fn with<T: Default>(&self, vault: &VaultId, action: impl FnOnce(&mut FollowedLiveSet) -> T) -> T {
+        self.state.lock().followed.get_mut(vault).map(action).unwrap_or_default()
     }
 
     /// Saves a vault's followed live set. Blocks on the disk.
@@ -378,23 +398,24 @@ impl LiveSets {
 
     /// Returns whether a live set differs from the followed one and is not older. Two devices may make live sets with
     /// the same number at once. The replicas then agree on the one whose writer has merged the other.
-    pub(crate) fn is_newer(&self, vault: &VaultId, (number, list): (u64, StripeId)) -> bool {
+    pub(crate) fn is_newer(&self, vault: &VaultId, (number, live_set_stripe): (u64, StripeId)) -> bool {
         let state = self.state.lock();
         state.followed.get(vault).map_or(number > 0, |followed| {
             let known = followed.live_set.number();
-            number > known || (number == known && list != followed.list)
+            number > known || (number == known && live_set_stripe != followed.list)
         })
     }
 
-    /// Starts to follow a live set, if it is new. `list` is the stripe that contains it.
-    pub(crate) fn follow(&self, vault: VaultId, list: StripeId, live_set: LiveSet, now: DualTimestamp) {
-        let is_news = self.is_newer(&vault, (live_set.number(), list));
+    /// Starts to follow a live set, if it is new. `live_set_stripe` is the stripe that contains it.
+    pub(crate) fn follow(&self, vault: VaultId, live_set_stripe: StripeId, live_set: LiveSet, now: DualTimestamp) {
+        let is_newer = self.is_newer(&vault, (live_set.number(), live_set_stripe));
         let mut state = self.state.lock();
-        if is_news {
+        if is_newer {
             tracing::info!(vault = %vault.short(), live_set = live_set.number(), "following a newer sweep");
-            // The stripes that it lists are needed again, so deleting them takes a proof from another node.
+            // The stripes that it lists are needed again. Like any other shard, theirs may now be deleted only if
+            // another node proves that it has a copy.
             state.condemned.retain(|stripe, owner| *owner != vault || !live_set.contains(stripe));
-            let followed = FollowedLiveSet::after(state.followed.get(&vault), list, live_set, now);
+            let followed = FollowedLiveSet::after(state.followed.get(&vault), live_set_stripe, live_set, now);
             state.followed.insert(vault, followed);
         }
     }

@@ -1,12 +1,15 @@
 //! The *promises* that this head replica has made, which serialize concurrent changes of a vault policy.
 //!
-//! A policy's *rank* is its version number. As in Paxos, a device first has a quorum of replicas promise it a rank for
-//! the next policy. Each replica keeps the highest promise for each vault, with the device's signature, so that no
-//! replica can invent one.
+//! A policy's *rank* is its version number. As in the first phase of Paxos, a device asks a quorum of replicas to
+//! record the rank that it wants for the next policy. Each replica returns the highest promise that it had before, and
+//! its current policy, so the device learns of any competing change.
+//!
+//! A replica keeps only the highest promise for each vault, with the device's signature, so that it cannot invent one.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use potluck_proto::id::VaultId;
@@ -14,33 +17,49 @@ use potluck_proto::records::vault_policy::RankPromise;
 use potluck_proto::sync::Mutex;
 use potluck_sys::durable;
 
+use crate::membership::{Membership, View};
+
+/// What a replica answers to a promise.
+pub(crate) struct PromiseOutcome {
+    /// The highest earlier promise for the vault, encoded.
+    pub(crate) previous: Option<Bytes>,
+    /// The member table, with the vault's policy, as it was before any later promise was recorded.
+    pub(crate) view: Arc<View>,
+}
+
+/// The file's name in the data directory.
 const FILE: &str = "promises";
 
 /// The highest promise for each vault, mirrored in a file.
 pub(crate) struct Promises {
     path: PathBuf,
-    made: Mutex<BTreeMap<VaultId, RankPromise>>,
+    highest: Mutex<BTreeMap<VaultId, RankPromise>>,
 }
 
 impl Promises {
+    /// Reads the saved promises. Damaged ones are dropped.
     pub(crate) fn open(folder: &Path) -> io::Result<Self> {
         let path = folder.join(FILE);
         let bytes = durable::read(&path)?.unwrap_or_default();
-        let made =
+        let highest =
             bytes.chunks_exact(RankPromise::LEN).flat_map(|bytes| RankPromise::decode(&Bytes::copy_from_slice(bytes)));
-        Ok(Self { made: Mutex::new(made.map(|promise| (promise.vault, promise)).collect()), path })
+        Ok(Self { highest: Mutex::new(highest.map(|promise| (promise.vault, promise)).collect()), path })
     }
 
     /// Records `promise` if its rank is the highest so far. Blocks on the disk.
-    ///
-    /// Returns the highest earlier promise, and the result of `read`, which runs before any later promise is recorded.
-    pub(crate) fn make<T>(&self, promise: RankPromise, read: impl FnOnce() -> T) -> io::Result<(Bytes, T)> {
-        let mut made = self.made.lock();
-        let (rank, before) = made.get(&promise.vault).map(|old| (old.rank, old.bytes.clone())).unwrap_or_default();
-        if rank < promise.rank {
-            made.insert(promise.vault, promise);
-            durable::replace(&self.path, &Vec::from_iter(made.values().flat_map(|it| it.bytes.iter().copied())))?;
+    pub(crate) fn record(&self, promise: RankPromise, membership: &Membership) -> io::Result<PromiseOutcome> {
+        let mut highest = self.highest.lock();
+        let previous = highest.get(&promise.vault);
+        let previous_rank = previous.map_or(0, |previous| previous.rank);
+        let previous = previous.map(|previous| previous.bytes.clone());
+        if previous_rank < promise.rank {
+            highest.insert(promise.vault, promise);
+            durable::replace(
+                &self.path,
+                &Vec::from_iter(highest.values().flat_map(|promise| promise.bytes.iter().copied())),
+            )?;
         }
-        Ok((before, read()))
+        // The lock is still held, so no later promise can come between.
+        Ok(PromiseOutcome { previous, view: membership.view() })
     }
 }

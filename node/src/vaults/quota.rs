@@ -6,6 +6,9 @@
 //!
 //! Deleting files writes some bytes too, so a full vault gets a *reserve* of extra space. The reserve counts from a
 //! *baseline*: the vault's usage when it began to use the reserve. Space that the vault frees refills the reserve.
+//!
+//! For example, a vault at its quota of 100 MiB may grow to 132 MiB. If a prune then shrinks it to 110 MiB, it has 22
+//! MiB of its reserve again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -59,48 +62,64 @@ pub(crate) struct QuotaAccount {
     /// The bytes of shards that the vault has on this node.
     pub(crate) used: u64,
     /// The vault's usage when its devices began to use the reserve, or its lowest usage since.
-    pub(crate) baseline: Option<u64>,
+    pub(crate) saved_baseline: Option<u64>,
 }
 
 impl QuotaAccount {
-    /// The level from which the reserve counts. It falls when the vault frees space. It never rises when devices store
-    /// data, or each prune would grant them another reserve.
-    pub(crate) fn baseline(&self) -> u64 {
-        self.baseline.map_or(self.used, |ground| ground.min(self.used)).max(self.allowed)
+    /// Returns the level from which the reserve counts. It falls when the vault frees space. It never rises when
+    /// devices store data, or each prune would grant them another reserve.
+    pub(crate) fn effective_baseline(&self) -> u64 {
+        let lowest_usage = self.saved_baseline.map_or(self.used, |baseline| baseline.min(self.used));
+        lowest_usage.max(self.allowed)
     }
 
     /// Returns whether `bytes` more fit the quota.
-    pub(crate) fn is_within(&self, bytes: u64) -> bool {
+    pub(crate) fn fits_quota(&self, bytes: u64) -> bool {
         self.used.saturating_add(bytes) <= self.allowed
     }
 
-    /// Returns whether a device may store `bytes` more, counting the reserve. `prunes` is true for the stripes of a
+    /// Returns whether a device may store `bytes` more, counting the reserve. `is_prune` is true for the stripes of a
     /// prune. `epoch` is the vault's key epoch: each one after the first enlarges the reserve.
-    pub(crate) fn fits_reserve(&self, bytes: u64, prunes: bool, epoch: u16) -> bool {
-        let renewed = EPOCH_RESERVE * u64::from(epoch.saturating_sub(1).min(MAX_EPOCHS));
-        let reserve = RESERVE + renewed + if prunes { PRUNE_RESERVE } else { 0 };
-        self.used.saturating_add(bytes) <= self.baseline().saturating_add(reserve)
+    pub(crate) fn fits_reserve(&self, bytes: u64, is_prune: bool, epoch: u16) -> bool {
+        let epoch_bonus = EPOCH_RESERVE * u64::from(epoch.saturating_sub(1).min(MAX_EPOCHS));
+        let reserve = RESERVE + epoch_bonus + if is_prune { PRUNE_RESERVE } else { 0 };
+        self.used.saturating_add(bytes) <= self.effective_baseline().saturating_add(reserve)
     }
 }
 
-/// Returns a node's part of a vault's quota, in bytes. It is twice the node's share of the ring, so that the node can
-/// be a fallback for absent ones, and at least enough for one shard of each stripe.
-pub(crate) fn part_of(quota: u64, share: f64, scheme: Scheme) -> u64 {
-    let part = (2.0 * share).max(1.0 / scheme.n() as f64).min(1.0);
-    (quota as f64 * part) as u64
+/// Returns a node's part of a vault's quota, in bytes. It is twice the node's fraction of the ring, so that the node
+/// can be a fallback for absent ones, and at least enough for one shard of each stripe.
+pub(crate) fn node_allowance(quota: u64, ring_fraction: f64, scheme: Scheme) -> u64 {
+    let fraction = (2.0 * ring_fraction).max(1.0 / scheme.n() as f64).min(1.0);
+    (quota as f64 * fraction) as u64
 }
 
 /// Returns whether a stripe was stored before, given the shard indices that nodes other than the sender claim to hold.
 /// The sender's shard counts as one of the k that a repair needs. It never suffices alone, or anybody could make up a
 /// stripe with one data shard.
-pub(crate) fn is_stored(k: usize, others: &BTreeSet<usize>) -> bool {
-    others.len() >= k.saturating_sub(1).max(1)
+pub(crate) fn was_stored_before(k: usize, known_indices: &BTreeSet<usize>) -> bool {
+    known_indices.len() >= k.saturating_sub(1).max(1)
+}
+
+/// The result of asking peers about a stripe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StripeLookup {
+    /// They hold enough of it, so a further shard is a repair.
+    StoredBefore,
+    /// They hold too little of it.
+    Unconfirmed,
+}
+
+#[derive(Debug)]
+struct CachedLookup {
+    lookup: StripeLookup,
+    expires_at: Instant,
 }
 
 /// The baseline of each vault that is using its reserve.
 #[derive(Debug, Default)]
 struct Baselines {
-    now: BTreeMap<VaultId, u64>,
+    current: BTreeMap<VaultId, u64>,
     /// The values on disk.
     saved: BTreeMap<VaultId, u64>,
 }
@@ -110,8 +129,7 @@ struct Baselines {
 pub(crate) struct Quotas {
     file: PathBuf,
     baselines: Mutex<Baselines>,
-    /// Whether peers hold enough of a stripe, and when that answer expires.
-    stored: Mutex<BTreeMap<StripeId, (bool, Instant)>>,
+    lookup_cache: Mutex<BTreeMap<StripeId, CachedLookup>>,
     /// Limits how many stripes peers are asked about at once.
     pub(crate) lookups: Semaphore,
 }
@@ -128,69 +146,68 @@ impl Quotas {
             }
             None => BTreeMap::new(),
         };
-        let baselines = Mutex::new(Baselines { now: saved.clone(), saved });
-        Ok(Self { file, baselines, stored: Mutex::default(), lookups: Semaphore::new(MAX_CONCURRENT_LOOKUPS) })
+        let baselines = Mutex::new(Baselines { current: saved.clone(), saved });
+        Ok(Self { file, baselines, lookup_cache: Mutex::default(), lookups: Semaphore::new(MAX_CONCURRENT_LOOKUPS) })
     }
 
     /// Sets a vault's baseline, or clears it with `None` if the vault is within its quota. Blocks on the disk after a
     /// large change.
-    pub(crate) fn set_baseline(&self, vault: VaultId, ground: Option<u64>) {
+    pub(crate) fn set_baseline(&self, vault: VaultId, baseline: Option<u64>) {
         let mut baselines = self.baselines.lock();
-        match ground {
-            Some(ground) if baselines.now.len() < MAX_VAULTS || baselines.now.contains_key(&vault) => {
-                baselines.now.insert(vault, ground);
+        match baseline {
+            Some(baseline) if baselines.current.len() < MAX_VAULTS || baselines.current.contains_key(&vault) => {
+                baselines.current.insert(vault, baseline);
             }
-            _ => _ = baselines.now.remove(&vault),
+            _ => _ = baselines.current.remove(&vault),
         }
-        let now = baselines.now.get(&vault);
-        let saved = baselines.saved.get(&vault);
-        let is_saved = match (now, saved) {
-            (Some(now), Some(saved)) => now.abs_diff(*saved) < SAVE_THRESHOLD,
-            (now, saved) => now == saved,
+        let is_close_to_saved = match (baselines.current.get(&vault), baselines.saved.get(&vault)) {
+            (Some(current), Some(saved)) => current.abs_diff(*saved) < SAVE_THRESHOLD,
+            (current, saved) => current == saved,
         };
-        if is_saved {
+        if is_close_to_saved {
             return;
         }
         // The lock stays held, so that a later write is always newer.
-        match durable::replace(&self.file, &encode(&baselines.now)) {
-            Ok(()) => baselines.saved = baselines.now.clone(),
+        match durable::replace(&self.file, &encode(&baselines.current)) {
+            Ok(()) => baselines.saved = baselines.current.clone(),
             Err(error) => tracing::warn!(%error, "a vault's quota reserve cannot be saved"),
         }
     }
 
     /// Returns a vault's baseline, if it is using its reserve.
     pub(crate) fn baseline(&self, vault: &VaultId) -> Option<u64> {
-        self.baselines.lock().now.get(vault).copied()
+        self.baselines.lock().current.get(vault).copied()
     }
 
     /// Returns the cached answer to whether peers hold enough of a stripe.
-    pub(crate) fn cached_lookup(&self, stripe: &StripeId) -> Option<bool> {
-        let stored = self.stored.lock();
-        stored.get(stripe).filter(|(_, until)| Instant::now() < *until).map(|(stored, _)| *stored)
+    pub(crate) fn cached_lookup(&self, stripe: &StripeId) -> Option<StripeLookup> {
+        let cache = self.lookup_cache.lock();
+        cache.get(stripe).filter(|cached| Instant::now() < cached.expires_at).map(|cached| cached.lookup)
     }
 
     /// Caches whether peers hold enough of a stripe.
-    pub(crate) fn cache_lookup(&self, stripe: StripeId, is_stored: bool) {
-        let mut stored = self.stored.lock();
+    pub(crate) fn cache_lookup(&self, stripe: StripeId, lookup: StripeLookup) {
+        let mut cache = self.lookup_cache.lock();
         let now = Instant::now();
-        if stored.len() >= MAX_CACHED_STRIPES {
-            stored.retain(|_, (_, until)| now < *until);
+        if cache.len() >= MAX_CACHED_STRIPES {
+            cache.retain(|_, cached| now < cached.expires_at);
         }
-        if stored.len() >= MAX_CACHED_STRIPES {
-            stored.clear();
+        if cache.len() >= MAX_CACHED_STRIPES {
+            cache.clear();
         }
-        stored.insert(
-            stripe,
-            (is_stored, now + if is_stored { POSITIVE_CACHE_LIFETIME } else { NEGATIVE_CACHE_LIFETIME }),
-        );
+        let lifetime = match lookup {
+            StripeLookup::StoredBefore => POSITIVE_CACHE_LIFETIME,
+            StripeLookup::Unconfirmed => NEGATIVE_CACHE_LIFETIME,
+        };
+        cache.insert(stripe, CachedLookup { lookup, expires_at: now + lifetime });
     }
 }
 
 fn encode(baselines: &BTreeMap<VaultId, u64>) -> Vec<u8> {
     let mut encoder = Encoder::new();
     encoder.u16(1).varint(baselines.len() as u64);
-    for (vault, ground) in baselines {
-        encoder.raw(vault.as_bytes()).u64(*ground);
+    for (vault, baseline) in baselines {
+        encoder.raw(vault.as_bytes()).u64(*baseline);
     }
     encoder.as_slice().to_vec()
 }
@@ -212,9 +229,9 @@ mod tests {
     #[test]
     fn a_node_takes_twice_its_share_of_a_quota_and_a_shard_of_each_stripe() {
         let scheme = Scheme::new(5, 3).unwrap();
-        assert_eq!(part_of(800, 0.25, scheme), 400);
-        assert_eq!(part_of(800, 0.01, scheme), 100);
-        assert_eq!(part_of(800, 0.9, scheme), 800);
+        assert_eq!(node_allowance(800, 0.25, scheme), 400);
+        assert_eq!(node_allowance(800, 0.01, scheme), 100);
+        assert_eq!(node_allowance(800, 0.9, scheme), 800);
     }
 
     #[test]
@@ -223,7 +240,7 @@ mod tests {
         for (k, others, stored) in
             [(5, 4, true), (5, 3, false), (2, 1, true), (2, 0, false), (1, 0, false), (1, 1, true)]
         {
-            assert_eq!(is_stored(k, &held(others)), stored, "{k} of which others have {others}");
+            assert_eq!(was_stored_before(k, &held(others)), stored, "{k} of which others have {others}");
         }
     }
 
@@ -231,13 +248,17 @@ mod tests {
     #[test]
     fn no_number_of_prunes_lets_a_vault_store_more_than_its_reserve() {
         const SHARD: u64 = 1 << 20;
-        let mut account = QuotaAccount { allowed: 10 << 20, used: 500 << 20, baseline: None };
+        let mut account = QuotaAccount { allowed: 10 << 20, used: 500 << 20, saved_baseline: None };
         let began = account.used;
         let mut stored = 0;
         for round in 0..100 {
             assert!(account.fits_reserve(SHARD, true, 0), "what was given back can be used again");
             while account.fits_reserve(SHARD, true, 0) {
-                account = QuotaAccount { baseline: Some(account.baseline()), used: account.used + SHARD, ..account };
+                account = QuotaAccount {
+                    saved_baseline: Some(account.effective_baseline()),
+                    used: account.used + SHARD,
+                    ..account
+                };
                 stored += 1;
             }
             assert!(account.used <= began + RESERVE + PRUNE_RESERVE, "round {round}");
@@ -249,12 +270,12 @@ mod tests {
 
     #[test]
     fn what_a_vault_gives_back_makes_its_reserve_whole() {
-        let full = QuotaAccount { allowed: 10 << 20, used: 132 << 20, baseline: Some(100 << 20) };
+        let full = QuotaAccount { allowed: 10 << 20, used: 132 << 20, saved_baseline: Some(100 << 20) };
         assert!(!full.fits_reserve(1, false, 0) && full.fits_reserve(PRUNE_RESERVE, true, 0));
         let pruned = QuotaAccount { used: 90 << 20, ..full };
         assert!(pruned.fits_reserve(RESERVE, false, 0) && !pruned.fits_reserve(RESERVE + 1, false, 0));
         let small = QuotaAccount { used: 4 << 20, ..full };
-        assert!(small.is_within(6 << 20) && !small.is_within((6 << 20) + 1));
+        assert!(small.fits_quota(6 << 20) && !small.fits_quota((6 << 20) + 1));
         assert!(
             small.fits_reserve((6 << 20) + RESERVE, false, 0) && !small.fits_reserve((6 << 20) + RESERVE + 1, false, 0)
         );
@@ -270,8 +291,8 @@ mod tests {
         quotas.set_baseline(vault(2), None);
         quotas.set_baseline(vault(1), Some((100 << 20) - 1));
         let again = Quotas::open(folder.path()).unwrap();
-        assert_eq!(again.baselines.lock().now, BTreeMap::from([(vault(1), 100 << 20)]), "a little less is not written");
+        assert_eq!(again.baselines.lock().current, BTreeMap::from([(vault(1), 100 << 20)]), "a little less is not written");
         std::fs::write(folder.path().join(FILE), b"damaged").unwrap();
-        assert!(Quotas::open(folder.path()).unwrap().baselines.lock().now.is_empty());
+        assert!(Quotas::open(folder.path()).unwrap().baselines.lock().current.is_empty());
     }
 }

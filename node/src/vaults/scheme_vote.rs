@@ -1,7 +1,7 @@
 //! The task that keeps this node's vote on the cluster's erasure scheme current. The rules are in `potluck-proto`.
 //!
 //! A scheme with more parity takes more space. So before it votes for a better scheme, the node reads the other nodes'
-//! usage reports ("books"), and checks that the members' data would still fit.
+//! usage reports, and checks that the members' data would still fit.
 //!
 //! A node is *vetted* once it has been a member for long enough to be trusted. While there are enough vetted nodes,
 //! only their votes count.
@@ -24,6 +24,8 @@ const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest time between two checks. Usage and peer scores change without any change of the member table.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 
+/// How long votes wait for the successor of a lost node.
+const SUCCESSOR_WAIT: Duration = Duration::from_secs(3600);
 /// A change of scheme that the usage reports have ruled out is checked again after this time, or when the ring changes.
 const RETRY_INTERVAL: Duration = Duration::from_secs(600);
 
@@ -39,14 +41,69 @@ pub(crate) async fn run(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
     }
 }
 
+/// Records that the usage reports have ruled out a better scheme.
+struct Rejection {
+    view: Arc<View>,
+    at: Instant,
+}
+
+impl Rejection {
+    /// Returns whether the scheme should be considered again: after a while, or if the ring or the vetted nodes have
+    /// changed.
+    fn is_outdated(&self, view: &View) -> bool {
+        self.at.elapsed() >= RETRY_INTERVAL || !Arc::ptr_eq(&self.view.ring, &view.ring) || self.view.aged != view.aged
+    }
+}
+
+/// What the voting task remembers between checks.
+#[derive(Default)]
+struct Voter {
+    last_rejection: Option<Rejection>,
+    /// Since when the cluster has been waiting for a lost node's successor.
+    awaiting_successor_since: Option<Instant>,
+}
+
+impl Voter {
+    /// Returns whether a better scheme exists, and this node knows enough of the cluster to consider it.
+    fn should_consider_change(&mut self, model: &CapacityModel, view: &View) -> bool {
+        self.last_rejection.take_if(|rejection| rejection.is_outdated(view));
+        self.last_rejection.is_none()
+            && view.has_majority()
+            && model.has_seen_all_voters(|node| view.is_up(node))
+            && model.has_better_scheme()
+    }
+
+    /// Switches `model`, which includes the usage reports, to the better scheme if the members' data would still fit.
+    fn try_better_scheme(&mut self, model: &mut CapacityModel, view: &Arc<View>) {
+        tracing::trace!(club = ?model, "a better scheme is weighed");
+        let has_switched = model.improve_if_harmless();
+        self.last_rejection =
+            if has_switched { None } else { Some(Rejection { view: view.clone(), at: Instant::now() }) };
+    }
+
+    /// Publishes the vote that follows from `model`, unless voting must wait.
+    fn vote(&mut self, vaults: &Vaults, model: &CapacityModel, view: &View) {
+        if awaits_replacement(view, vaults.ctx.now_ms()) {
+            self.awaiting_successor_since.get_or_insert_with(Instant::now);
+        } else {
+            self.awaiting_successor_since = None;
+        }
+        let is_waiting = self.awaiting_successor_since.is_some_and(|since| since.elapsed() < SUCCESSOR_WAIT);
+        // Do not vote while another process (a rival) uses this node's key: the two would supersede each other's votes
+        // forever.
+        if vaults.membership.rival().is_some() || is_waiting {
+            return;
+        }
+        if vaults.membership.vote_on_scheme(model.vote(&view.table, view.me)) {
+            tracing::debug!(scheme = %model.scheme(), "voted on the club's scheme");
+        }
+    }
+}
+
 /// Recomputes this node's vote whenever the member table or the set of nodes that are up changes.
 async fn keep_voting(vaults: &Vaults) {
     let mut views = vaults.membership.watch();
-    // The membership state in which the usage reports last ruled out a better scheme, and when that was.
-    let mut refused: Option<(Arc<View>, Instant)> = None;
-    // Since when the cluster has been waiting for a lost node's successor.
-    let mut replacing: Option<Instant> = None;
-    // A vote must not count nodes as vetted before their ages have been read.
+    let mut voter = Voter::default();
     vaults.membership.ages_are_known().await;
     loop {
         // Unless this is the only node, first catch up with the changes of the member table.
@@ -55,28 +112,22 @@ async fn keep_voting(vaults: &Vaults) {
         }
         let view = views.borrow_and_update().clone();
         // With too many voters, withdraw the vote: planning takes long, and the member table changes all the time.
-        if view.ring.nodes().iter().filter(|node| is_voter(&view, node)).count() > VOTERS_LIMIT {
+        if voter_count(&view) > VOTERS_LIMIT {
             if vaults.membership.rival().is_none() {
                 vaults.membership.vote_on_scheme(None);
             }
             sleep(RETRY_INTERVAL).await;
             continue;
         }
-        let mut club = view.layout().clone();
-        refused.take_if(|(then, at)| {
-            at.elapsed() >= RETRY_INTERVAL || !Arc::ptr_eq(&then.ring, &view.ring) || then.aged != view.aged
-        });
+        let mut model = view.layout().clone();
         let mut wait = MAX_CHECK_INTERVAL;
-        let may_move = refused.is_none() && view.has_majority() && club.has_seen_all_voters(|node| view.is_up(node));
-        if may_move && club.has_better_scheme() {
-            match with_books(vaults, &view).await {
-                // The new scheme has won meanwhile, and the reports already count by it. Compared with the old scheme,
-                // they could make this node withdraw its vote.
-                Some(_) if vaults.membership.view().layout().scheme() != club.scheme() => continue,
-                Some(informed) => {
-                    club = informed;
-                    tracing::trace!(?club, "a better scheme is weighed");
-                    refused = (!club.improve_if_harmless()).then(|| (view.clone(), Instant::now()));
+        if voter.should_consider_change(&model, &view) {
+            match model_with_usage(vaults, &view).await {
+                // The scheme has changed while the reports were collected, so they do not match `model`. Start again.
+                Some(_) if vaults.membership.view().layout().scheme() != model.scheme() => continue,
+                Some(with_usage) => {
+                    model = with_usage;
+                    voter.try_better_scheme(&mut model, &view);
                 }
                 None => {
                     tracing::debug!("too few nodes have shown their books for a new scheme");
@@ -84,20 +135,17 @@ async fn keep_voting(vaults: &Vaults) {
                 }
             }
         }
-        replacing = awaits_replacement(&view, vaults.ctx.now_ms()).then(|| replacing.unwrap_or_else(Instant::now));
-        // Do not vote while another process (a rival) uses this node's key: the two would supersede each other's votes
-        // forever.
-        let may_vote =
-            vaults.membership.rival().is_none() && replacing.is_none_or(|since| since.elapsed() >= MAX_CHECK_INTERVAL);
-        if may_vote && vaults.membership.vote_on_scheme(club.vote(&view.table, view.me)) {
-            tracing::debug!(scheme = %club.scheme(), "voted on the club's scheme");
-        }
+        voter.vote(vaults, &model, &view);
         // The vote is published in this node's advertisement. Once that exists, limit the rate of checks.
         if view.table.advertisement(&view.me).is_some() {
             sleep(MIN_CHECK_INTERVAL).await;
         }
         let _ = timeout(wait, views.changed()).await;
     }
+}
+
+fn voter_count(view: &View) -> usize {
+    view.ring.nodes().iter().filter(|node| is_voter(view, node)).count()
 }
 
 /// Returns whether a node's vote counts. While there are enough vetted nodes, only theirs do.
@@ -107,30 +155,37 @@ fn is_voter(view: &View, node: &NodeId) -> bool {
 
 /// Returns whether a node was replaced or just reported lost, and its successor does not run yet.
 ///
-/// A vote for the narrower scheme of that moment would outlast it, so votes wait for up to `MAX_CHECK_INTERVAL`.
+/// A vote for the narrower scheme of that moment would outlast it, so votes wait for up to `SUCCESSOR_WAIT`.
 fn awaits_replacement(view: &View, now_ms: u64) -> bool {
     let table = &view.table;
-    let recent = table
+    let recent_reports = table
         .losses()
         .reported_lost()
-        .filter(|report| u128::from(now_ms.abs_diff(report.issued_ms)) < MAX_CHECK_INTERVAL.as_millis());
-    let gone = Vec::from_iter(
-        table.admin_records().replaced_nodes().map(|(node, _)| node).chain(recent.map(|report| report.record.node())),
+        .filter(|report| u128::from(now_ms.abs_diff(report.issued_ms)) < SUCCESSOR_WAIT.as_millis());
+    let lost_nodes = Vec::from_iter(
+        table
+            .admin_records()
+            .replaced_nodes()
+            .map(|(node, _)| node)
+            .chain(recent_reports.map(|report| report.record.node())),
     );
-    let mut zones = gone.iter().filter_map(|node| Some(table.record(node)?.cert.zone()));
-    !zones.all(|zone| table.records().any(|record| record.cert.zone() == zone && !gone.contains(&record.node())))
+    let mut zones = lost_nodes.iter().filter_map(|node| Some(table.record(node)?.cert.zone()));
+    // A successor would be in the same zone.
+    let has_remaining_node =
+        |zone: &str| table.records().any(|record| record.cert.zone() == zone && !lost_nodes.contains(&record.node()));
+    zones.any(|zone| !has_remaining_node(zone))
 }
 
 /// Returns the cluster's capacity model with the nodes' usage added, or `None` unless most voters report their usage.
 /// If members are not limited to a share of the space, the model needs no usage.
-async fn with_books(vaults: &Vaults, view: &View) -> Option<CapacityModel> {
+async fn model_with_usage(vaults: &Vaults, view: &View) -> Option<CapacityModel> {
     if !view.table.admin_records().has_shares() {
         return Some(view.layout().clone());
     }
-    let mut books = collect_reports(vaults, view).await;
-    books.retain(|(node, _)| is_voter(view, node));
-    let are_enough = 2 * books.len() > view.ring.nodes().iter().filter(|node| is_voter(view, node)).count();
-    are_enough.then(|| {
-        view.layout().clone().with_usage_reports(&view.table, books.iter().map(|(node, books)| (*node, books)))
-    })
+    let mut reports = collect_reports(vaults, view).await;
+    reports.retain(|(node, _)| is_voter(view, node));
+    if 2 * reports.len() <= voter_count(view) {
+        return None;
+    }
+    Some(view.layout().clone().with_usage_reports(&view.table, reports.iter().map(|(node, report)| (*node, report))))
 }

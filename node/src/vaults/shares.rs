@@ -69,29 +69,32 @@ impl ShareAccounts {
     }
 }
 
-/// The local bytes that count towards no member's share: extra copies that nodes keep for their own reasons, such as
-/// distrust of a new node, and a founder's first backups without parity after they have been stored again with parity.
+/// The local bytes that count towards no member's share. There are two kinds:
+///
+/// - Extra copies that nodes keep for their own reasons, such as distrust of a new node.
+/// - Pruned stripes without parity. A cluster of one node writes those. When more nodes join, the data is stored again
+///   with parity, and the old stripes wait out the grace period. The founder should not pay for both.
 #[derive(Debug, Default)]
 pub(crate) struct UnchargedBytes {
     by_vault: BTreeMap<VaultTag, u64>,
-    /// How many more bytes without parity may go uncharged. Any member could write such data and prune it, so the total
-    /// is limited to the part of the disk that belongs to no share.
+    /// How many more bytes without parity may go uncharged. A member could abuse the exemption as free storage, by
+    /// writing such stripes and pruning them. So it is limited to the part of the disk that belongs to no share.
     left_for_parityless: u64,
 }
 
 impl UnchargedBytes {
     pub(crate) fn new(view: &View) -> Self {
-        let own = view.table.record(&view.me).filter(|_| view.ring.len() > 1);
-        Self {
-            by_vault: BTreeMap::new(),
-            left_for_parityless: own.map_or(0, |record| record.weight() / UNCLAIMED_DIVISOR),
-        }
+        // While this node is alone, all stripes lack parity, and none is exempt.
+        let own_record = if view.ring.len() > 1 { view.table.record(&view.me) } else { None };
+        let capacity = own_record.map_or(0, |record| record.weight());
+        Self { by_vault: BTreeMap::new(), left_for_parityless: capacity / UNCLAIMED_DIVISOR }
     }
 
     pub(crate) fn add(&mut self, vault: VaultTag, bytes: u64) {
         *self.by_vault.entry(vault).or_default() += bytes;
     }
 
+    /// Subtracts an extra copy that is no longer on this node.
     pub(crate) fn remove(&mut self, copy: &ShardInfo) {
         self.by_vault.entry(copy.vault).and_modify(|bytes| *bytes = bytes.saturating_sub(copy.len.into()));
     }

@@ -1,8 +1,11 @@
 //! Computes the capacity and the fill level that a node publishes in its record.
 //!
-//! The ring weighs nodes by capacity, so every change moves shards, and both values change reluctantly. Without a
-//! configured capacity, it is measured and saved (FORMAT.md). It then changes at most once per day of running time, and
-//! only if it is clearly wrong. A configured capacity is cut only if the disk has clearly been too small for hours.
+//! The ring weighs nodes by capacity, so every change moves shards, and both values change reluctantly.
+//!
+//! - `MeasuredCapacity` serves a node without a configured capacity. The capacity is then measured from the free space
+//!   and saved (FORMAT.md). It changes at most once per day of running time, and only if it is clearly wrong.
+//! - `CapacityLimiter` serves a node with a configured capacity, and cuts that if the disk has clearly been too small
+//!   for hours.
 
 use std::io;
 use std::path::Path;
@@ -12,10 +15,10 @@ use potluck_proto::encoding::{Decoder, Encoder};
 use potluck_proto::member::FILL_PARTS;
 use potluck_sys::durable;
 
-/// Least running time between two changes of the announced capacity.
+/// The minimum running time between two changes of a measured capacity.
 pub(super) const MIN_CHANGE_INTERVAL: Duration = Duration::from_secs(86_400);
 
-/// The announced capacity changes only if the measured one differs by more than this percentage.
+/// Two capacities differ *clearly* if they differ by more than this percentage.
 const CHANGE_PERCENT: u64 = 10;
 
 /// A disk must be too small for this long before the capacity is cut. A download or a backup may fill it for a while.
@@ -24,40 +27,39 @@ const SHORTAGE_TIME: Duration = Duration::from_secs(3 * 3600);
 /// The file's name in the data folder.
 const FILE: &str = "capacity";
 
-/// The announced capacity, and when it was chosen.
+/// The measured capacity that the node publishes, and when it was chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct AnnouncedCapacity {
-    /// Bytes offered.
+pub(super) struct MeasuredCapacity {
+    /// The capacity in bytes.
     pub(crate) bytes: u64,
     /// Milliseconds of the node's running time at which it was chosen.
     pub(crate) since_ms: u64,
 }
 
-impl AnnouncedCapacity {
-    /// Returns the capacity to announce if the disk offers `measured` bytes. Keeps `old` while it is recent or close
-    /// enough.
+impl MeasuredCapacity {
+    /// Returns the capacity to publish after a new measurement. Keeps `old` while it is recent or close enough.
     #[must_use]
     pub(super) fn next(old: Option<Self>, measured: u64, running_ms: u64) -> Self {
         let new = Self { bytes: measured, since_ms: running_ms };
         let Some(old) = old else { return new };
-        let recent = running_ms.saturating_sub(old.since_ms) < MIN_CHANGE_INTERVAL.as_millis() as u64;
-        let near = measured.abs_diff(old.bytes) <= old.bytes / 100 * CHANGE_PERCENT;
-        if recent || near { old } else { new }
+        let is_recent = running_ms.saturating_sub(old.since_ms) < MIN_CHANGE_INTERVAL.as_millis() as u64;
+        let is_close = measured.abs_diff(old.bytes) <= old.bytes / 100 * CHANGE_PERCENT;
+        if is_recent || is_close { old } else { new }
     }
 
     /// Reads the saved capacity from `folder`. Returns `None` if the file is missing or damaged.
     pub(super) fn read(folder: &Path) -> io::Result<Option<Self>> {
         let Some(bytes) = durable::read(&folder.join(FILE))? else { return Ok(None) };
         let mut decoder = Decoder::new(&bytes);
-        let announced = decoder.u64("capacity").and_then(|bytes| {
+        let decoded = decoder.u64("capacity").and_then(|bytes| {
             let since_ms = decoder.u64("since")?;
             decoder.finish()?;
             Ok(Self { bytes, since_ms })
         });
-        if let Err(error) = &announced {
+        if let Err(error) = &decoded {
             tracing::warn!(%error, "the saved capacity is damaged: measuring the disk again");
         }
-        Ok(announced.ok())
+        Ok(decoded.ok())
     }
 
     /// Saves the capacity; durable on return.
@@ -68,41 +70,56 @@ impl AnnouncedCapacity {
     }
 }
 
-/// Returns whether a disk that `holds` so many bytes is clearly too small for this `capacity`.
-pub(crate) fn falls_short(holds: u64, capacity: u64) -> bool {
-    holds < capacity - capacity / 100 * CHANGE_PERCENT
+/// Returns whether `bytes` is clearly less than `reference`.
+pub(crate) fn falls_short(bytes: u64, reference: u64) -> bool {
+    bytes < reference - reference / 100 * CHANGE_PERCENT
 }
 
-/// Caps a configured offer by what its disk holds.
+/// Limits a configured capacity to what the disk can hold.
 #[derive(Debug, Default)]
-pub(crate) struct OfferCap {
-    /// The running time since which the disk has been too small for what is announced, in milliseconds.
+pub(crate) struct CapacityLimiter {
+    /// The running time since which the disk has been too small for the published capacity, in milliseconds.
     short_since_ms: Option<u64>,
 }
 
-impl OfferCap {
-    /// Returns the capacity to announce. `before` is that of the node's last record, `offered` the configured one, and
-    /// `holds` what the disk can hold.
-    pub(crate) fn next(&mut self, before: Option<u64>, offered: u64, holds: u64, running_ms: u64) -> u64 {
-        let announced = before.unwrap_or(offered).min(offered);
-        let real = holds.clamp(1, offered.max(1));
-        let is_short = falls_short(real, announced);
-        self.short_since_ms = is_short.then(|| self.short_since_ms.unwrap_or(running_ms));
-        let lasted_ms = self.short_since_ms.map_or(0, |since_ms| running_ms.saturating_sub(since_ms));
-        let falls = is_short && (before.is_none() || lasted_ms >= SHORTAGE_TIME.as_millis() as u64);
-        let rises = real == offered || falls_short(announced, real);
-        if falls || rises { real } else { announced }
+impl CapacityLimiter {
+    /// Returns the capacity to publish. `published` is that of the node's last record, and `disk_limit` is what the
+    /// disk can hold.
+    ///
+    /// The capacity is cut after a lasting shortage, or at once for the first record. It rises at once when the disk
+    /// has clearly more space again, or enough for all of `configured`.
+    pub(crate) fn next(&mut self, published: Option<u64>, configured: u64, disk_limit: u64, running_ms: u64) -> u64 {
+        let current = published.unwrap_or(configured).min(configured);
+        let attainable = disk_limit.clamp(1, configured.max(1));
+        if falls_short(attainable, current) {
+            let short_since_ms = *self.short_since_ms.get_or_insert(running_ms);
+            let has_lasted = running_ms.saturating_sub(short_since_ms) >= SHORTAGE_TIME.as_millis() as u64;
+            if published.is_none() || has_lasted {
+                return attainable;
+            }
+        } else {
+            self.short_since_ms = None;
+        }
+        let should_rise = attainable == configured || falls_short(current, attainable);
+        if should_rise { attainable } else { current }
     }
 }
 
-/// The fill level to report, in sixteenths of the capacity. Keeps `before` while it is close enough, so that a node
-/// near a boundary does not flap.
+/// Returns the fill level to publish, in *parts*: sixteenths of the capacity.
+///
+/// The `published` level is kept for half a part beyond its boundaries, so that a node near a boundary does not flap.
+/// For example, level 8 spans 50 to 56 %, and is kept from 47 to 59 %.
 #[must_use]
-pub(super) fn fill(before: Option<u8>, used: u64, capacity: u64) -> u8 {
-    // Count in half parts: the hysteresis is half a part beyond either boundary.
-    let steps = u128::from(used) * 2 * u128::from(FILL_PARTS) / u128::from(capacity.max(1));
-    let is_right = |fill: &u8| (2 * u128::from(*fill)..2 * u128::from(*fill) + 4).contains(&(steps + 1));
-    before.filter(is_right).unwrap_or((steps / 2).min(u128::from(FILL_PARTS - 1)) as u8)
+pub(super) fn fill(published: Option<u8>, used: u64, capacity: u64) -> u8 {
+    let half_parts = u128::from(used) * 2 * u128::from(FILL_PARTS) / u128::from(capacity.max(1));
+    if let Some(level) = published {
+        let level_start = 2 * u128::from(level);
+        let level_end = level_start + 2;
+        if (level_start.saturating_sub(1)..level_end + 1).contains(&half_parts) {
+            return level;
+        }
+    }
+    (half_parts / 2).min(u128::from(FILL_PARTS - 1)) as u8
 }
 
 #[cfg(test)]
@@ -123,22 +140,22 @@ mod tests {
 
     #[test]
     fn it_changes_at_most_daily_and_not_by_little() {
-        let first = AnnouncedCapacity::next(None, 1_000, 5 * HOUR);
-        assert_eq!(first, AnnouncedCapacity { bytes: 1_000, since_ms: 5 * HOUR });
+        let first = MeasuredCapacity::next(None, 1_000, 5 * HOUR);
+        assert_eq!(first, MeasuredCapacity { bytes: 1_000, since_ms: 5 * HOUR });
         // Neither restarts nor small or early changes of the free space move it.
         for (measured, running_ms) in
             [(500, 5 * HOUR), (2_000, 6 * HOUR), (0, 28 * HOUR), (1_100, 99 * HOUR), (900, 99 * HOUR)]
         {
-            assert_eq!(AnnouncedCapacity::next(Some(first), measured, running_ms), first, "{measured}");
+            assert_eq!(MeasuredCapacity::next(Some(first), measured, running_ms), first, "{measured}");
         }
-        let second = AnnouncedCapacity::next(Some(first), 1_101, 29 * HOUR);
-        assert_eq!(second, AnnouncedCapacity { bytes: 1_101, since_ms: 29 * HOUR });
-        assert_eq!(AnnouncedCapacity::next(Some(second), 500, 30 * HOUR), second);
+        let second = MeasuredCapacity::next(Some(first), 1_101, 29 * HOUR);
+        assert_eq!(second, MeasuredCapacity { bytes: 1_101, since_ms: 29 * HOUR });
+        assert_eq!(MeasuredCapacity::next(Some(second), 500, 30 * HOUR), second);
     }
 
     #[test]
     fn an_offer_falls_only_after_a_lasting_shortage_and_returns_at_once() {
-        let mut cap = OfferCap::default();
+        let mut cap = CapacityLimiter::default();
         assert_eq!([950, 500].map(|holds| cap.next(None, 1_000, holds, 0)), [1_000, 500]);
         let mut announced = 1_000;
         let hours = [2_000, 100, 100, 2_000, 400, 400, 400, 400, 380, 420, 600, 1_000];
@@ -153,11 +170,11 @@ mod tests {
     #[test]
     fn it_is_remembered() {
         let folder = tempfile::tempdir().unwrap();
-        assert_eq!(AnnouncedCapacity::read(folder.path()).unwrap(), None);
-        let announced = AnnouncedCapacity { bytes: u64::MAX - 7, since_ms: 3 };
+        assert_eq!(MeasuredCapacity::read(folder.path()).unwrap(), None);
+        let announced = MeasuredCapacity { bytes: u64::MAX - 7, since_ms: 3 };
         announced.write(folder.path()).unwrap();
-        assert_eq!(AnnouncedCapacity::read(folder.path()).unwrap(), Some(announced));
+        assert_eq!(MeasuredCapacity::read(folder.path()).unwrap(), Some(announced));
         std::fs::write(folder.path().join(FILE), b"short").unwrap();
-        assert_eq!(AnnouncedCapacity::read(folder.path()).unwrap(), None);
+        assert_eq!(MeasuredCapacity::read(folder.path()).unwrap(), None);
     }
 }

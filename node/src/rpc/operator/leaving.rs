@@ -36,13 +36,21 @@ const SPACE_CHECK_TIMEOUT: Duration = Duration::from_secs(7);
 const WAIT_FOR_TRASH: &str =
     ". If a node is full only because of its trash, wait: by default that is emptied within a week";
 
+/// Which nodes count as destinations for the leaving node's shards.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Destinations {
+    /// The nodes that are up and not full right now.
+    AvailableNow,
+    /// All nodes on the ring.
+    WholeRing,
+}
 /// Starts leaving. The reply's text warns of anything that will keep the node from becoming empty.
 pub(super) async fn leave(rpc: &Arc<Rpc>) -> Result<wire::AdminReply, wire::Error> {
     rpc.repair.leave().await.map_err(|error| {
         let message = format!("this node cannot write to its disk that it is leaving, so it stays ({error})");
         wire::Error::new(Code::Internal, message)
     })?;
-    Ok(check_departure(rpc, false).await)
+    Ok(check_departure(rpc, Destinations::WholeRing).await)
 }
 
 /// Cancels a departure. It does no harm to a node that is not leaving.
@@ -62,28 +70,30 @@ pub(super) async fn stay(rpc: &Arc<Rpc>) -> Result<wire::AdminReply, wire::Error
 
 /// Returns a reply whose text names anything that would keep this node from becoming empty.
 ///
-/// With `now`, only nodes that are up and not full right now count as destinations; otherwise all nodes on the ring do.
-/// Free space is always counted on the nodes that answer.
-pub(super) async fn check_departure(rpc: &Arc<Rpc>, now: bool) -> wire::AdminReply {
-    let unknown = |why: String| format!("cannot check whether all shards have somewhere to go: {why}");
-    let text = match rpc.blocking(group_stripes).await {
-        Ok(groups) => match width_warning(rpc, &groups, now) {
-            Some(text) => text,
-            None => match tokio::time::timeout(SPACE_CHECK_TIMEOUT, space_warning(rpc, &groups)).await {
-                Ok(text) => text.unwrap_or_default(),
-                Err(_) => unknown("the other nodes answer too slowly".into()),
-            },
-        },
-        Err(error) => unknown(error.to_string()),
+/// `destinations` applies to the check of the stripes' widths. Free space is always counted on the nodes that answer.
+pub(super) async fn check_departure(rpc: &Arc<Rpc>, destinations: Destinations) -> wire::AdminReply {
+    let text = match departure_warning(rpc, destinations).await {
+        Ok(warning) => warning.unwrap_or_default(),
+        Err(reason) => format!("cannot check whether all shards have somewhere to go: {reason}"),
     };
     wire::AdminReply { text, ..Default::default() }
+}
+
+/// Checks the stripes' widths, and then the free space. An error says why the check could not be made.
+async fn departure_warning(rpc: &Arc<Rpc>, destinations: Destinations) -> Result<Option<String>, String> {
+    let groups = rpc.blocking(group_stripes).await.map_err(|error| error.to_string())?;
+    if let Some(warning) = width_warning(rpc, &groups, destinations) {
+        return Ok(Some(warning));
+    }
+    let checked = tokio::time::timeout(SPACE_CHECK_TIMEOUT, space_warning(rpc, &groups)).await;
+    checked.map_err(|_| "the other nodes answer too slowly".into())
 }
 
 /// The local stripes that have the same vault and scheme.
 struct StripeGroup {
     vault: VaultTag,
     scheme: Scheme,
-    stripes: usize,
+    stripe_count: usize,
     /// The total size of one shard of each stripe.
     bytes: u64,
 }
@@ -96,48 +106,69 @@ fn group_stripes(rpc: &Rpc) -> Vec<StripeGroup> {
         let page = rpc.store.stripes(after, PAGE_SIZE);
         let Some(last) = page.last() else { break };
         after = Some(*last);
-        let live = |stripe| rpc.store.shards_of(stripe).into_iter().find(|held| held.state == ShardState::Live);
-        for ShardInfo { vault, scheme, len, .. } in page.iter().filter_map(live) {
-            let new = StripeGroup { vault, scheme, stripes: 0, bytes: 0 };
-            let group = groups.entry((vault, scheme.k(), scheme.m())).or_insert(new);
-            group.stripes += 1;
+        let live_shard = |stripe| rpc.store.shards_of(stripe).into_iter().find(|shard| shard.state == ShardState::Live);
+        for ShardInfo { vault, scheme, len, .. } in page.iter().filter_map(live_shard) {
+            let empty_group = StripeGroup { vault, scheme, stripe_count: 0, bytes: 0 };
+            let group = groups.entry((vault, scheme.k(), scheme.m())).or_insert(empty_group);
+            group.stripe_count += 1;
             group.bytes += u64::from(len);
         }
     }
     groups.into_values().collect()
 }
 
-/// Returns a warning if some stripes need more nodes than would remain. `now` is as in `check_departure`.
-fn width_warning(rpc: &Rpc, groups: &[StripeGroup], now: bool) -> Option<String> {
-    let view = rpc.membership.view();
-    let helps = |node: &&NodeId| **node != view.me && (!now || (view.is_up(node) && view.table.takes_shards(node)));
-    let left = view.ring.nodes().iter().filter(helps).count();
-    let how = if now { " up and with room" } else { "" };
-    let ring = view.ring.nodes().iter().filter(|node| **node != view.me && view.table.takes_shards(node)).count();
-    // The number of other nodes that a group's stripes need before this node may give up its shards.
-    let needed = |group: &StripeGroup| match holders_to_forgo(group.scheme, ring) {
-        Some(holders) if holders > ring && is_left_behind(&view.table, group.vault) => 1,
-        holders => holders.unwrap_or(group.scheme.n()),
-    };
-    let wide: usize = groups.iter().filter(|group| needed(group) > left).map(|group| group.stripes).sum();
-    let widest = groups.iter().map(needed).max()?;
-    let vaults = BTreeSet::from_iter(groups.iter().filter(|group| needed(group) > ring).map(|group| group.vault));
-    let is_any_full = now && view.ring.nodes().iter().any(|node| *node != view.me && !view.table.takes_shards(node));
-    (wide > 0).then(|| {
-        format!(
-            "Without this node {left} remain{how}, but {wide} of the stripes here need as many as {widest} nodes: \
-             some of their shards have no other place, and this node cannot become empty before enough other nodes \
-             join{}{}",
-            advice_to_narrow(&view.table, &vaults, ring),
-            if is_any_full { WAIT_FOR_TRASH } else { "" }
-        )
-    })
+/// Returns how many other nodes a group's stripes need before this node may give up its shards. `nodes_with_space` is
+/// the number of other nodes on the ring that are not full.
+fn nodes_needed(table: &MemberTable, group: &StripeGroup, nodes_with_space: usize) -> usize {
+    match holders_to_forgo(group.scheme, nodes_with_space) {
+        // There is a node for each shard, so the stripes keep their full width.
+        None => group.scheme.n(),
+        // The stripes cannot keep enough parity, but nobody remains to recode them. They do not hold up the departure.
+        Some(min_holders) if min_holders > nodes_with_space && is_left_behind(table, group.vault) => 1,
+        // The stripes do without some parity shards, but must keep this many.
+        Some(min_holders) => min_holders,
+    }
 }
 
-/// Returns advice on how the owners of these vaults can make their data fit on the `ring` nodes that remain.
-fn advice_to_narrow(table: &MemberTable, tags: &BTreeSet<VaultTag>, ring: usize) -> String {
-    let vaults = table.vaults().map(|cert| cert.vault()).filter(|vault| ring > 1 && tags.contains(&vault.into()));
-    let way = |vault| {
+/// Returns a warning if some stripes need more nodes than there are destinations.
+fn width_warning(rpc: &Rpc, groups: &[StripeGroup], destinations: Destinations) -> Option<String> {
+    let view = rpc.membership.view();
+    let other_nodes = || view.ring.nodes().iter().filter(|node| **node != view.me);
+    let nodes_with_space = other_nodes().filter(|node| view.table.takes_shards(node)).count();
+    let (destination_count, qualifier) = match destinations {
+        Destinations::AvailableNow => (
+            other_nodes().filter(|node| view.is_up(node) && view.table.takes_shards(node)).count(),
+            " up and with room",
+        ),
+        Destinations::WholeRing => (other_nodes().count(), ""),
+    };
+    let needed = |group: &StripeGroup| nodes_needed(&view.table, group, nodes_with_space);
+    let too_wide_count: usize =
+        groups.iter().filter(|group| needed(group) > destination_count).map(|group| group.stripe_count).sum();
+    if too_wide_count == 0 {
+        return None;
+    }
+    let widest = groups.iter().map(needed).max()?;
+    // Recoding is advised only for stripes that would not fit even if all nodes were up.
+    let vaults_to_recode =
+        BTreeSet::from_iter(groups.iter().filter(|group| needed(group) > nodes_with_space).map(|group| group.vault));
+    let mentions_trash = destinations == Destinations::AvailableNow && nodes_with_space < other_nodes().count();
+    Some(format!(
+        "Without this node {destination_count} remain{qualifier}, but {too_wide_count} of the stripes here need as many as {widest} nodes: \
+             some of their shards have no other place, and this node cannot become empty before enough other nodes \
+             join{}{}",
+        advice_to_narrow(&view.table, &vaults_to_recode, nodes_with_space),
+        if mentions_trash { WAIT_FOR_TRASH } else { "" }
+    ))
+}
+
+/// Returns advice on how the owners of these vaults can make their data fit on the remaining nodes.
+fn advice_to_narrow(table: &MemberTable, tags: &BTreeSet<VaultTag>, nodes_with_space: usize) -> String {
+    if nodes_with_space <= 1 {
+        return String::new();
+    }
+    let vaults = table.vaults().map(|cert| cert.vault()).filter(|vault| tags.contains(&vault.into()));
+    let advice_for = |vault| {
         let name = table.admin_records().owner_name(&vault);
         let name = name.map_or_else(|| format!("Vault {}", VaultId::short(&vault)), |name| format!("{name:?}"));
         // The advice includes `--now`, or the old stripes would stay for the grace period and take the space of the
@@ -147,31 +178,37 @@ fn advice_to_narrow(table: &MemberTable, tags: &BTreeSet<VaultTag>, ring: usize)
              frees its deleted data at once and for good"
         )
     };
-    vaults.take(MAX_NAMED_VAULTS).map(way).collect()
+    vaults.take(MAX_NAMED_VAULTS).map(advice_for).collect()
 }
 
 /// Returns a warning if the data does not fit on the other nodes that answer.
 async fn space_warning(rpc: &Rpc, groups: &[StripeGroup]) -> Option<String> {
     let view = rpc.membership.view();
-    let sampled: u64 = groups.iter().map(|group| group.bytes).sum();
+    let sampled_bytes: u64 = groups.iter().map(|group| group.bytes).sum();
     // The mean width of the stripes, weighted by their size.
-    let width = groups.iter().map(|group| group.bytes * group.scheme.n() as u64).sum::<u64>().checked_div(sampled)?;
-    let others = stream::iter(view.others_up().filter(|node| view.ring.contains(node)).collect::<Vec<_>>());
-    let reports = others.map(|node| async move { Some((node, report::of(rpc, node).await.report?)) });
-    let reports: Vec<_> = reports.buffer_unordered(super::ASKED_AT_ONCE).filter_map(std::future::ready).collect().await;
-    let held = rpc.store.usage().live;
-    let stored = reports.iter().map(|(_, report)| report.used).fold(held, u64::saturating_add);
-    let hold = |(node, report): &(NodeId, wire::StatusReply)| {
+    let width =
+        groups.iter().map(|group| group.bytes * group.scheme.n() as u64).sum::<u64>().checked_div(sampled_bytes)?;
+    let peers = stream::iter(view.others_up().filter(|node| view.ring.contains(node)).collect::<Vec<_>>());
+    let reports = peers.map(|node| async move { Some((node, report::fetch_status(rpc, node).await.report?)) });
+    let reports: Vec<_> =
+        reports.buffer_unordered(super::MAX_CONCURRENT_CALLS).filter_map(std::future::ready).collect().await;
+    let local_bytes = rpc.store.usage().live;
+    let total_bytes = reports.iter().map(|(_, report)| report.used).fold(local_bytes, u64::saturating_add);
+    let capacity_of = |(node, report): &(NodeId, wire::StatusReply)| {
         Some(report.used.saturating_add(free_shard_space(view.table.record(node)?, Some(report))))
     };
-    let on_all = shards_fit(reports.iter().filter_map(hold), width as usize, stored);
-    // Also try without the full nodes, since a stripe can do without the shards that only they could take.
-    let taking = reports.iter().filter(|(node, _)| view.table.takes_shards(node));
-    (!on_all && !shards_fit(taking.filter_map(hold), width as usize, stored)).then(|| {
+    if shards_fit(reports.iter().filter_map(capacity_of), width as usize, total_bytes) {
+        return None;
+    }
+    // Try again without the full nodes. With fewer nodes than shards, a stripe omits some parity. For example, stripes
+    // of four shards cannot grow if one of four nodes is full, but may fit on the other three.
+    let reports_with_space = reports.iter().filter(|(node, _)| view.table.takes_shards(node));
+    let fits_without_full_nodes = shards_fit(reports_with_space.filter_map(capacity_of), width as usize, total_bytes);
+    (!fits_without_full_nodes).then(|| {
         format!(
             "The other nodes that are up lack room for the {} here, as none takes a second shard of a stripe. This \
              node cannot become empty before they offer more, data is pruned, or another node joins",
-            format_size(held)
+            format_size(local_bytes)
         )
     })
 }

@@ -49,8 +49,9 @@ async fn check(vaults: &Arc<Vaults>, trashed: &mut BTreeSet<VaultId>) -> Result<
     let view = vaults.membership.view();
     let before = vaults.endings.countdowns.lock().clone();
     let running_ms = vaults.ctx.running_ms();
-    let (counts, expired) = update_countdowns(ended_vaults(&view.table), &before, running_ms);
-    let was_expired = before.iter().filter(|(_, count)| count.remaining(running_ms).is_zero()).map(|(vault, _)| *vault);
+    let (countdowns, expired) = update_countdowns(ended_vaults(&view.table), &before, running_ms);
+    let was_expired =
+        before.iter().filter(|(_, countdown)| countdown.remaining(running_ms).is_zero()).map(|(vault, _)| *vault);
     let cancelled: BTreeSet<VaultId> = was_expired.filter(|vault| !expired.contains(vault)).collect();
     vaults.live_sets.set_ended(expired.clone());
     trashed.retain(|vault| expired.contains(vault));
@@ -65,7 +66,7 @@ async fn check(vaults: &Arc<Vaults>, trashed: &mut BTreeSet<VaultId>) -> Result<
         );
     }
     // Saved after the revival, so that a node which is stopped midway resumes it.
-    vaults.blocking(move |vaults| vaults.endings.set(counts)).await??;
+    vaults.blocking(move |vaults| vaults.endings.set(countdowns)).await??;
     // A node without a majority may have an outdated table, so it trashes nothing.
     if !expired.is_subset(trashed) && view.has_majority() {
         let ended = expired.clone();
@@ -95,11 +96,11 @@ fn revive(vaults: &Vaults, vault_ids: &BTreeSet<VaultId>, stripes: &[StripeId]) 
     Ok(revived)
 }
 
-/// Runs `act` on all local stripes of these vaults, within the background budget, and sums the results.
+/// Runs `process_batch` on all local stripes of these vaults, within the background budget, and sums the results.
 async fn for_each_batch(
     vaults: &Arc<Vaults>,
     vault_ids: &BTreeSet<VaultId>,
-    act: impl Fn(&Vaults, &[StripeId]) -> Result<u64, StoreError> + Clone + Send + 'static,
+    process_batch: impl Fn(&Vaults, &[StripeId]) -> Result<u64, StoreError> + Clone + Send + 'static,
 ) -> Result<u64, StoreError> {
     let mut tags: Vec<VaultTag> = vault_ids.iter().map(VaultTag::from).collect();
     // Shards stored by an older version have an empty vault tag. Only their header names the vault.
@@ -112,7 +113,7 @@ async fn for_each_batch(
         after = Some(*last);
         stripes.retain(|stripe| vaults.store.shards_of(stripe).first().is_some_and(|held| tags.contains(&held.vault)));
         vaults.throttle.pace(stripes.len() * HEADER_READ_COST).await;
-        let act = act.clone();
-        done += vaults.blocking(move |vaults| act(vaults, &stripes)).await??;
+        let process_batch = process_batch.clone();
+        done += vaults.blocking(move |vaults| process_batch(vaults, &stripes)).await??;
     }
 }

@@ -5,8 +5,9 @@
 //! withholds its heads, which it always could. A replica that is still catching up with the others (*unsettled*) skips
 //! no exchange.
 //!
-//! Each call also carries the caller's *step counter*, and the reply has the last value that the peer remembers. That
-//! is how `steps` detects a rolled-back data folder.
+//! Each call also carries the caller's *step counter*, which rises as it accepts heads. The reply's `memory` has the
+//! last value that the peer remembers. If that is one which the caller never reached, its data directory was rolled
+//! back (see `steps`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +18,7 @@ use potluck_proto::id::{Digest, NodeId, VaultId};
 use potluck_proto::replica::Replica;
 use potluck_proto::wire::{self, reply, request};
 
-use super::{EXCHANGE_TIMEOUT, EXCHANGES, HeadReplicas};
+use super::{EXCHANGE_TIMEOUT, HeadReplicas, MAX_CONCURRENT_EXCHANGES};
 use crate::membership::View;
 
 /// The pairs of a peer and a vault for which the peer has the same heads as this node.
@@ -28,7 +29,7 @@ pub(super) struct LastComparison {
     /// This node's step counter, as it was last sent to that peer.
     sent_steps: wire::Steps,
     /// The digest that the peer has sent since this node's last round, if it was the same as here.
-    shared: Option<Bytes>,
+    matching_peer_digest: Option<Bytes>,
 }
 
 /// Returns a hash of a replica's heads, and of the list of nodes that replicate them.
@@ -38,34 +39,39 @@ pub(super) fn fingerprint(vault: &VaultId, replica: &Replica) -> u64 {
     Digest::of(&bytes).0.first_chunk().copied().map_or(0, u64::from_le_bytes)
 }
 
-/// Returns one hash over the fingerprints (`marks`) of several vaults.
-fn digest(marks: &BTreeMap<VaultId, u64>) -> Bytes {
-    Bytes::copy_from_slice(&Digest::of(&Vec::from_iter(marks.values().flat_map(|mark| mark.to_le_bytes()))).0[..16])
+/// Returns one hash over the fingerprints of several vaults.
+fn digest(by_vault: &BTreeMap<VaultId, u64>) -> Bytes {
+    Bytes::copy_from_slice(
+        &Digest::of(&Vec::from_iter(by_vault.values().flat_map(|fingerprint| fingerprint.to_le_bytes()))).0[..16],
+    )
 }
 
 impl HeadReplicas {
     /// Returns the fingerprints of the vaults that both nodes replicate.
     async fn fingerprints(&self, both: [NodeId; 2]) -> BTreeMap<VaultId, u64> {
         let slots = self.slots.lock().clone();
-        let mut marks = BTreeMap::new();
+        let mut by_vault = BTreeMap::new();
         for (vault, slot) in slots {
             let replica = slot.lock().await;
             if both.iter().all(|node| replica.list().contains(node)) {
-                marks.insert(vault, fingerprint(&vault, &replica));
+                by_vault.insert(vault, fingerprint(&vault, &replica));
             }
         }
-        marks
+        by_vault
     }
 
     /// Answers a peer's digest: either "same", or the fingerprints of all shared vaults.
     pub(super) async fn answer_digest(&self, caller: NodeId, call: &wire::ExchangeHeads) -> wire::HeadsReply {
-        let marks = self.fingerprints([self.membership.view().me, caller]).await;
-        let is_same = digest(&marks) == call.digest;
-        self.compared.lock().entry(caller).and_modify(|last| last.shared = is_same.then(|| digest(&marks)));
+        let by_vault = self.fingerprints([self.membership.view().me, caller]).await;
+        let is_same = digest(&by_vault) == call.digest;
+        self.last_comparisons
+            .lock()
+            .entry(caller)
+            .and_modify(|last| last.matching_peer_digest = is_same.then(|| digest(&by_vault)));
         let step = call.steps.as_ref().map_or(0, |steps| self.steps.lock().record_peer(caller, steps));
         wire::HeadsReply {
             is_same,
-            marks: if is_same { Vec::new() } else { marks.into_values().collect() },
+            marks: if is_same { Vec::new() } else { by_vault.into_values().collect() },
             memory: Some(wire::Memory { step, forgotten: false }),
             ..Default::default()
         }
@@ -74,39 +80,44 @@ impl HeadReplicas {
     /// Compares digests with all peers that are up.
     pub(super) async fn compare_digests(&self, endpoint: &Endpoint, view: &View) -> AgreedVaults {
         let calls = Vec::from_iter(view.others_up().map(|node| self.compare_with(endpoint, view, node)));
-        let agreed: Vec<_> = stream::iter(calls).buffer_unordered(EXCHANGES).collect().await;
+        let agreed: Vec<_> = stream::iter(calls).buffer_unordered(MAX_CONCURRENT_EXCHANGES).collect().await;
         agreed.into_iter().flatten().flatten().collect()
     }
 
     /// Returns the vaults on which this node and a peer agree, or `None` if they share none or the call fails.
     async fn compare_with(&self, endpoint: &Endpoint, view: &View, node: NodeId) -> Option<AgreedVaults> {
-        let marks = self.fingerprints([view.me, node]).await;
-        let peer = view.peer(&node).filter(|_| !marks.is_empty())?;
-        let sent_steps = self.steps.lock().own().to_wire();
-        // Skip the call if the peer has just sent an equal digest, and already knows this node's step counter.
-        let shared = self
-            .compared
-            .lock()
-            .get_mut(&node)
-            .and_then(|last| last.shared.take().filter(|_| last.sent_steps == sent_steps));
-        if shared == Some(digest(&marks)) {
-            return Some(marks.into_keys().map(|vault| (node, vault)).collect());
+        let by_vault = self.fingerprints([view.me, node]).await;
+        if by_vault.is_empty() {
+            return None;
         }
-        let steps = Some(sent_steps);
-        let call =
-            request::Kind::ExchangeHeads(wire::ExchangeHeads { digest: digest(&marks), steps, ..Default::default() });
+        let peer = view.peer(&node)?;
+        let own_digest = digest(&by_vault);
+        let sent_steps = self.steps.lock().own().to_wire();
+        if self.can_skip_call(node, &own_digest, sent_steps) {
+            return Some(by_vault.into_keys().map(|vault| (node, vault)).collect());
+        }
+        let call = request::Kind::ExchangeHeads(wire::ExchangeHeads {
+            digest: own_digest,
+            steps: Some(sent_steps),
+            ..Default::default()
+        });
         let Ok((reply::Kind::Heads(reply), _)) = endpoint.call(&peer, call, Vec::new(), EXCHANGE_TIMEOUT).await else {
             return None;
         };
-        self.steps.lock().record_remembered(node, reply.memory.map_or(0, |memory| memory.step));
-        self.compared.lock().insert(node, LastComparison { sent_steps, shared: None });
-        let theirs = BTreeSet::from_iter(reply.marks);
-        Some(
-            marks
-                .into_iter()
-                .filter(|(_, mark)| reply.is_same || theirs.contains(mark))
-                .map(|(vault, _)| (node, vault))
-                .collect(),
-        )
+        self.steps.lock().record_peer_report(node, reply.memory.map_or(0, |memory| memory.step));
+        self.last_comparisons.lock().insert(node, LastComparison { sent_steps, matching_peer_digest: None });
+        let peer_fingerprints = BTreeSet::from_iter(reply.marks);
+        let agreed =
+            by_vault.into_iter().filter(|(_, fingerprint)| reply.is_same || peer_fingerprints.contains(fingerprint));
+        Some(agreed.map(|(vault, _)| (node, vault)).collect())
+    }
+
+    /// Returns whether `node` has just sent a digest equal to `own_digest`, and already knows this node's step counter.
+    /// Each received digest saves at most one call.
+    fn can_skip_call(&self, node: NodeId, own_digest: &Bytes, own_steps: wire::Steps) -> bool {
+        let mut comparisons = self.last_comparisons.lock();
+        let Some(last) = comparisons.get_mut(&node) else { return false };
+        let peer_digest = last.matching_peer_digest.take();
+        peer_digest.as_ref() == Some(own_digest) && last.sent_steps == own_steps
     }
 }

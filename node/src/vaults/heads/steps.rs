@@ -7,6 +7,9 @@
 //!
 //! The log's sequence number would not work, because the older copy soon reaches the same values again. So the counter
 //! *leaps* by a random amount at each start, and any skipped step must come from a forgotten run.
+//!
+//! For example, a copy is made at step 100, and the node goes on to step 130. Started from the copy, it leaps to step
+//! 5000, so it knows the steps up to 100 and from 5000. A peer then reports 130, which reveals the rollback.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,30 +32,30 @@ const MAX_STEPS_AHEAD: u64 = 1 << 48;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Steps {
     /// The last step that was found on disk. All steps up to it count as this node's own.
-    found: u64,
-    /// The steps of this run: `first..=now`.
-    first: u64,
-    now: u64,
+    loaded: u64,
+    /// The steps of this run are `run_first..=current`.
+    run_first: u64,
+    current: u64,
 }
 
 impl Steps {
-    /// Starts a new run after `found`, at startup or after a rollback is detected.
-    fn after(found: u64, leap: u32) -> Self {
-        let first = found.saturating_add(1 + u64::from(leap));
-        Self { found, first, now: first }
+    /// Starts a new run after the step `loaded`, at startup or after a rollback is detected.
+    fn after(loaded: u64, leap: u32) -> Self {
+        let run_first = loaded.saturating_add(1 + u64::from(leap));
+        Self { loaded, run_first, current: run_first }
     }
 
     /// Returns whether the node has taken this step.
     pub(super) fn knows(&self, step: u64) -> bool {
-        step <= self.found || (self.first..=self.now).contains(&step)
+        step <= self.loaded || (self.run_first..=self.current).contains(&step)
     }
 
     pub(super) fn to_wire(self) -> wire::Steps {
-        wire::Steps { found: self.found, first: self.first, now: self.now }
+        wire::Steps { found: self.loaded, first: self.run_first, now: self.current }
     }
 
     fn from_wire(steps: &wire::Steps) -> Self {
-        Self { found: steps.found, first: steps.first, now: steps.now }
+        Self { loaded: steps.found, run_first: steps.first, current: steps.now }
     }
 }
 
@@ -64,30 +67,31 @@ pub(super) struct StepCounters {
     /// Heads were accepted since the last step.
     has_new_heads: bool,
     /// The last step of each other node.
-    others: BTreeMap<NodeId, u64>,
-    /// `others` has unsaved changes.
+    peer_steps: BTreeMap<NodeId, u64>,
+    /// `peer_steps` has unsaved changes.
     has_unsaved_peers: bool,
     /// The random leap of this run.
     leap: u32,
     /// A step that this node has forgotten.
-    forgotten: Option<u64>,
-    /// Peers that have reported a forgotten step in this run. Each may do so once, so a liar cannot block settling.
+    forgotten_step: Option<u64>,
+    /// Peers that have reported a forgotten step in this run. Each may do so once, so a liar cannot make this node
+    /// refetch its heads forever.
     reporters: BTreeSet<NodeId>,
 }
 
 impl StepCounters {
     /// Starts a run from the stored bytes, if any. Persist the result before announcing it.
-    pub(super) fn begin(found: Option<&[u8]>, leap: u32) -> Result<Self, DecodeError> {
-        let Some(bytes) = found else { return Ok(Self { own: Steps::after(0, leap), leap, ..Self::default() }) };
+    pub(super) fn begin(saved_bytes: Option<&[u8]>, leap: u32) -> Result<Self, DecodeError> {
+        let Some(bytes) = saved_bytes else { return Ok(Self { own: Steps::after(0, leap), leap, ..Self::default() }) };
         let mut decoder = Decoder::new(bytes);
         decoder.version("steps", VERSION)?;
-        let found = decoder.u64("step")?;
-        let mut others = BTreeMap::new();
+        let loaded = decoder.u64("step")?;
+        let mut peer_steps = BTreeMap::new();
         for _ in 0..decoder.count("nodes", NODES_LIMIT)? {
-            others.insert(decoder.id("node")?, decoder.u64("step")?);
+            peer_steps.insert(decoder.id("node")?, decoder.u64("step")?);
         }
         decoder.finish()?;
-        Ok(Self { own: Steps::after(found, leap), others, leap, ..Self::default() })
+        Ok(Self { own: Steps::after(loaded, leap), peer_steps, leap, ..Self::default() })
     }
 
     pub(super) fn own(&self) -> Steps {
@@ -95,55 +99,58 @@ impl StepCounters {
     }
 
     /// Records that heads were accepted.
-    pub(super) fn note_new_heads(&mut self) {
+    pub(super) fn record_new_heads(&mut self) {
         self.has_new_heads = true;
     }
 
     /// Records a peer's steps, and returns the step that is remembered for it. If the peer does not know the step that
     /// was remembered so far, that step stays, so that the peer learns of its rollback.
     pub(super) fn record_peer(&mut self, node: NodeId, steps: &wire::Steps) -> u64 {
-        let last = self.others.get(&node).copied().unwrap_or(0);
-        if steps.now == last || !Steps::from_wire(steps).knows(last) {
-            return last;
+        let remembered = self.peer_steps.get(&node).copied().unwrap_or(0);
+        if steps.now == remembered || !Steps::from_wire(steps).knows(remembered) {
+            return remembered;
         }
-        if self.others.len() < NODES_LIMIT || last > 0 {
-            self.others.insert(node, steps.now);
+        let is_tracked = remembered > 0;
+        if is_tracked || self.peer_steps.len() < NODES_LIMIT {
+            self.peer_steps.insert(node, steps.now);
             self.has_unsaved_peers = true;
         }
         steps.now
     }
 
-    /// The next steps to announce, and the bytes to persist first. `None` if nothing has changed.
-    pub(super) fn next(&mut self) -> Option<(Steps, Vec<u8>)> {
+    /// Returns the next steps to announce, with the bytes to persist first, and clears the flags of unsaved changes.
+    /// Returns `None` if nothing has changed.
+    pub(super) fn take_pending_save(&mut self) -> Option<(Steps, Vec<u8>)> {
         let has_new_heads = std::mem::take(&mut self.has_new_heads);
         let has_unsaved_peers = std::mem::take(&mut self.has_unsaved_peers);
-        let next = Steps { now: self.own.now.saturating_add(u64::from(has_new_heads)), ..self.own };
+        let next = Steps { current: self.own.current.saturating_add(u64::from(has_new_heads)), ..self.own };
         (has_new_heads || has_unsaved_peers).then(|| (next, self.encode(next)))
     }
 
-    /// Records the last step of this node that the peer `by` remembers.
-    pub(super) fn record_remembered(&mut self, by: NodeId, step: u64) {
-        let is_made_up = step >= self.own.now.saturating_add(MAX_STEPS_AHEAD);
-        if !self.own.knows(step) && !is_made_up && self.reporters.insert(by) {
-            self.forgotten = self.forgotten.max(Some(step));
+    /// Records the last step of this node that `peer` remembers.
+    pub(super) fn record_peer_report(&mut self, peer: NodeId, step: u64) {
+        let is_forged = step >= self.own.current.saturating_add(MAX_STEPS_AHEAD);
+        if !self.own.knows(step) && !is_forged && self.reporters.insert(peer) {
+            self.forgotten_step = self.forgotten_step.max(Some(step));
         }
     }
 
     /// Returns whether a peer has reported a forgotten step that is not yet handled.
     pub(super) fn has_forgotten(&self) -> bool {
-        self.forgotten.is_some()
+        self.forgotten_step.is_some()
     }
 
-    /// Like `next`, but leaps past the forgotten step. Persist the result only after marking all replicas as forgotten.
+    /// If a forgotten step was reported, returns steps that leap past it, with the bytes to persist. Persist them only
+    /// after marking all head replicas as possibly lacking heads, or a crash could hide the rollback.
     pub(super) fn next_after_forgotten(&self) -> Option<(Steps, Vec<u8>)> {
-        let next = Steps::after(self.forgotten?.max(self.own.now), self.leap);
+        let next = Steps::after(self.forgotten_step?.max(self.own.current), self.leap);
         Some((next, self.encode(next)))
     }
 
     /// Records that these steps are on disk.
     pub(super) fn mark_saved(&mut self, steps: Steps) {
         self.own = steps;
-        self.forgotten = self.forgotten.filter(|step| !steps.knows(*step));
+        self.forgotten_step = self.forgotten_step.filter(|step| !steps.knows(*step));
     }
 
     /// Records a failed write, so that it is retried.
@@ -154,8 +161,8 @@ impl StepCounters {
 
     pub(super) fn encode(&self, own: Steps) -> Vec<u8> {
         let mut encoder = Encoder::new();
-        encoder.u16(VERSION).u64(own.now).varint(self.others.len() as u64);
-        for (node, step) in &self.others {
+        encoder.u16(VERSION).u64(own.current).varint(self.peer_steps.len() as u64);
+        for (node, step) in &self.peer_steps {
             encoder.raw(node.as_bytes()).u64(*step);
         }
         encoder.into_bytes()
@@ -170,37 +177,37 @@ mod tests {
 
     /// Simulates a startup from `disk`.
     fn start(disk: &mut Vec<u8>, leap: u32) -> StepCounters {
-        let memory = StepCounters::begin(Some(&disk[..]).filter(|disk| !disk.is_empty()), leap).unwrap();
-        *disk = memory.encode(memory.own());
-        memory
+        let counters = StepCounters::begin(Some(&disk[..]).filter(|disk| !disk.is_empty()), leap).unwrap();
+        *disk = counters.encode(counters.own());
+        counters
     }
 
-    fn take(memory: &mut StepCounters, disk: &mut Vec<u8>) {
-        memory.note_new_heads();
-        let (steps, bytes) = memory.next().unwrap();
+    fn take(counters: &mut StepCounters, disk: &mut Vec<u8>) {
+        counters.record_new_heads();
+        let (steps, bytes) = counters.take_pending_save().unwrap();
         *disk = bytes;
-        memory.mark_saved(steps);
-        assert_eq!(memory.next(), None);
+        counters.mark_saved(steps);
+        assert_eq!(counters.take_pending_save(), None);
     }
 
     /// Returns whether the other names a step that this one has forgotten.
-    fn is_set_back(memory: &mut StepCounters, other: &mut StepCounters) -> bool {
-        let step = other.record_peer(ME, &memory.own().to_wire());
-        memory.record_remembered(NodeId([2; 32]), step);
-        !memory.own().knows(step)
+    fn is_set_back(counters: &mut StepCounters, other: &mut StepCounters) -> bool {
+        let step = other.record_peer(ME, &counters.own().to_wire());
+        counters.record_peer_report(NodeId([2; 32]), step);
+        !counters.own().knows(step)
     }
 
     #[test]
     fn restarts_are_not_taken_for_rollbacks() {
         let mut disk = Vec::new();
-        let mut others = [StepCounters::default(), StepCounters::default()];
+        let mut peer_steps = [StepCounters::default(), StepCounters::default()];
         for life in 0..20 {
-            let mut memory = start(&mut disk, life * 7 % 5);
+            let mut counters = start(&mut disk, life * 7 % 5);
             for step in 0..life {
-                assert!(!is_set_back(&mut memory, &mut others[0]));
-                take(&mut memory, &mut disk);
+                assert!(!is_set_back(&mut counters, &mut peer_steps[0]));
+                take(&mut counters, &mut disk);
                 // The other is away most of the time.
-                assert!(step % 7 > 0 || !is_set_back(&mut memory, &mut others[1]));
+                assert!(step % 7 > 0 || !is_set_back(&mut counters, &mut peer_steps[1]));
             }
         }
     }
@@ -210,54 +217,54 @@ mod tests {
         let mut disk = Vec::new();
         let mut other = StepCounters::default();
         let mut away = StepCounters::default();
-        let mut memory = start(&mut disk, 5);
+        let mut counters = start(&mut disk, 5);
         let copies = [disk.clone(), {
-            take(&mut memory, &mut disk);
-            assert!(!is_set_back(&mut memory, &mut other) && !is_set_back(&mut memory, &mut away));
+            take(&mut counters, &mut disk);
+            assert!(!is_set_back(&mut counters, &mut other) && !is_set_back(&mut counters, &mut away));
             disk.clone()
         }];
-        take(&mut memory, &mut disk);
-        assert!(!is_set_back(&mut memory, &mut other));
-        let mut memory = start(&mut disk, 3);
-        take(&mut memory, &mut disk);
-        assert!(!is_set_back(&mut memory, &mut other));
+        take(&mut counters, &mut disk);
+        assert!(!is_set_back(&mut counters, &mut other));
+        let mut counters = start(&mut disk, 3);
+        take(&mut counters, &mut disk);
+        assert!(!is_set_back(&mut counters, &mut other));
         for (copy, leap) in copies.into_iter().zip([1000, 20_000]) {
             let mut disk = copy;
             let memory_of_others = other.encode(Steps::default());
             let mut other = StepCounters::begin(Some(&memory_of_others), 0).unwrap();
-            let mut memory = start(&mut disk, leap);
-            assert!(is_set_back(&mut memory, &mut other));
-            take(&mut memory, &mut disk);
-            assert!(is_set_back(&mut memory, &mut other), "the first answer may get lost");
-            assert!(memory.has_forgotten());
-            let (steps, bytes) = memory.next_after_forgotten().unwrap();
-            (disk, _) = (bytes, memory.mark_saved(steps));
-            assert!(!is_set_back(&mut memory, &mut other) && !memory.has_forgotten());
-            let mut memory = start(&mut disk, 2);
-            assert!(!is_set_back(&mut memory, &mut other) && !is_set_back(&mut memory, &mut away));
+            let mut counters = start(&mut disk, leap);
+            assert!(is_set_back(&mut counters, &mut other));
+            take(&mut counters, &mut disk);
+            assert!(is_set_back(&mut counters, &mut other), "the first answer may get lost");
+            assert!(counters.has_forgotten());
+            let (steps, bytes) = counters.next_after_forgotten().unwrap();
+            (disk, _) = (bytes, counters.mark_saved(steps));
+            assert!(!is_set_back(&mut counters, &mut other) && !counters.has_forgotten());
+            let mut counters = start(&mut disk, 2);
+            assert!(!is_set_back(&mut counters, &mut other) && !is_set_back(&mut counters, &mut away));
         }
     }
 
     #[test]
     fn a_lying_peer_is_believed_only_once() {
-        let mut memory = start(&mut Vec::new(), 0);
-        memory.record_remembered(ME, u64::MAX);
-        assert!(!memory.has_forgotten());
+        let mut counters = start(&mut Vec::new(), 0);
+        counters.record_peer_report(ME, u64::MAX);
+        assert!(!counters.has_forgotten());
         for step in [1000, 1 << 40, 1 << 41] {
-            memory.record_remembered(ME, step);
-            assert_eq!(memory.has_forgotten(), step == 1000);
-            if let Some((steps, _)) = memory.next_after_forgotten() {
-                memory.mark_saved(steps);
+            counters.record_peer_report(ME, step);
+            assert_eq!(counters.has_forgotten(), step == 1000);
+            if let Some((steps, _)) = counters.next_after_forgotten() {
+                counters.mark_saved(steps);
             }
         }
     }
 
     #[test]
     fn the_stored_format_is_as_documented() {
-        let mut memory = StepCounters::begin(None, 0).unwrap();
-        memory.record_peer(ME, &wire::Steps { found: 0, first: 3, now: 9 });
+        let mut counters = StepCounters::begin(None, 0).unwrap();
+        counters.record_peer(ME, &wire::Steps { found: 0, first: 3, now: 9 });
         let expected = [&[1, 0][..], &1u64.to_le_bytes(), &[1], &ME.0, &9u64.to_le_bytes()].concat();
-        assert_eq!(memory.next().unwrap().1, expected);
+        assert_eq!(counters.take_pending_save().unwrap().1, expected);
         assert!((0..expected.len()).all(|cut| StepCounters::begin(Some(&expected[..cut]), 0).is_err()));
     }
 }

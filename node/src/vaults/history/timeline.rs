@@ -1,9 +1,15 @@
 //! The earlier heads of one vault (its *timeline*), from which the owner can get back deleted or overwritten data. It
 //! is limited to a byte budget. This file does no I/O. Layout: FORMAT.md, "History".
 //!
-//! Over the budget, the least valuable heads are dropped. Only this node's clock counts, and a head's value is the time
-//! between the previous and the next head of its device. So a device that floods the vault with commits only makes its
-//! own heads cheaper, and cannot push out the others.
+//! Over the budget, heads are dropped by two rules, which use only this node's clock:
+//!
+//! - Half of the budget protects the recent heads that span the most time, from the previous to the next head of their
+//!   device. So a device that floods the vault with commits cannot push out the earlier heads.
+//! - Of the other heads, those go first whose loss leaves the smallest gap for its age. So the timeline gets sparser
+//!   with age.
+//!
+//! Each prune publishes a numbered *live set*, the list of stripes that are still needed. A head expires once a later
+//! live set has had its data deleted.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -19,7 +25,7 @@ use potluck_proto::wire;
 /// The maximum size of a timeline's heads in bytes, which is about 600 typical heads.
 const MAX_BYTES: usize = 256 << 10;
 
-/// Beyond this age, twice the default grace period, a head is kept only to cover its part of the timeline.
+/// A head that was superseded longer ago than this, twice the default grace period, is no longer protected.
 const RECENT_MS: u64 = 60 * DAY_MS;
 
 /// The value of a time that has not come yet.
@@ -34,13 +40,13 @@ struct TimelineEntry {
     /// The number of the live set that the head names.
     live_set: u64,
     /// A guest has signed the head.
-    is_guests: bool,
+    is_from_guest: bool,
     /// When its device's previous head, this head, and its device's next head arrived, in milliseconds since 1970.
     previous_arrival_ms: u64,
     arrival_ms: u64,
     superseded_ms: u64,
-    /// The node's running time when the grace period of a later live set ended.
-    expired_ms: u64,
+    /// The node's running time when the grace period of a later live set ended, or `NOT_YET`.
+    garbage_since_running_ms: u64,
 }
 
 /// Heads in the order of their arrival.
@@ -60,17 +66,17 @@ impl Timeline {
             previous_arrival_ms = last.arrival_ms;
         }
         let live_set = head.live_set;
-        let is_guests = head.is_from_guest();
+        let is_from_guest = head.is_from_guest();
         let head = head.bytes().clone();
         self.0.push(TimelineEntry {
             head,
             device,
             live_set,
-            is_guests,
+            is_from_guest,
             previous_arrival_ms,
             arrival_ms: now_ms,
             superseded_ms: NOT_YET,
-            expired_ms: NOT_YET,
+            garbage_since_running_ms: NOT_YET,
         });
         if self.bytes() > MAX_BYTES {
             self.shrink(now_ms);
@@ -82,55 +88,66 @@ impl Timeline {
         self.0.iter().map(|entry| entry.head.len()).sum()
     }
 
-    /// Drops heads down to 7/8 of the budget. Half of it keeps the recent heads that were current for longest. The rest
-    /// covers the whole timeline, more sparsely with age.
+    /// Drops the least valuable unprotected heads, down to 7/8 of the budget.
     fn shrink(&mut self, now_ms: u64) {
-        let mut is_kept = self.longest_lasting(now_ms);
+        let mut is_protected = self.protected_entries(now_ms);
         while self.bytes() > MAX_BYTES / 8 * 7 {
-            // Dropping a head leaves a gap, from the previous to the next head of its device. The head's worth is that
-            // gap, relative to the gap's age and the head's size.
-            let mut last = BTreeMap::new();
-            let mut next = BTreeMap::new();
-            let from =
-                Vec::from_iter(self.0.iter().map(|entry| last.insert(entry.device, entry.arrival_ms).unwrap_or(0)));
-            let worth = self.0.iter().enumerate().rev().map(|(index, entry)| {
-                let until = next.insert(entry.device, entry.arrival_ms).unwrap_or(now_ms);
-                let [gap, age] = [until, now_ms].map(|end| end.abs_diff(from[index]) as f64 + 1.0);
-                (index, gap / age / entry.head.len() as f64)
-            });
-            let least = worth.filter(|(index, _)| !is_kept[*index]).min_by(|left, right| left.1.total_cmp(&right.1));
-            let Some((index, _)) = least else { return };
+            let values = self.coverage_values(now_ms);
+            // Of equal values, the newest head goes.
+            let candidates = (0..self.0.len()).rev().filter(|index| !is_protected[*index]);
+            let Some(index) = candidates.min_by(|left, right| values[*left].total_cmp(&values[*right])) else { return };
             self.0.remove(index);
-            is_kept.remove(index);
+            is_protected.remove(index);
         }
     }
 
+    /// Returns the value of each head: the gap that dropping it would leave, from the previous to the next head of its
+    /// device, relative to the gap's age and the head's size.
+    fn coverage_values(&self, now_ms: u64) -> Vec<f64> {
+        let mut gaps = vec![0..now_ms; self.0.len()];
+        let mut last_index_of_device = BTreeMap::new();
+        for (index, entry) in self.0.iter().enumerate() {
+            if let Some(previous) = last_index_of_device.insert(entry.device, index) {
+                gaps[index].start = self.0[previous].arrival_ms;
+                gaps[previous].end = entry.arrival_ms;
+            }
+        }
+        let values = gaps.iter().zip(&self.0).map(|(gap, entry)| {
+            let gap_ms = gap.end.abs_diff(gap.start) as f64 + 1.0;
+            let age_ms = now_ms.abs_diff(gap.start) as f64 + 1.0;
+            gap_ms / age_ms / entry.head.len() as f64
+        });
+        values.collect()
+    }
+
     /// Returns, for each entry, whether it is among the recent heads that were current for longest.
-    fn longest_lasting(&self, now_ms: u64) -> Vec<bool> {
+    fn protected_entries(&self, now_ms: u64) -> Vec<bool> {
         let is_recent = |(_, entry): &(usize, &TimelineEntry)| now_ms.saturating_sub(entry.superseded_ms) < RECENT_MS;
         let mut recent: Vec<_> = self.0.iter().enumerate().filter(is_recent).collect();
         // Sort by the time per KiB, rounded to a power of two, so that the older of two similar heads stays.
         recent.sort_by_key(|(_, entry)| {
-            let lasted = entry.superseded_ms.min(now_ms).saturating_sub(entry.previous_arrival_ms);
-            Reverse((lasted / (1 + entry.head.len() as u64 / 1024)).checked_ilog2())
+            let span_ms = entry.superseded_ms.min(now_ms).saturating_sub(entry.previous_arrival_ms);
+            Reverse((span_ms / (1 + entry.head.len() as u64 / 1024)).checked_ilog2())
         });
-        let mut is_kept = vec![false; self.0.len()];
+        let mut is_protected = vec![false; self.0.len()];
         let mut bytes = 0;
         for (index, entry) in recent {
             bytes += entry.head.len();
-            is_kept[index] = bytes <= MAX_BYTES / 2;
+            is_protected[index] = bytes <= MAX_BYTES / 2;
         }
-        is_kept
+        is_protected
     }
 
-    /// Drops the heads whose data has been garbage for the `trash` time. `delay_elapsed` is the newest live set whose
-    /// grace period is over. Returns whether anything has changed.
-    pub(crate) fn expire(&mut self, running_ms: u64, delay_elapsed: u64, trash: Duration) -> bool {
+    /// Drops the heads whose data has been garbage for `trash_time`. `effective_live_set` is the number of the newest
+    /// live set whose grace period is over. Returns whether anything has changed.
+    pub(crate) fn expire(&mut self, running_ms: u64, effective_live_set: u64, trash_time: Duration) -> bool {
         let mut has_changed = false;
         self.0.retain_mut(|entry| {
-            let since_ms = if entry.live_set < delay_elapsed { entry.expired_ms.min(running_ms) } else { NOT_YET };
-            let stays = since_ms == NOT_YET || Duration::from_millis(running_ms - since_ms) < trash;
-            has_changed |= std::mem::replace(&mut entry.expired_ms, since_ms) != since_ms || !stays;
+            let is_garbage = entry.live_set < effective_live_set;
+            let since_ms = if is_garbage { entry.garbage_since_running_ms.min(running_ms) } else { NOT_YET };
+            let stays = since_ms == NOT_YET || Duration::from_millis(running_ms - since_ms) < trash_time;
+            has_changed |= entry.garbage_since_running_ms != since_ms || !stays;
+            entry.garbage_since_running_ms = since_ms;
             stays
         });
         has_changed
@@ -138,8 +155,8 @@ impl Timeline {
 
     /// Adds the heads of other nodes' histories. Of two times for one head, the earlier counts.
     pub(crate) fn adopt(&mut self, mut heads: Vec<(u64, SignedHead)>) {
-        let own = std::mem::take(&mut self.0).into_iter();
-        heads.extend(own.filter_map(|entry| Some((entry.arrival_ms, SignedHead::decode(entry.head).ok()?))));
+        let own_entries = std::mem::take(&mut self.0).into_iter();
+        heads.extend(own_entries.filter_map(|entry| Some((entry.arrival_ms, SignedHead::decode(entry.head).ok()?))));
         heads.sort_by_key(|(time_ms, _)| *time_ms);
         for (time_ms, head) in &heads {
             self.record(head, *time_ms);
@@ -154,15 +171,19 @@ impl Timeline {
         let mut encoder = Encoder::new();
         encoder.u16(VERSION);
         for entry in &self.0 {
-            encoder.bytes(&entry.head).raw(entry.device.as_bytes()).u64(entry.live_set).u8(entry.is_guests.into());
-            encoder.u64(entry.previous_arrival_ms).u64(entry.arrival_ms).u64(entry.superseded_ms).u64(entry.expired_ms);
+            encoder.bytes(&entry.head).raw(entry.device.as_bytes()).u64(entry.live_set).u8(entry.is_from_guest.into());
+            encoder
+                .u64(entry.previous_arrival_ms)
+                .u64(entry.arrival_ms)
+                .u64(entry.superseded_ms)
+                .u64(entry.garbage_since_running_ms);
         }
         [blake3::hash(encoder.as_slice()).as_bytes(), encoder.as_slice()].concat()
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let sound = bytes.split_first_chunk().filter(|(sum, rest)| blake3::hash(rest).as_bytes() == *sum);
-        let (_, bytes) = sound.ok_or(DecodeError::Invalid { field: "checksum", why: "does not match" })?;
+        let verified = bytes.split_first_chunk().filter(|(sum, rest)| blake3::hash(rest).as_bytes() == *sum);
+        let (_, bytes) = verified.ok_or(DecodeError::Invalid { field: "checksum", why: "does not match" })?;
         let mut decoder = Decoder::new(bytes);
         let mut entries = Vec::new();
         decoder.version("history", VERSION)?;
@@ -171,11 +192,11 @@ impl Timeline {
                 head: Bytes::copy_from_slice(decoder.bytes("head", HEAD_LIMIT)?),
                 device: decoder.id("device")?,
                 live_set: decoder.u64("sweep")?,
-                is_guests: decoder.u8("guest")? == 1,
+                is_from_guest: decoder.u8("guest")? == 1,
                 previous_arrival_ms: decoder.u64("after")?,
                 arrival_ms: decoder.u64("came")?,
                 superseded_ms: decoder.u64("went")?,
-                expired_ms: decoder.u64("running time")?,
+                garbage_since_running_ms: decoder.u64("running time")?,
             });
         }
         Ok(Self(entries))

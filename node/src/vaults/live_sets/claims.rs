@@ -1,9 +1,10 @@
 //! Limits the live set numbers that devices *claim* when they store or reuse a stripe.
 //!
-//! Each prune publishes a live set with the next number. A stripe survives all live sets up to the number that was
-//! claimed for it. With a number far ahead, a device could store data that no prune removes, even after the device is
-//! revoked. So a high number is checked against the head replicas, and their answer is cached here. Numbers from nodes
-//! are not checked: nodes only pass them on, and a refusal could cost a stripe that has few shards left.
+//! Each prune publishes a live set, the list of the stripes that are still needed, with the next number. A stripe
+//! survives all live sets up to the number that was claimed for it. With a number far ahead, a device could store data
+//! that no prune removes, even after the device is revoked. So a high number is checked against the head replicas, and
+//! their answer is cached here. Numbers from nodes are not checked: nodes only pass them on, and a refusal could cost a
+//! stripe that has few shards left.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

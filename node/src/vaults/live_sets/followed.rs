@@ -1,12 +1,16 @@
 //! The live set by which a node collects one vault's garbage (it *follows* that live set), and the deletion grace
 //! period. This file does no I/O.
 //!
-//! Each stripe has a `last_needed` number: the newest live set under which the vault may have needed it. It starts as
-//! the newest live set that a writer has named for the stripe. When live set N is the first to omit the stripe, the
-//! number is raised to N - 1. The stripe becomes garbage once this node has followed a live set later than
-//! `last_needed` for the whole grace period.
+//! Each prune publishes a *live set* with the next number: the list of the stripes that the vault still needs. A stripe
+//! that it omits must survive for the whole grace period. A timer for each stripe would be lost when repair moves a
+//! shard. So each shard carries a live set number, `last_needed`, and the node records when it began to follow each
+//! live set.
 //!
-//! The number travels with repaired shards. So a node needs one date for each live set, and none for each stripe.
+//! For example, a stripe is written while live set 3 is the newest, so its `last_needed` is 3. Live sets 4 and 5 list
+//! it, and 6 omits it. The node then *raises* its `last_needed` to 5. The stripe becomes garbage once the node has
+//! followed a live set above 5 for the whole grace period.
+//!
+//! A live set is *applied* once the node has checked all its stripes against it, and saved their raised numbers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,14 +20,14 @@ use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::StripeId;
 use potluck_proto::live_set::LiveSet;
 
-/// The value of `delay_elapsed` for a vault without a grace period.
+/// The value of `grace_ended_through` for a vault without a grace period.
 const NO_GRACE_PERIOD: u64 = u64::MAX;
 
-/// The tags that precede `delay_elapsed` in a stored record. Version 0.3 wrote the second, and no dates.
+/// The tags that precede `grace_ended_through` in a stored record. Version 0.3 wrote the second, and no dates.
 const TAG_WITH_DATES: &[u8; 8] = b"potwaits";
 const TAG_WITHOUT_DATES: &[u8; 8] = b"potdelay";
 
-/// The maximum number of live sets with their own date. Further ones wait as long as the newest.
+/// The maximum number of live sets with their own start of the grace period. Further ones wait as long as the newest.
 const MAX_DATES: usize = 512;
 
 /// A vault's newest live set, and how far this node has applied it.
@@ -36,16 +40,24 @@ pub(crate) struct FollowedLiveSet {
     pub(crate) is_applied: bool,
     /// The bytes of shards that were in their grace period when it was last applied.
     pub(crate) bytes_in_grace_period: u64,
-    /// The newest live set whose grace period is over.
-    delay_elapsed: u64,
-    /// The value of `delay_elapsed` on most other nodes. They would refuse the shards that it makes garbage.
+    /// The number of the newest live set whose grace period is over, or `NO_GRACE_PERIOD`.
+    grace_ended_through: u64,
+    /// The same number on most other nodes. Repair leaves alone what is garbage there, since those nodes would refuse
+    /// its shards.
     pub(crate) delay_elapsed_elsewhere: u64,
-    /// The live sets that are still in their grace period, and since when this node has followed each.
-    dated: Vec<(u64, DualTimestamp)>,
+    /// The live sets that are still in their grace period, oldest first.
+    grace_periods: Vec<GracePeriod>,
     /// Set until the raised `last_needed` numbers are on disk.
     pending_raise: Option<PendingRaise>,
 }
 
+/// The running grace period of one live set.
+#[derive(Debug, Clone)]
+struct GracePeriod {
+    live_set: u64,
+    /// When this node began to follow the live set, by the wall clock and by its running time.
+    since: DualTimestamp,
+}
 /// The raise of `last_needed` that is still to be saved for the stripes that a new live set omits.
 #[derive(Debug, Clone)]
 struct PendingRaise {
@@ -64,128 +76,158 @@ pub(crate) enum Liveness {
 }
 
 impl FollowedLiveSet {
-    /// Begins to follow a live set after the `last` one. `list` is the stripe that contains it.
-    pub(crate) fn after(last: Option<&Self>, list: StripeId, live_set: LiveSet, now: DualTimestamp) -> Self {
-        let applied =
-            last.and_then(|last| last.pending_raise.as_ref().map_or(Some(&last.live_set), |it| it.applied.as_ref()));
+    /// Begins to follow a live set, in place of the `previous` one. `stripe` contains the live set.
+    pub(crate) fn after(previous: Option<&Self>, stripe: StripeId, live_set: LiveSet, now: DualTimestamp) -> Self {
+        let number = live_set.number();
         // A different live set with the same number must wait for a whole grace period of its own, so `last_needed` is
-        // at least the number of the last one.
-        let last_needed = live_set.number().saturating_sub(1).max(last.map_or(0, |last| last.live_set.number()));
-        let pending_raise = Some(PendingRaise { applied: applied.cloned(), last_needed });
-        let (delay_elapsed, delay_elapsed_elsewhere, mut dated) = last
-            .map(|last| (last.delay_elapsed(), last.delay_elapsed_elsewhere, last.dated.clone()))
-            .unwrap_or_default();
-        dated.retain(|(number, _)| *number < live_set.number());
-        dated.truncate(MAX_DATES - 1);
-        dated.push((live_set.number(), now));
+        // at least the number of the previous one.
+        let last_needed = number.saturating_sub(1).max(previous.map_or(0, |previous| previous.live_set.number()));
+        let applied = previous.and_then(Self::last_applied_live_set).cloned();
+        let mut grace_periods = previous.map(|previous| previous.grace_periods.clone()).unwrap_or_default();
+        grace_periods.retain(|period| period.live_set < number);
+        grace_periods.truncate(MAX_DATES - 1);
+        grace_periods.push(GracePeriod { live_set: number, since: now });
         Self {
-            list,
+            list: stripe,
             live_set: Arc::new(live_set),
             is_applied: false,
             bytes_in_grace_period: 0,
-            delay_elapsed,
-            delay_elapsed_elsewhere,
-            dated,
-            pending_raise,
+            grace_ended_through: previous.map_or(0, Self::delay_elapsed),
+            delay_elapsed_elsewhere: previous.map_or(0, |previous| previous.delay_elapsed_elsewhere),
+            grace_periods,
+            pending_raise: Some(PendingRaise { applied, last_needed }),
         }
     }
 
-    /// Returns the newest live set whose grace period is over.
+    /// Returns the newest live set whose raised numbers are on disk.
+    fn last_applied_live_set(&self) -> Option<&Arc<LiveSet>> {
+        match &self.pending_raise {
+            Some(raise) => raise.applied.as_ref(),
+            None => Some(&self.live_set),
+        }
+    }
+
+    /// Returns the number of the newest live set whose grace period is over. Without a grace period, that is the
+    /// followed one.
     pub(crate) fn delay_elapsed(&self) -> u64 {
-        self.delay_elapsed.min(self.live_set.number())
+        self.grace_ended_through.min(self.live_set.number())
     }
 
     /// Returns whether the grace period of the newest live set is still running.
     pub(crate) fn is_in_grace_period(&self) -> bool {
-        self.delay_elapsed < self.live_set.number()
+        self.grace_ended_through < self.live_set.number()
     }
 
-    /// Ends the grace period of the live sets that are older than `delay`, and of those up to `freed`, which the owner
-    /// has released early. Returns whether a date had to be corrected.
-    pub(crate) fn advance_grace_period(&mut self, delay: Duration, freed: u64, now: DualTimestamp) -> bool {
-        let corrected = self.dated.iter_mut().filter_map(|(_, since)| since.backfill(now).then_some(())).count();
-        let lasted = self.dated.iter().filter(|(_, since)| since.has_elapsed(delay, now)).map(|(number, _)| *number);
-        let delay_elapsed =
-            if delay.is_zero() { NO_GRACE_PERIOD } else { lasted.fold(freed, u64::max).min(self.live_set.number()) };
-        if delay_elapsed > self.delay_elapsed {
-            self.delay_elapsed = delay_elapsed;
+    /// Ends the grace periods that have lasted for `length`, and those of the live sets up to `waived_through`.
+    ///
+    /// A period's start may lack its wall clock time, or lie in the future. Returns whether such a start was corrected,
+    /// which must then be saved.
+    pub(crate) fn advance_grace_period(&mut self, length: Duration, waived_through: u64, now: DualTimestamp) -> bool {
+        let mut has_corrected_start = false;
+        let mut ended_through = waived_through;
+        for period in &mut self.grace_periods {
+            has_corrected_start |= period.since.backfill(now);
+            if period.since.has_elapsed(length, now) {
+                ended_through = ended_through.max(period.live_set);
+            }
+        }
+        let ended_through = if length.is_zero() { NO_GRACE_PERIOD } else { ended_through.min(self.live_set.number()) };
+        if ended_through > self.grace_ended_through {
+            self.grace_ended_through = ended_through;
             self.is_applied = false;
         }
-        self.dated.retain(|(number, _)| *number > self.delay_elapsed);
-        corrected > 0
+        self.grace_periods.retain(|period| period.live_set > self.grace_ended_through);
+        has_corrected_start
     }
 
-    /// Returns how much of the newest live set's grace period is left.
-    pub(crate) fn grace_period_left(&self, delay: Duration, now: DualTimestamp) -> Duration {
-        self.dated.last().map_or(Duration::ZERO, |(_, since)| since.remaining(delay, now))
+    /// Returns how much of the newest live set's grace period is left, given its total `length`.
+    pub(crate) fn grace_period_left(&self, length: Duration, now: DualTimestamp) -> Duration {
+        self.grace_periods.last().map_or(Duration::ZERO, |period| period.since.remaining(length, now))
     }
 
     /// Returns a value that changes whenever the liveness of some stripe may change.
     pub(crate) fn version(&self) -> (StripeId, u64) {
-        (self.list, self.delay_elapsed)
+        (self.list, self.grace_ended_through)
     }
 
-    /// Records that the live set is applied to all local stripes, and that `waiting` bytes are in their grace period.
-    pub(crate) fn mark_applied(&mut self, waiting: u64) {
+    /// Records that the live set is applied to all local stripes.
+    pub(crate) fn mark_applied(&mut self, bytes_in_grace_period: u64) {
         self.is_applied = true;
         self.pending_raise = None;
-        self.bytes_in_grace_period = waiting;
+        self.bytes_in_grace_period = bytes_in_grace_period;
     }
 
     /// Returns whether the vault needs a stripe with this `last_needed` number.
     pub(crate) fn liveness(&self, stripe: &StripeId, last_needed: u64) -> Liveness {
-        let leaves_out = |live_set: &LiveSet| live_set.is_unreferenced(stripe, last_needed, last_needed);
-        if !leaves_out(&self.live_set) {
+        // `is_unreferenced` takes the numbers of the stripe's upload and of its last reuse. `last_needed` covers both.
+        let omits_stripe = |live_set: &LiveSet| live_set.is_unreferenced(stripe, last_needed, last_needed);
+        if !omits_stripe(&self.live_set) {
             return Liveness::Needed;
         }
         // Apply the raise that is not saved yet, unless the last applied live set omitted the stripe too.
-        let raised = self.pending_raise.as_ref().filter(|it| !it.applied.as_deref().is_some_and(leaves_out));
-        let last_needed = raised.map_or(last_needed, |it| it.last_needed);
-        if last_needed < self.delay_elapsed { Liveness::Garbage } else { Liveness::InGracePeriod(last_needed) }
+        let last_needed = match &self.pending_raise {
+            Some(raise) if !raise.applied.as_deref().is_some_and(omits_stripe) => raise.last_needed,
+            _ => last_needed,
+        };
+        if last_needed < self.grace_ended_through { Liveness::Garbage } else { Liveness::InGracePeriod(last_needed) }
     }
 
     /// Returns the record for the store. Layout: FORMAT.md, "History".
     ///
     /// Returns `None` if a restart from the record would skip raising some `last_needed` numbers.
     pub(crate) fn encode(&self) -> Option<Vec<u8>> {
+        let would_lose_raise =
+            self.pending_raise.as_ref().is_some_and(|raise| raise.last_needed >= self.grace_ended_through);
+        if would_lose_raise {
+            return None;
+        }
         let mut encoder = Encoder::new();
         encoder.raw(self.list.as_bytes());
         if self.is_in_grace_period() {
-            encoder.raw(TAG_WITH_DATES).u64(self.delay_elapsed).varint(self.dated.len() as u64);
-            for (number, since) in &self.dated {
-                since.encode(encoder.u64(*number));
+            encoder.raw(TAG_WITH_DATES).u64(self.grace_ended_through).varint(self.grace_periods.len() as u64);
+            for period in &self.grace_periods {
+                period.since.encode(encoder.u64(period.live_set));
             }
         }
         encoder.raw(&self.live_set.encode());
-        self.pending_raise.as_ref().is_none_or(|it| it.last_needed < self.delay_elapsed).then(|| encoder.into_bytes())
+        Some(encoder.into_bytes())
     }
 
-    pub(crate) fn decode(kept: &[u8]) -> Result<Self, DecodeError> {
-        let mut decoder = Decoder::new(kept);
-        let mut delay_elapsed = NO_GRACE_PERIOD;
-        let mut dated = Vec::new();
-        let list: StripeId = decoder.id("list")?;
-        let [has_dates, has_none] =
-            [TAG_WITH_DATES, TAG_WITHOUT_DATES].map(|tag| kept[list.0.len()..].starts_with(tag));
-        if has_dates || has_none {
+    /// Reads a record of `encode`, or of version 0.3. The labels in error messages call a live set a "sweep".
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        let mut decoder = Decoder::new(bytes);
+        let stripe: StripeId = decoder.id("list")?;
+        let after_id = &bytes[stripe.0.len()..];
+        let has_dates = after_id.starts_with(TAG_WITH_DATES);
+        let is_legacy = after_id.starts_with(TAG_WITHOUT_DATES);
+        let mut grace_ended_through = NO_GRACE_PERIOD;
+        if has_dates || is_legacy {
             decoder.raw("mark", TAG_WITH_DATES.len())?;
-            delay_elapsed = decoder.u64("ripe")?;
+            grace_ended_through = decoder.u64("ripe")?;
         }
-        for _ in 0..if has_dates { decoder.count("dates", MAX_DATES)? } else { 0 } {
-            dated.push((decoder.u64("sweep")?, DualTimestamp::decode(&mut decoder)?));
+        let mut grace_periods = Vec::new();
+        if has_dates {
+            for _ in 0..decoder.count("dates", MAX_DATES)? {
+                grace_periods
+                    .push(GracePeriod { live_set: decoder.u64("sweep")?, since: DualTimestamp::decode(&mut decoder)? });
+            }
         }
         let live_set = Arc::new(LiveSet::decode(decoder.raw("sweep", decoder.left())?)?);
-        // A record without dates gets an impossible one. Correcting it restarts the grace period.
-        dated.extend(has_none.then(|| (live_set.number(), DualTimestamp { wall_ms: None, running_ms: u64::MAX })));
+        if is_legacy {
+            // The start is unknown. `advance_grace_period` corrects one in the future to "now", which restarts the
+            // period.
+            let since = DualTimestamp { wall_ms: None, running_ms: u64::MAX };
+            grace_periods.push(GracePeriod { live_set: live_set.number(), since });
+        }
         // The bytes in their grace period are not stored, so the live set is applied again to count them.
         Ok(Self {
-            list,
+            list: stripe,
             live_set,
-            is_applied: delay_elapsed == NO_GRACE_PERIOD,
+            is_applied: grace_ended_through == NO_GRACE_PERIOD,
             bytes_in_grace_period: 0,
-            delay_elapsed,
+            grace_ended_through,
             delay_elapsed_elsewhere: 0,
-            dated,
+            grace_periods,
             pending_raise: None,
         })
     }
@@ -202,7 +244,7 @@ mod tests {
     /// The model's delay, in steps of time.
     const DELAY: u64 = 2;
 
-    /// A device that live sets as it likes, and a node with one stripe.
+    /// A device that publishes live sets as it likes, and a node with one stripe.
     #[derive(Clone, Debug, Default)]
     struct World {
         now: u64,
@@ -229,7 +271,7 @@ mod tests {
             }
         }
 
-        fn look(&mut self) {
+        fn check_for_live_set(&mut self) {
             let list = StripeId([self.live_sets.len() as u8; ID_LEN]);
             let (number, lists) = self.newest();
             let now = DualTimestamp { wall_ms: None, running_ms: self.now };
@@ -264,18 +306,18 @@ mod tests {
             }
             if steps == 0 {
                 self.live_set(1, false);
-                self.look();
+                self.check_for_live_set();
                 self.now += DELAY;
-                self.look();
+                self.check_for_live_set();
                 return assert!(self.is_condemned(), "never: {self:?}");
             }
             for step in 0..9 {
                 let mut next = self.clone();
                 match step {
                     0 => next.now += 1,
-                    1 => next.look(),
+                    1 => next.check_for_live_set(),
                     2 => next.apply(),
-                    3 => next.followed = next.record.as_ref().map(|kept| FollowedLiveSet::decode(kept).unwrap()),
+                    3 => next.followed = next.record.as_ref().map(|record| FollowedLiveSet::decode(record).unwrap()),
                     _ => next.live_set((step - 4) / 2, step % 2 == 1),
                 }
                 next.explore(steps - 1);

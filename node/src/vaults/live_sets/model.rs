@@ -1,8 +1,19 @@
 //! Model-checks the rules by which replicas accept heads and nodes follow live sets. Within small bounds it tries every
 //! order in which a prune, a late writer, three head replicas and a node's disk can act, fail and restart.
 //!
-//! The vault has the file a in the stripe OLD. One device copies it to b and adds c in the stripe NEW. The other
-//! removes a and prunes twice. Invariant: no stripe that an acknowledged state needs is ever deleted.
+//! Each prune publishes a *live set* with the next number, which lists the stripes that are still needed. The rules
+//! are:
+//!
+//! - Each head names a live set. A replica refuses a head that names an older one than its own heads do.
+//! - A node *follows* a live set once a quorum of replicas hold only heads that name it.
+//! - A shard has two live set numbers: `born` from its upload, and `touched` from its last reuse. The node *condemns*
+//!   it, which moves it to the trash, if it follows a live set with a higher number that omits the stripe.
+//! - A device that learns of a new live set places a *hold* on the omitted stripes that it needs, which raises
+//!   `touched`.
+//!
+//! The vault has the file `a` in the stripe `OLD`. The `WRITER` device copies it to `b` and adds `c` in the stripe
+//! `NEW`. The `PRUNER` removes `a` and prunes twice. Invariant: no stripe that an acknowledged state needs is ever
+//! deleted.
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
@@ -28,22 +39,25 @@ const STRIPES: usize = 2;
 const WRITER: usize = 0;
 const PRUNER: usize = 1;
 
-const KEPT: &str = "what an acknowledged state needs is there";
+const SAFETY_PROPERTY: &str = "what an acknowledged state needs is there";
 
 /// How many commits of each device a state includes. This determines its contents.
-type Made = [u8; 2];
+type CommitCounts = [u8; 2];
 
 /// A live set's number, and a bit for each stripe that it lists.
-type Swept = (u8, u8);
+type ModelLiveSet = (u8, u8);
 
 /// The stripes that a state needs.
-fn needs(made: Made) -> [bool; STRIPES] {
-    let written = made[WRITER] > 0;
-    [made[PRUNER] == 0 || written, written]
+fn needed_stripes(commit_counts: CommitCounts) -> [bool; STRIPES] {
+    let has_written = commit_counts[WRITER] > 0;
+    let has_file_a = commit_counts[PRUNER] == 0;
+    // `OLD` has the contents of `a` and `b`, and `NEW` those of `c`.
+    [has_file_a || has_written, has_written]
 }
 
+/// Packs the stripes into a bit mask.
 fn bits(stripes: [bool; STRIPES]) -> u8 {
-    stripes.iter().zip(0..).map(|(wanted, place)| u8::from(*wanted) << place).sum()
+    stripes.iter().zip(0..).map(|(wanted, index)| u8::from(*wanted) << index).sum()
 }
 
 fn stripe(number: usize) -> StripeId {
@@ -51,31 +65,36 @@ fn stripe(number: usize) -> StripeId {
 }
 
 /// Calls the production rule.
-fn condemns((number, listed): Swept, which: usize, born: u8, touched: u8) -> bool {
-    let listed: Vec<StripeId> = (0..STRIPES).filter(|place| listed >> place & 1 == 1).map(stripe).collect();
-    LiveSet::new(number.into(), &listed).is_unreferenced(&stripe(which), born.into(), touched.into())
+fn condemns((number, listed_mask): ModelLiveSet, stripe_index: usize, born: u8, touched: u8) -> bool {
+    let listed: Vec<StripeId> = (0..STRIPES).filter(|index| listed_mask >> index & 1 == 1).map(stripe).collect();
+    LiveSet::new(number.into(), &listed).is_unreferenced(&stripe(stripe_index), born.into(), touched.into())
 }
 
-fn head(made: Made, swept: Swept) -> SignedHead {
-    static HEADS: LazyLock<Mutex<BTreeMap<(Made, Swept), SignedHead>>> = LazyLock::new(Mutex::default);
+/// Returns a real head for a model's state. The live set's mask stands in for its hash. Heads are cached, since signing
+/// is slow.
+fn head(commit_counts: CommitCounts, named_live_set: ModelLiveSet) -> SignedHead {
+    static HEADS: LazyLock<Mutex<BTreeMap<(CommitCounts, ModelLiveSet), SignedHead>>> = LazyLock::new(Mutex::default);
     let make = || {
         let key = SecretKey::from_seed(&[2; 32]);
         let device = DeviceCert::issue(&SecretKey::from_seed(&[1; 32]), key.public().into(), Rights::ALL, 0, 0);
         let mut vector = VersionVector::default();
-        made.iter()
+        commit_counts
+            .iter()
             .zip(1..)
-            .filter(|(made, _)| **made > 0)
-            .for_each(|(made, number)| vector.set(number, (*made).into()));
-        let live_set_hash = Digest([swept.1; 32]);
+            .filter(|(commit_counts, _)| **commit_counts > 0)
+            .for_each(|(commit_counts, number)| vector.set(number, (*commit_counts).into()));
+        let (live_set_number, listed_mask) = named_live_set;
+        let live_set_hash = Digest([listed_mask; 32]);
         let cluster = ClusterId([3; 32]);
         let root = Vec::new();
-        Head { cluster, device, vector, live_set: swept.0.into(), live_set_hash, created_ms: 0, root }.sign(&key)
+        Head { cluster, device, vector, live_set: live_set_number.into(), live_set_hash, created_ms: 0, root }
+            .sign(&key)
     };
-    HEADS.lock().unwrap().entry((made, swept)).or_insert_with(make).clone()
+    HEADS.lock().unwrap().entry((commit_counts, named_live_set)).or_insert_with(make).clone()
 }
 
 /// The inverse of `head`.
-fn read(head: &SignedHead) -> (Made, Swept) {
+fn decode_head(head: &SignedHead) -> (CommitCounts, ModelLiveSet) {
     ([1, 2].map(|number| head.vector.get(number) as u8), (head.live_set as u8, head.live_set_hash.0[0]))
 }
 
@@ -90,27 +109,35 @@ enum Shard {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Device {
     /// The commits that its next one builds on.
-    made: Made,
+    commit_counts: CommitCounts,
     /// The live set that it will name.
-    swept: Swept,
-    /// Parts of its state come from heads that follow another live set.
-    mixed: bool,
-    /// The head that is being written, and which replicas took and refused it.
-    head: Option<(Made, Swept)>,
-    took: u8,
-    refused: u8,
+    named_live_set: ModelLiveSet,
+    /// The device has read heads that name another live set, so it must place a hold before it commits.
+    needs_hold: bool,
+    /// The head that is being written, and bit masks of the replicas that have accepted and refused it.
+    head: Option<(CommitCounts, ModelLiveSet)>,
+    accepted_by: u8,
+    refused_by: u8,
     /// Commits and retries left.
-    commits: u8,
-    tries: u8,
+    commits_left: u8,
+    retries_left: u8,
 }
 
 impl Device {
-    /// Retries the commit, if a retry is left. The counter is spent, since a head without a quorum may still surface.
-    fn again(self) -> Option<Self> {
-        let (made, swept) = self.head?;
-        let tries = self.tries.checked_sub(1)?;
-        let commits = self.commits;
-        Some(Self { made, swept, mixed: self.mixed, commits, tries, ..Self::default() })
+    /// Retries the commit, if a retry is left. The failed head still counts as a commit, since it may yet surface on a
+    /// replica.
+    fn retry(self) -> Option<Self> {
+        let (commit_counts, named_live_set) = self.head?;
+        let retries_left = self.retries_left.checked_sub(1)?;
+        let commits_left = self.commits_left;
+        Some(Self {
+            commit_counts,
+            named_live_set,
+            needs_hold: self.needs_hold,
+            commits_left,
+            retries_left,
+            ..Self::default()
+        })
     }
 }
 
@@ -119,31 +146,38 @@ struct State {
     replicas: [Replica; REPLICAS],
     devices: [Device; 2],
     disk: [Shard; STRIPES],
-    followed: Swept,
-    acknowledged: Vec<(Made, Swept)>,
+    followed: ModelLiveSet,
+    acknowledged: Vec<(CommitCounts, ModelLiveSet)>,
 }
 
 /// Everything that distinguishes one state from another.
-type Key<'s> = (Vec<Vec<(Made, Swept)>>, [Device; 2], [Shard; STRIPES], Swept, &'s [(Made, Swept)]);
+type Key<'s> = (
+    Vec<Vec<(CommitCounts, ModelLiveSet)>>,
+    [Device; 2],
+    [Shard; STRIPES],
+    ModelLiveSet,
+    &'s [(CommitCounts, ModelLiveSet)],
+);
 
 impl State {
     fn key(&self) -> Key<'_> {
-        let heads = self.replicas.iter().map(|replica| replica.heads().iter().map(read).collect()).collect();
+        let heads = self.replicas.iter().map(|replica| replica.heads().iter().map(decode_head).collect()).collect();
         (heads, self.devices, self.disk, self.followed, &self.acknowledged)
     }
 
     /// Sorts the replicas into a canonical order. They are symmetric, so one state stands for up to six.
-    fn in_order(self) -> Self {
-        let answered =
-            |replica: usize| self.devices.map(|device| [device.took, device.refused].map(|of| of >> replica & 1));
+    fn canonical(self) -> Self {
+        let answered = |replica: usize| {
+            self.devices.map(|device| [device.accepted_by, device.refused_by].map(|mask| mask >> replica & 1))
+        };
         let mut order = [0, 1, 2];
         order.sort_by_cached_key(|&replica| {
-            (self.replicas[replica].heads().iter().map(read).collect::<Vec<_>>(), answered(replica))
+            (self.replicas[replica].heads().iter().map(decode_head).collect::<Vec<_>>(), answered(replica))
         });
-        let renamed = |of: u8| order.iter().zip(0..).map(|(replica, place)| (of >> replica & 1) << place).sum();
+        let renamed = |mask: u8| order.iter().zip(0..).map(|(replica, index)| (mask >> replica & 1) << index).sum();
         let devices = self.devices.map(|device| Device {
-            took: renamed(device.took),
-            refused: renamed(device.refused),
+            accepted_by: renamed(device.accepted_by),
+            refused_by: renamed(device.refused_by),
             ..device
         });
         let mut replicas = self.replicas.map(Some);
@@ -174,14 +208,16 @@ enum Action {
     /// A device touches the needed stripes that its live set does not list.
     Hold(usize),
     /// A device makes a head.
-    Make(usize),
+    MakeHead(usize),
     /// A device sends its head to a replica.
     Write(usize, usize),
-    /// A replica tells another its heads.
+    /// The first replica learns the heads of the second.
     Exchange(usize, usize),
     /// The node follows what two replicas agree on.
     Follow([usize; 2]),
+    /// The node moves a stripe's shard to the trash, if the followed live set makes it garbage.
     Condemn(usize),
+    /// The node deletes a stripe's shard from the trash.
     Delete(usize),
     /// The node restarts and forgets all live sets.
     Restart,
@@ -197,16 +233,63 @@ enum Rules {
     Sound,
     /// Devices do not touch the stripes that a live set omits.
     WithoutHold,
-    /// Nodes follow the newest live set that a quorum has heard of, whatever else they hold.
-    Hearsay,
+    /// Nodes consider only the newest live set among each replica's heads, even if another of its heads names an older
+    /// one.
+    NewestHeadOnly,
 }
 
+/// Places a hold on each stripe that the device's next commit needs and its live set omits.
+fn place_holds(rules: Rules, state: &mut State, device_index: usize) {
+    let device = &mut state.devices[device_index];
+    let (live_set_number, listed_mask) = device.named_live_set;
+    let mut next_commit = device.commit_counts;
+    next_commit[device_index] += 1;
+    let is_needed_but_omitted = |stripe: &usize| needed_stripes(next_commit)[*stripe] && listed_mask >> stripe & 1 == 0;
+    for stripe in (0..STRIPES).filter(is_needed_but_omitted) {
+        match state.disk[stripe] {
+            _ if rules == Rules::WithoutHold => {}
+            Shard::Live { born, touched } | Shard::Trash { born, touched } => {
+                state.disk[stripe] = Shard::Live { born, touched: touched.max(live_set_number) };
+            }
+            // The device learns that the stripe is gone, and gives up.
+            Shard::Absent | Shard::Deleted => {
+                device.commits_left = 0;
+                return;
+            }
+        }
+    }
+    device.needs_hold = false;
+}
+
+/// Sends a device's head to one replica. Returns `None` if the commit has thereby failed, and no retry is left.
+fn write_head(state: &mut State, device_index: usize, replica: usize) -> Option<()> {
+    let device = &mut state.devices[device_index];
+    let (commit_counts, named_live_set) = device.head?;
+    match state.replicas[replica].write(head(commit_counts, named_live_set)) {
+        Ok(_) => device.accepted_by |= 1 << replica,
+        Err(_) => device.refused_by |= 1 << replica,
+    }
+    let quorum = head_quorum(REPLICAS) as u32;
+    if device.accepted_by.count_ones() >= quorum {
+        state.acknowledged.push((commit_counts, named_live_set));
+        *device = Device {
+            commit_counts,
+            named_live_set,
+            commits_left: device.commits_left - 1,
+            retries_left: device.retries_left,
+            ..Device::default()
+        };
+    } else if device.refused_by.count_ones() > REPLICAS as u32 - quorum {
+        *device = device.retry()?;
+    }
+    Some(())
+}
 impl Model for Rules {
     type State = State;
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        let device = |commits| Device { commits, tries: 1, ..Device::default() };
+        let device = |commits_left| Device { commits_left, retries_left: 1, ..Device::default() };
         let settled = || {
             let mut replica = Replica::default();
             assert!(replica.settle(&ReplicaList::default(), false));
@@ -225,17 +308,21 @@ impl Model for Rules {
         if state.disk[NEW] == Shard::Absent {
             actions.push(Action::Upload);
         }
-        for (number, device) in state.devices.iter().enumerate().filter(|(_, device)| device.commits > 0) {
+        for (device_index, device) in state.devices.iter().enumerate().filter(|(_, device)| device.commits_left > 0) {
             match device.head {
                 Some(_) => {
-                    actions.push(Action::Kill(number));
-                    let left = |replica: &usize| (device.took | device.refused) >> replica & 1 == 0;
-                    actions.extend((0..REPLICAS).filter(left).map(|replica| Action::Write(number, replica)));
+                    actions.push(Action::Kill(device_index));
+                    let left = |replica: &usize| (device.accepted_by | device.refused_by) >> replica & 1 == 0;
+                    actions.extend((0..REPLICAS).filter(left).map(|replica| Action::Write(device_index, replica)));
                 }
-                None if number == WRITER && state.disk[NEW] == Shard::Absent => {}
+                None if device_index == WRITER && state.disk[NEW] == Shard::Absent => {}
                 None => {
-                    actions.extend(PAIRS.map(|pair| Action::Read(number, pair)));
-                    actions.push(if device.mixed { Action::Hold(number) } else { Action::Make(number) });
+                    actions.extend(PAIRS.map(|pair| Action::Read(device_index, pair)));
+                    actions.push(if device.needs_hold {
+                        Action::Hold(device_index)
+                    } else {
+                        Action::MakeHead(device_index)
+                    });
                 }
             }
         }
@@ -251,61 +338,30 @@ impl Model for Rules {
         let mut next = state.clone();
         match action {
             Action::Upload => {
-                let born = state.devices[WRITER].swept.0;
+                let born = state.devices[WRITER].named_live_set.0;
                 next.disk[NEW] = Shard::Live { born, touched: born };
             }
-            Action::Read(number, pair) => {
-                let device = &mut next.devices[number];
-                for (made, swept) in pair.iter().flat_map(|replica| state.replicas[*replica].heads().iter().map(read)) {
-                    device.mixed |= swept != device.swept;
-                    device.swept = device.swept.max(swept);
-                    device.made = [0, 1].map(|place| device.made[place].max(made[place]));
+            Action::Read(device_index, pair) => {
+                let device = &mut next.devices[device_index];
+                for (commit_counts, named_live_set) in
+                    pair.iter().flat_map(|replica| state.replicas[*replica].heads().iter().map(decode_head))
+                {
+                    device.needs_hold |= named_live_set != device.named_live_set;
+                    device.named_live_set = device.named_live_set.max(named_live_set);
+                    device.commit_counts = [0, 1].map(|index| device.commit_counts[index].max(commit_counts[index]));
                 }
             }
-            Action::Hold(number) => {
-                let device = &mut next.devices[number];
-                let mut made = device.made;
-                made[number] += 1;
-                for stripe in (0..STRIPES).filter(|stripe| needs(made)[*stripe] && device.swept.1 >> stripe & 1 == 0) {
-                    next.disk[stripe] = match next.disk[stripe] {
-                        _ if *self == Rules::WithoutHold => next.disk[stripe],
-                        Shard::Live { born, touched } | Shard::Trash { born, touched } => {
-                            Shard::Live { born, touched: touched.max(device.swept.0) }
-                        }
-                        // The device learns that the stripe is gone, and gives up.
-                        Shard::Absent | Shard::Deleted => {
-                            device.commits = 0;
-                            return Some(next.in_order());
-                        }
-                    };
+            Action::Hold(number) => place_holds(*self, &mut next, number),
+            Action::MakeHead(device_index) => {
+                let device = &mut next.devices[device_index];
+                device.commit_counts[device_index] += 1;
+                if device_index == PRUNER {
+                    device.named_live_set = (device.named_live_set.0 + 1, bits(needed_stripes(device.commit_counts)));
                 }
-                device.mixed = false;
+                device.head = Some((device.commit_counts, device.named_live_set));
             }
-            Action::Make(number) => {
-                let device = &mut next.devices[number];
-                device.made[number] += 1;
-                if number == PRUNER {
-                    device.swept = (device.swept.0 + 1, bits(needs(device.made)));
-                }
-                device.head = Some((device.made, device.swept));
-            }
-            Action::Write(number, replica) => {
-                let device = &mut next.devices[number];
-                let (made, swept) = device.head?;
-                match next.replicas[replica].write(head(made, swept)) {
-                    Ok(_) => device.took |= 1 << replica,
-                    Err(_) => device.refused |= 1 << replica,
-                }
-                let quorum = head_quorum(REPLICAS) as u32;
-                if device.took.count_ones() >= quorum {
-                    next.acknowledged.push((made, swept));
-                    *device =
-                        Device { made, swept, commits: device.commits - 1, tries: device.tries, ..Device::default() };
-                } else if device.refused.count_ones() > REPLICAS as u32 - quorum {
-                    *device = device.again()?;
-                }
-            }
-            Action::Kill(number) => next.devices[number] = state.devices[number].again()?,
+            Action::Write(number, replica) => write_head(&mut next, number, replica)?,
+            Action::Kill(device_index) => next.devices[device_index] = state.devices[device_index].retry()?,
             Action::Restart => next.followed = (0, 0),
             Action::Exchange(one, other) => {
                 let heads: Vec<SignedHead> = state.replicas[other].heads().iter().cloned().collect();
@@ -314,7 +370,7 @@ impl Model for Rules {
             Action::Follow(pair) => {
                 let named = pair.map(|replica| {
                     let heads = state.replicas[replica].heads().iter().map(|head| (head.live_set, head.live_set_hash));
-                    if *self == Rules::Hearsay { heads.max().into_iter().collect() } else { heads.collect() }
+                    if *self == Rules::NewestHeadOnly { heads.max().into_iter().collect() } else { heads.collect() }
                 });
                 let (live_set, list) = agreed_on(named, head_quorum(REPLICAS))?;
                 next.followed = next.followed.max((live_set as u8, list.0[0]));
@@ -330,22 +386,24 @@ impl Model for Rules {
                 _ => return None,
             },
         }
-        Some(next.in_order()).filter(|next| next != state)
+        Some(next.canonical()).filter(|next| next != state)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always(KEPT, |_, state: &State| {
-                let newest = |made: &Made| {
-                    let newer = |(other, _): &(Made, Swept)| {
-                        head(*other, (0, 0)).vector.compare(&head(*made, (0, 0)).vector) == Causality::After
+            Property::always(SAFETY_PROPERTY, |_, state: &State| {
+                let newest = |commit_counts: &CommitCounts| {
+                    let newer = |(other, _): &(CommitCounts, ModelLiveSet)| {
+                        head(*other, (0, 0)).vector.compare(&head(*commit_counts, (0, 0)).vector) == Causality::After
                     };
                     !state.acknowledged.iter().any(newer)
                 };
-                let needed = state.acknowledged.iter().filter(|(made, _)| newest(made)).flat_map(|(made, _)| {
-                    let needs = needs(*made);
-                    (0..STRIPES).filter(move |stripe| needs[*stripe])
-                });
+                let needed = state.acknowledged.iter().filter(|(commit_counts, _)| newest(commit_counts)).flat_map(
+                    |(commit_counts, _)| {
+                        let needed_stripes = needed_stripes(*commit_counts);
+                        (0..STRIPES).filter(move |stripe| needed_stripes[*stripe])
+                    },
+                );
                 needed.into_iter().all(|stripe| !matches!(state.disk[stripe], Shard::Absent | Shard::Deleted))
             }),
             Property::sometimes("space comes back", |_, state: &State| state.disk[OLD] == Shard::Deleted),
@@ -365,9 +423,9 @@ fn no_order_of_events_deletes_what_an_acknowledged_state_needs() {
 #[test]
 #[ignore = "slow"]
 fn broken_rules_are_found_to_lose_data() {
-    for rules in [Rules::WithoutHold, Rules::Hearsay] {
+    for rules in [Rules::WithoutHold, Rules::NewestHeadOnly] {
         let checked = rules.checker().threads(2).spawn_bfs().join();
         println!("{rules:?}: {} states", checked.unique_state_count());
-        checked.assert_any_discovery(KEPT);
+        checked.assert_any_discovery(SAFETY_PROPERTY);
     }
 }

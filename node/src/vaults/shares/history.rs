@@ -70,13 +70,21 @@ impl UsageHistory {
     /// Returns the history after one more sample. A vault's size at its first sample is its first backup, and not
     /// growth.
     pub(crate) fn next(&self, UsageSample { taken, mut earned }: UsageSample, at_ms: u64) -> Self {
-        let passed = (at_ms.abs_diff(self.at_ms) as f64 / DAY_MS as f64).max(1.0);
+        let elapsed_days = (at_ms.abs_diff(self.at_ms) as f64 / DAY_MS as f64).max(1.0);
+        // The daily growth is a moving average, in which this sample is weighted by the days that it covers.
         let grown = |(vault, bytes): (u64, u64)| {
             let Some(old) = self.taken.get(&vault) else { return (vault, Growth { bytes, daily: 0, days: 0 }) };
-            let days = old.days.saturating_add(passed as u64).min(GROWTH_DAYS);
-            let lately = (bytes as f64 - old.bytes as f64) / passed;
-            let weight = (passed / days as f64).min(1.0);
-            (vault, Growth { bytes, daily: (old.daily as f64 * (1.0 - weight) + lately * weight).round() as i64, days })
+            let days = old.days.saturating_add(elapsed_days as u64).min(GROWTH_DAYS);
+            let recent_daily = (bytes as f64 - old.bytes as f64) / elapsed_days;
+            let weight = (elapsed_days / days as f64).min(1.0);
+            (
+                vault,
+                Growth {
+                    bytes,
+                    daily: (old.daily as f64 * (1.0 - weight) + recent_daily * weight).round() as i64,
+                    days,
+                },
+            )
         };
         self.raise(&mut earned);
         let floors = earned.into_iter().map(|(member, bytes)| (member, bytes - bytes.div_ceil(MAX_FALL_DIVISOR)));

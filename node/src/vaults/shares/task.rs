@@ -43,7 +43,7 @@ pub(crate) async fn run(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
 
 /// Returns this node's usage report, and those of the peers that answer.
 pub(crate) async fn collect_reports(vaults: &Vaults, view: &View) -> Vec<(NodeId, UsageReport)> {
-    let own = vaults.usage_report().map(|books| (view.me, books));
+    let own = vaults.usage_report().map(|report| (view.me, report));
     // Each node asks those whose ids follow its own, which spreads the load.
     let others = view.others_up().filter(|node| *node > view.me).chain(view.others_up().filter(|node| *node < view.me));
     let answers = join_all(others.take(MAX_USAGE_REPORTS - 1).map(|node| fetch_report(vaults, view, node))).await;
@@ -54,10 +54,10 @@ pub(crate) async fn collect_reports(vaults: &Vaults, view: &View) -> Vec<(NodeId
 async fn compute_balances(vaults: &Vaults, view: &View) -> BTreeMap<VaultId, ShareBalance> {
     let at = Instant::now();
     let here = BTreeMap::from_iter(view.table.vaults().map(|cert| (cert.vault(), vaults.charged_bytes(&cert.vault()))));
-    let books = collect_reports(vaults, view).await;
-    let books = books.iter().map(|(node, books)| (*node, books));
+    let reports = collect_reports(vaults, view).await;
+    let reports = reports.iter().map(|(node, report)| (*node, report));
     let mut balances = BTreeMap::new();
-    for account in Shares::of(&view.table, &view.layout().disks(), books).accounts() {
+    for account in Shares::of(&view.table, &view.layout().disks(), reports).accounts() {
         let Some(allowed) = account.allowed_bytes else { continue };
         for (vault, here) in account.vaults.iter().filter_map(|vault| here.get_key_value(vault)) {
             balances.insert(*vault, ShareBalance { here: *here, taken: account.taken_bytes.max(*here), allowed, at });

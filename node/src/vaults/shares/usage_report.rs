@@ -1,8 +1,7 @@
 //! Builds this node's usage report: the space that each vault takes here, and the space that each member contributes.
 //!
 //! A member's contribution is its nodes' usable capacity, reduced by their uptime and audit results as seen from here.
-//! It determines the member's *share*, the space that the member may use. In the code, usage is `taken` and
-//! contribution is `earned`.
+//! It determines the member's *share*, the space that the member may use. A member is identified by its nodes' zone.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -24,20 +23,20 @@ const MIN_STRIPES_FOR_AUDIT: f64 = 50.0;
 impl Vaults {
     /// Returns this node's usage report, or `None` while shares are off.
     pub(crate) fn usage_report(&self) -> Option<UsageReport> {
-        let UsageSample { taken, mut earned } = self.sample(&self.membership.view())?;
+        let UsageSample { taken: usage, earned: measured } = self.sample(&self.membership.view())?;
         let history = self.shares.history.lock();
         // The history lets a contribution fall only slowly. `raised` is the part that remains only for that reason.
-        let present = earned.clone();
-        history.raise(&mut earned);
-        let taken = taken.into_iter().map(|(vault, bytes)| Taken { vault, bytes, daily: history.daily(vault) });
-        let earned = earned.into_iter().map(|(member, bytes)| Earned {
+        let mut smoothed = measured.clone();
+        history.raise(&mut smoothed);
+        let usage = usage.into_iter().map(|(vault, bytes)| Taken { vault, bytes, daily: history.daily(vault) });
+        let contributions = smoothed.into_iter().map(|(member, bytes)| Earned {
             member,
             bytes,
-            raised: bytes - present.get(&member).unwrap_or(&0),
+            raised: bytes - measured.get(&member).unwrap_or(&0),
         });
         Some(UsageReport {
-            taken: largest(taken.collect(), |it| it.bytes),
-            earned: largest(earned.collect(), |it| it.bytes),
+            taken: largest(usage.collect(), |entry| entry.bytes),
+            earned: largest(contributions.collect(), |entry| entry.bytes),
         })
     }
 
@@ -57,27 +56,37 @@ impl Vaults {
 
     /// Measures the current usage and contributions. Returns `None` while shares are off.
     fn sample(&self, view: &View) -> Option<UsageSample> {
-        let disks = view.table.admin_records().has_shares().then(|| view.layout().disks())?;
+        if !view.table.admin_records().has_shares() {
+            return None;
+        }
+        let disks = view.layout().disks();
+        // This node has one shard of each of its stripes. A peer should hold some of those stripes in proportion to its
+        // size.
         let stripes_per_byte = self.store.usage().shards as f64 / disks.total().max(1) as f64;
-        let mut earned: BTreeMap<u64, u64> = BTreeMap::new();
-        let usual = self.scores.usual_uptime(self.record.uptime_percent().map(|percent| f64::from(percent) / 100.0));
+        let own_uptime = self.record.uptime_percent().map(|percent| f64::from(percent) / 100.0);
+        let mean_uptime = self.scores.usual_uptime(own_uptime);
+        let mut contributions: BTreeMap<u64, u64> = BTreeMap::new();
         for record in view.table.members() {
             let usable = disks.usable(&record.node());
-            let merit = self.scores.credited_fraction(
-                &record.node(),
-                usable as f64 * stripes_per_byte >= MIN_STRIPES_FOR_AUDIT,
-                usual,
-            );
-            // A full node contributes what it holds, whatever it offers. Its record rounds the used space down, so one
-            // unit is added. A further quarter is added because shares fill only four fifths of a disk.
-            let held = record.used().saturating_add(record.weight() / FILL_PARTS);
-            let real = if record.full { held.saturating_add(held / 4) } else { usable };
-            let sum = earned.entry(member_hash(record.cert.zone())).or_default();
-            *sum = sum.saturating_add((usable.min(real) as f64 * merit) as u64);
+            let should_have_been_audited = usable as f64 * stripes_per_byte >= MIN_STRIPES_FOR_AUDIT;
+            let credit = self.scores.credited_fraction(&record.node(), should_have_been_audited, mean_uptime);
+            let capacity =
+                if record.full { usable.min(capacity_of_full_node(record.used(), record.weight())) } else { usable };
+            let sum = contributions.entry(member_hash(record.cert.zone())).or_default();
+            *sum = sum.saturating_add((capacity as f64 * credit) as u64);
         }
-        let taken = view.table.vaults().map(|cert| (vault_prefix(&cert.vault()), self.charged_bytes(&cert.vault())));
-        Some(UsageSample { taken: taken.filter(|(_, bytes)| *bytes > 0).collect(), earned })
+        let usage = view.table.vaults().map(|cert| (vault_prefix(&cert.vault()), self.charged_bytes(&cert.vault())));
+        Some(UsageSample { taken: usage.filter(|(_, bytes)| *bytes > 0).collect(), earned: contributions })
     }
+}
+
+/// Returns the capacity with which a full node is credited. That goes by the bytes that it has `used`, whatever it has
+/// `offered`.
+fn capacity_of_full_node(used: u64, offered: u64) -> u64 {
+    // The node's record rounds its usage down to a sixteenth of its offer, so round up.
+    let stored = used.saturating_add(offered / FILL_PARTS);
+    // Shares may fill only four fifths of a capacity, so add a quarter.
+    stored.saturating_add(stored / 4)
 }
 
 /// Returns the `VAULTS_LIMIT` entries with the most bytes.

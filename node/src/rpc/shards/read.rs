@@ -1,0 +1,141 @@
+//! The calls that read a range of a shard, or its header.
+//!
+//! A read returns the shard as it is on disk, even if it is damaged, because the reader verifies every byte anyway. A
+//! device reads only its own vault's stripes, except for *gifts*: data that another member has shared with it. A stripe
+//! is *condemned* once its vault's live set omits it and the grace period has passed.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use potluck_net::{Caller, ServiceResponse};
+use potluck_proto::cert::Rights;
+use potluck_proto::id::StripeId;
+use potluck_proto::stripe::SignedHeader;
+use potluck_proto::wire::{self, Code, reply};
+
+use super::{Visibility, check_gift_recipient, condemned_error, is_hidden, run_blocking, store_error, visible_damaged};
+use crate::metrics::label::FoundBy;
+use crate::rpc::Rpc;
+use crate::store::{ShardInfo, ShardKey, ShardRead, ShardState, StoreError, VerifyBy};
+use crate::vaults::live_sets::followed::Liveness;
+
+/// Reads a range of a shard, or its header.
+pub(in crate::rpc) async fn get(
+    rpc: &Arc<Rpc>,
+    caller: &Caller,
+    call: wire::GetShard,
+) -> Result<ServiceResponse, wire::Error> {
+    let visibility = Visibility::of_caller(caller, Rights::READ)?;
+    let is_device = visibility != Visibility::AllVaults;
+    if is_device {
+        rpc.throttle.note_client_activity();
+    }
+    read_shard(rpc, visibility, call).await
+}
+
+/// Returns whether a prune has dropped a stripe. It is then kept only for its owner to restore, and is no longer a
+/// gift.
+fn is_pruned(rpc: &Rpc, stripe: &StripeId) -> bool {
+    let live_sets = &rpc.vaults.live_sets;
+    if live_sets.has_condemned(stripe) || live_sets.is_in_grace_period(stripe, &rpc.store.shards_of(stripe)) {
+        return true;
+    }
+    rpc.store.damaged(stripe).iter().any(|shard| live_sets.liveness_of_damaged(stripe, shard) != Liveness::Needed)
+}
+
+/// Like `get`, for the recipient of a gift.
+pub(in crate::rpc) async fn get_given(
+    rpc: &Arc<Rpc>,
+    caller: &Caller,
+    call: wire::GetShard,
+) -> Result<ServiceResponse, wire::Error> {
+    check_gift_recipient(rpc, caller)?;
+    if is_pruned(rpc, &wire::id("stripe", &call.stripe)?) {
+        return Err(store_error(StoreError::NotFound));
+    }
+    rpc.throttle.note_client_activity();
+    read_shard(rpc, Visibility::AllVaults, call).await
+}
+
+/// Reads from an intact shard, or else from a damaged one.
+async fn read_shard(
+    rpc: &Arc<Rpc>,
+    visibility: Visibility,
+    call: wire::GetShard,
+) -> Result<ServiceResponse, wire::Error> {
+    let stripe: StripeId = wire::id("stripe", &call.stripe)?;
+    run_blocking(rpc, move |rpc| match read_intact(rpc, visibility, stripe, &call) {
+        Err(error) if matches!(error.code(), Code::NotFound | Code::Corrupt) => {
+            read_damaged(rpc, visibility, stripe, &call).ok_or(error)
+        }
+        answer => answer,
+    })
+    .await
+}
+
+/// Reads from a shard that is not known to be damaged.
+fn read_intact(
+    rpc: &Rpc,
+    visibility: Visibility,
+    stripe: StripeId,
+    call: &wire::GetShard,
+) -> Result<ServiceResponse, wire::Error> {
+    let local_shards = rpc.store.shards_of(&stripe);
+    let wanted = wanted_shard(&local_shards, call).ok_or_else(|| store_error(StoreError::NotFound))?;
+    if is_hidden(rpc, &stripe, visibility)? {
+        return Err(store_error(StoreError::NotFound));
+    }
+    if visibility == Visibility::AllVaults && rpc.vaults.live_sets.has_condemned(&stripe) {
+        return Err(condemned_error());
+    }
+    if call.header_only {
+        return Ok(header_answer(wanted, &rpc.store.header(&stripe).map_err(store_error)?));
+    }
+    let key = ShardKey { stripe, index: wanted.index };
+    let read = rpc.vaults.live_sets.read(key, wanted_range(wanted, call), VerifyBy::Reader).map_err(|error| {
+        if error.is_shard_lost() {
+            rpc.storage.report_corrupt(stripe, FoundBy::Read);
+        }
+        store_error(error)
+    })?;
+    Ok(range_answer(wanted, read))
+}
+
+/// Reads from a damaged shard. The reader finds out which of the blocks are intact.
+fn read_damaged(rpc: &Rpc, visibility: Visibility, stripe: StripeId, call: &wire::GetShard) -> Option<ServiceResponse> {
+    let damaged = visible_damaged(rpc, &stripe, visibility);
+    let wanted = wanted_shard(&damaged, call)?;
+    let key = ShardKey { stripe, index: wanted.index };
+    if call.header_only {
+        return Some(header_answer(wanted, &rpc.store.header_of_damaged(key)?));
+    }
+    Some(range_answer(wanted, rpc.store.read_damaged(key, wanted_range(wanted, call)).ok()?))
+}
+
+/// Returns the shard with the requested index. Without an index, it returns any, preferably a live one.
+fn wanted_shard<'a>(shards: &'a [ShardInfo], call: &wire::GetShard) -> Option<&'a ShardInfo> {
+    match call.index {
+        Some(index) => shards.iter().find(|shard| shard.index == index as usize),
+        None => shards.iter().min_by_key(|shard| shard.state != ShardState::Live),
+    }
+}
+
+/// Returns the requested range. A length of 0 means "to the end".
+fn wanted_range(shard: &ShardInfo, call: &wire::GetShard) -> Range<u64> {
+    match call.length {
+        0 => call.offset..u64::from(shard.len),
+        length => call.offset..call.offset.saturating_add(length),
+    }
+}
+
+fn header_answer(shard: &ShardInfo, header: &SignedHeader) -> ServiceResponse {
+    let reply = wire::GetShardReply { header: header.bytes().clone(), index: shard.index as u32, ..Default::default() };
+    ServiceResponse { reply: reply::Kind::GetShard(reply), payload: Vec::new() }
+}
+
+fn range_answer(shard: &ShardInfo, ShardRead { header, tree, offset, data }: ShardRead) -> ServiceResponse {
+    let chaining_values = Bytes::copy_from_slice(tree.as_bytes());
+    let reply = wire::GetShardReply { header, index: shard.index as u32, offset, chaining_values };
+    ServiceResponse { reply: reply::Kind::GetShard(reply), payload: vec![data] }
+}
