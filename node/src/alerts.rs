@@ -58,9 +58,9 @@ impl Alerts {
     pub(crate) fn add_move(&self, stripe: StripeId, nodes: BTreeSet<NodeId>) {
         let mut moves = self.moves.lock();
         if moves.len() < MAX_STRIPES || moves.contains_key(&stripe) {
-            let known = moves.entry(stripe).or_default();
-            let free = MAX_NODES_PER_MOVE.saturating_sub(known.len());
-            known.extend(nodes.into_iter().take(free));
+            let changed_nodes = moves.entry(stripe).or_default();
+            let free_slots = MAX_NODES_PER_MOVE.saturating_sub(changed_nodes.len());
+            changed_nodes.extend(nodes.into_iter().take(free_slots));
         }
         self.move_reported.notify_one();
     }

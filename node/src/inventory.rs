@@ -1,10 +1,15 @@
-//! The inventory: for each vault, the stripes whose upload ("put") was acknowledged, and the nodes that hold their
-//! shards.
+//! The inventory: for each vault, the stripes whose upload was acknowledged, and the nodes that hold their shards.
 //!
-//! A vault's head replicas keep it, so that a stripe is missed even if all its holders are gone. A stripe is *listed*
-//! once its put is known to have been acknowledged. A vault is *counted* here if this node tracks its holders. For that
-//! it *polls* the nodes, its *sources*, for their *holdings*: the live shards that they store. Repair and the verdict
-//! read the result.
+//! A vault's head replicas keep it, so that the loss of a stripe is noticed even if all its holders are gone. Repair
+//! and the verdict read it. It has two parts:
+//!
+//! - The *list* has the stripes whose upload is known to have been acknowledged. Such a stripe is *listed*, until a
+//!   live set omits it and the inventory *prunes* it.
+//! - For the vaults that this node *tracks*, it *polls* all nodes, its *sources*, for their *holdings*: the shards that
+//!   they store.
+//!
+//! To save memory, a vault is identified by the first eight bytes of its id (`VaultTag`), a stripe likewise (`Prefix`),
+//! and a source by a small number. A *count* is the summary of the inventory that the verdict reads.
 //!
 //! Only `sync` uses the network. README.md in this folder explains the protocol.
 
@@ -51,8 +56,9 @@ use self::vault::VaultInventory;
 use crate::membership::View;
 use crate::store::VaultTag;
 
-/// The maximum number of stripes that rest on one party's claim: those that are listed without a holder, and for each
-/// node those that only it has reported. It bounds the cost of a lie. Real stripes are listed and held, and unlimited.
+/// The maximum number of *unproven* stripes, which rest on one party's claim: those that are listed without a holder,
+/// and for each node those that only it has reported. It bounds the cost of a lie. Real stripes are listed and held,
+/// and unlimited.
 const UNPROVEN_LIMIT: usize = 1 << 20;
 
 /// The maximum number of rows that are read or changed while the lock is held.
@@ -65,7 +71,7 @@ const STRIPES_PER_RANGE: usize = 128;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct EnrolledStripe {
     pub(crate) stripe: StripeId,
-    /// It is needed until a later live set does not list it.
+    /// The number of a live set. The stripe is needed until a later live set omits it.
     pub(crate) live_set: u64,
     /// Bytes of its data; 0 if that is not known.
     pub(crate) bytes: u32,
@@ -73,14 +79,14 @@ pub(crate) struct EnrolledStripe {
 
 impl EnrolledStripe {
     /// Decodes the stripes of a call.
-    pub(crate) fn read(all: &[wire::Enrolled]) -> Result<Vec<Self>, DecodeError> {
-        if all.len() > wire::ENROLL_LIMIT {
+    pub(crate) fn read(stripes: &[wire::Enrolled]) -> Result<Vec<Self>, DecodeError> {
+        if stripes.len() > wire::ENROLL_LIMIT {
             return Err(DecodeError::Invalid { field: "stripes", why: "more than their limit" });
         }
-        let read = |it: &wire::Enrolled| {
-            Ok(Self { stripe: wire::id("stripe", &it.stripe)?, live_set: it.live_set, bytes: it.bytes })
+        let decode = |entry: &wire::Enrolled| {
+            Ok(Self { stripe: wire::id("stripe", &entry.stripe)?, live_set: entry.live_set, bytes: entry.bytes })
         };
-        all.iter().map(read).collect()
+        stripes.iter().map(decode).collect()
     }
 
     pub(crate) fn to_wire(self) -> wire::Enrolled {
@@ -94,7 +100,7 @@ pub(crate) struct InventoryEntry {
     /// Whether the stripe is listed, only reported by holders, or pruned.
     pub(crate) need: ListState,
     pub(crate) scheme: Option<Scheme>,
-    /// Enough nodes hold it that its put must have been acknowledged, if its writer was still running.
+    /// It has at least as many holders as a writer needs to consider an upload successful.
     pub(crate) is_placed: bool,
     /// A shard is known to be gone.
     pub(crate) has_lost: bool,
@@ -107,7 +113,7 @@ struct InventoryState {
     vaults: BTreeMap<VaultTag, VaultInventory>,
     /// The vaults whose holders are tracked, sorted.
     counted: Vec<VaultTag>,
-    /// The vaults whose live set or sources have changed since `revise` last ran for them.
+    /// The vaults that have a new live set to apply, or holders to forget. `Inventory::revise` does that.
     unrevised: BTreeSet<VaultTag>,
     sources: Sources,
     /// The evidence on whether the list is complete.
@@ -132,16 +138,50 @@ struct InventoryState {
 
 impl InventoryState {
     /// Returns how many stripes rest only on the claim of the source with this number, or for `None` have no holder.
-    fn unproven(&self, witness: Option<u16>) -> usize {
-        self.vaults.values().map(|vault| vault.stripes.unproven(witness)).sum()
+    fn unproven(&self, source: Option<u16>) -> usize {
+        self.vaults.values().map(|vault| vault.stripes.unproven(source)).sum()
     }
 
-    fn counted(&self) -> impl Iterator<Item = (VaultTag, &VaultInventory)> {
+    fn tracked_inventories(&self) -> impl Iterator<Item = (VaultTag, &VaultInventory)> {
         self.counted.iter().filter_map(|tag| Some((*tag, self.vaults.get(tag)?)))
     }
 
-    fn len(&self) -> usize {
-        self.counted().map(|(_, vault)| vault.stripes.len()).sum()
+    fn tracked_stripe_count(&self) -> usize {
+        self.tracked_inventories().map(|(_, vault)| vault.stripes.len()).sum()
+    }
+
+    /// Adds an empty holding for each stripe that `source` was known to hold in the `replaced` ranges, and that is
+    /// missing from its new `holdings`.
+    fn add_implied_removals(
+        &self,
+        source: u16,
+        holdings: &mut Vec<Holding>,
+        vaults: &[VaultTag],
+        replaced: &[(Prefix, Prefix)],
+    ) {
+        if replaced.is_empty() {
+            return;
+        }
+        let reported: BTreeSet<_> = holdings.iter().map(|holding| (holding.vault, holding.prefix)).collect();
+        for &tag in vaults {
+            let Some(vault) = self.vaults.get(&tag) else { continue };
+            for range in replaced {
+                vault.stripes.held_by(source, *range, &mut |prefix, _, _| {
+                    if !reported.contains(&(tag, prefix)) {
+                        holdings.push(Holding { vault: tag, prefix, shards: None });
+                    }
+                });
+            }
+        }
+    }
+}
+
+/// Compares two live sets by their contents, because a vault that was ended gets a new, empty one at each update.
+fn is_same_live_set(old: Option<&Arc<LiveSet>>, new: Option<&Arc<LiveSet>>) -> bool {
+    match (old, new) {
+        (Some(old), Some(new)) => Arc::ptr_eq(old, new) || old == new,
+        (None, None) => true,
+        _ => false,
     }
 }
 
@@ -151,6 +191,7 @@ pub(crate) struct Inventory {
     /// Lock order: this before `state`.
     file: std::sync::Mutex<InventoryFile>,
     folder: PathBuf,
+    /// What this node records about its own shards, for the inventories that poll it.
     pub(crate) own: LocalSource,
     /// Each of these four wakes one of the loops of `sync`.
     pub(crate) update_due: Notify,
@@ -181,7 +222,7 @@ impl Inventory {
         self.file.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Updates the members, the `vaults` to count, and each vault's live set. Returns whether the set of counted vaults
+    /// Updates the members, the `vaults` to track, and each vault's live set. Returns whether the set of tracked vaults
     /// has changed.
     pub(crate) fn update(
         &self,
@@ -190,34 +231,32 @@ impl Inventory {
         live_sets: Vec<(VaultTag, Option<Arc<LiveSet>>)>,
     ) -> bool {
         let state = &mut *self.state.lock();
-        let counted: BTreeSet<VaultTag> = vaults.iter().take(MAX_VAULTS_PER_CALL).map(VaultTag::from).collect();
+        let tracked: BTreeSet<VaultTag> = vaults.iter().take(MAX_VAULTS_PER_CALL).map(VaultTag::from).collect();
         let has_lost_sources = state.sources.follow(view);
-        state.unrevised.extend(state.counted.iter().filter(|tag| has_lost_sources || !counted.contains(tag)));
-        for tag in &counted {
+        state.unrevised.extend(state.counted.iter().filter(|tag| has_lost_sources || !tracked.contains(tag)));
+        for tag in &tracked {
             state.vaults.entry(*tag).or_default();
         }
         for (tag, live_set) in live_sets {
             let Some(vault) = state.vaults.get_mut(&tag) else { continue };
-            // An ended vault gets a new, empty live set each time.
-            let is_same = |(one, other): (&Arc<_>, &Arc<LiveSet>)| Arc::ptr_eq(one, other) || one == other;
-            if !vault.live_set.as_ref().zip(live_set.as_ref()).map_or(vault.live_set == live_set, is_same) {
+            if !is_same_live_set(vault.live_set.as_ref(), live_set.as_ref()) {
                 vault.live_set = live_set;
                 state.unrevised.insert(tag);
             }
         }
-        let is_new = !state.counted.iter().eq(&counted);
-        if is_new {
-            state.counted = counted.into_iter().collect();
+        let have_vaults_changed = !state.counted.iter().eq(&tracked);
+        if have_vaults_changed {
+            state.counted = tracked.into_iter().collect();
             state.sources.poll_all();
         }
         if !state.unrevised.is_empty() {
             self.maintenance_due.notify_one();
         }
         state.is_whole = state.is_loaded && state.assurance.follow(view, Instant::now());
-        is_new
+        have_vaults_changed
     }
 
-    /// Takes the vaults to which `revise` must apply a new live set, or the removal of a source.
+    /// Takes the vaults that have a new live set to apply, or holders to forget.
     pub(crate) fn take_unrevised(&self) -> BTreeSet<VaultTag> {
         std::mem::take(&mut self.state.lock().unrevised)
     }
@@ -232,10 +271,11 @@ impl Inventory {
         self.state.lock().version
     }
 
-    /// Returns a stripe's entry, or `None` if its vault is not counted here or no node has reported the stripe.
+    /// Returns a stripe's entry, or `None` if its vault is not tracked here or the stripe is unknown.
     pub(crate) fn entry(&self, vault: VaultTag, stripe: &StripeId) -> Option<InventoryEntry> {
         let state = self.state.lock();
         state.counted.binary_search(&vault).ok()?;
+        // The class has the properties that the stripe shares with others, such as its scheme and holders.
         let class = state.vaults.get(&vault)?.stripes.get(prefix(stripe))?.class;
         let holder = |number: u16| state.sources.numbered[usize::from(number)];
         let shards = class.shards.iter().map(|shard| (holder(shard.node), shard.index.into())).collect();
@@ -248,10 +288,11 @@ impl Inventory {
         })
     }
 
-    /// Returns the nodes that hold shards of the counted vaults.
+    /// Returns the nodes that hold shards of the tracked vaults.
     pub(crate) fn holders(&self) -> BTreeSet<NodeId> {
         let state = self.state.lock();
-        let numbers: BTreeSet<u16> = state.counted().flat_map(|(_, vault)| vault.stripes.holders()).collect();
+        let numbers: BTreeSet<u16> =
+            state.tracked_inventories().flat_map(|(_, vault)| vault.stripes.holders()).collect();
         numbers.into_iter().filter_map(|number| state.sources.node(number)).collect()
     }
 
@@ -260,8 +301,8 @@ impl Inventory {
     pub(crate) fn unreported(&self, view: &View) -> BTreeMap<NodeId, bool> {
         let state = self.state.lock();
         let up = state.sources.current.iter().filter(|(node, _)| view.is_up(node) && !state.counted.is_empty());
-        let unheard = up.filter(|(node, source)| !source.is_counted(view, node));
-        unheard.map(|(node, source)| (*node, source.is_unresponsive())).collect()
+        let unreported = up.filter(|(node, source)| !source.is_counted(view, node));
+        unreported.map(|(node, source)| (*node, source.is_unresponsive())).collect()
     }
 
     /// Returns the number of the last live set that was applied to all stripes of a vault.
@@ -298,8 +339,8 @@ impl Inventory {
     }
 
     /// Ends a poll, with `None` if it has failed. Returns the number of consecutive failures.
-    pub(crate) fn end_poll(&self, node: &NodeId, question: &Poll, answered: Option<PollResult>) -> u32 {
-        let failures = self.state.lock().sources.end(node, question, answered);
+    pub(crate) fn end_poll(&self, node: &NodeId, poll: &Poll, result: Option<PollResult>) -> u32 {
+        let failures = self.state.lock().sources.end(node, poll, result);
         self.progress.send_replace(());
         failures
     }
@@ -309,12 +350,12 @@ impl Inventory {
         let mut progress = self.progress.subscribe();
         let is_settled = |view: &View| {
             let state = self.state.lock();
-            let is_swept = |(_, it): (_, &VaultInventory)| {
-                it.live_set.as_ref().is_none_or(|live_set| live_set.number() == it.applied_live_set)
+            let is_live_set_applied = |vault: &VaultInventory| {
+                vault.live_set.as_ref().is_none_or(|live_set| live_set.number() == vault.applied_live_set)
             };
             state.is_loaded
                 && (state.counted.is_empty() || state.sources.is_settled(view))
-                && state.counted().all(is_swept)
+                && state.tracked_inventories().all(|(_, vault)| is_live_set_applied(vault))
         };
         while !is_settled(&view()) && progress.changed().await.is_ok() {}
     }
@@ -323,25 +364,31 @@ impl Inventory {
     /// the checksum of what `node` is known to hold of these `vaults`.
     pub(crate) fn ranges(&self, node: &NodeId, vaults: &[VaultTag], first: Prefix) -> wire::Ranges {
         let state = self.state.lock();
-        let span = u64::MAX / (state.len() / STRIPES_PER_RANGE).max(1) as u64;
+        let total_range_count = (state.tracked_stripe_count() / STRIPES_PER_RANGE).max(1);
+        // The span is a range's width minus one, so that a single range can cover all prefixes.
+        let span = u64::MAX / total_range_count as u64;
         let mut ranges = wire::Ranges { first, span, sums: vec![0; MAX_RANGES_PER_CALL] };
-        let (count, last) = bounds(&ranges).fold((0, first), |(count, _), (_, last)| (count + 1, last));
-        ranges.sums.truncate(count);
-        let vaults = vaults.iter().filter_map(|tag| Some((*tag, state.vaults.get(tag)?, state.sources.number(node)?)));
-        for (tag, vault, node) in vaults {
-            vault.stripes.held_by(node, (first, last), &mut |prefix, scheme, index| {
-                // A span of `u64::MAX` means that there is only one range.
-                let sum = &mut ranges.sums[span.checked_add(1).map_or(0, |width| (prefix - first) / width) as usize];
+        // Drop the ranges that would lie beyond the last prefix.
+        ranges.sums.truncate(bounds(&ranges).count());
+        let last = bounds(&ranges).last().map_or(first, |(_, last)| last);
+
+        let Some(source) = state.sources.number(node) else { return ranges };
+        for &tag in vaults {
+            let Some(vault) = state.vaults.get(&tag) else { continue };
+            vault.stripes.held_by(source, (first, last), &mut |prefix, scheme, index| {
+                let range_index = span.checked_add(1).map_or(0, |width| (prefix - first) / width);
+                let sum = &mut ranges.sums[range_index as usize];
                 *sum = sum.wrapping_add(shard_checksum(tag, prefix, scheme, index));
             });
         }
         ranges
     }
 
-    /// Applies the `holdings` that a node has reported. Within the `replaced` ranges, it holds nothing else of the
-    /// `vaults`.
+    /// Applies the `holdings` that `node` has reported to this node, `me`. Within the `replaced` ranges, the report is
+    /// exhaustive: `node` holds nothing else of the `vaults`.
     ///
-    /// Returns whether a needed stripe has lost a shard, or `None` if some holdings exceeded `UNPROVEN_LIMIT`.
+    /// Returns whether a needed stripe has lost a shard. Returns `None` if `node` is not a source, or if some holdings
+    /// were ignored because of `UNPROVEN_LIMIT`.
     pub(crate) fn apply_holdings(
         &self,
         (node, me): (&NodeId, &NodeId),
@@ -349,28 +396,24 @@ impl Inventory {
         (vaults, replaced): (&[VaultTag], &[(Prefix, Prefix)]),
     ) -> Option<bool> {
         let state = &mut *self.state.lock();
-        let node = state.sources.number(node)?;
+        let source = state.sources.number(node)?;
         // `u16::MAX` stands for "this node is no source".
-        let me = state.sources.number(me).unwrap_or(u16::MAX);
-        let reported: BTreeSet<_> =
-            holdings.iter().filter(|_| !replaced.is_empty()).map(|it| (it.vault, it.prefix)).collect();
-        for (vault, stripes) in vaults.iter().filter_map(|tag| Some((*tag, &state.vaults.get(tag)?.stripes))) {
-            for range in replaced {
-                stripes.held_by(node, *range, &mut |prefix, _, _| {
-                    if !reported.contains(&(vault, prefix)) {
-                        holdings.push(Holding { vault, prefix, shards: None });
-                    }
-                });
-            }
+        let own_number = state.sources.number(me).unwrap_or(u16::MAX);
+        state.add_implied_removals(source, &mut holdings, vaults, replaced);
+        if !holdings.is_empty() {
+            state.version += 1;
         }
-        state.version += u64::from(!holdings.is_empty());
-        let has_room = state.unproven(Some(node)) < UNPROVEN_LIMIT;
+
+        let may_add_stripes = state.unproven(Some(source)) < UNPROVEN_LIMIT;
         let mut has_accepted_all = true;
         let mut has_lost = false;
-        for Holding { vault, prefix, shards } in holdings.iter().filter(|it| state.counted.contains(&it.vault)) {
+        for Holding { vault, prefix, shards } in
+            holdings.iter().filter(|holding| state.counted.contains(&holding.vault))
+        {
             let Some(vault) = state.vaults.get_mut(vault) else { continue };
-            if has_room || shards.is_none() || vault.stripes.need(*prefix).is_some() {
-                has_lost |= vault.apply_holding(*prefix, (node, me), shards.as_ref());
+            let is_removal = shards.is_none();
+            if may_add_stripes || is_removal || vault.stripes.need(*prefix).is_some() {
+                has_lost |= vault.apply_holding(*prefix, (source, own_number), shards.as_ref());
             } else {
                 has_accepted_all = false;
             }

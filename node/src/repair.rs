@@ -102,17 +102,18 @@ impl Repair {
     /// Starts leaving the cluster. The node goes off the ring, so all its shards become surplus and move away.
     pub(crate) async fn leave(&self) -> io::Result<()> {
         self.record.start_leaving().await?;
-        // Have the node check for new live sets now, because the next check could be hours away. It then need not hand
-        // over the shards that the others have garbage-collected while it was down. `u64::MAX` exceeds any number that
-        // it has seen.
+        // Fetch the newest live sets now, because the next regular check could be hours away. The node then need not
+        // hand over shards that the others have garbage-collected while it was down.
+        let newer_than_any_known = u64::MAX;
         for cert in self.membership.view().table.vaults() {
-            self.vaults.live_sets.hint(cert.vault(), u64::MAX);
+            self.vaults.live_sets.hint(cert.vault(), newer_than_any_known);
         }
         Ok(())
     }
 
     /// Cancels the departure, which puts the node back on the ring. Returns false if it has left already.
     pub(crate) async fn stay(&self) -> io::Result<bool> {
+        // While the node was leaving, no commit waited for it, so its inventory may lack stripes.
         let inventory = self.inventory.clone();
         self.record.cancel_leaving(move || inventory.note_return()).await?;
         Ok(!self.record.is_leaving())
@@ -141,13 +142,17 @@ impl Repair {
         shards
     }
 
-    /// Decides whether `node`, which would need `duration` for it, should rebuild a shard for this node. In the reply,
-    /// `is_awaited` means no: another node is rebuilding it already.
+    /// Answers a peer's offer to rebuild a shard and send it to this node. The peer, `node`, estimates that it needs
+    /// `duration` for that.
+    ///
+    /// The first peer to offer gets a reservation, so that no two peers do the same work. Later ones are told that the
+    /// shard `is_awaited` from another node.
     pub(crate) fn assign_rebuild(&self, shard: (StripeId, usize), node: NodeId, duration: Duration) -> RebuildingReply {
         let (stripe, index) = shard;
         let is_held = live_indices(&self.store.shards_of(&stripe)).any(|held| held == index);
         // A held shard is assigned too, because the caller may know that it is damaged.
-        RebuildingReply { is_held, is_awaited: !self.awaited.assign(shard, node, duration, Instant::now()) }
+        let is_assigned_to_caller = self.awaited.assign(shard, node, duration, Instant::now());
+        RebuildingReply { is_held, is_awaited: !is_assigned_to_caller }
     }
 
     /// Publishes the counts of a finished pass, with the nodes that were up when it began.

@@ -48,7 +48,7 @@ pub struct ClusterModel {
     pub repair_lazy_after: Duration,
     /// How long a node may be away before it is taken off the ring.
     pub lost_after: Duration,
-    /// How long a home must be up before others drop a copy that it has too.
+    /// How long a home must have been up before other nodes drop their copies of its shards.
     pub steady_after: Duration,
     /// How long a dropped copy can be revived.
     pub trash_time: Duration,

@@ -1,9 +1,17 @@
 //! Tracks whether this node's *list* is complete: its record of each vault's stripes whose upload was acknowledged.
 //! Each head replica keeps such a list, and they compare theirs.
 //!
-//! A list *lags* if it may lack stripes that were acknowledged while the node was off, suspended or leaving. It is not
-//! *whole* if even the other replicas may lack some, which only the holders know. In either case the verdict cannot
-//! rule out that a stripe lies only on absent nodes. README.md says when each state ends.
+//! A list can be incomplete in two independent ways. In either case the verdict cannot rule out that a stripe lies only
+//! on absent nodes.
+//!
+//! - It *lags* if other replicas may have stripes that it lacks, because this node was off, suspended or leaving the
+//!   cluster. That ends when half of the replicas have had the same list.
+//! - It is not *whole* if some stripes may be on no replica's list. For example, this node has lost its disk, and had
+//!   the only list with a stripe. Only the stripe's holders can then put it back. That ends when half of the replicas
+//!   know their lists to be whole, or all members have been up for `CATCH_UP_TIME`.
+//!
+//! An *interruption* is a time during which this node may have missed commits. A node *rejoins* when it cancels its
+//! departure from the cluster, or finds that its data directory is an older copy.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,26 +29,26 @@ const CATCH_UP_TIME: Duration = Duration::from_secs(30);
 /// The node was suspended if the wall clock has gained this many milliseconds on its uptime.
 const SUSPENSION_THRESHOLD_MS: u64 = 10_000;
 
-/// The evidence of completeness that this node has gathered since it last may have missed commits.
+/// The evidence of completeness that this node has gathered since its last interruption.
 #[derive(Debug, Default)]
 pub(super) struct Completeness {
-    /// Counts the times that it may have missed commits.
+    /// The number of interruptions in this run.
     pub(super) epoch: u64,
     /// The replicas that have had the same list as this node.
-    agreed: BTreeSet<(VaultTag, NodeId)>,
+    agreeing_replicas: BTreeSet<(VaultTag, NodeId)>,
     /// Those among them that knew their lists to be whole.
-    whole: BTreeSet<(VaultTag, NodeId)>,
+    whole_replicas: BTreeSet<(VaultTag, NodeId)>,
     /// The vaults that there were when this node first saw most members up. It has missed nothing of later ones.
     vaults_at_start: Option<BTreeSet<VaultTag>>,
-    /// Since when holders may know stripes that are on no list, or `None` if they cannot.
-    incomplete_since: Option<Instant>,
+    /// Since when the list is not whole, or `None` if it is whole.
+    not_whole_since: Option<Instant>,
     /// Since when all members are up.
     all_up_since: Option<Instant>,
-    /// The node has cancelled a departure or found its folder to be an older copy, and its list has not been whole
-    /// since.
-    has_returned: bool,
-    /// The wall clock time minus the uptime, at the last check.
-    start_ms: Option<u64>,
+    /// The node has rejoined, and its list has not been whole since.
+    has_rejoined: bool,
+    /// The wall clock time minus the uptime, at the last check. The uptime stands still during a suspension, so this
+    /// value then jumps.
+    boot_time_ms: Option<u64>,
 }
 
 /// Returns the vaults whose heads this node replicates.
@@ -52,39 +60,38 @@ pub(crate) fn replicated(view: &View) -> Vec<VaultId> {
 impl Completeness {
     /// Records that the list was empty or damaged when the node started.
     pub(super) fn note_gap(&mut self, now: Instant) {
-        self.incomplete_since = Some(now);
+        self.not_whole_since = Some(now);
     }
 
-    /// Records that this node has cancelled a departure, or that its data folder was rolled back. The quorums of the
-    /// time that it missed did not include it, so agreement with other nodes in the same situation proves nothing.
+    /// Records that this node has rejoined. The quorums of the time that it missed did not include it, so agreement
+    /// with other nodes in the same situation proves nothing.
     pub(super) fn note_return(&mut self, now: Instant) {
-        self.start_epoch();
-        self.incomplete_since = Some(now);
-        self.has_returned = true;
+        self.record_interruption();
+        self.not_whole_since = Some(now);
+        self.has_rejoined = true;
     }
 
     /// Records the wall clock time minus the uptime. Returns whether this node was suspended since the last call.
-    pub(super) fn was_suspended(&mut self, start_ms: u64) -> bool {
-        let was_suspended = self
-            .start_ms
-            .replace(start_ms)
-            .is_some_and(|last| start_ms.saturating_sub(last) >= SUSPENSION_THRESHOLD_MS);
+    pub(super) fn was_suspended(&mut self, boot_time_ms: u64) -> bool {
+        let previous_ms = self.boot_time_ms.replace(boot_time_ms);
+        let was_suspended =
+            previous_ms.is_some_and(|previous_ms| boot_time_ms.saturating_sub(previous_ms) >= SUSPENSION_THRESHOLD_MS);
         if was_suspended {
-            self.start_epoch();
+            self.record_interruption();
         }
         was_suspended
     }
 
     /// Discards the agreement gathered so far, because the node may have missed commits since.
-    fn start_epoch(&mut self) {
-        let Self { epoch, incomplete_since, has_returned, start_ms, .. } = *self;
-        *self = Self { epoch: epoch + 1, incomplete_since, has_returned, start_ms, ..Self::default() };
+    fn record_interruption(&mut self) {
+        let Self { epoch, not_whole_since, has_rejoined, boot_time_ms, .. } = *self;
+        *self = Self { epoch: epoch + 1, not_whole_since, has_rejoined, boot_time_ms, ..Self::default() };
     }
 
     /// Records that another replica has the same list of a vault. Returns true if it newly reports that list as whole.
     pub(super) fn agree(&mut self, vault: VaultTag, node: NodeId, is_whole: bool) -> bool {
-        self.agreed.insert((vault, node));
-        is_whole && self.whole.insert((vault, node))
+        self.agreeing_replicas.insert((vault, node));
+        is_whole && self.whole_replicas.insert((vault, node))
     }
 
     /// Updates the state from the nodes that are up. Returns whether the list is whole.
@@ -94,22 +101,32 @@ impl Completeness {
                 .get_or_insert_with(|| view.table.vaults().map(|cert| VaultTag::from(&cert.vault())).collect());
         }
         let is_all_up = view.table.members().all(|record| view.is_up(&record.node()));
-        self.all_up_since = is_all_up.then(|| self.all_up_since.unwrap_or(now));
-        let has_caught_up = |since: Instant| self.all_up_since.is_some_and(|up| now - up.max(since) >= CATCH_UP_TIME);
-        self.incomplete_since = self.incomplete_since.filter(|since| !has_caught_up(*since) && !self.is_filled(view));
-        self.has_returned &= self.incomplete_since.is_some();
-        self.incomplete_since.is_none()
+        self.all_up_since = if is_all_up { self.all_up_since.or(Some(now)) } else { None };
+        if let Some(since) = self.not_whole_since {
+            let have_holders_caught_up =
+                self.all_up_since.is_some_and(|all_up_since| now - all_up_since.max(since) >= CATCH_UP_TIME);
+            if have_holders_caught_up || self.is_confirmed_whole(view) {
+                self.not_whole_since = None;
+            }
+        }
+        let is_whole = self.not_whole_since.is_none();
+        if is_whole {
+            self.has_rejoined = false;
+        }
+        is_whole
     }
 
-    /// Returns whether a node that started with an empty list has no holder to wait for: all others are up and there is
-    /// no vault yet, or half of the replicas have filled its list and know their own to be whole.
-    fn is_filled(&self, view: &View) -> bool {
+    /// Returns whether the list is whole without waiting for the holders. That is so if all members are up and there is
+    /// no vault yet, or if for each vault half of the replicas have the same list and know it to be whole.
+    fn is_confirmed_whole(&self, view: &View) -> bool {
         if view.table.vaults().next().is_none() {
             return self.all_up_since.is_some() && view.others_up().next().is_some();
         }
         let is_whole = |vault: &VaultId| {
-            let list = view.head_replicas(vault);
-            2 * list.members().filter(|node| self.whole.contains(&(vault.into(), *node))).count() >= list.len()
+            let replicas = view.head_replicas(vault);
+            let whole_count =
+                replicas.members().filter(|node| self.whole_replicas.contains(&(vault.into(), *node))).count();
+            2 * whole_count >= replicas.len()
         };
         let vaults = replicated(view);
         !vaults.is_empty() && vaults.iter().all(is_whole)
@@ -119,19 +136,22 @@ impl Completeness {
     /// stripe, so it lacks none once half of the replicas, counting itself, have had the same list.
     pub(super) fn lags(&self, view: &View) -> bool {
         let is_behind = |vault: &VaultId| {
-            let list = view.head_replicas(vault);
+            let replicas = view.head_replicas(vault);
             let tag = VaultTag::from(vault);
-            let agreed = list.members().filter(|node| *node == view.me || self.agreed.contains(&(tag, *node)));
-            2 * agreed.count() < list.len()
-                && self.vaults_at_start.as_ref().is_none_or(|vaults_at_start| vaults_at_start.contains(&tag))
+            let agreeing =
+                replicas.members().filter(|node| *node == view.me || self.agreeing_replicas.contains(&(tag, *node)));
+            let may_predate_start = self.vaults_at_start.as_ref().is_none_or(|vaults| vaults.contains(&tag));
+            2 * agreeing.count() < replicas.len() && may_predate_start
         };
         let vaults = replicated(view);
-        self.has_returned || (vaults.is_empty() && self.vaults_at_start.is_none()) || vaults.iter().any(is_behind)
+        // Until this node has seen most members, its table may lack vaults that it should replicate.
+        let may_not_know_vaults = vaults.is_empty() && self.vaults_at_start.is_none();
+        self.has_rejoined || may_not_know_vaults || vaults.iter().any(is_behind)
     }
 }
 
 impl Inventory {
-    /// Records that this node has cancelled a departure or was rolled back, and may lack any commit of that time.
+    /// Records that this node has rejoined, and may lack any commit of the time that it missed.
     pub(crate) fn note_return(&self) {
         let mut state = self.state.lock();
         state.assurance.note_return(Instant::now());
@@ -140,8 +160,8 @@ impl Inventory {
     }
 
     /// Records the wall clock time minus the uptime. That value jumps when the node has been suspended.
-    pub(crate) fn note_start(&self, start_ms: u64) {
-        if self.state.lock().assurance.was_suspended(start_ms) {
+    pub(crate) fn note_start(&self, boot_time_ms: u64) {
+        if self.state.lock().assurance.was_suspended(boot_time_ms) {
             self.replication_due.notify_one();
             self.poll_all();
         }
@@ -159,13 +179,14 @@ impl Inventory {
         self.state.lock().is_whole
     }
 
-    /// Returns whether every acknowledged stripe of the replicated vaults is listed here.
+    /// Returns whether the list is whole and does not lag, so that it has every acknowledged stripe of the replicated
+    /// vaults.
     pub(crate) fn lists_all(&self, view: &View) -> bool {
         let state = self.state.lock();
         state.is_whole && !state.assurance.lags(view)
     }
 
-    /// Counts the times that this node may have missed commits.
+    /// Returns the number of interruptions in this run.
     pub(crate) fn epoch(&self) -> u64 {
         self.state.lock().assurance.epoch
     }

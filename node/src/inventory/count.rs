@@ -3,9 +3,10 @@
 //! A count groups the stripes into *holder sets*: "so many bytes can be read if `needed` of these nodes are up". The
 //! weakest sets are reported individually, and the rest are merged pessimistically.
 //!
-//! A *source* is a node that reports its shards, and it is *counted* if it is up and its report is current. A *class*
-//! is a group of stripes with the same scheme and holders. A stripe is *listed* if its upload is known to have been
-//! acknowledged.
+//! A *source* is a node that reports its shards, and it is *available* if it is up and its report is current. The
+//! stripe table names a source by its permanent *number*, while a count names it by its *position* in the count's own
+//! list of sources. A *class* is a group of stripes with the same scheme and holders. A stripe is *listed* if its
+//! upload is known to have been acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +20,8 @@ use super::stripes::{ListState, Shard, StripeClass, StripeTable};
 pub(super) struct CountInputs {
     /// The nodes whose shards may count, by their source numbers.
     pub(crate) nodes: BTreeMap<u16, CountedNode>,
-    /// The number of nodes that have not reported. They may hold the rest of a stripe that the list is missing.
+    /// The number of nodes that have not reported, while the list may be incomplete. They may hold further shards of an
+    /// unlisted stripe.
     pub(crate) unreported: usize,
     /// The maximum number of holder sets that are reported individually.
     pub(crate) sets: usize,
@@ -32,101 +34,156 @@ pub(super) struct CountedNode {
     pub(crate) position: u32,
     /// It is up, and its holdings are current.
     pub(crate) is_counted: bool,
-    /// The index of the first source in its zone, if it has a zone.
+    /// Its zone, if it has one. A zone is identified by the position of its first source.
     pub(crate) zone: Option<u32>,
 }
 
-type Holders = SmallVec<[u32; 16]>;
+/// Positions in the count's list of sources.
+type Positions = SmallVec<[u32; 16]>;
+
+/// The holders on which the stripes of a class depend.
+struct DistinctHolders {
+    /// One holder for each distinct shard, the available ones first.
+    nodes: SmallVec<[CountedNode; 16]>,
+    /// How many of them are needed for a read.
+    needed: usize,
+}
+
+/// Whether the upload of a stripe was acknowledged to its writer.
+#[derive(PartialEq, Eq)]
+enum Acknowledged {
+    Yes,
+    /// The stripe is unlisted, but the nodes that have not reported could give it enough holders.
+    Possibly,
+    /// The stripe has too few holders or was pruned, so the count ignores it.
+    NoOrPruned,
+}
 
 /// A holder set. Sets sort weakest first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct SortedSet {
-    /// How many more counted holders may fail. It is negative if the stripes cannot be read.
+    /// How many more available holders may fail. It is negative if the stripes cannot be read.
     spare: i64,
     /// The stripes may never have been acknowledged.
     is_doubtful: bool,
     needed: u32,
-    holders: Holders,
+    holders: Positions,
 }
 
 impl CountInputs {
-    /// Returns one holder for each distinct shard, counted nodes first, and how many of them are needed for a read.
-    fn holders(&self, class: &StripeClass) -> (SmallVec<[CountedNode; 16]>, usize) {
-        let by_node = class.shards.chunk_by(|one, other| one.node == other.node);
-        let mut nodes: SmallVec<[(CountedNode, &[Shard]); 16]> =
+    /// Pairs each holder with one shard that no other holder is paired with. The verdict counts nodes, so neither two
+    /// copies of a shard nor two shards on a node may count twice.
+    fn distinct_holders(&self, class: &StripeClass) -> DistinctHolders {
+        let by_node = class.shards.chunk_by(|left, right| left.node == right.node);
+        let mut candidates: SmallVec<[(CountedNode, &[Shard]); 16]> =
             by_node.filter_map(|shards| Some((*self.nodes.get(&shards[0].node)?, shards))).collect();
-        nodes.sort_by_key(|(node, shards)| (!node.is_counted, shards.len()));
-        let mut holders = SmallVec::<[CountedNode; 16]>::new();
-        // Bit sets of shard indices: those that have been assigned a holder, and those on counted nodes.
-        let mut taken = 0_u128;
-        let mut reachable = 0_u128;
-        for (node, shards) in nodes {
-            let mut bits = shards.iter().map(|shard| 1 << shard.index);
-            reachable |= if node.is_counted { bits.clone().sum() } else { 0 };
-            if let Some(bit) = bits.find(|bit| taken & bit == 0) {
-                taken |= bit;
-                holders.push(node);
+        // Available nodes choose first, and among them those with the fewest shards to choose from.
+        candidates.sort_by_key(|(node, shards)| (!node.is_counted, shards.len()));
+
+        let mut nodes = SmallVec::<[CountedNode; 16]>::new();
+        // These two are bit sets of shard indices.
+        let mut paired_shards = 0_u128;
+        let mut available_shards = 0_u128;
+        for (node, shards) in candidates {
+            let mut shard_bits = shards.iter().map(|shard| 1_u128 << shard.index);
+            if node.is_counted {
+                available_shards |= shard_bits.clone().sum::<u128>();
+            }
+            if let Some(bit) = shard_bits.find(|bit| paired_shards & bit == 0) {
+                paired_shards |= bit;
+                nodes.push(node);
             }
         }
+
         // Fewer than k nodes may hold k shards between them. The stripe is then readable, but needs all of them.
         let k = class.scheme.map_or(1, |scheme| scheme.k());
-        let counted_holders = holders.iter().filter(|it| it.is_counted).count();
-        if counted_holders < k && reachable.count_ones() as usize >= k {
-            holders.truncate(counted_holders);
-            return (holders, counted_holders);
+        let available_count = nodes.iter().filter(|node| node.is_counted).count();
+        if available_count < k && available_shards.count_ones() as usize >= k {
+            nodes.truncate(available_count);
+            return DistinctHolders { nodes, needed: available_count };
         }
-        (holders, k)
+        DistinctHolders { nodes, needed: k }
     }
 
-    /// Returns whether it is unknown if the stripes of a class were acknowledged, or `None` if they do not count.
-    fn is_doubtful(&self, class: &StripeClass) -> Option<bool> {
+    /// Decides whether the stripes of a class were acknowledged. A writer accepts an upload that has reached the
+    /// scheme's `degraded_minimum` of holders.
+    fn was_acknowledged(&self, class: &StripeClass) -> Acknowledged {
         match class.need {
-            ListState::Listed => Some(false),
-            ListState::Unlisted if class.is_placed() => Some(false),
+            ListState::Listed => Acknowledged::Yes,
+            ListState::Unlisted if class.is_placed() => Acknowledged::Yes,
             ListState::Unlisted => {
-                (class.holders().count() + self.unreported >= class.scheme?.degraded_minimum()).then_some(true)
+                let possible_holders = class.holders().count() + self.unreported;
+                let may_have_enough = class.scheme.is_some_and(|scheme| possible_holders >= scheme.degraded_minimum());
+                if may_have_enough { Acknowledged::Possibly } else { Acknowledged::NoOrPruned }
             }
-            ListState::Dropped => None,
+            ListState::Dropped => Acknowledged::NoOrPruned,
         }
     }
 
-    /// Counts one vault.
+    /// Counts one vault. `vault` is the first eight bytes of its id.
     pub(super) fn count(&self, vault: u64, stripes: &StripeTable) -> VaultCount {
-        let mut sets = BTreeMap::<SortedSet, u64>::new();
-        // The zones with several holders of a stripe, whose failure would make it unreadable.
-        let mut vital = BTreeSet::new();
-        // The smallest number of shards (k + m) of any stripe.
-        let mut narrowest = None;
+        let mut bytes_by_set = BTreeMap::<SortedSet, u64>::new();
+        let mut critical_zones = BTreeSet::new();
+        let mut min_shard_count: Option<u32> = None;
         for (class, _, bytes) in stripes.classes() {
-            let Some(is_doubtful) = self.is_doubtful(class) else { continue };
-            let (nodes, needed) = self.holders(class);
-            let counted_holders = || nodes.iter().filter(|node| node.is_counted);
-            let spare = counted_holders().count() as i64 - needed as i64;
-            let mut zones: Holders = counted_holders().filter_map(|node| node.zone).collect();
-            zones.sort_unstable();
-            vital.extend(zones.chunk_by(PartialEq::eq).filter(|same| same.len() as i64 > spare.max(1)).map(|it| it[0]));
-            narrowest = narrowest.into_iter().chain(class.scheme.map(|scheme| scheme.n() as u32)).min();
-            let mut holders: Holders = nodes.iter().map(|node| node.position).collect();
+            let acknowledged = self.was_acknowledged(class);
+            if acknowledged == Acknowledged::NoOrPruned {
+                continue;
+            }
+            let DistinctHolders { nodes, needed } = self.distinct_holders(class);
+            let spare = nodes.iter().filter(|node| node.is_counted).count() as i64 - needed as i64;
+            add_critical_zones(&nodes, spare, &mut critical_zones);
+            if let Some(scheme) = class.scheme {
+                let shard_count = scheme.n() as u32;
+                min_shard_count = Some(min_shard_count.unwrap_or(shard_count).min(shard_count));
+            }
+            let mut holders: Positions = nodes.iter().map(|node| node.position).collect();
             holders.sort_unstable();
-            *sets.entry(SortedSet { spare, is_doubtful, needed: needed as u32, holders }).or_default() += bytes;
+            let is_doubtful = acknowledged == Acknowledged::Possibly;
+            *bytes_by_set.entry(SortedSet { spare, is_doubtful, needed: needed as u32, holders }).or_default() += bytes;
         }
-        let mut sets = sets.into_iter();
-        let reported = sets.by_ref().take(self.sets).map(|(SortedSet { is_doubtful, needed, holders, .. }, bytes)| {
-            HolderSet { holders: holders.into_vec(), needed, bytes, is_doubtful, is_rest: false }
-        });
-        let mut reported: Vec<HolderSet> = reported.collect();
-        let (unreadable, readable): (Vec<_>, Vec<_>) = sets.partition(|(set, _)| set.spare < 0);
-        reported.extend([unreadable, readable].iter().filter_map(|sets| self.merge_sets(sets)));
-        VaultCount { vault, sets: reported, narrowest, vital: vital.into_iter().collect() }
+        let sets = self.sets_to_report(bytes_by_set);
+        VaultCount { vault, sets, narrowest: min_shard_count, vital: critical_zones.into_iter().collect() }
     }
 
-    /// Merges holder sets into one that is at least as weak: the loss of any of their holders costs it a spare shard.
+    /// Returns the weakest sets as they are. Of the rest, it merges the unreadable ones into one set and the readable
+    /// ones into another.
+    fn sets_to_report(&self, bytes_by_set: BTreeMap<SortedSet, u64>) -> Vec<HolderSet> {
+        let mut weakest_first = bytes_by_set.into_iter();
+        let mut reported = Vec::new();
+        for (SortedSet { is_doubtful, needed, holders, .. }, bytes) in weakest_first.by_ref().take(self.sets) {
+            reported.push(HolderSet { holders: holders.into_vec(), needed, bytes, is_doubtful, is_rest: false });
+        }
+        let (unreadable, readable): (Vec<_>, Vec<_>) = weakest_first.partition(|(set, _)| set.spare < 0);
+        reported.extend(self.merge_sets(&unreadable));
+        reported.extend(self.merge_sets(&readable));
+        reported
+    }
+
+    /// Merges sorted holder sets into one that is at least as weak. It has all their available holders, and tolerates
+    /// only as many failures as the weakest set.
     fn merge_sets(&self, sets: &[(SortedSet, u64)]) -> Option<HolderSet> {
-        let &(SortedSet { spare, is_doubtful, .. }, _) = sets.first()?;
-        let all: BTreeSet<u32> = sets.iter().flat_map(|(set, _)| set.holders.iter().copied()).collect();
-        let counted = self.nodes.values().filter(|node| node.is_counted && all.contains(&node.position));
-        let holders: Vec<u32> = counted.map(|node| node.position).collect();
-        let bytes = sets.iter().filter(|(set, _)| set.spare <= spare.max(-1)).map(|(_, bytes)| bytes).sum();
-        Some(HolderSet { needed: (holders.len() as i64 - spare) as u32, holders, bytes, is_doubtful, is_rest: true })
+        let &(SortedSet { spare: min_spare, is_doubtful, .. }, _) = sets.first()?;
+        let all_holders: BTreeSet<u32> = sets.iter().flat_map(|(set, _)| set.holders.iter().copied()).collect();
+        let available = self.nodes.values().filter(|node| node.is_counted && all_holders.contains(&node.position));
+        let holders: Vec<u32> = available.map(|node| node.position).collect();
+        // Report only the bytes that are most at risk: all unreadable ones, or else those of the weakest sets.
+        let most_at_risk = sets.iter().filter(|(set, _)| set.spare < 0 || set.spare <= min_spare);
+        let bytes = most_at_risk.map(|(_, bytes)| bytes).sum();
+        let needed = (holders.len() as i64 - min_spare) as u32;
+        Some(HolderSet { needed, holders, bytes, is_doubtful, is_rest: true })
+    }
+}
+
+/// Adds the zones whose failure would make a stripe unreadable, because they have more than `spare` of its available
+/// `holders`. A zone with a single holder is left out, since its failure is that of one node.
+fn add_critical_zones(holders: &[CountedNode], spare: i64, critical_zones: &mut BTreeSet<u32>) {
+    let mut zones: Positions = holders.iter().filter(|node| node.is_counted).filter_map(|node| node.zone).collect();
+    zones.sort_unstable();
+    for same_zone in zones.chunk_by(PartialEq::eq) {
+        let holder_count = same_zone.len() as i64;
+        if holder_count > 1 && holder_count > spare {
+            critical_zones.insert(same_zone[0]);
+        }
     }
 }

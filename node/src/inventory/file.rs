@@ -1,5 +1,4 @@
-//! The inventory file: an append-only list of the stripes whose upload was acknowledged, as entries of fixed size
-//! ("lines").
+//! The inventory file: an append-only list of the stripes whose upload was acknowledged, as entries of fixed size.
 //!
 //! It lies outside the store, so it survives the loss of the store's disk. Appends are not synced, because peers have
 //! the same stripes and pass them on after a restart. Layout: FORMAT.md, "Inventory".
@@ -15,7 +14,7 @@ use potluck_sys::durable;
 use super::EnrolledStripe;
 use crate::store::VaultTag;
 
-/// Its name in the data folder.
+/// The file's name in the data directory. The spelling is historical.
 const FILE: &str = "rolls";
 
 /// The newest version of the format.
@@ -30,36 +29,46 @@ const CHECKSUM_LEN: usize = 4;
 /// The number of entries that are read at once.
 pub(crate) const PAGE: u64 = 4096;
 
-/// One entry of the file.
+/// One entry: the first eight bytes of a vault's id, and a stripe of that vault. The stripe has its id, its size, and
+/// the number of the live set as of which it is needed.
 pub(crate) type FileEntry = (VaultTag, EnrolledStripe);
 
 pub(super) struct InventoryFile {
     path: PathBuf,
     /// The number of entries, or `None` if the file has yet to be created.
-    lines: Option<u64>,
+    entry_count: Option<u64>,
     was_there: bool,
 }
 
 /// Splits a range of entries into pages, newest first.
-pub(crate) fn pages(lines: Range<u64>) -> impl DoubleEndedIterator<Item = Range<u64>> {
-    let pages = (lines.end.saturating_sub(lines.start)).div_ceil(PAGE);
-    (0..pages).map(move |page| lines.end - page * PAGE).map(move |end| end.saturating_sub(PAGE).max(lines.start)..end)
+pub(crate) fn pages(range: Range<u64>) -> impl DoubleEndedIterator<Item = Range<u64>> {
+    let page_count = range.end.saturating_sub(range.start).div_ceil(PAGE);
+    (0..page_count).map(move |page| {
+        let end = range.end - page * PAGE;
+        end.saturating_sub(PAGE).max(range.start)..end
+    })
+}
+
+/// Returns the number of entries in the file at `path`, or `None` if it has another version of the format.
+fn read_entry_count(path: &Path) -> io::Result<Option<u64>> {
+    let mut file = File::open(path)?;
+    let mut version = [0; HEADER_LEN as usize];
+    file.read_exact(&mut version)?;
+    let entry_count = (file.metadata()?.len() - HEADER_LEN) / ENTRY_LEN as u64;
+    Ok((version == VERSION.to_le_bytes()).then_some(entry_count))
 }
 
 impl InventoryFile {
     /// Opens the file. If it cannot be read, the next write replaces it.
     pub(super) fn open(folder: &Path) -> Self {
         let path = folder.join(FILE);
-        let lines = File::open(&path).and_then(|mut file| {
-            let mut version = [0; HEADER_LEN as usize];
-            file.read_exact(&mut version)?;
-            Ok((version == VERSION.to_le_bytes()).then_some((file.metadata()?.len() - HEADER_LEN) / ENTRY_LEN as u64))
+        let entry_count = read_entry_count(&path).unwrap_or_else(|error| {
+            if error.kind() != io::ErrorKind::NotFound {
+                tracing::warn!(%error, "the list of acknowledged stripes cannot be read: peers have it too");
+            }
+            None
         });
-        if let Some(error) = lines.as_ref().err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
-            tracing::warn!(%error, "the list of acknowledged stripes cannot be read: peers have it too");
-        }
-        let lines = lines.ok().flatten();
-        Self { path, lines, was_there: lines > Some(0) }
+        Self { path, entry_count, was_there: entry_count.is_some_and(|count| count > 0) }
     }
 
     /// Returns whether the file had entries when it was opened.
@@ -68,74 +77,80 @@ impl InventoryFile {
     }
 
     pub(super) fn len(&self) -> u64 {
-        self.lines.unwrap_or(0)
+        self.entry_count.unwrap_or(0)
     }
 
     /// Reads a range of entries, and returns those that are intact and whose vault is `wanted`.
-    pub(super) fn read(&self, lines: Range<u64>, wanted: &dyn Fn(VaultTag) -> bool) -> io::Result<Vec<FileEntry>> {
+    pub(super) fn read(&self, range: Range<u64>, wanted: &dyn Fn(VaultTag) -> bool) -> io::Result<Vec<FileEntry>> {
         let mut bytes = Vec::new();
-        let count = lines.end.min(self.len()).saturating_sub(lines.start);
+        let count = range.end.min(self.len()).saturating_sub(range.start);
         if count > 0 {
             let mut file = File::open(&self.path)?;
-            file.seek(SeekFrom::Start(HEADER_LEN + lines.start * ENTRY_LEN as u64))?;
+            file.seek(SeekFrom::Start(HEADER_LEN + range.start * ENTRY_LEN as u64))?;
             bytes.reserve_exact(count as usize * ENTRY_LEN);
             file.take(count * ENTRY_LEN as u64).read_to_end(&mut bytes)?;
         }
-        Ok(bytes.chunks_exact(ENTRY_LEN).filter_map(|line| decode(line, wanted)).collect())
+        Ok(bytes.chunks_exact(ENTRY_LEN).filter_map(|entry| decode(entry, wanted)).collect())
     }
 
-    pub(super) fn append(&mut self, lines: &[FileEntry]) -> io::Result<()> {
-        match self.lines {
-            None => durable::replace(&self.path, &[&VERSION.to_le_bytes(), &encode(lines)[..]].concat())?,
+    /// Appends entries, and creates the file if necessary.
+    pub(super) fn append(&mut self, entries: &[FileEntry]) -> io::Result<()> {
+        match self.entry_count {
+            None => durable::replace(&self.path, &[&VERSION.to_le_bytes(), &encode(entries)[..]].concat())?,
             Some(end) => {
                 let mut file = durable::open(&self.path)?;
-                // Somebody may have deleted it.
+                // If somebody has deleted the file, it has just been created anew and lacks its header.
                 if file.metadata()?.len() < HEADER_LEN {
                     file.write_all(&VERSION.to_le_bytes())?;
                 }
                 file.seek(SeekFrom::Start(HEADER_LEN + end * ENTRY_LEN as u64))?;
-                file.write_all(&encode(lines))?;
+                file.write_all(&encode(entries))?;
             }
         }
-        self.lines = Some(self.len() + lines.len() as u64);
+        self.entry_count = Some(self.len() + entries.len() as u64);
         Ok(())
     }
 
     /// Rewrites the file. `retain` removes the entries of a page that are no longer needed.
     pub(super) fn rewrite(&mut self, retain: &dyn Fn(&mut Vec<FileEntry>)) -> io::Result<()> {
-        let mut kept = 0;
+        let mut retained_count = 0;
         durable::replace_streaming(&self.path, |file| {
             let mut file = BufWriter::new(file);
             file.write_all(&VERSION.to_le_bytes())?;
             for page in pages(0..self.len()).rev() {
-                let mut lines = self.read(page, &|_| true)?;
-                retain(&mut lines);
-                kept += lines.len() as u64;
-                file.write_all(&encode(&lines))?;
+                let mut entries = self.read(page, &|_| true)?;
+                retain(&mut entries);
+                retained_count += entries.len() as u64;
+                file.write_all(&encode(&entries))?;
             }
             file.flush()
         })?;
-        self.lines = Some(kept);
+        self.entry_count = Some(retained_count);
         Ok(())
     }
 }
 
-fn encode(lines: &[FileEntry]) -> Vec<u8> {
+fn encode(entries: &[FileEntry]) -> Vec<u8> {
     let mut encoder = Encoder::new();
-    for (vault, EnrolledStripe { stripe, live_set, bytes }) in lines {
-        let from = encoder.as_slice().len();
+    for (vault, EnrolledStripe { stripe, live_set, bytes }) in entries {
+        let entry_start = encoder.as_slice().len();
         encoder.raw(&vault.0).raw(stripe.as_bytes()).u64(*live_set).u32(*bytes);
-        let checksum = blake3::hash(&encoder.as_slice()[from..]);
+        let checksum = blake3::hash(&encoder.as_slice()[entry_start..]);
         encoder.raw(&checksum.as_bytes()[..CHECKSUM_LEN]);
     }
     encoder.into_bytes()
 }
 
-fn decode(line: &[u8], wanted: &dyn Fn(VaultTag) -> bool) -> Option<FileEntry> {
-    let (fields, checksum) = line.split_at(ENTRY_LEN - CHECKSUM_LEN);
+/// Decodes one entry. Returns `None` if it is damaged, or if its vault is not `wanted`.
+fn decode(entry: &[u8], wanted: &dyn Fn(VaultTag) -> bool) -> Option<FileEntry> {
+    let (fields, checksum) = entry.split_at(ENTRY_LEN - CHECKSUM_LEN);
     let mut decoder = Decoder::new(fields);
-    let vault = Some(VaultTag(decoder.array("vault").ok()?)).filter(|vault| wanted(*vault))?;
+    let vault = VaultTag(decoder.array("vault").ok()?);
+    if !wanted(vault) {
+        return None;
+    }
     let stripe = decoder.id("stripe").ok()?;
+    // "sweep" is the format's older name for the number of a live set.
     let live_set = decoder.u64("sweep").ok()?;
     let bytes = decoder.u32("bytes").ok()?;
     blake3::hash(fields).as_bytes().starts_with(checksum).then_some((vault, EnrolledStripe { stripe, live_set, bytes }))

@@ -1,11 +1,13 @@
 //! Saves which nodes hold each stripe's shards to a file, and loads that after a restart. Layout: FORMAT.md, "Holders".
 //!
 //! The file spares peers from sending all their *holdings* (the shards that they store) again, and shows repair what
-//! lies on nodes that are down. It is only a cache: each node's holdings are compared again before they count. So it
-//! may be old, damaged or missing.
+//! lies on nodes that are down. It is only a cache: before a node's loaded holdings count, their checksums are compared
+//! with that node's own. So the file may be old, damaged or missing.
 //!
-//! Its first block lists the node ids. Each further block has rows of one vault, one for each stripe, which name a node
-//! by its position in that list.
+//! Its first block lists the node ids. Each further block begins with a vault's *tag*, the first eight bytes of its id,
+//! and has one *row* for each stripe. A row has the stripe's *prefix* (the first eight bytes of its id), its scheme and
+//! size, the number of the live set as of which it is needed, whether it has lost a shard, and its holders. It names a
+//! holder by its position in the first block. In memory, the scheme, the loss and the holders form the row's `class`.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
@@ -33,16 +35,17 @@ const CHECKSUM_LEN: usize = 8;
 impl Inventory {
     /// Saves the holders, if they have changed. Blocks on the disk.
     pub(crate) fn save(&self) -> io::Result<()> {
-        let (version, nodes, vaults) = {
+        let (state_version, node_id_bytes, vaults) = {
             let state = self.state.lock();
             if !state.is_loaded || state.saved == state.version {
                 return Ok(());
             }
-            (state.version, Vec::from_iter(state.sources.numbered.iter().flat_map(|it| it.0)), state.counted.clone())
+            let node_id_bytes = Vec::from_iter(state.sources.numbered.iter().flat_map(|node| node.0));
+            (state.version, node_id_bytes, state.counted.clone())
         };
         durable::replace_streaming(&self.folder.join(FILE), |file| {
             let mut file = BufWriter::new(file);
-            write_block(&mut file, &[&VERSION.to_le_bytes(), &nodes[..]].concat())?;
+            write_block(&mut file, &[&VERSION.to_le_bytes(), &node_id_bytes[..]].concat())?;
             for vault in vaults {
                 let mut next = Some(0);
                 while let Some(first) = next {
@@ -53,7 +56,7 @@ impl Inventory {
             }
             file.flush()
         })?;
-        self.state.lock().saved = version;
+        self.state.lock().saved = state_version;
         Ok(())
     }
 
@@ -79,36 +82,45 @@ impl Inventory {
             file => BufReader::new(file?),
         };
         let header = read_block(&mut file)?.unwrap_or_default();
-        let nodes = header.strip_prefix(&VERSION.to_le_bytes()).ok_or(io::ErrorKind::InvalidData)?.chunks_exact(ID_LEN);
-        let numbers: Vec<_> = nodes.map(|id| self.state.lock().sources.number(&NodeId::from_slice(id)?)).collect();
+        let node_id_bytes = header.strip_prefix(&VERSION.to_le_bytes()).ok_or(io::ErrorKind::InvalidData)?;
+        let nodes = node_id_bytes.chunks_exact(ID_LEN);
+        let node_numbers: Vec<_> = nodes.map(|id| self.state.lock().sources.number(&NodeId::from_slice(id)?)).collect();
         while let Some(block) = read_block(&mut file)? {
-            self.decode_rows(&block, &numbers).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+            self.decode_rows(&block, &node_numbers)
+                .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
         }
         Ok(())
     }
 
-    /// Loads one block. `numbers` maps each node of the file to its present number in memory, or to `None` if it is no
-    /// longer a member.
-    pub(super) fn decode_rows(&self, block: &[u8], numbers: &[Option<u16>]) -> Result<(), DecodeError> {
+    /// Loads one block. `node_numbers` maps each node of the file to its present number in memory, or to `None` if it
+    /// is no longer a member.
+    pub(super) fn decode_rows(&self, block: &[u8], node_numbers: &[Option<u16>]) -> Result<(), DecodeError> {
         let mut decoder = Decoder::new(block);
         let state = &mut *self.state.lock();
         let tag = VaultTag(decoder.array("vault")?);
-        let Some(vault) = state.vaults.get_mut(&tag).filter(|_| state.counted.contains(&tag)) else { return Ok(()) };
+        if !state.counted.contains(&tag) {
+            return Ok(());
+        }
+        let Some(vault) = state.vaults.get_mut(&tag) else { return Ok(()) };
         while decoder.left() > 0 {
             let prefix = decoder.u64("prefix")?;
             let k = decoder.u8("k")?;
             let m = decoder.u8("m")?;
             let bytes = decoder.u32("bytes")?;
+            // "sweep" is the format's older name for the number of a live set.
             let live_set = decoder.varint("sweep")? as u32;
             // Keep an existing row: a commit may have added the stripe since the start.
             let mut stripe = vault.stripes.get(prefix).unwrap_or(StripeRow { bytes, live_set, ..StripeRow::default() });
             stripe.class.scheme = Scheme::new(k.into(), m.into()).ok();
             stripe.class.has_lost = decoder.u8("loss")? != 0;
             for _ in 0..decoder.count("shards", decoder.left())? {
-                let node = numbers.get(decoder.varint("node")? as usize).copied();
+                let position = decoder.varint("node")? as usize;
                 let index = decoder.u8("index")?;
-                stripe.class.has_lost |= node.flatten().is_none();
-                stripe.class.shards.extend(node.flatten().map(|node| Shard { node, index }));
+                match node_numbers.get(position) {
+                    Some(&Some(node)) => stripe.class.shards.push(Shard { node, index }),
+                    // The holder has left the cluster, and its shard is gone.
+                    _ => stripe.class.has_lost = true,
+                }
             }
             vault.put(prefix, stripe);
         }
@@ -116,6 +128,7 @@ impl Inventory {
     }
 }
 
+/// Writes a block's length, its bytes and its checksum.
 fn write_block(file: &mut impl Write, block: &[u8]) -> io::Result<()> {
     file.write_all(&(block.len() as u32).to_le_bytes())?;
     file.write_all(block)?;

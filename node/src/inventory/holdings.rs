@@ -1,7 +1,8 @@
-//! The wire format of a node's *holdings*, the live shards that it stores. Layout: FORMAT.md, "Holdings".
+//! The wire format of a node's *holdings*, the shards that it stores, apart from those in the trash. Layout: FORMAT.md,
+//! "Holdings".
 //!
 //! To compare holdings cheaply, two nodes split the stripe ids into ranges, and exchange one checksum for each range.
-//! A stripe is identified by its *prefix*, the first eight bytes of its id.
+//! A stripe is identified by its *prefix*, the first eight bytes of its id, and a vault likewise by its *tag*.
 
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::stripe::Scheme;
@@ -35,7 +36,8 @@ pub(crate) struct HeldShards {
     pub(crate) indices: SmallVec<[u8; 8]>,
     /// Bytes of the stripe's data; 0 if that is not known.
     pub(crate) bytes: u32,
-    /// The newest live set under which a writer has stored or reused them.
+    /// The number of the newest live set under which a writer has stored or reused the shards. Only a later live set
+    /// can make them garbage. The store calls this number `touched`, and the format "sweep".
     pub(crate) live_set: u32,
 }
 
@@ -60,18 +62,18 @@ pub(crate) fn shard_checksum(vault: VaultTag, prefix: Prefix, scheme: Scheme, in
         .wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-/// Returns the first and the last prefix of each range.
+/// Returns the first and the last prefix of each range. The ranges are adjacent, and `span` is their width minus one.
 pub(crate) fn bounds(ranges: &wire::Ranges) -> impl Iterator<Item = (Prefix, Prefix)> + use<> {
     let span = ranges.span;
-    let from = move |first: Prefix| (first, first.saturating_add(span));
-    std::iter::successors(Some(from(ranges.first)), move |(_, last)| last.checked_add(1).map(from))
-        .take(ranges.sums.len())
+    let range_at = move |first: Prefix| (first, first.saturating_add(span));
+    let next_range = move |&(_, last): &(Prefix, Prefix)| last.checked_add(1).map(range_at);
+    std::iter::successors(Some(range_at(ranges.first)), next_range).take(ranges.sums.len())
 }
 
-/// Encodes holdings of these sorted `vaults`.
-pub(crate) fn encode(vaults: &[VaultTag], all: &[Holding]) -> Vec<u8> {
+/// Encodes holdings. Each names its vault by its position in the sorted `vaults`.
+pub(crate) fn encode(vaults: &[VaultTag], holdings: &[Holding]) -> Vec<u8> {
     let mut encoder = Encoder::new();
-    for Holding { vault, prefix, shards } in all {
+    for Holding { vault, prefix, shards } in holdings {
         let Ok(position) = vaults.binary_search(vault) else { continue };
         encoder.varint(position as u64).u64(*prefix).bytes(shards.as_ref().map_or(&[], |shards| &shards.indices));
         if let Some(HeldShards { scheme, bytes, live_set, .. }) = shards {
@@ -82,12 +84,15 @@ pub(crate) fn encode(vaults: &[VaultTag], all: &[Holding]) -> Vec<u8> {
 }
 
 /// Decodes the output of `encode` for the same `vaults`.
-pub(crate) fn decode(vaults: &[VaultTag], lines: &[u8]) -> Result<Vec<Holding>, DecodeError> {
-    let mut decoder = Decoder::new(lines);
-    let mut all = Vec::new();
+pub(crate) fn decode(vaults: &[VaultTag], encoded: &[u8]) -> Result<Vec<Holding>, DecodeError> {
+    let mut decoder = Decoder::new(encoded);
+    let mut holdings = Vec::new();
     let invalid = |field| DecodeError::Invalid { field, why: "out of range" };
     while decoder.left() > 0 {
-        let position = usize::try_from(decoder.varint("vault")?).ok().filter(|_| all.len() < MAX_STRIPES_PER_REPLY);
+        let position = usize::try_from(decoder.varint("vault")?).ok();
+        if holdings.len() >= MAX_STRIPES_PER_REPLY {
+            return Err(invalid("vault"));
+        }
         let vault = *position.and_then(|position| vaults.get(position)).ok_or(invalid("vault"))?;
         let prefix = decoder.u64("prefix")?;
         let indices = decoder.bytes("indices", potluck_proto::stripe::SHARDS_LIMIT)?;
@@ -99,7 +104,7 @@ pub(crate) fn decode(vaults: &[VaultTag], lines: &[u8]) -> Result<Vec<Holding>, 
             let live_set = decoder.varint("sweep")?.try_into().unwrap_or(u32::MAX);
             shards = Some(HeldShards { scheme, indices: indices.into(), bytes, live_set });
         }
-        all.push(Holding { vault, prefix, shards });
+        holdings.push(Holding { vault, prefix, shards });
     }
-    Ok(all)
+    Ok(holdings)
 }

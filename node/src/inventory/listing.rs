@@ -1,8 +1,13 @@
-//! Maintains the inventory's *list*: the stripes of each vault whose upload was acknowledged. It adds new stripes and
-//! removes pruned ones, keeping memory and the inventory file in step.
+//! Maintains the inventory's *list*: the stripes of each vault whose upload was acknowledged. The list lets a head
+//! replica notice the loss of a stripe even if all its holders are gone.
 //!
-//! An entry of the file is *outdated* once its stripe is pruned, or listed again under a newer live set. The file is
-//! rewritten when most entries are.
+//! The list is kept twice, and this file keeps both in step:
+//!
+//! - In memory, each stripe has a *row*, found by the *prefix* of its id. The row's `class` has its scheme, its holders
+//!   and its `ListState`: listed, only reported by holders, or dropped by a live set. Each vault also has checksums of
+//!   its listed ids, which replicas compare.
+//! - The inventory file has an *entry* with the full id. An entry is *outdated* once its stripe is pruned, or listed
+//!   again under a newer live set. The file is rewritten when most entries are outdated.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -23,8 +28,9 @@ const UNWRITTEN_LIMIT: usize = 1 << 16;
 /// This many outdated entries are never worth a rewrite.
 const REWRITE_SLACK: u64 = 1024;
 
-/// How long other replicas are refused after one has sent a part of a list that this node lacks entirely.
-const FILL_LEASE: Duration = Duration::from_secs(15);
+/// A node that lacks a whole list accepts it from one replica at a time. That replica stays the sender for this long
+/// after each part.
+const SENDER_LEASE: Duration = Duration::from_secs(15);
 
 impl EnrolledStripe {
     /// Its live set as a row keeps it. Live sets are numbered from 1, so 32 bits are enough.
@@ -34,27 +40,32 @@ impl EnrolledStripe {
 }
 
 impl Inventory {
-    /// Returns whether a stripe's put is known to have been acknowledged.
+    /// Returns whether a stripe's upload is known to have been acknowledged.
     pub(crate) fn lists(&self, vault: VaultTag, stripe: &StripeId) -> bool {
-        self.state.lock().vaults.get(&vault).and_then(|entry| entry.stripes.need(prefix(stripe)))
-            == Some(ListState::Listed)
+        let state = self.state.lock();
+        let list_state = state.vaults.get(&vault).and_then(|inventory| inventory.stripes.need(prefix(stripe)));
+        list_state == Some(ListState::Listed)
     }
 
-    /// Returns a vault's list as 256 checksums (`Enroll.sums` in the wire schema), or `None` until the file is loaded.
+    /// Returns a vault's list as 256 checksums, one for each first byte of a stripe id. Returns `None` until the file
+    /// is loaded.
     pub(crate) fn sums(&self, vault: VaultTag) -> Option<Vec<u64>> {
         let state = self.state.lock();
-        state.is_loaded.then(|| state.vaults.get(&vault).map_or_else(|| vec![0; 256], |entry| entry.sums.clone()))
+        state
+            .is_loaded
+            .then(|| state.vaults.get(&vault).map_or_else(|| vec![0; 256], |inventory| inventory.sums.clone()))
     }
 
-    /// Returns whether some other replica is already sending a vault's list. If none is, and the call of this `replica`
-    /// has brought stripes (`fills`), it becomes the sender.
-    pub(crate) fn is_filled_by_another(&self, vault: VaultTag, replica: NodeId, fills: bool) -> bool {
-        let fillers = &mut self.state.lock().fillers;
-        let is_taken = fillers.get(&vault).is_some_and(|(node, at)| *node != replica && at.elapsed() < FILL_LEASE);
-        if fills && !is_taken {
-            fillers.insert(vault, (replica, Instant::now()));
+    /// Returns whether `replica` may send a vault's list, which it may unless another replica is the sender. If it may
+    /// and it `has_sent_stripes`, it becomes the sender for `SENDER_LEASE`.
+    pub(crate) fn try_accept_sender(&self, vault: VaultTag, replica: NodeId, has_sent_stripes: bool) -> bool {
+        let senders = &mut self.state.lock().fillers;
+        let has_other_sender =
+            senders.get(&vault).is_some_and(|(sender, sent_at)| *sender != replica && sent_at.elapsed() < SENDER_LEASE);
+        if has_sent_stripes && !has_other_sender {
+            senders.insert(vault, (replica, Instant::now()));
         }
-        is_taken
+        !has_other_sender
     }
 
     /// Adds stripes to a vault's list. Blocks on the disk.
@@ -65,19 +76,25 @@ impl Inventory {
         let mut has_listed_all = true;
         let mut has_changed = false;
         let mut state = self.state.lock();
-        let mut room = UNPROVEN_LIMIT.saturating_sub(state.unproven(None));
+        // A stripe without a holder is *unproven*. Their number is limited, to bound the cost of a lying writer.
+        let mut unproven_allowance = UNPROVEN_LIMIT.saturating_sub(state.unproven(None));
         let InventoryState { vaults, sources, unwritten, outdated, .. } = &mut *state;
         let vault = vaults.entry(tag).or_default();
         for entry in stripes {
-            if vault.stripes.need(prefix(&entry.stripe)).is_none() {
-                has_listed_all &= room > 0;
-                let Some(left) = room.checked_sub(1) else { continue };
-                room = left;
+            let is_unknown = vault.stripes.need(prefix(&entry.stripe)).is_none();
+            if is_unknown {
+                if unproven_allowance == 0 {
+                    has_listed_all = false;
+                    continue;
+                }
+                unproven_allowance -= 1;
             }
-            let Some(before) = vault.list(&entry.stripe, entry.short_live_set(), entry.bytes) else { continue };
-            if before.class.need == ListState::Listed {
+            // There is no previous row if the call has changed nothing.
+            let Some(previous_row) = vault.list(&entry.stripe, entry.short_live_set(), entry.bytes) else { continue };
+            let previous = previous_row.class;
+            if previous.need == ListState::Listed {
                 *outdated += 1;
-            } else if before.class.scheme.is_none_or(|scheme| before.class.holders().count() < scheme.n()) {
+            } else if previous.scheme.is_none_or(|scheme| previous.holders().count() < scheme.n()) {
                 // Some holders of the newly listed stripe are still unknown, so ask all nodes.
                 sources.poll_all();
             }
@@ -98,14 +115,14 @@ impl Inventory {
 
     /// Appends the pending entries to the file, unless another thread is using it. Blocks on the disk.
     pub(crate) fn flush(&self) {
-        while let Ok(mut book) = self.file.try_lock() {
-            let lines = std::mem::take(&mut self.state.lock().unwritten);
-            if lines.is_empty() {
+        while let Ok(mut file) = self.file.try_lock() {
+            let entries = std::mem::take(&mut self.state.lock().unwritten);
+            if entries.is_empty() {
                 return;
             }
-            if let Err(error) = book.append(&lines) {
+            if let Err(error) = file.append(&entries) {
                 tracing::warn!(%error, "the list of acknowledged stripes cannot be written: peers have it too");
-                self.state.lock().unwritten.extend(lines);
+                self.state.lock().unwritten.extend(entries);
                 return;
             }
         }
@@ -122,15 +139,16 @@ impl Inventory {
     }
 
     /// Reads a range of the file, and returns the current entries whose vault is `wanted`. Blocks on the disk.
-    pub(crate) fn read(&self, lines: Range<u64>, wanted: &dyn Fn(VaultTag) -> bool) -> io::Result<Vec<FileEntry>> {
-        let mut lines = self.file().read(lines, wanted)?;
-        self.retain_current(&mut lines);
-        Ok(lines)
+    pub(crate) fn read(&self, range: Range<u64>, wanted: &dyn Fn(VaultTag) -> bool) -> io::Result<Vec<FileEntry>> {
+        let mut entries = self.file().read(range, wanted)?;
+        self.retain_current(&mut entries);
+        Ok(entries)
     }
 
-    fn retain_current(&self, lines: &mut Vec<FileEntry>) {
+    /// Removes the outdated entries.
+    fn retain_current(&self, entries: &mut Vec<FileEntry>) {
         let state = self.state.lock();
-        lines.retain(|(tag, entry)| {
+        entries.retain(|(tag, entry)| {
             let stripe = state.vaults.get(tag).and_then(|vault| vault.stripes.get(prefix(&entry.stripe)));
             stripe.is_some_and(|stripe| {
                 stripe.class.need == ListState::Listed && stripe.live_set == entry.short_live_set()
@@ -141,30 +159,33 @@ impl Inventory {
     /// Loads the list and the saved holders. Until then the inventory knows only newly listed stripes. Blocks on the
     /// disk.
     pub(crate) fn load(&self) {
-        let had_lines = self.file().was_there();
+        let had_entries = self.file().was_there();
         if let Err(error) = self.load_holders() {
             tracing::warn!(%error, "the saved holders cannot be read: the nodes are asked again");
         }
-        let all = self.file_len();
-        let mut intact = 0;
-        for page in pages(0..all) {
-            let lines = self.file().read(page, &|_| true).unwrap_or_else(|error| {
+        let entry_count = self.file_len();
+        let mut intact_count = 0;
+        for page in pages(0..entry_count) {
+            let entries = self.file().read(page, &|_| true).unwrap_or_else(|error| {
                 tracing::warn!(%error, "the list of acknowledged stripes cannot be read: peers have it too");
                 Vec::new()
             });
             let state = &mut *self.state.lock();
-            intact += lines.len() as u64;
-            for (tag, entry) in lines {
-                let before =
-                    state.vaults.entry(tag).or_default().list(&entry.stripe, entry.short_live_set(), entry.bytes);
-                state.outdated += u64::from(before.is_none_or(|before| before.class.need == ListState::Listed));
+            intact_count += entries.len() as u64;
+            for (tag, entry) in entries {
+                let vault = state.vaults.entry(tag).or_default();
+                let previous_row = vault.list(&entry.stripe, entry.short_live_set(), entry.bytes);
+                // Either this entry has changed nothing, or it has superseded an earlier one.
+                if previous_row.is_none_or(|row| row.class.need == ListState::Listed) {
+                    state.outdated += 1;
+                }
             }
         }
         let mut state = self.state.lock();
-        if intact < all || !had_lines {
+        if intact_count < entry_count || !had_entries {
             state.assurance.note_gap(Instant::now());
         }
-        state.outdated += all - intact;
+        state.outdated += entry_count - intact_count;
         state.version += 1;
         state.is_loaded = true;
         state.saved = state.version;
@@ -172,40 +193,48 @@ impl Inventory {
         self.progress.send_replace(());
     }
 
-    /// Applies a vault's live set to its stripes, and drops the holders that are no longer members. Blocks on the disk.
+    /// Applies a vault's live set to its stripes, and forgets the holders that are no longer members. If this node no
+    /// longer tracks the vault, it forgets all holders. Blocks on the disk.
+    ///
+    /// The rows are changed in batches, so that the lock is never held for long.
     pub(crate) fn revise(&self, tag: VaultTag) -> io::Result<()> {
-        let mut next = Some(0);
+        let mut next_batch = Some(0);
         let mut dropped = Vec::new();
-        let mut live_set = None;
-        while let Some(first) = next {
+        // A newer live set may arrive between batches. Only the first one is then applied to all rows.
+        let mut first_live_set = None;
+        while let Some(first_prefix) = next_batch {
             let InventoryState { vaults, sources, counted, version, .. } = &mut *self.state.lock();
             let Some(vault) = vaults.get_mut(&tag) else { return Ok(()) };
-            let number = *live_set.get_or_insert(vault.live_set.as_ref().map_or(0, |live_set| live_set.number()));
-            let keep =
-                Vec::from_iter((0..=u16::MAX).take(sources.numbered.len()).map(|entry| sources.node(entry).is_some()));
-            let is_counted = counted.contains(&tag);
-            next = vault.revise((first, ROWS_PER_LOCK), &|node| is_counted && keep[usize::from(node)], &mut dropped);
-            if next.is_none() {
-                vault.applied_live_set = number;
+            let newest_live_set = vault.live_set.as_ref().map_or(0, |live_set| live_set.number());
+            let live_set_number = *first_live_set.get_or_insert(newest_live_set);
+            // A row names each holder by a small number.
+            let node_numbers = (0..=u16::MAX).take(sources.numbered.len());
+            let is_member = Vec::from_iter(node_numbers.map(|number| sources.node(number).is_some()));
+            let is_tracked = counted.contains(&tag);
+            let should_keep_holder = |number: u16| is_tracked && is_member[usize::from(number)];
+            next_batch = vault.revise((first_prefix, ROWS_PER_LOCK), &should_keep_holder, &mut dropped);
+            if next_batch.is_none() {
+                vault.applied_live_set = live_set_number;
             }
             *version += 1;
         }
         self.progress.send_replace(());
         self.state.lock().outdated += dropped.len() as u64;
-        self.remove_from_sums(tag, dropped.into_iter().collect())?;
+        self.remove_from_checksums(tag, dropped.into_iter().collect())?;
         self.rewrite_if_bloated()
     }
 
-    /// Removes pruned stripes from the checksums. That needs their full ids, which only the file has.
-    fn remove_from_sums(&self, tag: VaultTag, mut dropped: BTreeSet<u64>) -> io::Result<()> {
+    /// Removes the stripes with the `dropped` prefixes from the checksums. That needs their full ids, which only the
+    /// file has.
+    fn remove_from_checksums(&self, tag: VaultTag, mut dropped: BTreeSet<u64>) -> io::Result<()> {
         for page in pages(0..self.file_len()) {
             if dropped.is_empty() {
                 break;
             }
-            let lines = self.file().read(page, &|vault| vault == tag)?;
+            let entries = self.file().read(page, &|vault| vault == tag)?;
             let mut state = self.state.lock();
             let vault = state.vaults.entry(tag).or_default();
-            for (_, entry) in lines {
+            for (_, entry) in entries {
                 if dropped.remove(&prefix(&entry.stripe)) {
                     vault.toggle(&entry.stripe);
                 }
@@ -217,10 +246,10 @@ impl Inventory {
 
     /// Rewrites the file if most of its entries are outdated. Blocks on the disk.
     pub(super) fn rewrite_if_bloated(&self) -> io::Result<()> {
-        let mut book = self.file();
+        let mut file = self.file();
         let outdated = self.state.lock().outdated;
-        if 2 * outdated > book.len() + REWRITE_SLACK {
-            book.rewrite(&|lines| self.retain_current(lines))?;
+        if 2 * outdated > file.len() + REWRITE_SLACK {
+            file.rewrite(&|entries| self.retain_current(entries))?;
             self.state.lock().outdated -= outdated;
         }
         Ok(())

@@ -1,8 +1,15 @@
-//! Turns the inventory into the `Count` and `Margin` of a node's status reply.
+//! Summarizes the inventory, a head replica's record of stripes and their holders, for the node's status reply.
 //!
-//! A *count* summarizes each vault as *holder sets*: so many bytes can be read if enough of these nodes are up. It also
-//! describes its *sources*, the nodes that report their *holdings* (the shards that they store). A `Margin` is the
-//! older, coarser form of a count.
+//! The summary is called a *count*. It describes each vault by *holder sets*. For example, the set "A, B and C; 2
+//! needed; 5 GB" says that 5 GB can be read while two of those nodes are up. A `Margin` is the older, coarser form of a
+//! count.
+//!
+//! A count also says how far it can be trusted:
+//!
+//! - It describes each *source*, a node that is polled for its *holdings* (the shards that it stores). A source is
+//!   *available* if it is up and has answered since it came up. It is *behind* if a poll of it is still outstanding.
+//! - It says whether the inventory's list of stripes *lags* behind the other replicas' lists, and whether it is
+//!   *whole*: no holder knows an acknowledged stripe that the list lacks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,24 +28,47 @@ const MAX_SETS_PER_VAULT: usize = 8;
 /// The same for all vaults together.
 const MAX_SETS: usize = 128;
 
-/// The last counts, each with the version of its stripes.
+/// The last count of each vault. They are valid while `inputs` stays the same.
 #[derive(Default)]
 pub(super) struct CachedCounts {
-    basis: CountInputs,
-    vaults: BTreeMap<VaultTag, (u64, VaultCount)>,
+    inputs: CountInputs,
+    vaults: BTreeMap<VaultTag, CachedCount>,
+}
+
+struct CachedCount {
+    /// The version of the vault's stripe table from which the count was made.
+    table_version: u64,
+    count: VaultCount,
+}
+
+impl CachedCounts {
+    /// Returns a vault's count, and makes it anew if its stripes have changed.
+    fn get_or_recount(&mut self, tag: VaultTag, stripes: &super::stripes::StripeTable) -> VaultCount {
+        if let Some(cached) = self.vaults.get(&tag)
+            && cached.table_version == stripes.version()
+        {
+            return cached.count.clone();
+        }
+        let count = self.inputs.count(u64::from_le_bytes(tag.0), stripes);
+        self.vaults.insert(tag, CachedCount { table_version: stripes.version(), count: count.clone() });
+        count
+    }
 }
 
 impl InventoryState {
-    /// Returns whether a node's holdings are not current, or it may have dropped shards by a newer live set.
+    /// Returns whether a source can be polled, and either its holdings are out of date or it follows a live set that is
+    /// not applied here. The shards that it has dropped by that live set would look lost.
     fn is_behind(&self, view: &View, node: &NodeId, source: &sources::SourceState) -> bool {
-        let is_ahead =
-            |(tag, live_set): (&VaultTag, &u64)| self.vaults.get(tag).is_some_and(|it| it.applied_live_set < *live_set);
-        let has_newer_live_set = source.answered.as_ref().is_some_and(|it| it.live_sets.iter().any(is_ahead));
-        let is_asked = view.is_up(node) && !self.counted.is_empty() && !source.is_unresponsive();
-        is_asked && (has_newer_live_set || !self.sources.is_current(view, node, source))
+        let is_unapplied = |(tag, live_set): (&VaultTag, &u64)| {
+            self.vaults.get(tag).is_some_and(|vault| vault.applied_live_set < *live_set)
+        };
+        let has_newer_live_set =
+            source.answered.as_ref().is_some_and(|result| result.live_sets.iter().any(is_unapplied));
+        let can_be_polled = view.is_up(node) && !self.counted.is_empty() && !source.is_unresponsive();
+        can_be_polled && (has_newer_live_set || !self.sources.is_current(view, node, source))
     }
 
-    /// Records the current time if all sources are current.
+    /// Records the current time if the inventory is loaded and no source is behind.
     pub(super) fn note_complete(&mut self, view: &View) {
         if self.is_loaded && !self.sources.current.iter().any(|(node, source)| self.is_behind(view, node, source)) {
             self.complete = Some(Instant::now());
@@ -46,14 +76,16 @@ impl InventoryState {
     }
 
     /// Describes each source, and how current its holdings are.
-    fn sources(&self, view: &View) -> Vec<Source> {
+    fn describe_sources(&self, view: &View) -> Vec<Source> {
         let reported = self.sources.current.iter().map(|(node, source)| {
-            let cursor = source.answered.as_ref().map(|answered| answered.cursor).unwrap_or_default();
+            // The cursor says how much of the node's log of changes has been polled.
+            let cursor = source.answered.as_ref().map(|result| result.cursor).unwrap_or_default();
             Source {
+                // The first eight bytes of the id identify the node.
                 node: node.0.first_chunk().copied().map_or(0, u64::from_le_bytes),
                 run: cursor.run,
                 next: cursor.next,
-                age_ms: source.answered_at.map(|heard| heard.elapsed().as_millis() as u64),
+                age_ms: source.answered_at.map(|answered_at| answered_at.elapsed().as_millis() as u64),
                 is_counted: source.is_counted(view, node),
                 is_behind: self.is_behind(view, node, source),
                 ..Source::default()
@@ -62,20 +94,33 @@ impl InventoryState {
         reported.collect()
     }
 
-    /// Returns what the counts depend on besides the stripes. `vaults` is the number of vaults to report.
-    fn basis(&self, view: &View, excluded: &BTreeSet<NodeId>, vaults: usize) -> CountInputs {
-        let mut basis = CountInputs::default();
-        let mut zones = BTreeMap::new();
+    /// Returns what the counts of `vault_count` vaults depend on besides the stripes.
+    fn count_inputs(&self, view: &View, excluded: &BTreeSet<NodeId>, vault_count: usize) -> CountInputs {
+        let max_sets = MAX_SETS_PER_VAULT.min(MAX_SETS / vault_count.max(1));
+        let mut inputs = CountInputs { sets: max_sets, ..CountInputs::default() };
+        // A count names a source by its position among the sources, and a zone by the position of its first source.
+        let mut zone_positions = BTreeMap::new();
         for ((node, source), position) in self.sources.current.iter().zip(0..) {
-            let zone = view.table.record(node).map(|record| record.cert.zone()).filter(|zone| !zone.is_empty());
-            let zone = zone.map(|it| *zones.entry(it).or_insert(position));
-            let is_counted = source.is_counted(view, node);
-            basis.nodes.extend(
-                (!excluded.contains(node)).then_some((source.number, CountedNode { position, is_counted, zone })),
-            );
-            basis.unreported += usize::from(!self.is_whole && !self.sources.is_current(view, node, source));
+            let zone_name = view.table.record(node).map(|record| record.cert.zone()).filter(|name| !name.is_empty());
+            let zone = zone_name.map(|name| *zone_positions.entry(name).or_insert(position));
+            if !excluded.contains(node) {
+                inputs
+                    .nodes
+                    .insert(source.number, CountedNode { position, is_counted: source.is_counted(view, node), zone });
+            }
+            if !self.is_whole && !self.sources.is_current(view, node, source) {
+                inputs.unreported += 1;
+            }
         }
-        CountInputs { sets: MAX_SETS_PER_VAULT.min(MAX_SETS / vaults.max(1)), ..basis }
+        inputs
+    }
+
+    /// Returns the tracked vaults that their owners have not ended, as many as fit into a status.
+    fn vaults_to_report(&self, view: &View) -> Vec<VaultTag> {
+        let vaults = view.table.vaults().map(|cert| cert.vault());
+        let ended = vaults.filter(|vault| view.table.vault_states().has_ended(vault));
+        let ended: BTreeSet<VaultTag> = ended.map(|vault| VaultTag::from(&vault)).collect();
+        self.counted.iter().filter(|tag| !ended.contains(tag)).take(VAULTS_LIMIT).copied().collect()
     }
 }
 
@@ -84,25 +129,20 @@ impl Inventory {
     pub(crate) fn count(&self, view: &View, excluded: &BTreeSet<NodeId>, is_leaving: bool) -> Count {
         let state = &mut *self.state.lock();
         state.note_complete(view);
-        let ending =
-            view.table.vaults().map(|cert| cert.vault()).filter(|vault| view.table.vault_states().has_ended(vault));
-        let ending: BTreeSet<VaultTag> = ending.map(|vault| VaultTag::from(&vault)).collect();
-        let tags: Vec<_> = state.counted.iter().filter(|it| !ending.contains(it)).take(VAULTS_LIMIT).copied().collect();
-        let basis = state.basis(view, excluded, tags.len());
-        if state.cached.basis != basis {
-            state.cached = CachedCounts { basis, ..CachedCounts::default() };
+        let tags = state.vaults_to_report(view);
+        let inputs = state.count_inputs(view, excluded, tags.len());
+        if state.cached.inputs != inputs {
+            state.cached = CachedCounts { inputs, ..CachedCounts::default() };
         }
-        let CachedCounts { basis, vaults: last } = &mut state.cached;
-        let count = |tag: VaultTag| {
-            let stripes = &state.vaults.get(&tag)?.stripes;
-            let current = last.remove(&tag).filter(|(version, _)| *version == stripes.version());
-            let counted =
-                current.unwrap_or_else(|| (stripes.version(), basis.count(u64::from_le_bytes(tag.0), stripes)));
-            Some(last.entry(tag).or_insert(counted).1.clone())
-        };
+        let mut vaults = Vec::new();
+        for tag in tags {
+            if let Some(vault) = state.vaults.get(&tag) {
+                vaults.push(state.cached.get_or_recount(tag, &vault.stripes));
+            }
+        }
         Count {
-            vaults: tags.into_iter().filter_map(count).collect(),
-            sources: state.sources(view),
+            vaults,
+            sources: state.describe_sources(view),
             // A leaving node may lack new stripes, since no commit waits for it.
             lags: is_leaving || state.assurance.lags(view),
             is_whole: state.is_whole,
@@ -123,10 +163,12 @@ pub(crate) fn margin(count: &Count) -> Margin {
         return Margin { narrowest, partial: true, ..Margin::default() };
     }
 
-    let is_counted = |position: &&u32| count.sources.get(**position as usize).is_some_and(|source| source.is_counted);
+    let is_available = |position: &&u32| count.sources.get(**position as usize).is_some_and(|source| source.is_counted);
+    // The stripes of a doubtful set may be the remains of a failed upload, so they are no loss.
     let is_unreadable =
-        |set: &HolderSet| !set.is_doubtful && set.holders.iter().filter(is_counted).count() < set.needed as usize;
+        |set: &HolderSet| !set.is_doubtful && set.holders.iter().filter(is_available).count() < set.needed as usize;
     let damaged = count.vaults.iter().filter(|vault| vault.sets.iter().any(is_unreadable));
+    // Version 0.6 lists the affected vaults in a `Share`, each by the first four bytes of its id.
     let vaults = Vec::from_iter(damaged.map(|vault| vault.vault as u32));
     let unreadable = (!vaults.is_empty()).then(|| Share { vaults, ..Share::default() });
     Margin { narrowest, unreadable, ..Margin::default() }

@@ -17,15 +17,20 @@ use crate::store::VaultTag;
 /// A node counts as down after this many failed polls in a row.
 const MAX_FAILED_POLLS: u32 = 3;
 
-/// A position in a node's log of changes: the id of its run, and the number of the next change.
+/// A position in a node's log of changes: the random id of its process's run, and the number of the next change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Cursor {
     pub(crate) run: u64,
     pub(crate) next: u64,
 }
 
-/// Identifies one session of a node: the time when it came up, and the number of starts in its member record.
-type Session = (Instant, u64);
+/// Identifies one session of a node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Session {
+    up_since: Instant,
+    /// The number of starts in the node's member record.
+    start_count: u64,
+}
 
 /// The result of a successful poll.
 #[derive(Debug, Clone)]
@@ -43,7 +48,7 @@ pub(crate) struct Poll {
     pub(crate) last: Option<PollResult>,
     session: Option<Session>,
     round: u64,
-    began: Instant,
+    began_at: Instant,
 }
 
 /// The polling state of one node.
@@ -52,28 +57,33 @@ pub(super) struct SourceState {
     /// Its index in `Sources::numbered`.
     pub(crate) number: u16,
     pub(crate) answered: Option<PollResult>,
-    /// When its last successful poll began. The next two fields are that poll's session and round.
+    /// When its last successful poll began.
     pub(crate) answered_at: Option<Instant>,
-    session: Option<Session>,
-    round: u64,
+    /// The session of its last successful poll.
+    answered_session: Option<Session>,
+    /// The round of its last successful poll.
+    answered_round: u64,
     /// It has announced a change since its last poll began.
     has_announced_change: bool,
-    /// The number of failed polls in a row, and the session of the last poll.
+    /// The number of failed polls in a row.
     failures: u32,
-    polled_in: Option<Session>,
+    /// The session of its last poll, whether that succeeded or not.
+    last_polled_session: Option<Session>,
 }
 
 #[derive(Default)]
 pub(super) struct Sources {
-    /// Every node that has been a source in this run. Rows name a node by its index here.
+    /// Every node that has been a source in this run. The stripe tables name a holder by its index here, its *number*.
     pub(crate) numbered: Vec<NodeId>,
+    /// The present sources.
     pub(crate) current: BTreeMap<NodeId, SourceState>,
     /// Counts the events after which all nodes must be polled.
     round: u64,
 }
 
+/// Returns a node's current session, or `None` if it is down.
 fn session(view: &View, node: &NodeId) -> Option<Session> {
-    Some((*view.up.get(node)?, view.table.record(node)?.start_count))
+    Some(Session { up_since: *view.up.get(node)?, start_count: view.table.record(node)?.start_count })
 }
 
 impl Poll {
@@ -89,26 +99,26 @@ impl SourceState {
         self.failures >= MAX_FAILED_POLLS
     }
 
-    /// Returns whether the node is up, and has answered since it came up.
+    /// Returns whether the node is up and responsive, and has answered in its current session.
     pub(super) fn is_counted(&self, view: &View, node: &NodeId) -> bool {
-        !self.is_unresponsive() && self.session.is_some() && self.session == session(view, node)
+        !self.is_unresponsive() && self.answered_session.is_some() && self.answered_session == session(view, node)
     }
 }
 
 impl Sources {
     /// Updates the set of nodes that may hold shards. Returns whether some were removed.
     pub(super) fn follow(&mut self, view: &View) -> bool {
-        let mut before = std::mem::take(&mut self.current);
+        let mut previous = std::mem::take(&mut self.current);
+        // A node that the others have voted lost stays a source, since it may return with its shards.
         for node in view.table.members_ignoring_votes() {
-            let number = u16::try_from(self.numbered.len()).ok();
-            let new = || {
-                number
-                    .map(|number| SourceState { number, ..SourceState::default() })
-                    .inspect(|_| self.numbered.push(node))
-            };
-            self.current.extend(before.remove(&node).or_else(new).map(|source| (node, source)));
+            if let Some(source) = previous.remove(&node) {
+                self.current.insert(node, source);
+            } else if let Ok(number) = u16::try_from(self.numbered.len()) {
+                self.numbered.push(node);
+                self.current.insert(node, SourceState { number, ..SourceState::default() });
+            }
         }
-        !before.is_empty()
+        !previous.is_empty()
     }
 
     pub(super) fn number(&self, node: &NodeId) -> Option<u16> {
@@ -120,7 +130,7 @@ impl Sources {
         self.numbered.get(usize::from(number)).copied().filter(|node| self.number(node) == Some(number))
     }
 
-    /// Makes all nodes due for a poll. No count is exact until they have answered.
+    /// Begins a new round, which makes all nodes due for a poll.
     pub(super) fn poll_all(&mut self) {
         self.round += 1;
     }
@@ -133,21 +143,24 @@ impl Sources {
 
     /// Returns whether a node has answered in its current session and in the current round.
     pub(super) fn is_current(&self, view: &View, node: &NodeId, source: &SourceState) -> bool {
-        source.is_counted(view, node) && source.failures == 0 && source.round == self.round
+        source.is_counted(view, node) && source.failures == 0 && source.answered_round == self.round
     }
 
     /// Returns whether every node that is up has either answered or failed a poll.
     pub(super) fn is_settled(&self, view: &View) -> bool {
-        let has_failed = |node, source: &SourceState| source.failures > 0 && source.polled_in == session(view, node);
+        let has_failed =
+            |node, source: &SourceState| source.failures > 0 && source.last_polled_session == session(view, node);
         let is_done = |(node, source)| has_failed(node, source) || self.is_current(view, node, source);
         self.current.iter().filter(|(node, _)| view.is_up(node)).all(is_done)
     }
 
-    /// Returns the nodes to poll now.
+    /// Returns the nodes to poll now. Each node that is up is polled at least once in a `period`.
     pub(super) fn due(&self, view: &View, period: Duration, now: Instant) -> Vec<NodeId> {
-        let is_old = |source: &SourceState| source.answered_at.is_some_and(|heard| now - heard >= period);
+        let is_old = |source: &SourceState| source.answered_at.is_some_and(|answered_at| now - answered_at >= period);
         let up = self.current.iter().filter(|(node, _)| view.is_up(node));
-        let due = up.filter(|(node, it)| it.has_announced_change || is_old(it) || !self.is_current(view, node, it));
+        let due = up.filter(|(node, source)| {
+            source.has_announced_change || is_old(source) || !self.is_current(view, node, source)
+        });
         due.map(|(node, _)| *node).collect()
     }
 
@@ -156,10 +169,12 @@ impl Sources {
         let source = self.current.get_mut(node)?;
         let session = session(view, node);
         source.has_announced_change = false;
-        source.failures = if source.polled_in == session { source.failures } else { 0 };
-        source.polled_in = session;
+        if source.last_polled_session != session {
+            source.failures = 0;
+        }
+        source.last_polled_session = session;
         let last = source.answered.clone();
-        session.map(|_| Poll { last, session, round: self.round, began: now })
+        session.map(|_| Poll { last, session, round: self.round, began_at: now })
     }
 
     /// Ends a poll, with `None` if it has failed. Returns the number of consecutive failures.
@@ -167,10 +182,10 @@ impl Sources {
         let Some(source) = self.current.get_mut(node) else { return 0 };
         if answered.is_some() {
             source.answered = answered;
-            source.answered_at = Some(poll.began);
+            source.answered_at = Some(poll.began_at);
             source.failures = 0;
-            source.session = poll.session;
-            source.round = poll.round;
+            source.answered_session = poll.session;
+            source.answered_round = poll.round;
         } else {
             source.failures = source.failures.saturating_add(1);
         }

@@ -4,7 +4,11 @@
 //! points to its *class*. A summary of the vault then reads the classes, and not the rows.
 //!
 //! Stripes with the same holders differ in which holder has which shard. So a class numbers its shards from 0 up, and
-//! each row packs the real indices. A stripe is *listed* if its upload is known to have been acknowledged.
+//! each row packs the real indices. For example, the stripes "A has shard 0, B has 1" and "A has 1, B has 0" share the
+//! class "A has 0, B has 1". Their rows pack the indices `[0, 1]` and `[1, 0]`.
+//!
+//! A stripe is *listed* if its upload is known to have been acknowledged. It is *unproven* if only one party claims
+//! that it exists. The table counts such stripes, so that the inventory can limit the memory that a liar takes up.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
@@ -19,8 +23,22 @@ use crate::store::segments::pages::{self, Pages};
 /// The first eight bytes of a stripe's id. Live sets identify stripes in the same way.
 pub(crate) type Prefix = u64;
 
-/// A row can pack the shard indices of a stripe with at most this many shards, in four bits each.
+/// A row can pack the shard indices of a stripe with at most this many shards.
 const MAX_PACKED_SHARDS: u8 = 16;
+const BITS_PER_INDEX: u8 = 4;
+const INDEX_MASK: u8 = MAX_PACKED_SHARDS - 1;
+
+/// The short name of a node in the inventory, which `Sources` assigns.
+type NodeNumber = u16;
+
+/// The only party that claims that an unproven stripe exists.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Claimant {
+    /// A writer or a replica has listed the stripe, but no node has reported a shard.
+    Lister,
+    /// One node has reported shards, but the stripe is not listed.
+    Holder(NodeNumber),
+}
 
 pub(crate) fn prefix(stripe: &StripeId) -> Prefix {
     stripe.0.first_chunk().copied().map_or(0, u64::from_be_bytes)
@@ -33,10 +51,10 @@ pub(crate) fn lowest(prefix: Prefix) -> StripeId {
     StripeId(id)
 }
 
-/// Whether the vault needs a stripe.
+/// Whether a stripe is on the inventory's list.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(crate) enum ListState {
-    /// Its put was acknowledged.
+    /// Its upload was acknowledged.
     Listed,
     /// Only its holders have reported it.
     #[default]
@@ -48,7 +66,7 @@ pub(crate) enum ListState {
 /// A live shard on the node with this number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Shard {
-    pub(crate) node: u16,
+    pub(crate) node: NodeNumber,
     pub(crate) index: u8,
 }
 
@@ -75,18 +93,20 @@ pub(crate) struct StripeRow {
     pub(crate) live_set: u32,
 }
 
+/// One stripe's row, as the table stores it.
 #[derive(Clone, Copy)]
 #[repr(C, packed(4))]
-struct Row {
+struct PackedRow {
     prefix: Prefix,
     /// The real index for each of the class's renumbered ones, in four bits.
     indices: u64,
     bytes: u32,
     live_set: u32,
+    /// The index of its class in `StripeTable::slots`.
     class: u32,
 }
 
-impl pages::Row for Row {
+impl pages::Row for PackedRow {
     type Key = Prefix;
 
     fn key(&self) -> Prefix {
@@ -104,18 +124,16 @@ struct Slot {
 /// The table of one vault.
 #[derive(Default)]
 pub(crate) struct StripeTable {
-    rows: Pages<Row>,
+    /// The rows, sorted by prefix.
+    rows: Pages<PackedRow>,
     slots: Vec<Slot>,
-    free: Vec<u32>,
-    /// The slot of each class.
-    numbers: HashMap<Arc<StripeClass>, u32>,
+    free_slots: Vec<u32>,
+    slot_of_class: HashMap<Arc<StripeClass>, u32>,
     /// For each node, the number of classes that have it as a holder.
-    holders: BTreeMap<u16, usize>,
+    holders: BTreeMap<NodeNumber, usize>,
     len: usize,
     version: u64,
-    /// The number of rows that rest on one party's claim: listed rows without a holder under `None`, and unlisted ones
-    /// under their only holder.
-    unproven: BTreeMap<Option<u16>, usize>,
+    unproven_counts: BTreeMap<Claimant, usize>,
 }
 
 impl StripeClass {
@@ -125,8 +143,8 @@ impl StripeClass {
     }
 
     /// The different holders.
-    pub(crate) fn holders(&self) -> impl Iterator<Item = u16> {
-        self.shards.chunk_by(|one, other| one.node == other.node).map(|same| same[0].node)
+    pub(crate) fn holders(&self) -> impl Iterator<Item = NodeNumber> {
+        self.shards.chunk_by(|left, right| left.node == right.node).map(|shards| shards[0].node)
     }
 
     /// Returns whether such a stripe has enough holders for its writer to have considered the upload successful.
@@ -134,12 +152,14 @@ impl StripeClass {
         self.scheme.is_some_and(|scheme| self.holders().count() >= scheme.degraded_minimum())
     }
 
-    /// Returns the key in `StripeTable::unproven` under which such a row counts, if it rests on one party's claim.
-    fn sole_claimant(&self) -> Option<Option<u16>> {
-        let first = self.shards.first().map(|it| it.node);
-        let last = self.shards.last().map(|it| it.node);
-        // Either no holder and listed, or exactly one holder and not listed.
-        (first == last && first.is_none() == (self.need == ListState::Listed)).then_some(first)
+    /// Returns the only party that claims such a stripe, or `None` if the stripe is not unproven.
+    fn sole_claimant(&self) -> Option<Claimant> {
+        let is_listed = self.need == ListState::Listed;
+        match (self.shards.first(), self.shards.last()) {
+            (None, _) if is_listed => Some(Claimant::Lister),
+            (Some(first), Some(last)) if first.node == last.node && !is_listed => Some(Claimant::Holder(first.node)),
+            _ => None,
+        }
     }
 }
 
@@ -154,13 +174,14 @@ impl StripeTable {
     }
 
     /// The nodes that hold some shard.
-    pub(crate) fn holders(&self) -> impl Iterator<Item = u16> {
+    pub(crate) fn holders(&self) -> impl Iterator<Item = NodeNumber> {
         self.holders.iter().filter(|(_, classes)| **classes > 0).map(|(node, _)| *node)
     }
 
     /// Returns how many rows rest on the claim of this holder alone, or for `None` on that of a writer or a replica.
-    pub(crate) fn unproven(&self, claimant: Option<u16>) -> usize {
-        self.unproven.get(&claimant).copied().unwrap_or(0)
+    pub(crate) fn unproven(&self, holder: Option<NodeNumber>) -> usize {
+        let claimant = holder.map_or(Claimant::Lister, Claimant::Holder);
+        self.unproven_counts.get(&claimant).copied().unwrap_or(0)
     }
 
     pub(crate) fn get(&self, prefix: Prefix) -> Option<StripeRow> {
@@ -176,8 +197,13 @@ impl StripeTable {
         self.rows.from(Bound::Included(first)).map(|row| (row.prefix, self.unpack(row)))
     }
 
-    /// Calls `each` with the scheme and index of every shard that a node holds in a range.
-    pub(crate) fn held_by(&self, node: u16, (first, last): (Prefix, Prefix), each: &mut dyn FnMut(Prefix, Scheme, u8)) {
+    /// Calls `visit` with the scheme and index of every shard that a node holds in a range.
+    pub(crate) fn held_by(
+        &self,
+        node: u16,
+        (first, last): (Prefix, Prefix),
+        visit: &mut dyn FnMut(Prefix, Scheme, u8),
+    ) {
         for row in self.rows.from(Bound::Included(first)) {
             if row.prefix > last {
                 return;
@@ -187,7 +213,7 @@ impl StripeTable {
                 if shard.node == node
                     && let Some(scheme) = class.scheme
                 {
-                    each(row.prefix, scheme, index_in(row, class, *shard));
+                    visit(row.prefix, scheme, real_index(row, class, *shard));
                 }
             }
         }
@@ -202,7 +228,7 @@ impl StripeTable {
     pub(crate) fn set(&mut self, prefix: Prefix, StripeRow { mut class, bytes, live_set }: StripeRow) {
         let n = class.scheme.map_or(0, Scheme::n);
         class.shards.retain(|shard| usize::from(shard.index) < n);
-        let before = if class.shards.is_empty() && class.need != ListState::Listed {
+        let replaced_row = if class.shards.is_empty() && class.need != ListState::Listed {
             self.rows.remove(&prefix)
         } else {
             class.shards.sort_unstable();
@@ -210,41 +236,34 @@ impl StripeTable {
             class.has_lost &= class.holders().count() < n;
             let indices = renumber(&mut class);
             let class = self.add_to_class(class, bytes);
-            self.rows.insert(Row { prefix, indices, bytes, live_set, class })
+            self.rows.insert(PackedRow { prefix, indices, bytes, live_set, class })
         };
-        if let Some(row) = &before {
+        if let Some(row) = &replaced_row {
             self.remove_from_class(row);
         }
         self.version += 1;
     }
 
-    fn class(&self, row: &Row) -> &StripeClass {
+    fn class(&self, row: &PackedRow) -> &StripeClass {
         &self.slots[row.class as usize].class
     }
 
-    fn unpack(&self, row: &Row) -> StripeRow {
+    fn unpack(&self, row: &PackedRow) -> StripeRow {
         let stored = self.class(row);
         let mut class = StripeClass { shards: SmallVec::from_slice(&stored.shards), ..*stored };
-        class.shards.iter_mut().for_each(|shard| shard.index = index_in(row, stored, *shard));
+        class.shards.iter_mut().for_each(|shard| shard.index = real_index(row, stored, *shard));
         StripeRow { class, bytes: row.bytes, live_set: row.live_set }
     }
 
     /// Counts a new row in its class, and returns the number of the class's slot.
     fn add_to_class(&mut self, class: StripeClass, bytes: u32) -> u32 {
         if let Some(claimant) = class.sole_claimant() {
-            *self.unproven.entry(claimant).or_default() += 1;
+            *self.unproven_counts.entry(claimant).or_default() += 1;
         }
-        let number = self.numbers.get(&class).copied().unwrap_or_else(|| {
-            class.holders().for_each(|node| *self.holders.entry(node).or_default() += 1);
-            let slot = Slot { class: Arc::new(class), stripes: 0, bytes: 0 };
-            let number = self.free.pop().unwrap_or(self.slots.len() as u32);
-            self.numbers.insert(slot.class.clone(), number);
-            match self.slots.get_mut(number as usize) {
-                Some(free) => *free = slot,
-                None => self.slots.push(slot),
-            }
-            number
-        });
+        let number = match self.slot_of_class.get(&class) {
+            Some(number) => *number,
+            None => self.intern(class),
+        };
         let slot = &mut self.slots[number as usize];
         slot.stripes += 1;
         slot.bytes += u64::from(bytes);
@@ -252,40 +271,60 @@ impl StripeTable {
         number
     }
 
-    fn remove_from_class(&mut self, row: &Row) {
+    /// Stores a new class in a free or new slot, and returns the slot's number.
+    fn intern(&mut self, class: StripeClass) -> u32 {
+        for node in class.holders() {
+            *self.holders.entry(node).or_default() += 1;
+        }
+        let slot = Slot { class: Arc::new(class), stripes: 0, bytes: 0 };
+        let number = self.free_slots.pop().unwrap_or(self.slots.len() as u32);
+        self.slot_of_class.insert(slot.class.clone(), number);
+        match self.slots.get_mut(number as usize) {
+            Some(free_slot) => *free_slot = slot,
+            None => self.slots.push(slot),
+        }
+        number
+    }
+
+    /// Subtracts a removed row from its class, and frees the class's slot if that was its last row.
+    fn remove_from_class(&mut self, row: &PackedRow) {
         let slot = &mut self.slots[row.class as usize];
         slot.stripes -= 1;
         slot.bytes -= u64::from(row.bytes);
         self.len -= 1;
         if let Some(claimant) = slot.class.sole_claimant() {
-            self.unproven.entry(claimant).and_modify(|rows| *rows -= 1);
+            self.unproven_counts.entry(claimant).and_modify(|count| *count -= 1);
         }
         if slot.stripes == 0 {
             slot.class.holders().for_each(|node| *self.holders.entry(node).or_default() -= 1);
-            self.numbers.remove(&slot.class);
-            self.free.push(row.class);
+            self.slot_of_class.remove(&slot.class);
+            self.free_slots.push(row.class);
         }
     }
 }
 
 /// Numbers a class's indices in the order of their first use, and returns the real ones for the row.
 fn renumber(class: &mut StripeClass) -> u64 {
-    let mut numbers = [None; MAX_PACKED_SHARDS as usize];
-    let mut count = 0;
-    let mut indices = 0;
-    if class.is_packed() {
-        for shard in class.shards.as_mut_slice() {
-            shard.index = *numbers[usize::from(shard.index)].get_or_insert_with(|| {
-                indices |= u64::from(shard.index) << (4 * count);
-                count += 1;
-                count - 1
-            });
+    if !class.is_packed() {
+        return 0;
+    }
+    let mut new_index_of = [None; MAX_PACKED_SHARDS as usize];
+    let mut next_index = 0;
+    let mut packed_indices = 0;
+    for shard in class.shards.as_mut_slice() {
+        let real_index = shard.index;
+        let new_index = &mut new_index_of[usize::from(real_index)];
+        shard.index = new_index.unwrap_or(next_index);
+        if new_index.is_none() {
+            *new_index = Some(next_index);
+            packed_indices |= u64::from(real_index) << (BITS_PER_INDEX * next_index);
+            next_index += 1;
         }
     }
-    indices
+    packed_indices
 }
 
 /// Returns the real index of one of a class's shards in this row.
-fn index_in(row: &Row, class: &StripeClass, shard: Shard) -> u8 {
-    if class.is_packed() { (row.indices >> (4 * shard.index)) as u8 % MAX_PACKED_SHARDS } else { shard.index }
+fn real_index(row: &PackedRow, class: &StripeClass, shard: Shard) -> u8 {
+    if class.is_packed() { (row.indices >> (BITS_PER_INDEX * shard.index)) as u8 & INDEX_MASK } else { shard.index }
 }

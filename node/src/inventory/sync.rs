@@ -1,4 +1,5 @@
-//! The task that keeps the inventory current. While nothing changes, it sends almost nothing.
+//! The task that keeps the inventory current: a head replica's record of each vault's stripes, and of each node's
+//! *holdings* (the shards that it stores). While nothing changes, the task sends almost nothing.
 //!
 //! When a holder's shards change, it notifies the vault's head replicas (`notify`). They poll it for the changes
 //! (`poll`), and it answers from its store (`serve`). `replicate` passes the list of acknowledged stripes between
@@ -16,9 +17,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::wire;
 use tokio::sync::{Notify, watch};
@@ -68,11 +69,11 @@ impl Subsystem for InventorySync {
 /// Runs until `stop` is set.
 pub(crate) async fn run(sync: Arc<InventorySync>, mut stop: watch::Receiver<bool>) {
     sync.store.watch(sync.inventory.own.changed.clone());
-    follow(&sync);
+    update_inventory(&sync);
     tokio::select! {
         biased;
         _ = stop.wait_for(|stop| *stop) => {}
-        () = keep_following(&sync) => {}
+        () = keep_inventory_updated(&sync) => {}
         () = maintenance::run(&sync) => {}
         () = notify::run(&sync) => {}
         () = poll::run(&sync) => {}
@@ -80,48 +81,53 @@ pub(crate) async fn run(sync: Arc<InventorySync>, mut stop: watch::Receiver<bool
     }
 }
 
-/// Returns this node's current count, for its status.
+/// Returns this node's current count, for its status. It also reports this node's own lost shards, so that a reader can
+/// tell whether other replicas' counts have missed them.
 pub(crate) fn count(sync: &InventorySync, view: &View) -> wire::Count {
-    detect_gaps(sync);
+    detect_missed_commits(sync);
     let count = sync.inventory.count(view, &sync.scores.excluded(), sync.record.is_leaving());
-    let own = &sync.inventory.own;
-    wire::Count { run: own.run, losses: own.losses(Instant::now()), ..count }
+    let local = &sync.inventory.own;
+    wire::Count { run: local.run, losses: local.losses(Instant::now()), ..count }
 }
 
 /// Waits until the count is as complete as it can get, but at most for `max_wait`.
 pub(crate) async fn settle(sync: &InventorySync, max_wait: Duration) {
-    follow(sync);
+    update_inventory(sync);
     let _ = timeout(max_wait, sync.inventory.settled(|| sync.membership.view())).await;
 }
 
 /// Returns the vaults whose holders this node tracks: those whose heads it replicates. A leaving node is no replica any
 /// more, but tracks all vaults so that it can still report what is missing.
-fn counted(sync: &InventorySync, view: &View) -> Vec<VaultId> {
+fn vaults_to_track(sync: &InventorySync, view: &View) -> Vec<VaultId> {
     if sync.record.is_leaving() { view.table.vaults().map(|cert| cert.vault()).collect() } else { replicated(view) }
 }
 
 /// Gives the inventory the current members, vaults and live sets.
-fn follow(sync: &InventorySync) {
-    detect_gaps(sync);
+fn update_inventory(sync: &InventorySync) {
+    detect_missed_commits(sync);
     let view = sync.membership.view();
     let vaults = view.table.vaults().map(|cert| cert.vault());
     let live_sets = vaults.map(|vault| (VaultTag::from(&vault), sync.vaults.live_sets.list(&vault))).collect();
-    if sync.inventory.update(&view, &counted(sync, &view), live_sets) {
+    let have_vaults_changed = sync.inventory.update(&view, &vaults_to_track(sync, &view), live_sets);
+    if have_vaults_changed {
+        // Local stripes of a newly tracked vault may be missing from its list.
         sync.inventory.own.nominate_all();
         sync.inventory.poll_due.notify_one();
     }
 }
 
 /// Informs the inventory if the node was rolled back or suspended, and so may have missed commits.
-fn detect_gaps(sync: &InventorySync) {
+fn detect_missed_commits(sync: &InventorySync) {
     if sync.vaults.heads.take_rollback() {
         sync.inventory.note_return();
     }
-    sync.inventory.note_start(sync.ctx.now_ms().saturating_sub(sync.ctx.uptime().as_millis() as u64));
+    // The uptime stands still during a suspension and the wall clock does not, so their difference then jumps.
+    let boot_time_ms = sync.ctx.now_ms().saturating_sub(sync.ctx.uptime().as_millis() as u64);
+    sync.inventory.note_start(boot_time_ms);
 }
 
-/// Calls `follow` whenever the membership changes or an update is requested, and periodically.
-async fn keep_following(sync: &InventorySync) {
+/// Calls `update_inventory` whenever the membership changes or an update is requested, and periodically.
+async fn keep_inventory_updated(sync: &InventorySync) {
     let mut views = sync.membership.watch();
     loop {
         tokio::select! {
@@ -130,30 +136,30 @@ async fn keep_following(sync: &InventorySync) {
             () = sync.inventory.update_due.notified() => {}
             () = sleep(CHECK_INTERVAL) => {}
         }
-        follow(sync);
+        update_inventory(sync);
         sync.inventory.poll_due.notify_one();
     }
 }
 
-/// Runs `work` for each node that `due` returns, whenever `wake` is notified. A slow node delays no other. `work`
-/// returns its node.
+/// Runs `work` for each node that `due` returns, and never returns. It calls `due` whenever `wake` is notified or some
+/// work ends, and periodically. The nodes are served concurrently, so a slow node delays no other.
 async fn for_each_due<'a>(
     wake: &Notify,
     due: &mut (dyn FnMut() -> Vec<NodeId> + Send),
-    work: &(dyn Fn(NodeId) -> BoxFuture<'a, NodeId> + Sync),
+    work: &(dyn Fn(NodeId) -> BoxFuture<'a, ()> + Sync),
 ) {
-    let mut busy = BTreeSet::new();
+    let mut busy_nodes = BTreeSet::new();
     let mut running = FuturesUnordered::new();
     loop {
         for node in due() {
-            if busy.len() < MAX_CONCURRENT_CALLS && busy.insert(node) {
-                running.push(work(node));
+            if busy_nodes.len() < MAX_CONCURRENT_CALLS && busy_nodes.insert(node) {
+                running.push(work(node).map(move |()| node));
             }
         }
         tokio::select! {
             biased;
             Some(node) = running.next() => {
-                busy.remove(&node);
+                busy_nodes.remove(&node);
             }
             () = wake.notified() => {}
             () = sleep(CHECK_INTERVAL) => {}

@@ -166,7 +166,7 @@ fn one_party_alone_cannot_fill_the_memory_and_real_stripes_have_no_limit() {
     assert_eq!([claims(1, 0..UNPROVEN_LIMIT), claims(1, UNPROVEN_LIMIT..UNPROVEN_LIMIT + 9)], [Some(false), None]);
     assert_eq!([claims(2, 0..9), claims(1, UNPROVEN_LIMIT..UNPROVEN_LIMIT + 9)], [Some(false); 2]);
     assert!(club.inventory.list(TAG, &[enrolled(255, 0)]));
-    assert_eq!(club.inventory.state.lock().len(), UNPROVEN_LIMIT + 10);
+    assert_eq!(club.inventory.state.lock().tracked_stripe_count(), UNPROVEN_LIMIT + 10);
 }
 
 proptest! {

@@ -3,6 +3,9 @@
 //! A stripe is *listed* once its upload is known to have been acknowledged, *unlisted* while only its holders have
 //! reported it, and *dropped* once a live set has pruned it. Stripes are identified by a *prefix* of their id, and
 //! nodes by small numbers.
+//!
+//! Each stripe has a *row*. The row's `class` has the properties that many stripes share: which of those three states
+//! it is in, its scheme, and its holders.
 
 use std::sync::Arc;
 
@@ -14,7 +17,8 @@ use super::stripes::{ListState, Prefix, Shard, StripeRow, StripeTable, lowest, p
 
 pub(super) struct VaultInventory {
     pub(crate) stripes: StripeTable,
-    /// The checksums of the listed stripes, by the first byte of their id: see `Enroll.sums` in the wire schema.
+    /// For each first byte of a stripe id, the XOR of a part of the listed ids. Replicas compare these to find where
+    /// their lists differ.
     pub(crate) sums: Vec<u64>,
     /// The vault's newest live set that this node has accepted.
     pub(crate) live_set: Option<Arc<LiveSet>>,
@@ -29,50 +33,57 @@ impl Default for VaultInventory {
 }
 
 impl VaultInventory {
-    /// Returns whether the live set omits a stripe that was last needed at the live set with this `number`.
-    pub(super) fn drops(&self, prefix: Prefix, number: u32) -> bool {
-        self.live_set
-            .as_ref()
-            .is_some_and(|live_set| live_set.is_unreferenced(&lowest(prefix), number.into(), number.into()))
+    /// Returns whether the live set prunes a stripe that was last needed as of the live set number `needed_as_of`.
+    pub(super) fn drops(&self, prefix: Prefix, needed_as_of: u32) -> bool {
+        let Some(live_set) = &self.live_set else { return false };
+        // A live set looks only at prefixes, so any id with this prefix will do.
+        let stripe = lowest(prefix);
+        // A store keeps two numbers, for when a shard was written and when it was last reused. A row has only one.
+        let number = u64::from(needed_as_of);
+        live_set.is_unreferenced(&stripe, number, number)
     }
 
-    /// Lists a stripe that is needed as of this `live_set`. Returns its previous row, or `None` if nothing has changed.
+    /// Lists a stripe that is needed as of the live set with the number `live_set`. Returns its previous row, or `None`
+    /// if nothing has changed.
     pub(super) fn list(&mut self, id: &StripeId, live_set: u32, bytes: u32) -> Option<StripeRow> {
-        let before = self.stripes.get(prefix(id)).unwrap_or_default();
-        let is_listed = before.class.need == ListState::Listed;
-        if (is_listed && live_set <= before.live_set) || self.drops(prefix(id), live_set) {
+        let previous = self.stripes.get(prefix(id)).unwrap_or_default();
+        let is_listed = previous.class.need == ListState::Listed;
+        if (is_listed && live_set <= previous.live_set) || self.drops(prefix(id), live_set) {
             return None;
         }
         if !is_listed {
             self.toggle(id);
         }
-        let mut stripe = StripeRow { live_set, bytes: before.bytes.max(bytes), ..before.clone() };
+        let mut stripe = StripeRow { live_set, bytes: previous.bytes.max(bytes), ..previous.clone() };
         stripe.class.need = ListState::Listed;
         self.stripes.set(prefix(id), stripe);
-        Some(before)
+        Some(previous)
     }
 
-    /// Adds a stripe to the checksums, or removes it.
+    /// Adds a stripe to the checksums, or removes it if it is in them. It uses the eight bytes after the id's prefix,
+    /// because the first byte already selects the checksum.
     pub(super) fn toggle(&mut self, StripeId(id): &StripeId) {
         self.sums[usize::from(id[0])] ^= id[8..].first_chunk().copied().map_or(0, u64::from_le_bytes);
     }
 
-    /// Applies what `node` reports to hold of a stripe; `me` is this node. Returns whether a needed stripe has lost a
-    /// shard.
+    /// Applies the `shards` that `node` reports to hold of a stripe. `node` and `me`, this node, are node numbers.
+    /// Returns whether a needed stripe has lost a shard.
     pub(super) fn apply_holding(
         &mut self,
         prefix: Prefix,
         (node, me): (u16, u16),
         shards: Option<&HeldShards>,
     ) -> bool {
-        let before = self.stripes.get(prefix).unwrap_or_default();
-        let mut stripe = before.clone();
+        let previous = self.stripes.get(prefix).unwrap_or_default();
+        let mut stripe = previous.clone();
         stripe.class.shards.retain(|shard| shard.node != node);
         if let Some(HeldShards { scheme, indices, bytes, live_set }) = shards {
             // If this node holds a shard, it has read the header itself, and ignores what others claim about it.
             if !stripe.class.holders().any(|holder| holder == me) {
                 stripe.class.scheme = Some(*scheme);
-                stripe.bytes = if *bytes > 0 { *bytes } else { stripe.bytes };
+                if *bytes > 0 {
+                    stripe.bytes = *bytes;
+                }
             }
             stripe.class.shards.extend(indices.iter().map(|index| Shard { node, index: *index }));
             stripe.class.shards.sort_unstable();
@@ -82,12 +93,12 @@ impl VaultInventory {
                 stripe.live_set = stripe.live_set.max(*live_set);
             }
         }
-        let has_lost = before.class.shards.iter().any(|shard| !stripe.class.shards.contains(shard));
+        let has_lost = previous.class.shards.iter().any(|shard| !stripe.class.shards.contains(shard));
         stripe.class.has_lost |= has_lost;
-        if stripe != before {
+        if stripe != previous {
             self.put(prefix, stripe);
         }
-        has_lost && before.class.need != ListState::Dropped
+        has_lost && previous.class.need != ListState::Dropped
     }
 
     /// Stores a stripe's row. For a stripe that is not listed, the live set decides whether it is dropped.
@@ -99,30 +110,36 @@ impl VaultInventory {
         self.stripes.set(prefix, stripe);
     }
 
-    /// Applies the live set to up to `limit` stripes from `first` on, and removes the holders that `keep` rejects.
+    /// Applies the live set to up to `limit` stripes from `first` on, and removes the holders that `should_keep_holder`
+    /// rejects.
     ///
     /// Adds the stripes that leave the list to `dropped`. Returns the prefix at which the next batch starts.
     pub(super) fn revise(
         &mut self,
         (first, limit): (Prefix, usize),
-        keep: &dyn Fn(u16) -> bool,
+        should_keep_holder: &dyn Fn(u16) -> bool,
         dropped: &mut Vec<Prefix>,
     ) -> Option<Prefix> {
-        let mut page: Vec<_> = self.stripes.from(first).take(limit + 1).collect();
-        let next = page.drain(limit.min(page.len())..).next().map(|(next, _)| next);
-        for (prefix, mut stripe) in page {
+        let mut batch: Vec<_> = self.stripes.from(first).take(limit + 1).collect();
+        let first_of_next_batch = if batch.len() > limit { batch.pop() } else { None };
+        for (prefix, mut stripe) in batch {
             let is_dropped = self.drops(prefix, stripe.live_set);
-            let held = stripe.class.shards.len();
-            stripe.class.shards.retain(|shard| keep(shard.node));
-            if stripe.class.shards.len() == held && is_dropped == (stripe.class.need == ListState::Dropped) {
+            let was_dropped = stripe.class.need == ListState::Dropped;
+            let old_shard_count = stripe.class.shards.len();
+            stripe.class.shards.retain(|shard| should_keep_holder(shard.node));
+            let has_lost_holder = stripe.class.shards.len() < old_shard_count;
+            if !has_lost_holder && is_dropped == was_dropped {
                 continue;
             }
-            stripe.class.has_lost |= stripe.class.shards.len() < held;
-            if is_dropped && std::mem::replace(&mut stripe.class.need, ListState::Dropped) == ListState::Listed {
-                dropped.push(prefix);
+            stripe.class.has_lost |= has_lost_holder;
+            if is_dropped {
+                if stripe.class.need == ListState::Listed {
+                    dropped.push(prefix);
+                }
+                stripe.class.need = ListState::Dropped;
             }
             self.put(prefix, stripe);
         }
-        next
+        first_of_next_batch.map(|(prefix, _)| prefix)
     }
 }

@@ -1,7 +1,7 @@
 //! *Challenges*: a peer proves that it holds a shard by returning a random part with its Merkle path.
 //!
 //! Audits send them, and so does every step that is about to rely on a peer's copy. Each result updates the peer's
-//! score.
+//! score. Once k shards of a stripe are proved, `mark_complete` records that.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -97,7 +97,7 @@ pub(super) async fn challenge_with_header(
     }
     if result == AuditResult::Failed {
         repair.failed_audits.add(stripe, node, index);
-        // The cached holders are now wrong, so the stripe must be assessed again.
+        // The cached holders are now wrong. A move alert says that they have changed, so the stripe is assessed again.
         repair.alerts.add_move(stripe, BTreeSet::from([node]));
         tracing::warn!(%stripe, index, node = %node.short(), took = ?began.elapsed(), "an audit failed");
         ask_to_check(repair, view, stripe, node, index).await;

@@ -6,6 +6,9 @@
 //!
 //! A *pass* visits the local damaged shards. A shard's *sources* are all other shards of its stripe, and other copies
 //! of itself, that this node or a peer claims to have.
+//!
+//! A shard's `Liveness` says what its vault's live sets make of it: it is `Needed`, or it was pruned and is still in
+//! the deletion grace period, or it is `Garbage`.
 
 mod rows;
 mod sources;
@@ -79,10 +82,10 @@ pub(super) async fn is_any_needed(repair: &Repair) -> bool {
     let view = repair.membership.view();
     for keys in repair.store.damaged_keys(None, usize::MAX).chunks(ASSESSMENT_BATCH) {
         for (key, sources) in keys.iter().zip(sources::find(repair, &view, keys).await) {
-            let is_needed = |held: &ShardInfo| {
-                (held.complete || repair.inventory.lists(held.vault, &key.stripe))
-                    && repair.vaults.live_sets.liveness_of_damaged(&key.stripe, held) == Liveness::Needed
-                    && !has_k_intact(held, &sources)
+            let is_needed = |shard_info: &ShardInfo| {
+                (shard_info.complete || repair.inventory.lists(shard_info.vault, &key.stripe))
+                    && repair.vaults.live_sets.liveness_of_damaged(&key.stripe, shard_info) == Liveness::Needed
+                    && !has_k_intact(shard_info, &sources)
             };
             if repair.store.damaged(&key.stripe).iter().any(is_needed) {
                 return true;
@@ -92,10 +95,10 @@ pub(super) async fn is_any_needed(repair: &Repair) -> bool {
     false
 }
 
-/// Returns whether the sources include k distinct intact shards, so that ordinary repair can work.
-fn has_k_intact(held: &ShardInfo, sources: &[Source]) -> bool {
+/// Returns whether the sources include k distinct intact (`Live`) shards, so that ordinary repair can work.
+fn has_k_intact(shard_info: &ShardInfo, sources: &[Source]) -> bool {
     let intact = sources.iter().filter(|source| source.state == SourceState::Live);
-    BTreeSet::from_iter(intact.map(|source| source.index)).len() >= held.scheme.k()
+    BTreeSet::from_iter(intact.map(|source| source.index)).len() >= shard_info.scheme.k()
 }
 
 impl DamagedShardRepair<'_> {
@@ -148,39 +151,60 @@ impl DamagedShardRepair<'_> {
     async fn visit(&mut self, view: &View, key: ShardKey, sources: Vec<Source>) -> Result<(), StoreError> {
         let repair = self.repair;
         let shards = repair.store.damaged(&key.stripe);
-        let Some(held) = shards.into_iter().find(|held| held.index == key.index) else { return Ok(()) };
-        let liveness = repair.vaults.live_sets.liveness_of_damaged(&key.stripe, &held);
-        self.record_need(key, &held, liveness != Liveness::Needed).await?;
-        let is_condemned = liveness == Liveness::Garbage;
+        let Some(shard_info) = shards.into_iter().find(|shard_info| shard_info.index == key.index) else {
+            return Ok(());
+        };
+        let liveness = repair.vaults.live_sets.liveness_of_damaged(&key.stripe, &shard_info);
+        self.update_trash_state(key, &shard_info, liveness).await?;
+        let is_garbage = liveness == Liveness::Garbage;
         // A shard that the disk cannot read has no `damaged_entry`. It is kept, because the disk may come back. A node
         // that reaches at most half the ring deletes nothing.
         let may_delete = view.has_majority() && repair.store.with_table(|table| table.damaged_entry(&key).is_some());
-        if may_delete
-            && ((is_condemned && self.has_expired(view, &held)) || self.is_replaced(view, key, &sources).await)
-        {
-            return repair.blocking(move |repair| repair.store.delete_damaged(key)).await?.map(drop);
+        if may_delete {
+            let is_expired = is_garbage && self.has_expired(view, &shard_info);
+            if is_expired || self.is_replaced(view, key, &sources).await {
+                return repair.blocking(move |repair| repair.store.delete_damaged(key)).await?.map(drop);
+            }
         }
-        if is_condemned || has_k_intact(&held, &sources) {
+        if is_garbage || has_k_intact(&shard_info, &sources) {
             return Ok(());
         }
-        let earlier = self.failed.get(&key).filter(|failed| failed.sources == sources);
-        if earlier.is_some_and(|failed| failed.at.elapsed() < failed.pause) {
-            return Ok(());
-        }
-        let pause = earlier.map_or(MIN_PAUSE, |failed| MAX_RETRY_PAUSE.min(RETRY_FACTOR * failed.pause));
-        self.failed.remove(&key);
-        let is_rebuilt = self.rebuild(view, key, held, &sources).await;
-        if !matches!(is_rebuilt, Ok(true)) && self.failed.len() < MAX_REMEMBERED_FAILURES {
-            self.failed.insert(key, FailedRebuild { sources, at: Instant::now(), pause });
-        }
-        is_rebuilt.map(drop)
+        self.rebuild_with_backoff(view, key, shard_info, sources).await
     }
 
-    /// Records in the store whether, and since when, the shard's vault no longer needs it.
-    async fn record_need(&self, key: ShardKey, held: &ShardInfo, is_unneeded: bool) -> Result<(), StoreError> {
-        let state = match held.state {
-            ShardState::Live if is_unneeded => ShardState::Trash { since_ms: self.repair.ctx.running_ms() },
-            ShardState::Trash { .. } if !is_unneeded => ShardState::Live,
+    /// Rebuilds a shard, unless that has recently failed with the same sources. Remembers a new failure.
+    async fn rebuild_with_backoff(
+        &mut self,
+        view: &View,
+        key: ShardKey,
+        shard_info: ShardInfo,
+        sources: Vec<Source>,
+    ) -> Result<(), StoreError> {
+        let last_failure = self.failed.get(&key).filter(|failed| failed.sources == sources);
+        if last_failure.is_some_and(|failed| failed.at.elapsed() < failed.pause) {
+            return Ok(());
+        }
+        let pause = last_failure.map_or(MIN_PAUSE, |failed| MAX_RETRY_PAUSE.min(RETRY_FACTOR * failed.pause));
+        self.failed.remove(&key);
+        let result = self.rebuild(view, key, shard_info, &sources).await;
+        let is_rebuilt = matches!(result, Ok(true));
+        if !is_rebuilt && self.failed.len() < MAX_REMEMBERED_FAILURES {
+            self.failed.insert(key, FailedRebuild { sources, at: Instant::now(), pause });
+        }
+        result.map(drop)
+    }
+
+    /// Moves a damaged shard to the trash if its vault no longer needs it, and back if the vault needs it again.
+    async fn update_trash_state(
+        &self,
+        key: ShardKey,
+        shard_info: &ShardInfo,
+        liveness: Liveness,
+    ) -> Result<(), StoreError> {
+        let is_needed = liveness == Liveness::Needed;
+        let state = match shard_info.state {
+            ShardState::Live if !is_needed => ShardState::Trash { since_ms: self.repair.ctx.running_ms() },
+            ShardState::Trash { .. } if is_needed => ShardState::Live,
             _ => return Ok(()),
         };
         self.repair.blocking(move |repair| repair.store.set_damaged_state(key, state)).await?
@@ -188,15 +212,14 @@ impl DamagedShardRepair<'_> {
 
     /// Returns whether the shard has been unneeded for as long as an intact one would be kept: grace period plus trash
     /// time.
-    fn has_expired(&self, view: &View, held: &ShardInfo) -> bool {
-        let ShardState::Trash { since_ms } = held.state else { return false };
-        let vault = view.table.vaults().map(|cert| cert.vault()).find(|vault| VaultTag::from(vault) == held.vault);
-        let delay = vault
-            .and_then(|vault| view.table.vault_states().vault_policy(&vault))
-            .map(|vault_policy| vault_policy.delay)
-            .unwrap_or_default();
-        Duration::from_millis(self.repair.ctx.running_ms().saturating_sub(since_ms))
-            >= delay + self.repair.ctx.config.trash_time
+    fn has_expired(&self, view: &View, shard_info: &ShardInfo) -> bool {
+        let ShardState::Trash { since_ms } = shard_info.state else { return false };
+        let vault =
+            view.table.vaults().map(|cert| cert.vault()).find(|vault| VaultTag::from(vault) == shard_info.vault);
+        let vault_policy = vault.and_then(|vault| view.table.vault_states().vault_policy(&vault));
+        let grace_period = vault_policy.map(|policy| policy.delay).unwrap_or_default();
+        let unneeded_for = Duration::from_millis(self.repair.ctx.running_ms().saturating_sub(since_ms));
+        unneeded_for >= grace_period + self.repair.ctx.config.trash_time
     }
 
     /// Returns whether another node has an intact copy of this shard: it must re-read its copy and pass a challenge.
@@ -218,18 +241,18 @@ impl DamagedShardRepair<'_> {
         &self,
         view: &View,
         key: ShardKey,
-        held: ShardInfo,
+        shard_info: ShardInfo,
         sources: &[Source],
     ) -> Result<bool, StoreError> {
         let repair = self.repair;
         let Some(header) = sources::header(repair, view, key, sources).await else { return Ok(false) };
-        let own = Source { state: SourceState::Damaged, node: view.me, index: key.index };
+        let local_source = Source { state: SourceState::Damaged, node: view.me, index: key.index };
         // Decoding a row takes k shards with other indices. With fewer, only copies of this shard are worth fetching.
         let siblings = sources.iter().map(|source| source.index).filter(|index| *index != key.index);
         let can_decode = BTreeSet::from_iter(siblings).len() >= header.scheme.k();
-        let useful = Vec::from_iter(sources.iter().filter(|source| can_decode || source.index == key.index));
+        let useful_sources = Vec::from_iter(sources.iter().filter(|source| can_decode || source.index == key.index));
         let mut rows = RowRebuild::new(header.clone(), key.index);
-        for source in [&own].into_iter().chain(useful) {
+        for source in [&local_source].into_iter().chain(useful_sources) {
             for range in rows.wanted_from(source.index) {
                 let Some(blocks) = sources::fetch(repair, view, key.stripe, source, range).await else { break };
                 rows = repair.ctx.executor.run(move || rows.with(&blocks)).await.map_err(std::io::Error::other)?;
@@ -241,40 +264,36 @@ impl DamagedShardRepair<'_> {
             tracing::warn!(stripe = %key.stripe, index = key.index, "too few intact blocks to rebuild a damaged shard");
             return Ok(false);
         };
-        self.store(header, held, shard, tree).await?;
+        self.store(header, shard_info, shard, tree).await?;
         self.announce(view, key.stripe, sources).await;
         Ok(true)
     }
 
-    /// Stores a rebuilt shard in place of the damaged one, `held`.
+    /// Stores a rebuilt shard in place of the damaged one, `shard_info`.
     async fn store(
         &self,
         header: SignedHeader,
-        held: ShardInfo,
+        shard_info: ShardInfo,
         shard: Bytes,
         tree: BlockTree,
     ) -> Result<(), StoreError> {
         let stored = self.repair.blocking(move |repair| {
-            let key = ShardKey { stripe: header.id(), index: held.index };
-            repair.store.put(
-                &header,
-                key.index,
-                &shard,
-                &tree,
-                // The newest live set number that a writer has sent with the stripe. Only a later live set can trash
-                // the shard.
-                held.touched.max(repair.vaults.live_sets.newest_named(&key.stripe)),
-            )?;
+            let key = ShardKey { stripe: header.id(), index: shard_info.index };
+            // The newest live set number that a writer has sent with the stripe. Only a later live set can trash the
+            // shard.
+            let live_set_number = shard_info.touched.max(repair.vaults.live_sets.newest_named(&key.stripe));
+            repair.store.put(&header, key.index, &shard, &tree, live_set_number)?;
             repair.ctx.metrics.repaired_shards.inc();
             repair.ctx.metrics.repaired_bytes.inc_by(shard.len() as u64);
             tracing::info!(stripe = %key.stripe, index = key.index, "a damaged shard was rebuilt row by row");
-            if held.complete { repair.store.set_complete(key) } else { Ok(()) }
+            if shard_info.complete { repair.store.set_complete(key) } else { Ok(()) }
         });
         stored.await?
     }
 
     /// Alerts the local repair task and the other holders, since the stripe may now be repairable.
     async fn announce(&self, view: &View, stripe: StripeId, sources: &[Source]) {
+        // The stripe still lacks other shards, and a loss alert makes repair look at it at once.
         self.repair.alerts.add_loss(stripe);
         let others = sources.iter().map(|source| source.node).filter(|node| *node != view.me);
         notify::rebuilt_here(self.repair, view, stripe, others.collect()).await;

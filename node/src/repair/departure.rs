@@ -4,7 +4,8 @@
 //! Each shard goes to its home. If that is down, full or distrusted, it goes to the next node without a shard of the
 //! stripe, so that one full disk cannot block the departure. If a stripe has more shards than nodes remain, the shard
 //! is dropped, provided that the stripe keeps a spare one. If too few nodes remain even to read the stripe, and its
-//! owner cannot recode it because they have left too, some node takes a second shard.
+//! owner has left too and so cannot rewrite it with a smaller scheme, some node takes a second shard. `policy::moves`
+//! chooses among these cases, and this file carries them out.
 //!
 //! A *keeper* is a node that already has a copy of the shard, and a *taker* is one that is sent a copy. A keeper that
 //! reports itself as the shard's home will keep it. Any other might be leaving too, and hand its copy back. So the two
@@ -46,84 +47,113 @@ impl SyncedPeers {
 
 /// Gives this node's shards of the stripes to others. Returns the nodes whose holdings changed.
 pub(super) async fn hand_over_all(repair: &Arc<Repair>, batch: &AssessedBatch) -> NodesByStripe {
-    let view = &batch.view;
     let mut synced = SyncedPeers::default();
-    let mut moved = NodesByStripe::new();
+    let mut changes = NodesByStripe::new();
     // The departure can be cancelled at any moment.
     for &stripe in batch.stripes.keys().take_while(|_| repair.record.is_leaving()) {
-        let changed = moved.entry(stripe).or_default();
-        let mut taken = BTreeSet::new();
+        let mut handover = StripeHandover {
+            repair,
+            view: &batch.view,
+            stripe,
+            synced: &mut synced,
+            takers: BTreeSet::new(),
+            changed_nodes: BTreeSet::new(),
+        };
         for (index, handoff) in batch.placement(&repair.situation(), &stripe).departure() {
             match handoff {
                 Handoff::Drop { keeper, is_home } => {
-                    let keeps = is_home || synced.stays(repair, keeper).await;
-                    if keeps
-                        && repair.record.is_leaving()
-                        && rebuild::hand_over(repair, view, stripe, index, keeper).await
-                    {
-                        changed.extend([view.me, keeper]);
+                    if is_home || handover.synced.stays(repair, keeper).await {
+                        handover.leave_to_keeper(index, keeper).await;
                     }
                 }
-                Handoff::Forgo(holders) => {
-                    if drop_if_covered(repair, view, &mut synced, (stripe, index), holders).await {
-                        changed.insert(view.me);
-                    }
-                }
-                Handoff::Send(mut targets) => {
-                    targets.retain(|node| !taken.contains(node));
-                    // Another leaving node may choose the same taker, so only the next assessment can drop the shard.
-                    let taker = offer(repair, view, stripe, index, targets).await;
-                    taken.extend(taker);
-                    if taker.is_none()
-                        && is_unwanted(repair, view, &stripe)
-                        && repair.record.is_leaving()
-                        && rebuild::trash(repair, stripe, index).await
-                    {
-                        changed.insert(view.me);
-                    }
-                }
-                Handoff::Cover { keeper, mut takers } => {
-                    takers.retain(|node| !taken.contains(node));
-                    let Some(taker) = offer(repair, view, stripe, index, takers).await else { continue };
-                    taken.insert(taker);
-                    // Drop the local copy now. The taker may already regard the new keeper as trustworthy (vetted), and
-                    // would then drop its own copy before the next assessment.
-                    let holders = vec![(taker, index), (keeper, index)];
-                    if drop_if_covered(repair, view, &mut synced, (stripe, index), holders).await {
-                        changed.insert(view.me);
-                    }
-                }
+                Handoff::Forgo(holders) => handover.trash_if_holders_prove(index, holders).await,
+                Handoff::Send(targets) => handover.send(index, targets).await,
+                Handoff::Cover { keeper, takers } => handover.copy_and_trash(index, keeper, takers).await,
             }
         }
-        changed.extend(taken);
+        changes.insert(stripe, &handover.changed_nodes | &handover.takers);
     }
-    moved
+    changes
 }
 
-/// Returns whether the stripe's vault has ended and awaits deletion here, and another node has already deleted it.
+/// The handover of this node's shards of one stripe.
+struct StripeHandover<'a> {
+    repair: &'a Arc<Repair>,
+    view: &'a View,
+    stripe: StripeId,
+    synced: &'a mut SyncedPeers,
+    /// The nodes that have taken a shard. Each gets only one.
+    takers: BTreeSet<NodeId>,
+    /// The other nodes whose shards the next assessment must ask for again.
+    changed_nodes: BTreeSet<NodeId>,
+}
+
+impl StripeHandover<'_> {
+    /// Trashes a shard once `keeper` has proved its own copy.
+    async fn leave_to_keeper(&mut self, index: usize, keeper: NodeId) {
+        if self.repair.record.is_leaving()
+            && rebuild::hand_over(self.repair, self.view, self.stripe, index, keeper).await
+        {
+            self.changed_nodes.extend([self.view.me, keeper]);
+        }
+    }
+
+    /// Sends a shard to one of `targets`. The local copy stays until the next assessment, because another leaving node
+    /// may choose the same taker.
+    async fn send(&mut self, index: usize, targets: Vec<NodeId>) {
+        let taker = self.find_taker(index, targets).await;
+        if taker.is_none() && is_vault_deleted_elsewhere(self.repair, self.view, &self.stripe) {
+            self.trash(index).await;
+        }
+    }
+
+    /// Sends a shard to one of `targets` although `keeper` has it, because `keeper` is too new a member to be trusted
+    /// with the only copy. Then trashes the local copy.
+    ///
+    /// That cannot wait for the next assessment. The taker may trust `keeper` already, and would drop its copy as
+    /// redundant. This node would then send the shard again and again.
+    async fn copy_and_trash(&mut self, index: usize, keeper: NodeId, targets: Vec<NodeId>) {
+        if let Some(taker) = self.find_taker(index, targets).await {
+            self.trash_if_holders_prove(index, vec![(taker, index), (keeper, index)]).await;
+        }
+    }
+
+    /// Offers a shard to those `targets` that have not taken another one. Returns the node that takes it.
+    async fn find_taker(&mut self, index: usize, mut targets: Vec<NodeId>) -> Option<NodeId> {
+        targets.retain(|node| !self.takers.contains(node));
+        let taker = offer(self.repair, self.view, self.stripe, index, targets).await?;
+        self.takers.insert(taker);
+        Some(taker)
+    }
+
+    /// Trashes a shard if all these `holders` stay on the ring, and each proves the shard with the given index.
+    async fn trash_if_holders_prove(&mut self, index: usize, holders: Vec<(NodeId, usize)>) {
+        for (node, held_index) in holders {
+            let is_proved = self.synced.stays(self.repair, node).await
+                && proves_reliably(self.repair, self.view, self.stripe, node, held_index).await;
+            if !is_proved {
+                return;
+            }
+        }
+        self.trash(index).await;
+    }
+
+    /// Trashes a local shard, unless the departure was cancelled.
+    async fn trash(&mut self, index: usize) {
+        if self.repair.record.is_leaving() && rebuild::trash(self.repair, self.stripe, index).await {
+            self.changed_nodes.insert(self.view.me);
+        }
+    }
+}
+
+/// Returns whether the stripe's whole vault awaits deletion here, and another node has already deleted it.
 ///
 /// Such a shard is dropped if no node takes it, because that other node may be the only target. A node that joined
 /// later, or was often off, would otherwise have to keep the vault for up to 90 days more before it could leave.
-fn is_unwanted(repair: &Repair, view: &View, stripe: &StripeId) -> bool {
+fn is_vault_deleted_elsewhere(repair: &Repair, view: &View, stripe: &StripeId) -> bool {
     let held = repair.store.shards_of(stripe);
     repair.vaults.endings.is_ending(&held)
         && held.first().is_some_and(|held| repair.refusals.is_deleted_elsewhere(held.vault, view.ring.nodes()))
-}
-
-/// Trashes a shard if all these `holders` stay on the ring and prove their own shards. Returns whether it did.
-async fn drop_if_covered(
-    repair: &Arc<Repair>,
-    view: &View,
-    synced: &mut SyncedPeers,
-    (stripe, index): (StripeId, usize),
-    holders: Vec<(NodeId, usize)>,
-) -> bool {
-    for (node, held) in holders {
-        if !(synced.stays(repair, node).await && proves_reliably(repair, view, stripe, node, held).await) {
-            return false;
-        }
-    }
-    repair.record.is_leaving() && rebuild::trash(repair, stripe, index).await
 }
 
 /// Sends a shard to the first of `targets` that takes it, and returns that node.

@@ -41,28 +41,38 @@ pub(crate) async fn ask(
         let Some(mut census) = Census::new(view.me, &held, repair.vaults.is_pending_deletion(stripe, &held)) else {
             continue;
         };
+        // Unless k shards are known to have existed, the stripe may be the remains of a failed upload.
         if !census.complete {
-            census.head_reference = claim(repair, view, census.vault);
+            census.head_reference = head_reference_if_unlisted(repair, view, census.vault);
         }
+        // If a client is still uploading the stripe, further shards may arrive until this time.
         census.arrives_until = repair.uploads.until(stripe, view);
         let nodes = nodes_to_ask(stripe, census.scheme);
-        nodes.iter().for_each(|node| stripes_by_node.entry(*node).or_default().push(*stripe));
+        for node in &nodes {
+            stripes_by_node.entry(*node).or_default().push(*stripe);
+        }
         answers.asked.insert(*stripe, nodes);
         answers.stripes.insert(*stripe, census);
     }
-    gather(repair, view, &mut answers, view.others_up().filter_map(|node| stripes_by_node.remove_entry(&node))).await;
+    let queries = view.others_up().filter_map(|node| stripes_by_node.remove_entry(&node));
+    ask_and_add_replies(repair, view, &mut answers, queries).await;
     answers
 }
 
-/// Returns how far the local inventory can be trusted that no head refers to a stripe of this vault which it does not
-/// list.
-fn claim(repair: &Repair, view: &View, vault: VaultTag) -> HeadReference {
-    let mut vaults = view.table.vaults().map(|cert| cert.vault());
-    let vault = vaults.find(|id| VaultTag::from(id) == vault);
-    match vault.filter(|vault| view.head_replicas(vault).contains(&view.me)) {
-        Some(_) if repair.inventory.lists_all(view) => HeadReference::Pending,
-        Some(_) => HeadReference::NotSeen,
-        None => HeadReference::Unknown,
+/// Returns what it means if the local inventory does not list a stripe of this vault, as it would if a head referred to
+/// the stripe.
+fn head_reference_if_unlisted(repair: &Repair, view: &View, tag: VaultTag) -> HeadReference {
+    let vault = view.table.vaults().map(|cert| cert.vault()).find(|vault| VaultTag::from(vault) == tag);
+    let is_head_replica = vault.is_some_and(|vault| view.head_replicas(&vault).contains(&view.me));
+    if !is_head_replica {
+        // This node keeps no inventory of the vault.
+        HeadReference::Unknown
+    } else if repair.inventory.lists_all(view) {
+        // The inventory is complete, so no head refers to the stripe yet.
+        HeadReference::Pending
+    } else {
+        // The inventory may have missed a head.
+        HeadReference::NotSeen
     }
 }
 
@@ -71,19 +81,31 @@ fn claim(repair: &Repair, view: &View, vault: VaultTag) -> HeadReference {
 pub(crate) async fn ask_everybody(repair: &Repair, view: &View, answers: &mut CensusBatch, short: &[StripeId]) {
     let asked = std::mem::take(&mut answers.asked);
     // A node that has just timed out would delay the assessment again.
-    let nodes: Vec<_> = view.others_up().filter(|node| answers.lineages.get(node) != Some(&None)).collect();
+    let has_failed = |node: &NodeId| answers.lineages.get(node).is_some_and(Option::is_none);
+    let nodes: Vec<_> = view.others_up().filter(|node| !has_failed(node)).collect();
     let unasked =
         |node| (node, short.iter().filter(|stripe| !asked[stripe].contains(&node)).copied().collect::<Vec<_>>());
-    gather(repair, view, answers, nodes.into_iter().map(unasked).filter(|(_, stripes)| !stripes.is_empty())).await;
+    ask_and_add_replies(
+        repair,
+        view,
+        answers,
+        nodes.into_iter().map(unasked).filter(|(_, stripes)| !stripes.is_empty()),
+    )
+    .await;
     answers.asked = asked;
 }
 
 /// Asks the nodes that were evicted from the cluster about the stripes that cannot be rebuilt without them. Their
 /// shards do not count, but can be read, since the rebuilt shards are verified by hash.
 pub(super) async fn ask_evicted(repair: &Repair, view: &View, answers: &mut CensusBatch) {
-    let short = view.evicted().next().map(|_| short_of(repair, answers, |_, scheme| scheme.k())).unwrap_or_default();
-    let mut replies =
-        ask_each(repair, view, view.evicted().filter(|_| !short.is_empty()).map(|node| (node, short.clone())));
+    if view.evicted().next().is_none() {
+        return;
+    }
+    let short = short_of(repair, answers, |_, scheme| scheme.k());
+    if short.is_empty() {
+        return;
+    }
+    let mut replies = ask_each(repair, view, view.evicted().map(|node| (node, short.clone())));
     while let Some((node, stripes, reply)) = replies.next().await {
         for (stripe, holding) in stripes.iter().zip(reply.into_iter().flat_map(|reply| reply.holdings)) {
             let Some(census) = answers.stripes.get_mut(stripe) else { continue };
@@ -106,19 +128,21 @@ pub(super) fn short_of(
 }
 
 /// Asks each of the nodes about its stripes, and adds the replies to the `answers`.
-async fn gather(
+async fn ask_and_add_replies(
     repair: &Repair,
     view: &View,
     answers: &mut CensusBatch,
-    asked: impl Iterator<Item = (NodeId, Vec<StripeId>)>,
+    queries: impl Iterator<Item = (NodeId, Vec<StripeId>)>,
 ) {
-    let mut replies = ask_each(repair, view, asked);
+    let mut replies = ask_each(repair, view, queries);
     while let Some((node, stripes, reply)) = replies.next().await {
         answers.lineages.entry(node).or_insert(reply.as_ref().map(|reply| reply.lineage.clone()));
         for (stripe, holding) in stripes.iter().zip(reply.into_iter().flat_map(|reply| reply.holdings)) {
             let Some(census) = answers.stripes.get_mut(stripe) else { continue };
             census.add(node, &holding.live, &holding.trash);
-            census.homes.extend(holding.home.then_some(node));
+            if holding.home {
+                census.homes.insert(node);
+            }
             census.complete |= holding.complete;
         }
     }
@@ -128,11 +152,11 @@ async fn gather(
 pub(crate) fn ask_each<'a>(
     repair: &'a Repair,
     view: &'a View,
-    asked: impl Iterator<Item = (NodeId, Vec<StripeId>)> + 'a,
+    queries: impl Iterator<Item = (NodeId, Vec<StripeId>)> + 'a,
 ) -> impl Stream<Item = (NodeId, Vec<StripeId>, Option<wire::HaveShardsReply>)> + Unpin + 'a {
-    let answers = asked.map(move |(node, stripes)| async move {
+    let answers = queries.map(move |(node, stripes)| async move {
         let answer = match view.peer(&node) {
-            Some(peer) => ask_one(&repair.ctx.endpoint, &peer, &stripes).await,
+            Some(peer) => ask_peer(&repair.ctx.endpoint, &peer, &stripes).await,
             None => None,
         };
         (node, stripes, answer)
@@ -141,7 +165,7 @@ pub(crate) fn ask_each<'a>(
 }
 
 /// Asks one peer. Returns `None` if the call fails or the reply is malformed.
-async fn ask_one(endpoint: &Endpoint, peer: &Peer, stripes: &[StripeId]) -> Option<wire::HaveShardsReply> {
+async fn ask_peer(endpoint: &Endpoint, peer: &Peer, stripes: &[StripeId]) -> Option<wire::HaveShardsReply> {
     let call = request::Kind::HaveShards(wire::HaveShards {
         stripes: stripes.iter().map(|stripe| Bytes::copy_from_slice(stripe.as_bytes())).collect(),
         hold: None,

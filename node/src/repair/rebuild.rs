@@ -1,14 +1,19 @@
-//! Executes repair plans: fetches k shards, rebuilds the missing ones, and places them. It also moves surplus shards.
+//! Executes repair plans: fetches k shards, rebuilds the missing ones, and places them. `surplus` moves existing
+//! shards.
 //!
 //! No peer is trusted. Each rebuilt shard is checked against the header, and after a mismatch so are its sources, the
 //! *siblings*. A shard counts as placed, and a copy is dropped, only after the new holder has passed a challenge.
 //!
 //! The repair task sends an order for each stripe, after an *assessment* in which it has asked peers about a batch of
 //! stripes. *Slots* are semaphore permits that limit concurrency; a stripe takes one or two, by its size and the links'
-//! speed. The *budget* is the rate limit for background work, and `urgent` marks a stripe that is at risk or
+//! speed. The *budget* is the rate limit for background work, and `is_urgent` marks a stripe that is at risk or
 //! unreadable.
+//!
+//! All holders of a stripe with large shards compete for its repair. So before it fetches, this node waits for its
+//! *turn*, and it gives up if a faster holder *overtakes* it. `turn` has that protocol.
 
 mod sources;
+mod surplus;
 mod turn;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,9 +36,11 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
 use self::sources::download;
+pub(super) use self::surplus::trash;
+pub(crate) use self::surplus::{SendResult, hand_over, send};
 use self::turn::Slots;
 use super::Repair;
-use super::challenge::{CALL_TIMEOUT, ask_to_check, challenge, challenge_with_header, mark_complete, proves_reliably};
+use super::challenge::{CALL_TIMEOUT, ask_to_check, challenge, challenge_with_header, mark_complete};
 use super::policy::ledger::RepairOutcome;
 use super::policy::links::{MAX_SLOTS, SourceLinks};
 use super::policy::moves::AssessedBatch;
@@ -42,25 +49,28 @@ use super::policy::refusals::RefusalReason;
 use crate::context::Subsystem;
 use crate::membership::View;
 use crate::metrics::label::AuditResult;
-use crate::store::{ShardKey, StoreError, VaultTag, VerifyBy};
+use crate::store::{ShardKey, VaultTag};
 use crate::throttle::cost::shard_cost;
 
-/// The slots for stripes that are being fetched, and as many for those being placed. They suffice for two stripes of 16
-/// MiB, or four small ones. With k = 2 a stripe comes over only one link, so two stripes would leave links idle.
+/// The number of slots for fetching stripes, and likewise for placing them. That is enough for two stripes of 16 MiB at
+/// once, or four small ones. Small stripes need more concurrency because with k = 2 each uses only one link.
 const TRANSFER_SLOTS: usize = 2 * MAX_SLOTS as usize;
 
 /// The maximum number of shards being placed on one node. With more, its first proof would queue behind them and time
 /// out.
 const MAX_PLACEMENTS_PER_TARGET: usize = 2;
 
-/// The slots for stripes in memory, which is also the most stripes that are repaired at once. Some are placed while
-/// others are fetched.
+/// The number of slots for stripes in memory, which lets some be placed while others are fetched. Since a stripe takes
+/// at least one slot, this is also the most stripes that are repaired at once.
 pub(super) const STRIPES_AT_ONCE: usize = 2 * TRANSFER_SLOTS;
 
 /// Bytes of idle buffers kept for rebuilt shards.
 const POOL_LIMIT: usize = 16 << 20;
 
 static POOL: LazyLock<BufferPool> = LazyLock::new(|| BufferPool::new(POOL_LIMIT));
+
+/// The byte range with which the store reads a whole shard.
+const WHOLE_SHARD: std::ops::Range<u64> = 0..0;
 
 /// Returns the timeout for fetching or placing a shard of this size. Repair yields to other traffic, so it may be slow.
 pub(super) fn transfer_timeout(bytes: usize) -> Duration {
@@ -127,11 +137,20 @@ pub(super) async fn run_orders(repair: &Arc<Repair>, mut orders: mpsc::Receiver<
     let targets = &Mutex::default();
     let links = &Mutex::new(SourceLinks::new(Instant::now()));
     let carry_out_one = |RepairOrder { batch, stripe, plan, done }| async move {
-        let RepairBatch { assessed: found, slow } = &*batch;
-        let round =
-            StripeRepair { repair, view: &found.view, batch: found, slow, links, memory, fetches, places, targets };
+        let RepairBatch { assessed, slow } = &*batch;
+        let stripe_repair = StripeRepair {
+            repair,
+            view: &assessed.view,
+            batch: assessed,
+            slow,
+            links,
+            memory,
+            fetches,
+            places,
+            targets,
+        };
         let mut changed = BTreeSet::new();
-        let outcome = round.repair_stripe(stripe, plan, &mut changed).await;
+        let outcome = stripe_repair.repair_stripe(stripe, plan, &mut changed).await;
         // The survey stops listening only when the node stops.
         let _ = done.send(RepairResult { batch, stripe, outcome, changed });
     };
@@ -156,70 +175,89 @@ struct StripeRepair<'a> {
 impl StripeRepair<'_> {
     /// Executes one plan. Adds the nodes that gain shards to `changed`.
     async fn repair_stripe(&self, stripe: StripeId, plan: RepairPlan, changed: &mut BTreeSet<NodeId>) -> RepairOutcome {
-        let repair = self.repair;
-        let view = self.view;
-        let began = Instant::now();
-        let mut outcome = RepairOutcome::Whole;
+        let ordered_at = Instant::now();
+        let mut has_revived_all = true;
         let mut to_rebuild = Vec::new();
-        let urgent = matches!(plan.condition, StripeCondition::AtRisk | StripeCondition::Unreadable);
         for step in plan.steps {
             match step {
                 RepairStep::Revive { node, index } => {
-                    if revive(repair, view, stripe, node, index).await {
+                    if revive(self.repair, self.view, stripe, node, index).await {
                         changed.insert(node);
                     } else {
-                        outcome = RepairOutcome::Partly;
+                        has_revived_all = false;
                     }
                 }
                 RepairStep::Rebuild { index, targets } => to_rebuild.push((index, targets)),
             }
         }
-        if to_rebuild.is_empty() {
-            return outcome;
-        }
-        let shared = repair.clone();
-        let header = match repair.ctx.executor.run(move || shared.store.header(&stripe)).await {
-            Ok(Ok(header)) => Arc::new(header),
-            _ => return RepairOutcome::Partly,
+        let outcome = if to_rebuild.is_empty() {
+            RepairOutcome::Whole
+        } else {
+            self.rebuild_missing(stripe, plan.condition, to_rebuild, ordered_at, changed).await
         };
+        if outcome == RepairOutcome::Whole && !has_revived_all { RepairOutcome::Partly } else { outcome }
+    }
+
+    /// Waits for this node's turn, and then rebuilds and places the shards in `to_rebuild`, each given as its index and
+    /// its possible targets. `ordered_at` is only for the log.
+    async fn rebuild_missing(
+        &self,
+        stripe: StripeId,
+        condition: StripeCondition,
+        mut to_rebuild: Vec<(usize, Vec<NodeId>)>,
+        ordered_at: Instant,
+        changed: &mut BTreeSet<NodeId>,
+    ) -> RepairOutcome {
+        let repair = self.repair;
+        let shared = repair.clone();
+        let Ok(Ok(header)) = repair.ctx.executor.run(move || shared.store.header(&stripe)).await else {
+            return RepairOutcome::Partly;
+        };
+        let header = Arc::new(header);
+
         let missing_at_start = to_rebuild.len();
-        // `done` counts the shards that other holders have placed while this node waited.
-        let (done, slots) = self.await_turn(&header, &mut to_rebuild, changed).await;
-        let still_missing = missing_at_start - done;
-        if to_rebuild.len() < still_missing {
-            outcome = RepairOutcome::Partly;
-        }
-        let Some(Slots { memory: _memory, fetch: turn, first }) = slots else { return outcome };
-        let started = Instant::now();
-        let is_confirmed = plan.condition != StripeCondition::Unconfirmed;
-        let work = async {
+        let (rebuilt_by_others, permits) = self.await_turn(&header, &mut to_rebuild, changed).await;
+        let still_missing = missing_at_start - rebuilt_by_others;
+        // `await_turn` has also removed the shards that no node would take, and those stay missing.
+        let best_outcome = if to_rebuild.len() < still_missing { RepairOutcome::Partly } else { RepairOutcome::Whole };
+        let Some(Slots { memory: _memory_permit, fetch: fetch_permit, first: assigned_shard }) = permits else {
+            return best_outcome;
+        };
+
+        let turn_began_at = Instant::now();
+        let is_urgent = matches!(condition, StripeCondition::AtRisk | StripeCondition::Unreadable);
+        let rebuild_and_place = async {
             let wanted: Vec<usize> = to_rebuild.iter().map(|(index, _)| *index).collect();
-            let shards = match self.fetch_and_rebuild(&header, &wanted, urgent).await {
+            let shards = match self.fetch_and_rebuild(&header, &wanted, is_urgent).await {
                 Ok(shards) => shards,
                 Err(outcome) => return outcome,
             };
-            drop(turn);
-            // The rebuilt shards match the header, which proves that k shards exist. So mark the stripe complete.
-            let place = self.place_all(&header, shards, to_rebuild, urgent, began, changed);
-            // An apparently abandoned upload is not marked, since k shards do not prove that it was acknowledged.
-            tokio::join!(place, OptionFuture::from(is_confirmed.then(|| mark_complete(repair, stripe)))).0
+            drop(fetch_permit);
+            let placing = self.place_all(&header, shards, to_rebuild, is_urgent, ordered_at, changed);
+            // The rebuilt shards match the header, which proves that k shards exist, so record that. An apparently
+            // abandoned upload is not marked, since k shards do not prove that it was acknowledged.
+            let is_abandoned = condition == StripeCondition::Unconfirmed;
+            let marking = OptionFuture::from((!is_abandoned).then(|| mark_complete(repair, stripe)));
+            let (outcome, _) = tokio::join!(placing, marking);
+            outcome
         };
-        let placed = tokio::select! {
+        let outcome = tokio::select! {
             biased;
-            placed = work => {
-                if placed == RepairOutcome::Whole && self.is_shared(&header) {
-                    self.links.lock().record_repair(header.shard_len, started.elapsed());
+            outcome = rebuild_and_place => {
+                if outcome == RepairOutcome::Whole && self.is_shared(&header) {
+                    self.links.lock().record_repair(header.shard_len, turn_began_at.elapsed());
                 }
-                placed
+                outcome
             }
-            // Stop if a faster holder places the shard first. With several missing shards, this node's own placement of
-            // the first one would look the same.
-            () = self.overtaken(&header, first), if still_missing == 1 && self.is_shared(&header) => {
-                changed.insert(first.1);
+            // Stop if a faster holder places the shard first. With several missing shards, this node's own
+            // placement of the first one would look the same.
+            () = self.overtaken(&header, assigned_shard), if still_missing == 1 && self.is_shared(&header) => {
+                let (_, target) = assigned_shard;
+                changed.insert(target);
                 RepairOutcome::Whole
             }
         };
-        if placed == RepairOutcome::Whole { outcome } else { placed }
+        if outcome == RepairOutcome::Whole { best_outcome } else { outcome }
     }
 
     /// Returns how many slots a stripe of this size takes.
@@ -237,17 +275,17 @@ impl StripeRepair<'_> {
         &self,
         header: &Arc<SignedHeader>,
         wanted: &[usize],
-        urgent: bool,
+        is_urgent: bool,
     ) -> Result<Vec<(usize, Bytes, BlockTree)>, RepairOutcome> {
         let repair = self.repair;
         let view = self.view;
         let stripe = header.id();
-        let mut wrong = BTreeSet::new();
+        let mut bad_sources = BTreeSet::new();
         loop {
-            let asked = Instant::now();
-            let siblings = self.fetch(header, &wrong, urgent).await;
+            let fetch_began_at = Instant::now();
+            let siblings = self.fetch(header, &bad_sources, is_urgent).await;
             self.links.lock().record_transfer(
-                asked.elapsed(),
+                fetch_began_at.elapsed(),
                 transfer_timeout(header.shard_len as usize),
                 Instant::now(),
             );
@@ -272,62 +310,63 @@ impl StripeRepair<'_> {
                     repair.failed_audits.add(stripe, node, index);
                 }
                 ask_to_check(repair, view, stripe, node, index).await;
-                wrong.insert((node, index));
+                bad_sources.insert((node, index));
             }
         }
     }
 
-    /// Places each rebuilt shard on the first target that takes it. `began` is the start of the repair, for the log.
+    /// Places each rebuilt shard on the first target that takes it. `ordered_at` is the start of the repair, for the
+    /// log.
     async fn place_all(
         &self,
         header: &Arc<SignedHeader>,
         shards: Vec<(usize, Bytes, BlockTree)>,
         to_rebuild: Vec<(usize, Vec<NodeId>)>,
-        urgent: bool,
-        began: Instant,
+        is_urgent: bool,
+        ordered_at: Instant,
         changed: &mut BTreeSet<NodeId>,
     ) -> RepairOutcome {
         let repair = self.repair;
         let view = self.view;
         let stripe = header.id();
         let mut outcome = RepairOutcome::Whole;
-        let mut taken = BTreeSet::new();
+        let mut used_targets = BTreeSet::new();
         let vault = VaultTag::from(&header.vault);
         let is_precaution = self.batch.placement(&repair.situation(), &stripe).is_precaution();
         for ((index, shard, tree), (_, targets)) in shards.into_iter().zip(to_rebuild) {
-            let mut placed = false;
+            let mut is_placed = false;
             for target in targets {
                 let refuses = || repair.refusals.of(vault, header.shard_len, Instant::now()).has(&target);
-                if taken.contains(&target) || refuses() {
+                if used_targets.contains(&target) || refuses() {
                     continue;
                 }
                 // The permits are held until the target has proved the shard.
-                let _targets_turn = self.permits_of(target).acquire_owned().await;
-                let _turn = self.places.acquire_many(self.slots(header)).await;
+                let _target_permit = self.permits_of(target).acquire_owned().await;
+                let _placement_permit = self.places.acquire_many(self.slots(header)).await;
                 // A refused shard costs budget too, since it was sent.
-                repair.throttle.pace_transfer(shard_cost(shard.len()), urgent).await;
+                repair.throttle.pace_transfer(shard_cost(shard.len()), is_urgent).await;
                 let to_place = ShardToPlace { header, index, shard: &shard, tree: &tree, is_precaution };
-                let sent = Instant::now();
+                let sent_at = Instant::now();
                 let is_taken = place(repair, view, self.slow, to_place, target).await;
-                self.links.lock().record_transfer(sent.elapsed(), transfer_timeout(shard.len()), Instant::now());
+                self.links.lock().record_transfer(sent_at.elapsed(), transfer_timeout(shard.len()), Instant::now());
                 if !is_taken {
                     continue;
                 }
                 // Even without a proof the target may have this shard, so it gets no other.
-                taken.insert(target);
+                used_targets.insert(target);
                 changed.insert(target);
                 if target == view.me
                     || challenge_with_header(repair, view, header, target, index).await == AuditResult::Passed
                 {
                     repair.ctx.metrics.repaired_shards.inc();
                     repair.ctx.metrics.repaired_bytes.inc_by(shard.len() as u64);
-                    let took_ms = began.elapsed().as_millis() as u64;
+                    let took_ms = ordered_at.elapsed().as_millis() as u64;
                     tracing::debug!(stripe = %stripe.short(), index, on = %target.short(), took_ms, "a shard was rebuilt");
-                    placed = true;
+                    is_placed = true;
                     break;
                 }
             }
-            if !placed {
+            if !is_placed {
                 outcome = RepairOutcome::Partly;
             }
         }
@@ -358,8 +397,8 @@ async fn rebuild(
     let rebuilt = repair.ctx.executor.run(move || {
         let present: Vec<(usize, &[u8])> = siblings.iter().map(|sibling| (sibling.index, &sibling.bytes[..])).collect();
         let mut shards: Vec<PooledBuffer> = wanted.iter().map(|_| POOL.take(header.shard_len as usize)).collect();
-        let mut room: Vec<&mut [u8]> = shards.iter_mut().map(|shard| &mut shard[..]).collect();
-        Codec::new(header.scheme).rebuild_into(&present, &wanted, &mut room)?;
+        let mut buffers: Vec<&mut [u8]> = shards.iter_mut().map(|shard| &mut shard[..]).collect();
+        Codec::new(header.scheme).rebuild_into(&present, &wanted, &mut buffers)?;
         let checked = wanted.iter().zip(shards).map(|(&index, shard)| {
             let (root, tree) = block_tree::hash_shard(&shard);
             (root == header.shards[index]).then_some((index, shard.freeze(), tree))
@@ -378,7 +417,8 @@ pub(super) async fn delivers_intact(
     index: usize,
 ) -> bool {
     let Ok(Ok(header)) = repair.blocking(move |repair| repair.store.header(&stripe)).await else { return false };
-    let Some(bytes) = download(repair, view, &SlowNodes::default(), &header, (node, index), false).await else {
+    let is_urgent = false;
+    let Some(bytes) = download(repair, view, &SlowNodes::default(), &header, (node, index), is_urgent).await else {
         repair.scores.record_unanswered(node, Instant::now());
         return false;
     };
@@ -401,8 +441,9 @@ async fn corrupt_siblings(
     let header = header.clone();
     let siblings = siblings.clone();
     let checked = repair.ctx.executor.run(move || {
-        let wrong = |sibling: &&Sibling| *blake3::hash(&sibling.bytes).as_bytes() != header.shards[sibling.index].0;
-        siblings.iter().filter(wrong).map(|sibling| (sibling.node, sibling.index)).collect()
+        let is_corrupt =
+            |sibling: &&Sibling| *blake3::hash(&sibling.bytes).as_bytes() != header.shards[sibling.index].0;
+        siblings.iter().filter(is_corrupt).map(|sibling| (sibling.node, sibling.index)).collect()
     });
     checked.await.unwrap_or_default()
 }
@@ -426,7 +467,7 @@ async fn place(
     target: NodeId,
 ) -> bool {
     let ShardToPlace { header, index, shard, tree, is_precaution } = to_place;
-    let refused = |refused| repair.refusals.add(target, refused, &view.table, Instant::now());
+    let record_refusal = |record_refusal| repair.refusals.add(target, record_refusal, &view.table, Instant::now());
     let no_space = RefusalReason::NoSpace { len: header.shard_len };
     // The receiver needs the newest live set number that a writer has sent with the stripe. Only a later live set can
     // trash the shard.
@@ -441,7 +482,7 @@ async fn place(
             Ok(Ok(_)) => true,
             Ok(Err(error)) => {
                 tracing::debug!(%error, "a rebuilt shard cannot be kept here");
-                refused(no_space);
+                record_refusal(no_space);
                 false
             }
             Err(_) => false,
@@ -468,9 +509,9 @@ async fn place(
                 Some(Code::VaultEnded) => {
                     repair.refusals.add_deleted(target, header.vault, &view.table, Instant::now())
                 }
-                Some(Code::Quota) => refused(RefusalReason::Quota { vault: header.vault }),
+                Some(Code::Quota) => record_refusal(RefusalReason::Quota { vault: header.vault }),
                 // A failing disk counts as full.
-                Some(Code::Full | Code::Internal) => refused(no_space),
+                Some(Code::Full | Code::Internal) => record_refusal(no_space),
                 _ => {}
             }
             false
@@ -519,69 +560,4 @@ pub(crate) async fn take_from_trash(
         return false;
     }
     true
-}
-
-/// The result of sending a shard.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SendResult {
-    /// The node has it.
-    Taken,
-    /// The node refused it, or it cannot be read here.
-    Refused,
-    /// The node did not answer.
-    NoAnswer,
-}
-
-/// Sends a local shard to another node.
-pub(crate) async fn send(repair: &Arc<Repair>, view: &View, stripe: StripeId, index: usize, to: NodeId) -> SendResult {
-    let shared = repair.clone();
-    let read = repair.ctx.executor.run(move || {
-        // The range `0..0` reads the whole shard.
-        let read = shared.vaults.live_sets.read(ShardKey { stripe, index }, 0..0, VerifyBy::Store)?;
-        let header = shared.store.header(&stripe)?;
-        Ok::<_, StoreError>((Arc::new(header), read))
-    });
-    let Ok(Ok((header, read))) = read.await else { return SendResult::Refused };
-    repair.throttle.pace_transfer(shard_cost(read.data.len()), repair.record.is_leaving()).await;
-    let slow = SlowNodes::default();
-    let to_place = ShardToPlace { header: &header, index, shard: &read.data, tree: &read.tree, is_precaution: false };
-    if !place(repair, view, &slow, to_place, to).await {
-        return if slow.contains(&to) { SendResult::NoAnswer } else { SendResult::Refused };
-    }
-    // Of two copies, only the one that is first in the preference list counts against the vault's quota. Record now
-    // that the local one is free, since repair's next pass over the stripes may be hours away.
-    if view.ring.stripe_preference_list(&stripe, header.scheme).iter().find(|node| [to, view.me].contains(node))
-        == Some(to)
-    {
-        repair.vaults.shares.uncharged.lock().add((&header.vault).into(), header.shard_len.into());
-    }
-    repair.ctx.metrics.rebalanced_shards.inc();
-    tracing::debug!(stripe = %stripe.short(), index, to = %to.short(), "a surplus shard was sent");
-    SendResult::Taken
-}
-
-/// Trashes a local shard once `home` has proved its own copy. Returns whether it did.
-pub(crate) async fn hand_over(repair: &Arc<Repair>, view: &View, stripe: StripeId, index: usize, home: NodeId) -> bool {
-    let copy = repair.store.shards_of(&stripe).into_iter().find(|held| held.index == index);
-    let is_trashed = proves_reliably(repair, view, stripe, home, index).await && trash(repair, stripe, index).await;
-    if let Some(copy) = copy.filter(|_| is_trashed) {
-        repair.vaults.shares.uncharged.lock().remove(&copy);
-    }
-    is_trashed
-}
-
-/// Trashes a local shard that its stripe can do without. Returns whether it did.
-pub(super) async fn trash(repair: &Arc<Repair>, stripe: StripeId, index: usize) -> bool {
-    let shared = repair.clone();
-    let trash = move || shared.store.trash(ShardKey { stripe, index }, shared.ctx.running_ms());
-    let trashed = repair.ctx.executor.run(trash).await;
-    match trashed {
-        Ok(Ok(())) => {
-            tracing::debug!(stripe = %stripe.short(), index, "a surplus copy is trashed");
-            return true;
-        }
-        Ok(Err(error)) => tracing::error!(%error, "a surplus copy cannot be trashed"),
-        Err(error) => tracing::error!(%error, "a surplus copy cannot be trashed"),
-    }
-    false
 }

@@ -12,28 +12,39 @@ use super::rebuild::delivers_intact;
 use crate::membership::View;
 use crate::metrics::label::AuditResult;
 
-/// Discounts the claims that have failed an audit. With `retry`, each node may first clear its claim by sending the
-/// shard.
-pub(super) async fn discount(repair: &Arc<Repair>, view: &View, answers: &mut CensusBatch, retry: bool) {
+/// What to do about a claim that has failed an audit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum FailedClaims {
+    /// Leave it out of the census.
+    Ignore,
+    /// First let its node clear the claim by sending the whole shard.
+    Retry,
+}
+
+/// Removes the claims that have failed an audit from the censuses in `answers`.
+pub(super) async fn discount(repair: &Arc<Repair>, view: &View, answers: &mut CensusBatch, handling: FailedClaims) {
     // A node that times out, or fails to deliver, is not waited for twice.
-    let mut silent = repair.scores.excluded();
+    let mut nodes_to_skip = repair.scores.excluded();
     for ((stripe, census), asked) in answers.stripes.iter_mut().zip(answers.asked.values()) {
         for (node, index) in repair.failed_audits.of(stripe) {
             // If the node has answered and no longer claims the shard, forget the failure.
             if !census.claims(&node, index) {
-                if asked.contains(&node) && answers.lineages.get(&node).is_some_and(Option::is_some) {
+                // Each reply includes the id of the node's store, its lineage.
+                let has_answered = asked.contains(&node) && answers.lineages.get(&node).is_some_and(Option::is_some);
+                if has_answered {
                     repair.failed_audits.remove(stripe, node, index);
                 }
                 continue;
             }
-            if retry && !silent.contains(&node) {
+            if handling == FailedClaims::Retry && !nodes_to_skip.contains(&node) {
+                // A challenge is cheap, and saves the download if the node fails it again.
                 match challenge(repair, view, *stripe, node, index).await {
                     AuditResult::Passed if delivers_intact(repair, view, *stripe, node, index).await => {
                         repair.failed_audits.remove(stripe, node, index);
                         continue;
                     }
                     AuditResult::Failed => {}
-                    AuditResult::Passed | AuditResult::Unanswered => _ = silent.insert(node),
+                    AuditResult::Passed | AuditResult::Unanswered => _ = nodes_to_skip.insert(node),
                 }
             }
             census.ignore_claim(node, index);

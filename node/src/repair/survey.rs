@@ -5,6 +5,9 @@
 //! stripes they hold, and queues the repairs. A *view* is a snapshot of the membership, and an *alert* reports a lost
 //! or moved shard.
 //!
+//! The ledger tracks only a bounded *window* of stripes, which a further pass refills. To *shed* is to hand over the
+//! shards that exceed this node's capacity.
+//!
 //! Repairs run in *steps* of a few seconds, so alerts are handled soon however long the queue is. Everything is
 //! idempotent: a step that is cut short or runs twice does no harm.
 
@@ -32,6 +35,7 @@ use super::policy::ledger::RepairLedger;
 use super::policy::moves::AssessedBatch;
 pub use super::policy::moves::STEADY_AFTER;
 use super::{Repair, notify, poll, rebuild, retrial};
+use crate::membership::View;
 use crate::metrics::label::Loop;
 
 /// How long changes of the view are batched before the pass that they trigger.
@@ -57,6 +61,26 @@ enum SurveyWork {
     Shed,
 }
 
+/// When the next pass and the next catch-up are due.
+struct Schedule {
+    next_pass: Instant,
+    /// A pass that a caller requests does not start before this time.
+    soonest_pass: Instant,
+    catch_up_due: Option<Instant>,
+    /// The view with which the next change of the membership is compared.
+    view: Arc<View>,
+}
+
+impl Schedule {
+    fn pass_no_later_than(&mut self, time: Instant) {
+        self.next_pass = self.next_pass.min(time);
+    }
+
+    fn catch_up_no_later_than(&mut self, time: Instant) {
+        self.catch_up_due = Some(self.catch_up_due.map_or(time, |due| due.min(time)));
+    }
+}
+
 /// The state of the survey task.
 struct Survey<'a> {
     repair: &'a Arc<Repair>,
@@ -76,7 +100,7 @@ struct Survey<'a> {
 pub(crate) async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
     let ledger = RepairLedger::new(repair.membership.view());
     let now = Instant::now();
-    let (running, ordered) = RunningRepairs::new();
+    let (running, orders) = RunningRepairs::new();
     let mut survey = Survey {
         repair: &repair,
         ledger,
@@ -91,7 +115,7 @@ pub(crate) async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
         biased;
         _ = stop.wait_for(|stop| *stop) => {}
         () = survey.run() => {}
-        () = rebuild::run_orders(&repair, ordered) => {}
+        () = rebuild::run_orders(&repair, orders) => {}
     }
 }
 
@@ -99,97 +123,108 @@ impl<'a> Survey<'a> {
     /// Waits for the most important work that is due and does it, forever.
     async fn run(&mut self) {
         let repair = self.repair;
-        for which in LOOPS {
-            repair.ctx.metrics.loop_started(which, repair.ctx.uptime());
+        for background_loop in LOOPS {
+            repair.ctx.metrics.loop_started(background_loop, repair.ctx.uptime());
         }
         let mut views = repair.membership.watch();
-        let mut view = repair.membership.view();
-        let mut next_pass = Instant::now() + VIEW_BATCH_DELAY;
-        // A pass that a caller requests does not start before this time.
-        let mut soonest_pass = next_pass;
-        let mut catch_up_due = None;
+        let view = repair.membership.view();
+        let first_pass = Instant::now() + VIEW_BATCH_DELAY;
+        let mut schedule = Schedule { next_pass: first_pass, soonest_pass: first_pass, catch_up_due: None, view };
         loop {
             if self.has_moved && self.ledger.can_refill_window() {
-                next_pass = next_pass.min(Instant::now() + VIEW_BATCH_DELAY);
+                schedule.pass_no_later_than(Instant::now() + VIEW_BATCH_DELAY);
             }
+            let next_pass = schedule.next_pass;
             let work = tokio::select! {
                 biased;
                 () = sleep_until(next_pass) => SurveyWork::Pass,
                 _ = views.changed() => {
-                    let situation = repair.situation();
-                    if self.ledger.needs_immediate_pass(&situation, &view) {
-                        next_pass = next_pass.min(situation.now + VIEW_BATCH_DELAY);
-                    } else if view.up != situation.view.up {
-                        catch_up_due = self.sooner(catch_up_due, VIEW_BATCH_DELAY);
-                    }
-                    view = situation.view;
+                    self.on_view_change(&mut schedule);
                     continue;
                 }
                 () = repair.alerts.pass_wanted.notified() => {
-                    next_pass = next_pass.min(soonest_pass);
+                    schedule.pass_no_later_than(schedule.soonest_pass);
                     continue;
                 }
                 () = repair.alerts.move_reported.notified(), if self.ledger.has_short() => {
-                    catch_up_due = self.sooner(catch_up_due, MOVE_BATCH_DELAY);
+                    schedule.catch_up_no_later_than(self.catch_up_time(MOVE_BATCH_DELAY));
                     continue;
                 }
-                () = sleep_until(catch_up_due.unwrap_or(next_pass)) => SurveyWork::CatchUp,
+                () = sleep_until(schedule.catch_up_due.unwrap_or(next_pass)) => SurveyWork::CatchUp,
                 () = sleep_until(self.ledger.agenda.next().unwrap_or(next_pass)) => SurveyWork::Agenda,
                 () = repair.alerts.wait_for_loss() => SurveyWork::Agenda,
                 () = std::future::ready(()), if self.has_repairs() => SurveyWork::Repair,
                 () = std::future::ready(()), if self.shedding.is_cut_short => SurveyWork::Shed,
             };
-            let began = Instant::now();
-            match work {
-                SurveyWork::Pass => {
-                    view = repair.membership.view();
-                    catch_up_due = None;
-                    self.has_moved = false;
-                    self.pass().await;
-                    repair.ctx.metrics.surveyed(repair.ctx.uptime());
-                    soonest_pass = Instant::now() + self.pause();
-                    next_pass = Instant::now() + repair.ctx.config.survey_interval.max(self.pause());
-                }
-                SurveyWork::CatchUp => {
-                    catch_up_due = None;
-                    self.catch_up().await;
-                }
-                SurveyWork::Agenda => self.work_agenda().await,
-                SurveyWork::Repair => self.repair_step().await,
-                SurveyWork::Shed => self.shed(next_pass.saturating_duration_since(began)).await,
-            }
-            for which in LOOPS {
-                repair.ctx.metrics.loop_ran(which, began.elapsed(), repair.ctx.uptime());
-            }
+            self.perform(work, &mut schedule).await;
         }
     }
 
-    /// Returns when to catch up: after `within` but not before `next_update`, or at `due` if that is earlier.
-    fn sooner(&self, due: Option<Instant>, within: Duration) -> Option<Instant> {
-        due.into_iter().chain([self.next_update.max(Instant::now() + within)]).min()
+    /// Schedules a pass or a catch-up, if the change of the membership calls for one.
+    fn on_view_change(&self, schedule: &mut Schedule) {
+        let context = self.repair.situation();
+        if self.ledger.needs_immediate_pass(&context, &schedule.view) {
+            schedule.pass_no_later_than(context.now + VIEW_BATCH_DELAY);
+        } else if schedule.view.up != context.view.up {
+            schedule.catch_up_no_later_than(self.catch_up_time(VIEW_BATCH_DELAY));
+        }
+        schedule.view = context.view;
+    }
+
+    /// Does one piece of work, and updates the schedule and the metrics.
+    async fn perform(&mut self, work: SurveyWork, schedule: &mut Schedule) {
+        let repair = self.repair;
+        let began = Instant::now();
+        match work {
+            SurveyWork::Pass => {
+                schedule.view = repair.membership.view();
+                schedule.catch_up_due = None;
+                self.has_moved = false;
+                self.pass().await;
+                repair.ctx.metrics.surveyed(repair.ctx.uptime());
+                schedule.soonest_pass = Instant::now() + self.pause();
+                schedule.next_pass = Instant::now() + repair.ctx.config.survey_interval.max(self.pause());
+            }
+            SurveyWork::CatchUp => {
+                schedule.catch_up_due = None;
+                self.catch_up().await;
+            }
+            SurveyWork::Agenda => self.work_agenda().await,
+            SurveyWork::Repair => self.repair_step().await,
+            SurveyWork::Shed => self.shed(schedule.next_pass.saturating_duration_since(began)).await,
+        }
+        for background_loop in LOOPS {
+            repair.ctx.metrics.loop_ran(background_loop, began.elapsed(), repair.ctx.uptime());
+        }
+    }
+
+    /// Returns the time for a catch-up after `delay`. It is not before progress may be published again.
+    fn catch_up_time(&self, delay: Duration) -> Instant {
+        self.next_update.max(Instant::now() + delay)
     }
 
     /// Informs the ledger of the current view and of moved shards. Asks the nodes that have returned for their
     /// *lineage*, the id of their store, which shows whether they have lost shards.
     async fn update_ledger(&mut self) -> RepairContext<'a> {
         let repair = self.repair;
-        let situation = self.repair.situation();
+        let context = self.repair.situation();
+        // The ledger's cache must know each holder that the inventory may name, and since when a down one is absent.
         for node in repair.inventory.holders() {
-            let generation = situation.view.table.record(&node).map(|record| record.generation);
-            self.ledger.locations.register(node, || repair.scores.away_since(&node, generation, situation.now));
+            let generation = context.view.table.record(&node).map(|record| record.generation);
+            self.ledger.locations.register(node, || repair.scores.away_since(&node, generation, context.now));
         }
-        self.ledger.set_unreported(repair.inventory.unreported(&situation.view));
-        let mut returned = self.ledger.apply_view(&situation, repair.alerts.take_moves());
-        returned.retain(|node| *node != situation.view.me);
-        self.ledger.record_lineage(&situation, situation.view.me, &repair.store.lineage());
-        let mut replies = poll::ask_each(repair, &situation.view, returned.into_iter().map(|node| (node, Vec::new())));
+        self.ledger.set_unreported(repair.inventory.unreported(&context.view));
+        let mut returned = self.ledger.apply_view(&context, repair.alerts.take_moves());
+        returned.retain(|node| *node != context.view.me);
+        self.ledger.record_lineage(&context, context.view.me, &repair.store.lineage());
+        let mut replies = poll::ask_each(repair, &context.view, returned.into_iter().map(|node| (node, Vec::new())));
         while let Some((node, _, reply)) = replies.next().await {
             if let Some(reply) = reply {
-                self.ledger.record_lineage(&situation, node, &reply.lineage);
+                self.ledger.record_lineage(&context, node, &reply.lineage);
             }
         }
         drop(replies);
-        situation
+        context
     }
 
     /// Assesses all stripes that are due, with a repair step and the moves after each batch.
@@ -204,10 +239,10 @@ impl<'a> Survey<'a> {
                 }
                 return;
             }
-            let found = self.assess(&stripes, cause).await;
+            let batch = self.assess(&stripes, cause).await;
             self.publish_if_due();
             self.repair_step().await;
-            self.rebalance(&found, cause).await;
+            self.rebalance(&batch, cause).await;
             // Two batches of alerts never run back to back, or a stream of them would keep the pass from ending.
             if cause != AssessmentCause::Loss {
                 self.take_alerts().await;
@@ -221,11 +256,11 @@ impl<'a> Survey<'a> {
         let repair = self.repair;
         let now = Instant::now();
         let is_held = |stripe: &StripeId| live_indices(&repair.store.shards_of(stripe)).next().is_some();
-        let (held, gone): (Vec<_>, Vec<_>) = repair.alerts.take_losses().into_iter().partition(is_held);
+        let (held, not_held): (Vec<_>, Vec<_>) = repair.alerts.take_losses().into_iter().partition(is_held);
         for stripe in held {
             self.ledger.agenda.add(stripe, now, AssessmentCause::Loss);
         }
-        for batch in gone.chunks(ASSESSMENT_BATCH) {
+        for batch in not_held.chunks(ASSESSMENT_BATCH) {
             notify::lost(repair, &self.ledger, batch).await;
         }
     }
@@ -234,29 +269,44 @@ impl<'a> Survey<'a> {
     async fn assess(&mut self, stripes: &[StripeId], cause: AssessmentCause) -> AssessedBatch {
         let repair = self.repair;
         let ledger = &mut self.ledger;
-        let situation = repair.situation();
-        ledger.apply_view(&situation, repair.alerts.take_moves());
+        let context = repair.situation();
+        ledger.apply_view(&context, repair.alerts.take_moves());
+        // Skip the stripes that garbage collection has given up.
         let is_wanted =
             |stripe: &&StripeId| !repair.vaults.live_sets.is_abandoned(stripe, &repair.store.shards_of(stripe));
         let wanted: Vec<_> = stripes.iter().filter(is_wanted).copied().collect();
+        // Start from the inventory's holders for the stripes that the ledger does not know yet.
         for stripe in &wanted {
             if ledger.locations.scheme(stripe).is_none()
-                && let Some(known) = inventoried(repair, &situation.view, *stripe, &repair.store.shards_of(stripe))
+                && let Some(inventory_entry) =
+                    inventoried(repair, &context.view, *stripe, &repair.store.shards_of(stripe))
             {
-                ledger.remember(&situation, known, false);
+                let is_store_full = false;
+                ledger.remember(&context, inventory_entry, is_store_full);
             }
         }
-        let mut answers = poll::ask(repair, &situation.view, &wanted, |stripe, scheme| {
-            ledger.nodes_to_ask(&situation, stripe, scheme, cause)
+        let mut answers = poll::ask(repair, &context.view, &wanted, |stripe, scheme| {
+            ledger.nodes_to_ask(&context, stripe, scheme, cause)
         })
         .await;
+        // A search goes on to all nodes if the nearby ones have too few shards.
         if cause.searches() {
             let short = poll::short_of(repair, &answers, |stripe, scheme| ledger.enough_shards(stripe, scheme));
-            poll::ask_everybody(repair, &situation.view, &mut answers, &short).await;
+            poll::ask_everybody(repair, &context.view, &mut answers, &short).await;
         }
-        ledger.fill_in_remembered(&situation, &mut answers);
-        retrial::discount(repair, &situation.view, &mut answers, cause == AssessmentCause::Repair).await;
-        poll::ask_evicted(repair, &situation.view, &mut answers).await;
-        ledger.assess(&RepairContext { view: situation.view, ..repair.situation() }, cause, answers)
+        ledger.fill_in_remembered(&context, &mut answers);
+        // Downloading a whole shard to clear a failed audit is worth it only if that may save a rebuild.
+        let failed_claims =
+            if cause == AssessmentCause::Repair { retrial::FailedClaims::Retry } else { retrial::FailedClaims::Ignore };
+        retrial::discount(repair, &context.view, &mut answers, failed_claims).await;
+        poll::ask_evicted(repair, &context.view, &mut answers).await;
+        ledger.assess(&RepairContext { view: context.view, ..repair.situation() }, cause, answers)
+    }
+
+    /// Marks a batch's misplaced shards, so that the next pass assesses them again. It moves nothing.
+    fn mark_misplaced(&mut self, batch: &AssessedBatch) {
+        // With the cause `Repair`, the ledger only marks the shards, and returns no moves.
+        let is_store_full = false;
+        self.ledger.moves(&self.repair.situation(), batch, AssessmentCause::Repair, is_store_full);
     }
 }

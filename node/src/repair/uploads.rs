@@ -39,13 +39,15 @@ impl Uploads {
         all.push_front(Upload { stripe, until: Instant::now() + frame_timeout(bytes), view });
     }
 
-    /// Returns until when a stripe's missing shards may still be on their way. Returns `None` if the current
-    /// membership, `now`, shows that a node has gone down or restarted since, because the shards may then be lost.
-    pub(crate) fn until(&self, stripe: &StripeId, now: &View) -> Option<Instant> {
+    /// Returns until when a stripe's missing shards may still be on their way. Returns `None` if the current `view`
+    /// shows that a node has gone down or restarted since, because the shards may then be lost.
+    pub(crate) fn until(&self, stripe: &StripeId, view: &View) -> Option<Instant> {
         let all = self.0.lock();
-        let Upload { until, view: then, .. } = all.iter().find(|upload| upload.stripe == *stripe)?;
-        let life = |view: &View, node: &NodeId| view.table.record(node).map(|record| record.start_count);
-        let has_stayed = |node: &NodeId| now.is_up(node) && !now.is_gone(node) && life(now, node) == life(then, node);
-        then.up.keys().all(has_stayed).then_some(*until)
+        let Upload { until, view: view_at_start, .. } = all.iter().find(|upload| upload.stripe == *stripe)?;
+        let start_count = |view: &View, node: &NodeId| view.table.record(node).map(|record| record.start_count);
+        let has_stayed = |node: &NodeId| {
+            view.is_up(node) && !view.is_gone(node) && start_count(view, node) == start_count(view_at_start, node)
+        };
+        view_at_start.up.keys().all(has_stayed).then_some(*until)
     }
 }

@@ -64,12 +64,22 @@ struct Sample<'a> {
     weight: f64,
 }
 
+/// What a run of the whole model has found about the stripes that lose their first shard.
+struct FirstLosses<'a> {
+    /// A random sample of those moments.
+    samples: Vec<Sample<'a>>,
+    /// How often a stripe loses its first shard in the model's simulated time, on average.
+    occurrences: f64,
+    /// The typical time from a loss to its repair, including the wait for the absent node.
+    repair_seconds: f64,
+}
+
 impl ClusterModel {
     /// Estimates the probability of losing a stripe within a year, however small. Uses all cores for a few minutes.
     ///
     /// # Errors
-    /// Fails like `run`. Also fails if nodes follow a trace, which cannot be resampled, never die, or lose shards
-    /// silently.
+    /// Fails like `run`. The method also needs deaths that are drawn at random, and no silent loss of shards. So it
+    /// fails if the nodes follow a trace, if they never die, or if they lose shards silently.
     pub fn estimate_rare_loss(&self) -> Result<RareLossEstimate, ModelError> {
         self.estimate_rare_loss_with(CONTINUATIONS)
     }
@@ -80,24 +90,24 @@ impl ClusterModel {
         let (Churn::Random { lifetime: Some(lifetime), .. }, None) = (&self.churn, self.silent_loss_after) else {
             return Err(ModelError::NoChance);
         };
-        let next = AtomicU64::new(0);
-        let found = Mutex::new(Vec::new());
+        let next_number = AtomicU64::new(0);
+        let estimates = Mutex::new(Vec::new());
         let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
         std::thread::scope(|scope| {
             for _ in 0..cores.min(ESTIMATES) {
                 scope.spawn(|| {
-                    while let number @ 0..ESTIMATES = next.fetch_add(1, Ordering::Relaxed) {
+                    while let number @ 0..ESTIMATES = next_number.fetch_add(1, Ordering::Relaxed) {
                         let model = ClusterModel {
                             seed: self.seed.wrapping_mul(ESTIMATES).wrapping_add(number),
                             ..self.clone()
                         };
-                        let lost = estimate(&model, *lifetime, continuations) * YEAR / model.time.as_secs_f64();
-                        found.lock().unwrap_or_else(PoisonError::into_inner).push(lost);
+                        let yearly_loss = estimate(&model, *lifetime, continuations) * YEAR / model.time.as_secs_f64();
+                        estimates.lock().unwrap_or_else(PoisonError::into_inner).push(yearly_loss);
                     }
                 });
             }
         });
-        let mut estimates = found.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let mut estimates = estimates.into_inner().unwrap_or_else(PoisonError::into_inner);
         estimates.sort_by(f64::total_cmp);
         Ok(RareLossEstimate { estimates })
     }
@@ -107,92 +117,105 @@ impl ClusterModel {
 fn estimate(model: &ClusterModel, lifetime: Duration, continuations: usize) -> f64 {
     let mut rng = StdRng::seed_from_u64(model.seed);
     let max_samples = (MEMORY_LIMIT / (BYTES_PER_NODE * model.nodes)).clamp(MIN_SAMPLES, continuations);
-    // `struck` holds the samples that have lost `gone` shards, and `lost` is how often a stripe gets that far.
-    let (mut struck, mut lost, repaired_in) = first_step(model, max_samples, &mut rng);
-    let rate = 1.0 / lifetime.as_secs_f64();
+    // In each step, `samples` have lost `shards_lost` shards, and `occurrences` is how often a stripe gets that far.
+    let FirstLosses { mut samples, mut occurrences, repair_seconds } = first_step(model, max_samples, &mut rng);
+    let death_rate = 1.0 / lifetime.as_secs_f64();
     let negligible = RareLossEstimate::NEGLIGIBLE * model.time.as_secs_f64() / YEAR;
 
-    for gone in 1..=model.scheme.m() {
+    for shards_lost in 1..=model.scheme.m() {
         // Further steps can only lower the probability.
-        if lost < negligible {
+        if occurrences < negligible {
             break;
         }
         // Speed deaths up so that the next one comes about when repair finishes.
-        let speedup = (1.0 / ((model.scheme.n() - gone) as f64 * rate * repaired_in)).max(1.0);
-        let weights: f64 = struck.iter().map(|struck| struck.weight).sum();
+        let holder_count = model.scheme.n() - shards_lost;
+        let speedup = (1.0 / (holder_count as f64 * death_rate * repair_seconds)).max(1.0);
+        let total_weight: f64 = samples.iter().map(|sample| sample.weight).sum();
         let mut next_samples = Vec::new();
-        let mut sum = 0.0;
+        let mut reached_weight = 0.0;
         for _ in 0..continuations {
-            // Draw a sample in proportion to its weight.
-            let mut draw = rng.random_range(0.0..1.0) * weights;
-            let chosen = struck.iter().find(|struck| {
-                draw -= struck.weight;
-                draw <= 0.0
-            });
-            let Some(from) = chosen.or(struck.last()) else { return 0.0 };
-            if let Some(sample) = from.resample(gone, rng.random(), speedup, rate) {
-                sum += sample.weight;
+            let Some(start) = draw_by_weight(&samples, total_weight, &mut rng) else { return 0.0 };
+            if let Some(sample) = start.run_continuation(shards_lost, rng.random(), speedup, death_rate) {
+                reached_weight += sample.weight;
                 if next_samples.len() < max_samples {
                     next_samples.push(sample);
                 }
             }
         }
-        lost *= sum / continuations as f64;
-        struck = next_samples;
+        occurrences *= reached_weight / continuations as f64;
+        samples = next_samples;
     }
-    lost
+    occurrences
 }
 
-/// Runs the model once. Returns a sample of the moments when a stripe lost its first shard, how often that happens per
-/// stripe in the model's time, and the median seconds until repair.
-fn first_step<'a>(model: &'a ClusterModel, max_samples: usize, rng: &mut StdRng) -> (Vec<Sample<'a>>, f64, f64) {
+/// Draws a sample with a probability in proportion to its weight. Returns `None` if there are none.
+fn draw_by_weight<'s, 'a>(samples: &'s [Sample<'a>], total_weight: f64, rng: &mut StdRng) -> Option<&'s Sample<'a>> {
+    let mut remaining_weight = rng.random_range(0.0..1.0) * total_weight;
+    for sample in samples {
+        remaining_weight -= sample.weight;
+        if remaining_weight <= 0.0 {
+            return Some(sample);
+        }
+    }
+    samples.last()
+}
+
+/// Runs the model once, and collects the moments when a stripe lost its first shard.
+fn first_step<'a>(model: &'a ClusterModel, max_samples: usize, rng: &mut StdRng) -> FirstLosses<'a> {
     let mut world = World::new(model);
-    let mut kept = Vec::new();
-    let mut count = 0;
-    let time = model.time.as_secs_f64();
-    let mut passed = time;
+    let mut samples = Vec::new();
+    let mut loss_count = 0;
+    let model_seconds = model.time.as_secs_f64();
+    let mut simulated_seconds = model_seconds;
+    let is_repair_on = model.budget > 0;
     world.begin();
     while world.step() {
-        if model.budget > 0 && count >= FIRST_LOSSES && world.now() >= WARM_UP {
-            passed = world.now() as f64;
+        if is_repair_on && loss_count >= FIRST_LOSSES && world.now() >= WARM_UP {
+            simulated_seconds = world.now() as f64;
             break;
         }
         for stripe in world.first_losses() {
-            count += 1;
+            loss_count += 1;
             // Reservoir sampling.
-            let slot = if kept.len() < max_samples { kept.len() } else { rng.random_range(0..count) };
+            let slot = if samples.len() < max_samples { samples.len() } else { rng.random_range(0..loss_count) };
             if slot < max_samples {
-                let struck = Sample { world: world.isolate(*stripe), weight: 1.0 };
-                match kept.get_mut(slot) {
-                    Some(other) => *other = struck,
-                    None => kept.push(struck),
+                let sample = Sample { world: world.isolate(*stripe), weight: 1.0 };
+                match samples.get_mut(slot) {
+                    Some(replaced) => *replaced = sample,
+                    None => samples.push(sample),
                 }
             }
         }
     }
-    let times = world.finish().repair_times;
-    let repaired_in = if times.is_empty() { time } else { model.repair_lazy_after.as_secs_f64() + times.quantile(0.5) };
-    (kept, count as f64 / (model.files * model.stripes) as f64 * time / passed, repaired_in)
+    let repair_times = world.finish().repair_times;
+    let repair_seconds = if repair_times.is_empty() {
+        model_seconds
+    } else {
+        model.repair_lazy_after.as_secs_f64() + repair_times.quantile(0.5)
+    };
+    let stripe_count = model.files * model.stripes;
+    let occurrences = loss_count as f64 / stripe_count as f64 * model_seconds / simulated_seconds;
+    FirstLosses { samples, occurrences, repair_seconds }
 }
 
 impl<'a> Sample<'a> {
-    /// Runs a continuation until the stripe has lost more than `gone` shards. Returns `None` if it is repaired first or
-    /// the time is up. Holders die at `speedup` times `rate`, which is per second.
-    fn resample(&self, gone: usize, seed: u64, speedup: f64, rate: f64) -> Option<Sample<'a>> {
+    /// Runs a continuation until the stripe has lost more than `shards_lost` shards. Returns `None` if it is repaired
+    /// first or the time is up. Holders die at `speedup` times `death_rate`, which is per second.
+    fn run_continuation(&self, shards_lost: usize, seed: u64, speedup: f64, death_rate: f64) -> Option<Sample<'a>> {
         let began = self.world.now();
         let holders = self.world.holders();
         let mut world = self.world.redraw(seed, &holders, speedup);
         // It may have lost two at once.
-        while world.lost_shards() <= gone {
+        while world.lost_shards() <= shards_lost {
             if !world.step() || world.lost_shards() == 0 {
                 return None;
             }
         }
-        let ends = || holders.iter().map(|node| world.died_at(*node));
-        let lived: u64 = ends().map(|end| end.unwrap_or(world.now()) - began).sum();
-        let died = ends().flatten().count();
+        let death_times = || holders.iter().map(|node| world.died_at(*node));
+        let seconds_lived: u64 = death_times().map(|end| end.unwrap_or(world.now()) - began).sum();
+        let death_count = death_times().flatten().count();
         // The likelihood ratio of these deaths: at the true rate against the raised one.
-        let weight = ((speedup - 1.0) * rate * lived as f64 - died as f64 * speedup.ln()).exp();
+        let weight = ((speedup - 1.0) * death_rate * seconds_lived as f64 - death_count as f64 * speedup.ln()).exp();
         Some(Sample { world, weight })
     }
 }

@@ -75,13 +75,13 @@ impl Trace {
                 Some(_) if line.as_str().is_err() => {
                     return Err(TraceError { fault: LineFault::Encoding, ..invalid() });
                 }
-                Some((name, _)) if !nodes.is_empty() && TOTAL_ROW_NAMES.contains(&key(name).as_str()) => {
+                Some((name, _)) if !nodes.is_empty() && TOTAL_ROW_NAMES.contains(&normalized_name(name).as_str()) => {
                     return Err(invalid());
                 }
                 // The node was seen only for an instant.
                 Some((_, (begin, end))) if begin == end => {}
                 Some((name, times)) => {
-                    let name: &String = spellings.entry(key(name)).or_insert_with(|| name.into());
+                    let name: &String = spellings.entry(normalized_name(name)).or_insert_with(|| name.into());
                     nodes.entry(name.clone()).or_default().push(times);
                 }
                 None if !text.contains(char::is_alphanumeric) => {}
@@ -168,7 +168,7 @@ impl Trace {
 }
 
 /// Normalises a node's name. A host name may have a trailing dot.
-fn key(name: &str) -> String {
+fn normalized_name(name: &str) -> String {
     folded(plain(name).trim_end_matches('.'))
 }
 

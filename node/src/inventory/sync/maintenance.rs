@@ -1,8 +1,9 @@
 //! The inventory's work on the disk: loading it, saving it, applying live sets, and adopting stripes.
 //!
-//! The inventory *lists* the stripes whose upload was acknowledged. To *adopt* a local stripe is to list it although no
-//! writer has named it, because enough nodes hold it or an audit has proved it. The candidates are the *nominees*:
-//! local stripes that have recently gained a shard.
+//! The inventory has a *list* of the stripes whose upload was acknowledged, and knows their holders. Writers normally
+//! add their stripes to the list, but a list can be lost with its disk. So this node also *adopts* local stripes: it
+//! lists them itself, once enough nodes hold them or an audit has proved them. The *candidates* for that are the
+//! stripes that have recently gained a shard or passed an audit.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use super::{CHECK_INTERVAL, InventorySync};
 use crate::context::Subsystem;
 use crate::inventory::EnrolledStripe;
 use crate::inventory::holdings::HeldShards;
+use crate::inventory::local_source::Candidates;
 use crate::inventory::stripes::ListState;
 use crate::os::memory;
 use crate::store::{ShardInfo, VaultTag};
@@ -26,9 +28,10 @@ const PAGE_SIZE: usize = 4096;
 /// The holders are saved at shutdown, and at most this often in between, in case of a crash.
 const SAVE_INTERVAL: Duration = Duration::from_secs(4 * 3600);
 
-/// The pause after a scan of all stripes for nominees, for each stripe scanned.
+/// The pause after a scan of all local stripes, for each stripe scanned.
 const PAUSE_PER_STRIPE: Duration = Duration::from_micros(100);
 
+/// Loads the inventory, and then keeps it pruned and saved. It never returns.
 pub(crate) async fn run(sync: &Arc<InventorySync>) {
     let inventory = &sync.inventory;
     let untagged = sync.blocking(find_untagged).await.unwrap_or_default();
@@ -38,22 +41,24 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
     }
     inventory.update_due.notify_one();
     inventory.replication_due.notify_one();
-    let mut saved = Instant::now();
-    let mut adopt_from = Instant::now();
+    let mut holders_saved_at = Instant::now();
+    let mut next_adoption_at = Instant::now();
     loop {
         for vault in inventory.take_unrevised() {
             if let Err(error) = sync.blocking(move |sync| sync.inventory.revise(vault)).await.flatten() {
                 tracing::warn!(%error, "the list of acknowledged stripes cannot be written");
             }
         }
-        if Instant::now() >= adopt_from {
-            adopt_from = Instant::now() + adopt_nominees(sync).await;
+        if Instant::now() >= next_adoption_at {
+            next_adoption_at = Instant::now() + adopt_candidates(sync).await;
         }
         if inventory.has_unwritten() {
             let _ = sync.blocking(|sync| sync.inventory.flush()).await;
         }
-        if saved.elapsed() >= SAVE_INTERVAL && disk_hours::is_time_to_save(sync.ctx.now_ms(), saved.elapsed()) {
-            saved = Instant::now();
+        if holders_saved_at.elapsed() >= SAVE_INTERVAL
+            && disk_hours::is_time_to_save(sync.ctx.now_ms(), holders_saved_at.elapsed())
+        {
+            holders_saved_at = Instant::now();
             if let Err(error) = sync.blocking(|sync| sync.inventory.save()).await.flatten() {
                 tracing::warn!(%error, "the holders cannot be saved: after a restart, the nodes are asked again");
             }
@@ -66,62 +71,68 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
     }
 }
 
-/// Loads the inventory, and returns the memory that loading took to the system. Blocks on the disk.
+/// Loads the inventory, and then releases the temporary memory that this took. Blocks on the disk.
 fn load(sync: &InventorySync) {
     sync.inventory.load();
     memory::trim_heap();
 }
 
-/// Reads the vaults of the stripes whose records name none. Blocks on the disk.
+/// Finds the vaults of the stripes whose log records are too old to name one, by reading their headers. Blocks on the
+/// disk.
 fn find_untagged(sync: &InventorySync) -> BTreeMap<StripeId, VaultTag> {
     let untagged = sync.store.with_table(|table| table.untagged());
     let vault = |stripe| Some((stripe, VaultTag::from(&sync.store.header(&stripe).ok()?.vault)));
     untagged.into_iter().filter_map(vault).collect()
 }
 
-/// Lists the nominees that have as many holders as an acknowledged put, or that an audit has proved. Returns the pause
-/// before the next call.
-async fn adopt_nominees(sync: &Arc<InventorySync>) -> Duration {
-    let own = &sync.inventory.own;
-    let counted = Arc::new(sync.inventory.counted());
-    let adopt_all = async |page: Vec<(StripeId, Vec<ShardInfo>)>| {
-        let counted = counted.clone();
-        let adopted = sync.blocking(move |sync| adopt(sync, &counted, &page));
-        own.nominate(adopted.await.unwrap_or_default());
+/// Adopts the candidates that qualify. Returns the pause before the next call.
+async fn adopt_candidates(sync: &Arc<InventorySync>) -> Duration {
+    let local = &sync.inventory.own;
+    let tracked_vaults = Arc::new(sync.inventory.counted());
+    let adopt_page = async |page: Vec<(StripeId, Vec<ShardInfo>)>| {
+        let tracked_vaults = tracked_vaults.clone();
+        let undecided = sync.blocking(move |sync| adopt(sync, &tracked_vaults, &page)).await;
+        local.nominate(undecided.unwrap_or_default());
     };
-    if let Some(nominees) = own.take_nominees() {
-        if !nominees.is_empty() {
-            adopt_all(nominees.into_iter().map(|stripe| (stripe, sync.store.shards_of(&stripe))).collect()).await;
+    if let Candidates::Only(stripes) = local.take_candidates() {
+        if !stripes.is_empty() {
+            adopt_page(stripes.into_iter().map(|stripe| (stripe, sync.store.shards_of(&stripe))).collect()).await;
         }
         return Duration::ZERO;
     }
-    // There is no set of nominees, as after a start, so check every local stripe.
+    // Every local stripe is a candidate, as after a start.
+    if tracked_vaults.is_empty() {
+        return Duration::ZERO;
+    }
     let mut after = None;
     let mut pause = Duration::ZERO;
-    while !counted.is_empty() {
+    loop {
         let page = sync.store.page(after, PAGE_SIZE);
-        let Some((last, _)) = page.last() else { break };
+        let Some((last, _)) = page.last() else { return pause };
         after = Some(*last);
         pause += PAUSE_PER_STRIPE * page.len() as u32;
         let unlisted = page.into_iter().filter(|(stripe, held)| !sync.inventory.lists(held[0].vault, stripe));
-        adopt_all(unlisted.map(|(stripe, held)| (stripe, held.into_vec())).collect()).await;
+        adopt_page(unlisted.map(|(stripe, held)| (stripe, held.into_vec())).collect()).await;
     }
-    pause
 }
 
-/// Lists those of `stripes` that qualify, and returns those that may yet get enough holders. Only stripes of the
-/// `counted` vaults, whose inventory this node keeps, are considered. Blocks on the disk.
-fn adopt(sync: &InventorySync, counted: &[VaultTag], stripes: &[(StripeId, Vec<ShardInfo>)]) -> Vec<StripeId> {
-    let mut new = BTreeMap::<VaultTag, Vec<EnrolledStripe>>::new();
+/// Lists those of `stripes` that have enough holders or were proved by an audit. Returns the undecided ones, which may
+/// yet qualify. It ignores the stripes of other than the sorted `tracked_vaults`. Blocks on the disk.
+fn adopt(sync: &InventorySync, tracked_vaults: &[VaultTag], stripes: &[(StripeId, Vec<ShardInfo>)]) -> Vec<StripeId> {
+    let mut adopted = BTreeMap::<VaultTag, Vec<EnrolledStripe>>::new();
     let mut undecided = Vec::new();
     for (stripe, held) in stripes {
         let Some(HeldShards { bytes, live_set, .. }) = HeldShards::among(held) else { continue };
         let vault = sync.inventory.own.vault_of(stripe, held[0].vault);
+        if tracked_vaults.binary_search(&vault).is_err() {
+            continue;
+        }
+        let is_proved_by_audit = held.iter().any(|shard| shard.complete);
         match sync.inventory.entry(vault, stripe) {
-            _ if counted.binary_search(&vault).is_err() => {}
-            Some(known) if known.need != ListState::Unlisted => {}
-            Some(known) if known.is_placed || held.iter().any(|held| held.complete) => {
-                new.entry(vault).or_default().push(EnrolledStripe {
+            // The stripe is already listed, or has been pruned.
+            Some(entry) if entry.need != ListState::Unlisted => {}
+            Some(entry) if entry.is_placed || is_proved_by_audit => {
+                adopted.entry(vault).or_default().push(EnrolledStripe {
                     stripe: *stripe,
                     live_set: live_set.into(),
                     bytes,
@@ -130,7 +141,7 @@ fn adopt(sync: &InventorySync, counted: &[VaultTag], stripes: &[(StripeId, Vec<S
             _ => undecided.push(*stripe),
         }
     }
-    for (vault, stripes) in &new {
+    for (vault, stripes) in &adopted {
         sync.inventory.list(*vault, stripes);
     }
     undecided

@@ -4,6 +4,9 @@
 //! A poll normally fetches the changes since the last one; a *cursor* marks that position in the node's numbered
 //! changes. After a restart, after too many changes, and once a day, it compares checksums of all ranges of stripe ids
 //! instead, and fetches the ranges that differ.
+//!
+//! A cursor is valid only for one *run* of the node's process, which has a random id that is never 0. Ranges are given
+//! by *prefixes*, the first eight bytes of stripe ids.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,31 +44,33 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The number of calls in a poll before that pause applies.
 const CALLS_WITHOUT_PAUSE: u32 = 4;
 
+/// Polls each node whenever it is due. It never returns.
 pub(crate) async fn run(sync: &Arc<InventorySync>) {
     let period = MAX_POLL_INTERVAL.min(sync.max_holdings_age);
-    let mut due = || sync.inventory.due(&sync.membership.view(), period);
-    for_each_due(&sync.inventory.poll_due, &mut due, &|node| ask(sync, node).map(move |()| node).boxed()).await;
+    let mut due_nodes = || sync.inventory.due(&sync.membership.view(), period);
+    let start_poll = |node| poll_and_record(sync, node).boxed();
+    for_each_due(&sync.inventory.poll_due, &mut due_nodes, &start_poll).await;
 }
 
 /// Polls one node and records the result. After a failure, it also waits out the backoff.
-async fn ask(sync: &Arc<InventorySync>, node: NodeId) {
+async fn poll_and_record(sync: &Arc<InventorySync>, node: NodeId) {
     let view = sync.membership.view();
     let Some(poll) = sync.inventory.begin_poll(&view, &node) else { return sleep(backoff(1)).await };
     let poller = Poller { sync, view: &view, node, vaults: sync.inventory.counted() };
     let mut views = sync.membership.watch();
-    let answered = tokio::select! {
+    let result = tokio::select! {
         biased;
-        answered = timeout(POLL_TIMEOUT, poller.ask(&poll)) => answered.ok().flatten(),
+        result = timeout(POLL_TIMEOUT, poller.fetch_changes(&poll)) => result.ok().flatten(),
         // A node that has gone down or restarted will not answer.
-        _ = views.wait_for(|now| !poll.is_current(now, &node)) => None,
+        _ = views.wait_for(|view| !poll.is_current(view, &node)) => None,
     };
-    match sync.inventory.end_poll(&node, &poll, answered) {
-        0 => {}
-        failures => sleep(backoff(failures)).await,
+    let failure_count = sync.inventory.end_poll(&node, &poll, result);
+    if failure_count > 0 {
+        sleep(backoff(failure_count)).await;
     }
 }
 
-/// A poll of one node.
+/// A poll of one node. Each of its methods returns `None` if the poll has failed.
 struct Poller<'a> {
     sync: &'a Arc<InventorySync>,
     view: &'a View,
@@ -75,58 +80,73 @@ struct Poller<'a> {
 
 impl Poller<'_> {
     /// Fetches changes until none are left. Returns `None` if a call fails.
-    async fn ask(&self, poll: &Poll) -> Option<PollResult> {
-        // Use the last cursor only if it covers the same vaults and no comparison is due. The node does not recognize
-        // the default cursor, which causes a comparison.
-        let last = poll.last.as_ref().filter(|last| last.live_sets.keys().eq(&self.vaults));
-        let current = last.filter(|last| last.compared.elapsed() < COMPARE_INTERVAL);
-        let (mut cursor, mut compared) =
-            current.map_or((Cursor::default(), Instant::now()), |it| (it.cursor, it.compared));
-        for round in 0.. {
-            if round >= CALLS_WITHOUT_PAUSE {
+    async fn fetch_changes(&self, poll: &Poll) -> Option<PollResult> {
+        let covers_same_vaults = |result: &PollResult| result.live_sets.keys().eq(&self.vaults);
+        let (mut cursor, mut compared) = match &poll.last {
+            Some(last) if covers_same_vaults(last) && last.compared.elapsed() < COMPARE_INTERVAL => {
+                (last.cursor, last.compared)
+            }
+            // The node does not recognize the default cursor, which causes a comparison.
+            _ => (Cursor::default(), Instant::now()),
+        };
+        for call_count in 0.. {
+            if call_count >= CALLS_WITHOUT_PAUSE {
                 sleep(RETRY_PAUSE).await;
             }
-            let reply = self.call(cursor, None).await.filter(|reply| reply.run != 0)?;
+            let reply = self.request_holdings(cursor, None).await?;
+            let has_valid_run_id = reply.run != 0;
+            if !has_valid_run_id {
+                return None;
+            }
             cursor = Cursor { run: reply.run, next: reply.next };
             if reply.has_forgotten {
                 // The node lacks the changes since the old cursor, so compare everything. What changes meanwhile comes
                 // after the new cursor.
                 compared = Instant::now();
-                self.compare().await?;
+                self.compare_all_ranges().await?;
                 continue;
             }
-            self.hear(&reply, Vec::new()).await?;
+            self.apply_reply(&reply, Vec::new()).await?;
             if !reply.has_more {
                 let live_sets = self.vaults.iter().copied().zip(reply.live_sets).collect();
-                self.catch_up_with(&live_sets);
+                self.catch_up_on_live_sets(&live_sets);
                 return Some(PollResult { cursor, live_sets, compared });
             }
         }
         None
     }
 
-    /// Compares the checksums of all ranges, and replaces the holdings in those that differ.
-    async fn compare(&self) -> Option<()> {
-        let mut next = Some(0);
-        let mut has_lost = false;
-        while let Some(first) = next {
+    /// Pages through all stripe ids, compares the checksums of each page's ranges, and replaces the holdings in those
+    /// that differ.
+    async fn compare_all_ranges(&self) -> Option<()> {
+        let mut next_page = Some(0);
+        let mut has_lost_shard = false;
+        while let Some(page_start) = next_page {
             let node = self.node;
             let vaults = self.vaults.clone();
-            let ranges = self.sync.blocking(move |sync| sync.inventory.ranges(&node, &vaults, first)).await.ok()?;
-            let all: Vec<(Prefix, Prefix)> = bounds(&ranges).collect();
-            let reply = self.call(Cursor::default(), Some(ranges)).await.filter(|reply| reply.last >= first)?;
-            let differing = reply.differing.iter().take(all.len()).filter_map(|place| all.get(*place as usize));
-            has_lost |=
-                self.hear(&reply, differing.map(|(first, last)| (*first, reply.last.min(*last))).collect()).await?;
-            let last = all.last()?.1;
-            next = reply.last.min(last).checked_add(1);
+            let ranges =
+                self.sync.blocking(move |sync| sync.inventory.ranges(&node, &vaults, page_start)).await.ok()?;
+            let page_ranges: Vec<(Prefix, Prefix)> = bounds(&ranges).collect();
+            let reply = self.request_holdings(Cursor::default(), Some(ranges)).await?;
+            // A full reply may cover only the beginning of the page.
+            let covered_through = reply.last;
+            if covered_through < page_start {
+                return None;
+            }
+            let differing_indices = reply.differing.iter().take(page_ranges.len());
+            let differing = differing_indices.filter_map(|index| page_ranges.get(*index as usize));
+            let replaced = differing.map(|&(start, end)| (start, end.min(covered_through))).collect();
+            has_lost_shard |= self.apply_reply(&reply, replaced).await?;
+
+            let &(_, page_end) = page_ranges.last()?;
+            next_page = covered_through.min(page_end).checked_add(1);
             // A reply may end early only when it is full. Otherwise pause, so that a faulty node causes no busy loop.
-            if reply.last < last && reply.lines.len() < MAX_STRIPES_PER_REPLY {
+            if covered_through < page_end && reply.lines.len() < MAX_STRIPES_PER_REPLY {
                 sleep(RETRY_PAUSE).await;
             }
         }
-        // Start a repair pass.
-        if has_lost {
+        if has_lost_shard {
+            // Start a repair pass.
             self.sync.alerts.pass_wanted.notify_one();
         }
         Some(())
@@ -134,34 +154,36 @@ impl Poller<'_> {
 
     /// Applies a reply to the inventory. Within the `replaced` ranges, the reply has all that the node holds. Returns
     /// whether a needed stripe has lost a shard.
-    async fn hear(&self, reply: &HoldingsReply, replaced: Vec<(Prefix, Prefix)>) -> Option<bool> {
-        if reply.lines.is_empty() && replaced.is_empty() {
+    async fn apply_reply(&self, reply: &HoldingsReply, replaced: Vec<(Prefix, Prefix)>) -> Option<bool> {
+        let encoded_holdings = reply.lines.clone();
+        if encoded_holdings.is_empty() && replaced.is_empty() {
             return Some(false);
         }
-        let nodes = (self.node, self.view.me);
+        let node = self.node;
+        let me = self.view.me;
         let vaults = self.vaults.clone();
-        let lines = reply.lines.clone();
         let applied = self.sync.blocking(move |sync| {
-            let all = holdings::decode(&vaults, &lines).inspect_err(|error| tracing::debug!(%error, "bad holdings"));
-            sync.inventory.apply_holdings((&nodes.0, &nodes.1), all.ok()?, (&vaults, &replaced))
+            let decoded = holdings::decode(&vaults, &encoded_holdings);
+            let holdings = decoded.inspect_err(|error| tracing::debug!(%error, "bad holdings")).ok()?;
+            sync.inventory.apply_holdings((&node, &me), holdings, (&vaults, &replaced))
         });
         applied.await.ok()?
     }
 
     /// Makes this node fetch and apply the live sets that the peer already has. Until then, pruned stripes look lost.
-    fn catch_up_with(&self, live_sets: &BTreeMap<VaultTag, u64>) {
+    fn catch_up_on_live_sets(&self, live_sets: &BTreeMap<VaultTag, u64>) {
         for vault in self.view.table.vaults().map(|cert| cert.vault()) {
-            let theirs = live_sets.get(&VaultTag::from(&vault)).copied().unwrap_or(0);
-            if theirs > self.sync.vaults.live_sets.number(&vault) {
-                self.sync.vaults.live_sets.hint(vault, theirs);
-            } else if theirs > self.sync.inventory.applied_live_set(VaultTag::from(&vault)) {
+            let peer_number = live_sets.get(&VaultTag::from(&vault)).copied().unwrap_or(0);
+            if peer_number > self.sync.vaults.live_sets.number(&vault) {
+                self.sync.vaults.live_sets.hint(vault, peer_number);
+            } else if peer_number > self.sync.inventory.applied_live_set(VaultTag::from(&vault)) {
                 self.sync.inventory.update_due.notify_one();
             }
         }
     }
 
-    /// Sends one `Holdings` request. Returns `None` if the node gives no valid reply.
-    async fn call(&self, cursor: Cursor, compare: Option<wire::Ranges>) -> Option<HoldingsReply> {
+    /// Asks for the changes since `cursor`, or for a comparison of the ranges in `compare`.
+    async fn request_holdings(&self, cursor: Cursor, compare: Option<wire::Ranges>) -> Option<HoldingsReply> {
         let deadline = if compare.is_some() { COMPARE_TIMEOUT } else { CALL_TIMEOUT };
         let vaults = self.vaults.iter().map(|vault| u64::from_le_bytes(vault.0)).collect();
         let call = wire::Holdings { vaults, run: cursor.run, since: cursor.next, compare };

@@ -3,6 +3,9 @@
 //!
 //! A writer *enrolls* its stripes, adding them to the list, when it writes its head. Replicas then compare their lists
 //! by 256 checksums, one for each first byte of a stripe id, and send each other the parts that differ.
+//!
+//! A list is *whole* if no holder knows an acknowledged stripe that it lacks. Equal checksums are recorded as
+//! *agreement*, from which `completeness` concludes that a list is up to date.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream;
 use futures_util::stream::StreamExt;
-use potluck_proto::id::{NodeId, StripeId, VaultId};
+use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::wire;
 use potluck_proto::wire::{Code, reply, request};
 use tokio::time::{Instant, sleep};
@@ -32,13 +35,25 @@ const MIN_COMPARE_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of comparisons at once.
 const MAX_CONCURRENT_COMPARISONS: usize = 16;
 
+/// The state in which a list was compared with a replica's. The comparison is repeated when any of it changes.
+#[derive(PartialEq, Eq)]
+struct ComparedState {
+    list_checksum: u64,
+    /// How often this node may have missed commits.
+    interruption_count: u64,
+    replica_up_since: Instant,
+    replica_start_count: u64,
+}
+
+/// The other replica and the vault of a comparison.
+type ComparisonKey = (NodeId, VaultId);
 /// Lists those of `stripes` that no live set has made garbage. Returns false if the inventory's limit left some out.
 pub(crate) async fn enroll(
     sync: &Arc<InventorySync>,
     vault: VaultId,
     mut stripes: Vec<EnrolledStripe>,
 ) -> Result<bool, wire::Error> {
-    stripes.retain(|it| !sync.vaults.live_sets.has_dropped(&vault, &it.stripe, it.live_set));
+    stripes.retain(|entry| !sync.vaults.live_sets.has_dropped(&vault, &entry.stripe, entry.live_set));
     if stripes.is_empty() {
         return Ok(true);
     }
@@ -59,38 +74,57 @@ pub(crate) async fn answer(
     }
     let tag = VaultTag::from(&vault);
     let has_listed_all = enroll(sync, vault, stripes.clone()).await?;
-    // The caller has found that these stripes lack shards. Have repair check the local ones.
     if call.lacking {
-        let is_held = |stripe: &StripeId| sync.store.shards_of(stripe).iter().any(|held| held.vault == tag);
-        for enrolled in &stripes {
-            if is_held(&enrolled.stripe) {
-                sync.alerts.add_loss(enrolled.stripe);
-            }
+        alert_repair(sync, tag, &stripes);
+    }
+    if call.sums.is_empty() {
+        return Ok(wire::EnrollReply { differing: Vec::new(), is_whole: sync.inventory.is_whole() });
+    }
+
+    // The caller wants to compare lists. This node's list must be loaded, and have all the stripes just sent.
+    let still_filling = || wire::Error::new(Code::Overloaded, "this node is still filling its inventory");
+    if !has_listed_all {
+        return Err(still_filling());
+    }
+    let own_sums = sync.inventory.sums(tag).ok_or_else(still_filling)?;
+    let differing = differing_positions(&own_sums, &call.sums);
+    if let Some(replica) = replica {
+        if own_sums == call.sums {
+            // The call does not say whether the caller's list is whole.
+            let is_known_whole = false;
+            sync.inventory.agree(tag, replica, is_known_whole);
         }
-        sync.inventory.poll_all();
-    }
-    // If the caller has sent checksums, compare them with this node's, which must be loaded and complete.
-    let own = if call.sums.is_empty() { Some(Vec::new()) } else { sync.inventory.sums(tag).filter(|_| has_listed_all) };
-    let filling = || wire::Error::new(Code::Overloaded, "this node is still filling its inventory");
-    let own = own.ok_or_else(filling)?;
-    if let Some(replica) = replica.filter(|_| !own.is_empty() && own == call.sums) {
-        // `false`: the call does not say whether the caller's list is known to be complete.
-        sync.inventory.agree(tag, replica, false);
-    }
-    let differing = (0..).zip(own.iter().zip(&call.sums)).filter(|(_, (own, theirs))| own != theirs);
-    let differing: Vec<u32> = differing.map(|(first, _)| first).collect();
-    // A new node needs each list only once, so it accepts it from one replica at a time.
-    let is_taken = |replica| sync.inventory.is_filled_by_another(tag, replica, !stripes.is_empty());
-    if differing.len() == own.len() && replica.filter(|_| !own.is_empty()).is_some_and(is_taken) {
-        return Err(filling());
+        // A new node needs each list only once, so it accepts it from one replica at a time.
+        let lacks_entire_list = differing.len() == own_sums.len();
+        let has_sent_stripes = !stripes.is_empty();
+        if lacks_entire_list && !sync.inventory.try_accept_sender(tag, replica, has_sent_stripes) {
+            return Err(still_filling());
+        }
     }
     Ok(wire::EnrollReply { differing, is_whole: sync.inventory.is_whole() })
 }
 
+/// Handles a caller's report that `stripes` lack shards: repair checks the local ones, and the inventory asks all nodes
+/// again what they hold.
+fn alert_repair(sync: &InventorySync, tag: VaultTag, stripes: &[EnrolledStripe]) {
+    for EnrolledStripe { stripe, .. } in stripes {
+        if sync.store.shards_of(stripe).iter().any(|shard| shard.vault == tag) {
+            sync.alerts.add_loss(*stripe);
+        }
+    }
+    sync.inventory.poll_all();
+}
+
+/// Returns the positions at which two lists' checksums differ. A position is the first byte of the stripe ids.
+fn differing_positions(own_sums: &[u64], peer_sums: &[u64]) -> Vec<u32> {
+    let pairs = (0..).zip(own_sums.iter().zip(peer_sums));
+    pairs.filter(|(_, (own_sum, peer_sum))| own_sum != peer_sum).map(|(position, _)| position).collect()
+}
+
 /// Sends a vault's list to a replica that is about to get newer heads.
 ///
-/// Otherwise, if this node then lost its disk, no other replica might miss the stripes of those heads. What does not
-/// arrive in time follows with the next comparison.
+/// Otherwise, if this node then lost its disk, no other replica might know that the stripes of those heads must exist.
+/// What does not arrive in time follows with the next comparison.
 pub(crate) async fn send_list_ahead(sync: &Arc<InventorySync>, node: NodeId, vault: VaultId) {
     let view = sync.membership.view();
     if view.head_replicas(&vault).contains(&node) {
@@ -101,41 +135,25 @@ pub(crate) async fn send_list_ahead(sync: &Arc<InventorySync>, node: NodeId, vau
 /// Compares a vault's list with another replica's whenever it has changed, or that replica has returned or restarted.
 pub(crate) async fn run(sync: &Arc<InventorySync>) {
     let mut views = sync.membership.watch();
-    // For each replica and vault, the state at the last successful comparison: the list's checksum, how often this node
-    // may have missed commits (`epoch`), when the replica came up, and its number of starts.
-    let mut compared: BTreeMap<(NodeId, VaultId), (u64, u64, Instant, u64)> = BTreeMap::new();
+    let mut compared: BTreeMap<ComparisonKey, ComparedState> = BTreeMap::new();
     loop {
         views.mark_unchanged();
         let view = sync.membership.view();
-        let epoch = sync.inventory.epoch();
-        let mut due = Vec::new();
         compared.retain(|(node, _), _| view.is_up(node));
-        // Include the leaving nodes: a departure can last for days, and they may be the only ones that are up.
-        let leaving: Vec<NodeId> = view.table.members().filter(|it| it.leaving).map(|it| it.node()).collect();
-        for vault in replicated(&view) {
-            let Some(sums) = sync.inventory.sums(VaultTag::from(&vault)) else { break };
-            let all = sums.iter().fold(0, |all, sum| all ^ sum);
-            for node in view.head_replicas(&vault).members().chain(leaving.clone()).filter(|node| *node != view.me) {
-                let Some((since, record)) = view.up.get(&node).zip(view.table.record(&node)) else { continue };
-                let state = (all, epoch, *since, record.start_count);
-                if compared.get(&(node, vault)) != Some(&state) {
-                    due.push(((node, vault), state));
-                }
-            }
-        }
+        let due = due_comparisons(sync, &view, &compared);
         let view = &view;
-        let count = due.len();
-        let send_list = |(key @ (node, vault), state)| async move {
+        let due_count = due.len();
+        let compare = |(key @ (node, vault), state)| async move {
             send_list(sync, view, node, vault).await.map(|()| (key, state))
         };
-        let done: Vec<_> =
-            stream::iter(due).map(send_list).buffer_unordered(MAX_CONCURRENT_COMPARISONS).collect().await;
-        let is_done = done.iter().all(Option::is_some);
-        compared.extend(done.into_iter().flatten());
-        if count > 0 {
+        let results: Vec<_> =
+            stream::iter(due).map(compare).buffer_unordered(MAX_CONCURRENT_COMPARISONS).collect().await;
+        let have_all_succeeded = results.iter().all(Option::is_some);
+        compared.extend(results.into_iter().flatten());
+        if due_count > 0 {
             sleep(MIN_COMPARE_INTERVAL).await;
         }
-        if is_done {
+        if have_all_succeeded {
             tokio::select! {
                 biased;
                 () = sync.inventory.replication_due.notified() => {}
@@ -145,9 +163,39 @@ pub(crate) async fn run(sync: &Arc<InventorySync>) {
     }
 }
 
+/// Returns the comparisons whose state has changed since they last succeeded, as recorded in `compared`.
+fn due_comparisons(
+    sync: &InventorySync,
+    view: &View,
+    compared: &BTreeMap<ComparisonKey, ComparedState>,
+) -> Vec<(ComparisonKey, ComparedState)> {
+    let interruption_count = sync.inventory.epoch();
+    // Include the leaving nodes: a departure can last for days, and they may be the only ones that are up.
+    let leaving: Vec<NodeId> =
+        view.table.members().filter(|record| record.leaving).map(|record| record.node()).collect();
+    let mut due = Vec::new();
+    for vault in replicated(view) {
+        let Some(sums) = sync.inventory.sums(VaultTag::from(&vault)) else { break };
+        let list_checksum = sums.iter().fold(0, |combined, sum| combined ^ sum);
+        for node in view.head_replicas(&vault).members().chain(leaving.clone()).filter(|node| *node != view.me) {
+            let Some((up_since, record)) = view.up.get(&node).zip(view.table.record(&node)) else { continue };
+            let state = ComparedState {
+                list_checksum,
+                interruption_count,
+                replica_up_since: *up_since,
+                replica_start_count: record.start_count,
+            };
+            if compared.get(&(node, vault)) != Some(&state) {
+                due.push(((node, vault), state));
+            }
+        }
+    }
+    due
+}
+
 /// Sends a node the parts of a vault's list in which its own differs. Returns `None` if the node does not answer.
 ///
-/// The newest stripes go first, because a node that was down lacks only those.
+/// It reads the inventory file in pages from the end, because a node that was down lacks only the newest stripes.
 async fn send_list(sync: &Arc<InventorySync>, view: &View, node: NodeId, vault: VaultId) -> Option<()> {
     let peer = view.peer(&node)?;
     let tag = VaultTag::from(&vault);
@@ -160,9 +208,9 @@ async fn send_list(sync: &Arc<InventorySync>, view: &View, node: NodeId, vault: 
         }
     };
     let mut reply = send(Vec::new()).await?;
-    let lines =
+    let entry_count =
         if reply.differing.is_empty() { 0 } else { sync.blocking(|sync| sync.inventory.file_len()).await.ok()? };
-    for page in pages(0..lines) {
+    for page in pages(0..entry_count) {
         let mut differs = [false; 256];
         for first_byte in reply.differing.iter().filter_map(|first| u8::try_from(*first).ok()) {
             differs[usize::from(first_byte)] = true;
@@ -170,9 +218,10 @@ async fn send_list(sync: &Arc<InventorySync>, view: &View, node: NodeId, vault: 
         if !differs.contains(&true) {
             break;
         }
-        let lines = sync.blocking(move |sync| sync.inventory.read(page, &|vault| vault == tag)).await.flatten().ok()?;
-        let lacking = lines.iter().filter(|(_, it)| differs[usize::from(it.stripe.0[0])]);
-        let stripes: Vec<_> = lacking.map(|(_, it)| it.to_wire()).collect();
+        let entries =
+            sync.blocking(move |sync| sync.inventory.read(page, &|vault| vault == tag)).await.flatten().ok()?;
+        let differing_entries = entries.iter().filter(|(_, entry)| differs[usize::from(entry.stripe.0[0])]);
+        let stripes: Vec<_> = differing_entries.map(|(_, entry)| entry.to_wire()).collect();
         if !stripes.is_empty() {
             reply = send(stripes).await?;
         }

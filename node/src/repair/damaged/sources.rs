@@ -108,7 +108,9 @@ pub(super) async fn fetch(
 ) -> Option<Blocks> {
     let index = source.index;
     let offset = range.start;
-    repair.throttle.pace_transfer(shard_cost((range.end - range.start) as usize), true).await;
+    // A stripe that needs a rebuild row by row has fewer than k intact shards, so the work is urgent.
+    let is_urgent = true;
+    repair.throttle.pace_transfer(shard_cost((range.end - range.start) as usize), is_urgent).await;
     if source.node == view.me {
         let key = ShardKey { stripe, index };
         let read = repair.blocking(move |repair| {

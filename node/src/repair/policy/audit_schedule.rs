@@ -2,6 +2,10 @@
 //!
 //! A stripe's id gives it a fixed *position* in a repeating cycle. Each round of audits covers the positions that the
 //! clock has passed since the previous round, so the holders agree on the schedule without any messages.
+//!
+//! So that idle disks can spin down, audits run only in one hour of every five (`disk_hours::CYCLE_HOURS`). The
+//! schedule therefore has its own clock, `disk_hours::working_ms`. It runs five times as fast in that hour, and stands
+//! still in the other four.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -18,9 +22,8 @@ pub const CYCLE: Duration = Duration::from_secs(85 * 3600);
 /// Time between two rounds of audits.
 pub const INTERVAL: Duration = Duration::from_secs(30);
 
-/// The most due shards that a node challenges in a round. Rounds find due shards only in one of every
-/// `disk_hours::CYCLE_HOURS` hours, so that disks can sleep. That makes 4,600 a day, and covers all shards of a node
-/// with up to about 8,000. A peer that has dropped one shard in a thousand fails several audits a day.
+/// The most due shards that a node challenges in a round. With 120 rounds in every fifth hour, that makes 4,600 audits
+/// a day. A peer that has dropped one shard in a thousand fails several audits a day.
 pub(crate) const AUDITS_PER_ROUND: usize = 8;
 /// The most audits that a node makes in one cycle.
 pub(crate) const AUDITS_PER_CYCLE: u64 =
@@ -36,16 +39,15 @@ pub(crate) fn cycle(now_ms: u64) -> usize {
 
 /// Returns a stripe's position in the cycle: the first eight bytes of its id. The cycle spans the whole range of `u64`.
 pub(crate) fn position_of(stripe: &StripeId) -> u64 {
-    let [a, b, c, d, e, f, g, h, ..] = stripe.0;
-    u64::from_be_bytes([a, b, c, d, e, f, g, h])
+    stripe.0.first_chunk().copied().map_or(0, u64::from_be_bytes)
 }
 
-/// Returns the positions that fall due between two readings of `disk_hours::working_ms`, a clock that advances only in
-/// the hours for disk work. There are two ranges because the cycle wraps. After a clock change or a suspend, at most
-/// two rounds' worth is due.
+/// Returns the positions that fall due between two readings of the schedule's clock. There are two ranges because the
+/// cycle wraps. After a clock change or a suspend, at most two rounds' worth is due.
 pub(crate) fn due_positions(last_ms: u64, now_ms: u64) -> [Range<u64>; 2] {
-    let longest = (2 * disk_hours::CYCLE_HOURS * INTERVAL).as_millis() as u64;
-    let last_ms = last_ms.clamp(now_ms.saturating_sub(longest), now_ms);
+    let clock_advance_per_round = disk_hours::CYCLE_HOURS * INTERVAL;
+    let max_advance_ms = (2 * clock_advance_per_round).as_millis() as u64;
+    let last_ms = last_ms.clamp(now_ms.saturating_sub(max_advance_ms), now_ms);
     let position = |ms: u64| {
         let cycle = CYCLE.as_millis();
         let within = u128::from(ms) % CYCLE.as_millis();
@@ -57,17 +59,25 @@ pub(crate) fn due_positions(last_ms: u64, now_ms: u64) -> [Range<u64>; 2] {
     if from <= to { [from..to, 0..0] } else { [from..u64::MAX, 0..to] }
 }
 
-/// Returns the holder and shard index that `me` challenges, given each holder's `live` shards. Each holder has one
-/// challenger, which changes with every cycle.
+/// Returns the holder and shard index that `me` challenges, given each holder's `live` shards.
+///
+/// Each holder has one challenger, which changes with every cycle. With the holders A, B and C, A challenges B in the
+/// first cycle, C in the second, and B again in the third.
 pub(crate) fn challenge_target(
     live: &BTreeMap<NodeId, BTreeSet<usize>>,
     me: NodeId,
     cycle: usize,
 ) -> Option<(NodeId, usize)> {
-    let own = live.keys().position(|node| *node == me)?;
-    let others = live.len().checked_sub(1).filter(|others| *others > 0)?;
-    let (node, held) = live.iter().nth((own + 1 + cycle % others) % live.len())?;
-    let index = held.iter().nth(cycle / others % held.len().max(1))?;
+    let own_position = live.keys().position(|node| *node == me)?;
+    let peer_count = live.len() - 1;
+    if peer_count == 0 {
+        return None;
+    }
+    let distance_to_target = 1 + cycle % peer_count;
+    let (node, indices) = live.iter().nth((own_position + distance_to_target) % live.len())?;
+    // If the target has several shards, each visit challenges the next one.
+    let visit_number = cycle / peer_count;
+    let index = indices.iter().nth(visit_number % indices.len().max(1))?;
     Some((*node, *index))
 }
 
@@ -83,10 +93,10 @@ mod tests {
         while now < 6 * cycle {
             let last = now;
             now = (now + INTERVAL.as_millis() as u64 + now % 977).min(6 * cycle);
-            for places in due_positions(last, now) {
-                if !places.is_empty() {
-                    assert_eq!(places.start, next);
-                    next = places.end;
+            for positions in due_positions(last, now) {
+                if !positions.is_empty() {
+                    assert_eq!(positions.start, next);
+                    next = positions.end;
                 }
             }
         }
@@ -95,10 +105,14 @@ mod tests {
         let hours: BTreeSet<u64> = (0..4).map(|turn| turn * cycle / 3_600_000 % 24).collect();
         assert_eq!(hours, BTreeSet::from([0, 13, 2, 15]));
         // Setting the clock by years causes no storm.
-        let storm: u64 = due_positions(cycle, 500 * cycle).iter().map(|places| places.end - places.start).sum();
+        let storm: u64 =
+            due_positions(cycle, 500 * cycle).iter().map(|positions| positions.end - positions.start).sum();
         assert!(storm < u64::MAX / 1_000);
         assert_eq!(
-            due_positions(9 * cycle, 3 * cycle + 5).iter().map(|places| places.end - places.start).sum::<u64>(),
+            due_positions(9 * cycle, 3 * cycle + 5)
+                .iter()
+                .map(|positions| positions.end - positions.start)
+                .sum::<u64>(),
             0
         );
     }

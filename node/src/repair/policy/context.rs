@@ -62,20 +62,20 @@ impl RepairContext<'_> {
         &self,
         stripe: &StripeId,
         scheme: Scheme,
-        mut count: usize,
+        count: usize,
         trusted: impl Fn(&NodeId) -> bool,
     ) -> BTreeSet<NodeId> {
-        let is_wanted = |node: &NodeId| {
-            let is_wanted = count > 0;
-            count -= usize::from(is_wanted && self.view.table.takes_shards(node) && trusted(node));
-            is_wanted
-        };
-        self.view
-            .ring
-            .stripe_preference_list(stripe, scheme)
-            .among(self.view.present())
-            .iter()
-            .take_while(is_wanted)
-            .collect()
+        let mut nodes = BTreeSet::new();
+        let mut usable_count = 0;
+        for node in self.view.ring.stripe_preference_list(stripe, scheme).among(self.view.present()).iter() {
+            if usable_count == count {
+                break;
+            }
+            if self.view.table.takes_shards(&node) && trusted(&node) {
+                usable_count += 1;
+            }
+            nodes.insert(node);
+        }
+        nodes
     }
 }

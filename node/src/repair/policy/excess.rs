@@ -56,8 +56,9 @@ pub(crate) fn shed_action<'a>(
     let zone_limit =
         zone_size_with(&me).max(holders_by_zone.values().copied().max().unwrap_or(0)).max(facts.scheme.zone_cap());
 
-    let is_free = |node: &&NodeId| **node != me && facts.up.contains(*node) && !others().any(|other| other == *node);
-    let free: Vec<NodeId> = facts.fallbacks.iter().filter(is_free).copied().collect();
+    let holds_no_shard =
+        |node: &&NodeId| **node != me && facts.up.contains(*node) && !others().any(|other| other == *node);
+    let free: Vec<NodeId> = facts.fallbacks.iter().filter(holds_no_shard).copied().collect();
     // Leave enough free nodes for the stripe's missing shards.
     let missing = plan::plan(facts).missing;
     let mut targets: Vec<NodeId> = free.iter().filter(|node| zone_size_with(node) <= zone_limit).copied().collect();

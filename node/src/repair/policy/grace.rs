@@ -4,11 +4,20 @@
 //! absence, and repair covers loss: only a known loss, or a long absence of many holders, cuts the wait short.
 //!
 //! - An *absent* (or *away*) node is known to be down. An *unresponsive* one is believed to be up, but did not answer.
-//! - A stripe's *margin* is its number of spare shards: the reachable ones beyond k.
+//! - A stripe's *margin* is its number of spare shards: the reachable ones beyond k. With one or none, the margin is
+//!   *thin* and the stripe is `AtRisk`. With more, a stripe that lacks shards is only `Degraded`.
 //! - Its *leaders* are its reachable holders in preference order, and a leader's *turn* is its position among them.
 //!   Turn 0 repairs, and the others take over if it does not.
 //! - An *assessment* asks peers which shards of a stripe they hold. `survey_interval` is the time between two checks of
-//!   all local stripes, and `lazy_after` is the setting `repair_lazy_after`.
+//!   all local stripes.
+//! - `lazy_after` is the setting `repair_lazy_after`: the longest time that repair waits for an absent node.
+//!
+//! When a holder goes down, the waits apply in this order:
+//!
+//! 1. Its shard still counts as stored for `absence_grace`, and is not rebuilt.
+//! 2. Shards that do count as missing are rebuilt once the stripe has lacked shards for the time that `wait` returns.
+//!    That covers holders that are unknown or unresponsive, and running uploads.
+//! 3. If the first leader does not act then, each further one takes over after its `takeover_delay`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -34,8 +43,8 @@ pub(crate) const UPLOAD_GRACE: Duration = Duration::from_secs(10);
 /// `repair_lazy_after` is divided by this for a stripe that is close to being lost.
 pub(super) const AT_RISK_DIVISOR: u32 = 3;
 
-/// Returns how long a stripe's holders may be absent before their shards count as lost. `kept` gives the number of its
-/// shards on nodes that are up, or have been absent for less than the given time.
+/// Returns how long a stripe's holders may be absent before their shards count as lost. `count_shards` gives the number
+/// of its shards on nodes that are up, or have been absent for less than the given time.
 ///
 /// The result depends on the spare shards that remain without the holders that have been absent for a third of
 /// `lazy_after`:
@@ -45,11 +54,16 @@ pub(super) const AT_RISK_DIVISOR: u32 = 3;
 /// - Otherwise it is `lazy_after`.
 ///
 /// The repair README compares this rule with others.
-pub(crate) fn absence_grace(scheme: Scheme, lazy_after: Duration, kept: impl FnOnce(Duration) -> usize) -> Duration {
-    let short = lazy_after / AT_RISK_DIVISOR;
-    match kept(short).saturating_sub(scheme.k()) {
-        0 => short,
-        1 if scheme.m() > 2 => 2 * short,
+pub(crate) fn absence_grace(
+    scheme: Scheme,
+    lazy_after: Duration,
+    count_shards: impl FnOnce(Duration) -> usize,
+) -> Duration {
+    let one_third = lazy_after / AT_RISK_DIVISOR;
+    let spare_shards = count_shards(one_third).saturating_sub(scheme.k());
+    match spare_shards {
+        0 => one_third,
+        1 if scheme.m() > 2 => 2 * one_third,
         _ => lazy_after,
     }
 }
@@ -63,8 +77,8 @@ const THIN_MARGIN_WAIT: Duration = Duration::from_secs(3600);
 /// the stripe has no spare shard, or if those nodes cannot have all the missing shards.
 #[must_use]
 pub(crate) fn thin_margin_wait(scheme: Scheme, reachable: usize, absent: usize) -> Duration {
-    let spare = reachable > scheme.k() && reachable + absent >= scheme.n();
-    if spare { THIN_MARGIN_WAIT / scheme.k() as u32 } else { Duration::ZERO }
+    let can_wait = reachable > scheme.k() && reachable + absent >= scheme.n();
+    if can_wait { THIN_MARGIN_WAIT / scheme.k() as u32 } else { Duration::ZERO }
 }
 
 /// A stripe's rank in the repair queue. The smallest is repaired first.
@@ -121,24 +135,24 @@ impl GraceInputs {
 /// The longest time until a stripe that lacks shards is assessed again.
 pub(crate) const MAX_RECHECK_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Returns the pause before a stripe that has lacked shards for the time `short_for` is assessed again. The pause can
-/// safely grow, since any change triggers an assessment.
+/// Returns the pause before a stripe that has lacked shards for the time `shortage_duration` is assessed again. The
+/// pause can safely grow, since any change triggers an assessment.
 #[must_use]
-pub(crate) fn recheck_interval(short_for: Duration, survey_interval: Duration) -> Duration {
-    (short_for / 2).clamp(survey_interval / 2, MAX_RECHECK_INTERVAL.max(survey_interval))
+pub(crate) fn recheck_interval(shortage_duration: Duration, survey_interval: Duration) -> Duration {
+    (shortage_duration / 2).clamp(survey_interval / 2, MAX_RECHECK_INTERVAL.max(survey_interval))
 }
 
 /// Returns how long a stripe must have lacked shards before its first leader acts.
 #[must_use]
-pub(crate) fn wait(findings: GraceInputs, lazy_after: Duration) -> Duration {
-    if findings.is_loss_known {
+pub(crate) fn wait(inputs: GraceInputs, lazy_after: Duration) -> Duration {
+    if inputs.is_loss_known {
         return Duration::ZERO;
     }
-    let is_lazy = findings.condition == StripeCondition::Degraded && findings.away;
-    let absence = if is_lazy { lazy_after } else { findings.thin_margin_wait.min(lazy_after) };
-    let silence = if findings.is_any_unresponsive { UNRESPONSIVE_GRACE } else { Duration::ZERO };
-    let upload = if findings.uploading { UPLOAD_GRACE } else { Duration::ZERO };
-    absence.max(silence).max(upload)
+    let can_wait_long = inputs.condition == StripeCondition::Degraded && inputs.away;
+    let for_absent_nodes = if can_wait_long { lazy_after } else { inputs.thin_margin_wait.min(lazy_after) };
+    let for_unresponsive_nodes = if inputs.is_any_unresponsive { UNRESPONSIVE_GRACE } else { Duration::ZERO };
+    let for_upload = if inputs.uploading { UPLOAD_GRACE } else { Duration::ZERO };
+    for_absent_nodes.max(for_unresponsive_nodes).max(for_upload)
 }
 
 /// Returns how long the leader with this `turn` leaves a due repair to the earlier ones.
@@ -178,8 +192,8 @@ mod tests {
     const AT_RISK: GraceInputs = GraceInputs { condition: StripeCondition::AtRisk, ..SETTLED };
     const DEGRADED: GraceInputs = GraceInputs { condition: StripeCondition::Degraded, ..AT_RISK };
 
-    fn waits(findings: GraceInputs) -> Duration {
-        wait(findings, LAZY)
+    fn waits(inputs: GraceInputs) -> Duration {
+        wait(inputs, LAZY)
     }
 
     #[test]
@@ -226,8 +240,8 @@ mod tests {
 
     #[test]
     fn a_known_loss_has_no_grace_period() {
-        for findings in [AT_RISK, DEGRADED] {
-            let all_else = GraceInputs { away: true, is_any_unresponsive: true, uploading: true, ..findings };
+        for inputs in [AT_RISK, DEGRADED] {
+            let all_else = GraceInputs { away: true, is_any_unresponsive: true, uploading: true, ..inputs };
             assert_eq!(waits(GraceInputs { is_loss_known: true, ..all_else }), Duration::ZERO);
         }
     }

@@ -33,8 +33,8 @@ pub(crate) struct SourceLinks {
     /// One for each member that was asked, so the member table's limit bounds it.
     estimates: BTreeMap<NodeId, LinkEstimate>,
     /// The slots that even a small stripe takes. On a slow link, many shards at once would all miss their deadline.
-    min_slots: u32,
-    /// `min_slots` is not lowered again before this time.
+    small_stripe_slots: u32,
+    /// `small_stripe_slots` is not lowered again before this time.
     backoff_until: Instant,
     /// The seconds that recent repairs have taken for each byte of a shard.
     seconds_per_byte: Option<f64>,
@@ -50,9 +50,9 @@ pub(crate) struct ShardFetch {
 
 /// Returns the estimate for a link that was never measured: a typical home uplink.
 fn unmeasured() -> LinkEstimate {
-    let mut line = LinkEstimate::default();
-    line.set_baseline(Duration::ZERO, ASSUMED_UPLINK_RATE * u64::from(TIME_SCALE));
-    line
+    let mut estimate = LinkEstimate::default();
+    estimate.set_baseline(Duration::ZERO, ASSUMED_UPLINK_RATE * u64::from(TIME_SCALE));
+    estimate
 }
 
 impl SourceLinks {
@@ -60,7 +60,7 @@ impl SourceLinks {
         Self {
             began: now,
             estimates: BTreeMap::new(),
-            min_slots: MAX_SLOTS,
+            small_stripe_slots: MAX_SLOTS,
             backoff_until: now,
             seconds_per_byte: None,
         }
@@ -82,7 +82,7 @@ impl SourceLinks {
     pub(crate) fn end_fetch(&mut self, fetch: ShardFetch, arrived: u64, now: Instant) {
         let now = self.scaled(now);
         let arrived = arrived.min(fetch.bytes);
-        self.estimates.entry(fetch.node).and_modify(|line| line.on_ended(fetch.bytes, arrived, now));
+        self.estimates.entry(fetch.node).and_modify(|estimate| estimate.on_ended(fetch.bytes, arrived, now));
     }
 
     /// Returns whether to ask the node `other` too, because only `arrived` bytes of `fetch` were received so far.
@@ -109,19 +109,19 @@ impl SourceLinks {
 
     /// Returns the slots that a stripe of this size takes while it is repaired.
     pub(crate) fn slots(&self, bytes: u64) -> u32 {
-        if bytes <= SLOT_BYTES { self.min_slots } else { MAX_SLOTS }
+        if bytes <= SLOT_BYTES { self.small_stripe_slots } else { MAX_SLOTS }
     }
 
     /// Records how long a fetch or a placement took, compared with the time that was `allowed`. Near that deadline,
     /// fewer stripes run at once; far from it, more.
     pub(crate) fn record_transfer(&mut self, took: Duration, allowed: Duration, now: Instant) {
         if took > allowed * 2 / 3 {
-            self.min_slots = MAX_SLOTS;
+            self.small_stripe_slots = MAX_SLOTS;
             // Quick fetches must not undo this at once, as they say nothing about this node's own uplink.
             self.backoff_until = now + 2 * allowed;
         } else if took < allowed / 3 && now >= self.backoff_until {
             // Twice as many stripes take at most twice as long, which is still within the deadline.
-            self.min_slots = 1;
+            self.small_stripe_slots = 1;
         }
     }
 

@@ -11,6 +11,10 @@
 //! - The periodic refresh, which finds unreported changes, has reached the stripe.
 //!
 //! If it is known which nodes may have changed, only those are asked.
+//!
+//! A holder is `Up` until it goes down or restarts, and is then `Away`. It is `Up` again when it reports the same
+//! lineage, and `Lost` when it reports another. After a restart, each of its shards also stays *stale* until it has
+//! reported that shard. `lazy_after` is the longest grace period, the setting `repair_lazy_after`.
 
 mod from_inventory;
 
@@ -38,7 +42,7 @@ enum HolderStatus {
     Away(Instant),
     /// Its shards are lost, as after a change of disk.
     Lost,
-    /// It is up but has not reported its shards yet.
+    /// It was only assumed to hold shards while it was absent. It is up now, but has not reported its shards yet.
     Unreported,
 }
 
@@ -87,6 +91,13 @@ struct ShardSlot {
     is_stale: bool,
 }
 
+impl ShardSlot {
+    fn new(holder: u16, index: usize) -> Self {
+        // A scheme has at most 128 shards.
+        Self { holder, index: index as u8, is_stale: false }
+    }
+}
+
 /// A cached stripe. Its shards are in the order of its preference list.
 #[derive(Debug)]
 struct LocatedStripe {
@@ -99,6 +110,16 @@ struct LocatedStripe {
     loser: u16,
     /// One slot for each shard. They are inline for most schemes, which saves a cache miss per stripe and pass.
     slots: SmallVec<[ShardSlot; 16]>,
+}
+
+impl LocatedStripe {
+    /// Returns the number of the last holder of the first shard that is gone in `new_slots`, which replace this entry's
+    /// slots.
+    fn last_holder_of_gone_shard(&self, new_slots: &[ShardSlot]) -> Option<u16> {
+        let gone_slot = new_slots.iter().find(|slot| slot.holder == GONE)?;
+        let holder = self.slots.iter().find(|slot| slot.index == gone_slot.index)?.holder;
+        Some(if holder == GONE { self.loser } else { holder })
+    }
 }
 
 /// The holders of each stripe that was assessed. It takes about 160 bytes per stripe.
@@ -125,18 +146,18 @@ impl LocationCache {
         self.stripes.len()
     }
 
-    /// Updates the holders from the nodes that are `up` (and since when), and those that are permanently `gone`.
+    /// Updates the holders from the nodes that are `up` (and since when), and those that are permanently `is_gone`.
     /// Returns the nodes that have come back. They count as absent until they report their lineage.
     pub fn apply_view(
         &mut self,
         up: &BTreeMap<NodeId, Instant>,
-        gone: impl Fn(&NodeId) -> bool,
+        is_gone: impl Fn(&NodeId) -> bool,
         now: Instant,
     ) -> Vec<NodeId> {
-        let mut back = Vec::new();
+        let mut returned_nodes = Vec::new();
         for number in self.numbers.values() {
             let holder = &mut self.holders[usize::from(*number)];
-            if gone(&holder.node) {
+            if is_gone(&holder.node) {
                 if holder.status != HolderStatus::Lost {
                     self.losers.insert(holder.node);
                 }
@@ -149,21 +170,21 @@ impl LocationCache {
                 HolderStatus::Away(_) | HolderStatus::Lost | HolderStatus::Unreported => {}
             }
             if up.contains_key(&holder.node) {
-                back.push(holder.node);
+                returned_nodes.push(holder.node);
             }
         }
 
         let holders = &mut self.holders;
         self.assumed.retain(|node, number| {
-            let standing = &mut holders[usize::from(*number)].status;
-            if gone(node) {
-                *standing = HolderStatus::Lost;
+            let status = &mut holders[usize::from(*number)].status;
+            if is_gone(node) {
+                *status = HolderStatus::Lost;
             } else if up.contains_key(node) {
-                *standing = HolderStatus::Unreported;
+                *status = HolderStatus::Unreported;
             }
-            matches!(standing, HolderStatus::Away(_))
+            matches!(status, HolderStatus::Away(_))
         });
-        back
+        returned_nodes
     }
 
     /// Records that a node has restarted. It counts as absent until it reports its lineage again, and so does each of
@@ -174,9 +195,9 @@ impl LocationCache {
         if holder.status == HolderStatus::Up {
             holder.status = HolderStatus::Away(now);
         }
-        let places = self.stripes.values_mut().flat_map(|known| known.slots.iter_mut());
-        for place in places.filter(|place| place.holder == number) {
-            place.is_stale = true;
+        let slots = self.stripes.values_mut().flat_map(|cached| cached.slots.iter_mut());
+        for slot in slots.filter(|slot| slot.holder == number) {
+            slot.is_stale = true;
         }
     }
 
@@ -186,17 +207,18 @@ impl LocationCache {
         self.holders[usize::from(*self.numbers.get(node)?)].lineage.as_ref()
     }
 
-    /// Records a node's lineage. Returns whether the node has lost its shards.
+    /// Records a node's lineage. Returns whether the node's cached shards are void: it has lost them, or the cache has
+    /// run out of holder numbers and was cleared.
     pub fn record_lineage(&mut self, node: NodeId, up_since: Instant, lineage: &Bytes) -> bool {
         // The node was known only from the inventory, which may be out of date. Treat it as restarted.
-        let known = self.numbers.get(&node).copied();
-        if let Some(number) = known
+        let existing_number = self.numbers.get(&node).copied();
+        if let Some(number) = existing_number
             && !self.has_reported(&node)
         {
             self.restarted(&node, up_since);
             self.holders[usize::from(number)].lineage = Some(lineage.clone());
         }
-        if let Some(holder) = known.map(|number| &mut self.holders[usize::from(number)]) {
+        if let Some(holder) = existing_number.map(|number| &mut self.holders[usize::from(number)]) {
             if holder.lineage.as_ref() == Some(lineage) {
                 holder.up_since = up_since;
                 holder.status = HolderStatus::Up;
@@ -209,7 +231,7 @@ impl LocationCache {
         let lineage = Some(lineage.clone());
         let Some(number) = self.add(Holder { node, lineage, up_since, status: HolderStatus::Up }) else { return true };
         self.numbers.insert(node, number);
-        known.is_some()
+        existing_number.is_some()
     }
 
     /// Numbers a new holder. After 65,534 the numbers run out, and everything is forgotten and asked again.
@@ -233,44 +255,48 @@ impl LocationCache {
         answered: &BTreeSet<NodeId>,
         position: impl Fn(&NodeId) -> usize,
     ) {
-        let before = self.stripes.remove(&stripe);
-        let place = |index: usize| {
-            // A scheme has at most 128 shards.
-            let at = |holder| ShardSlot { holder, index: index as u8, is_stale: false };
-            let now = holders.iter().find(|(_, held)| *held == index).and_then(|(node, _)| self.numbers.get(node));
-            if let Some(now) = now {
-                return at(*now);
-            }
-            let mut slots = before.iter().flat_map(|before| before.slots.iter().copied());
-            let last = slots.find(|place| usize::from(place.index) == index).unwrap_or(at(UNKNOWN));
-            match self.holder_at(&last) {
-                Some(holder) if holder.status == HolderStatus::Lost => at(GONE),
-                // That holder was only assumed.
-                Some(holder) if holder.lineage.is_none() => at(UNKNOWN),
-                Some(holder) if answered.contains(&holder.node) => at(GONE),
-                _ => last,
+        let previous = self.stripes.remove(&stripe);
+        let slot_for = |index: usize| {
+            let holder = holders.iter().find(|(_, held)| *held == index);
+            match holder.and_then(|(node, _)| self.numbers.get(node)) {
+                Some(number) => ShardSlot::new(*number, index),
+                None => self.slot_of_unclaimed_shard(index, previous.as_ref(), answered),
             }
         };
-        let mut slots: SmallVec<[ShardSlot; 16]> = (0..scheme.n()).map(place).collect();
-        slots.sort_by_key(|place| {
-            self.holders.get(usize::from(place.holder)).map_or(usize::MAX, |holder| position(&holder.node))
-        });
+        let mut slots: SmallVec<[ShardSlot; 16]> = (0..scheme.n()).map(slot_for).collect();
+        slots.sort_by_key(|slot| self.holder_at(slot).map_or(usize::MAX, |holder| position(&holder.node)));
 
-        let loser = before.as_ref().and_then(|before| {
-            let gone = slots.iter().find(|place| place.holder == GONE)?;
-            let last = before.slots.iter().find(|place| place.index == gone.index)?.holder;
-            Some(if last == GONE { before.loser } else { last })
-        });
-        let was_whole = before.is_some_and(|before| before.was_whole);
-        let loser = loser.unwrap_or(UNKNOWN);
+        let loser =
+            previous.as_ref().and_then(|previous| previous.last_holder_of_gone_shard(&slots)).unwrap_or(UNKNOWN);
+        let was_whole = previous.is_some_and(|previous| previous.was_whole);
         self.stripes.insert(stripe, LocatedStripe { scheme, len, was_whole, loser, slots });
         self.rechecks.remove(&stripe);
     }
 
+    /// Returns the new slot of a shard that no node has claimed in an assessment, given the stripe's `previous` entry
+    /// and the nodes that have `answered`.
+    fn slot_of_unclaimed_shard(
+        &self,
+        index: usize,
+        previous: Option<&LocatedStripe>,
+        answered: &BTreeSet<NodeId>,
+    ) -> ShardSlot {
+        let previous_slot =
+            previous.and_then(|previous| previous.slots.iter().find(|slot| usize::from(slot.index) == index));
+        let Some(previous_slot) = previous_slot else { return ShardSlot::new(UNKNOWN, index) };
+        match self.holder_at(previous_slot) {
+            Some(holder) if holder.status == HolderStatus::Lost => ShardSlot::new(GONE, index),
+            // That holder was only assumed.
+            Some(holder) if holder.lineage.is_none() => ShardSlot::new(UNKNOWN, index),
+            Some(holder) if answered.contains(&holder.node) => ShardSlot::new(GONE, index),
+            _ => *previous_slot,
+        }
+    }
+
     /// Returns a stripe's indices whose last holder is unknown.
     pub(crate) fn unknown_indices(&self, stripe: &StripeId) -> impl Iterator<Item = usize> {
-        let places = self.stripes.get(stripe).into_iter().flat_map(|known| known.slots.iter());
-        places.filter(|place| place.holder == UNKNOWN).map(|place| usize::from(place.index))
+        let slots = self.stripes.get(stripe).into_iter().flat_map(|cached| cached.slots.iter());
+        slots.filter(|slot| slot.holder == UNKNOWN).map(|slot| usize::from(slot.index))
     }
 
     /// Returns whether a node has reported its lineage since this one started.
@@ -283,23 +309,24 @@ impl LocationCache {
     /// reported. The assumption holds until the node returns and answers. Without it, a restart of this node would
     /// forget the shards on absent nodes.
     pub(crate) fn assume_holder(&mut self, stripe: &StripeId, index: usize, node: NodeId, since: Instant) {
-        let known = self.assumed.get(&node).copied();
+        let existing_number = self.assumed.get(&node).copied();
         let holder = || Holder { node, lineage: None, up_since: since, status: HolderStatus::Away(since) };
-        let Some(number) = known.or_else(|| self.add(holder())) else { return };
+        let Some(number) = existing_number.or_else(|| self.add(holder())) else { return };
         self.assumed.insert(node, number);
-        let places = self.stripes.get_mut(stripe).into_iter().flat_map(|known| known.slots.iter_mut());
-        for place in places.filter(|place| usize::from(place.index) == index) {
-            place.holder = number;
+        let slots =
+            self.stripes.get_mut(stripe).into_iter().flat_map(|existing_number| existing_number.slots.iter_mut());
+        for slot in slots.filter(|slot| usize::from(slot.index) == index) {
+            slot.holder = number;
         }
     }
 
     /// Records that a stripe has lost a shard. If no known holder lost it, the indices with unknown holders count as
     /// lost, so that repair does not wait for absent nodes.
     pub(crate) fn record_loss(&mut self, stripe: &StripeId) {
-        let Some(known) = self.stripes.get_mut(stripe) else { return };
-        if !known.slots.iter().any(|place| place.holder == GONE) {
-            for place in known.slots.iter_mut().filter(|place| place.holder == UNKNOWN) {
-                place.holder = GONE;
+        let Some(cached) = self.stripes.get_mut(stripe) else { return };
+        if !cached.slots.iter().any(|slot| slot.holder == GONE) {
+            for slot in cached.slots.iter_mut().filter(|slot| slot.holder == UNKNOWN) {
+                slot.holder = GONE;
             }
         }
     }
@@ -321,37 +348,37 @@ impl LocationCache {
     /// include holders that have lost data, since those may still have this shard.
     #[must_use]
     pub(crate) fn nodes_to_recheck(&self, stripe: &StripeId) -> Option<BTreeSet<NodeId>> {
-        let doubted = || self.rechecks.get(stripe).into_iter().flatten().copied();
-        self.stripes.contains_key(stripe).then(|| doubted().chain(self.unreported_holders(stripe)).collect())
+        let marked_nodes = || self.rechecks.get(stripe).into_iter().flatten().copied();
+        self.stripes.contains_key(stripe).then(|| marked_nodes().chain(self.unreported_holders(stripe)).collect())
     }
 
     /// Returns the holders of a stripe that have lost data, restarted or returned, and have not been asked about it
     /// since.
     pub(crate) fn unreported_holders(&self, stripe: &StripeId) -> impl Iterator<Item = NodeId> {
-        let unheard = self.slots_of(stripe).filter(|(place, holder)| match holder.status {
+        let unreported = self.slots_of(stripe).filter(|(slot, holder)| match holder.status {
             HolderStatus::Lost | HolderStatus::Unreported => true,
-            HolderStatus::Up => place.is_stale,
+            HolderStatus::Up => slot.is_stale,
             HolderStatus::Away(_) => false,
         });
-        unheard.map(|(_, holder)| holder.node)
+        unreported.map(|(_, holder)| holder.node)
     }
 
     /// Notes that all shards of a stripe were accounted for, so its upload is over.
     pub(crate) fn set_whole(&mut self, stripe: &StripeId) {
-        self.stripes.entry(*stripe).and_modify(|known| known.was_whole = true);
+        self.stripes.entry(*stripe).and_modify(|cached| cached.was_whole = true);
     }
 
     /// Returns whether `set_whole` was called for this stripe.
     #[must_use]
     pub(crate) fn was_whole(&self, stripe: &StripeId) -> bool {
-        self.stripes.get(stripe).is_some_and(|known| known.was_whole)
+        self.stripes.get(stripe).is_some_and(|cached| cached.was_whole)
     }
 
     /// Returns the holders of a stripe that went down or restarted, and have not reported their shard since.
     pub(crate) fn away(&self, stripe: &StripeId) -> impl Iterator<Item = NodeId> {
-        let away = self.slots_of(stripe).filter(|(place, holder)| match holder.status {
+        let away = self.slots_of(stripe).filter(|(slot, holder)| match holder.status {
             HolderStatus::Away(_) => true,
-            HolderStatus::Up => place.is_stale,
+            HolderStatus::Up => slot.is_stale,
             HolderStatus::Lost | HolderStatus::Unreported => false,
         });
         away.map(|(_, holder)| holder.node)
@@ -364,7 +391,7 @@ impl LocationCache {
         grace_period: Duration,
         now: Instant,
     ) -> impl Iterator<Item = NodeId> {
-        let loser = self.stripes.get(stripe).and_then(|known| self.holders.get(usize::from(known.loser)));
+        let loser = self.stripes.get(stripe).and_then(|cached| self.holders.get(usize::from(cached.loser)));
         let holders = self.holders_of(stripe).map(|(_, holder)| holder);
         let absent = holders.filter(|holder| matches!(holder.status, HolderStatus::Away(_) | HolderStatus::Lost));
         absent.filter(move |holder| !holder.is_within_grace(grace_period, now)).chain(loser).map(|holder| holder.node)
@@ -373,7 +400,7 @@ impl LocationCache {
     /// Returns how many shards of a stripe are known to be lost.
     #[must_use]
     pub(crate) fn lost_count(&self, stripe: &StripeId) -> usize {
-        self.stripes.get(stripe).map_or(0, |known| known.slots.iter().filter(|place| place.holder == GONE).count())
+        self.stripes.get(stripe).map_or(0, |cached| cached.slots.iter().filter(|slot| slot.holder == GONE).count())
     }
 
     /// Forgets the stripes that `keep` rejects.
@@ -385,21 +412,21 @@ impl LocationCache {
     /// Returns a stripe's scheme, if the stripe is cached.
     #[must_use]
     pub(crate) fn scheme(&self, stripe: &StripeId) -> Option<Scheme> {
-        self.stripes.get(stripe).map(|known| known.scheme)
+        self.stripes.get(stripe).map(|cached| cached.scheme)
     }
 
     fn holders_of(&self, stripe: &StripeId) -> impl Iterator<Item = (usize, &Holder)> {
-        self.slots_of(stripe).map(|(place, holder)| (usize::from(place.index), holder))
+        self.slots_of(stripe).map(|(slot, holder)| (usize::from(slot.index), holder))
     }
 
     fn slots_of(&self, stripe: &StripeId) -> impl Iterator<Item = (&ShardSlot, &Holder)> {
-        let places = self.stripes.get(stripe).into_iter().flat_map(|known| known.slots.iter());
-        places.filter_map(|place| Some((place, self.holder_at(place)?)))
+        let slots = self.stripes.get(stripe).into_iter().flat_map(|cached| cached.slots.iter());
+        slots.filter_map(|slot| Some((slot, self.holder_at(slot)?)))
     }
 
     /// Returns `None` if the shard has no known holder.
-    fn holder_at(&self, place: &ShardSlot) -> Option<&Holder> {
-        self.holders.get(usize::from(place.holder))
+    fn holder_at(&self, slot: &ShardSlot) -> Option<&Holder> {
+        self.holders.get(usize::from(slot.holder))
     }
 
     /// Returns whether a node is cached as a holder of a stripe.
@@ -410,9 +437,9 @@ impl LocationCache {
 
     /// Returns a stripe's indices on nodes that are up, with those nodes.
     pub(crate) fn reachable(&self, stripe: &StripeId) -> impl Iterator<Item = (usize, NodeId)> {
-        let there =
-            self.slots_of(stripe).filter(|(place, holder)| holder.status == HolderStatus::Up && !place.is_stale);
-        there.map(|(place, holder)| (usize::from(place.index), holder.node))
+        let reachable =
+            self.slots_of(stripe).filter(|(slot, holder)| holder.status == HolderStatus::Up && !slot.is_stale);
+        reachable.map(|(slot, holder)| (usize::from(slot.index), holder.node))
     }
 
     /// Returns a stripe's indices on nodes that have been absent for less than `grace_period`, with those nodes.
@@ -422,33 +449,40 @@ impl LocationCache {
         grace_period: Duration,
         now: Instant,
     ) -> impl Iterator<Item = (usize, NodeId)> {
-        let asleep = self.holders_of(stripe).filter(move |(_, holder)| holder.is_within_grace(grace_period, now));
-        asleep.map(|(index, holder)| (index, holder.node))
+        let within_grace = self.holders_of(stripe).filter(move |(_, holder)| holder.is_within_grace(grace_period, now));
+        within_grace.map(|(index, holder)| (index, holder.node))
     }
 
     /// Returns how long repair waits for a stripe's absent holders: see `grace::absence_grace`.
     pub(super) fn absence_grace(&self, stripe: &StripeId, lazy_after: Duration, now: Instant) -> Duration {
-        // A holder that has just restarted counts, or each restart could begin a rebuild.
+        // A holder that has just restarted counts as up, or each restart could begin a rebuild.
         let up = self
             .holders_of(stripe)
             .filter(|(_, holder)| matches!(holder.status, HolderStatus::Up | HolderStatus::Unreported));
-        let kept = |grace_period| up.count() + self.within_grace(stripe, grace_period, now).count();
-        self.scheme(stripe).map_or(lazy_after, |scheme| grace::absence_grace(scheme, lazy_after, kept))
+        let count_shards = |grace_period| up.count() + self.within_grace(stripe, grace_period, now).count();
+        self.scheme(stripe).map_or(lazy_after, |scheme| grace::absence_grace(scheme, lazy_after, count_shards))
     }
 
     /// Returns when repair stops waiting for the first of a stripe's absent holders, if none of them returns.
+    ///
+    /// The grace period can shrink while it runs. It depends on how many holders are *overdue*, which means absent for
+    /// a third of `lazy_after`. For example, with 3 days, A goes down on day 0 and B on day 0.5. If the stripe has no
+    /// spare shard without both, the period shrinks to 1 day when B becomes overdue, so the wait ends on day 1.5.
     pub(super) fn waits_until(&self, stripe: &StripeId, lazy_after: Duration, now: Instant) -> Option<Instant> {
-        let patience = self.absence_grace(stripe, lazy_after, now);
-        let until = self.awaited_deficit(stripe, patience, now)?.until?;
-        let overdue = self.holders_of(stripe).filter_map(|(_, holder)| match holder.status {
-            HolderStatus::Away(since) => since.checked_add(lazy_after / grace::AT_RISK_DIVISOR),
-            HolderStatus::Up | HolderStatus::Lost | HolderStatus::Unreported => None,
-        });
-        // A holder is overdue once it has been absent for a third of `lazy_after`. Each such moment may shorten the
-        // wait.
-        let shortened =
-            |time: Instant| time.max(until - patience.saturating_sub(self.absence_grace(stripe, lazy_after, time)));
-        overdue.filter(|time| *time > now).map(shortened).chain([until]).min()
+        let current_grace = self.absence_grace(stripe, lazy_after, now);
+        let mut earliest_end = self.awaited_deficit(stripe, current_grace, now)?.until?;
+        let current_end = earliest_end;
+        for (_, holder) in self.holders_of(stripe) {
+            if let HolderStatus::Away(since) = holder.status
+                && let Some(overdue_at) = since.checked_add(lazy_after / grace::AT_RISK_DIVISOR)
+                && overdue_at > now
+            {
+                let shortened_by = current_grace.saturating_sub(self.absence_grace(stripe, lazy_after, overdue_at));
+                // The wait cannot end before the moment that shortens it.
+                earliest_end = earliest_end.min(overdue_at.max(current_end - shortened_by));
+            }
+        }
+        Some(earliest_end)
     }
 
     /// Returns how much of a stripe is on holders within their grace period, and when the first such period ends.
@@ -461,7 +495,7 @@ impl LocationCache {
             HolderStatus::Up | HolderStatus::Lost | HolderStatus::Unreported => None,
         });
         let until = since.min()?.checked_add(grace_period);
-        let len = self.stripes.get(stripe).map_or(0, |known| known.len);
+        let len = self.stripes.get(stripe).map_or(0, |cached| cached.len);
         Some(Deficit { reason: Reason::Away, bytes: absent().count() as u64 * u64::from(len), until })
     }
 
@@ -474,24 +508,27 @@ impl LocationCache {
     /// Summarises a stripe from the cache. Returns `None` if it has to be assessed.
     #[must_use]
     pub fn summarize(&self, stripe: &StripeId, grace_period: Duration, now: Instant) -> Option<StripeSummary> {
-        let known = self.stripes.get(stripe).filter(|_| !self.rechecks.contains_key(stripe))?;
+        let cached = self.stripes.get(stripe).filter(|_| !self.rechecks.contains_key(stripe))?;
         // Every pass calls this for every stripe, so it does only one lookup.
         let mut first = None;
-        let mut there = 0;
-        let mut asleep = 0;
-        for (place, holder) in known.slots.iter().filter_map(|place| Some((place, self.holder_at(place)?))) {
-            if holder.status == HolderStatus::Up && !place.is_stale {
+        let mut reachable = 0;
+        let mut within_grace = 0;
+        for (slot, holder) in cached.slots.iter().filter_map(|slot| Some((slot, self.holder_at(slot)?))) {
+            if holder.status == HolderStatus::Up && !slot.is_stale {
                 first.get_or_insert(holder.node);
-                there += 1;
+                reachable += 1;
             } else if holder.is_within_grace(grace_period, now) {
-                asleep += 1;
+                within_grace += 1;
             }
         }
-        let condition = StripeCondition::of(known.scheme, there, there, asleep, true);
+        // The cache has one shard for each holder, so all reachable shards are on separate nodes.
+        let on_separate_nodes = reachable;
+        let is_complete = true;
+        let condition = StripeCondition::of(cached.scheme, reachable, on_separate_nodes, within_grace, is_complete);
         condition.needs_no_repair().then_some(StripeSummary {
             condition,
             first: first?,
-            spare: there.saturating_sub(known.scheme.k()),
+            spare: reachable.saturating_sub(cached.scheme.k()),
         })
     }
 }

@@ -1,11 +1,12 @@
 //! Decides where shards come from and go to: for a rebuild, for rebalancing, and when this node leaves or shrinks.
 //!
-//! An *assessment* asks peers which shards of a batch of stripes they hold, and yields an `AssessedBatch`. The repair
-//! tasks take each stripe's `Placement` from it, whose methods make the decisions.
+//! An *assessment* asks peers which shards of a batch of stripes they hold, and yields an `AssessedBatch` with a
+//! *census* for each stripe: who has which shard, and who considers itself a home. The repair tasks take each stripe's
+//! `Placement` from it, whose methods make the decisions.
 //!
 //! A *keeper* already has another copy of a local shard, and a *taker* would accept one. A node is *vetted* once it has
 //! been a member for long enough, or the cluster key has confirmed it. Only then is it trusted with the only copy of a
-//! shard. The variable `walk` is always the stripe's preference list.
+//! shard. To *recode* a stripe is to rewrite it with another scheme, which only its vault's owner can do.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -45,10 +46,10 @@ pub(crate) enum Handoff {
 }
 
 /// Returns how many holders a stripe needs in order to do without a leaving node's shard, given the size of the
-/// remaining `ring`. The stripe keeps two spare shards, or one if the ring has no more nodes. Returns `None` if the
-/// ring has a node for each shard.
-pub(crate) fn holders_to_forgo(scheme: Scheme, ring: usize) -> Option<usize> {
-    (scheme.n() > ring).then(|| ring.clamp(scheme.k() + 1, scheme.k() + 2))
+/// remaining `ring_size`. The stripe keeps two spare shards, or one if the ring has no more nodes. Returns `None` if
+/// the ring has a node for each shard.
+pub(crate) fn holders_to_forgo(scheme: Scheme, ring_size: usize) -> Option<usize> {
+    (scheme.n() > ring_size).then(|| ring_size.clamp(scheme.k() + 1, scheme.k() + 2))
 }
 
 /// Returns whether no member remains who could recode the stripes of the vault with this `tag`.
@@ -104,10 +105,12 @@ pub(crate) struct Placement<'a> {
 }
 
 impl Placement<'_> {
-    /// Returns a predicate: whether a node would accept a shard of the stripe and is trusted no less than `worst`.
-    fn takers(&self, worst: Trust) -> impl Fn(&NodeId) -> bool {
+    /// Returns a predicate: whether a node would accept a shard of the stripe, and is trusted at least as much as
+    /// `min_trust`.
+    fn would_accept(&self, min_trust: Trust) -> impl Fn(&NodeId) -> bool {
         let refusing = self.context.refusals.of(self.census.vault, self.census.len, self.context.now);
-        move |node| self.context.accepts(node, &refusing) && self.context.scores.trust(node) <= worst
+        // `Trust` sorts from the most trusted to the least.
+        move |node| self.context.accepts(node, &refusing) && self.context.scores.trust(node) <= min_trust
     }
 
     fn local_indices(&self) -> impl Iterator<Item = usize> {
@@ -120,13 +123,14 @@ impl Placement<'_> {
         let Self { context, up, stripe, census } = self;
         let steady_after = STEADY_AFTER.min(context.config.lost_after);
         let is_steady = |home| context.view.up.get(home).is_some_and(|since| context.now - *since >= steady_after);
-        let walk = context.preference_list(stripe, census.scheme);
-        let surplus = plan::surplus(&census.facts(&walk, up), context.view.me);
+        let preference_list = context.preference_list(stripe, census.scheme);
+        let surplus = plan::surplus(&census.facts(&preference_list, up), context.view.me);
 
         // Keep the local copy while any home or holder is unvetted. A thief who can invite would otherwise draw all
         // shards to new nodes, or to the stolen one.
-        let mut concerned = walk.iter().take(census.scheme.n()).chain(census.live.keys());
-        let is_vetting = concerned.any(|node| *node != context.view.me && !context.view.is_vetted(node));
+        let mut homes_and_holders = preference_list.iter().take(census.scheme.n()).chain(census.live.keys());
+        let has_unvetted_party =
+            homes_and_holders.any(|node| *node != context.view.me && !context.view.is_vetted(node));
         // If the stripe needs every node that is up, this node keeps its only shard. Repair would just bring another
         // one here, while the trash still occupies the space for it.
         let is_needed = up.len() <= census.scheme.n() && self.local_indices().count() == 1;
@@ -138,8 +142,9 @@ impl Placement<'_> {
         let can_go = surplus.iter().filter(|(index, surplus)| match surplus {
             Surplus::Send { .. } if is_needed || (awaits_recode && !is_full) => false,
             // If the home has the shard in its trash, repair revives it there, which moves nothing.
-            Surplus::Send { home } => !has(&census.trash, home, *index) && self.takers(Trust::Full)(home),
-            Surplus::Release { .. } if is_vetting => false,
+            Surplus::Send { home } => !has(&census.trash, home, *index) && self.would_accept(Trust::Full)(home),
+            // To release a shard is to trash the local copy, because the home has one.
+            Surplus::Release { .. } if has_unvetted_party => false,
             Surplus::Release { home } => {
                 census.homes.contains(home) && (is_full || (is_steady(home) && !self.keeps_copy_for(home)))
             }
@@ -161,71 +166,93 @@ impl Placement<'_> {
     /// Returns where each local shard goes when this node leaves: home if possible, otherwise to a node with no shard
     /// of the stripe. Vetted nodes are preferred.
     pub(crate) fn departure(&self) -> Vec<(usize, Handoff)> {
-        let me = self.context.view.me;
-        let walk = self.context.preference_list(self.stripe, self.census.scheme);
-        let facts = self.census.facts(&walk, self.up);
-        let assignment = plan::assignment(&facts);
-        let mut others = plan::holders(&facts);
-        others.retain(|(node, _)| *node != me && walk.contains(node));
-
+        let preference_list = self.context.preference_list(self.stripe, self.census.scheme);
+        let facts = self.census.facts(&preference_list, self.up);
         // A node that does not report itself full may still lack space for a shard of this size.
         let has_space = |node: &NodeId| {
             self.context.view.table.takes_shards(node) && !self.context.refusals.keeps_refusing(*node, self.census.len)
         };
-        let may_hold = |node: &&NodeId| has_space(node) || facts.live.contains_key(node);
-        let ring: Vec<&NodeId> = walk.iter().filter(may_hold).collect();
-        // Saturated: every usable node that is up already has a distinct shard. An absent one gets its shard from
-        // repair.
-        let is_saturated = others.len() == ring.iter().filter(|node| self.up.contains(node)).count();
-        let enough = holders_to_forgo(facts.scheme, ring.len()).filter(|it| is_saturated && *it <= others.len());
-        // Too few nodes remain to read the stripe with one shard on each, and nobody will recode it.
-        let is_too_wide =
-            || ring.len() <= facts.scheme.k() && is_left_behind(&self.context.view.table, self.census.vault);
+        let usable_nodes: Vec<NodeId> =
+            preference_list.iter().copied().filter(|node| has_space(node) || facts.live.contains_key(node)).collect();
 
-        let handoff = |index| {
-            if let Some(enough) = enough {
-                return Handoff::Forgo(others[..enough].to_vec());
-            }
-            let home = assignment.home_of(index).filter(|home| *home != me && self.up.contains(home));
-            let is_unvetted = |node: &NodeId| !self.context.view.is_vetted(node);
-            let keepers = home.filter(|home| has(facts.live, home, index)).into_iter();
-            let free = plan::free_nodes(&facts, me).filter(|node| Some(*node) != home);
-            let mut takers = Vec::from_iter(home.into_iter().chain(free).filter(self.takers(Trust::Suspect)));
-            takers.sort_by_key(is_unvetted);
-            match keepers.chain(plan::keepers(&facts, me, index)).min_by_key(is_unvetted) {
-                Some(keeper) if !is_unvetted(&keeper) || takers.iter().all(is_unvetted) => {
-                    Handoff::Drop { keeper, is_home: home == Some(keeper) && self.census.homes.contains(&keeper) }
-                }
-                Some(keeper) => {
-                    takers.retain(|node| !is_unvetted(node));
-                    Handoff::Cover { keeper, takers }
-                }
-                None if takers.is_empty() && is_too_wide() => self.hand_to_other_holder(&walk, index),
-                None if takers.is_empty() => self.hand_to_duplicate_holder(&facts, index),
-                None => Handoff::Send(takers),
-            }
-        };
+        if let Some(holders) = self.holders_that_suffice(&facts, &usable_nodes) {
+            return self.local_indices().map(|index| (index, Handoff::Forgo(holders.clone()))).collect();
+        }
+        let assignment = plan::assignment(&facts);
+        let handoff = |index| self.handoff_for(&facts, index, assignment.home_of(index), usable_nodes.len());
         self.local_indices().map(|index| (index, handoff(index))).collect()
+    }
+
+    /// Returns enough other holders, with their indices, for the stripe to do without this node's shards. Returns
+    /// `None` if there are too few, or if one of the `usable_nodes` could still take a shard.
+    fn holders_that_suffice(&self, facts: &StripeFacts<'_>, usable_nodes: &[NodeId]) -> Option<Vec<(NodeId, usize)>> {
+        let mut other_holders = plan::holders(facts);
+        other_holders.retain(|(node, _)| *node != self.context.view.me && facts.preference_list.contains(node));
+        // An absent node does not count, because it gets its shard from repair.
+        let usable_up_count = usable_nodes.iter().filter(|node| self.up.contains(node)).count();
+        let needed = holders_to_forgo(facts.scheme, usable_nodes.len())?;
+        if other_holders.len() != usable_up_count || other_holders.len() < needed {
+            return None;
+        }
+        other_holders.truncate(needed);
+        Some(other_holders)
+    }
+
+    /// Decides where one shard goes: it is left to a keeper, or else sent to a node without a shard, or as a last
+    /// resort to a node that has another shard.
+    fn handoff_for(
+        &self,
+        facts: &StripeFacts<'_>,
+        index: usize,
+        home: Option<NodeId>,
+        usable_node_count: usize,
+    ) -> Handoff {
+        let me = self.context.view.me;
+        let home = home.filter(|home| *home != me && self.up.contains(home));
+        let is_unvetted = |node: &NodeId| !self.context.view.is_vetted(node);
+        let free_nodes = plan::free_nodes(facts, me).filter(|node| Some(*node) != home);
+        let mut takers = Vec::from_iter(home.into_iter().chain(free_nodes).filter(self.would_accept(Trust::Suspect)));
+        takers.sort_by_key(is_unvetted);
+
+        let home_with_copy = home.filter(|home| has(facts.live, home, index));
+        let keepers = home_with_copy.into_iter().chain(plan::keepers(facts, me, index));
+        if let Some(keeper) = keepers.min_by_key(is_unvetted) {
+            takers.retain(|node| !is_unvetted(node));
+            if is_unvetted(&keeper) && !takers.is_empty() {
+                return Handoff::Cover { keeper, takers };
+            }
+            return Handoff::Drop { keeper, is_home: home == Some(keeper) && self.census.homes.contains(&keeper) };
+        }
+        if !takers.is_empty() {
+            return Handoff::Send(takers);
+        }
+        // If too few nodes remain for one shard on each, and nobody will recode the stripe, some node must take two.
+        if usable_node_count <= facts.scheme.k() && is_left_behind(&self.context.view.table, self.census.vault) {
+            self.hand_to_other_holder(facts.preference_list, index)
+        } else {
+            self.hand_to_duplicate_holder(facts, index)
+        }
     }
 
     /// Hands a shard to a node whose own shard is only a duplicate of another node's. A node keeps such a duplicate
     /// while the home is full or not vetted.
     fn hand_to_duplicate_holder(&self, facts: &StripeFacts<'_>, index: usize) -> Handoff {
         let me = self.context.view.me;
-        let staying =
-            BTreeSet::from_iter(facts.preference_list.iter().copied().filter(|it| *it != me && self.up.contains(it)));
+        let staying = BTreeSet::from_iter(
+            facts.preference_list.iter().copied().filter(|node| *node != me && self.up.contains(node)),
+        );
         let holders = BTreeMap::from_iter(plan::holders(&StripeFacts { up: &staying, ..*facts }));
         match holders.iter().find(|(_, held)| **held == index) {
             Some((&keeper, _)) if plan::is_spare(facts, me, index) => Handoff::Drop { keeper, is_home: false },
             _ => {
-                // A node is idle if the stripe has as many distinct holders without it. Of two nodes with the same
-                // shard both are idle, since either may be the one with free space.
-                let is_idle = |node: &NodeId| {
+                // `plan::holders` pairs each shard with a separate node. A node is redundant if as many pairs remain
+                // without it. If A and B both have only shard 3, both are redundant, and either may take this shard.
+                let is_redundant = |node: &NodeId| {
                     let others = BTreeSet::from_iter(staying.iter().copied().filter(|other| other != node));
                     plan::holders(&StripeFacts { up: &others, ..*facts }).len() == holders.len()
                 };
-                let idle = staying.iter().filter(|node| !has(facts.live, node, index) && is_idle(node));
-                let mut takers = Vec::from_iter(idle.copied().filter(self.takers(Trust::Suspect)));
+                let redundant_nodes = staying.iter().filter(|node| !has(facts.live, node, index) && is_redundant(node));
+                let mut takers = Vec::from_iter(redundant_nodes.copied().filter(self.would_accept(Trust::Suspect)));
                 takers.sort_by_key(|node| holders.contains_key(node));
                 Handoff::Send(takers)
             }
@@ -233,14 +260,15 @@ impl Placement<'_> {
     }
 
     /// Hands a shard to a node that has another of the stripe, so that the stripe stays readable on too few nodes.
-    fn hand_to_other_holder(&self, walk: &[NodeId], index: usize) -> Handoff {
+    fn hand_to_other_holder(&self, preference_list: &[NodeId], index: usize) -> Handoff {
         let live = &self.census.live;
-        let mut others =
-            Vec::from_iter(walk.iter().copied().filter(|it| *it != self.context.view.me && self.up.contains(it)));
+        let mut others = Vec::from_iter(
+            preference_list.iter().copied().filter(|node| *node != self.context.view.me && self.up.contains(node)),
+        );
         if let Some(keeper) = others.iter().find(|node| has(live, node, index)) {
             return Handoff::Forgo(vec![(*keeper, index)]);
         }
-        others.retain(self.takers(Trust::Suspect));
+        others.retain(self.would_accept(Trust::Suspect));
         others.sort_by_key(|node| (!self.context.view.is_vetted(node), live.get(node).map(BTreeSet::len)));
         Handoff::Send(others)
     }
@@ -252,17 +280,17 @@ impl Placement<'_> {
         // Leaving this node out of the preference list keeps the zones within their cap.
         let present = view.ring.present(|node| *node != view.me && up.contains(node));
         let others = view.ring.stripe_preference_list(stripe, census.scheme).among(&present);
-        let takers: Vec<NodeId> = others.iter().filter(self.takers(Trust::Full)).collect();
-        let walk = context.preference_list(stripe, census.scheme);
-        let facts = StripeFacts { fallbacks: &takers, ..census.facts(&walk, up) };
+        let takers: Vec<NodeId> = others.iter().filter(self.would_accept(Trust::Full)).collect();
+        let preference_list = context.preference_list(stripe, census.scheme);
+        let facts = StripeFacts { fallbacks: &takers, ..census.facts(&preference_list, up) };
         let zone = |node: &NodeId| view.table.record(node).map_or("", |record| record.cert.zone());
         self.local_indices()
             .filter_map(|index| Some((shed_action(&facts, view.me, index, zone)?, **stripe, index)))
             .collect()
     }
 
-    /// Returns the shards to rebuild from, cheapest first: local ones, then others by their `cost`, then distrusted
-    /// ones. Each stripe breaks ties differently, so that all links are used.
+    /// Returns the shards to rebuild from, cheapest first: local ones, then others by their `cost`, then those on nodes
+    /// that were evicted or have failed audits. Each stripe breaks ties differently, so that all links are used.
     pub(crate) fn sources<C: Ord>(&self, cost: impl Fn(&NodeId) -> C) -> Vec<(NodeId, usize)> {
         let mut sources: Vec<_> = shards(&self.census.live).filter(|(node, _)| self.context.view.is_up(node)).collect();
         let tiebreak = |node: &NodeId| *blake3::keyed_hash(self.stripe.as_bytes(), node.as_bytes()).as_bytes();
@@ -278,9 +306,9 @@ impl Placement<'_> {
         let k = self.census.scheme.k();
         // Prefer vetted targets until more than k holders are vetted.
         let needs_vetted =
-            view.has_vetted_nodes() && self.census.live.keys().filter(|it| view.is_vetted(it)).count() <= k;
+            view.has_vetted_nodes() && self.census.live.keys().filter(|node| view.is_vetted(node)).count() <= k;
         for (_, targets) in to_rebuild.iter_mut() {
-            targets.retain(self.takers(Trust::Suspect));
+            targets.retain(self.would_accept(Trust::Suspect));
             // The plan's order decides between equals.
             targets.sort_by_cached_key(|node| {
                 (self.context.scores.trust(node), needs_vetted && !view.is_vetted(node), is_slow(node))
@@ -288,6 +316,7 @@ impl Placement<'_> {
         }
         to_rebuild.retain(|(_, targets)| !targets.is_empty());
         let takers: BTreeSet<NodeId> = to_rebuild.iter().flat_map(|(_, targets)| targets).copied().collect();
+        // Each node takes only one shard, so any further ones would be rebuilt in vain.
         to_rebuild.truncate(takers.len());
     }
 
@@ -297,9 +326,9 @@ impl Placement<'_> {
         let view = &self.context.view;
         let scheme = self.census.scheme;
         let homes = view.ring.stripe_preference_list(self.stripe, scheme).take(scheme.n());
-        let walk = self.context.preference_list(self.stripe, scheme);
+        let preference_list = self.context.preference_list(self.stripe, scheme);
         homes.iter().any(|home| !view.is_up(home))
-            && plan::holders(&self.census.facts(&walk, self.up)).len() > scheme.k()
+            && plan::holders(&self.census.facts(&preference_list, self.up)).len() > scheme.k()
     }
 
     /// Returns the nodes to notify when a shard has moved: the other holders and the homes.

@@ -5,6 +5,8 @@
 //!
 //! An *index* is a shard's number within its stripe. A shard is *live* if it is not in the trash, from which it could
 //! be *revived*. The stripe's *leaders* are its reachable holders in preference order; the first one repairs it.
+//!
+//! The end of the file applies the same facts to rebalancing: it finds the shards that are not on their homes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,8 +22,8 @@ pub(crate) struct StripeFacts<'a> {
     pub(crate) scheme: Scheme,
     /// All nodes of the ring, in the stripe's order of preference.
     pub(crate) preference_list: &'a [NodeId],
-    /// The nodes that may receive a rebuilt shard, best first. They are in preference order as if absent nodes were off
-    /// the ring, which limits the shards in each zone.
+    /// The nodes that may receive a rebuilt shard, best first. Their order is the preference list of a ring without the
+    /// absent nodes, so that the shards stay spread over the zones.
     pub(crate) fallbacks: &'a [NodeId],
     /// The nodes that are up.
     pub(crate) up: &'a BTreeSet<NodeId>,
@@ -55,17 +57,17 @@ pub(crate) enum StripeCondition {
 }
 
 impl StripeCondition {
-    /// Classifies a stripe by its distinct shards: those `reachable`, those of them that are `spread` one to a node,
-    /// and further ones that are `asleep` on temporarily absent nodes. See [`StripeFacts::complete`].
+    /// Classifies a stripe by its numbers of distinct shards: those that are `reachable`, those of them that are on
+    /// `separate` nodes, and further ones on temporarily `absent` nodes. See [`StripeFacts::complete`].
     #[must_use]
-    pub(crate) fn of(scheme: Scheme, reachable: usize, spread: usize, asleep: usize, complete: bool) -> Self {
+    pub(crate) fn of(scheme: Scheme, reachable: usize, separate: usize, absent: usize, complete: bool) -> Self {
         if reachable < scheme.k() {
             if complete { Self::Unreadable } else { Self::Unconfirmed }
-        } else if spread == scheme.n() {
+        } else if separate == scheme.n() {
             Self::Whole
-        } else if spread <= scheme.k() + URGENT_MARGIN {
+        } else if separate <= scheme.k() + URGENT_MARGIN {
             Self::AtRisk
-        } else if spread + asleep >= scheme.n() {
+        } else if separate + absent >= scheme.n() {
             Self::Waiting
         } else {
             Self::Degraded
@@ -132,20 +134,20 @@ pub(crate) struct RepairPlan {
 /// With this many reachable shards beyond k, or fewer, a stripe is at risk.
 pub(crate) const URGENT_MARGIN: usize = 1;
 
-/// Assigns indices to homes by their holdings. An absent home keeps its index. Otherwise that index would go to a new
-/// home, which could not receive any shard until all homes are up.
+/// Assigns each index to a home, preferring one that already holds it. That includes absent homes. Otherwise an empty
+/// home might be assigned the index of an absent one, and would get no shard while that node is down.
 #[must_use]
 pub(crate) fn assignment(facts: &StripeFacts<'_>) -> ShardAssignment {
     let homes = &facts.preference_list[..facts.preference_list.len().min(facts.scheme.n())];
     assign(homes, facts.scheme.n(), |home| facts.live.get(home).or_else(|| facts.absent.get(home)))
 }
 
-/// Returns a separate holder for as many indices as possible, preferring nodes early in the preference list. The first
-/// leader is among them.
+/// Returns a separate holder for as many indices as possible. Unlike `maximum_matching`, it prefers nodes early in the
+/// preference list, and always includes the first leader.
 #[must_use]
 pub(crate) fn holders(facts: &StripeFacts<'_>) -> Vec<(NodeId, usize)> {
     let live = live_up(facts);
-    let mut maximum = spread(facts.scheme.n(), &live);
+    let mut maximum = maximum_matching(facts.scheme.n(), &live);
     let mut found = BTreeSet::new();
     let mut holders = Vec::new();
     for node in in_leader_order(facts.preference_list, live.keys().copied()) {
@@ -177,88 +179,131 @@ fn live_up<'a>(facts: &StripeFacts<'a>) -> BTreeMap<NodeId, &'a BTreeSet<usize>>
 #[must_use]
 pub(crate) fn plan(facts: &StripeFacts<'_>) -> RepairPlan {
     let n = facts.scheme.n();
-    let k = facts.scheme.k();
     let live_up = live_up(facts);
-    let reachable: BTreeSet<usize> = live_up.values().flat_map(|held| held.iter().copied()).collect();
-    let up_on_ring: Vec<NodeId> =
-        facts.preference_list.iter().copied().filter(|node| facts.up.contains(node)).collect();
-    let mut leaders = in_leader_order(facts.preference_list, live_up.keys().copied());
-    if leaders.is_empty() {
-        let in_trash = facts.trash.iter().filter(|(node, held)| facts.up.contains(node) && !held.is_empty());
-        leaders = in_leader_order(facts.preference_list, in_trash.map(|(node, _)| *node));
-    }
+    let coverage = Coverage::new(facts, &live_up);
+    let matched_count = coverage.matched.len();
+    let condition = StripeCondition::of(
+        facts.scheme,
+        coverage.reachable.len(),
+        matched_count,
+        coverage.absent.len(),
+        facts.complete,
+    );
 
-    // Two indices on one node are lost together, so each node counts for only one.
-    let spread = spread(n, &live_up);
-    let asleep = facts.absent.values().flatten().copied();
-    let asleep: BTreeSet<usize> = asleep.filter(|index| *index < n && !spread.contains_key(index)).collect();
-    let condition = StripeCondition::of(facts.scheme, reachable.len(), spread.len(), asleep.len(), facts.complete);
-
-    // Missing indices first, then those that only share a node with another.
-    let mut wanted_indices: Vec<usize> = (0..n).filter(|at| !spread.contains_key(at) && !asleep.contains(at)).collect();
-    wanted_indices.sort_by_key(|index| (reachable.contains(index), *index));
-    // An absent holder's shard is not rebuilt. But reviving a copy from the trash is free, and helps a stripe at risk.
-    if condition >= StripeCondition::AtRisk {
-        let is_in_trash =
-            |at: &&usize| facts.trash.iter().any(|(node, held)| facts.up.contains(node) && held.contains(at));
-        wanted_indices.extend(asleep.difference(&reachable).filter(is_in_trash));
-    }
-    let needs_nothing = wanted_indices.is_empty();
+    let mut wanted = wanted_indices(facts, &coverage, condition);
+    let are_all_missing_absent = wanted.is_empty();
     // Each further shard needs a further node.
-    wanted_indices.truncate(n.min(up_on_ring.len()).saturating_sub(spread.len()));
+    let up_node_count = facts.preference_list.iter().filter(|node| facts.up.contains(node)).count();
+    wanted.truncate(n.min(up_node_count).saturating_sub(matched_count));
 
     let mut steps = Vec::new();
     let mut to_rebuild = Vec::new();
-    let mut used: BTreeSet<NodeId> = spread.values().copied().collect();
-    for index in wanted_indices {
-        // Reviving from the trash is free.
-        let in_trash = facts.trash.iter().filter(|(node, held)| facts.up.contains(node) && held.contains(&index));
-        // A leaving node has trashed its shard on purpose. Revive that only if the stripe has no spare shard.
-        let in_trash = in_trash.filter(|(node, _)| spread.len() <= k || facts.preference_list.contains(node));
-        let nearest = in_trash
-            .map(|(node, _)| *node)
-            .min_by_key(|node| (used.contains(node), preference_position(facts.preference_list, node)));
-        match nearest {
-            Some(node) if !reachable.contains(&index) => {
-                used.insert(node);
-                steps.push(RepairStep::Revive { node, index });
-            }
-            _ if asleep.contains(&index) => {}
-            _ => to_rebuild.push(index),
+    let mut occupied_nodes: BTreeSet<NodeId> = coverage.matched.values().copied().collect();
+    // A rebuild needs k sources. Shards on evicted nodes, and those that are about to be revived, can serve too.
+    let mut source_indices = coverage.reachable.clone();
+    source_indices.extend(facts.evicted.values().flatten());
+    for index in wanted {
+        if let Some(node) = node_to_revive_on(facts, &coverage, &occupied_nodes, index) {
+            occupied_nodes.insert(node);
+            source_indices.insert(index);
+            steps.push(RepairStep::Revive { node, index });
+        } else if !coverage.absent.contains(&index) {
+            to_rebuild.push(index);
         }
     }
 
-    // A rebuild needs k sources. Shards that are about to be revived, and those on evicted nodes, can serve too.
-    let mut sources = reachable.clone();
-    sources.extend(steps.iter().map(|step| match step {
-        RepairStep::Revive { index, .. } | RepairStep::Rebuild { index, .. } => *index,
-    }));
-    sources.extend(facts.evicted.values().flatten());
-    if sources.len() >= k {
-        let holds = |node: &NodeId| live_up.contains_key(node);
-        let mut free: Vec<NodeId> =
-            facts.fallbacks.iter().copied().filter(|node| facts.up.contains(node) && !used.contains(node)).collect();
-        free.sort_by_cached_key(holds);
+    let has_enough_sources = source_indices.len() >= facts.scheme.k();
+    if has_enough_sources {
+        let is_free = |node: &NodeId| facts.up.contains(node) && !occupied_nodes.contains(node);
+        let mut free: Vec<NodeId> = facts.fallbacks.iter().copied().filter(is_free).collect();
+        // Nodes without any shard come before those with a duplicate.
+        free.sort_by_cached_key(|node| live_up.contains_key(node));
         add_rebuild_steps(facts, &to_rebuild, &free, &mut steps);
     }
 
-    let obstacle = if !steps.is_empty() || spread.len() == n {
+    let obstacle = if !steps.is_empty() || matched_count == n {
         None
-    } else if sources.len() < k {
+    } else if !has_enough_sources {
         Some(RepairObstacle::TooFewShards)
-    } else if needs_nothing {
+    } else if are_all_missing_absent {
         Some(RepairObstacle::AbsentHolders)
-    } else if up_on_ring.len() <= spread.len() {
+    } else if up_node_count <= matched_count {
         Some(RepairObstacle::TooFewNodes)
     } else {
         Some(RepairObstacle::NoSpace)
     };
-    RepairPlan { condition, reachable: reachable.len(), missing: n - spread.len(), obstacle, steps, leaders }
+    let leaders = find_leaders(facts, &live_up);
+    RepairPlan { condition, reachable: coverage.reachable.len(), missing: n - matched_count, obstacle, steps, leaders }
+}
+
+/// Which of a stripe's indices have a holder.
+struct Coverage {
+    /// The indices on nodes that are up.
+    reachable: BTreeSet<usize>,
+    /// As many of those as possible, each with a separate holder.
+    matched: BTreeMap<usize, NodeId>,
+    /// The indices that are not matched, but are on temporarily absent nodes.
+    absent: BTreeSet<usize>,
+}
+
+impl Coverage {
+    fn new(facts: &StripeFacts<'_>, live_up: &BTreeMap<NodeId, &BTreeSet<usize>>) -> Self {
+        let n = facts.scheme.n();
+        let reachable = live_up.values().flat_map(|held| held.iter().copied()).collect();
+        let matched = maximum_matching(n, live_up);
+        let on_absent_nodes = facts.absent.values().flatten().copied();
+        let absent = on_absent_nodes.filter(|index| *index < n && !matched.contains_key(index)).collect();
+        Self { reachable, matched, absent }
+    }
+}
+
+/// Returns the live holders that are up, in leader order. If there are none, returns the nodes with a shard in their
+/// trash.
+fn find_leaders(facts: &StripeFacts<'_>, live_up: &BTreeMap<NodeId, &BTreeSet<usize>>) -> Vec<NodeId> {
+    if !live_up.is_empty() {
+        return in_leader_order(facts.preference_list, live_up.keys().copied());
+    }
+    let in_trash = facts.trash.iter().filter(|(node, held)| facts.up.contains(node) && !held.is_empty());
+    in_leader_order(facts.preference_list, in_trash.map(|(node, _)| *node))
+}
+
+/// Returns the indices that need a new holder: first the missing ones, then those that only share a node with another.
+fn wanted_indices(facts: &StripeFacts<'_>, coverage: &Coverage, condition: StripeCondition) -> Vec<usize> {
+    let Coverage { reachable, matched, absent } = coverage;
+    let mut wanted: Vec<usize> =
+        (0..facts.scheme.n()).filter(|index| !matched.contains_key(index) && !absent.contains(index)).collect();
+    wanted.sort_by_key(|index| (reachable.contains(index), *index));
+    // An absent holder's shard is not rebuilt. But reviving a copy from the trash is free, and helps a stripe at risk.
+    if condition >= StripeCondition::AtRisk {
+        let is_in_trash =
+            |index: &&usize| facts.trash.iter().any(|(node, held)| facts.up.contains(node) && held.contains(index));
+        wanted.extend(absent.difference(reachable).filter(is_in_trash));
+    }
+    wanted
+}
+
+/// Returns the best node that can take an unreachable shard out of its trash, preferring one that is not among the
+/// `occupied_nodes`.
+fn node_to_revive_on(
+    facts: &StripeFacts<'_>,
+    coverage: &Coverage,
+    occupied_nodes: &BTreeSet<NodeId>,
+    index: usize,
+) -> Option<NodeId> {
+    if coverage.reachable.contains(&index) {
+        return None;
+    }
+    let in_trash = facts.trash.iter().filter(|(node, held)| facts.up.contains(node) && held.contains(&index));
+    // A leaving node has trashed its shard on purpose. Revive that only if the stripe has no spare shard.
+    let has_no_spare = coverage.matched.len() <= facts.scheme.k();
+    let candidates =
+        in_trash.map(|(node, _)| *node).filter(|node| has_no_spare || facts.preference_list.contains(node));
+    candidates.min_by_key(|node| (occupied_nodes.contains(node), preference_position(facts.preference_list, node)))
 }
 
 /// Returns a maximum matching of indices to holders, by augmenting paths (Kuhn, 1955). The order is fixed, so all
 /// planners find the same one.
-fn spread(n: usize, live: &BTreeMap<NodeId, &BTreeSet<usize>>) -> BTreeMap<usize, NodeId> {
+fn maximum_matching(n: usize, live: &BTreeMap<NodeId, &BTreeSet<usize>>) -> BTreeMap<usize, NodeId> {
     /// Nodes are numbered in their order.
     struct Matching {
         /// Usually one holder per index.
@@ -267,12 +312,13 @@ fn spread(n: usize, live: &BTreeMap<NodeId, &BTreeSet<usize>>) -> BTreeMap<usize
         /// The index whose search last visited each node.
         seen_for: Vec<Option<usize>>,
     }
+
     impl Matching {
         /// Finds a node for `index`, moving other indices to other holders if needed. `wanted` is the index that began
         /// this search, which visits each node only once.
         fn augment(&mut self, index: usize, wanted: usize) -> bool {
-            for at in 0..self.holders_of[index].len() {
-                let node = self.holders_of[index][at];
+            for position in 0..self.holders_of[index].len() {
+                let node = self.holders_of[index][position];
                 if self.seen_for[node].replace(wanted) != Some(wanted)
                     && self.index_of[node].is_none_or(|other| self.augment(other, wanted))
                 {
@@ -303,19 +349,19 @@ fn spread(n: usize, live: &BTreeMap<NodeId, &BTreeSet<usize>>) -> BTreeMap<usize
 /// Lists the targets for each index to rebuild: its assigned home, then the other free nodes in order.
 fn add_rebuild_steps(facts: &StripeFacts<'_>, to_rebuild: &[usize], free: &[NodeId], steps: &mut Vec<RepairStep>) {
     let assignment = assignment(facts);
-    let mut taken: BTreeSet<NodeId> = BTreeSet::new();
+    let mut used_targets: BTreeSet<NodeId> = BTreeSet::new();
     for &index in to_rebuild {
-        let home = assignment.home_of(index).filter(|home| free.contains(home) && !taken.contains(home));
+        let home = assignment.home_of(index).filter(|home| free.contains(home) && !used_targets.contains(home));
         let first = home.or_else(|| {
             // A home that the assignment keeps for another missing index is left to that one.
-            let reserved = |node: &NodeId| {
+            let is_reserved = |node: &NodeId| {
                 to_rebuild.iter().any(|other| *other != index && assignment.home_of(*other) == Some(*node))
             };
-            let candidates = || free.iter().copied().filter(|node| !taken.contains(node));
-            candidates().find(|node| !reserved(node)).or_else(|| candidates().next())
+            let candidates = || free.iter().copied().filter(|node| !used_targets.contains(node));
+            candidates().find(|node| !is_reserved(node)).or_else(|| candidates().next())
         });
         let Some(first) = first else { continue };
-        taken.insert(first);
+        used_targets.insert(first);
         let mut targets = vec![first];
         targets.extend(free.iter().copied().filter(|node| *node != first));
         steps.push(RepairStep::Rebuild { index, targets });
@@ -323,23 +369,22 @@ fn add_rebuild_steps(facts: &StripeFacts<'_>, to_rebuild: &[usize], free: &[Node
 }
 
 /// Returns a sort key for a stripe's holders: by the preference list, and then those off the ring by id. The first that
-/// is up is the *first holder*, which counts the stripe and leads its repair. Assessments, the inventory and the cache
-/// must all agree on it.
-pub(super) fn leader_rank(walk: &[NodeId], node: &NodeId) -> usize {
+/// is up is the first leader. All code that picks a leader must use this key, or two nodes could count the same stripe.
+pub(super) fn leader_rank(preference_list: &[NodeId], node: &NodeId) -> usize {
     // The id's first 31 bits, with the top bit set so that the rank exceeds every position in the list.
     let by_id = || u32::from_be_bytes(node.0.as_chunks().0[0]) >> 1 | 1 << 31;
-    walk.iter().position(|other| other == node).unwrap_or_else(|| by_id() as usize)
+    preference_list.iter().position(|other| other == node).unwrap_or_else(|| by_id() as usize)
 }
 
-fn in_leader_order(walk: &[NodeId], holders: impl Iterator<Item = NodeId>) -> Vec<NodeId> {
+fn in_leader_order(preference_list: &[NodeId], holders: impl Iterator<Item = NodeId>) -> Vec<NodeId> {
     let mut holders = Vec::from_iter(holders);
-    holders.sort_by_cached_key(|node| leader_rank(walk, node));
+    holders.sort_by_cached_key(|node| leader_rank(preference_list, node));
     holders
 }
 
-/// Returns a node's position in the preference list `walk`, or `usize::MAX` if it is not in it.
-pub(super) fn preference_position(walk: &[NodeId], node: &NodeId) -> usize {
-    walk.iter().position(|other| other == node).unwrap_or(usize::MAX)
+/// Returns a node's position in the preference list `preference_list`, or `usize::MAX` if it is not in it.
+pub(super) fn preference_position(preference_list: &[NodeId], node: &NodeId) -> usize {
+    preference_list.iter().position(|other| other == node).unwrap_or(usize::MAX)
 }
 
 /// What a node should do with a *surplus* shard: one that it holds although another node is the shard's home.
@@ -377,9 +422,9 @@ pub(crate) fn surplus(facts: &StripeFacts<'_>, me: NodeId) -> Vec<(usize, Surplu
 /// Like `surplus`, with the facts' `assignment` computed once for many nodes.
 #[must_use]
 pub(crate) fn surplus_by(assignment: &ShardAssignment, facts: &StripeFacts<'_>, me: NodeId) -> Vec<(usize, Surplus)> {
-    let Some(mine) = facts.live.get(&me) else { return Vec::new() };
+    let Some(local_indices) = facts.live.get(&me) else { return Vec::new() };
     let mut found = Vec::new();
-    for &index in mine {
+    for &index in local_indices {
         if !assignment.is_surplus(&me, index) {
             continue;
         }
@@ -396,16 +441,16 @@ pub(crate) fn surplus_by(assignment: &ShardAssignment, facts: &StripeFacts<'_>, 
     found
 }
 
-/// Returns whether `me` can drop this copy without shrinking the matching. The home may also hold the only copy of
-/// another index and count for that one. The dropped shard would then be rebuilt at once.
+/// Returns whether `me` can drop this copy without shrinking the matching. For example, `me` has shard 1, and its home
+/// has shards 1 and 2. The home counts for only one of them, so the dropped shard would be rebuilt at once.
 pub(super) fn is_spare(facts: &StripeFacts<'_>, me: NodeId, index: usize) -> bool {
     let n = facts.scheme.n();
     let mut live = live_up(facts);
-    let maximum = spread(n, &live).len();
-    let Some(mine) = live.get_mut(&me) else { return true };
-    let others = *mine - &BTreeSet::from([index]);
-    *mine = &others;
-    spread(n, &live).len() == maximum
+    let maximum = maximum_matching(n, &live).len();
+    let Some(local_indices) = live.get_mut(&me) else { return true };
+    let others = *local_indices - &BTreeSet::from([index]);
+    *local_indices = &others;
+    maximum_matching(n, &live).len() == maximum
 }
 
 /// Returns the nodes, in preference order, that hold this shard and no other of the stripe, so that `me` may rely on

@@ -48,17 +48,17 @@ pub(crate) enum RefusalReason {
 /// The node's record or the vault's quota at the time of the refusal, for detecting an improvement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum StateAtRefusal {
-    /// `life` is the node's number of starts. The other fields are copied from its member record.
-    Node { life: u64, capacity: u64, fill: u8, full: bool },
+    /// The fields are copied from the node's member record.
+    Node { start_count: u64, capacity: u64, fill: u8, full: bool },
     /// `bytes` is the quota, or 0 if there is none.
     Quota { vault: VaultId, bytes: u64 },
 }
 
 impl StateAtRefusal {
     fn of_node(record: Option<&MemberRecord>) -> Self {
-        let (life, capacity) = record.map_or((0, 0), |record| (record.start_count, record.capacity));
+        let (start_count, capacity) = record.map_or((0, 0), |record| (record.start_count, record.capacity));
         let (fill, full) = record.map_or((0, false), |record| (record.fill, record.full));
-        Self::Node { life, capacity, fill, full }
+        Self::Node { start_count, capacity, fill, full }
     }
 
     fn of_vault(vault: VaultId, table: &MemberTable) -> Self {
@@ -68,8 +68,11 @@ impl StateAtRefusal {
     /// Returns whether anything has changed since the refusal that may help.
     fn has_improved(self, node: &NodeId, table: &MemberTable) -> bool {
         match self {
-            Self::Node { life, capacity, fill, full } => table.record(node).is_none_or(|record| {
-                record.start_count != life || record.capacity > capacity || record.fill < fill || (full && !record.full)
+            Self::Node { start_count, capacity, fill, full } => table.record(node).is_none_or(|record| {
+                record.start_count != start_count
+                    || record.capacity > capacity
+                    || record.fill < fill
+                    || (full && !record.full)
             }),
             Self::Quota { vault, bytes } => {
                 let now = table.vault(&vault).map_or(0, VaultCert::quota);

@@ -34,16 +34,16 @@ pub(crate) fn takeover_delay(turn: usize) -> Duration {
     if turn == 0 { Duration::ZERO } else { HEAD_START }
 }
 
-/// A node whose repair `takes` this long overtakes a rebuilder that needs more than the returned time.
-pub(crate) fn overtake_threshold(takes: Duration) -> Duration {
-    2 * takes + Duration::from_secs(2)
+/// A node that expects to need `estimate` for a repair overtakes a rebuilder that needs more than the returned time.
+pub(crate) fn overtake_threshold(estimate: Duration) -> Duration {
+    2 * estimate + Duration::from_secs(2)
 }
 
 /// The node that has a reservation, since when, and how long it expects to take.
 struct Rebuilder {
     node: NodeId,
     since: Instant,
-    takes: Duration,
+    estimate: Duration,
 }
 
 /// The reservations for the shards that other nodes are rebuilding for this one.
@@ -51,21 +51,23 @@ struct Rebuilder {
 pub(crate) struct RebuildReservations(Mutex<BTreeMap<(StripeId, usize), Rebuilder>>);
 
 impl RebuildReservations {
-    /// Returns whether `node`, which expects that it `takes` this long, may rebuild a shard. A rebuilder that is late
-    /// is assumed to need as long again.
-    pub(crate) fn assign(&self, shard: (StripeId, usize), node: NodeId, takes: Duration, now: Instant) -> bool {
+    /// Returns whether `node`, which expects to need `estimate`, may rebuild a shard. A rebuilder that is late is
+    /// assumed to need as long again.
+    pub(crate) fn assign(&self, shard: (StripeId, usize), node: NodeId, estimate: Duration, now: Instant) -> bool {
         let mut reservations = self.0.lock();
         reservations.retain(|_, rebuilder| now - rebuilder.since < RESERVATION_TIMEOUT);
-        if let Some(other) = reservations.get(&shard) {
-            let spent = now - other.since;
-            // The other rebuilder's remaining time is the rest of its estimate, but at least the time that it has
-            // spent.
-            if other.node == node || spent.max(other.takes.saturating_sub(spent)) <= overtake_threshold(takes) {
-                return other.node == node;
+        if let Some(rebuilder) = reservations.get(&shard) {
+            if rebuilder.node == node {
+                return true;
+            }
+            let spent = now - rebuilder.since;
+            let remaining = spent.max(rebuilder.estimate.saturating_sub(spent));
+            if remaining <= overtake_threshold(estimate) {
+                return false;
             }
         }
         if reservations.len() < MAX_RESERVATIONS {
-            reservations.insert(shard, Rebuilder { node, since: now, takes });
+            reservations.insert(shard, Rebuilder { node, since: now, estimate });
         }
         true
     }
@@ -80,8 +82,8 @@ mod tests {
         let awaited = RebuildReservations::default();
         let began = Instant::now();
         let seconds = Duration::from_secs;
-        let assign = |stripe, node, takes, after| {
-            awaited.assign((StripeId([stripe; 32]), 0), NodeId([node; 32]), seconds(takes), began + seconds(after))
+        let assign = |stripe, node, estimate, after| {
+            awaited.assign((StripeId([stripe; 32]), 0), NodeId([node; 32]), seconds(estimate), began + seconds(after))
         };
         assert_eq!([assign(1, 1, 10, 0), assign(1, 2, 8, 15), assign(1, 2, 8, 19)], [true, false, true]);
         assert_eq!([assign(2, 1, 100, 20), assign(2, 2, 8, 21), assign(2, 1, 100, 22)], [true, true, false]);

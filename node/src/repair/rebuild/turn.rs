@@ -2,6 +2,9 @@
 //!
 //! Before it fetches, a node asks the shard's new holder, the *target*, whether it is its turn. The target lets one
 //! node go ahead, unless another expects to be much faster. The rules are in `policy::sharing`.
+//!
+//! A node may *overtake* another that it has waited for too long. `links` estimates how long this node takes for a
+//! repair, and `slow` has the nodes that have failed to answer in time.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -42,47 +45,49 @@ pub(super) struct Slots<'a> {
 }
 
 impl StripeRepair<'_> {
-    /// Waits until it is this node's turn to rebuild the first of the `lacking` shards.
+    /// Waits until it is this node's turn to rebuild the first of the `missing_shards` shards, each given as its index
+    /// and its possible targets.
     ///
-    /// `lacking` lists each missing index with its possible targets. Shards without a target are removed from it. So
-    /// are those that other holders place, whose targets are added to `changed`. Returns the number of the latter, and
-    /// the permits unless no shard is left.
+    /// While it waits, two kinds of shard are removed from `missing_shards`: those that no node would take, and those
+    /// that other holders have rebuilt. The nodes that have received the latter are added to `changed`.
+    ///
+    /// Returns how many shards other holders have rebuilt, and the permits if any shard is left for this node.
     pub(super) async fn await_turn(
         &self,
         header: &SignedHeader,
-        lacking: &mut Vec<(usize, Vec<NodeId>)>,
+        missing_shards: &mut Vec<(usize, Vec<NodeId>)>,
         changed: &mut BTreeSet<NodeId>,
     ) -> (usize, Option<Slots<'_>>) {
-        let mut done = 0;
-        let mut waits_since = None;
+        let mut rebuilt_by_others = 0;
+        let mut waiting_since = None;
         loop {
             let memory = self.memory.acquire_many(self.slots(header)).await;
             let fetch = self.fetches.acquire_many(self.slots(header)).await;
-            // Other repairs may have met refusals meanwhile.
+            // Targets may have refused shards of other stripes meanwhile, so choose again.
             let is_slow = |node: &NodeId| self.slow.contains(node);
-            self.batch.placement(&self.repair.situation(), &header.id()).choose_targets(lacking, is_slow);
-            let Some((index, targets)) = lacking.first() else { return (done, None) };
+            self.batch.placement(&self.repair.situation(), &header.id()).choose_targets(missing_shards, is_slow);
+            let Some((index, targets)) = missing_shards.first() else { return (rebuilt_by_others, None) };
             let first @ (_, target) = (*index, targets[0]);
-            let pause = match self.turn(header, first, waits_since).await {
-                Turn::Ours => return (done, Some(Slots { memory, fetch, first })),
+            let pause = match self.whose_turn(header, first, waiting_since).await {
+                Turn::Ours => return (rebuilt_by_others, Some(Slots { memory, fetch, first })),
                 Turn::Theirs => POLL_INTERVAL,
                 Turn::Done => {
                     changed.insert(target);
-                    lacking.remove(0);
-                    for (_, targets) in lacking.iter_mut() {
+                    missing_shards.remove(0);
+                    for (_, targets) in missing_shards.iter_mut() {
                         targets.retain(|node| *node != target);
                     }
-                    done += 1;
-                    if lacking.is_empty() {
-                        return (done, None);
+                    rebuilt_by_others += 1;
+                    if missing_shards.is_empty() {
+                        return (rebuilt_by_others, None);
                     }
                     // That holder is probably placing the other shards now.
-                    waits_since = None;
+                    waiting_since = None;
                     self.links.lock().repair_time(header.shard_len)
                 }
             };
             drop((memory, fetch));
-            waits_since.get_or_insert_with(Instant::now);
+            waiting_since.get_or_insert_with(Instant::now);
             sleep(pause).await;
         }
     }
@@ -96,37 +101,40 @@ impl StripeRepair<'_> {
     pub(super) async fn overtaken(&self, header: &SignedHeader, (index, target): (usize, NodeId)) {
         loop {
             sleep(5 * POLL_INTERVAL).await;
-            if matches!(self.turn(header, (index, target), None).await, Turn::Done) {
+            if matches!(self.whose_turn(header, (index, target), None).await, Turn::Done) {
                 return;
             }
         }
     }
 
-    /// Asks the target whose turn it is. `waits_since` is when this node began to wait for another holder. If the
+    /// Asks the target whose turn it is. `waiting_since` is when this node began to wait for another holder. If the
     /// answer is unclear or the wait too long, the turn is this node's, so a false answer can delay a repair but not
     /// prevent it.
-    async fn turn(
+    async fn whose_turn(
         &self,
         header: &SignedHeader,
         (index, target): (usize, NodeId),
-        waits_since: Option<Instant>,
+        waiting_since: Option<Instant>,
     ) -> Turn {
         let duration = self.links.lock().repair_time(header.shard_len);
-        let Some(reply) = self.ask(header, index, target, duration).await else { return Turn::Ours };
-        if reply.is_held && self.is_proved(header, index, target, waits_since.is_some()).await {
+        let Some(reply) = self.reserve_at_target(header, index, target, duration).await else { return Turn::Ours };
+        let was_being_rebuilt = waiting_since.is_some();
+        if reply.is_held && self.is_proved(header, index, target, was_being_rebuilt).await {
             return Turn::Done;
         }
-        let is_overdue = waits_since.is_some_and(|since| since.elapsed() >= 2 * sharing::overtake_threshold(duration));
+        let is_overdue =
+            waiting_since.is_some_and(|since| since.elapsed() >= 2 * sharing::overtake_threshold(duration));
         if is_overdue {
             // An honest target would have let this node overtake long ago.
             self.slow.add(target);
         }
-        if reply.is_awaited && !is_overdue { Turn::Theirs } else { Turn::Ours }
+        let is_reserved_by_other = reply.is_awaited;
+        if is_reserved_by_other && !is_overdue { Turn::Theirs } else { Turn::Ours }
     }
 
     /// Asks the target to reserve the shard for this node, which expects to need `duration`. Returns `None` if the
     /// shard is small, or the target is slow or does not answer.
-    async fn ask(
+    async fn reserve_at_target(
         &self,
         header: &SignedHeader,
         index: usize,
@@ -166,8 +174,11 @@ impl StripeRepair<'_> {
         if target == view.me {
             return has_clean_record;
         }
-        (has_clean_record || was_being_rebuilt)
-            && challenge_with_header(repair, view, header, target, index).await == AuditResult::Passed
-            && (has_clean_record || delivers_intact(repair, view, stripe, target, index).await)
+        let passes_challenge =
+            async || challenge_with_header(repair, view, header, target, index).await == AuditResult::Passed;
+        if has_clean_record {
+            return passes_challenge().await;
+        }
+        was_being_rebuilt && passes_challenge().await && delivers_intact(repair, view, stripe, target, index).await
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! With a low rate limit, a single repair or move takes minutes. While the repair task (`Survey`) waits for one, it
 //! goes on *assessing* the stripes that are reported to have lost a shard, by asking their holders.
+//!
+//! The *ledger* is repair's state. Its *agenda* has the stripes that are due for an assessment, and *alerts* report
+//! losses from the rest of the node.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -15,8 +18,17 @@ use crate::repair::policy::agenda::AssessmentCause;
 
 /// The shortest time between two updates of the figures.
 const MIN_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
-/// The time between two updates for each stripe that lacks shards, if the total is longer than that minimum.
+/// Computing the figures visits each stripe that lacks shards. So the interval is at least this long for each of them.
 const UPDATE_INTERVAL_PER_STRIPE: Duration = Duration::from_micros(100);
+
+/// Whether published figures are final.
+#[derive(PartialEq, Eq)]
+pub(super) enum Figures {
+    /// Assessments that are due may still change them.
+    Interim,
+    /// All reported changes have been assessed.
+    Settled,
+}
 
 impl Survey<'_> {
     /// Waits for `work`, and assesses the losses that are reported meanwhile.
@@ -34,6 +46,8 @@ impl Survey<'_> {
                 done = &mut work => return done,
                 () = loss => {}
             }
+            // Keep polling `work` during the catch-up, and never cancel the catch-up: it has taken alerts that would be
+            // lost.
             let mut catching_up = self.catch_up();
             tokio::select! {
                 biased;
@@ -52,29 +66,28 @@ impl Survey<'_> {
             let view = self.update_ledger().await.view;
             self.take_alerts().await;
             let lost = self.ledger.agenda.take_for(AssessmentCause::Loss, Instant::now());
-            for (stripes, cause) in
-                [(lost, AssessmentCause::Loss), (self.ledger.unsettled(&view), AssessmentCause::Change)]
-            {
+            let changed = self.ledger.unsettled(&view);
+            for (stripes, cause) in [(lost, AssessmentCause::Loss), (changed, AssessmentCause::Change)] {
                 let batch = self.assess(&stripes, cause).await;
-                // With the cause `Repair`, this moves nothing. It only marks misplaced shards for the next pass.
-                self.ledger.moves(&self.repair.situation(), &batch, AssessmentCause::Repair, false);
+                self.mark_misplaced(&batch);
             }
-            self.publish(false);
+            self.publish(Figures::Settled);
         })
     }
 
     /// Publishes the work that is left, unless that was done a moment ago.
     pub(super) fn publish_if_due(&mut self) {
         if Instant::now() >= self.next_update {
-            self.publish(true);
+            self.publish(Figures::Interim);
         }
     }
 
-    /// Publishes the work that is left. `are_interim` marks figures that assessments which are due may still change.
-    pub(super) fn publish(&mut self, are_interim: bool) {
-        let progress = self.ledger.progress(&self.repair.situation(), self.repair.store.usage().shards, are_interim);
+    /// Publishes the work that is left.
+    pub(super) fn publish(&mut self, figures: Figures) {
+        let is_interim = figures == Figures::Interim;
+        let progress = self.ledger.progress(&self.repair.situation(), self.repair.store.usage().shards, is_interim);
         self.repair.progress.send_replace(Some(Arc::new(progress)));
-        let short = u32::try_from(self.ledger.short_count()).unwrap_or(u32::MAX);
-        self.next_update = Instant::now() + MIN_UPDATE_INTERVAL.max(UPDATE_INTERVAL_PER_STRIPE * short);
+        let stripe_count = u32::try_from(self.ledger.short_count()).unwrap_or(u32::MAX);
+        self.next_update = Instant::now() + MIN_UPDATE_INTERVAL.max(UPDATE_INTERVAL_PER_STRIPE * stripe_count);
     }
 }

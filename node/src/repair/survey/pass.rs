@@ -3,6 +3,9 @@
 //! It checks each stripe against the inventory, without the network. That costs a few microseconds per stripe, so a
 //! large node makes fewer passes, and skips them while nothing changes. Stripes that may need work go to the *ledger*,
 //! repair's state, and are then *assessed* by asking their holders.
+//!
+//! A pass also recomputes the *uncharged* bytes, which do not count against a vault's quota: copies of shards that
+//! another node has too, and pruned stripes without parity.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,13 +14,15 @@ use potluck_proto::id::StripeId;
 use tokio::time::Instant;
 
 use super::Survey;
+use super::interim::Figures;
 use crate::inventory::stripes::ListState;
 use crate::inventory::sync;
 use crate::membership::View;
 use crate::repair::policy::agenda::ASSESSMENT_BATCH;
 use crate::repair::policy::census::live_indices;
+use crate::repair::policy::context::RepairContext;
 use crate::repair::policy::counts::StripeCounts;
-use crate::repair::policy::ledger::InventoriedStripe;
+use crate::repair::policy::ledger::{InventoriedStripe, RepairLedger};
 use crate::repair::{Repair, departure};
 use crate::store::ShardInfo;
 use crate::vaults::shares::UnchargedBytes;
@@ -42,16 +47,21 @@ const INVENTORY_WAIT_PER_SHARD: Duration = Duration::from_micros(50);
 pub(super) struct CompletedPass {
     counts: StripeCounts,
     view: Arc<View>,
-    /// The inventory's version, and the number of the store's next change.
-    versions: (u64, u64),
+    versions: Versions,
     /// Some nodes had not reported their holdings to the inventory.
     had_unreported: bool,
-    at: Instant,
+    began_at: Instant,
 }
 
-/// Returns the current value for `CompletedPass::versions`.
-fn versions(repair: &Repair) -> (u64, u64) {
-    (repair.inventory.version(), repair.store.with_table(|table| table.changes().next()))
+/// Numbers that change whenever the inventory or the local store does.
+#[derive(PartialEq, Eq)]
+struct Versions {
+    inventory: u64,
+    store: u64,
+}
+
+fn versions(repair: &Repair) -> Versions {
+    Versions { inventory: repair.inventory.version(), store: repair.store.with_table(|table| table.changes().next()) }
 }
 
 fn times_shard_count(repair: &Repair, time: Duration) -> Duration {
@@ -67,17 +77,48 @@ pub(super) fn inventoried(
     held: &[ShardInfo],
 ) -> Option<InventoriedStripe> {
     let first = *held.first()?;
-    let mut known = repair.inventory.entry(repair.inventory.own.vault_of(&stripe, first.vault), &stripe)?;
-    if (known.need == ListState::Unlisted && !known.is_placed) || known.scheme != Some(first.scheme) {
+    let mut entry = repair.inventory.entry(repair.inventory.own.vault_of(&stripe, first.vault), &stripe)?;
+    let may_be_uploading = entry.need == ListState::Unlisted && !entry.is_placed;
+    if may_be_uploading || entry.scheme != Some(first.scheme) {
         return None;
     }
     let failed = repair.failed_audits.of(&stripe);
-    let has_lost = known.has_lost || !failed.is_empty() || known.shards.iter().any(|(node, _)| view.is_gone(node));
-    let unproved = failed.iter().filter(|shard| known.shards.contains(shard)).map(|(node, _)| *node).collect();
-    known.shards.retain(|shard| shard.0 != view.me && !failed.contains(shard));
-    known.shards.extend(live_indices(held).map(|index| (view.me, index)));
-    let complete = first.complete || known.need == ListState::Listed;
-    Some(InventoriedStripe { stripe, held: ShardInfo { complete, ..first }, has_lost, shards: known.shards, unproved })
+    let has_lost = entry.has_lost || !failed.is_empty() || entry.shards.iter().any(|(node, _)| view.is_gone(node));
+    let unproved = failed.iter().filter(|shard| entry.shards.contains(shard)).map(|(node, _)| *node).collect();
+    // Drop the shards that have failed an audit, and take the local ones from the store, which is more current.
+    entry.shards.retain(|shard| shard.0 != view.me && !failed.contains(shard));
+    entry.shards.extend(live_indices(held).map(|index| (view.me, index)));
+    let complete = first.complete || entry.need == ListState::Listed;
+    Some(InventoriedStripe { stripe, held: ShardInfo { complete, ..first }, has_lost, shards: entry.shards, unproved })
+}
+
+/// Passes one local stripe with its shards `held` to the ledger, and adds its uncharged bytes.
+fn visit_stripe(
+    repair: &Repair,
+    context: &RepairContext<'_>,
+    ledger: &mut RepairLedger,
+    uncharged: &mut UnchargedBytes,
+    stripe: StripeId,
+    held: &[ShardInfo],
+    is_full: bool,
+) {
+    ledger.note_live(context, stripe, held);
+    let is_pruned_without_parity =
+        held.iter().any(|shard| shard.scheme.m() == 0) && repair.vaults.live_sets.is_in_grace_period(&stripe, held);
+    if is_pruned_without_parity {
+        for shard in held {
+            uncharged.add_parityless(shard);
+        }
+    }
+    let Some(entry) = inventoried(repair, &context.view, stripe, held) else {
+        // Without the inventory, the ledger goes by its own cache of holders, or schedules an assessment.
+        return ledger.visit(context, stripe);
+    };
+    if !is_pruned_without_parity {
+        uncharged.add(entry.held.vault, entry.copied_bytes(&context.view));
+    }
+    // The ledger counts a healthy stripe. One that needs work becomes a candidate for an assessment.
+    ledger.triage(context, entry, is_full);
 }
 
 impl Survey<'_> {
@@ -90,14 +131,14 @@ impl Survey<'_> {
     fn unchanged(&self) -> Option<StripeCounts> {
         let repair = self.repair;
         let view = self.repair.membership.view();
-        let last = self
-            .last_pass
-            .as_ref()
-            .filter(|last| last.at.elapsed() < times_shard_count(repair, IDLE_PAUSE_PER_SHARD))?;
+        let last = self.last_pass.as_ref()?;
+        if last.began_at.elapsed() >= times_shard_count(repair, IDLE_PAUSE_PER_SHARD) {
+            return None;
+        }
         let is_same = last.view.up == view.up && last.view.digest == view.digest && last.versions == versions(repair);
         let is_idle = self.ledger.is_idle(Instant::now()) && !repair.alerts.has_moves() && !repair.record.is_leaving();
-        (is_same && is_idle && !last.had_unreported && repair.inventory.unreported(&view).is_empty())
-            .then_some(last.counts)
+        let have_all_reported = || !last.had_unreported && repair.inventory.unreported(&view).is_empty();
+        (is_same && is_idle && have_all_reported()).then_some(last.counts)
     }
 
     /// Runs a pass, and then hands over excess shards and completes a departure.
@@ -106,72 +147,56 @@ impl Survey<'_> {
         let (counts, up) = match self.unchanged() {
             Some(counts) => (counts, repair.membership.view().up.keys().copied().collect()),
             None => {
-                let passed = self.visit_all().await;
-                let passed = self.last_pass.insert(passed);
-                (passed.counts, passed.view.up.keys().copied().collect())
+                let completed = self.visit_all().await;
+                let completed = self.last_pass.insert(completed);
+                (completed.counts, completed.view.up.keys().copied().collect())
             }
         };
         repair.ctx.metrics.repair_queue.set(self.ledger.backlog() as i64);
         repair.publish_survey(StripeCounts { is_stuck: self.shedding.is_stuck(), ..counts }, up);
-        self.publish(false);
+        self.publish(Figures::Settled);
         self.shed(Duration::MAX).await;
         departure::finish(repair).await;
     }
 
-    /// Visits every local stripe, and assesses those that may need work. Also recomputes the bytes that do not count
-    /// against quotas: second copies, and pruned stripes without parity.
+    /// Visits every local stripe that garbage collection has not given up, and assesses those that may need work.
     async fn visit_all(&mut self) -> CompletedPass {
-        sync::settle(
-            &self.repair.inventory_sync,
-            INVENTORY_WAIT + times_shard_count(self.repair, INVENTORY_WAIT_PER_SHARD),
-        )
-        .await;
+        let max_wait = INVENTORY_WAIT + times_shard_count(self.repair, INVENTORY_WAIT_PER_SHARD);
+        sync::settle(&self.repair.inventory_sync, max_wait).await;
         let versions = versions(self.repair);
-        let at = self.update_ledger().await;
+        let context = self.update_ledger().await;
         let repair = self.repair;
         let ledger = &mut self.ledger;
-        let had_unreported = !repair.inventory.unreported(&at.view).is_empty();
+        let had_unreported = !repair.inventory.unreported(&context.view).is_empty();
         let resume = ledger.resume();
         let is_full = repair.store.is_full();
-        if ledger.begin_pass(&at) {
+        let may_unblock_repairs = ledger.begin_pass(&context);
+        if may_unblock_repairs {
             self.shedding.retry_now();
         }
-        let mut uncharged = UnchargedBytes::new(&at.view);
+        let mut uncharged = UnchargedBytes::new(&context.view);
         // Start where the last pass reached its limit of assessments, and wrap around.
-        for (mut after, until) in [(resume, None)].into_iter().chain(resume.map(|_| (None, resume))) {
+        let up_to_end = (resume, None);
+        let from_beginning = resume.map(|resume| (None, Some(resume)));
+        for (mut after, until) in std::iter::once(up_to_end).chain(from_beginning) {
             loop {
                 let mut page = repair.store.page(after, ASSESSMENT_BATCH);
                 page.retain(|(stripe, _)| until.is_none_or(|until| *stripe <= until));
                 let Some((last, _)) = page.last() else { break };
                 after = Some(*last);
-                for (stripe, held) in
-                    page.iter().filter(|(stripe, held)| !repair.vaults.live_sets.is_abandoned(stripe, held))
-                {
-                    ledger.note_live(&at, *stripe, held);
-                    let is_pruned_without_parity = held.iter().any(|it| it.scheme.m() == 0)
-                        && repair.vaults.live_sets.is_in_grace_period(stripe, held);
-                    if is_pruned_without_parity {
-                        for shard in held {
-                            uncharged.add_parityless(shard);
-                        }
-                    }
-                    match inventoried(repair, &at.view, *stripe, held) {
-                        Some(known) => {
-                            if !is_pruned_without_parity {
-                                uncharged.add(known.held.vault, known.copied_bytes(&at.view));
-                            }
-                            ledger.triage(&at, known, is_full);
-                        }
-                        None => ledger.visit(&at, *stripe),
+                for (stripe, held) in &page {
+                    if !repair.vaults.live_sets.is_abandoned(stripe, held) {
+                        visit_stripe(repair, &context, ledger, &mut uncharged, *stripe, held, is_full);
                     }
                 }
                 tokio::task::yield_now().await;
             }
         }
         *repair.vaults.shares.uncharged.lock() = uncharged;
+        // The ledger has room for only some of the candidates. Put those on its agenda, and assess them.
         for stripe in ledger.draw() {
-            if let Some(known) = inventoried(repair, &at.view, stripe, &repair.store.shards_of(&stripe)) {
-                ledger.admit(&at, known, is_full);
+            if let Some(entry) = inventoried(repair, &context.view, stripe, &repair.store.shards_of(&stripe)) {
+                ledger.admit(&context, entry, is_full);
             }
         }
         self.work_agenda().await;
@@ -179,6 +204,6 @@ impl Survey<'_> {
             let held = repair.store.shards_of(stripe);
             !held.is_empty() && !repair.vaults.live_sets.is_abandoned(stripe, &held)
         });
-        CompletedPass { counts, view: at.view, versions, had_unreported, at: at.now }
+        CompletedPass { counts, view: context.view, versions, had_unreported, began_at: context.now }
     }
 }

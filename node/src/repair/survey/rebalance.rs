@@ -3,10 +3,14 @@
 //! The repair task (`Survey`) calls this after each *assessment*, in which it asks peers which shards of a batch of
 //! stripes they hold. A shard is sent after one assessment, and trashed after a later one. A *pass* visits all local
 //! stripes, and schedules the assessments.
+//!
+//! The *ledger* is repair's state, and plans the moves. Each move is a `Surplus`: `Send` a shard to its home, or
+//! `Release` the local copy. Moves are slow, so they run inside `while_watching_alerts`, which keeps handling reported
+//! losses.
 
 use std::collections::BTreeSet;
 
-use potluck_proto::id::StripeId;
+use potluck_proto::id::{NodeId, StripeId};
 
 use super::Survey;
 use crate::repair::policy::agenda::AssessmentCause;
@@ -20,17 +24,18 @@ impl Survey<'_> {
     /// Moves the misplaced shards of an assessed batch, or all its shards if this node is leaving.
     pub(super) async fn rebalance(&mut self, batch: &AssessedBatch, cause: AssessmentCause) {
         let repair = self.repair;
+        // A node that is cut off from most others may misjudge where shards belong.
         if !batch.view.has_majority() {
             return;
         }
-        let moved = if repair.record.is_leaving() {
+        let changed_nodes = if repair.record.is_leaving() {
             self.while_watching_alerts(departure::hand_over_all(repair, batch)).await
         } else {
             let moves = self.ledger.moves(&repair.situation(), batch, cause, repair.store.is_full());
             self.move_all(batch, moves).await
         };
-        self.has_moved |= moved.values().any(|changed| !changed.is_empty());
-        notify::moved(repair, &mut self.ledger, batch, moved).await;
+        self.has_moved |= changed_nodes.values().any(|changed| !changed.is_empty());
+        notify::moved(repair, &mut self.ledger, batch, changed_nodes).await;
     }
 
     /// Executes `moves`, each a stripe, a shard's index and its move. Returns the nodes whose shards have changed.
@@ -38,38 +43,56 @@ impl Survey<'_> {
         let repair = self.repair;
         let view = &batch.view;
         let was_full = self.repair.store.is_full();
-        repair.ctx.metrics.moving_shards.set(moves.iter().filter(|(.., action)| action.is_send()).count() as i64);
-        // A home that does not answer, or fails its proof, is skipped for the rest of the batch.
+        repair
+            .ctx
+            .metrics
+            .moving_shards
+            .set(moves.iter().filter(|(.., shard_move)| shard_move.is_send()).count() as i64);
         let mut moved = NodesByStripe::new();
-        let mut skipped = BTreeSet::new();
-        for (stripe, index, action) in moves {
-            let home = action.home();
+        // A home that does not answer, or fails its proof, is skipped for the rest of the batch.
+        let mut skipped_homes = BTreeSet::new();
+        for (stripe, index, shard_move) in moves {
+            let home = shard_move.home();
             // Moves that were chosen for a full disk drop copies sooner, so they no longer apply once it has space.
             let is_outdated = was_full && !repair.store.is_full();
-            if self.yield_to_repair().await || is_outdated || skipped.contains(&home) {
+            let has_urgent_work = self.yield_to_repair().await;
+            match shard_move {
                 // The recheck brings the stripe back in the next pass.
-                self.ledger.locations.mark_for_recheck(stripe, [home]);
-            } else if action.is_send() {
-                // The home's claim is ignored if it has failed an audit. If it now proves the shard, nothing needs to
-                // be sent.
-                let claims_it = has(&batch.stripes[&stripe].evicted, &home, index);
-                let has_it = claims_it && challenge::proves_reliably(repair, view, stripe, home, index).await;
-                let send = rebuild::send(repair, view, stripe, index, home);
-                match if has_it { SendResult::Taken } else { self.while_watching_alerts(send).await } {
+                _ if has_urgent_work || is_outdated || skipped_homes.contains(&home) => {
+                    self.ledger.locations.mark_for_recheck(stripe, [home])
+                }
+                Surplus::Send { .. } => match self.send_home(batch, stripe, index, home).await {
                     SendResult::Taken => _ = moved.entry(stripe).or_default().insert(home),
                     SendResult::NoAnswer => {
                         self.ledger.locations.mark_for_recheck(stripe, [home]);
-                        skipped.insert(home);
+                        skipped_homes.insert(home);
                     }
                     SendResult::Refused => {}
+                },
+                Surplus::Release { .. } => {
+                    let is_trashed =
+                        self.while_watching_alerts(rebuild::hand_over(repair, view, stripe, index, home)).await;
+                    if is_trashed {
+                        moved.entry(stripe).or_default().extend([view.me, home]);
+                    } else {
+                        skipped_homes.insert(home);
+                    }
                 }
-            } else if self.while_watching_alerts(rebuild::hand_over(repair, view, stripe, index, home)).await {
-                moved.entry(stripe).or_default().extend([view.me, home]);
-            } else {
-                skipped.insert(home);
             }
-            repair.ctx.metrics.moving_shards.sub(action.is_send().into());
+            repair.ctx.metrics.moving_shards.sub(shard_move.is_send().into());
         }
         moved
+    }
+
+    /// Sends a shard to its home, unless the home proves that it has the shard already.
+    async fn send_home(&mut self, batch: &AssessedBatch, stripe: StripeId, index: usize, home: NodeId) -> SendResult {
+        let repair = self.repair;
+        let view = &batch.view;
+        // The assessment ignores a claim that has failed an audit, so the home may have the shard after all.
+        let has_ignored_claim = has(&batch.stripes[&stripe].evicted, &home, index);
+        if has_ignored_claim && challenge::proves_reliably(repair, view, stripe, home, index).await {
+            return SendResult::Taken;
+        }
+        self.while_watching_alerts(rebuild::send(repair, view, stripe, index, home)).await
     }
 }

@@ -33,7 +33,7 @@ pub(super) struct Shedding {
     /// The number of consecutive laps that moved nothing.
     failures: u32,
     /// The end of the pause after such a lap.
-    retry: Option<Instant>,
+    retry_at: Option<Instant>,
     /// Whether shedding has run out of time, and should continue when the task is idle.
     pub(crate) is_cut_short: bool,
 }
@@ -41,7 +41,7 @@ pub(super) struct Shedding {
 impl Shedding {
     /// Ends the pause, because a node has come up or gained free space.
     pub(super) fn retry_now(&mut self) {
-        self.retry = None;
+        self.retry_at = None;
     }
 
     /// Returns whether no node takes the excess.
@@ -52,7 +52,7 @@ impl Shedding {
     /// Ends a lap. If it has moved nothing, starts a pause that begins at `interval` and doubles each time.
     fn end_lap(&mut self, now: Instant, interval: Duration) {
         self.failures = if self.has_moved { 0 } else { self.failures + 1 };
-        self.retry = (self.failures > 0).then(|| now + refusals::backoff(interval, self.failures));
+        self.retry_at = (self.failures > 0).then(|| now + refusals::backoff(interval, self.failures));
         self.after = None;
         self.has_moved = false;
     }
@@ -75,41 +75,42 @@ impl Survey<'_> {
         }
         let view = repair.membership.view();
         // Rebalance and repair come first.
-        let waits = repair.record.is_leaving() || !view.has_majority() || !self.ledger.is_settled(&view);
-        if waits || self.shedding.retry.is_some_and(|retry| began < retry) {
+        let must_wait = repair.record.is_leaving() || !view.has_majority() || !self.ledger.is_settled(&view);
+        if must_wait || self.shedding.retry_at.is_some_and(|retry_at| began < retry_at) {
             return;
         }
         while repair.record.excess_bytes() > 0 && Instant::now() < until {
             let usage = repair.store.usage();
             // The excess as a number of shards of average size. A batch has twice as many stripes, to give a choice.
-            let enough = repair.record.excess_bytes() / (usage.live / usage.shards.max(1)).max(1);
-            let stripes =
-                repair.store.stripes(self.shedding.after, (2 * enough as usize).clamp(MIN_BATCH, ASSESSMENT_BATCH));
+            let excess_shards = repair.record.excess_bytes() / (usage.live / usage.shards.max(1)).max(1);
+            let stripes = repair
+                .store
+                .stripes(self.shedding.after, (2 * excess_shards as usize).clamp(MIN_BATCH, ASSESSMENT_BATCH));
             let Some(last) = stripes.last().copied() else {
                 self.shedding.end_lap(Instant::now(), repair.ctx.config.survey_interval);
                 return;
             };
             let is_live = |stripe: &StripeId| live_indices(&repair.store.shards_of(stripe)).next().is_some();
-            let here: Vec<StripeId> = stripes.into_iter().filter(is_live).collect();
-            if !self.hand_on(&here, until).await {
+            let live_stripes: Vec<StripeId> = stripes.into_iter().filter(is_live).collect();
+            if !self.shed_batch(&live_stripes, until).await {
                 return;
             }
             self.shedding.after = Some(last);
         }
     }
 
-    /// Hands on shards of these stripes, least harmful first. Returns false if it had to yield to other work.
-    async fn hand_on(&mut self, stripes: &[StripeId], until: Instant) -> bool {
+    /// Sheds shards of these stripes, least harmful first. Returns false if it had to yield to other work.
+    async fn shed_batch(&mut self, stripes: &[StripeId], until: Instant) -> bool {
         let batch = self.assess(stripes, AssessmentCause::Verify).await;
         let repair = self.repair;
         let view = &batch.view;
         let situation = self.repair.situation();
-        let mut reliefs: Vec<_> =
+        let mut actions: Vec<_> =
             batch.stripes.keys().flat_map(|stripe| batch.placement(&situation, stripe).shed_actions()).collect();
-        reliefs.sort_unstable();
+        actions.sort_unstable();
         let mut moved = NodesByStripe::new();
         let mut is_finished = true;
-        for (relief, stripe, index) in reliefs {
+        for (action, stripe, index) in actions {
             if repair.record.excess_bytes() == 0 {
                 break;
             }
@@ -117,7 +118,7 @@ impl Survey<'_> {
                 is_finished = false;
                 break;
             }
-            let keeper = match relief {
+            let keeper = match action {
                 ShedAction::Drop { keeper } => Some(keeper),
                 ShedAction::Pass { targets } | ShedAction::Move { targets } => {
                     self.while_watching_alerts(departure::offer(repair, view, stripe, index, targets)).await

@@ -4,6 +4,8 @@
 //! asks the holders whether the stripes still need repair. That overlaps with the last transfers of the previous step,
 //! so the links never wait for an assessment or for one slow stripe. The *ledger* is repair's state, and the *budget*
 //! is the rate limit for background work.
+//!
+//! These steps are slices of time. They are unrelated to the `RepairStep`s of a stripe's plan.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,7 +26,7 @@ use crate::repair::rebuild::{RepairBatch, RepairOrder, RepairResult, STRIPES_AT_
 use crate::repair::{Repair, notify};
 
 /// One step repairs as much as the background budget allows in this time.
-const REPAIR_STEP: Duration = Duration::from_secs(4);
+const STEP_DURATION: Duration = Duration::from_secs(4);
 
 /// The repairs that have been ordered, and whose results are not recorded yet.
 pub(super) struct RunningRepairs {
@@ -32,22 +34,25 @@ pub(super) struct RunningRepairs {
     stripes: BTreeSet<StripeId>,
     results: FuturesUnordered<oneshot::Receiver<RepairResult>>,
     /// The start of the current speed measurement.
-    since: Instant,
-    /// How often transfers had waited for a pause by the user, at that start.
-    pauses: u64,
+    measured_since: Instant,
+    /// The user can pause background work. This is the throttle's count of such pauses at that start.
+    pause_count_at_start: u64,
 }
 
 impl RunningRepairs {
     /// Returns an empty set, and the receiver of its orders. The channel holds all repairs that can be running.
     pub(super) fn new() -> (Self, mpsc::Receiver<RepairOrder>) {
-        let (orders, ordered) = mpsc::channel(MAX_BATCH + STRIPES_AT_ONCE);
+        let (orders, order_receiver) = mpsc::channel(MAX_BATCH + STRIPES_AT_ONCE);
         let results = FuturesUnordered::new();
-        (Self { orders, stripes: BTreeSet::new(), results, since: Instant::now(), pauses: 0 }, ordered)
+        (
+            Self { orders, stripes: BTreeSet::new(), results, measured_since: Instant::now(), pause_count_at_start: 0 },
+            order_receiver,
+        )
     }
 
     fn measure_from_now(&mut self, repair: &Repair) {
-        self.since = Instant::now();
-        self.pauses = repair.throttle.pause_count();
+        self.measured_since = Instant::now();
+        self.pause_count_at_start = repair.throttle.pause_count();
     }
 }
 
@@ -62,18 +67,25 @@ impl Survey<'_> {
         for stripe in &self.running.stripes {
             self.ledger.queue.remove(stripe);
         }
-        let due = self.ledger.queue.take(self.repair.ctx.config.background_budget * REPAIR_STEP.as_secs());
+        let budget_bytes = self.repair.ctx.config.background_budget * STEP_DURATION.as_secs();
+        let due = self.ledger.queue.take(budget_bytes);
         if !due.is_empty() {
             self.order(&due).await;
         }
         if !due.is_empty() || self.has_repairs() {
-            // `left` repairs may go on running while the next step is assessed. It is less than twice this step's size,
-            // because on a low budget one stripe takes minutes, and a more urgent one must not wait behind many.
-            let left =
-                if self.ledger.queue.is_empty() { 0 } else { STRIPES_AT_ONCE.min((2 * due.len()).saturating_sub(1)) };
-            self.record_results(left).await;
+            self.record_results(self.max_overlapping_repairs(due.len())).await;
         }
         self.last_repair_step = Instant::now();
+    }
+
+    /// Returns how many repairs may go on running while the next step is assessed, after a step of `step_size` stripes.
+    fn max_overlapping_repairs(&self, step_size: usize) -> usize {
+        if self.ledger.queue.is_empty() {
+            return 0;
+        }
+        // Stay below two steps' worth. On a low budget one stripe takes minutes, and a more urgent one must not wait
+        // behind many.
+        STRIPES_AT_ONCE.min((2 * step_size).saturating_sub(1))
     }
 
     /// Assesses these stripes a last time, and orders the repairs that they still need.
@@ -83,8 +95,7 @@ impl Survey<'_> {
             self.running.measure_from_now(repair);
         }
         let batch = Arc::new(RepairBatch::new(self.assess(stripes, AssessmentCause::Repair).await));
-        // With the cause `Repair`, this moves nothing. It only marks misplaced shards to be checked again.
-        self.ledger.moves(&repair.situation(), &batch.assessed, AssessmentCause::Repair, false);
+        self.mark_misplaced(&batch.assessed);
         // Restore the queue's order. It differs between nodes, so they seldom want the same stripe at once.
         let mut plans = batch.assessed.plans.clone();
         plans.sort_by_key(|(stripe, _)| stripes.iter().position(|queued| queued == stripe));
@@ -101,22 +112,23 @@ impl Survey<'_> {
         }
     }
 
-    /// Waits until only `left` repairs are running. Reports the finished ones to the ledger and to peers.
-    async fn record_results(&mut self, left: usize) {
+    /// Waits until only `max_still_running` repairs are running. Reports the finished ones to the ledger and to peers.
+    async fn record_results(&mut self, max_still_running: usize) {
         let repair = self.repair;
         let mut results = std::mem::take(&mut self.running.results);
-        let count = results.len().saturating_sub(left);
+        let count = results.len().saturating_sub(max_still_running);
         let ended: Vec<_> = self.while_watching_alerts(results.by_ref().take(count).collect()).await;
         self.running.results = results;
         let ended = Vec::from_iter(ended.into_iter().flatten());
         let bytes = ended.iter().map(|result| self.record_result(result)).sum();
         repair.ctx.metrics.repair_queue.set(self.ledger.backlog() as i64);
-        let changes = Vec::from_iter(ended.iter().map(|it| (&it.batch.assessed, it.stripe, it.changed.clone())));
+        let changes =
+            Vec::from_iter(ended.iter().map(|result| (&result.batch.assessed, result.stripe, result.changed.clone())));
         notify::moved_in_batches(repair, &mut self.ledger, changes).await;
         self.publish_if_due();
         // A failure or a pause by the user says nothing about the speed of the links.
-        if bytes > 0 && repair.throttle.pause_count() == self.running.pauses {
-            repair.speed.lock().add(bytes, self.running.since.elapsed());
+        if bytes > 0 && repair.throttle.pause_count() == self.running.pause_count_at_start {
+            repair.speed.lock().add(bytes, self.running.measured_since.elapsed());
         }
         if count > 0 {
             self.running.measure_from_now(repair);
@@ -132,15 +144,19 @@ impl Survey<'_> {
         self.ledger.record_outcome(&self.repair.situation(), stripe, outcome, !changed.is_empty());
         self.running.stripes.remove(&stripe);
         self.has_moved |= !changed.is_empty();
-        let plan =
-            batch.assessed.plans.iter().find(|(planned, _)| *planned == stripe && outcome == RepairOutcome::Whole);
-        let rebuilds = plan.filter(|(_, it)| it.steps.iter().any(|step| matches!(step, RepairStep::Rebuild { .. })));
-        rebuilds.map_or(0, |(_, plan)| repair_cost(&batch.assessed.stripes[&stripe], plan.steps.len()))
+        if outcome != RepairOutcome::Whole {
+            return 0;
+        }
+        let Some((_, plan)) = batch.assessed.plans.iter().find(|(planned, _)| *planned == stripe) else { return 0 };
+        // Taking shards out of the trash moves no bytes.
+        let has_rebuilt = plan.steps.iter().any(|step| matches!(step, RepairStep::Rebuild { .. }));
+        if has_rebuilt { repair_cost(&batch.assessed.stripes[&stripe], plan.steps.len()) } else { 0 }
     }
 
-    /// Runs a repair step now and then, because moves can take hours. Returns whether a loss must be assessed first.
+    /// Runs a repair step now and then. Rebalancing calls this between its moves, which can take hours in total.
+    /// Returns whether it should stop, because a shard was lost or a node has gone down.
     pub(super) async fn yield_to_repair(&mut self) -> bool {
-        if self.last_repair_step.elapsed() >= REPAIR_STEP {
+        if self.last_repair_step.elapsed() >= STEP_DURATION {
             self.repair_step().await;
         }
         self.publish_if_due();

@@ -11,37 +11,37 @@ const PRIOR_AUDITS: usize = 60;
 
 impl World<'_> {
     /// Schedules a node's silent loss, if the model has such losses.
-    pub(super) fn schedule_silent_loss(&mut self, number: usize) {
+    pub(super) fn schedule_silent_loss(&mut self, node_index: usize) {
         if let Some(average) = self.model.silent_loss_after {
             let time = self.now + self.draw_time(average.as_secs_f64());
-            self.schedule(time, Event::SilentLoss(number));
+            self.schedule(time, Event::SilentLoss(node_index));
         }
     }
 
     /// The node loses its shards but keeps claiming them.
-    pub(super) fn lose_silently(&mut self, number: usize) {
-        if self.nodes[number].died_at.is_some() {
+    pub(super) fn lose_silently(&mut self, node_index: usize) {
+        if self.nodes[node_index].died_at.is_some() {
             return;
         }
-        self.nodes[number].silently_lost_at = Some(self.now);
-        let exposed = self.now + self.until_excluded(number).as_secs();
-        self.schedule(exposed, Event::LossDetected(number));
-        for stripe in self.nodes[number].held.clone() {
+        self.nodes[node_index].silently_lost_at = Some(self.now);
+        let exposed_at = self.now + self.draw_time_until_excluded(node_index).as_secs();
+        self.schedule(exposed_at, Event::LossDetected(node_index));
+        for stripe in self.nodes[node_index].held.clone() {
             self.update_stripe(stripe);
         }
     }
 
     /// Draws the time until a node has failed so many audits that its peers no longer count its shards. One peer
     /// represents all, since each audits on its own at the same rate.
-    fn until_excluded(&mut self, number: usize) -> Duration {
+    fn draw_time_until_excluded(&mut self, node_index: usize) -> Duration {
         let scores = PeerScores::default();
-        let node = self.nodes[number].id;
+        let node = self.nodes[node_index].id;
         for _ in 0..PRIOR_AUDITS {
             scores.record_audit(node, true);
         }
         let shards = (self.model.stored / self.model.shard_len()).clamp(1, AUDITS_PER_CYCLE);
         let peers = self.members().saturating_sub(1).max(1);
-        let up = match self.model.churn {
+        let uptime_fraction = match self.model.churn {
             Churn::Random { away, .. } => 1.0 - away,
             Churn::Trace(_) => 1.0,
         };
@@ -53,17 +53,20 @@ impl World<'_> {
                 Trust::Suspect => INTERVAL.as_secs_f64() / SUSPECT_AUDITS_PER_ROUND as f64,
                 Trust::Excluded => return Duration::from_secs(time),
             };
-            time += self.draw_time(pause / up);
+            time += self.draw_time(pause / uptime_fraction);
             scores.record_audit(node, false);
         }
     }
 
     /// An exposed node counts as dead, and repair does not wait for it.
-    pub(super) fn detect_loss(&mut self, number: usize) {
-        let Some(spoiled) = self.nodes[number].silently_lost_at.filter(|_| self.nodes[number].died_at.is_none()) else {
-            return;
-        };
-        self.report.detection_times.count(self.now - spoiled);
-        self.kill(number, true);
+    pub(super) fn detect_loss(&mut self, node_index: usize) {
+        let node = &self.nodes[node_index];
+        if node.died_at.is_none()
+            && let Some(lost_at) = node.silently_lost_at
+        {
+            self.report.detection_times.count(self.now - lost_at);
+            let is_known_to_peers = true;
+            self.kill(node_index, is_known_to_peers);
+        }
     }
 }

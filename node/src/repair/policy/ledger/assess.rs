@@ -7,6 +7,12 @@
 //! them. Turn 0 repairs, and the others take over after a delay. A stripe is *complete* if k of its shards are known to
 //! have existed, and *whole* if all n are reachable. An *absent* node is down, while an *unresponsive* one is believed
 //! to be up but did not answer. An *excluded* node has failed too many audits.
+//!
+//! An assessment's *cause* matters here in three ways. A search has asked more nodes than the likely holders. `Loss`
+//! means that a shard is known to be gone, so there is no grace period. `Repair` is the last check before the rebuild,
+//! so its plans are carried out, while those of all other causes are only scheduled.
+
+mod shortage;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,17 +23,17 @@ use potluck_proto::stripe::Scheme;
 use potluck_proto::verdict::shortfall::Reason;
 use tokio::time::Instant;
 
+use self::shortage::record_shortage;
 use super::RepairLedger;
 use crate::membership::scores::Trust;
 use crate::repair::policy::agenda::AssessmentCause;
-use crate::repair::policy::census::{Census, CensusBatch, HeadReference, has, repair_cost, shards};
+use crate::repair::policy::census::{Census, CensusBatch, HeadReference, repair_cost, shards};
 use crate::repair::policy::context::RepairContext;
-use crate::repair::policy::grace::{GraceInputs, Urgency};
 use crate::repair::policy::locations::StripeSummary;
 use crate::repair::policy::moves::AssessedBatch;
 use crate::repair::policy::plan::{RepairObstacle, RepairPlan, StripeCondition, StripeFacts, holders, plan};
-use crate::repair::policy::reason::{Deficit, ShortageFacts, reason};
-use crate::repair::policy::{grace, refusals, sharing};
+use crate::repair::policy::reason::Deficit;
+use crate::repair::policy::{grace, refusals};
 
 /// What is remembered of a stripe that lacks shards.
 #[derive(Debug, Clone, Copy)]
@@ -67,7 +73,7 @@ impl Shortage {
     /// Returns whether the stripe is at risk, or its repair is stuck for lack of nodes.
     pub(super) fn needs_arrivals(&self) -> bool {
         matches!(self.summary.condition, StripeCondition::AtRisk | StripeCondition::Unreadable)
-            || self.deficit.is_some_and(|lack| matches!(lack.reason, Reason::CutOff | Reason::TooFewNodes))
+            || self.deficit.is_some_and(|deficit| matches!(deficit.reason, Reason::CutOff | Reason::TooFewNodes))
     }
 }
 
@@ -94,11 +100,11 @@ struct Assessment<'a> {
     /// The same nodes, in the form that filters a preference list.
     present: PresentNodes,
     /// The peers that are not fully trusted.
-    doubted: BTreeMap<NodeId, Trust>,
+    distrusted: BTreeMap<NodeId, Trust>,
     /// Whether some member is unresponsive: see `grace::is_any_unresponsive`.
-    is_any_silent: bool,
+    has_unresponsive_member: bool,
     /// Whether some member is absent.
-    is_any_away: bool,
+    has_absent_member: bool,
     /// Whether this node reaches more than half of the ring.
     has_majority: bool,
 }
@@ -108,14 +114,19 @@ impl<'a> Assessment<'a> {
         let view = &context.view;
         let lineages = &answers.lineages;
         let (answered, unanswered) = lineages.keys().partition(|node| lineages[node].is_some());
-        let heard = &view.up.keys().copied().collect::<BTreeSet<_>>() - &unanswered;
-        let up = &heard - &context.scores.excluded();
+        let responsive = &view.up.keys().copied().collect::<BTreeSet<_>>() - &unanswered;
+        let up = &responsive - &context.scores.excluded();
         let members = || view.table.members().map(|record| record.node());
         Self {
             present: view.ring.present(|node| up.contains(node)),
-            doubted: context.scores.distrusted(),
-            is_any_silent: grace::is_any_unresponsive(members(), view.up.keys().copied(), &heard, context.uptime),
-            is_any_away: members().any(|node| !view.is_up(&node)),
+            distrusted: context.scores.distrusted(),
+            has_unresponsive_member: grace::is_any_unresponsive(
+                members(),
+                view.up.keys().copied(),
+                &responsive,
+                context.uptime,
+            ),
+            has_absent_member: members().any(|node| !view.is_up(&node)),
             has_majority: view.has_majority(),
             context,
             cause,
@@ -132,7 +143,7 @@ struct ShortStripe<'a> {
     stripe: StripeId,
     census: &'a Census,
     plan: RepairPlan,
-    judgement: StripeSummary,
+    summary: StripeSummary,
     /// This node's position among the leaders.
     turn: Option<usize>,
     /// Whether the stripe was never seen whole, so that its upload may still be running.
@@ -161,8 +172,8 @@ impl RepairLedger {
                 census.ignore_node(*node);
             }
             let live: BTreeSet<usize> = shards(&census.live).map(|(_, index)| index).collect();
-            let asleep = self.locations.within_grace(stripe, self.absence_grace(context, stripe), context.now);
-            for (index, node) in asleep.filter(|(index, _)| !live.contains(index)) {
+            let absent_shards = self.locations.within_grace(stripe, self.absence_grace(context, stripe), context.now);
+            for (index, node) in absent_shards.filter(|(index, _)| !live.contains(index)) {
                 census.absent.entry(node).or_default().insert(index);
             }
         }
@@ -171,7 +182,7 @@ impl RepairLedger {
         let mut plans = Vec::new();
         for (stripe, census) in &answers.stripes {
             if let Some(short) = self.plan_stripe(&assessment, *stripe, census)
-                && self.record_shortage(&assessment, &short)
+                && record_shortage(self, &assessment, &short)
             {
                 plans.push((*stripe, short.plan));
             }
@@ -189,13 +200,13 @@ impl RepairLedger {
     ) -> Option<ShortStripe<'a>> {
         let context = assessment.context;
         let scheme = census.scheme;
-        let walk = context.preference_list(&stripe, scheme);
+        let preference_list = context.preference_list(&stripe, scheme);
         let refusing = context.refusals.of(census.vault, census.len, context.now);
         let present = context.view.ring.stripe_preference_list(&stripe, scheme).among(&assessment.present);
-        let mut stand_ins: Vec<NodeId> = present.iter().filter(|node| context.accepts(node, &refusing)).collect();
-        stand_ins.sort_by_key(|node| assessment.doubted.contains_key(node));
+        let mut fallbacks: Vec<NodeId> = present.iter().filter(|node| context.accepts(node, &refusing)).collect();
+        fallbacks.sort_by_key(|node| assessment.distrusted.contains_key(node));
         let complete = census.complete || self.locations.was_whole(&stripe);
-        let facts = StripeFacts { fallbacks: &stand_ins, complete, ..census.facts(&walk, &assessment.up) };
+        let facts = StripeFacts { fallbacks: &fallbacks, complete, ..census.facts(&preference_list, &assessment.up) };
         let mut plan = plan(&facts);
 
         // The vault is being deleted, and other nodes have already deleted their shards. So this is no loss.
@@ -203,13 +214,7 @@ impl RepairLedger {
             self.end_shortage(&stripe);
             return None;
         }
-
-        // If the likely holders do not have all shards, search more nodes before concluding that any is missing. A home
-        // that has been absent since this node started may have one.
-        let homes = walk.iter().take(scheme.n());
-        let unheard = homes.filter(|home| !context.view.is_up(home) && !self.locations.has_reported(home)).count();
-        let is_first_assessment = !assessment.cause.searches() && self.locations.scheme(&stripe).is_none();
-        if is_first_assessment && complete && plan.reachable + unheard < scheme.n() {
+        if needs_wider_search(self, assessment, &stripe, &facts, plan.reachable) {
             self.agenda.add(stripe, context.now, AssessmentCause::Search);
             return None;
         }
@@ -220,17 +225,18 @@ impl RepairLedger {
             // Repair may still complete it, but nothing is at risk.
             plan.condition = StripeCondition::Unconfirmed;
         }
-        let has_no_taker = matches!(plan.obstacle, Some(RepairObstacle::TooFewNodes | RepairObstacle::NoSpace));
-        if has_no_taker && context.view.lacks_only_optional_copy(scheme, scheme.n() - plan.missing) {
+        // A stripe counts as whole if all that it lacks is an optional copy for which there is no node.
+        let has_no_target = matches!(plan.obstacle, Some(RepairObstacle::TooFewNodes | RepairObstacle::NoSpace));
+        if has_no_target && context.view.lacks_only_optional_copy(scheme, scheme.n() - plan.missing) {
             plan.condition = StripeCondition::Whole;
         }
 
         let turn = plan.leaders.iter().position(|node| *node == context.view.me);
         let first = plan.leaders.first().copied().unwrap_or(context.view.me);
-        let judgement =
+        let summary =
             StripeSummary { condition: plan.condition, first, spare: plan.reachable.saturating_sub(scheme.k()) };
         if self.pass.pending.remove(&stripe) && turn == Some(0) {
-            self.count(context, &stripe, judgement);
+            self.count(context, &stripe, summary);
         }
         if plan.condition.needs_no_repair() {
             self.locations.set_whole(&stripe);
@@ -241,7 +247,7 @@ impl RepairLedger {
             stripe,
             census,
             plan,
-            judgement,
+            summary,
             turn,
             may_be_uploading: !complete,
             is_over_quota: refusing.over_quota,
@@ -257,10 +263,12 @@ impl RepairLedger {
         census: &Census,
         reachable: usize,
     ) -> bool {
-        let acknowledged = census.scheme.degraded_minimum();
+        let min_acknowledged_shards = census.scheme.degraded_minimum();
         match census.head_reference {
-            HeadReference::Pending => reachable < acknowledged,
-            HeadReference::NotSeen => reachable + self.possibly_placed(context, stripe, census.scheme) < acknowledged,
+            HeadReference::Pending => reachable < min_acknowledged_shards,
+            HeadReference::NotSeen => {
+                reachable + self.possibly_placed(context, stripe, census.scheme) < min_acknowledged_shards
+            }
             HeadReference::Unknown => false,
         }
     }
@@ -273,8 +281,8 @@ impl RepairLedger {
             self.locations.nodes_to_recheck(stripe).into_iter().flatten().filter(|node| view.is_up(node)).count();
 
         // An upload may have used the homes and the first few fallback nodes.
-        let walk = view.ring.stripe_preference_list(stripe, scheme);
-        let candidates = walk.iter().filter(|node| view.table.takes_shards(node) || !view.is_up(node));
+        let preference_list = view.ring.stripe_preference_list(stripe, scheme);
+        let candidates = preference_list.iter().filter(|node| view.table.takes_shards(node) || !view.is_up(node));
         let absent = candidates.take(scheme.n() + scheme.m() / 2).filter(|node| !view.is_up(node)).count();
 
         unresponsive + absent.max(self.locations.away(stripe).count()) + self.locations.lost_count(stripe)
@@ -290,21 +298,21 @@ impl RepairLedger {
 
         // An unresponsive holder is asked again. Otherwise the next pass would count its shard from memory. While some
         // shard's holder is unknown, it may be any unresponsive node.
-        let silent = assessment.unanswered.iter().filter(|node| assessment.answers.was_asked(node, &stripe));
+        let unresponsive = assessment.unanswered.iter().filter(|node| assessment.answers.was_asked(node, &stripe));
         let may_hold =
             |node| position(node) < n || locations.holds(node, &stripe) || locations.has_unknown_holder(&stripe);
-        let to_recheck: Vec<NodeId> = silent.filter(|node| may_hold(node)).copied().collect();
+        let to_recheck: Vec<NodeId> = unresponsive.filter(|node| may_hold(node)).copied().collect();
         locations.mark_for_recheck(stripe, to_recheck);
         if assessment.cause == AssessmentCause::Loss {
             locations.record_loss(&stripe);
         }
 
         // Assume that shards which nobody claims are on the homes that have been absent since this node started.
-        let mut unsure: BTreeSet<usize> = locations.unknown_indices(&stripe).collect();
+        let mut unclaimed_indices: BTreeSet<usize> = locations.unknown_indices(&stripe).collect();
         for (position_in_list, home) in facts.preference_list.iter().take(n).enumerate() {
             if !context.view.is_up(home)
                 && !locations.has_reported(home)
-                && let Some(index) = unsure.take(&position_in_list).or_else(|| unsure.pop_first())
+                && let Some(index) = unclaimed_indices.take(&position_in_list).or_else(|| unclaimed_indices.pop_first())
             {
                 let generation = context.view.table.record(home).map(|record| record.generation);
                 locations.assume_holder(
@@ -323,150 +331,6 @@ impl RepairLedger {
         self.queue.remove(stripe);
     }
 
-    /// Records that a stripe lacks shards, and why. Returns whether its plan is to be carried out now.
-    fn record_shortage(&mut self, assessment: &Assessment<'_>, short: &ShortStripe<'_>) -> bool {
-        let &RepairContext { now, config, .. } = assessment.context;
-        let &ShortStripe { stripe, census, ref plan, judgement, .. } = short;
-        let before = self.shortages.get(&stripe).copied();
-        let is_first = short.turn == Some(0);
-        if before.is_none() && plan.condition == StripeCondition::Unreadable && is_first {
-            let reachable = plan.reachable;
-            let needed = census.scheme.k();
-            tracing::debug!(stripe = %stripe, reachable, needed, "unreadable until more of its holders are back");
-        }
-
-        let since = before.map_or(now, |before| before.since);
-        // Keep the recheck time that was planned before, unless this assessment was a search.
-        let planned = before.map(|before| before.recheck).filter(|time| !assessment.cause.searches() && *time > now);
-        let mut shortage = Shortage {
-            since,
-            ready: before.and_then(|before| before.ready).filter(|_| !plan.steps.is_empty()),
-            summary: judgement,
-            was_live_here: shards(&census.live).any(|(node, _)| node == assessment.context.view.me),
-            asked: now,
-            recheck: planned.unwrap_or(now + grace::recheck_interval(now - since, config.survey_interval)),
-            bytes: if is_first && !plan.steps.is_empty() { short.cost() } else { 0 },
-            deficit: None,
-            failures: before.map_or(0, |before| before.failures),
-            retry: before.and_then(|before| before.retry).filter(|until| now < *until),
-        };
-        // The pause grows with a shortage's age, but a holder that is up and has missed one request is asked again
-        // soon.
-        if assessment.unanswered.iter().any(|node| assessment.answers.was_asked(node, &stripe)) {
-            shortage.recheck = shortage.recheck.min(now + grace::UNRESPONSIVE_GRACE);
-        }
-        shortage.recheck =
-            shortage.recheck.min(self.absence_deadline(assessment.context, &stripe).unwrap_or(shortage.recheck));
-
-        let malformed = self.malformed.contains(&stripe);
-        // This node's turn, if there is anything to repair. `until` is when it will next try.
-        let turn = short.turn.filter(|_| !plan.steps.is_empty() && !malformed);
-        let until = match (turn, shortage.retry) {
-            (Some(_), Some(retry)) => {
-                shortage.recheck = shortage.recheck.min(retry);
-                Some(retry)
-            }
-            (Some(turn), None) if assessment.cause != AssessmentCause::Repair => {
-                self.schedule(assessment, short, turn, &mut shortage)
-            }
-            _ => None,
-        };
-
-        // Only the first leader reports what is missing.
-        // An abandoned upload, or the data of an ended vault, is not reported as missing.
-        if is_first && plan.condition != StripeCondition::Unconfirmed && !(short.is_over_quota && census.is_ending) {
-            let waits = until.is_some_and(|until| until > now + grace::UNRESPONSIVE_GRACE);
-            let reason = reason(ShortageFacts {
-                obstacle: plan.obstacle,
-                malformed,
-                waits,
-                over_quota: short.is_over_quota,
-                majority: assessment.has_majority,
-            });
-            let until =
-                until.or_else(|| self.absence_deadline(assessment.context, &stripe)).filter(|_| reason == Reason::Away);
-            shortage.deficit = Some(Deficit { reason, bytes: plan.missing as u64 * u64::from(census.len), until });
-        }
-        self.shortages.insert(stripe, shortage);
-        assessment.cause == AssessmentCause::Repair && turn.is_some() && shortage.retry.is_none()
-    }
-
-    /// Queues a stripe and returns `None` if its grace period is over and this node's `turn` has come. Otherwise
-    /// returns when that will be, and arranges another assessment.
-    fn schedule(
-        &mut self,
-        assessment: &Assessment<'_>,
-        short: &ShortStripe<'_>,
-        turn: usize,
-        shortage: &mut Shortage,
-    ) -> Option<Instant> {
-        let context @ &RepairContext { now, config, .. } = assessment.context;
-        let &ShortStripe { stripe, census, ref plan, .. } = short;
-        let patience = self.absence_grace(context, &stripe);
-        let absent_holders = || self.locations.within_grace(&stripe, patience, now);
-        let asleep = shards(&census.absent).count();
-        let is_loss_known = assessment.cause == AssessmentCause::Loss;
-        // The plan was made before `learn` assumed further absent holders. The next assessment includes them.
-        if !is_loss_known && absent_holders().count() > asleep {
-            return self.absence_deadline(context, &stripe);
-        }
-
-        // Shards whose holder is unknown may be on an absent node, unless repair has waited long enough for them.
-        let away = assessment.is_any_away
-            && self.locations.has_unknown_holder(&stripe)
-            && !self.window.has_waited(config.repair_lazy_after, now);
-        let possibly_absent = if away { census.scheme.n() } else { asleep };
-        let findings = GraceInputs::new(census.scheme, plan.condition, plan.reachable, possibly_absent);
-        let findings = GraceInputs {
-            away,
-            is_any_unresponsive: assessment.is_any_silent,
-            uploading: short.may_be_uploading,
-            is_loss_known,
-            ..findings
-        };
-        let mut wait = grace::wait(findings, config.repair_lazy_after);
-        if let Some(until) = census.arrives_until
-            && !is_loss_known
-            && !self.locations.was_whole(&stripe)
-        {
-            wait = wait.max(until.saturating_duration_since(shortage.since));
-        }
-
-        shortage.ready = (now - shortage.since >= wait).then(|| shortage.ready.unwrap_or(now));
-        let due = match shortage.ready {
-            // All holders share the repair of large shards, after a short head start for the first.
-            Some(ready) if sharing::is_large(census.len) => {
-                let due = ready + sharing::takeover_delay(turn);
-                if due > now {
-                    // Assess the stripe at that time, or the links would be idle until the next pass.
-                    self.agenda.add(stripe, due, AssessmentCause::Search);
-                }
-                Some(due)
-            }
-            Some(ready) => ready.checked_add(grace::takeover_delay(turn, config.survey_interval)),
-            None => shortage.since.checked_add(wait),
-        }?;
-        if due <= now {
-            let absent_holders = absent_holders().filter(|(index, node)| has(&census.absent, node, *index));
-            let presences = absent_holders.map(|(_, node)| context.scores.uptime(&node));
-            self.queue.insert(stripe, Urgency::new(short.judgement.spare, turn, presences), short.cost());
-            return None;
-        }
-
-        shortage.recheck = shortage.recheck.min(due.max(now + config.survey_interval / 2));
-        let uploaded = shortage.since + grace::UPLOAD_GRACE;
-        // If the upload may still be running, ask the nodes that lack their shard again once it should be over.
-        if short.may_be_uploading && now < uploaded {
-            let awaited = context
-                .likely_holders(&stripe, census.scheme)
-                .into_iter()
-                .filter(|node| !census.live.contains_key(node));
-            self.locations.mark_for_recheck(stripe, awaited);
-            self.agenda.add(stripe, uploaded, AssessmentCause::Search);
-        }
-        Some(due)
-    }
-
     /// Returns how long repair waits for a stripe's absent holders.
     pub(super) fn absence_grace(&self, context: &RepairContext<'_>, stripe: &StripeId) -> Duration {
         self.locations.absence_grace(stripe, context.config.repair_lazy_after, context.now)
@@ -483,24 +347,42 @@ impl RepairLedger {
         self.shortages.get(stripe).map(|shortage| now - shortage.since)
     }
 
-    /// Records how a repair ended, and whether it `placed` any shard. After a failure the next pass finds the reason.
+    /// Records how a repair ended, and whether it `has_placed_shard` any shard. After a failure the next pass finds the
+    /// reason.
     pub(crate) fn record_outcome(
         &mut self,
         context: &RepairContext<'_>,
         stripe: StripeId,
         outcome: RepairOutcome,
-        placed: bool,
+        has_placed_shard: bool,
     ) {
         let Some(shortage) = self.shortages.get_mut(&stripe) else { return };
         shortage.recheck = context.now;
         match outcome {
             RepairOutcome::Whole => self.end_shortage(&stripe),
             RepairOutcome::Partly => {
-                shortage.failures = if placed { 1 } else { shortage.failures + 1 };
+                shortage.failures = if has_placed_shard { 1 } else { shortage.failures + 1 };
                 shortage.retry =
                     Some(context.now + refusals::backoff(context.config.survey_interval / 2, shortage.failures));
             }
             RepairOutcome::Malformed => _ = self.malformed.insert(stripe),
         }
     }
+}
+
+/// Returns whether more nodes must be searched before any shard counts as missing. That is so if this is a complete
+/// stripe's first assessment, and its likely holders do not account for all shards.
+fn needs_wider_search(
+    ledger: &RepairLedger,
+    assessment: &Assessment<'_>,
+    stripe: &StripeId,
+    facts: &StripeFacts<'_>,
+    reachable: usize,
+) -> bool {
+    let n = facts.scheme.n();
+    // A home that has been absent since this node started may have a shard.
+    let is_unreported = |home: &&NodeId| !assessment.context.view.is_up(home) && !ledger.locations.has_reported(home);
+    let unreported_home_count = facts.preference_list.iter().take(n).filter(is_unreported).count();
+    let is_first_assessment = !assessment.cause.searches() && ledger.locations.scheme(stripe).is_none();
+    is_first_assessment && facts.complete && reachable + unreported_home_count < n
 }

@@ -7,6 +7,9 @@
 //! Each kind of work has a *lane* of limited size. Half of it goes to the stripes with the fewest spare shards, and
 //! half to a random sample. Stripes that are left out are only counted, by their *first holder*: the reachable holder
 //! that is first in the preference list. A *short* stripe is one that lacks shards.
+//!
+//! A lane that has left stripes out is *refilled* from time to time: its stripes give up their places, and all compete
+//! again.
 
 use std::collections::{BTreeMap, BinaryHeap};
 use std::time::Duration;
@@ -32,7 +35,7 @@ use crate::throttle::cost::shard_cost;
 pub(crate) const LANE_SIZE: usize = 8192;
 
 /// A window that leaves stripes out is refilled from scratch this often, so that unrepairable stripes do not block it.
-const REDRAW_INTERVAL: Duration = Duration::from_secs(3600);
+const REFILL_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// A multiplier for hashing: an odd number with well-mixed bits.
 const HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -64,8 +67,8 @@ enum Work {
 /// A stripe that competes for a place in the window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Candidate {
-    /// Its spare shards, and whether another node is to repair it. Both are zero in the random half of a lane.
-    rank: (usize, bool),
+    /// The lowest rank wins. It is the default in the random half of a lane.
+    rank: Rank,
     /// A pseudo-random number that breaks ties.
     tiebreak: u64,
     stripe: StripeId,
@@ -73,6 +76,12 @@ struct Candidate {
     can_be_helped: bool,
     /// What is added to the counts if it stays out. `None` unless this node is its first holder.
     tally: Option<Tally>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    spare_shards: usize,
+    is_led_by_peer: bool,
 }
 
 /// What a stripe outside the window contributes to the pass's counts.
@@ -94,17 +103,17 @@ struct Tally {
 #[derive(Default)]
 struct Lane {
     /// How many stripes of this kind stay in the ledger from earlier passes.
-    kept: usize,
+    carried_over_count: usize,
     /// The best candidates by their rank.
     ranked: BinaryHeap<Candidate>,
     /// A random sample of the others.
-    drawn: BinaryHeap<Candidate>,
+    sampled: BinaryHeap<Candidate>,
     /// Whether some candidates were left out.
     has_overflowed: bool,
     /// Whether admitting some of those could help them.
-    has_left_out_helpable: bool,
+    would_refill_help: bool,
     /// Whether this pass refills the lane from scratch.
-    is_redrawn: bool,
+    is_refilling: bool,
 }
 
 /// The state of the window.
@@ -123,8 +132,8 @@ pub(super) struct Window {
     backlog: Option<Instant>,
     /// Makes each pass draw a different random sample.
     salt: u64,
-    /// When the current `REDRAW_INTERVAL` began.
-    redrawn: Option<Instant>,
+    /// When the current `REFILL_INTERVAL` began.
+    refill_interval_began: Option<Instant>,
     /// Why most stripes in the window stayed short in the last pass. The same is assumed for those outside it.
     reason: Option<Reason>,
     /// The number of short stripes outside the window whose first holder is this node.
@@ -136,9 +145,9 @@ pub(super) struct Window {
 /// A stripe's condition according to the inventory.
 struct Triage {
     /// The start of its preference list.
-    walk: SmallVec<[NodeId; 16]>,
+    preference_list: SmallVec<[NodeId; 16]>,
     /// Its holders, at most one for each shard.
-    recalled: InventoryHolders,
+    picked_holders: InventoryHolders,
     /// Its first holder, if one is up.
     first: Option<NodeId>,
     /// What it contributes to the counts.
@@ -146,22 +155,23 @@ struct Triage {
     /// What it needs, or `None` if it is healthy and in place.
     work: Option<Work>,
     /// Whether no shard has two holders, and no holder two shards.
-    is_regular: bool,
+    is_one_to_one: bool,
 }
 
 impl Window {
     /// Begins a pass. A lane that has left stripes out is refilled from scratch after a change of membership, because
     /// other stripes may now be the weakest.
     pub(super) fn begin(&mut self, context: &RepairContext<'_>, has_membership_changed: bool) {
-        let is_old = context.now - *self.redrawn.get_or_insert(context.now) >= REDRAW_INTERVAL;
-        if is_old {
-            self.redrawn = None;
+        let is_refill_due = context.now - *self.refill_interval_began.get_or_insert(context.now) >= REFILL_INTERVAL;
+        if is_refill_due {
+            self.refill_interval_began = None;
         }
-        self.backlog = self.has_pending_repairs().then(|| self.backlog.unwrap_or(context.now));
+        self.backlog = if self.has_pending_repairs() { self.backlog.or(Some(context.now)) } else { None };
         self.has_found_moves = context.leaving;
         for lane in &mut self.lanes {
-            let is_redrawn = (lane.has_overflowed && has_membership_changed) || (lane.has_left_out_helpable && is_old);
-            *lane = Lane { is_redrawn, ..Lane::default() };
+            let is_refilling =
+                (lane.has_overflowed && has_membership_changed) || (lane.would_refill_help && is_refill_due);
+            *lane = Lane { is_refilling, ..Lane::default() };
         }
 
         let own_id = context.view.me.0.first_chunk().copied().map_or(0, u64::from_le_bytes);
@@ -202,8 +212,8 @@ impl Lane {
             if heap.len() > LANE_SIZE / 2 { heap.pop() } else { None }
         };
         // A candidate that the ranked half rejects or evicts gets a second chance in the random half.
-        let second = push(&mut self.ranked, candidate)?;
-        push(&mut self.drawn, Candidate { rank: (0, false), ..second })
+        let rejected = push(&mut self.ranked, candidate)?;
+        push(&mut self.sampled, Candidate { rank: Rank::default(), ..rejected })
     }
 }
 
@@ -218,46 +228,48 @@ impl RepairLedger {
     /// the local store is full.
     pub(crate) fn triage(&mut self, context: &RepairContext<'_>, inventoried: InventoriedStripe, is_full: bool) {
         let stripe = inventoried.stripe;
-        let found = self.classify(context, inventoried, is_full);
-        let is_first = found.first.is_none_or(|first| first == context.view.me);
-        let is_remembered = self.locations.scheme(&stripe).is_some();
+        let triage = self.classify(context, inventoried, is_full);
+        let is_first_holder = triage.first.is_none_or(|first| first == context.view.me);
+        let is_tracked = self.locations.scheme(&stripe).is_some();
         let is_short = self.is_short(&stripe);
-        let Some(work) = found.work else {
+        let Some(work) = triage.work else {
             // The inventory shows a healthy stripe, but the ledger's finding prevails: an audit may have disproved a
             // claim.
             if is_short {
                 return self.visit(context, stripe);
             }
-            if is_remembered {
+            if is_tracked {
                 self.locations.forget(&stripe);
             }
-            if is_first {
-                self.tally(found.tally);
+            if is_first_holder {
+                self.tally(triage.tally);
             }
             return;
         };
         let lane = &mut self.window.lanes[work as usize];
         // A stripe that is already in the ledger stays there, and the ledger's own rules pace its assessments.
-        if is_remembered && !lane.is_redrawn && (is_short || (work == Work::Move && found.tally.cost == 0)) {
-            lane.kept += 1;
+        let only_needs_move = work == Work::Move && triage.tally.cost == 0;
+        if is_tracked && !lane.is_refilling && (is_short || only_needs_move) {
+            lane.carried_over_count += 1;
             return self.visit(context, stripe);
         }
 
-        let tiebreak = (u64::from_le_bytes(stripe.0[8..].first_chunk().copied().unwrap_or_default())
-            ^ self.window.salt)
-            .wrapping_mul(HASH_MULTIPLIER);
-        let tally = is_first.then_some(found.tally);
-        let can_be_helped = work != Work::Wait || found.tally.condition >= StripeCondition::Unreadable;
-        if let Some(out) =
-            lane.offer(Candidate { rank: (found.tally.spare, !is_first), tiebreak, stripe, can_be_helped, tally })
-        {
+        let id_bits = u64::from_le_bytes(stripe.0[8..].first_chunk().copied().unwrap_or_default());
+        let candidate = Candidate {
+            rank: Rank { spare_shards: triage.tally.spare, is_led_by_peer: !is_first_holder },
+            tiebreak: (id_bits ^ self.window.salt).wrapping_mul(HASH_MULTIPLIER),
+            stripe,
+            can_be_helped: work != Work::Wait || triage.tally.condition >= StripeCondition::Unreadable,
+            tally: is_first_holder.then_some(triage.tally),
+        };
+        if let Some(left_out) = lane.offer(candidate) {
             lane.has_overflowed = true;
-            lane.has_left_out_helpable |= out.can_be_helped;
-            if let Some(tally) = out.tally {
+            lane.would_refill_help |= left_out.can_be_helped;
+            if let Some(tally) = left_out.tally {
                 self.tally(tally);
             }
         }
-        if is_remembered {
+        if is_tracked {
             self.end_shortage(&stripe);
             self.locations.forget(&stripe);
         }
@@ -265,28 +277,30 @@ impl RepairLedger {
 
     /// Returns the candidates that fit into the window. The caller must `admit` each of them.
     pub(crate) fn draw(&mut self) -> Vec<StripeId> {
-        let mut drawn = Vec::new();
-        let mut out = Vec::new();
+        let mut selected = Vec::new();
+        let mut left_out = Vec::new();
         for lane in &mut self.window.lanes {
-            let mut all = std::mem::take(&mut lane.ranked).into_sorted_vec();
-            all.extend(std::mem::take(&mut lane.drawn).into_sorted_vec());
-            let free_places = LANE_SIZE.saturating_sub(lane.kept).min(all.len());
-            lane.has_overflowed |= free_places < all.len();
-            lane.has_left_out_helpable |= all[free_places..].iter().any(|candidate| candidate.can_be_helped);
-            out.extend(all.drain(free_places..).filter_map(|candidate| candidate.tally));
-            drawn.extend(all.iter().map(|candidate| candidate.stripe));
+            let mut candidates = std::mem::take(&mut lane.ranked).into_sorted_vec();
+            candidates.extend(std::mem::take(&mut lane.sampled).into_sorted_vec());
+            let free_places = LANE_SIZE.saturating_sub(lane.carried_over_count).min(candidates.len());
+            lane.has_overflowed |= free_places < candidates.len();
+            lane.would_refill_help |= candidates[free_places..].iter().any(|candidate| candidate.can_be_helped);
+            left_out.extend(candidates.drain(free_places..).filter_map(|candidate| candidate.tally));
+            selected.extend(candidates.iter().map(|candidate| candidate.stripe));
         }
-        for tally in out {
+        for tally in left_out {
             self.tally(tally);
         }
-        drawn
+        selected
     }
 
     /// Remembers a stripe as the inventory describes it, and puts it on the agenda.
     pub(crate) fn admit(&mut self, context: &RepairContext<'_>, inventoried: InventoriedStripe, is_full: bool) {
         let stripe = inventoried.stripe;
-        let is_plain = self.remember(context, inventoried, is_full);
-        self.agenda.add(stripe, context.now, if is_plain { AssessmentCause::Change } else { AssessmentCause::Verify });
+        let is_inventory_enough = self.remember(context, inventoried, is_full);
+        // `Change` asks only the nodes whose shards may have changed, while `Verify` asks all holders.
+        let cause = if is_inventory_enough { AssessmentCause::Change } else { AssessmentCause::Verify };
+        self.agenda.add(stripe, context.now, cause);
         self.pass.pending.insert(stripe);
         self.pass.held += 1;
     }
@@ -301,19 +315,25 @@ impl RepairLedger {
     ) -> bool {
         let InventoriedStripe { stripe, held: ShardInfo { scheme, len, .. }, has_lost, .. } = inventoried;
         let holders: SmallVec<[NodeId; 16]> = inventoried.shards.iter().map(|(node, _)| *node).collect();
-        let Triage { walk, recalled, work, is_regular, .. } = self.classify(context, inventoried, is_full);
+        let Triage { preference_list, picked_holders, work, is_one_to_one, .. } =
+            self.classify(context, inventoried, is_full);
         // An absent home may have received its shard since its last report, unless a fallback node has that shard.
-        let homes = &walk[..scheme.n().min(walk.len())];
-        let unasked =
+        let homes = &preference_list[..scheme.n().min(preference_list.len())];
+        let absent_home_count =
             homes.iter().filter(|home| !has_lost && !context.view.is_up(home) && !holders.contains(home)).count();
-        let possibly_absent = unasked.saturating_sub(holders.iter().filter(|node| !homes.contains(node)).count());
-        self.locations.remember(stripe, scheme, len, recalled, possibly_absent, &walk);
+        let possibly_absent =
+            absent_home_count.saturating_sub(holders.iter().filter(|node| !homes.contains(node)).count());
+        self.locations.remember(stripe, scheme, len, picked_holders, possibly_absent, &preference_list);
         // The assessment must ask the nodes that have not reported, and wait if they are unresponsive.
         self.locations.mark_for_recheck(
             stripe,
-            self.window.unreported.keys().copied().filter(|other| walk.contains(other) || holders.contains(other)),
+            self.window
+                .unreported
+                .keys()
+                .copied()
+                .filter(|other| preference_list.contains(other) || holders.contains(other)),
         );
-        is_regular && work != Some(Work::Move)
+        is_one_to_one && work != Some(Work::Move)
     }
 
     /// Adds a stripe outside the ledger to the pass's counts.
@@ -338,42 +358,37 @@ impl RepairLedger {
     fn classify(&self, context: &RepairContext<'_>, mut inventoried: InventoriedStripe, is_full: bool) -> Triage {
         let ShardInfo { scheme, len, complete, .. } = inventoried.held;
         let lazy_after = context.config.repair_lazy_after;
-        let walk: SmallVec<[NodeId; 16]> =
+        let preference_list: SmallVec<[NodeId; 16]> =
             context.view.ring.stripe_preference_list(&inventoried.stripe, scheme).iter().take(4 * scheme.n()).collect();
-        inventoried
-            .shards
-            .retain(|(node, _)| *node == context.view.me || self.window.unreported.get(node) != Some(&true));
-        let is_regular = inventoried.sort_along(&walk);
+        let is_unresponsive = |node: &NodeId| self.window.unreported.get(node) == Some(&true);
+        inventoried.shards.retain(|(node, _)| *node == context.view.me || !is_unresponsive(node));
+        let is_one_to_one = inventoried.sort_and_check_one_to_one(&preference_list);
 
-        let recalled = self.locations.pick_holders(&inventoried.shards);
-        // `there` counts the reachable shards, and `asleep` those on holders that have been absent for less than a
-        // given time. `patience` is how long repair waits for those holders, and `lacking` is the number of shards to
-        // rebuild now.
-        let there = recalled.reachable;
-        let asleep = |grace_period| recalled.within_grace(grace_period, context.now).count();
-        let patience = grace::absence_grace(scheme, lazy_after, |grace_period| there + asleep(grace_period));
-        let condition = StripeCondition::of(scheme, there, there, asleep(lazy_after), complete);
-        let lacking = if there < scheme.k() { 0 } else { scheme.n() - there - asleep(patience) };
+        let picked_holders = self.locations.pick_holders(&inventoried.shards);
+        let reachable = picked_holders.reachable;
+        let absent_for_less_than = |duration| picked_holders.within_grace(duration, context.now).count();
+        let absence_grace =
+            grace::absence_grace(scheme, lazy_after, |duration| reachable + absent_for_less_than(duration));
+        // Each picked holder has one shard, so all reachable shards are on separate nodes.
+        let on_separate_nodes = reachable;
+        let mut condition =
+            StripeCondition::of(scheme, reachable, on_separate_nodes, absent_for_less_than(lazy_after), complete);
+        let rebuild_count =
+            if reachable < scheme.k() { 0 } else { scheme.n() - reachable - absent_for_less_than(absence_grace) };
+        let stuck = if rebuild_count > 0 { self.reason_for_no_target(&inventoried) } else { None };
+        // A stripe counts as whole if all that it lacks is an optional copy for which there is no node.
+        if stuck.is_some() && context.view.lacks_only_optional_copy(scheme, reachable) {
+            condition = StripeCondition::Whole;
+        }
+        let first = self.first_holder(&inventoried, condition, &preference_list);
 
         let is_here = inventoried.shards.iter().any(|(node, _)| *node == context.view.me);
-        let is_free = |node: &NodeId| inventoried.shards.iter().all(|(holder, _)| holder != node);
-        let stuck = (lacking > 0 && !self.window.takers.iter().any(is_free))
-            .then(|| if self.up.iter().any(is_free) { Reason::Full } else { Reason::TooFewNodes });
-        let is_enough = stuck.is_some() && context.view.lacks_only_optional_copy(scheme, there);
-        let condition = if is_enough { StripeCondition::Whole } else { condition };
-
-        // A holder that has failed an audit is unaware of that, and still counts the stripe. So this node leaves the
-        // counting to that holder, but only while the stripe is whole without it.
-        let unproved = inventoried.unproved.iter().filter(|_| condition == StripeCondition::Whole);
-        let holders = inventoried.shards.iter().map(|(node, _)| node).chain(unproved).copied();
-        let first =
-            holders.filter(|node| self.locations.is_reachable(node)).min_by_key(|node| leader_rank(&walk, node));
 
         let work = if context.leaving && is_here {
             Some(Work::Move)
-        } else if lacking > 0 && stuck.is_none() {
+        } else if rebuild_count > 0 && stuck.is_none() {
             Some(Work::Repair)
-        } else if is_here && self.may_move(context, &inventoried, &walk, is_regular, is_full) {
+        } else if is_here && self.may_move(context, &inventoried, &preference_list, is_one_to_one, is_full) {
             Some(Work::Move)
         } else if condition.needs_no_repair() {
             None
@@ -382,13 +397,42 @@ impl RepairLedger {
         };
         let tally = Tally {
             condition,
-            spare: there.saturating_sub(scheme.k()),
-            missing: (scheme.n() - there) as u64 * u64::from(len),
-            cost: if lacking > 0 { (shard_cost(len as usize) * (scheme.k() + lacking)) as u64 } else { 0 },
+            spare: reachable.saturating_sub(scheme.k()),
+            missing: (scheme.n() - reachable) as u64 * u64::from(len),
+            cost: if rebuild_count > 0 { (shard_cost(len as usize) * (scheme.k() + rebuild_count)) as u64 } else { 0 },
             stuck,
-            until: recalled.within_grace(patience, context.now).min().and_then(|since| since.checked_add(patience)),
+            until: picked_holders
+                .within_grace(absence_grace, context.now)
+                .min()
+                .and_then(|since| since.checked_add(absence_grace)),
         };
-        Triage { walk, recalled, first, tally, work, is_regular }
+        Triage { preference_list, picked_holders, first, tally, work, is_one_to_one }
+    }
+
+    /// Returns why no node can take a further shard of a stripe, or `None` if one can.
+    fn reason_for_no_target(&self, inventoried: &InventoriedStripe) -> Option<Reason> {
+        let has_no_shard = |node: &NodeId| inventoried.shards.iter().all(|(holder, _)| holder != node);
+        if self.window.takers.iter().any(has_no_shard) {
+            None
+        } else if self.up.iter().any(has_no_shard) {
+            Some(Reason::Full)
+        } else {
+            Some(Reason::TooFewNodes)
+        }
+    }
+
+    /// Returns a stripe's first holder, which counts it.
+    fn first_holder(
+        &self,
+        inventoried: &InventoriedStripe,
+        condition: StripeCondition,
+        preference_list: &[NodeId],
+    ) -> Option<NodeId> {
+        // A holder that has failed an audit is unaware of that, and still counts the stripe. So this node leaves the
+        // counting to that holder, but only while the stripe is whole without it.
+        let unproved: &[NodeId] = if condition == StripeCondition::Whole { &inventoried.unproved } else { &[] };
+        let holders = inventoried.shards.iter().map(|(node, _)| node).chain(unproved).copied();
+        holders.filter(|node| self.locations.is_reachable(node)).min_by_key(|node| leader_rank(preference_list, node))
     }
 
     /// Returns whether an assessment would send a local shard home, or drop it.
@@ -396,14 +440,14 @@ impl RepairLedger {
         &self,
         context: &RepairContext<'_>,
         inventoried: &InventoriedStripe,
-        walk: &[NodeId],
-        is_regular: bool,
+        preference_list: &[NodeId],
+        is_one_to_one: bool,
         is_full: bool,
     ) -> bool {
-        let homes = &walk[..inventoried.held.scheme.n().min(walk.len())];
+        let homes = &preference_list[..inventoried.held.scheme.n().min(preference_list.len())];
         let is_empty = |home: &&NodeId| inventoried.shards.iter().all(|(node, _)| node != *home);
-        let takes = |home: &NodeId| self.window.takers.contains(home);
-        if is_regular && (homes.contains(&context.view.me) || !homes.iter().filter(is_empty).any(takes)) {
+        let has_space = |home: &NodeId| self.window.takers.contains(home);
+        if is_one_to_one && (homes.contains(&context.view.me) || !homes.iter().filter(is_empty).any(has_space)) {
             return false;
         }
         // Simulate the census that an assessment would take.
@@ -412,8 +456,8 @@ impl RepairLedger {
         census.trash.clear();
         census.homes = homes.iter().copied().collect();
         for (node, index) in inventoried.shards.iter().filter(|(node, _)| !context.view.is_gone(node)) {
-            let place = if self.up.contains(node) { &mut census.live } else { &mut census.absent };
-            place.entry(*node).or_default().insert(*index);
+            let holdings = if self.up.contains(node) { &mut census.live } else { &mut census.absent };
+            holdings.entry(*node).or_default().insert(*index);
         }
         moves::would_move(context, &self.up, &inventoried.stripe, &census, is_full)
     }
@@ -439,23 +483,23 @@ impl InventoriedStripe {
 
     /// Sorts the shards by their holders' positions in the preference list, but holders of several shards last. Returns
     /// whether no shard has two holders, and no holder two shards.
-    fn sort_along(&mut self, walk: &[NodeId]) -> bool {
+    fn sort_and_check_one_to_one(&mut self, preference_list: &[NodeId]) -> bool {
         // Bit i is set once shard i has been seen.
-        let mut indices = 0_u128;
-        let mut is_regular = true;
+        let mut seen_indices = 0_u128;
+        let mut is_one_to_one = true;
         let mut keyed: SmallVec<[_; 12]> = SmallVec::new();
-        for same in self.shards.chunk_by(|one, other| one.0 == other.0) {
-            let place = preference_position(walk, &same[0].0);
-            for shard in same {
-                is_regular &= same.len() == 1 && indices >> shard.1 & 1 == 0;
-                indices |= 1 << shard.1;
-                keyed.push(((same.len() > 1, place), *shard));
+        for shards_of_node in self.shards.chunk_by(|one, other| one.0 == other.0) {
+            let position = preference_position(preference_list, &shards_of_node[0].0);
+            for shard in shards_of_node {
+                is_one_to_one &= shards_of_node.len() == 1 && seen_indices >> shard.1 & 1 == 0;
+                seen_indices |= 1 << shard.1;
+                keyed.push(((shards_of_node.len() > 1, position), *shard));
             }
         }
         keyed.sort_unstable_by_key(|(key, _)| *key);
         for (shard, (_, sorted)) in self.shards.iter_mut().zip(keyed) {
             *shard = sorted;
         }
-        is_regular
+        is_one_to_one
     }
 }

@@ -29,6 +29,15 @@ impl InventoryHolders {
     pub(crate) fn within_grace(&self, grace_period: Duration, now: Instant) -> impl Iterator<Item = Instant> {
         self.away.iter().copied().filter(move |since| now.saturating_duration_since(*since) < grace_period)
     }
+
+    /// Adds a slot, unless its shard already has a holder or its holder already has a shard. Returns whether it did.
+    fn try_add(&mut self, slot: ShardSlot) -> bool {
+        let is_new = self.slots.iter().all(|existing| existing.index != slot.index && existing.holder != slot.holder);
+        if is_new {
+            self.slots.push(slot);
+        }
+        is_new
+    }
 }
 
 impl LocationCache {
@@ -37,7 +46,7 @@ impl LocationCache {
     pub(crate) fn register(&mut self, node: NodeId, since: impl FnOnce() -> Instant) {
         if !self.numbers.contains_key(&node) {
             let since = since();
-            // An empty lineage marks a node that has not reported yet.
+            // An empty lineage marks a node that has not reported yet. It counts as away, so that repair waits for it.
             let holder =
                 Holder { node, lineage: Some(Bytes::new()), up_since: since, status: HolderStatus::Away(since) };
             if let Some(number) = self.add(holder) {
@@ -54,55 +63,48 @@ impl LocationCache {
     /// Picks one holder for each of a stripe's `shards`, preferring those that are up, and each holder at most once.
     /// The shards are given as node and index, in preference order.
     pub(crate) fn pick_holders(&self, shards: &[(NodeId, usize)]) -> InventoryHolders {
-        let mut recalled = InventoryHolders { slots: SmallVec::new(), reachable: 0, away: SmallVec::new() };
-        // Bit i is set once shard i has a holder.
-        let mut taken = 0_u128;
+        let mut picked = InventoryHolders { slots: SmallVec::new(), reachable: 0, away: SmallVec::new() };
         let mut absent = SmallVec::<[(ShardSlot, Instant); 4]>::new();
-        let mut take = |places: &mut SmallVec<[ShardSlot; 16]>, place: ShardSlot| {
-            let is_free = taken >> place.index & 1 == 0 && places.iter().all(|other| other.holder != place.holder);
-            if is_free {
-                taken |= 1 << place.index;
-                places.push(place);
-            }
-            is_free
-        };
         for (node, index) in shards {
             let Some(number) = self.numbers.get(node) else { continue };
-            let place = ShardSlot { holder: *number, index: *index as u8, is_stale: false };
+            let slot = ShardSlot::new(*number, *index);
             match self.holders[usize::from(*number)].status {
-                HolderStatus::Up if take(&mut recalled.slots, place) => recalled.reachable += 1,
-                HolderStatus::Away(since) => absent.push((place, since)),
+                HolderStatus::Up if picked.try_add(slot) => picked.reachable += 1,
+                HolderStatus::Away(since) => absent.push((slot, since)),
                 HolderStatus::Up | HolderStatus::Lost | HolderStatus::Unreported => {}
             }
         }
         // Of two absent holders of the same shard, repair waits for the one that went down last.
         absent.sort_by_key(|(_, since)| std::cmp::Reverse(*since));
-        for (place, since) in absent {
-            if take(&mut recalled.slots, place) {
-                recalled.away.push(since);
+        for (slot, since) in absent {
+            if picked.try_add(slot) {
+                picked.away.push(since);
             }
         }
-        recalled
+        picked
     }
 
-    /// Caches a stripe with shards of `len` bytes, the holders `recalled` and the preference list `walk`.
+    /// Caches a stripe with shards of `len` bytes, and with the holders that `pick_holders` has chosen.
     /// `possibly_absent` of its missing shards may be on absent nodes that have not reported them; the others are lost.
     pub(crate) fn remember(
         &mut self,
         stripe: StripeId,
         scheme: Scheme,
         len: u32,
-        recalled: InventoryHolders,
+        picked: InventoryHolders,
         possibly_absent: usize,
-        walk: &[NodeId],
+        preference_list: &[NodeId],
     ) {
-        let mut slots = recalled.slots;
-        slots.sort_by_key(|place| self.holder_at(place).map(|holder| leader_rank(walk, &holder.node)));
-        let missing = (0..scheme.n() as u8).filter(|index| slots.iter().all(|place| place.index != *index));
-        let holders = std::iter::repeat_n(UNKNOWN, possibly_absent).chain(std::iter::repeat(GONE));
-        let missing: Vec<_> =
-            missing.zip(holders).map(|(index, holder)| ShardSlot { holder, index, is_stale: false }).collect();
-        slots.extend(missing);
+        let mut slots = picked.slots;
+        // The slots are kept in preference order, so that the first reachable holder is the one that leads a repair.
+        slots.sort_by_key(|slot| self.holder_at(slot).map(|holder| leader_rank(preference_list, &holder.node)));
+        let missing_indices: Vec<_> =
+            (0..scheme.n()).filter(|index| slots.iter().all(|slot| usize::from(slot.index) != *index)).collect();
+        for (position, index) in missing_indices.into_iter().enumerate() {
+            let holder = if position < possibly_absent { UNKNOWN } else { GONE };
+            slots.push(ShardSlot::new(holder, index));
+        }
+        // The new entry replaces all history of the stripe, including the nodes that were to be asked again.
         self.rechecks.remove(&stripe);
         self.stripes.insert(stripe, LocatedStripe { scheme, len, was_whole: false, loser: UNKNOWN, slots });
     }

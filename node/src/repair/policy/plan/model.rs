@@ -3,6 +3,10 @@
 //!
 //! The invariant: a shard is gone only if a disk lost its last copy. The decisions of [`super::surplus`] and
 //! [`shed_action`] are carried out as in `repair::rebuild` and `trash`: on stale answers, and only after a proof.
+//!
+//! A node decides its moves from its peers' last *answers*: the shards that each claims, and whether it considers
+//! itself a home. A move either sends a shard to its home, or *releases* it: trashes the local copy because the home
+//! has one. A node that stores more than its capacity *sheds* shards in the same two ways.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -19,11 +23,11 @@ const NODES: usize = 3;
 /// A stripe of 1+1.
 const SHARDS: usize = 2;
 
-/// The node that offers less than it holds, if any. It never calls itself a home.
-const SMALL: usize = 0;
+/// The node that stores more than its capacity, in the variant that has one. It never considers itself a home.
+const OVERFULL_NODE: usize = 0;
 
 /// The stripe's preference list as the ring changes: a node joins and leaves again.
-const WALKS: [[usize; NODES]; 3] = [[0, 1, 2], [2, 0, 1], [0, 1, 2]];
+const PREFERENCE_LISTS: [[usize; NODES]; 3] = [[0, 1, 2], [2, 0, 1], [0, 1, 2]];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Copy {
@@ -34,20 +38,31 @@ enum Copy {
     Lost,
 }
 
-/// The answers that a node got: the shards that each peer claims, and whether it calls itself a home.
-type Heard = ([[bool; SHARDS]; NODES], [bool; NODES]);
+/// The answers that a node got from each node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Answers {
+    claims: [[bool; SHARDS]; NODES],
+    is_home: [bool; NODES],
+}
 
-/// All inputs to a node's next moves: its number, the variant, its view, the answers, and its own shards.
-type Knowledge = (usize, Others, usize, Option<Heard>, [bool; SHARDS]);
+/// All inputs to a node's next moves. It is the key of their cache.
+#[derive(PartialEq, Eq, Hash)]
+struct Knowledge {
+    node: usize,
+    variant: Variant,
+    view: usize,
+    answers: Option<Answers>,
+    own_claims: [bool; SHARDS],
+}
 
 /// Variants of the model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Others {
-    Nothing,
-    /// Nodes also go down, and peers may remember anything about them. A proved copy is trashed at once.
-    Sleepers,
-    /// One node offers less than it holds. The ring does not change.
-    Small,
+enum Variant {
+    Basic,
+    /// Nodes also go down, and their peers may believe that they have either shard. A proved copy is trashed at once.
+    NodesGoDown,
+    /// One node stores more than its capacity. The ring does not change.
+    OverfullNode,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -55,12 +70,12 @@ struct State {
     copies: [[Copy; SHARDS]; NODES],
     /// Which preference list each node knows.
     views: [usize; NODES],
-    heard: [Option<Heard>; NODES],
+    answers: [Option<Answers>; NODES],
     /// For each node, the shard that a peer has proved to it, and that it will trash.
     proved: [Option<usize>; NODES],
     losses: u8,
     /// Shards whose last copy a disk lost.
-    excused: [bool; SHARDS],
+    is_lost_by_disk: [bool; SHARDS],
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,7 +94,7 @@ enum Action {
     /// A disk silently loses a shard.
     Lose(usize, usize),
     /// A node loses power. It forgets its answers, and any move to the trash that was not yet on disk.
-    Fail(usize),
+    PowerLoss(usize),
 }
 
 fn id(node: usize) -> NodeId {
@@ -87,7 +102,7 @@ fn id(node: usize) -> NodeId {
 }
 
 impl State {
-    fn says(&self, node: usize, index: usize) -> bool {
+    fn claims(&self, node: usize, index: usize) -> bool {
         matches!(self.copies[node][index], Copy::Live | Copy::Lost)
     }
 
@@ -113,48 +128,51 @@ impl State {
     }
 
     /// A node's possible moves, given answers from all peers, or from all but an absent one with any remembered shard.
-    fn moves(&self, me: usize, others: Others) -> Vec<(usize, Surplus)> {
-        thread_local!(static FOUND: RefCell<HashMap<Knowledge, Vec<(usize, Surplus)>>> = RefCell::default());
-        let known = (me, others, self.views[me], self.heard[me], [0, 1].map(|index| self.says(me, index)));
-        FOUND.with_borrow_mut(|found| found.entry(known).or_insert_with(|| self.find_moves(me, others)).clone())
+    fn moves(&self, me: usize, variant: Variant) -> Vec<(usize, Surplus)> {
+        thread_local!(static MOVE_CACHE: RefCell<HashMap<Knowledge, Vec<(usize, Surplus)>>> = RefCell::default());
+        let own_claims = [0, 1].map(|index| self.claims(me, index));
+        let knowledge = Knowledge { node: me, variant, view: self.views[me], answers: self.answers[me], own_claims };
+        MOVE_CACHE
+            .with_borrow_mut(|found| found.entry(knowledge).or_insert_with(|| self.find_moves(me, variant)).clone())
     }
 
-    fn find_moves(&self, me: usize, others: Others) -> Vec<(usize, Surplus)> {
+    fn find_moves(&self, me: usize, variant: Variant) -> Vec<(usize, Surplus)> {
         let remembered = (0..NODES)
-            .filter(|node| others == Others::Sleepers && *node != me)
+            .filter(|node| variant == Variant::NodesGoDown && *node != me)
             .flat_map(|node| (0..SHARDS).map(move |index| (node, index)));
-        let asleep = remembered.map(|(node, index)| BTreeMap::from([(id(node), BTreeSet::from([index]))]));
-        let is_small = others == Others::Small && me == SMALL;
-        let mut moves = self.moves_while(me, &BTreeMap::new(), is_small);
-        for asleep in asleep {
-            moves.extend(self.moves_while(me, &asleep, false));
+        let absent = remembered.map(|(node, index)| BTreeMap::from([(id(node), BTreeSet::from([index]))]));
+        let is_overfull = variant == Variant::OverfullNode && me == OVERFULL_NODE;
+        let mut moves = self.moves_given_absent(me, &BTreeMap::new(), is_overfull);
+        for absent in absent {
+            moves.extend(self.moves_given_absent(me, &absent, false));
         }
         moves.sort_unstable();
         moves.dedup();
         moves
     }
 
-    fn moves_while(
+    /// Returns the moves of `me` if the `absent` nodes are down and believed to have the given shards.
+    fn moves_given_absent(
         &self,
         me: usize,
         absent: &BTreeMap<NodeId, BTreeSet<usize>>,
-        is_small: bool,
+        is_overfull: bool,
     ) -> Vec<(usize, Surplus)> {
-        let Some((says, homes)) = &self.heard[me] else { return Vec::new() };
-        let walk = WALKS[self.views[me]].map(id);
+        let Some(Answers { claims, is_home: homes }) = &self.answers[me] else { return Vec::new() };
+        let preference_list = PREFERENCE_LISTS[self.views[me]].map(id);
         let mut live: BTreeMap<NodeId, BTreeSet<usize>> = BTreeMap::new();
-        for (node, says) in says.iter().enumerate() {
-            let held = |index: &usize| if node == me { self.says(me, *index) } else { says[*index] };
+        for (node, claims) in claims.iter().enumerate() {
+            let held = |index: &usize| if node == me { self.claims(me, *index) } else { claims[*index] };
             live.insert(id(node), (0..SHARDS).filter(held).collect());
         }
         live.retain(|node, held| !held.is_empty() && !absent.contains_key(node));
-        let up = walk.iter().copied().filter(|node| !absent.contains_key(node)).collect();
+        let up = preference_list.iter().copied().filter(|node| !absent.contains_key(node)).collect();
         let none = BTreeMap::new();
         let scheme = Scheme::new(1, SHARDS - 1).unwrap();
         let facts = StripeFacts {
             scheme,
-            preference_list: &walk,
-            fallbacks: &walk,
+            preference_list: &preference_list,
+            fallbacks: &preference_list,
             up: &up,
             live: &live,
             absent,
@@ -162,39 +180,41 @@ impl State {
             evicted: &none,
             complete: true,
         };
-        let says_home = |home: &NodeId| homes[usize::from(home.0[0])];
+        let considers_itself_home = |home: &NodeId| homes[usize::from(home.0[0])];
         let moves = surplus(&facts, id(me)).into_iter();
-        let moves = moves.filter(|(_, what)| !matches!(what, Surplus::Release { home } if !says_home(home)));
-        let reliefs = (0..SHARDS).filter(|index| is_small && self.says(me, *index)).filter_map(|index| {
-            let what = match shed_action(&facts, id(me), index, |_| "")? {
+        let moves = moves
+            .filter(|(_, shard_move)| !matches!(shard_move, Surplus::Release { home } if !considers_itself_home(home)));
+        let shed_moves = (0..SHARDS).filter(|index| is_overfull && self.claims(me, *index)).filter_map(|index| {
+            let no_zone = |_: &NodeId| "";
+            let shard_move = match shed_action(&facts, id(me), index, no_zone)? {
                 ShedAction::Drop { keeper } => Surplus::Release { home: keeper },
                 ShedAction::Pass { targets } | ShedAction::Move { targets } => Surplus::Send { home: targets[0] },
             };
-            Some((index, what))
+            Some((index, shard_move))
         });
-        moves.chain(reliefs).collect()
+        moves.chain(shed_moves).collect()
     }
 }
 
 /// The invariant.
-const KEPT: &str = "a shard is gone only if a disk lost its last copy";
+const INVARIANT: &str = "a shard is gone only if a disk lost its last copy";
 
-struct Shards {
+struct RebalanceModel {
     /// Drops copies without a proof, which must break the invariant.
-    credulous: bool,
+    skips_proofs: bool,
     /// Total number of silent losses.
     losses: u8,
-    others: Others,
+    variant: Variant,
 }
 
-impl Shards {
+impl RebalanceModel {
     /// Whether `node`'s claim is accepted.
     fn trusts(&self, state: &mut State, node: usize, index: usize) -> bool {
-        if self.credulous { state.says(node, index) } else { state.proves(node, index) }
+        if self.skips_proofs { state.claims(node, index) } else { state.proves(node, index) }
     }
 }
 
-impl Model for Shards {
+impl Model for RebalanceModel {
     type State = State;
     type Action = Action;
 
@@ -204,21 +224,24 @@ impl Model for Shards {
         vec![State {
             copies,
             views: [0; NODES],
-            heard: [None; NODES],
+            answers: [None; NODES],
             proved: [None; NODES],
             losses: 0,
-            excused: [false; SHARDS],
+            is_lost_by_disk: [false; SHARDS],
         }]
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         for node in 0..NODES {
-            if self.others != Others::Small && state.views[node] + 1 < WALKS.len() {
+            if self.variant != Variant::OverfullNode && state.views[node] + 1 < PREFERENCE_LISTS.len() {
                 actions.push(Action::Learn(node));
             }
-            actions.extend([Action::Ask(node), Action::Fail(node)]);
+            actions.extend([Action::Ask(node), Action::PowerLoss(node)]);
             actions.extend(
-                state.moves(node, self.others).into_iter().map(|(index, what)| Action::Move(node, index, what)),
+                state
+                    .moves(node, self.variant)
+                    .into_iter()
+                    .map(|(index, shard_move)| Action::Move(node, index, shard_move)),
             );
             actions.extend(state.proved[node].map(|_| Action::Trash(node)));
             for index in 0..SHARDS {
@@ -235,16 +258,17 @@ impl Model for Shards {
         let mut next = state.clone();
         match action {
             Action::Learn(node) => next.views[node] += 1,
-            Action::Fail(node) => {
-                (next.heard[node], next.proved[node]) = (None, None);
+            Action::PowerLoss(node) => {
+                (next.answers[node], next.proved[node]) = (None, None);
                 next.copies[node] = next.copies[node].map(|copy| if copy == Copy::Trash { Copy::Live } else { copy });
             }
             Action::Ask(node) => {
-                let says = [0, 1, 2].map(|other| [0, 1].map(|index| state.says(other, index)));
-                let is_small = |other| self.others == Others::Small && other == SMALL;
-                let homes =
-                    [0, 1, 2].map(|other| !is_small(other) && WALKS[state.views[other]][..SHARDS].contains(&other));
-                next.heard[node] = Some((says, homes));
+                let claims = [0, 1, 2].map(|other| [0, 1].map(|index| state.claims(other, index)));
+                let is_overfull = |other| self.variant == Variant::OverfullNode && other == OVERFULL_NODE;
+                let homes = [0, 1, 2].map(|other| {
+                    !is_overfull(other) && PREFERENCE_LISTS[state.views[other]][..SHARDS].contains(&other)
+                });
+                next.answers[node] = Some(Answers { claims, is_home: homes });
             }
             Action::Move(node, index, Surplus::Send { home }) => {
                 // A shard is verified before it is sent.
@@ -255,7 +279,7 @@ impl Model for Shards {
             Action::Move(node, index, Surplus::Release { home }) => {
                 if self.trusts(&mut next, usize::from(home.0[0]), index) {
                     next.proved[node] = Some(index);
-                    if self.others == Others::Sleepers {
+                    if self.variant == Variant::NodesGoDown {
                         next.trash_proved(node);
                     }
                 }
@@ -264,7 +288,7 @@ impl Model for Shards {
                 next.trash_proved(node);
             }
             Action::Delete(node, index) => {
-                let other = (0..NODES).find(|other| *other != node && state.says(*other, index))?;
+                let other = (0..NODES).find(|other| *other != node && state.claims(*other, index))?;
                 if self.trusts(&mut next, other, index) {
                     next.copies[node][index] = Copy::None;
                 }
@@ -272,7 +296,7 @@ impl Model for Shards {
             Action::Lose(node, index) => {
                 next.copies[node][index] = Copy::Lost;
                 next.losses += 1;
-                next.excused[index] |= !next.exists(index);
+                next.is_lost_by_disk[index] |= !next.exists(index);
             }
         }
         (next != *state).then_some(next)
@@ -280,11 +304,11 @@ impl Model for Shards {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always(KEPT, |_, state: &State| {
-                (0..SHARDS).all(|index| state.excused[index] || state.exists(index))
+            Property::always(INVARIANT, |_, state: &State| {
+                (0..SHARDS).all(|index| state.is_lost_by_disk[index] || state.exists(index))
             }),
             Property::sometimes("a displaced copy is deleted", |model: &Self, state: &State| {
-                let (from, index) = if model.others == Others::Small { (SMALL, 0) } else { (1, 1) };
+                let (from, index) = if model.variant == Variant::OverfullNode { (OVERFULL_NODE, 0) } else { (1, 1) };
                 state.copies[from][index] == Copy::None && state.copies[2][index] == Copy::Live && state.losses == 0
             }),
         ]
@@ -294,12 +318,14 @@ impl Model for Shards {
 #[test]
 #[ignore = "slow"]
 fn no_order_of_events_deletes_the_last_copy() {
-    // Sleepers combined with a loss or with late trashing pass too, but take ten to twenty times as long. With a small
-    // node, this depth lets two nodes each drop and delete its copy in favour of the other's. A depth of 0 is
-    // unlimited.
+    // The last variant is too large to check completely. This many events let two nodes each drop and delete its copy
+    // in favour of the other's. A depth of 0 is unlimited. Combining absent nodes with a loss passes too, but takes ten
+    // to twenty times as long.
     const EVENTS: usize = 11;
-    for (losses, others, events) in [(1, Others::Nothing, 0), (0, Others::Sleepers, 0), (0, Others::Small, EVENTS)] {
-        let model = Shards { credulous: false, losses, others };
+    for (losses, variant, events) in
+        [(1, Variant::Basic, 0), (0, Variant::NodesGoDown, 0), (0, Variant::OverfullNode, EVENTS)]
+    {
+        let model = RebalanceModel { skips_proofs: false, losses, variant };
         let checker = model.checker().threads(2).target_max_depth(events).spawn_bfs().join();
         println!("{} states", checker.unique_state_count());
         checker.assert_properties();
@@ -308,7 +334,10 @@ fn no_order_of_events_deletes_the_last_copy() {
 
 #[test]
 fn the_model_finds_the_loss_if_proofs_are_skipped() {
-    let checker =
-        Shards { credulous: true, losses: 1, others: Others::Nothing }.checker().threads(2).spawn_bfs().join();
-    checker.assert_any_discovery(KEPT);
+    let checker = RebalanceModel { skips_proofs: true, losses: 1, variant: Variant::Basic }
+        .checker()
+        .threads(2)
+        .spawn_bfs()
+        .join();
+    checker.assert_any_discovery(INVARIANT);
 }

@@ -1,0 +1,200 @@
+//! The part that the *ledger*, repair's state, plays in a *pass* over all local stripes.
+//!
+//! A pass counts each stripe from the ledger's cache of holders if that is current. Otherwise it puts the stripe on the
+//! *agenda* for an *assessment*, which asks peers for their shards. The assessment's *cause* decides whom it asks:
+//! `Change` only the nodes whose shards may have changed, `Verify` all holders, and `Search` further nearby nodes too.
+//!
+//! Only a stripe's *leader*, its first reachable holder, counts it. A stripe that lacks shards has a *shortage*, whose
+//! *deficit* says how many bytes are missing and why. The *window* is the bounded set of stripes that need work and are
+//! tracked individually. An *excluded* node has failed so many audits that its shards do not count.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::placement::ring::Ring;
+use potluck_proto::stripe::Scheme;
+use potluck_proto::verdict::shortfall::Reason;
+
+use super::{MAX_ASSESSED_PER_PASS, Pass, RepairLedger};
+use crate::membership::View;
+use crate::repair::policy::agenda::{ASSESSMENT_BATCH, AssessmentCause};
+use crate::repair::policy::context::RepairContext;
+use crate::repair::policy::counts::StripeCounts;
+use crate::repair::policy::locations::StripeSummary;
+use crate::repair::policy::plan::StripeCondition;
+
+impl RepairLedger {
+    /// Begins a pass. Returns whether a node has arrived, gained space or left the ring, any of which may unblock
+    /// repairs that were stuck.
+    pub(crate) fn begin_pass(&mut self, context: &RepairContext<'_>) -> bool {
+        // A node whose exclusion ends counts as an arrival, since its shards were ignored.
+        let up = &context.view.up.keys().copied().collect::<BTreeSet<_>>() - &context.scores.excluded();
+        let arrived = if self.up.is_empty() { BTreeSet::new() } else { &up - &self.up };
+        let departed = &self.up - &up;
+
+        let has_gained_space =
+            up.iter().any(|node| context.view.table.takes_shards(node) && !self.view.table.takes_shards(node));
+        let has_shrunk = self.view.ring.nodes().iter().any(|node| !context.view.ring.contains(node));
+        let has_refusal_ended = context.refusals.forget_improved(&context.view.table, context.now);
+        let may_unblock_repairs = has_refusal_ended || has_gained_space || has_shrunk || !arrived.is_empty();
+        for (stripe, shortage) in &mut self.shortages {
+            if may_unblock_repairs {
+                shortage.retry = None;
+            }
+            if may_unblock_repairs || departed.iter().any(|node| self.locations.holds(node, stripe)) {
+                shortage.recheck = context.now;
+            }
+        }
+
+        let has_membership_changed = !arrived.is_empty() || !departed.is_empty();
+        self.window.begin(context, has_membership_changed);
+        self.window.takers = up.iter().copied().filter(|node| context.view.table.takes_shards(node)).collect();
+        self.arrivals.extend(arrived);
+        self.refresh.next(context.now, context.config.lost_after, context.config.survey_interval);
+        self.view = context.view.clone();
+        self.up = up;
+        self.pass = Pass::default();
+        may_unblock_repairs
+    }
+
+    /// Visits one stripe in a pass: counts it from the cached locations, or puts it on the agenda if they are out of
+    /// date.
+    pub(crate) fn visit(&mut self, context: &RepairContext<'_>, stripe: StripeId) {
+        self.pass.held += 1;
+        let has_new_home = recheck_new_homes(self, &context.view, &stripe);
+        let summary = cached_summary(self, context, &stripe);
+        let cause =
+            cause_to_assess(self, context, &stripe, summary).or(has_new_home.then_some(AssessmentCause::Change));
+
+        let has_reached_limit = self.pass.resume.is_some();
+        if let Some(cause) = cause
+            && !has_reached_limit
+        {
+            self.agenda.add(stripe, context.now, cause);
+            self.pass.pending.insert(stripe);
+            if self.pass.pending.len() == MAX_ASSESSED_PER_PASS {
+                self.pass.resume = Some(stripe);
+            }
+            return;
+        }
+        match summary {
+            Some(summary) if summary.first == context.view.me => self.count(context, &stripe, summary),
+            // The stripe's leader counts it.
+            Some(_) => {}
+            None => self.pass.counts.unknown += 1,
+        }
+    }
+
+    /// Adds a stripe that this node leads to the pass's counts.
+    pub(super) fn count(&mut self, context: &RepairContext<'_>, stripe: &StripeId, summary: StripeSummary) {
+        self.pass.counts.count(summary.condition, summary.spare);
+        if summary.condition == StripeCondition::Waiting
+            && let Some(deficit) = self.locations.awaited_deficit(stripe, context.config.repair_lazy_after, context.now)
+        {
+            self.pass.counts.add_deficit(&deficit);
+        }
+    }
+
+    /// Ends the pass, forgets the stripes that are no longer `held`, and returns the counts of the others.
+    pub(crate) fn end_pass(&mut self, held: impl Fn(&StripeId) -> bool) -> StripeCounts {
+        // Without a majority nothing was sent home, so the next pass must treat the same homes as new.
+        if self.view.has_majority() {
+            let unassessed = if self.has_seen_ring(&self.view) { self.unassessed } else { self.pass.held };
+            self.unassessed = self.pass.resume.map_or(0, |_| unassessed.saturating_sub(MAX_ASSESSED_PER_PASS));
+            self.ring = Some(self.view.ring.clone());
+            self.arrivals.clear();
+        }
+
+        self.shortages.retain(|stripe, _| held(stripe));
+        self.malformed.retain(&held);
+        // Purge the cache only once it has grown well beyond the number of local stripes.
+        if self.locations.len() > self.pass.held + self.pass.held / 8 + ASSESSMENT_BATCH {
+            self.locations.retain(held);
+        }
+        if self.shortages.keys().all(|stripe| self.locations.lost_count(stripe) == 0) {
+            self.locations.losers.clear();
+        }
+
+        let mut counts = StripeCounts { malformed: self.malformed.len() as u64, ..self.pass.counts };
+        for deficit in self.shortages.values().flat_map(|shortage| &shortage.deficit) {
+            counts.add_deficit(deficit);
+        }
+        self.window.set_reason(commonest_assessed_reason(self));
+        counts
+    }
+}
+
+/// Returns a stripe's cached summary, if that can still be trusted.
+fn cached_summary(ledger: &RepairLedger, context: &RepairContext<'_>, stripe: &StripeId) -> Option<StripeSummary> {
+    match ledger.shortages.get(stripe) {
+        Some(_) if ledger.is_unsettled(&context.view, stripe) => None,
+        Some(shortage) => (shortage.recheck > context.now).then_some(shortage.summary),
+        None => ledger.locations.summarize(stripe, context.config.repair_lazy_after, context.now),
+    }
+}
+
+/// Returns why a stripe with this cached `summary` must be assessed, or `None` if it need not be.
+fn cause_to_assess(
+    ledger: &RepairLedger,
+    context: &RepairContext<'_>,
+    stripe: &StripeId,
+    summary: Option<StripeSummary>,
+) -> Option<AssessmentCause> {
+    let me = context.view.me;
+    // A fallback node must assess its stripes periodically like their leader, as no other node will send its shard
+    // home.
+    let is_fallback = |scheme| !homes(&context.view.ring, stripe, scheme).contains(&me);
+    let is_responsible = || {
+        summary.is_some_and(|summary| summary.first == me) || ledger.locations.scheme(stripe).is_some_and(is_fallback)
+    };
+    let is_refresh_due = context.leaving || ledger.refresh.has(stripe, is_responsible);
+
+    if let Some(shortage) = ledger.shortages.get(stripe) {
+        let was_unreadable = shortage.summary.condition >= StripeCondition::Unreadable;
+        if is_refresh_due || (summary.is_none() && was_unreadable) {
+            return Some(AssessmentCause::Search);
+        }
+    }
+    // Only a stripe that seems healthy is verified. Verifications are slow, because shards are moved after each.
+    if is_refresh_due && (summary.is_some() || context.leaving) {
+        return Some(AssessmentCause::Verify);
+    }
+    summary.is_none().then_some(AssessmentCause::Change)
+}
+
+/// Marks for a recheck the stripe's homes that have just arrived or become homes, and are not known to hold a shard
+/// of it. Returns whether there are any.
+fn recheck_new_homes(ledger: &mut RepairLedger, view: &View, stripe: &StripeId) -> bool {
+    let old_ring = ledger.ring.as_ref().filter(|ring| !Arc::ptr_eq(ring, &view.ring));
+    if ledger.arrivals.is_empty() && old_ring.is_none() {
+        return false;
+    }
+    let Some(scheme) = ledger.locations.scheme(stripe) else { return false };
+    let old_homes = old_ring.map(|ring| homes(ring, stripe, scheme));
+    let mut new_homes = homes(&view.ring, stripe, scheme);
+    new_homes.retain(|home| {
+        let is_new = ledger.arrivals.contains(home) || old_homes.as_ref().is_some_and(|homes| !homes.contains(home));
+        is_new && *home != view.me && view.is_up(home) && !ledger.locations.holds(home, stripe)
+    });
+    ledger.locations.mark_for_recheck(*stripe, new_homes.iter().copied());
+    !new_homes.is_empty()
+}
+
+/// Returns the commonest of the reasons for a deficit that only an assessment can find. The stripes outside the
+/// window are not assessed, so they are assumed to have that reason too.
+fn commonest_assessed_reason(ledger: &RepairLedger) -> Option<Reason> {
+    let mut counts = StripeCounts::default();
+    for deficit in ledger.shortages.values().flat_map(|shortage| &shortage.deficit) {
+        counts.add_deficit(deficit);
+    }
+    let needs_assessment = |reason| matches!(reason, Reason::Repairing | Reason::Quota | Reason::Malformed);
+    let totals = Reason::ALL.into_iter().zip(counts.short);
+    let found = totals.filter(|(reason, total)| needs_assessment(*reason) && total.stripes > 0);
+    found.max_by_key(|(_, total)| total.stripes).map(|(reason, _)| reason)
+}
+
+/// Returns a stripe's homes on this ring.
+fn homes(ring: &Ring, stripe: &StripeId, scheme: Scheme) -> Vec<NodeId> {
+    ring.stripe_preference_list(stripe, scheme).take(scheme.n())
+}

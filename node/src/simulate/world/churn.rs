@@ -1,0 +1,154 @@
+//! Simulates the nodes of the cluster (`World`) as they join, go away, come back and die.
+//!
+//! A node that is *away* returns with its shards, while one that *dies* does not. Repair cannot tell them apart, and
+//! waits for a *grace period* in both cases. The times are drawn at random, or follow a *trace* of the *sessions*
+//! during which real machines were up. Times are seconds since the start, and a node is identified by its index.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use potluck_proto::capacity::planner::NODE_REPLACEMENT_TIME;
+use potluck_proto::id::NodeId;
+use rand::RngExt;
+
+use super::{Event, SURVEY_INTERVAL, SimNode, World};
+use crate::membership::scores::HISTORY_LEN;
+use crate::repair::policy::grace;
+use crate::simulate::{Churn, SMALL_CLUSTER};
+
+impl World<'_> {
+    /// Adds a node, and schedules its first absence and its death.
+    pub(super) fn join(&mut self) {
+        let node_index = self.nodes.len();
+        let mut id =
+            *blake3::hash(&[self.model.seed.to_le_bytes(), (node_index as u64).to_le_bytes()].concat()).as_bytes();
+        // Embed the node's number in its id, for `number_of`.
+        id[24..].copy_from_slice(&(node_index as u64).to_le_bytes());
+        let mut node = SimNode {
+            id: NodeId(id),
+            up: true,
+            since: self.now,
+            unsteady_until: 0,
+            joined: self.now,
+            died_at: None,
+            silently_lost_at: None,
+            held: Vec::new(),
+            job: None,
+            queue: BTreeSet::new(),
+            sessions: 0,
+        };
+        match &self.model.churn {
+            Churn::Random { away, lifetime, .. } => {
+                let away = *away;
+                let lifetime = *lifetime;
+                node.up = !self.rng.random_bool(away);
+                if let Some(lifetime) = lifetime {
+                    self.schedule_death(node_index, lifetime.as_secs_f64());
+                }
+            }
+            Churn::Trace(trace) => {
+                let begin = trace.sessions(node_index).first().map_or(0, |session| session.0);
+                node.joined = trace.joined(node_index);
+                node.up = begin == 0;
+                if let Some(death_time) = trace.died_at(node_index) {
+                    self.schedule(death_time, Event::Death(node_index));
+                }
+            }
+        }
+        self.nodes.push(node);
+        self.schedule_toggle(node_index);
+        self.schedule_silent_loss(node_index);
+    }
+
+    /// Schedules a node's death, with a mean of `average` seconds from now.
+    pub(super) fn schedule_death(&mut self, node_index: usize, average: f64) {
+        let death_time = self.now + self.draw_time(average);
+        self.schedule(death_time, Event::Death(node_index));
+    }
+
+    /// Schedules when a node next goes away or comes back.
+    pub(super) fn schedule_toggle(&mut self, node_index: usize) {
+        let up = self.nodes[node_index].up;
+        let sessions = self.nodes[node_index].sessions;
+        let next = match &self.model.churn {
+            Churn::Random { away, .. } if *away == 0.0 => return,
+            Churn::Random { away, absence, .. } => {
+                let absence = absence.as_secs_f64();
+                let average = if up { absence * (1.0 - away) / away } else { absence };
+                self.now + self.draw_time(average)
+            }
+            Churn::Trace(trace) => match trace.sessions(node_index).get(sessions) {
+                Some((begin, end)) => *if up { end } else { begin },
+                None => return,
+            },
+        };
+        self.schedule(next, Event::Toggle(node_index));
+    }
+
+    /// Makes a node go away if it is up, and come back otherwise.
+    pub(super) fn toggle(&mut self, node_index: usize) {
+        let node = &mut self.nodes[node_index];
+        if node.died_at.is_some() {
+            return;
+        }
+        if !node.up && node.sessions > 0 && self.now - node.since >= self.model.repair_lazy_after.as_secs() {
+            node.unsteady_until = self.now + HISTORY_LEN.as_secs();
+        }
+        node.since = self.now;
+        if node.up {
+            node.sessions += 1;
+            self.go_down(node_index);
+        } else {
+            node.up = true;
+            self.ring.set_present(&mut self.present, &node.id, true);
+        }
+        for stripe in self.nodes[node_index].held.clone() {
+            self.update_stripe(stripe);
+        }
+        self.schedule_toggle(node_index);
+    }
+
+    /// Stops a node's work. Other nodes take over its repairs.
+    fn go_down(&mut self, node_index: usize) {
+        let node = &mut self.nodes[node_index];
+        node.up = false;
+        self.ring.set_present(&mut self.present, &node.id, false);
+        let mut orphaned_stripes: Vec<usize> =
+            std::mem::take(&mut node.queue).into_iter().map(|(_, stripe)| stripe).collect();
+        let job = node.job.take();
+        self.busy_nodes -= usize::from(job.is_some());
+        orphaned_stripes.extend(job.map(|job| job.stripe));
+        for stripe in orphaned_stripes {
+            self.stripes[stripe].taken = false;
+            let wait = grace::takeover_delay(1, Duration::from_secs(SURVEY_INTERVAL));
+            self.schedule_assessment(stripe, self.now + wait.as_secs());
+        }
+    }
+
+    /// Kills a node with its shards. If its death is `is_known_to_peers` to the others, repair does not wait for it.
+    pub(super) fn kill(&mut self, node_index: usize, is_known_to_peers: bool) {
+        let node = &mut self.nodes[node_index];
+        if node.died_at.is_some() {
+            return;
+        }
+        node.died_at = Some(self.now);
+        if is_known_to_peers {
+            // Backdate its absence, so that the grace period is already over.
+            node.since = self.now.saturating_sub(self.model.repair_lazy_after.as_secs());
+        } else if node.up {
+            node.since = self.now;
+        }
+        self.report.deaths += 1;
+        self.go_down(node_index);
+        for stripe in self.nodes[node_index].held.clone() {
+            self.update_stripe(stripe);
+        }
+        match self.model.churn {
+            Churn::Random { .. } if self.model.nodes <= SMALL_CLUSTER => {
+                self.schedule(self.now + NODE_REPLACEMENT_TIME.as_secs(), Event::Replace)
+            }
+            Churn::Random { .. } => self.join(),
+            Churn::Trace(_) => {}
+        }
+    }
+}

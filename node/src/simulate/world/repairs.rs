@@ -1,0 +1,191 @@
+//! Simulates repairs, with the same planner as real nodes.
+//!
+//! An *assessment* plans a stripe's repair, and queues it on the stripe's *leader*, its first reachable holder. Each
+//! node runs one repair (*job*) at a time, at the rate of the model's *budget*. Only a sample of the stripes is
+//! simulated, so each stands for `scale` real ones. Times are seconds since the start, and nodes and stripes are
+//! identified by their index in the `World`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use potluck_proto::id::NodeId;
+
+use super::{Event, RunningRepair, SURVEY_INTERVAL, Shard, SimNode, World, number_of};
+use crate::repair::policy::grace;
+use crate::repair::policy::plan::{RepairPlan, RepairStep, StripeFacts, plan};
+
+/// A plan considers the first three nodes per shard of the preference list, plus this many. No repair goes further.
+const EXTRA_CANDIDATES: usize = 16;
+
+impl World<'_> {
+    /// Plans a stripe's repair if it is due, and queues it on the leader. Does nothing if the event was superseded.
+    pub(super) fn assess(&mut self, stripe_index: usize) {
+        let stripe = &mut self.stripes[stripe_index];
+        if stripe.next_assessment != Some(self.now) {
+            return;
+        }
+        stripe.next_assessment = None;
+        self.update_stripe(stripe_index);
+        let stripe = &self.stripes[stripe_index];
+        // `update_stripe` has scheduled a later assessment if the grace period is still running.
+        let is_in_grace_period = stripe.next_assessment.is_some_and(|scheduled| scheduled > self.now + SURVEY_INTERVAL);
+        if stripe.lacking_since.is_none() || stripe.lost || stripe.taken || is_in_grace_period {
+            return;
+        }
+        let plan = self.plan(stripe_index);
+        let Some(leader) = plan.leaders.first().map(number_of).filter(|_| !plan.steps.is_empty()) else {
+            // Nothing can be done until a node comes or goes, so assess the stripe again only much later.
+            self.stripes[stripe_index].next_assessment = None;
+            self.schedule_assessment(stripe_index, self.now + grace::MAX_RECHECK_INTERVAL.as_secs());
+            return;
+        };
+        self.stripes[stripe_index].taken = true;
+        self.nodes[leader].queue.insert((plan.reachable, stripe_index));
+        self.start_next_job(leader, Some((stripe_index, plan.steps)));
+    }
+
+    /// Starts an idle node's next job. `planned` holds a stripe's steps if they were just computed.
+    fn start_next_job(&mut self, leader: usize, mut planned: Option<(usize, Vec<RepairStep>)>) {
+        while self.nodes[leader].job.is_none()
+            && let Some((_, stripe)) = self.nodes[leader].queue.pop_first()
+        {
+            let steps = match planned.take() {
+                Some((planned_stripe, steps)) if planned_stripe == stripe => steps,
+                _ => self.plan(stripe).steps,
+            };
+            let rebuilt_count = steps.iter().filter(|step| matches!(step, RepairStep::Rebuild { .. })).count();
+            // A rebuild fails if the stripe is really unreadable, because claimed shards were silently lost.
+            if steps.is_empty() || (rebuilt_count > 0 && self.stripes[stripe].unreadable_since.is_some()) {
+                self.stripes[stripe].taken = false;
+                self.update_stripe(stripe);
+                continue;
+            }
+
+            let local_shard_count = self.stripes[stripe].shards.iter().filter(|shard| shard.node == leader).count();
+            // Reviving from the trash moves no bytes.
+            let fetched_count =
+                if rebuilt_count > 0 { self.model.scheme.k().saturating_sub(local_shard_count) } else { 0 };
+            let bytes = (fetched_count + rebuilt_count) as f64 * self.shard_bytes();
+            self.moved += bytes;
+            self.report.repaired += bytes;
+            // A sampled stripe represents many, whose repairs are shared among the nodes. With 100 nodes and 4 jobs,
+            // each job has the bandwidth of 25 nodes.
+            self.busy_nodes += 1;
+            let working_nodes = (self.on_ring.len() as f64 / self.busy_nodes as f64).min(self.scale).max(1.0);
+            let until = self.now + (bytes / working_nodes / self.model.budget as f64).ceil().max(1.0) as u64;
+            self.nodes[leader].job = Some(RunningRepair { stripe, steps, until });
+            self.schedule(until, Event::Done(leader));
+        }
+    }
+
+    /// Returns the bytes that one sampled shard represents.
+    pub(super) fn shard_bytes(&self) -> f64 {
+        self.model.shard_len() as f64 * self.scale
+    }
+
+    /// Places the shards of a node's finished repair, and starts its next one.
+    pub(super) fn finish_job(&mut self, leader: usize) {
+        let now = self.now;
+        let Some(job) = self.nodes[leader].job.take_if(|job| job.until == now) else { return };
+        self.busy_nodes -= 1;
+        let since = self.stripes[job.stripe].lacking_since;
+        for step in job.steps {
+            match step {
+                RepairStep::Revive { node, index } => self.add(job.stripe, number_of(&node), index),
+                RepairStep::Rebuild { index, targets } => {
+                    let target = targets.iter().map(number_of).find(|node| self.nodes[*node].up);
+                    if let Some(node) = target {
+                        self.add(job.stripe, node, index);
+                    }
+                }
+            }
+        }
+        self.stripes[job.stripe].taken = false;
+        self.update_stripe(job.stripe);
+        if let (Some(since), None) = (since, self.stripes[job.stripe].lacking_since) {
+            self.report.repair_times.count(now - since);
+        }
+        self.start_next_job(leader, None);
+    }
+
+    /// Gives a node a shard, or revives it from the node's trash.
+    pub(super) fn add(&mut self, stripe: usize, node: usize, index: usize) {
+        let shards = &mut self.stripes[stripe].shards;
+        if let Some(existing) = shards.iter_mut().find(|shard| (shard.node, shard.index) == (node, index)) {
+            existing.trash = None;
+            return;
+        }
+        if !shards.iter().any(|other| other.node == node) {
+            self.nodes[node].held.push(stripe);
+        }
+        shards.push(Shard { node, index, trash: None });
+    }
+
+    /// Deletes a stripe's expired trash, and its shards on dead nodes whose grace period is over.
+    pub(super) fn empty_trash(&mut self, stripe: usize) {
+        let now = self.now;
+        let shards = &mut self.stripes[stripe].shards;
+        let previous_holders: Vec<usize> = shards.iter().map(|shard| shard.node).collect();
+        let grace_period = self.model.repair_lazy_after.as_secs();
+        let is_given_up = |node: usize| self.nodes[node].died_at.is_some_and(|died_at| died_at + grace_period <= now);
+        shards.retain(|shard| shard.trash.is_none_or(|until| until > now) && !is_given_up(shard.node));
+        for node in previous_holders {
+            if !self.stripes[stripe].shards.iter().any(|shard| shard.node == node) {
+                self.nodes[node].held.retain(|held| *held != stripe);
+            }
+        }
+    }
+
+    fn plan(&self, stripe_index: usize) -> RepairPlan {
+        self.with_facts(stripe_index, plan)
+    }
+
+    /// Returns the start of a stripe's preference list: over all nodes, and over those that are up.
+    pub(super) fn preference_lists(&self, stripe_index: usize) -> [Vec<NodeId>; 2] {
+        let scheme = self.model.scheme;
+        let preference_list = self.ring.stripe_preference_list(&self.stripes[stripe_index].id, scheme);
+        [preference_list, preference_list.among(&self.present)]
+            .map(|preference_list| preference_list.take(3 * scheme.n() + EXTRA_CANDIDATES))
+    }
+
+    /// Calls `use_facts` with the facts that polling the nodes would give.
+    pub(super) fn with_facts<T>(&self, stripe_index: usize, use_facts: impl FnOnce(&StripeFacts<'_>) -> T) -> T {
+        let stripe = &self.stripes[stripe_index];
+        let scheme = self.model.scheme;
+        let [preference_list, fallbacks] = self.preference_lists(stripe_index);
+        let preferred_up = preference_list.iter().filter(|node| self.nodes[number_of(node)].up);
+        let mut up: BTreeSet<NodeId> = preferred_up.chain(&fallbacks).copied().collect();
+        let (mut live, mut trash): (BTreeMap<NodeId, BTreeSet<usize>>, BTreeMap<NodeId, BTreeSet<usize>>) =
+            Default::default();
+        let mut reachable_indices = 0_u128;
+        for shard in stripe.shards.iter().filter(|shard| self.nodes[shard.node].up) {
+            let node = self.nodes[shard.node].id;
+            up.insert(node);
+            reachable_indices |= u128::from(shard.trash.is_none()) << shard.index;
+            let held = if shard.trash.is_none() { &mut live } else { &mut trash };
+            held.entry(node).or_default().insert(shard.index);
+        }
+        let evicted = BTreeMap::new();
+        // A dead node looks temporarily absent until its grace period is over.
+        let grace_period = self.absence_grace(stripe_index);
+        let is_within_grace = |node: &SimNode| !node.up && self.now < node.since + grace_period;
+        let mut absent: BTreeMap<NodeId, BTreeSet<usize>> = BTreeMap::new();
+        for shard in
+            stripe.shards.iter().filter(|shard| shard.trash.is_none() && is_within_grace(&self.nodes[shard.node]))
+        {
+            if reachable_indices >> shard.index & 1 == 0 {
+                absent.entry(self.nodes[shard.node].id).or_default().insert(shard.index);
+            }
+        }
+        use_facts(&StripeFacts {
+            scheme,
+            preference_list: &preference_list,
+            fallbacks: &fallbacks,
+            up: &up,
+            live: &live,
+            absent: &absent,
+            trash: &trash,
+            evicted: &evicted,
+            complete: true,
+        })
+    }
+}
