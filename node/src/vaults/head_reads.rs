@@ -43,7 +43,6 @@ pub(crate) async fn read_heads(vaults: &Arc<Vaults>, call: &wire::ReadHeads) -> 
     }
     let mut reply = vaults.heads.read(call).await?;
     let view = if call.promise.is_empty() {
-        reply.promised = Bytes::new(); // Only a caller that sends a promise learns of earlier ones.
         vaults.membership.view()
     } else {
         let outcome = record_promise(vaults, vault, RankPromise::decode(&call.promise)?).await?;
@@ -59,7 +58,6 @@ pub(crate) async fn read_heads(vaults: &Arc<Vaults>, call: &wire::ReadHeads) -> 
 fn add_policy(reply: &mut wire::HeadsReply, vaults: &Vaults, view: &View, vault: VaultId, known_rank: Option<u64>) {
     let policy = view.table.vault_states().vault_policy(&vault);
     reply.vault_policy_rank = Some(policy.map_or(0, VaultPolicy::rank));
-    reply.delay_elapsed = None;
     let Some(policy) = policy else { return };
     if known_rank.is_some_and(|known_rank| known_rank < policy.rank()) {
         reply.vault_policy = policy.as_bytes().clone();

@@ -25,7 +25,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use digests::LastComparison;
 use potluck_proto::cert::Rights;
 use potluck_proto::head::SignedHead;
 use potluck_proto::id::{NodeId, VaultId};
@@ -34,9 +33,10 @@ use potluck_proto::sync::Mutex;
 use potluck_proto::wire;
 use potluck_proto::wire::Code;
 use potluck_sys::executor::Executor;
-use stalls::Stalls;
-use steps::{StepCounters, Steps};
 
+use self::digests::LastComparison;
+use self::stalls::Stalls;
+use self::steps::{StepCounters, Steps};
 use super::history::HeadHistory;
 use crate::WallClock;
 use crate::membership::{Membership, View};
@@ -135,10 +135,11 @@ impl HeadReplicas {
     async fn persist_steps(&self, (steps, bytes): (Steps, Vec<u8>)) {
         let store = self.store.clone();
         let me = self.membership.view().me;
-        let written = self.executor.run(move || store.put_fact(RecordKind::Head, me.0, &bytes)).await;
-        let written =
-            written.map_err(|error| error.to_string()).and_then(|result| result.map_err(|error| error.to_string()));
-        match written {
+        let write_result = self.executor.run(move || store.put_fact(RecordKind::Head, me.0, &bytes)).await;
+        let write_result = write_result
+            .map_err(|error| error.to_string())
+            .and_then(|result| result.map_err(|error| error.to_string()));
+        match write_result {
             Ok(()) => self.steps.lock().mark_saved(steps),
             Err(error) => {
                 tracing::error!(error, "cannot write the step counter to disk");
@@ -170,8 +171,8 @@ impl HeadReplicas {
     async fn persist(&self, vault: VaultId, replica: &Replica) -> Result<(), wire::Error> {
         let store = self.store.clone();
         let bytes = replica.encode();
-        let written = self.executor.run(move || store.put_fact(RecordKind::Head, vault.0, &bytes)).await;
-        match written {
+        let write_result = self.executor.run(move || store.put_fact(RecordKind::Head, vault.0, &bytes)).await;
+        match write_result {
             Ok(Ok(())) => {
                 self.history.record(replica.heads(), (self.clock)());
                 Ok(())
@@ -261,8 +262,8 @@ impl HeadReplicas {
         if !replica.list().contains(&view.me) && !replica.past().iter().any(|list| list.contains(&view.me)) {
             return Err(wire::Error::new(Code::StaleList, "this node does not replicate the vault's heads"));
         }
-        let mut changed = replica.clone();
-        let is_new_head = match changed.write(head) {
+        let mut updated_replica = replica.clone();
+        let is_new_head = match updated_replica.write(head) {
             Ok(is_new_head) => is_new_head,
             // The replica has a newer head. The reply shows that one, and is not marked as accepted.
             Err(RefusedHead::Dominated) => return Ok(Self::build_reply(&replica)),
@@ -270,9 +271,9 @@ impl HeadReplicas {
             Err(error @ RefusedHead::Concurrent) => return Err(wire::Error::new(Code::Overloaded, error.to_string())),
         };
         if is_new_head {
-            changed.keep_superseded(&replica, (self.clock)());
-            self.persist(vault, &changed).await?;
-            *replica = changed;
+            updated_replica.keep_superseded(&replica, (self.clock)());
+            self.persist(vault, &updated_replica).await?;
+            *replica = updated_replica;
             self.steps.lock().record_new_heads();
         }
         Ok(wire::HeadsReply { accepted: true, ..Self::build_reply(&replica) })
@@ -322,17 +323,17 @@ impl HeadReplicas {
         // by asking the other replicas.
         heads
             .retain(|head| !view.table.vault_states().is_revoked(&head.device) || replica.heads().contains(&head.id()));
-        let mut changed = replica.clone();
-        Self::update_list(&view, &vault, &mut changed);
-        if let Err(error) = changed.learn(heads) {
+        let mut updated_replica = replica.clone();
+        Self::update_list(&view, &vault, &mut updated_replica);
+        if let Err(error) = updated_replica.learn(heads) {
             // The caller still gets this node's heads, and keeps its own.
             tracing::warn!(%vault, %error, "no room for another replica's heads");
         }
-        changed.keep_superseded(&replica, (self.clock)());
-        if changed != *replica {
+        updated_replica.keep_superseded(&replica, (self.clock)());
+        if updated_replica != *replica {
             // Persist a new list before reporting it. From then on no head is accepted under an earlier list.
-            self.persist(vault, &changed).await?;
-            *replica = changed;
+            self.persist(vault, &updated_replica).await?;
+            *replica = updated_replica;
         }
         // The reply's `memory` has the caller's last step as this node remembers it, and whether this replica is
         // forgotten.
@@ -368,16 +369,16 @@ impl HeadReplicas {
         let slots: Vec<_> = self.slots.lock().iter().map(|(vault, slot)| (*vault, slot.clone())).collect();
         for (vault, slot) in slots {
             let mut replica = slot.lock().await;
-            let mut changed = replica.clone();
-            Self::update_list(&view, &vault, &mut changed);
-            changed.mark_forgotten(view.me);
-            if changed == *replica {
+            let mut updated_replica = replica.clone();
+            Self::update_list(&view, &vault, &mut updated_replica);
+            updated_replica.mark_forgotten(view.me);
+            if updated_replica == *replica {
                 continue;
             }
-            if let Err(error) = self.persist(vault, &changed).await {
+            if let Err(error) = self.persist(vault, &updated_replica).await {
                 tracing::warn!(%vault, error = error.message, "cannot record that the replica must resettle");
             }
-            *replica = changed;
+            *replica = updated_replica;
         }
     }
 

@@ -60,9 +60,10 @@ impl KeyBundles {
             return Err(wire::Error::new(Code::BadRequest, "the parcel is too long, or has the name of another"));
         }
         let mut changed: Vec<KeyBundle> = key_bundles.iter().filter(|old| old.name != name).cloned().collect();
-        let own: Vec<usize> = (0..changed.len()).filter(|at| changed[*at].vault == vault).collect();
-        if own.len() >= MAX_BUNDLES_PER_VAULT {
-            changed.remove(own[0]);
+        let vault_positions: Vec<usize> =
+            (0..changed.len()).filter(|position| changed[*position].vault == vault).collect();
+        if vault_positions.len() >= MAX_BUNDLES_PER_VAULT {
+            changed.remove(vault_positions[0]);
         }
         if changed.len() >= MAX_BUNDLES {
             return Err(wire::Error::new(Code::Full, "this node keeps too many parcels"));
