@@ -4,6 +4,8 @@
 //! has allowed to invite, by a *delegation*), signs the certificates of nodes and vaults. A vault's key signs those of
 //! its devices. Decoding verifies the signature, but the caller must still check that a certificate belongs to *this*
 //! cluster and is still in force. Layout: FORMAT.md, "Certificates".
+//!
+//! Decoding errors call a delegation by its old name, "mandate".
 
 pub mod delegation;
 
@@ -156,6 +158,10 @@ impl MemberCert {
         self.capacity_limit
     }
 
+    /// Whether this is the certificate of the node that founded the cluster.
+    pub(crate) fn is_founder(&self) -> bool {
+        self.capacity_limit == 0
+    }
     /// Returns the signed bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &Bytes {

@@ -54,8 +54,8 @@ impl DualTimestamp {
     pub fn backfill(&mut self, now: Self) -> bool {
         let before = *self;
         let running_ms = self.running_ms.min(now.running_ms);
-        let latest_ms = now.wall_ms.map(|ms| ms.saturating_sub(now.running_ms - running_ms));
-        *self = Self { wall_ms: self.wall_ms.or(latest_ms), running_ms };
+        let estimated_wall_ms = now.wall_ms.map(|ms| ms.saturating_sub(now.running_ms - running_ms));
+        *self = Self { wall_ms: self.wall_ms.or(estimated_wall_ms), running_ms };
         *self != before
     }
 
@@ -74,8 +74,8 @@ impl DualTimestamp {
 /// the time when the reply arrived. The remote clock is assumed to have been read halfway through `round_trip`.
 #[must_use]
 pub fn ahead_of(local_ms: u64, remote_ms: u64, round_trip: Duration) -> i64 {
-    let way = u64::try_from(round_trip.as_millis() / 2).unwrap_or(u64::MAX);
-    let remote_ms = remote_ms.saturating_add(way);
+    let one_way_ms = u64::try_from(round_trip.as_millis() / 2).unwrap_or(u64::MAX);
+    let remote_ms = remote_ms.saturating_add(one_way_ms);
     let apart = i64::try_from(local_ms.abs_diff(remote_ms)).unwrap_or(i64::MAX);
     if local_ms < remote_ms { -apart } else { apart }
 }
@@ -98,8 +98,8 @@ pub fn median_skew(mut ahead_ms: Vec<i64>) -> Option<i64> {
 pub fn describe_skew(ahead_ms: Option<i64>) -> Option<String> {
     let ahead_ms = ahead_ms?;
     let off = Duration::from_millis(ahead_ms.unsigned_abs());
-    let way = if ahead_ms > 0 { "ahead" } else { "behind" };
-    (off > MAX_CLOCK_SKEW).then(|| format!("{} {way}", round_duration(off)))
+    let direction = if ahead_ms > 0 { "ahead" } else { "behind" };
+    (off > MAX_CLOCK_SKEW).then(|| format!("{} {direction}", round_duration(off)))
 }
 
 /// Rounds a duration to its two largest units.

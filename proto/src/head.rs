@@ -6,6 +6,8 @@
 //!
 //! A *device number* is a writer's slot in the version vector. A head also names the newest *live set* that its writer
 //! knew, which is the numbered list of needed stripes that a prune publishes.
+//!
+//! Decoding errors call a live set by its old name, "sweep".
 
 use std::collections::BTreeMap;
 use std::fmt;

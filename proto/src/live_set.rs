@@ -3,6 +3,8 @@
 //! A prune publishes a live set, and nodes then delete the vault's older stripes that it does not list. The list is the
 //! unencrypted data of a stripe, so it is stored, repaired and audited like any other. That stripe's header proves the
 //! writer's right to prune, and heads name the stripe and the number. Layout: FORMAT.md, "Live sets".
+//!
+//! Decoding errors call a live set by its old name, "sweep".
 
 use crate::encoding::{DecodeError, Decoder, Encoder};
 use crate::id::StripeId;

@@ -30,7 +30,7 @@ pub enum Urgency {
 /// A way to deliver notifications.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[expect(missing_docs, reason = "the fields of `Targets` describe them")]
+#[expect(missing_docs, reason = "the fields of `NotificationTargets` describe them")]
 pub enum NotificationChannel {
     Desktop,
     Mail,

@@ -1,11 +1,20 @@
 //! The verdict: the answer to "is the data safe?", computed from the member table and each member's status reply.
 //!
-//! Commands, the web UI and the metrics all show the result of this pure function. Its main input is each head
-//! replica's *count*, which lists the sets of nodes that hold each vault's stripes. `spare` evaluates one count,
+//! Commands, the web UI and the metrics all show the result of this pure function. Each head replica keeps *count* of
+//! which nodes hold each vault's stripes, and reports that count in its status reply. `spare` evaluates one count,
 //! `cluster` combines the counts into *findings* on each vault's weakest data, and `rules` picks the answer and its
 //! text. verdict/README.md has the rules and limits.
 //!
-//! A member that has not answered is called *silent* or *away*. A *lost* node has been declared permanently gone.
+//! | entry point | gives |
+//! |---|---|
+//! | `ClusterOverview` | the `Verdict` on the whole cluster with the figures for `status`, or on one vault alone |
+//! | `ClusterAssessment` | the overview and a verdict on every vault, for a node's monitoring |
+//! | `MemberVerdict` | one member's verdict as a `VerdictText`, worded both for the terminal and for the web UI |
+//!
+//! A node that has not answered is called *silent* or *away*. A *lost* node has been declared permanently gone.
+//!
+//! Each entry point takes `min_stripe_width`, the fewest shards that the caller knows any stripe to have. If that many
+//! nodes are silent, they could hold a whole stripe of which the answering nodes know nothing.
 
 mod cluster;
 mod entry_points;
@@ -26,7 +35,7 @@ use self::cluster::ClusterFacts;
 use self::findings::Findings;
 pub use self::members::{MemberState, MemberSummary, VaultUsageSummary};
 pub use self::quorums::MissingQuorum;
-use self::rules::{Reader, ReadingPlace};
+use self::rules::{Audience, ReadingPlace};
 pub use self::stripes::{SPARE_BUCKETS, StripeTotals};
 pub use self::verdict_text::{VerdictAdvice, VerdictRemedy, VerdictText};
 use crate::id::{NodeId, VaultId};
@@ -138,15 +147,19 @@ impl ClusterAssessment {
         table: &MemberTable,
         ring: &Ring,
         replies: impl IntoIterator<Item = (NodeId, &'a StatusReply)>,
-        narrowest: Option<usize>,
+        min_stripe_width: Option<usize>,
     ) -> (Self, VerdictText) {
-        let cluster = ClusterFacts::of(table, members_among(table, replies), narrowest);
+        let cluster = ClusterFacts::of(table, replies_of_members(table, replies), min_stripe_width);
         let findings = cluster.by_vault(Some(ring));
-        let by_vault = findings.iter().map(|(vault, worst)| (*vault, rules::verdict(&cluster, worst))).collect();
+        let by_vault = findings
+            .iter()
+            .map(|(vault, findings_of_vault)| (*vault, rules::verdict(&cluster, findings_of_vault)))
+            .collect();
         let worst = Findings::worst(findings.into_values());
         let vaults_without_quorum = worst.without_quorum.len();
-        let wording = rules::wording(&cluster, &worst, Reader { owns: false, place: ReadingPlace::Dashboard });
-        (Self { overview: ClusterOverview::with(cluster, worst), by_vault, vaults_without_quorum }, wording)
+        let wording =
+            rules::wording(&cluster, &worst, Audience { is_vault_owner: false, place: ReadingPlace::Dashboard });
+        (Self { overview: ClusterOverview::from_findings(cluster, worst), by_vault, vaults_without_quorum }, wording)
     }
 }
 
@@ -165,17 +178,17 @@ impl MemberVerdict {
     pub fn of<'a>(
         table: &MemberTable,
         replies: impl IntoIterator<Item = (NodeId, &'a StatusReply)>,
-        narrowest: Option<usize>,
+        min_stripe_width: Option<usize>,
         vault: VaultId,
     ) -> Self {
-        let cluster = ClusterFacts::of(table, members_among(table, replies), narrowest);
+        let cluster = ClusterFacts::of(table, replies_of_members(table, replies), min_stripe_width);
         let mut findings = cluster.by_vault(None);
-        let own = findings.remove(&vault);
-        let owns = own.is_some();
-        let worst = own.unwrap_or_else(|| Findings::worst(findings.into_values()));
+        let own_findings = findings.remove(&vault);
+        let is_vault_owner = own_findings.is_some();
+        let worst = own_findings.unwrap_or_else(|| Findings::worst(findings.into_values()));
         Self {
-            at_terminal: rules::wording(&cluster, &worst, Reader { owns, place: ReadingPlace::Terminal }),
-            on_page: rules::wording(&cluster, &worst, Reader { owns, place: ReadingPlace::MemberPage }),
+            at_terminal: rules::wording(&cluster, &worst, Audience { is_vault_owner, place: ReadingPlace::Terminal }),
+            on_page: rules::wording(&cluster, &worst, Audience { is_vault_owner, place: ReadingPlace::MemberPage }),
         }
     }
 }
@@ -184,29 +197,28 @@ impl MemberVerdict {
 type Replies<'a> = BTreeMap<NodeId, &'a StatusReply>;
 
 impl ClusterOverview {
-    /// Assesses a cluster. A member without a reply counts as *silent*. `narrowest` is the smallest number of shards
-    /// that the caller knows a stripe to have; such a stripe may lie on silent members alone.
+    /// Assesses a cluster. A member without a reply counts as silent.
     #[must_use]
     pub fn of<'a>(
         table: &MemberTable,
         replies: impl IntoIterator<Item = (NodeId, &'a StatusReply)>,
-        narrowest: Option<usize>,
+        min_stripe_width: Option<usize>,
     ) -> Self {
-        let cluster = ClusterFacts::of(table, members_among(table, replies), narrowest);
+        let cluster = ClusterFacts::of(table, replies_of_members(table, replies), min_stripe_width);
         let worst = Findings::worst(cluster.by_vault(None).into_values());
-        Self::with(cluster, worst)
+        Self::from_findings(cluster, worst)
     }
 
-    fn with(cluster: ClusterFacts<'_>, worst: Findings) -> Self {
-        let present = || cluster.members.iter().filter(|member| member.state != MemberState::Lost);
+    fn from_findings(cluster: ClusterFacts<'_>, worst: Findings) -> Self {
+        let not_lost = || cluster.members.iter().filter(|member| member.state != MemberState::Lost);
         Self {
             verdict: rules::verdict(&cluster, &worst),
             majority: cluster.majority,
-            capacity_bytes: total(present().map(|member| member.capacity_bytes)),
-            used_bytes: total(present().map(|member| member.used_bytes)),
+            capacity_bytes: total(not_lost().map(|member| member.capacity_bytes)),
+            used_bytes: total(not_lost().map(|member| member.used_bytes)),
             at_risk_bytes: if cluster.is_at_risk(&worst) { worst.weakest.bytes } else { 0 },
             unreadable_bytes: worst.unreadable.map_or(0, |amount| amount.bytes),
-            vaults: members::vaults(cluster.table, &cluster.replies, &cluster.members),
+            vaults: members::summarize_vaults(cluster.table, &cluster.replies, &cluster.members),
             stripes: cluster.stripes,
             members: cluster.members,
         }
@@ -217,17 +229,23 @@ impl ClusterOverview {
     pub fn for_owner<'a>(
         table: &MemberTable,
         replies: impl IntoIterator<Item = (NodeId, &'a StatusReply)>,
-        narrowest: Option<usize>,
+        min_stripe_width: Option<usize>,
         vault: VaultId,
     ) -> Option<Verdict> {
-        let cluster = ClusterFacts::of(table, members_among(table, replies), narrowest);
+        let cluster = ClusterFacts::of(table, replies_of_members(table, replies), min_stripe_width);
         let findings = cluster.by_vault(None).remove(&vault)?;
-        Some(rules::wording(&cluster, &findings, Reader { owns: true, place: ReadingPlace::Terminal }).into())
+        Some(
+            rules::wording(&cluster, &findings, Audience { is_vault_owner: true, place: ReadingPlace::Terminal })
+                .into(),
+        )
     }
 }
 
 /// Drops the replies of nodes that are not members.
-fn members_among<'a>(table: &MemberTable, replies: impl IntoIterator<Item = (NodeId, &'a StatusReply)>) -> Replies<'a> {
+fn replies_of_members<'a>(
+    table: &MemberTable,
+    replies: impl IntoIterator<Item = (NodeId, &'a StatusReply)>,
+) -> Replies<'a> {
     replies.into_iter().filter(|(node, _)| table.status(node) == Some(MemberStatus::Member)).collect()
 }
 

@@ -6,12 +6,24 @@
 //!
 //! - A *member* is a person, identified by the zone of their nodes.
 //! - A *share* is how much a member may store. Members *earn* it by serving reliably, and may *borrow* unused space
-//!   beyond it. The rules for users are in client/manual/every-day/shares.md.
+//!   beyond it. A newcomer starts with `INITIAL_CREDIT`, which is a whole share. A member's *contribution* is the space
+//!   that their nodes provide. The rules for users are in client/manual/every-day/shares.md.
 //! - A *decision* is a scheme together with a *reserve*: space that a very small cluster keeps free for further copies.
 //! - A node is *vetted* once it has been known for 30 days, or the cluster key has confirmed it. Only those nodes vote.
 //! - The *planner* proposes a scheme from the nodes' capacities and uptime alone.
+//!
+//! A very small cluster stores plain copies, and usually grows like this:
+//!
+//! | nodes | copies of new data | the reserve, `CapacityReserve::ForThree` |
+//! |---|---|---|
+//! | 1 | 1 | only a third of the disk is shared out, so that three copies will fit later |
+//! | 2 | 2, but the stripe headers name 3 | two thirds are shared out |
+//! | 3 | 3, and repair adds the third to older stripes | is no longer needed |
 
 mod advice;
+mod budgets;
+mod changes;
+mod limits;
 mod offer_estimate;
 mod preview;
 mod preview_text;
@@ -22,9 +34,12 @@ mod voting;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use self::budgets::Budgets;
+pub use self::changes::ClusterChange;
+use self::limits::MemberLimits;
 pub use self::offer_estimate::OfferEstimate;
-pub use self::preview::{ChangePreview, ClusterChange, MemberCapacity, NeededDisks};
-pub use self::voting::{SchemeChoiceError, VOTERS_LIMIT, outdated_nodes};
+pub use self::preview::{ChangePreview, MemberCapacity, NeededDisks};
+pub use self::voting::{SchemeChoiceError, VOTERS_LIMIT};
 use super::planner::{SchemePlanner, replication_scheme};
 use super::shares;
 use super::shares::{AccountDraft, INITIAL_CREDIT, MAX_USAGE_REPORTS, MemberDisk, UsableSpace};
@@ -58,7 +73,8 @@ pub struct CapacityModel {
     nodes: BTreeMap<NodeId, ModelNode>,
     /// What each member stores and has earned.
     members: Vec<AccountDraft>,
-    /// Whether the members' usage is known. If not, a change of scheme must assume that all shares are full.
+    /// Whether the members' usage is known, or does not matter because shares are off. If not, a change of scheme must
+    /// assume that all shares are full.
     has_usage: bool,
     /// The fraction of their usable space that each member has earned as a share, by zone.
     earned_fractions: BTreeMap<String, f64>,
@@ -70,33 +86,31 @@ struct ModelNode {
     /// Whether the node is not vetted yet, while enough others are vetted for the cluster to do without it.
     is_unvetted: bool,
     /// The bytes of shards that the node holds.
-    held: u64,
+    stored_bytes: u64,
     is_full: bool,
     /// Whether the node cannot be dialled from outside its LAN.
     is_behind_nat: bool,
-    /// Whether the node can invite.
-    invites: bool,
+    can_invite: bool,
     /// The hash of the ring that the node's last vote was for.
-    voted_on: Option<u64>,
+    last_voted_ring: Option<u64>,
 }
 
 impl CapacityModel {
-    /// Builds the model from the member table alone. `aged` has the nodes that the caller has known for long enough.
+    /// Builds the model from the member table alone. `aged` has the nodes that the caller has known for 30 days.
     #[must_use]
     pub fn of(table: &MemberTable, aged: &AgedNodes) -> Self {
         let has_vetted_nodes = aged.vetted_nodes(table).is_some();
-        let machine = |record: &SignedRecord| {
-            let node = record.node();
-            let machine = ModelNode {
-                is_unvetted: has_vetted_nodes && !aged.is_vetted(table, &node),
-                held: record.used(),
+        let model_node = |record: &SignedRecord| {
+            let id = record.node();
+            let node = ModelNode {
+                is_unvetted: has_vetted_nodes && !aged.is_vetted(table, &id),
+                stored_bytes: record.used(),
                 is_full: record.full,
-                is_behind_nat: table.routes().reachability(&node).is_behind_nat(),
-                // Only the founder's certificate has no limit.
-                invites: record.cert.capacity_limit() == 0 || table.delegations().delegation(&node).is_some(),
-                voted_on: voting::vote_of(table, &node).map(|vote| vote.current.ring),
+                is_behind_nat: table.routes().reachability(&id).is_behind_nat(),
+                can_invite: record.cert.is_founder() || table.delegations().delegation(&id).is_some(),
+                last_voted_ring: voting::vote_of(table, &id).map(|vote| vote.current.ring),
             };
-            (node, machine)
+            (id, node)
         };
         let mut model = Self {
             decision: replication_scheme(1).into(),
@@ -107,20 +121,20 @@ impl CapacityModel {
             is_founding: table.records().count() == 1,
             has_shares: table.admin_records().has_shares(),
             disks: MemberDisk::all(table),
-            nodes: table.members().filter(|record| !record.leaving).map(machine).collect(),
+            nodes: table.members().filter(|record| !record.leaving).map(model_node).collect(),
             members: Vec::new(),
             has_usage: !table.admin_records().has_shares(),
             earned_fractions: BTreeMap::new(),
         };
 
-        model.members = shares::drafts(table, &model.disks(), &[]);
+        model.members = shares::build_drafts(table, &model.disks(), &[]);
         model.ring_hash = model.hash_of_ring();
         if let Some(vote) = model.median_vote(table) {
             model.decision = vote.current.decision;
             model.former = vote.former;
             model.is_recorded = true;
         }
-        model.follow_ring();
+        model.adapt_scheme_to_ring();
         model
     }
 
@@ -132,25 +146,28 @@ impl CapacityModel {
         reports: impl IntoIterator<Item = (NodeId, &'a UsageReport)>,
     ) -> Self {
         let reports = Vec::from_iter(reports.into_iter().take(MAX_USAGE_REPORTS));
-        let disks = self.disks();
-        let contributions = disks.contributions();
-        self.members = shares::drafts(table, &disks, &reports);
+        let space = self.disks();
+        self.members = shares::build_drafts(table, &space, &reports);
 
-        let reported = shares::held(&reports);
-        for (node, held) in &reported {
-            self.nodes.entry(*node).and_modify(|machine| machine.held = *held);
+        let reported_bytes = shares::total_bytes_by_node(&reports);
+        for (id, bytes) in &reported_bytes {
+            self.nodes.entry(*id).and_modify(|node| node.stored_bytes = *bytes);
         }
         // A node that holds more than all others together has data without a second copy. Only its own report shows
         // that data, so without that report the usage stays unknown.
-        let half = self.held() / 2.0;
-        let hides_data = self.nodes.iter().any(|(node, it)| !reported.contains_key(node) && it.held as f64 > half);
-        self.has_usage |= !reports.is_empty() && !hides_data;
+        let half_of_all_bytes = self.stored_bytes() / 2.0;
+        let mut unreported_nodes = self.nodes.iter().filter(|(id, _)| !reported_bytes.contains_key(id));
+        let lacks_decisive_report = unreported_nodes.any(|(_, node)| node.stored_bytes as f64 > half_of_all_bytes);
+        self.has_usage |= !reports.is_empty() && !lacks_decisive_report;
+
+        let contributions = space.contributions();
         for member in &self.members {
-            let Some((zone, own)) = member.zone.as_deref().and_then(|zone| contributions.get_key_value(zone)) else {
-                continue;
-            };
-            let merit = member.earning.map_or(INITIAL_CREDIT, |earned| earned / own.usable.max(1.0));
-            self.earned_fractions.insert((*zone).into(), merit.min(1.0));
+            if let Some(zone) = member.zone.as_deref()
+                && let Some(contribution) = contributions.get(zone)
+            {
+                let fraction = member.earning.map_or(INITIAL_CREDIT, |bytes| bytes / contribution.usable.max(1.0));
+                self.earned_fractions.insert(zone.into(), fraction.min(1.0));
+            }
         }
         self
     }
@@ -164,12 +181,13 @@ impl CapacityModel {
         replies: impl IntoIterator<Item = (NodeId, &'a StatusReply)>,
     ) -> Self {
         let mut reports = Vec::new();
-        for (node, report) in replies {
-            reports.extend(report.usage_report.as_ref().map(|usage| (node, usage)));
-            if let Some(machine) = self.nodes.get_mut(&node) {
-                machine.invites |= report.governs;
-                machine.held = report.used;
-                machine.is_full = report.full;
+        for (id, reply) in replies {
+            reports.extend(reply.usage_report.as_ref().map(|report| (id, report)));
+            if let Some(node) = self.nodes.get_mut(&id) {
+                let has_cluster_key = reply.governs;
+                node.can_invite |= has_cluster_key;
+                node.stored_bytes = reply.used;
+                node.is_full = reply.full;
             }
         }
         self.with_usage_reports(table, reports)
@@ -204,53 +222,57 @@ impl CapacityModel {
     pub fn disks(&self) -> UsableSpace {
         // Repair adds third copies as soon as a third node runs, but the vote on that node may take weeks. So release
         // the reserve for those copies at once.
-        let is_undecided = self.decision.reserve == CapacityReserve::ForThree && self.nodes.len() > 2;
-        self.disks_for(if is_undecided { self.scheme().into() } else { self.decision })
+        let awaits_vote = self.decision.reserve == CapacityReserve::ForThree && self.nodes.len() > 2;
+        let without_reserve = SchemeDecision::from(self.scheme());
+        self.usable_space_under(if awaits_vote { without_reserve } else { self.decision })
     }
 
     /// Returns the number of vetted nodes, if some nodes are unvetted and enough are vetted to do without them.
     #[must_use]
     pub fn vetted_nodes(&self) -> Option<usize> {
-        let vetted = self.nodes.values().filter(|machine| !machine.is_unvetted).count();
-        (vetted < self.nodes.len()).then_some(vetted)
+        let vetted_count = self.voters().count();
+        (vetted_count < self.nodes.len()).then_some(vetted_count)
     }
 
-    /// Returns the bytes of shards that a vault's member can store without borrowing, once their data is spread evenly.
+    /// Returns how many bytes of shards the account of a vault's member may show in the long run, without borrowing.
     ///
-    /// The member's account discounts the bytes of a node that reports far more than the others, as it may be lying.
-    /// Once a recode has spread those bytes they count, so they are subtracted here.
+    /// The account leaves out bytes of a node that reports far more than the others, as that node may be lying. Those
+    /// bytes will count once the data has been rewritten across all nodes, so they are subtracted here.
     #[must_use]
     pub fn lasting_share(&self, vault: &VaultId) -> u64 {
-        let previewed = self.preview(&[]).members.into_iter().find(|member| member.vaults.contains(vault));
-        let files = previewed.and_then(|member| member.room_before).unwrap_or(0);
-        let share = (files / self.scheme().k() as u64).saturating_mul(self.scheme().n() as u64);
+        // A preview without changes has each member's present capacity for files.
+        let capacity = self.preview(&[]).members.into_iter().find(|member| member.vaults.contains(vault));
+        let file_bytes = capacity.and_then(|capacity| capacity.room_before).unwrap_or(0);
+        let shard_bytes = (file_bytes / self.scheme().k() as u64).saturating_mul(self.scheme().n() as u64);
+
         let member = self.members.iter().find(|member| member.account.vaults.contains(vault));
-        let uncounted = member.map_or(0, |it| (it.reported() as u64).saturating_sub(it.account.taken_bytes));
-        share.saturating_sub(uncounted)
+        let uncounted_bytes =
+            member.map_or(0, |member| (member.uncapped_bytes() as u64).saturating_sub(member.account.taken_bytes));
+        shard_bytes.saturating_sub(uncounted_bytes)
     }
 
     /// Returns the nodes that can invite.
     pub fn inviters(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.nodes.iter().filter(|(_, machine)| machine.invites).map(|(node, _)| *node)
+        self.nodes.iter().filter(|(_, node)| node.can_invite).map(|(id, _)| *id)
     }
 
     /// Whether some node may be reachable from outside its LAN.
     #[must_use]
     pub(crate) fn has_reachable_node(&self) -> bool {
-        self.nodes.values().any(|machine| !machine.is_behind_nat)
+        self.nodes.values().any(|node| !node.is_behind_nat)
     }
 
     /// Returns the usable space under a decision, of which the reserve keeps a part free.
-    fn disks_for(&self, decision: SchemeDecision) -> UsableSpace {
-        // `part` is the fraction that may be filled now. For example, two copies that will become three may fill 2/3.
-        let part = match (decision.reserve, self.nodes.len()) {
+    fn usable_space_under(&self, decision: SchemeDecision) -> UsableSpace {
+        // For example, two copies that will become three may fill 2/3 of the space now.
+        let fillable_fraction = match (decision.reserve, self.nodes.len()) {
             (CapacityReserve::ForTwo, 1) if self.is_founding => 1.0 / 2.0,
             (CapacityReserve::ForThree, 1) if self.is_founding => 1.0 / 3.0,
             (CapacityReserve::ForThree | CapacityReserve::Kept, 2..) => 2.0 / 3.0,
             // The survivor of two nodes keeps no reserve, because both members must continue to back up there.
             _ => 1.0,
         };
-        UsableSpace::new(self.disks.clone(), decision.scheme, part)
+        UsableSpace::new(self.disks.clone(), decision.scheme, fillable_fraction)
     }
 
     /// Returns the nodes on the ring, each with its disk.
@@ -262,11 +284,12 @@ impl CapacityModel {
         SchemePlanner::new(self.ring().map(|(disk, _)| disk.profile.clone()))
     }
 
-    /// Returns the cluster without its unvetted nodes, whose disks a thief may have made up.
-    fn vetted(&self) -> Self {
+    /// Returns the cluster without its unvetted nodes. Whoever steals a node that can invite could make up such nodes.
+    fn without_unvetted_nodes(&self) -> Self {
         let mut model = self.clone();
-        let new = BTreeSet::from_iter(model.nodes.extract_if(.., |_, it| it.is_unvetted).map(|(node, _)| node));
-        model.disks.retain(|disk| !new.contains(&disk.node));
+        let unvetted_ids =
+            BTreeSet::from_iter(model.nodes.extract_if(.., |_, node| node.is_unvetted).map(|(id, _)| id));
+        model.disks.retain(|disk| !unvetted_ids.contains(&disk.node));
         model
     }
 
@@ -275,47 +298,25 @@ impl CapacityModel {
         self.earned_fractions.get(zone).copied().unwrap_or(INITIAL_CREDIT)
     }
 
-    /// Returns a member's share in bytes of shards, assuming that their nodes serve reliably.
-    fn whole_share(&self, zone: &str) -> f64 {
-        let disks = self.disks();
-        disks.contributions().get(zone).map_or(0.0, |own| disks.share(*own, INITIAL_CREDIT * own.usable))
+    /// Returns the handle that computes how much each member may store.
+    fn limits(&self) -> MemberLimits<'_> {
+        MemberLimits { model: self }
     }
 
-    /// Returns the bytes of shards that each member may store in the long run, without borrowing.
-    fn limits(&self, decision: SchemeDecision) -> Vec<f64> {
-        self.limits_above(decision, |_| 0.0)
-    }
-
-    /// Returns the limits right after a change. They may be higher, because what a member has earned falls only slowly.
-    fn limits_at_first(&self) -> Vec<f64> {
-        self.limits_above(self.decision, |member| member.earned.unwrap_or(0.0))
-    }
-
-    /// Returns each member's limit in bytes of shards, where each counts as having earned at least `least_earned`.
-    fn limits_above(&self, decision: SchemeDecision, least_earned: fn(&AccountDraft) -> f64) -> Vec<f64> {
-        let disks = self.disks_for(decision);
-        let contributions = disks.contributions();
-        let mut members = self.members.clone();
-        for member in &mut members {
-            // A member whose nodes are all lost has only what they have earned so far.
-            let own = member.zone.as_deref().and_then(|zone| contributions.get_key_value(zone));
-            if let Some((zone, own)) = own.filter(|(_, own)| own.usable > 0.0) {
-                member.earned = Some(least_earned(member).max(own.usable * self.earned_fraction(zone)));
-            } else {
-                member.earned.get_or_insert(0.0);
-            }
-        }
-        let limit = |(member, share): (&AccountDraft, Option<f64>)| {
-            let quota = member.account.allowed_bytes.unwrap_or(u64::MAX);
-            share.unwrap_or(quota as f64).min(disks.total() as f64)
-        };
-        members.iter().zip(shares::shares(&disks, &members)).map(limit).collect()
+    /// Returns the handle that checks whether another scheme leaves everybody enough space.
+    fn budgets(&self) -> Budgets<'_> {
+        Budgets { model: self }
     }
 
     /// Returns the bytes of shards on all nodes.
-    fn held(&self) -> f64 {
-        self.nodes.values().map(|machine| machine.held as f64).sum()
+    fn stored_bytes(&self) -> f64 {
+        self.nodes.values().map(|node| node.stored_bytes as f64).sum()
     }
+}
+
+/// Returns the nodes whose last record names a version before 0.6. The transport refuses them until they upgrade.
+pub fn outdated_nodes(table: &MemberTable) -> impl Iterator<Item = NodeId> + '_ {
+    table.members().filter(|record| record.is_older_than(6)).map(SignedRecord::node)
 }
 
 /// Returns the bytes that a scheme stores for each byte of files.

@@ -15,18 +15,18 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 pub use self::durability::{ASSUMED_REPAIR_RATE, DurabilityEstimate, NODE_REPLACEMENT_TIME};
-pub(crate) use self::free_capacity::shard_space;
 pub use self::free_capacity::{FreeCapacity, capacity_for_stripes, free_shard_space, shards_fit};
+pub(crate) use self::free_capacity::{max_column_bytes, shard_space};
 use crate::coding::availability::ASSUMED_UPTIME;
 use crate::member::{MemberTable, SignedRecord};
 use crate::stripe::Scheme;
 
 /// The most data shards. Repair reads k shards to rebuild one, so k = 10 would save 10 % of the space but cost 40 %
 /// more repair traffic.
-const K_LIMIT: usize = 7;
+const MAX_DATA_SHARDS: usize = 7;
 
 /// The most shards. Each costs a request and a sync.
-const N_LIMIT: usize = 30;
+const MAX_SHARDS: usize = 30;
 
 /// A file that is unavailable for this fraction of the time is available enough. More parity then adds no score.
 const ACCEPTABLE_UNAVAILABILITY: f64 = 0.0015;
@@ -74,12 +74,12 @@ impl SchemePlanner {
     /// Plans for these nodes.
     #[must_use]
     pub(crate) fn new(nodes: impl IntoIterator<Item = NodeProfile>) -> Self {
-        let sanitize = |it: NodeProfile| {
-            let uptime = if it.uptime.is_nan() { ASSUMED_UPTIME } else { it.uptime.clamp(0.0, 1.0) };
-            NodeProfile { capacity: it.capacity.max(1), uptime, ..it }
+        let sanitize = |node: NodeProfile| {
+            let uptime = if node.uptime.is_nan() { ASSUMED_UPTIME } else { node.uptime.clamp(0.0, 1.0) };
+            NodeProfile { capacity: node.capacity.max(1), uptime, ..node }
         };
         let mut nodes: Vec<NodeProfile> = nodes.into_iter().map(sanitize).collect();
-        nodes.sort_by_key(|machine| Reverse(machine.capacity));
+        nodes.sort_by_key(|node| Reverse(node.capacity));
         Self { nodes }
     }
 
@@ -101,7 +101,7 @@ impl SchemePlanner {
     /// Returns the nodes' mean uptime.
     #[must_use]
     pub fn uptime(&self) -> f64 {
-        let sum: f64 = self.nodes.iter().map(|machine| machine.uptime).sum();
+        let sum: f64 = self.nodes.iter().map(|node| node.uptime).sum();
         if self.nodes.is_empty() { ASSUMED_UPTIME } else { sum / self.nodes.len() as f64 }
     }
 
@@ -111,14 +111,14 @@ impl SchemePlanner {
         // Cap the mean uptime at the assumed one. A good month says little about the years that data must last, and
         // durability needs this much parity too.
         let excess_uptime = (self.uptime() - ASSUMED_UPTIME).max(0.0);
-        let cautious = Self::new(
+        let cautious_planner = Self::new(
             self.nodes.iter().map(|node| NodeProfile { uptime: node.uptime - excess_uptime, ..node.clone() }),
         );
 
         // Among equal scores the first scheme wins, which has the fewest shards.
         let mut best: Option<(f64, Scheme)> = None;
         for scheme in self.candidates() {
-            let score = cautious.score(scheme);
+            let score = cautious_planner.score(scheme);
             if best.is_none_or(|(best_score, _)| score > best_score * (1.0 + 1e-6)) {
                 best = Some((score, scheme));
             }
@@ -126,26 +126,34 @@ impl SchemePlanner {
         best.map_or_else(|| replication_scheme(self.nodes.len().clamp(1, 2)), |(_, scheme)| scheme)
     }
 
-    /// Returns the schemes that tolerate at least two failures, the narrowest first; none if the disks do not allow
-    /// that. At least half of a stripe is parity, because otherwise an upload would need nearly all nodes.
+    /// Returns the schemes that tolerate at least two failures, the narrowest first. The list is empty if the disks
+    /// allow only one or two plain copies. At least half of a stripe is parity, because otherwise an upload would need
+    /// nearly all nodes.
     fn candidates(&self) -> Vec<Scheme> {
-        if self.not_tiny() < 4
-            && self.capacity(replication_scheme(3)) as f64 * MAX_THIRD_COPY_COST
-                <= self.capacity(replication_scheme(2)) as f64
-        {
+        // The narrowest erasure code is 2+2, so fewer than four nodes tolerate two failures only with three copies.
+        if self.substantial_node_count() < 4 && self.is_third_copy_too_costly() {
             return Vec::new();
         }
-        let widths = 3..=self.nodes.len().min(N_LIMIT);
-        let all = widths.flat_map(|n| (1..=K_LIMIT.min(n / 2)).filter_map(move |k| Scheme::new(k, n - k).ok()));
+        let widths = 3..=self.nodes.len().min(MAX_SHARDS);
+        let schemes =
+            widths.flat_map(|n| (1..=MAX_DATA_SHARDS.min(n / 2)).filter_map(move |k| Scheme::new(k, n - k).ok()));
         // Plain replication is a candidate only if it gives more capacity than every erasure code.
-        let coded = all.clone().filter(|scheme| scheme.k() > 1).map(|scheme| self.capacity(scheme)).max();
-        all.filter(|scheme| scheme.k() > 1 || Some(self.capacity(*scheme)) > coded).collect()
+        let erasure_codes = schemes.clone().filter(|scheme| scheme.k() > 1);
+        let best_coded_capacity = erasure_codes.map(|scheme| self.capacity(scheme)).max();
+        let beats_erasure_codes = |scheme| best_coded_capacity.is_none_or(|best| self.capacity(scheme) > best);
+        schemes.filter(|scheme| scheme.k() > 1 || beats_erasure_codes(*scheme)).collect()
     }
 
-    /// Counts the nodes that are not tiny.
-    fn not_tiny(&self) -> usize {
-        let second = self.nodes.get(1).map_or(0, |machine| machine.capacity);
-        self.nodes.iter().filter(|machine| machine.capacity >= second / TINY_RATIO).count()
+    fn is_third_copy_too_costly(&self) -> bool {
+        let with_three_copies = self.capacity(replication_scheme(3)) as f64;
+        let with_two_copies = self.capacity(replication_scheme(2)) as f64;
+        with_three_copies * MAX_THIRD_COPY_COST <= with_two_copies
+    }
+
+    /// Counts the nodes that are not tiny by `TINY_RATIO`.
+    fn substantial_node_count(&self) -> usize {
+        let second_largest_capacity = self.nodes.get(1).map_or(0, |node| node.capacity);
+        self.nodes.iter().filter(|node| node.capacity >= second_largest_capacity / TINY_RATIO).count()
     }
 
     /// Returns a scheme's capacity, discounted if it can be used only by depending on a single zone.
@@ -153,35 +161,40 @@ impl SchemePlanner {
         self.zone_tolerant_capacity(scheme).max(self.capacity(scheme) as f64 * SINGLE_ZONE_WEIGHT)
     }
 
-    /// Scores a scheme by its capacity and its availability.
+    /// Scores a scheme by capacity × availability² / unavailability^0.2. For example, raising the availability from 90
+    /// % to 99 % nearly doubles the score.
     fn score(&self, scheme: Scheme) -> f64 {
-        let room = self.zone_weighted_capacity(scheme);
-        let readable = self.estimate(scheme).readable.min(1.0 - ACCEPTABLE_UNAVAILABILITY);
+        let capacity = self.zone_weighted_capacity(scheme);
+        let availability = self.estimate(scheme).readable.min(1.0 - ACCEPTABLE_UNAVAILABILITY);
         // The squared availability dominates among low values, such as 40 % and 80 %. The last factor dominates among
         // high ones, such as 99 % and 99.9 %.
-        room * readable.powi(2) * (1.0 - readable).powf(-AVAILABILITY_WEIGHT)
+        capacity * availability.powi(2) * (1.0 - availability).powf(-AVAILABILITY_WEIGHT)
     }
 
     /// Returns the bytes of files that the empty disks would hold with a scheme.
     #[must_use]
     pub fn capacity(&self, scheme: Scheme) -> u64 {
-        capacity_for_stripes(self.nodes.iter().map(|machine| machine.capacity).collect(), scheme.k(), scheme.n())
+        capacity_for_stripes(self.nodes.iter().map(|node| node.capacity).collect(), scheme.k(), scheme.n())
     }
 
     /// Returns the capacity if no zone may hold more than m shards of a stripe, found by bisection.
     fn zone_tolerant_capacity(&self, scheme: Scheme) -> f64 {
-        let mut zones: BTreeMap<(&str, usize), Vec<f64>> = BTreeMap::new();
-        for (number, NodeProfile { zone, capacity, .. }) in self.nodes.iter().enumerate() {
-            zones.entry((zone, if zone.is_empty() { number } else { 0 })).or_default().push(*capacity as f64);
+        // The key is the zone's name. Nodes without a zone are kept apart by their index.
+        let mut disks_by_zone: BTreeMap<(&str, usize), Vec<f64>> = BTreeMap::new();
+        for (index, NodeProfile { zone, capacity, .. }) in self.nodes.iter().enumerate() {
+            disks_by_zone.entry((zone, if zone.is_empty() { index } else { 0 })).or_default().push(*capacity as f64);
         }
-        // With `room` bytes of files, can each stripe get n shards, with at most one for each disk and m for each zone?
-        let fits = |room: f64| {
-            let shards = |disks: &Vec<f64>| disks.iter().map(|disk| (disk * scheme.k() as f64 / room).min(1.0)).sum();
-            zones.values().map(|disks| f64::min(shards(disks), scheme.m() as f64)).sum::<f64>() >= scheme.n() as f64
+        // Files fit if each of their stripes can get n shards, with at most one on each disk and m in each zone.
+        let fits = |file_bytes: f64| {
+            // A disk needs `file_bytes / k` bytes to hold a shard of every stripe. A smaller disk holds a fraction.
+            let shards_per_stripe_on_disk = |capacity: &f64| (capacity * scheme.k() as f64 / file_bytes).min(1.0);
+            let shards_per_stripe_in_zone =
+                |disks: &Vec<f64>| disks.iter().map(shards_per_stripe_on_disk).sum::<f64>().min(scheme.m() as f64);
+            disks_by_zone.values().map(shards_per_stripe_in_zone).sum::<f64>() >= scheme.n() as f64
         };
         let mut low = 0.0;
         let mut high = self.capacity(scheme) as f64;
-        if zones.values().all(|disks| disks.len() <= scheme.m()) {
+        if disks_by_zone.values().all(|disks| disks.len() <= scheme.m()) {
             return high;
         }
         for _ in 0..24 {
@@ -202,13 +215,14 @@ pub(crate) fn replication_scheme(count: usize) -> Scheme {
     Scheme::new(1, count - 1).expect("a count in range")
 }
 
-/// Returns the scheme for an upload while only `up` nodes answer: the `planned` one if they suffice for it, or else the
-/// one with the most parity for which they do. It keeps at least two parity shards, if the planned scheme has that
-/// many.
+/// Returns the scheme for an upload while only `up_count` nodes answer: the `planned` one if they suffice for it, or
+/// else the one with the most parity for which they do. It keeps at least two parity shards, if the planned scheme has
+/// that many.
 #[must_use]
-pub fn narrow_scheme(planned: Scheme, up: usize) -> Scheme {
-    // An upload must store the k data shards and half of the parity shards.
-    let parity = 2 * up.saturating_sub(planned.k()).max(1);
+pub fn narrow_scheme(planned: Scheme, up_count: usize) -> Scheme {
+    // An upload must store the k data shards and half of the parity shards. So k + m / 2 <= up_count, which means m <=
+    // 2 * (up_count - k).
+    let parity = 2 * up_count.saturating_sub(planned.k()).max(1);
     Scheme::new(planned.k(), parity.min(planned.m())).unwrap_or(planned)
 }
 
@@ -226,11 +240,11 @@ pub fn strength(scheme: Scheme, nodes: usize) -> impl Ord {
 }
 
 /// Whether data should be recoded automatically from the `old` scheme to the `new` one: it would tolerate 50 % more
-/// failures. While three nodes remain, it must also keep two parity shards, as the other nodes may come back.
+/// failures. While at least three nodes remain, it must also keep two parity shards, as the others may come back.
 #[must_use]
 pub fn is_worth_recoding(old: Scheme, new: Scheme, nodes: usize) -> bool {
-    let keeps_spares = nodes < 3 || new.m() >= old.m().min(2);
+    let keeps_enough_parity = nodes < 3 || new.m() >= old.m().min(2);
     let before = failures_tolerated(old, nodes);
     let after = failures_tolerated(new, nodes);
-    keeps_spares && after > before && 2 * after >= 3 * before
+    keeps_enough_parity && after > before && 2 * after >= 3 * before
 }

@@ -3,6 +3,8 @@
 //! The *cluster key* is the secret key whose public half is the cluster's id. A node that may invite is a *delegate*.
 //! It signs certificates with its node key, and embeds its delegation in each. Validity never depends on a date,
 //! because a dismissed delegate could backdate its certificates. Layout: FORMAT.md, "Delegations".
+//!
+//! Decoding errors call a delegation by its old name, "mandate".
 
 use bytes::Bytes;
 

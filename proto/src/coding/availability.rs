@@ -1,8 +1,11 @@
 //! The availability of stripes and files on identical nodes, each of which is up independently of the others.
 //!
-//! `cluster plan` and the checks of a chosen scheme use these formulas. The file also has `default_scheme`, which
-//! applies where no scheme is recorded. A cluster's actual scheme comes from the module `capacity`, and a stripe's from
-//! its header.
+//! `cluster plan` and the checks of a chosen scheme use these formulas. A stripe has n = k + m shards, and its
+//! *overhead* is n / k.
+//!
+//! The file also has the *default* scheme, which follows from the number of nodes and their uptime alone. It serves as
+//! an estimate or a suggestion. A cluster's actual scheme comes from the module `capacity`, and a stripe's from its
+//! header.
 
 use std::cmp::Ordering;
 
@@ -19,13 +22,13 @@ pub(crate) const AVAILABILITY_GOAL: f64 = 0.999;
 pub const DEFAULT_SHARDS_LIMIT: usize = 40;
 
 /// The fewest failures that the computed default tolerates. It matches 4+4, so that growth never weakens the default.
-const DEFAULT_LOSSES_MIN: usize = 4;
+const MIN_DEFAULT_PARITY: usize = 4;
 
 /// The lowest uptime to plan for. No affordable scheme makes up for a lower one, so the availability then misses its
 /// goal.
 const PLANNED_UPTIME_MIN: f64 = 0.5;
 
-/// From this many nodes on the default is computed.
+/// From this many nodes on, the default is computed instead of being looked up.
 pub const COMPUTED_FROM: usize = 16;
 
 /// The scheme asks for more nodes than the cluster has.
@@ -46,11 +49,11 @@ fn scheme(k: usize, m: usize) -> Scheme {
     Scheme::new(k, m).expect("k and m in range")
 }
 
-/// Returns the fallback scheme for `nodes` admitted nodes, each up for the fraction `uptime` (0 to 1).
+/// Returns the default scheme for `nodes` admitted nodes, each up for the fraction `uptime` (0 to 1).
 ///
-/// Fewer than 5 nodes: 1+(N-1). 5 to 9: 2+2. 10 to 15: 4+4. From 16 on, the candidates have n <= 0.7 N (at most
-/// [`DEFAULT_SHARDS_LIMIT`]), survive 4 losses and meet `AVAILABILITY_GOAL`. The lowest overhead wins, then the
-/// fewest shards. An uptime below 0.5 counts as 0.5.
+/// Fewer than 5 nodes keep one copy each, 5 to 9 use 2+2, and 10 to 15 use 4+4. From 16 on, the candidates span at most
+/// 70 % of the nodes and [`DEFAULT_SHARDS_LIMIT`] shards, tolerate 4 failures and meet `AVAILABILITY_GOAL`. The lowest
+/// overhead wins, then the fewest shards. An uptime below 0.5 counts as 0.5.
 #[must_use]
 pub fn default_scheme(nodes: usize, uptime: f64) -> Scheme {
     match nodes {
@@ -61,14 +64,18 @@ pub fn default_scheme(nodes: usize, uptime: f64) -> Scheme {
     }
 }
 
+/// Returns the most shards per stripe in a large cluster. It leaves 30 % of the nodes free to rebuild on.
+fn max_stripe_width(nodes: usize) -> usize {
+    nodes.saturating_mul(7) / 10
+}
 /// Computes the default for a cluster of at least `COMPUTED_FROM` nodes, as `default_scheme` describes.
 fn computed_scheme(nodes: usize, uptime: f64) -> Scheme {
     let uptime = uptime.max(PLANNED_UPTIME_MIN);
-    let most = (nodes.saturating_mul(7) / 10).min(DEFAULT_SHARDS_LIMIT);
-    let candidates = (DEFAULT_LOSSES_MIN + 1..=most)
-        .flat_map(|n| (1..=n - DEFAULT_LOSSES_MIN).map(move |k| scheme(k, n - k)))
+    let max_shards = max_stripe_width(nodes).min(DEFAULT_SHARDS_LIMIT);
+    let candidates = (MIN_DEFAULT_PARITY + 1..=max_shards)
+        .flat_map(|n| (1..=n - MIN_DEFAULT_PARITY).map(move |k| scheme(k, n - k)))
         .filter(|&candidate| stripe_availability(candidate, uptime) >= AVAILABILITY_GOAL);
-    candidates.min_by(by_overhead).unwrap_or_else(|| scheme(1, most - 1))
+    candidates.min_by(by_overhead).unwrap_or_else(|| scheme(1, max_shards - 1))
 }
 
 /// Orders by overhead, then by number of shards.
@@ -94,34 +101,62 @@ const MAX_MODELLED_NODES: usize = 2000;
 /// probability times the probability that no stripe lacks holders (a hypergeometric distribution).
 #[must_use]
 pub fn file_availability(scheme: Scheme, nodes: usize, uptime: f64, stripes: u64) -> f64 {
-    let k = scheme.k();
-    let n = scheme.n();
-    let nodes = nodes.clamp(n, MAX_MODELLED_NODES.max(n));
-    let up = if uptime.is_nan() { 0.0 } else { uptime.clamp(0.0, 1.0) };
-    // Logarithms of factorials, because the factorials themselves overflow.
-    let mut factorials = vec![0.0; nodes + 1];
-    for number in 1..=nodes {
-        factorials[number] = factorials[number - 1] + (number as f64).ln();
-    }
-    // `choose` and `power` return logarithms too.
-    let choose = |all: usize, some: usize| factorials[all] - factorials[some] - factorials[all - some];
-    // 0 to the power of 0 is 1.
-    let power = |base: f64, times: usize| if times == 0 { 0.0 } else { times as f64 * base.ln() };
-    let mut unreadable = 0.0;
-    for alive in 0..=nodes {
-        let probability = (choose(nodes, alive) + power(up, alive) + power(1.0 - up, nodes - alive)).exp();
+    let nodes = nodes.clamp(scheme.n(), MAX_MODELLED_NODES.max(scheme.n()));
+    let uptime = clamp_uptime(uptime);
+    let ln_factorials = LnFactorials::up_to(nodes);
+    // 0 to the power of 0 is 1, whose logarithm is 0.
+    let ln_power = |base: f64, exponent: usize| if exponent == 0 { 0.0 } else { exponent as f64 * base.ln() };
+    let mut file_unavailability = 0.0;
+    for up_count in 0..=nodes {
+        let ln_probability = ln_factorials.ln_choose(nodes, up_count)
+            + ln_power(uptime, up_count)
+            + ln_power(1.0 - uptime, nodes - up_count);
+        let probability = ln_probability.exp();
         // These terms are negligible, even in sum.
         if probability < 1e-30 {
             continue;
         }
-        let fewest = n.saturating_sub(nodes - alive);
-        let lacking: f64 = (fewest..k.min(alive + 1))
-            .map(|there| (choose(alive, there) + choose(nodes - alive, n - there) - choose(nodes, n)).exp())
-            .sum();
-        // 1 - (1 - lacking)^stripes, accurate even for tiny values.
-        unreadable -= probability * (stripes as f64 * (-lacking.min(1.0)).ln_1p()).exp_m1();
+        let stripe_unavailability = chance_of_too_few_holders(scheme, nodes, up_count, &ln_factorials);
+        // This is 1 - (1 - stripe_unavailability)^stripes, in a form that is accurate even for tiny values.
+        let chance_that_any_stripe_fails = -(stripes as f64 * (-stripe_unavailability.min(1.0)).ln_1p()).exp_m1();
+        file_unavailability += probability * chance_that_any_stripe_fails;
     }
-    (1.0 - unreadable).clamp(0.0, 1.0)
+    (1.0 - file_unavailability).clamp(0.0, 1.0)
+}
+
+/// Returns the probability that fewer than k of a stripe's n random holders are up, while `up_count` of all `nodes`
+/// are.
+fn chance_of_too_few_holders(scheme: Scheme, nodes: usize, up_count: usize, ln_factorials: &LnFactorials) -> f64 {
+    let down_count = nodes - up_count;
+    let chance_of_exactly = |holders_up: usize| {
+        let ln_combinations = ln_factorials.ln_choose(up_count, holders_up)
+            + ln_factorials.ln_choose(down_count, scheme.n() - holders_up);
+        (ln_combinations - ln_factorials.ln_choose(nodes, scheme.n())).exp()
+    };
+    let fewest_holders_up = scheme.n().saturating_sub(down_count);
+    (fewest_holders_up..scheme.k().min(up_count + 1)).map(chance_of_exactly).sum()
+}
+
+/// The logarithms of 0!, 1!, 2! and so on. The factorials themselves would overflow.
+struct LnFactorials(Vec<f64>);
+
+impl LnFactorials {
+    fn up_to(max: usize) -> Self {
+        let mut table = vec![0.0; max + 1];
+        for number in 1..=max {
+            table[number] = table[number - 1] + (number as f64).ln();
+        }
+        Self(table)
+    }
+
+    /// Returns the logarithm of the binomial coefficient "`total` choose `chosen`".
+    fn ln_choose(&self, total: usize, chosen: usize) -> f64 {
+        self.0[total] - self.0[chosen] - self.0[total - chosen]
+    }
+}
+
+fn clamp_uptime(uptime: f64) -> f64 {
+    if uptime.is_nan() { 0.0 } else { uptime.clamp(0.0, 1.0) }
 }
 
 /// Returns how many stripes a file of `bytes` bytes fills without deduplication or compression; at least one.
@@ -133,31 +168,31 @@ pub fn stripes_of_file(bytes: u64) -> u64 {
 /// The schemes for `nodes` nodes that keep a file of `stripes` stripes readable with probability `goal` or more. Each
 /// has the lowest overhead for its number of shards, and a lower one than all before it. The list may be empty.
 ///
-/// Machines also fail for good. So each scheme survives as many losses as the default, up to 2 in small clusters and 4
+/// Nodes also fail for good. So each scheme tolerates as many failures as the default, up to 2 in small clusters and 4
 /// from [`COMPUTED_FROM`] nodes on. Those larger clusters also keep 30 % of their nodes free to rebuild on.
 #[must_use]
 pub fn schemes_for(nodes: usize, uptime: f64, stripes: u64, goal: f64) -> Vec<Scheme> {
-    let (most, losses) = match nodes {
-        0..COMPUTED_FROM => (nodes, default_scheme(nodes, uptime).m().min(2)),
-        _ => (nodes.saturating_mul(7) / 10, DEFAULT_LOSSES_MIN),
-    };
-    let mut found: Vec<Scheme> = Vec::new();
+    let is_small_cluster = nodes < COMPUTED_FROM;
+    let max_shards = if is_small_cluster { nodes } else { max_stripe_width(nodes) };
+    let min_parity = if is_small_cluster { default_scheme(nodes, uptime).m().min(2) } else { MIN_DEFAULT_PARITY };
+    let meets_goal =
+        |scheme: Scheme| scheme.m() >= min_parity && file_availability(scheme, nodes, uptime, stripes) >= goal;
+
+    let mut schemes: Vec<Scheme> = Vec::new();
+    // `k` is the most data shards that meet the goal with n shards, or 0. One more shard allows at most one more data
+    // shard, so each round has only one scheme to try.
     let mut k = 0;
-    for n in losses + 1..=most.min(SHARDS_LIMIT) {
-        // More data shards lower readability, and one more shard allows at most one more data shard.
-        let meets_goal =
-            |wider: Scheme| wider.m() >= losses && file_availability(wider, nodes, uptime, stripes) >= goal;
+    for n in min_parity + 1..=max_shards.min(SHARDS_LIMIT) {
         if Scheme::new(k + 1, n - k - 1).is_ok_and(meets_goal) {
             k += 1;
         }
-
         let Ok(candidate) = Scheme::new(k, n - k) else { continue };
         // Compare the overheads n/k without rounding.
-        if found.last().is_none_or(|last| candidate.n() * last.k() < last.n() * candidate.k()) {
-            found.push(candidate);
+        if schemes.last().is_none_or(|last| candidate.n() * last.k() < last.n() * candidate.k()) {
+            schemes.push(candidate);
         }
     }
-    found
+    schemes
 }
 
 /// Checks that a cluster of `admitted` nodes is large enough for `scheme`. The error names a scheme that fits.
@@ -174,12 +209,12 @@ pub fn check_cluster_size(scheme: Scheme, admitted: usize) -> Result<(), Cluster
 fn unavailability(scheme: Scheme, uptime: f64) -> f64 {
     let k = scheme.k();
     let n = scheme.n();
-    let up = if uptime.is_nan() { 0.0 } else { uptime.clamp(0.0, 1.0) };
+    let uptime = clamp_uptime(uptime);
     let mut combinations = 1.0;
     let mut sum = 0.0;
-    for alive in 0..k {
-        sum += combinations * up.powi(alive as i32) * (1.0 - up).powi((n - alive) as i32);
-        combinations *= (n - alive) as f64 / (alive + 1) as f64;
+    for holders_up in 0..k {
+        sum += combinations * uptime.powi(holders_up as i32) * (1.0 - uptime).powi((n - holders_up) as i32);
+        combinations *= (n - holders_up) as f64 / (holders_up + 1) as f64;
     }
     sum.min(1.0)
 }
@@ -211,13 +246,13 @@ mod tests {
             for uptime in [0.5, 0.7, 0.8, 0.9, 0.99, 1.0] {
                 let chosen = default_scheme(nodes, uptime);
                 let most = (nodes / 10 * 7).saturating_add(7).min(DEFAULT_SHARDS_LIMIT);
-                assert!(chosen.n() <= most && chosen.m() >= DEFAULT_LOSSES_MIN, "{nodes} {uptime}: {chosen}");
+                assert!(chosen.n() <= most && chosen.m() >= MIN_DEFAULT_PARITY, "{nodes} {uptime}: {chosen}");
                 assert!(nodes >= 1000 || chosen.n() * 10 <= nodes * 7, "{nodes} {uptime}: {chosen}");
                 assert!(stripe_availability(chosen, uptime) >= AVAILABILITY_GOAL, "{nodes} {uptime}: {chosen}");
                 // One more data shard in place of a parity shard would be too much.
                 let with_less_parity = scheme(chosen.k() + 1, chosen.m() - 1);
                 assert!(
-                    with_less_parity.m() < DEFAULT_LOSSES_MIN
+                    with_less_parity.m() < MIN_DEFAULT_PARITY
                         || stripe_availability(with_less_parity, uptime) < AVAILABILITY_GOAL
                 );
             }

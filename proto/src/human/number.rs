@@ -54,7 +54,7 @@ impl Number {
     }
 
     /// Whether the product needs no rounding.
-    pub(super) fn is_whole_times(self, factor: u64) -> bool {
+    pub(super) fn product_is_exact(self, factor: u64) -> bool {
         (u128::from(self.fraction) * u128::from(factor)).is_multiple_of(self.scale.into())
     }
 

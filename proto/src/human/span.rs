@@ -109,9 +109,9 @@ impl FromStr for CalendarSpan {
             let mut span = Self::default();
             for (number, unit) in terms(text, Unit::Months(1)).map_err(in_these_units)? {
                 let (sum, factor) = match unit {
-                    Unit::Months(months) if number.is_whole_times(months) => (&mut span.months, months),
-                    Unit::Millis(ms @ DAY..) if number.is_whole_times(ms / DAY) => (&mut span.days, ms / DAY),
-                    Unit::Millis(ms @ HOUR..) if number.is_whole_times(ms / HOUR) => (&mut span.hours, ms / HOUR),
+                    Unit::Months(months) if number.product_is_exact(months) => (&mut span.months, months),
+                    Unit::Millis(ms @ DAY..) if number.product_is_exact(ms / DAY) => (&mut span.days, ms / DAY),
+                    Unit::Millis(ms @ HOUR..) if number.product_is_exact(ms / HOUR) => (&mut span.hours, ms / HOUR),
                     _ => return Err(ParseFault::Calendar),
                 };
                 *sum = u32::try_from(number.times(factor)?.saturating_add((*sum).into()))

@@ -3,7 +3,7 @@
 //!
 //! A *member* here is a person, who is identified by the zone of their nodes. A *share* is how much a member may store.
 //! The signer is the cluster key or a *delegate*, a node that the key has allowed to invite. The table keeps one record
-//! per subject.
+//! per subject. The *founder* is the member who created the cluster.
 
 use bytes::Bytes;
 
@@ -20,7 +20,7 @@ use crate::wire;
 /// The scheme that a person has last chosen for the cluster.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SchemeChoice {
-    /// The number of the admin record. A node's vote on the scheme names it, to show that the node has seen this
+    /// The number of the admin record. Each node's vote on the scheme repeats it, to show that the node has seen this
     /// choice.
     pub(crate) number: u64,
     pub(crate) scheme: Scheme,
@@ -77,49 +77,51 @@ impl<'a> AdminRecords<'a> {
             .map(|admin_record| &admin_record.decision)
     }
 
-    /// Signs the entries that put these decisions in force. Decisions that are in force already get no entry.
+    /// Signs the admin records that put these decisions in force. Decisions that are in force already get no record.
     #[must_use]
     pub fn sign_decisions(
         self,
         issuer: Issuer<'_>,
-        rulings: impl IntoIterator<Item = RecordedDecision>,
+        decisions: impl IntoIterator<Item = RecordedDecision>,
     ) -> wire::Table {
-        let changes = rulings.into_iter().filter(|ruling| self.decision(ruling.subject()) != Some(ruling));
+        let changes = decisions.into_iter().filter(|decision| self.decision(decision.subject()) != Some(decision));
         wire::Table {
-            admin_records: changes.map(|ruling| self.next_admin_record(issuer, &ruling)).collect(),
+            admin_records: changes.map(|decision| self.next_admin_record(issuer, &decision)).collect(),
             ..Default::default()
         }
     }
 
-    fn next_admin_record(self, issuer: Issuer<'_>, ruling: &RecordedDecision) -> Bytes {
-        AdminRecord::sign(
-            issuer,
-            self.table.admin_records.get(&ruling.subject()).map_or(1, |old| old.number.saturating_add(1)),
-            ruling,
-        )
+    /// Signs a record for a decision, with a number that outranks the stored record on its subject.
+    fn next_admin_record(self, issuer: Issuer<'_>, decision: &RecordedDecision) -> Bytes {
+        let number = self.table.admin_records.get(&decision.subject()).map_or(1, |old| old.number.saturating_add(1));
+        AdminRecord::sign(issuer, number, decision)
     }
 
     /// Signs a delegate's admin records again with the cluster key, so that they outlast its dismissal.
-    pub(super) fn renewed_admin_records(self, cluster: &SecretKey, delegation: &Delegation) -> Vec<Bytes> {
-        let own = self
+    pub(super) fn renewed_admin_records(self, cluster_key: &SecretKey, delegation: &Delegation) -> Vec<Bytes> {
+        let signed_by_delegate = self
             .table
             .admin_records
             .values()
             .filter(|admin_record| admin_record.delegation.as_deref() == Some(delegation));
-        own.map(|admin_record| self.next_admin_record(cluster.into(), &admin_record.decision)).collect()
+        signed_by_delegate
+            .map(|admin_record| self.next_admin_record(cluster_key.into(), &admin_record.decision))
+            .collect()
     }
 
-    /// Signs the entry that chooses a scheme. It overrides all earlier votes, even if it repeats an earlier choice.
+    /// Signs the record that chooses a scheme. It overrides the nodes' earlier votes, even if it repeats an earlier
+    /// choice.
     #[must_use]
-    pub fn choose_scheme(self, cluster: &SecretKey, scheme: Scheme) -> wire::Table {
-        let ruling = RecordedDecision::Scheme(scheme, self.table.on_ring().count().try_into().unwrap_or(u16::MAX));
-        wire::Table { admin_records: vec![self.next_admin_record(cluster.into(), &ruling)], ..Default::default() }
+    pub fn choose_scheme(self, cluster_key: &SecretKey, scheme: Scheme) -> wire::Table {
+        let decision =
+            RecordedDecision::Scheme(scheme, self.table.ring_entries().count().try_into().unwrap_or(u16::MAX));
+        wire::Table { admin_records: vec![self.next_admin_record(cluster_key.into(), &decision)], ..Default::default() }
     }
 
     pub(crate) fn scheme_choice(self) -> Option<SchemeChoice> {
         let admin_record = self.table.admin_records.get(&DecisionSubject::Scheme)?;
-        let RecordedDecision::Scheme(scheme, machines) = admin_record.decision else { return None };
-        Some(SchemeChoice { number: admin_record.number, scheme, nodes: machines.into() })
+        let RecordedDecision::Scheme(scheme, node_count) = admin_record.decision else { return None };
+        Some(SchemeChoice { number: admin_record.number, scheme, nodes: node_count.into() })
     }
 
     /// Whether shares limit the vaults that belong to a member.
@@ -142,24 +144,33 @@ impl<'a> AdminRecords<'a> {
     #[must_use]
     pub fn owner_name(self, vault: &VaultId) -> Option<&'a str> {
         let VaultOwner { zone, node } = self.owner(vault)?;
-        let is_generated =
-            zone.strip_prefix("node-").is_some_and(|id| id.len() == 8 && u32::from_str_radix(id, 16).is_ok());
-        let node_name = if is_generated { node.and_then(|node| self.table.names().name(&node)) } else { None };
+        let node_name =
+            if is_generated_zone(zone) { node.and_then(|node| self.table.names().name(&node)) } else { None };
         node_name.or(Some(zone))
     }
 
-    /// Returns the zone that a further node of the member with this name should get. A founder may also be named by
-    /// their first node. An unknown name becomes a new zone.
+    /// Returns the zone that a further node of the member with this name should get. An unknown name becomes a new
+    /// zone.
+    ///
+    /// The founder may also be named by their first node: if the node "attic" is in the generated zone `node-1a2b3c4d`,
+    /// then "attic" stands for that zone.
     #[must_use]
     pub fn zone_of(self, name: &'a str) -> &'a str {
-        let zone = self.table.records().map(|record| record.cert.zone()).find(|zone| same_name(zone, name));
+        let mut zones = self.table.records().map(|record| record.cert.zone());
+        if let Some(zone) = zones.find(|zone| same_name(zone, name)) {
+            return zone;
+        }
         // Nodes choose their own names, so only the name of the founder's node is trusted.
-        let is_founders =
-            |node: NodeId| self.table.record(&node).is_some_and(|record| record.cert.capacity_limit() == 0);
-        let named =
-            self.table.vaults.keys().filter(|vault| self.owner_name(vault).is_some_and(|it| same_name(it, name)));
-        let founder = named.filter_map(|vault| self.owner(vault)).find(|owner| owner.node.is_some_and(is_founders));
-        zone.or(founder.map(|owner| owner.zone.as_str())).unwrap_or(name)
+        let is_founder_node = |node: NodeId| self.table.record(&node).is_some_and(|record| record.cert.is_founder());
+        for vault in self.table.vaults.keys() {
+            if self.owner_name(vault).is_some_and(|owner_name| same_name(owner_name, name))
+                && let Some(owner) = self.owner(vault)
+                && owner.node.is_some_and(is_founder_node)
+            {
+                return &owner.zone;
+            }
+        }
+        name
     }
 
     /// Whether a vault's member once had a node, and has none any more.
@@ -170,8 +181,8 @@ impl<'a> AdminRecords<'a> {
         self.owner(vault).is_some_and(|owner| had_node(owner) && !has_node(&owner.zone))
     }
 
-    /// Returns the zone of a vault's member, unless that member has no node or the vault has been ended. A node that is
-    /// lost only by votes counts, since it may come back at any time.
+    /// Returns the zone of a vault's member, if that member still provides a node and the cluster has not closed the
+    /// vault. A node that only its peers have voted lost counts, since it may come back at any time.
     #[must_use]
     pub fn serving_zone(self, vault: &VaultId) -> Option<&'a str> {
         if self.table.vault_states().has_ended(vault) {
@@ -189,21 +200,26 @@ impl<'a> AdminRecords<'a> {
     /// Whether a share limits this vault. A vault with a quota is limited by that instead.
     #[must_use]
     pub fn has_share(self, vault: &VaultId) -> bool {
-        self.has_shares()
-            && self.owner(vault).is_some()
-            && self.table.vault(vault).is_some_and(|cert| cert.quota() == 0)
+        let has_no_quota = || self.table.vault(vault).is_some_and(|cert| cert.quota() == 0);
+        self.has_shares() && self.owner(vault).is_some() && has_no_quota()
     }
 
     /// Returns the nodes that were replaced and have not run since. Each comes with its record's generation, which a
     /// node increases whenever it signs a new record.
     pub fn replaced_nodes(self) -> impl Iterator<Item = (NodeId, u64)> + use<'a> {
+        // `Node` is the last variant, so this range has exactly the records about nodes.
         self.table.admin_records.range(DecisionSubject::Node(NodeId([0; 32]))..).filter_map(move |(subject, _)| {
             match *self.decision(*subject)? {
-                RecordedDecision::NodeReplaced(node, generation_then) => {
-                    (self.table.record(&node)?.generation == generation_then).then_some((node, generation_then))
+                RecordedDecision::NodeReplaced(node, replaced_generation) => {
+                    (self.table.record(&node)?.generation == replaced_generation).then_some((node, replaced_generation))
                 }
                 _ => None,
             }
         })
     }
+}
+
+/// Whether a zone's name was generated from a node's id, such as `node-1a2b3c4d`, rather than given by a person.
+fn is_generated_zone(zone: &str) -> bool {
+    zone.strip_prefix("node-").is_some_and(|id| id.len() == 8 && u32::from_str_radix(id, 16).is_ok())
 }

@@ -4,8 +4,11 @@
 //! *dismissed*, the certificates that it has signed are *void*. The node or vault then counts as evicted, unless the
 //! cluster key has *endorsed* the node or signed the vault's certificate again.
 //!
-//! The table keeps two delegations for each node: its newest permission or dismissal under the key `(node, false)`, and
-//! its endorsement under `(node, true)`.
+//! A dismissal endorses all nodes that the delegate has admitted so far. A node that the cluster key has vouched for
+//! individually is also *confirmed*, and is trusted without the usual waiting period.
+//!
+//! The type `Delegation` carries all three statements: permissions, dismissals and endorsements. Each has a number, and
+//! the one with the higher number has the greater *rank* and replaces the other.
 
 use std::collections::BTreeSet;
 
@@ -23,10 +26,28 @@ use crate::wire;
 /// readmit their vaults, and repair can read their shards. Those with the lowest ids stay, so that all tables agree.
 const VOID_LIMIT: usize = 16;
 
-/// Whether the signer of `delegation` has reached its limit. `void` yields the delegation of each void certificate.
-fn is_limit_reached<'a>(void: impl Iterator<Item = Option<&'a Delegation>>, delegation: Option<&Delegation>) -> bool {
+/// The number of an endorsement that comes with a dismissal, and does not confirm its node.
+const BLANKET_ENDORSEMENT: u64 = 0;
+
+/// The number of an endorsement that confirms one particular node.
+const INDIVIDUAL_ENDORSEMENT: u64 = 1;
+
+/// The two places in which the table keeps a `Delegation` about a node.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum DelegationSlot {
+    /// The node's newest permission to invite, or its dismissal.
+    Permission,
+    Endorsement,
+}
+
+/// Whether the delegate with this `delegation` has `VOID_LIMIT` void certificates with lower ids than the one in
+/// question. `lower_void` yields the signer's delegation of every void certificate with a lower id.
+fn is_limit_reached<'a>(
+    lower_void: impl Iterator<Item = Option<&'a Delegation>>,
+    delegation: Option<&Delegation>,
+) -> bool {
     let delegate = delegation.map(Delegation::node);
-    void.filter(|other| other.map(Delegation::node) == delegate).nth(VOID_LIMIT - 1).is_some()
+    lower_void.filter(|signer| signer.map(Delegation::node) == delegate).nth(VOID_LIMIT - 1).is_some()
 }
 
 /// A read-only view of the delegations: who may invite, and which certificates are valid.
@@ -44,7 +65,12 @@ impl MemberTable {
 
     /// Keeps the delegation if it outranks the stored one. Returns whether it was kept.
     pub(super) fn insert_delegation(&mut self, delegation: Delegation) -> bool {
-        let key = (delegation.node(), delegation.kind() == DelegationKind::Endorsed);
+        let slot = if delegation.kind() == DelegationKind::Endorsed {
+            DelegationSlot::Endorsement
+        } else {
+            DelegationSlot::Permission
+        };
+        let key = (delegation.node(), slot);
         let is_new = delegation.cluster() == self.cluster
             && self.delegations.get(&key).is_none_or(|old| old.rank() < delegation.rank());
         if is_new {
@@ -53,43 +79,49 @@ impl MemberTable {
         is_new
     }
 
-    /// Signs the entry by which the cluster key vouches for a node.
+    /// Signs the entry by which the cluster key confirms a node.
     #[must_use]
-    pub fn sign_confirmation(cluster: &SecretKey, node: NodeId) -> wire::Table {
-        let delegations = vec![Delegation::issue(cluster, node, 1, DelegationKind::Endorsed).as_bytes().clone()];
+    pub fn sign_confirmation(cluster_key: &SecretKey, node: NodeId) -> wire::Table {
+        let endorsement = Delegation::issue(cluster_key, node, INDIVIDUAL_ENDORSEMENT, DelegationKind::Endorsed);
+        let delegations = vec![endorsement.as_bytes().clone()];
         wire::Table { delegations, ..Default::default() }
     }
 
     /// Drops the void nodes and vaults beyond the limit, together with the entries that refer to them.
-    pub(super) fn trim_void(&mut self) {
-        let nodes = self.records().filter(|record| self.delegations().is_surplus_node(&record.cert));
-        let nodes: BTreeSet<NodeId> = nodes.map(SignedRecord::node).collect();
-        if !nodes.is_empty() {
-            self.records.retain(|node, _| !nodes.contains(node));
-            self.advertisement.retain(|node, _| !nodes.contains(node));
-            for node in &nodes {
+    pub(super) fn drop_surplus_certificates(&mut self) {
+        let surplus_nodes = self.records().filter(|record| self.delegations().is_surplus_node(&record.cert));
+        let surplus_nodes: BTreeSet<NodeId> = surplus_nodes.map(SignedRecord::node).collect();
+        if !surplus_nodes.is_empty() {
+            self.records.retain(|node, _| !surplus_nodes.contains(node));
+            self.advertisements.retain(|node, _| !surplus_nodes.contains(node));
+            for node in &surplus_nodes {
                 self.admin_records.remove(&DecisionSubject::Node(*node));
             }
-            self.votes.retain(|(about, by), _| !nodes.contains(about) && !nodes.contains(by));
+            self.votes.retain(|(about, by), _| !surplus_nodes.contains(about) && !surplus_nodes.contains(by));
         }
 
-        let vaults = self.vaults.values().filter(|cert| self.delegations().is_surplus_vault(cert));
-        let vaults: BTreeSet<VaultId> = vaults.map(VaultCert::vault).collect();
-        if !vaults.is_empty() {
-            self.vaults.retain(|vault, _| !vaults.contains(vault));
-            for vault in &vaults {
+        let surplus_vaults = self.vaults.values().filter(|cert| self.delegations().is_surplus_vault(cert));
+        let surplus_vaults: BTreeSet<VaultId> = surplus_vaults.map(VaultCert::vault).collect();
+        if !surplus_vaults.is_empty() {
+            self.vaults.retain(|vault, _| !surplus_vaults.contains(vault));
+            for vault in &surplus_vaults {
                 self.admin_records.remove(&DecisionSubject::Vault(*vault));
             }
-            self.vault_policies.retain(|vault, _| !vaults.contains(vault));
-            self.endings.retain(|vault, _| !vaults.contains(vault));
-            self.revocations.retain(|(vault, _), _| !vaults.contains(vault));
+            self.vault_policies.retain(|vault, _| !surplus_vaults.contains(vault));
+            self.endings.retain(|vault, _| !surplus_vaults.contains(vault));
+            self.revocations.retain(|(vault, _), _| !surplus_vaults.contains(vault));
         }
     }
 }
 
 impl<'a> Delegations<'a> {
+    /// Returns a node's newest permission or dismissal.
     fn newest_delegation(self, node: &NodeId) -> Option<&'a Delegation> {
-        self.table.delegations.get(&(*node, false))
+        self.table.delegations.get(&(*node, DelegationSlot::Permission))
+    }
+
+    fn endorsement(self, node: &NodeId) -> Option<&'a Delegation> {
+        self.table.delegations.get(&(*node, DelegationSlot::Endorsement))
     }
 
     /// Returns the delegation that currently lets a node invite.
@@ -101,6 +133,7 @@ impl<'a> Delegations<'a> {
     /// Whether a certificate with this delegation is valid. The cluster key's certificates have none, and always are.
     #[must_use]
     pub fn is_valid(self, delegation: Option<&Delegation>) -> bool {
+        // A dismissal outranks the permission that it withdraws.
         delegation.is_none_or(|presented| {
             self.newest_delegation(&presented.node()).is_none_or(|newest| newest.rank() <= presented.rank())
         })
@@ -109,23 +142,26 @@ impl<'a> Delegations<'a> {
     /// Whether a dismissed delegate has admitted this node, and the cluster's key has not endorsed it.
     #[must_use]
     pub fn is_void(self, cert: &MemberCert) -> bool {
-        !self.is_valid(cert.delegation()) && !self.table.delegations.contains_key(&(cert.node(), true))
+        !self.is_valid(cert.delegation()) && self.endorsement(&cert.node()).is_none()
     }
 
-    /// Whether the cluster key has vouched for this particular node. The endorsements that accompany a dismissal have
-    /// the number 0 and do not count, because they cover every node that the delegate has admitted.
+    /// Whether the cluster key has vouched for this particular node.
     #[must_use]
     pub fn is_confirmed(self, node: &NodeId) -> bool {
-        self.table.record(node).is_some_and(|record| record.cert.delegation().is_none())
-            || self.newest_delegation(node).is_some()
-            || self.table.delegations.get(&(*node, true)).is_some_and(|endorsement| endorsement.number() > 0)
+        let was_admitted_by_cluster_key =
+            self.table.record(node).is_some_and(|record| record.cert.delegation().is_none());
+        let was_made_delegate = self.newest_delegation(node).is_some();
+        let is_individually_endorsed =
+            self.endorsement(node).is_some_and(|endorsement| endorsement.number() > BLANKET_ENDORSEMENT);
+        was_admitted_by_cluster_key || was_made_delegate || is_individually_endorsed
     }
 
     /// Returns the nodes that a delegate has admitted, and that have neither left nor been evicted.
     pub fn admitted_by(self, delegate: NodeId) -> impl Iterator<Item = NodeId> + use<'a> {
-        let own =
+        let admitted =
             self.table.records().filter(move |record| record.cert.delegation().map(Delegation::node) == Some(delegate));
-        own.map(SignedRecord::node)
+        admitted
+            .map(SignedRecord::node)
             .filter(move |node| matches!(self.table.status(node), Some(MemberStatus::Member | MemberStatus::Lost)))
     }
 
@@ -142,19 +178,16 @@ impl<'a> Delegations<'a> {
 
     /// Whether a node's certificate is void, and beyond the limit of those that are kept.
     pub(super) fn is_surplus_node(self, cert: &MemberCert) -> bool {
-        let lower = self.table.records.range(..cert.node()).map(|(_, record)| &record.cert);
-        self.is_void(cert)
-            && is_limit_reached(
-                lower.filter(|other| self.is_void(other)).map(MemberCert::delegation),
-                cert.delegation(),
-            )
+        let lower_certs = self.table.records.range(..cert.node()).map(|(_, record)| &record.cert);
+        let lower_void = lower_certs.filter(|lower_cert| self.is_void(lower_cert)).map(MemberCert::delegation);
+        self.is_void(cert) && is_limit_reached(lower_void, cert.delegation())
     }
 
     /// Whether a vault's certificate is void, and beyond the limit of those that are kept.
     pub(super) fn is_surplus_vault(self, cert: &VaultCert) -> bool {
-        let lower = self.table.vaults.range(..cert.vault()).map(|(_, other)| other.delegation());
-        !self.is_valid(cert.delegation())
-            && is_limit_reached(lower.filter(|other| !self.is_valid(*other)), cert.delegation())
+        let lower_signers = self.table.vaults.range(..cert.vault()).map(|(_, lower_cert)| lower_cert.delegation());
+        let lower_void = lower_signers.filter(|signer| !self.is_valid(*signer));
+        !self.is_valid(cert.delegation()) && is_limit_reached(lower_void, cert.delegation())
     }
 
     /// Returns the delegates that have left, are evicted, or were declared lost by the cluster key. A delegate that is
@@ -167,38 +200,41 @@ impl<'a> Delegations<'a> {
             .filter(|delegation| delegation.kind() == DelegationKind::MayInvite)
             .map(Delegation::node);
         delegates.filter(move |node| {
-            self.table.record(node).is_some() && !self.table.members_ignoring_votes().any(|elector| elector == *node)
+            self.table.record(node).is_some() && !self.table.members_ignoring_votes().any(|member| member == *node)
         })
     }
 
-    fn next_delegation(self, cluster: &SecretKey, node: NodeId, says: DelegationKind) -> Delegation {
+    fn next_delegation(self, cluster_key: &SecretKey, node: NodeId, kind: DelegationKind) -> Delegation {
         let number = self.newest_delegation(&node).map_or(1, |old| old.number().saturating_add(1));
-        Delegation::issue(cluster, node, number, says)
+        Delegation::issue(cluster_key, node, number, kind)
     }
 
     /// Signs the entry that lets a node invite. The result is empty if the node may invite already.
     #[must_use]
-    pub fn sign_delegation(self, cluster: &SecretKey, node: NodeId) -> wire::Table {
-        let delegation =
-            self.delegation(&node).is_none().then(|| self.next_delegation(cluster, node, DelegationKind::MayInvite));
+    pub fn sign_delegation(self, cluster_key: &SecretKey, node: NodeId) -> wire::Table {
+        let delegation = self
+            .delegation(&node)
+            .is_none()
+            .then(|| self.next_delegation(cluster_key, node, DelegationKind::MayInvite));
         wire::Table { delegations: delegation.iter().map(|new| new.as_bytes().clone()).collect(), ..Default::default() }
     }
 
     /// Signs the entries that dismiss a delegate, and that keep the nodes and vaults which it has admitted so far. The
     /// result is empty if the node is not a delegate.
     #[must_use]
-    pub fn sign_dismissal(self, cluster: &SecretKey, node: NodeId) -> wire::Table {
+    pub fn sign_dismissal(self, cluster_key: &SecretKey, node: NodeId) -> wire::Table {
         let Some(current) = self.delegation(&node) else { return wire::Table::default() };
         let admitted =
             self.table.records().filter(|record| record.cert.delegation() == Some(current)).map(SignedRecord::node);
-        let endorsed = admitted.map(|member| Delegation::issue(cluster, member, 0, DelegationKind::Endorsed));
-        let delegations = endorsed.chain([self.next_delegation(cluster, node, DelegationKind::Dismissed)]);
-        let renewed = |cert: &VaultCert| VaultCert::issue(cluster, cert.vault(), cert.quota(), cert.issued_ms());
-        let vaults = self.table.vaults().filter(|cert| cert.delegation() == Some(current)).map(renewed);
+        let endorsements = admitted
+            .map(|member| Delegation::issue(cluster_key, member, BLANKET_ENDORSEMENT, DelegationKind::Endorsed));
+        let delegations = endorsements.chain([self.next_delegation(cluster_key, node, DelegationKind::Dismissed)]);
+        let sign_again = |cert: &VaultCert| VaultCert::issue(cluster_key, cert.vault(), cert.quota(), cert.issued_ms());
+        let vaults = self.table.vaults().filter(|cert| cert.delegation() == Some(current)).map(sign_again);
         wire::Table {
             delegations: delegations.map(|delegation| delegation.as_bytes().clone()).collect(),
             vaults: vaults.map(|cert| cert.as_bytes().clone()).collect(),
-            admin_records: self.table.admin_records().renewed_admin_records(cluster, current),
+            admin_records: self.table.admin_records().renewed_admin_records(cluster_key, current),
             ..Default::default()
         }
     }

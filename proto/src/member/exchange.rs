@@ -1,15 +1,22 @@
 //! The exchange of member tables between two peers. Only missing entries are sent, in pages of limited size.
 //!
-//! Each request carries the *digest* of its sender's whole table, and a short hash of each of its entries. There is no
-//! cursor, so an exchange can stop at any point and continue with any other member. `TableSync` is the caller's side,
-//! and `answer` the other.
+//! An *entry* is one signed item of the table, such as a node's record or a vault's certificate. Each request carries
+//! the *digest* of its sender's whole table, and a short hash of each of its entries. There is no cursor, so an
+//! exchange can stop at any point and continue with any other member.
+//!
+//! The caller keeps a `TableSync`, and repeats three steps:
+//!
+//! 1. `TableSync::call` builds a request.
+//! 2. The peer replies through `TableExchange::answer`, and the caller merges the reply's entries.
+//! 3. `TableSync::is_over` ends the exchange, or prepares the next request.
 
 use std::collections::HashSet;
 
 use bytes::Bytes;
 use prost::Message;
 
-use super::{MemberTable, entries_by_kind, entry_hash};
+use super::MemberTable;
+use super::merge::entries_by_kind;
 use crate::id::{Digest, NodeId};
 use crate::wire::{self, Code, MESSAGE_LIMIT};
 
@@ -40,6 +47,12 @@ const FIRST_CONTACTS: usize = 64;
 /// The bytes of a message that are reserved for a certificate and the frame.
 const RESERVED_BYTES: usize = 4096;
 
+/// Returns an entry's short hash, salted with a table's `digest`.
+fn entry_hash(digest: &[u8], entry: &[u8]) -> u64 {
+    let mut first_bytes = [0; 8];
+    blake3::Hasher::new().update(digest).update(entry).finalize_xof().fill(&mut first_bytes);
+    u64::from_le_bytes(first_bytes)
+}
 /// Cuts a table down to one page, and returns whether anything was cut. Entries that others refer to are kept first.
 fn cut_to_page(table: &mut wire::Table) -> bool {
     let wire::Table {
@@ -54,8 +67,8 @@ fn cut_to_page(table: &mut wire::Table) -> bool {
         admin_records,
         vault_policies,
     } = table;
-    let mut bytes = 0;
-    for part in [
+    let mut total_bytes = 0;
+    for entries_of_kind in [
         delegations,
         records,
         vaults,
@@ -67,12 +80,12 @@ fn cut_to_page(table: &mut wire::Table) -> bool {
         admin_records,
         vault_policies,
     ] {
-        part.retain(|entry| {
-            bytes += entry.len();
-            bytes <= PAGE_BYTES
+        entries_of_kind.retain(|entry| {
+            total_bytes += entry.len();
+            total_bytes <= PAGE_BYTES
         });
     }
-    bytes > PAGE_BYTES
+    total_bytes > PAGE_BYTES
 }
 
 /// A read-only view of the entries that are sent to peers and newcomers.
@@ -90,12 +103,12 @@ impl MemberTable {
 }
 
 impl TableExchange<'_> {
-    /// Returns the entries that a peer lacks, given its table's `digest` and its entry hashes, `marks`. Without hashes,
-    /// returns all.
+    /// Returns the entries that a peer lacks, given its table's `digest` and its entry hashes. Without hashes, returns
+    /// all.
     #[must_use]
-    pub fn entries_missing_from(self, digest: &[u8], marks: &[u64]) -> wire::Table {
-        let marks: HashSet<u64> = marks.iter().copied().collect();
-        self.table.to_wire_filtered(|entry| marks.is_empty() || !marks.contains(&entry_hash(digest, entry)))
+    pub fn entries_missing_from(self, digest: &[u8], peer_hashes: &[u64]) -> wire::Table {
+        let peer_hashes: HashSet<u64> = peer_hashes.iter().copied().collect();
+        self.table.to_wire_filtered(|entry| peer_hashes.is_empty() || !peer_hashes.contains(&entry_hash(digest, entry)))
     }
 
     /// Returns a short hash of each entry, from which a peer can determine what this table lacks. The table's own
@@ -147,14 +160,15 @@ impl TableExchange<'_> {
         mut reply: wire::MembersReply,
         contacts: impl Iterator<Item = NodeId>,
     ) -> Result<wire::MembersReply, wire::Error> {
-        let mut outgoing = self.entries_missing_from(&call.digest, &call.entry_hashes);
-        reply.more = call.paged && cut_to_page(&mut outgoing);
-        // Only the last page carries the list of nodes that are up.
+        let mut missing_entries = self.entries_missing_from(&call.digest, &call.entry_hashes);
+        // A caller that does not accept pages gets everything at once.
+        reply.more = call.paged && cut_to_page(&mut missing_entries);
         if reply.more {
+            // Only the last page carries the list of nodes that are up.
             reply.up.clear();
         }
-        reply.table =
-            Some(if reply.more && call.entry_hashes.is_empty() { self.contact_entries(contacts) } else { outgoing });
+        let needs_contacts_first = reply.more && call.entry_hashes.is_empty();
+        reply.table = Some(if needs_contacts_first { self.contact_entries(contacts) } else { missing_entries });
         if reply.encoded_len() + RESERVED_BYTES > MESSAGE_LIMIT {
             let message = "this cluster has too many members for your version of Potluck: upgrade it";
             return Err(wire::Error::new(Code::UnsupportedVersion, message));
@@ -168,12 +182,13 @@ impl TableExchange<'_> {
 pub struct TableSync {
     /// The entries to send with the next call.
     outgoing: Option<wire::Table>,
-    calls: usize,
+    call_count: usize,
     /// The digest of the local table at the last call.
     digest: Digest,
     /// Whether the next call asks for the peer's entry hashes.
     wants_hashes: bool,
-    has_sent_all: bool,
+    /// Whether the last page that was put into `outgoing` had everything that the peer still lacked.
+    is_last_page_queued: bool,
 }
 
 impl TableSync {
@@ -188,38 +203,56 @@ impl TableSync {
 
     /// Builds the next call from the local table's current digest and entry hashes.
     pub fn call(&mut self, digest: Digest, entry_hashes: Vec<u64>) -> wire::Members {
-        self.calls += 1;
+        self.call_count += 1;
         self.digest = digest;
         let digest = Bytes::copy_from_slice(digest.as_bytes());
-        // `pulls` asks the peer not to send its entry hashes, which are many in a large table.
-        let pulls = entry_hashes.len() > LARGE_TABLE_ENTRIES && !self.wants_hashes;
-        wire::Members { digest, table: self.outgoing.take(), entry_hashes, probe: false, paged: true, pulls }
+        // A large table has many entry hashes, which are needed only for sending.
+        let skips_peer_hashes = entry_hashes.len() > LARGE_TABLE_ENTRIES && !self.wants_hashes;
+        // A `probe` would ask only for the peer's digest.
+        wire::Members {
+            digest,
+            table: self.outgoing.take(),
+            entry_hashes,
+            probe: false,
+            paged: true,
+            pulls: skips_peer_hashes,
+        }
     }
 
-    /// Whether the exchange is complete. Call this after merging the `reply` into `table`, which now has this `digest`.
+    /// Returns whether the exchange is complete, and prepares the next call if it is not. Call this after merging the
+    /// `reply` into `table`, which now has this `digest`.
     pub fn is_over(
         &mut self,
         table: &MemberTable,
         digest: Digest,
         reply: &wire::MembersReply,
     ) -> Result<bool, EndlessTable> {
-        if !reply.more && (self.has_sent_all || reply.digest == digest.as_bytes()[..]) {
+        let has_fetched_all = !reply.more;
+        let are_tables_equal = reply.digest == digest.as_bytes()[..];
+        if has_fetched_all && (self.is_last_page_queued || are_tables_equal) {
             return Ok(true);
         }
-        if self.calls >= MAX_CALLS {
+        if self.call_count >= MAX_CALLS {
             return Err(EndlessTable);
         }
         // Start sending once all pages are fetched. Also do so if a page changed nothing here: it had only outdated
         // entries, and the peer would repeat it until it gets the newer ones.
-        if !reply.more || digest == self.digest {
-            let has_hashes = self.wants_hashes || !reply.entry_hashes.is_empty();
-            self.wants_hashes = true;
-            if has_hashes {
-                let missing =
-                    self.outgoing.insert(table.exchange().entries_missing_from(&reply.digest, &reply.entry_hashes));
-                self.has_sent_all = !cut_to_page(missing);
-            }
+        let was_page_useless = digest == self.digest;
+        if has_fetched_all || was_page_useless {
+            self.queue_next_page(table, reply);
         }
         Ok(false)
+    }
+
+    /// Queues a page of what the peer lacks, or first asks for the peer's entry hashes, which show what that is.
+    fn queue_next_page(&mut self, table: &MemberTable, reply: &wire::MembersReply) {
+        // If the hashes were requested, even an empty list is an answer.
+        let has_peer_hashes = self.wants_hashes || !reply.entry_hashes.is_empty();
+        self.wants_hashes = true;
+        if has_peer_hashes {
+            let mut missing_entries = table.exchange().entries_missing_from(&reply.digest, &reply.entry_hashes);
+            self.is_last_page_queued = !cut_to_page(&mut missing_entries);
+            self.outgoing = Some(missing_entries);
+        }
     }
 }

@@ -1,8 +1,9 @@
-//! Loss reports, by which a member declares their own node lost or stolen, and the rules for replacing that node.
+//! Loss reports, by which a person declares their own node lost or stolen, and the rules for replacing that node.
 //!
-//! A *member* here is a person, identified by the zone of their nodes. The vault's key signs a report, so it takes the
-//! recovery phrase and no other member can forge it. The recovery of a lost computer uses these queries to bring in a
-//! *successor* node without asking the founder.
+//! A vault's *owner* is a person, identified by the zone of their nodes. The vault's key signs a report, so it takes
+//! the recovery phrase and nobody else can forge it. The recovery of a lost computer uses these queries to bring in a
+//! *successor* node without asking the cluster's founder. An owner has *departed* if they no longer have a node, and a
+//! vault has *ended* if the cluster key has closed it.
 //!
 //! A report travels in the member table, encoded as the revocation of a device that does not exist. That device's id
 //! holds `TAG`, the kind of loss, the *generation* of the node's record (which increases when the node runs again), and
@@ -23,7 +24,7 @@ const TAG: &[u8; 7] = b"machine";
 /// How many bytes of the node's id are at the end of the device id.
 const NODE_PREFIX: usize = 16;
 
-/// A recovery phrase admits at most one node in this time. A node that was reported lost can come back, so any member
+/// A recovery phrase admits at most one node in this time. A node that was reported lost can come back, so any owner
 /// could otherwise bring in a majority.
 const MIN_SUCCESSION_INTERVAL_MS: u64 = 365 * DAY_MS;
 
@@ -36,209 +37,218 @@ pub enum LossKind {
     Stolen = 1,
 }
 
-/// A vault's report that a node of its member is lost or stolen.
+/// A vault's report that a node of its owner is lost or stolen.
 #[derive(Debug, Clone, Copy)]
 pub struct LossReport<'a> {
     vault: VaultId,
     /// The node's newest record.
     pub record: &'a SignedRecord,
     kind: LossKind,
-    /// Whether the node has not run since the report.
-    is_absent: bool,
+    has_not_run_since: bool,
     /// When the report was made, by its signer's clock, in milliseconds since 1970.
     pub issued_ms: u64,
 }
 
-/// Which node ran on a given computer of a member.
+/// Which node ran on a given computer of an owner.
 #[derive(Debug, PartialEq, Eq)]
 pub enum NodeOfComputer {
     /// It was this node.
     Known(NodeId),
-    /// It may have been any of these current members.
+    /// It may have been any of these nodes, which are all still in the cluster.
     Among(Vec<NodeId>),
 }
 
 impl LossReport<'_> {
     /// Signs, with a `vault`'s key, the entry that reports the node with this `record`.
     #[must_use]
-    pub fn sign(vault: &SecretKey, record: &SignedRecord, fate: LossKind, issued_ms: u64) -> Revocation {
+    pub fn sign(vault: &SecretKey, record: &SignedRecord, kind: LossKind, issued_ms: u64) -> Revocation {
         let mut id = [0; 32];
-        let parts = [&TAG[..], &[fate as u8], &record.generation.to_le_bytes(), &record.node().0[..NODE_PREFIX]];
+        let parts = [&TAG[..], &[kind as u8], &record.generation.to_le_bytes(), &record.node().0[..NODE_PREFIX]];
         id.copy_from_slice(&parts.concat());
         Revocation::issue(vault, DeviceId(id), issued_ms)
     }
 }
 
-/// A read-only view of the members' reports of lost and stolen nodes.
+/// A read-only view of the owners' reports of lost and stolen nodes.
 #[derive(Debug, Clone, Copy)]
 pub struct LossReports<'a> {
     table: &'a MemberTable,
 }
 
 impl MemberTable {
-    /// Returns a view of the members' reports of lost and stolen nodes.
+    /// Returns a view of the owners' reports of lost and stolen nodes.
     #[must_use]
     pub fn losses(&self) -> LossReports<'_> {
         LossReports { table: self }
     }
 
-    /// Admits `node` by the cluster's `key`, as a node of the vault's member. If that member's
-    /// former node is gone, the new one replaces it. `None` if the member has never had a node.
+    /// Admits `node` by the cluster's `key`, as a node of the vault's owner. If the owner's former node is gone, the
+    /// new one replaces it. If the node that the vault is assigned to is gone, the vault is assigned to the new one.
+    /// Returns `None` if the owner has never had a node.
     pub fn readmit(&mut self, key: &SecretKey, vault: VaultId, node: NodeId, now_ms: u64) -> Option<MemberCert> {
         let former = self.losses().former_node(&vault)?;
         let cert = MemberCert::issue(key, node, former.cert.zone(), former.cert.capacity_limit(), now_ms);
-        let mut rulings = Vec::new();
+        let mut decisions = Vec::new();
         if self.losses().is_gone(former.node()) {
-            rulings.push(RecordedDecision::NodeReplaced(former.node(), former.generation));
+            decisions.push(RecordedDecision::NodeReplaced(former.node(), former.generation));
         }
-        if self.admin_records().owner(&vault)?.node.is_none_or(|own| self.losses().is_gone(own)) {
-            rulings
+        if self.admin_records().owner(&vault)?.node.is_none_or(|assigned_node| self.losses().is_gone(assigned_node)) {
+            decisions
                 .push(RecordedDecision::AssignVault(vault, VaultOwner { zone: cert.zone().into(), node: Some(node) }));
         }
-        self.merge(&self.admin_records().sign_decisions(key.into(), rulings));
+        self.merge(&self.admin_records().sign_decisions(key.into(), decisions));
         Some(cert)
     }
 }
 
 impl<'a> LossReports<'a> {
-    /// Decodes a revocation as a loss report; `None` if it is an ordinary one, or names another member's node.
-    fn loss_report(self, revocation: &Revocation) -> Option<LossReport<'a>> {
+    /// Decodes a revocation as a loss report; `None` if it is an ordinary one, or names another owner's node.
+    fn decode_report(self, revocation: &Revocation) -> Option<LossReport<'a>> {
         let device = revocation.device();
         let (kind, rest) = device.0.strip_prefix(TAG)?.split_first()?;
         let kind = *[LossKind::Lost, LossKind::Stolen].get(usize::from(*kind))?;
         let (generation, prefix) = rest.split_first_chunk()?;
-        let mut records = self.nodes_of_member(&revocation.vault());
+        let mut records = self.nodes_of_owner(&revocation.vault());
         let record = records.find(|record| record.node().0.starts_with(prefix))?;
-        let is_absent = record.generation == u64::from_le_bytes(*generation);
-        Some(LossReport { vault: revocation.vault(), record, kind, is_absent, issued_ms: revocation.issued_ms })
+        let has_not_run_since = record.generation == u64::from_le_bytes(*generation);
+        Some(LossReport { vault: revocation.vault(), record, kind, has_not_run_since, issued_ms: revocation.issued_ms })
     }
 
     /// Returns the reports that are still in force.
-    fn loss_reports(self) -> impl Iterator<Item = LossReport<'a>> + use<'a> {
-        let all = self.table.revocations.values().filter_map(move |revocation| self.loss_report(revocation));
-        all.filter(|report| report.is_absent || report.kind == LossKind::Stolen)
+    fn reports_in_force(self) -> impl Iterator<Item = LossReport<'a>> + use<'a> {
+        let reports = self.table.revocations.values().filter_map(move |revocation| self.decode_report(revocation));
+        reports.filter(|report| report.has_not_run_since || report.kind == LossKind::Stolen)
     }
 
-    /// Returns all nodes that a vault's member has ever had.
-    fn nodes_of_member(self, vault: &VaultId) -> impl Iterator<Item = &'a SignedRecord> + use<'a> {
+    /// Returns all nodes that a vault's owner has ever had.
+    fn nodes_of_owner(self, vault: &VaultId) -> impl Iterator<Item = &'a SignedRecord> + use<'a> {
         let zone = self.table.admin_records().owner(vault).map(|owner| owner.zone.as_str());
         self.table.records().filter(move |record| Some(record.cert.zone()) == zone)
     }
 
     /// Returns the reports about nodes that have not run since.
     pub fn reported_lost(self) -> impl Iterator<Item = LossReport<'a>> + use<'a> {
-        self.loss_reports().filter(|report| report.is_absent)
+        self.reports_in_force().filter(|report| report.has_not_run_since)
     }
 
     /// Whether a node's owner has reported it stolen.
     #[must_use]
     pub fn is_stolen(self, node: &NodeId) -> bool {
-        self.loss_reports().any(|report| report.kind == LossKind::Stolen && report.record.node() == *node)
+        self.reports_in_force().any(|report| report.kind == LossKind::Stolen && report.record.node() == *node)
     }
 
-    /// Returns the reported node that a vault's member may replace without asking anybody. There is none if the cluster
-    /// has ended the vault or evicted the node, or if the member has added a node within the last year.
+    /// Returns the reported node that a vault's owner may replace without asking anybody. There is none if the cluster
+    /// has ended the vault or evicted the node, or if the owner has added a node within the last year.
     #[must_use]
     pub fn replaceable_node(self, vault: &VaultId, now_ms: u64) -> Option<&'a SignedRecord> {
-        let mut admitted_ms = Vec::from_iter(self.nodes_of_member(vault).map(|record| record.cert.issued_ms));
+        let mut admitted_ms = Vec::from_iter(self.nodes_of_owner(vault).map(|record| record.cert.issued_ms));
         admitted_ms.sort_unstable();
-        // The member's first node does not count against the interval.
+        // The owner's first node does not count against the interval.
         let has_waited = admitted_ms.iter().skip(1).all(|ms| now_ms.saturating_sub(*ms) >= MIN_SUCCESSION_INTERVAL_MS);
         if !has_waited || self.table.vault_states().has_ended(vault) {
             return None;
         }
 
-        // Nobody may replace a node after the eviction of that node or of a later one of the same member.
-        let is_removed_since = |lost: &SignedRecord| {
-            let mut later = self.nodes_of_member(vault).filter(|record| record.cert.issued_ms >= lost.cert.issued_ms);
-            later.any(|record| self.table.status(&record.node()) == Some(MemberStatus::Evicted))
+        // Nobody may replace a node after the eviction of that node or of a later one of the same owner.
+        let is_barred_by_eviction = |lost: &SignedRecord| {
+            let mut same_or_later =
+                self.nodes_of_owner(vault).filter(|record| record.cert.issued_ms >= lost.cert.issued_ms);
+            same_or_later.any(|record| self.table.status(&record.node()) == Some(MemberStatus::Evicted))
         };
-        let is_vacant = |record: &&SignedRecord| {
-            !record.left
-                && !is_removed_since(record)
-                && self.table.admin_records().replaced_nodes().all(|(node, _)| node != record.node())
-        };
-        self.reported_by(vault).filter(is_vacant).max_by_key(|record| record.cert.issued_ms)
+        let is_replaceable =
+            |record: &&SignedRecord| !record.left && !is_barred_by_eviction(record) && !self.is_replaced(record.node());
+        self.nodes_reported_by(vault).filter(is_replaceable).max_by_key(|record| record.cert.issued_ms)
     }
 
-    /// Whether a node is no longer a member, or its owner has reported it.
+    /// Whether a node has a successor.
+    fn is_replaced(self, node: NodeId) -> bool {
+        self.table.admin_records().replaced_nodes().any(|(replaced_node, _)| replaced_node == node)
+    }
+
+    /// Whether a node is no longer in the cluster, or its owner has reported it.
     fn is_gone(self, node: NodeId) -> bool {
         self.table.status(&node) != Some(MemberStatus::Member)
-            || self.loss_reports().any(|report| report.record.node() == node)
+            || self.reports_in_force().any(|report| report.record.node() == node)
     }
 
-    /// Returns the newest node of a vault's member that has no successor, preferably one that is gone.
+    /// Returns the newest node of a vault's owner that has no successor, preferably one that is gone.
     #[must_use]
     pub fn former_node(self, vault: &VaultId) -> Option<&'a SignedRecord> {
-        let is_replaced =
-            |record: &SignedRecord| self.table.admin_records().replaced_nodes().any(|(node, _)| node == record.node());
-        let nodes = self.nodes_of_member(vault);
-        nodes.max_by_key(|record| (!is_replaced(record), self.is_gone(record.node()), record.cert.issued_ms))
+        self.nodes_of_owner(vault)
+            .max_by_key(|record| (!self.is_replaced(record.node()), self.is_gone(record.node()), record.cert.issued_ms))
     }
 
-    /// Whether a vault's member probably has the printed cluster key: they have founded the cluster, or only their
+    /// Whether a vault's owner probably has the printed cluster key: they have founded the cluster, or only their
     /// nodes could invite.
     #[must_use]
     pub fn may_hold_cluster_key(self, vault: &VaultId) -> bool {
-        // Only the founder's certificate has no capacity limit.
-        let is_founders = |record: &SignedRecord| record.cert.capacity_limit() == 0;
-        let invites = |record: &SignedRecord| {
-            is_founders(record) || self.table.delegations().delegation(&record.node()).is_some()
+        let can_invite = |record: &SignedRecord| {
+            record.cert.is_founder() || self.table.delegations().delegation(&record.node()).is_some()
         };
-        let is_own = |record: &SignedRecord| self.nodes_of_member(vault).any(|own| own.node() == record.node());
-        let has_other_inviter = self.table.members().any(|record| invites(record) && !is_own(record));
-        self.nodes_of_member(vault).any(|record| is_founders(record) || (invites(record) && !has_other_inviter))
+        let belongs_to_owner =
+            |record: &SignedRecord| self.nodes_of_owner(vault).any(|owned| owned.node() == record.node());
+        let has_other_inviter = self.table.members().any(|record| can_invite(record) && !belongs_to_owner(record));
+        self.nodes_of_owner(vault).any(|record| record.cert.is_founder() || (can_invite(record) && !has_other_inviter))
     }
 
-    fn reported_by(self, vault: &VaultId) -> impl Iterator<Item = &'a SignedRecord> + use<'a> {
+    fn nodes_reported_by(self, vault: &VaultId) -> impl Iterator<Item = &'a SignedRecord> + use<'a> {
         let vault = *vault;
-        self.loss_reports().filter(move |report| report.vault == vault).map(|report| report.record)
+        self.reports_in_force().filter(move |report| report.vault == vault).map(|report| report.record)
     }
 
-    /// Whether nobody can be asked to recode a vault's data, because the vault has ended or its member has departed. A
-    /// member who has reported the loss of their last node has not departed.
+    /// Whether nobody can be asked to rewrite a vault's data with a new scheme, because the vault has ended or its
+    /// owner has departed. An owner who has reported the loss of their newest node is expected back.
     #[must_use]
     pub fn is_left_behind(self, vault: &VaultId) -> bool {
-        let last = || self.nodes_of_member(vault).max_by_key(|record| record.cert.issued_ms);
-        self.table.vault_states().has_ended(vault)
-            || (self.table.admin_records().has_departed(vault)
-                && self.reported_by(vault).all(|record| Some(record) != last()))
+        if self.table.vault_states().has_ended(vault) {
+            return true;
+        }
+        let newest_node = || self.nodes_of_owner(vault).max_by_key(|record| record.cert.issued_ms);
+        self.table.admin_records().has_departed(vault)
+            && self.nodes_reported_by(vault).all(|record| Some(record) != newest_node())
     }
 
-    /// Finds the node that ran on a computer of a vault's member. The computer is called `host`, and last backed up at
-    /// `last_ms`. `has_node` is true if its backups show that it ran a node.
+    /// Finds the node that ran on a computer of a vault's owner. The computer is called `host`, and last backed up at
+    /// `last_backup_ms`. `has_node` is true if its backups show that it ran a node.
     ///
-    /// If more than one node could be meant, none is named. Otherwise the cluster might give up a healthy node.
+    /// A mistake would make the cluster give up a healthy node. So a node is named only in two cases:
+    ///
+    /// - It is the owner's only node with the computer's name.
+    /// - The computer ran a node, no node in the cluster has the computer's name, and the owner has only one node, to
+    ///   which the vault is assigned.
     #[must_use]
-    pub fn node_of_computer(self, vault: &VaultId, host: &str, last_ms: u64, has_node: bool) -> NodeOfComputer {
-        let mut records = Vec::from_iter(self.nodes_of_member(vault));
-        if records.len() > 1 {
-            records.retain(|record| record.cert.issued_ms <= last_ms && !record.left);
-        }
-        let mut nodes = Vec::from_iter(records.into_iter().map(SignedRecord::node));
-        nodes.retain(|node| self.table.admin_records().replaced_nodes().all(|(replaced, _)| replaced != *node));
-
+    pub fn node_of_computer(self, vault: &VaultId, host: &str, last_backup_ms: u64, has_node: bool) -> NodeOfComputer {
+        let mut candidates = self.candidate_nodes(vault, last_backup_ms);
         let host = NodeName::of_host(host);
-        let is_namesake = |node: &NodeId| {
+        let has_host_name = |node: &NodeId| {
             self.table.names().name(node).zip(host.as_ref()).is_some_and(|(name, host)| same_name(name, host.as_str()))
         };
-        let namesakes = Vec::from_iter(nodes.iter().copied().filter(is_namesake));
-        // A node that has the computer's name may be the one, invited into another zone. Then do not assume that the
-        // vault's own node is meant.
-        let is_elsewhere = self.table.members().map(SignedRecord::node).any(|node| is_namesake(&node));
-        let own = if has_node && !is_elsewhere {
-            self.table.admin_records().owner(vault).and_then(|owner| owner.node)
-        } else {
-            None
-        };
-        match (&namesakes[..], &nodes[..]) {
-            ([only], _) => NodeOfComputer::Known(*only),
-            (_, [only]) if own == Some(*only) => NodeOfComputer::Known(*only),
-            _ => {
-                nodes.retain(|node| self.table.status(node) == Some(MemberStatus::Member));
-                NodeOfComputer::Among(nodes)
-            }
+        if let [node] = Vec::from_iter(candidates.iter().copied().filter(has_host_name))[..] {
+            return NodeOfComputer::Known(node);
         }
+
+        // A node with the computer's name may be the right one even if it was invited into another zone.
+        let is_name_in_use = self.table.members().any(|record| has_host_name(&record.node()));
+        let assigned_node = self.table.admin_records().owner(vault).and_then(|owner| owner.node);
+        if let [node] = candidates[..]
+            && has_node
+            && !is_name_in_use
+            && assigned_node == Some(node)
+        {
+            return NodeOfComputer::Known(node);
+        }
+        candidates.retain(|node| self.table.status(node) == Some(MemberStatus::Member));
+        NodeOfComputer::Among(candidates)
+    }
+
+    /// Returns the owner's nodes that have no successor. If the owner has had several, those that have left or were
+    /// admitted after the computer's last backup are ruled out.
+    fn candidate_nodes(self, vault: &VaultId, last_backup_ms: u64) -> Vec<NodeId> {
+        let mut records = Vec::from_iter(self.nodes_of_owner(vault));
+        if records.len() > 1 {
+            records.retain(|record| record.cert.issued_ms <= last_backup_ms && !record.left);
+        }
+        records.into_iter().map(SignedRecord::node).filter(|node| !self.is_replaced(*node)).collect()
     }
 }
 

@@ -97,7 +97,7 @@ impl Routes<'_> {
     /// Whether the founder has switched the DHT on. The choice outlasts the founder's node.
     #[must_use]
     pub fn has_founder_chosen_dht(self) -> bool {
-        self.table.records().any(|record| record.cert.capacity_limit() == 0 && self.has_chosen_dht(&record.node()))
+        self.table.records().any(|record| record.cert.is_founder() && self.has_chosen_dht(&record.node()))
     }
 
     /// Whether any node may have published its address on the DHT.

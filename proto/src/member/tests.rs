@@ -2,7 +2,12 @@
 
 use proptest::prelude::{any, prop_assert_eq, proptest};
 
+use super::merge::FORGED_ENTRY_COST;
 use super::*;
+use crate::cert::MemberCert;
+use crate::id::Digest;
+use crate::key::SecretKey;
+use crate::wire;
 
 fn cluster() -> SecretKey {
     SecretKey::from_seed(&[1; 32])

@@ -3,6 +3,9 @@
 //! A thief who has stolen an inviting node can admit any number of fake nodes. So a node counts as *vetted* only once
 //! it has been known for 30 days, or the cluster key has confirmed it. Every node and device uses the time of its own
 //! first sighting, because an inviter could write any date into a certificate.
+//!
+//! That time is a `DualTimestamp`: it has the wall time, if other nodes have confirmed the clock, and this node's total
+//! running time, which cannot jump.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,27 +29,29 @@ pub struct Arrivals(BTreeMap<NodeId, Arrival>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Arrival {
-    seen: DualTimestamp,
+    first_seen: DualTimestamp,
     /// Whether the node joined later, rather than being in the first table that this machine saw.
-    has_joined: bool,
+    joined_after_first_table: bool,
 }
 
 impl Arrivals {
     /// Records the nodes of a table. Returns whether anything has changed and should be saved.
     pub fn observe(&mut self, table: &MemberTable, now: DualTimestamp) -> bool {
         let before = self.clone();
-        let has_joined = !self.0.is_empty();
+        let joined_after_first_table = !self.0.is_empty();
         for node in table.records().map(SignedRecord::node) {
-            // Only current members age, and a lost node keeps its entry only if it is already vetted. Any other node
-            // starts over on its return: members are not notified of a node that has left, so it must not become vetted
-            // unnoticed.
-            let is_vetted =
-                self.0.get(&node).is_some_and(|arrival| arrival.seen.remaining(VETTING_PERIOD, now).is_zero());
+            let is_aged =
+                self.0.get(&node).is_some_and(|arrival| arrival.first_seen.remaining(VETTING_PERIOD, now).is_zero());
             match table.status(&node) {
                 Some(MemberStatus::Member) => {
-                    self.0.entry(node).or_insert(Arrival { seen: now, has_joined }).seen.backfill(now);
+                    let arrival = self.0.entry(node).or_insert(Arrival { first_seen: now, joined_after_first_table });
+                    // Add the wall time if the clock was unconfirmed at the first sighting.
+                    arrival.first_seen.backfill(now);
                 }
-                Some(MemberStatus::Lost) if is_vetted => {}
+                // A lost node that has served its period stays vetted.
+                Some(MemberStatus::Lost) if is_aged => {}
+                // Any other node starts over on its return. Otherwise a fake node could join, leave at once so that
+                // nobody notices it, and come back vetted a month later.
                 _ => {
                     self.0.remove(&node);
                 }
@@ -60,30 +65,31 @@ impl Arrivals {
         *self != before
     }
 
-    /// Returns the nodes that have been known for the whole vetting period.
+    /// Returns the nodes that have been known for the whole vetting period. Part of it must have passed in running
+    /// time, so that a jump of the wall clock is not enough.
     #[must_use]
     pub fn aged(&self, now: DualTimestamp) -> AgedNodes {
-        self.aged_by(|seen| seen.has_elapsed(VETTING_PERIOD, now))
+        self.aged_where(|first_seen| first_seen.has_elapsed(VETTING_PERIOD, now))
     }
 
     /// Like `aged`, but judges only by the wall time, in milliseconds since 1970.
     #[must_use]
     pub fn aged_at(&self, wall_ms: u64) -> AgedNodes {
-        self.aged_by(|seen| {
-            seen.remaining(VETTING_PERIOD, DualTimestamp { wall_ms: Some(wall_ms), running_ms: 0 }).is_zero()
+        self.aged_where(|first_seen| {
+            first_seen.remaining(VETTING_PERIOD, DualTimestamp { wall_ms: Some(wall_ms), running_ms: 0 }).is_zero()
         })
     }
 
     /// Like `aged`, with the caller's own test of each first sighting. Devices use this, as they have no running time.
     #[must_use]
-    pub(crate) fn aged_by(&self, is_old: impl Fn(DualTimestamp) -> bool) -> AgedNodes {
-        AgedNodes(self.0.iter().filter(|(_, arrival)| is_old(arrival.seen)).map(|(node, _)| *node).collect())
+    pub(crate) fn aged_where(&self, is_old: impl Fn(DualTimestamp) -> bool) -> AgedNodes {
+        AgedNodes(self.0.iter().filter(|(_, arrival)| is_old(arrival.first_seen)).map(|(node, _)| *node).collect())
     }
 
     /// Returns when a node joined, in milliseconds since 1970; `None` if it was in the first table that was seen.
     #[must_use]
     pub fn joined_ms(&self, node: &NodeId) -> Option<u64> {
-        self.0.get(node).filter(|arrival| arrival.has_joined)?.seen.wall_ms
+        self.0.get(node).filter(|arrival| arrival.joined_after_first_table)?.first_seen.wall_ms
     }
 
     /// Encodes the file `arrivals`.
@@ -91,8 +97,8 @@ impl Arrivals {
     pub fn encode(&self) -> Vec<u8> {
         let mut encoder = Encoder::new();
         encoder.u16(VERSION);
-        for (node, Arrival { seen, has_joined }) in &self.0 {
-            seen.encode(encoder.raw(node.as_bytes()).u8((*has_joined).into()));
+        for (node, Arrival { first_seen, joined_after_first_table }) in &self.0 {
+            first_seen.encode(encoder.raw(node.as_bytes()).u8((*joined_after_first_table).into()));
         }
         encoder.into_bytes()
     }
@@ -100,14 +106,15 @@ impl Arrivals {
     /// Reads what [`Arrivals::encode`] wrote.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut decoder = Decoder::new(bytes);
-        let mut all = BTreeMap::new();
+        let mut arrivals = BTreeMap::new();
         decoder.version("arrivals", VERSION)?;
         while decoder.left() > 0 {
             let node = decoder.id("node")?;
-            let has_joined = decoder.u8("joined")? == 1;
-            all.insert(node, Arrival { seen: DualTimestamp::decode(&mut decoder)?, has_joined });
+            let joined_after_first_table = decoder.u8("joined")? == 1;
+            arrivals
+                .insert(node, Arrival { first_seen: DualTimestamp::decode(&mut decoder)?, joined_after_first_table });
         }
-        Ok(Self(all))
+        Ok(Self(arrivals))
     }
 }
 
@@ -126,9 +133,10 @@ impl AgedNodes {
     /// them.
     #[must_use]
     pub fn vetted_nodes(&self, table: &MemberTable) -> Option<usize> {
-        let ring = || table.members().filter(|record| !record.leaving).map(SignedRecord::node);
-        let vetted = ring().filter(|node| self.is_vetted(table, node)).count();
-        (MIN_VETTED_NODES..ring().count()).contains(&vetted).then_some(vetted)
+        let ring_nodes = || table.members().filter(|record| !record.leaving).map(SignedRecord::node);
+        let vetted_count = ring_nodes().filter(|node| self.is_vetted(table, node)).count();
+        let has_unvetted_nodes = vetted_count < ring_nodes().count();
+        (vetted_count >= MIN_VETTED_NODES && has_unvetted_nodes).then_some(vetted_count)
     }
 }
 

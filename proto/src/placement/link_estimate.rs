@@ -31,7 +31,7 @@ pub struct LinkEstimate {
     /// The bytes that were requested and have not arrived.
     outstanding: u64,
     /// When the last request ended, or when the first bytes were due after an idle time.
-    since: Duration,
+    busy_since: Duration,
 }
 
 impl Default for LinkEstimate {
@@ -42,7 +42,7 @@ impl Default for LinkEstimate {
             bytes: 0.0,
             seconds: 0.0,
             outstanding: 0,
-            since: Duration::ZERO,
+            busy_since: Duration::ZERO,
         }
     }
 }
@@ -67,7 +67,7 @@ impl LinkEstimate {
             self.seconds = 0.0;
         }
         if self.outstanding == 0 {
-            self.since = now + self.round_trip;
+            self.busy_since = now + self.round_trip;
         }
         self.outstanding += cost(bytes);
     }
@@ -97,15 +97,15 @@ impl LinkEstimate {
         self.bytes = self.bytes * weight + arrived;
         self.seconds = self.seconds * weight + busy_seconds;
         self.outstanding = self.outstanding.saturating_sub(cost(asked));
-        self.since = self.since.max(now);
+        self.busy_since = self.busy_since.max(now);
     }
 
     fn busy_seconds(&self, now: Duration) -> f64 {
-        now.saturating_sub(self.since).as_secs_f64()
+        now.saturating_sub(self.busy_since).as_secs_f64()
     }
 
     fn is_stale(&self, now: Duration) -> bool {
-        self.outstanding == 0 && now >= self.since + IDLE_RESET_TIMEOUT
+        self.outstanding == 0 && now >= self.busy_since + IDLE_RESET_TIMEOUT
     }
 
     /// Returns the estimated bytes per second, at least 1. The estimate falls while replies are overdue.

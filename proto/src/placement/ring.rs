@@ -53,8 +53,8 @@ pub struct Ring {
     /// Nodes per zone.
     zone_sizes: Vec<u32>,
     /// Points per node.
-    weights: Vec<u32>,
-    /// Ascending: position << NODE_BITS | node number.
+    point_counts: Vec<u32>,
+    /// The points in ascending order, as `pack_point` builds them.
     points: Vec<u64>,
     /// Digest of the entries that it was built from.
     entries_digest: [u8; 32],
@@ -113,52 +113,71 @@ fn position(bytes: [u8; 8]) -> u64 {
     u64::from_le_bytes(bytes) >> NODE_BITS
 }
 
+/// Builds a point from its position and its node's number.
+fn pack_point(position: u64, node_number: u64) -> u64 {
+    position << NODE_BITS | node_number
+}
+
+fn position_of(point: u64) -> u64 {
+    point >> NODE_BITS
+}
+
+fn node_number_of(point: u64) -> usize {
+    (point & ((1 << NODE_BITS) - 1)) as usize
+}
 impl Ring {
     /// Builds the ring of these nodes. A node's last entry wins. Beyond 2^24 nodes, only the lowest ids count.
     #[must_use]
     pub fn new(entries: impl IntoIterator<Item = RingEntry>) -> Ring {
-        Self::of(entries.into_iter().map(|entry| (entry.node, entry)).collect(), &Ring::default())
+        Self::build(entries.into_iter().map(|entry| (entry.node, entry)).collect(), &Ring::default())
     }
 
     /// Like [`Ring::new`], but returns `old` if the ring is unchanged, as it is after most changes to nodes.
     #[must_use]
     pub fn rebuild_if_changed(old: &Arc<Ring>, entries: impl IntoIterator<Item = RingEntry>) -> Arc<Ring> {
         let entries = entries.into_iter().map(|entry| (entry.node, entry)).collect();
-        if old.entries_digest == digest(&entries) { old.clone() } else { Arc::new(Self::of(entries, old)) }
+        if old.entries_digest == digest(&entries) { old.clone() } else { Arc::new(Self::build(entries, old)) }
     }
 
     /// Builds a ring, reusing the points of `old`, because computing points takes most of the time.
-    fn of(entries: BTreeMap<NodeId, RingEntry>, old: &Ring) -> Ring {
+    fn build(entries: BTreeMap<NodeId, RingEntry>, old: &Ring) -> Ring {
         let mut ring = Ring { entries_digest: digest(&entries), ..Ring::default() };
         let mut zone_numbers: BTreeMap<String, u32> = BTreeMap::new();
-        // Maps a node's old number to its new one, if its points are unchanged.
+        for entry in entries.into_values().take(1 << NODE_BITS) {
+            ring.push_node(entry, &mut zone_numbers);
+        }
+        ring.fill_points(old);
+        ring
+    }
+
+    /// Appends a node without its points. `zone_numbers` has the named zones of the earlier nodes.
+    fn push_node(&mut self, entry: RingEntry, zone_numbers: &mut BTreeMap<String, u32>) {
+        let next_zone = self.zone_sizes.len() as u32;
+        let zone = if entry.zone.is_empty() { next_zone } else { *zone_numbers.entry(entry.zone).or_insert(next_zone) };
+        if zone == next_zone {
+            self.zone_sizes.push(0);
+        }
+        self.zone_sizes[zone as usize] += 1;
+        self.zones.push(zone);
+        self.nodes.push(entry.node);
+        self.point_counts.push(points_of(entry.capacity) as u32);
+    }
+
+    /// Adds the points of all nodes. Those of a node that is unchanged since the `old` ring are copied from there.
+    fn fill_points(&mut self, old: &Ring) {
+        // Maps an unchanged node's old number to its new one.
         let mut new_numbers = vec![None; old.nodes.len()];
-        for (number, (node, entry)) in (0..1u64 << NODE_BITS).zip(entries) {
-            let new_zone = ring.zone_sizes.len() as u32;
-            let zone =
-                if entry.zone.is_empty() { new_zone } else { *zone_numbers.entry(entry.zone).or_insert(new_zone) };
-            if zone == new_zone {
-                ring.zone_sizes.push(0);
-            }
-            ring.zone_sizes[zone as usize] += 1;
-            ring.zones.push(zone);
-            ring.nodes.push(node);
-            let count = points_of(entry.capacity);
-            ring.weights.push(count as u32);
-            match old.nodes.binary_search(&node) {
-                Ok(before) if u64::from(old.weights[before]) == count => new_numbers[before] = Some(number),
-                _ => ring.points.extend(positions(&node, count).map(|position| position << NODE_BITS | number)),
+        for (number, (node, &count)) in (0_u64..).zip(self.nodes.iter().zip(&self.point_counts)) {
+            match old.nodes.binary_search(node) {
+                Ok(old_number) if old.point_counts[old_number] == count => new_numbers[old_number] = Some(number),
+                _ => self.points.extend(positions(node, count.into()).map(|position| pack_point(position, number))),
             }
         }
-        ring.points.sort_unstable();
-        let renumbered = |point: &u64| {
-            let number = new_numbers[(point & ((1 << NODE_BITS) - 1)) as usize]?;
-            Some(point >> NODE_BITS << NODE_BITS | number)
-        };
-        // The kept points stay in order, so the sort merges two ascending runs in one pass.
-        ring.points.extend(old.points.iter().filter_map(renumbered));
-        ring.points.sort();
-        ring
+        self.points.sort_unstable();
+        let renumber = |&point: &u64| Some(pack_point(position_of(point), new_numbers[node_number_of(point)]?));
+        // The copied points stay in order, so the sort merges two ascending runs in one pass.
+        self.points.extend(old.points.iter().filter_map(renumber));
+        self.points.sort();
     }
 
     /// Returns the number of nodes.
@@ -179,7 +198,8 @@ impl Ring {
         self.nodes.binary_search(node).is_ok()
     }
 
-    /// Whether some stripes of this scheme have more shards in one zone than they should, as there are too few zones.
+    /// Whether there are too few zones to spread all stripes of this scheme as preferred, judging by a sample of
+    /// stripes.
     #[must_use]
     pub fn has_few_zones(&self, scheme: Scheme) -> bool {
         const SAMPLE: u8 = 64;
@@ -200,26 +220,35 @@ impl Ring {
     #[must_use]
     pub fn share(&self, node: &NodeId) -> f64 {
         match self.nodes.binary_search(node) {
-            Ok(number) => f64::from(self.weights[number]) / self.points.len() as f64,
+            Ok(number) => f64::from(self.point_counts[number]) / self.points.len() as f64,
             Err(_) => 0.0,
         }
     }
 
     /// Returns the preference list of `key`, which has all nodes.
     ///
-    /// The walk goes clockwise from the key's position and meets each node once. A first pass over the whole ring takes
-    /// nodes whose zone has fewer than `zone_cap` taken; then come those passed over, in ring order, whose zone has
-    /// fewer than `zone_limit` taken; then the rest, in ring order.
+    /// The walk goes clockwise from the key's position and meets each node once. It lists the nodes in three passes:
+    ///
+    /// 1. It takes each node whose zone has fewer than `preferred_per_zone` nodes in the list so far.
+    /// 2. Of the skipped nodes, it takes each whose zone has fewer than `max_per_zone`.
+    /// 3. It takes the rest.
+    ///
+    /// For example, with the limits 1 and 2 and the zones A and B, the walk A1 A2 A3 B1 B2 gives A1 B1, A2 B2, A3.
     #[must_use]
-    pub fn preference_list(&self, key: &[u8; 32], zone_cap: usize, zone_limit: usize) -> PreferenceList<'_> {
+    pub fn preference_list(
+        &self,
+        key: &[u8; 32],
+        preferred_per_zone: usize,
+        max_per_zone: usize,
+    ) -> PreferenceList<'_> {
         let &[a, b, c, d, e, f, g, h, ..] = key;
-        let from = position([a, b, c, d, e, f, g, h]) << NODE_BITS;
-        PreferenceList::new(self, self.first_at(from), zone_cap, zone_limit)
+        let start = pack_point(position([a, b, c, d, e, f, g, h]), 0);
+        PreferenceList::new(self, self.first_point_from(start), preferred_per_zone, max_per_zone)
     }
 
     /// The index of the first point at or after `from`. Points are spread evenly, so this searches around an
     /// interpolated guess. A binary search of the whole ring would miss the cache at every step.
-    fn first_at(&self, from: u64) -> usize {
+    fn first_point_from(&self, from: u64) -> usize {
         let points = &self.points[..];
         let count = self.points.len();
         let guess = ((u128::from(from) * count as u128) >> 64) as usize;
@@ -234,26 +263,28 @@ impl Ring {
         }
     }
 
-    /// Returns the preference list of a stripe. Its first n nodes are the stripe's homes.
+    /// Returns the preference list of a stripe. Its first n nodes are the stripe's homes. If possible, a zone gets at
+    /// most half as many shards as the stripe can lose, rounded up, and failing that at most m, so that the stripe
+    /// survives the loss of that zone.
     #[must_use]
     pub fn stripe_preference_list(&self, stripe: &StripeId, scheme: Scheme) -> PreferenceList<'_> {
         self.preference_list(stripe.as_bytes(), scheme.zone_cap(), scheme.m())
     }
 
-    /// Returns the preference list of a vault's heads, whose first `replicas` nodes are the replicas. The zone rule
-    /// uses the number of replicas beyond a quorum where a stripe uses m.
+    /// Returns the preference list of a vault's heads, whose first `replica_count` nodes are the replicas. They are
+    /// spread over zones by the same rule as a stripe's shards.
     #[must_use]
-    pub(crate) fn head_preference_list(&self, vault: &VaultId, replicas: usize) -> PreferenceList<'_> {
+    pub(crate) fn head_preference_list(&self, vault: &VaultId, replica_count: usize) -> PreferenceList<'_> {
         let key = blake3::derive_key(HEADS_CONTEXT, vault.as_bytes());
-        let spare = replicas.saturating_sub(head_quorum(replicas));
-        self.preference_list(&key, spare.div_ceil(2).max(1), spare)
+        let tolerated_failures = replica_count.saturating_sub(head_quorum(replica_count));
+        self.preference_list(&key, tolerated_failures.div_ceil(2).max(1), tolerated_failures)
     }
 
     /// Returns the head replicas of a vault, in preference order.
     #[must_use]
     pub fn head_replicas(&self, vault: &VaultId) -> Vec<NodeId> {
-        let replicas = head_replicas(self.len());
-        self.head_preference_list(vault, replicas).take(replicas)
+        let replica_count = head_replicas(self.len());
+        self.head_preference_list(vault, replica_count).take(replica_count)
     }
 }
 

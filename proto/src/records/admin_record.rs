@@ -3,6 +3,8 @@
 //! The cluster key or a delegate (a node that may invite) signs them, and they travel in the member table. They hold
 //! the facts for which the fixed layout of certificates has no field. No admin record changes the ring by itself.
 //! Layout: FORMAT.md, "Admin records".
+//!
+//! Decoding errors call an admin record a "decree", and a delegation a "mandate".
 
 use std::sync::Arc;
 
@@ -76,10 +78,10 @@ pub struct AdminRecord {
 
 impl AdminRecord {
     /// Encodes and signs a decision.
-    pub(crate) fn sign(issuer: Issuer<'_>, number: u64, ruling: &RecordedDecision) -> Bytes {
+    pub(crate) fn sign(issuer: Issuer<'_>, number: u64, decision: &RecordedDecision) -> Bytes {
         let mut encoder = Encoder::new();
         encoder.u16(VERSION).raw(issuer.cluster().as_bytes()).u64(number);
-        match ruling {
+        match decision {
             RecordedDecision::Shares(on) => encoder.u8(1).u8((*on).into()),
             RecordedDecision::AssignVault(vault, VaultOwner { zone, node }) => {
                 // An id of zeros stands for no node.

@@ -1,7 +1,9 @@
 //! A node's advertisement: its signed statement of its name, its reachability and its capabilities.
 //!
 //! Advertisements travel in the member table beside the member records, whose layout cannot be extended. They do not
-//! affect the ring. Layout: FORMAT.md, "Advertisements".
+//! affect the ring. Layout: FORMAT.md, "Advertisements". Error messages use their old name, "whereabouts".
+//!
+//! Some flags announce a feature that every current node has. A node still sets them, because version 0.6 reads them.
 
 mod scheme_vote;
 
@@ -25,7 +27,10 @@ pub(crate) const ADVERTISEMENT_VERSION: u16 = 1;
 pub const NAMES_LIMIT: usize = 2;
 
 /// The longest host name, in bytes (RFC 1035).
-const NAME_LIMIT: usize = 255;
+const MAX_HOST_NAME_LEN: usize = 255;
+
+/// The stored uptime of a node that has not measured it. Readers treat every value above 100 alike.
+const UPTIME_UNKNOWN: u8 = u8::MAX;
 
 /// How many rendezvous nodes a node behind a NAT stays connected to. A caller tries one more, because the two sides
 /// may disagree about which are up.
@@ -34,9 +39,9 @@ pub const RENDEZVOUS_NODES: usize = 3;
 // The bits of the flags byte.
 const FLAG_RELAYS: u8 = 1;
 const FLAG_READS_DELEGATIONS: u8 = 1 << 1;
-const FLAG_HELPS: u8 = 1 << 2;
-const FLAG_TAKES_HELP: u8 = 1 << 3;
-const FLAG_DELAYS: u8 = 1 << 4;
+const FLAG_IS_HELPER: u8 = 1 << 2;
+const FLAG_ACCEPTS_HELPER_SHARDS: u8 = 1 << 3;
+const FLAG_ENFORCES_GRACE_PERIOD: u8 = 1 << 4;
 const FLAG_SERVES_GIFTS: u8 = 1 << 5;
 const FLAG_USES_DHT: u8 = 1 << 6;
 
@@ -47,8 +52,7 @@ pub struct Advertisement {
     pub reachability: Reachability,
     /// Whether the node relays packets for others.
     pub relays: bool,
-    /// Whether the node accepts certificates from nodes that may invite, and short invite tokens. Always set, because
-    /// version 0.6 reads it.
+    /// Whether the node accepts certificates from nodes that may invite, and short invite tokens.
     pub reads_delegations: bool,
     /// The node's host names, each with a port.
     pub names: Vec<(String, u16)>,
@@ -63,16 +67,15 @@ pub struct Capabilities {
     pub uptime_percent: Option<u8>,
     /// Whether the node acts as a helper: it encodes stripes and distributes their shards for devices.
     pub helps: bool,
-    /// Whether the node treats a shard from a helper like one from the device. Always set, because 0.6 reads it.
+    /// Whether the node treats a shard from a helper like one from the device.
     pub takes_help: bool,
-    /// Whether the node enforces a vault's deletion grace period. Always set, because 0.6 reads it.
+    /// Whether the node enforces a vault's deletion grace period.
     pub delays: bool,
-    /// Whether the node serves *gifts*, files that one vault shares with another, to their recipients. Always set,
-    /// because 0.6 reads it.
+    /// Whether the node serves *gifts*, files that one vault shares with another, to their recipients.
     pub serves_gifts: bool,
     /// Whether the node's owner has switched the DHT on.
     pub uses_dht: bool,
-    /// The node's vote on the cluster's scheme.
+    /// The erasure scheme that the node proposes for the cluster's new data. The median of all votes is in force.
     pub vote: Option<SchemeVote>,
 }
 
@@ -114,9 +117,9 @@ impl Advertisement {
         for (is_set, flag) in [
             (self.relays, FLAG_RELAYS),
             (self.reads_delegations, FLAG_READS_DELEGATIONS),
-            (capabilities.helps, FLAG_HELPS),
-            (capabilities.takes_help, FLAG_TAKES_HELP),
-            (capabilities.delays, FLAG_DELAYS),
+            (capabilities.helps, FLAG_IS_HELPER),
+            (capabilities.takes_help, FLAG_ACCEPTS_HELPER_SHARDS),
+            (capabilities.delays, FLAG_ENFORCES_GRACE_PERIOD),
             (capabilities.serves_gifts, FLAG_SERVES_GIFTS),
             (capabilities.uses_dht, FLAG_USES_DHT),
         ] {
@@ -129,8 +132,11 @@ impl Advertisement {
             encoder.bytes(name.as_bytes()).u16(*port);
         }
 
-        // The remaining fields are optional, but each requires all before it. An uptime above 100 means "unknown".
-        let uptime = capabilities.uptime_percent.or(capabilities.vote.map(|_| u8::MAX));
+        // The remaining fields are optional, but each requires all before it.
+        let uptime = match capabilities.uptime_percent {
+            None if capabilities.vote.is_some() => Some(UPTIME_UNKNOWN),
+            percent => percent,
+        };
         if self.name.is_some() || uptime.is_some() {
             encoder.bytes(self.name.as_ref().map_or("", NodeName::as_str).as_bytes());
         }
@@ -168,7 +174,7 @@ impl SignedAdvertisement {
         let relays = flags & FLAG_RELAYS != 0;
         let reads_delegations = flags & FLAG_READS_DELEGATIONS != 0;
         let names = (0..decoder.count("names", NAMES_LIMIT)?)
-            .map(|_| Ok((decoder.text("name", NAME_LIMIT)?.into(), decoder.u16("port")?)))
+            .map(|_| Ok((decoder.text("name", MAX_HOST_NAME_LEN)?.into(), decoder.u16("port")?)))
             .collect::<Result<_, DecodeError>>()?;
         // An invalid name is ignored, and the rest is kept. Versions differ in which characters they accept, but their
         // member tables must still agree.
@@ -179,9 +185,9 @@ impl SignedAdvertisement {
             content: Advertisement { reachability, relays, reads_delegations, names, name },
             capabilities: Capabilities {
                 uptime_percent,
-                helps: flags & FLAG_HELPS != 0,
-                takes_help: flags & FLAG_TAKES_HELP != 0,
-                delays: flags & FLAG_DELAYS != 0,
+                helps: flags & FLAG_IS_HELPER != 0,
+                takes_help: flags & FLAG_ACCEPTS_HELPER_SHARDS != 0,
+                delays: flags & FLAG_ENFORCES_GRACE_PERIOD != 0,
                 serves_gifts: flags & FLAG_SERVES_GIFTS != 0,
                 uses_dht: flags & FLAG_USES_DHT != 0,
                 vote: SchemeVote::decode(&mut decoder),

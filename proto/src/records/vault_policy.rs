@@ -2,9 +2,13 @@
 //! phrase can change them.
 //!
 //! A policy names the devices that get the current encryption keys, whose generation is the *epoch*. It also sets the
-//! `delay`, the grace period before nodes delete unreferenced data. So a stolen device can neither add devices nor
-//! destroy backups at once. Policies travel in the member table, where the newest wins. Layout: FORMAT.md, "Vault
-//! policies".
+//! deletion grace period. So a stolen device can neither add devices nor destroy backups at once. Policies travel in
+//! the member table, where the newest wins. `promise` keeps two concurrent changes from overwriting each other. Layout:
+//! FORMAT.md, "Vault policies". Error messages use the policy's old name, "charter".
+//!
+//! A *live set* is a vault's list of the stripes that it still needs, and nodes delete the others. Each new live set
+//! has a higher 64-bit number, whose upper half may not exceed the policy's number. So policy 2 allows live sets up to
+//! 0x2_ffff_ffff. If a stolen device uses up those numbers, the next policy allows more.
 
 mod promise;
 
@@ -51,8 +55,8 @@ pub struct VaultPolicy {
 }
 
 impl PolicyTerms {
-    /// Returns the number that a first policy must exceed, so that it allows the live set that its vault has reached.
-    /// See `VaultPolicy::live_set_limit`.
+    /// Returns the lowest policy number that allows the live set with this number. A vault's first policy starts above
+    /// it.
     #[must_use]
     pub fn number_for(live_set: u64) -> u32 {
         (live_set >> 32) as u32
@@ -113,8 +117,7 @@ impl VaultPolicy {
         self.terms.rank()
     }
 
-    /// Returns the highest number of a live set that a head may name. Its upper 32 bits are the policy's number. So a
-    /// stolen device cannot use up all numbers: the next policy allows more.
+    /// Returns the highest number of a live set that a head may name under this policy.
     #[must_use]
     pub fn live_set_limit(&self) -> u64 {
         u64::from(self.number) << 32 | u64::from(u32::MAX)

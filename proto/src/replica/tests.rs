@@ -1,5 +1,7 @@
 //! A replica that enters a list settles only after it has heard the required quorums.
 
+use std::collections::BTreeMap;
+
 use proptest::prelude::{any, prop_assert_eq, proptest};
 
 use super::*;
@@ -7,6 +9,7 @@ use crate::cert::{DeviceCert, Rights};
 use crate::head::{Head, VersionVector};
 use crate::id::ClusterId;
 use crate::key::SecretKey;
+use crate::wire;
 
 fn node(number: u8) -> NodeId {
     NodeId([number; 32])
@@ -326,12 +329,12 @@ fn a_head_ends_the_loss_that_it_accepts_and_no_later_one() {
     assert!(!away.behind(), "it hears of it when it is back");
     // In a replica stored by a version that does not count losses, any accepted loss clears the flag.
     let mut older = replica.encode();
-    older[2] &= !COUNTED;
+    older[2] &= !LOSS_IS_NUMBERED;
     assert!(!Replica::decode(&older).unwrap().behind());
     let mut older = entrant(&all, &list([]));
     lose(&mut older);
     let mut older = older.encode();
-    older[2] &= !COUNTED;
+    older[2] &= !LOSS_IS_NUMBERED;
     assert_eq!(Replica::decode(&older).unwrap().loss(), 1);
 }
 

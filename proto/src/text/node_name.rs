@@ -100,10 +100,11 @@ pub(crate) fn is_one_word(name: &str) -> bool {
 
 fn is_printable(letter: char) -> bool {
     // Unicode counts fillers, variation selectors and the blank of Braille as letters, marks or symbols.
-    let is_empty = matches!(u32::from(letter), 0x34f | 0x115f | 0x1160 | 0x17b4 | 0x17b5 | 0x2800 | 0x3164 | 0xffa0)
-        || matches!(u32::from(letter), 0x180b..=0x180f | 0xfe00..=0xfe0f | 0xfffc | 0x1d159 | 0xe0100..=0xe01ef);
+    let is_invisible =
+        matches!(u32::from(letter), 0x34f | 0x115f | 0x1160 | 0x17b4 | 0x17b5 | 0x2800 | 0x3164 | 0xffa0)
+            || matches!(u32::from(letter), 0x180b..=0x180f | 0xfe00..=0xfe0f | 0xfffc | 0x1d159 | 0xe0100..=0xe01ef);
     // After a first letter, `escape_debug` escapes controls, format characters, and private or unassigned ones.
-    letter.is_ascii_graphic() || (!is_empty && format!("a{letter}").escape_debug().count() == 2)
+    letter.is_ascii_graphic() || (!is_invisible && format!("a{letter}").escape_debug().count() == 2)
 }
 
 #[cfg(test)]

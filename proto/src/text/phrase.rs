@@ -4,6 +4,12 @@
 //! Numbered words are ordered by their numbers. Other words are read in order, in whole lines. No word is ever
 //! corrected: the checksum has only eight bits, so one guess in 256 would give a wrong key. "The list" is the BIP-39
 //! word list, and the *key* is the 32-byte secret that the phrase encodes.
+//!
+//! For example, all of these are accepted:
+//!
+//! - numbered words: `1. abandon 2. ability …`
+//! - a label and a remark: `Key: abandon ability … (keep safe)`
+//! - a table without numbers, whose words run along the rows or down the columns
 
 use bip39::{Language, Mnemonic};
 use zeroize::Zeroizing;
@@ -27,7 +33,7 @@ pub type Key = Zeroizing<[u8; 32]>;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PhraseError {
     /// There are too many words of the list, or too few.
-    #[error("there must be {WORDS} words, these are {count}{}", between(*.lines))]
+    #[error("there must be {WORDS} words, these are {count}{}", describe_lines(*.lines))]
     Count {
         /// Words that were found.
         count: usize,
@@ -58,7 +64,7 @@ pub enum PhraseError {
     Several(usize),
 }
 
-fn between(lines: Option<(usize, usize)>) -> String {
+fn describe_lines(lines: Option<(usize, usize)>) -> String {
     match lines {
         None => String::new(),
         Some((first, last)) if first == last => format!(" (line {first})"),
@@ -70,12 +76,12 @@ fn between(lines: Option<(usize, usize)>) -> String {
 #[must_use]
 pub fn hint(typed: &str) -> String {
     let distances = Language::English.word_list().map(|word| (strsim::osa_distance(typed, word), word));
-    let least = distances.iter().map(|(distance, _)| *distance).fold(MAX_EDIT_DISTANCE, usize::min);
-    let nearest = Vec::from_iter(
-        distances.iter().filter(|(distance, _)| *distance == least).map(|(_, word)| format!("{word:?}")),
+    let least_distance = distances.iter().map(|(distance, _)| *distance).fold(MAX_EDIT_DISTANCE, usize::min);
+    let suggestions = Vec::from_iter(
+        distances.iter().filter(|(distance, _)| *distance == least_distance).map(|(_, word)| format!("{word:?}")),
     );
-    match nearest.len() {
-        1..=MAX_SUGGESTIONS => format!("perhaps it is {}", nearest.join(" or ")),
+    match suggestions.len() {
+        1..=MAX_SUGGESTIONS => format!("perhaps it is {}", suggestions.join(" or ")),
         _ => "look for a slip of the pen".into(),
     }
 }
@@ -93,27 +99,33 @@ struct Word<'a> {
     part: usize,
     /// How many numbers in its line lack a word, plus how many words lack a number. A date or a sentence has many, and
     /// a numbered list has none.
-    strays: usize,
+    stray_count: usize,
 }
 
 /// Finds the phrase in a text, and returns its key. `#` begins a comment, unless a number follows it directly.
 pub fn read(text: &str) -> Result<Key, PhraseError> {
     let text = plain(text);
-    let words = words(&text);
-    // For each number from 1 to 24, collect the words that may carry it.
-    let slots: Vec<Vec<Word<'_>>> = (1..=WORDS).map(|number| numbered(&words, number)).collect();
-    let first: Vec<Word<'_>> = slots.iter().filter_map(|slot| slot.first().copied()).collect();
-    match slots.iter().position(Vec::is_empty) {
-        // Every number has a word. If the first and the last candidates mostly differ, the text has two phrases.
-        None => {
-            let last: Vec<Word<'_>> = slots.iter().filter_map(|slot| slot.last().copied()).collect();
-            let differing = first.iter().zip(&last).filter(|(first, last)| first.known != last.known).count();
-            if differing > WORDS / 2 { Err(PhraseError::Several(last[0].line)) } else { key(&first) }
-        }
-        // Most numbers are there, but one is missing. The number itself may be mistyped, so try the order of the words.
-        Some(gap) if first.len() > WORDS / 2 => in_order(&words).map_err(|_| PhraseError::Missing(gap + 1)),
-        Some(_) => in_order(&words),
+    let words = split_into_words(&text);
+    let candidates_by_number: Vec<Vec<Word<'_>>> = (1..=WORDS).map(|number| candidates_for(&words, number)).collect();
+    let first_candidates: Vec<Word<'_>> =
+        candidates_by_number.iter().filter_map(|candidates| candidates.first().copied()).collect();
+
+    if let Some(missing_index) = candidates_by_number.iter().position(Vec::is_empty) {
+        // Even if the words are numbered, the missing number may only be mistyped. So try their order in any case.
+        let is_mostly_numbered = first_candidates.len() > WORDS / 2;
+        return read_unnumbered(&words)
+            .map_err(|error| if is_mostly_numbered { PhraseError::Missing(missing_index + 1) } else { error });
     }
+
+    // Every number has a word. If the first and the last candidates mostly differ, the text has two phrases.
+    let last_candidates: Vec<Word<'_>> =
+        candidates_by_number.iter().filter_map(|candidates| candidates.last().copied()).collect();
+    let differing_count =
+        first_candidates.iter().zip(&last_candidates).filter(|(first, last)| first.known != last.known).count();
+    if differing_count > WORDS / 2 {
+        return Err(PhraseError::Several(last_candidates[0].line));
+    }
+    decode_key(&first_candidates)
 }
 
 /// A line without its comment.
@@ -123,113 +135,150 @@ pub fn uncommented(line: &str) -> &str {
     signs.find(|at| !line[at + 1..].starts_with(|next: char| next.is_ascii_digit())).map_or(line, |at| &line[..at])
 }
 
+/// A run of letters and digits in the input. It is a number, a word, or both as in `3abandon`.
+struct Token<'a> {
+    number: Option<usize>,
+    /// Empty if the token is only a number.
+    word: &'a str,
+}
+
+impl<'a> Token<'a> {
+    /// Splits a token. A number may be written as `3`, `3rd` or `word3`, or directly before its word.
+    fn parse(text: &'a str) -> Self {
+        let after_digits = text.trim_start_matches(|letter: char| letter.is_ascii_digit());
+        let digits = text.strip_prefix("word").unwrap_or(&text[..text.len() - after_digits.len()]);
+        let number = digits.parse().ok();
+        let is_only_number =
+            number.is_some() && (text.ends_with(digits) || ["st", "nd", "rd", "th"].contains(&after_digits));
+        Self { number, word: if is_only_number { "" } else { after_digits } }
+    }
+}
+
 /// Splits a text into words, and attaches to each the number that precedes it.
-fn words(text: &str) -> Vec<Word<'_>> {
+fn split_into_words(text: &str) -> Vec<Word<'_>> {
     let mut words = Vec::new();
-    let mut number = None;
-    for (line, text) in (1..).zip(text.lines()) {
-        let before = words.len();
-        let mut strays = 0;
-        for (part, text) in uncommented(text).split([':', '=', '(', ')']).enumerate() {
-            for token in text.split(|letter: char| !letter.is_alphanumeric()) {
-                let typed = token.trim_start_matches(|letter: char| letter.is_ascii_digit());
-                // A number may be written as `3`, `3rd` or `word3`, or directly before its word.
-                let digits = token.strip_prefix("word").unwrap_or(&token[..token.len() - typed.len()]);
-                if let Ok(new) = digits.parse() {
-                    strays += usize::from(number.replace(new).is_some());
-                    if token.ends_with(digits) || ["st", "nd", "rd", "th"].contains(&typed) {
-                        continue;
-                    }
+    let mut pending_number = None;
+    for (line, line_text) in (1..).zip(text.lines()) {
+        let line_start = words.len();
+        let mut stray_count = 0;
+        for (part, part_text) in uncommented(line_text).split([':', '=', '(', ')']).enumerate() {
+            for Token { number, word } in part_text.split(|letter: char| !letter.is_alphanumeric()).map(Token::parse) {
+                if number.is_some() {
+                    stray_count += usize::from(pending_number.is_some());
+                    pending_number = number;
                 }
-                // The number in a title such as "24 words" belongs to no word.
-                if typed == "words" {
-                    number = None;
-                } else if !typed.is_empty() {
-                    strays += usize::from(number.is_none() && typed != "word");
-                    words.push(Word { typed, known: listed(typed), number: number.take(), line, part, strays: 0 });
+                if word == "words" {
+                    // The number in a title such as "24 words" belongs to no word.
+                    pending_number = None;
+                } else if !word.is_empty() {
+                    stray_count += usize::from(pending_number.is_none() && word != "word");
+                    words.push(Word {
+                        typed: word,
+                        known: bip39_word(word),
+                        number: pending_number.take(),
+                        line,
+                        part,
+                        stray_count: 0,
+                    });
                 }
             }
         }
         // A number counts for the next line only where it stands alone, as in a table that was pasted.
-        if words.len() > before || strays > 0 {
-            strays += usize::from(number.take().is_some());
+        if words.len() > line_start || stray_count > 0 {
+            stray_count += usize::from(pending_number.take().is_some());
         }
-        for word in &mut words[before..] {
-            word.strays = strays;
+        for word in &mut words[line_start..] {
+            word.stray_count = stray_count;
         }
     }
     words
 }
 
 /// Returns the BIP-39 word that `typed` spells, or abbreviates to four letters.
-fn listed(typed: &str) -> Option<&'static str> {
+fn bip39_word(typed: &str) -> Option<&'static str> {
     let list = Language::English.word_list();
     let next = *list.get(list.partition_point(|word| *word < typed))?;
     (next == typed || typed.len() == UNIQUE_PREFIX_LEN && next.starts_with(typed)).then_some(next)
 }
 
-/// The likeliest candidates for the word with this number.
-fn numbered<'a>(words: &[Word<'a>], number: usize) -> Vec<Word<'a>> {
-    let penalty = |word: &Word<'_>| (word.known.is_none(), word.strays);
+/// Returns the likeliest of the words that carry this number: those in the list, and then those in the tidiest lines.
+fn candidates_for<'a>(words: &[Word<'a>], number: usize) -> Vec<Word<'a>> {
+    let penalty = |word: &Word<'_>| (word.known.is_none(), word.stray_count);
     let candidates = words.iter().copied().filter(|word| word.number == Some(number));
-    let least = candidates.clone().map(|word| penalty(&word)).min();
-    candidates.filter(|word| Some(penalty(word)) == least).collect()
+    let lowest_penalty = candidates.clone().map(|word| penalty(&word)).min();
+    candidates.filter(|word| Some(penalty(word)) == lowest_penalty).collect()
 }
 
-fn in_same_part(one: &Word<'_>, next: &Word<'_>) -> bool {
-    (one.line, one.part) == (next.line, next.part)
+fn in_same_part(word: &Word<'_>, next: &Word<'_>) -> bool {
+    (word.line, word.part) == (next.line, next.part)
 }
 
-fn known(words: &[Word<'_>]) -> usize {
+fn count_known(words: &[Word<'_>]) -> usize {
     words.iter().filter(|word| word.known.is_some()).count()
+}
+
+/// Returns the words of those parts of lines that `is_wanted` accepts.
+fn words_in_parts<'a>(words: &[Word<'a>], is_wanted: impl Fn(&[Word<'a>]) -> bool) -> Vec<Word<'a>> {
+    words.chunk_by(in_same_part).filter(|part| is_wanted(part)).flatten().copied().collect()
 }
 
 /// Returns all runs of 24 consecutive words that begin and end at the boundary of a part of a line. Runs that are set
 /// off by blank lines come first.
-fn runs<'a, 'b>(words: &'a [Word<'b>]) -> Vec<&'a [Word<'b>]> {
-    let around = |at: usize| words[..at].last().zip(words.get(at));
-    let cuts = |at| around(at).is_some_and(|(one, next)| in_same_part(one, next));
-    let touches = |at| usize::from(around(at).is_some_and(|(one, next)| next.line <= one.line + 1));
-    let mut ends: Vec<usize> = (WORDS..=words.len()).filter(|end| !cuts(end - WORDS) && !cuts(*end)).collect();
-    ends.sort_by_key(|end| touches(end - WORDS) + touches(*end));
+fn candidate_runs<'a, 'b>(words: &'a [Word<'b>]) -> Vec<&'a [Word<'b>]> {
+    let neighbours_at = |boundary: usize| words[..boundary].last().zip(words.get(boundary));
+    let splits_a_part = |boundary| neighbours_at(boundary).is_some_and(|(word, next)| in_same_part(word, next));
+    let lacks_blank_line = |boundary| neighbours_at(boundary).is_some_and(|(word, next)| next.line <= word.line + 1);
+    let mut ends: Vec<usize> =
+        (WORDS..=words.len()).filter(|end| !splits_a_part(end - WORDS) && !splits_a_part(*end)).collect();
+    ends.sort_by_key(|end| usize::from(lacks_blank_line(end - WORDS)) + usize::from(lacks_blank_line(*end)));
     ends.into_iter().map(|end| &words[end - WORDS..end]).collect()
 }
 
-/// Finds the key among words without numbers. It tries whole lines, then columns, then lines with other words in them.
-fn in_order(words: &[Word<'_>]) -> Result<Key, PhraseError> {
-    let parts = || words.chunk_by(in_same_part);
-    // First, use only the parts of lines in which every word is in the list. A second valid run is another phrase.
-    let sure: Vec<Word<'_>> = parts().filter(|part| known(part) == part.len()).flatten().copied().collect();
-    let whole = runs(&sure);
-    let mut keys = whole.iter().filter_map(|run| Some((run[0].line, run[WORDS - 1].line, key(run).ok()?)));
-    if let Some((begin, end, found)) = keys.next() {
-        return match keys.find(|(first, last, other)| (*first > end || *last < begin) && *other != found) {
-            Some((first, ..)) => Err(PhraseError::Several(first.max(begin))),
-            None => Ok(found),
-        };
+/// Finds the key by the order of the words. It tries whole lines, then columns, then lines with other words in them.
+fn read_unnumbered(words: &[Word<'_>]) -> Result<Key, PhraseError> {
+    let clean_words = words_in_parts(words, |part| count_known(part) == part.len());
+    let runs = candidate_runs(&clean_words);
+    if let Some(key) = read_along_rows(&runs)? {
+        return Ok(key);
     }
-    if let Some(found) = whole.iter().find_map(|run| key(&down_the_columns(run)?).ok()) {
-        return Ok(found);
+    if let Some(key) = runs.iter().find_map(|run| decode_key(&down_the_columns(run)?).ok()) {
+        return Ok(key);
     }
-    // Then also use the parts in which at least half of the words are in the list.
-    let is_likely = |part: &&[Word<'_>]| part.len() == 1 || 2 * known(part) >= part.len();
-    let likely: Vec<Word<'_>> = parts().filter(is_likely).flatten().copied().collect();
-    // A name or a note may stand in one line with the words.
-    let listed = Vec::from_iter(likely.iter().copied().filter(|word| word.known.is_some()));
-    let without_others = (listed.len() == WORDS).then(|| key(&listed));
-    if let Some(Ok(found)) = without_others {
-        return Ok(found);
-    }
-    // Use the run with the fewest unknown words, so that the error names the mistyped word.
-    let nearest = runs(&likely).into_iter().min_by_key(|run| WORDS - known(run));
-    if let Some(run) = nearest.filter(|run| known(run) > WORDS / 2) {
-        return key(run);
-    }
-    let lines = || listed.iter().map(|word| word.line);
-    without_others.unwrap_or(Err(PhraseError::Count { count: listed.len(), lines: lines().min().zip(lines().max()) }))
+    read_among_other_words(words)
 }
 
-/// The words of a table, column by column, as a recovery sheet prints them.
+/// Returns the key of the first valid run. Fails if a run in other lines encodes another key.
+fn read_along_rows(runs: &[&[Word<'_>]]) -> Result<Option<Key>, PhraseError> {
+    let mut valid_runs = runs.iter().filter_map(|run| Some((run, decode_key(run).ok()?)));
+    let Some((first_run, first_key)) = valid_runs.next() else { return Ok(None) };
+    for (run, key) in valid_runs {
+        let is_in_other_lines = run[0].line > first_run[WORDS - 1].line || run[WORDS - 1].line < first_run[0].line;
+        if is_in_other_lines && key != first_key {
+            return Err(PhraseError::Several(run[0].line.max(first_run[0].line)));
+        }
+    }
+    Ok(Some(first_key))
+}
+
+/// Finds the key if a name, a note or a mistyped word stands among its words, or else the most helpful error.
+fn read_among_other_words(words: &[Word<'_>]) -> Result<Key, PhraseError> {
+    let likely_words = words_in_parts(words, |part| part.len() == 1 || 2 * count_known(part) >= part.len());
+    let known_words = Vec::from_iter(likely_words.iter().copied().filter(|word| word.known.is_some()));
+    let from_known_words = (known_words.len() == WORDS).then(|| decode_key(&known_words));
+    if let Some(Ok(key)) = from_known_words {
+        return Ok(key);
+    }
+    // Use the run with the fewest unknown words, so that the error names the mistyped word.
+    let best_run = candidate_runs(&likely_words).into_iter().min_by_key(|run| WORDS - count_known(run));
+    if let Some(run) = best_run.filter(|run| count_known(run) > WORDS / 2) {
+        return decode_key(run);
+    }
+    let lines = || known_words.iter().map(|word| word.line);
+    from_known_words
+        .unwrap_or(Err(PhraseError::Count { count: known_words.len(), lines: lines().min().zip(lines().max()) }))
+}
+
+/// Reorders the words of a table column by column, as a recovery sheet prints them; `None` if the run is no table.
 fn down_the_columns<'a>(run: &[Word<'a>]) -> Option<Vec<Word<'a>>> {
     let width = run.chunk_by(in_same_part).next()?.len();
     let is_table = run.chunk_by(in_same_part).all(|row| row.len() == width);
@@ -237,14 +286,14 @@ fn down_the_columns<'a>(run: &[Word<'a>]) -> Option<Vec<Word<'a>>> {
 }
 
 /// Converts exactly 24 words to their key, and verifies the checksum.
-fn key(words: &[Word<'_>]) -> Result<Key, PhraseError> {
-    let known = (1..).zip(words).map(|(position, word)| {
+fn decode_key(words: &[Word<'_>]) -> Result<Key, PhraseError> {
+    let known_words = (1..).zip(words).map(|(position, word)| {
         word.known.ok_or_else(|| PhraseError::Unknown { line: word.line, position, word: excerpt(word.typed) })
     });
-    let phrase = Zeroizing::new(known.collect::<Result<Vec<_>, _>>()?.join(" "));
+    let phrase = Zeroizing::new(known_words.collect::<Result<Vec<_>, _>>()?.join(" "));
     let mnemonic = Mnemonic::parse_in_normalized(Language::English, &phrase).map_err(|_| PhraseError::Checksum)?;
     let entropy = Zeroizing::new(mnemonic.to_entropy_array().0);
-    Ok(Zeroizing::new(std::array::from_fn(|at| entropy[at])))
+    Ok(Zeroizing::new(std::array::from_fn(|index| entropy[index])))
 }
 
 #[cfg(test)]

@@ -19,14 +19,14 @@ pub fn set(text: &str, section: Option<&str>, key: &str, value: &str) -> Result<
     let syntax = |error: toml_edit::TomlError| SetError::Syntax(error.message().into());
     let mut file = text.parse::<DocumentMut>().map_err(syntax)?;
     let mut new = value.parse::<Value>().map_err(syntax)?;
-    let ending = raw(Some(file.trailing())).to_owned();
+    let trailing_comments = raw(Some(file.trailing())).to_owned();
     let has_sections = file.iter().any(|(_, item)| item.is_table());
     let table: &mut dyn TableLike = match section {
         Some(name) => file.get_mut(name).and_then(Item::as_table_like_mut).ok_or(SetError::NoSection(name.into()))?,
         None => file.as_table_mut(),
     };
-    let filed = table.iter_mut().find(|(spelled, _)| spelled.replace('-', "_") == key.replace('-', "_"));
-    if let Some((mut spelled, item)) = filed {
+    let existing = table.iter_mut().find(|(spelled, _)| spelled.replace('-', "_") == key.replace('-', "_"));
+    if let Some((mut spelled, item)) = existing {
         if let Some(old) = item.as_value() {
             // The new value replaces a whole list, so move the comments between its items above the key.
             let above = [raw(spelled.leaf_decor().prefix()), &comments_within(old)].concat();
@@ -34,12 +34,13 @@ pub fn set(text: &str, section: Option<&str>, key: &str, value: &str) -> Result<
             *new.decor_mut() = old.decor().clone();
         }
         *item = new.into();
-    } else if has_sections || section.is_some() || ending.is_empty() {
+    } else if has_sections || section.is_some() || trailing_comments.is_empty() {
         table.insert(key, new.into());
     } else {
         // Comments at the end of the file would end up below the new line. Keep them above it, as the key's prefix.
         let mut key = Key::new(key);
-        key.leaf_decor_mut().set_prefix(ending.strip_suffix('\n').unwrap_or(&ending).to_owned() + "\n");
+        key.leaf_decor_mut()
+            .set_prefix(trailing_comments.strip_suffix('\n').unwrap_or(&trailing_comments).to_owned() + "\n");
         table.entry_format(&key).or_insert(new.into());
         file.set_trailing("");
     }

@@ -5,6 +5,9 @@
 //! reachable shards beyond k. A count may be stale or incomplete, and a *silent* node (a member that has not answered,
 //! also called away) may hold stripes that no count lists. The findings then carry that uncertainty, so that the
 //! verdict never reports more redundancy than exists.
+//!
+//! Two properties of a count are independent. It is *complete* if it lists every committed stripe that the replica
+//! should know, and *exact* if it is up to date on all shards of the nodes that answer.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +16,7 @@ use super::entry_points::EntryPoints;
 use super::findings::Findings;
 use super::quorums::Quorums;
 use super::shortfall::Reason;
-use super::spare::{self, Nodes};
+use super::spare::{self, Evaluation, KnownNode, Nodes};
 use super::{MemberState, MemberSummary, Replies, StripeTotals, id_prefix, members};
 use crate::coding::availability::{ASSUMED_UPTIME, default_scheme};
 use crate::id::{NodeId, VaultId};
@@ -43,48 +46,38 @@ pub(super) struct ClusterFacts<'a> {
     /// The milliseconds since any node last had a complete count.
     pub(crate) complete_age_ms: Option<u64>,
     /// The fewest shards of any stripe. If no node reports that, it is taken from the default scheme.
-    narrowest: usize,
+    min_stripe_width: usize,
 }
 
 /// One head replica's count of one vault.
 struct ReplicaCount<'a> {
     status: &'a StatusReply,
     count: &'a Count,
-    of_vault: &'a VaultCount,
+    vault_count: &'a VaultCount,
+}
+
+/// The evaluation of one replica's count, and whether that count is complete.
+struct RatedCount {
+    evaluation: Evaluation,
+    is_complete: bool,
 }
 
 impl<'a> ClusterFacts<'a> {
-    /// Collects the facts from the members' `replies`. `narrowest` is the fewest shards that the caller knows a stripe
-    /// to have.
-    pub(super) fn of(table: &'a MemberTable, replies: Replies<'a>, narrowest: Option<usize>) -> Self {
+    /// Collects the facts from the members' `replies`. `known_min_width` is the fewest shards that the caller knows a
+    /// stripe to have.
+    pub(super) fn of(table: &'a MemberTable, replies: Replies<'a>, known_min_width: Option<usize>) -> Self {
         let labels = table.names().labels();
-        let ring = || table.members().filter(|record| !record.leaving);
-        let members = members::list(table, &replies, &labels);
-
-        let margins = || replies.values().filter_map(|status| status.margin.as_ref());
-        let narrowest = margins().filter_map(|margin| margin.narrowest).map(|n| n as usize).chain(narrowest).min();
-        let narrowest = narrowest.unwrap_or_else(|| default_scheme(table.members().count().max(1), ASSUMED_UPTIME).n());
-        let narrowest = narrowest.clamp(1, SHARDS_LIMIT);
-        let stripes = StripeTotals::sum(table, &replies, narrowest);
-
+        let members = members::summarize_members(table, &replies, &labels);
+        let min_stripe_width = min_stripe_width(table, &replies, known_min_width);
+        let stripes = StripeTotals::sum(table, &replies, min_stripe_width);
         let away: Vec<NodeId> =
             members.iter().filter(|member| member.state == MemberState::Away).map(|member| member.id).collect();
-        let replaced_prefixes: BTreeSet<u32> = margins().flat_map(|margin| margin.replaced.iter().copied()).collect();
-        let nodes = table.records().map(|record| record.node());
-        let replaced: BTreeSet<NodeId> =
-            nodes.filter(|node| replaced_prefixes.contains(&super::short_id_prefix(&node.0))).collect();
-
-        let needs_a_person = |reason: &Reason| match reason {
-            Reason::Away | Reason::Repairing => false,
-            // A stripe that is as wide as the cluster gets its last shards when the absent nodes return.
-            Reason::TooFewNodes => away.is_empty() || !replaced.is_empty(),
-            _ => true,
-        };
-        let stuck = stripes.shortfalls.iter().map(|short| short.reason()).filter(needs_a_person);
+        let replaced = nodes_being_rebuilt(table, &replies);
+        let ring_nodes = || table.members().filter(|record| !record.leaving);
+        let answering_count = ring_nodes().filter(|record| replies.contains_key(&record.node())).count();
         Self {
-            // Report the first reason. A lack of nodes while all are up is the mildest, so any other comes before it.
-            stuck: stuck.min_by_key(|reason| *reason == Reason::TooFewNodes && away.is_empty()),
-            majority: 2 * ring().filter(|record| replies.contains_key(&record.node())).count() > ring().count(),
+            stuck: reason_repair_is_stuck(&stripes, &away, &replaced),
+            majority: 2 * answering_count > ring_nodes().count(),
             entry_points: EntryPoints::of(table, &replies),
             complete_age_ms: replies.values().filter_map(|status| status.count.as_ref()?.complete_age_ms).min(),
             table,
@@ -94,30 +87,28 @@ impl<'a> ClusterFacts<'a> {
             stripes,
             away,
             replaced,
-            narrowest,
+            min_stripe_width,
         }
     }
 
     /// Whether the weakest data tolerates no failure, or only one while repair is stuck.
     pub(super) fn is_at_risk(&self, findings: &Findings) -> bool {
-        findings.spare.is_some_and(|spare| spare <= i64::from(self.stuck.is_some()))
+        let highest_risky_spare = if self.stuck.is_some() { 1 } else { 0 };
+        findings.spare.is_some_and(|spare| spare <= highest_risky_spare)
     }
 
     /// Returns the findings on each vault that has not been ended. Passing the `ring` saves building it.
     pub(super) fn by_vault(&self, ring: Option<&Ring>) -> BTreeMap<VaultId, Findings> {
         // Include the nodes that are lost only by votes, because nobody has checked what they held.
-        let nodes = self
-            .table
-            .members_ignoring_votes()
-            .map(|node| (id_prefix(&node.0), (node, self.replies.get(&node).copied())));
-        let nodes = nodes.collect();
+        let known_node = |id: NodeId| (id_prefix(&id.0), KnownNode { id, status: self.replies.get(&id).copied() });
+        let nodes = self.table.members_ignoring_votes().map(known_node).collect();
 
         // Keyed by vault, then by replica, so that a replica that repeats a vault counts once.
         let mut counts: BTreeMap<u64, BTreeMap<NodeId, ReplicaCount<'_>>> = BTreeMap::new();
         for (node, status) in &self.replies {
             let Some(count) = &status.count else { continue };
-            for of_vault in &count.vaults {
-                counts.entry(of_vault.vault).or_default().insert(*node, ReplicaCount { status, count, of_vault });
+            for vault_count in &count.vaults {
+                counts.entry(vault_count.vault).or_default().insert(*node, ReplicaCount { status, count, vault_count });
             }
         }
 
@@ -139,60 +130,105 @@ impl<'a> ClusterFacts<'a> {
     /// Combines the `counts` of one vault's replicas. `nodes` has all nodes that may hold shards.
     fn combine_counts(&self, vault: VaultId, counts: Vec<ReplicaCount<'_>>, nodes: &Nodes<'_>) -> Findings {
         // Every commit has reached a majority of the replicas. So any half of them together list every stripe.
-        let half = head_replicas(self.table.members().filter(|record| !record.leaving).count()).div_ceil(2).max(1);
-        let answering = counts.iter().filter(|counted| !counted.status.leaving).count();
+        let replica_count = head_replicas(self.table.members().filter(|record| !record.leaving).count());
+        let half_of_replicas = replica_count.div_ceil(2).max(1);
+        let answering_count = counts.iter().filter(|replica| !replica.status.leaving).count();
         // A replica that `lags` may have missed commits.
-        let has_caught_up = self.majority || counts.iter().any(|counted| !counted.count.lags);
+        let has_caught_up = self.majority || counts.iter().any(|replica| !replica.count.lags);
 
-        let mut readings = Vec::new();
-        for ReplicaCount { status, count, of_vault } in counts {
+        let rate = |ReplicaCount { status, count, vault_count }| RatedCount {
+            evaluation: spare::evaluate(self.table, nodes, status, count, vault, vault_count),
             // `is_whole` means that no holder knows of a committed stripe that the count lacks.
-            let is_complete = count.is_whole && !count.lags;
-            readings.push((spare::read(self.table, nodes, status, count, vault, of_vault), is_complete));
-        }
-        let is_any_exact = readings.iter().any(|(reading, _)| reading.is_exact);
-
-        // The worst count decides. A count that gives only a lower bound is ignored if half of the replicas have better
-        // complete counts. So go from the best count to the worst.
-        readings.sort_by_key(|(reading, _)| {
-            (reading.findings.is_counting, Reverse(reading.findings.spare.unwrap_or(i64::MAX)))
-        });
-        let mut complete = 0;
-        let mut relevant = Vec::new();
-        for (reading, is_complete) in readings {
-            if complete < half || reading.is_exact || reading.findings.unreadable.is_some() {
-                relevant.push(reading.findings);
-            }
-            complete += usize::from(is_complete);
-        }
-        let mut findings = Findings::worst_of_same(relevant);
+            is_complete: count.is_whole && !count.lags,
+        };
+        let rated_counts = Vec::from_iter(counts.into_iter().map(rate));
+        let complete_count = rated_counts.iter().filter(|rated| rated.is_complete).count();
+        let is_any_exact = rated_counts.iter().any(|rated| rated.evaluation.is_exact);
+        let mut findings = Findings::worst_of_same(select_relevant(rated_counts, half_of_replicas));
 
         // While no quorum answers, nothing new can be committed through these nodes, so one complete count is enough.
-        let lacks_quorum = answering < half || !self.majority;
-        if complete >= half || (complete > 0 && lacks_quorum) {
+        let lacks_quorum = answering_count < half_of_replicas || !self.majority;
+        if complete_count >= half_of_replicas || (complete_count > 0 && lacks_quorum) {
             return findings;
         }
 
-        // The counts may omit stripes, which could lie on silent nodes alone. If the answering nodes hold nothing at
-        // all, even lost and evicted nodes may have held everything.
-        let is_empty = self.stripes.shards == 0;
-        let mut silent: BTreeSet<NodeId> =
-            nodes.values().filter(|(_, status)| status.is_none()).map(|(node, _)| *node).collect();
-        if is_empty {
-            let was_dropped =
-                |node: &NodeId| matches!(self.table.status(node), Some(MemberStatus::Lost | MemberStatus::Evicted));
-            silent.extend(self.table.records().map(|record| record.node()).filter(was_dropped));
-        }
-
-        // If enough nodes are silent to hold a whole stripe, they may be its only holders. Otherwise the counts will
-        // catch up.
-        if !silent.is_empty() && (is_empty || silent.len() >= self.narrowest || !has_caught_up) {
-            findings.possible_sole_holders = silent;
+        // The counts may omit stripes. If enough nodes are silent to hold a whole stripe, they may be its only holders.
+        let silent_nodes = self.silent_possible_holders(nodes);
+        let may_hide_stripes =
+            self.stripes.shards == 0 || silent_nodes.len() >= self.min_stripe_width || !has_caught_up;
+        if !silent_nodes.is_empty() && may_hide_stripes {
+            findings.possible_sole_holders = silent_nodes;
             findings.is_understated = true;
         } else {
-            let uncounted = if is_any_exact { 0 } else { self.replies.len() };
-            findings.is_counting |= silent.len() + uncounted >= self.narrowest.min(nodes.len());
+            // Without an exact count, the answering nodes may hold unlisted shards too. If a whole stripe could be
+            // unlisted, the verdict waits for the counts to catch up.
+            let uncounted_nodes = silent_nodes.len() + if is_any_exact { 0 } else { self.replies.len() };
+            findings.is_counting |= uncounted_nodes >= self.min_stripe_width.min(nodes.len());
         }
         findings
     }
+
+    /// Returns the nodes that have not answered, and may hold stripes. If the answering nodes hold nothing at all, even
+    /// lost and evicted nodes may have held everything.
+    fn silent_possible_holders(&self, nodes: &Nodes<'_>) -> BTreeSet<NodeId> {
+        let mut silent_nodes =
+            BTreeSet::from_iter(nodes.values().filter(|node| node.status.is_none()).map(|node| node.id));
+        if self.stripes.shards == 0 {
+            let was_removed =
+                |node: &NodeId| matches!(self.table.status(node), Some(MemberStatus::Lost | MemberStatus::Evicted));
+            silent_nodes.extend(self.table.records().map(|record| record.node()).filter(was_removed));
+        }
+        silent_nodes
+    }
+}
+
+/// Returns the findings of the counts whose worst decides. A count that gives only a lower bound is left out if half of
+/// the replicas have better counts that are complete.
+fn select_relevant(mut counts: Vec<RatedCount>, half_of_replicas: usize) -> Vec<Findings> {
+    // Go from the best count to the worst.
+    counts.sort_by_key(|count| {
+        let findings = &count.evaluation.findings;
+        (findings.is_counting, Reverse(findings.spare.unwrap_or(i64::MAX)))
+    });
+    let mut better_complete_count = 0;
+    let mut relevant = Vec::new();
+    for RatedCount { evaluation, is_complete } in counts {
+        let is_certain = evaluation.is_exact || evaluation.findings.unreadable.is_some();
+        if is_certain || better_complete_count < half_of_replicas {
+            relevant.push(evaluation.findings);
+        }
+        better_complete_count += usize::from(is_complete);
+    }
+    relevant
+}
+
+/// Returns the fewest shards of any stripe that the nodes or the caller know, or else those of the default scheme.
+fn min_stripe_width(table: &MemberTable, replies: &Replies<'_>, known_min_width: Option<usize>) -> usize {
+    // A reply's `margin` is the node's summary of the stripes that it holds.
+    let reported_widths = replies.values().filter_map(|status| status.margin.as_ref()?.narrowest);
+    let min_width = reported_widths.map(|width| width as usize).chain(known_min_width).min();
+    let default_width = || default_scheme(table.members().count().max(1), ASSUMED_UPTIME).n();
+    min_width.unwrap_or_else(default_width).clamp(1, SHARDS_LIMIT)
+}
+
+/// Returns the nodes that repair no longer waits for, and whose shards it rebuilds.
+fn nodes_being_rebuilt(table: &MemberTable, replies: &Replies<'_>) -> BTreeSet<NodeId> {
+    let margins = replies.values().filter_map(|status| status.margin.as_ref());
+    let prefixes: BTreeSet<u32> = margins.flat_map(|margin| margin.replaced.iter().copied()).collect();
+    let nodes = table.records().map(|record| record.node());
+    nodes.filter(|node| prefixes.contains(&super::short_id_prefix(&node.0))).collect()
+}
+
+/// Returns the first reason for which repair needs a person's help.
+fn reason_repair_is_stuck(stripes: &StripeTotals, away: &[NodeId], being_rebuilt: &BTreeSet<NodeId>) -> Option<Reason> {
+    let needs_a_person = |reason: &Reason| match reason {
+        Reason::Away | Reason::Repairing => false,
+        // A stripe that is as wide as the cluster gets its last shards when the absent nodes return.
+        Reason::TooFewNodes => away.is_empty() || !being_rebuilt.is_empty(),
+        _ => true,
+    };
+    let reasons = || stripes.shortfalls.iter().map(|shortfall| shortfall.reason()).filter(needs_a_person);
+    // A lack of nodes while all are up is the mildest reason, so any other comes before it.
+    let is_mild = |reason: &Reason| *reason == Reason::TooFewNodes && away.is_empty();
+    reasons().find(|reason| !is_mild(reason)).or_else(|| reasons().next())
 }

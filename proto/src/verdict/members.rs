@@ -75,29 +75,24 @@ pub struct VaultUsageSummary {
 }
 
 /// Summarizes the members, and the lost nodes without a successor, ordered by zone and label.
-pub(super) fn list(
+pub(super) fn summarize_members(
     table: &MemberTable,
     replies: &Replies<'_>,
     labels: &BTreeMap<NodeId, String>,
 ) -> Vec<MemberSummary> {
-    let mut accusers: BTreeMap<NodeId, usize> = BTreeMap::new();
-    for status in replies.values() {
-        let accused: BTreeSet<NodeId> = status.excluded.iter().filter_map(|id| NodeId::from_slice(id)).collect();
-        for node in accused {
-            *accusers.entry(node).or_default() += 1;
-        }
-    }
-    let min_accusers = replies.len().div_ceil(3).max(2);
-    let replaced = BTreeSet::from_iter(table.admin_records().replaced_nodes().map(|(node, _)| node));
-    let member = |record: &SignedRecord| {
+    let exclusion_counts = count_exclusions(replies);
+    let min_exclusions = replies.len().div_ceil(3).max(2);
+    let replaced_nodes = BTreeSet::from_iter(table.admin_records().replaced_nodes().map(|(node, _)| node));
+    let summarize = |record: &SignedRecord| {
         let id = record.node();
-        let status = replies.get(&record.node());
+        let status = replies.get(&id);
+        let capacity_bytes = record.weight();
         let state = match (table.status(&id)?, status) {
             (MemberStatus::Left | MemberStatus::Evicted, _) => return None,
-            (MemberStatus::Lost, _) if replaced.contains(&id) => return None,
+            (MemberStatus::Lost, _) if replaced_nodes.contains(&id) => return None,
             (MemberStatus::Lost, _) => MemberState::Lost,
             (_, None) => MemberState::Away,
-            _ if accusers.get(&id).is_some_and(|count| *count >= min_accusers) => MemberState::Excluded,
+            _ if exclusion_counts.get(&id).is_some_and(|count| *count >= min_exclusions) => MemberState::Excluded,
             (_, Some(status)) if status.leaving => MemberState::Leaving,
             (_, Some(status)) if status.full => MemberState::Full,
             _ => MemberState::Up,
@@ -108,59 +103,80 @@ pub(super) fn list(
             label: labels.get(&id).cloned().unwrap_or_else(|| id.short()),
             zone: record.cert.zone().into(),
             state,
-            used_bytes: status.map_or(record.used(), |status| status.used).min(record.weight()),
-            capacity_bytes: record.weight(),
+            used_bytes: status.map_or(record.used(), |status| status.used).min(capacity_bytes),
+            capacity_bytes,
             reachability: status.and_then(|status| status.reach.as_ref()).map(|reach| reach.way().name()),
             software: record.software.clone(),
         })
     };
-    let mut members: Vec<MemberSummary> = table.records().filter_map(member).collect();
+    let mut members: Vec<MemberSummary> = table.records().filter_map(summarize).collect();
     members.sort_by(|left, right| (&left.zone, &left.label).cmp(&(&right.zone, &right.label)));
-    estimate_away(&mut members, replies);
+    estimate_usage_of_absent(&mut members, replies);
     members
 }
 
-/// Refines the usage of absent members. A record gives it only in whole sixteenths; within that step, an absent member
-/// is assumed to be as full as the others.
-fn estimate_away(members: &mut [MemberSummary], replies: &Replies<'_>) {
-    let others = || members.iter().filter(|member| replies.contains_key(&member.id));
-    let used = total(others().map(|other| other.used_bytes));
-    let offered = total(others().map(|other| other.capacity_bytes));
-    // In a small cluster a large disk holds no more than the others.
-    let most = others().map(|member| member.used_bytes).max().unwrap_or(0);
-    for MemberSummary { used_bytes, capacity_bytes, .. } in
-        members.iter_mut().filter(|member| member.state == MemberState::Away)
-    {
-        let next_step = used_bytes.saturating_add(*capacity_bytes / FILL_PARTS).min(*capacity_bytes);
-        *used_bytes = scaled(used, *capacity_bytes, offered).min(most).min(next_step).max(*used_bytes);
+/// Counts for each node how many of the answering members refuse to give it shards.
+fn count_exclusions(replies: &Replies<'_>) -> BTreeMap<NodeId, usize> {
+    let mut counts = BTreeMap::new();
+    for status in replies.values() {
+        let excluded_nodes: BTreeSet<NodeId> = status.excluded.iter().filter_map(|id| NodeId::from_slice(id)).collect();
+        for node in excluded_nodes {
+            *counts.entry(node).or_default() += 1;
+        }
+    }
+    counts
+}
+
+/// Refines the usage of absent members. A node's signed record rounds its usage down to a sixteenth of its capacity.
+/// Within that sixteenth, an absent member is assumed to be as full as the members that answer.
+fn estimate_usage_of_absent(members: &mut [MemberSummary], replies: &Replies<'_>) {
+    let answering = || members.iter().filter(|member| replies.contains_key(&member.id));
+    let total_used = total(answering().map(|member| member.used_bytes));
+    let total_capacity = total(answering().map(|member| member.capacity_bytes));
+    let on_fullest_node = answering().map(|member| member.used_bytes).max().unwrap_or(0);
+    for member in members.iter_mut().filter(|member| member.state == MemberState::Away) {
+        let recorded_bytes = member.used_bytes;
+        let next_sixteenth =
+            recorded_bytes.saturating_add(member.capacity_bytes / FILL_PARTS).min(member.capacity_bytes);
+        // In a small cluster a large disk holds no more than the others.
+        let upper_bound = next_sixteenth.min(on_fullest_node);
+        let proportional_bytes = mul_div(total_used, member.capacity_bytes, total_capacity);
+        member.used_bytes = proportional_bytes.min(upper_bound).max(recorded_bytes);
     }
 }
 
-/// Computes `bytes * times / by` without overflow.
-fn scaled(bytes: u64, times: u64, by: u64) -> u64 {
-    (u128::from(bytes) * u128::from(times) / u128::from(by.max(1))).try_into().unwrap_or(u64::MAX)
+/// Computes `bytes * numerator / denominator` without overflow.
+fn mul_div(bytes: u64, numerator: u64, denominator: u64) -> u64 {
+    (u128::from(bytes) * u128::from(numerator) / u128::from(denominator.max(1))).try_into().unwrap_or(u64::MAX)
 }
 
 /// Adds up each vault's usage on all members.
-pub(super) fn vaults(table: &MemberTable, replies: &Replies<'_>, members: &[MemberSummary]) -> Vec<VaultUsageSummary> {
-    let mut used: BTreeMap<u64, u64> = table.vaults().map(|cert| (vault_prefix(&cert.vault()), 0)).collect();
+pub(super) fn summarize_vaults(
+    table: &MemberTable,
+    replies: &Replies<'_>,
+    members: &[MemberSummary],
+) -> Vec<VaultUsageSummary> {
+    // A reply names each vault by a prefix of its id.
+    let mut bytes_by_prefix: BTreeMap<u64, u64> = table.vaults().map(|cert| (vault_prefix(&cert.vault()), 0)).collect();
     for member in members {
-        let mut left = member.capacity_bytes;
-        for claim in replies.get(&member.id).into_iter().flat_map(|status| &status.vaults).take(VAULTS_LIMIT) {
-            let bytes = claim.bytes.min(left);
-            left -= bytes;
-            used.entry(claim.vault).and_modify(|sum| *sum = sum.saturating_add(bytes));
+        let Some(status) = replies.get(&member.id) else { continue };
+        let mut unclaimed_capacity = member.capacity_bytes;
+        for usage in status.vaults.iter().take(VAULTS_LIMIT) {
+            let bytes = usage.bytes.min(unclaimed_capacity);
+            unclaimed_capacity -= bytes;
+            bytes_by_prefix.entry(usage.vault).and_modify(|sum| *sum = sum.saturating_add(bytes));
         }
     }
 
     // The members that have not answered are assumed to hold the same mix of vaults as the others.
-    let silent = members.iter().filter(|member| !replies.contains_key(&member.id) && member.state != MemberState::Lost);
-    let unreported = total(silent.map(|member| member.used_bytes));
-    let reported = total(used.values().copied());
-    let uses = table.vaults().map(|cert| VaultUsageSummary {
+    let silent_members =
+        members.iter().filter(|member| !replies.contains_key(&member.id) && member.state != MemberState::Lost);
+    let reported_bytes = total(bytes_by_prefix.values().copied());
+    let estimated_bytes = reported_bytes.saturating_add(total(silent_members.map(|member| member.used_bytes)));
+    let summaries = table.vaults().map(|cert| VaultUsageSummary {
         vault: cert.vault(),
-        used_bytes: scaled(used[&vault_prefix(&cert.vault())], reported.saturating_add(unreported), reported),
+        used_bytes: mul_div(bytes_by_prefix[&vault_prefix(&cert.vault())], estimated_bytes, reported_bytes),
         quota_bytes: Some(cert.quota()).filter(|quota| *quota > 0),
     });
-    uses.collect()
+    summaries.collect()
 }

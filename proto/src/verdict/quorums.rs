@@ -1,8 +1,10 @@
 //! Checks whether enough of a vault's head replicas answer to acknowledge a commit.
 //!
-//! A majority is not always enough: seven replicas need five, because one of them may lie. After the set of replicas
-//! has changed, a replica must first exchange heads with the former ones. If it has to wait for absent nodes to do
-//! that, it is *stalled*: it reports a `Stall`, and does not count.
+//! Of r replicas, f = r / 7 may lie, and a quorum is more than (r + f) / 2. So seven replicas need five.
+//!
+//! After the set of replicas has changed, a replica must first exchange heads with the former ones. If it has to wait
+//! for absent nodes to do that, it is *stalled*, and does not count. It then reports a `Stall`: the nodes that it has
+//! `awaited` in vain, and how many of them are `lacking` for it to continue.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -17,11 +19,11 @@ use crate::wire::Stall;
 /// Too few of a vault's head replicas answer, so no backup of that vault can be saved.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MissingQuorum {
-    /// How many replicas answer.
+    /// How many replicas answer. If stalls are the cause, this is `needed` minus the nodes that must come back.
     pub up: usize,
     /// How many must answer.
     pub needed: usize,
-    /// The replicas that do not answer.
+    /// The replicas that do not answer, or the absent nodes that a stalled replica waits for.
     pub away: Vec<NodeId>,
 }
 
@@ -40,9 +42,9 @@ impl MissingQuorum {
 pub(super) struct Quorums<'a> {
     table: &'a MemberTable,
     replies: &'a Replies<'a>,
-    on_ring: Vec<NodeId>,
+    ring_nodes: Vec<NodeId>,
     /// The number of nodes on the ring that have not answered.
-    silent: usize,
+    silent_count: usize,
     /// Keyed by the prefix of the vault's id, then by the stalled replica.
     stalls: BTreeMap<u64, BTreeMap<NodeId, &'a Stall>>,
     known_ring: Option<&'a Ring>,
@@ -52,43 +54,52 @@ pub(super) struct Quorums<'a> {
 impl<'a> Quorums<'a> {
     pub(super) fn of(table: &'a MemberTable, replies: &'a Replies<'a>, known_ring: Option<&'a Ring>) -> Self {
         let staying = table.members().filter(|record| !record.leaving);
-        let on_ring: Vec<NodeId> = staying.map(|record| record.node()).collect();
-        let silent = on_ring.iter().filter(|node| !replies.contains_key(*node)).count();
+        let ring_nodes: Vec<NodeId> = staying.map(|record| record.node()).collect();
+        let silent_count = ring_nodes.iter().filter(|node| !replies.contains_key(*node)).count();
         let mut stalls: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
         for (node, status) in replies {
             for stall in &status.stalls {
                 stalls.entry(stall.vault).or_default().insert(*node, stall);
             }
         }
-        Self { table, replies, on_ring, silent, stalls, known_ring, built_ring: OnceCell::new() }
+        Self { table, replies, ring_nodes, silent_count, stalls, known_ring, built_ring: OnceCell::new() }
     }
 
     /// Returns what a vault lacks for a quorum; `None` if it has one.
     pub(super) fn missing(&self, vault: &VaultId) -> Option<MissingQuorum> {
-        let replicas = head_replicas(self.on_ring.len());
+        let replica_count = head_replicas(self.ring_nodes.len());
         let stalls = self.stalls.get(&vault_prefix(vault));
-        let list = if replicas == self.on_ring.len() {
-            self.on_ring.clone()
-        } else if self.silent + stalls.map_or(0, BTreeMap::len) + head_quorum(replicas) <= replicas {
+        let unusable_count = self.silent_count + stalls.map_or(0, BTreeMap::len);
+        let replicas = if replica_count == self.ring_nodes.len() {
+            self.ring_nodes.clone()
+        } else if unusable_count + head_quorum(replica_count) <= replica_count {
             // There is a quorum even if all silent and stalled nodes are replicas of this vault.
             return None;
         } else {
             self.known_ring.unwrap_or_else(|| self.built_ring.get_or_init(|| self.table.ring())).head_replicas(vault)
         };
-        MissingQuorum::among(&list, |node| self.replies.contains_key(node)).or_else(|| self.stalled(&list, stalls?))
+        let missing_due_to_silence = MissingQuorum::among(&replicas, |node| self.replies.contains_key(node));
+        missing_due_to_silence.or_else(|| self.missing_due_to_stalls(&replicas, stalls?))
     }
 
-    /// If the replicas in `list` that answer and are not stalled are too few for a quorum, returns the nodes that the
-    /// stalled ones wait for. By falsely reporting a stall, a node achieves no more than by not answering.
-    fn stalled(&self, list: &[NodeId], stalls: &BTreeMap<NodeId, &Stall>) -> Option<MissingQuorum> {
+    /// If the `replicas` that answer and are not stalled are too few for a quorum, returns the nodes that must come
+    /// back.
+    ///
+    /// For example, a stalled replica needs two of the nodes A, B and C. If A answers again by now, one of B and C is
+    /// still missing. By falsely reporting a stall, a node achieves no more than by not answering.
+    fn missing_due_to_stalls(&self, replicas: &[NodeId], stalls: &BTreeMap<NodeId, &Stall>) -> Option<MissingQuorum> {
         let is_usable = |node: &NodeId| self.replies.contains_key(node) && !stalls.contains_key(node);
-        let needed = MissingQuorum::among(list, is_usable)?.needed;
-        let stall = list.iter().filter_map(|node| stalls.get(node)).min_by_key(|stall| stall.awaited.len())?;
-        let silent = self.table.members().map(|record| record.node()).filter(|node| !self.replies.contains_key(node));
-        let away = Vec::from_iter(silent.filter(|node| stall.awaited.contains(&short_id_prefix(&node.0))));
-        // Some of them may have come back since the replica last asked.
-        let back = stall.awaited.len().saturating_sub(away.len());
-        let lacking = (stall.lacking as usize).saturating_sub(back).min(away.len()).min(needed);
-        (lacking > 0).then_some(MissingQuorum { up: needed - lacking, needed, away })
+        let needed = MissingQuorum::among(replicas, is_usable)?.needed;
+        // Report the stall that names the fewest nodes, as it gives the most specific advice.
+        let stall = replicas.iter().filter_map(|node| stalls.get(node)).min_by_key(|stall| stall.awaited.len())?;
+        let silent_nodes =
+            self.table.members().map(|record| record.node()).filter(|node| !self.replies.contains_key(node));
+        let away = Vec::from_iter(silent_nodes.filter(|node| stall.awaited.contains(&short_id_prefix(&node.0))));
+
+        let returned_count = stall.awaited.len().saturating_sub(away.len());
+        let still_lacking = (stall.lacking as usize).saturating_sub(returned_count);
+        // The stall is another node's claim, so cap it at what is possible.
+        let missing_count = still_lacking.min(away.len()).min(needed);
+        (missing_count > 0).then_some(MissingQuorum { up: needed - missing_count, needed, away })
     }
 }

@@ -4,8 +4,9 @@
 //! stripe. `spare` is the number of further node failures that this data tolerates. A node is *silent* or *away* if it
 //! has not answered, and an *entry point* if it is publicly reachable.
 //!
-//! `wording` has the rules in order of priority, as in README.md. Most advice has two versions: one for the terminal,
-//! which names commands, and one for the web UI (the "page"), which avoids technical terms.
+//! `wording` has the rules in order of priority, as in README.md. Repair is *stuck* if it needs a person's help. Most
+//! advice has two versions: one for the terminal, which names commands, and one for the web UI, which avoids technical
+//! terms.
 
 use std::collections::BTreeSet;
 
@@ -31,9 +32,9 @@ const NO_ENTRY_POINT: &str =
 
 /// The audience of a verdict.
 #[derive(Clone, Copy)]
-pub(super) struct Reader {
+pub(super) struct Audience {
     /// Whether the findings are about the reader's own vault.
-    pub(crate) owns: bool,
+    pub(crate) is_vault_owner: bool,
     pub(crate) place: ReadingPlace,
 }
 
@@ -47,8 +48,8 @@ pub(super) enum ReadingPlace {
     MemberPage,
 }
 
-impl Reader {
-    fn is_on_page(self) -> bool {
+impl Audience {
+    fn is_web_ui(self) -> bool {
         self.place == ReadingPlace::MemberPage
     }
 }
@@ -58,141 +59,195 @@ struct SentenceBuilder<'a> {
     cluster: &'a ClusterFacts<'a>,
     findings: &'a Findings,
     stripes: &'a StripeTotals,
-    reader: Reader,
+    audience: Audience,
 }
 
 /// Returns the verdict for the cluster's operator.
 pub(super) fn verdict(cluster: &ClusterFacts<'_>, findings: &Findings) -> Verdict {
-    wording(cluster, findings, Reader { owns: false, place: ReadingPlace::Terminal }).into()
+    wording(cluster, findings, Audience { is_vault_owner: false, place: ReadingPlace::Terminal }).into()
 }
 
 /// Applies the first rule that matches the findings.
-pub(super) fn wording(cluster: &ClusterFacts<'_>, findings: &Findings, reader: Reader) -> VerdictText {
-    let stripes = &cluster.stripes;
-    let builder = SentenceBuilder { cluster, findings, stripes, reader };
-    let unknown = |why: &str, advice| {
-        VerdictText::new(SafetyAnswer::Unknown, format!("{why}.{}", builder.last_count()), Some(advice), None)
-    };
-    let careful =
-        |why: &str, advice, spare| VerdictText::new(SafetyAnswer::Careful, format!("{why}."), Some(advice), spare);
+pub(super) fn wording(cluster: &ClusterFacts<'_>, findings: &Findings, audience: Audience) -> VerdictText {
+    let builder = SentenceBuilder { cluster, findings, stripes: &cluster.stripes, audience };
     if let Some(amount) = &findings.unreadable {
-        return builder.unreadable(amount);
+        return builder.verdict_unreadable(amount);
+    }
+    if let Some(verdict) = builder.unknown_if_readability_is_unproven() {
+        return verdict;
+    }
+    if findings.spare == Some(0) {
+        return builder.verdict_at_risk(0);
+    }
+    if findings.is_counting {
+        return VerdictText::pending("the machines are still counting what they hold", builder.advise_asking_again());
+    }
+    if findings.spare == Some(1) && cluster.is_at_risk(findings) {
+        return builder.verdict_at_risk(1);
+    }
+    if let Some(verdict) = builder.careful_if_service_is_impaired() {
+        return verdict;
     }
     match findings.spare {
-        _ if stripes.silent == stripes.members => unknown("no machine answers", builder.bring_back()),
-        _ if !findings.possible_sole_holders.is_empty() => unknown(
-            &format!(
-                "some data may lie only on machines that do not answer: {}",
-                builder.names(&findings.possible_sole_holders)
-            ),
-            builder.advise(
-                "Bring them back. If they are gone for good, run 'potluck node lost', and 'potluck check' for each \
-                 vault.",
-                "Ask their owners to switch them on. If a machine is gone for good, the founder retires it under Club.",
-            ),
-        ),
-        // `spare` is only a lower bound, so a negative value does not prove that data is unreadable.
-        Some(..0) => unknown(
-            "so many machines have just gone or restarted that some data may be unreadable",
-            builder.bring_back(),
-        ),
-        // Do not answer "not known yet" here. That exits with code 0, although the answer is already certain to be
-        // Careful or worse.
-        Some(0) if findings.is_counting => unknown(
-            "machines have just found each other, and some data may be unreadable",
-            builder.advise("Ask again in a moment.", "This page asks again in a moment."),
-        ),
-        Some(0) => builder.at_risk(0),
-        _ if findings.is_counting => {
-            let advice = builder.advise("Ask again in a moment.", "This page asks again in a moment.");
-            VerdictText::pending("the machines are still counting what they hold", advice)
-        }
-        Some(1) if cluster.is_at_risk(findings) => builder.at_risk(1),
-        spare if builder.has_no_entry_point() => {
-            careful(&builder.describe_no_entry_point(), builder.advise_opening_port(), spare)
-        }
-        spare if !cluster.majority => {
-            careful(&format!("{}, so backups may fail", builder.minority()), builder.bring_back(), spare)
-        }
-        _ if stripes.malformed > 0 => careful("some data cannot be repaired", builder.remedy(Reason::Malformed), None),
-        spare if !findings.without_quorum.is_empty() => {
-            careful(&format!("{}. What is stored can still be read", builder.no_backups()), builder.bring_back(), spare)
-        }
-        Some(spare) => builder.safe(spare),
+        Some(spare) => builder.verdict_safe(spare),
         None => VerdictText::new(SafetyAnswer::Yes, "Nothing is stored yet.".into(), None, None),
     }
 }
 
 impl SentenceBuilder<'_> {
-    /// Picks the version of some advice that suits the reader.
-    fn advise(&self, at_terminal: &str, on_page: &str) -> VerdictAdvice {
-        VerdictAdvice { text: if self.reader.is_on_page() { on_page } else { at_terminal }.into(), remedy: None }
+    /// Returns an Unknown if the reports leave open whether all data can be read.
+    fn unknown_if_readability_is_unproven(&self) -> Option<VerdictText> {
+        let findings = self.findings;
+        let unknown = |why: &str, advice| {
+            Some(VerdictText::new(
+                SafetyAnswer::Unknown,
+                format!("{why}.{}", self.describe_last_count()),
+                Some(advice),
+                None,
+            ))
+        };
+        if self.stripes.silent == self.stripes.members {
+            return unknown("no machine answers", self.advise_bringing_back());
+        }
+        if !findings.possible_sole_holders.is_empty() {
+            let names = self.list_nodes(&findings.possible_sole_holders);
+            let advice = self.advise(
+                "Bring them back. If they are gone for good, run 'potluck node lost', and 'potluck check' for each \
+                 vault.",
+                "Ask their owners to switch them on. If a machine is gone for good, the founder retires it under Club.",
+            );
+            return unknown(&format!("some data may lie only on machines that do not answer: {names}"), advice);
+        }
+        // `spare` is only a lower bound, so a negative value does not prove that data is unreadable.
+        if findings.spare.is_some_and(|spare| spare < 0) {
+            return unknown(
+                "so many machines have just gone or restarted that some data may be unreadable",
+                self.advise_bringing_back(),
+            );
+        }
+        // An unfinished count normally gives a *pending* verdict, for which commands exit with code 0. Here the result
+        // is already certain to be Careful or worse, so it is a plain Unknown.
+        if findings.spare == Some(0) && findings.is_counting {
+            return unknown(
+                "machines have just found each other, and some data may be unreadable",
+                self.advise_asking_again(),
+            );
+        }
+        None
     }
 
-    fn bring_back(&self) -> VerdictAdvice {
+    /// Returns a Careful if the stored data has enough redundancy, but backups, restores or repair may fail.
+    fn careful_if_service_is_impaired(&self) -> Option<VerdictText> {
+        let spare = self.findings.spare;
+        let careful = |why: &str, advice, spare| {
+            Some(VerdictText::new(SafetyAnswer::Careful, format!("{why}."), Some(advice), spare))
+        };
+        if self.has_no_entry_point() {
+            return careful(&self.describe_no_entry_point(), self.advise_opening_port(), spare);
+        }
+        if !self.cluster.majority {
+            return careful(
+                &format!("{}, so backups may fail", self.describe_reachable_count()),
+                self.advise_bringing_back(),
+                spare,
+            );
+        }
+        if self.stripes.malformed > 0 {
+            return careful("some data cannot be repaired", self.advise_on_stuck_repair(Reason::Malformed), None);
+        }
+        if !self.findings.without_quorum.is_empty() {
+            let why = format!("{}. What is stored can still be read", self.describe_missing_quorum());
+            return careful(&why, self.advise_bringing_back(), spare);
+        }
+        None
+    }
+
+    fn advise_asking_again(&self) -> VerdictAdvice {
+        self.advise("Ask again in a moment.", "This page asks again in a moment.")
+    }
+    /// Picks the version of some advice that suits the reader.
+    fn advise(&self, at_terminal: &str, in_web_ui: &str) -> VerdictAdvice {
+        VerdictAdvice { text: if self.audience.is_web_ui() { in_web_ui } else { at_terminal }.into(), remedy: None }
+    }
+
+    fn advise_bringing_back(&self) -> VerdictAdvice {
         self.advise(BRING_BACK, SWITCH_ON)
     }
 
     /// Returns the No for data that cannot be read.
-    fn unreadable(&self, amount: &DataAmount) -> VerdictText {
+    fn verdict_unreadable(&self, amount: &DataAmount) -> VerdictText {
         let findings = self.findings;
+        // At least `needed` of the `awaited` nodes must return.
         let needed = self.findings.needed as usize;
         let awaited = &findings.awaited;
-        let names = self.names(awaited);
+        let names = self.list_nodes(awaited);
         let verb = if needed == 1 { "is" } else { "are" };
-        let bring = self.advise("Bring machines back. 'potluck check' names the files.", SWITCH_ON);
-        let (until, advice) = if awaited.len() < needed {
+        let bring_back_advice = self.advise("Bring machines back. 'potluck check' names the files.", SWITCH_ON);
+        let (condition, advice) = if awaited.len() < needed {
             let advice = self.advise(
                 "'potluck check' names the files: back them up again.",
                 "Keep your files as they are: the next backups store again what you still have.",
             );
             (", as too many of its pieces are lost".into(), advice)
         } else if awaited.len() == needed {
-            (format!(" until {names} {verb} back"), bring)
+            (format!(" until {names} {verb} back"), bring_back_advice)
         } else {
-            (format!(" until at least {} of these machines {verb} back: {names}", spell_number(needed)), bring)
+            (
+                format!(" until at least {} of these machines {verb} back: {names}", spell_number(needed)),
+                bring_back_advice,
+            )
         };
-        let reason = format!("{} cannot be read{until}.{}{}", self.amount(amount), self.owners(amount), self.caveat());
+        let reason = format!(
+            "{} cannot be read{condition}.{}{}",
+            self.describe_amount(amount),
+            self.describe_owners(amount),
+            self.describe_limited_view()
+        );
         VerdictText::new(SafetyAnswer::No, reason, Some(advice), Some(0))
     }
 
     /// Returns the Careful for data that tolerates only `spare` more failures.
-    fn at_risk(&self, spare: i64) -> VerdictText {
-        let amount = self.amount(&self.findings.weakest);
+    fn verdict_at_risk(&self, spare: i64) -> VerdictText {
+        let amount = self.describe_amount(&self.findings.weakest);
         // A node that is away may still have the other shards.
         let outcome = if self.cluster.away.is_empty() { "may be lost" } else { "cannot be read" };
         let risk = match spare {
-            0 if self.reader.is_on_page() && self.cluster.away.is_empty() => {
+            0 if self.audience.is_web_ui() && self.cluster.away.is_empty() => {
                 format!("if one machine fails, {amount} {outcome}")
             }
             0 => format!("if one more machine fails, {amount} {outcome}"),
-            _ if self.reader.is_on_page() => format!("if two more machines fail, {amount} {outcome}"),
+            _ if self.audience.is_web_ui() => format!("if two more machines fail, {amount} {outcome}"),
             _ => format!("one more machine may fail, after that {amount} {outcome}"),
         };
-        let away = self.away().map(|away| format!(" {away}.")).unwrap_or_default();
-        let also = if self.has_no_entry_point() {
+        let absent_nodes =
+            self.describe_absent_nodes().map(|absent_nodes| format!(" {absent_nodes}.")).unwrap_or_default();
+        let other_problem = if self.has_no_entry_point() {
             format!(" Also, {NO_ENTRY_POINT}.")
         } else if self.cluster.majority && !self.findings.without_quorum.is_empty() {
-            format!(" Also, {}.", self.no_backups())
+            format!(" Also, {}.", self.describe_missing_quorum())
         } else {
             String::new()
         };
-        let reason = format!("{risk}.{}{away}{also}{}", self.owners(&self.findings.weakest), self.caveat());
+        let reason = format!(
+            "{risk}.{}{absent_nodes}{other_problem}{}",
+            self.describe_owners(&self.findings.weakest),
+            self.describe_limited_view()
+        );
         VerdictText::new(SafetyAnswer::Careful, reason, Some(self.advise_more_redundancy()), Some(spare))
     }
 
     /// Returns the advice on how to get more redundancy. It depends on why repair is stuck, or else on whether it is
     /// running.
     fn advise_more_redundancy(&self) -> VerdictAdvice {
-        const SPREADS: &str =
+        const WEB_UI_ADVICE: &str =
             "Potluck adds spare copies by itself. If this stays for a day, the club needs another machine.";
-        match (self.cluster.stuck, self.repair()) {
+        match (self.cluster.stuck, self.describe_repair()) {
             _ if self.has_no_entry_point() => self.advise_opening_port(),
-            (Some(reason), _) => self.remedy(reason),
+            (Some(reason), _) => self.advise_on_stuck_repair(reason),
             (None, Some(repair)) => {
                 VerdictAdvice { text: format!("Keep the machines on while {repair}."), remedy: None }
             }
-            (None, None) if !self.cluster.away.is_empty() => self.bring_back(),
+            (None, None) if !self.cluster.away.is_empty() => self.advise_bringing_back(),
             (None, None) if self.stripes.queued > 0 || !self.cluster.replaced.is_empty() => {
                 VerdictAdvice { text: "Keep the machines on, so that repair can begin.".into(), remedy: None }
             }
@@ -203,34 +258,40 @@ impl SentenceBuilder<'_> {
                     "One machine cannot keep a spare copy. Invite a friend.",
                 )
                 .with_remedy(VerdictRemedy::Invite),
-            (None, None) if self.reader.owns => {
-                self.advise("Run 'potluck vault recode --prune'. If that changes nothing, add machines first.", SPREADS)
-            }
+            (None, None) if self.audience.is_vault_owner => self.advise(
+                "Run 'potluck vault recode --prune'. If that changes nothing, add machines first.",
+                WEB_UI_ADVICE,
+            ),
             (None, None) => self.advise(
                 "Its owner should run 'potluck vault recode --prune'. If that changes nothing, add machines first.",
-                SPREADS,
+                WEB_UI_ADVICE,
             ),
         }
     }
 
     /// Returns the Yes for data that tolerates `spare` more failures.
-    fn safe(&self, spare: i64) -> VerdictText {
-        let repair = match (self.cluster.stuck, self.repair()) {
+    fn verdict_safe(&self, spare: i64) -> VerdictText {
+        let repair = match (self.cluster.stuck, self.describe_repair()) {
             // Repair has no work: a node has left, and each remaining node already has a shard of the stripe.
             (Some(Reason::TooFewNodes), _) if self.cluster.away.is_empty() => None,
             (Some(_), _) => Some("but repair cannot go on".into()),
-            (None, Some(repair)) if self.reader.is_on_page() => Some(repair),
+            (None, Some(repair)) if self.audience.is_web_ui() => Some(repair),
             (None, repair) => repair.map(|repair| format!("and {repair}")),
         };
-        let margin = match self.away() {
+        let margin = match self.describe_absent_nodes() {
             Some(away) => format!("{away}; {} more may fail.", spell_number(spare as usize)),
-            None if self.reader.is_on_page() => {
+            None if self.audience.is_web_ui() => {
                 format!("Your backups survive the loss of {}.", spell_count(spare as usize, "machine"))
             }
             None => format!("Any {} may fail.", spell_count(spare as usize, "machine")),
         };
-        let advice = self.cluster.stuck.map(|reason| self.remedy(reason)).or_else(|| self.warn_of_single_entry_point());
-        let wording = VerdictText::new(SafetyAnswer::Yes, margin + &self.zones(), advice, Some(spare));
+        let advice = self
+            .cluster
+            .stuck
+            .map(|reason| self.advise_on_stuck_repair(reason))
+            .or_else(|| self.warn_of_single_entry_point());
+        let wording =
+            VerdictText::new(SafetyAnswer::Yes, margin + &self.describe_critical_zones(), advice, Some(spare));
         match repair {
             Some(repair) => wording.qualified(&repair),
             None => wording,
@@ -238,7 +299,7 @@ impl SentenceBuilder<'_> {
     }
 
     /// Returns the advice for a reason that blocks repair. If all nodes are up, it never says to bring one back.
-    fn remedy(&self, reason: Reason) -> VerdictAdvice {
+    fn advise_on_stuck_repair(&self, reason: Reason) -> VerdictAdvice {
         let are_all_up = self.cluster.away.is_empty();
         match reason {
             Reason::TooFewShards if are_all_up => self.advise(
@@ -276,20 +337,20 @@ impl SentenceBuilder<'_> {
                 "Repair stops for a reason that this version does not know: update it.",
                 "Repair has stopped for a reason that this Potluck does not know. Upgrade it.",
             ),
-            Reason::CutOff | Reason::TooFewShards | Reason::Away | Reason::Repairing => self.bring_back(),
+            Reason::CutOff | Reason::TooFewShards | Reason::Away | Reason::Repairing => self.advise_bringing_back(),
         }
     }
 
     /// Returns a sentence about the zones whose failure would make data unreadable, if there are any.
-    fn zones(&self) -> String {
-        let zones = self.findings.critical_zones.iter().map(|zone| match self.reader.place {
+    fn describe_critical_zones(&self) -> String {
+        let zones = self.findings.critical_zones.iter().map(|zone| match self.audience.place {
             ReadingPlace::Dashboard if is_one_word(zone) => zone.to_string(),
             _ => format!("'{}'", zone.escape_debug()),
         });
         let which = match self.findings.critical_zones.len() {
             0 => return String::new(),
-            1 if self.reader.is_on_page() => "the home",
-            _ if self.reader.is_on_page() => "one of the homes",
+            1 if self.audience.is_web_ui() => "the home",
+            _ if self.audience.is_web_ui() => "one of the homes",
             1 => "the zone",
             _ => "one of the zones",
         };
@@ -300,20 +361,20 @@ impl SentenceBuilder<'_> {
     }
 
     /// Says which nodes must return before every vault has a quorum of its head replicas again.
-    fn no_backups(&self) -> String {
+    fn describe_missing_quorum(&self) -> String {
         let quorums = &self.findings.without_quorum;
         let lacking = quorums.values().map(|quorum| quorum.needed - quorum.up).max().unwrap_or(0);
         let away: BTreeSet<NodeId> = quorums.values().flat_map(|quorum| quorum.away.iter().copied()).collect();
         // In a small cluster, all vaults have the same replicas.
-        let whose = if self.reader.owns || self.cluster.members.len() <= HEAD_REPLICAS_LIMIT {
+        let of_which_vaults = if self.audience.is_vault_owner || self.cluster.members.len() <= HEAD_REPLICAS_LIMIT {
             String::new()
         } else {
-            format!(" of {}", spell_count(quorums.len(), if self.reader.is_on_page() { "member" } else { "vault" }))
+            format!(" of {}", spell_count(quorums.len(), if self.audience.is_web_ui() { "member" } else { "vault" }))
         };
         let verb = if lacking == 1 { "is" } else { "are" };
-        let names = self.names(&away);
+        let names = self.list_nodes(&away);
         format!(
-            "no backup{whose} can be saved until at least {} of these machines {verb} back: {names}",
+            "no backup{of_which_vaults} can be saved until at least {} of these machines {verb} back: {names}",
             spell_number(lacking)
         )
     }
@@ -323,14 +384,14 @@ impl SentenceBuilder<'_> {
     }
 
     fn describe_no_entry_point(&self) -> String {
-        let away = self.away().map(|away| format!(". {away}")).unwrap_or_default();
+        let away = self.describe_absent_nodes().map(|away| format!(". {away}")).unwrap_or_default();
         format!("{NO_ENTRY_POINT}{away}")
     }
 
     fn advise_opening_port(&self) -> VerdictAdvice {
         let advice = match &self.cluster.entry_points {
             EntryPoints::Missing(absent) if !absent.is_empty() => {
-                let names = self.names(absent);
+                let names = self.list_nodes(absent);
                 self.advise(
                     &format!("Bring {names} back, or open a port for another machine: 'potluck node doctor' says how."),
                     &format!("Have {names} switched on, or let your friends reach another machine."),
@@ -347,7 +408,7 @@ impl SentenceBuilder<'_> {
     /// Returns a warning if only one node is publicly reachable.
     fn warn_of_single_entry_point(&self) -> Option<VerdictAdvice> {
         let EntryPoints::One(node) = self.cluster.entry_points else { return None };
-        let name = self.names([&node]);
+        let name = self.list_nodes([&node]);
         Some(self.advise(
             &format!(
                 "Only {name} can be reached from outside: while it is away, a machine that starts cannot find the \
@@ -361,80 +422,80 @@ impl SentenceBuilder<'_> {
     }
 
     /// Describes the running repair, if there is one.
-    fn repair(&self) -> Option<String> {
+    fn describe_repair(&self) -> Option<String> {
         let replaced = &self.cluster.replaced;
         let what = match replaced.len() {
             0 => "is missing".into(),
-            1 => format!("was on the disk of {}", self.names(replaced)),
-            _ => format!("was on the disks of {}", self.names(replaced)),
+            1 => format!("was on the disk of {}", self.list_nodes(replaced)),
+            _ => format!("was on the disks of {}", self.list_nodes(replaced)),
         };
         let left_ms = self.stripes.repairing_ms;
         (left_ms > 0).then(|| format!("repair puts back what {what}: {} left", format_duration(left_ms)))
     }
 
     /// Names the absent nodes, if there are any.
-    fn away(&self) -> Option<String> {
+    fn describe_absent_nodes(&self) -> Option<String> {
         match self.cluster.away.len() {
             0 => None,
-            1 => Some(format!("The machine {} is away", self.names(&self.cluster.away))),
-            2..=MAX_NAMED_NODES => Some(format!("The machines {} are away", self.names(&self.cluster.away))),
+            1 => Some(format!("The machine {} is away", self.list_nodes(&self.cluster.away))),
+            2..=MAX_NAMED_NODES => Some(format!("The machines {} are away", self.list_nodes(&self.cluster.away))),
             away => Some(format!("{away} of {} machines are away", self.stripes.members)),
         }
     }
 
     /// Returns a warning that few nodes can be reached from here, or an empty text if that does not limit the verdict.
-    fn caveat(&self) -> String {
+    fn describe_limited_view(&self) -> String {
         match (self.cluster.majority, self.findings.possible_sole_holders.is_empty()) {
             (true, true) => String::new(),
-            (false, true) => format!(" From here, {}.", self.minority()),
-            (_, false) => format!(" From here, {}, and more data may be affected.", self.minority()),
+            (false, true) => format!(" From here, {}.", self.describe_reachable_count()),
+            (_, false) => format!(" From here, {}, and more data may be affected.", self.describe_reachable_count()),
         }
     }
 
-    fn minority(&self) -> String {
+    fn describe_reachable_count(&self) -> String {
         let StripeTotals { members, silent, .. } = self.stripes;
         format!("only {} of {members} machines can be reached", members - silent)
     }
 
     /// Describes an amount of data, such as "5 GB of two vaults".
-    fn amount(&self, amount: &DataAmount) -> String {
+    fn describe_amount(&self, amount: &DataAmount) -> String {
         let bytes = match amount.bytes {
             0 => "some data".into(),
             bytes if self.findings.is_understated => format!("about {} or more", format_size(bytes)),
             bytes => format_size(bytes),
         };
         match amount.vaults.len() {
-            _ if self.reader.is_on_page() => bytes,
+            _ if self.audience.is_web_ui() => bytes,
             0 => bytes,
             vaults => format!("{bytes} of {}", spell_count(vaults, "vault")),
         }
     }
 
     /// Returns a sentence about whose data this is, if there is more than one vault.
-    fn owners(&self, amount: &DataAmount) -> String {
+    fn describe_owners(&self, amount: &DataAmount) -> String {
         let table = self.cluster.table;
         let owner = |vault: &VaultId| match table.admin_records().owner_name(vault) {
             Some(name) => name.escape_debug().to_string(),
-            None if self.reader.is_on_page() => "another member".into(),
+            None if self.audience.is_web_ui() => "another member".into(),
             None => format!("the vault {}", vault.short()),
         };
         let owners: BTreeSet<String> = amount.vaults.iter().map(owner).collect();
-        if self.reader.owns || owners.is_empty() || table.vaults().count() == 1 {
+        if self.audience.is_vault_owner || owners.is_empty() || table.vaults().count() == 1 {
             return String::new();
         }
         format!(" It belongs to {}.", join_names(owners.into_iter().collect()))
     }
 
     /// Returns a sentence about the age of the last complete count, unless that is recent or there was none.
-    fn last_count(&self) -> String {
+    fn describe_last_count(&self) -> String {
         let age = self.cluster.complete_age_ms.filter(|ms| *ms >= 60_000);
         age.map(|ms| format!(" The last complete count was {} ago.", format_duration(ms))).unwrap_or_default()
     }
 
     /// Lists nodes by the labels that suit the reader.
-    fn names<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
+    fn list_nodes<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
         let table = self.cluster.table;
-        let labels = match self.reader.place {
+        let labels = match self.audience.place {
             ReadingPlace::MemberPage => {
                 return join_names(nodes.into_iter().map(|node| table.names().plain_label(node)).collect());
             }

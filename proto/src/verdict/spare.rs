@@ -4,6 +4,12 @@
 //! has asked what they hold. A set's *spare* shards are its holders that still answer and still have their shards,
 //! minus k. If the count is out of date for some nodes, that number is known only within bounds. A *silent* node is one
 //! that has not answered the current status request. Nodes and vaults are named by the first eight bytes of their ids.
+//!
+//! A source's entry says how current the count is for that node:
+//!
+//! - `is_counted`: the node is up, and has reported since it came up.
+//! - `is_behind` or `is_partial`: the node may have gained shards since it last reported.
+//! - `age_ms` is `None` if the node has not reported since the replica started.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,25 +23,34 @@ use crate::wire::{Count, HolderSet, Source, StatusReply, VaultCount};
 /// A count should be complete again within this time after a start or a commit.
 const COUNT_TIMEOUT_MS: u64 = 3 * 60_000;
 
-/// The nodes that may hold shards, keyed by the prefixes of their ids, each with its status reply if it has answered.
-pub(super) type Nodes<'a> = BTreeMap<u64, (NodeId, Option<&'a StatusReply>)>;
+/// The nodes that may hold shards, keyed by the prefixes of their ids.
+pub(super) type Nodes<'a> = BTreeMap<u64, KnownNode<'a>>;
+
+/// A node that may hold shards.
+pub(super) struct KnownNode<'a> {
+    pub(super) id: NodeId,
+    /// The node's status reply; `None` if it is silent.
+    pub(super) status: Option<&'a StatusReply>,
+}
 
 /// What one count proves about one vault.
-pub(super) struct Reading {
+pub(super) struct Evaluation {
     pub(crate) findings: Findings,
     /// Whether the count includes all shards on the nodes that answer. Otherwise it gives only a lower bound.
     pub(crate) is_exact: bool,
 }
 
 /// Whether a node that answers still has the shards of `vault` that it last reported to the counting replica.
-fn has_kept(source: &Source, status: &StatusReply, vault: u64) -> bool {
-    let Some(own) = &status.count else { return false };
-    // `run` must be the same as when the node reported, and any loss of this vault's shards must precede the changes
-    // that the replica has seen (`next`).
-    let is_same_store =
-        own.run == source.run && own.losses.iter().all(|loss| loss.vault != vault || loss.change < source.next);
+///
+/// A node numbers the changes to what it holds, and takes a new `run` id at each start. The replica has seen the
+/// changes before `source.next`, so a loss with a later number is news to it.
+fn still_has_shards(source: &Source, status: &StatusReply, vault: u64) -> bool {
+    let Some(node_state) = &status.count else { return false };
+    let is_same_run = node_state.run == source.run;
+    let has_unseen_loss = node_state.losses.iter().any(|loss| loss.vault == vault && loss.change >= source.next);
     // Segment files that were deleted but are still open would be lost at a restart.
-    source.is_counted && is_same_store && status.store.as_ref().is_none_or(|store| store.deleted == 0)
+    let has_deleted_segments = status.store.as_ref().is_some_and(|store| store.deleted != 0);
+    source.is_counted && is_same_run && !has_unseen_loss && !has_deleted_segments
 }
 
 /// One count's sources, checked against the nodes' current status.
@@ -43,7 +58,7 @@ struct Sources<'a> {
     listed: &'a [Source],
     nodes: &'a Nodes<'a>,
     /// The nodes that still have the shards that the count lists.
-    kept: BTreeSet<u64>,
+    intact: BTreeSet<u64>,
     /// The nodes that answer, and may hold shards that the count does not list.
     uncertain: BTreeSet<u64>,
 }
@@ -53,23 +68,24 @@ struct SpareBounds {
     least: i64,
     most: i64,
 }
+
 impl<'a> Sources<'a> {
     fn of(count: &'a Count, nodes: &'a Nodes<'a>, vault: u64) -> Self {
-        let answering = nodes.iter().filter(|(_, (_, status))| status.is_some());
-        let mut kept = BTreeSet::new();
+        let answering = nodes.iter().filter(|(_, node)| node.status.is_some());
+        let mut intact = BTreeSet::new();
         let mut uncertain = BTreeSet::from_iter(answering.map(|(prefix, _)| *prefix));
         for source in &count.sources {
-            let Some((_, Some(status))) = nodes.get(&source.node) else { continue };
-            if !has_kept(source, status, vault) {
+            let Some(status) = nodes.get(&source.node).and_then(|node| node.status) else { continue };
+            if !still_has_shards(source, status, vault) {
                 continue;
             }
-            kept.insert(source.node);
+            intact.insert(source.node);
             // A source that is behind or partial may have gained shards since it was asked.
             if !source.is_behind && !source.is_partial {
                 uncertain.remove(&source.node);
             }
         }
-        Self { listed: &count.sources, nodes, kept, uncertain }
+        Self { listed: &count.sources, nodes, intact, uncertain }
     }
 
     /// Returns the nodes of a set, which names them by their index among the sources.
@@ -80,63 +96,65 @@ impl<'a> Sources<'a> {
     fn spare(&self, set: &HolderSet) -> SpareBounds {
         let holders = self.holders(set);
         let needed = i64::from(set.needed.max(1));
-        let certain = holders.intersection(&self.kept).count();
+        let certain_holders = holders.intersection(&self.intact).count();
         // The last set of a count (`is_rest`) summarizes all further ones, so its upper bound must assume that all of
         // its holders have their shards.
-        let counted = if set.is_rest {
+        let listed_holders = if set.is_rest {
             holders.len()
         } else {
-            holders.iter().filter(|node| self.kept.contains(node) && !self.uncertain.contains(node)).count()
+            holders.iter().filter(|node| self.intact.contains(node) && !self.uncertain.contains(node)).count()
         };
-        let possible = counted + self.uncertain.len();
-        SpareBounds { least: certain as i64 - needed, most: possible as i64 - needed }
+        let possible_holders = listed_holders + self.uncertain.len();
+        SpareBounds { least: certain_holders as i64 - needed, most: possible_holders as i64 - needed }
     }
 
-    /// Returns the silent nodes whose return could make a set readable, if it is `lacking` this many shards. Those are
-    /// its holders and, if they are too few, the nodes that were never counted.
-    fn awaited(&self, set: &HolderSet, lacking: i64) -> Vec<NodeId> {
-        let silent =
-            |prefix: &u64| self.nodes.get(prefix).filter(|(_, status)| status.is_none()).map(|(node, _)| *node);
-        let mut awaited: Vec<NodeId> = self.holders(set).iter().filter_map(silent).collect();
-        if set.is_rest || (awaited.len() as i64) < lacking {
-            let never_counted = self.listed.iter().filter(|source| set.is_rest || source.age_ms.is_none());
-            awaited.extend(never_counted.filter_map(|source| silent(&source.node)));
+    /// Returns the silent nodes whose return could make a set readable, if it lacks `missing_shards`. Those are its
+    /// holders and, if they are too few, the nodes that were never counted.
+    fn nodes_needed_back(&self, set: &HolderSet, missing_shards: i64) -> Vec<NodeId> {
+        let id_if_silent =
+            |prefix: &u64| self.nodes.get(prefix).filter(|node| node.status.is_none()).map(|node| node.id);
+        let mut silent_nodes: Vec<NodeId> = self.holders(set).iter().filter_map(id_if_silent).collect();
+        if set.is_rest || (silent_nodes.len() as i64) < missing_shards {
+            let possible_holders = self.listed.iter().filter(|source| set.is_rest || source.age_ms.is_none());
+            silent_nodes.extend(possible_holders.filter_map(|source| id_if_silent(&source.node)));
         }
-        awaited
+        silent_nodes
     }
 
     /// Whether the uncertain nodes will be counted in a moment, because they have just started or are being asked.
-    fn are_being_asked(&self, count: &Count, counter: &StatusReply) -> bool {
-        let is_new = |prefix| self.nodes[prefix].1.is_some_and(|status| status.uptime_ms < COUNT_TIMEOUT_MS);
-        let is_due = count.complete_age_ms.unwrap_or(counter.uptime_ms) < COUNT_TIMEOUT_MS;
-        let is_asked = |prefix| self.listed.iter().any(|source| source.node == prefix && source.is_behind);
-        self.uncertain.iter().any(|prefix| is_new(prefix) || (is_due && is_asked(*prefix)))
+    fn is_count_pending(&self, count: &Count, replica_status: &StatusReply) -> bool {
+        let has_just_started =
+            |prefix| self.nodes[prefix].status.is_some_and(|status| status.uptime_ms < COUNT_TIMEOUT_MS);
+        let is_within_timeout = count.complete_age_ms.unwrap_or(replica_status.uptime_ms) < COUNT_TIMEOUT_MS;
+        let is_being_asked = |prefix| self.listed.iter().any(|source| source.node == prefix && source.is_behind);
+        self.uncertain.iter().any(|prefix| has_just_started(prefix) || (is_within_timeout && is_being_asked(*prefix)))
     }
 }
 
-/// Evaluates the part `counted` of a `count`, which is about `vault`. `counter` is the status of the counting replica.
-pub(super) fn read(
+/// Evaluates `vault_count`, the part of a replica's `count` that is about `vault`.
+pub(super) fn evaluate(
     table: &MemberTable,
     nodes: &Nodes<'_>,
-    counter: &StatusReply,
+    replica_status: &StatusReply,
     count: &Count,
     vault: VaultId,
-    counted: &VaultCount,
-) -> Reading {
+    vault_count: &VaultCount,
+) -> Evaluation {
     let sources = Sources::of(count, nodes, id_prefix(&vault.0));
-    let is_counting = sources.are_being_asked(count, counter);
+    let is_count_pending = sources.is_count_pending(count, replica_status);
+    // Uncertain nodes may hold stripes that the count lacks, so the real amounts may be larger.
     let mut findings = Findings { is_understated: !sources.uncertain.is_empty(), ..Findings::default() };
-    for set in &counted.sets {
+    for set in &vault_count.sets {
         let SpareBounds { least, most } = sources.spare(set);
         let amount = DataAmount { bytes: set.bytes, vaults: [vault].into() };
         // A doubtful set may be the remains of an interrupted upload, so it does not prove a loss.
-        if most < 0 && !set.is_doubtful {
-            findings.add_unreadable(
-                &amount,
-                most.unsigned_abs().min(SHARDS_LIMIT as u64) as u32,
-                sources.awaited(set, -most),
-            );
-        } else if least <= 0 && most > 0 && is_counting {
+        let is_certainly_unreadable = most < 0 && !set.is_doubtful;
+        let may_be_safe_or_at_risk = least <= 0 && most > 0;
+        if is_certainly_unreadable {
+            let missing_shards = most.unsigned_abs().min(SHARDS_LIMIT as u64) as u32;
+            findings.add_unreadable(&amount, missing_shards, sources.nodes_needed_back(set, -most));
+        } else if may_be_safe_or_at_risk && is_count_pending {
+            // The next count will decide, so do not raise an alarm on the lower bound.
             findings.is_counting = true;
         } else {
             findings.add_readable(least, &amount);
@@ -145,7 +163,9 @@ pub(super) fn read(
     }
 
     // `vital` names one node of each zone whose failure would make some stripe unreadable.
-    let vital = counted.vital.iter().filter_map(|index| nodes.get(&count.sources.get(*index as usize)?.node));
-    findings.critical_zones.extend(vital.filter_map(|(node, _)| Some(table.record(node)?.cert.zone().to_string())));
-    Reading { findings, is_exact: sources.uncertain.is_empty() }
+    let vital_nodes = vault_count.vital.iter().filter_map(|index| nodes.get(&count.sources.get(*index as usize)?.node));
+    findings
+        .critical_zones
+        .extend(vital_nodes.filter_map(|node| Some(table.record(&node.id)?.cert.zone().to_string())));
+    Evaluation { findings, is_exact: sources.uncertain.is_empty() }
 }

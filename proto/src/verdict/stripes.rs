@@ -68,7 +68,7 @@ impl StripeTotals {
         let sum = |figure: &dyn Fn(&StatusReply) -> u64| total(replies.values().map(|status| figure(status)));
         // A survey is current if it is younger than every node's uptime, and its node sees the same nodes up as the
         // caller.
-        let oldest_ms = replies.values().map(|status| status.uptime_ms).fold(MAX_SURVEY_AGE_MS, u64::min);
+        let max_age_ms = replies.values().map(|status| status.uptime_ms).fold(MAX_SURVEY_AGE_MS, u64::min);
         let is_current = |node: NodeId, status: &StatusReply| {
             let up = status.up.iter().filter_map(|id| NodeId::from_slice(id)).filter(|id| members.contains(id));
             let sees_the_same = if status.up.is_empty() {
@@ -76,7 +76,7 @@ impl StripeTotals {
             } else {
                 up.chain([node]).collect::<BTreeSet<_>>().iter().eq(replies.keys())
             };
-            sees_the_same && !status.survey_outdated && status.survey_age_ms <= oldest_ms
+            sees_the_same && !status.survey_outdated && status.survey_age_ms <= max_age_ms
         };
         let buckets =
             replies.values().map(|status| status.stripes_by_spare.len().min(SPARE_BUCKETS)).max().unwrap_or(0);

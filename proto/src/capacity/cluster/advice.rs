@@ -1,10 +1,10 @@
 //! Finds the schemes that a person is offered when the cluster does not change its scheme by itself.
 //!
 //! The cluster changes automatically only if no member (a person) loses much capacity. A trade-off needs a person's
-//! decision. A member's *share* is how much they may store. `is_recorded` means that the nodes' votes decide the
-//! scheme, and `is_chosen` that a person has picked it.
+//! decision. A member's *share* is how much they may store. The *planner* rates schemes by the nodes' capacities and
+//! uptime alone. A node is *unvetted* during its first 30 days. A scheme's *overhead* is n / k.
 
-use super::transitions::GROWTH;
+use super::budgets::GROWTH_MARGIN;
 use super::{CapacityModel, overhead};
 use crate::id::VaultId;
 use crate::stripe::Scheme;
@@ -14,21 +14,21 @@ impl CapacityModel {
     /// automatically. It either tolerates a second failure, or makes files more available on nodes that are often off.
     #[must_use]
     pub fn safer_scheme(&self) -> Option<Scheme> {
-        let old = self.scheme();
-        let planner = self.vetted().planner();
-        let is_automatic = self.is_recorded && !self.is_chosen();
+        let current = self.scheme();
+        let planner = self.without_unvetted_nodes().planner();
+        let changes_automatically = self.is_recorded && !self.is_chosen();
 
-        let mut candidates = if old.m() < 2 { self.better_schemes() } else { Vec::new() };
-        let goal = planner.goal();
-        if is_automatic && planner.capped_availability(goal) > planner.capped_availability(old) {
-            candidates.push(goal);
+        let mut candidates = if current.m() < 2 { self.better_schemes() } else { Vec::new() };
+        let recommended = planner.goal();
+        if changes_automatically && planner.capped_availability(recommended) > planner.capped_availability(current) {
+            candidates.push(recommended);
         }
 
-        let safer = candidates.into_iter().find(|new| new.m() > old.m() && self.data_fits(*new))?;
+        let safer = candidates.into_iter().find(|new| new.m() > current.m() && self.budgets().data_fits(*new))?;
         self.is_scheme_stable().then_some(safer)
     }
 
-    /// Whether three or more nodes tolerate only one failure, although nobody has chosen that.
+    /// Whether the nodes could tolerate two failures, but will stay with a weaker scheme that nobody has chosen.
     #[must_use]
     pub fn misses_goal(&self) -> bool {
         self.scheme().m() < 2 && self.has_better_scheme() && self.is_scheme_stable()
@@ -36,44 +36,54 @@ impl CapacityModel {
 
     /// Whether the cluster will keep its scheme unless a person chooses another.
     fn is_scheme_stable(&self) -> bool {
-        let mut later = self.clone();
-        later.improve_if_harmless();
-        later.scheme() == self.scheme()
+        let mut improved_model = self.clone();
+        improved_model.improve_if_harmless();
+        improved_model.scheme() == self.scheme()
     }
 
-    /// Returns the safest scheme that lets a vault's member store `GROWTH` times as much as their present limit or
-    /// usage. It never gives up tolerating two failures.
+    /// Returns the safest scheme that lets a vault's member store a quarter more (`GROWTH_MARGIN`) than their present
+    /// limit or usage. It never gives up tolerating two failures.
     #[must_use]
     pub fn scheme_with_more_capacity(&self, vault: &VaultId) -> Option<Scheme> {
-        let index = self.members.iter().position(|member| self.is_recorded && member.account.vaults.contains(vault))?;
-        let taken = self.members[index].reported();
-        let wanted = GROWTH * taken.max(self.limits(self.decision)[index]);
-        let cost_factor = |new: Scheme| (overhead(new) / overhead(self.scheme())).max(1.0);
-        let mut safe = self.choices().into_iter().filter(|new| new.m() >= self.scheme().m().min(2));
-        safe.rfind(|new| self.limits((*new).into())[index] >= wanted * cost_factor(*new))
+        if !self.is_recorded {
+            return None;
+        }
+        let member_index = self.members.iter().position(|member| member.account.vaults.contains(vault))?;
+        let current_limit = self.limits().long_term(self.decision)[member_index];
+        let wanted_bytes = GROWTH_MARGIN * self.members[member_index].uncapped_bytes().max(current_limit);
+        let gives_wanted_bytes = |new: Scheme| {
+            // Limits are in bytes of shards, and a scheme with more overhead needs more of those for the same files.
+            let overhead_growth = (overhead(new) / overhead(self.scheme())).max(1.0);
+            self.limits().long_term(new.into())[member_index] >= wanted_bytes * overhead_growth
+        };
+        let min_parity = self.scheme().m().min(2);
+        let mut safest_first = self.choices().into_iter().rev();
+        safest_first.find(|new| new.m() >= min_parity && gives_wanted_bytes(*new))
     }
 
-    /// Whether a larger disk would raise the share of a vault's member. It would not if the others cannot match it.
+    /// Whether doubling the disks of a vault's member would raise their share by more than a quarter. A node holds only
+    /// one shard of each stripe, so a disk that is far larger than all others cannot be filled, and adds nothing.
     #[must_use]
     pub fn gains_by_giving(&self, vault: &VaultId) -> bool {
         let member = self.members.iter().find(|member| member.account.vaults.contains(vault));
         let Some(zone) = member.and_then(|member| member.zone.as_deref()) else { return false };
-        let mut larger = self.clone();
-        for disk in larger.disks.iter_mut().filter(|disk| disk.profile.zone == zone) {
+        let mut enlarged_model = self.clone();
+        for disk in enlarged_model.disks.iter_mut().filter(|disk| disk.profile.zone == zone) {
             disk.profile.capacity = disk.profile.capacity.saturating_mul(2);
         }
-        larger.whole_share(zone) > GROWTH * self.whole_share(zone)
+        enlarged_model.limits().fully_earned_share(zone) > GROWTH_MARGIN * self.limits().fully_earned_share(zone)
     }
 
     /// Returns the schemes that are worth showing to a person, the weakest first.
     #[must_use]
     pub fn choices(&self) -> Vec<Scheme> {
         let planner = self.planner();
-        let levels = 1..=self.scheme().m().max(planner.target_parity()) + 1;
-        let best = levels.flat_map(|losses| planner.best_for(losses));
-        let mut all = Vec::from_iter(best.chain([self.scheme()]).chain(self.safer_scheme()));
-        all.sort_by_key(|scheme| (scheme.m(), scheme.k()));
-        all.dedup();
-        all
+        let max_parity = self.scheme().m().max(planner.target_parity()) + 1;
+        let mut schemes = Vec::from_iter((1..=max_parity).flat_map(|min_parity| planner.best_for(min_parity)));
+        schemes.push(self.scheme());
+        schemes.extend(self.safer_scheme());
+        schemes.sort_by_key(|scheme| (scheme.m(), scheme.k()));
+        schemes.dedup();
+        schemes
     }
 }

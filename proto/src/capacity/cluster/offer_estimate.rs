@@ -1,7 +1,8 @@
 //! Estimates how much a newcomer could store for the space that they offer. The setup wizard shows this.
 //!
-//! A member (a person, identified by the *zone* of their nodes) is limited by a *share*, which is in proportion to
-//! their offer, or by a fixed quota. Space beyond the share can only be *borrowed* while nobody else needs it.
+//! A member is a person, and all of their nodes are in one *zone*, whose name identifies the member. A member is
+//! limited by a *share*, which is in proportion to their offer, or by a fixed quota. Space beyond the share can only be
+//! *borrowed* while nobody else needs it, and is not counted here.
 
 use super::{CapacityModel, ClusterChange, overhead};
 use crate::capacity::planner::shard_space;
@@ -25,50 +26,58 @@ pub struct OfferEstimate {
 impl OfferEstimate {
     /// Estimates a founder's offer, assuming that two friends will offer as much, and that all keep three copies.
     #[must_use]
-    pub fn of_founder(given: u64) -> Self {
-        Self { given, files: (INITIAL_CREDIT * shard_space(given) as f64 / 3.0) as u64, losses: 2, limit: None }
+    pub fn of_founder(offered_bytes: u64) -> Self {
+        let copies = 3.0;
+        // A newcomer's share is the fraction `INITIAL_CREDIT` of the space that their node can fill with shards.
+        let share_bytes = INITIAL_CREDIT * shard_space(offered_bytes) as f64;
+        Self { given: offered_bytes, files: (share_bytes / copies) as u64, losses: 2, limit: None }
     }
 
-    /// Estimates an offer of `given` bytes, perhaps 0, by the member with this `zone`. A `quota` of 0 means none.
+    /// Estimates an offer, perhaps of 0 bytes, by the member with this `zone`. A `quota` of 0 means none.
     #[must_use]
-    pub fn of(table: &MemberTable, zone: &str, quota: u64, given: u64) -> Self {
-        let mut model = CapacityModel::of(table, &AgedNodes::default()).with_even_use();
-        let node = model.next_node();
-        let smallest = model.ring().map(|(disk, _)| (disk.profile.capacity, disk.node)).min();
-        if given > 0 {
-            model.apply(&[ClusterChange::Join { zone: zone.into(), capacity: given }]);
+    pub fn of(table: &MemberTable, zone: &str, quota: u64, offered_bytes: u64) -> Self {
+        let mut model = CapacityModel::of(table, &AgedNodes::default());
+        assume_even_usage(&mut model);
+        let joining_node = model.next_joining_id();
+        let smallest_disk = model.ring().map(|(disk, _)| (disk.profile.capacity, disk.node)).min();
+        if offered_bytes > 0 {
+            model.apply(&[ClusterChange::Join { zone: zone.into(), capacity: offered_bytes }]);
         } else {
+            // No node joins, but the scheme still makes the changes that are due.
             model.apply(&[]);
         }
-        let disks = model.disks();
-        let shards = match quota {
-            0 if model.has_shares => model.whole_share(zone),
-            0 => disks.shared_fraction * disks.total() as f64,
-            quota => disks.shared_fraction * quota.min(disks.total()) as f64,
+
+        let space = model.disks();
+        // `shared_fraction` leaves out the space that a very small cluster keeps free for further copies.
+        let shard_bytes = if quota > 0 {
+            space.shared_fraction * quota.min(space.total()) as f64
+        } else if model.has_shares {
+            model.limits().fully_earned_share(zone)
+        } else {
+            // Without a quota and without shares, the member may fill the cluster.
+            space.shared_fraction * space.total() as f64
         };
         // If a part of the offer cannot be used, the smallest other disk is the reason.
-        let limit = if shard_space(given) > disks.usable(&node) { smallest } else { None };
+        let is_partly_unusable = shard_space(offered_bytes) > space.usable(&joining_node);
+        let limiting_disk = if is_partly_unusable { smallest_disk } else { None };
         Self {
-            given,
-            files: (shards / overhead(model.scheme())) as u64,
+            given: offered_bytes,
+            files: (shard_bytes / overhead(model.scheme())) as u64,
             losses: model.scheme().m(),
-            limit: limit.and_then(|(size, node)| {
+            limit: limiting_disk.and_then(|(size, node)| {
                 Some(format!("the {} of {}", format_size(size), table.names().labels().get(&node)?))
             }),
         }
     }
 }
 
-impl CapacityModel {
-    /// Guesses the usage, since a newcomer may not read the usage reports. Every member is assumed to fill the same
-    /// fraction of their limit, so that the total matches the member records.
-    fn with_even_use(mut self) -> Self {
-        let limits = self.limits(self.decision);
-        let filled = self.held() / limits.iter().sum::<f64>().max(1.0);
-        for (member, limit) in self.members.iter_mut().zip(limits) {
-            member.account.taken_bytes = (filled * limit) as u64;
-        }
-        self.has_usage = true;
-        self
+/// Guesses each member's usage, since a newcomer may not read the nodes' usage reports. Every member is assumed to fill
+/// the same fraction of what they may store, so that the total matches what the nodes hold.
+fn assume_even_usage(model: &mut CapacityModel) {
+    let limits = model.limits().long_term(model.decision);
+    let filled_fraction = model.stored_bytes() / limits.iter().sum::<f64>().max(1.0);
+    for (member, limit) in model.members.iter_mut().zip(limits) {
+        member.account.taken_bytes = (filled_fraction * limit) as u64;
     }
+    model.has_usage = true;
 }

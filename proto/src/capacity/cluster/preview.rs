@@ -1,37 +1,19 @@
 //! Previews what a change would do to the cluster's scheme and to each member's capacity, before anybody makes it.
 //!
-//! A preview applies the change to a copy of the model, lets the scheme follow by the usual rules, and compares.
+//! A preview applies the change to a copy of the `CapacityModel`, which describes the nodes and what the members store.
+//! The copy then adopts the best scheme that stops nobody's backups, as the real nodes would, and is compared with the
+//! original.
 //!
 //! A *member* is a person, identified by the zone of their nodes. Their *share* is how much they may store; beyond it
 //! they can only *borrow* unused space. A new node is *vetted* after 30 days, and only then affects the scheme.
+//! A member's *limit* is their share or quota in bytes of shards, and their *capacity* is the same in bytes of files.
 
 use serde::{Deserialize, Serialize};
 
-use super::{CapacityModel, ModelNode, overhead};
-use crate::capacity::planner::{NodeProfile, shards_fit};
-use crate::capacity::shares::{AccountDraft, MemberAccount, MemberDisk};
-use crate::id::{NodeId, VaultId};
-use crate::member::SchemeChoice;
+use super::{CapacityModel, ClusterChange, overhead};
+use crate::capacity::planner::shards_fit;
+use crate::id::VaultId;
 use crate::stripe::Scheme;
-
-/// A change that a member is about to make. Capacities are in bytes.
-#[derive(Debug, Clone)]
-#[expect(missing_docs, reason = "each variant describes its fields")]
-pub enum ClusterChange {
-    /// A node joins for the member with this `zone`.
-    Join { zone: String, capacity: u64 },
-    /// A node offers another capacity.
-    Resize { node: NodeId, capacity: u64 },
-    /// A node hands its shards over, and leaves.
-    Leave(NodeId),
-    /// A node is declared lost, or is evicted.
-    Retire(NodeId),
-    /// A member's vault is ended.
-    End(VaultId),
-    /// A person chooses the scheme.
-    Choose(Scheme),
-}
-
 /// The predicted state of a cluster after a change, once its new nodes are vetted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangePreview {
@@ -103,117 +85,41 @@ impl CapacityModel {
     #[must_use]
     pub fn preview(&self, changes: &[ClusterChange]) -> ChangePreview {
         let mut after = self.clone();
-        let moved = after.apply(changes);
-        let limits_before = self.limits(self.decision);
-        let limits_at_first = after.limits_at_first();
-
-        let mut members = Vec::new();
-        for (index, (member, limit)) in after.members.iter().zip(after.limits(after.decision)).enumerate() {
-            let before = limits_before.get(index).copied();
-            let has_any_capacity = before.is_none_or(|before| before + limit > 0.0);
-            if !member.is_active || !has_any_capacity {
-                continue;
-            }
-            let has_node = after.ring().any(|(disk, _)| Some(&disk.profile.zone) == member.zone.as_ref());
-            members.push(MemberCapacity {
-                name: member.account.name.clone(),
-                vaults: member.account.vaults.clone(),
-                room_before: before.map(|limit| (limit / overhead(self.scheme())) as u64),
-                room: (limit / overhead(after.scheme())) as u64,
-                room_at_first: (limits_at_first[index] / overhead(after.scheme())) as u64,
-                is_crowded_out: limit < member.reported() && Some(limit) < before,
-                gives_nothing: member.has_share && !has_node,
-            });
-        }
-
-        let later_scheme = after.scheme_with_less_data().or_else(|| after.scheme_with_more_uptime());
-        let fuller_scheme = self.scheme_with_more_data(changes);
+        let moved_bytes = after.apply(changes);
+        let later_scheme = scheme_with_less_data(&after).or_else(|| scheme_with_more_uptime(&after));
+        let fuller_scheme = scheme_with_more_data(self, changes);
+        let stored_data_fits_on = |model: &Self| {
+            shards_fit(model.ring().map(|(disk, _)| disk.offered()), self.scheme().n(), self.stored_bytes() as u64)
+        };
         ChangePreview {
             scheme: after.scheme().to_string(),
             later_scheme: later_scheme.map(|scheme| scheme.to_string()),
             fuller_scheme: (fuller_scheme != after.scheme()).then(|| fuller_scheme.to_string()),
             losses: after.scheme().m(),
             losses_before: self.scheme().m(),
-            members,
-            moved_bytes: moved as u64,
-            overfills: self.fits_on(self) && !self.fits_on(&after),
+            members: compare_capacities(self, &after),
+            moved_bytes: moved_bytes as u64,
+            overfills: stored_data_fits_on(self) && !stored_data_fits_on(&after),
             loses_way_in: self.has_reachable_node() && !after.has_reachable_node(),
             loses_inviter: self.inviters().next().is_some() && after.inviters().next().is_none(),
         }
     }
 
-    /// Returns the first other scheme that the cluster adopts while its data shrinks to about half.
-    fn scheme_with_less_data(&self) -> Option<Scheme> {
-        if !self.has_better_scheme() {
-            return None;
-        }
-        let mut model = self.clone();
-        for machine in model.nodes.values_mut() {
-            machine.is_full = false;
-        }
-        for _ in 0..5 {
-            model.scale_data(|bytes| bytes - bytes / 8);
-            model.improve_if_harmless();
-            if model.scheme() != self.scheme() {
-                return Some(model.scheme());
-            }
-        }
-        None
-    }
-
-    /// Returns the first other scheme that the cluster adopts while its nodes' downtime shrinks to less than half.
-    fn scheme_with_more_uptime(&self) -> Option<Scheme> {
-        let mut model = self.clone();
-        for _ in 0..3 {
-            for disk in &mut model.disks {
-                disk.profile.uptime += (1.0 - disk.profile.uptime) / 4.0;
-            }
-            model.improve_if_harmless();
-            if model.scheme() != self.scheme() {
-                return Some(model.scheme());
-            }
-        }
-        None
-    }
-
-    /// Returns the scheme after the changes, if the data grows by an eighth first.
-    fn scheme_with_more_data(&self, changes: &[ClusterChange]) -> Scheme {
-        let mut model = self.clone();
-        model.scale_data(|bytes| bytes.saturating_add(bytes / 8));
-        model.apply(changes);
-        model.scheme()
-    }
-
-    fn scale_data(&mut self, scale: fn(u64) -> u64) {
-        for member in &mut self.members {
-            member.account.taken_bytes = scale(member.account.taken_bytes);
-            for bytes in member.bytes_by_node.values_mut() {
-                *bytes = scale(*bytes);
-            }
-        }
-        for machine in self.nodes.values_mut() {
-            machine.held = scale(machine.held);
-        }
-    }
-
-    /// Whether the stored data fits on the nodes of an `other` cluster.
-    fn fits_on(&self, other: &Self) -> bool {
-        shards_fit(other.ring().map(|(disk, _)| disk.offered()), self.scheme().n(), self.held() as u64)
-    }
-
-    /// Returns the median capacity of the nodes, in bytes.
+    /// Returns the median size of the nodes' disks, in bytes.
     #[must_use]
     pub fn usual_capacity(&self) -> u64 {
-        let all = self.capacities();
-        all.get(all.len() / 2).copied().unwrap_or(0)
+        let sizes = sorted_disk_sizes(self);
+        sizes.get(sizes.len() / 2).copied().unwrap_or(0)
     }
 
     /// Returns the fewest and smallest additional nodes with which the cluster would come to tolerate one more failure.
+    /// It tries up to three nodes, of each size that the cluster has already.
     #[must_use]
     pub fn disks_for_more_parity(&self) -> Option<NeededDisks> {
-        let mut sizes = self.capacities();
+        let mut sizes = sorted_disk_sizes(self);
         sizes.dedup();
-        let mut offers = (1..=3).flat_map(|machines| sizes.iter().map(move |&bytes| NeededDisks { machines, bytes }));
+        let mut offers =
+            (1..=3).flat_map(|count| sizes.iter().map(move |&bytes| NeededDisks { machines: count, bytes }));
         offers.find(|offer| {
             // Each new node gets a zone of its own. The line break keeps its name apart from all real zones.
             let join = |number| ClusterChange::Join { zone: format!("\n{number}"), capacity: offer.bytes };
@@ -222,120 +128,94 @@ impl CapacityModel {
             self.is_recorded && after.scheme().m() > self.scheme().m()
         })
     }
+}
 
-    fn capacities(&self) -> Vec<u64> {
-        let mut all = Vec::from_iter(self.ring().map(|(disk, _)| disk.profile.capacity));
-        all.sort_unstable();
-        all
-    }
+/// Returns the capacity of each member who still backs up. A change only appends members, so an index names the same
+/// member in both models.
+fn compare_capacities(before: &CapacityModel, after: &CapacityModel) -> Vec<MemberCapacity> {
+    let old_limits = before.limits().long_term(before.decision);
+    let new_limits = after.limits().long_term(after.decision);
+    let initial_limits = after.limits().right_after_change();
 
-    /// Applies the changes, and updates the scheme as if all nodes were up and vetted. Returns the bytes that move.
-    pub(crate) fn apply(&mut self, changes: &[ClusterChange]) -> f64 {
-        for machine in self.nodes.values_mut() {
-            machine.is_unvetted = false;
+    let mut capacities = Vec::new();
+    for (index, (member, new_limit)) in after.members.iter().zip(new_limits).enumerate() {
+        let old_limit = old_limits.get(index).copied();
+        let had_or_gets_space = old_limit.is_none_or(|old_limit| old_limit + new_limit > 0.0);
+        if !member.is_active || !had_or_gets_space {
+            continue;
         }
-        let moved = changes.iter().map(|change| self.apply_one(change)).sum();
-        self.follow_ring();
-        self.improve_if_harmless();
-        moved
+        let limit_falls = old_limit.is_some_and(|old_limit| new_limit < old_limit);
+        let has_node = after.ring().any(|(disk, _)| Some(&disk.profile.zone) == member.zone.as_ref());
+        capacities.push(MemberCapacity {
+            name: member.account.name.clone(),
+            vaults: member.account.vaults.clone(),
+            room_before: old_limit.map(|limit| (limit / overhead(before.scheme())) as u64),
+            room: (new_limit / overhead(after.scheme())) as u64,
+            room_at_first: (initial_limits[index] / overhead(after.scheme())) as u64,
+            is_crowded_out: limit_falls && new_limit < member.uncapped_bytes(),
+            gives_nothing: member.has_share && !has_node,
+        });
     }
+    capacities
+}
 
-    /// Applies one change, and returns the bytes that move. It does not update the scheme yet, because replacing a node
-    /// takes two changes.
-    fn apply_one(&mut self, change: &ClusterChange) -> f64 {
-        match change {
-            ClusterChange::Join { zone, capacity } => self.join(zone, *capacity),
-            ClusterChange::Resize { node, capacity } => {
-                let before = self.fraction_on(node);
-                let disk = self.disks.iter_mut().find(|disk| disk.node == *node);
-                if let Some((disk, machine)) = disk.zip(self.nodes.get_mut(node)) {
-                    machine.is_full &= *capacity <= disk.profile.capacity;
-                    disk.profile.capacity = *capacity;
-                }
-                (self.fraction_on(node) - before).abs() * self.held()
-            }
-            ClusterChange::Leave(node) => {
-                self.disks.retain(|disk| disk.node != *node);
-                self.remove(node)
-            }
-            ClusterChange::Retire(node) => {
-                for disk in &mut self.disks {
-                    disk.is_on_ring &= disk.node != *node;
-                }
-                self.remove(node)
-            }
-            ClusterChange::End(vault) => {
-                for member in &mut self.members {
-                    member.is_active &= member.account.vaults != [*vault];
-                }
-                0.0
-            }
-            ClusterChange::Choose(scheme) => {
-                self.decision = (*scheme).into();
-                self.choice = Some(SchemeChoice { number: 0, scheme: *scheme, nodes: self.nodes.len() });
-                0.0
-            }
+/// Returns the first other scheme that the cluster adopts while its data shrinks to about half.
+fn scheme_with_less_data(original: &CapacityModel) -> Option<Scheme> {
+    if !original.has_better_scheme() {
+        return None;
+    }
+    let mut model = original.clone();
+    for node in model.nodes.values_mut() {
+        node.is_full = false;
+    }
+    for _ in 0..5 {
+        scale_data(&mut model, |bytes| bytes - bytes / 8);
+        model.improve_if_harmless();
+        if model.scheme() != original.scheme() {
+            return Some(model.scheme());
         }
     }
+    None
+}
 
-    /// Returns the made-up id that the next joining node gets in a preview.
-    pub(crate) fn next_node(&self) -> NodeId {
-        let mut ids = (0..=u8::MAX).map(|number| NodeId([number; 32]));
-        ids.find(|node| self.disks.iter().all(|disk| disk.node != *node)).unwrap_or(NodeId([0; 32]))
+/// Returns the first other scheme that the cluster adopts while its nodes' downtime shrinks to less than half.
+fn scheme_with_more_uptime(original: &CapacityModel) -> Option<Scheme> {
+    let mut model = original.clone();
+    for _ in 0..3 {
+        for disk in &mut model.disks {
+            disk.profile.uptime += (1.0 - disk.profile.uptime) / 4.0;
+        }
+        model.improve_if_harmless();
+        if model.scheme() != original.scheme() {
+            return Some(model.scheme());
+        }
     }
+    None
+}
 
-    /// Adds a node, and its member if that is new. Returns the bytes that move to the node.
-    fn join(&mut self, zone: &str, capacity: u64) -> f64 {
-        let node = self.next_node();
-        let gets_third_copy = self.signed_scheme() != self.scheme();
-        let profile = NodeProfile { capacity, zone: zone.into(), uptime: self.planner().uptime() };
-        let is_first_of_member = self.ring().all(|(disk, _)| disk.profile.zone != zone);
-        self.disks.push(MemberDisk { node, profile, is_on_ring: true });
-        self.nodes.insert(node, ModelNode { is_behind_nat: true, ..ModelNode::default() });
-        self.is_founding = false;
-        if is_first_of_member {
-            self.earned_fractions.remove(zone);
-        }
-        if self.members.iter().all(|member| member.zone.as_deref() != Some(zone)) {
-            self.members.push(AccountDraft {
-                account: MemberAccount { name: zone.into(), ..MemberAccount::default() },
-                zone: Some(zone.into()),
-                has_share: self.has_shares,
-                is_active: true,
-                ..AccountDraft::default()
-            });
-        }
-        // The third node of a cluster with two copies gets a whole copy, which is half of what is stored.
-        let part = if gets_third_copy { 0.5 } else { self.fraction_on(&node) };
-        (part * self.held()).min(capacity as f64)
-    }
+/// Returns the scheme after the changes, if the data grows by an eighth first.
+fn scheme_with_more_data(original: &CapacityModel, changes: &[ClusterChange]) -> Scheme {
+    let mut model = original.clone();
+    scale_data(&mut model, |bytes| bytes.saturating_add(bytes / 8));
+    model.apply(changes);
+    model.scheme()
+}
 
-    /// Returns the fraction of all shards that belongs on a node.
-    fn fraction_on(&self, node: &NodeId) -> f64 {
-        let disks = self.disks();
-        disks.usable(node) as f64 / disks.total().max(1) as f64
+/// Applies `scale` to every count of stored bytes in a model.
+fn scale_data(model: &mut CapacityModel, scale: fn(u64) -> u64) {
+    for member in &mut model.members {
+        member.account.taken_bytes = scale(member.account.taken_bytes);
+        for bytes in member.bytes_by_node.values_mut() {
+            *bytes = scale(*bytes);
+        }
     }
+    for node in model.nodes.values_mut() {
+        node.stored_bytes = scale(node.stored_bytes);
+    }
+}
 
-    /// Removes a node, and returns the bytes that move. None move if every other node has a shard of each stripe
-    /// already.
-    fn remove(&mut self, node: &NodeId) -> f64 {
-        let Some(gone) = self.nodes.remove(node) else { return 0.0 };
-        let others = self.nodes.len() as u64;
-        if others >= self.scheme().n() as u64 {
-            for machine in self.nodes.values_mut() {
-                machine.held = machine.held.saturating_add(gone.held / others);
-            }
-            return gone.held as f64;
-        }
-        // Too few nodes remain for whole stripes, so the node's shards are dropped, and each member's usage shrinks.
-        for member in &mut self.members {
-            member.account.taken_bytes -= member.account.taken_bytes / (others + 1);
-            // Data that no other node has is handed over.
-            let held = member.bytes_by_node.remove(node).unwrap_or(0);
-            if let Some(most) = member.bytes_by_node.values_mut().max() {
-                *most = held.max(*most);
-            }
-        }
-        0.0
-    }
+fn sorted_disk_sizes(model: &CapacityModel) -> Vec<u64> {
+    let mut sizes = Vec::from_iter(model.ring().map(|(disk, _)| disk.profile.capacity));
+    sizes.sort_unstable();
+    sizes
 }

@@ -1,4 +1,5 @@
-//! Formats the preview of a change as the text that a person sees before confirming it.
+//! Formats the preview of a change, such as a node that joins, leaves or is resized, as the text that a person sees
+//! before confirming it.
 
 use std::fmt;
 

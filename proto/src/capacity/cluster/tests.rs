@@ -258,7 +258,10 @@ fn the_unequal_friends_of_the_manual_get_the_second_loss() {
         signed.join(joins, NEW);
         let model = signed.model();
         assert_eq!(model.scheme(), scheme(expected));
-        assert!((model.whole_share("0") / overhead(model.scheme()) / GB as f64 - room).abs() < 1.0, "{expected}");
+        assert!(
+            (model.limits().fully_earned_share("0") / overhead(model.scheme()) / GB as f64 - room).abs() < 1.0,
+            "{expected}"
+        );
     }
 }
 
@@ -297,19 +300,22 @@ fn a_wider_scheme_returns_only_once_its_machines_are_vetted() {
     let wide = signed.model().ring_hash;
     signed.lose(3);
     let vote = voting::vote_of(&signed.0, &node(0)).unwrap();
-    assert_eq!([3, 4].map(|vetted| vote.on_ring(wide, vetted).current.decision.scheme), ["1+2", "2+2"].map(scheme));
-    let waiting = vote.on_ring(wide, 3);
-    assert_eq!(waiting.on_ring(wide, 3), waiting);
-    assert_eq!(waiting.on_ring(wide, 4).current.decision.scheme, scheme("2+2"));
+    assert_eq!(
+        [3, 4].map(|vetted| vote.adjusted_to_ring(wide, vetted).current.decision.scheme),
+        ["1+2", "2+2"].map(scheme)
+    );
+    let waiting = vote.adjusted_to_ring(wide, 3);
+    assert_eq!(waiting.adjusted_to_ring(wide, 3), waiting);
+    assert_eq!(waiting.adjusted_to_ring(wide, 4).current.decision.scheme, scheme("2+2"));
 }
 
 #[test]
 fn third_copies_have_room_while_the_vote_on_the_third_machine_waits() {
     let mut signed = VotingCluster::of(&[900, 900]);
-    let before = signed.model().whole_share("0");
+    let before = signed.model().limits().fully_earned_share("0");
     signed.run(2, 900, NEW, (&key(99)).into());
     assert_eq!(signed.model().scheme(), scheme("1+1"));
-    assert!(signed.model().whole_share("0") >= 1.499 * before);
+    assert!(signed.model().limits().fully_earned_share("0") >= 1.499 * before);
 }
 
 #[test]
@@ -354,7 +360,7 @@ fn a_tiny_third_machine_frees_the_reserve_only_if_the_third_copies_need_it() {
         model.members[0].account.taken_bytes = taken * GB;
         model.apply(&[ClusterChange::Join { zone: "new".into(), capacity: 200 * GB }]);
         assert_eq!(model.decision, SchemeDecision { scheme: scheme("1+1"), reserve });
-        assert!(model.limits(model.decision)[0] > 1.5 * (taken * GB) as f64);
+        assert!(model.limits().long_term(model.decision)[0] > 1.5 * (taken * GB) as f64);
     }
 }
 
@@ -377,7 +383,7 @@ fn with_single_copies(signed: &VotingCluster, gigabytes: u64, heard: Range<usize
         earned: Vec::new(),
     });
     let mut model = CapacityModel::of(&signed.0, &AgedNodes::default());
-    model.nodes.get_mut(&node(0)).unwrap().held = gigabytes * GB;
+    model.nodes.get_mut(&node(0)).unwrap().stored_bytes = gigabytes * GB;
     model.with_usage_reports(&signed.0, heard.map(|number| (node(number), &books[number])))
 }
 
@@ -425,7 +431,7 @@ fn a_preview_counts_data_that_only_one_machine_holds() {
     let after = model.preview(&[ClusterChange::Resize { node: node(2), capacity: 200 * GB }]);
     assert!(after.members[0].is_crowded_out && !after.members[1].is_crowded_out, "{after:?}");
     model.apply(&[ClusterChange::Leave(node(0))]);
-    assert_eq!(model.members[0].reported() as u64, 200 * GB);
+    assert_eq!(model.members[0].uncapped_bytes() as u64, 200 * GB);
 }
 
 #[test]
@@ -449,21 +455,21 @@ fn an_upgraded_cluster_with_two_copies_keeps_its_shares() {
     let mut signed = VotingCluster::of(&[1000; 4]);
     (0..4).for_each(|number| signed.cast(number, vote_for("1+1", CapacityReserve::None)));
     let mut model = signed.model();
-    let before = model.limits(model.decision);
+    let before = model.limits().long_term(model.decision);
     assert_eq!(before[0] as u64 / GB, 799);
     model.members.iter_mut().for_each(|member| member.account.taken_bytes = 790 * GB);
     assert!(model.improve_if_harmless());
-    assert_eq!((model.scheme(), model.limits(model.decision)), (scheme("2+2"), before));
+    assert_eq!((model.scheme(), model.limits().long_term(model.decision)), (scheme("2+2"), before));
 }
 
 #[test]
 fn a_preview_says_when_the_data_no_longer_fits() {
     let mut model = VotingCluster::of(&[100; 5]).model();
-    model.nodes.values_mut().for_each(|machine| machine.held = 70 * GB);
+    model.nodes.values_mut().for_each(|machine| machine.stored_bytes = 70 * GB);
     let less = |gigabytes| ClusterChange::Resize { node: node(4), capacity: gigabytes * GB };
     let overfills = |change| model.preview(&[change]).overfills;
     assert_eq!([less(50), less(1), ClusterChange::Leave(node(4))].map(overfills), [false, false, false]);
-    model.nodes.values_mut().for_each(|machine| machine.held = 78 * GB);
+    model.nodes.values_mut().for_each(|machine| machine.stored_bytes = 78 * GB);
     let overfills = |change| model.preview(&[change]).overfills;
     assert_eq!([less(50), less(10), ClusterChange::Leave(node(4))].map(overfills), [false, true, true]);
 }
@@ -482,7 +488,7 @@ fn a_larger_disk_does_not_stand_against_the_scheme_that_it_allows() {
 fn a_leaving_machines_shards_move_only_if_the_others_lack_a_shard_of_those_stripes() {
     for (machines, moved) in [(5, 40), (4, 0)] {
         let mut model = VotingCluster::of(&vec![100; machines]).model();
-        model.nodes.values_mut().for_each(|machine| machine.held = 40 * GB);
+        model.nodes.values_mut().for_each(|machine| machine.stored_bytes = 40 * GB);
         assert_eq!(model.preview(&[ClusterChange::Leave(node(3))]).moved_bytes, moved * GB);
     }
 }

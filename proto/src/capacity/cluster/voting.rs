@@ -2,24 +2,29 @@
 //!
 //! Each *vetted* node (known for 30 days, or confirmed by the cluster key) puts its vote into its *advertisement*, a
 //! signed entry of the member table. So no particular node has to be up for the scheme to change, and a stolen node
-//! that may invite has one vote like any other. A cluster whose votes decide is said to *record* its scheme; in any
-//! other, the *planner* computes it. Layout: FORMAT.md, "Advertisements".
+//! that may invite has one vote like any other. In a cluster that is too large to vote, the *planner* computes the
+//! scheme. Layout: FORMAT.md, "Advertisements".
 //!
-//! A vote has a *decision* for the current ring and one for the `former` ring. A decision is a scheme with a *reserve*,
-//! the space that a very small cluster keeps free for further copies. A *choice* is a scheme that a person has picked.
+//! A vote has a *decision*: a scheme with a *reserve*, the space that a very small cluster keeps free for further
+//! copies. A *choice* is a scheme that a person has picked, and overrides older votes.
+//!
+//! A vote names its ring by a hash of the nodes' zones and capacities. It also remembers the decision for the `former`
+//! ring, so that a scheme comes back with a lost node: four nodes use 2+2, one is lost and the scheme narrows to 1+2,
+//! the node returns and 2+2 applies again.
 
 use super::CapacityModel;
 use crate::capacity::planner::failures_tolerated;
 use crate::id::NodeId;
-use crate::member::{MemberTable, SignedRecord};
+use crate::member::MemberTable;
 use crate::records::advertisement::{CapacityReserve, RingDecision, SchemeVote};
 use crate::stripe::Scheme;
 
 /// A cluster with more vetted nodes than this does not vote. There, one node hardly changes the planner's result.
 pub const VOTERS_LIMIT: usize = 32;
 
-/// With this many sixteenths of the disk in use, a founder stores more than a share would hold with three copies.
-const TOO_FULL_FOR_THREE: u8 = 3;
+/// A *founder* is a cluster's only node so far. Once this many sixteenths of its disk are in use, its member stores too
+/// much to keep space for three copies.
+const SIXTEENTHS_TOO_FULL_FOR_THREE_COPIES: u8 = 3;
 
 /// Why a person may not choose a scheme for the cluster.
 #[derive(Debug, thiserror::Error)]
@@ -37,34 +42,36 @@ pub(crate) fn vote_of(table: &MemberTable, node: &NodeId) -> Option<SchemeVote> 
     table.advertisement(node)?.capabilities.vote
 }
 
-/// Returns the members whose last record names a version before 0.6. The transport refuses them until they upgrade.
-pub fn outdated_nodes(table: &MemberTable) -> impl Iterator<Item = NodeId> + '_ {
-    table.members().filter(|record| record.is_older_than(6)).map(SignedRecord::node)
-}
-
 impl SchemeVote {
-    /// Translates this vote to the `ring` with this hash, which has `vetted` vetted nodes.
-    ///
-    /// If the ring is the previous one again, the previous decision comes back, unless it tolerates fewer failures on
-    /// the vetted nodes alone: a thief could make up a node that looks like a lost one. If it has at least as much
-    /// parity, and is weaker only until new nodes are vetted, it stays in `former` and comes back then.
-    pub(crate) fn on_ring(self, ring: u64, vetted: usize) -> Self {
-        let losses = |decided: &RingDecision| failures_tolerated(decided.decision.scheme, vetted);
-        let before = if self.current.ring == ring { None } else { Some(self.current) };
-        let staying = RingDecision { ring, ..self.current };
-        let (current, former) = match self.former.filter(|former| former.ring == ring) {
-            Some(former) if losses(&former) >= losses(&self.current) => (former, before),
-            Some(former) if former.decision.scheme.m() >= self.current.decision.scheme.m() => (staying, Some(former)),
-            _ => (staying, before.or(self.former)),
+    /// Translates this vote to the ring with `ring_hash`, which has `vetted_count` vetted nodes.
+    pub(crate) fn adjusted_to_ring(self, ring_hash: u64, vetted_count: usize) -> Self {
+        let unchanged = RingDecision { ring: ring_hash, ..self.current };
+        let for_previous_ring = if self.current.ring == ring_hash { None } else { Some(self.current) };
+        let Some(remembered) = self.former.filter(|former| former.ring == ring_hash) else {
+            // Nothing is remembered for this ring, so the current decision carries over.
+            return Self { current: unchanged, former: for_previous_ring.or(self.former), ..self };
         };
-        Self { current, former, choice: self.choice }
+
+        // The hash ignores node ids, so an attacker could bring a ring back with a made-up node. Therefore the
+        // remembered scheme is judged on the vetted nodes alone.
+        let remembered_scheme = remembered.decision.scheme;
+        let current_scheme = self.current.decision.scheme;
+        if failures_tolerated(remembered_scheme, vetted_count) >= failures_tolerated(current_scheme, vetted_count) {
+            Self { current: remembered, former: for_previous_ring, ..self }
+        } else if remembered_scheme.m() >= current_scheme.m() {
+            // The remembered scheme is weaker only until the new nodes are vetted, and comes back then.
+            Self { current: unchanged, former: Some(remembered), ..self }
+        } else {
+            // The remembered scheme has less parity, and does not come back.
+            Self { current: unchanged, former: for_previous_ring.or(self.former), ..self }
+        }
     }
 }
 
 impl CapacityModel {
     /// Returns the nodes whose votes count.
     pub(crate) fn voters(&self) -> impl Iterator<Item = &NodeId> {
-        self.nodes.iter().filter(|(_, machine)| !machine.is_unvetted).map(|(node, _)| node)
+        self.nodes.iter().filter(|(_, node)| !node.is_unvetted).map(|(id, _)| id)
     }
 
     /// Whether the nodes' votes decide. If not, the planner does.
@@ -75,20 +82,24 @@ impl CapacityModel {
 
     /// Fails unless a person may choose this scheme.
     pub fn check_choice(&self, _table: &MemberTable, scheme: Scheme) -> Result<(), SchemeChoiceError> {
-        match self.nodes.len() {
-            _ if self.voters().count() > VOTERS_LIMIT => Err(SchemeChoiceError::TooLarge),
-            machines if scheme.n() > machines => Err(SchemeChoiceError::TooWide { scheme, machines }),
-            2.. if scheme.k() > scheme.m() => Err(SchemeChoiceError::TooLittleParity(scheme)),
-            _ => Ok(()),
+        let node_count = self.nodes.len();
+        if self.voters().count() > VOTERS_LIMIT {
+            Err(SchemeChoiceError::TooLarge)
+        } else if scheme.n() > node_count {
+            Err(SchemeChoiceError::TooWide { scheme, machines: node_count })
+        } else if node_count >= 2 && scheme.k() > scheme.m() {
+            Err(SchemeChoiceError::TooLittleParity(scheme))
+        } else {
+            Ok(())
         }
     }
 
     /// Hashes the nodes' zones and capacities, but not their ids. So replacing a node by an equal one changes nothing.
     pub(crate) fn hash_of_ring(&self) -> u64 {
-        let mut machines = Vec::from_iter(self.ring().map(|(disk, _)| (&disk.profile.zone, disk.profile.capacity)));
-        machines.sort_unstable();
+        let mut disks = Vec::from_iter(self.ring().map(|(disk, _)| (&disk.profile.zone, disk.profile.capacity)));
+        disks.sort_unstable();
         let mut hasher = blake3::Hasher::new();
-        for (zone, capacity) in machines {
+        for (zone, capacity) in disks {
             hasher.update(&(zone.len() as u64).to_le_bytes()).update(zone.as_bytes()).update(&capacity.to_le_bytes());
         }
         hasher.finalize().as_bytes().first_chunk().copied().map_or(0, u64::from_le_bytes)
@@ -99,8 +110,8 @@ impl CapacityModel {
     /// A change of scheme must wait for that. Otherwise it could count both a dead node and its successor.
     #[must_use]
     pub fn has_seen_all_voters(&self, is_up: impl Fn(&NodeId) -> bool) -> bool {
-        let mut voters = self.nodes.iter().filter(|(_, machine)| !machine.is_unvetted);
-        self.is_recorded && voters.all(|(node, machine)| machine.voted_on == Some(self.ring_hash) || is_up(node))
+        let mut voters = self.nodes.iter().filter(|(_, node)| !node.is_unvetted);
+        self.is_recorded && voters.all(|(id, node)| node.last_voted_ring == Some(self.ring_hash) || is_up(id))
     }
 
     /// Returns a node's vote as it applies to the current ring. A person's later choice replaces it.
@@ -112,7 +123,7 @@ impl CapacityModel {
                 former: None,
                 choice: choice.number,
             },
-            _ => vote.on_ring(self.ring_hash, self.voters().count()),
+            _ => vote.adjusted_to_ring(self.ring_hash, self.voters().count()),
         })
     }
 
@@ -131,8 +142,9 @@ impl CapacityModel {
         votes.sort_by_key(|vote| (scheme(vote).m(), scheme(vote).k(), vote.current.decision.reserve));
 
         let has_restarted = |node: &NodeId| table.record(node).is_some_and(|record| record.start_count > 1);
-        let silent = self.voters().filter(|node| has_restarted(node) && vote_of(table, node).is_none()).count();
-        (!votes.is_empty() && votes.len() >= silent).then(|| votes[votes.len() / 2])
+        let abstention_count =
+            self.voters().filter(|node| has_restarted(node) && vote_of(table, node).is_none()).count();
+        (!votes.is_empty() && votes.len() >= abstention_count).then(|| votes[votes.len() / 2])
     }
 
     /// Returns the vote that `node` should cast for the current scheme; `None` if the cluster is too large to vote.
@@ -142,21 +154,35 @@ impl CapacityModel {
         if !self.is_recorded && self.voters().count() > VOTERS_LIMIT {
             return None;
         }
-        let earlier = self.counted_vote(table, &node);
+        let previous_vote = self.counted_vote(table, &node);
         let mut decision = self.decision;
         if self.is_founding {
             // A founder who stored data before the first vote keeps the whole disk, without a reserve.
-            let expects_friends = earlier.map_or(record.fill == 0, |_| decision.reserve != CapacityReserve::None);
-            let reserve =
-                if record.fill < TOO_FULL_FOR_THREE { CapacityReserve::ForThree } else { CapacityReserve::ForTwo };
-            decision.reserve = if expects_friends { reserve } else { CapacityReserve::None };
+            let keeps_reserve =
+                if previous_vote.is_some() { decision.reserve != CapacityReserve::None } else { record.fill == 0 };
+            decision.reserve = if keeps_reserve { founder_reserve(record.fill) } else { CapacityReserve::None };
         }
-        let has_moved = earlier.is_some_and(|vote| vote.current.decision.scheme != decision.scheme);
+
+        // Each node remembers from its own vote. If it copied the median's, one stolen node could invent a history.
+        let mut former = previous_vote.and_then(|vote| vote.former);
+        let has_scheme_changed = previous_vote.is_some_and(|vote| vote.current.decision.scheme != decision.scheme);
+        if has_scheme_changed {
+            // The new scheme supersedes a decision that was waiting to come back on this very ring.
+            former = former.filter(|former| former.ring != self.ring_hash);
+        }
         Some(SchemeVote {
             current: RingDecision { decision, ring: self.ring_hash },
-            // Each node uses its own former vote. If it copied the median's, one stolen node could invent a history.
-            former: earlier.and_then(|vote| vote.former).filter(|former| former.ring != self.ring_hash || !has_moved),
+            former,
             choice: self.choice.map_or(0, |choice| choice.number),
         })
+    }
+}
+
+/// Returns the reserve of a founder whose disk has this many sixteenths in use.
+fn founder_reserve(used_sixteenths: u8) -> CapacityReserve {
+    if used_sixteenths < SIXTEENTHS_TOO_FULL_FOR_THREE_COPIES {
+        CapacityReserve::ForThree
+    } else {
+        CapacityReserve::ForTwo
     }
 }

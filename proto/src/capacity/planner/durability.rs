@@ -2,6 +2,7 @@
 //!
 //! Nodes are assumed to fail independently. Data is lost if more than m holders of a stripe fail before repair has
 //! finished, so the estimate depends mostly on the rebuild time.
+//! A scheme's *holders* are the nodes that have a shard of one stripe. The planner's nodes are sorted largest first.
 
 use std::time::Duration;
 
@@ -26,7 +27,7 @@ const ANNUAL_FAILURE_RATE: f64 = 0.2424;
 const YEAR_MS: f64 = 365.25 * DAY_MS as f64;
 
 /// How long repair is assumed to wait for an absent node. The rebuild is then assumed to take at least a day.
-const WAIT_MS: u64 = 3 * DAY_MS;
+const REPAIR_DELAY_MS: u64 = 3 * DAY_MS;
 
 /// How long people are assumed to need to add a node. A stripe that is as wide as the cluster has to wait for one.
 pub const NODE_REPLACEMENT_TIME: Duration = Duration::from_millis(30 * DAY_MS);
@@ -55,11 +56,11 @@ pub struct DurabilityEstimate {
 /// How the stripes are distributed when the disks are full.
 struct Layout {
     /// The uptimes of the nodes that are large enough to hold a shard of every stripe.
-    large: Vec<f64>,
+    large_node_uptimes: Vec<f64>,
     /// The remaining nodes are modelled as this many identical nodes.
-    others: usize,
+    small_node_count: usize,
     /// The uptime of each of those.
-    uptime: f64,
+    small_node_uptime: f64,
 }
 
 impl SchemePlanner {
@@ -78,118 +79,153 @@ impl SchemePlanner {
     ) -> DurabilityEstimate {
         let planner = Self::of(table);
         let replies = Vec::from_iter(replies);
-        let stored = table.members().map(|record| record.used()).chain(replies.iter().map(|status| status.used)).max();
-        let work_ms = planner.work_ms(scheme, stored.unwrap_or(0), replies.iter().map(|status| status.repair_rate));
+        let on_fullest_node =
+            table.members().map(|record| record.used()).chain(replies.iter().map(|status| status.used)).max();
+        let repair_rates = replies.iter().map(|status| status.repair_rate);
+        let transfer_ms = planner.transfer_time_ms(scheme, on_fullest_node.unwrap_or(0), repair_rates);
         let scrub_ms = replies.iter().map(|status| status.scrub_ms).max().filter(|ms| *ms > 0);
-        let by_records = table.members().map(|record| record.used()).fold(0, u64::saturating_add);
-        let by_reports = replies.iter().map(|status| status.used).fold(0, u64::saturating_add);
-        DurabilityEstimate { scrub_ms, ..planner.estimate_with_rebuild(scheme, work_ms, by_records.max(by_reports)) }
+        let total_by_records = table.members().map(|record| record.used()).fold(0, u64::saturating_add);
+        let total_by_replies = replies.iter().map(|status| status.used).fold(0, u64::saturating_add);
+        let total_bytes = total_by_records.max(total_by_replies);
+        DurabilityEstimate { scrub_ms, ..planner.estimate_with_rebuild(scheme, transfer_ms, total_bytes) }
     }
 
-    /// Returns the milliseconds that the other nodes need to rebuild `stored` bytes. For each shard, one of them reads
-    /// k shards and writes one, at the median of the known `rates`.
-    pub(crate) fn work_ms(&self, scheme: Scheme, stored: u64, rates: impl Iterator<Item = u64>) -> u64 {
-        let mut rates = Vec::from_iter(rates.filter(|rate| *rate > 0));
+    /// Returns the milliseconds that the other nodes need to rebuild `lost_bytes` bytes. For each shard, one of them
+    /// reads k shards and writes one, at the median of the known `rates`.
+    pub(crate) fn transfer_time_ms(&self, scheme: Scheme, lost_bytes: u64, rates: impl Iterator<Item = u64>) -> u64 {
+        let mut rates = Vec::from_iter(rates.filter(|median_rate| *median_rate > 0));
         rates.sort_unstable();
-        let rate = rates.get(rates.len().saturating_sub(1) / 2).copied().unwrap_or(ASSUMED_REPAIR_RATE);
-        let others = self.nodes.len().saturating_sub(1).max(1);
-        ((stored as f64 * (scheme.k() + 1) as f64 * 1e3 / (others as f64 * rate as f64)) as u64).max(DAY_MS)
+        let median_rate = rates.get(rates.len().saturating_sub(1) / 2).copied().unwrap_or(ASSUMED_REPAIR_RATE);
+        let survivor_count = self.nodes.len().saturating_sub(1).max(1);
+        ((lost_bytes as f64 * (scheme.k() + 1) as f64 * 1e3 / (survivor_count as f64 * median_rate as f64)) as u64)
+            .max(DAY_MS)
     }
 
-    /// Estimates a scheme whose rebuild takes `work_ms`. `stored` is the bytes of shards on all nodes.
-    pub(crate) fn estimate_with_rebuild(&self, scheme: Scheme, work_ms: u64, stored: u64) -> DurabilityEstimate {
+    /// Estimates a scheme whose rebuild transfers data for `transfer_ms`. `total_bytes` is the bytes of shards on all
+    /// nodes.
+    pub(crate) fn estimate_with_rebuild(
+        &self,
+        scheme: Scheme,
+        transfer_ms: u64,
+        total_bytes: u64,
+    ) -> DurabilityEstimate {
         // The rebuild can start at once only if some node has no shard of the stripe yet, and the data fits without the
         // largest node.
-        let without_largest = self.nodes.iter().skip(1).map(|machine| shard_space(machine.capacity));
-        let has_free_machine = scheme.n() < self.not_tiny() && shards_fit(without_largest, scheme.n(), stored);
-        let replacement_ms = if has_free_machine { 0 } else { NODE_REPLACEMENT_TIME.as_millis() as u64 };
-        let rebuild_ms = (WAIT_MS + replacement_ms).saturating_add(work_ms);
-        let lost = DurabilityEstimate { readable: 0.0, yearly_loss: 1.0, rebuild_ms, replacement_ms, scrub_ms: None };
-        let Some(scheme) = self.fitted(scheme) else { return lost };
+        let without_largest = self.nodes.iter().skip(1).map(|node| shard_space(node.capacity));
+        let has_spare_node =
+            scheme.n() < self.substantial_node_count() && shards_fit(without_largest, scheme.n(), total_bytes);
+        let replacement_ms = if has_spare_node { 0 } else { NODE_REPLACEMENT_TIME.as_millis() as u64 };
+        let rebuild_ms = (REPAIR_DELAY_MS + replacement_ms).saturating_add(transfer_ms);
+        let certain_loss =
+            DurabilityEstimate { readable: 0.0, yearly_loss: 1.0, rebuild_ms, replacement_ms, scrub_ms: None };
+        let Some(scheme) = self.narrowed_to_node_count(scheme) else { return certain_loss };
 
-        let fails_during_rebuild = f64::min(ANNUAL_FAILURE_RATE * rebuild_ms as f64 / YEAR_MS, 1.0);
-        // The annual rate at which one of the holders fails, and m others follow before the repair.
-        let rate = |holders: usize| {
-            let follow = binomial(holders - 1, scheme.m()) * fails_during_rebuild.powi(scheme.m() as i32);
-            holders as f64 * ANNUAL_FAILURE_RATE * follow
-        };
         // Take the lower of two upper bounds: any m + 1 nodes of the cluster fail, or the holders of any one stripe do.
-        let rate = rate(self.nodes.len()).min(rate(scheme.n()) * stripes_of_file(SAMPLE_VAULT_BYTES) as f64);
+        let cluster_rate = annual_loss_rate(self.nodes.len(), scheme.m(), rebuild_ms);
+        let stripe_rate = annual_loss_rate(scheme.n(), scheme.m(), rebuild_ms);
+        let loss_rate = cluster_rate.min(stripe_rate * stripes_of_file(SAMPLE_VAULT_BYTES) as f64);
         DurabilityEstimate {
             readable: self.availability(scheme, stripes_of_file(SAMPLE_FILE_BYTES)),
-            yearly_loss: -(-rate).exp_m1(),
-            ..lost
+            // This is 1 - e^(-rate), the probability of at least one loss.
+            yearly_loss: -(-loss_rate).exp_m1(),
+            ..certain_loss
         }
     }
 
     /// Returns a scheme without the shards that have no node; `None` if there are fewer than k nodes.
-    fn fitted(&self, scheme: Scheme) -> Option<Scheme> {
-        let nodes = self.nodes.len();
-        Scheme::new(scheme.k(), failures_tolerated(scheme, nodes)).ok().filter(|fitted| fitted.n() <= nodes)
+    fn narrowed_to_node_count(&self, scheme: Scheme) -> Option<Scheme> {
+        let node_count = self.nodes.len();
+        Scheme::new(scheme.k(), failures_tolerated(scheme, node_count))
+            .ok()
+            .filter(|narrowed| narrowed.n() <= node_count)
     }
 
-    /// Returns the fraction of the time for which all of `stripes` stripes can be read.
+    /// Returns the fraction of the time for which all of `stripe_count` stripes can be read.
     #[must_use]
-    pub fn availability(&self, scheme: Scheme, stripes: u64) -> f64 {
-        let Some(scheme) = self.fitted(scheme) else { return 0.0 };
-        let Layout { large, others, uptime } = self.layout(scheme);
-        let shards = scheme.n() - large.len();
-        let large = chances_by_count(large);
+    pub fn availability(&self, scheme: Scheme, stripe_count: u64) -> f64 {
+        let Some(scheme) = self.narrowed_to_node_count(scheme) else { return 0.0 };
+        let Layout { large_node_uptimes, small_node_count, small_node_uptime } = self.layout(scheme);
+        let small_holder_count = scheme.n() - large_node_uptimes.len();
+        let large_up_chances = chances_by_up_count(large_node_uptimes);
+        let small_up_chances = chances_by_up_count(vec![small_node_uptime; small_node_count]);
+
         // Sum over how many of the small nodes and how many of the large nodes are up.
-        let mut readable = 0.0;
-        for (up, chance) in chances_by_count(vec![uptime; others]).into_iter().enumerate().filter(|it| it.1 > 1e-12) {
-            // For each number below k, the probability that this many of a stripe's smaller holders are up.
-            let holders_up =
-                |there| binomial(up, there) * binomial(others - up, shards - there) / binomial(others, shards);
-            let holders_up: Vec<f64> = (0..scheme.k().min(shards + 1)).map(holders_up).collect();
-            for (large_up, large_chance) in large.iter().enumerate() {
-                let unavailable: f64 = holders_up.iter().take(scheme.k().saturating_sub(large_up)).sum();
-                readable += chance * large_chance * (1.0 - unavailable).max(0.0).powf(stripes as f64);
+        let mut availability = 0.0;
+        for (small_up_count, small_chance) in
+            small_up_chances.into_iter().enumerate().filter(|(_, chance)| *chance > 1e-12)
+        {
+            // For each number below k, the probability that this many of one stripe's small holders are up.
+            let holders_up_chances: Vec<f64> = (0..scheme.k().min(small_holder_count + 1))
+                .map(|holders_up| hypergeometric(small_node_count, small_up_count, small_holder_count, holders_up))
+                .collect();
+            for (large_up_count, large_chance) in large_up_chances.iter().enumerate() {
+                let needed_small_holders = scheme.k().saturating_sub(large_up_count);
+                let stripe_unavailability: f64 = holders_up_chances.iter().take(needed_small_holders).sum();
+                availability +=
+                    small_chance * large_chance * (1.0 - stripe_unavailability).max(0.0).powf(stripe_count as f64);
             }
         }
-        readable.min(1.0)
+        availability.min(1.0)
     }
 
-    /// Splits the nodes into the large ones, which hold a shard of every stripe, and all others.
+    /// Splits the nodes into the large ones, which hold a shard of every stripe, and the small ones.
     fn layout(&self, scheme: Scheme) -> Layout {
-        let each = self.capacity(scheme) / scheme.k() as u64;
-        let large = self.nodes.iter().take(scheme.n()).take_while(|machine| machine.capacity >= each).count();
-        let (large, others) = self.nodes.split_at(large);
+        let bytes_per_large_node = self.capacity(scheme) / scheme.k() as u64;
+        let large_count =
+            self.nodes.iter().take(scheme.n()).take_while(|node| node.capacity >= bytes_per_large_node).count();
+        let (large_nodes, small_nodes) = self.nodes.split_at(large_count);
         // The sums start just above zero, so that the divisions below are defined.
-        let mut sum = f64::MIN_POSITIVE;
-        let mut squares = f64::MIN_POSITIVE;
-        let mut up = f64::MIN_POSITIVE;
-        for machine in others {
-            let size = machine.capacity as f64;
-            sum += size;
-            squares += size * size;
-            up += size * machine.uptime;
+        let mut size_sum = f64::MIN_POSITIVE;
+        let mut squared_size_sum = f64::MIN_POSITIVE;
+        let mut weighted_uptime_sum = f64::MIN_POSITIVE;
+        for node in small_nodes {
+            let size = node.capacity as f64;
+            size_sum += size;
+            squared_size_sum += size * size;
+            weighted_uptime_sum += size * node.uptime;
         }
+        // This is the effective number of nodes (Kish's formula), which a tiny disk hardly changes.
+        let effective_count = (size_sum * size_sum / squared_size_sum).round() as usize;
         Layout {
-            // The effective number of nodes (Kish's formula), which a tiny disk hardly changes.
-            others: ((sum * sum / squares).round() as usize).clamp(scheme.n() - large.len(), MAX_MODELLED_NODES),
-            large: large.iter().map(|machine| machine.uptime).collect(),
-            uptime: up / sum,
+            large_node_uptimes: large_nodes.iter().map(|node| node.uptime).collect(),
+            small_node_count: effective_count.clamp(scheme.n() - large_count, MAX_MODELLED_NODES),
+            small_node_uptime: weighted_uptime_sum / size_sum,
         }
     }
 }
 
+/// Returns how often in a year one of `node_count` nodes fails, and `parity` others follow before the rebuild is done.
+fn annual_loss_rate(node_count: usize, parity: usize, rebuild_ms: u64) -> f64 {
+    let chance_of_failing_during_rebuild = f64::min(ANNUAL_FAILURE_RATE * rebuild_ms as f64 / YEAR_MS, 1.0);
+    let chance_that_others_follow =
+        binomial(node_count - 1, parity) * chance_of_failing_during_rebuild.powi(parity as i32);
+    node_count as f64 * ANNUAL_FAILURE_RATE * chance_that_others_follow
+}
+
 /// Returns the probabilities that none, one, two and so on of the nodes with these uptimes are up.
-fn chances_by_count(uptimes: Vec<f64>) -> Vec<f64> {
+fn chances_by_up_count(uptimes: Vec<f64>) -> Vec<f64> {
     let mut chances = vec![1.0];
     for uptime in uptimes {
-        let mut fewer = 0.0;
+        // With one more node, a count is reached if that node is down, or if it is up and one fewer was up before.
+        let mut chance_of_one_fewer = 0.0;
         chances.push(0.0);
         for chance in &mut chances {
-            let before = *chance;
-            *chance = before * (1.0 - uptime) + fewer * uptime;
-            fewer = before;
+            let old_chance = *chance;
+            *chance = old_chance * (1.0 - uptime) + chance_of_one_fewer * uptime;
+            chance_of_one_fewer = old_chance;
         }
     }
     chances
 }
 
-/// The binomial coefficient.
-fn binomial(all: usize, some: usize) -> f64 {
-    (0..some).map(|taken| all.saturating_sub(taken) as f64 / (taken + 1) as f64).product()
+/// Returns the probability that exactly `holders_up` of `holder_count` random nodes are up, if `up_count` of all
+/// `node_count` nodes are.
+fn hypergeometric(node_count: usize, up_count: usize, holder_count: usize, holders_up: usize) -> f64 {
+    binomial(up_count, holders_up) * binomial(node_count - up_count, holder_count - holders_up)
+        / binomial(node_count, holder_count)
+}
+
+/// Returns the binomial coefficient "n choose k".
+fn binomial(n: usize, k: usize) -> f64 {
+    (0..k).map(|index| n.saturating_sub(index) as f64 / (index + 1) as f64).product()
 }

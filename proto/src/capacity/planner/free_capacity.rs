@@ -1,12 +1,15 @@
 //! Computes how many bytes of files still fit into a cluster, and which nodes set that limit.
 //!
 //! A node holds at most one shard of each stripe. So a large disk is usable only as far as the other disks match it.
+//!
+//! A set of stripes is measured by its *column*: the bytes of one shard of each stripe. Those stripes occupy n columns
+//! on the disks, and hold k columns of files. A node's *weight* is the capacity by which the ring assigns it shards.
 
 use std::cmp::Reverse;
 
 use crate::human::format_size;
 use crate::id::NodeId;
-use crate::member::{MemberRecord, MemberTable};
+use crate::member::{MemberRecord, MemberTable, SignedRecord};
 use crate::placement::ring::points_of;
 use crate::stripe::Scheme;
 use crate::wire::StatusReply;
@@ -33,75 +36,88 @@ pub struct FreeCapacity {
 }
 
 impl FreeCapacity {
-    /// Computes the free capacity for a scheme. `report` returns a node's status reply; without one, its last record is
-    /// used.
-    pub fn of<'a>(table: &MemberTable, scheme: Scheme, report: impl Fn(&NodeId) -> Option<&'a StatusReply>) -> Self {
-        let staying = table.members().filter(|record| !record.leaving);
-        let mut nodes: Vec<_> =
-            staying.map(|record| (free_shard_space(record, report(&record.node())), record)).collect();
-        nodes.sort_by_key(|(free, _)| Reverse(*free));
+    /// Computes the free capacity for a scheme. `status_of` returns a node's status reply; without one, its last record
+    /// is used.
+    pub fn of<'a>(table: &MemberTable, scheme: Scheme, status_of: impl Fn(&NodeId) -> Option<&'a StatusReply>) -> Self {
+        let mut nodes = Vec::new();
+        for record in table.members().filter(|record| !record.leaving) {
+            nodes.push(NodeSpace { record, free_bytes: free_shard_space(record, status_of(&record.node())) });
+        }
+        nodes.sort_by_key(|node| Reverse(node.free_bytes));
 
-        // Both figures are the bytes of one shard of each stripe.
-        let with_ideal_placement = capacity_for_stripes(nodes.iter().map(|(free, _)| *free).collect(), 1, scheme.n());
-        let with_ring = if nodes.len() > MAX_SIMULATED_NODES {
-            with_ideal_placement
+        let ideal_column = max_column_bytes(nodes.iter().map(|node| node.free_bytes).collect(), scheme.n());
+        let column_with_ring = if nodes.len() > MAX_SIMULATED_NODES {
+            ideal_column
         } else {
             let disks = nodes
                 .iter()
-                .map(|(free, record)| RingDisk { weight: points_of(record.weight()) as f64, free: *free as f64 });
-            simulate_fill(disks.collect(), scheme.n()).min(with_ideal_placement)
+                .map(|node| RingDisk { weight: points_of(node.record.weight()) as f64, free: node.free_bytes as f64 });
+            simulate_fill(disks.collect(), scheme.n()).min(ideal_column)
         };
-        let bytes = with_ring.saturating_mul(scheme.k() as u64);
+        let bytes = column_with_ring.saturating_mul(scheme.k() as u64);
 
-        let total_free = nodes.iter().map(|(free, _)| *free as f64).sum::<f64>();
-        let is_space_wasted = with_ideal_placement as f64 * (scheme.n() as f64) < MIN_USABLE_FRACTION * total_free;
-        // The nodes that would fill up completely are the limit.
-        nodes.retain(|(free, _)| *free <= with_ideal_placement);
-        if nodes.is_empty() || !is_space_wasted {
-            return Self { bytes, limit: None };
-        }
-
-        let labels = table.names().labels();
-        let mut parts = Vec::new();
-        for (_, record) in nodes.iter().rev().take(MAX_NAMED_NODES) {
-            let on_disk = report(&record.node()).and_then(|status| status.disk_holds).unwrap_or(u64::MAX);
-            let label = labels.get(&record.node()).map_or("", String::as_str);
-            parts.push(format!("the {} of {label}", format_size(record.weight().min(on_disk))));
-        }
-        if nodes.len() > MAX_NAMED_NODES {
-            parts.push(format!("{} more", nodes.len() - MAX_NAMED_NODES));
-        }
-        let last_two = parts.split_off(parts.len().saturating_sub(2)).join(" and ");
-        parts.push(last_two);
-        Self { bytes, limit: Some(format!("{} limit the room", parts.join(", "))) }
+        let total_free = nodes.iter().map(|node| node.free_bytes as f64).sum::<f64>();
+        let is_space_wasted = ideal_column as f64 * (scheme.n() as f64) < MIN_USABLE_FRACTION * total_free;
+        // The nodes that would fill up completely are the bottleneck.
+        nodes.retain(|node| node.free_bytes <= ideal_column);
+        let has_bottleneck = is_space_wasted && !nodes.is_empty();
+        Self { bytes, limit: has_bottleneck.then(|| describe_bottleneck(table, &nodes, status_of)) }
     }
+}
+
+/// A node, and the bytes of shards that it can still take.
+struct NodeSpace<'a> {
+    record: &'a SignedRecord,
+    free_bytes: u64,
+}
+
+/// Returns a sentence that names the fullest of `nodes`, which are sorted with the most free space first.
+fn describe_bottleneck<'a>(
+    table: &MemberTable,
+    nodes: &[NodeSpace<'_>],
+    status_of: impl Fn(&NodeId) -> Option<&'a StatusReply>,
+) -> String {
+    let labels = table.names().labels();
+    let mut phrases = Vec::new();
+    for NodeSpace { record, .. } in nodes.iter().rev().take(MAX_NAMED_NODES) {
+        let physical_limit = status_of(&record.node()).and_then(|status| status.disk_holds).unwrap_or(u64::MAX);
+        let label = labels.get(&record.node()).map_or("", String::as_str);
+        phrases.push(format!("the {} of {label}", format_size(record.weight().min(physical_limit))));
+    }
+    if nodes.len() > MAX_NAMED_NODES {
+        phrases.push(format!("{} more", nodes.len() - MAX_NAMED_NODES));
+    }
+    let last_two = phrases.split_off(phrases.len().saturating_sub(2)).join(" and ");
+    phrases.push(last_two);
+    format!("{} limit the room", phrases.join(", "))
 }
 
 /// A disk as the ring sees it.
 struct RingDisk {
+    /// The number of the node's points on the ring, which is at least 64.
     weight: f64,
     free: f64,
 }
 
-/// Simulates filling the disks through the ring until fewer than `n` have space. Returns the bytes that were placed,
-/// counting one shard of each stripe.
+/// Simulates filling the disks through the ring until fewer than `n` have space. Returns the column that was placed.
 ///
 /// The ring draws disks by their weights, and skips full ones. A draw never repeats a disk, so the small disks get more
 /// than their proportion, and fill up first.
 fn simulate_fill(mut disks: Vec<RingDisk>, n: usize) -> u64 {
-    let mut placed = 0.0;
+    let mut column_bytes = 0.0;
     loop {
         disks.retain(|disk| disk.free >= 1.0);
         if disks.len() < n {
-            return f64::round(placed) as u64;
+            return f64::round(column_bytes) as u64;
         }
-        let parts = stripe_fractions(&disks, n);
-        let until_full = |(disk, part): (&RingDisk, &f64)| disk.free / part;
-        let step = disks.iter().zip(&parts).map(until_full).fold(f64::INFINITY, f64::min);
-        for (disk, part) in disks.iter_mut().zip(&parts) {
-            disk.free = (until_full((disk, part)) - step) * part;
+        let fractions = stripe_fractions(&disks, n);
+        let column_until_full = |(disk, fraction): (&RingDisk, &f64)| disk.free / fraction;
+        // Advance to the moment at which the next disk is full.
+        let step = disks.iter().zip(&fractions).map(column_until_full).fold(f64::INFINITY, f64::min);
+        for (disk, fraction) in disks.iter_mut().zip(&fractions) {
+            disk.free = (column_until_full((disk, fraction)) - step) * fraction;
         }
-        placed += step;
+        column_bytes += step;
     }
 }
 
@@ -109,19 +125,20 @@ fn simulate_fill(mut disks: Vec<RingDisk>, n: usize) -> u64 {
 /// drawing without replacement: each disk is drawn at a random time, at the rate of its weight, and the draw ends at
 /// the time when `n` disks are expected to have been drawn.
 fn stripe_fractions(disks: &[RingDisk], n: usize) -> Vec<f64> {
-    let parts = |time: f64| disks.iter().map(move |disk| -(-disk.weight * time).exp_m1());
-    // Find that time by bisection. No weight is below 64, so every disk has appeared by the time 1.
+    // A disk has been drawn by a given time with the probability 1 - e^(-weight * time).
+    let chances_by = |time: f64| disks.iter().map(move |disk| -(-disk.weight * time).exp_m1());
+    // Find the end of the draw by bisection. No weight is below 64, so every disk has been drawn by the time 1.
     let mut early = 0.0;
     let mut late = 1.0;
     for _ in 0..48 {
         let middle = f64::midpoint(early, late);
-        if parts(middle).sum::<f64>() <= n as f64 {
+        if chances_by(middle).sum::<f64>() <= n as f64 {
             early = middle;
         } else {
             late = middle;
         }
     }
-    parts(late).collect()
+    chances_by(late).collect()
 }
 
 /// Whether `stored` bytes of shards fit on nodes with these `capacities`, if each stripe has `n` shards. A stripe that
@@ -132,10 +149,11 @@ fn stripe_fractions(disks: &[RingDisk], n: usize) -> Vec<f64> {
 pub fn shards_fit(capacities: impl IntoIterator<Item = u64>, n: usize, stored: u64) -> bool {
     let capacities = Vec::from_iter(capacities);
     let width = n.min(capacities.len());
-    capacity_for_stripes(capacities, n, width) / 10 * 9 >= stored
+    let fitting_bytes = max_column_bytes(capacities, width).saturating_mul(n as u64);
+    fitting_bytes / 10 * 9 >= stored
 }
 
-/// Returns the bytes of an offer that a node fills with shards.
+/// Returns how many of the bytes that a node offers can hold shards.
 pub(crate) fn shard_space(offered: u64) -> u64 {
     offered - LOG_RESERVE.min(offered / 10)
 }
@@ -149,21 +167,32 @@ pub fn free_shard_space(record: &MemberRecord, report: Option<&StatusReply>) -> 
         Some(status) if status.full || status.leaving => 0,
         Some(status) => {
             // Shards in the trash occupy space, except for those that may be deleted already.
-            let taken = status.used.saturating_add(status.trash.saturating_sub(status.trash_ready));
-            let on_disk = status.disk_holds.map_or(u64::MAX, shard_space);
-            shard_space(record.capacity).min(on_disk).saturating_sub(taken).min(by_record)
+            let occupied_bytes = status.used.saturating_add(status.trash.saturating_sub(status.trash_ready));
+            // The physical disk may hold less than the node offers.
+            let physical_limit = status.disk_holds.map_or(u64::MAX, shard_space);
+            shard_space(record.capacity).min(physical_limit).saturating_sub(occupied_bytes).min(by_record)
         }
     }
 }
 
 /// Returns the bytes of files that fit into the nodes' `free` space, if each stripe of `k` data shards needs `n` nodes.
 #[must_use]
-pub fn capacity_for_stripes(mut free: Vec<u64>, k: usize, n: usize) -> u64 {
+pub fn capacity_for_stripes(free: Vec<u64>, k: usize, n: usize) -> u64 {
+    max_column_bytes(free, n).saturating_mul(k as u64)
+}
+
+/// Returns the largest column that fits into the nodes' `free` space, if each stripe needs `n` nodes.
+///
+/// For example, take disks of 10, 2 and 2 TB, and n = 2. All three could hold a column of 14 / 2 = 7 TB. But the
+/// largest takes only one shard of each stripe, so the others must hold a whole column, which limits it to 4 TB.
+pub(crate) fn max_column_bytes(mut free: Vec<u64>, n: usize) -> u64 {
     free.sort_unstable_by(|left, right| right.cmp(left));
-    // For each number of largest nodes, those take at most one shard of each stripe, and the others must hold the
-    // remaining shards. The tightest of these bounds is the capacity.
-    let bounds = (0..n).map(|large| free.iter().skip(large).copied().fold(0, u64::saturating_add) / (n - large) as u64);
-    bounds.min().unwrap_or(0).saturating_mul(k as u64)
+    // The largest nodes take at most one column each, and the others must hold the remaining columns.
+    let bound_without_largest = |large_count: usize| {
+        let free_on_others = free.iter().skip(large_count).copied().fold(0, u64::saturating_add);
+        free_on_others / (n - large_count) as u64
+    };
+    (0..n).map(bound_without_largest).min().unwrap_or(0)
 }
 
 #[cfg(test)]

@@ -97,13 +97,16 @@ fn the_odds_count_the_days_that_terabytes_take_over_home_lines() {
     let club = SchemePlanner::of_equals(4, 0.8);
     let scheme = of("2+2");
     let found = |stored, rates: &[u64]| {
-        let odds = club.estimate_with_rebuild(scheme, club.work_ms(scheme, stored, rates.iter().copied()), 0);
+        let odds = club.estimate_with_rebuild(scheme, club.transfer_time_ms(scheme, stored, rates.iter().copied()), 0);
         (odds.rebuild_ms / 86_400_000, (1e-1 / odds.yearly_loss).round())
     };
     assert_eq!(found(1 << 30, &[]), (34, 68.0));
     assert_eq!(found(4_000_000_000_000, &[0, 0]), (51, 29.0));
     assert_eq!(found(4_000_000_000_000, &[0, 1, 20_000_000, u64::MAX]), (35, 63.0));
-    assert!(club.estimate_with_rebuild(scheme, club.work_ms(scheme, u64::MAX, [1].into_iter()), 0).yearly_loss > 0.9);
+    assert!(
+        club.estimate_with_rebuild(scheme, club.transfer_time_ms(scheme, u64::MAX, [1].into_iter()), 0).yearly_loss
+            > 0.9
+    );
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //!
 //! The key is a position on the ring, such as a stripe's id, and the walk visits the nodes' virtual *points* from
 //! there. To spread a stripe over *zones* (failure domains), the walk makes three passes. The first takes at most
-//! `zone_cap` nodes of each zone, the second at most `zone_limit`, and the third all that remain.
+//! `preferred_per_zone` nodes of each zone, the second at most `max_per_zone`, and the third all that remain.
 
 use std::collections::VecDeque;
 
@@ -15,8 +15,8 @@ pub struct PreferenceList<'a> {
     ring: &'a Ring,
     /// The first point at or after the key's position.
     start: usize,
-    zone_cap: usize,
-    zone_limit: usize,
+    preferred_per_zone: usize,
+    max_per_zone: usize,
     /// Restricts the walk to these nodes.
     among: Option<&'a PresentNodes>,
 }
@@ -64,8 +64,8 @@ impl Ring {
 }
 
 impl<'a> PreferenceList<'a> {
-    pub(crate) fn new(ring: &'a Ring, start: usize, zone_cap: usize, zone_limit: usize) -> Self {
-        Self { ring, start, zone_cap, zone_limit, among: None }
+    pub(crate) fn new(ring: &'a Ring, start: usize, preferred_per_zone: usize, max_per_zone: usize) -> Self {
+        Self { ring, start, preferred_per_zone, max_per_zone, among: None }
     }
 
     /// Restricts the list as if only the `present` nodes were on the ring. A fallback node moves up for each absent
@@ -164,15 +164,15 @@ impl<'a> PreferenceIter<'a> {
             skipped: Vec::new(),
         };
         // No node has been taken yet.
-        steps.eligible = if walk.zone_cap > 0 { walk.len() } else { 0 };
+        steps.eligible = if walk.preferred_per_zone > 0 { walk.len() } else { 0 };
         steps
     }
 
     /// Most nodes of a zone in this pass.
     fn limit(&self) -> usize {
         match self.pass {
-            Pass::Spread => self.walk.zone_cap,
-            Pass::Crowded => self.walk.zone_limit,
+            Pass::Spread => self.walk.preferred_per_zone,
+            Pass::Crowded => self.walk.max_per_zone,
             Pass::Rest => usize::MAX,
         }
     }

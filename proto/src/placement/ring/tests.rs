@@ -277,7 +277,7 @@ proptest! {
         let old = Arc::new(Ring::new(entries(&before)));
         let (new, fresh) = (Ring::rebuild_if_changed(&old, entries(&after)), Ring::new(entries(&after)));
         prop_assert_eq!(&new.points, &fresh.points);
-        prop_assert_eq!((&new.nodes, &new.zones, &new.weights), (&fresh.nodes, &fresh.zones, &fresh.weights));
+        prop_assert_eq!((&new.nodes, &new.zones, &new.point_counts), (&fresh.nodes, &fresh.zones, &fresh.point_counts));
         prop_assert_eq!(Arc::ptr_eq(&new, &old), old.entries_digest == fresh.entries_digest);
     }
 }

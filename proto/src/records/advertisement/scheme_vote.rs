@@ -2,21 +2,23 @@
 //! entry of the member table.
 //!
 //! The module `capacity::cluster` casts and counts these votes. A vote names the ring that it applies to, and remembers
-//! the decision for the previous ring, so that a scheme comes back when a lost node does.
+//! the decision for the previous ring, so that a scheme comes back when a lost node does. For example, four nodes use
+//! 2+2, one is lost and the scheme narrows to 1+2, then the node returns and 2+2 applies again.
 
 use crate::encoding::{Decoder, Encoder};
 use crate::stripe::Scheme;
 
-/// The capacity that a small cluster keeps free for the copies that it will add once more nodes join.
+/// The capacity that a small cluster keeps free. Up to three nodes store plain copies instead of an erasure code, and
+/// add a copy for each node that joins, so the same files will need more space later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum CapacityReserve {
     /// Nothing is kept free.
     None = 0,
-    /// Three or more nodes store two copies, and keep space free for a third.
+    /// A third node has joined, but the scheme has stayed at two copies. The space for a third copy stays free.
     Kept = 1,
-    /// A lone founder keeps space for a second copy only, having stored too much for three.
+    /// The cluster has only its first node, which has stored too much for three copies, and keeps space for two.
     ForTwo = 2,
-    /// One or two nodes keep space for three copies.
+    /// The cluster has one or two nodes, and keeps space for three copies.
     ForThree = 3,
 }
 
@@ -42,7 +44,8 @@ pub struct SchemeVote {
     pub(crate) current: RingDecision,
     /// The decision that applied before the ring last changed.
     pub(crate) former: Option<RingDecision>,
-    /// The number of the newest manual choice of a scheme that the node has seen, or 0.
+    /// People can also choose a scheme by hand, and those choices are numbered. This is the newest number that the node
+    /// has seen, or 0.
     pub(crate) choice: u64,
 }
 
@@ -82,6 +85,7 @@ impl SchemeVote {
     pub(super) fn decode(decoder: &mut Decoder<'_>) -> Option<Self> {
         let decision = SchemeDecision::decode(decoder)?;
         let choice = decoder.u64("choice").ok()?;
+        // Skip the two filler words.
         decoder.u64("promised").ok()?;
         decoder.u64("given").ok()?;
         let ring = decoder.u64("ring").unwrap_or(0);

@@ -1,6 +1,7 @@
-//! Makes changing a vault policy a compare-and-swap, by single-decree Paxos with the policy's *rank* as the ballot. The
-//! rank has the *epoch* (the generation of the vault's encryption keys) in its upper half, and the policy's number in
-//! its lower.
+//! Makes changing a vault policy a compare-and-swap, by single-decree Paxos with the policy's *rank* as the ballot.
+//!
+//! A policy's content is its `PolicyTerms`, and its *issuer* is the device on which the owner changes it. The rank has
+//! the *epoch* (the generation of the vault's encryption keys) in its upper half, and the policy's number in its lower.
 //!
 //! The issuer first asks a quorum of the vault's head replicas to promise the new rank. A replica agrees if it has
 //! promised only lower ranks, and returns its own policy. If none of those policies is newer than the issuer's, the
@@ -31,7 +32,7 @@ impl RankPromise {
     /// The encoded length, in bytes.
     pub const LEN: usize = 2 + ID_LEN + 8 + SIGNATURE_LEN;
 
-    /// Decodes a promise and verifies its signature.
+    /// Decodes a request and verifies its signature.
     pub fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
         let mut decoder = signed_part(bytes, "promise")?;
         decoder.version("promise", VAULT_POLICY_VERSION)?;
@@ -48,12 +49,19 @@ impl PolicyTerms {
         u64::from(self.epoch) << 32 | u64::from(self.number)
     }
 
-    /// Raises the rank of these terms above their own and the `promised` one. If the terms `has_new_keys`, they get an
-    /// epoch beyond the promised one too, because a failed attempt may have given that epoch's secret to the very
-    /// device that is now being revoked.
-    pub fn advance_past(&mut self, promised: u64, has_new_keys: bool) {
-        self.number = self.number.max(promised as u32).saturating_add(1);
-        self.epoch = self.epoch.max((promised >> 32) as u16).saturating_add(has_new_keys.into());
+    /// Raises the rank of these terms above both their present rank and `promised_rank`, which a replica has promised.
+    ///
+    /// Terms with new keys also get a higher epoch than both, because a failed attempt may have given the promised
+    /// epoch's secret to the very device that is now being revoked. For example, terms with epoch 2 and number 5 meet a
+    /// promise for epoch 3 and number 7. They get the number 8, and the epoch 4 with new keys or 3 without.
+    pub fn advance_past(&mut self, promised_rank: u64, has_new_keys: bool) {
+        let promised_epoch = (promised_rank >> 32) as u16;
+        let promised_number = promised_rank as u32;
+        self.number = self.number.max(promised_number).saturating_add(1);
+        self.epoch = self.epoch.max(promised_epoch);
+        if has_new_keys {
+            self.epoch = self.epoch.saturating_add(1);
+        }
     }
 
     /// Signs the request that replicas promise the rank of these terms.

@@ -42,7 +42,7 @@ impl History<'_> {
     /// The members with a machine, each with its share.
     fn shares(&self) -> BTreeMap<String, f64> {
         let zones = self.model.ring().map(|(disk, _)| &disk.profile.zone);
-        zones.map(|zone| (zone.clone(), self.model.whole_share(zone))).collect()
+        zones.map(|zone| (zone.clone(), self.model.limits().fully_earned_share(zone))).collect()
     }
 
     fn taken(&self, member: &str) -> f64 {
@@ -59,7 +59,7 @@ impl History<'_> {
         let disks = self.model.disks();
         let part = taken.values().sum::<f64>() / disks.total() as f64;
         for (node, machine) in &mut self.model.nodes {
-            machine.held = (part * disks.usable(node) as f64) as u64;
+            machine.stored_bytes = (part * disks.usable(node) as f64) as u64;
         }
     }
 

@@ -8,13 +8,13 @@ use std::arch::x86_64::{
 };
 
 use super::CodingMatrix;
-use super::factors::HALVES;
+use super::factors::NIBBLE_TABLES;
 use super::fused::{self, Vectors};
 
 /// The output shards that are computed in one pass, and the vectors of each that are kept in registers. They take 8 of
 /// the 16 registers; an input takes 4, and the rest are for intermediate products.
 pub(super) const OUTPUTS: usize = 4;
-const LANES: usize = 2;
+const VECTORS_PER_STEP: usize = 2;
 
 /// Proof that this processor has the instructions; only [`detect`](Self::detect) makes one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,17 +34,18 @@ impl Avx2 {
 
 #[target_feature(enable = "avx2")]
 fn combine(vectors: Avx2, rows: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
-    fused::combine::<Avx2, OUTPUTS, LANES, LANES>(vectors, rows, inputs, outputs);
+    // A step has the same length for every size of group.
+    fused::combine::<Avx2, OUTPUTS, VECTORS_PER_STEP, VECTORS_PER_STEP>(vectors, rows, inputs, outputs);
 }
 
 /// The low and the high nibbles of all bytes, or the tables for them.
-type Pair = (__m256i, __m256i);
+type Nibbles = (__m256i, __m256i);
 
 impl Vectors for Avx2 {
     const LEN: usize = 32;
     type Vector = __m256i;
-    type Parts = Pair;
-    type Factor = Pair;
+    type Parts = Nibbles;
+    type Factor = Nibbles;
 
     #[inline(always)]
     fn zero(self) -> __m256i {
@@ -67,28 +68,28 @@ impl Vectors for Avx2 {
     }
 
     #[inline(always)]
-    fn parts(self, vector: __m256i) -> Pair {
+    fn parts(self, vector: __m256i) -> Nibbles {
         // SAFETY: `self` proves that the CPU has the instructions.
         unsafe {
-            let half = _mm256_set1_epi8(15);
-            (_mm256_and_si256(vector, half), _mm256_and_si256(_mm256_srli_epi64::<4>(vector), half))
+            let nibble_mask = _mm256_set1_epi8(15);
+            (_mm256_and_si256(vector, nibble_mask), _mm256_and_si256(_mm256_srli_epi64::<4>(vector), nibble_mask))
         }
     }
 
     #[inline(always)]
-    fn factor(self, coefficient: u8) -> Pair {
-        let halves = &HALVES[usize::from(coefficient)];
+    fn factor(self, coefficient: u8) -> Nibbles {
+        let tables = &NIBBLE_TABLES[usize::from(coefficient)];
         // SAFETY: `self` proves that the CPU has the instructions; both tables have 16 bytes.
         unsafe {
             (
-                _mm256_broadcastsi128_si256(_mm_loadu_si128(halves.low.as_ptr().cast())),
-                _mm256_broadcastsi128_si256(_mm_loadu_si128(halves.high.as_ptr().cast())),
+                _mm256_broadcastsi128_si256(_mm_loadu_si128(tables.low.as_ptr().cast())),
+                _mm256_broadcastsi128_si256(_mm_loadu_si128(tables.high.as_ptr().cast())),
             )
         }
     }
 
     #[inline(always)]
-    fn add_product(self, sum: __m256i, factor: Pair, parts: Pair) -> __m256i {
+    fn add_product(self, sum: __m256i, factor: Nibbles, parts: Nibbles) -> __m256i {
         // SAFETY: `self` proves that the CPU has the instructions.
         unsafe {
             let low = _mm256_shuffle_epi8(factor.0, parts.0);

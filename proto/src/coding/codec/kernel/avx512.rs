@@ -11,11 +11,13 @@ use super::CodingMatrix;
 use super::factors::MATRICES;
 use super::fused::{self, Vectors};
 
-/// The most output shards that are computed in one pass. Up to 4 outputs keep `LANES` vectors each in registers, and 5
-/// or 6 keep `FEW`. That takes at most 16 or 18 of the 32 registers, and two inputs take another 8 or 6.
+/// The most output shards that are computed in one pass.
 pub(super) const OUTPUTS: usize = 6;
-const LANES: usize = 4;
-const FEW: usize = 3;
+/// The vectors of each output that stay in registers in a pass with up to 4 outputs. That takes 4 × 4 of the 32
+/// registers, and two inputs take another 2 × 4.
+const VECTORS_PER_STEP: usize = 4;
+/// The same in a pass with 5 or 6 outputs. That takes 6 × 3 registers, and two inputs take another 2 × 3.
+const VECTORS_IN_WIDE_GROUP: usize = 3;
 
 /// Proof that this processor has the instructions; only [`detect`](Self::detect) makes one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,15 +29,15 @@ impl GfniAvx512 {
     }
 
     /// See [`CodingMatrix::combine`].
-    pub(super) fn combine(self, rows: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
+    pub(super) fn combine(self, matrix: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
         // SAFETY: `self` proves that the CPU has the instructions.
-        unsafe { combine(self, rows, inputs, outputs) }
+        unsafe { combine(self, matrix, inputs, outputs) }
     }
 }
 
 #[target_feature(enable = "avx512f,gfni")]
-fn combine(vectors: GfniAvx512, rows: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
-    fused::combine::<GfniAvx512, OUTPUTS, LANES, FEW>(vectors, rows, inputs, outputs);
+fn combine(vectors: GfniAvx512, matrix: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
+    fused::combine::<GfniAvx512, OUTPUTS, VECTORS_PER_STEP, VECTORS_IN_WIDE_GROUP>(vectors, matrix, inputs, outputs);
 }
 
 impl Vectors for GfniAvx512 {
@@ -64,6 +66,7 @@ impl Vectors for GfniAvx512 {
         unsafe { _mm512_storeu_si512(bytes.as_mut_ptr().cast(), vector) }
     }
 
+    /// Other kernels split each byte into nibbles here, but GFNI multiplies whole bytes.
     #[inline(always)]
     fn parts(self, vector: __m512i) -> __m512i {
         vector
@@ -81,17 +84,18 @@ impl Vectors for GfniAvx512 {
         unsafe { _mm512_xor_si512(sum, _mm512_gf2p8affine_epi64_epi8::<0>(parts, factor)) }
     }
 
-    const TWO: bool = true;
+    /// AVX-512 has an XOR of three vectors, which adds two products in one instruction.
+    const ADDS_PAIRS: bool = true;
 
     #[inline(always)]
-    fn add_two(self, sum: __m512i, factors: (__m512i, __m512i), parts: (__m512i, __m512i)) -> __m512i {
+    fn add_two_products(self, sum: __m512i, factors: (__m512i, __m512i), parts: (__m512i, __m512i)) -> __m512i {
         /// The truth table of the XOR of three bits.
-        const SUM: i32 = 0x96;
+        const THREE_WAY_XOR: i32 = 0x96;
         // SAFETY: `self` proves that the CPU has the instructions.
         unsafe {
-            let one = _mm512_gf2p8affine_epi64_epi8::<0>(parts.0, factors.0);
-            let other = _mm512_gf2p8affine_epi64_epi8::<0>(parts.1, factors.1);
-            _mm512_ternarylogic_epi64::<SUM>(sum, one, other)
+            let first_product = _mm512_gf2p8affine_epi64_epi8::<0>(parts.0, factors.0);
+            let second_product = _mm512_gf2p8affine_epi64_epi8::<0>(parts.1, factors.1);
+            _mm512_ternarylogic_epi64::<THREE_WAY_XOR>(sum, first_product, second_product)
         }
     }
 }

@@ -18,12 +18,12 @@ pub(super) static MATRICES: [u64; 256] = {
         let mut product = coefficient as u8;
         // `product` is the coefficient's product with the byte whose only bit is `bit`: the matrix's column.
         while bit < 8 {
-            let mut place = 0;
-            while place < 8 {
-                if product >> place & 1 == 1 {
-                    matrix |= 1 << ((7 - place) * 8 + bit);
+            let mut row = 0;
+            while row < 8 {
+                if product >> row & 1 == 1 {
+                    matrix |= 1 << ((7 - row) * 8 + bit);
                 }
-                place += 1;
+                row += 1;
             }
             product = double(product);
             bit += 1;
@@ -36,15 +36,15 @@ pub(super) static MATRICES: [u64; 256] = {
 
 /// The nibble tables of each coefficient. A byte's product is the sum of its two nibbles' products, and a byte shuffle
 /// looks up 16 or more of them at once.
-pub(super) static HALVES: [Halves; 256] = {
-    let mut tables = [Halves { low: [0; 16], high: [0; 16] }; 256];
+pub(super) static NIBBLE_TABLES: [NibbleTables; 256] = {
+    let mut tables = [NibbleTables { low: [0; 16], high: [0; 16] }; 256];
     let mut coefficient = 0;
     while coefficient < 256 {
-        let mut half = 0;
-        while half < 16 {
-            tables[coefficient].low[half] = product(coefficient as u8, half as u8);
-            tables[coefficient].high[half] = product(coefficient as u8, (half as u8) << 4);
-            half += 1;
+        let mut nibble = 0;
+        while nibble < 16 {
+            tables[coefficient].low[nibble] = product(coefficient as u8, nibble as u8);
+            tables[coefficient].high[nibble] = product(coefficient as u8, (nibble as u8) << 4);
+            nibble += 1;
         }
         coefficient += 1;
     }
@@ -54,7 +54,7 @@ pub(super) static HALVES: [Halves; 256] = {
 /// One coefficient's tables, within one cache line.
 #[derive(Clone, Copy)]
 #[repr(C, align(32))]
-pub(super) struct Halves {
+pub(super) struct NibbleTables {
     /// The products with 0 to 15.
     pub(super) low: [u8; 16],
     /// The products with 0, 16, 32 and so on up to 240.
@@ -85,15 +85,15 @@ const fn product(coefficient: u8, byte: u8) -> u8 {
 mod tests {
     use reed_solomon_erasure::galois_8;
 
-    use super::{HALVES, MATRICES};
+    use super::{MATRICES, NIBBLE_TABLES};
 
     #[test]
     fn every_product_is_the_crates() {
         for coefficient in 0..=255u8 {
             for byte in 0..=255u8 {
                 let expected = galois_8::mul(coefficient, byte);
-                let halves = &HALVES[usize::from(coefficient)];
-                assert_eq!(halves.low[usize::from(byte & 15)] ^ halves.high[usize::from(byte >> 4)], expected);
+                let tables = &NIBBLE_TABLES[usize::from(coefficient)];
+                assert_eq!(tables.low[usize::from(byte & 15)] ^ tables.high[usize::from(byte >> 4)], expected);
                 let rows = MATRICES[usize::from(coefficient)].to_be_bytes();
                 let bits = rows.iter().enumerate().map(|(bit, row)| (((row & byte).count_ones() & 1) as u8) << bit);
                 assert_eq!(bits.sum::<u8>(), expected);

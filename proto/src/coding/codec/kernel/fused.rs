@@ -5,13 +5,13 @@
 //! several outputs, and each output is stored once. A block's outputs are all computed while its inputs are in the
 //! cache. The loop has no `unsafe`, and is compiled once per instruction set.
 
-use super::portable::combine_few;
+use super::portable::combine_short_shards;
 use super::{CodingMatrix, Group};
 
 /// Bytes of each shard per block. On a Zen 4 with GFNI and AVX-512, 4 KiB was up to a sixth slower from memory. So was
 /// 32 KiB for 29+51, whose block overflows the L2 cache. Prefetching inputs 384 to 2,048 bytes ahead cost up to a
 /// quarter of the speed with few shards and changed little with many: the hardware prefetcher is enough.
-const BLOCK: usize = 16 << 10;
+const BLOCK_BYTES: usize = 16 << 10;
 
 /// The vector operations of one instruction set. A value of the type is the proof that this processor has them.
 pub(super) trait Vectors: Copy {
@@ -38,10 +38,10 @@ pub(super) trait Vectors: Copy {
     fn add_product(self, sum: Self::Vector, factor: Self::Factor, parts: Self::Parts) -> Self::Vector;
 
     /// Whether adding two products at once is faster, and worth the registers for two inputs.
-    const TWO: bool = false;
+    const ADDS_PAIRS: bool = false;
     /// Adds two products to `sum`.
     #[inline(always)]
-    fn add_two(
+    fn add_two_products(
         self,
         sum: Self::Vector,
         factors: (Self::Factor, Self::Factor),
@@ -51,57 +51,74 @@ pub(super) trait Vectors: Copy {
     }
 }
 
-/// See [`CodingMatrix::combine`]. A group has up to `OUTPUTS` outputs. Each keeps `LANES` vectors in registers, or
-/// `FEW` (at most `LANES`) in groups of 5 or 6.
+/// Computes each output `o` as the sum of `matrix[o][i] * inputs[i]` over all inputs `i`.
+///
+/// A group has up to `MAX_OUTPUTS` outputs. One step computes `VECTORS_PER_STEP` vectors of each. Groups of 5 or 6
+/// would run out of registers, so they compute only `VECTORS_IN_WIDE_GROUP`, which must not be more.
 ///
 /// The caller must be compiled for the instruction set. Everything is inlined into it, so nothing here is a closure.
 #[inline(always)]
-pub(super) fn combine<V: Vectors, const OUTPUTS: usize, const LANES: usize, const FEW: usize>(
+pub(super) fn combine<
+    V: Vectors,
+    const MAX_OUTPUTS: usize,
+    const VECTORS_PER_STEP: usize,
+    const VECTORS_IN_WIDE_GROUP: usize,
+>(
     vectors: V,
-    rows: &CodingMatrix,
+    matrix: &CodingMatrix,
     inputs: &[&[u8]],
     outputs: &mut [&mut [u8]],
 ) {
     let Some(first) = inputs.first() else { return };
-    if first.len() >= V::LEN * LANES {
-        blocks::<V, OUTPUTS, LANES, FEW>(vectors, rows, inputs, outputs);
+    if first.len() >= V::LEN * VECTORS_PER_STEP {
+        multiply_blocks::<V, MAX_OUTPUTS, VECTORS_PER_STEP, VECTORS_IN_WIDE_GROUP>(vectors, matrix, inputs, outputs);
     } else if first.len() >= V::LEN {
-        blocks::<V, OUTPUTS, 1, 1>(vectors, rows, inputs, outputs);
+        multiply_blocks::<V, MAX_OUTPUTS, 1, 1>(vectors, matrix, inputs, outputs);
     } else {
-        combine_few(rows, inputs, outputs);
+        // The shards are shorter than one vector.
+        combine_short_shards(matrix, inputs, outputs);
     }
 }
 
-/// Computes all outputs, block by block. The shards must be at least `LANES` vectors long.
+/// Computes all outputs, block by block. The shards must be at least `VECTORS_PER_STEP` vectors long.
 #[inline(always)]
-fn blocks<V: Vectors, const OUTPUTS: usize, const LANES: usize, const FEW: usize>(
+fn multiply_blocks<
+    V: Vectors,
+    const MAX_OUTPUTS: usize,
+    const VECTORS_PER_STEP: usize,
+    const VECTORS_IN_WIDE_GROUP: usize,
+>(
     vectors: V,
-    rows: &CodingMatrix,
+    matrix: &CodingMatrix,
     inputs: &[&[u8]],
     outputs: &mut [&mut [u8]],
 ) {
     let len = inputs[0].len();
     // A short first block aligns the later ones, provided that shards are a whole number of vectors apart.
-    let skew = inputs[0].as_ptr().align_offset(V::LEN).min(V::LEN);
+    let bytes_to_alignment = inputs[0].as_ptr().align_offset(V::LEN).min(V::LEN);
     let mut start = 0;
-    let mut end = if skew > 0 { skew } else { BLOCK };
+    let mut end = if bytes_to_alignment > 0 { bytes_to_alignment } else { BLOCK_BYTES };
     while start < len {
-        let mut rest = &mut outputs[..];
-        for group in &rows.groups {
-            let (now, later) = rest.split_at_mut(group.outputs);
+        let mut remaining_outputs = &mut outputs[..];
+        for group in &matrix.groups {
+            let (group_outputs, later_outputs) = remaining_outputs.split_at_mut(group.outputs);
             let block = InputBlock { inputs, start, end: end.min(len) };
             match group.outputs {
-                1 => block.group::<V, 1, LANES>(vectors, group, now),
-                2 if OUTPUTS >= 2 => block.group::<V, 2, LANES>(vectors, group, now),
-                3 if OUTPUTS >= 3 => block.group::<V, 3, LANES>(vectors, group, now),
-                4 if OUTPUTS >= 4 => block.group::<V, 4, LANES>(vectors, group, now),
-                5 if OUTPUTS >= 5 => block.group::<V, 5, FEW>(vectors, group, now),
-                6 if OUTPUTS >= 6 => block.group::<V, 6, FEW>(vectors, group, now),
-                _ => unreachable!("groups have at most {OUTPUTS} outputs"),
+                1 => block.multiply_group::<V, 1, VECTORS_PER_STEP>(vectors, group, group_outputs),
+                2 if MAX_OUTPUTS >= 2 => block.multiply_group::<V, 2, VECTORS_PER_STEP>(vectors, group, group_outputs),
+                3 if MAX_OUTPUTS >= 3 => block.multiply_group::<V, 3, VECTORS_PER_STEP>(vectors, group, group_outputs),
+                4 if MAX_OUTPUTS >= 4 => block.multiply_group::<V, 4, VECTORS_PER_STEP>(vectors, group, group_outputs),
+                5 if MAX_OUTPUTS >= 5 => {
+                    block.multiply_group::<V, 5, VECTORS_IN_WIDE_GROUP>(vectors, group, group_outputs)
+                }
+                6 if MAX_OUTPUTS >= 6 => {
+                    block.multiply_group::<V, 6, VECTORS_IN_WIDE_GROUP>(vectors, group, group_outputs)
+                }
+                _ => unreachable!("groups have at most {MAX_OUTPUTS} outputs"),
             }
-            rest = later;
+            remaining_outputs = later_outputs;
         }
-        (start, end) = (end, end + BLOCK);
+        (start, end) = (end, end + BLOCK_BYTES);
     }
 }
 
@@ -113,65 +130,73 @@ struct InputBlock<'a> {
 }
 
 impl InputBlock<'_> {
-    /// Computes this block of a group's outputs, in steps of `LANES` vectors. A step may cross the block's end. One
-    /// that would cross the shard's end starts earlier and recomputes some bytes.
+    /// Computes this block of a group's outputs, in steps of `VECTORS_PER_STEP` vectors. A step may cross the block's
+    /// end. One that would cross the shard's end starts earlier and recomputes some bytes.
     #[inline(always)]
-    fn group<V: Vectors, const OUTPUTS: usize, const LANES: usize>(
+    fn multiply_group<V: Vectors, const OUTPUTS: usize, const VECTORS_PER_STEP: usize>(
         &self,
         vectors: V,
         group: &Group,
         outputs: &mut [&mut [u8]],
     ) {
-        let step = V::LEN * LANES;
-        let last = self.inputs[0].len() - step;
-        let (coefficients, _) = group.coefficients.as_chunks::<OUTPUTS>();
-        let mut next = self.start;
-        while next < self.end {
-            let at = next.min(last);
-            let mut sums = [[vectors.zero(); LANES]; OUTPUTS];
-            let mut inputs = self.inputs;
-            let mut factors = coefficients;
-            if V::TWO {
-                let (input_pairs, input_last) = inputs.as_chunks::<2>();
-                let (factor_pairs, factor_last) = factors.as_chunks::<2>();
-                for ([one, other], [one_factors, other_factors]) in input_pairs.iter().zip(factor_pairs) {
-                    let one: [_; LANES] = load(vectors, one, at);
-                    let other: [_; LANES] = load(vectors, other, at);
-                    for ((sums, &factor), &other_factor) in sums.iter_mut().zip(one_factors).zip(other_factors) {
-                        let factors = (vectors.factor(factor), vectors.factor(other_factor));
-                        for ((sum, &part), &other_part) in sums.iter_mut().zip(&one).zip(&other) {
-                            *sum = vectors.add_two(*sum, factors, (part, other_part));
+        let step_len = V::LEN * VECTORS_PER_STEP;
+        let last_step_offset = self.inputs[0].len() - step_len;
+        // The group has one row of coefficients for each input, with one coefficient for each output.
+        let (all_rows, _) = group.coefficients.as_chunks::<OUTPUTS>();
+        let mut next_offset = self.start;
+        while next_offset < self.end {
+            let offset = next_offset.min(last_step_offset);
+            let mut sums = [[vectors.zero(); VECTORS_PER_STEP]; OUTPUTS];
+            let mut unpaired_inputs = self.inputs;
+            let mut unpaired_rows = all_rows;
+            if V::ADDS_PAIRS {
+                let (input_pairs, odd_input) = unpaired_inputs.as_chunks::<2>();
+                let (row_pairs, odd_row) = unpaired_rows.as_chunks::<2>();
+                for ([first_input, second_input], [first_row, second_row]) in input_pairs.iter().zip(row_pairs) {
+                    let first_parts: [_; VECTORS_PER_STEP] = load(vectors, first_input, offset);
+                    let second_parts: [_; VECTORS_PER_STEP] = load(vectors, second_input, offset);
+                    for ((output_sums, &first_coefficient), &second_coefficient) in
+                        sums.iter_mut().zip(first_row).zip(second_row)
+                    {
+                        let factors = (vectors.factor(first_coefficient), vectors.factor(second_coefficient));
+                        for ((sum, &first), &second) in output_sums.iter_mut().zip(&first_parts).zip(&second_parts) {
+                            *sum = vectors.add_two_products(*sum, factors, (first, second));
                         }
                     }
                 }
-                (inputs, factors) = (input_last, factor_last);
+                (unpaired_inputs, unpaired_rows) = (odd_input, odd_row);
             }
-            for (input, factors) in inputs.iter().zip(factors) {
-                let parts: [_; LANES] = load(vectors, input, at);
-                for (sums, &factor) in sums.iter_mut().zip(factors) {
-                    let factor = vectors.factor(factor);
-                    for (sum, &part) in sums.iter_mut().zip(&parts) {
+            // Add the remaining inputs one at a time.
+            for (input, row) in unpaired_inputs.iter().zip(unpaired_rows) {
+                let parts: [_; VECTORS_PER_STEP] = load(vectors, input, offset);
+                for (output_sums, &coefficient) in sums.iter_mut().zip(row) {
+                    let factor = vectors.factor(coefficient);
+                    for (sum, &part) in output_sums.iter_mut().zip(&parts) {
                         *sum = vectors.add_product(*sum, factor, part);
                     }
                 }
             }
-            for (output, sums) in outputs.iter_mut().zip(&sums) {
-                let bytes = &mut output[at..at + step];
-                for (&sum, bytes) in sums.iter().zip(bytes.chunks_exact_mut(V::LEN)) {
+            for (output, output_sums) in outputs.iter_mut().zip(&sums) {
+                let step_bytes = &mut output[offset..offset + step_len];
+                for (&sum, bytes) in output_sums.iter().zip(step_bytes.chunks_exact_mut(V::LEN)) {
                     vectors.store(sum, bytes);
                 }
             }
-            next += step;
+            next_offset += step_len;
         }
     }
 }
 
-/// Loads `LANES` vectors of an input from offset `at`, prepared for multiplication.
+/// Loads `VECTORS_PER_STEP` vectors of an input from offset `offset`, prepared for multiplication.
 #[inline(always)]
-fn load<V: Vectors, const LANES: usize>(vectors: V, input: &[u8], at: usize) -> [V::Parts; LANES] {
-    let step = V::LEN * LANES;
-    let bytes = &input[at..at + step];
-    let mut parts = [vectors.parts(vectors.zero()); LANES];
+fn load<V: Vectors, const VECTORS_PER_STEP: usize>(
+    vectors: V,
+    input: &[u8],
+    offset: usize,
+) -> [V::Parts; VECTORS_PER_STEP] {
+    let step_len = V::LEN * VECTORS_PER_STEP;
+    let bytes = &input[offset..offset + step_len];
+    let mut parts = [vectors.parts(vectors.zero()); VECTORS_PER_STEP];
     for (part, bytes) in parts.iter_mut().zip(bytes.chunks_exact(V::LEN)) {
         *part = vectors.parts(vectors.load(bytes));
     }

@@ -14,7 +14,7 @@ use super::fused::{self, Vectors};
 /// The output shards that are computed in one pass, and the vectors of each that are kept in registers. They take 8 of
 /// the 16 registers; an input takes 2, and the rest are for intermediate products.
 pub(super) const OUTPUTS: usize = 4;
-const LANES: usize = 2;
+const VECTORS_PER_STEP: usize = 2;
 
 /// Proof that this processor has the instructions; only [`detect`](Self::detect) makes one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,7 +34,8 @@ impl GfniAvx2 {
 
 #[target_feature(enable = "avx2,gfni")]
 fn combine(vectors: GfniAvx2, rows: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
-    fused::combine::<GfniAvx2, OUTPUTS, LANES, LANES>(vectors, rows, inputs, outputs);
+    // A step has the same length for every size of group.
+    fused::combine::<GfniAvx2, OUTPUTS, VECTORS_PER_STEP, VECTORS_PER_STEP>(vectors, rows, inputs, outputs);
 }
 
 impl Vectors for GfniAvx2 {

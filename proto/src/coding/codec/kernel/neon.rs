@@ -5,13 +5,13 @@
 use std::arch::aarch64::{uint8x16_t, vandq_u8, vdupq_n_u8, veorq_u8, vld1q_u8, vqtbl1q_u8, vshrq_n_u8, vst1q_u8};
 
 use super::CodingMatrix;
-use super::factors::HALVES;
+use super::factors::NIBBLE_TABLES;
 use super::fused::{self, Vectors};
 
 /// The output shards that are computed in one pass, and the vectors of each that are kept in registers. They take 16 of
 /// the 32 registers; an input takes 8, and the rest are for tables and products.
 pub(super) const OUTPUTS: usize = 4;
-const LANES: usize = 4;
+const VECTORS_PER_STEP: usize = 4;
 
 /// Proof that this processor has the instructions; only [`detect`](Self::detect) makes one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,17 +31,18 @@ impl Neon {
 
 #[target_feature(enable = "neon")]
 fn combine(vectors: Neon, rows: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
-    fused::combine::<Neon, OUTPUTS, LANES, LANES>(vectors, rows, inputs, outputs);
+    // A step has the same length for every size of group.
+    fused::combine::<Neon, OUTPUTS, VECTORS_PER_STEP, VECTORS_PER_STEP>(vectors, rows, inputs, outputs);
 }
 
 /// The low and the high nibbles of all bytes, or the tables for them.
-type Pair = (uint8x16_t, uint8x16_t);
+type Nibbles = (uint8x16_t, uint8x16_t);
 
 impl Vectors for Neon {
     const LEN: usize = 16;
     type Vector = uint8x16_t;
-    type Parts = Pair;
-    type Factor = Pair;
+    type Parts = Nibbles;
+    type Factor = Nibbles;
 
     #[inline(always)]
     fn zero(self) -> uint8x16_t {
@@ -64,20 +65,20 @@ impl Vectors for Neon {
     }
 
     #[inline(always)]
-    fn parts(self, vector: uint8x16_t) -> Pair {
+    fn parts(self, vector: uint8x16_t) -> Nibbles {
         // SAFETY: `self` proves that the CPU has the instructions.
         unsafe { (vandq_u8(vector, vdupq_n_u8(15)), vshrq_n_u8::<4>(vector)) }
     }
 
     #[inline(always)]
-    fn factor(self, coefficient: u8) -> Pair {
-        let halves = &HALVES[usize::from(coefficient)];
+    fn factor(self, coefficient: u8) -> Nibbles {
+        let tables = &NIBBLE_TABLES[usize::from(coefficient)];
         // SAFETY: `self` proves that the CPU has the instructions; both tables have 16 bytes.
-        unsafe { (vld1q_u8(halves.low.as_ptr()), vld1q_u8(halves.high.as_ptr())) }
+        unsafe { (vld1q_u8(tables.low.as_ptr()), vld1q_u8(tables.high.as_ptr())) }
     }
 
     #[inline(always)]
-    fn add_product(self, sum: uint8x16_t, factor: Pair, parts: Pair) -> uint8x16_t {
+    fn add_product(self, sum: uint8x16_t, factor: Nibbles, parts: Nibbles) -> uint8x16_t {
         // SAFETY: `self` proves that the CPU has the instructions.
         unsafe {
             let low = vqtbl1q_u8(factor.0, parts.0);

@@ -30,11 +30,11 @@ pub(super) fn combine(rows: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut
             output[position] = sum(terms, &inputs, position);
         }
     }
-    combine_few(rows, &input_ends, &mut output_ends);
+    combine_short_shards(rows, &input_ends, &mut output_ends);
 }
 
 /// Like `combine`, for a few bytes. It works byte by byte, with the tables of reed-solomon-erasure.
-pub(super) fn combine_few(rows: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
+pub(super) fn combine_short_shards(rows: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
     for (output, row) in outputs.iter_mut().zip(&rows.rows) {
         output.fill(0);
         for (&coefficient, input) in row.iter().zip(inputs) {
@@ -52,11 +52,11 @@ pub(super) fn terms(row: &[u8]) -> Terms {
 #[inline(always)]
 fn sum(terms: &Terms, inputs: &[&[[u8; LANE]]], position: usize) -> [u8; LANE] {
     let mut sum = [0; LANE];
-    for (place, having) in terms.iter().enumerate() {
+    for (place, inputs_with_bit) in terms.iter().enumerate() {
         if place > 0 {
             double(&mut sum);
         }
-        for &input in having {
+        for &input in inputs_with_bit {
             let lane = &inputs[input][position];
             sum.iter_mut().zip(lane).for_each(|(sum, byte)| *sum ^= byte);
         }

@@ -8,13 +8,13 @@ use std::arch::x86_64::{
 };
 
 use super::CodingMatrix;
-use super::factors::HALVES;
+use super::factors::NIBBLE_TABLES;
 use super::fused::{self, Vectors};
 
 /// The output shards that are computed in one pass, and the vectors of each that are kept in registers. They take 8 of
 /// the 16 registers; an input takes 4, and the rest are for intermediate products.
 pub(super) const OUTPUTS: usize = 4;
-const LANES: usize = 2;
+const VECTORS_PER_STEP: usize = 2;
 
 /// Proof that this processor has the instructions; only [`detect`](Self::detect) makes one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,17 +34,18 @@ impl Ssse3 {
 
 #[target_feature(enable = "ssse3")]
 fn combine(vectors: Ssse3, rows: &CodingMatrix, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
-    fused::combine::<Ssse3, OUTPUTS, LANES, LANES>(vectors, rows, inputs, outputs);
+    // A step has the same length for every size of group.
+    fused::combine::<Ssse3, OUTPUTS, VECTORS_PER_STEP, VECTORS_PER_STEP>(vectors, rows, inputs, outputs);
 }
 
 /// The low and the high nibbles of all bytes, or the tables for them.
-type Pair = (__m128i, __m128i);
+type Nibbles = (__m128i, __m128i);
 
 impl Vectors for Ssse3 {
     const LEN: usize = 16;
     type Vector = __m128i;
-    type Parts = Pair;
-    type Factor = Pair;
+    type Parts = Nibbles;
+    type Factor = Nibbles;
 
     #[inline(always)]
     fn zero(self) -> __m128i {
@@ -67,23 +68,23 @@ impl Vectors for Ssse3 {
     }
 
     #[inline(always)]
-    fn parts(self, vector: __m128i) -> Pair {
+    fn parts(self, vector: __m128i) -> Nibbles {
         // SAFETY: `self` proves that the CPU has the instructions.
         unsafe {
-            let half = _mm_set1_epi8(15);
-            (_mm_and_si128(vector, half), _mm_and_si128(_mm_srli_epi64::<4>(vector), half))
+            let nibble_mask = _mm_set1_epi8(15);
+            (_mm_and_si128(vector, nibble_mask), _mm_and_si128(_mm_srli_epi64::<4>(vector), nibble_mask))
         }
     }
 
     #[inline(always)]
-    fn factor(self, coefficient: u8) -> Pair {
-        let halves = &HALVES[usize::from(coefficient)];
+    fn factor(self, coefficient: u8) -> Nibbles {
+        let tables = &NIBBLE_TABLES[usize::from(coefficient)];
         // SAFETY: `self` proves that the CPU has the instructions; both tables have 16 bytes.
-        unsafe { (_mm_loadu_si128(halves.low.as_ptr().cast()), _mm_loadu_si128(halves.high.as_ptr().cast())) }
+        unsafe { (_mm_loadu_si128(tables.low.as_ptr().cast()), _mm_loadu_si128(tables.high.as_ptr().cast())) }
     }
 
     #[inline(always)]
-    fn add_product(self, sum: __m128i, factor: Pair, parts: Pair) -> __m128i {
+    fn add_product(self, sum: __m128i, factor: Nibbles, parts: Nibbles) -> __m128i {
         // SAFETY: `self` proves that the CPU has the instructions.
         unsafe {
             let low = _mm_shuffle_epi8(factor.0, parts.0);
