@@ -91,14 +91,13 @@ pub fn pluralize(count: u64, one: &str, more: &str) -> String {
 /// Escapes the characters that could move the cursor, or reverse the direction of the text around them.
 #[must_use]
 pub fn escape_controls(text: &str) -> String {
-    let sets_direction =
-        |sign| matches!(sign, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    let sets_direction = |character| matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     let mut shown = String::with_capacity(text.len());
-    for sign in text.chars() {
-        if sign.is_control() || sets_direction(sign) {
-            shown.extend(sign.escape_default());
+    for character in text.chars() {
+        if character.is_control() || sets_direction(character) {
+            shown.extend(character.escape_default());
         } else {
-            shown.push(sign);
+            shown.push(character);
         }
     }
     shown
@@ -111,7 +110,8 @@ pub fn shell_word(word: impl AsRef<std::ffi::OsStr>) -> String {
     let word = word.as_ref().to_str().unwrap_or_default();
     // Accept almost all of non-ASCII, not just letters: combining accents are not letters, and shells give those
     // characters no meaning, except for white space and curly quotes.
-    let is_foreign = |sign: char| !sign.is_ascii() && !sign.is_whitespace() && !"“”„‘’‚‛".contains(sign);
+    let is_foreign =
+        |character: char| !character.is_ascii() && !character.is_whitespace() && !"“”„‘’‚‛".contains(character);
     let has_only =
         |signs: &str| word.chars().all(|it| it.is_ascii_alphanumeric() || is_foreign(it) || signs.contains(it));
     if word.is_empty() || escape_controls(word) != word {

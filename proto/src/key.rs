@@ -25,6 +25,8 @@ pub struct PublicKey(pub [u8; ID_LEN]);
 pub(crate) struct BadSignature;
 
 /// The kind of record that is signed. Its context string is a part of the signed message.
+///
+/// The strings can never change, so some keep old names, such as "decree" and "charter".
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SignatureContext {
     /// A `MemberCert`.

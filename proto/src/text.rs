@@ -33,8 +33,8 @@ const EXCERPT_LIMIT: usize = 80;
 const MESSAGE_ENDS: (usize, usize) = (160, 320);
 
 /// Longest token, in characters, and most token prefixes examined in one text.
-const TOKEN_LIMIT: usize = 4096;
-const TOKENS_LIMIT: usize = 16;
+const MAX_TOKEN_LEN: usize = 4096;
+const MAX_TOKEN_PREFIXES: usize = 16;
 
 /// Quotation marks of keyboards and word processors. Languages differ in which of a kind opens and which closes.
 const QUOTES: [&[char]; 3] = [&['"', '“', '”', '„'], &['\'', '‘', '’', '‚'], &['«', '»']];
@@ -286,12 +286,12 @@ pub fn expand_home(path: &Path, home: Option<&Path>) -> PathBuf {
 pub fn tokens(text: &str, prefix: &str, is_valid: impl Fn(&str) -> bool) -> Vec<Zeroizing<String>> {
     let text = plain(text);
     let mut found = Vec::new();
-    for begin in token_starts(&text, prefix).take(TOKENS_LIMIT) {
-        let mut token = Zeroizing::new(String::with_capacity(TOKEN_LIMIT));
+    for begin in token_starts(&text, prefix).take(MAX_TOKEN_PREFIXES) {
+        let mut token = Zeroizing::new(String::with_capacity(MAX_TOKEN_LEN));
         for fragment in
             text[begin..].split(|letter: char| !letter.is_alphanumeric()).filter(|fragment| !fragment.is_empty())
         {
-            if token.len() + fragment.len() > TOKEN_LIMIT {
+            if token.len() + fragment.len() > MAX_TOKEN_LEN {
                 break;
             }
             token.push_str(fragment);

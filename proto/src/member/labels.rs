@@ -61,6 +61,7 @@ impl<'a> NodeNames<'a> {
     /// if the node has none. It never includes an id, so it may not be unique.
     #[must_use]
     pub fn plain_label(self, node: &NodeId) -> String {
+        // A node's zone is the name of its owner.
         let owner = self.table.record(node).map_or("unknown".into(), |record| escape_controls(record.cert.zone()));
         let Some(name) = self.node_name(node) else { return owner };
         let is_alike =

@@ -134,6 +134,7 @@ impl Routes<'_> {
             rendezvous_nodes: self
                 .rendezvous_nodes(node, is_up)
                 .iter()
+                // Try one more than the node stays connected to, because the two sides may disagree about which are up.
                 .take(RENDEZVOUS_NODES + 1)
                 .filter_map(|node| self.peer(node))
                 .collect(),

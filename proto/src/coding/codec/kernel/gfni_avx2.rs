@@ -64,6 +64,7 @@ impl Vectors for GfniAvx2 {
         unsafe { _mm256_storeu_si256(bytes.as_mut_ptr().cast(), vector) }
     }
 
+    /// Other kernels split each byte into nibbles here, but GFNI multiplies whole bytes.
     #[inline(always)]
     fn parts(self, vector: __m256i) -> __m256i {
         vector
