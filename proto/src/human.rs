@@ -91,7 +91,8 @@ pub fn pluralize(count: u64, one: &str, more: &str) -> String {
 /// Escapes the characters that could move the cursor, or reverse the direction of the text around them.
 #[must_use]
 pub fn escape_controls(text: &str) -> String {
-    let sets_direction = |letter| matches!(letter, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    let sets_direction =
+        |mark| matches!(mark, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     let mut shown = String::with_capacity(text.len());
     for character in text.chars() {
         if character.is_control() || sets_direction(character) {
