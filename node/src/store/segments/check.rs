@@ -241,7 +241,7 @@ pub fn check_store(
     Ok(StoreCheckReport { store, store_file, segments, kinds, table })
 }
 
-/// Returns the bytes that puts leave free if the store may use the whole disk, for reports on a stopped node's space.
+/// Returns the bytes that puts leave free if the store may use the whole disk.
 #[must_use]
 pub fn reserve(space: StoreSpace) -> u64 {
     space::reserve(space.total, segment_bytes(space.total))

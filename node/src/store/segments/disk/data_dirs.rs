@@ -110,7 +110,7 @@ pub fn space(store: &Path, dirs: &[PathBuf]) -> io::Result<StoreSpace> {
     Ok(StoreSpace { free, total: disks.iter().map(|disk| disk.total).sum() })
 }
 
-/// Creates an empty data directory in `folder`, which must be on a different disk than `existing_dirs` existing ones.
+/// Creates an empty data directory in `folder`, which must be on a different disk than each of `existing_dirs`.
 /// Returns `None` if it is already one of them.
 pub(crate) fn prepare(folder: &Path, existing_dirs: &[PathBuf]) -> io::Result<Option<PathBuf>> {
     let dir = os::canonical(folder)?.join(DATA_DIR_NAME);

@@ -12,7 +12,7 @@ fn three_blocks(salt: u8) -> Stripe {
 
 /// Changes the byte at this offset of a shard that is held.
 pub(super) fn flip(disk: &FaultyDisk, store: &SegmentStore, key: ShardKey, offset: u64) {
-    let entry = readable_entry(&store, &key).unwrap();
+    let entry = readable_entry(store, &key).unwrap();
     assert!(disk.damage(&segment_name(entry.location.segment), RecordRanges::of(&entry).payload.start + offset));
 }
 
