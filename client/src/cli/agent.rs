@@ -1,8 +1,11 @@
 //! The commands `potluck agent`, `pause` and `resume`.
 //!
-//! The hidden subcommands are the child processes that the agent starts. A running agent of the previous release may
-//! start them, so their names and their JSON must not change. `look` is the health check, `guide` the web UI's setup
-//! wizard, and `errand` any other dialogue of the web UI.
+//! The *agent* is the background process on a member's computer. It serves the web UI, and runs scheduled backups,
+//! health checks and the gateway. It does that work in child processes, which are the hidden subcommands here. A
+//! running agent of the previous release may start them, so their command names and their JSON must not change.
+//!
+//! In the help texts, "the page" is the web UI, "the words" are the recovery phrase, and to "keep house" is to run
+//! maintenance.
 
 mod devices;
 mod health_check;
@@ -13,7 +16,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
-use potluck_engine::local::home::{Home, VaultFolder};
+use potluck_engine::local::home::Home;
 use potluck_engine::{ExitCode, human};
 use potluck_proto::human::Span;
 use serde_json::json;
@@ -23,6 +26,7 @@ use super::context::CommandContext;
 use super::failure::{NotFoundError, UsageError};
 use super::open::{start, start_with_node};
 use super::options::CommonOptions;
+use super::terminal::screen::Screen;
 use super::{signalled, status};
 use crate::agent::supervisor;
 use crate::system::agent::LocalAgent;
@@ -57,20 +61,20 @@ enum AgentCommand {
     /// Show or change when it works and what it keeps
     Set(set::Set),
     /// Back up and keep house once
-    #[command(hide = true)]
-    Work,
+    #[command(hide = true, name = "work")]
+    ScheduledRun,
     /// Send the notices that are due
-    #[command(hide = true)]
-    Look,
+    #[command(hide = true, name = "look")]
+    HealthCheck,
     /// Update the copies that are due
-    #[command(hide = true)]
-    Copy,
+    #[command(hide = true, name = "copy")]
+    UpdateCopies,
     /// Run the gateway
-    #[command(hide = true)]
-    Serve,
+    #[command(hide = true, name = "serve")]
+    Gateway,
     /// Print the status, with a key that needs no passphrase
-    #[command(hide = true)]
-    Verdict,
+    #[command(hide = true, name = "verdict")]
+    PrintStatus,
     /// Add a device; standard input has the words
     #[command(hide = true)]
     AddDevice {
@@ -84,14 +88,15 @@ enum AgentCommand {
         name: String,
     },
     /// Set this computer up, with questions and answers as lines of JSON
-    #[command(hide = true)]
-    Guide,
+    #[command(hide = true, name = "guide")]
+    SetupWizard,
     /// Do something that a member has asked for on the page, in the same way
-    #[command(hide = true)]
-    Errand,
+    #[command(hide = true, name = "errand")]
+    WebUiAction,
     /// Test how this machine's node is reached
-    #[command(hide = true)]
-    Reach {
+    #[command(hide = true, name = "reach")]
+    TestReachability {
+        // The web UI also uses this command to make a member a delegate, who may invite others.
         /// First let this member invite too
         #[arg(long)]
         deputy: Option<String>,
@@ -116,11 +121,12 @@ pub(super) struct Pause {
 }
 
 impl Agent {
+    /// Returns the common options. Those after the subcommand override those before it.
     pub(super) fn options(&self) -> CommonOptions {
         use AgentCommand::{Log, Now, Set, Start, Stop};
         match &self.command {
-            Some(Start(own) | Stop(own) | Now(own) | Log(own) | Set(set::Set { options: own, .. })) => {
-                own.with_defaults(&self.options)
+            Some(Start(options) | Stop(options) | Now(options) | Log(options) | Set(set::Set { options, .. })) => {
+                options.with_defaults(&self.options)
             }
             _ => self.options.clone(),
         }
@@ -128,7 +134,7 @@ impl Agent {
 
     /// Returns whether this is a backup or an update of copies, which may run for hours.
     pub(super) fn is_long_job(&self) -> bool {
-        matches!(self.command, Some(AgentCommand::Work | AgentCommand::Copy))
+        matches!(self.command, Some(AgentCommand::ScheduledRun | AgentCommand::UpdateCopies))
     }
 
     /// Returns whether this invocation is the agent itself.
@@ -137,74 +143,100 @@ impl Agent {
     }
 }
 
+/// Runs a subcommand of `potluck agent`, or the agent itself if there is none.
 pub(super) async fn run(context: &CommandContext<'_>, args: Agent) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     match args.command {
-        None => {
-            let home = Home::at(std::path::absolute(context.home.path())?);
-            if !Box::pin(supervisor::run(home, &program()?, signalled())).await.context("the agent cannot run")? {
-                screen.remark("The agent runs already: 'potluck agent log' says what it does.")?;
-            }
-        }
-        Some(AgentCommand::Start(_)) => {
-            if context.home.vaults()?.is_empty() {
-                // Fail with the usual error for a missing vault.
-                context.folder()?;
-            }
-            screen.remark(format!("The agent runs, as process {}.", start_with_node(context)?.pid))?;
-        }
-        Some(AgentCommand::Stop(_)) => {
-            LocalAgent::of(&context.home)?.stop()?;
-            screen
-                .remark("The agent is stopped: no backup starts, and no gateway runs, until 'potluck agent start'.")?;
-        }
-        Some(AgentCommand::Now(_)) => {
-            AgentFolder::of(&context.home).request_backup(&report(context)?.0)?;
-            start(context)?;
-            screen.remark("The backup begins: 'potluck agent log' says how it goes.")?;
-        }
-        Some(AgentCommand::Log(_)) => log(context, &report(context)?.1)?,
+        None => run_in_foreground(context).await?,
+        Some(AgentCommand::Start(_)) => start_in_background(context)?,
+        Some(AgentCommand::Stop(_)) => stop(context)?,
+        Some(AgentCommand::Now(_)) => request_backup(context)?,
+        Some(AgentCommand::Log(_)) => print_log(screen, &read_report(context)?)?,
         Some(AgentCommand::Set(args)) => set::set(context, args)?,
-        Some(AgentCommand::Work) => Box::pin(work::work(context)).await?,
-        Some(AgentCommand::Look) => Box::pin(health_check::run_health_check(context)).await?,
-        Some(AgentCommand::Copy) => Box::pin(super::maintenance::copy::update_due_copies(context)).await?,
-        Some(AgentCommand::Serve) => Box::pin(super::serve::run_with_saved_settings(context)).await?,
-        Some(AgentCommand::Verdict) => {
-            let status = Box::pin(status::unattended(context, None)).await?;
-            let mut object = json!(status);
-            object["page"] = json!(status.for_web_ui());
-            screen.object(&object)?
-        }
+        Some(AgentCommand::ScheduledRun) => Box::pin(work::run_scheduled_work(context)).await?,
+        Some(AgentCommand::HealthCheck) => Box::pin(health_check::run_health_check(context)).await?,
+        Some(AgentCommand::UpdateCopies) => Box::pin(super::maintenance::copy::update_due_copies(context)).await?,
+        Some(AgentCommand::Gateway) => Box::pin(super::serve::run_with_saved_settings(context)).await?,
+        Some(AgentCommand::PrintStatus) => print_status(context).await?,
         Some(AgentCommand::AddDevice { name }) => Box::pin(devices::add(context, &name)).await?,
         Some(AgentCommand::RevokeDevice { name }) => Box::pin(devices::revoke(context, &name)).await?,
-        Some(AgentCommand::Guide) => Box::pin(super::setup::run_wizard(context)).await?,
-        Some(AgentCommand::Errand) => Box::pin(super::setup::run_action(context)).await?,
-        Some(AgentCommand::Reach { deputy }) => super::setup::reach(context, deputy.as_deref())?,
+        Some(AgentCommand::SetupWizard) => Box::pin(super::setup::run_wizard(context)).await?,
+        Some(AgentCommand::WebUiAction) => Box::pin(super::setup::run_action(context)).await?,
+        Some(AgentCommand::TestReachability { deputy }) => super::setup::reach(context, deputy.as_deref())?,
         Some(AgentCommand::Thumbnail { embedded }) => screen.raw(&thumbnail::shrink(std::io::stdin(), embedded)?)?,
     }
     Ok(ExitCode::Success)
 }
 
-/// Returns the selected vault with the agent's status for it. Fails if the agent is not enabled for that vault.
-fn report(context: &CommandContext<'_>) -> anyhow::Result<(VaultFolder, AgentReport)> {
-    let vault = context.folder()?;
-    let report = AgentReport::of(&vault, (context.environment.clock)())?;
-    Ok((
-        vault,
-        report.ok_or(NotFoundError("the agent does not look after this vault: 'potluck join' sets it up".into()))?,
-    ))
+/// Runs the agent in this process until a signal arrives, unless another agent is running.
+async fn run_in_foreground(context: &CommandContext<'_>) -> anyhow::Result<()> {
+    let home = Home::at(std::path::absolute(context.home.path())?);
+    let has_run = Box::pin(supervisor::run(home, &program()?, signalled())).await.context("the agent cannot run")?;
+    if !has_run {
+        context.screen.remark("The agent runs already: 'potluck agent log' says what it does.")?;
+    }
+    Ok(())
 }
 
-fn log(CommandContext { screen, .. }: &CommandContext<'_>, report: &AgentReport) -> std::io::Result<()> {
+fn start_in_background(context: &CommandContext<'_>) -> anyhow::Result<()> {
+    if context.home.vaults()?.is_empty() {
+        require_vault(context)?;
+    }
+    let agent = start_with_node(context)?;
+    Ok(context.screen.remark(format!("The agent runs, as process {}.", agent.pid))?)
+}
+
+fn stop(context: &CommandContext<'_>) -> anyhow::Result<()> {
+    LocalAgent::of(&context.home)?.stop()?;
+    let text = "The agent is stopped: no backup starts, and no gateway runs, until 'potluck agent start'.";
+    Ok(context.screen.remark(text)?)
+}
+
+/// Leaves a request for an immediate backup, and starts the agent unless it is running.
+fn request_backup(context: &CommandContext<'_>) -> anyhow::Result<()> {
+    require_agent_enabled(context)?;
+    AgentFolder::of(&context.home).request_backup(&context.folder()?)?;
+    start(context)?;
+    Ok(context.screen.remark("The backup begins: 'potluck agent log' says how it goes.")?)
+}
+
+/// Prints the status as JSON. The field `page` has the form that the web UI shows.
+async fn print_status(context: &CommandContext<'_>) -> anyhow::Result<()> {
+    let status = Box::pin(status::unattended(context, None)).await?;
+    let mut object = json!(status);
+    object["page"] = json!(status.for_web_ui());
+    Ok(context.screen.object(&object)?)
+}
+
+/// Fails with the usual error if no vault can be selected.
+fn require_vault(context: &CommandContext<'_>) -> anyhow::Result<()> {
+    context.folder()?;
+    Ok(())
+}
+
+/// Fails unless the agent is enabled for the selected vault.
+fn require_agent_enabled(context: &CommandContext<'_>) -> anyhow::Result<()> {
+    read_report(context).map(drop)
+}
+
+/// Reads what the agent does and has done for the selected vault. Fails if the agent is not enabled for that vault.
+fn read_report(context: &CommandContext<'_>) -> anyhow::Result<AgentReport> {
+    let report = AgentReport::of(&context.folder()?, (context.environment.clock)())?;
+    Ok(report.ok_or(NotFoundError("the agent does not look after this vault: 'potluck join' sets it up".into()))?)
+}
+
+/// Prints the agent's last runs, its undelivered notifications, and what it does now.
+fn print_log(screen: &Screen, report: &AgentReport) -> std::io::Result<()> {
     if screen.json {
         return screen.object(&report.to_json());
     }
-    for (ms, _, sentences) in Vec::from_iter(report.history()).into_iter().rev() {
+    let history = Vec::from_iter(report.history());
+    for (time_ms, _, sentences) in history.into_iter().rev() {
         let lines = Vec::from_iter(sentences.iter().map(|text| human::name(text.as_bytes())));
-        screen.line(format!("{}  {}", human::date(ms), lines.join("\n    ")))?;
+        screen.line(format!("{}  {}", human::date(time_ms), lines.join("\n    ")))?;
     }
-    for why in report.undelivered() {
-        screen.warn(format!("a notice is not delivered yet by {why}"));
+    for failure in report.undelivered() {
+        screen.warn(format!("a notice is not delivered yet by {failure}"));
     }
     screen.line(format!("The agent {}.", report.describe()))
 }
@@ -219,7 +251,7 @@ pub(super) fn pause(context: &CommandContext<'_>, time: Duration) -> anyhow::Res
         );
     }
     if !context.home.path().exists() {
-        context.folder()?;
+        require_vault(context)?;
     }
     let (until_ms, node_error) = folder.pause(time).context("nothing has changed")?;
     if let Some(why) = node_error {
@@ -228,13 +260,16 @@ pub(super) fn pause(context: &CommandContext<'_>, time: Duration) -> anyhow::Res
     if folder.running().is_none() {
         screen.warn("the agent does not run. A timer or a command that backs up knows no pause");
     }
-    match until_ms {
-        _ if screen.json => screen.object(&json!({ "paused_until_ms": (until_ms > 0).then_some(until_ms) }))?,
-        0 => screen.remark("Backups and repairs go on.")?,
-        ms => screen.remark(format!(
+    let is_paused = until_ms > 0;
+    if screen.json {
+        screen.object(&json!({ "paused_until_ms": is_paused.then_some(until_ms) }))?;
+    } else if is_paused {
+        screen.remark(format!(
             "Backups wait until {}, or until 'potluck resume'. So do repairs, for up to a day.",
-            human::date(ms)
-        ))?,
+            human::date(until_ms)
+        ))?;
+    } else {
+        screen.remark("Backups and repairs go on.")?;
     }
     Ok(ExitCode::Success)
 }

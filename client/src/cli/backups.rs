@@ -1,4 +1,7 @@
 //! The commands on snapshots, one in each module: making them, searching them, restoring from them and forgetting them.
+//!
+//! `drill` is a restore test, and `dump` writes a file or an archive to a pipe. `gaps` lists what a backup lacks, and
+//! `gifts` shares stored files with another member. `pattern_files` and `selection` have flags that commands share.
 
 pub(crate) mod backup;
 pub(crate) mod drill;

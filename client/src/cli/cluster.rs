@@ -52,7 +52,7 @@ pub(super) async fn run(context: &CommandContext<'_>, command: ClusterCommand) -
 
 async fn status(context: &CommandContext<'_>, args: &StatusOptions) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
-    let (reports, coding_doubt) = if let Some(data) = args.node_folder(context)? {
+    let (reports, scheme_warning) = if let Some(data) = args.node_folder(context)? {
         (through_node(screen, &data).await?, None)
     } else {
         let session = context.open().await?;
@@ -68,7 +68,7 @@ async fn status(context: &CommandContext<'_>, args: &StatusOptions) -> anyhow::R
         return Ok(ExitCode::Success);
     }
     verdict::print(screen, &reports.overview.verdict, &[tables::nodes(&reports), tables::facts(&reports)])?;
-    for warning in risks::warnings(&reports).into_iter().chain(coding_doubt) {
+    for warning in risks::warnings(&reports).into_iter().chain(scheme_warning) {
         screen.warn(warning);
     }
     Ok(ExitCode::of_verdict(&reports.overview.verdict))

@@ -1,6 +1,9 @@
 //! The first steps of every vault command: find the vault, open a session, read its state and warn about problems.
 //!
 //! `cli::run` builds one `CommandContext` from the common options and passes it to the command.
+//!
+//! A vault's *state* is its files and snapshots after all devices' heads are merged. With `--from`, a command reads
+//! the vault from local *source folders*: copies that `potluck copy` has written, or stopped nodes' data directories.
 
 pub(super) mod from;
 
@@ -11,13 +14,13 @@ use potluck_engine::archive::readable_snapshots;
 use potluck_engine::cluster::address::NodeAddress;
 use potluck_engine::health::staleness_warnings;
 use potluck_engine::human;
-use potluck_engine::human::short_id;
+use potluck_engine::human::short;
 use potluck_engine::local::home::{Home, VaultFolder};
 use potluck_engine::message::Message;
 use potluck_engine::session::{
     CommitResult, Environment, ListedSnapshot, RateLimits, Session, SessionError, State, Writer, latest,
 };
-use potluck_engine::tasks::selection::pick_for_paths;
+use potluck_engine::tasks::selection::pick_for;
 use potluck_engine::tasks::{Notice, Observer, waiting};
 use potluck_engine::vault::keys::VaultSecret;
 use potluck_engine::vault::merge::Conflict;
@@ -53,6 +56,7 @@ impl<'a> CommandContext<'a> {
             upload: options.limit_upload.map(|size| size.0),
             download: options.limit_download.map(|size| size.0),
         };
+        // A command that runs inside another program, such as a test, gets its clock and network from that program.
         let base = match Hosted::current() {
             Some(hosted) => hosted.environment(),
             None => Environment::real()?,
@@ -83,6 +87,10 @@ impl<'a> CommandContext<'a> {
         Self { options, screen: self.screen, home, environment, vault, cached_phrase: self.cached_phrase.clone() }
     }
 
+    /// Returns whether `--from` names folders to read the vault from.
+    pub(super) fn has_source_folders(&self) -> bool {
+        !self.options.sources.is_empty()
+    }
     /// Returns the local folder of the selected vault.
     pub(super) fn folder(&self) -> Result<VaultFolder, SessionError> {
         Ok(self.home.only_or_default(self.vault.as_deref())?)
@@ -102,26 +110,26 @@ impl<'a> CommandContext<'a> {
 
     /// Gives an open session the owner's rights, asking for the recovery phrase if necessary.
     pub(super) fn unlock(&self, session: &Session) -> anyhow::Result<()> {
-        if session.is_owner() { Ok(()) } else { Ok(session.access().provide_phrase(self.recovery_phrase()?)?) }
+        if session.is_owner() { Ok(()) } else { Ok(session.access().unlock(self.recovery_phrase()?)?) }
     }
 
     /// Returns the recovery phrase, read from `--words` or from the terminal.
     pub(super) fn recovery_phrase(&self) -> anyhow::Result<VaultSecret> {
-        if let Some(words) = self.cached_phrase.get() {
-            return Ok(words.clone());
+        if let Some(phrase) = self.cached_phrase.get() {
+            return Ok(phrase.clone());
         }
-        let words = read_secret(self.options.words.as_deref())?;
-        Ok(self.cached_phrase.get_or_init(|| words).clone())
+        let phrase = read_secret(self.options.words.as_deref())?;
+        Ok(self.cached_phrase.get_or_init(|| phrase).clone())
     }
 
     /// Asks for the selected vault's passphrase, if it has one.
     pub(super) fn passphrase(&self) -> anyhow::Result<Option<Zeroizing<String>>> {
-        let folder = match &self.options.sources[..] {
-            [] => Some(self.folder()?),
-            _ => SourceFolders::of(self)?.local_vault(self),
-        };
+        let folder =
+            if self.has_source_folders() { SourceFolders::of(self)?.local_vault(self) } else { Some(self.folder()?) };
+        // Source folders of a vault that is not set up here are opened with the recovery phrase instead.
         let Some(folder) = folder else { return Ok(None) };
-        if folder.needs_passphrase()? != Some(true) {
+        let has_protected_key_file = folder.needs_passphrase()? == Some(true);
+        if !has_protected_key_file {
             return Ok(None);
         }
         passphrase::ask(&self.options, &folder).map(Some)
@@ -129,8 +137,9 @@ impl<'a> CommandContext<'a> {
 
     /// Opens the selected vault with a passphrase that is already known.
     pub(super) async fn open_with(&self, passphrase: Option<Zeroizing<String>>) -> anyhow::Result<Session> {
-        if !self.options.sources.is_empty() {
-            return Box::pin(SourceFolders::of(self)?.open(self, passphrase, true)).await;
+        if self.has_source_folders() {
+            let with_cluster = true;
+            return Box::pin(SourceFolders::of(self)?.open(self, passphrase, with_cluster)).await;
         }
         let folder = self.folder()?;
         let passphrase = passphrase.as_ref().map(|text| text.as_str());
@@ -146,9 +155,9 @@ impl<'a> CommandContext<'a> {
     pub(super) fn warn_if_ended(&self, session: &Session) {
         if let Some(ended) = session.ended() {
             let until = human::date(ended.kept_until_ms());
-            let plain =
+            let web_ui_text =
                 format!("The founder has ended your backups. They can only be read, and are deleted after {until}.");
-            self.screen.warn_message(Message::new(plain, format!(
+            self.screen.warn_message(Message::new(web_ui_text, format!(
                 "the cluster's operator has ended this vault on {}. It can only be read, and nodes begin to delete it \
                  after {}. Get your files out before then, with 'potluck restore --target FOLDER' and 'potluck get -r \
                  / FOLDER', or ask the operator to undo this",
@@ -161,9 +170,9 @@ impl<'a> CommandContext<'a> {
     /// Warns if this machine's clock disagrees with the nodes' clocks.
     pub(super) fn warn_of_clock_skew(&self, session: &Session) {
         if let Some(offset) = clocks::describe_skew(session.cluster().clock_ahead_ms((self.environment.clock)())) {
-            let plain = "This computer's clock differs from the club's. Set it, or backups get wrong times.";
+            let web_ui_text = "This computer's clock differs from the club's. Set it, or backups get wrong times.";
             self.screen.warn_message(Message::new(
-                plain,
+                web_ui_text,
                 format!(
                     "this machine's clock is {offset} of the nodes' clocks: correct it. Until then, new snapshots and \
                  expiring device tokens may get wrong times"
@@ -177,18 +186,27 @@ impl<'a> CommandContext<'a> {
         waiting(self.screen, "the vault's newest state from enough nodes", session.writer()).await
     }
 
-    /// Reads the vault's newest state (its merged heads), and warns if that may be stale. With `certain`, possible
-    /// staleness is an error.
-    pub(super) async fn state(&self, session: &Session, certain: bool) -> anyhow::Result<State> {
+    /// Reads the vault's newest state from the nodes, and warns if it may be stale.
+    pub(super) async fn read_state(&self, session: &Session) -> anyhow::Result<State> {
+        let must_be_newest = false;
+        self.state(session, must_be_newest).await
+    }
+
+    /// Like `read_state`, but with `must_be_newest` (the flag `--certain`) a state that may be stale is an error.
+    pub(super) async fn state(&self, session: &Session, must_be_newest: bool) -> anyhow::Result<State> {
         let state = waiting(self.screen, "the vault's newest state", session.state()).await?;
-        let doubts = staleness_warnings(&state);
-        if certain && !doubts.is_empty() {
-            return Err(UncertainError(format!("{}: try again later, or without --certain", doubts.join("; "))).into());
+        let warnings = staleness_warnings(&state);
+        if must_be_newest && !warnings.is_empty() {
+            return Err(
+                UncertainError(format!("{}: try again later, or without --certain", warnings.join("; "))).into()
+            );
         }
-        if certain && session.copies().fallback_warning().is_some() {
+        // If the newest state in a source folder is incomplete, the session falls back to an earlier one.
+        let has_fallen_back = session.copies().fallback_warning().is_some();
+        if must_be_newest && has_fallen_back {
             return Err(UncertainError("this is not the copy's newest state: try it without --certain".into()).into());
         }
-        for warning in doubts {
+        for warning in warnings {
             self.screen.warn(warning);
         }
         if session.copies().has_only_folders() {
@@ -201,12 +219,16 @@ impl<'a> CommandContext<'a> {
         Ok(state)
     }
 
-    /// Reads the state as of `state_at`, in Unix milliseconds, or else the newest state.
-    pub(super) async fn state_at(&self, session: &Session, at: Option<u64>, certain: bool) -> anyhow::Result<State> {
-        let Some(at) = at else { return self.state(session, certain).await };
-        let state =
-            waiting(self.screen, "the vault's history", async { session.history().past().await.state_at(at).await })
-                .await?;
+    /// Reads the state as of `time_ms` from the vault's history. Without a time, this is the same as `state`.
+    pub(super) async fn state_at(
+        &self,
+        session: &Session,
+        time_ms: Option<u64>,
+        must_be_newest: bool,
+    ) -> anyhow::Result<State> {
+        let Some(time_ms) = time_ms else { return self.state(session, must_be_newest).await };
+        let read_past_state = async { session.history().past().await.at(time_ms).await };
+        let state = waiting(self.screen, "the vault's history", read_past_state).await?;
         self.screen.note(format!("this is the vault's state of {}", human::date(state.committed_ms)));
         if state.lacks_commits() {
             self.screen.warn("some changes of other devices at that time cannot be read, and are missing here");
@@ -240,40 +262,40 @@ impl<'a> CommandContext<'a> {
         &self,
         session: &Session,
         state: &State,
-        which: &StateSelector,
+        selector: &StateSelector,
     ) -> anyhow::Result<()> {
-        if which.snapshot.is_some() || state.file_count > 0 {
+        if selector.snapshot.is_some() || state.files > 0 {
             return Ok(());
         }
         let snapshots = self.snapshots(session, state).await?;
-        if let Some(newest) =
-            latest(&snapshots, |snapshots| session.snapshot_list().counts_as_own(snapshots), session.now_ms())
+        if let Some(newest) = latest(&snapshots, |snapshots| session.snapshot_list().owns(snapshots), session.now_ms())
         {
             self.screen.note(format!(
                 "the vault's files are in {}; the newest is {} of {}. 'potluck ls --snapshot latest' lists it, \
                  'potluck restore latest --target FOLDER' brings it back",
                 human::count(snapshots.len() as u64, "snapshot"),
-                short_id(&newest.id),
+                short(&newest.id),
                 human::date(newest.snapshot.time_ms)
             ));
         }
         Ok(())
     }
 
-    /// Returns the state that `which` selects: the live files or a snapshot. The name 'latest' prefers snapshots that
+    /// Returns the state that `selector` names: the live files or a snapshot. The name 'latest' prefers snapshots that
     /// contain `paths`.
     pub(super) async fn selected_state(
         &self,
         session: &Session,
-        which: &StateSelector,
+        selector: &StateSelector,
         paths: &[OsString],
     ) -> anyhow::Result<State> {
-        let state = self.state_at(session, which.at, which.certain).await?;
-        match &which.snapshot {
+        let state = self.state_at(session, selector.at, selector.certain).await?;
+        match &selector.snapshot {
             None => Ok(state),
             Some(name) => {
                 let snapshots = self.snapshots(session, &state).await?;
-                Ok(state.at(&pick_for_paths(self.screen, session, &snapshots, name, paths)?.snapshot))
+                let selected = pick_for(self.screen, session, &snapshots, name, paths)?;
+                Ok(state.at(&selected.snapshot))
             }
         }
     }

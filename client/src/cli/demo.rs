@@ -65,17 +65,17 @@ pub(super) struct DemoArgs {
 }
 
 pub(super) async fn run(demo: DemoArgs, screen: &Screen) -> anyhow::Result<ExitCode> {
-    let goods = match &demo.folder {
+    let demo_files = match &demo.folder {
         Some(folder) => DemoFiles::folder(folder)?,
         None => DemoFiles::source_tree_and_generated(),
     };
     let mut nodes = DemoCluster::in_temporary_folder(demo.keep)?;
     if demo.keep && !screen.json {
-        nodes.size_for(goods.bytes());
+        nodes.size_for(demo_files.bytes());
     }
     let hint = "The cluster and its files are gone.";
     let code = crate::cli::unless_interrupted(screen, hint, async {
-        run_steps(&mut nodes, goods, screen).await?;
+        run_steps(&mut nodes, demo_files, screen).await?;
         if demo.keep {
             nodes.revive().await?;
             let home = home(&nodes, LAST_CLIENT);
@@ -108,7 +108,7 @@ fn home(nodes: &DemoCluster, client: &str) -> Home {
 }
 
 /// Runs the demo's steps in order, printing each.
-async fn run_steps(nodes: &mut DemoCluster, goods: DemoFiles, screen: &Screen) -> anyhow::Result<()> {
+async fn run_steps(nodes: &mut DemoCluster, demo_files: DemoFiles, screen: &Screen) -> anyhow::Result<()> {
     let scheme = Scheme::new(SCHEME.0, SCHEME.1).context("the demo's scheme")?;
     let start_time = Instant::now();
     let mut narrator = Narrator::new(screen);
@@ -131,7 +131,7 @@ async fn run_steps(nodes: &mut DemoCluster, goods: DemoFiles, screen: &Screen) -
     drop(meter);
     narrator.step("vault", "made with an invite token; its recovery sheet has 24 words and three addresses")?;
 
-    let (stored, put_time) = put(&goods, session, screen).await?;
+    let (stored, put_time) = put(&demo_files, session, screen).await?;
     let mut census = ShardCensus::take(nodes).await?;
     narrator.step(
         "put",
@@ -140,8 +140,8 @@ async fn run_steps(nodes: &mut DemoCluster, goods: DemoFiles, screen: &Screen) -
             human::count(stored.files(), "file"),
             human::size(stored.bytes()),
             human::speed(stored.bytes(), put_time),
-            census.stripes(),
-            census.shards(),
+            census.stripe_count(),
+            census.shard_count(),
             human::size(nodes.used())
         ),
     )?;
@@ -157,14 +157,15 @@ async fn run_steps(nodes: &mut DemoCluster, goods: DemoFiles, screen: &Screen) -
 
     let original = census.clone();
     let repaired_before = nodes.repaired_bytes();
-    let lost = Instant::now();
+    let kill_time = Instant::now();
     nodes.kill(&victims).await?;
     narrator.step("kill", &format!("{} are killed without warning, their disks wiped", names(nodes, &victims)))?;
-    narrator.verdict(&nodes.verdict(0).await?)?;
-    let (first, _) = read_back(nodes, &environment, &sheet, "client-2", &stored, &mut narrator, screen).await?;
+    let awaited_tolerance = 0;
+    narrator.verdict(&nodes.verdict(awaited_tolerance).await?)?;
+    let (first_read, _) = read_back(nodes, &environment, &sheet, "client-2", &stored, &mut narrator, screen).await?;
 
     let verified_bytes = await_repair(nodes, &mut census, screen).await?;
-    let repair_time = lost.elapsed();
+    let repair_time = kill_time.elapsed();
     let repaired = nodes.repaired_bytes().saturating_sub(repaired_before);
     narrator.step(
         "repair",
@@ -179,8 +180,9 @@ async fn run_steps(nodes: &mut DemoCluster, goods: DemoFiles, screen: &Screen) -
     )?;
     narrator.verdict(&nodes.verdict(scheme.m()).await?)?;
 
-    let second = second_loss(nodes, &original, &census, &sheet, scheme, &mut narrator, screen).await?;
-    let (last, state) = read_back(nodes, &environment, &sheet, LAST_CLIENT, &stored, &mut narrator, screen).await?;
+    let second_victim_count = second_loss(nodes, &original, &census, &sheet, scheme, &mut narrator, screen).await?;
+    let (last_read, state) =
+        read_back(nodes, &environment, &sheet, LAST_CLIENT, &stored, &mut narrator, screen).await?;
     if let Freshness::PossiblyStale(why) = &state.freshness {
         narrator
             .note(&format!("with half of the cluster down, the client warns that there may be a newer state: {why}"))?;
@@ -192,10 +194,10 @@ async fn run_steps(nodes: &mut DemoCluster, goods: DemoFiles, screen: &Screen) -
         bytes: stored.bytes(),
         shard_bytes: original.bytes(),
         put_time,
-        reads: [first, last],
+        reads: [first_read, last_read],
         repair_time,
         repaired,
-        killed: victims.len() + second,
+        killed: victims.len() + second_victim_count,
         whole_time: start_time.elapsed(),
     })?;
     Ok(())
@@ -203,16 +205,16 @@ async fn run_steps(nodes: &mut DemoCluster, goods: DemoFiles, screen: &Screen) -
 
 /// Stores the files and closes the session. Also returns how long storing took.
 async fn put(
-    goods: &DemoFiles,
+    demo_files: &DemoFiles,
     session: Session,
     screen: &Screen,
 ) -> anyhow::Result<(test_files::StoredFiles, Duration)> {
     let progress = std::sync::Arc::new(Progress::default());
-    let mut meter = ProgressMeter::bytes(screen, "put", goods.bytes());
+    let mut meter = ProgressMeter::bytes(screen, "put", demo_files.bytes());
     meter.follow(&progress, &session);
-    let put = Instant::now();
-    let stored = goods.store(&session, &progress).await?;
-    let put_time = put.elapsed();
+    let start_time = Instant::now();
+    let stored = demo_files.store(&session, &progress).await?;
+    let put_time = start_time.elapsed();
     drop(meter);
     session.close().await;
     Ok((stored, put_time))
@@ -220,7 +222,7 @@ async fn put(
 
 /// Waits until every stripe is whole. Returns the bytes of shards that were read to prove it.
 async fn await_repair(nodes: &DemoCluster, census: &mut ShardCensus, screen: &Screen) -> anyhow::Result<u64> {
-    let meter = ProgressMeter::items(screen, "repair", census.stripes() as u64);
+    let meter = ProgressMeter::items(screen, "repair", census.stripe_count() as u64);
     let mut most_whole = 0;
     let mut last_progress = Instant::now();
     loop {
@@ -231,7 +233,7 @@ async fn await_repair(nodes: &DemoCluster, census: &mut ShardCensus, screen: &Sc
             most_whole = whole;
             last_progress = Instant::now();
         }
-        if whole == census.stripes() {
+        if whole == census.stripe_count() {
             meter.set_activity("reading and hashing every shard");
             match check::read_all(nodes, census).await {
                 Ok(bytes) => return Ok(bytes),
@@ -243,7 +245,7 @@ async fn await_repair(nodes: &DemoCluster, census: &mut ShardCensus, screen: &Sc
             bail!(
                 "repair has made no progress for {}: {whole} of {} stripes are whole",
                 human::span(REPAIR_STALL_TIMEOUT),
-                census.stripes()
+                census.stripe_count()
             );
         }
         tokio::time::sleep(REPAIR_POLL_INTERVAL).await;
@@ -260,8 +262,8 @@ async fn second_loss(
     narrator: &mut Narrator<'_>,
     screen: &Screen,
 ) -> anyhow::Result<usize> {
-    let views = census.views(original, nodes);
-    let Some(second) = victims::second_victims(&nodes.alive(), &views, scheme.m(), &sheet_nodes(sheet)) else {
+    let holders = census.current_and_original_holders(original, nodes);
+    let Some(second) = victims::second_victims(&nodes.alive(), &holders, scheme.m(), &sheet_nodes(sheet)) else {
         bail!(
             "no {} of the nodes can be lost without losing more than {} holders of some stripe",
             scheme.m(),
@@ -275,7 +277,7 @@ async fn second_loss(
             "{} too, all original holders: {} of {} stripes can now be read only with rebuilt shards",
             names(nodes, &second.nodes),
             second.forced,
-            census.stripes()
+            census.stripe_count()
         ),
     )?;
     if second.forced == 0 {
@@ -321,8 +323,8 @@ fn sheet_nodes(sheet: &RecoverySheet) -> Vec<NodeId> {
 }
 
 /// Lists nodes by name, as in "a, b and c".
-fn names(nodes: &DemoCluster, which: &[NodeId]) -> String {
-    let names: Vec<String> = which
+fn names(nodes: &DemoCluster, node_ids: &[NodeId]) -> String {
+    let names: Vec<String> = node_ids
         .iter()
         .map(|node| format!("{}{}", nodes.label(*node), if *node == nodes.founder() { " (the founder)" } else { "" }))
         .collect();

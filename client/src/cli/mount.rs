@@ -1,6 +1,7 @@
 //! The commands `potluck mount` and `potluck umount`: their flags and their output. `crate::mount` does the mounting.
 //!
-//! `--status` and `--flush` mount nothing. They act on the changes that mounts have *staged* on the local disk.
+//! A write to a mount is first *staged*: saved on the local disk until it is uploaded. `--status` and `--flush` mount
+//! nothing, and only act on such changes.
 
 mod daemon;
 mod flush;
@@ -15,18 +16,19 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use potluck_engine::ExitCode;
+use potluck_engine::session::{Session, State};
 use serde_json::json;
 
 pub(super) use self::flush::{Umount, umount};
 use self::options::MountOptions;
 use self::reporter::MountReporter;
-use self::start::Opened;
+use self::start::{InitialState, OpenedVault};
 use super::context::CommandContext;
 use super::failure::{self, UsageError};
 use super::options::CommonOptions;
 use super::os;
 use super::terminal::screen::Screen;
-use crate::mount::{self, MountError, MountEvent, VolumeContent};
+use crate::mount::{self, ControlRequest, MountError, MountEvent, VolumeContent};
 
 /// The flags that make the mountpoint optional. On macOS it is never required.
 const WITHOUT_MOUNTPOINT: &[&str] = if os::IS_LINUX { &["status", "flush"] } else { &[] };
@@ -53,9 +55,9 @@ pub(super) struct Mount {
     accept_loss: bool,
     /// Options as in fstab, e.g. ro,allow_other,uid=1000,vault=NAME
     #[arg(short = 'o', value_name = "LIST")]
-    listed: Vec<String>,
+    fstab_options: Vec<String>,
     #[command(flatten)]
-    mounting: MountOptions,
+    mount_options: MountOptions,
     #[command(flatten)]
     pub(super) options: CommonOptions,
 }
@@ -68,8 +70,8 @@ impl Mount {
             status: false,
             flush: true,
             accept_loss: false,
-            listed: Vec::new(),
-            mounting: MountOptions::default(),
+            fstab_options: Vec::new(),
+            mount_options: MountOptions::default(),
             options,
         }
     }
@@ -80,107 +82,153 @@ impl Mount {
     }
 }
 
-pub(super) async fn mount(args: Mount, options: &CommonOptions, screen: &Screen) -> anyhow::Result<ExitCode> {
+/// Runs `potluck mount`, which mounts the vault unless `--status` or `--flush` is given.
+pub(super) async fn mount(args: Mount, common_options: &CommonOptions, screen: &Screen) -> anyhow::Result<ExitCode> {
+    // Other systems have no FUSE mount, and get a network drive instead.
     if args.mounts() && !os::IS_LINUX {
-        let is_plain = args.listed.is_empty() && args.mounting == MountOptions::default();
-        anyhow::ensure!(is_plain, UsageError("the options for mounting work only on Linux".into()));
-        let context = CommandContext::new(options.clone(), screen)?;
+        let has_no_options = args.fstab_options.is_empty() && args.mount_options == MountOptions::default();
+        anyhow::ensure!(has_no_options, UsageError("the options for mounting work only on Linux".into()));
+        let context = CommandContext::new(common_options.clone(), screen)?;
         return Box::pin(super::serve::drive::mount(&context, args.mountpoint.as_deref())).await;
     }
-    let (mounting, options) = args.mounting.clone().with_list(&args.listed, options)?;
-    let context = CommandContext::new(options, screen)?;
-    match args.mountpoint.as_deref() {
-        Some(path) if args.mounts() && daemon::is_daemon() => {
-            let (context, path, opened) = daemon::open_in_daemon(context, path).await?;
-            serve(&context, opened, &path, &mounting).await
-        }
-        Some(path) if args.mounts() && mounting.daemon => {
-            daemon::start(&context, |ready| announce(screen, path, ready))
-        }
-        Some(path) if args.mounts() => {
-            serve(&context, start::open(&context, context.passphrase()?).await?, path, &mounting).await
-        }
-        _ if mounting != MountOptions::default() => {
-            Err(UsageError("--status and --flush mount nothing: leave out the options for mounting".into()).into())
-        }
-        path if args.status => staged::status(&context, path).await,
-        path => flush::flush(&context, path, args.accept_loss).await,
+    let (mount_options, common_options) = args.mount_options.clone().with_list(&args.fstab_options, common_options)?;
+    let context = CommandContext::new(common_options, screen)?;
+    let mountpoint = args.mountpoint.as_deref();
+    if args.mounts()
+        && let Some(mountpoint) = mountpoint
+    {
+        return start_mount(context, mountpoint, &mount_options).await;
+    }
+
+    if mount_options != MountOptions::default() {
+        return Err(UsageError("--status and --flush mount nothing: leave out the options for mounting".into()).into());
+    }
+    if args.status {
+        staged::status(&context, mountpoint).await
+    } else {
+        let request = if args.accept_loss { ControlRequest::AcceptLoss } else { ControlRequest::Flush };
+        flush::flush(&context, mountpoint, request).await
+    }
+}
+
+/// Mounts the vault in this process. With `--daemon`, it instead starts a background process, which gets here too.
+async fn start_mount(
+    context: CommandContext<'_>,
+    mountpoint: &Path,
+    options: &MountOptions,
+) -> anyhow::Result<ExitCode> {
+    if daemon::is_daemon() {
+        let (context, mountpoint, vault) = daemon::open_in_daemon(context, mountpoint).await?;
+        serve(&context, vault, &mountpoint, options).await
+    } else if options.daemon {
+        daemon::start(&context, |info| announce(context.screen, mountpoint, info))
+    } else {
+        let vault = start::open(&context, context.passphrase()?).await?;
+        serve(&context, vault, mountpoint, options).await
     }
 }
 
 /// Mounts the vault and serves it until it is unmounted.
 async fn serve(
     context: &CommandContext<'_>,
-    (session, cut_off): Opened,
-    path: &Path,
-    mounting: &MountOptions,
+    vault: OpenedVault,
+    mountpoint: &Path,
+    options: &MountOptions,
 ) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
-    let settings = mounting.settings();
-    let mut flags = mounting.flags();
-    let (state, reason) = start::state(context, (&session, cut_off), path, (&settings, &mounting.which)).await?;
-    let reason = reason.or(session.ended().map(|_| "the vault has ended"));
-    let reason = reason.or(session.may_change().err().map(|_| "this device may not change the present files"));
-    flags.read_only |= !context.options.sources.is_empty();
+    let OpenedVault { session, offline_reason } = vault;
+    let settings = options.settings();
+    let InitialState { state, read_only_reason } =
+        start::choose_state(context, &session, offline_reason, mountpoint, &settings, &options.selector).await?;
+
+    let mut flags = options.flags();
+    // A vault that is read from local folders (`--from`) is always mounted read-only.
+    flags.read_only |= context.has_source_folders();
     if !flags.read_only
-        && let Some(reason) = reason
+        && let Some(reason) = read_only_reason.or_else(|| why_session_cannot_write(&session))
     {
         screen.warn(format!("{reason}, so the mount is read-only"));
         flags.read_only = true;
     }
-    if matches!(settings.content, VolumeContent::Files) && state.file_count == 0 && state.snapshots.is_some() {
-        // The tree of snapshots also holds other records, so it may exist without any snapshot.
-        if session.snapshots(&state).await.is_ok_and(|snapshots| !snapshots.is_empty()) {
-            let newest = path.join(".snapshots/latest");
-            screen.warn(format!("the vault has only snapshots: {} shows the newest", newest.display()));
-        }
+    if settings.content == VolumeContent::Files && has_only_snapshots(&session, &state).await {
+        let newest = mountpoint.join(".snapshots/latest");
+        screen.warn(format!("the vault has only snapshots: {} shows the newest", newest.display()));
     }
 
-    let ready = daemon::MountInfo {
-        files: state.file_count,
+    let info = daemon::MountInfo {
+        files: state.files,
         read_only: flags.read_only,
         offline: state.is_cached(),
         pid: std::process::id(),
         log: None,
     };
-    let mut reporter = MountReporter::new(screen, path);
-    let mut announced = Ok(());
-    let tell = |news| match news {
+    let mut reporter = MountReporter::new(screen, mountpoint);
+    let mut announce_result = Ok(());
+    let on_event = |event| match event {
         MountEvent::Mounted if daemon::is_daemon() => {
-            reporter.log = Some(daemon::detach(session.folder(), path, &ready))
+            reporter.log = Some(daemon::detach(session.folder(), mountpoint, &info))
         }
-        MountEvent::Mounted => announced = announce(screen, path, &ready),
-        news => reporter.report(news),
+        MountEvent::Mounted => announce_result = announce(screen, mountpoint, &info),
+        event => reporter.report(event),
     };
-    let done = match mount::run(&session, &state, path, (settings, flags), tell).await {
+    let mount_result = mount::run(&session, &state, mountpoint, (settings, flags), on_event).await;
+    let mount_result = report_end(&reporter, mount_result);
+    session.close().await;
+    mount_result?;
+    announce_result?;
+    Ok(ExitCode::Success)
+}
+
+fn why_session_cannot_write(session: &Session) -> Option<&'static str> {
+    if session.ended().is_some() {
+        Some("the vault has ended")
+    } else if session.may_change().is_err() {
+        Some("this device may not change the present files")
+    } else {
+        None
+    }
+}
+
+/// Returns whether the vault has snapshots but no live files, so that the mount looks empty.
+async fn has_only_snapshots(session: &Session, state: &State) -> bool {
+    // The tree of snapshots also holds other records, so it may exist without any snapshot.
+    state.files == 0
+        && state.snapshots.is_some()
+        && session.snapshots(state).await.is_ok_and(|snapshots| !snapshots.is_empty())
+}
+
+/// Reports how the mount has ended. It is no failure if a new mount has taken over the final upload.
+fn report_end(reporter: &MountReporter<'_>, result: Result<(), MountError>) -> anyhow::Result<()> {
+    let result = match result {
+        Ok(()) => {
+            reporter.finish();
+            Ok(())
+        }
         Err(MountError::Yielded) => {
             reporter.note("a new mount at the same place uploads the rest");
             Ok(())
         }
-        done => done.inspect(|()| reporter.finish()).map_err(anyhow::Error::from),
+        Err(error) => Err(anyhow::Error::from(error)),
     };
     if let Some(log) = &reporter.log {
-        log.write(&done.as_ref().map_or_else(failure::text, |()| "ended".into()));
+        log.write(&result.as_ref().map_or_else(failure::text, |()| "ended".into()));
     }
-    session.close().await;
-    done?;
-    announced?;
-    Ok(ExitCode::Success)
+    result
 }
 
 /// Prints that the vault is mounted.
-fn announce(screen: &Screen, path: &Path, ready: &daemon::MountInfo) -> std::io::Result<()> {
+fn announce(screen: &Screen, mountpoint: &Path, info: &daemon::MountInfo) -> std::io::Result<()> {
     if screen.json {
-        let mut object = json!(ready);
-        object["mounted"] = path.to_string_lossy().into();
+        let mut object = json!(info);
+        object["mounted"] = mountpoint.to_string_lossy().into();
         return screen.object(&object);
     }
-    let word = potluck_engine::human::shell_word(path);
-    let path = path.display();
-    let kind = if ready.read_only { ", read-only" } else { "" };
-    screen.remark(match &ready.log {
-        Some(log) => format!("mounted at {path}{kind}; potluck umount {word} ends it. Warnings go to {log}"),
-        None if ready.read_only => format!("mounted at {path}{kind}; Ctrl-C or fusermount3 -u {word} ends it"),
-        None => format!("mounted at {path}; Ctrl-C or potluck umount {word} ends it"),
+    let quoted = potluck_engine::human::shell_word(mountpoint);
+    let path = mountpoint.display();
+    let kind = if info.read_only { ", read-only" } else { "" };
+    screen.remark(match &info.log {
+        Some(log) => format!("mounted at {path}{kind}; potluck umount {quoted} ends it. Warnings go to {log}"),
+        None if info.read_only => format!("mounted at {path}{kind}; Ctrl-C or fusermount3 -u {quoted} ends it"),
+        None => format!("mounted at {path}; Ctrl-C or potluck umount {quoted} ends it"),
     })
 }

@@ -1,7 +1,7 @@
 //! A command's access to its process: the engine's environment, standard output and error, and Ctrl-C.
 //!
-//! Normally these are the real ones. A *hosted* command runs as a task of another program, such as a test, which
-//! supplies the environment and captures the output.
+//! The *environment* is the engine's clock, executor and network. Normally all of these are the real ones. A *hosted*
+//! command runs as a task of another program, such as a test, which supplies the environment and captures the output.
 
 use std::io::{self, Write};
 use std::sync::Arc;

@@ -172,6 +172,7 @@ pub(super) async fn run_outside_agent(
             screen.warn(why);
         }
     }
+    // If the run has ended in the recovery or the `before` command, their error is the last line.
     if report.finished_steps().iter().all(|done| !matches!(done.step.kind, StepKind::Recover | StepKind::Before)) {
         let _ = screen
             .remark(format!("== {}", Vec::from_iter(report.finished_steps().iter().map(describe_step)).join(", ")));
@@ -233,11 +234,11 @@ pub(super) fn schedule(args: ScheduleArgs, options: &CommonOptions, screen: &Scr
             screen.warn(why);
         }
     }
-    for (place, unit) in job.units()? {
+    for (unit_path, unit) in job.units()? {
         if args.install {
-            screen.remark(format!("wrote {}", place.display()))?;
+            screen.remark(format!("wrote {}", unit_path.display()))?;
         } else {
-            screen.line(format!("# {}\n{unit}", place.display()))?;
+            screen.line(format!("# {}\n{unit}", unit_path.display()))?;
         }
     }
     screen
@@ -246,9 +247,9 @@ pub(super) fn schedule(args: ScheduleArgs, options: &CommonOptions, screen: &Scr
     Ok(ExitCode::Success)
 }
 
-/// Returns a job name that is unique for each profile and vault. `lasting` has the options that the job will pass.
-fn job_name(profile: &Path, lasting: &[(&str, String)]) -> String {
-    let vault: Vec<_> = lasting.iter().filter(|(name, _)| matches!(*name, "home" | "vault")).collect();
+/// Returns a job name that is unique for each profile and vault. The job will pass `extra_options`.
+fn job_name(profile: &Path, extra_options: &[(&str, String)]) -> String {
+    let vault: Vec<_> = extra_options.iter().filter(|(name, _)| matches!(*name, "home" | "vault")).collect();
     if profile.file_name() == Some(DEFAULT_PROFILE.as_ref()) && vault.is_empty() {
         return "potluck".into();
     }

@@ -77,7 +77,7 @@ enum ServeCommand {
 
 fn protocols() -> impl TypedValueParser<Value = GatewayProtocol> {
     let named = |name: String| {
-        GatewayProtocol::ALL.into_iter().find(|it| name.eq_ignore_ascii_case(it.name())).ok_or("unknown")
+        GatewayProtocol::ALL.into_iter().find(|protocol| name.eq_ignore_ascii_case(protocol.name())).ok_or("unknown")
     };
     PossibleValuesParser::new(GatewayProtocol::ALL.map(GatewayProtocol::name)).try_map(named)
 }
@@ -148,23 +148,23 @@ pub(super) async fn run(context: &CommandContext<'_>, mut args: ServeArgs) -> an
 /// Runs the gateway with the saved settings. The agent starts this in a child process.
 pub(super) async fn run_with_saved_settings(context: &CommandContext<'_>) -> anyhow::Result<()> {
     let vault = context.folder()?;
-    let presence = GatewayLock::of(&vault)?;
-    serve(context, &GatewaySettings::read(&vault)?.context("the agent has no gateway to run")?, || presence.hold())
+    let gateway_lock = GatewayLock::of(&vault)?;
+    serve(context, &GatewaySettings::read(&vault)?.context("the agent has no gateway to run")?, || gateway_lock.hold())
         .await
 }
 
-/// Serves until a signal arrives. Calls `ready` once the ports are open.
+/// Serves until a signal arrives. Calls `on_ready` once the ports are open.
 async fn serve(
     context: &CommandContext<'_>,
     settings: &GatewaySettings,
-    ready: impl Fn() -> std::io::Result<()>,
+    on_ready: impl Fn() -> std::io::Result<()>,
 ) -> anyhow::Result<()> {
     let session = Box::pin(context.open()).await?;
     let listeners = Listeners::open(session.folder(), settings, session.host()).await?;
     if session.may_change().is_err() {
         context.screen.warn("this device may not change the present files, so programs can only read");
     }
-    ready()?;
+    on_ready()?;
     announce(context, &listeners.urls(), listeners.certificate.as_ref())?;
     tokio::select! {
         Err(error) = Box::pin(potluck_gateway::serve(session.clone(), listeners)) => return Err(error.into()),
@@ -212,7 +212,10 @@ fn announce(
 /// Clears the saved settings, and waits until the agent has stopped its gateway.
 async fn stop_agent_gateway(vault: &VaultFolder) -> anyhow::Result<()> {
     GatewaySettings::default().write(vault)?;
-    wait_for_gateway(vault, false).await.context("the agent's gateway does not end: 'potluck agent stop' ends both")
+    let should_run = false;
+    wait_for_gateway(vault, should_run)
+        .await
+        .context("the agent's gateway does not end: 'potluck agent stop' ends both")
 }
 
 /// Runs `serve --agent`: tests the settings, saves them, and waits until the agent has started the gateway.
@@ -241,15 +244,17 @@ async fn hand_over_to_agent(
     settings.merge_earlier(&previous)?;
     stop_agent_gateway(vault).await?;
     // Open the ports once as a test. If that fails, restore the previous settings.
-    let tried = Listeners::open(vault, &settings, &potluck_sys::os::host_name().to_string_lossy()).await;
-    let tried = tried.map(|listeners| (listeners.urls(), listeners.certificate));
-    if tried.is_ok() { &settings } else { &previous }.write(vault)?;
-    if tried.is_err() && !previous.listen.is_empty() {
+    let test_result = Listeners::open(vault, &settings, &potluck_sys::os::host_name().to_string_lossy()).await;
+    let test_result = test_result.map(|listeners| (listeners.urls(), listeners.certificate));
+    let settings_to_save = if test_result.is_ok() { &settings } else { &previous };
+    settings_to_save.write(vault)?;
+    if test_result.is_err() && !previous.listen.is_empty() {
         context.screen.note("the agent's gateway starts again as it was");
     }
-    let (urls, self_issued) = tried?;
+    let (urls, self_issued) = test_result?;
     open::start(context)?;
-    wait_for_gateway(vault, true)
+    let should_run = true;
+    wait_for_gateway(vault, should_run)
         .await
         .context("the gateway has not started; the agent keeps trying. Without --agent, it says why")?;
     announce(context, &urls, self_issued.as_ref())?;
@@ -257,9 +262,9 @@ async fn hand_over_to_agent(
 }
 
 /// Waits until the agent's gateway is running, or has stopped.
-async fn wait_for_gateway(vault: &VaultFolder, is_running: bool) -> anyhow::Result<()> {
+async fn wait_for_gateway(vault: &VaultFolder, should_run: bool) -> anyhow::Result<()> {
     let poll = async {
-        while GatewayLock::of(vault)?.is_held() != is_running {
+        while GatewayLock::of(vault)?.is_held() != should_run {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         Ok(())

@@ -11,10 +11,13 @@ use potluck_proto::cert::Rights;
 use crate::cli::context::CommandContext;
 use crate::cli::terminal::prompt;
 
-/// Adds a device that may back up, and prints its token as a JSON string.
+/// The expiry time of a device that never expires.
+const NO_EXPIRY: u64 = 0;
+
+/// Adds a device that may back up, and prints its token as a JSON string. The token's short form is preferred.
 pub(super) async fn add(context: &CommandContext<'_>, name: &str) -> anyhow::Result<()> {
     let session = open_as_owner(context).await?;
-    let token = Box::pin(session.devices().add(name.trim(), Rights::READ.union(Rights::WRITE), 0)).await?;
+    let token = Box::pin(session.devices().add(name.trim(), Rights::READ.union(Rights::WRITE), NO_EXPIRY)).await?;
     let text =
         session.devices().create_short_token(&token).await.map_or_else(|| token.to_string(), |short| short.to_string());
     session.close().await;
@@ -29,13 +32,14 @@ pub(super) async fn revoke(context: &CommandContext<'_>, name: &str) -> anyhow::
     Ok(context.screen.object(&serde_json::Value::Null)?)
 }
 
-/// Opens the vault without a passphrase, and unlocks it with the words on standard input if it needs them.
+/// Opens the vault with a key that needs no passphrase. If that key lacks the owner's rights, the recovery phrase on
+/// standard input provides them.
 async fn open_as_owner(context: &CommandContext<'_>) -> anyhow::Result<Session> {
-    let words = prompt::read_bounded(std::io::stdin().lock())?;
+    let phrase = prompt::read_bounded(std::io::stdin().lock())?;
     let session =
         Box::pin(Session::open(&context.environment, unattended_key_folder(&context.folder()?)?, None)).await?;
     if !session.is_owner() {
-        let secret = VaultSecret::from_words(&words);
+        let secret = VaultSecret::from_words(&phrase);
         session
             .access()
             .provide_phrase(secret.context(Message::plain("this needs the 24 words of your recovery sheet"))?)?;

@@ -26,6 +26,8 @@ use crate::system::agent::{require_right_to_prune, save_settings, settings};
 use crate::system::migrate::refuse_timer;
 
 /// Which computer applies the retention policy to this computer's backups.
+///
+/// The choice is stored in two flags: `AgentSettings::thin` is set for `On`, and `UserChoices::keeps_all` for `Off`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Thinning {
     /// This computer does.
@@ -101,17 +103,21 @@ pub(crate) struct Notify {
 }
 
 /// Saves the settings, unless the agent could not use them, and warns if it is not running.
-fn save(context: &CommandContext<'_>, vault: &VaultFolder, new: &AgentSettings) -> anyhow::Result<()> {
+fn save(context: &CommandContext<'_>, vault: &VaultFolder, settings: &AgentSettings) -> anyhow::Result<()> {
+    // Earlier releases ran the nightly backup from a system timer, which would ignore these settings.
     refuse_timer(vault)?;
+    // The agent cannot open a vault whose keys all need a passphrase.
     crate::cli::open::refuse_passphrase(vault)?;
-    save_settings(vault, new, (context.environment.clock)())?;
-    if super::report(context)?.1.activity.is_none() {
+    save_settings(vault, settings, (context.environment.clock)())?;
+    let is_agent_running = super::read_report(context)?.activity.is_some();
+    if !is_agent_running {
         context.screen.warn("the agent does not run: 'potluck agent start' starts it");
     }
     context.screen.note("the next backup stores this change, so that it comes back after a loss of this computer");
     Ok(())
 }
 
+/// Runs `potluck agent set`: saves the settings that the flags change, and prints all settings.
 pub(super) fn set(context: &CommandContext<'_>, args: Set) -> anyhow::Result<()> {
     if context.options.limit_upload.or(context.options.limit_download).is_some() {
         return Err(
@@ -125,82 +131,94 @@ pub(super) fn set(context: &CommandContext<'_>, args: Set) -> anyhow::Result<()>
     new.time = args.time.unwrap_or(old.time);
     new.hours = args.hours.unwrap_or(old.hours);
     new.metered = args.metered.unwrap_or(old.metered);
-    if args.thin == Some(Thinning::On) {
-        require_right_to_prune(&vault)?;
-    }
-    new.thin = args.thin.map_or(old.thin, |thin| thin == Thinning::On);
-    let RetentionPeriods { days, weeks, months, years, .. } = &mut new.keep;
-    for (count, given) in
-        [(days, args.keep_daily), (weeks, args.keep_weekly), (months, args.keep_monthly), (years, args.keep_yearly)]
-    {
-        *count = given.unwrap_or(*count);
-    }
-    if let Some(path) = args.metrics {
-        new.metrics = if path.as_os_str() == "off" { PathBuf::new() } else { std::path::absolute(expanded(path))? };
-        if let Some(Err(why)) = new.metrics.parent().map(tempfile::tempfile_in) {
-            return Err(UsageError(format!(
-                "the metrics cannot be written there ({}). Nothing was changed",
-                why.kind()
-            ))
-            .into());
+    if let Some(thinning) = args.thin {
+        new.thin = thinning == Thinning::On;
+        if new.thin {
+            require_right_to_prune(&vault)?;
         }
+    }
+    new.keep.days = args.keep_daily.unwrap_or(new.keep.days);
+    new.keep.weeks = args.keep_weekly.unwrap_or(new.keep.weeks);
+    new.keep.months = args.keep_monthly.unwrap_or(new.keep.months);
+    new.keep.years = args.keep_yearly.unwrap_or(new.keep.years);
+    if let Some(typed) = args.metrics {
+        new.metrics = metrics_setting(typed)?;
     }
 
     if new == old {
-        super::report(context).map(drop)?
+        super::require_agent_enabled(context)?;
     } else {
-        save(context, &vault, &new)?
+        save(context, &vault, &new)?;
     }
     // Record an explicit "off" even if retention was already off by default.
-    if let Some(thin) = args.thin {
-        UserChoices::change(&vault, |choices| choices.keeps_all = thin == Thinning::Off)?;
+    if let Some(thinning) = args.thin {
+        UserChoices::change(&vault, |choices| choices.keeps_all = thinning == Thinning::Off)?;
     }
     show_settings(context, &vault, &new)
 }
 
-fn show_settings(context: &CommandContext<'_>, vault: &VaultFolder, new: &AgentSettings) -> anyhow::Result<()> {
+/// Converts the value of `--metrics` to the stored path, which is empty for "off". Fails if no file can be created in
+/// the path's folder.
+fn metrics_setting(typed: PathBuf) -> anyhow::Result<PathBuf> {
+    if typed.as_os_str() == "off" {
+        return Ok(PathBuf::new());
+    }
+    let path = std::path::absolute(expanded(typed))?;
+    if let Some(folder) = path.parent()
+        && let Err(error) = tempfile::tempfile_in(folder)
+    {
+        let text = format!("the metrics cannot be written there ({}). Nothing was changed", error.kind());
+        return Err(UsageError(text).into());
+    }
+    Ok(path)
+}
+
+fn show_settings(context: &CommandContext<'_>, vault: &VaultFolder, settings: &AgentSettings) -> anyhow::Result<()> {
     let screen = context.screen;
     if screen.json {
-        let mut object = json!(new);
-        object["notify"] = json!(new.notify.channels());
+        let mut object = json!(settings);
+        object["notify"] = json!(settings.notify.channels());
         return Ok(screen.object(&object)?);
     }
     let mut table = Table::new(0, &[]);
-    let RetentionPeriods { days, weeks, months, years, .. } = new.keep;
-    table.labelled_row(
-        "backs up",
-        format!("every {}, counted from {:02}:{:02}", Span(new.every), new.time.0, new.time.1),
-    );
-    table.labelled_row("hours", new.hours.to_string());
-    table.labelled_row("metered line", if new.metered { "is used" } else { "is not used" });
-    let years = if years >= RetentionPeriods::default().years {
-        "every year".into()
-    } else {
-        human::count(years.into(), "year")
-    };
-    let rule = format!("a backup of {days} days, {weeks} weeks, {months} months and {years}");
-    let otherwise =
-        if vault.can_prune_unattended()? { "With --thin on" } else { "If another computer thins, at least" };
-    table.labelled_row(
-        "keeps",
-        match new.thin {
-            false if UserChoices::of(vault).keeps_all => format!("everything. {otherwise}: {rule}"),
-            false => format!("everything, unless another of your computers gives notice. {otherwise}: {rule}"),
-            true if vault.needs_passphrase()? == Some(true) => {
-                "everything, as its key may not delete, unless another computer thins: see 'potluck vault lock'".into()
-            }
-            true if !vault.can_prune_unattended()? => {
-                format!("at least {rule}. A computer that may prune does the thinning")
-            }
-            true => rule,
-        },
-    );
-    if new.metrics.parent().is_some() {
-        table.labelled_row("metrics", human::path(&new.metrics));
+    let (hour, minute) = settings.time;
+    table.labelled_row("backs up", format!("every {}, counted from {hour:02}:{minute:02}", Span(settings.every)));
+    table.labelled_row("hours", settings.hours.to_string());
+    table.labelled_row("metered line", if settings.metered { "is used" } else { "is not used" });
+    table.labelled_row("keeps", describe_retention(vault, settings)?);
+    // The path is empty, and so has no parent, if metrics are off.
+    let writes_metrics = settings.metrics.parent().is_some();
+    if writes_metrics {
+        table.labelled_row("metrics", human::path(&settings.metrics));
     }
     Ok(screen.remark(table.render(screen))?)
 }
 
+/// Describes which backups are kept. That depends on the `Thinning` choice, and on whether this computer's key may
+/// delete backups without a passphrase.
+fn describe_retention(vault: &VaultFolder, settings: &AgentSettings) -> anyhow::Result<String> {
+    let RetentionPeriods { days, weeks, months, years, .. } = settings.keep;
+    let keeps_every_year = years >= RetentionPeriods::default().years;
+    let years = if keeps_every_year { "every year".into() } else { human::count(years.into(), "year") };
+    let rule = format!("a backup of {days} days, {weeks} weeks, {months} months and {years}");
+    let can_prune = vault.can_prune_unattended()?;
+
+    if !settings.thin {
+        let condition = if can_prune { "With --thin on" } else { "If another computer thins, at least" };
+        let exception =
+            if UserChoices::of(vault).keeps_all { "" } else { ", unless another of your computers gives notice" };
+        return Ok(format!("everything{exception}. {condition}: {rule}"));
+    }
+    Ok(if vault.needs_passphrase()? == Some(true) {
+        "everything, as its key may not delete, unless another computer thins: see 'potluck vault lock'".into()
+    } else if can_prune {
+        rule
+    } else {
+        format!("at least {rule}. A computer that may prune does the thinning")
+    })
+}
+
+/// Runs `potluck notify`: saves where notifications go, and sends a test on each channel.
 pub(crate) async fn notify(context: &CommandContext<'_>, args: Notify) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let vault = context.folder()?;
@@ -218,9 +236,10 @@ pub(crate) async fn notify(context: &CommandContext<'_>, args: Notify) -> anyhow
             Ok(_) if screen.json => screen.object(&json!({ "sent": channel }))?,
             Ok(_) => screen.remark(format!("A test went out by {}.", channel.name()))?,
             Err(why) => {
-                // Desktop notifications are on by default even without a desktop, so their failure alone is not an
-                // error.
-                if *channel != NotificationChannel::Desktop || args.desktop.is_some() || channels.len() == 1 {
+                // Desktop notifications are on by default even without a desktop, so their failure is no error if
+                // another channel exists.
+                let is_default_desktop = *channel == NotificationChannel::Desktop && args.desktop.is_none();
+                if !is_default_desktop || channels.len() == 1 {
                     code = ExitCode::Fault;
                 }
                 screen.warn(format!(

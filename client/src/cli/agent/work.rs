@@ -1,8 +1,9 @@
 //! One scheduled run of the agent (`potluck agent work`): the nightly backup, the monitoring ping, and maintenance.
 //!
-//! Each step is recorded in the agent's journal, from which the next run is scheduled. *Maintenance* (in the code also
-//! `housekeeping` and `chores`) applies retention, prunes and checks.
+//! Each step is recorded in the agent's journal, from which the next run is scheduled. *Maintenance* applies retention,
+//! prunes and checks. The *ping* is a request to a monitoring service, which raises an alarm if it stays away.
 
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -11,7 +12,7 @@ use potluck_engine::local::home::VaultFolder;
 use potluck_engine::local::lineage::ComputerLineage;
 use potluck_engine::nightly::{
     AgentFile, AgentJournal, AgentSettings, NotificationCause, Profile, RunOutcome, RunReport, StepFacts, StepKind,
-    lacks_key, unattended_key_folder,
+    lacks_key, unattended,
 };
 use potluck_engine::recovery::Recovery;
 use potluck_engine::session::{Environment, Session, SessionError};
@@ -23,92 +24,115 @@ use potluck_proto::notification::{Notification, NotificationChannel};
 use crate::cli::backups::gaps;
 use crate::cli::context::CommandContext;
 use crate::cli::profile::ProfileRun;
+use crate::cli::terminal::screen::Screen;
 use crate::cli::{Hosted, os, signalled, status};
 use crate::system::agent_folder::AgentFolder;
 
-pub(super) async fn work(context: &CommandContext<'_>) -> anyhow::Result<()> {
+/// How many unfollowed symbolic links a run names in the journal.
+const MAX_LISTED_LINKS: usize = 3;
+
+/// Runs the nightly profile, sends the ping, and then runs maintenance if it is due.
+pub(super) async fn run_scheduled_work(context: &CommandContext<'_>) -> anyhow::Result<()> {
     let CommandContext { screen, environment: Environment { clock, .. }, .. } = context;
     let vault = context.folder()?;
-    if Hosted::current().is_none()
-        && let Some(advice) = os::lacks_disk_access()
-    {
-        screen.warn(advice);
-    }
+    warn_if_disk_access_is_denied(screen);
     let _work_lock = AgentFolder::beside(&vault).lock_work(&vault).await.context("another run has not ended")?;
     // If the settings are unreadable, use the defaults, which delete nothing.
     let settings = AgentSettings::read(&vault).inspect_err(|why| screen.warn(why)).ok().flatten().unwrap_or_default();
-    let path = &std::path::absolute(vault.nightly_profile())?;
-    let begun_ms = clock();
+    let profile_path = &std::path::absolute(vault.nightly_profile())?;
+    let started_ms = clock();
     let mut journal = AgentJournal::read(&vault);
-    journal.begin(begun_ms);
+    journal.begin(started_ms);
     journal.write(&vault)?;
 
-    let mut report =
-        ProfileRun { context, path, is_agent_run: true, retry: Duration::ZERO, disk_gone: &[] }.run().await;
-    // The agent has no usable key if every key of this vault needs a passphrase.
-    let lacks_key = lacks_key(&vault);
-    // Skip maintenance if this computer was replaced, or if the member has ended the backups, which leaves no folders
-    // and no key.
-    let has_work = ComputerLineage::of(&vault).retired.is_none() && !(report.is_idle && lacks_key);
-    let facts = StepFacts { has_work, lacks_key, is_recovering: Recovery::is_pending(&vault) };
-    let housekeeping = report.try_begin(StepKind::Maintenance, facts);
+    let profile_run =
+        ProfileRun { context, path: profile_path, is_agent_run: true, retry: Duration::ZERO, disk_gone: &[] };
+    let mut report = profile_run.run().await;
+    let is_maintenance_due = plan_maintenance(&vault, &mut report);
     report.record_outcome(&mut journal, clock());
-    journal.add_details(
-        report.gaps.iter().filter(|it| !it.accepted && it.kind == GapKind::Link).take(3).map(gaps::format_gap),
-    );
-    if report.outcome() == RunOutcome::Partial {
-        let command = format!("potluck run {} --disk-gone FOLDER", human::shell_word(path));
-        journal.add_details([format!("If it is empty or gone on purpose, untick it on your page, or run: {command}")]);
-    }
+    add_backup_details(&mut journal, &report, profile_path);
     journal.write(&vault)?;
     ping(context, &vault, &settings, report.outcome()).await;
-    // An error from `try_begin` means that maintenance is not due.
-    if housekeeping.is_err() {
+    if !is_maintenance_due {
         return Ok(());
     }
 
-    // Some deletions are allowed only after the member was warned, so record which warnings were delivered.
-    let notifications = NotificationState::read(&vault);
-    if let Some(event_ms) = notifications.notified_event(NotificationCause::RetentionAnnounced) {
-        journal.maintenance.record_retention_notification(event_ms, begun_ms);
-    }
-    if notifications.has_notified(NotificationCause::RetentionShortened) {
-        journal.maintenance.record_space_warning(begun_ms);
-    }
-    journal.maintenance.begin(begun_ms);
+    record_delivered_warnings(&vault, &mut journal, started_ms);
+    journal.chores.begin(started_ms);
     journal.write(&vault)?;
-    let ended = tokio::select! {
+    let result = tokio::select! {
         biased;
         () = signalled() => Ok(ExitCode::Interrupted),
-        ended = run_maintenance(context, &settings, &report, &mut journal, begun_ms) => ended,
+        result = run_maintenance(context, &settings, &report, &mut journal, started_ms) => result,
     };
-    if let Err(why) = &ended {
-        journal.maintenance.record_result(false, begun_ms);
+    if let Err(why) = &result {
+        let has_succeeded = false;
+        journal.chores.record_result(has_succeeded, started_ms);
         journal.add_details([format!("Old backups were not looked after: {why}.")]);
     }
-    RunReport::save_maintenance(&vault, journal, ended.unwrap_or_else(|why| why.exit()), clock())?;
+    RunReport::save_maintenance(&vault, journal, result.unwrap_or_else(|why| why.exit()), clock())?;
     Ok(())
 }
 
+/// Warns if macOS hides the user's files from this process. A command that runs inside a test is not checked.
+fn warn_if_disk_access_is_denied(screen: &Screen) {
+    let is_own_process = Hosted::current().is_none();
+    if is_own_process && let Some(advice) = os::lacks_disk_access() {
+        screen.warn(advice);
+    }
+}
+
+/// Returns whether maintenance is due after the backup, and records that decision in `report`.
+fn plan_maintenance(vault: &VaultFolder, report: &mut RunReport) -> bool {
+    // The agent has no usable key if every key of this vault needs a passphrase.
+    let lacks_key = lacks_key(vault);
+    let was_replaced = ComputerLineage::of(vault).retired.is_some();
+    // Ending the backups leaves no folders and no key.
+    let has_ended_backups = report.is_idle && lacks_key;
+    let has_work = !was_replaced && !has_ended_backups;
+    let facts = StepFacts { has_work, lacks_key, awaits_files: Recovery::is_pending(vault) };
+    report.plan(StepKind::Housekeeping, facts).is_ok()
+}
+
+/// Adds the backup's hints for the user to the journal: links whose targets are not backed up, and what to do about a
+/// folder that is missing.
+fn add_backup_details(journal: &mut AgentJournal, report: &RunReport, profile_path: &Path) {
+    let links = report.gaps.iter().filter(|gap| !gap.accepted && gap.kind == GapKind::Link);
+    journal.add_details(links.take(MAX_LISTED_LINKS).map(gaps::format_gap));
+    if report.outcome() == RunOutcome::Partial {
+        let command = format!("potluck run {} --disk-gone FOLDER", human::shell_word(profile_path));
+        journal.add_details([format!("If it is empty or gone on purpose, untick it on your page, or run: {command}")]);
+    }
+}
+
+/// Records in the journal which warnings the member has received. Maintenance needs them before it applies retention to
+/// another computer's backups, or forgets deleted files early because space is short.
+fn record_delivered_warnings(vault: &VaultFolder, journal: &mut AgentJournal, now_ms: u64) {
+    let notifications = NotificationState::read(vault);
+    if let Some(event_ms) = notifications.notified_event(NotificationCause::Adopted) {
+        journal.chores.record_retention_notification(event_ms, now_ms);
+    }
+    if notifications.has_notified(NotificationCause::Thinning) {
+        journal.chores.record_space_warning(now_ms);
+    }
+}
+
 /// Reports the run's result to the configured ping URL, if there is one.
-async fn ping(
-    context: &CommandContext<'_>,
-    vault: &VaultFolder,
-    AgentSettings { notify, .. }: &AgentSettings,
-    outcome: RunOutcome,
-) {
+async fn ping(context: &CommandContext<'_>, vault: &VaultFolder, settings: &AgentSettings, outcome: RunOutcome) {
     let has_result =
         matches!(outcome, RunOutcome::Done | RunOutcome::Partial | RunOutcome::OutOfSpace | RunOutcome::Failed);
-    if has_result && !notify.ping.is_empty() {
-        // The ping says whether serious problems exist. Do not save these findings: the next health check does that.
-        let mut notifications = NotificationState::read(vault);
-        let status = Box::pin(status::local_status(context, vault)).await;
-        notifications.update_problems(HealthFindings::of(&status), status.now_ms);
-        let (cause, title, text) = Default::default();
-        let notice = Notification { cause, title, text, is_good: !notifications.fails_ping() };
-        potluck_notify::send(notify, NotificationChannel::Ping, &notice)
-            .await
-            .unwrap_or_else(|why| context.screen.warn(why));
+    if !has_result || settings.notify.ping.is_empty() {
+        return;
+    }
+    // The ping says only whether serious problems exist, and has no text. Do not save these findings: the next health
+    // check does that.
+    let mut notifications = NotificationState::read(vault);
+    let status = Box::pin(status::local_status(context, vault)).await;
+    notifications.update_problems(HealthFindings::of(&status), status.now_ms);
+    let is_good = !notifications.fails_ping();
+    let ping = Notification { cause: Default::default(), title: String::new(), text: String::new(), is_good };
+    if let Err(why) = potluck_notify::send(&settings.notify, NotificationChannel::Ping, &ping).await {
+        context.screen.warn(why);
     }
 }
 
@@ -124,17 +148,16 @@ async fn run_maintenance(
     // The backup has already reported an unreadable profile.
     let speed = Profile::nightly(&vault).and_then(|profile| profile.speed()).unwrap_or_default();
     let session =
-        Session::open(&Environment { speed, ..context.environment.clone() }, unattended_key_folder(&vault)?, None)
-            .await?;
+        Session::open(&Environment { speed, ..context.environment.clone() }, unattended(&vault)?, None).await?;
     let retention = settings.thin.then_some(settings.keep);
-    let housekeeping = AutoMaintenance {
+    let maintenance = AutoMaintenance {
         session: &session,
-        new_snapshots: &report.snapshot_ids,
+        new_snapshots: &report.made,
         started_ms,
         retention,
         observer: context.screen,
     };
-    let messages = housekeeping.run_after(report.outcome().is_good(), &mut journal.maintenance).await;
+    let messages = maintenance.run_after(report.outcome().is_good(), &mut journal.chores).await;
     journal.add_details(messages);
     session.close().await;
     Ok(ExitCode::Success)

@@ -18,6 +18,7 @@ use potluck_engine::archive::{BackupOptions, BackupResult, Event, OpenStream, Pa
 use potluck_engine::disks::MountedDisks;
 use potluck_engine::local::home::expanded;
 use potluck_engine::nightly::{ProfileError, ProfileSection, StepResult};
+use potluck_engine::session::Session;
 use potluck_engine::tasks::tags;
 use potluck_engine::vault::commit::HOST_LIMIT;
 use potluck_engine::vault::seal::ZSTD_LEVEL;
@@ -34,6 +35,7 @@ use crate::cli::files::input::StdinFlags;
 use crate::cli::options::CommonOptions;
 use crate::cli::terminal::console::{JobKind, JobReporter};
 use crate::cli::terminal::interruption::{self, signalled, signalled_again};
+use crate::cli::terminal::screen::Screen;
 use crate::os::NameBytes;
 use crate::system::agent::settings;
 
@@ -68,14 +70,14 @@ pub(crate) struct BackupArgs {
     #[arg(long, value_name = "NAME", default_value = "stdin")]
     stdin_name: OsString,
     #[command(flatten)]
-    piped: StdinFlags,
+    stdin_flags: StdinFlags,
     #[command(flatten)]
     excludes: ExcludeFlags,
     /// Tag the snapshot, to find or keep it later; may be repeated or comma-separated
     #[arg(long, value_name = "TAG")]
     tag: Vec<String>,
     /// Host name to record in the snapshot; machines given the same name count as one
-    #[arg(long, value_name = "NAME", value_parser = host)]
+    #[arg(long, value_name = "NAME", value_parser = parse_host)]
     host: Option<String>,
     /// Time of the snapshot, if not now: 2026-12-19, '2026-12-19 10:30' or 2026-12-19T10:30:00Z
     #[arg(long, value_name = "TIME", value_parser = dates::parse)]
@@ -103,7 +105,8 @@ pub(crate) struct BackupArgs {
     /// Only show what would be stored
     #[arg(long, short = 'n')]
     pub(crate) dry_run: bool,
-    /// The record of this computer's set-up.
+    /// This computer's encoded settings, which the snapshot carries so that `potluck recover` can set up a replacement.
+    /// Only the nightly backup has them.
     #[arg(skip)]
     pub(crate) setup: Option<Bytes>,
     #[command(flatten)]
@@ -168,6 +171,17 @@ impl ExcludeFlags {
 }
 
 impl BackupArgs {
+    /// Returns the engine's options. Fails if a tag is invalid.
+    fn backup_options(&self) -> anyhow::Result<BackupOptions> {
+        Ok(BackupOptions {
+            tags: tags::normalized(tags::each_tag(&self.tag))?,
+            host: self.host.clone().filter(|host| !host.is_empty()),
+            time_ms: self.time,
+            reread: self.reread,
+            read_concurrency: self.read_concurrency,
+            compression: self.compression,
+        })
+    }
     /// Returns how long the backup may go on uploading after a signal.
     pub(crate) fn stop_timeout(&self) -> Duration {
         self.stop_timeout.map_or(STOP_TIMEOUT, |span| span.0)
@@ -181,7 +195,7 @@ impl BackupArgs {
             files_from: section.all("files-from", ProfileSection::path)?,
             files_from_raw: section.all("files-from-raw", ProfileSection::path)?,
             stdin_name: section.one("stdin-name", str::parse)?.unwrap_or("stdin".into()),
-            piped: StdinFlags {
+            stdin_flags: StdinFlags {
                 stdin_command: section.one("stdin-command", str::parse)?,
                 allow_empty: section.switch("allow-empty")?,
             },
@@ -197,7 +211,7 @@ impl BackupArgs {
                 one_file_system: section.switch("one-file-system")?,
             },
             tag: section.all("tag", str::parse)?,
-            host: section.one("host", host)?,
+            host: section.one("host", parse_host)?,
             time: section.one("time", dates::parse)?,
             reread: section.switch("reread")?,
             disk_gone: section.all("disk-gone", ProfileSection::path)?,
@@ -221,7 +235,7 @@ impl BackupArgs {
         for file in &self.files_from_raw {
             paths.extend(lists::read_nul_separated(file)?);
         }
-        if self.piped.stdin_command.is_some() && paths != [Path::new("-")] {
+        if self.stdin_flags.stdin_command.is_some() && paths != [Path::new("-")] {
             paths.push("-".into());
         }
         match &paths[..] {
@@ -231,9 +245,9 @@ impl BackupArgs {
                 Err(UsageError("standard input is a backup of its own: leave out the other paths".into()).into())
             }
             all => {
-                let mut source = Source::files(all)?.with_disks_gone(&self.disk_gone);
-                for (folder, image) in &self.read_from {
-                    source = source.reading_from(folder, image)?;
+                let mut source = Source::files(all)?.without_disks(&self.disk_gone);
+                for (folder, file_system_snapshot) in &self.read_from {
+                    source = source.reading_from(folder, file_system_snapshot)?;
                 }
                 Ok(source)
             }
@@ -243,11 +257,15 @@ impl BackupArgs {
 
 /// Returns the error for a backup without paths. If a nightly backup is set up, it says how to start that.
 fn no_paths_error(context: &CommandContext<'_>) -> UsageError {
-    let profile = context.folder().ok().map(|vault| vault.nightly_profile()).filter(|path| path.exists());
-    let has_agent = context.folder().is_ok_and(|vault| settings(&vault).is_ok_and(|it| it.enabled));
-    let command = |path: PathBuf| if has_agent { "agent now".into() } else { format!("run {}", human::path(&path)) };
-    let hint = profile.map(|path| format!(", or start the nightly backup now: potluck {}", command(path)));
-    UsageError(format!("name the files or folders to back up{}", hint.unwrap_or_default()))
+    const ERROR: &str = "name the files or folders to back up";
+    let Ok(vault) = context.folder() else { return UsageError(ERROR.into()) };
+    let profile = vault.nightly_profile();
+    if !profile.exists() {
+        return UsageError(ERROR.into());
+    }
+    let has_agent = settings(&vault).is_ok_and(|settings| settings.enabled);
+    let command = if has_agent { "agent now".into() } else { format!("run {}", human::path(&profile)) };
+    UsageError(format!("{ERROR}, or start the nightly backup now: potluck {command}"))
 }
 
 /// Parses a number from 1 to `LIMIT`.
@@ -262,7 +280,7 @@ fn parse_folder_and_snapshot(typed: &str) -> Result<(PathBuf, PathBuf), &'static
 }
 
 /// Parses a host name that fits into a snapshot.
-fn host(typed: &str) -> Result<String, String> {
+fn parse_host(typed: &str) -> Result<String, String> {
     let name = text::composed(text::trimmed(typed));
     if name.len() > HOST_LIMIT {
         Err(format!("a machine's name has at most {HOST_LIMIT} bytes"))
@@ -316,37 +334,22 @@ async fn run_backup(
     handle: &OnceLock<StopHandle>,
 ) -> anyhow::Result<(StepResult, Option<BackupResult>)> {
     let screen = context.screen;
-    let options = BackupOptions {
-        tags: tags::normalized(tags::each_tag(&args.tag))?,
-        host: args.host.clone().filter(|host| !host.is_empty()),
-        time_ms: args.time,
-        reread: args.reread,
-        read_concurrency: args.read_concurrency,
-        compression: args.compression,
-    };
-    let stdin = || args.piped.open();
+    let options = args.backup_options()?;
+    let stdin = || args.stdin_flags.open();
     let source = args.source(context, &stdin)?;
     let source = args.excludes.apply(source)?;
     let session = context.open().await?;
     let is_nightly = args.setup.is_some();
     let backup = archive::Backup::new(&session, &source, options).with_setup_record(args.setup);
-    let started = if args.dry_run { None } else { Some(backup.start(screen).await?) };
-    let start_time = Instant::now();
-    // This walk blocks, and can take minutes.
-    let (total, _) =
-        if screen.shows_progress() { source.size_while(|| StopSignal::caught().is_none()) } else { (0, false) };
-    backup.progress.total.store(total, Ordering::Relaxed);
-    let mut console = JobReporter::new(screen, JobKind::Backup, total);
-    console.meter.follow(&backup.progress, &session);
-    let Some(started) = started else {
-        let stats = backup.dry_run(&context.state(&session, false).await?, &console).await?;
-        drop(console);
-        print_dry_run(context, &stats)?;
+    if args.dry_run {
+        let step_result = run_dry(context, &session, &source, &backup).await?;
         session.close().await;
-        let mut ending = StepResult::of(ExitCode::of_left_out(stats.left_out));
-        ending.missed_whole_source = stats.lacks_named_path_or_disk;
-        return Ok((ending, None));
-    };
+        return Ok((step_result, None));
+    }
+
+    let started = backup.start(screen).await?;
+    let start_time = Instant::now();
+    let console = start_progress_bar(screen, &session, &source, &backup);
     let reporter = |event: Event<'_>| match event {
         Event::Stoppable => {
             handle.get_or_init(|| StopHandle {
@@ -355,22 +358,64 @@ async fn run_backup(
             });
         }
         Event::Patterns(mut warnings) if is_nightly => {
-            // Do not warn about an excluded file (a path with an extension) that is gone: often it was meant to be
-            // deleted, like a recovery sheet. Do warn about a missing folder, which may have been renamed.
-            warnings.unmatched.retain(|it| !it.is_path || Path::new(&it.text).extension().is_none());
+            warnings.unmatched.retain(|pattern| !names_one_file(pattern));
             console.report(Event::Patterns(warnings));
         }
         event => console.report(event),
     };
-    let done = backup.run(&started, context.writer(&session).await?, &reporter).await?;
+    let result = backup.run(&started, context.writer(&session).await?, &reporter).await?;
     drop(console);
     // Report the backup to the nodes, unless it has an explicit time, as an import does: that is no evidence that
     // regular backups are running.
-    if done.complete && args.time.is_none() {
+    if result.complete && args.time.is_none() {
         session.maintenance().report_backup().await;
     }
-    context.warn_of_conflicts(&done.committed.conflicts);
-    print_summary(context, &session, &done, start_time.elapsed())?;
+    context.warn_of_conflicts(&result.committed.conflicts);
+    print_summary(context, &session, &result, start_time.elapsed())?;
     session.close().await;
-    Ok((StepResult::of_backup(&done), Some(done)))
+    Ok((StepResult::of_backup(&result), Some(result)))
+}
+
+/// Runs `backup --dry-run`, which only prints what would be stored.
+async fn run_dry(
+    context: &CommandContext<'_>,
+    session: &Session,
+    source: &Source<'_>,
+    backup: &archive::Backup<'_>,
+) -> anyhow::Result<StepResult> {
+    let console = start_progress_bar(context.screen, session, source, backup);
+    let stats = backup.dry_run(&context.read_state(session).await?, &console).await?;
+    drop(console);
+    print_dry_run(context, &stats)?;
+    let mut step_result = StepResult::of(ExitCode::of_left_out(stats.left_out));
+    step_result.lacks_root = stats.lacks_root;
+    Ok(step_result)
+}
+
+/// Starts reporting the backup's progress. If a bar is shown, this first adds up the sizes of all files, which blocks
+/// and can take minutes.
+fn start_progress_bar<'a>(
+    screen: &'a Screen,
+    session: &Session,
+    source: &Source<'_>,
+    backup: &archive::Backup<'_>,
+) -> JobReporter<'a> {
+    let total_bytes = if screen.shows_progress() {
+        let (bytes, _is_complete) = source.size_while(|| StopSignal::caught().is_none());
+        bytes
+    } else {
+        0
+    };
+    backup.progress.total.store(total_bytes, Ordering::Relaxed);
+    let mut console = JobReporter::new(screen, JobKind::Backup, total_bytes);
+    console.meter.follow(&backup.progress, session);
+    console
+}
+
+/// Returns whether an exclusion is a path with an extension, and so probably a file.
+///
+/// The nightly backup does not warn if an excluded file is gone: often it was meant to be deleted, like a recovery
+/// sheet. It does warn about a missing folder, which may have been renamed.
+fn names_one_file(pattern: &Pattern) -> bool {
+    pattern.is_path && Path::new(&pattern.text).extension().is_some()
 }

@@ -49,7 +49,7 @@ pub(crate) async fn drill(context: &CommandContext<'_>, args: DrillArgs) -> anyh
     let sheet = args.sheet.map(|file| SheetInput::read(context, Some(&file))).transpose()?;
     let passphrase = if sheet.is_none() { context.passphrase()? } else { None };
     let start_time = Instant::now();
-    let by_sheet = sheet.is_some();
+    let uses_sheet = sheet.is_some();
     let scratch = tempfile::Builder::new().prefix("potluck-drill-").tempdir().context("no temporary folder")?;
     let session = match sheet {
         None => context.open_with(passphrase).await?,
@@ -57,10 +57,12 @@ pub(crate) async fn drill(context: &CommandContext<'_>, args: DrillArgs) -> anyh
             // The temporary key file stays behind if the process is killed, so protect it with a random passphrase.
             let random_passphrase = Zeroizing::new(human::hex(&rand::random::<[u8; 16]>()));
             let folder = Home::at(scratch.path().join("keys")).vault(DEFAULT_VAULT)?;
-            sheet.recover(context, folder, Protection::Passphrase(&random_passphrase, KdfCost::DEFAULT)).await?.0
+            let protection = Protection::Passphrase(&random_passphrase, KdfCost::DEFAULT);
+            let (session, _) = sheet.recover(context, folder, protection).await?;
+            session
         }
     };
-    let state = context.state(&session, false).await?;
+    let state = context.read_state(&session).await?;
     let drill = task::Drill::plan(&session, &state, args.files.into(), args.largest.0, screen).await?;
     let console = JobReporter::new(screen, JobKind::Restore { dry_run: false }, drill.bytes());
     let tally = match drill.run(&session, &context.home, scratch.path(), start_time, &console).await {
@@ -78,7 +80,7 @@ pub(crate) async fn drill(context: &CommandContext<'_>, args: DrillArgs) -> anyh
         human::count(tally.files, "file"),
         human::size(tally.bytes),
         human::date(snapshot.time_ms),
-        if by_sheet { ", with the sheet alone," } else { "" },
+        if uses_sheet { ", with the sheet alone," } else { "" },
         span(tally.seconds).unwrap_or_default(),
         tally.compared,
         if tally.different == 0 { "none differs".into() } else { format!("{} DIFFER", tally.different) },

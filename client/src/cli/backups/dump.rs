@@ -1,18 +1,23 @@
 //! `potluck dump`: writes a snapshot's file, or a folder as an archive, to a file or a pipe.
+//!
+//! A file that goes to a regular `--target` is restored there, so that the target's old contents are protected as in
+//! any restore. Everything else is streamed. A *key* is a path as the snapshot's tree stores it.
 
 use std::ffi::OsString;
 use std::fs;
 use std::io::{self, IsTerminal, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use bytes::Bytes;
 use clap::{Args, ValueEnum};
 use potluck_engine::archive::temporary::TempFile;
 use potluck_engine::archive::{Restore, RestoreOptions, size_of};
 use potluck_engine::local::home::expanded;
+use potluck_engine::session::{Reader, Session};
 use potluck_engine::tasks::dump::{ArchiveFormat, DumpReport};
 use potluck_engine::tasks::lookup::find_local_path;
-use potluck_engine::tasks::selection::pick_for_paths;
+use potluck_engine::tasks::selection::pick_for;
 use potluck_engine::tasks::{TaskError, dump as task};
 use potluck_engine::vault::entry::{Entry, EntryKind};
 use potluck_engine::{ExitCode, human};
@@ -65,77 +70,131 @@ pub(crate) struct DumpArgs {
     pub(crate) options: CommonOptions,
 }
 
-/// Runs `potluck dump`. A file with a regular `--target` is restored there. Everything else is streamed.
-pub(crate) async fn dump(context: &CommandContext<'_>, mut dump: DumpArgs) -> anyhow::Result<ExitCode> {
-    dump.target = dump.target.map(expanded);
+/// Runs `potluck dump`.
+pub(crate) async fn dump(context: &CommandContext<'_>, args: DumpArgs) -> anyhow::Result<ExitCode> {
+    let screen = context.screen;
+    let target = args.target.clone().map(expanded);
     let session = context.open().await?;
-    let state = context.state(&session, false).await?;
-    let snapshots = dump.filter.filter().apply(&context.snapshots(&session, &state).await?)?;
-    let picked =
-        pick_for_paths(context.screen, &session, &snapshots, &dump.snapshot, std::slice::from_ref(&dump.source))?;
-    let reader = session.reader(&state.at(&picked.snapshot));
-    let (key, entry) = find_local_path(&reader, &dump.source).await?;
-    if dump.snapshot == "latest" {
-        warn_of_other_backups(context.screen, &snapshots, picked, std::slice::from_ref(&dump.source));
-    }
-    let is_dir = entry.kind == EntryKind::Dir;
-    if is_dir && dump.target.is_none() && io::stdout().is_terminal() {
+    let source = find_source(context, &session, &args).await?;
+    let is_folder = source.entry.kind == EntryKind::Dir;
+    if is_folder && target.is_none() && io::stdout().is_terminal() {
         let what = "refusing to write an archive to a terminal: name a file with --target, or use a pipe";
         return Err(UsageError(what.into()).into());
     }
-    let total = if context.screen.shows_progress() { size_of(&reader, &key, &entry).await? } else { 0 };
-    let console = JobReporter::new(context.screen, JobKind::Restore { dry_run: false }, total);
-    let write_error = |target_path: &PathBuf| format!("cannot write {}", target_path.display());
-    // A pipe or a device is written to, not replaced.
-    let is_special = |target_path: &&PathBuf| {
-        fs::metadata(target_path).is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir())
-    };
-    if let Some(target_path) =
-        dump.target.as_ref().filter(|target_path| !is_dir && !is_special(target_path) && !target_path.is_dir())
-    {
-        // Only the bytes are dumped: the new file is private, and has the current time.
-        let contents = Entry { kind: EntryKind::File, mode: 0, mtime_ns: 0, other_attributes: Vec::new(), ..entry };
-        let options = RestoreOptions { overwrite: dump.overwrite, ..RestoreOptions::default() };
-        let restore = Restore { session: &session, reader: &reader, home: &context.home, options, reporter: &console };
-        let stats = restore.restore_entry(key, contents, target_path).await.map_err(restore_error)?;
-        drop(console);
-        report_displaced(&stats.displaced, "moved", context.screen)?;
-        session.close().await;
-        return Ok(report_omissions(&stats, context.screen));
+    let total_bytes =
+        if screen.shows_progress() { size_of(&source.reader, &source.key, &source.entry).await? } else { 0 };
+    let console = JobReporter::new(screen, JobKind::Restore { dry_run: false }, total_bytes);
+
+    match target.as_deref() {
+        Some(target) if !is_folder && !is_pipe_or_device(target) && !target.is_dir() => {
+            let options = RestoreOptions { overwrite: args.overwrite, ..RestoreOptions::default() };
+            restore_to_file(context, session, source, target, options, console).await
+        }
+        target => stream(context, session, source, target, args.archive, console).await,
     }
-    // Stream into a temporary file that replaces the target at the end, or else into the pipe, device or standard
-    // output.
-    let temporary = match dump.target.as_ref().filter(|target_path| !is_special(target_path)) {
-        Some(target_path) => Some((TempFile::new(target_path).with_context(|| write_error(target_path))?, target_path)),
-        None => None,
-    };
-    let output: Box<dyn Write + Send> = match (&temporary, &dump.target) {
-        (Some((temporary, _)), _) => {
-            register_temporary_file(temporary.path());
-            Box::new(temporary.file.try_clone()?)
-        }
-        (None, Some(target_path)) => {
-            Box::new(fs::OpenOptions::new().write(true).open(target_path).with_context(|| write_error(target_path))?)
-        }
-        (None, None) => Box::new(io::stdout()),
-    };
-    let format = if dump.archive == Format::Zip { ArchiveFormat::Zip } else { ArchiveFormat::Tar };
-    let DumpReport { unsupported_count, lost_count, unlisted, .. } =
-        match task::dump(&reader, (key, entry), format, output, &console).await {
-            // The reader has closed the pipe. That is no error, but files that have failed so far still set the exit
-            // code.
-            Err(TaskError::Io(error) | TaskError::ArchiveWrite(error)) if is_closed_pipe(&error) => {
-                return Ok(ExitCode::of_left_out(console.left_out_count()));
-            }
-            dumped => dumped?,
-        };
+}
+
+/// The file or folder to dump, with a reader of its snapshot.
+struct DumpSource {
+    reader: Reader,
+    key: Bytes,
+    entry: Entry,
+}
+
+/// Selects the snapshot that `args` names, and looks the path up in it.
+async fn find_source(context: &CommandContext<'_>, session: &Session, args: &DumpArgs) -> anyhow::Result<DumpSource> {
+    let state = context.read_state(session).await?;
+    let snapshots = args.filter.filter().apply(&context.snapshots(session, &state).await?)?;
+    let paths = std::slice::from_ref(&args.source);
+    let selected = pick_for(context.screen, session, &snapshots, &args.snapshot, paths)?;
+    let reader = session.reader(&state.at(&selected.snapshot));
+    let (key, entry) = find_local_path(&reader, &args.source).await?;
+    if args.snapshot == "latest" {
+        warn_of_other_backups(context.screen, &snapshots, selected, paths);
+    }
+    Ok(DumpSource { reader, key, entry })
+}
+
+/// Restores a file's bytes to `target`, and closes the session.
+async fn restore_to_file(
+    context: &CommandContext<'_>,
+    session: Session,
+    source: DumpSource,
+    target: &Path,
+    options: RestoreOptions,
+    console: JobReporter<'_>,
+) -> anyhow::Result<ExitCode> {
+    // Clear the mode, the time and all other attributes, so that the new file is private and has the current time.
+    let contents = Entry { kind: EntryKind::File, mode: 0, mtime_ns: 0, other: Vec::new(), ..source.entry };
+    let restore =
+        Restore { session: &session, reader: &source.reader, home: &context.home, options, reporter: &console };
+    let stats = restore.get(source.key, contents, target).await.map_err(restore_error)?;
     drop(console);
-    if let Some((temporary, target_path)) = temporary {
-        temporary.finish(target_path).with_context(|| write_error(target_path))?;
+    report_displaced(&stats.displaced, "moved", context.screen)?;
+    session.close().await;
+    Ok(report_omissions(&stats, context.screen))
+}
+
+/// Streams a file, or a folder as an archive, to `target` or else to standard output, and closes the session.
+async fn stream(
+    context: &CommandContext<'_>,
+    session: Session,
+    source: DumpSource,
+    target: Option<&Path>,
+    format: Format,
+    console: JobReporter<'_>,
+) -> anyhow::Result<ExitCode> {
+    let Output { writer, temporary } = Output::open(target)?;
+    let format = if format == Format::Zip { ArchiveFormat::Zip } else { ArchiveFormat::Tar };
+    let report = match task::dump(&source.reader, (source.key, source.entry), format, writer, &console).await {
+        // The reading program has closed the pipe. That is no error, but files that have failed so far still set the
+        // exit code.
+        Err(TaskError::Io(error) | TaskError::ArchiveWrite(error)) if is_closed_pipe(&error) => {
+            return Ok(ExitCode::of_left_out(console.left_out_count()));
+        }
+        result => result?,
+    };
+    drop(console);
+    if let (Some(temporary), Some(target)) = (temporary, target) {
+        temporary.finish(target).with_context(|| cannot_write(target))?;
     }
     session.close().await;
-    if lost_count > 0 {
-        context.screen.warn(format!("the archive is incomplete: {} cannot be read", human::count(lost_count, "file")));
+
+    // An archive may lack entries that its format cannot hold, files whose data cannot be read, and parts of the folder
+    // that cannot even be listed.
+    let DumpReport { left_out: unsupported_count, lost: unreadable_count, unlisted, .. } = report;
+    if unreadable_count > 0 {
+        let files = human::count(unreadable_count, "file");
+        context.screen.warn(format!("the archive is incomplete: {files} cannot be read"));
     }
-    Ok(warn_of_unlisted(context.screen, &unlisted).max(ExitCode::of_left_out(unsupported_count + lost_count)))
+    Ok(warn_of_unlisted(context.screen, &unlisted).max(ExitCode::of_left_out(unsupported_count + unreadable_count)))
+}
+
+/// Where a stream goes.
+struct Output {
+    writer: Box<dyn Write + Send>,
+    /// The file behind `writer`, if that is to replace the target at the end.
+    temporary: Option<TempFile>,
+}
+
+impl Output {
+    /// Opens standard output, a pipe or a device directly. Any other target gets a temporary file.
+    fn open(target: Option<&Path>) -> anyhow::Result<Self> {
+        let Some(target) = target else { return Ok(Self { writer: Box::new(io::stdout()), temporary: None }) };
+        if is_pipe_or_device(target) {
+            let file = fs::OpenOptions::new().write(true).open(target).with_context(|| cannot_write(target))?;
+            return Ok(Self { writer: Box::new(file), temporary: None });
+        }
+        let temporary = TempFile::new(target).with_context(|| cannot_write(target))?;
+        register_temporary_file(temporary.path());
+        Ok(Self { writer: Box::new(temporary.file.try_clone()?), temporary: Some(temporary) })
+    }
+}
+
+fn is_pipe_or_device(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir())
+}
+
+fn cannot_write(target: &Path) -> String {
+    format!("cannot write {}", target.display())
 }

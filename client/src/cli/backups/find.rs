@@ -42,7 +42,7 @@ pub(crate) struct FindArgs {
 pub(crate) async fn find(context: &CommandContext<'_>, find: FindArgs) -> anyhow::Result<ExitCode> {
     let mut patterns = Patterns::new(Pattern::arguments(&find.patterns), &[], find.ignore_case)?;
     let session = context.open().await?;
-    let state = context.state(&session, false).await?;
+    let state = context.read_state(&session).await?;
     let filter = find.filter.filter();
     let (mut found, mut unlisted) = task::find(&session, &state, &mut patterns, &filter, context.screen).await?;
     // If plain names match nothing, search for them as substrings. Not with `--json`: a script may rely on whole names.

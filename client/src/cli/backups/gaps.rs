@@ -162,7 +162,7 @@ async fn read_backups(context: &CommandContext<'_>, vault: &VaultFolder) -> anyh
         own if own == *vault => context.open().await?,
         nightly => Session::open(&context.environment, nightly, None).await?,
     };
-    let state = context.state(&session, false).await?;
+    let state = context.read_state(&session).await?;
     let computer = ComputerBackups::from_snapshots(&session, &state, &context.snapshots(&session, &state).await?).await;
     session.close().await;
     Ok(computer)

@@ -29,7 +29,8 @@ use serde::Serialize;
 
 use super::gaps;
 use crate::cli::context::CommandContext;
-use crate::cli::failure::{self, NotFoundError};
+use crate::cli::failure;
+use crate::cli::failure::NotFoundError;
 use crate::cli::files::restored::{existing_file_counts, report_omissions, restore_error};
 use crate::cli::options::CommonOptions;
 use crate::cli::terminal::console::{JobKind, JobReporter};
@@ -96,8 +97,9 @@ struct ReceivedObject<'a> {
 /// The file or folder to give, and the state of the vault in which it was found.
 struct GiftSource {
     reader: Reader,
-    /// Its path in the tree, and its entry.
-    found: (Bytes, Entry),
+    /// Its path in the tree.
+    key: Bytes,
+    entry: Entry,
     /// Describes that state for the user, such as "the present files".
     origin: String,
 }
@@ -120,7 +122,10 @@ async fn find_source(
         let reader = session.reader(state);
         match find(&reader, path).await {
             Err(error) if source.is_none() && is_absent(&error) => {}
-            found => return Ok(GiftSource { found: found?, reader, origin: "the present files".into() }),
+            result => {
+                let (key, entry) = result?;
+                return Ok(GiftSource { reader, key, entry, origin: "the present files".into() });
+            }
         }
     }
     let name = source.unwrap_or("latest");
@@ -130,28 +135,28 @@ async fn find_source(
     let origin =
         format!("the backup of {} on {}", human::name(snapshot.host.as_bytes()), human::date(snapshot.time_ms));
     let reader = session.reader(&state.at(snapshot));
-    let found = match find_local_path(&reader, path).await {
+    let (key, entry) = match find_local_path(&reader, path).await {
         Err(error) if is_absent(&error) => return Err(missing(&origin).into()),
-        found => found?,
+        result => result?,
     };
-    let given = super::restore::gap_path(&found.0);
-    for gap in session.snapshot_list().gaps(state, snapshot).await.all().iter().filter(|gap| gap.touches(&given)) {
+    let gift_path = super::restore::gap_path(&key);
+    for gap in session.snapshot_list().gaps(state, snapshot).await.all().iter().filter(|gap| gap.touches(&gift_path)) {
         let plain = format!("That backup has a gap at {}.", human::name(gap.path.as_bytes()));
         context.screen.warn_message(Message::new(plain, format!("that backup has a gap at {}", gaps::format_gap(gap))));
     }
     if same_name(&snapshot.host, session.host()) {
-        warn_of_changes(context, &reader, &found.0).await?;
+        warn_of_changes(context, &reader, &key).await?;
     }
-    Ok(GiftSource { reader, found, origin })
+    Ok(GiftSource { reader, key, entry, origin })
 }
 
 /// Warns if the backup has files that were since deleted or changed locally. Users often clean up a folder just before
 /// they give it.
-async fn warn_of_changes(context: &CommandContext<'_>, reader: &Reader, given: &Bytes) -> Result<(), SessionError> {
-    let mut scan = reader.scan(given.clone());
-    while let Some((key, entry)) = scan.next().await?.filter(|(key, _)| key == given || given.ends_with(b"/")) {
-        let size = names::local(&key).and_then(|place| place.metadata().ok()).map(|there| there.len());
-        if entry.kind == EntryKind::File && size != Some(entry.size) {
+async fn warn_of_changes(context: &CommandContext<'_>, reader: &Reader, gift_key: &Bytes) -> Result<(), SessionError> {
+    let mut scan = reader.scan(gift_key.clone());
+    while let Some((key, entry)) = scan.next().await?.filter(|(key, _)| key == gift_key || gift_key.ends_with(b"/")) {
+        let local_size = names::local(&key).and_then(|path| path.metadata().ok()).map(|metadata| metadata.len());
+        if entry.kind == EntryKind::File && local_size != Some(entry.size) {
             context.screen.warn_message(Message::plain(format!(
                 "the gift has files that you have since deleted or changed, such as /{}. If your friend should not \
                  get them, do not send this code: back up, and give again",
@@ -174,27 +179,28 @@ pub(crate) async fn create_gift(
 ) -> anyhow::Result<(CreatedGift, Vec<String>)> {
     session.may_remove().map_err(|_| GiftError::NoRight)?;
     let writer = context.writer(session).await?;
-    let GiftSource { reader, found, origin } = find_source(context, session, writer.base(), source, path).await?;
+    let GiftSource { reader, key, entry, origin } = find_source(context, session, writer.base(), source, path).await?;
     // Refuse an SQLite database whose journal is beside it, as it would be incomplete alone.
-    ensure!(!has_sqlite_journal(&reader, &found.0, &found.1).await?, GiftError::HasLog);
-    let what = human::name(&found.0);
-    let given =
-        waiting(context.screen, "the list of the files", Box::pin(giving::give(writer, &reader, found, to))).await?;
+    ensure!(!has_sqlite_journal(&reader, &key, &entry).await?, GiftError::HasLog);
+    let what = human::name(&key);
+    let gift =
+        waiting(context.screen, "the list of the files", Box::pin(giving::give(writer, &reader, (key, entry), to)))
+            .await?;
     let mut sentences = vec![format!(
         "{} can receive /{what} until {}: {}, {}, from {origin}.",
         human::name(to.name.as_bytes()),
-        human::date(given.code.until_ms()),
-        human::count(given.files, "file"),
-        human::size(given.bytes),
+        human::date(gift.code.until_ms()),
+        human::count(gift.files, "file"),
+        human::size(gift.bytes),
     )];
-    if given.left_out > 0 {
-        sentences.push(format!("Links and special files are left out: {}.", given.left_out));
+    if gift.left_out > 0 {
+        sentences.push(format!("Links and special files are left out: {}.", gift.left_out));
     }
     if let Some(needed) = ReceivedGift::obstacle(session).await {
         sentences.push(format!("Some of it may have to wait until {needed}."));
     }
     sentences.push(format!("Send the code in a private message. {IRREVOCABLE_NOTE}"));
-    Ok((given, sentences))
+    Ok((gift, sentences))
 }
 
 pub(crate) async fn give(context: &CommandContext<'_>, args: GiveArgs) -> anyhow::Result<ExitCode> {
@@ -204,8 +210,8 @@ pub(crate) async fn give(context: &CommandContext<'_>, args: GiveArgs) -> anyhow
         return end(context, session, &path, &args.to).await;
     }
     let to = Recipient::named(&session, &args.to)?;
-    let (given, sentences) = create_gift(context, &session, args.snapshot.as_deref(), path.as_os_str(), &to).await?;
-    let CreatedGift { code, files, bytes, left_out, list_bytes } = given;
+    let (gift, sentences) = create_gift(context, &session, args.snapshot.as_deref(), path.as_os_str(), &to).await?;
+    let CreatedGift { code, files, bytes, left_out, list_bytes } = gift;
     if context.screen.json {
         let until_ms = code.until_ms();
         let object = GivenObject { code: code.to_string(), to: &to.name, files, bytes, left_out, list_bytes, until_ms };
@@ -223,10 +229,13 @@ pub(crate) async fn give(context: &CommandContext<'_>, args: GiveArgs) -> anyhow
 
 /// Runs `give --end`.
 async fn end(context: &CommandContext<'_>, session: Session, path: &Path, to: &str) -> anyhow::Result<ExitCode> {
-    let [_, followed] = absolute(path);
-    let ended =
-        record::end_gifts(&session, &[path.as_os_str().as_bytes(), as_stored(&followed).as_os_str().as_bytes()], to)
-            .await?;
+    let [_, resolved_path] = absolute(path);
+    let ended = record::end_gifts(
+        &session,
+        &[path.as_os_str().as_bytes(), as_stored(&resolved_path).as_os_str().as_bytes()],
+        to,
+    )
+    .await?;
     session.close().await;
     for gift in ended {
         if context.screen.json {
@@ -284,10 +293,10 @@ pub(crate) async fn receive(context: &CommandContext<'_>, args: ReceiveArgs) -> 
     let start_time = Instant::now();
     let gift =
         waiting(context.screen, "the gift's list of files", Box::pin(ReceivedGift::open(&session, &code))).await?;
-    let (stats, place) = fetch(context, &session, &gift, &target).await?;
+    let (stats, local_path) = fetch(context, &session, &gift, &target).await?;
     let RestoreStats { files, bytes, same, kept, left_out, .. } = stats;
     if context.screen.json {
-        let path = &place.to_string_lossy();
+        let path = &local_path.to_string_lossy();
         let object = ReceivedObject { from: &gift.from, files, bytes, as_they_were: same, kept, left_out, path };
         context.screen.object(&serde_json::to_value(object)?)?;
     } else {
@@ -298,7 +307,7 @@ pub(crate) async fn receive(context: &CommandContext<'_>, args: ReceiveArgs) -> 
             gift.from,
             human::size(bytes),
             human::duration_and_speed(bytes, start_time.elapsed()),
-            human::path(&place)
+            human::path(&local_path)
         ))?;
     }
     session.close().await;

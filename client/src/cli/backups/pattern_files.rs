@@ -32,6 +32,7 @@ pub(crate) fn patterns_in(file: &Path) -> anyhow::Result<Vec<Pattern>> {
     let read = || {
         let list = list(file, FILE_LIMIT)?;
         let lines = list.lines().map(|line| {
+            // Reject a line that is not valid UTF-8.
             line.as_str()?;
             Ok(Pattern {
                 text: String::from_utf8_lossy(line.raw).into(),

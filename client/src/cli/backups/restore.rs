@@ -2,21 +2,22 @@
 //! whatever the snapshot lacked.
 //!
 //! A *key* is a path as a snapshot's tree stores it: without a leading slash, and with a trailing one for a folder. A
-//! *forgotten* snapshot is deleted, but still readable for some time.
+//! *gap* is a path that a snapshot lacks or may hold incorrectly. A *forgotten* snapshot is deleted, but still readable
+//! for some time.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Args;
-use potluck_engine::archive::{Pattern, Patterns, Restore, RestoreOptions, Selection};
-use potluck_engine::human::short_id;
+use potluck_engine::archive::{Pattern, Patterns, Restore, RestoreOptions, RestoreStats, Selection};
+use potluck_engine::human::short;
 use potluck_engine::local::home::expanded;
 use potluck_engine::session::{ListedSnapshot, Reader, Session, SessionError, State};
 use potluck_engine::tasks::lookup::find_local_path;
-use potluck_engine::tasks::selection::{last_stable_version, narrow_latest_to_paths, pick, pick_for_paths};
+use potluck_engine::tasks::selection::{last_stable_version, narrow_latest_to_paths, pick, pick_for};
 use potluck_engine::tasks::{TaskError, Unobserved};
 use potluck_engine::vault::entry::{Entry, EntryKind};
 use potluck_engine::vault::gaps::{Gap, GapKind};
@@ -91,118 +92,206 @@ pub(crate) struct RestoreArgs {
     pub(crate) options: CommonOptions,
 }
 
-/// Returns the snapshots from which `args.snapshot` selects. If that is a date or a path instead of an id, it is
-/// replaced by "latest": a date narrows the list, and a path moves to `args.paths`.
-async fn candidates(
-    context: &CommandContext<'_>,
-    session: &Session,
-    state: &State,
-    args: &mut RestoreArgs,
-) -> anyhow::Result<Vec<ListedSnapshot>> {
-    if Path::new(&args.snapshot).is_absolute() {
-        args.paths.insert(0, std::mem::replace(&mut args.snapshot, "latest".into()).into());
+impl RestoreArgs {
+    /// Lets the user omit the snapshot: an absolute path in its place becomes the first path to restore from "latest".
+    fn accept_path_as_first_argument(&mut self) {
+        if Path::new(&self.snapshot).is_absolute() {
+            let path = std::mem::replace(&mut self.snapshot, "latest".into());
+            self.paths.insert(0, path.into());
+        }
     }
-    let mut all = args.filter.filter().apply(&context.snapshots(session, state).await?)?;
-    let is_date =
-        args.snapshot.starts_with(|first: char| first.is_ascii_digit()) && args.snapshot.contains(['-', '.', '/']);
-    if is_date {
-        let until_ms = potluck_engine::dates::parse_end(&args.snapshot).map_err(UsageError)?;
-        let oldest = all.first().map(|kept| format!(": the oldest is of {}", human::date(kept.snapshot.time_ms)));
-        all.retain(|kept| kept.snapshot.time_ms <= until_ms);
-        anyhow::ensure!(
-            !all.is_empty(),
-            NotFoundError(format!("no snapshot is that old{}", oldest.unwrap_or_default()))
-        );
-        args.snapshot = "latest".into();
+
+    /// If the snapshot is given as a date, replaces it by "latest", and returns the end of that date.
+    fn take_date(&mut self) -> Result<Option<u64>, UsageError> {
+        let is_date =
+            self.snapshot.starts_with(|first: char| first.is_ascii_digit()) && self.snapshot.contains(['-', '.', '/']);
+        if !is_date {
+            return Ok(None);
+        }
+        let until_ms = potluck_engine::dates::parse_end(&self.snapshot).map_err(UsageError)?;
+        self.snapshot = "latest".into();
+        Ok(Some(until_ms))
     }
-    // An unknown id may be that of a forgotten snapshot.
-    if matches!(pick(&Unobserved, session, &all, &args.snapshot), Err(TaskError::UnknownId(_))) {
-        all.extend(session.history().past().await.forgotten_snapshots(state).await?);
+
+    /// Parses the patterns of `--include` or `--exclude`, for a snapshot of `backed_up_paths`.
+    fn patterns(&self, backed_up_paths: &[Bytes]) -> anyhow::Result<Patterns> {
+        // The root has no entry that a pattern could match, so `/` becomes `/*`.
+        let expand_root = |pattern: &String| if pattern == "/" { "/*".into() } else { pattern.clone() };
+        let texts = Vec::from_iter(self.include.iter().chain(&self.exclude).map(expand_root));
+        let ignore_case = false;
+        Ok(Patterns::new(Pattern::arguments(&texts), backed_up_paths, ignore_case)?)
     }
-    Ok(all)
+
+    fn restore_options(&self) -> RestoreOptions {
+        RestoreOptions {
+            preserve_all: true,
+            verify: self.verify,
+            keep: self.keep,
+            overwrite: self.overwrite,
+            dry_run: self.dry_run,
+            wait: self.wait.0,
+        }
+    }
 }
 
-fn pattern_arguments(include: Vec<String>, exclude: Vec<String>) -> Vec<Pattern> {
-    // The root has no entry that a pattern could match, so `/` becomes `/*`.
-    let rooted = |pattern: String| if pattern == "/" { "/*".into() } else { pattern };
-    Pattern::arguments(&Vec::from_iter(include.into_iter().chain(exclude).map(rooted)))
+/// The snapshot to restore from.
+struct RestoreSource<'a> {
+    session: &'a Session,
+    state: State,
+    /// The snapshots among which `chosen` was selected. Messages point to them for files that `chosen` lacks.
+    candidates: Vec<ListedSnapshot>,
+    chosen: ListedSnapshot,
+    /// Reads the files of `chosen`.
+    reader: Reader,
 }
 
+/// Where the restored files go.
+struct Destination {
+    folder: PathBuf,
+    /// The leading part of each key that is left out below `folder`. It is empty if files keep their whole paths.
+    stripped_prefix: Bytes,
+}
+
+/// A finished restore, for the output.
+struct RestoreSummary {
+    stats: RestoreStats,
+    gaps: Vec<Gap>,
+    folder: PathBuf,
+    has_whole_paths: bool,
+    elapsed: Duration,
+}
+
+/// Runs `potluck restore`.
 pub(crate) async fn restore(context: &CommandContext<'_>, mut args: RestoreArgs) -> anyhow::Result<ExitCode> {
+    let screen = context.screen;
+    args.accept_path_as_first_argument();
     let session = context.open().await?;
-    let state = context.state_at(&session, args.at, false).await?;
-    let mut all = candidates(context, &session, &state, &mut args).await?;
-    let chosen = &pick_for_paths(context.screen, &session, &all, &args.snapshot, &args.paths)?.clone();
-    narrow_latest_to_paths(&mut all, &args.snapshot, &args.paths);
-    let reader = session.reader(&state.at(&chosen.snapshot));
+    let source = select_snapshot(context, &session, &mut args).await?;
+    let RestoreSource { chosen, reader, .. } = &source;
 
-    // Look the paths up. `prefix` is the leading part of their keys that is left out below the target. `paths` is empty
-    // only for `--flat` without a path, which restores the contents of the backed-up folder.
-    let root = [OsString::new()];
-    let paths = if args.paths.is_empty() && !args.flat { &root[..] } else { &args.paths };
-    let mut found = Vec::new();
-    let mut prefix = Bytes::new();
-    if paths.is_empty() {
-        let top = common_folder(&reader, &chosen.snapshot.paths).await?;
-        let (key, entry) = top.ok_or(UsageError("this backup is not of a single folder: give --flat a PATH".into()))?;
-        prefix = key.clone();
-        found.push((key, entry));
-    }
-    for path in paths {
-        found.push(match find_local_path(&reader, path).await {
-            Err(SessionError::NotFound(_)) => {
-                return Err(missing_path_error(&session, &state, &all, chosen, path).await);
-            }
-            found => found?,
-        });
-    }
-    let requested = Vec::from_iter(found.iter().map(|(key, _)| gap_path(key)));
-    warn_of_links(context, &found);
+    let entries = find_requested_entries(&source, &args).await?;
+    let requested_paths = Vec::from_iter(entries.iter().map(|(key, _)| gap_path(key)));
+    warn_of_links(context, &entries);
+    let Destination { folder, mut stripped_prefix } = destination(&args, chosen, &entries)?;
+    let patterns = args.patterns(&chosen.snapshot.paths)?;
+    let keeps_only_matches = !args.include.is_empty();
+    let selection = Selection::new(&chosen.snapshot, entries).filter(reader, patterns, keeps_only_matches).await?;
 
-    // Windows has no root folder, so `--target /` means the drive that the files came from.
-    let mut target = expanded(args.target);
-    if target == Path::new("/") && names::local(b"").is_none() && !args.flat {
-        let named = Vec::from_iter(found.iter().map(|(key, _)| key.clone()));
-        target = common_drive(if args.paths.is_empty() { &chosen.snapshot.paths } else { &named })?;
-        prefix = potluck_engine::vault::path::dir(names::stored(&target))?;
-    }
-
-    let includes = !args.include.is_empty();
-    let patterns = Patterns::new(pattern_arguments(args.include, args.exclude), &chosen.snapshot.paths, false)?;
-    let selection = Selection::new(&chosen.snapshot, found).filter(&reader, patterns, includes).await?;
-    let total = if context.screen.shows_progress() { selection.size(&reader).await? } else { 0 };
-    let console = JobReporter::new(context.screen, JobKind::Restore { dry_run: args.dry_run }, total);
+    let total_bytes = if screen.shows_progress() { selection.size(reader).await? } else { 0 };
+    let console = JobReporter::new(screen, JobKind::Restore { dry_run: args.dry_run }, total_bytes);
     let start_time = Instant::now();
-    let options = RestoreOptions {
-        preserve_all: true,
-        verify: args.verify,
-        keep: args.keep,
-        overwrite: args.overwrite,
-        dry_run: args.dry_run,
-        wait: args.wait.0,
-    };
-    let restore = Restore { session: &session, reader: &reader, home: &context.home, options, reporter: &console };
-    if args.flat && !paths.is_empty() {
-        prefix = selection.folder().ok_or(UsageError("--flat needs paths that lie in one folder".into()))?;
+    // With `--flat PATH`, the paths' common parent is left out. Only the selection knows that folder.
+    if args.flat && !args.paths.is_empty() {
+        stripped_prefix = selection.folder().ok_or(UsageError("--flat needs paths that lie in one folder".into()))?;
     }
-    let is_shortened = args.flat || !prefix.is_empty();
-    let stats = restore.restore_relative_to(prefix, &selection, &target).await.map_err(restore_error)?;
+    let has_whole_paths = !args.flat && stripped_prefix.is_empty();
+    let options = args.restore_options();
+    let restore = Restore { session: &session, reader, home: &context.home, options, reporter: &console };
+    let stats = restore.below(stripped_prefix, &selection, &folder).await.map_err(restore_error)?;
     drop(console);
 
-    warn_of_patterns(context.screen, &selection.patterns().warnings());
-    let gaps = warn_of_gaps(context, &session, &state, &all, chosen, &requested).await;
+    warn_of_patterns(screen, &selection.patterns().warnings());
+    let gaps = warn_of_gaps(context, &source, &requested_paths).await;
     if args.snapshot == "latest" {
-        warn_of_other_backups(context.screen, &all, chosen, &args.paths);
+        warn_of_other_backups(screen, &source.candidates, chosen, &args.paths);
     }
-    if !stats.any_wanted && stats.left_out == 0 && !selection.patterns().is_empty() {
+    let has_matched_nothing = !stats.any_wanted && stats.left_out == 0 && !selection.patterns().is_empty();
+    if has_matched_nothing {
         let text =
-            format!("nothing was restored: 'potluck ls -R --snapshot {}' shows what there is", short_id(&chosen.id));
+            format!("nothing was restored: 'potluck ls -R --snapshot {}' shows what there is", short(&chosen.id));
         return Err(NotFoundError(text).into());
     }
+    let summary = RestoreSummary { stats, gaps, folder, has_whole_paths, elapsed: start_time.elapsed() };
+    if screen.json {
+        screen.object(&summary.to_json(chosen))?;
+    } else {
+        print_summary(context, &source, &args, &summary).await?;
+    }
+    session.close().await;
+    Ok(report_omissions(&summary.stats, screen))
+}
 
-    if context.screen.json {
-        let not_set = stats.metadata_errors.0.iter().map(|(kind, (count, ..))| (kind.replace(' ', "_"), count));
-        context.screen.object(&serde_json::json!({
+/// Selects the snapshot that `args` names by its id, by a date or as "latest".
+async fn select_snapshot<'a>(
+    context: &CommandContext<'_>,
+    session: &'a Session,
+    args: &mut RestoreArgs,
+) -> anyhow::Result<RestoreSource<'a>> {
+    let must_be_newest = false;
+    let state = context.state_at(session, args.at, must_be_newest).await?;
+    let mut candidates = args.filter.filter().apply(&context.snapshots(session, &state).await?)?;
+    if let Some(until_ms) = args.take_date()? {
+        retain_until(&mut candidates, until_ms)?;
+    }
+    // An unknown id may be that of a forgotten snapshot.
+    if matches!(pick(&Unobserved, session, &candidates, &args.snapshot), Err(TaskError::UnknownId(_))) {
+        candidates.extend(session.history().past().await.forgotten(&state).await?);
+    }
+    let chosen = pick_for(context.screen, session, &candidates, &args.snapshot, &args.paths)?.clone();
+    narrow_latest_to_paths(&mut candidates, &args.snapshot, &args.paths);
+    let reader = session.reader(&state.at(&chosen.snapshot));
+    Ok(RestoreSource { session, state, candidates, chosen, reader })
+}
+
+/// Drops the snapshots that are newer than `until_ms`. Fails if none remains.
+fn retain_until(snapshots: &mut Vec<ListedSnapshot>, until_ms: u64) -> anyhow::Result<()> {
+    let hint = snapshots.first().map(|oldest| format!(": the oldest is of {}", human::date(oldest.snapshot.time_ms)));
+    snapshots.retain(|listed| listed.snapshot.time_ms <= until_ms);
+    anyhow::ensure!(
+        !snapshots.is_empty(),
+        NotFoundError(format!("no snapshot is that old{}", hint.unwrap_or_default()))
+    );
+    Ok(())
+}
+
+/// Looks up the keys and entries of the paths to restore. Without paths, that is the snapshot's root, or with `--flat`
+/// the backed-up folder.
+async fn find_requested_entries(source: &RestoreSource<'_>, args: &RestoreArgs) -> anyhow::Result<Vec<(Bytes, Entry)>> {
+    if !args.paths.is_empty() {
+        let mut entries = Vec::new();
+        for path in &args.paths {
+            entries.push(find_entry(source, path).await?);
+        }
+        Ok(entries)
+    } else if args.flat {
+        let folder = common_folder(&source.reader, &source.chosen.snapshot.paths).await?;
+        Ok(vec![folder.ok_or(UsageError("this backup is not of a single folder: give --flat a PATH".into()))?])
+    } else {
+        let root = OsStr::new("");
+        Ok(vec![find_entry(source, root).await?])
+    }
+}
+
+async fn find_entry(source: &RestoreSource<'_>, path: &OsStr) -> anyhow::Result<(Bytes, Entry)> {
+    match find_local_path(&source.reader, path).await {
+        Err(SessionError::NotFound(_)) => Err(missing_path_error(source, path).await),
+        result => Ok(result?),
+    }
+}
+
+/// Works out where the requested `entries` of the `chosen` snapshot go.
+fn destination(args: &RestoreArgs, chosen: &ListedSnapshot, entries: &[(Bytes, Entry)]) -> anyhow::Result<Destination> {
+    let folder = expanded(args.target.clone());
+    let keys = Vec::from_iter(entries.iter().map(|(key, _)| key.clone()));
+    // The only entry is then the backed-up folder, whose contents go straight into the target.
+    if args.flat && args.paths.is_empty() {
+        return Ok(Destination { folder, stripped_prefix: keys.first().cloned().unwrap_or_default() });
+    }
+    // Windows has no root folder, so `--target /` means the drive that the files came from.
+    let has_root_folder = names::local(b"").is_some();
+    if folder == Path::new("/") && !has_root_folder && !args.flat {
+        let drive = common_drive(if args.paths.is_empty() { &chosen.snapshot.paths } else { &keys })?;
+        let stripped_prefix = potluck_engine::vault::path::dir(names::stored(&drive))?;
+        return Ok(Destination { folder: drive, stripped_prefix });
+    }
+    Ok(Destination { folder, stripped_prefix: Bytes::new() })
+}
+
+impl RestoreSummary {
+    fn to_json(&self, chosen: &ListedSnapshot) -> serde_json::Value {
+        let stats = &self.stats;
+        let metadata_errors = stats.metadata_errors.0.iter().map(|(kind, (count, ..))| (kind.replace(' ', "_"), count));
+        serde_json::json!({
             "snapshot": chosen.id,
             "files": stats.files,
             "bytes": stats.bytes,
@@ -214,42 +303,52 @@ pub(crate) async fn restore(context: &CommandContext<'_>, mut args: RestoreArgs)
             "waiting": stats.waiting,
             "renamed": stats.renamed,
             "incomplete": stats.incomplete,
-            "gaps": gaps,
-            "not_set": not_set.collect::<BTreeMap<_, _>>(),
-            "seconds": start_time.elapsed().as_secs_f64(),
-            "target": target.to_string_lossy(),
-        }))?;
-    } else {
-        let files = human::count(stats.files, "file");
-        let asides = existing_file_counts(&stats);
-        let size = human::size(stats.bytes);
-        if args.dry_run {
-            context.screen.remark(format!("would restore {files}{asides}, {size}; nothing was written"))?;
-        } else {
-            let pace = human::duration_and_speed(stats.bytes, start_time.elapsed());
-            let target = human::path(&target);
-            let how = if is_shortened { "into" } else { "with their whole paths below" };
-            context.screen.remark(format!("restored {files}{asides}, {size} in {pace}, {how} {target}"))?;
-        }
-        report_displaced(&stats.displaced, if args.dry_run { "would move" } else { "moved" }, context.screen)?;
-        if args.paths.is_empty() && !is_shortened && !args.dry_run {
-            suggest_flat_restore(context, &reader, chosen).await?;
-        }
+            "gaps": self.gaps,
+            "not_set": metadata_errors.collect::<BTreeMap<_, _>>(),
+            "seconds": self.elapsed.as_secs_f64(),
+            "target": self.folder.to_string_lossy(),
+        })
     }
-    session.close().await;
-    Ok(report_omissions(&stats, context.screen))
+}
+
+/// Prints what was restored, or in a dry run what would be.
+async fn print_summary(
+    context: &CommandContext<'_>,
+    source: &RestoreSource<'_>,
+    args: &RestoreArgs,
+    summary: &RestoreSummary,
+) -> anyhow::Result<()> {
+    let screen = context.screen;
+    let stats = &summary.stats;
+    let files = human::count(stats.files, "file");
+    let existing_counts = existing_file_counts(stats);
+    let size = human::size(stats.bytes);
+    if args.dry_run {
+        screen.remark(format!("would restore {files}{existing_counts}, {size}; nothing was written"))?;
+        report_displaced(&stats.displaced, "would move", screen)?;
+        return Ok(());
+    }
+    let pace = human::pace(stats.bytes, summary.elapsed);
+    let folder = human::path(&summary.folder);
+    let placement = if summary.has_whole_paths { "with their whole paths below" } else { "into" };
+    screen.remark(format!("restored {files}{existing_counts}, {size} in {pace}, {placement} {folder}"))?;
+    report_displaced(&stats.displaced, "moved", screen)?;
+    if args.paths.is_empty() && summary.has_whole_paths {
+        suggest_flat_restore(context, &source.reader, &source.chosen).await?;
+    }
+    Ok(())
 }
 
 /// Returns the deepest folder that contains or equals each of a snapshot's `paths`. Returns `None` if that is the root
 /// or a file.
 async fn common_folder(reader: &Reader, paths: &[Bytes]) -> Result<Option<(Bytes, Entry)>, SessionError> {
-    let mut all = paths.iter().map(|path| Vec::from_iter(path.split(|&byte| byte == b'/')));
-    let mut top = all.next().unwrap_or_default();
-    for other in all {
-        let common = top.iter().zip(other).take_while(|(ours, theirs)| *ours == theirs).count();
-        top.truncate(common);
+    let mut split_paths = paths.iter().map(|path| Vec::from_iter(path.split(|&byte| byte == b'/')));
+    let mut common_names = split_paths.next().unwrap_or_default();
+    for names in split_paths {
+        let common_count = common_names.iter().zip(names).take_while(|(common, name)| *common == name).count();
+        common_names.truncate(common_count);
     }
-    Ok(reader.lookup(top.join(&b'/')).await?.filter(|(key, _)| key.ends_with(b"/")))
+    Ok(reader.lookup(common_names.join(&b'/')).await?.filter(|(key, _)| key.ends_with(b"/")))
 }
 
 /// Converts a key of the vault's tree to the form in which gaps store paths.
@@ -257,8 +356,8 @@ pub(super) fn gap_path(key: &[u8]) -> String {
     format!("/{}", String::from_utf8_lossy(key).trim_end_matches('/'))
 }
 
-fn warn_of_links(context: &CommandContext<'_>, found: &[(Bytes, Entry)]) {
-    for (key, _) in found.iter().filter(|(_, entry)| entry.kind == EntryKind::Symlink) {
+fn warn_of_links(context: &CommandContext<'_>, entries: &[(Bytes, Entry)]) {
+    for (key, _) in entries.iter().filter(|(_, entry)| entry.kind == EntryKind::Symlink) {
         let link = human::name(key);
         context
             .screen
@@ -275,13 +374,13 @@ async fn suggest_flat_restore(
 ) -> anyhow::Result<()> {
     // Errors are ignored, because the restore has already reported what cannot be read.
     if let Ok(Some((key, _))) = common_folder(reader, &chosen.snapshot.paths).await
-        && !names::local(&key).is_some_and(|place| place.exists())
+        && !names::local(&key).is_some_and(|local_path| local_path.exists())
     {
         context.screen.remark(format!(
             "This computer has no /{}. To put its contents into the folder that takes its place: \
              potluck restore {} --flat --target FOLDER{}",
             human::name(&key),
-            short_id(&chosen.id),
+            short(&chosen.id),
             if context.options.sources.is_empty() { "" } else { ", with the same --from and --words" }
         ))?;
     }
@@ -289,18 +388,13 @@ async fn suggest_flat_restore(
 }
 
 /// Returns the error for a path that the chosen snapshot lacks. It names the newest recent snapshot that has the path.
-async fn missing_path_error(
-    session: &Session,
-    state: &State,
-    all: &[ListedSnapshot],
-    chosen: &ListedSnapshot,
-    path: &OsStr,
-) -> anyhow::Error {
-    let lacking = format!("{} is not in the backup {}", human::path(path.as_ref()), short_id(&chosen.id));
-    for other in all.iter().rev().take(MAX_SEARCHED_SNAPSHOTS) {
-        if find_local_path(&session.reader(&state.at(&other.snapshot)), path).await.is_ok() {
-            let id = short_id(&other.id);
-            let date = human::date(other.snapshot.time_ms);
+async fn missing_path_error(source: &RestoreSource<'_>, path: &OsStr) -> anyhow::Error {
+    let RestoreSource { session, state, candidates, chosen, .. } = source;
+    let lacking = format!("{} is not in the backup {}", human::path(path.as_ref()), short(&chosen.id));
+    for candidate in candidates.iter().rev().take(MAX_SEARCHED_SNAPSHOTS) {
+        if find_local_path(&session.reader(&state.at(&candidate.snapshot)), path).await.is_ok() {
+            let id = short(&candidate.id);
+            let date = human::date(candidate.snapshot.time_ms);
             return NotFoundError(format!("{lacking}. The backup of {date} has it: give {id} as the snapshot")).into();
         }
     }
@@ -312,24 +406,19 @@ async fn missing_path_error(
 
 /// Warns about the snapshot's gaps within the `requested` paths, and returns them. For a file that changed while it was
 /// read, names the last snapshot in which it did not.
-async fn warn_of_gaps(
-    context: &CommandContext<'_>,
-    session: &Session,
-    state: &State,
-    all: &[ListedSnapshot],
-    chosen: &ListedSnapshot,
-    requested: &[String],
-) -> Vec<Gap> {
+async fn warn_of_gaps(context: &CommandContext<'_>, source: &RestoreSource<'_>, requested: &[String]) -> Vec<Gap> {
+    let RestoreSource { session, state, candidates, chosen, .. } = source;
     let mut gaps = session.snapshot_list().gaps(state, &chosen.snapshot).await.all().to_vec();
     gaps.retain(|gap| requested.iter().any(|path| gap.touches(path)));
     for gap in &gaps {
-        let quiet = match gap.kind {
-            GapKind::Changed if gap.count == 1 => last_stable_version(session, state, (all, chosen), &gap.path).await,
+        let stable_version = match gap.kind {
+            GapKind::Changed if gap.count == 1 => {
+                last_stable_version(session, state, (candidates, chosen), &gap.path).await
+            }
             _ => None,
         };
-        let offer = quiet.map(|older| {
-            format!(": restore it from {}, of {}", short_id(&older.id), human::date(older.snapshot.time_ms))
-        });
+        let offer = stable_version
+            .map(|older| format!(": restore it from {}, of {}", short(&older.id), human::date(older.snapshot.time_ms)));
         context.screen.warn(format!("this backup has a gap at {}{}", gaps::format_gap(gap), offer.unwrap_or_default()));
     }
     gaps

@@ -1,4 +1,5 @@
-//! `potluck snapshots`, `tag` and `diff`: list, tag and compare snapshots. `forget` is in a submodule.
+//! `potluck snapshots`, `tag` and `diff`: list, tag and compare snapshots. `forget` and its mode `--erase` are in
+//! submodules.
 
 pub(in crate::cli) mod erase;
 mod forget;
@@ -65,6 +66,14 @@ fn tags(snapshot: &Snapshot) -> String {
     human::name(snapshot.tags.join(",").as_bytes())
 }
 
+/// Returns a table for rows from `row`, with `last_heading` above its final column.
+pub(super) fn snapshot_table(last_heading: &str) -> Table {
+    const SIZE_COLUMN: usize = 3;
+    let mut table = Table::new(0, &[SIZE_COLUMN]);
+    table.header(&["ID", "TIME", "HOST", "SIZE", "TAGS", "PATHS", last_heading]);
+    table
+}
+
 /// Returns a snapshot's row in a table. `last` fills the final column, whose meaning depends on the command.
 pub(crate) fn row(listed: &ListedSnapshot, last: impl Into<Cell>) -> [Cell; 7] {
     let snapshot = &listed.snapshot;
@@ -81,7 +90,7 @@ pub(crate) fn row(listed: &ListedSnapshot, last: impl Into<Cell>) -> [Cell; 7] {
 
 pub(crate) async fn snapshots(context: &CommandContext<'_>, snapshots: SnapshotsArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let state = context.state(&session, false).await?;
+    let state = context.read_state(&session).await?;
     let (listed, empty_message) = match snapshots.filter.filter().apply(&context.snapshots(&session, &state).await?) {
         Ok(listed) => (listed, "no snapshots: 'potluck backup PATH' makes one".into()),
         Err(why) => (Vec::new(), failure::text(&why.into())),
@@ -94,8 +103,7 @@ pub(crate) async fn snapshots(context: &CommandContext<'_>, snapshots: Snapshots
     } else if listed.is_empty() {
         screen.remark(empty_message)?;
     } else {
-        let mut table = Table::new(0, &[3]);
-        table.header(&["ID", "TIME", "HOST", "SIZE", "TAGS", "PATHS", ""]);
+        let mut table = snapshot_table("");
         // `by` is set for a snapshot of a guest device, whose name is then shown.
         let guests = if listed.iter().any(|listed| listed.guest.is_some()) {
             session.devices().list(&state).await?
@@ -135,22 +143,23 @@ pub(crate) async fn tag(context: &CommandContext<'_>, tag: TagArgs) -> anyhow::R
     Ok(ExitCode::Success)
 }
 
-/// Returns whether `other` is a complete, later backup by the computer that made `old`.
-fn is_later_backup(other: &ListedSnapshot, old: &ListedSnapshot) -> bool {
-    let [other, old] = [other, old].map(|listed| &listed.snapshot);
-    let is_same_computer = other.host == old.host || (old.device.is_some() && other.device == old.device);
-    is_same_computer && other.time_ms > old.time_ms && other.complete && !other.is_of_live_files()
+/// Returns whether `candidate` is a complete, later backup by the computer that made `old`.
+fn is_later_backup(candidate: &ListedSnapshot, old: &ListedSnapshot) -> bool {
+    let candidate = &candidate.snapshot;
+    let old = &old.snapshot;
+    let is_same_computer = candidate.host == old.host || (old.device.is_some() && candidate.device == old.device);
+    is_same_computer && candidate.time_ms > old.time_ms && candidate.complete && !candidate.is_of_live_files()
 }
 
 pub(crate) async fn diff(context: &CommandContext<'_>, diff: DiffArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let state = context.state(&session, false).await?;
+    let state = context.read_state(&session).await?;
     let all = context.snapshots(&session, &state).await?;
     let old = pick(context.screen, &session, &all, &diff.old)?;
     // Here 'latest' prefers the same computer: another computer's backup would show all of its files as changes.
     let mut candidates = all.clone();
     if diff.new == "latest" {
-        candidates.retain(|other| is_later_backup(other, old));
+        candidates.retain(|candidate| is_later_backup(candidate, old));
     }
     let new = pick(context.screen, &session, if candidates.is_empty() { &all } else { &candidates }, &diff.new)?;
     let [old, new] = [old, new].map(|listed| session.reader(&state.at(&listed.snapshot)));

@@ -45,7 +45,7 @@ pub(crate) async fn undelete(context: &CommandContext<'_>, undelete: UndeleteArg
         let revert = if undelete.revert { Revert::Always } else { Revert::AfterMassRewrite };
         return since(screen, session, ms, revert).await;
     }
-    let state = context.state(&session, false).await?;
+    let state = context.read_state(&session).await?;
     let lookup = session.maintenance().forgotten(&state);
     let forgotten = waiting(screen, "nodes to tell what the vault was like", lookup).await?;
     if undelete.ids.is_empty() {

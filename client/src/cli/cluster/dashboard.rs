@@ -50,13 +50,13 @@ fn configure(context: &CommandContext<'_>, data: Option<PathBuf>) -> anyhow::Res
         ))?;
         return Ok((vault.settings()?.cluster.short(), None));
     };
-    let written = about.http.map(|mut page| {
-        if page.ip().is_unspecified() {
-            page.set_ip(if page.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
+    let written = about.http.map(|mut address| {
+        if address.ip().is_unspecified() {
+            address.set_ip(if address.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
         }
         // A node requires its token unless it is scraped over loopback.
-        let token = (!page.ip().is_loopback()).then_some(std::path::absolute(node.data().join("http.token"))?);
-        ScrapeConfig { page, token, interval: SCRAPE_INTERVAL }.write(&context.home.path().join(".dashboard"))
+        let token = (!address.ip().is_loopback()).then_some(std::path::absolute(node.data().join("http.token"))?);
+        ScrapeConfig { page: address, token, interval: SCRAPE_INTERVAL }.write(&context.home.path().join(".dashboard"))
     });
     Ok((about.cluster.parse::<ClusterId>()?.short(), written.transpose()?))
 }

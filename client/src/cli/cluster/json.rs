@@ -12,11 +12,11 @@ use serde_json::{Value, json};
 use super::risks::{Distrust, distrusted_nodes};
 
 pub(super) fn objects(reports: &NodeReports) -> Vec<Value> {
-    let doubts = distrusted_nodes(reports);
+    let distrust = distrusted_nodes(reports);
     let nodes = reports
         .nodes
         .iter()
-        .map(|node| node_object(reports, node, doubts.get(&node.node).copied().unwrap_or_default()));
+        .map(|node| node_object(reports, node, distrust.get(&node.node).copied().unwrap_or_default()));
     nodes.chain([cluster_object(reports)]).collect()
 }
 
@@ -64,8 +64,8 @@ fn state(node: &NodeStatus) -> &'static str {
     }
 }
 
-/// Describes one node. `doubts` counts the other nodes that distrust it.
-fn node_object(reports: &NodeReports, node: &NodeStatus, doubts: Distrust) -> Value {
+/// Describes one node. `distrust` counts the other nodes that distrust it.
+fn node_object(reports: &NodeReports, node: &NodeStatus, distrust: Distrust) -> Value {
     let member = reports.member(node.node);
     let mut value = json!({
         "node": node.node.to_string(),
@@ -75,8 +75,8 @@ fn node_object(reports: &NodeReports, node: &NodeStatus, doubts: Distrust) -> Va
         "state": state(node),
         "addresses": node.record.addresses,
         "may_invite": reports.inviters.contains(&node.node),
-        "suspect_to": doubts.suspect,
-        "excluded_by": doubts.excluded,
+        "suspect_to": distrust.suspect,
+        "excluded_by": distrust.excluded,
     });
     match &node.answer {
         Some(Ok(status)) => {

@@ -128,38 +128,65 @@ pub(crate) async fn plan(context: &CommandContext<'_>, plan: PlanArgs) -> anyhow
         ))
         .into());
     }
+    let candidates = Vec::from_iter(candidates.into_iter().map(|(scheme, availability)| Candidate {
+        scheme,
+        availability,
+        capacity: capacity(scheme),
+        is_default: scheme == default,
+    }));
     if context.screen.json {
-        for (scheme, readable) in &candidates {
-            context.screen.object(&json!({
-                "scheme": scheme.to_string(),
-                "nodes": scheme.n(),
-                "losses_survived": scheme.m(),
-                "overhead": overhead(*scheme),
-                "file_readability": readable,
-            "room_bytes": capacity(*scheme),
-                "default": *scheme == default,
-            }))?;
+        for candidate in &candidates {
+            context.screen.object(&candidate.to_json())?;
         }
         return Ok(ExitCode::Success);
     }
     let blocks = if stripes == 1 { ",".into() } else { format!(", all {stripes} blocks of it,") };
-    let mut table = Table::new(0, &[1, 2, 3]);
+    context.screen.remark(format!(
+        "For {node_count}, each up {online} of the time: a file of {file}{blocks} readable {goal} of the time or more."
+    ))?;
+    context.screen.line(candidate_table(&candidates).render(context.screen))?;
+    Ok(ExitCode::Success)
+}
+
+/// A scheme that reaches the required availability.
+struct Candidate {
+    scheme: Scheme,
+    /// The probability that the whole file is readable.
+    availability: f64,
+    /// The bytes of data that the cluster holds with this scheme. It is unknown for hypothetical nodes.
+    capacity: Option<u64>,
+    is_default: bool,
+}
+
+impl Candidate {
+    fn to_json(&self) -> serde_json::Value {
+        json!({
+            "scheme": self.scheme.to_string(),
+            "nodes": self.scheme.n(),
+            "losses_survived": self.scheme.m(),
+            "overhead": overhead(self.scheme),
+            "file_readability": self.availability,
+            "room_bytes": self.capacity,
+            "default": self.is_default,
+        })
+    }
+}
+
+fn candidate_table(candidates: &[Candidate]) -> Table {
+    let numeric_columns = [1, 2, 3];
+    let mut table = Table::new(0, &numeric_columns);
     table.header(&["scheme", "nodes lost", "stores", "readable", "", ""]);
-    for (scheme, readable) in candidates {
+    for &Candidate { scheme, availability, capacity, is_default } in candidates {
         table.row([
             Cell::styled(scheme.to_string(), Style::new().bold()),
             format!("any {}", scheme.m()).into(),
             format!("{:.2} x", overhead(scheme)).into(),
-            human::percent(readable).into(),
-            capacity(scheme).map(|bytes| format!("room for {}", human::size(bytes))).unwrap_or_default().into(),
-            if scheme == default { "the default" } else { "" }.into(),
+            human::percent(availability).into(),
+            capacity.map(|bytes| format!("room for {}", human::size(bytes))).unwrap_or_default().into(),
+            if is_default { "the default" } else { "" }.into(),
         ]);
     }
-    context.screen.remark(format!(
-        "For {node_count}, each up {online} of the time: a file of {file}{blocks} readable {goal} of the time or more."
-    ))?;
-    context.screen.line(table.render(context.screen))?;
-    Ok(ExitCode::Success)
+    table
 }
 
 /// Bytes stored per byte of data.

@@ -24,9 +24,9 @@ pub(super) fn warnings(reports: &NodeReports) -> Vec<String> {
                  neither can be relied on"
             ));
         }
-        if let Some(off) = clocks::describe_skew(status.clock_ahead_ms) {
+        if let Some(skew) = clocks::describe_skew(status.clock_ahead_ms) {
             warnings.push(format!(
-                "the clock of {node} is {off} of the other nodes' clocks: {}",
+                "the clock of {node} is {skew} of the other nodes' clocks: {}",
                 clocks::WRONG_CLOCK_ADVICE
             ));
         }
@@ -66,16 +66,16 @@ fn consequence(suspect: u64, excluded: u64) -> String {
 
 /// Counts, for each distrusted node, the nodes that report it.
 pub(super) fn distrusted_nodes(reports: &NodeReports) -> BTreeMap<NodeId, Distrust> {
-    let mut doubts: BTreeMap<NodeId, Distrust> = BTreeMap::new();
+    let mut distrust_by_node: BTreeMap<NodeId, Distrust> = BTreeMap::new();
     for (_, status) in reports.replies() {
         for node in status.suspect.iter().filter_map(|id| NodeId::from_slice(id)) {
-            doubts.entry(node).or_default().suspect += 1;
+            distrust_by_node.entry(node).or_default().suspect += 1;
         }
         for node in status.excluded.iter().filter_map(|id| NodeId::from_slice(id)) {
-            doubts.entry(node).or_default().excluded += 1;
+            distrust_by_node.entry(node).or_default().excluded += 1;
         }
     }
-    doubts
+    distrust_by_node
 }
 
 #[cfg(test)]

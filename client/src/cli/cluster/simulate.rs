@@ -31,6 +31,8 @@ use crate::cli::terminal::table::Table;
 const YEAR: f64 = 31_557_600.0;
 const MONTH: f64 = YEAR / 12.0;
 
+/// Bytes per second in one megabit per second.
+const BYTES_PER_MEGABIT: f64 = 125_000.0;
 /// Limits on nodes, years and stripes. Larger simulations would take days, or all memory.
 const NODES_LIMIT: u64 = 100_000;
 const YEARS_LIMIT: f64 = 1000.0;
@@ -63,10 +65,10 @@ pub(crate) struct SimulateArgs {
     #[arg(long, value_name = "TIME", default_value = "8h")]
     absence: Span,
     /// Share of nodes lost with their data each month; new nodes replace them, among 14 or fewer after 30 days
-    #[arg(long, value_name = "PERCENT", value_parser = loss, default_value = "2%")]
+    #[arg(long, value_name = "PERCENT", value_parser = parse_loss_rate, default_value = "2%")]
     monthly_loss: f64,
     /// Share of nodes that silently lose their data each month, until audits notice
-    #[arg(long, value_name = "PERCENT", value_parser = loss, default_value = "0%", conflicts_with = "rare")]
+    #[arg(long, value_name = "PERCENT", value_parser = parse_loss_rate, default_value = "0%", conflicts_with = "rare")]
     monthly_silent_loss: f64,
     /// Take nodes and their sessions from this file
     #[arg(long, value_name = "FILE", conflicts_with_all = ["nodes", "online", "absence", "monthly_loss", "years"])]
@@ -75,7 +77,7 @@ pub(crate) struct SimulateArgs {
     #[arg(long, conflicts_with_all = ["trace", "online", "absence", "rare"])]
     desktops: bool,
     /// Years to simulate
-    #[arg(long, value_name = "N", value_parser = years, default_value = "1")]
+    #[arg(long, value_name = "N", value_parser = parse_years, default_value = "1")]
     years: f64,
     /// Files in the sample
     #[arg(long, value_name = "N", default_value = "8")]
@@ -106,7 +108,7 @@ pub(crate) struct SimulateArgs {
 }
 
 /// Parses a percentage below 100 into a fraction.
-fn loss(text: &str) -> Result<f64, String> {
+fn parse_loss_rate(text: &str) -> Result<f64, String> {
     let percent = text.parse::<Percent>().map_err(|error| error.to_string())?;
     if percent.0 < 100.0 { Ok(percent.fraction()) } else { Err("it must be below 100%: write for example 2%".into()) }
 }
@@ -117,7 +119,7 @@ fn mean_lifetime(monthly_loss: f64) -> Option<Duration> {
     (monthly_loss > 0.0).then(|| Duration::from_secs_f64(MONTH / -(-monthly_loss).ln_1p()))
 }
 
-fn years(text: &str) -> Result<f64, String> {
+fn parse_years(text: &str) -> Result<f64, String> {
     let years =
         text.trim().parse().or_else(|_| decimal(text)).ok().filter(|years| *years > 0.0 && *years <= YEARS_LIMIT);
     years.ok_or_else(|| format!("{text:?} is no number of years up to {YEARS_LIMIT}"))
@@ -177,7 +179,7 @@ impl SimulateArgs {
             ))
             .into());
         }
-        let span = |own: Option<Span>, default: Option<Span>| own.or(default).map_or(Duration::ZERO, |span| span.0);
+        let span = |given: Option<Span>, default: Option<Span>| given.or(default).map_or(Duration::ZERO, |span| span.0);
         Ok(ClusterModel {
             nodes,
             zones: self.zones,
@@ -256,7 +258,7 @@ pub(crate) async fn simulate(context: &CommandContext<'_>, simulate: SimulateArg
          {scheme} stores {:.2} x.\n",
         human::span(time),
         ByteSize(stored),
-        budget as f64 / 125_000.0,
+        budget as f64 / BYTES_PER_MEGABIT,
         (1.0 - report.away) * 100.0,
         human::count(report.deaths, "node"),
         overhead(scheme),
@@ -269,16 +271,16 @@ pub(crate) async fn simulate(context: &CommandContext<'_>, simulate: SimulateArg
 fn results(report: &SimulationReport, rare: Option<&RareLossEstimate>, file: u64) -> Table {
     let [least, _, greatest] = report.yearly_loss();
     let mut results = Table::new(0, &[]);
-    let of = |some: u64, all: u64, noun: &str| match some {
-        0 => format!("none of {}", human::count(all, noun)),
-        _ => format!("{some} of {}", human::count(all, noun)),
+    let fraction = |count: u64, total: u64, noun: &str| match count {
+        0 => format!("none of {}", human::count(total, noun)),
+        _ => format!("{count} of {}", human::count(total, noun)),
     };
     results.labelled_row(
         "lost",
         format!(
             "{}, {}",
-            of(report.lost_stripes, report.stripes, "stripe"),
-            of(report.lost_files, report.files, "file")
+            fraction(report.lost_stripes, report.stripes, "stripe"),
+            fraction(report.lost_files, report.files, "file")
         ),
     );
     let bounds = if least > 0.0 {
@@ -326,15 +328,15 @@ fn results(report: &SimulationReport, rare: Option<&RareLossEstimate>, file: u64
 }
 
 /// Formats a probability as the N of "1 in N", to one significant digit.
-fn one_in(part: f64) -> String {
-    if part == 0.0 {
+fn one_in(probability: f64) -> String {
+    if probability == 0.0 {
         return "more than can be told".into();
     }
-    let of = format!("{:.0e}", 1.0 / part);
-    match of.split_once('e') {
+    let reciprocal = format!("{:.0e}", 1.0 / probability);
+    match reciprocal.split_once('e') {
         Some((digit, zeros)) if zeros.len() > 1 => format!("{digit} x 10^{zeros}"),
         Some((digit, zeros)) => format!("{digit}{}", "0".repeat(zeros.parse().unwrap_or(0))),
-        None => of,
+        None => reciprocal,
     }
 }
 
@@ -350,8 +352,8 @@ mod tests {
 
     #[test]
     fn losses_and_years() {
-        assert_eq!((loss("0.0%"), loss("2%")), (Ok(0.0), Ok(0.02)));
-        assert!(loss("100%").is_err() && years("0").is_err() && years("1001").is_err());
-        assert_eq!(years("0.5"), Ok(0.5));
+        assert_eq!((parse_loss_rate("0.0%"), parse_loss_rate("2%")), (Ok(0.0), Ok(0.02)));
+        assert!(parse_loss_rate("100%").is_err() && parse_years("0").is_err() && parse_years("1001").is_err());
+        assert_eq!(parse_years("0.5"), Ok(0.5));
     }
 }

@@ -22,14 +22,16 @@ pub(super) fn nodes(reports: &NodeReports) -> Table {
     let is_listed = |node: &&NodeStatus| node.status == MemberStatus::Evicted || reports.member(node.node).is_some();
     let mut nodes: Vec<&NodeStatus> = reports.nodes.iter().filter(is_listed).collect();
     nodes.sort_by_cached_key(|node| (node.record.cert.zone(), reports.label(node.node)));
-    let mut table = Table::new(0, &[4, 5, 6]);
+    let numeric_columns = [4, 5, 6];
+    let mut table = Table::new(0, &numeric_columns);
     table.header(&["machine", "node", "zone", "state", "used", "of", "shards", "version", "reached"]);
     for node in nodes {
         let member = reports.member(node.node);
         let names = [reports.label(node.node), node.node.short(), human::name(node.record.cert.zone().as_bytes())];
-        let figures = member.filter(|member| member.state != MemberState::Lost).map(|member| figures(node, member));
+        let usage_cells =
+            member.filter(|member| member.state != MemberState::Lost).map(|member| usage_cells(node, member));
         let cells = names.into_iter().map(Cell::from).chain([state(member)]);
-        table.row(cells.chain(figures.into_iter().flatten().map(Cell::from)));
+        table.row(cells.chain(usage_cells.into_iter().flatten().map(Cell::from)));
     }
     table
 }
@@ -48,10 +50,11 @@ fn state(member: Option<&MemberSummary>) -> Cell {
 }
 
 /// Returns the cells from "used" to "reached".
-fn figures(node: &NodeStatus, member: &MemberSummary) -> [String; 5] {
+fn usage_cells(node: &NodeStatus, member: &MemberSummary) -> [String; 5] {
     // For a node that has not replied, its last member record gives the rough usage, but no shard count.
     let used = match (node.reply(), member.used_bytes) {
         (Some(_), used) => human::size(used),
+        // The record rounds the usage to parts of the capacity, so zero means less than one part.
         (None, 0) => format!("under {}", human::size(node.record.capacity / FILL_PARTS)),
         (None, used) => format!("about {}", human::size(used)),
     };
@@ -64,8 +67,8 @@ fn figures(node: &NodeStatus, member: &MemberSummary) -> [String; 5] {
     ]
 }
 
-/// Returns the cluster-wide figures: the stripes by condition, repair, rebalancing and trash.
-pub(super) fn facts(reports: &NodeReports) -> Table {
+/// Lists how many stripes are in each condition, and why those counts may be incomplete.
+fn stripe_conditions(reports: &NodeReports) -> String {
     let stripes = &reports.overview.stripes;
     let counts = [
         (stripes.whole, "whole"),
@@ -77,23 +80,33 @@ pub(super) fn facts(reports: &NodeReports) -> Table {
         (stripes.malformed, "malformed"),
         (stripes.unknown, "not looked at yet"),
     ];
-    let mut counts: Vec<String> =
-        counts.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}")).collect();
+    let mut phrases: Vec<String> = counts
+        .iter()
+        .filter(|(count, _)| *count > 0)
+        .map(|(count, condition)| format!("{count} {condition}"))
+        .collect();
     if stripes.unsurveyed > 0 {
-        counts.push(format!("{} still counting", human::count(stripes.unsurveyed, "node")));
+        phrases.push(format!("{} still counting", human::count(stripes.unsurveyed, "node")));
     }
     if stripes.may_miss_stripes {
-        counts.push("not counting any that only silent nodes have".into());
+        phrases.push("not counting any that only silent nodes have".into());
     }
+    if phrases.is_empty() { "none".into() } else { phrases.join(", ") }
+}
+
+/// Returns the cluster-wide figures: the stripes by condition, repair, rebalancing and trash.
+pub(super) fn facts(reports: &NodeReports) -> Table {
+    let stripes = &reports.overview.stripes;
     let mut facts = Table::new(0, &[]);
     facts.labelled_row("cluster", reports.cluster.to_string());
-    let open = reports.public_nodes.iter().map(|(node, at)| format!("{} at {at}", reports.label(*node))).collect();
+    let public_nodes =
+        reports.public_nodes.iter().map(|(node, at)| format!("{} at {at}", reports.label(*node))).collect();
     let inviters = reports.inviters.iter().map(|node| reports.label(*node)).collect();
-    let lists: [(_, Vec<String>); 2] = [("open", open), ("may invite", inviters)];
+    let lists: [(_, Vec<String>); 2] = [("open", public_nodes), ("may invite", inviters)];
     for (name, list) in lists.into_iter().filter(|(_, list)| !list.is_empty()) {
         facts.labelled_row(name, human::truncate_middle(&list.join(", "), LIST_COLUMNS).into_owned());
     }
-    facts.labelled_row("stripes", if counts.is_empty() { "none".into() } else { counts.join(", ") });
+    facts.labelled_row("stripes", stripe_conditions(reports));
     if let Some(failure_tolerance) = failure_tolerance(&stripes.by_spare) {
         facts
             .labelled_row("to spare", format!("{failure_tolerance} (stripes, by the shards that each may still lose)"));

@@ -26,9 +26,9 @@ mod nodes {
     /// Adds the vault's shards and heads in a stopped node's data directory to `sources`. Returns the unreadable files.
     pub(super) fn add(sources: &mut FolderSources, path: &Path, vault: VaultId) -> Vec<PathBuf> {
         let mut found = |shard, file: &_, header, start| sources.add_shard(shard, file, header, start);
-        let known = potluck_node::store::offline::read(path, vault, &mut found);
-        sources.add_heads(known.heads, &known.table);
-        known.unread
+        let contents = potluck_node::store::offline::read(path, vault, &mut found);
+        sources.add_heads(contents.heads, &contents.table);
+        contents.unread
     }
 }
 
@@ -83,7 +83,7 @@ impl SourceFolders {
             candidates.extend(names.into_iter().flat_map(|name| context.home.vault(&name)));
         }
         candidates.into_iter().find(|folder| {
-            self.copies.first().is_none_or(|copy| folder.settings().is_ok_and(|profile| profile.vault == copy.vault()))
+            self.copies.first().is_none_or(|copy| folder.profile().is_ok_and(|profile| profile.vault == copy.vault()))
         })
     }
 
@@ -121,30 +121,15 @@ impl SourceFolders {
         passphrase: Option<Zeroizing<String>>,
         with_cluster: bool,
     ) -> anyhow::Result<Session> {
-        let env = &context.environment;
         let passphrase = passphrase.as_ref().map(|text| text.as_str());
-        let Some(folder) = self.local_vault(context) else {
-            let words = context.recovery_phrase().map_err(|error| match context.options.words {
-                None if error.is::<potluck_engine::session::SessionError>() => {
-                    KeyError("this vault is not set up here: give its 24 words with --words FILE".into()).into()
-                }
-                _ => error,
-            })?;
-            let vault = words.signing().public().into();
-            if let Some(other) = self.copies.iter().find(|copy| copy.vault() != vault) {
-                return Err(
-                    KeyError(format!("these words do not open the copy at {}", human::path(other.path()))).into()
-                );
-            }
-            return self.open_without_cluster(context, vault, FolderCredentials::Phrase(words)).await;
-        };
-        let vault = folder.settings()?.vault;
+        let Some(folder) = self.local_vault(context) else { return self.open_with_phrase(context).await };
+        let vault = folder.profile()?.vault;
         if with_cluster {
-            let open = Session::open_allowing_offline(env, folder.clone(), passphrase);
+            let open = Session::open_allowing_offline(&context.environment, folder.clone(), passphrase);
             let (session, connect_error) = waiting(context.screen, "any node of the cluster to answer", open).await?;
             let why = match connect_error {
                 Some(why) => why.to_string(),
-                None => match session.copies().read_from_if_not_ahead(self.sources(context, vault).await?).await {
+                None => match session.copies().read_beside(self.sources(context, vault).await?).await {
                     Ok(Freshness::PossiblyStale(_)) => {
                         context
                             .screen
@@ -161,13 +146,29 @@ impl SourceFolders {
         self.open_without_cluster(context, vault, FolderCredentials::Device(&folder, passphrase)).await
     }
 
+    /// Opens the folders with the recovery phrase alone. Fails if a copy belongs to another vault.
+    async fn open_with_phrase(&self, context: &CommandContext<'_>) -> anyhow::Result<Session> {
+        let phrase = context.recovery_phrase().map_err(|error| match context.options.words {
+            None if error.is::<potluck_engine::session::SessionError>() => {
+                KeyError("this vault is not set up here: give its 24 words with --words FILE".into()).into()
+            }
+            _ => error,
+        })?;
+        let vault: VaultId = phrase.signing().public().into();
+        if let Some(foreign_copy) = self.copies.iter().find(|copy| copy.vault() != vault) {
+            let path = human::path(foreign_copy.path());
+            return Err(KeyError(format!("these words do not open the copy at {path}")).into());
+        }
+        self.open_without_cluster(context, vault, FolderCredentials::Phrase(phrase)).await
+    }
+
     async fn open_without_cluster(
         &self,
         context: &CommandContext<'_>,
         vault: VaultId,
-        opener: FolderCredentials<'_>,
+        credentials: FolderCredentials<'_>,
     ) -> anyhow::Result<Session> {
-        let open = Session::from_folders(&context.environment, self.sources(context, vault).await?, opener);
+        let open = Session::from_folders(&context.environment, self.sources(context, vault).await?, credentials);
         let session = waiting(context.screen, "the last complete state in the folders", open).await?;
         if let Some(warning) = session.copies().fallback_warning() {
             context.screen.warn(warning);

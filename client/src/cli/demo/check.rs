@@ -57,9 +57,9 @@ impl ShardCensus {
         let mut schemes = BTreeMap::new();
         for node in nodes.running() {
             for stripe in node.store().stripes(None, STRIPES_LIMIT) {
-                if let Entry::Vacant(place) = schemes.entry(stripe) {
+                if let Entry::Vacant(vacancy) = schemes.entry(stripe) {
                     let header = node.store().header(&stripe)?;
-                    place.insert((header.scheme, u64::from(header.shard_len)));
+                    vacancy.insert((header.scheme, u64::from(header.shard_len)));
                 }
             }
         }
@@ -78,9 +78,9 @@ impl ShardCensus {
                 let (reply, _) = call(nodes, node, request::Kind::HaveShards(request)).await?;
                 let reply::Kind::HaveShards(reply) = reply else { bail!("a node gave another kind of answer") };
                 for (stripe, holding) in batch.iter().zip(reply.holdings) {
-                    let held = self.holders.entry(*stripe).or_default();
+                    let holders_by_index = self.holders.entry(*stripe).or_default();
                     for index in holding.live {
-                        held.entry(index as usize).or_default().insert(node.id());
+                        holders_by_index.entry(index as usize).or_default().insert(node.id());
                     }
                 }
             }
@@ -88,30 +88,30 @@ impl ShardCensus {
         Ok(())
     }
 
-    pub(super) fn stripes(&self) -> usize {
+    pub(super) fn stripe_count(&self) -> usize {
         self.schemes.len()
     }
 
     /// Returns how many shards are stored.
-    pub(super) fn shards(&self) -> usize {
+    pub(super) fn shard_count(&self) -> usize {
         self.holders.values().flat_map(BTreeMap::values).map(BTreeSet::len).sum()
     }
 
     /// Returns the total size of the stored shards.
     pub(super) fn bytes(&self) -> u64 {
-        let of = |(stripe, held): (&StripeId, &BTreeMap<usize, BTreeSet<NodeId>>)| {
-            let copies: usize = held.values().map(BTreeSet::len).sum();
+        let stripe_bytes = |(stripe, holders_by_index): (&StripeId, &BTreeMap<usize, BTreeSet<NodeId>>)| {
+            let copies: usize = holders_by_index.values().map(BTreeSet::len).sum();
             copies as u64 * self.schemes.get(stripe).map_or(0, |(_, len)| *len)
         };
-        self.holders.iter().map(of).sum()
+        self.holders.iter().map(stripe_bytes).sum()
     }
 
     /// Returns the number and total size of the shards on a node.
     pub(super) fn stored_on(&self, node: NodeId) -> (u64, u64) {
         let mut shards = 0;
         let mut bytes = 0;
-        for (stripe, held) in &self.holders {
-            let count = held.values().filter(|holders| holders.contains(&node)).count() as u64;
+        for (stripe, holders_by_index) in &self.holders {
+            let count = holders_by_index.values().filter(|holders| holders.contains(&node)).count() as u64;
             shards += count;
             bytes += count * self.schemes.get(stripe).map_or(0, |(_, len)| *len);
         }
@@ -126,31 +126,46 @@ impl ShardCensus {
 
     /// Assigns a different live holder to each of a stripe's shards, if that is possible.
     fn assignment(&self, stripe: &StripeId, scheme: Scheme, alive: &BTreeSet<NodeId>) -> Option<Vec<NodeId>> {
-        let held = self.holders.get(stripe)?;
+        let holders_by_index = self.holders.get(stripe)?;
         let choices: Vec<Vec<NodeId>> = (0..scheme.n())
-            .map(|index| held.get(&index).into_iter().flatten().filter(|node| alive.contains(node)).copied().collect())
+            .map(|index| {
+                holders_by_index
+                    .get(&index)
+                    .into_iter()
+                    .flatten()
+                    .filter(|node| alive.contains(node))
+                    .copied()
+                    .collect()
+            })
             .collect();
         matching(&choices)
     }
 
     /// Returns the current and the original live holders of each stripe, for choosing the second group of nodes to
     /// kill.
-    pub(super) fn views(&self, original: &ShardCensus, nodes: &DemoCluster) -> Vec<StripeHolders> {
+    pub(super) fn current_and_original_holders(
+        &self,
+        original: &ShardCensus,
+        nodes: &DemoCluster,
+    ) -> Vec<StripeHolders> {
         let alive: BTreeSet<NodeId> = nodes.alive().into_iter().collect();
-        let views = self.schemes.iter().map(|(stripe, (scheme, _))| {
+        let stripe_holders = self.schemes.iter().map(|(stripe, (scheme, _))| {
             let live = |census: &ShardCensus| -> BTreeMap<usize, BTreeSet<NodeId>> {
-                let held = census.holders.get(stripe).into_iter().flatten();
-                held.map(|(index, holders)| (*index, holders.intersection(&alive).copied().collect())).collect()
+                let holders_by_index = census.holders.get(stripe).into_iter().flatten();
+                holders_by_index
+                    .map(|(index, holders)| (*index, holders.intersection(&alive).copied().collect()))
+                    .collect()
             };
             StripeHolders { k: scheme.k(), holders: live(self), original: live(original) }
         });
-        views.collect()
+        stripe_holders.collect()
     }
 }
 
 /// Picks a different node for each shard from its `choices`. This is bipartite matching by augmenting paths.
 fn matching(choices: &[Vec<NodeId>]) -> Option<Vec<NodeId>> {
-    fn place(
+    /// Gives shard `index` a node, if necessary by moving that node's shard to another of its choices.
+    fn assign(
         index: usize,
         choices: &[Vec<NodeId>],
         taken: &mut BTreeMap<NodeId, usize>,
@@ -158,11 +173,11 @@ fn matching(choices: &[Vec<NodeId>]) -> Option<Vec<NodeId>> {
     ) -> bool {
         for node in &choices[index] {
             if tried.insert(*node) {
-                let free = match taken.get(node).copied() {
+                let is_free = match taken.get(node).copied() {
                     None => true,
-                    Some(other) => place(other, choices, taken, tried),
+                    Some(displaced_index) => assign(displaced_index, choices, taken, tried),
                 };
-                if free {
+                if is_free {
                     taken.insert(*node, index);
                     return true;
                 }
@@ -172,7 +187,7 @@ fn matching(choices: &[Vec<NodeId>]) -> Option<Vec<NodeId>> {
     }
     let mut taken = BTreeMap::new();
     for index in 0..choices.len() {
-        if !place(index, choices, &mut taken, &mut BTreeSet::new()) {
+        if !assign(index, choices, &mut taken, &mut BTreeSet::new()) {
             return None;
         }
     }
@@ -201,7 +216,11 @@ async fn read(nodes: &DemoCluster, stripe: StripeId, index: usize, node: NodeId)
     let reply::Kind::GetShard(reply) = reply else { bail!("a node gave another kind of answer") };
     let header = SignedHeader::decode_known(reply.header, &stripe)?;
     ensure!(reply.index as usize == index && shard.len() == header.shard_len as usize, "a node sent the wrong shard");
-    ensure!(header.shards.get(index) == Some(&Digest::of(&shard)), "shard {index} of {} is damaged", stripe.short());
+    ensure!(
+        header.shards.get(index) == Some(&Digest::of(&shard)),
+        "shard {index} of {} is damaged",
+        stripe.short()
+    );
     Ok(shard.len() as u64)
 }
 

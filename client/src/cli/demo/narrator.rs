@@ -21,6 +21,8 @@ use crate::cli::terminal::table::{Cell, Table};
 /// Width of a step's name.
 const NAME_WIDTH: usize = 8;
 
+/// The indentation of the chart, which aligns it with the steps' texts.
+const CHART_INDENT: usize = 18;
 /// Width of the fullest node's bar.
 const BAR_WIDTH: u64 = 24;
 
@@ -84,16 +86,17 @@ impl<'a> Narrator<'a> {
             nodes.zones().into_iter().map(|(node, zone)| (zone, node, census.stored_on(node))).collect();
         rows.sort_by_cached_key(|(zone, node, _)| (zone.clone(), nodes.label(*node)));
         let max_bytes = rows.iter().map(|(_, _, (_, bytes))| *bytes).max().unwrap_or(0).max(1);
-        let mut table = Table::new(18, &[2, 3]);
+        let numeric_columns = [2, 3];
+        let mut table = Table::new(CHART_INDENT, &numeric_columns);
         table.header(&["zone", "node", "shards", "bytes"]);
         let mut previous_zone = String::new();
         for (zone, node, (shards, bytes)) in rows {
-            let dies = victims.contains(&node);
-            let style = if dies { Style::new().red() } else { Style::new().green() };
+            let is_victim = victims.contains(&node);
+            let style = if is_victim { Style::new().red() } else { Style::new().green() };
             let bar = "█".repeat((bytes * BAR_WIDTH / max_bytes) as usize);
-            let shown = if zone == previous_zone { String::new() } else { zone.clone() };
+            let zone_label = if zone == previous_zone { String::new() } else { zone.clone() };
             table.row([
-                shown.into(),
+                zone_label.into(),
                 nodes.label(node).into(),
                 shards.to_string().into(),
                 human::size(bytes).into(),

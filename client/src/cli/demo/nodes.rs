@@ -38,12 +38,12 @@ const WIPE_TIMEOUT: Duration = Duration::from_secs(30);
 const WIPE_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long a node may be offline before its shards are rebuilt.
-const LAZY_AFTER: Duration = Duration::from_millis(500);
+const REPAIR_DELAY: Duration = Duration::from_millis(500);
 
 /// The budget and the repair delay for `--keep`. A repair then takes about half a minute, so that the user can watch
 /// it.
 const WATCHED_BUDGET: u64 = 2_000_000;
-const WATCHED_LAZY_AFTER: Duration = Duration::from_secs(10);
+const WATCHED_REPAIR_DELAY: Duration = Duration::from_secs(10);
 
 /// How often a node surveys the health of its stripes.
 const SURVEY_INTERVAL: Duration = Duration::from_millis(500);
@@ -164,7 +164,7 @@ impl DemoCluster {
             http: Some(if self.serves_http { HttpAddress::On(local) } else { HttpAddress::Off }),
             capacity: Some(ByteSize(self.capacity)),
             background_budget: Some(ByteSize(BACKGROUND_BUDGET)),
-            repair_lazy_after: Some(Span(LAZY_AFTER)),
+            repair_lazy_after: Some(Span(REPAIR_DELAY)),
             survey_interval: Some(Span(SURVEY_INTERVAL)),
             ..Settings::default()
         }
@@ -258,8 +258,9 @@ impl DemoCluster {
     /// Returns the verdict on the data's safety, once every running node has finished a new survey of its stripes.
     /// After `SURVEY_TIMEOUT`, it uses older surveys.
     ///
-    /// Holders learn of rebuilt shards with a delay, so this also waits until the verdict tolerates `spare` failures.
-    pub(super) async fn verdict(&self, spare: usize) -> anyhow::Result<Verdict> {
+    /// Holders learn of rebuilt shards with a delay, so this also waits until the verdict tolerates `awaited_tolerance`
+    /// failures.
+    pub(super) async fn verdict(&self, awaited_tolerance: usize) -> anyhow::Result<Verdict> {
         let start_time = Instant::now();
         let any = self.running().next().context("no node runs")?;
         loop {
@@ -268,7 +269,8 @@ impl DemoCluster {
             let verdict = ClusterOverview::of(&any.membership().view().table, statuses, None).verdict;
             let is_new =
                 replies.iter().all(|(_, status)| Duration::from_millis(status.survey_age_ms) < start_time.elapsed());
-            if (is_new && verdict.may_fail >= Some(spare as u64)) || start_time.elapsed() >= SURVEY_TIMEOUT {
+            if (is_new && verdict.may_fail >= Some(awaited_tolerance as u64)) || start_time.elapsed() >= SURVEY_TIMEOUT
+            {
                 return Ok(verdict);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -299,15 +301,15 @@ impl DemoCluster {
     }
 
     /// Kills nodes as a power cut would, and wipes their stores.
-    pub(super) async fn kill(&mut self, which: &[NodeId]) -> anyhow::Result<()> {
-        for member in self.members.iter_mut().filter(|member| which.contains(&member.id)) {
+    pub(super) async fn kill(&mut self, victims: &[NodeId]) -> anyhow::Result<()> {
+        for member in self.members.iter_mut().filter(|member| victims.contains(&member.id)) {
             member.kill().await;
             wipe_disk(&member.config.data).await?;
         }
         Ok(())
     }
 
-    /// Restarts the dead nodes, with empty disks.
+    /// Restarts the nodes that are not running. Those that `kill` has stopped come back with empty disks.
     pub(super) async fn revive(&mut self) -> anyhow::Result<()> {
         let table = self.running().next().context("no node runs")?.membership().view().table.to_wire();
         for member in self.members.iter_mut().filter(|member| member.node.is_none()) {
@@ -323,10 +325,10 @@ impl DemoCluster {
 
     /// Restarts each node with settings that make repair slow enough to watch.
     pub(super) async fn slow_down(&mut self) -> anyhow::Result<()> {
-        for at in 0..self.members.len() {
-            let member = &mut self.members[at];
+        for index in 0..self.members.len() {
+            let member = &mut self.members[index];
             member.config.background_budget = WATCHED_BUDGET;
-            member.config.repair_lazy_after = WATCHED_LAZY_AFTER;
+            member.config.repair_lazy_after = WATCHED_REPAIR_DELAY;
             if let Some(node) = member.node.take() {
                 let store = node.store().clone();
                 node.stop().await;

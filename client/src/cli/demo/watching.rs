@@ -37,9 +37,12 @@ pub(super) async fn prepare(nodes: &mut DemoCluster, home: &Home, screen: &Scree
     std::fs::write(letters.join("welcome.txt"), "Everyone brings a dish, and everyone eats.\n")?;
     let vault = home.vault(VAULT)?.settings()?.vault.short();
     run_potluck(&["node", "vaults", "assign", &vault, NAMES[0], "--data"], &[&nodes.founders_data()]).await?;
+    // Slow repair down, so that the user can watch it.
     nodes.slow_down().await?;
     run_potluck(&["backup", "--home"], &[home.path(), &letters]).await?;
-    nodes.verdict(SCHEME.1).await.map(drop)
+    // Wait until the nodes report that the data tolerates as many failures as the scheme allows.
+    let (_, parity_count) = SCHEME;
+    nodes.verdict(parity_count).await.map(drop)
 }
 
 /// Runs `potluck` as a child process, without the user's `POTLUCK_` variables.
@@ -99,7 +102,9 @@ pub(super) async fn watch(nodes: &mut DemoCluster, screen: &Screen) -> anyhow::R
                 "All nodes run again.".into()
             }
         };
-        screen.line(format!("{message} Is the data safe? {}", painted(screen, &nodes.verdict(0).await?)))?;
+        let awaited_tolerance = 0;
+        let verdict = nodes.verdict(awaited_tolerance).await?;
+        screen.line(format!("{message} Is the data safe? {}", painted(screen, &verdict)))?;
     }
     Ok(())
 }

@@ -87,6 +87,7 @@ async fn write_to_stdout(reader: &Reader, path: &OsStr) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Runs `potluck get`: copies one file or folder from the vault to the local disk.
 pub(crate) async fn get(context: &CommandContext<'_>, get: GetArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.selected_state(&session, &get.which, std::slice::from_ref(&get.source)).await?;
@@ -106,7 +107,9 @@ pub(crate) async fn get(context: &CommandContext<'_>, get: GetArgs) -> anyhow::R
     let name = names::to_safe_name(path::name(&key));
     let name = name.as_bytes();
     let source = if is_dir { CopySource::Folder(name) } else { CopySource::File(name) };
-    let destination = target::destination(source, &names::slashed(&get.target), false, get.target.is_dir());
+    let has_several_sources = false;
+    let destination =
+        target::destination(source, &names::slashed(&get.target), has_several_sources, get.target.is_dir());
     let destination = PathBuf::from(&OsStr::from_bytes(&destination.map_err(|why| UsageError(why.into()))?));
     if name != path::name(&key) && destination != get.target {
         context.screen.warn(format!(

@@ -210,20 +210,20 @@ pub(crate) async fn stat(context: &CommandContext<'_>, stat: StatArgs) -> anyhow
                 }
             }
         }
-        let pieces = if entry.kind == EntryKind::File && stat.options.sources.is_empty() {
+        let shards = if entry.kind == EntryKind::File && stat.options.sources.is_empty() {
             waiting(screen, "the machines", Box::pin(shards::of_file(&session, &reader, &entry))).await
         } else {
             Ok(None)
         };
-        let pieces = pieces.unwrap_or_else(|why| {
+        let shards = shards.unwrap_or_else(|why| {
             screen.warn(format!("cannot tell where the pieces of {} are: {why}", human::name(&key)));
             None
         });
         if screen.json {
             let mut value = entry_object(&key, &entry, target.as_deref());
             value["stored"] = describe_storage(&entry).into();
-            if let Some(pieces) = &pieces {
-                value["pieces"] = serde_json::to_value(pieces)?;
+            if let Some(shards) = &shards {
+                value["pieces"] = serde_json::to_value(shards)?;
             }
             if entry.kind == EntryKind::Dir {
                 value["entries"] = entries.into();
@@ -250,8 +250,8 @@ pub(crate) async fn stat(context: &CommandContext<'_>, stat: StatArgs) -> anyhow
         }
         table.labelled_row("mode", format!("{:04o}", entry.mode));
         table.labelled_row("changed", date_of(&entry));
-        if let Some(pieces) = &pieces {
-            add_shard_rows(&mut table, pieces);
+        if let Some(shards) = &shards {
+            add_shard_rows(&mut table, shards);
         }
         screen.line(table.render(screen))?;
     }

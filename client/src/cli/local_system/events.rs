@@ -1,8 +1,9 @@
 //! The wording of each `SetupEvent`, for the terminal and the web UI. Nothing is printed here.
 //!
 //! A `SetupEvent` reports progress or a problem while a computer is set up or leaves. A warning has two texts: a plain
-//! one for the web UI, and a technical one that may name commands. In the texts, "club" means the cluster, "machine" a
-//! node, and "shut out" revoked.
+//! one for the web UI, and a technical one that may name commands. A longer text is in a function that is named after
+//! its event. In the texts, "club" means the cluster, "machine" a node, "the words" the recovery phrase, and "shut out"
+//! revoked.
 
 use std::path::Path;
 
@@ -28,8 +29,8 @@ pub(super) enum EventText {
     Remark(String),
 }
 
-fn warning(plain: impl Into<String>, text: impl Into<String>) -> EventText {
-    EventText::Warning(Message::new(plain, text))
+fn warning(web_ui_text: impl Into<String>, terminal_text: impl Into<String>) -> EventText {
+    EventText::Warning(Message::new(web_ui_text, terminal_text))
 }
 
 /// Returns the command line that this user must type to run `potluck node VERB` on the node in `data`.
@@ -43,13 +44,12 @@ pub(crate) fn node_command(verb: &str, data: &Path) -> String {
 pub(super) fn describe(event: SetupEvent<'_>) -> Option<EventText> {
     Some(match event {
         SetupEvent::Warnings(_) | SetupEvent::ExposureSearched { .. } | SetupEvent::Opened(_) => return None,
-        SetupEvent::NotificationsCopied(Ok(None)) | SetupEvent::NodeReplaced(Ok(None)) => return None,
-        SetupEvent::Warning(doubt) => EventText::Warning(doubt),
-        SetupEvent::ExternalAddress(door) => {
-            EventText::Remark(format!("Friends will look for this machine at {door}."))
+        SetupEvent::Warning(message) => EventText::Warning(message),
+        SetupEvent::ExternalAddress(address) => {
+            EventText::Remark(format!("Friends will look for this machine at {address}."))
         }
         SetupEvent::LinkLeadsOut { link, target } => link_leads_out(link, target),
-        SetupEvent::MountLeftOut(point) => mount_left_out(point),
+        SetupEvent::MountLeftOut(mountpoint) => mount_left_out(mountpoint),
         SetupEvent::TrashLeftOut { bytes } => {
             EventText::Remark(format!("Trash and caches are left out, which saves at least {}.", human::size(bytes)))
         }
@@ -60,17 +60,10 @@ pub(super) fn describe(event: SetupEvent<'_>) -> Option<EventText> {
             "The club's key could not be taken off this computer. Whoever steals it has that key too.",
             format!("the cluster's key stays here until '{}' succeeds ({why})", node_command("lock-key", data)),
         ),
-        SetupEvent::RevocationDeferred { name, why } => shut_out_later(name, why),
-        SetupEvent::Revoked { name, names } => shut_out(name, names),
+        SetupEvent::RevocationDeferred { name: computer, why } => revocation_deferred(computer, why),
+        SetupEvent::Revoked { name: computer, names: devices } => revoked(computer, devices),
         SetupEvent::CommandsLeftOut(file) => commands_left_out(file),
-        SetupEvent::NotificationsCopied(Ok(Some((name, targets)))) => EventText::Note(format!(
-            "as on {name}, notices go to {targets}. If that computer is lost, 'potluck recover' brings its files and \
-             its other settings back"
-        )),
-        SetupEvent::NotificationsCopied(Err(why)) => warning(
-            "It is not known how your other computers tell you of trouble. Choose that under Settings.",
-            format!("your other computers' notices are not known ({why}): set them again with 'potluck notify'"),
-        ),
+        SetupEvent::NotificationsCopied(result) => return notifications_copied(result),
         SetupEvent::OwnKeyAtNight(why) => warning(
             "Too few machines are on to finish the set-up. Your files come back all the same.",
             format!(
@@ -84,13 +77,13 @@ pub(super) fn describe(event: SetupEvent<'_>) -> Option<EventText> {
         SetupEvent::Sleeps(text) => {
             warning("This computer falls asleep by itself, and then does not serve the club.", text)
         }
-        SetupEvent::NotificationUnseen => unseen(),
+        SetupEvent::NotificationUnseen => notification_unseen(),
         SetupEvent::Joining => EventText::Remark("Joining the cluster.".into()),
         SetupEvent::NodeIsolated { data } => warning(
             "This machine reaches no other one yet. “Test this machine”, under Club, finds out why.",
             format!("the node reaches no other member yet: '{}' finds out why", node_command("doctor", data)),
         ),
-        SetupEvent::NoQuorum(absent) => too_few(&absent),
+        SetupEvent::NoQuorum(absent) => no_quorum(&absent),
         SetupEvent::NotLocked(why) => warning(
             "Your 24 words are still stored on this computer. Whoever steals it has them too.",
             format!("this machine has the words until 'potluck vault lock' succeeds ({why})"),
@@ -101,17 +94,14 @@ pub(super) fn describe(event: SetupEvent<'_>) -> Option<EventText> {
         SetupEvent::MemberContacted(Err(why)) => {
             warning("No machine of the club answers at that address.", why.to_string())
         }
-        SetupEvent::NodeRetired(result) => machine_retired(result),
-        SetupEvent::NodeReported { label, fate, failure } => machine_reported(&label, fate, failure),
-        SetupEvent::NodeAmbiguous { labels, fate } => machine_unclear(&labels, fate),
+        SetupEvent::NodeRetired(result) => node_retired(result),
+        SetupEvent::NodeReported { label, fate: loss_kind, failure } => node_reported(&label, loss_kind, failure),
+        SetupEvent::NodeAmbiguous { labels, fate: loss_kind } => node_ambiguous(&labels, loss_kind),
         SetupEvent::NoSuccessor(why) => no_successor(why),
         SetupEvent::Preview(text) => EventText::Remark(text),
-        SetupEvent::OfferBeyondDisks(most) => offer_beyond_disks(most),
-        SetupEvent::NodeReplaced(Ok(Some(former))) => EventText::Remark(format!(
-            "This machine takes the place of {former}, which counts as lost until it runs again."
-        )),
-        SetupEvent::NodeReplaced(Err(why)) => former_machine_counts(&why),
-        SetupEvent::NoPermissions { folder, has_keys } => no_modes(folder, has_keys),
+        SetupEvent::OfferBeyondDisks(usable_bytes) => offer_beyond_disks(usable_bytes),
+        SetupEvent::NodeReplaced(result) => return node_replaced(result),
+        SetupEvent::NoPermissions { folder, has_keys } => no_permissions(folder, has_keys),
         SetupEvent::TokenStillValid(why) => warning(
             "Your invitation may still admit somebody else until it runs out. Keep it secret.",
             format!(
@@ -119,7 +109,7 @@ pub(super) fn describe(event: SetupEvent<'_>) -> Option<EventText> {
                  later"
             ),
         ),
-        SetupEvent::NoRedundancy { spreads } => no_spare_copy(spreads),
+        SetupEvent::NoRedundancy { spreads: recodes_automatically } => no_redundancy(recodes_automatically),
         SetupEvent::NoAgentService(why) => no_agent_service(why),
         SetupEvent::ForeignScheduler => EventText::Warning(Message::plain(
             "if you have given the nightly backup to cron or launchd, remove that job",
@@ -130,7 +120,7 @@ pub(super) fn describe(event: SetupEvent<'_>) -> Option<EventText> {
                 "the nightly device cannot be revoked ({why}): see 'potluck device list' and 'potluck device revoke'"
             ),
         ),
-        SetupEvent::NotRevoked { vault, why, after } => not_revoked(vault.name(), why, after),
+        SetupEvent::NotRevoked { vault, why, after: cause } => not_revoked(vault.name(), why, cause),
     })
 }
 
@@ -138,6 +128,21 @@ fn error_text(why: SystemError) -> String {
     failure::text(&why.into())
 }
 
+/// Words the attempt to copy the notification targets from another computer. `result` holds that computer's name and a
+/// description of the targets, if there were any to copy.
+fn notifications_copied(result: Result<Option<(String, String)>, SystemError>) -> Option<EventText> {
+    match result {
+        Ok(None) => None,
+        Ok(Some((computer, targets))) => Some(EventText::Note(format!(
+            "as on {computer}, notices go to {targets}. If that computer is lost, 'potluck recover' brings its files and \
+its other settings back"
+        ))),
+        Err(why) => Some(warning(
+            "It is not known how your other computers tell you of trouble. Choose that under Settings.",
+            format!("your other computers' notices are not known ({why}): set them again with 'potluck notify'"),
+        )),
+    }
+}
 fn link_leads_out(link: &str, target: &str) -> EventText {
     EventText::Note(format!(
         "{link} is a link to {target}, outside the folders that you keep. To keep that too: potluck gaps --keep {}",
@@ -145,11 +150,11 @@ fn link_leads_out(link: &str, target: &str) -> EventText {
     ))
 }
 
-fn mount_left_out(point: &Path) -> EventText {
+fn mount_left_out(mountpoint: &Path) -> EventText {
     EventText::Note(format!(
         "{} is left out, as it is a mounted cloud or an open encrypted folder. To keep it too: potluck gaps --keep {}",
-        human::path(point),
-        shell_word(point)
+        human::path(mountpoint),
+        shell_word(mountpoint)
     ))
 }
 
@@ -162,8 +167,8 @@ fn keeps_trash(profile: &Path) -> EventText {
     ))
 }
 
-fn disk_added(moves: bool) -> EventText {
-    let text = if moves {
+fn disk_added(moves_old_shards: bool) -> EventText {
+    let text = if moves_old_shards {
         "The shards move in the background. Leave an old disk plugged in while 'potluck node disks' lists it."
     } else {
         "New shards go to that disk. To move the older ones there too, repeat this command with --move."
@@ -171,12 +176,12 @@ fn disk_added(moves: bool) -> EventText {
     EventText::Remark(text.into())
 }
 
-fn offer_beyond_disks(most: u64) -> EventText {
-    let fact = format!("disk has room for only {}, and only so much of the offer counts", human::size(most));
+fn offer_beyond_disks(usable_bytes: u64) -> EventText {
+    let fact = format!("disk has room for only {}, and only so much of the offer counts", human::size(usable_bytes));
     warning(format!("The {fact}."), format!("the {fact}. To offer less, run 'potluck join --space SIZE'"))
 }
 
-fn no_modes(folder: &Path, has_keys: bool) -> EventText {
+fn no_permissions(folder: &Path, has_keys: bool) -> EventText {
     EventText::Warning(Message::plain(format!(
         "{} is on a file system without owners, such as exFAT. {}exFAT also has no journal, so a power cut or a pulled \
          plug can damage the whole disk. ext4 has neither flaw",
@@ -197,7 +202,7 @@ fn second_vault(name: &str) -> EventText {
     )
 }
 
-fn too_few(absent: &[String]) -> EventText {
+fn no_quorum(absent: &[String]) -> EventText {
     EventText::Note(format!(
         "a new vault needs more than half of all machines. Not reached yet: {}. If one is gone for good, the founder \
          says so with 'potluck node lost NAME'",
@@ -205,7 +210,7 @@ fn too_few(absent: &[String]) -> EventText {
     ))
 }
 
-fn unseen() -> EventText {
+fn notification_unseen() -> EventText {
     let advice = "will not hear if your backups stop. Allow notices from Script Editor under System Settings, \
                   Notifications";
     warning(
@@ -214,19 +219,19 @@ fn unseen() -> EventText {
     )
 }
 
-fn no_spare_copy(spreads: bool) -> EventText {
-    let (remedy, plain) = if spreads {
-        (
-            "The first nightly backup after a friend has joined spreads them",
+fn no_redundancy(recodes_automatically: bool) -> EventText {
+    const FACT: &str = "your backups have no spare copy yet";
+    if recodes_automatically {
+        warning(
             "Spare copies need friends. They are made as soon as one has joined.",
+            format!("{FACT}. The first nightly backup after a friend has joined spreads them"),
         )
     } else {
-        (
-            "Once a friend has joined, run 'potluck vault recode --prune': that spreads them",
+        warning(
             "Spare copies need friends. Only the backups after one has joined get them by themselves.",
+            format!("{FACT}. Once a friend has joined, run 'potluck vault recode --prune': that spreads them"),
         )
-    };
-    warning(plain, format!("your backups have no spare copy yet. {remedy}"))
+    }
 }
 
 fn no_agent_service(why: Option<SystemError>) -> EventText {
@@ -237,8 +242,8 @@ fn no_agent_service(why: Option<SystemError>) -> EventText {
     warning("Potluck may not start by itself on this computer. After a restart, open it once.", text)
 }
 
-fn not_revoked(vault: &str, why: SystemError, after: RevocationCause) -> EventText {
-    let command = match after {
+fn not_revoked(vault: &str, why: SystemError, cause: RevocationCause) -> EventText {
+    let command = match cause {
         RevocationCause::Join => "join",
         RevocationCause::JoinWithoutFolders => "join --no-folders",
         RevocationCause::Leave => "leave",
@@ -265,7 +270,7 @@ fn commands_left_out(file: &Path) -> EventText {
 }
 
 /// Words the result of revoking the `devices` of the lost computer `name`.
-fn shut_out(name: &str, devices: Result<Vec<String>, SystemError>) -> EventText {
+fn revoked(name: &str, devices: Result<Vec<String>, SystemError>) -> EventText {
     let name = human::name(name.as_bytes());
     let advice = "If others may get at that disk, see \"After a theft\" in the manual";
     match devices {
@@ -289,13 +294,14 @@ fn shut_out(name: &str, devices: Result<Vec<String>, SystemError>) -> EventText 
     }
 }
 
-fn shut_out_later(name: &str, why: SystemError) -> EventText {
+fn revocation_deferred(name: &str, why: SystemError) -> EventText {
     let fact = format!("{} is not shut out yet", human::name(name.as_bytes()));
     let next = "Potluck does that by itself as soon as it can, and keeps your words on this computer for it";
     warning(format!("{fact}. {next}."), format!("{fact} ({}). {next}", error_text(why)))
 }
 
-fn machine_retired(result: Result<String, SessionError>) -> EventText {
+/// Words the attempt to declare the member's former node lost. `result` holds that node's label.
+fn node_retired(result: Result<String, SessionError>) -> EventText {
     const RISK: &str = "counts as lost, so backups have no spare copy until another machine gives space";
     match result {
         Ok(label) => warning(format!("Your old machine {RISK}."), format!("{label} {RISK}")),
@@ -310,18 +316,19 @@ fn machine_retired(result: Result<String, SessionError>) -> EventText {
 }
 
 /// Returns what the founder must do about a lost or stolen node: in the web UI, and as a command.
-fn founder_remedy(fate: LossKind) -> (&'static str, &'static str) {
-    match fate {
+fn founder_remedy(loss_kind: LossKind) -> (&'static str, &'static str) {
+    match loss_kind {
         LossKind::Lost => ("Ask the founder to retire it, under Club.", "'potluck node lost NAME'"),
         LossKind::Stolen => ("Ask the founder to remove it, under Club.", "'potluck node evict NAME'"),
     }
 }
 
-fn machine_reported(label: &str, fate: LossKind, failure: Option<SessionError>) -> EventText {
-    let (ask, command) = founder_remedy(fate);
-    match (failure, fate) {
+/// Words the report to the cluster that the node `label` is lost or stolen. `failure` is set if it was not delivered.
+fn node_reported(label: &str, loss_kind: LossKind, failure: Option<SessionError>) -> EventText {
+    let (advice, command) = founder_remedy(loss_kind);
+    match (failure, loss_kind) {
         (Some(why), _) => warning(
-            format!("The club is not told that your machine is gone. {ask}"),
+            format!("The club is not told that your machine is gone. {advice}"),
             format!("the club is not told of {label} ({why}): ask the founder to run {command}"),
         ),
         (None, LossKind::Lost) => EventText::Remark(format!("The club is told that {label} is lost.")),
@@ -331,10 +338,13 @@ fn machine_reported(label: &str, fate: LossKind, failure: Option<SessionError>) 
     }
 }
 
-fn machine_unclear(labels: &[String], fate: LossKind) -> EventText {
-    let (ask, command) = founder_remedy(fate);
+/// Says that no loss was reported, because the lost computer may have been any of the nodes with these `labels`.
+fn node_ambiguous(labels: &[String], loss_kind: LossKind) -> EventText {
+    let (advice, command) = founder_remedy(loss_kind);
     warning(
-        format!("It is not certain which of your machines the lost computer was, so the club is not told of it. {ask}"),
+        format!(
+            "It is not certain which of your machines the lost computer was, so the club is not told of it. {advice}"
+        ),
         format!(
             "the club is not told of the lost computer, as it is not certain which machine that was. If it was {}, ask \
              the founder to run {command}. If you are the founder, first run 'potluck node restore-key' on a machine \
@@ -344,6 +354,7 @@ fn machine_unclear(labels: &[String], fate: LossKind) -> EventText {
     )
 }
 
+/// Says why this computer runs no node in place of the lost computer's.
 fn no_successor(why: SystemError) -> EventText {
     if matches!(why, SystemError::SpaceWithoutClusterKey | SystemError::Unparsable(_)) {
         return warning(
@@ -351,26 +362,33 @@ fn no_successor(why: SystemError) -> EventText {
             format!("this computer gives no space yet ({why}). Later, run 'potluck join --cluster-key FILE'"),
         );
     }
-    let plain =
+    let web_ui_text =
         "This computer gives no space yet. Ask the founder for an invitation, and choose “Give space” under Club.";
     if matches!(why, SystemError::SpaceWithoutInvitation) {
-        return warning(plain, why.to_string());
+        return warning(web_ui_text, why.to_string());
     }
-    let text = format!(
+    let terminal_text = format!(
         "this computer gives no space yet ({}). Later, run 'potluck join --space SIZE', or ask for an invitation",
         error_text(why)
     );
-    warning(plain, text)
+    warning(web_ui_text, terminal_text)
 }
 
-fn former_machine_counts(why: &SessionError) -> EventText {
-    warning(
-        "The club may still count on your former machine. Ask the founder to retire it, under Club.",
-        format!(
-            "the vault's former machine may still count ({why}): the founder ends that with 'potluck node lost NAME', \
-             and 'potluck node vaults assign VAULT MACHINE' lets this one count for your share"
-        ),
-    )
+/// Words the attempt to register the new node as the vault's. `result` holds the former node's label, if there was one.
+fn node_replaced(result: Result<Option<String>, SessionError>) -> Option<EventText> {
+    match result {
+        Ok(None) => None,
+        Ok(Some(former_node)) => Some(EventText::Remark(format!(
+            "This machine takes the place of {former_node}, which counts as lost until it runs again."
+        ))),
+        Err(why) => Some(warning(
+            "The club may still count on your former machine. Ask the founder to retire it, under Club.",
+            format!(
+                "the vault's former machine may still count ({why}): the founder ends that with 'potluck node lost NAME', \
+and 'potluck node vaults assign VAULT MACHINE' lets this one count for your share"
+            ),
+        )),
+    }
 }
 
 #[cfg(test)]

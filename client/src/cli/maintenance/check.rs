@@ -13,7 +13,7 @@ use clap::Args;
 use potluck_engine::health::TheftProtection;
 use potluck_engine::nightly::{ProfileError, ProfileSection};
 use potluck_engine::session::{
-    DegradedStripe, Progress, Session, SessionError, State, StripeSample, UnavailableNodes, UnreadableItem,
+    CheckReport, DegradedStripe, Progress, Session, SessionError, State, StripeSample, UnavailableNodes, UnreadablePart,
 };
 use potluck_engine::tasks::check::severity;
 use potluck_engine::tasks::waiting;
@@ -67,6 +67,17 @@ impl CheckArgs {
             options: CommonOptions::read(section)?,
         })
     }
+
+    /// Returns the stripes whose contents are to be read, if any. `now_ms` seeds a random sample.
+    fn sample(&self, now_ms: u64) -> Option<StripeSample> {
+        if self.read_data {
+            return Some(StripeSample::all());
+        }
+        self.read_data_subset.map(|subset| match subset {
+            DataSubset::Random(share) => StripeSample::random(share, now_ms),
+            DataSubset::Nth(part_number, part_count) => StripeSample::nth(part_number, part_count),
+        })
+    }
 }
 
 /// The part of the data that `--read-data-subset` reads.
@@ -84,112 +95,146 @@ fn parse_subset(text: &str) -> Result<DataSubset, String> {
         let potluck_proto::human::Percent(percent) = text.parse().map_err(|_| wrong())?;
         return if percent > 0.0 && percent <= 100.0 { Ok(DataSubset::Random(percent / 100.0)) } else { Err(wrong()) };
     }
-    let (number, of) = text.split_once('/').ok_or_else(wrong)?;
-    let number = number.trim().parse().map_err(|_| wrong())?;
-    let of = of.trim().parse().map_err(|_| wrong())?;
-    if (1..=of).contains(&number) { Ok(DataSubset::Nth(number, of)) } else { Err(wrong()) }
+    let (part_number, part_count) = text.split_once('/').ok_or_else(wrong)?;
+    let part_number = part_number.trim().parse().map_err(|_| wrong())?;
+    let part_count = part_count.trim().parse().map_err(|_| wrong())?;
+    if (1..=part_count).contains(&part_number) { Ok(DataSubset::Nth(part_number, part_count)) } else { Err(wrong()) }
 }
 
-pub(crate) async fn check(context: &CommandContext<'_>, check: CheckArgs) -> anyhow::Result<ExitCode> {
-    let session = match &context.options.sources[..] {
-        [] => context.open().await?,
-        _ => Box::pin(SourceFolders::of(context)?.open(context, context.passphrase()?, false)).await?,
+/// Runs `potluck check`.
+pub(crate) async fn check(context: &CommandContext<'_>, args: CheckArgs) -> anyhow::Result<ExitCode> {
+    let screen = context.screen;
+    let session = if context.has_source_folders() {
+        let with_cluster = false;
+        Box::pin(SourceFolders::of(context)?.open(context, context.passphrase()?, with_cluster)).await?
+    } else {
+        context.open().await?
     };
-    let state = state(context, &session).await?;
-    let portion = match check.read_data_subset {
-        _ if check.read_data => Some(StripeSample::all()),
-        None => None,
-        Some(DataSubset::Random(share)) => Some(StripeSample::random(share, session.now_ms())),
-        Some(DataSubset::Nth(number, of)) => Some(StripeSample::nth(number, of)),
-    };
+    let state = read_state_or_advise(context, &session).await?;
+    let sample = args.sample(session.now_ms());
     let progress = Arc::new(Progress::default());
-    let mut meter = ProgressMeter::bytes(context.screen, "checking", 0);
+    let mut meter = ProgressMeter::bytes(screen, "checking", 0);
     meter.follow(&progress, &session);
     let start_time = Instant::now();
-    let checked = session.maintenance().check(&state, portion, &progress).await?;
+    let report = session.maintenance().check(&state, sample, &progress).await?;
     drop(meter);
-    let screen = context.screen;
+
     if let Some(warning) = session.catalog_warning() {
         screen.warn(warning);
     }
-    // Counts the stripes that tolerate further failures (`Some(1)`), none (`Some(0)`), or are unreadable (`None`).
-    let lacking =
-        |spare| checked.degraded.iter().filter(|stripe| stripe.tolerated_losses().min(Some(1)) == spare).count() as u64;
     if screen.json {
-        let mut object = json!(checked);
+        let mut object = json!(report);
         object["seconds"] = start_time.elapsed().as_secs_f64().into();
         screen.object(&object)?;
     } else {
-        screen.remark(format!(
-            "{} entries in {}, {} of them {}{} ({})",
-            checked.entries,
-            human::count(checked.stripes, "block"),
-            checked.complete_stripes,
-            // Unlike nodes, folders prove nothing until they are read.
-            if session.copies().has_only_folders() { "present" } else { "whole" },
-            if checked.bytes_read > 0 {
-                format!("; {} read and verified", human::size(checked.bytes_read))
-            } else {
-                String::new()
-            },
-            human::span(start_time.elapsed()),
-        ))?;
-        if checked.unproved > 0 {
-            screen.warn(format!(
-                "{} could not be proved by the nodes that should hold them: they are being rebuilt",
-                human::count(checked.unproved, "piece")
-            ));
-        }
-        if !checked.degraded.is_empty() {
-            screen.remark(degraded_stripes_table(&checked.degraded).render(screen))?;
-        }
-        if lacking(Some(1)) > 0 {
-            screen.warn(
-                "not all pieces are on nodes that can be reached: the cluster rebuilds lost pieces and waits for \
-                 absent nodes",
-            );
-        }
-        if lacking(Some(0)) > 0 {
-            screen.warn(format!(
-                "{} can be read, but not after the loss of one more node: bring nodes back, or add some",
-                human::count(lacking(Some(0)), "block")
-            ));
-        }
-        if lacking(None) > 0 {
-            let why = if session.copies().has_only_folders() {
-                NOT_IN_FOLDERS
-            } else {
-                unreadable(UnavailableNodes::classify(&session, checked.unavailable_nodes))
-            };
-            screen.warn(format!("{} {why}", human::count(lacking(None), "block")));
-        }
-        warn_of_losses(screen, &checked.losses);
-        let damaged_files = warn_of_damaged_files(screen, &checked.unreadable_parts);
-        if lacking(None) > 0 && damaged_files > 0 && !check.read_data {
-            screen.note("some of these files may still be readable: 'potluck check --read-data' tries each of them");
-        }
+        screen.remark(summary_line(&session, &report, start_time.elapsed()))?;
+        print_findings(screen, &session, &report, &args)?;
     }
-    if check.read_data_subset.is_some() && checked.bytes_read == 0 && checked.unreadable_parts.is_empty() {
+    if args.read_data_subset.is_some() && report.bytes_read == 0 && report.broken.is_empty() {
         screen.note("this sample holds no file contents, so none were read: choose a larger part, or --read-data");
     }
+
     // If only an earlier state of a copy could be read, the copy is damaged, even if that state is intact.
-    let code = if session.copies().fallback_warning().is_some() { ExitCode::Damaged } else { severity(&checked) };
+    let has_read_earlier_state = session.copies().fallback_warning().is_some();
+    let code = if has_read_earlier_state { ExitCode::Damaged } else { severity(&report) };
     let theft_code = check_for_theft(context, &session, &state).await;
     session.close().await;
     Ok(if code == ExitCode::Success { theft_code } else { code })
 }
 
+/// Returns the first line of the output: how much was checked, and how long that took.
+fn summary_line(session: &Session, report: &CheckReport, elapsed: Duration) -> String {
+    // Unlike nodes, local folders prove nothing until they are read.
+    let condition = if session.copies().has_only_folders() { "present" } else { "whole" };
+    let verified = match report.bytes_read {
+        0 => String::new(),
+        bytes => format!("; {} read and verified", human::size(bytes)),
+    };
+    format!(
+        "{} entries in {}, {} of them {condition}{verified} ({})",
+        report.entries,
+        human::count(report.stripes, "block"),
+        report.complete_stripes,
+        human::span(elapsed),
+    )
+}
+
+/// The stripes that lack shards, counted by how many more they can lose.
+#[derive(Default)]
+struct DegradedCounts {
+    /// The stripes that tolerate at least one more failure.
+    tolerant: u64,
+    /// The stripes that are readable, but tolerate no further failure.
+    at_risk: u64,
+    unreadable: u64,
+}
+
+impl DegradedCounts {
+    fn new(stripes: &[DegradedStripe]) -> Self {
+        let mut counts = Self::default();
+        for stripe in stripes {
+            match stripe.tolerated_losses() {
+                None => counts.unreadable += 1,
+                Some(0) => counts.at_risk += 1,
+                Some(_) => counts.tolerant += 1,
+            }
+        }
+        counts
+    }
+}
+
+/// Prints the problems that the check has found: missing shards, unreadable trees, and damaged files.
+fn print_findings(screen: &Screen, session: &Session, report: &CheckReport, args: &CheckArgs) -> std::io::Result<()> {
+    if report.unproved > 0 {
+        screen.warn(format!(
+            "{} could not be proved by the nodes that should hold them: they are being rebuilt",
+            human::count(report.unproved, "piece")
+        ));
+    }
+    if !report.degraded.is_empty() {
+        screen.remark(degraded_stripes_table(&report.degraded).render(screen))?;
+    }
+    let counts = DegradedCounts::new(&report.degraded);
+    if counts.tolerant > 0 {
+        screen.warn(
+            "not all pieces are on nodes that can be reached: the cluster rebuilds lost pieces and waits for \
+absent nodes",
+        );
+    }
+    if counts.at_risk > 0 {
+        screen.warn(format!(
+            "{} can be read, but not after the loss of one more node: bring nodes back, or add some",
+            human::count(counts.at_risk, "block")
+        ));
+    }
+    if counts.unreadable > 0 {
+        let why = if session.copies().has_only_folders() {
+            NOT_IN_FOLDERS
+        } else {
+            why_unreadable(UnavailableNodes::of(session, report.unavailable_nodes))
+        };
+        screen.warn(format!("{} {why}", human::count(counts.unreadable, "block")));
+    }
+    warn_of_losses(screen, &report.losses);
+    let damaged_file_count = warn_of_damaged_files(screen, &report.broken);
+    if counts.unreadable > 0 && damaged_file_count > 0 && !args.read_data {
+        screen.note("some of these files may still be readable: 'potluck check --read-data' tries each of them");
+    }
+    Ok(())
+}
+
 /// Names the files that have unreadable parts, each once. Returns how many there are.
-fn warn_of_damaged_files(screen: &Screen, faults: &[UnreadableItem]) -> usize {
+fn warn_of_damaged_files(screen: &Screen, faults: &[UnreadablePart]) -> usize {
     // For each path, its first fault and the number of its faults. Lost tree nodes are skipped, as `warn_of_losses`
     // names them.
-    let mut files: BTreeMap<&Bytes, (&UnreadableItem, u64)> = BTreeMap::new();
-    for fault in faults.iter().filter(|fault| !fault.is_lost_metadata()) {
-        let (_, count) = files.entry(&fault.near).or_insert((fault, 0));
+    let mut files: BTreeMap<&Bytes, (&UnreadablePart, u64)> = BTreeMap::new();
+    for fault in faults.iter().filter(|fault| !fault.is_node()) {
+        let path = &fault.near;
+        let (_, count) = files.entry(path).or_insert((fault, 0));
         *count += 1;
     }
 
-    for (path, (UnreadableItem { tree, error, .. }, count)) in files.iter().take(MAX_NAMED_FILES) {
+    for (path, (UnreadablePart { tree, error, .. }, count)) in files.iter().take(MAX_NAMED_FILES) {
         let name = format!("{} (in {tree})", human::name(path));
         let error = match error {
             SessionError::Read(error) => error.to_string(),
@@ -208,36 +253,35 @@ fn warn_of_damaged_files(screen: &Screen, faults: &[UnreadableItem]) -> usize {
 /// time in a large vault.
 async fn check_for_theft(context: &CommandContext<'_>, session: &Session, state: &State) -> ExitCode {
     let screen = context.screen;
-    let mut guard = TheftProtection::of(session);
+    let mut protection = TheftProtection::of(session);
     if session.copies().has_only_folders() {
         return ExitCode::Success;
     }
-    if guard.grace_period_seconds > 0 {
+    if protection.delay_seconds > 0 {
         // A check can take hours, and compared with its old state, files added since would look deleted. So use the
         // newest state, unless a thief has made that unreadable.
         let newest = session.state().await;
         let state = newest.as_ref().unwrap_or(state);
-        waiting(screen, "the vault's history", guard.search(session, state, THEFT_SEARCH_TIMEOUT)).await;
-        for deletion in &guard.large_deletions {
+        waiting(screen, "the vault's history", protection.search(session, state, THEFT_SEARCH_TIMEOUT)).await;
+        for deletion in &protection.large_deletions {
             screen.warn(deletion.text());
         }
-        if !guard.is_search_complete {
-            screen.warn(format!("the vault's history could not be searched for {}", guard.unchecked.join(" and ")));
+        if !protection.searched {
+            screen
+                .warn(format!("the vault's history could not be searched for {}", protection.unchecked.join(" and ")));
         }
     }
-    let Some(concern) = guard.concern() else { return ExitCode::Success };
+    let Some(concern) = protection.concern() else { return ExitCode::Success };
     screen.warn(format!("{}. {}", concern.text, concern.advice));
     ExitCode::Careful
 }
 
-/// Reads the newest state. If that is lost, a warning says how to continue.
-async fn state(context: &CommandContext<'_>, session: &Session) -> anyhow::Result<State> {
-    let state = context.state(session, false).await;
-    if state.as_ref().map_or(true, State::lacks_commits)
-        && let Ok(Some(lost)) = session.history().lost_state().await
-    {
-        let advice =
-            lost_state_advice(UnavailableNodes::classify(session, lost.absent_nodes), lost.only_blocks_merge());
+/// Reads the newest state. If that is lost in whole or in part, a warning says how to continue.
+async fn read_state_or_advise(context: &CommandContext<'_>, session: &Session) -> anyhow::Result<State> {
+    let state = context.read_state(session).await;
+    let is_complete = state.as_ref().is_ok_and(|state| !state.lacks_commits());
+    if !is_complete && let Ok(Some(lost)) = session.history().lost_state().await {
+        let advice = lost_state_advice(UnavailableNodes::of(session, lost.absent_nodes), lost.is_partial());
         let when = human::date(lost.committed_ms);
         context.screen.warn(format!("the vault's newest state, of {when}, cannot be read. {advice}"));
     }
@@ -245,7 +289,7 @@ async fn state(context: &CommandContext<'_>, session: &Session) -> anyhow::Resul
 }
 
 /// Explains why some stripes have too few shards to be read.
-fn unreadable(absent: UnavailableNodes) -> &'static str {
+fn why_unreadable(absent: UnavailableNodes) -> &'static str {
     match absent {
         UnavailableNodes::Unreachable(_) => "cannot be read until more of the nodes that hold them are back",
         UnavailableNodes::DeclaredLost(_) => {
@@ -256,9 +300,9 @@ fn unreadable(absent: UnavailableNodes) -> &'static str {
 }
 
 /// Returns a table of the stripes that lack shards, starting with those that tolerate the fewest failures.
-fn degraded_stripes_table(lacking: &[DegradedStripe]) -> Table {
+fn degraded_stripes_table(degraded_stripes: &[DegradedStripe]) -> Table {
     let mut groups: BTreeMap<_, Vec<&DegradedStripe>> = BTreeMap::new();
-    for stripe in lacking {
+    for stripe in degraded_stripes {
         let scheme = stripe.scheme.map(|scheme| (scheme.k(), scheme.m()));
         groups.entry((stripe.tolerated_losses(), scheme, stripe.proved)).or_default().push(stripe);
     }

@@ -1,7 +1,11 @@
 //! `potluck copy`: creates or updates a *copy*, which is the whole encrypted vault in a local folder.
 //!
-//! The computer remembers its copies, and the agent updates each whenever its disk is connected. An update also uploads
-//! the stripes that the cluster has lost and the copy has. In the output, a "block" is a stripe.
+//! The computer *registers* its copies, and the agent updates each whenever its disk is connected. An update also
+//! uploads the stripes that the cluster has lost and the copy has. With `--from`, the data comes from other local
+//! folders.
+//!
+//! Besides the vault's newest state, a copy keeps its *earlier states* during the deletion grace period (in the help,
+//! "the vault's delay"). In the output, a "block" is a stripe.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,7 +14,7 @@ use std::time::Instant;
 use clap::Args;
 use potluck_engine::copy::{CopyError, CopyFolder};
 use potluck_engine::local::copies::RegisteredCopies;
-use potluck_engine::nightly::{Profile, unattended_key_folder};
+use potluck_engine::nightly::{Profile, unattended};
 use potluck_engine::session::{CopyUpdateOptions, CopyUpdateReport, Progress, Session};
 use potluck_engine::{ExitCode, human};
 use serde_json::json;
@@ -20,6 +24,7 @@ use crate::cli::context::from::find_copy_in;
 use crate::cli::failure::{self, NotFoundError, UsageError};
 use crate::cli::options::CommonOptions;
 use crate::cli::terminal::meter::ProgressMeter;
+use crate::cli::terminal::screen::Screen;
 use crate::system::copies;
 
 #[derive(Debug, Args)]
@@ -45,88 +50,110 @@ pub(crate) struct CopyArgs {
     pub(crate) options: CommonOptions,
 }
 
+/// Runs `potluck copy`.
 pub(crate) async fn copy(context: &CommandContext<'_>, args: CopyArgs) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let path = copies::real_path(&args.folder)?;
-    let name = human::path(&path);
     if args.forget {
-        let was_chosen = RegisteredCopies::forget(&context.folder()?, &path)?;
-        anyhow::ensure!(
-            was_chosen,
-            NotFoundError(format!("{name} is none of this computer's copies: 'potluck status' lists them"))
-        );
-        screen.remark(format!("Potluck leaves {name} alone from now on."))?;
-        return Ok(ExitCode::Success);
+        return unregister(context, &path);
     }
+    let is_new = matches!(CopyFolder::open(&path), Err(CopyError::Absent(_)));
+    if is_new {
+        let must_exist = args.verify || args.free;
+        refuse_wrong_place(&path, must_exist)?;
+    }
+    // `via_node(None)` only clones the context.
     let mut context = context.via_node(None);
-    let exists = !matches!(CopyFolder::open(&path), Err(CopyError::Absent(_)));
-    if !exists {
-        refuse_wrong_place(&path, args.verify || args.free)?;
-    }
-    // With `--from`, read the copy itself too, so that an older source cannot remove revocations from it.
-    if exists && !context.options.sources.is_empty() {
+    // The folders of `--from` may be older than this copy, and lack its record that a device was revoked. Reading the
+    // copy itself too keeps that record.
+    if !is_new && context.has_source_folders() {
         context.options.sources.push(path.clone());
     }
-    let context = &context;
+
     let session = context.open().await?;
     let start_time = Instant::now();
-    RegisteredCopies::follow_disks(session.folder())?;
-    let copy = copies::choose((session.folder(), session.vault_id()), &path, session.now_ms())?;
-    if !session.copies().has_only_folders() && copies::is_beside_originals(session.folder(), &path) {
-        screen.note(format!("{name} is on the disk of this computer's keys or files, and would be lost with it"));
-    }
+    let copy = open_and_register(screen, &session, &path)?;
     let options = CopyUpdateOptions { verify_all: args.verify, accept_loss: args.accept_loss, free_space: args.free };
-    let updated = update(context, &session, &path, Ok(copy), options).await;
+    let result = update(&context, &session, &path, Ok(copy), options).await;
     session.close().await;
-    let updated = updated?;
+    let report = result?;
+
     if screen.json {
-        let mut object = json!(updated);
+        let mut object = json!(report);
         object["folder"] = path.to_string_lossy().into();
         object["seconds"] = start_time.elapsed().as_secs_f64().into();
         screen.object(&object)?;
     }
-    let CopyUpdateReport {
-        needed_stripes,
-        fetched_bytes,
-        verified,
-        deleted,
-        leftovers,
-        restored_to_cluster,
-        rejected,
-        ..
-    } = updated;
-    let details = [(verified, "read back"), (deleted, "deleted"), (leftovers, "kept for earlier states")];
-    let details = details.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!(", {count} {what}"));
-    let needed_stripes = human::count(needed_stripes, "block");
-    let fetched = human::size(fetched_bytes);
-    screen.remark(format!(
-        "The {}copy in {name} is up to date: {needed_stripes}{}; {fetched} fetched.",
-        if exists { "" } else { "new " },
-        String::from_iter(details)
-    ))?;
-    if restored_to_cluster > 0 {
-        screen.remark(format!(
-            "The cluster had lost {}, and has them again.",
-            human::count(restored_to_cluster, "block")
-        ))?;
+    let name = format!("{}copy in {}", if is_new { "new " } else { "" }, human::path(&path));
+    print_report(screen, &name, &report)?;
+    Ok(exit_code(&report))
+}
+
+/// Runs `copy --forget`, after which the agent no longer updates the copy.
+fn unregister(context: &CommandContext<'_>, path: &Path) -> anyhow::Result<ExitCode> {
+    let name = human::path(path);
+    let was_registered = RegisteredCopies::forget(&context.folder()?, path)?;
+    anyhow::ensure!(
+        was_registered,
+        NotFoundError(format!("{name} is none of this computer's copies: 'potluck status' lists them"))
+    );
+    context.screen.remark(format!("Potluck leaves {name} alone from now on."))?;
+    Ok(ExitCode::Success)
+}
+
+/// Opens or creates the copy at `path`, and registers it. Warns if it shares a disk with what it is meant to protect.
+fn open_and_register(screen: &Screen, session: &Session, path: &Path) -> anyhow::Result<CopyFolder> {
+    let vault = session.folder();
+    // First update the paths of registered copies whose disks are now mounted elsewhere.
+    RegisteredCopies::follow_disks(vault)?;
+    let copy = copies::choose((vault, session.vault_id()), path, session.now_ms())?;
+    let reads_from_cluster = !session.copies().has_only_folders();
+    if reads_from_cluster && copies::is_beside_originals(vault, path) {
+        let name = human::path(path);
+        screen.note(format!("{name} is on the disk of this computer's keys or files, and would be lost with it"));
     }
-    if updated.salvaged_bytes > 0 {
-        screen.remark(format!("Mended {} of lost data.", human::size(updated.salvaged_bytes)))?;
+    Ok(copy)
+}
+
+/// Prints what an update has done to the copy with this `name`, and to the cluster.
+fn print_report(screen: &Screen, name: &str, report: &CopyUpdateReport) -> std::io::Result<()> {
+    let mut counts = human::count(report.blocks, "block");
+    for (count, label) in
+        [(report.verified, "read back"), (report.deleted, "deleted"), (report.leftovers, "kept for earlier states")]
+    {
+        if count > 0 {
+            counts.push_str(&format!(", {count} {label}"));
+        }
     }
-    // `lost` counts the stripes that neither side has, and `rejected` those that the cluster did not take back.
-    Ok(match (updated.lost, rejected) {
-        (0, 0) => ExitCode::Success,
-        (0, _) => ExitCode::Unavailable,
-        _ => ExitCode::Damaged,
-    })
+    screen.remark(format!("The {name} is up to date: {counts}; {} fetched.", human::size(report.fetched_bytes)))?;
+    if report.restored_to_cluster > 0 {
+        let blocks = human::count(report.restored_to_cluster, "block");
+        screen.remark(format!("The cluster had lost {blocks}, and has them again."))?;
+    }
+    if report.salvaged_bytes > 0 {
+        screen.remark(format!("Mended {} of lost data.", human::size(report.salvaged_bytes)))?;
+    }
+    Ok(())
+}
+
+fn exit_code(report: &CopyUpdateReport) -> ExitCode {
+    if report.lost > 0 {
+        // Neither the copy nor the cluster has these stripes.
+        ExitCode::Damaged
+    } else if report.rejected > 0 {
+        // Only the copy has these stripes, because the cluster did not take them back.
+        ExitCode::Unavailable
+    } else {
+        ExitCode::Success
+    }
 }
 
 /// Refuses to create a copy at a path that is probably a mistake, because a new copy downloads the whole vault.
 /// `must_exist` is set if a flag only makes sense for an existing copy.
 fn refuse_wrong_place(path: &Path, must_exist: bool) -> anyhow::Result<()> {
     anyhow::ensure!(!path.is_file(), UsageError(format!("{} is a file: name a folder", human::path(path))));
-    let above = path.ancestors().find(|above| CopyFolder::open(above).is_ok()).map(PathBuf::from);
-    if let Some(copy) = above.or_else(|| find_copy_in(path)) {
+    let enclosing_copy = path.ancestors().find(|ancestor| CopyFolder::open(ancestor).is_ok()).map(PathBuf::from);
+    if let Some(copy) = enclosing_copy.or_else(|| find_copy_in(path)) {
         return Err(
             UsageError(format!("there is a copy in {}: name that, or a folder beside it", human::path(&copy))).into()
         );
@@ -135,8 +162,8 @@ fn refuse_wrong_place(path: &Path, must_exist: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Updates a copy, records the result for `status`, and warns about problems. An error in `copy` is recorded as a
-/// failed update.
+/// Updates a copy, records the result for `status`, and warns about problems. `copy` is the result of opening the copy
+/// at `path`, so that a failure to open it is recorded like any other.
 pub(crate) async fn update(
     context: &CommandContext<'_>,
     session: &Session,
@@ -158,33 +185,33 @@ pub(crate) async fn update(
     drop(meter);
     let vault = session.folder();
     let now_ms = (context.environment.clock)();
-    RegisteredCopies::record_update(
-        vault,
-        path,
-        updated.as_ref().map(|it| (start_ms, it.lost)).map_err(|why| (failure::text(why), now_ms)),
-    )?;
-    let updated = updated?;
-    if updated.lost > 0 {
-        let blocks = human::count(updated.lost, "lost block");
+    let outcome = match &updated {
+        Ok(report) => Ok((start_ms, report.lost)),
+        Err(error) => Err((failure::text(error), now_ms)),
+    };
+    RegisteredCopies::record_update(vault, path, outcome)?;
+    let report = updated?;
+    if report.lost > 0 {
+        let blocks = human::count(report.lost, "lost block");
         let name = human::shell_word(path);
         screen.warn(format!("the copy lacks {blocks}: 'potluck check --from {name}' names the files"));
     }
-    if updated.lost > 0 && updated.leftovers > 0 {
+    if report.lost > 0 && report.leftovers > 0 {
         screen.warn("until that loss is mended or accepted, the copy keeps all its earlier states, and with them any erased files");
     }
-    if updated.repaired > 0 {
+    if report.repaired > 0 {
         RegisteredCopies::record_damage(vault, path, now_ms)?;
-        let blocks = human::count(updated.repaired, "damaged block");
+        let blocks = human::count(report.repaired, "damaged block");
         screen.warn(format!("{blocks} of the copy had to be fetched again: its disk may be failing"));
     }
-    if let Some(why) = &updated.refusal {
-        let blocks = human::count(updated.rejected, "block");
+    if let Some(why) = &report.refusal {
+        let blocks = human::count(report.rejected, "block");
         screen.warn(format!("the cluster has lost {blocks} that the copy has, and does not take them back: {why}"));
     }
-    Ok(updated)
+    Ok(report)
 }
 
-/// Runs `agent copy`: updates the remembered copies that are due and whose disks are connected.
+/// Runs `agent copy`: updates the registered copies that are due and whose disks are connected.
 pub(crate) async fn update_due_copies(context: &CommandContext<'_>) -> anyhow::Result<()> {
     let vault = context.folder()?;
     let clock = &context.environment.clock;
@@ -192,7 +219,7 @@ pub(crate) async fn update_due_copies(context: &CommandContext<'_>) -> anyhow::R
     let speed = potluck_engine::session::RateLimits { download, ..context.environment.speed };
     let environment = potluck_engine::session::Environment { speed, ..context.environment.clone() };
     for path in copies::due(&vault, clock()) {
-        match Session::open(&environment, unattended_key_folder(&vault)?, None).await {
+        match Session::open(&environment, unattended(&vault)?, None).await {
             Ok(session) => {
                 let copy = CopyFolder::open_for(&path, session.vault_id()).map_err(Into::into);
                 let updated = update(context, &session, &path, copy, CopyUpdateOptions::default()).await;

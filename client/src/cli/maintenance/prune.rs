@@ -2,14 +2,20 @@
 //! the plan of a prune.
 //!
 //! A *loss* is a part of the vault's trees or commits that cannot be read. It blocks a prune, which could otherwise
-//! delete data that only that part refers to, until the user *accepts* the loss.
+//! delete data that only that part refers to, until the user *accepts* the loss. `--accept-loss` says what to give up:
+//!
+//! - no value, which is stored as `COMMITS`: commits that only lost nodes may have;
+//! - a snapshot's id, `files` or `snapshots`: the unreadable parts of that tree;
+//! - `state`: a newest state that cannot be read.
+//!
+//! In the output, the vault's "delay" is its deletion grace period, which a *locked* vault has.
 
 use std::sync::Arc;
 
 use clap::Args;
 use potluck_engine::nightly::{ProfileError, ProfileSection};
 use potluck_engine::session::{Progress, PrunePlan, Session, TreeLoss, UnavailableNodes, VaultLosses};
-use potluck_engine::tasks::prune::{DEFAULT_MAX_UNUSED_PERCENT, LOSS_OF_COMMITS, PruneOptions};
+use potluck_engine::tasks::prune::{COMMITS, MAX_UNUSED, PruneOptions, PruneOutcome};
 use potluck_engine::tasks::{Notice, Observer, TaskError, prune as task};
 use potluck_engine::{ExitCode, human};
 use serde_json::json;
@@ -31,13 +37,13 @@ If part of a snapshot's file list cannot be read, nothing is pruned. If that par
 '--accept-loss ID': the snapshot keeps all other files.")]
 pub(crate) struct PruneArgs {
     /// Repack a block of data if more than this percentage of it is unused
-    #[arg(long, value_name = "PERCENT", default_value_t = DEFAULT_MAX_UNUSED_PERCENT, value_parser = potluck_proto::human::Percent::whole)]
+    #[arg(long, value_name = "PERCENT", default_value_t = MAX_UNUSED, value_parser = potluck_proto::human::Percent::whole)]
     max_unused: u8,
     /// Prune even if too many nodes were lost at once and unknown commits may come back; this also ends the warnings
     /// about that loss. With a snapshot's ID, 'files' or 'snapshots': give up the unreadable parts of that. With
     /// 'state': give up ALL files and snapshots, if the newest state cannot be read at all; if a loss only blocks a
     /// merge, all that can be read stays
-    #[arg(long, value_name = "ID", num_args = 0..=1, default_missing_value = LOSS_OF_COMMITS, value_delimiter = ',')]
+    #[arg(long, value_name = "ID", num_args = 0..=1, default_missing_value = COMMITS, value_delimiter = ',')]
     accept_loss: Vec<String>,
     /// In a locked vault: do not wait for the delay, and give up the history. It needs the vault's words
     #[arg(long)]
@@ -53,9 +59,7 @@ impl PruneArgs {
     /// Reads the options from a section of a profile.
     pub(crate) fn read(section: &ProfileSection<'_>) -> Result<Self, ProfileError> {
         Ok(Self {
-            max_unused: section
-                .one("max-unused", potluck_proto::human::Percent::whole)?
-                .unwrap_or(DEFAULT_MAX_UNUSED_PERCENT),
+            max_unused: section.one("max-unused", potluck_proto::human::Percent::whole)?.unwrap_or(MAX_UNUSED),
             accept_loss: accepted_losses(section)?,
             now: section.switch("now")?,
             dry_run: section.switch("dry-run")?,
@@ -68,7 +72,7 @@ impl PruneArgs {
 /// without ids.
 pub(crate) fn accepted_losses(section: &ProfileSection<'_>) -> Result<Vec<String>, ProfileError> {
     if matches!(section.switch("accept-loss"), Ok(true)) {
-        return Ok(vec![LOSS_OF_COMMITS.into()]);
+        return Ok(vec![COMMITS.into()]);
     }
     let lists: Vec<String> = section.all("accept-loss", str::parse)?;
     Ok(lists.iter().flat_map(|list| list.split(',')).map(String::from).collect())
@@ -80,25 +84,36 @@ pub(crate) struct StatsArgs {
     pub(crate) options: CommonOptions,
 }
 
+/// Returns whether nodes keep the vault's deleted data for some time. Only the recovery phrase can override that.
+fn has_grace_period(session: &Session) -> bool {
+    !session.access().lock_status().grace_period.is_zero()
+}
+
+/// Returns how many bytes the nodes hold for this vault beyond those that `plan` needs, if the nodes report their
+/// usage.
+async fn unneeded_bytes(session: &Session, plan: &PrunePlan) -> Option<u64> {
+    session.capacity().used_on_nodes().await.map(|used_bytes| used_bytes.saturating_sub(plan.on_nodes))
+}
+
+/// Runs `potluck stats`.
 pub(crate) async fn stats(context: &CommandContext<'_>) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let screen = context.screen;
-    let state = context.state(&session, false).await?;
+    let state = context.read_state(&session).await?;
     let snapshots = context.snapshots(&session, &state).await?;
     let plan = PruneOptions::default().plan(&session, &state, screen).await?;
     warn_of_losses(screen, &plan.losses);
-    let leftover = session.capacity().used_on_nodes().await.map(|bytes| bytes.saturating_sub(plan.bytes_on_nodes));
-    let in_snapshots: u64 =
-        snapshots.iter().filter_map(|snapshots| Some(snapshots.snapshot.files.as_ref()?.size)).sum();
+    let leftover = unneeded_bytes(&session, &plan).await;
+    let in_snapshots: u64 = snapshots.iter().filter_map(|listed| Some(listed.snapshot.files.as_ref()?.size)).sum();
     if screen.json {
         screen.object(&json!({
-            "files": state.file_count,
+            "files": state.files,
             "bytes": state.bytes,
             "snapshots": snapshots.len(),
             "snapshot_bytes": in_snapshots,
-            "stored_bytes": plan.needed_bytes,
-            "stripes": plan.stripe_count,
-            "node_bytes": plan.bytes_on_nodes,
+            "stored_bytes": plan.needed,
+            "stripes": plan.stripes,
+            "node_bytes": plan.on_nodes,
             "leftover_bytes": leftover,
             "lost": plan.losses.all,
         }))?;
@@ -106,7 +121,7 @@ pub(crate) async fn stats(context: &CommandContext<'_>) -> anyhow::Result<ExitCo
         let mut table = Table::new(0, &[]);
         table.labelled_row(
             "present files",
-            format!("{}, {}", human::count(state.file_count, "file"), human::size(state.bytes)),
+            format!("{}, {}", human::count(state.files, "file"), human::size(state.bytes)),
         );
         table.labelled_row(
             "snapshots",
@@ -114,12 +129,11 @@ pub(crate) async fn stats(context: &CommandContext<'_>) -> anyhow::Result<ExitCo
         );
         table.labelled_row(
             "stored",
-            format!("{}, compressed; what snapshots share counts once", human::size(plan.needed_bytes)),
+            format!("{}, compressed; what snapshots share counts once", human::size(plan.needed)),
         );
-        table.labelled_row("on nodes", format!("{}, parity included", human::size(plan.bytes_on_nodes)));
+        table.labelled_row("on nodes", format!("{}, parity included", human::size(plan.on_nodes)));
         if let Some(bytes @ 1..) = leftover {
-            let when =
-                if session.access().lock_status().grace_period.is_zero() { "" } else { " after the vault's delay" };
+            let when = if has_grace_period(&session) { " after the vault's delay" } else { "" };
             let what = format!("of failed uploads and older states: 'potluck prune' frees them{when}");
             table.labelled_row("left over", format!("about {} {what}", human::size(bytes)));
         }
@@ -129,16 +143,16 @@ pub(crate) async fn stats(context: &CommandContext<'_>) -> anyhow::Result<ExitCo
     Ok(ExitCode::Success)
 }
 
+/// Runs `potluck prune`.
 pub(crate) async fn prune(context: &CommandContext<'_>, args: PruneArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let options =
-        PruneOptions { max_unused: args.max_unused, accept_loss: args.accept_loss, ends_grace_period: args.now };
-    if args.now && !args.dry_run && !session.access().lock_status().grace_period.is_zero() {
+    let options = PruneOptions { max_unused: args.max_unused, accept_loss: args.accept_loss, now: args.now };
+    if args.now && !args.dry_run && has_grace_period(&session) {
         context.unlock(&session)?;
     }
     let code = if args.dry_run {
-        let plan = options.plan(&session, &context.state(&session, false).await?, context.screen).await?;
-        dry_run(context.screen, &session, &plan).await?
+        let plan = options.plan(&session, &context.read_state(&session).await?, context.screen).await?;
+        print_dry_run(context.screen, &session, &plan).await?
     } else {
         run(context, &session, &options).await?
     };
@@ -153,18 +167,20 @@ pub(crate) async fn run(
     options: &PruneOptions,
 ) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
-    let prune = task::Prune::plan(session, options, screen).await?;
-    warn_of_losses(screen, &prune.planned().losses);
-    let prune = match prune.accept().await {
+    let planned = task::Prune::plan(session, options, screen).await?;
+    warn_of_losses(screen, &planned.planned().losses);
+    // `accept` fails unless `--accept-loss` covers every loss.
+    let prune = match planned.accept().await {
         // All nodes answer, so the loss is permanent: warn, and end without pruning.
-        Err(why @ TaskError::LossesNotAccepted { absent: UnavailableNodes::NoneUnavailable, .. }) => {
+        Err(why @ TaskError::Losses { absent: UnavailableNodes::AllAvailable, .. }) => {
             let code = why.exit();
             screen.warn(failure::text(&why.into()));
             return Ok(code);
         }
         prune => prune?,
     };
-    screen.remark(describe_plan(screen, prune.planned()))?;
+    warn_of_postponed_data(screen, prune.planned());
+    screen.remark(describe_plan(prune.planned()))?;
     let progress = Arc::new(Progress::default());
     let mut meter = ProgressMeter::bytes(screen, "pruning", 0);
     meter.follow(&progress, session);
@@ -172,58 +188,69 @@ pub(crate) async fn run(
         Notice::LiveSetPublished => meter.set_activity("waiting for nodes"),
         notice => screen.notice(notice),
     });
-    let pruned = prune.run(&progress, &observer).await?;
+    let outcome = prune.run(&progress, &observer).await?;
     drop(meter);
     if screen.json {
-        screen.object(&json!(pruned))?;
-    } else if !options.ends_grace_period && !session.access().lock_status().grace_period.is_zero() {
-        screen.remark(format!(
-            "pruned: the nodes keep {} of deleted data for up to {}, and it counts in your share until then. That \
-             room returns by {}. With the words, 'potluck prune --now' frees it at once",
-            human::size(pruned.waiting_bytes),
-            potluck_proto::human::Span(session.access().lock_status().grace_period),
-            human::date(session.now_ms() + session.access().lock_status().grace_period.as_millis() as u64)
-        ))?;
+        screen.object(&json!(outcome))?;
     } else {
-        let so_far = if pruned.done { "" } else { " so far (more will follow)" };
-        screen.remark(format!(
-            "pruned: the nodes have {} of this vault in their trash{so_far}, and delete it when the trash time is \
-             over, or after a day if they need the space",
-            human::size(pruned.trash_bytes)
-        ))?;
+        screen.remark(describe_outcome(session, options, &outcome))?;
     }
     if let Some(warning) = session.catalog_warning() {
         screen.warn(warning);
     }
-    if let Some(why) = &pruned.degraded {
-        screen.warn(why);
+    if let Some(redundancy_warning) = &outcome.degraded {
+        screen.warn(redundancy_warning);
     }
-    if let Some((left, why)) = &pruned.unmoved {
-        let left = human::count(*left, "chunk");
-        screen.warn(format!("{left} cannot be read now and did not move: nothing is lost by that ({why})"));
+    if let Some((chunk_count, why)) = &outcome.unmoved {
+        let chunks = human::count(*chunk_count, "chunk");
+        screen.warn(format!("{chunks} cannot be read now and did not move: nothing is lost by that ({why})"));
     }
-    Ok(pruned.exit())
+    Ok(outcome.exit())
 }
 
-/// Describes how much data stays and how much is repacked. Warns about data that must wait for the next prune.
-fn describe_plan(screen: &Screen, plan: &PrunePlan) -> String {
-    if plan.postponed_bytes > 0 {
+/// Describes when the pruned data's space becomes free: after the grace period, or else when the trash is emptied.
+fn describe_outcome(session: &Session, options: &PruneOptions, outcome: &PruneOutcome) -> String {
+    let skips_grace_period = options.now;
+    if has_grace_period(session) && !skips_grace_period {
+        let grace_period = session.access().lock_status().grace_period;
+        return format!(
+            "pruned: the nodes keep {} of deleted data for up to {}, and it counts in your share until then. That \
+room returns by {}. With the words, 'potluck prune --now' frees it at once",
+            human::size(outcome.waiting_bytes),
+            potluck_proto::human::Span(grace_period),
+            human::date(session.now_ms() + grace_period.as_millis() as u64)
+        );
+    }
+    let so_far = if outcome.done { "" } else { " so far (more will follow)" };
+    format!(
+        "pruned: the nodes have {} of this vault in their trash{so_far}, and delete it when the trash time is \
+over, or after a day if they need the space",
+        human::size(outcome.trash_bytes)
+    )
+}
+
+fn warn_of_postponed_data(screen: &Screen, plan: &PrunePlan) {
+    if plan.postponed > 0 {
         screen.warn(format!(
             "{} are left for the next prune: there is not enough space to move the live data stored with them",
-            human::size(plan.postponed_bytes)
+            human::size(plan.postponed)
         ));
     }
-    let moves = match plan.bytes_to_move {
-        0 => String::new(),
-        moves => format!("; {} of them move, which frees {}", human::size(moves), human::size(plan.freed_bytes)),
-    };
-    format!("files and snapshots need {}{moves}", human::size(plan.needed_bytes))
 }
 
-async fn dry_run(screen: &Screen, session: &Session, plan: &PrunePlan) -> anyhow::Result<ExitCode> {
+/// Describes how much data stays and how much is repacked.
+fn describe_plan(plan: &PrunePlan) -> String {
+    let repacking = match plan.bytes_to_move {
+        0 => String::new(),
+        bytes => format!("; {} of them move, which frees {}", human::size(bytes), human::size(plan.freed)),
+    };
+    format!("files and snapshots need {}{repacking}", human::size(plan.needed))
+}
+
+async fn print_dry_run(screen: &Screen, session: &Session, plan: &PrunePlan) -> anyhow::Result<ExitCode> {
     warn_of_losses(screen, &plan.losses);
-    let needed = describe_plan(screen, plan);
-    let unneeded = session.capacity().used_on_nodes().await.map(|bytes| bytes.saturating_sub(plan.bytes_on_nodes));
+    warn_of_postponed_data(screen, plan);
+    let unneeded = unneeded_bytes(session, plan).await;
     if screen.json {
         let mut object = json!(plan);
         object["unneeded_on_nodes_bytes"] = json!(unneeded);
@@ -234,7 +261,7 @@ async fn dry_run(screen: &Screen, session: &Session, plan: &PrunePlan) -> anyhow
             Some(bytes) => format!("About {} of unused data would go to the nodes' trash", human::size(bytes)),
             None => "Everything else would go to the nodes' trash".into(),
         };
-        screen.remark(format!("{needed}. {trash}"))?;
+        screen.remark(format!("{}. {trash}", describe_plan(plan)))?;
     }
     Ok(ExitCode::Success)
 }
@@ -245,9 +272,9 @@ pub(crate) fn warn_of_losses(screen: &Screen, losses: &VaultLosses) {
     for loss in &commits {
         screen.warn(&loss.why);
     }
-    for TreeLoss { tree, entries, bytes, why, .. } in parts {
+    for TreeLoss { whose: tree_name, entries, bytes, why, .. } in parts {
         let what = if *entries == 1 { "1 entry".into() } else { format!("{entries} entries") };
-        screen.warn(format!("{tree}: {what} ({}) cannot be read: {why}", human::size(*bytes)));
+        screen.warn(format!("{tree_name}: {what} ({}) cannot be read: {why}", human::size(*bytes)));
     }
     if losses.appear_permanent() {
         screen.warn("all nodes answer: that is lost, unless a disk comes back. Everything else can be restored");
@@ -273,9 +300,9 @@ mod tests {
     #[test]
     fn a_loss_is_accepted_with_and_without_a_name() {
         for (words, accepted) in [
-            (&["--accept-loss"][..], &[LOSS_OF_COMMITS][..]),
-            (&["--accept-loss", "--dry-run"], &[LOSS_OF_COMMITS]),
-            (&["--accept-loss", "3f2a91bc,files", "--accept-loss"], &["3f2a91bc", "files", LOSS_OF_COMMITS]),
+            (&["--accept-loss"][..], &[COMMITS][..]),
+            (&["--accept-loss", "--dry-run"], &[COMMITS]),
+            (&["--accept-loss", "3f2a91bc,files", "--accept-loss"], &["3f2a91bc", "files", COMMITS]),
             (&[], &[]),
         ] {
             let read = TestParser::try_parse_from([&["prune"], words].concat()).map(|words| words.prune.accept_loss);

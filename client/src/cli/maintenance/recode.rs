@@ -49,7 +49,7 @@ impl RecodeArgs {
 
 pub(crate) async fn recode(context: &CommandContext<'_>, recode: RecodeArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let state = context.state(&session, false).await?;
+    let state = context.read_state(&session).await?;
     let planned = if recode.is_nightly {
         task::Recode::plan_night(&session, &state, context.screen).await?
     } else {

@@ -16,7 +16,7 @@ use potluck_sys::durable;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use super::start::{self, Opened};
+use super::start::{self, OpenedVault};
 use crate::cli::context::CommandContext;
 use crate::cli::context::from::SourceFolders;
 use crate::cli::os;
@@ -47,9 +47,10 @@ pub(super) fn is_daemon() -> bool {
     std::env::var_os(VARIABLE).is_some_and(|value| !value.is_empty())
 }
 
-/// Whether the recovery phrase is needed instead of the passphrase. It is then sent through the same pipe.
-fn needs_words(context: &CommandContext<'_>) -> anyhow::Result<bool> {
-    Ok(!context.options.sources.is_empty() && SourceFolders::of(context)?.local_vault(context).is_none())
+/// Whether the recovery phrase is needed instead of the passphrase, because `--from` names folders of a vault that is
+/// not set up here. The phrase is then sent through the same pipe.
+fn needs_phrase(context: &CommandContext<'_>) -> anyhow::Result<bool> {
+    Ok(context.has_source_folders() && SourceFolders::of(context)?.local_vault(context).is_none())
 }
 
 /// Starts the daemon and waits until it has mounted. If it fails, this returns its exit code.
@@ -57,7 +58,7 @@ pub(super) fn start(
     context: &CommandContext<'_>,
     announce: impl FnOnce(&MountInfo) -> io::Result<()>,
 ) -> anyhow::Result<ExitCode> {
-    let passphrase = if needs_words(context)? {
+    let secret = if needs_phrase(context)? {
         Some(Zeroizing::new(context.recovery_phrase()?.words().join(" ")))
     } else {
         context.passphrase()?
@@ -67,9 +68,9 @@ pub(super) fn start(
     // Tracing writes to standard error, which nobody reads later.
     command.env_remove("RUST_LOG").stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
     let mut daemon = command.spawn().context("cannot start the process for the mount")?;
-    if let (Some(mut input), Some(passphrase)) = (daemon.stdin.take(), passphrase) {
+    if let (Some(mut input), Some(secret)) = (daemon.stdin.take(), secret) {
         // If the daemon has already exited, its messages explain why.
-        let _ = input.write_all(passphrase.as_bytes());
+        let _ = input.write_all(secret.as_bytes());
     }
     for line in daemon.stderr.take().into_iter().flat_map(|messages| BufReader::new(messages).split(b'\n')) {
         match &line?[..] {
@@ -86,9 +87,9 @@ pub(super) fn start(
 pub(super) async fn open_in_daemon<'a>(
     context: CommandContext<'a>,
     path: &Path,
-) -> anyhow::Result<(CommandContext<'a>, PathBuf, Opened)> {
-    let has_words = needs_words(&context)?;
-    let home = if has_words { std::path::absolute(context.home.path()) } else { context.home.path().canonicalize() };
+) -> anyhow::Result<(CommandContext<'a>, PathBuf, OpenedVault)> {
+    let uses_phrase = needs_phrase(&context)?;
+    let home = if uses_phrase { std::path::absolute(context.home.path()) } else { context.home.path().canonicalize() };
     let mut context = CommandContext { home: Home::at(home?), ..context };
     context.options.sources = context
         .options
@@ -98,13 +99,13 @@ pub(super) async fn open_in_daemon<'a>(
         .collect::<io::Result<_>>()?;
     let path = Mountpoint::named(path)?.path().into();
     std::env::set_current_dir("/")?;
-    let mut passphrase = Zeroizing::new(String::with_capacity(passphrase::MAX_BYTES));
+    let mut secret = Zeroizing::new(String::with_capacity(passphrase::MAX_BYTES));
     // `Stdin` would keep a copy in its buffer.
-    os::unbuffered(io::stdin())?.read_to_string(&mut passphrase)?;
-    if has_words {
-        _ = context.cached_phrase.set(VaultSecret::from_words(&passphrase)?);
+    os::unbuffered(io::stdin())?.read_to_string(&mut secret)?;
+    if uses_phrase {
+        _ = context.cached_phrase.set(VaultSecret::from_words(&secret)?);
     }
-    let opened = start::open(&context, Some(passphrase).filter(|text| !text.is_empty())).await?;
+    let opened = start::open(&context, Some(secret).filter(|text| !text.is_empty())).await?;
     Ok((context, path, opened))
 }
 

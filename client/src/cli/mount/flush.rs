@@ -1,6 +1,8 @@
 //! `potluck mount --flush` and `potluck umount`. Both succeed only once every staged change is committed.
 //!
-//! A running mount does the upload itself. The vault is only opened here for changes that a mount has left behind.
+//! A *staged* change is a write to a mount that is not uploaded yet. It is kept in the mount's *staging folder*, which
+//! one process at a time locks. If a running mount holds that lock, it is asked to do the upload. Otherwise this
+//! command takes the lock, opens the vault, and uploads what an earlier mount has left behind.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -15,6 +17,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::reporter::MountReporter;
+use super::staged::VaultStagingFolder;
 use super::{moved, staged, start};
 use crate::cli::context::CommandContext;
 use crate::cli::failure;
@@ -61,17 +64,18 @@ struct UploadSummary {
     open_files: Vec<String>,
 }
 
+/// Runs `mount --flush` for the mount at `path`, or else for all mounts. `request` is `Flush`, or `AcceptLoss` to fill
+/// the lost parts of changed files with zeros.
 pub(super) async fn flush(
     context: &CommandContext<'_>,
     path: Option<&Path>,
-    accept_loss: bool,
+    request: ControlRequest,
 ) -> anyhow::Result<ExitCode> {
-    let places = match path {
-        Some(path) => staged::at(context, &Mountpoint::named(path)?).await?,
-        None => staged::all(context)?,
+    let folders = match path {
+        Some(path) => staged::staging_folders_at(context, &Mountpoint::named(path)?).await?,
+        None => staged::staging_folders(context)?,
     };
-    let request = if accept_loss { ControlRequest::AcceptLoss } else { ControlRequest::Flush };
-    let UploadSummary { code, open_files } = upload_each(context, &places, request).await;
+    let UploadSummary { code, open_files } = upload_each(context, &folders, request).await;
     if let Some(path) = path {
         check_no_local_files(path).await?;
     }
@@ -79,7 +83,7 @@ pub(super) async fn flush(
         return Ok(code);
     }
     if context.screen.json {
-        let flushed = places.iter().map(|(_, place)| place.mountpoint().to_string_lossy().into()).collect();
+        let flushed = folders.iter().map(|entry| entry.folder.mountpoint().to_string_lossy().into()).collect();
         context.screen.object(&serde_json::to_value(FlushReport { flushed, held_back: open_files })?)?;
     } else if open_files.is_empty() {
         context.screen.remark("the cluster has everything")?;
@@ -92,19 +96,25 @@ pub(super) async fn flush(
     Ok(code)
 }
 
+/// Runs `potluck umount`: unmounts, and waits until the mount's changes are uploaded.
 pub(crate) async fn umount(context: &CommandContext<'_>, args: Umount) -> anyhow::Result<ExitCode> {
     let mountpoint = Mountpoint::named(&args.mountpoint)?;
     let path = human::path(&args.mountpoint);
-    let places = staged::at(context, &mountpoint).await?;
+    let folders = staged::staging_folders_at(context, &mountpoint).await?;
     match mountpoint.existing_mount().await {
-        None if places.is_empty() => return Err(NotFoundError(format!("no vault is mounted at {path}")).into()),
+        None if folders.is_empty() => return Err(NotFoundError(format!("no vault is mounted at {path}")).into()),
+        // A writable mount unmounts itself, at the request below.
         None | Some(ExistingMount::Writable) => {}
-        Some(occupant) => mountpoint.unmount(occupant != ExistingMount::ReadOnly).await?,
+        Some(existing_mount) => {
+            let detach_if_in_use = existing_mount != ExistingMount::ReadOnly;
+            mountpoint.unmount(detach_if_in_use).await?;
+        }
     }
-    let code = upload_each(context, &places, ControlRequest::Unmount).await.code;
+    let code = upload_each(context, &folders, ControlRequest::Unmount).await.code;
     // The mount's process may have died before it could unmount.
     if let Some(ExistingMount::Dead { .. }) = mountpoint.existing_mount().await {
-        mountpoint.unmount(true).await?;
+        let detach_if_in_use = true;
+        mountpoint.unmount(detach_if_in_use).await?;
     }
     check_no_local_files(&args.mountpoint).await?;
     if code == ExitCode::Success && context.screen.json {
@@ -119,8 +129,8 @@ pub(crate) async fn umount(context: &CommandContext<'_>, args: Umount) -> anyhow
 
 /// Fails if files were copied into a mountpoint while nothing was mounted. A script might delete the originals next.
 async fn check_no_local_files(path: &Path) -> anyhow::Result<()> {
-    let is_bare = Mountpoint::named(path)?.existing_mount().await.is_none();
-    if is_bare && std::fs::read_dir(path).is_ok_and(|mut names| names.next().is_some()) {
+    let is_unmounted = Mountpoint::named(path)?.existing_mount().await.is_none();
+    if is_unmounted && std::fs::read_dir(path).is_ok_and(|mut names| names.next().is_some()) {
         let path = human::path(path);
         Err(NotFoundError(format!(
             "no vault is mounted at {path}: the files in that folder are only on this machine"
@@ -132,19 +142,19 @@ async fn check_no_local_files(path: &Path) -> anyhow::Result<()> {
 /// Uploads each staging folder. A failure does not stop the others.
 async fn upload_each(
     context: &CommandContext<'_>,
-    places: &[(VaultFolder, StagingFolder)],
+    folders: &[VaultStagingFolder],
     request: ControlRequest,
 ) -> UploadSummary {
-    let mut all = UploadSummary { code: ExitCode::Success, open_files: Vec::new() };
-    for of_vault in places.chunk_by(|left, right| left.0 == right.0) {
+    let mut summary = UploadSummary { code: ExitCode::Success, open_files: Vec::new() };
+    for folders_of_vault in folders.chunk_by(|left, right| left.vault == right.vault) {
         let mut session = None;
-        for (vault, place) in of_vault {
-            match upload(context, (vault, &mut session), place, request).await {
-                Ok(open_files) => all.open_files.extend(open_files),
+        for VaultStagingFolder { vault, folder } in folders_of_vault {
+            match upload(context, vault, &mut session, folder, request).await {
+                Ok(open_files) => summary.open_files.extend(open_files),
                 Err(error) => {
                     let code = exit_code(&error).max(ExitCode::Fault);
                     context.screen.error(&failure::text(&error), code);
-                    all.code = all.code.max(code);
+                    summary.code = summary.code.max(code);
                 }
             }
         }
@@ -152,82 +162,96 @@ async fn upload_each(
             session.close().await;
         }
     }
-    all
+    summary
 }
 
-/// Uploads the changes of one staging folder. It opens `session` only if that is needed.
+/// Uploads the changes of one staging folder. If this process must do that itself, it opens the vault into `session`,
+/// unless an earlier call has. The caller closes the session.
 ///
 /// Returns the files that a running mount holds back because they are still open.
 pub(super) async fn upload(
     context: &CommandContext<'_>,
-    (vault, session): (&VaultFolder, &mut Option<Session>),
-    place: &StagingFolder,
-    request: ControlRequest,
+    vault: &VaultFolder,
+    session: &mut Option<Session>,
+    folder: &StagingFolder,
+    mut request: ControlRequest,
 ) -> anyhow::Result<Vec<String>> {
-    let mut reporter = MountReporter::new(context.screen, place.mountpoint());
+    let mut reporter = MountReporter::new(context.screen, folder.mountpoint());
     if request == ControlRequest::Unmount {
-        let serving = place.ask(ControlRequest::Status, |_| {}).await?.filter(|report| report.mounted.is_some());
-        // Only this one request asks to unmount, because a later holder of the folder may be a new mount.
-        let mut is_still_mounted = false;
-        let asked = place.ask(request, |report| {
-            is_still_mounted = report.mounted.is_some();
-            reporter.progress(&report.waiting);
-        });
-        let asked = asked.await;
-        if !is_still_mounted && let Some(pid) = serving.and_then(|report| report.pid) {
-            wait_for_exit(pid).await;
-        }
-        if asked?.is_some() {
+        let has_answered = ask_mount_to_unmount(folder, &mut reporter).await?;
+        if has_answered {
             return Ok(Vec::new());
         }
+        // Do not ask to unmount again, because a later holder of the lock may be a new mount.
+        request = ControlRequest::Flush;
     }
 
-    let flush = if request == ControlRequest::Unmount { ControlRequest::Flush } else { request };
     loop {
-        let claim = place.claim(flush, |report| reporter.progress(&report.waiting)).await?;
-        let staging = match claim {
+        // Take the folder's lock, or else have its holder carry out the request.
+        let staging = match folder.claim(request, |report| reporter.progress(&report.waiting)).await? {
             Claim::Held(staging) => staging,
             Claim::Answered(report) => return Ok(report.waiting.open_files),
         };
-        let waiting = staging.pending_changes();
-        if session.is_none() || waiting.changes == 0 {
-            reporter.report(MountEvent::Torn(place.clone(), staging.torn_bytes()));
+        let pending = staging.pending_changes();
+        // Warn if a crash has cut off the journal's last write, unless the upload follows at once under this lock.
+        if session.is_none() || pending.changes == 0 {
+            reporter.report(MountEvent::Torn(folder.clone(), staging.torn()));
         }
-        match session {
-            _ if waiting.changes == 0 => return Ok(Vec::new()),
-            Some(session) => {
-                let tell = |news| reporter.report(news);
-                let scope =
-                    if flush == ControlRequest::AcceptLoss { UploadScope::AcceptLoss } else { UploadScope::All };
-                match mount::upload(session, place, *staging, scope, tell).await {
-                    // Give the new mount time to take the lock, and then send it the request.
-                    Err(MountError::Yielded) => tokio::time::sleep(HANDOVER_DELAY).await,
-                    done => return Ok(done.map(|()| Vec::new())?),
-                }
-            }
-            None => {
-                // Release the lock while the user types the passphrase.
-                drop(staging);
-                let left = || {
-                    format!(
-                        "this machine keeps {} made in {}",
-                        describe_amount(&waiting),
-                        human::path(place.mountpoint())
-                    )
+        if pending.changes == 0 {
+            return Ok(Vec::new());
+        }
+        let Some(open_session) = session.as_ref() else {
+            // Release the lock while the user types the passphrase, and then start again.
+            drop(staging);
+            let not_uploaded = || {
+                format!("this machine keeps {} made in {}", describe_amount(&pending), human::path(folder.mountpoint()))
+            };
+            let opened = start::open_folder(context, vault).await.with_context(not_uploaded)?;
+            if let Some(reason) = opened.offline_reason {
+                let Some(successor) = open_successor_if_revoked(context, &opened.session, &reason).await else {
+                    return Err(reason).with_context(not_uploaded);
                 };
-                let (opened, cut_off) = start::open_folder(context, vault).await.with_context(left)?;
-                if let Some(why) = cut_off {
-                    let is_revoked = matches!(&why, SessionError::Disconnected(cut_off) if cut_off.is_revoked);
-                    let new = if is_revoked { Box::pin(moved::successor(context, &opened)).await } else { None };
-                    let Some(new) = new else { return Err(why).with_context(left) };
-                    let taken = Box::pin(moved::take_over(context, &opened, &new, place, flush)).await;
-                    new.close().await;
-                    return taken.map(|()| Vec::new());
-                }
-                *session = Some(opened);
+                let result = Box::pin(moved::take_over(context, &opened.session, &successor, folder, request)).await;
+                successor.close().await;
+                return result.map(|()| Vec::new());
             }
+            *session = Some(opened.session);
+            continue;
+        };
+        let scope = if request == ControlRequest::AcceptLoss { UploadScope::AcceptLoss } else { UploadScope::All };
+        match mount::upload(open_session, folder, *staging, scope, |event| reporter.report(event)).await {
+            // A new mount wants the folder. Give it time to take the lock, and then send it the request.
+            Err(MountError::Yielded) => tokio::time::sleep(HANDOVER_DELAY).await,
+            result => return Ok(result.map(|()| Vec::new())?),
         }
     }
+}
+
+/// Asks the process that holds the folder to unmount and upload, and waits for it to exit. Returns `false` if no
+/// process has answered.
+async fn ask_mount_to_unmount(folder: &StagingFolder, reporter: &mut MountReporter<'_>) -> anyhow::Result<bool> {
+    let status = folder.ask(ControlRequest::Status, |_| {}).await?;
+    let mount_pid = status.filter(|report| report.mounted.is_some()).and_then(|report| report.pid);
+    let mut is_still_mounted = false;
+    let unmount = folder.ask(ControlRequest::Unmount, |report| {
+        is_still_mounted = report.mounted.is_some();
+        reporter.progress(&report.waiting);
+    });
+    let answer = unmount.await;
+    if !is_still_mounted && let Some(pid) = mount_pid {
+        wait_for_exit(pid).await;
+    }
+    Ok(answer?.is_some())
+}
+
+/// Opens the vault that has replaced the one of `session`, if `offline_reason` is a revocation. `potluck vault move`
+/// can be the cause of that, and the changes then belong in the new vault.
+async fn open_successor_if_revoked(
+    context: &CommandContext<'_>,
+    session: &Session,
+    offline_reason: &SessionError,
+) -> Option<Session> {
+    if start::is_revocation(offline_reason) { Box::pin(moved::open_successor(context, session)).await } else { None }
 }
 
 /// Waits until a process has exited and closed its files. A script may unmount the staging folder's disk next.

@@ -57,7 +57,7 @@ pub(super) struct MountOptions {
     #[arg(skip)]
     no_exec: bool,
     #[command(flatten)]
-    pub(super) which: StateSelector,
+    pub(super) selector: StateSelector,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -71,7 +71,7 @@ enum Durability {
 #[command(no_binary_name = true, disable_help_flag = true, args_override_self = true)]
 struct Listed {
     #[command(flatten)]
-    mounting: MountOptions,
+    mount_options: MountOptions,
     #[command(flatten)]
     options: CommonOptions,
 }
@@ -102,8 +102,8 @@ impl Listed {
             }
         }
         let mut listed = Self::try_parse_from(flags).map_err(|error| UsageError(error.to_string()))?;
-        listed.mounting.read_only |= read_only;
-        listed.mounting.no_exec = no_exec;
+        listed.mount_options.read_only |= read_only;
+        listed.mount_options.no_exec = no_exec;
         Ok(listed)
     }
 }
@@ -115,8 +115,8 @@ impl MountOptions {
         lists: &[String],
         options: &CommonOptions,
     ) -> Result<(Self, CommonOptions), UsageError> {
-        let Listed { mounting: listed, options: listed_options } = Listed::read(lists)?;
-        let mounting = Self {
+        let Listed { mount_options: listed, options: listed_options } = Listed::read(lists)?;
+        let mount_options = Self {
             read_only: self.read_only || listed.read_only,
             daemon: self.daemon || listed.daemon,
             allow_other: self.allow_other || listed.allow_other,
@@ -128,27 +128,27 @@ impl MountOptions {
             cache_size: self.cache_size.or(listed.cache_size),
             snapshots: self.snapshots || listed.snapshots,
             no_exec: listed.no_exec,
-            which: StateSelector {
-                snapshot: self.which.snapshot.or(listed.which.snapshot),
-                at: self.which.at.or(listed.which.at),
-                certain: self.which.certain || listed.which.certain,
+            selector: StateSelector {
+                snapshot: self.selector.snapshot.or(listed.selector.snapshot),
+                at: self.selector.at.or(listed.selector.at),
+                certain: self.selector.certain || listed.selector.certain,
             },
         };
-        if mounting.snapshots && mounting.which.at.is_some() {
+        if mount_options.snapshots && mount_options.selector.at.is_some() {
             return Err(UsageError("--at shows the present files or one --snapshot, not all --snapshots".into()));
         }
-        if mounting.snapshots && mounting.which.snapshot.is_some() {
+        if mount_options.snapshots && mount_options.selector.snapshot.is_some() {
             return Err(UsageError("--snapshot shows one snapshot and --snapshots all: choose one of them".into()));
         }
-        Ok((mounting, options.with_defaults(&listed_options)))
+        Ok((mount_options, options.with_defaults(&listed_options)))
     }
 
     pub(super) fn settings(&self) -> VolumeSettings {
         let defaults = VolumeSettings::default();
         VolumeSettings {
-            content: match self.which.snapshot {
+            content: match self.selector.snapshot {
                 Some(_) => VolumeContent::Snapshot,
-                None if self.which.at.is_some() => VolumeContent::Snapshot,
+                None if self.selector.at.is_some() => VolumeContent::Snapshot,
                 None if self.snapshots => VolumeContent::Snapshots,
                 None => VolumeContent::Files,
             },
@@ -163,7 +163,8 @@ impl MountOptions {
     }
 
     pub(super) fn flags(&self) -> MountFlags {
-        let read_only = self.read_only || self.snapshots || self.which.snapshot.is_some() || self.which.at.is_some();
+        let read_only =
+            self.read_only || self.snapshots || self.selector.snapshot.is_some() || self.selector.at.is_some();
         MountFlags { read_only, allow_other: self.allow_other, no_exec: self.no_exec }
     }
 }
@@ -193,8 +194,8 @@ mod tests {
     use super::*;
 
     fn read(flags: &str, list: &str) -> Result<(MountOptions, CommonOptions), UsageError> {
-        let Listed { mounting, options } = Listed::try_parse_from(flags.split_whitespace()).unwrap();
-        mounting.with_list(&[list.into()], &options)
+        let Listed { mount_options, options } = Listed::try_parse_from(flags.split_whitespace()).unwrap();
+        mount_options.with_list(&[list.into()], &options)
     }
 
     #[test]

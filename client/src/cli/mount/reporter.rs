@@ -20,32 +20,33 @@ pub(super) struct MountReporter<'a> {
     /// The progress bar of an upload, and its total in bytes.
     meter: Option<(ProgressMeter, u64)>,
     /// When the final upload began.
-    ending: Option<Instant>,
+    final_upload_start: Option<Instant>,
 }
 
 impl<'a> MountReporter<'a> {
     pub(super) fn new(screen: &'a Screen, mountpoint: &Path) -> Self {
-        Self { screen, path: human::path(mountpoint), log: None, meter: None, ending: None }
+        Self { screen, path: human::path(mountpoint), log: None, meter: None, final_upload_start: None }
     }
 
-    pub(super) fn report(&mut self, news: MountEvent) {
+    pub(super) fn report(&mut self, event: MountEvent) {
         let path = &self.path;
-        match news {
+        match event {
             MountEvent::Mounted => {}
             MountEvent::Cleared => self.note(&format!("an earlier mount had died at {path}, and is cleared away")),
-            MountEvent::Resumed(at, waiting) => {
+            MountEvent::Resumed(at, pending) => {
                 self.note(&format!(
                     "uploading {} that a mount at {} has left",
-                    describe_amount(&waiting),
+                    describe_amount(&pending),
                     human::path(&at)
                 ));
             }
-            MountEvent::Torn(place, bytes) => match place.remains_warning() {
+            MountEvent::Torn(staging_folder, bytes) => match staging_folder.remains_warning() {
+                // A crash has damaged the journal of staged changes. Corrupt parts that were set aside take priority.
                 Some(remains) => self.warn(&remains),
                 None if bytes == 0 => {}
                 None => self.warn(&format!(
                     "a crash has cut off the last write to {}: {} are dropped",
-                    human::path(place.mountpoint()),
+                    human::path(staging_folder.mountpoint()),
                     human::size(bytes)
                 )),
             },
@@ -76,31 +77,32 @@ impl<'a> MountReporter<'a> {
             MountEvent::Busy => self.warn(&format!(
                 "programs still use {path}: it is unmounted when they finish, or at once with another Ctrl-C"
             )),
-            MountEvent::Ending(waiting) => {
+            MountEvent::Ending(pending) => {
                 let way_out =
                     if self.log.is_some() { "" } else { ". Ctrl-C stops now and keeps the rest on this machine" };
-                self.note(&format!("unmounted; uploading {}{way_out}", describe_amount(&waiting)));
-                self.ending = Some(Instant::now());
+                self.note(&format!("unmounted; uploading {}{way_out}", describe_amount(&pending)));
+                self.final_upload_start = Some(Instant::now());
             }
-            MountEvent::Progress(waiting) => self.progress(&waiting),
+            MountEvent::Progress(pending) => self.progress(&pending),
         }
     }
 
-    pub(super) fn progress(&mut self, waiting: &PendingChanges) {
-        if waiting.changes == 0 || self.log.is_some() {
+    pub(super) fn progress(&mut self, pending: &PendingChanges) {
+        if pending.changes == 0 || self.log.is_some() {
             return;
         }
         // The bar covers only the remaining bytes. A jump at its start would distort the displayed speed.
-        let rest = waiting.bytes.saturating_sub(waiting.uploaded);
-        self.meter.take_if(|(_, total)| rest > total.saturating_mul(2));
-        let start = || (ProgressMeter::bytes(self.screen, "uploading", rest), rest);
+        let remaining_bytes = pending.bytes.saturating_sub(pending.uploaded);
+        // Start a new bar if further changes have more than doubled the work.
+        self.meter.take_if(|(_, total)| remaining_bytes > total.saturating_mul(2));
+        let start = || (ProgressMeter::bytes(self.screen, "uploading", remaining_bytes), remaining_bytes);
         let (meter, total) = self.meter.get_or_insert_with(start);
-        meter.set(total.saturating_sub(rest));
+        meter.set(total.saturating_sub(remaining_bytes));
     }
 
     /// Reports that the final upload has succeeded, if there was one.
     pub(super) fn finish(&self) {
-        if let Some(begun) = self.ending {
+        if let Some(begun) = self.final_upload_start {
             self.note(&format!("the cluster has everything, after {}", human::span(begun.elapsed())));
         }
     }

@@ -1,5 +1,9 @@
-//! Reports the changes that mounts have *staged* on this computer and not yet uploaded. It implements `potluck mount
-//! --status`, and the warnings about such changes in `status`, `join` and other commands.
+//! Reports the changes that mounts have not uploaded yet. It implements `potluck mount --status`, and the warnings
+//! about such changes in `status`, `join` and other commands.
+//!
+//! A writable mount *stages* each change in a journal in its *staging folder*, which outlives the mount. A `Staging` is
+//! that journal, opened under the folder's lock. A `StagingReport` describes the folder; its `pid` is that of the
+//! process that holds the lock, and `None` if the mount has ended.
 
 use std::path::Path;
 use std::time::Duration;
@@ -22,103 +26,136 @@ use crate::mount::{
 /// How long a command such as `potluck status` waits for a mount to answer.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// A staging folder, with the vault that it belongs to.
+pub(super) struct VaultStagingFolder {
+    pub(super) vault: VaultFolder,
+    pub(super) folder: StagingFolder,
+}
+
 /// Lists the staging folders of the vault that `--vault` names, or else of all vaults.
-pub(super) fn all(context: &CommandContext<'_>) -> anyhow::Result<Vec<(VaultFolder, StagingFolder)>> {
+pub(super) fn staging_folders(context: &CommandContext<'_>) -> anyhow::Result<Vec<VaultStagingFolder>> {
     let mut names = context.home.vaults().map_err(SessionError::from)?;
     if context.vault.is_some() || names.is_empty() {
         names = vec![context.folder()?.name().into()];
     }
-    let mut places = Vec::new();
+    let mut folders = Vec::new();
     for name in names {
         let vault = context.home.vault(&name)?;
-        places.extend(StagingFolder::all(&vault)?.into_iter().map(|place| (vault.clone(), place)));
+        for folder in StagingFolder::all(&vault)? {
+            folders.push(VaultStagingFolder { vault: vault.clone(), folder });
+        }
     }
-    Ok(places)
+    Ok(folders)
 }
 
 /// Lists the staging folders of one mountpoint. Fails if a writable mount is there but its folder is not found,
 /// because nothing could then be said about its changes.
-pub(super) async fn at(
+pub(super) async fn staging_folders_at(
     context: &CommandContext<'_>,
     mountpoint: &Mountpoint,
-) -> anyhow::Result<Vec<(VaultFolder, StagingFolder)>> {
+) -> anyhow::Result<Vec<VaultStagingFolder>> {
     let path = mountpoint.path();
-    let (mut places, others): (Vec<_>, Vec<_>) =
-        all(context)?.into_iter().partition(|(_, place)| place.mountpoint() == path);
-    let serves = async |place: &StagingFolder| {
-        let report = place.ask(ControlRequest::Status, |_| {}).await?;
-        Ok::<_, MountError>(report.and_then(|report| report.mounted).is_some_and(|mounted| mounted == path))
-    };
+    let (mut folders, unrelated_folders): (Vec<_>, Vec<_>) =
+        staging_folders(context)?.into_iter().partition(|entry| entry.folder.mountpoint() == path);
     if mountpoint.existing_mount().await == Some(ExistingMount::Writable) {
-        for (_, place) in &places {
-            if serves(place).await? {
-                return Ok(places);
+        for entry in &folders {
+            if is_mounted_at(&entry.folder, path).await? {
+                return Ok(folders);
             }
         }
-        // A folder above the mount may have been renamed.
-        for other in others {
-            if serves(&other.1).await? {
-                places.push(other);
-                return Ok(places);
+        // If a directory above the mount was renamed, its staging folder still names the old path.
+        for entry in unrelated_folders {
+            if is_mounted_at(&entry.folder, path).await? {
+                folders.push(entry);
+                return Ok(folders);
             }
         }
     }
-    let shown = human::path(path);
-    // The mount may have ended since the first check.
-    match (mountpoint.existing_mount().await, places.is_empty()) {
-        (Some(ExistingMount::Writable), _) | (Some(ExistingMount::Dead { read_only: false }), true) => {
-            Err(NotFoundError(format!(
-                "the mount at {shown} is not known in {}: give the --home and --vault that it was mounted with",
-                human::path(context.home.path())
-            )))?
-        }
-        (None, true) if !path.is_dir() => {
-            Err(NotFoundError(format!("no vault is mounted at {shown}, and it is no folder")))?
-        }
-        _ => Ok(places),
-    }
+    check_unclaimed_mountpoint(context, mountpoint, &folders).await?;
+    Ok(folders)
 }
 
-/// `potluck mount --status`.
+/// Returns whether a running mount uses `folder` and is now at `path`.
+async fn is_mounted_at(folder: &StagingFolder, path: &Path) -> Result<bool, MountError> {
+    let report = folder.ask(ControlRequest::Status, |_| {}).await?;
+    Ok(report.and_then(|report| report.mounted).is_some_and(|mounted| mounted == path))
+}
+
+/// Checks a mountpoint for which no running mount has answered. Fails if a mount there may have changes outside
+/// `known_folders`, or if the path is neither known nor a directory.
+async fn check_unclaimed_mountpoint(
+    context: &CommandContext<'_>,
+    mountpoint: &Mountpoint,
+    known_folders: &[VaultStagingFolder],
+) -> Result<(), NotFoundError> {
+    let path = human::path(mountpoint.path());
+    // Ask the system again, because the mount may have ended meanwhile.
+    let existing_mount = mountpoint.existing_mount().await;
+    let has_unknown_mount = match existing_mount {
+        Some(ExistingMount::Writable) => true,
+        Some(ExistingMount::Dead { read_only: false }) => known_folders.is_empty(),
+        _ => false,
+    };
+    if has_unknown_mount {
+        return Err(NotFoundError(format!(
+            "the mount at {path} is not known in {}: give the --home and --vault that it was mounted with",
+            human::path(context.home.path())
+        )));
+    }
+    if existing_mount.is_none() && known_folders.is_empty() && !mountpoint.path().is_dir() {
+        return Err(NotFoundError(format!("no vault is mounted at {path}, and it is no folder")));
+    }
+    Ok(())
+}
+
+/// Runs `potluck mount --status` for the mount at `path`, or else for all mounts.
 pub(super) async fn status(context: &CommandContext<'_>, path: Option<&Path>) -> anyhow::Result<ExitCode> {
+    let screen = context.screen;
     let mountpoint = path.map(Mountpoint::named).transpose()?;
-    let places = match &mountpoint {
-        Some(mountpoint) => at(context, mountpoint).await?,
-        None => all(context)?,
+    let folders = match &mountpoint {
+        Some(mountpoint) => staging_folders_at(context, mountpoint).await?,
+        None => staging_folders(context)?,
     };
     let mut code = ExitCode::Success;
-    let mut any = false;
-    for (vault, place) in &places {
-        match inspect_staging(context.screen, place).await {
-            Ok(report) if report.pid.is_none() && report.waiting.changes == 0 => continue,
-            Ok(report) => show(context, place.mountpoint(), Some((vault, place)), &report)?,
+    let mut has_printed = false;
+    for entry in &folders {
+        match read_report(screen, &entry.folder).await {
+            Ok(report) if has_ended(&report) && report.waiting.changes == 0 => continue,
+            Ok(report) => print_mount(screen, entry.folder.mountpoint(), Some(entry), &report)?,
             Err(error) => {
-                context.screen.error(&error.to_string(), error.exit());
+                screen.error(&error.to_string(), error.exit());
                 code = code.max(error.exit());
             }
         }
-        any = true;
+        has_printed = true;
     }
-    match mountpoint {
-        _ if any => {}
-        Some(mountpoint) => {
-            let mounted =
-                (mountpoint.existing_mount().await == Some(ExistingMount::ReadOnly)).then(|| mountpoint.path().into());
-            show(context, mountpoint.path(), None, &StagingReport { mounted, ..StagingReport::default() })?;
-        }
-        None => context.screen.remark("no vault is mounted for writing, and nothing waits")?,
+    if has_printed {
+        return Ok(code);
+    }
+
+    if let Some(mountpoint) = mountpoint {
+        // A read-only mount has no staging folder.
+        let is_mounted = mountpoint.existing_mount().await == Some(ExistingMount::ReadOnly);
+        let report =
+            StagingReport { mounted: is_mounted.then(|| mountpoint.path().into()), ..StagingReport::default() };
+        print_mount(screen, mountpoint.path(), None, &report)?;
+    } else {
+        screen.remark("no vault is mounted for writing, and nothing waits")?;
     }
     Ok(code)
 }
 
+fn has_ended(report: &StagingReport) -> bool {
+    report.pid.is_none()
+}
+
 /// Prints the state of one mount, and its pending changes.
-fn show(
-    context: &CommandContext<'_>,
+fn print_mount(
+    screen: &Screen,
     path: &Path,
-    staged: Option<(&VaultFolder, &StagingFolder)>,
+    staging: Option<&VaultStagingFolder>,
     report: &StagingReport,
 ) -> std::io::Result<()> {
-    let screen = context.screen;
     let StagingReport { pid, mounted, waiting, offline, .. } = report;
     let path = mounted.as_ref().map_or(path, Path::new);
     if screen.json {
@@ -127,8 +164,8 @@ fn show(
         object["mounted"] = mounted.is_some().into();
         object["offline"] = json!(offline);
         object["pid"] = json!(pid);
-        object["vault"] = staged.map(|(vault, _)| vault.name()).into();
-        object["staging"] = staged.map(|(_, place)| place.folder().to_string_lossy()).into();
+        object["vault"] = staging.map(|staging| staging.vault.name()).into();
+        object["staging"] = staging.map(|staging| staging.folder.folder().to_string_lossy()).into();
         return screen.object(&object);
     }
     let state = match (mounted, pid) {
@@ -155,9 +192,10 @@ fn show(
 
 /// Describes how much is pending, since when, and why.
 fn describe_pending(StagingReport { pid, waiting, .. }: &StagingReport) -> String {
-    let why = match (&waiting.why, pid) {
+    let upload_error = &waiting.why;
+    let why = match (upload_error, pid) {
         (_, None) => "The mount has ended: mount it again, or run 'potluck mount --flush'".into(),
-        (Some(why), _) => format!("The upload has failed, and is tried again: {}", human::name(why.as_bytes())),
+        (Some(error), _) => format!("The upload has failed, and is tried again: {}", human::name(error.as_bytes())),
         (None, _) if waiting.uploading => {
             format!("The upload is under way, with {} done", human::size(waiting.uploaded))
         }
@@ -173,44 +211,50 @@ fn describe_pending(StagingReport { pid, waiting, .. }: &StagingReport) -> Strin
 /// Returns a line for each mount that has or may have pending changes, and whether they are stuck: their upload has
 /// failed, their mount has ended, or they cannot be listed.
 pub(crate) async fn waits(screen: &Screen, vault: &VaultFolder) -> Vec<(String, bool)> {
-    let line = async |place: StagingFolder| {
-        let (what, is_stuck) = match tokio::time::timeout(REPORT_TIMEOUT, inspect_staging(screen, &place)).await {
+    let describe_folder = async |folder: StagingFolder| {
+        let (description, is_stuck) = match tokio::time::timeout(REPORT_TIMEOUT, read_report(screen, &folder)).await {
             Ok(Ok(report)) if report.waiting.changes == 0 => return None,
-            Ok(Ok(report)) => (describe_pending(&report), report.pid.is_none() || report.waiting.why.is_some()),
+            Ok(Ok(report)) => {
+                let has_upload_failed = report.waiting.why.is_some();
+                (describe_pending(&report), has_ended(&report) || has_upload_failed)
+            }
             Ok(Err(error)) => (error.to_string(), true),
-            Err(_) => ("changes may wait: ask 'potluck mount --status'".into(), false),
+            Err(_timeout) => ("changes may wait: ask 'potluck mount --status'".into(), false),
         };
-        Some((format!("in {}: {what}", human::path(place.mountpoint())), is_stuck))
+        Some((format!("in {}: {description}", human::path(folder.mountpoint())), is_stuck))
     };
     match StagingFolder::all(vault) {
-        Ok(places) => join_all(places.into_iter().map(line)).await.into_iter().flatten().collect(),
+        Ok(folders) => join_all(folders.into_iter().map(describe_folder)).await.into_iter().flatten().collect(),
         Err(error) => vec![(format!("the changes of mounts cannot be listed: {error}"), true)],
     }
 }
 
 /// Whether a mount that has ended has left changes, or may have.
 pub(crate) async fn has_leftovers(screen: &Screen, vault: &VaultFolder) -> bool {
-    let Ok(places) = StagingFolder::all(vault) else { return true };
-    join_all(places.iter().map(|place| is_left_over(screen, place))).await.contains(&true)
+    let Ok(folders) = StagingFolder::all(vault) else { return true };
+    join_all(folders.iter().map(|folder| may_have_abandoned_changes(screen, folder))).await.contains(&true)
 }
 
-async fn is_left_over(screen: &Screen, place: &StagingFolder) -> bool {
-    !inspect_staging(screen, place).await.is_ok_and(|report| report.pid.is_some() || report.waiting.changes == 0)
+async fn may_have_abandoned_changes(screen: &Screen, folder: &StagingFolder) -> bool {
+    match read_report(screen, folder).await {
+        Ok(report) => has_ended(&report) && report.waiting.changes > 0,
+        Err(_) => true,
+    }
 }
 
-/// Returns a folder's report, and warns of an incomplete journal. Only the first opening after a crash detects that.
-async fn inspect_staging(screen: &Screen, place: &StagingFolder) -> Result<StagingReport, MountError> {
-    let tell = |report: &StagingReport| {
-        MountReporter::new(screen, place.mountpoint()).report(MountEvent::Torn(place.clone(), report.torn))
-    };
-    place.report().await.inspect(tell)
+/// Returns a folder's report, and warns if a crash has cut off its journal. Only the first opening after the crash
+/// detects that.
+async fn read_report(screen: &Screen, folder: &StagingFolder) -> Result<StagingReport, MountError> {
+    let report = folder.report().await?;
+    MountReporter::new(screen, folder.mountpoint()).report(MountEvent::Torn(folder.clone(), report.torn));
+    Ok(report)
 }
 
 /// Warns about running mounts and staged changes after the device in this local folder has got a new key.
 pub(crate) async fn tell_of_inherited(screen: &Screen, vault: &VaultFolder) {
-    for place in StagingFolder::all(vault).unwrap_or_default() {
-        let path = human::path(place.mountpoint());
-        match inspect_staging(screen, &place).await {
+    for staging_folder in StagingFolder::all(vault).unwrap_or_default() {
+        let path = human::path(staging_folder.mountpoint());
+        match read_report(screen, &staging_folder).await {
             Ok(StagingReport { pid: Some(_), .. }) => screen.warn(format!(
                 "the mount at {path} still has the old key: unmount it and mount it again. Its changes are kept"
             )),
@@ -224,37 +268,39 @@ pub(crate) async fn tell_of_inherited(screen: &Screen, vault: &VaultFolder) {
     }
 }
 
-/// Handles the staged changes in other vaults' folders, after a vault has been joined or recovered. It uploads those of
-/// a vault that was moved into this one. It warns of those for this same vault, as the user may soon delete them.
+/// Handles staged changes that lie outside the local folder of a vault that was just joined or recovered.
+///
+/// It uploads the changes of any vault that was moved into this one. It only warns about changes in an older local
+/// folder of this same vault, because the user may soon delete that folder.
 pub(crate) async fn rescue_stranded(context: &CommandContext<'_>, session: &Session) {
     Box::pin(super::moved::take_over_all(context, session)).await;
     // List the directory itself, because a damaged folder may no longer count as a vault.
     let entries = std::fs::read_dir(context.home.path()).into_iter().flatten().flatten();
-    let others = entries.filter_map(|entry| context.home.vault(entry.file_name().to_str()?).ok());
-    let places =
-        others.filter(|other| other != session.folder()).filter_map(|other| StagingFolder::all(&other).ok()).flatten();
-    let new = session.folder().path().join(STAGING);
-    for place in places.filter(|place| place.is_for(session.vault_id())) {
-        if is_left_over(context.screen, &place).await {
+    let vaults = entries.filter_map(|entry| context.home.vault(entry.file_name().to_str()?).ok());
+    let other_vaults = vaults.filter(|vault| vault != session.folder());
+    let folders = other_vaults.filter_map(|vault| StagingFolder::all(&vault).ok()).flatten();
+    let target = session.folder().path().join(STAGING);
+    for staging_folder in folders.filter(|folder| folder.is_for(session.vault_id())) {
+        if may_have_abandoned_changes(context.screen, &staging_folder).await {
             context.screen.warn(format!(
-                "the cluster lacks changes made in {}. Move them here, then run 'potluck mount --flush':\n  mkdir -p {new:?} && mv {:?} {new:?}",
-                human::path(place.mountpoint()),
-                place.folder()
+"the cluster lacks changes made in {}. Move them here, then run 'potluck mount --flush':\n  mkdir -p {target:?} && mv {:?} {target:?}",
+                human::path(staging_folder.mountpoint()),
+                staging_folder.folder()
             ));
         }
     }
 }
 
-/// The locked stagings of a vault that is about to be deleted.
+/// The staging folders of a vault that is about to be deleted. They are locked, so that no mount adds changes.
 pub(crate) struct Doomed(Vec<(StagingFolder, Staging)>);
 
 impl Doomed {
-    /// Locks the stagings, and warns of the changes in them.
+    /// Locks the staging folders, and warns of the changes in them.
     pub(crate) async fn take(screen: &Screen, session: &Session) -> anyhow::Result<Self> {
         let staged = StagingFolder::take_all(session).await?;
-        for (place, staging) in &staged {
+        for (staging_folder, staging) in &staged {
             let waiting = staging.pending_changes();
-            let path = human::path(place.mountpoint());
+            let path = human::path(staging_folder.mountpoint());
             if waiting.changes > 0 {
                 screen
                     .warn(format!("this also deletes {} made in {path} and never uploaded", describe_amount(&waiting)));
@@ -265,8 +311,8 @@ impl Doomed {
 
     /// Removes the staging folders with all their changes.
     pub(crate) async fn discard(self) -> anyhow::Result<()> {
-        for (place, staging) in self.0 {
-            place.discard(staging).await?;
+        for (staging_folder, staging) in self.0 {
+            staging_folder.discard(staging).await?;
         }
         Ok(())
     }

@@ -1,5 +1,8 @@
-//! Opens the vault for a mount, and selects the state to show: the newest one from the cluster or, when offline, the
-//! last one that is cached on this computer.
+//! Opens the vault for a mount, and selects the state to show.
+//!
+//! A *state* is the vault's files and snapshots at one time. A mount shows the state from the cluster or, when offline,
+//! the last one that is cached on this computer. A *conflict copy* is the second version of a file that two devices
+//! have changed at once.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,98 +21,147 @@ use crate::mount::{Mountpoint, StagingFolder, VolumeContent, VolumeSettings, new
 /// How long a starting mount searches for conflict copies that were made while it was not running.
 const CONFLICT_SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A session, and the reason if it cannot reach the cluster.
-pub(super) type Opened = (Session, Option<SessionError>);
+/// An open vault, which may be offline.
+pub(super) struct OpenedVault {
+    pub(super) session: Session,
+    /// Why the session cannot reach the cluster, or `None` if it can.
+    pub(super) offline_reason: Option<SessionError>,
+}
+
+/// The state that a mount shows at first.
+pub(super) struct InitialState {
+    pub(super) state: State,
+    /// Why the mount must be read-only, as a clause for the user.
+    pub(super) read_only_reason: Option<&'static str>,
+}
 
 /// Opens the vault, even if the cluster is unreachable, and in a mode that can commit on a full disk.
 pub(super) async fn open(
     context: &CommandContext<'_>,
     passphrase: Option<Zeroizing<String>>,
-) -> anyhow::Result<Opened> {
-    if !context.options.sources.is_empty() {
-        return Ok((context.open_with(passphrase).await?, None));
+) -> anyhow::Result<OpenedVault> {
+    // With `--from`, the local folders stand in for a cluster that does not answer.
+    if context.has_source_folders() {
+        return Ok(OpenedVault { session: context.open_with(passphrase).await?, offline_reason: None });
     }
     let passphrase = passphrase.as_ref().map(|text| text.as_str());
     let open = Session::open_allowing_offline(&context.environment, context.folder()?.tolerate_full_disk(), passphrase);
-    let (session, cut_off) = waiting(context.screen, "any node of the cluster to answer", open).await?;
+    let (session, offline_reason) = waiting(context.screen, "any node of the cluster to answer", open).await?;
     context.warn_if_ended(&session);
     context.warn_of_clock_skew(&session);
-    Ok((session, cut_off))
+    Ok(OpenedVault { session, offline_reason })
 }
 
 /// Like [`open`], for any vault on this computer.
-pub(super) async fn open_folder(context: &CommandContext<'_>, vault: &VaultFolder) -> anyhow::Result<Opened> {
+pub(super) async fn open_folder(context: &CommandContext<'_>, vault: &VaultFolder) -> anyhow::Result<OpenedVault> {
     let options = CommonOptions { vault: Some(vault.name().into()), ..context.options.clone() };
     let context = CommandContext::new(options, context.screen)?;
     open(&context, context.passphrase()?).await
 }
 
-/// Returns the state to show, and the reason if the mount must be read-only.
-pub(super) async fn state(
+/// Returns whether the error says that the nodes refuse this device, because it was revoked.
+pub(super) fn is_revocation(error: &SessionError) -> bool {
+    matches!(error, SessionError::Disconnected(disconnection) if disconnection.revoked)
+}
+
+/// Reads the state that `selector` names from the cluster, or else falls back to what this computer has.
+/// `connect_error` is set if opening the session has already failed to reach the cluster.
+pub(super) async fn choose_state(
     context: &CommandContext<'_>,
-    (session, cut_off): (&Session, Option<SessionError>),
-    path: &Path,
-    (settings, which): (&VolumeSettings, &StateSelector),
-) -> anyhow::Result<(State, Option<&'static str>)> {
+    session: &Session,
+    connect_error: Option<SessionError>,
+    mountpoint: &Path,
+    settings: &VolumeSettings,
+    selector: &StateSelector,
+) -> anyhow::Result<InitialState> {
     // Cache from here on, for the next offline start. The mount itself warns if the cache cannot be opened.
     let _ = session.offline().cache_on_disk(settings.staging_limit);
-    let why = match cut_off {
-        Some(why) => why,
-        None => match newest(context, session, settings, which).await.map_err(anyhow::Error::downcast) {
-            Ok(state) => return Ok((state, None)),
-            Err(Ok(why @ (SessionError::NoQuorum(_) | SessionError::Read(_)))) => why,
-            Err(other) => return Err(other.map_or_else(|other| other, Into::into)),
+    let offline_reason = match connect_error {
+        Some(error) => error,
+        None => match read_from_cluster(context, session, settings, selector).await {
+            Ok(state) => return Ok(InitialState { state, read_only_reason: None }),
+            Err(error) => into_offline_reason(error)?,
         },
     };
-    if which.certain || which.at.is_some() {
-        return Err(why.into());
+    // The cache can neither prove that its state is the newest (`--certain`), nor show the past (`--at`).
+    if selector.certain || selector.at.is_some() {
+        return Err(offline_reason.into());
     }
-    let Some(mut state) = session.offline().last_state().await else {
-        let place = StagingFolder::of(session.folder(), Mountpoint::named(path)?.path());
-        if settings.content != VolumeContent::Files
-            || !place.folder().exists()
-            || place.report().await?.waiting.changes == 0
-        {
-            return Err(why.into());
-        }
-        context.screen.warn(format!("the mount is offline, and shows only the changes that wait here: {why}"));
-        return Ok((session.offline().blank_state().await?, Some("this machine has no state of the vault")));
-    };
+    if let Some(cached_state) = session.offline().last_state().await {
+        return use_cached_state(context, session, cached_state, selector, offline_reason).await;
+    }
+
+    // Without a cached state, a mount of the live files can still show the changes that were never uploaded.
+    let staging_folder = StagingFolder::of(session.folder(), Mountpoint::named(mountpoint)?.path());
+    let has_changes_to_show = settings.content == VolumeContent::Files
+        && staging_folder.folder().exists()
+        && staging_folder.report().await?.waiting.changes > 0;
+    if !has_changes_to_show {
+        return Err(offline_reason.into());
+    }
+    context.screen.warn(format!("the mount is offline, and shows only the changes that wait here: {offline_reason}"));
+    let state = session.offline().blank_state().await?;
+    Ok(InitialState { state, read_only_reason: Some("this machine has no state of the vault") })
+}
+
+/// Returns the error as a reason to go offline if the nodes could not deliver the state. Fails with any other error.
+fn into_offline_reason(error: anyhow::Error) -> anyhow::Result<SessionError> {
+    match error.downcast::<SessionError>()? {
+        reason @ (SessionError::NoQuorum(_) | SessionError::Read(_)) => Ok(reason),
+        error => Err(error.into()),
+    }
+}
+
+/// Starts offline with the cached `state`, or with its snapshot that `selector` names.
+async fn use_cached_state(
+    context: &CommandContext<'_>,
+    session: &Session,
+    mut state: State,
+    selector: &StateSelector,
+    offline_reason: SessionError,
+) -> anyhow::Result<InitialState> {
     context.screen.warn(format!(
-        "the mount is offline, and shows the vault as of {}, as far as this machine has it: {why}",
+        "the mount is offline, and shows the vault as of {}, as far as this machine has it: {offline_reason}",
         human::date(state.committed_ms)
     ));
-    if let Some(name) = &which.snapshot {
+    if let Some(name) = &selector.snapshot {
         let snapshots = context.snapshots(session, &state).await?;
         state = state.at(&pick(context.screen, session, &snapshots, name)?.snapshot);
     }
-    let is_refused = matches!(why, SessionError::Disconnected(cut_off) if cut_off.is_revoked);
-    Ok((state, is_refused.then_some("this device may not use the vault any more")))
+    let read_only_reason = is_revocation(&offline_reason).then_some("this device may not use the vault any more");
+    Ok(InitialState { state, read_only_reason })
 }
 
-/// Reads the requested state from the cluster, and reports conflict copies that are new since the last mount.
-async fn newest(
+/// Reads the selected state from the cluster. A mount of the live files also reports its new conflict copies.
+async fn read_from_cluster(
     context: &CommandContext<'_>,
     session: &Session,
     settings: &VolumeSettings,
-    which: &StateSelector,
+    selector: &StateSelector,
 ) -> anyhow::Result<State> {
     if settings.content != VolumeContent::Files {
-        return context.selected_state(session, which, &[]).await;
+        return context.selected_state(session, selector, &[]).await;
     }
-    let last = tokio::time::timeout(CONFLICT_SEARCH_TIMEOUT, session.offline().last_state()).await;
-    let state = context.selected_state(session, which, &[]).await?;
-    if let Ok(Some(last)) = last {
-        let before = session.reader(&last);
-        let after = session.reader(&state);
-        let mut new =
-            tokio::time::timeout(CONFLICT_SEARCH_TIMEOUT, new_conflicts(&before, &after)).await.unwrap_or_default();
-        new.retain(|conflict| !state.conflicts.contains(conflict));
-        context.warn_of_conflicts(&new);
-        new.extend_from_slice(&state.conflicts);
-        if !new.is_empty() {
-            save_conflicts(session.folder(), &new, session.now_ms());
-        }
+    // Read the cached state first, because reading the new one replaces it.
+    let cached_state = tokio::time::timeout(CONFLICT_SEARCH_TIMEOUT, session.offline().last_state()).await;
+    let state = context.selected_state(session, selector, &[]).await?;
+    if let Ok(Some(cached_state)) = cached_state {
+        record_new_conflicts(context, session, &cached_state, &state).await;
     }
     Ok(state)
+}
+
+/// Warns about the conflict copies that have appeared between two states, and saves a record of them.
+async fn record_new_conflicts(context: &CommandContext<'_>, session: &Session, old_state: &State, new_state: &State) {
+    let before = session.reader(old_state);
+    let after = session.reader(new_state);
+    let mut conflicts =
+        tokio::time::timeout(CONFLICT_SEARCH_TIMEOUT, new_conflicts(&before, &after)).await.unwrap_or_default();
+    // Reading the new state has already warned about the conflicts of its own merge.
+    conflicts.retain(|conflict| !new_state.conflicts.contains(conflict));
+    context.warn_of_conflicts(&conflicts);
+    conflicts.extend_from_slice(&new_state.conflicts);
+    if !conflicts.is_empty() {
+        save_conflicts(session.folder(), &conflicts, session.now_ms());
+    }
 }

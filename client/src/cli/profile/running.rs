@@ -2,9 +2,9 @@
 //!
 //! A *profile* is a TOML file with a section for each command to run; the *nightly* one is the agent's. The order is:
 //! recovery, the `before` command, flushing mounts, backup, forget, prune, check, recode (adding parity to old data),
-//! and the `after` command. The engine's `RunReport` collects the results. Its `try_begin` decides from them whether a
-//! step is due, and otherwise returns the reason to skip it. An *erased* path was removed from all backups by the user,
-//! and is excluded from new ones.
+//! and the `after` command. The engine's `RunReport` collects the results. Its `plan` decides from them whether a step
+//! is due, and otherwise returns the reason to skip it. An *erased* path was removed from all backups by the user, and
+//! is excluded from new ones.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
@@ -17,7 +17,7 @@ use potluck_engine::local::home::VaultFolder;
 use potluck_engine::local::lineage::ComputerLineage;
 use potluck_engine::nightly::{
     AgentFile, AgentJournal, FinishedStep, Profile, RunOutcome, RunReport, SelectionLog, SkipReason, StepFacts, StepId,
-    StepKind, StepResult, nightly_vault, unattended_key_folder, vault_to_recode, waits_for_first_friend,
+    StepKind, StepResult, nightly_vault, unattended, vault_to_recode, waits_for_first_friend,
 };
 use potluck_engine::session::Session;
 use potluck_engine::{ExitCode, human};
@@ -43,7 +43,7 @@ pub(in crate::cli) struct ProfileRun<'a> {
     pub(in crate::cli) is_agent_run: bool,
     /// How long steps are retried while too few nodes answer.
     pub(in crate::cli) retry: Duration,
-    /// The paths of `--disk-gone`, which are passed to each backup.
+    /// The mountpoints of disks that are gone for good (`--disk-gone`), whose files the backups stop keeping.
     pub(in crate::cli) disk_gone: &'a [PathBuf],
 }
 
@@ -61,111 +61,123 @@ impl ProfileRun<'_> {
 
     /// Loads the profile, runs all steps after the recovery, and records their results.
     async fn run_profile(&self, report: &mut RunReport) -> anyhow::Result<()> {
-        let CommandContext { screen, options, environment, .. } = self.context;
-        let nightly = nightly_vault(self.path);
-        if let Some((_, vault)) = nightly.as_ref().filter(|(_, vault)| !UserChoices::of(vault).erased.is_empty()) {
-            tokio::select! {
-                biased;
-                () = signalled() => {}
-                () = Box::pin(self.follow_erasures(vault)) => {}
-            }
-        }
-        let mut profile = match &nightly {
-            // A profile that has vanished is a failure. One that was never written has no folders yet.
-            Some((_, vault)) if self.is_agent_run && !had_nightly(vault) => Profile::nightly(vault)?,
-            _ => Profile::load(self.path)?,
+        // This is `None` unless the profile is the nightly one.
+        let nightly = nightly_vault(self.path).map(|(_, vault)| vault);
+        let profile = match &nightly {
+            Some(vault) => self.load_nightly_profile(vault).await?,
+            None => Profile::load(self.path)?,
         };
-        if let Some((_, vault)) = &nightly {
-            self.follow_disks(&mut profile, vault);
-            self.warn_if_not_logged(SelectionLog::note_started(vault, &profile));
-        }
-        let steps = ProfileStep::all(&profile, options)?;
-        let is_retired = nightly.as_ref().is_some_and(|(_, vault)| ComputerLineage::of(vault).retired.is_some());
-        anyhow::ensure!(
-            self.is_agent_run || !is_retired,
-            "this computer was replaced, and backs up no more: 'potluck join --new-key' takes it into use again"
-        );
-        let lacks_second_node = nightly.as_ref().is_some_and(|(_, vault)| waits_for_first_friend(vault));
-        let has_no_files = profile.backup().is_ok_and(|backup| !backup.has_files());
-        // An idle run skips all steps: the computer was replaced, has no folders, or waits for the cluster's second
-        // node.
-        report.is_idle = is_retired || (self.is_agent_run && (lacks_second_node || has_no_files));
-        let is_idle = report.is_idle;
+        let steps = ProfileStep::all(&profile, &self.context.options)?;
+        report.is_idle = self.check_if_idle(&profile, nightly.as_ref())?;
+
         // From here on no signal may end the process before `after` has run.
         let is_interrupted = interruption::signal_received();
-        let facts = |has_work: bool| StepFacts { has_work: has_work && !is_idle, ..StepFacts::default() };
-        if is_interrupted && report.try_begin(StepKind::Before, facts(true)).is_ok() {
+        let has_work = true;
+        if is_interrupted && plan_step(report, StepKind::Before, has_work).is_ok() {
             self.abort_run(Interrupted.into(), Duration::ZERO, report);
         }
-        if let (Ok(_), Some(command)) =
-            (report.try_begin(StepKind::Before, facts(profile.before.is_some())), &profile.before)
-        {
+        if let Some(command) = due_command(report, StepKind::Before, profile.before.as_deref()) {
             self.run_before_command(command, report);
         }
-
-        self.run_vault_steps(&steps, is_idle, report).await;
-        if let Some((_, vault)) = &nightly
-            && matches!(report.outcome(), RunOutcome::Done | RunOutcome::Partial | RunOutcome::OutOfSpace)
-        {
-            self.warn_if_not_logged(SelectionLog::note_saved(vault, &profile, (environment.clock)()));
+        self.run_vault_steps(&steps, report).await;
+        if let Some(vault) = &nightly {
+            self.finish_nightly_run(vault, &profile, report);
         }
-        if let Some((_, vault)) = &nightly {
-            self.end_exclusions(vault, report);
-        }
-        let has_begun = report.finished_steps().iter().any(|done| done.step.kind != StepKind::Recover);
-        let is_postponed = self.is_agent_run && report.exit() == ExitCode::Interrupted;
-        if has_begun && !is_postponed {
-            // The jobs that `schedule` and `join` define all have `--retry`, which identifies a scheduled run.
-            let is_scheduled = !self.retry.is_zero() || nightly.is_some();
-            let failures = report.write_metrics_and_records(
-                &profile,
-                &backup_vaults(&steps, screen),
-                is_scheduled,
-                (environment.clock)(),
-            );
-            for why in &failures {
-                screen.warn(why);
-            }
-        }
-        if let (Ok(_), Some(command)) =
-            (report.try_begin(StepKind::After, facts(profile.after.is_some())), &profile.after)
-        {
+        self.save_report(&profile, &steps, nightly.as_ref(), report);
+        if let Some(command) = due_command(report, StepKind::After, profile.after.as_deref()) {
             self.run_after_command(command, report);
         }
         Ok(())
     }
 
+    /// Loads the nightly profile, and brings it up to date with undone erases and moved disks.
+    async fn load_nightly_profile(&self, vault: &VaultFolder) -> anyhow::Result<Profile> {
+        if !UserChoices::of(vault).erased.is_empty() {
+            tokio::select! {
+                biased;
+                () = signalled() => {}
+                () = Box::pin(self.include_unerased_paths(vault)) => {}
+            }
+        }
+        // A profile that has vanished is a failure. If none was ever set up, the agent uses one without folders.
+        let may_be_missing = self.is_agent_run && !had_nightly(vault);
+        let mut profile = if may_be_missing { Profile::nightly(vault)? } else { Profile::load(self.path)? };
+        self.update_moved_disks(&mut profile, vault);
+        self.warn_if_not_logged(SelectionLog::note_started(vault, &profile));
+        Ok(profile)
+    }
+
+    /// Returns whether the run skips all steps, because the computer was replaced, has no folders, or waits for the
+    /// cluster's second node. Outside the agent, a replaced computer is an error, and the run is never idle.
+    fn check_if_idle(&self, profile: &Profile, nightly: Option<&VaultFolder>) -> anyhow::Result<bool> {
+        let is_retired = nightly.is_some_and(|vault| ComputerLineage::of(vault).retired.is_some());
+        anyhow::ensure!(
+            self.is_agent_run || !is_retired,
+            "this computer was replaced, and backs up no more: 'potluck join --new-key' takes it into use again"
+        );
+        let lacks_second_node = nightly.is_some_and(waits_for_first_friend);
+        let has_no_files = profile.backup().is_ok_and(|backup| !backup.has_files());
+        Ok(self.is_agent_run && (is_retired || lacks_second_node || has_no_files))
+    }
+
+    /// Logs which folders the nightly run has backed up, and ends the exclusions that are no longer needed.
+    fn finish_nightly_run(&self, vault: &VaultFolder, profile: &Profile, report: &RunReport) {
+        if matches!(report.outcome(), RunOutcome::Done | RunOutcome::Partial | RunOutcome::OutOfSpace) {
+            self.warn_if_not_logged(SelectionLog::note_saved(vault, profile, (self.context.environment.clock)()));
+        }
+        self.include_deleted_erased_paths(vault, report);
+    }
+
+    /// Saves the run's results for `status` and the metrics, unless the run has not begun or the agent will resume it.
+    fn save_report(
+        &self,
+        profile: &Profile,
+        steps: &[ProfileStep],
+        nightly: Option<&VaultFolder>,
+        report: &mut RunReport,
+    ) {
+        let CommandContext { screen, environment, .. } = self.context;
+        let has_begun = report.done().iter().any(|done| done.step.kind != StepKind::Recover);
+        let is_postponed = self.is_agent_run && report.exit() == ExitCode::Interrupted;
+        if !has_begun || is_postponed {
+            return;
+        }
+        // The jobs that `schedule` and `join` define all have `--retry`, which identifies a scheduled run.
+        let is_scheduled = !self.retry.is_zero() || nightly.is_some();
+        let failures = report.write(profile, &backup_vaults(steps, screen), is_scheduled, (environment.clock)());
+        for why in &failures {
+            screen.warn(why);
+        }
+    }
+
     /// Runs the steps between the `before` and `after` commands, as far as they are due.
-    async fn run_vault_steps(&self, sections: &[ProfileStep], is_idle: bool, report: &mut RunReport) {
+    async fn run_vault_steps(&self, sections: &[ProfileStep], report: &mut RunReport) {
         for kind in
             [StepKind::Flush, StepKind::Backup, StepKind::Forget, StepKind::Prune, StepKind::Check, StepKind::Recode]
         {
-            let wanted = self.steps_of(kind, sections).await;
-            let facts = StepFacts { has_work: !wanted.is_empty() && !is_idle, ..StepFacts::default() };
-            let why = match report.try_begin(kind, facts) {
-                Ok(_) => {
-                    self.run_steps(wanted, report).await;
-                    continue;
-                }
-                Err(SkipReason::OutOfSpace) => "some files had no room, so no snapshot is forgotten",
-                Err(SkipReason::BackupFailed) => "a backup failed, so no snapshot is forgotten or pruned",
-                Err(_) => continue,
-            };
-            self.context.screen.warn(format!("{} is skipped: {why}", kind.name()));
+            let steps = self.steps_of(kind, sections).await;
+            let warn_of_skip = |why: &str| self.context.screen.warn(format!("{} is skipped: {why}", kind.name()));
+            let has_work = !steps.is_empty();
+            match plan_step(report, kind, has_work) {
+                Ok(_) => self.run_steps(steps, report).await,
+                Err(SkipReason::OutOfSpace) => warn_of_skip("some files had no room, so no snapshot is forgotten"),
+                Err(SkipReason::BackupFailed) => warn_of_skip("a backup failed, so no snapshot is forgotten or pruned"),
+                Err(_) => {}
+            }
         }
     }
     /// Warns if the log of backed-up folders could not be written. That is no error, because a full disk must not stop
     /// the backup.
-    fn warn_if_not_logged(&self, noted: std::io::Result<()>) {
-        if let Err(error) = noted {
+    fn warn_if_not_logged(&self, log_result: std::io::Result<()>) {
+        if let Err(error) = log_result {
             self.context.screen.warn(format!("cannot note which folders are backed up: {error}"));
         }
     }
 
     /// Stops excluding paths whose erase another computer has undone. If the vault does not open, the backup will
     /// report that.
-    async fn follow_erasures(&self, vault: &VaultFolder) {
-        if let Ok(device) = unattended_key_folder(vault)
+    async fn include_unerased_paths(&self, vault: &VaultFolder) {
+        if let Ok(device) = unattended(vault)
             && let Ok(session) = Session::open(&self.context.environment, device, None).await
         {
             resume_backup_of_unerased_paths(self.context.screen, &session).await;
@@ -175,13 +187,13 @@ impl ProfileRun<'_> {
 
     /// Stops excluding erased paths that no longer exist on the disk, so that a later file of the same name is backed
     /// up.
-    fn end_exclusions(&self, vault: &VaultFolder, report: &RunReport) {
+    fn include_deleted_erased_paths(&self, vault: &VaultFolder, report: &RunReport) {
         let screen = self.context.screen;
-        let backups = Vec::from_iter(report.finished_steps().iter().filter(|done| done.step.kind == StepKind::Backup));
-        if backups.is_empty() || backups.iter().any(|done| !done.result.is_finished) {
+        let backups = Vec::from_iter(report.done().iter().filter(|done| done.step.kind == StepKind::Backup));
+        if backups.is_empty() || backups.iter().any(|done| !done.ending.is_finished) {
             return;
         }
-        match exclusions::end_exclusions_of_deleted(vault, &report.gaps) {
+        match exclusions::end_deleted(vault, &report.gaps) {
             Ok(paths) => {
                 for path in paths {
                     let name = human::name(path.as_bytes());
@@ -193,7 +205,7 @@ impl ProfileRun<'_> {
     }
 
     /// Updates the profile's paths if their disk is now mounted elsewhere.
-    fn follow_disks(&self, profile: &mut Profile, vault: &VaultFolder) {
+    fn update_moved_disks(&self, profile: &mut Profile, vault: &VaultFolder) {
         let screen = self.context.screen;
         let moves = match profile.follow_disks(vault, &AgentJournal::read(vault).gaps) {
             Ok(moves) => moves,
@@ -207,65 +219,90 @@ impl ProfileRun<'_> {
 
     /// Returns the steps of one kind. Flush and recode have no section in a profile, and are added here when needed.
     async fn steps_of(&self, kind: StepKind, sections: &[ProfileStep]) -> Vec<ProfileStep> {
-        let screen = self.context.screen;
         let mut steps = Vec::from_iter(sections.iter().filter(|step| step.kind == kind).cloned());
-        if kind == StepKind::Flush {
-            let mut seen = Vec::new();
-            for section in sections {
-                let Some(vault) = section.vault(screen).filter(|vault| !seen.contains(vault)) else { continue };
-                // A mount that hangs can take minutes to answer.
-                let has_changes = tokio::select! {
-                    biased;
-                    () = signalled() => false,
-                    has_changes = has_leftovers(screen, &vault) => has_changes,
-                };
-                if has_changes {
-                    let options = CommonOptions { vault: Some(vault.name().into()), ..section.options.clone() };
-                    steps.push(ProfileStep { kind, options, task: StepCommand::Flush });
-                }
-                seen.push(vault);
-            }
-        } else if kind == StepKind::Recode {
-            let warn = |why: &_| screen.warn(format!("cannot tell whether older data has a spare copy: {why}"));
-            if let Ok(Some((home, vault))) = vault_to_recode(self.path).inspect_err(warn) {
-                let mut options = sections[0].options.clone();
-                options.home = Some(home.path().into());
-                options.vault = Some(vault.name().into());
-                steps.push(ProfileStep { kind, options, task: StepCommand::Recode });
-            }
+        match kind {
+            StepKind::Flush => steps.extend(self.flush_steps(sections).await),
+            StepKind::Recode => steps.extend(self.recode_step(sections)),
+            _ => {}
         }
         steps
     }
 
-    /// Runs each step, retrying it while too few nodes answer.
+    /// Returns a flush step for each of the sections' vaults in which a stopped mount has left changes.
+    async fn flush_steps(&self, sections: &[ProfileStep]) -> Vec<ProfileStep> {
+        let screen = self.context.screen;
+        let mut steps = Vec::new();
+        let mut checked_vaults = Vec::new();
+        for section in sections {
+            let Some(vault) = section.vault(screen).filter(|vault| !checked_vaults.contains(vault)) else { continue };
+            // A mount that hangs can take minutes to answer.
+            let has_changes = tokio::select! {
+                biased;
+                () = signalled() => false,
+                has_changes = has_leftovers(screen, &vault) => has_changes,
+            };
+            if has_changes {
+                let options = CommonOptions { vault: Some(vault.name().into()), ..section.options.clone() };
+                steps.push(ProfileStep { kind: StepKind::Flush, options, task: StepCommand::Flush });
+            }
+            checked_vaults.push(vault);
+        }
+        steps
+    }
+
+    /// Returns a recode step if this is the nightly profile, and its vault has old data that can get more parity.
+    fn recode_step(&self, sections: &[ProfileStep]) -> Option<ProfileStep> {
+        let warn =
+            |why: &_| self.context.screen.warn(format!("cannot tell whether older data has a spare copy: {why}"));
+        let Ok(Some((home, vault))) = vault_to_recode(self.path).inspect_err(warn) else { return None };
+        let mut options = sections[0].options.clone();
+        options.home = Some(home.path().into());
+        options.vault = Some(vault.name().into());
+        Some(ProfileStep { kind: StepKind::Recode, options, task: StepCommand::Recode })
+    }
+
+    /// Runs the steps of one kind, and records their results.
     async fn run_steps(&self, steps: Vec<ProfileStep>, report: &mut RunReport) {
         let screen = self.context.screen;
-        let count = steps.len();
+        let step_count = steps.len();
         for mut step in steps {
-            let Ok(id) = report.try_begin_with_work(step.kind) else { return };
+            let Ok(id) = report.begin(step.kind) else { return };
             if let StepCommand::Backup(backup) = &mut step.task {
                 backup.disk_gone.extend_from_slice(self.disk_gone);
-                let is_whole = report.exit() == ExitCode::Success && report.gaps.iter().all(|gap| gap.accepted);
-                backup.setup = recovering::setup_record(self.path, is_whole && id.number == count, screen);
+                // A nightly snapshot carries this computer's settings, for the recovery onto a replacement. That
+                // recovery must know whether the snapshot ends a run that has stored everything.
+                let is_clean_so_far = report.exit() == ExitCode::Success && report.gaps.iter().all(|gap| gap.accepted);
+                let is_last_backup = id.number == step_count;
+                backup.setup = recovering::setup_record(self.path, is_clean_so_far && is_last_backup, screen);
             }
             // Carry on even if standard output is on a full disk.
             let _ = screen.remark(format!("== {id}"));
             let start_time = Instant::now();
-            let result = loop {
-                let result = step.clone().run(report, screen).await.unwrap_or_else(|error| {
+            let result = self.run_with_retries(&step, id, report).await;
+            report.end(FinishedStep { step: id, ending: result, took: start_time.elapsed() });
+        }
+    }
+
+    /// Runs one step, and retries it while too few nodes answer. Prints and records the error of each attempt.
+    async fn run_with_retries(&self, step: &ProfileStep, id: StepId, report: &mut RunReport) -> StepResult {
+        let screen = self.context.screen;
+        loop {
+            let result = match step.clone().run(report, screen).await {
+                Ok(result) => result,
+                Err(error) => {
                     report.errors.push((id, failure::text(&error)));
                     if id.kind == StepKind::Backup {
-                        report.failure_reason = Some(failure_summary(&error));
+                        report.cause = Some(failure_summary(&error));
                     }
                     StepResult::of_error(exit_code(Err(error), screen))
-                });
-                let Some(pause) = report.retry_delay(&result) else { break result };
-                screen.warn(format!("trying again in {}", human::span(pause)));
-                if tokio::time::timeout(pause, signalled()).await.is_ok() {
-                    break StepResult::of_error(ExitCode::Interrupted);
                 }
             };
-            report.end(FinishedStep { step: id, result, took: start_time.elapsed() });
+            let Some(pause) = report.retry(&result) else { return result };
+            screen.warn(format!("trying again in {}", human::span(pause)));
+            let is_interrupted = tokio::time::timeout(pause, signalled()).await.is_ok();
+            if is_interrupted {
+                return StepResult::of_error(ExitCode::Interrupted);
+            }
         }
     }
 
@@ -284,11 +321,11 @@ impl ProfileRun<'_> {
 
     /// Prints `error`, and records it as a failure of the `before` step, which stops the following steps.
     fn abort_run(&self, error: anyhow::Error, took: Duration, report: &mut RunReport) {
-        let result = StepResult::of_error(exit_code(Err(error), self.context.screen));
-        if result.code != ExitCode::Interrupted {
-            report.failure_reason.get_or_insert(CANNOT_START);
+        let ending = StepResult::of_error(exit_code(Err(error), self.context.screen));
+        if ending.code != ExitCode::Interrupted {
+            report.cause.get_or_insert(CANNOT_START);
         }
-        report.end(FinishedStep { step: StepId { kind: StepKind::Before, number: 1 }, result, took });
+        report.end(FinishedStep { step: StepId { kind: StepKind::Before, number: 1 }, ending, took });
     }
 
     /// Runs the `after` command.
@@ -303,6 +340,17 @@ impl ProfileRun<'_> {
     }
 }
 
+/// Begins the step of this `kind`, or returns why it is skipped. In an idle run, no step has work.
+fn plan_step(report: &mut RunReport, kind: StepKind, has_work: bool) -> Result<StepId, SkipReason> {
+    let facts = StepFacts { has_work: has_work && !report.is_idle, ..StepFacts::default() };
+    report.plan(kind, facts)
+}
+
+/// Returns the profile's `before` or `after` command if it has one, and if that step is due.
+fn due_command<'a>(report: &mut RunReport, kind: StepKind, command: Option<&'a str>) -> Option<&'a str> {
+    let is_due = plan_step(report, kind, command.is_some()).is_ok();
+    if is_due { command } else { None }
+}
 /// Runs a command of the profile, with `code` in `POTLUCK_EXIT_CODE`.
 fn shell(command: &str, code: ExitCode) -> anyhow::Result<ExitStatus> {
     let mut shell = crate::os::shell(command);

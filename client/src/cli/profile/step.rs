@@ -11,14 +11,14 @@ use potluck_engine::session::SessionError;
 use crate::cli::backups::backup::{BackupArgs, backup};
 use crate::cli::backups::snapshots::{ForgetArgs, forget};
 use crate::cli::context::CommandContext;
-use crate::cli::failure::{self, UsageError};
+use crate::cli::failure::UsageError;
 use crate::cli::maintenance::check::{CheckArgs, check};
 use crate::cli::maintenance::prune::{PruneArgs, prune};
 use crate::cli::maintenance::recode::{RecodeArgs, recode};
 use crate::cli::mount::{Mount, mount};
 use crate::cli::options::CommonOptions;
 use crate::cli::terminal::screen::Screen;
-use crate::cli::{FROM_NOT_ACCEPTED, unless_interrupted};
+use crate::cli::{FROM_NOT_ACCEPTED, failure, unless_interrupted};
 
 #[derive(Debug, Clone)]
 pub(super) struct ProfileStep {
@@ -47,6 +47,7 @@ impl StepCommand {
             StepKind::Backup => Self::Backup(BackupArgs::read(section)?.into()),
             StepKind::Forget => Self::Forget(ForgetArgs::read(section)?.into()),
             StepKind::Prune => Self::Prune(PruneArgs::read(section)?),
+            // A profile has sections for only these four commands.
             _ => Self::Check(CheckArgs::read(section)?),
         })
     }
@@ -77,10 +78,12 @@ impl ProfileStep {
         let work = match task {
             // A backup handles signals itself.
             StepCommand::Backup(args) => {
-                let (ending, done) = Box::pin(backup(context, *args)).await?;
-                report.gaps.extend(done.iter().flat_map(|done| done.stats.gaps.all()).cloned());
-                report.snapshot_ids.extend(done.map(|done| done.id));
-                return Ok(ending);
+                let (step_result, backup_result) = Box::pin(backup(context, *args)).await?;
+                if let Some(backup_result) = backup_result {
+                    report.gaps.extend(backup_result.stats.gaps.all().iter().cloned());
+                    report.snapshot_ids.push(backup_result.id);
+                }
+                return Ok(step_result);
             }
             StepCommand::Flush => mount(Mount::flush(options), &context.options, screen).boxed_local(),
             StepCommand::Forget(args) => forget(context, *args).boxed_local(),
@@ -117,7 +120,7 @@ pub(super) fn failure_summary(error: &anyhow::Error) -> &'static str {
         (.., ExitCode::Keys) => "The backup has failed: this computer's key was not accepted.",
         (.., ExitCode::Damaged) => "The backup has failed: the vault is damaged, or older than it was.",
         (.., ExitCode::Usage) => "The backup has failed: its profile, nightly.toml, has an error.",
-        _ if disk.is_some_and(|it| it.kind() == std::io::ErrorKind::StorageFull) => {
+        _ if disk.is_some_and(|error| error.kind() == std::io::ErrorKind::StorageFull) => {
             "The backup has failed: this computer's disk is full."
         }
         _ => "The backup has failed: 'potluck status' shows the error.",

@@ -1,5 +1,7 @@
 //! `potluck forget`: removes snapshots by id or by retention rules, optionally prunes, and prints which were kept and
 //! why.
+//!
+//! `--erase` is a second mode, which removes one path from all snapshots. The module `erase` implements it.
 
 use std::path::PathBuf;
 
@@ -8,12 +10,13 @@ use owo_colors::Style;
 use potluck_engine::dates::CalendarDuration;
 use potluck_engine::nightly::{ProfileError, ProfileSection};
 use potluck_engine::tasks::forget::{ForgetDecision, ForgetOptions, ForgetOutcome, GroupBy};
-use potluck_engine::tasks::prune::{LOSS_OF_COMMITS, PruneOptions};
-use potluck_engine::tasks::{Notice, Observer, forget as task};
+use potluck_engine::tasks::prune::{COMMITS, PruneOptions};
+use potluck_engine::tasks::{self, Notice, Observer};
 use potluck_engine::{ExitCode, human};
 use serde_json::json;
 
-use super::row;
+use super::erase::{EraseArgs, erase};
+use super::{row, snapshot_table};
 use crate::cli::backups::selection::FilterFlags;
 use crate::cli::context::CommandContext;
 use crate::cli::failure::UsageError;
@@ -21,7 +24,7 @@ use crate::cli::maintenance::prune;
 use crate::cli::options::CommonOptions;
 use crate::cli::terminal::notices::NoticeHandler;
 use crate::cli::terminal::screen::Screen;
-use crate::cli::terminal::table::{Cell, Table};
+use crate::cli::terminal::table::Cell;
 
 /// The retention rules. Hours, days and so on are in local time, like all dates shown.
 #[derive(Debug, Clone, Default, Args)]
@@ -86,8 +89,9 @@ pub(crate) struct ForgetArgs {
     #[arg(long, conflicts_with = "dry_run")]
     prune: bool,
     /// With --prune: continue despite a loss, as 'potluck prune --accept-loss' does
+    // A loss is an unreadable part of the vault, which blocks a prune. Without an id, the flag accepts lost commits.
     #[arg(
-        long, value_name = "ID", num_args = 0..=1, require_equals = true, default_missing_value = LOSS_OF_COMMITS, value_delimiter = ',',
+        long, value_name = "ID", num_args = 0..=1, require_equals = true, default_missing_value = COMMITS, value_delimiter = ',',
         requires = "prune"
     )]
     accept_loss: Vec<String>,
@@ -143,89 +147,98 @@ impl ForgetArgs {
         })
     }
 
-    /// Converts the arguments to the engine's options. Fails unless they have either ids or rules, but not both.
-    fn task(&self) -> Result<ForgetOptions, UsageError> {
-        let mut task = ForgetOptions::default();
-        let policy = &mut task.policy;
-        // This destructuring assignment copies each flag into `policy`.
-        RetentionFlags {
-            keep_last: policy.keep_last,
-            keep_hourly: policy.keep_hourly,
-            keep_daily: policy.keep_daily,
-            keep_weekly: policy.keep_weekly,
-            keep_monthly: policy.keep_monthly,
-            keep_yearly: policy.keep_yearly,
-            keep_within: policy.keep_within,
-            keep_tag: policy.keep_tag,
-        } = self.policy.clone();
-        if self.ids.is_empty() == policy.is_empty() {
-            let what = if self.ids.is_empty() {
-                "name snapshots, or say which to keep, e.g. --keep-daily 7 --keep-weekly 4"
-            } else {
-                "either name snapshots, or say which to keep with --keep-…, not both"
-            };
-            return Err(UsageError(format!("{what}: nothing was forgotten")));
-        }
+    /// Converts the arguments to the engine's options, without checking that they select anything.
+    fn to_options(&self) -> ForgetOptions {
+        let mut options = ForgetOptions::default();
+        options.policy.keep_last = self.policy.keep_last;
+        options.policy.keep_hourly = self.policy.keep_hourly;
+        options.policy.keep_daily = self.policy.keep_daily;
+        options.policy.keep_weekly = self.policy.keep_weekly;
+        options.policy.keep_monthly = self.policy.keep_monthly;
+        options.policy.keep_yearly = self.policy.keep_yearly;
+        options.policy.keep_within = self.policy.keep_within;
+        options.policy.keep_tag.clone_from(&self.policy.keep_tag);
         let group_by = self.group_by.iter().filter_map(|group| match group {
             Group::Host => Some(GroupBy::Host),
             Group::Paths => Some(GroupBy::Paths),
             Group::Tags => Some(GroupBy::Tags),
             Group::Nothing => None,
         });
-        task.ids.clone_from(&self.ids);
-        task.filter = self.filter.filter();
-        task.group_by = group_by.collect();
-        task.dry_run = self.dry_run;
-        Ok(task)
+        options.ids.clone_from(&self.ids);
+        options.filter = self.filter.filter();
+        options.group_by = group_by.collect();
+        options.dry_run = self.dry_run;
+        options
     }
 }
 
+/// Fails unless the options have either snapshot ids or retention rules, but not both.
+fn require_ids_or_rules(options: &ForgetOptions) -> Result<(), UsageError> {
+    let has_ids = !options.ids.is_empty();
+    let has_rules = !options.policy.is_empty();
+    let advice = match (has_ids, has_rules) {
+        (false, false) => "name snapshots, or say which to keep, e.g. --keep-daily 7 --keep-weekly 4",
+        (true, true) => "either name snapshots, or say which to keep with --keep-…, not both",
+        _ => return Ok(()),
+    };
+    Err(UsageError(format!("{advice}: nothing was forgotten")))
+}
+
+/// Runs `potluck forget`.
 pub(crate) async fn forget(context: &CommandContext<'_>, args: ForgetArgs) -> anyhow::Result<ExitCode> {
+    let options = args.to_options();
     if let Some(path) = &args.erase {
-        // Without ids, `task` succeeds only if there are retention rules.
-        let has_ids_or_rules = !args.ids.is_empty() || args.task().is_ok();
-        let FilterFlags { host, tag, path: paths } = args.filter;
-        let is_alone = !has_ids_or_rules && tag.is_empty() && paths.is_empty();
-        anyhow::ensure!(is_alone, UsageError("--erase takes one path, and chooses snapshots only by --host".into()));
-        return Box::pin(super::erase::erase(context, path, host, args.now, args.dry_run)).await;
+        let FilterFlags { host, tag: tags, path: paths } = args.filter;
+        let has_other_selectors =
+            !args.ids.is_empty() || !options.policy.is_empty() || !tags.is_empty() || !paths.is_empty();
+        anyhow::ensure!(
+            !has_other_selectors,
+            UsageError("--erase takes one path, and chooses snapshots only by --host".into())
+        );
+        let erase_args = EraseArgs { path, host, skip_grace_period: args.now, dry_run: args.dry_run };
+        return Box::pin(erase(context, erase_args)).await;
     }
     anyhow::ensure!(
         !args.now,
         UsageError("--now needs --erase. After other changes, run 'potluck prune --now'".into())
     );
+    require_ids_or_rules(&options)?;
     let screen = context.screen;
-    let options = args.task()?;
     let session = context.open().await?;
-    // Drop the notice about a stale state (`BaseState`) if a prune follows, which repeats it.
+    // `BuildsOn` warns if the vault's state, as read from the nodes, may not be the newest. A prune that follows gives
+    // the same warning, so it is dropped here.
     let observer = NoticeHandler::new(screen, |notice| match notice {
-        Notice::BaseState(_) if args.prune => {}
+        Notice::BuildsOn(_) if args.prune => {}
         notice => screen.notice(notice),
     });
-    let forgotten = task::forget(&session, &options, &observer).await?;
-    print_decisions(screen, &forgotten, args.dry_run)?;
-    let mut code = forgotten.exit;
+    let outcome = tasks::forget::forget(&session, &options, &observer).await?;
+    print_decisions(screen, &outcome, args.dry_run)?;
+    let mut code = outcome.exit;
     if args.prune {
-        let mut pruning = PruneOptions::default();
-        pruning.accept_loss.clone_from(&args.accept_loss);
-        code = code.max(prune::run(context, &session, &pruning).await?);
+        let mut prune_options = PruneOptions::default();
+        prune_options.accept_loss.clone_from(&args.accept_loss);
+        code = code.max(prune::run(context, &session, &prune_options).await?);
     }
     session.close().await;
     Ok(code)
 }
 
-fn print_decisions(screen: &Screen, forgotten: &ForgetOutcome, dry_run: bool) -> std::io::Result<()> {
-    let ForgetOutcome { decisions, forgotten_count, remaining_count, groups, last_of_paths, .. } = forgotten;
+/// Prints whether and why each snapshot is kept, then the totals, and hints about results that may surprise.
+fn print_decisions(screen: &Screen, outcome: &ForgetOutcome, dry_run: bool) -> std::io::Result<()> {
+    let ForgetOutcome { decisions, forgotten_count, remaining_count, groups, last_of_paths, .. } = outcome;
     if screen.json {
         for decision in decisions {
             screen.object(&json!(decision))?;
         }
     } else if !screen.quiet && !decisions.is_empty() {
-        let mut table = Table::new(0, &[3]);
-        table.header(&["ID", "TIME", "HOST", "SIZE", "TAGS", "PATHS", "KEPT AS"]);
-        for ForgetDecision { snapshot, kept_as: why, .. } in decisions {
-            let last =
-                if why.is_empty() { Cell::styled("forgotten", Style::new().red()) } else { why.join(", ").into() };
-            table.row(row(snapshot, last));
+        let mut table = snapshot_table("KEPT AS");
+        for ForgetDecision { snapshot, kept_as: reasons, .. } in decisions {
+            let decision = if reasons.is_empty() {
+                Cell::styled("forgotten", Style::new().red())
+            } else {
+                reasons.join(", ").into()
+            };
+            table.row(row(snapshot, decision));
         }
         screen.line(table.render(screen))?;
     }
@@ -237,7 +250,7 @@ fn print_decisions(screen: &Screen, forgotten: &ForgetOutcome, dry_run: bool) ->
     }
     if let Some(last) = last_of_paths {
         let paths = human::key(human::names(&last.snapshot.paths).as_bytes());
-        let id = human::short_id(&last.id);
+        let id = human::short(&last.id);
         screen.warn(format!(
             "that was the last snapshot of {paths}: for some days 'potluck undelete {id}' brings it back"
         ));

@@ -37,11 +37,6 @@ pub(crate) async fn through_node(screen: &Screen, data: &Path) -> anyhow::Result
         Some(NodeStatus { node, record: (**record).clone(), status, answer })
     });
     let ring = table.ring();
-    Ok(NodeReports::new(
-        &table,
-        &ring,
-        nodes.collect(),
-        CapacityModel::of(&table, &AgedNodes::default()).scheme(),
-        None,
-    ))
+    let scheme = CapacityModel::of(&table, &AgedNodes::default()).scheme();
+    Ok(NodeReports::new(&table, &ring, nodes.collect(), scheme, None))
 }
