@@ -207,50 +207,19 @@ pub(crate) async fn simulate(context: &CommandContext<'_>, simulate: SimulateArg
     // Run on another thread, so that Ctrl-C still works.
     let simulated = tokio::task::spawn_blocking(move || {
         let report = model.run()?;
-        Ok::<_, ModelError>((report, simulate.rare.then(|| model.estimate_rare_loss()).transpose()?))
+        let rare = simulate.rare.then(|| model.estimate_rare_loss()).transpose()?;
+        Ok::<_, ModelError>((model, report, rare))
     });
     let simulated = simulated.await?;
     drop(meter);
-    let (report, rare) = simulated.map_err(|error| UsageError(error.to_string()))?;
+    let (model, report, rare) = simulated.map_err(|error| UsageError(error.to_string()))?;
     if let Some(path) = &simulate.plot {
         let svg = plot::draw(&report)?;
         std::fs::write(path, svg).with_context(|| format!("cannot write {}", path.display()))?;
     }
     let screen = context.screen;
     if screen.json {
-        let loss = |[least, likeliest, greatest]: [f64; 3]| json!({ "least": least, "likeliest": likeliest, "greatest": greatest });
-        screen.object(&json!({
-            "scheme": scheme.to_string(),
-            "nodes": nodes,
-            "seconds": time.as_secs(),
-            "stored_bytes": stored,
-            "budget_bytes": budget,
-            "seed": simulate.seed,
-            "away": report.away,
-            "deaths": report.deaths,
-            "silent_losses": {
-                "p50": report.detection_times.quantile(0.5),
-                "p99": report.detection_times.quantile(0.99),
-                "count": report.detection_times.len(),
-            },
-            "stripes": report.stripes,
-            "lost_stripes": report.lost_stripes,
-            "files": report.files,
-            "lost_files": report.lost_files,
-            "yearly_loss": loss(report.yearly_loss()),
-            "rare_yearly_loss": rare.map(|rare| loss(rare.yearly_loss())),
-            "stripe_unreadable": report.stripe_unreadable,
-            "file_unreadable": report.file_unreadable,
-            "repaired_bytes_per_node_day": report.repaired,
-            "rebalanced_bytes_per_node_day": report.rebalanced,
-            "copies": report.copies,
-            "repair_seconds": {
-                "p50": report.repair_times.quantile(0.5),
-                "p90": report.repair_times.quantile(0.9),
-                "p99": report.repair_times.quantile(0.99),
-                "count": report.repair_times.len(),
-            },
-        }))?;
+        screen.object(&results_json(&model, &report, rare.as_ref()))?;
         return Ok(ExitCode::Success);
     }
     screen.remark(format!(
@@ -265,6 +234,43 @@ pub(crate) async fn simulate(context: &CommandContext<'_>, simulate: SimulateArg
     ))?;
     screen.line(results(&report, rare.as_ref(), simulate.file.0).render(screen))?;
     Ok(ExitCode::Success)
+}
+
+/// Returns the output of `--json`: the main parameters of the model, and all results.
+fn results_json(model: &ClusterModel, report: &SimulationReport, rare: Option<&RareLossEstimate>) -> serde_json::Value {
+    let bounds = |[least, likeliest, greatest]: [f64; 3]| json!({ "least": least, "likeliest": likeliest, "greatest": greatest });
+    json!({
+        "scheme": model.scheme.to_string(),
+        "nodes": model.nodes,
+        "seconds": model.time.as_secs(),
+        "stored_bytes": model.stored,
+        "budget_bytes": model.budget,
+        "seed": model.seed,
+        "away": report.away,
+        "deaths": report.deaths,
+        "silent_losses": {
+            "p50": report.detection_times.quantile(0.5),
+            "p99": report.detection_times.quantile(0.99),
+            "count": report.detection_times.len(),
+        },
+        "stripes": report.stripes,
+        "lost_stripes": report.lost_stripes,
+        "files": report.files,
+        "lost_files": report.lost_files,
+        "yearly_loss": bounds(report.yearly_loss()),
+        "rare_yearly_loss": rare.map(|rare| bounds(rare.yearly_loss())),
+        "stripe_unreadable": report.stripe_unreadable,
+        "file_unreadable": report.file_unreadable,
+        "repaired_bytes_per_node_day": report.repaired,
+        "rebalanced_bytes_per_node_day": report.rebalanced,
+        "copies": report.copies,
+        "repair_seconds": {
+            "p50": report.repair_times.quantile(0.5),
+            "p90": report.repair_times.quantile(0.9),
+            "p99": report.repair_times.quantile(0.99),
+            "count": report.repair_times.len(),
+        },
+    })
 }
 
 /// Returns the table of results. `file` is the size of each file, in bytes.
