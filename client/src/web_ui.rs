@@ -1,7 +1,8 @@
 //! The HTTP server of the web UI, which runs inside the agent: its routes, its static files and its logins.
 //!
 //! A browser trades a one-time *login code* from `potluck open` for the *secret* of a `UiSession`, and sends that with
-//! every API call. `api` handles those calls, and `guard` rejects requests from other users and other web sites.
+//! every API call. `api` handles those calls, and `guard` rejects requests from other users and other web sites. A
+//! *ticket* is a random token in a URL that grants access to some backed-up files.
 
 mod api;
 mod browse;
@@ -88,6 +89,7 @@ pub(crate) struct WebUiServer {
     pub(crate) port: u16,
     lan: Option<LanAccess>,
     home: Home,
+    /// The path of the `potluck` program, which the sessions run as child processes.
     program: PathBuf,
     /// One session for each vault whose web UI is open.
     sessions: Mutex<Vec<Arc<UiSession>>>,
@@ -102,27 +104,41 @@ impl WebUiServer {
         let port = listener.local_addr()?.port();
         let last_used = Mutex::new(Instant::now());
         let (lan, lan_listener) = LanAccess::listen(&AgentFolder::of(&home)).await?.unzip();
-        let page =
+        let server =
             Arc::new(Self { port, lan, home, program, sessions: Mutex::default(), last_used, was_used: false.into() });
-        page.route(BoundedListener::new(listener, None, LIMITS), post(enter), guard::ListenerScope::Loopback);
+        server.spawn_listener(
+            BoundedListener::new(listener, None, LIMITS),
+            post(login),
+            guard::ListenerScope::Loopback,
+        );
         if let Some(listener) = lan_listener {
-            page.route(listener, post(lan::enter), guard::ListenerScope::Lan);
+            server.spawn_listener(listener, post(lan::login), guard::ListenerScope::Lan);
         }
-        Ok(page)
+        Ok(server)
     }
 
-    /// Serves all routes on `listener`. `enter` handles logins, and `reach` says who may connect.
-    fn route(self: &Arc<Self>, listener: BoundedListener, enter: MethodRouter<Arc<Self>>, reach: guard::ListenerScope) {
-        let mut routes =
-            Router::new().route("/enter", enter).route("/call", post(call)).route("/file/{ticket}", get(file));
-        for (path, kind, text) in ASSETS {
+    /// Spawns a task that serves all routes on `listener`. `login_handler` handles logins, and `scope` says who may
+    /// connect.
+    fn spawn_listener(
+        self: &Arc<Self>,
+        listener: BoundedListener,
+        login_handler: MethodRouter<Arc<Self>>,
+        scope: guard::ListenerScope,
+    ) {
+        let mut routes = Router::new()
+            .route("/enter", login_handler)
+            .route("/call", post(api_call))
+            .route("/file/{ticket}", get(serve_file));
+        for (path, media_type, text) in ASSETS {
             routes = routes.route(
                 path,
-                get(move || async move { (axum::Extension(guard::StaticAsset), [(header::CONTENT_TYPE, kind)], text) }),
+                get(move || async move {
+                    (axum::Extension(guard::StaticAsset), [(header::CONTENT_TYPE, media_type)], text)
+                }),
             );
         }
         let routes =
-            routes.layer(axum::middleware::from_fn_with_state(reach, guard::middleware)).with_state(self.clone());
+            routes.layer(axum::middleware::from_fn_with_state(scope, guard::middleware)).with_state(self.clone());
         tokio::spawn(
             axum::serve(listener, routes.into_make_service_with_connect_info::<ConnectionInfo>()).into_future(),
         );
@@ -139,7 +155,7 @@ impl WebUiServer {
 
     /// Answers a valid login code with the secret of the session for the vault `name`, which is created if necessary.
     fn start_session(&self, name: &str) -> Response {
-        let Ok(vault) = self.home.vault(name) else { return guard::locked() };
+        let Ok(vault) = self.home.vault(name) else { return guard::unauthorized() };
         *self.last_used.lock() = Instant::now();
         self.was_used.store(true, Ordering::Relaxed);
         let mut sessions = self.sessions.lock();
@@ -182,54 +198,62 @@ impl WebUiServer {
 }
 
 /// Trades a one-time login code for the session's secret.
-async fn enter(
-    State(page): State<Arc<WebUiServer>>,
+async fn login(
+    State(server): State<Arc<WebUiServer>>,
     ConnectInfo(connection): ConnectInfo<ConnectionInfo>,
     headers: HeaderMap,
 ) -> Response {
-    let name = crate::os::is_own_user(connection.address(), page.port)
-        .then(|| AgentFolder::of(&page.home).redeem(guard::bearer(&headers)));
-    name.flatten().map_or_else(guard::locked, |name| page.start_session(&name))
+    // Other users of this computer can reach the loopback port too, and must not log in.
+    if !crate::os::is_own_user(connection.address(), server.port) {
+        return guard::unauthorized();
+    }
+    let login_code = guard::bearer(&headers);
+    match AgentFolder::of(&server.home).redeem(login_code) {
+        Some(vault_name) => server.start_session(&vault_name),
+        None => guard::unauthorized(),
+    }
 }
 
 /// Handles an API call, which must carry a session's secret.
-async fn call(
-    State(page): State<Arc<WebUiServer>>,
+async fn api_call(
+    State(server): State<Arc<WebUiServer>>,
     ConnectInfo(connection): ConnectInfo<ConnectionInfo>,
     request: Request,
 ) -> Response {
     let presented = guard::bearer(request.headers());
-    let Some(ui_session) = page.find_session(&connection, |ui_session| {
+    let Some(ui_session) = server.find_session(&connection, |ui_session| {
         tokens_match(&ui_session.secret, presented).then(|| ui_session.clone())
     }) else {
-        return guard::locked();
+        return guard::unauthorized();
     };
     let work = async {
-        api::handle(ui_session, serde_json::from_slice(&bytes::Bytes::from_request(request, &()).await?)?).await
+        let body = bytes::Bytes::from_request(request, &()).await?;
+        api::handle(ui_session, serde_json::from_slice(&body)?).await
     };
     with_timeout(work).await.unwrap_or_else(|(status, message)| (status, Json(message)).into_response())
 }
 
 /// Serves a backed-up file. Browsers send no custom header for media or downloads, so the URL holds a ticket for the
 /// file.
-async fn file(
-    State(page): State<Arc<WebUiServer>>,
+async fn serve_file(
+    State(server): State<Arc<WebUiServer>>,
     ConnectInfo(connection): ConnectInfo<ConnectionInfo>,
     Path(presented): Path<String>,
     headers: HeaderMap,
 ) -> Response {
     let Some((ui_session, ticket)) =
-        page.find_session(&connection, |ui_session| Some((ui_session.clone(), ui_session.ticket(&presented)?)))
+        server.find_session(&connection, |ui_session| Some((ui_session.clone(), ui_session.ticket(&presented)?)))
     else {
-        return guard::locked();
+        return guard::unauthorized();
     };
     let work = files::serve(ui_session, ticket, headers.get(header::RANGE).and_then(|range| range.to_str().ok()));
-    // The browser displays this error directly, so it is plain text.
+    // The browser displays this error directly, so it is plain text. Prefer the web UI's wording to the terminal's.
     with_timeout(work).await.unwrap_or_else(|(status, message)| {
         (status, if message.plain.is_empty() { message.text } else { message.plain }).into_response()
     })
 }
 
+/// Runs a handler's `work`. A failure or a timeout becomes an HTTP status with a message for the user.
 async fn with_timeout(work: impl Future<Output = anyhow::Result<Response>>) -> Result<Response, (StatusCode, Message)> {
     match tokio::time::timeout(RESPONSE_TIMEOUT, Box::pin(work)).await {
         Ok(answer) => answer.map_err(|error| (StatusCode::UNPROCESSABLE_ENTITY, explain::failure(&error))),

@@ -118,7 +118,7 @@ pub(crate) enum NodeCommand {
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArgs {
     #[command(flatten)]
-    own: DataDirArgs,
+    data_dir: DataDirArgs,
 }
 
 /// Selects the local node.
@@ -133,7 +133,7 @@ pub(crate) struct DataDirArgs {
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
     #[command(flatten)]
-    own: DataDirArgs,
+    data_dir: DataDirArgs,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -143,7 +143,7 @@ pub(crate) struct StatusArgs {
 #[derive(Debug, Args)]
 pub(crate) struct TargetNodeArgs {
     #[command(flatten)]
-    own: DataDirArgs,
+    data_dir: DataDirArgs,
     /// The other machine's name, or the first digits of its id (at least 4), as 'potluck cluster status' shows them
     node: NodeSelector,
 }
@@ -165,20 +165,22 @@ async fn dispatch(command: NodeCommand) -> anyhow::Result<u8> {
         NodeCommand::Delegate(args) => invite::delegate(args).await,
         NodeCommand::Set(flags) => setup::set(&flags.into()),
         NodeCommand::Disks(args) => disks::run(args),
-        NodeCommand::LockKey(own) => key::lock(&own.data).await,
-        NodeCommand::ShowKey(own) => key::show(&potluck_node::admin::key::read_from_disk(&own.data)?).map(|()| EXIT_OK),
+        NodeCommand::LockKey(data_dir) => key::lock(&data_dir.data).await,
+        NodeCommand::ShowKey(data_dir) => {
+            key::show(&potluck_node::admin::key::read_from_disk(&data_dir.data)?).map(|()| EXIT_OK)
+        }
         NodeCommand::Join(args) => setup::join(args).await,
         NodeCommand::Run(flags) => daemon::run(flags.into()).await,
         NodeCommand::Status(args) => status::status(args).await,
         NodeCommand::Doctor(args) => doctor::doctor(args).await,
-        NodeCommand::Meet(args) => meet::meet(&args.own.data, &args.address).await,
+        NodeCommand::Meet(args) => meet::meet(&args.data_dir.data, &args.address).await,
         NodeCommand::Leave(args) => leave::leave(args).await,
         NodeCommand::Vaults(args) => vaults::run(args).await,
         NodeCommand::Quota(args) => vaults::set_quota(args).await,
         NodeCommand::Watch(args) => watch::run(args).await,
         NodeCommand::Shares(args) => shares::run(args).await,
         NodeCommand::Scheme(args) => scheme::scheme(args).await,
-        NodeCommand::RestoreKey(args) => key::restore(&args.own.data).await,
+        NodeCommand::RestoreKey(args) => key::restore(&args.data_dir.data).await,
         NodeCommand::Fsck(args) => Ok(tokio::task::spawn_blocking(move || fsck::fsck(&args)).await?),
         NodeCommand::Store(store::StoreCommand::Stats(args)) => {
             tokio::task::spawn_blocking(move || store::stats(&args)).await?
@@ -191,22 +193,23 @@ async fn dispatch(command: NodeCommand) -> anyhow::Result<u8> {
 
 /// Connects to the running node. The client prompts for the cluster key's recovery phrase if a call needs it.
 fn connect(data: &Path) -> anyhow::Result<AdminClient> {
-    let mut operator = AdminClient::connect(data)?;
+    let mut admin_client = AdminClient::connect(data)?;
     // Prompt if the key was locked. Any other node accepts the phrase too, but there only a terminal is asked, so that
     // a script's input is not consumed.
-    let prompts = identity::is_key_locked(data) || (!identity::has_cluster_key(data) && io::stdin().is_terminal());
-    if prompts {
-        operator.key_prompt = Some(|cluster| Ok(key::ask(cluster)?));
+    let should_prompt =
+        identity::is_key_locked(data) || (!identity::has_cluster_key(data) && io::stdin().is_terminal());
+    if should_prompt {
+        admin_client.key_prompt = Some(|cluster| Ok(key::ask(cluster)?));
     }
-    Ok(operator)
+    Ok(admin_client)
 }
 
 /// Resolves a name or an id prefix to a node.
-async fn find_node(operator: &AdminClient, which: &NodeSelector) -> anyhow::Result<NodeId> {
-    if let Some(node) = which.full_id() {
+async fn find_node(admin_client: &AdminClient, selector: &NodeSelector) -> anyhow::Result<NodeId> {
+    if let Some(node) = selector.full_id() {
         return Ok(node);
     }
-    Ok(which.find(&operator.members().await?)?)
+    Ok(selector.find(&admin_client.members().await?)?)
 }
 
 #[cfg(test)]

@@ -1,8 +1,11 @@
 //! The commands `potluck join` and `potluck found`: their flags, the first backup and the final summary.
 //!
 //! The wizard's logic is in `operations/setup.rs`. The submodules hold its two front ends (`terminal_prompter` and
-//! `web_prompter`), the related commands `invite`, `leave` and `recover`, and the web UI's actions. The *sheet* is the
-//! paper with the vault's recovery phrase ("the words"). To *lock* a vault is to remove that phrase from this computer.
+//! `web_prompter`), the related commands `invite`, `leave` and `recover`, and the web UI's actions.
+//!
+//! The *sheet* is the paper with the vault's recovery phrase, which help texts call "the words". To *lock* a vault is
+//! to remove that phrase from this computer. The *cluster key* is a second phrase, with which the founder administers
+//! the cluster.
 
 mod actions;
 mod invite;
@@ -19,8 +22,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use potluck_engine::dates::parse_time_of_day;
-use potluck_engine::human::short_id;
+use potluck_engine::dates::time_of_day;
+use potluck_engine::human::short;
 use potluck_engine::local::home::{VaultFolder, expanded};
 use potluck_engine::nightly::{AgentSettings, waits_for_first_friend};
 use potluck_engine::{ExitCode, human};
@@ -48,9 +51,9 @@ use super::terminal::screen::Screen;
 use super::terminal::table::Table;
 use super::terminal::{passphrase, prompt};
 use super::vault::print_lockout;
-use crate::operations::setup;
-use crate::operations::setup::{SetupMode, SetupOptions, SetupOutcome};
+use crate::operations::setup::{self, SetupMode, SetupOptions, SetupOutcome};
 use crate::system::host::Passphrase;
+use crate::system::join::JoinOutcome;
 use crate::system::node::default_data_dir;
 
 #[derive(Debug, Args)]
@@ -74,7 +77,7 @@ pub(super) struct JoinArgs {
 stop at any point, and run the same command again.")]
 pub(super) struct SetupArgs {
     /// Disk space to give, e.g. 500GB, or none. Default: a quarter of what is free
-    #[arg(long, value_name = "SIZE", value_parser = space)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_space)]
     space: Option<ByteSize>,
     /// Give the space on the disk of this folder; may be repeated. Default: on the system's disk
     #[arg(long, value_name = "DIR")]
@@ -89,7 +92,7 @@ pub(super) struct SetupArgs {
     #[arg(long, conflicts_with_all = ["folder", "time"])]
     no_folders: bool,
     /// When the nightly backup starts. Default: 03:00
-    #[arg(long, value_name = "HH:MM", value_parser = parse_time_of_day)]
+    #[arg(long, value_name = "HH:MM", value_parser = time_of_day)]
     time: Option<(u8, u8)>,
     /// Do not protect the vault's key on this machine with a passphrase
     #[arg(long, conflicts_with_all = ["passphrase_file", "passphrase_command"])]
@@ -140,24 +143,30 @@ pub(super) struct SetupArgs {
 
 /// Makes the local node's data directory the default for all `potluck node` commands, except those that create a node.
 pub(super) fn with_own_node(command: clap::Command) -> clap::Command {
-    fn with(command: clap::Command, data: &'static OsStr) -> clap::Command {
-        if ["init", "join"].contains(&command.get_name()) {
-            return command;
-        }
-        let is_data = |argument: &clap::Arg| matches!(argument.get_id().as_str(), "data" | "path");
-        let command = command.mut_subcommands(|inner| with(inner, data));
-        command.mut_args(
-            |argument| if is_data(&argument) { argument.required(false).default_value(data) } else { argument },
-        )
-    }
     match default_data_dir() {
-        // clap keeps its defaults for the life of the process.
-        Some(data) => command.mut_subcommand("node", |node| with(node, Box::leak(data.into_boxed_path()).as_os_str())),
+        Some(data_dir) => {
+            // The path is leaked, because clap keeps its defaults for the life of the process.
+            let data_dir = Box::leak(data_dir.into_boxed_path()).as_os_str();
+            command.mut_subcommand("node", |node_command| with_default_data_dir(node_command, data_dir))
+        }
         None => command,
     }
 }
 
-fn space(text: &str) -> Result<ByteSize, String> {
+/// Sets `data_dir` as the default of the arguments `data` and `path`, in `command` and all its subcommands.
+fn with_default_data_dir(command: clap::Command, data_dir: &'static OsStr) -> clap::Command {
+    let creates_node = ["init", "join"].contains(&command.get_name());
+    if creates_node {
+        return command;
+    }
+    command.mut_subcommands(|subcommand| with_default_data_dir(subcommand, data_dir)).mut_args(|argument| {
+        let names_data_dir = matches!(argument.get_id().as_str(), "data" | "path");
+        if names_data_dir { argument.required(false).default_value(data_dir) } else { argument }
+    })
+}
+
+/// Parses a size, or `none` for zero.
+fn parse_space(text: &str) -> Result<ByteSize, String> {
     if text.eq_ignore_ascii_case("none") {
         Ok(ByteSize(0))
     } else {
@@ -166,13 +175,14 @@ fn space(text: &str) -> Result<ByteSize, String> {
 }
 
 /// Reads `on` or `off`, as the node's settings do.
-fn switch(text: &str) -> Result<bool, String> {
+fn parse_switch(text: &str) -> Result<bool, String> {
     text.parse::<Switch>().map(|switch| switch == Switch::On).map_err(|why| why.to_string())
 }
 
-fn needs_terminal(yes: bool) -> Result<(), UsageError> {
+/// Fails if the wizard would ask questions, but there is no terminal. `accepts_defaults` is the flag `--yes`.
+fn require_terminal(accepts_defaults: bool) -> Result<(), UsageError> {
     let why = "there is no terminal for the questions: add --yes and --sheet FILE. Nothing was changed";
-    if yes || std::io::stdin().is_terminal() { Ok(()) } else { Err(UsageError(why.into())) }
+    if accepts_defaults || std::io::stdin().is_terminal() { Ok(()) } else { Err(UsageError(why.into())) }
 }
 
 /// Reads the file that `--cluster-key` names.
@@ -182,9 +192,10 @@ fn read_cluster_key(file: Option<&Path>) -> anyhow::Result<Option<Zeroizing<Stri
     Ok(Some(text))
 }
 
+/// Runs `potluck join`.
 pub(super) async fn join(context: &CommandContext<'_>, args: JoinArgs) -> anyhow::Result<ExitCode> {
-    let JoinArgs { token, new_key, cluster_key, setup } = args;
-    let way = if !token.is_empty() {
+    let JoinArgs { token, new_key, cluster_key, setup: setup_args } = args;
+    let mode = if !token.is_empty() {
         SetupMode::of_token(&prompt::token(&token)?)?
     } else if new_key {
         SetupMode::NewKey
@@ -193,31 +204,37 @@ pub(super) async fn join(context: &CommandContext<'_>, args: JoinArgs) -> anyhow
     };
     let setup_options = SetupOptions {
         cluster_key: read_cluster_key(cluster_key.as_deref())?,
-        ..setup.setup_options(&context.options)
+        ..setup_args.setup_options(&context.options)
     };
-    Box::pin(set_up(context, &setup, way, &setup_options)).await
+    Box::pin(run_terminal_wizard(context, &setup_args, mode, &setup_options)).await
 }
 
-pub(super) async fn found(context: &CommandContext<'_>, setup: SetupArgs) -> anyhow::Result<ExitCode> {
-    Box::pin(set_up(context, &setup, SetupMode::FoundCluster, &setup.setup_options(&context.options))).await
+/// Runs `potluck found`, which starts a new cluster.
+pub(super) async fn found(context: &CommandContext<'_>, args: SetupArgs) -> anyhow::Result<ExitCode> {
+    let setup_options = args.setup_options(&context.options);
+    Box::pin(run_terminal_wizard(context, &args, SetupMode::FoundCluster, &setup_options)).await
 }
 
-/// Runs the wizard at the terminal in the mode `way`, then the first backup, and opens the web UI unless `--yes` is
-/// set.
-async fn set_up(
+/// Runs the wizard and then the first backup. Finally opens the web UI, unless `--yes` is set.
+async fn run_terminal_wizard(
     context: &CommandContext<'_>,
     args: &SetupArgs,
-    way: SetupMode,
+    mode: SetupMode,
     setup_options: &SetupOptions,
 ) -> anyhow::Result<ExitCode> {
-    needs_terminal(args.yes)?;
-    let words = context.options.words.as_deref();
-    let sheet = args.sheet.as_deref();
-    let writes_key = args.lock || (args.yes && !args.no_lock);
-    let prompter =
-        TerminalPrompter { context, yes: args.yes, words, sheet, writes_key, no_passphrase: args.no_passphrase };
-    let outcome = Box::pin(setup::set_up(host_context(context), &prompter, way, setup_options)).await?;
-    if let Some(file) = sheet
+    require_terminal(args.yes)?;
+    let prompter = TerminalPrompter {
+        context,
+        accepts_defaults: args.yes,
+        phrase_file: context.options.words.as_deref(),
+        sheet_file: args.sheet.as_deref(),
+        // Locking also takes a founder's cluster key off this computer, so the key needs a file of its own. With
+        // `--yes`, locking is the default.
+        writes_cluster_key: args.lock || (args.yes && !args.no_lock),
+        no_passphrase: args.no_passphrase,
+    };
+    let outcome = Box::pin(setup::set_up(host_context(context), &prompter, mode, setup_options)).await?;
+    if let Some(file) = &args.sheet
         && !file.exists()
     {
         context.screen.note(format!(
@@ -225,58 +242,84 @@ async fn set_up(
             human::path(file)
         ));
     }
-    let code = finish_setup(context, &outcome, !args.no_backup).await?;
+    let first_run = if args.no_backup { FirstRun::LeaveToAgent } else { FirstRun::Wait };
+    let exit_code = finish_setup(context, &outcome, first_run).await?;
     if !args.yes
         && let Ok(address) = open::page_address(context)
     {
         crate::os::browse(&address);
     }
-    Ok(code)
+    Ok(exit_code)
 }
 
-/// Prints the summary of a setup. If `waits` is set, also runs the first backup or follows the recovery.
+/// Whether the command waits for the first backup or, after a recovery was set up, for the restored files.
+#[derive(Clone, Copy, PartialEq)]
+enum FirstRun {
+    Wait,
+    LeaveToAgent,
+}
+
+/// Runs the first backup, prints the summary of the setup, and follows a recovery, as far as each of them applies.
 async fn finish_setup(
     context: &CommandContext<'_>,
     outcome: &SetupOutcome<'_>,
-    waits: bool,
+    first_run: FirstRun,
 ) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
-    let SetupOutcome { join, joined, recovers, began_ms, locked_out, .. } = outcome;
-    let mut code = ExitCode::Success;
-    if waits_for_first_friend(&join.vault) {
+    let vault = &outcome.join.vault;
+    let is_recovery = outcome.recovers;
+    let mut exit_code = ExitCode::Success;
+    if waits_for_first_friend(vault) {
         screen.remark("\nYour backups begin when the first friend has joined.")?;
-    } else if waits
-        && !recovers
-        && let Some(profile) = &joined.profile
+    } else if first_run == FirstRun::Wait
+        && !is_recovery
+        && let Some(profile) = &outcome.joined.profile
     {
-        screen.remark("\nBacking up now. If you stop it with Ctrl-C, the next night goes on from there.")?;
-        code = Box::pin(run_outside_agent(profile, std::time::Duration::ZERO, &[], &CommonOptions::default(), screen))
-            .await?;
+        exit_code = run_first_backup(screen, profile).await?;
     }
+
     print_summary(screen, outcome)?;
+    print_advice(screen, &outcome.joined);
+    if !matches!(exit_code, ExitCode::Success | ExitCode::LeftOut) {
+        screen.warn("the machine is set up, but this backup is not complete: see above. 'potluck join' tries again");
+    }
+    // This report exists if the setup has revoked a stolen computer.
+    if let Some(lockout_report) = &outcome.locked_out {
+        exit_code = exit_code.max(print_lockout(screen, vault, lockout_report)?);
+    }
+    if is_recovery && first_run == FirstRun::Wait {
+        exit_code = exit_code.max(recover::follow_progress(context, vault, outcome.began_ms).await?);
+    }
+    Ok(exit_code)
+}
+
+/// Runs the nightly `profile` once, in this process.
+async fn run_first_backup(screen: &Screen, profile: &Path) -> anyhow::Result<ExitCode> {
+    screen.remark("\nBacking up now. If you stop it with Ctrl-C, the next night goes on from there.")?;
+    let retry_time = std::time::Duration::ZERO;
+    let missing_disks = [];
+    Box::pin(run_outside_agent(profile, retry_time, &missing_disks, &CommonOptions::default(), screen)).await
+}
+
+/// Prints what the user should still do or know after the setup.
+fn print_advice(screen: &Screen, join_outcome: &JoinOutcome) {
     if let Some(advice) = crate::os::lacks_disk_access() {
         screen.warn(advice);
     }
-    if joined.about.as_ref().is_some_and(setup::could_add_second_entry) {
+    let could_be_second_public_node = join_outcome.about.as_ref().is_some_and(setup::could_add_second_entry);
+    if could_be_second_public_node {
         screen.note(
-            "only one machine can be reached from outside, so all depend on it. 'potluck join --port-mapping' asks your \
+"only one machine can be reached from outside, so all depend on it. 'potluck join --port-mapping' asks your \
              router to open a second way in, and 'potluck node doctor' says how to do it by hand",
-        );
+);
     }
-    if let Some(former) = &joined.former_latest {
+    if let Some(previous_snapshot) = &join_outcome.former_latest {
         screen.warn(format!(
-            "from this machine's first backup on, 'latest' means that. To get the files from before back: potluck restore {} \
+"from this machine's first backup on, 'latest' means that. To get the files from before back: potluck restore {} \
              --target restored",
-            short_id(&former.id)
-        ));
+short(&previous_snapshot.id)
+));
     }
-    if !matches!(code, ExitCode::Success | ExitCode::LeftOut) {
-        screen.warn("the machine is set up, but this backup is not complete: see above. 'potluck join' tries again");
-    }
-    if let Some(out) = locked_out {
-        code = code.max(print_lockout(screen, &join.vault, out)?);
-    }
-    Ok(if *recovers && waits { code.max(recover::watch(context, &join.vault, *began_ms).await?) } else { code })
 }
 
 /// Asks for a vault's passphrase. Returns `None` if there is no way to ask.
@@ -288,6 +331,7 @@ fn passphrase_if_any(context: &CommandContext<'_>, vault: &VaultFolder) -> anyho
 }
 
 impl SetupArgs {
+    /// Converts the flags into the wizard's options.
     fn setup_options(&self, options: &CommonOptions) -> SetupOptions {
         let Self { name, advertise, port_mapping, dht, listen, http, .. } = self;
         let limit = &options.limit_upload.map(|limit| limit.to_string());
@@ -312,7 +356,7 @@ impl SetupArgs {
             data: self.data.clone(),
             no_service: self.no_service,
             lock: (self.lock || self.no_lock).then_some(self.lock),
-            searches_dht: dht.as_deref().and_then(|typed| switch(typed).ok()),
+            searches_dht: dht.as_deref().and_then(|text| parse_switch(text).ok()),
             has_phrase: options.words.is_some(),
             writes_sheet: self.sheet.is_some(),
             recovery: Default::default(),
@@ -322,77 +366,121 @@ impl SetupArgs {
 }
 
 /// Returns the URL of the node's status page, if it has one.
-fn status_page_url(about: &NodeInfo) -> Option<String> {
-    let local = |at: SocketAddr| if at.ip().is_unspecified() { (Ipv4Addr::LOCALHOST, at.port()).into() } else { at };
-    about.http.map(|address| format!("http://{}/", local(address)))
+fn status_page_url(node_info: &NodeInfo) -> Option<String> {
+    let mut address = node_info.http?;
+    if address.ip().is_unspecified() {
+        address = SocketAddr::from((Ipv4Addr::LOCALHOST, address.port()));
+    }
+    Some(format!("http://{address}/"))
 }
 
-fn print_summary(
-    screen: &Screen,
-    SetupOutcome { join, join_options: answers, joined, .. }: &SetupOutcome<'_>,
-) -> anyhow::Result<()> {
-    let node = &join.node;
-    let vault = &join.vault;
-    let about = joined.about.as_ref();
+/// Prints the state of the node, the vault and the nightly backup, as a table or as JSON.
+fn print_summary(screen: &Screen, outcome: &SetupOutcome<'_>) -> anyhow::Result<()> {
+    let vault = &outcome.join.vault;
     let has_passphrase = vault.needs_passphrase()? == Some(true);
-    let AgentSettings { time: (hour, minute), every, thin, .. } = joined.settings;
-    let time = joined.profile.as_ref().map(|_| format!("{hour:02}:{minute:02}"));
+    let summary = SetupSummary { outcome, vault, node_info: outcome.joined.about.as_ref(), has_passphrase };
     if screen.json {
-        return Ok(screen.object(&json!({
-            "cluster": vault.settings()?.cluster.to_string(), "name": vault.name(), "space": answers.space.0,
-            "service": about.is_some() && node.is_service(),
-            "folders": answers.folders.iter().map(|path| path.to_string_lossy()).collect::<Vec<_>>(),
-            "nightly": time, "passphrase": has_passphrase, "page": about.and_then(status_page_url),
-        }))?);
+        return Ok(screen.object(&summary.to_json()?)?);
     }
 
-    let folders = answers.folders.iter().map(|path| human::path(path)).collect::<Vec<_>>().join(", ");
-    let mut table = Table::new(0, &[]);
-    let stays = node.is_service() || node.is_in_container();
-    let life = if stays { "starts with the machine" } else { "runs only until the machine stops" };
-    match about {
-        Some(_) => table.labelled_row("node", format!("gives {}, and {life}", answers.space)),
-        None => table.labelled_row(
-            "space",
-            "this computer gives none. To give some, run 'potluck join TOKEN' with an invitation",
-        ),
+    screen.remark(format!("\n{}\n", summary.to_table()?.render(screen)))?;
+    let is_founder = summary.node_info.is_some_and(NodeInfo::is_founding_node);
+    let invite_hint = if is_founder { "'potluck invite NAME' makes a token for a friend. " } else { "" };
+    Ok(screen.remark(format!(
+        "{invite_hint}'potluck status' says whether your data is safe.\n'potluck open' shows your own page, and \
+         'potluck notify' sets up how you hear of trouble."
+    ))?)
+}
+
+/// The facts that are shown at the end of a setup.
+struct SetupSummary<'a> {
+    outcome: &'a SetupOutcome<'a>,
+    vault: &'a VaultFolder,
+    /// The local node's state, or `None` if this computer has no node.
+    node_info: Option<&'a NodeInfo>,
+    has_passphrase: bool,
+}
+
+impl SetupSummary<'_> {
+    fn to_json(&self) -> anyhow::Result<serde_json::Value> {
+        let options = &self.outcome.join_options;
+        Ok(json!({
+            "cluster": self.vault.profile()?.cluster.to_string(),
+            "name": self.vault.name(),
+            "space": options.space.0,
+            "service": self.node_info.is_some() && self.outcome.join.node.is_service(),
+            "folders": options.folders.iter().map(|path| path.to_string_lossy()).collect::<Vec<_>>(),
+            "nightly": self.backup_time(),
+            "passphrase": self.has_passphrase,
+            "page": self.node_info.and_then(status_page_url),
+        }))
     }
-    let key_state = if has_passphrase {
-        "with a passphrase"
-    } else if vault.is_locked_without_passphrase()? {
-        "locked: its words are on your paper alone"
-    } else if vault.backs_up_itself()? {
-        "by a code: its words are not on this computer"
-    } else {
-        "without a passphrase, and not locked ('potluck vault lock')"
-    };
-    table.labelled_row("vault", format!("{}, {key_state}", vault.name()));
-    table.labelled_row(
-        "backup",
-        match time {
-            None => "none at night".into(),
-            _ if every != AgentSettings::default().every => format!("{folders}, every {}", Span(every)),
-            Some(time) => format!("{folders}, every night at {time}"),
-        },
-    );
-    let retention = if has_passphrase {
-        "all stay, as the night's key may not delete"
-    } else if !vault.can_prune_unattended()? {
-        "all stay until another of your computers gives notice, as this one's key may not delete"
-    } else if thin {
-        "are thinned out ('potluck agent set')"
-    } else {
-        "all stay, until 'potluck agent set --thin on' or a notice"
-    };
-    table.labelled_row("old backups", retention);
-    if let Some(url) = about.and_then(status_page_url) {
-        table.labelled_row("node's page", url);
+
+    fn to_table(&self) -> anyhow::Result<Table> {
+        let mut table = Table::new(0, &[]);
+        if self.node_info.is_some() {
+            table.labelled_row("node", self.describe_node());
+        } else {
+            let advice = "this computer gives none. To give some, run 'potluck join TOKEN' with an invitation";
+            table.labelled_row("space", advice);
+        }
+        table.labelled_row("vault", format!("{}, {}", self.vault.name(), self.describe_key_protection()?));
+        table.labelled_row("backup", self.describe_schedule());
+        table.labelled_row("old backups", self.describe_retention()?);
+        if let Some(url) = self.node_info.and_then(status_page_url) {
+            table.labelled_row("node's page", url);
+        }
+        Ok(table)
     }
-    screen.remark(format!("\n{}\n", table.render(screen)))?;
-    let next = if about.is_some_and(NodeInfo::is_founding_node) {
-        "'potluck invite NAME' makes a token for a friend. "
-    } else {
-        ""
-    };
-    Ok(screen.remark(format!("{next}'potluck status' says whether your data is safe.\n'potluck open' shows your own page, and 'potluck notify' sets up how you hear of trouble."))?)
+
+    /// Returns the time of day of the nightly backup, or `None` if there is no such backup.
+    fn backup_time(&self) -> Option<String> {
+        let JoinOutcome { profile, settings, .. } = &self.outcome.joined;
+        let (hour, minute) = settings.time;
+        profile.is_some().then(|| format!("{hour:02}:{minute:02}"))
+    }
+
+    fn describe_node(&self) -> String {
+        let node = &self.outcome.join.node;
+        let starts_at_boot = node.is_service() || node.is_in_container();
+        let lifetime = if starts_at_boot { "starts with the machine" } else { "runs only until the machine stops" };
+        format!("gives {}, and {lifetime}", self.outcome.join_options.space)
+    }
+
+    fn describe_key_protection(&self) -> anyhow::Result<&'static str> {
+        Ok(if self.has_passphrase {
+            "with a passphrase"
+        } else if self.vault.is_locked_without_passphrase()? {
+            "locked: its words are on your paper alone"
+        } else if self.vault.backs_up_itself()? {
+            // Such a computer was added with a code from another one, and so has never had the recovery phrase.
+            "by a code: its words are not on this computer"
+        } else {
+            "without a passphrase, and not locked ('potluck vault lock')"
+        })
+    }
+
+    fn describe_schedule(&self) -> String {
+        let Some(time) = self.backup_time() else { return "none at night".into() };
+        let folders = Vec::from_iter(self.outcome.join_options.folders.iter().map(|path| human::path(path))).join(", ");
+        let interval = self.outcome.joined.settings.every;
+        if interval == AgentSettings::default().every {
+            format!("{folders}, every night at {time}")
+        } else {
+            format!("{folders}, every {}", Span(interval))
+        }
+    }
+
+    fn describe_retention(&self) -> anyhow::Result<&'static str> {
+        let is_retention_enabled = self.outcome.joined.settings.thin;
+        Ok(if self.has_passphrase {
+            "all stay, as the night's key may not delete"
+        } else if !self.vault.can_prune_unattended()? {
+            "all stay until another of your computers gives notice, as this one's key may not delete"
+        } else if is_retention_enabled {
+            "are thinned out ('potluck agent set')"
+        } else {
+            "all stay, until 'potluck agent set --thin on' or a notice"
+        })
+    }
 }

@@ -1,7 +1,8 @@
 //! The web UI's API: every call that its scripts can make, and the handlers. `web/types.d.ts` has the response types.
 //!
 //! A *source* is a snapshot or the vault's live files, and a *key* (as `HexPath`) is a path within one. A *copy* is a
-//! replica of the vault in a local folder. An *action* is a sequence of forms that a child process runs.
+//! replica of the vault in a local folder. An *action* is a sequence of forms that a child process runs. A *gap* is a
+//! file that a backup should have but lacks.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,6 +19,7 @@ use potluck_engine::local::home::{VaultFolder, expanded};
 use potluck_engine::message::Message;
 use potluck_engine::nightly::{AgentSettings, mask_password};
 use potluck_engine::session::Session;
+use potluck_engine::tasks::browse::SearchQuery;
 use potluck_engine::tasks::storage::space_breakdown;
 use potluck_engine::vault::gaps::GapKind;
 use potluck_proto::cert::Rights;
@@ -26,6 +28,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
+use super::dialogue::ChildTarget;
 use super::ui_session::{FileTicket, HexPath, SnapshotItem, UiSession};
 use super::{browse, dialogue, folders, restore, storage, thumbnail};
 use crate::explain;
@@ -40,26 +43,30 @@ use crate::system::{copies, now_ms};
 #[derive(Deserialize)]
 #[serde(tag = "call", rename_all = "kebab-case", deny_unknown_fields)]
 pub(super) enum ApiCall {
-    /// Polls the setup wizard or a running action. `answer` has a question's number and its answer; `anew` restarts the
-    /// dialogue.
+    /// Polls the setup wizard or a running action. `answer` has a question's number and its answer.
     #[serde(rename = "guide")]
     PollDialogue {
         answer: Option<(u64, Value)>,
-        anew: bool,
+        #[serde(rename = "anew")]
+        restart: bool,
     },
     /// Lists the nodes with their public addresses.
     #[serde(rename = "doors")]
     NodeAddresses,
-    /// Tests whether the local node is reachable. If `deputy` names a node, first gives it the right to invite, which
-    /// may need the words of the cluster `key`.
-    Reach {
-        deputy: Option<String>,
-        key: String,
+    /// Tests whether the local node is reachable. If `delegate_id` names a node, first gives it the right to invite,
+    /// which may need the `cluster_key`.
+    #[serde(rename = "reach")]
+    TestReachability {
+        #[serde(rename = "deputy")]
+        delegate_id: Option<String>,
+        #[serde(rename = "key")]
+        cluster_key: String,
     },
     /// Starts an action. `cli/setup/actions.rs` defines the request.
     #[serde(rename = "errand")]
     StartAction {
-        errand: Value,
+        #[serde(rename = "errand")]
+        request: Value,
     },
     /// Hides a problem from the overview.
     Dismiss {
@@ -68,7 +75,8 @@ pub(super) enum ApiCall {
     /// Lists the disks that can hold a copy.
     Disks,
     /// Lists the largest entries of `folder`, or else the size of each computer's backup.
-    Storage {
+    #[serde(rename = "storage")]
+    LargestEntries {
         folder: Option<SnapshotItem>,
     },
     /// Reports how much of the quota goes to live files, old versions and deleted data.
@@ -89,16 +97,20 @@ pub(super) enum ApiCall {
         path: String,
     },
     /// Adds an excluded path or a symlink's target to the nightly backup.
-    KeepTargets {
+    #[serde(rename = "keep-targets")]
+    IncludePath {
         path: PathBuf,
     },
     /// Saves whether this computer needs no backups, and whether other members are notified if its backups stop.
-    Choose {
+    #[serde(rename = "choose")]
+    SaveUserChoices {
         restores_only: Option<bool>,
-        tells_club: Option<bool>,
+        #[serde(rename = "tells_club")]
+        notifies_members: Option<bool>,
     },
     /// Registers a copy in `folder` if `keep` is set, and otherwise forgets it.
-    Copy {
+    #[serde(rename = "copy")]
+    RegisterCopy {
         folder: PathBuf,
         keep: bool,
     },
@@ -109,9 +121,10 @@ pub(super) enum ApiCall {
         key: Option<HexPath>,
         after: Option<HexPath>,
     },
-    /// Searches the folder `below` for file names that contain `part`. With `deleted`, finds only deleted files.
+    /// Searches the folder `below` for file names that contain `name_part`. With `deleted`, finds only deleted files.
     Search {
-        part: String,
+        #[serde(rename = "part")]
+        name_part: String,
         below: HexPath,
         deleted: bool,
     },
@@ -122,7 +135,8 @@ pub(super) enum ApiCall {
         item: SnapshotItem,
     },
     /// Returns the URL from which the browser can fetch some files.
-    Ticket(FileTicket),
+    #[serde(rename = "ticket")]
+    IssueDownloadUrl(FileTicket),
     /// Returns whether restoring `items` would meet different local files.
     HasConflict {
         items: Vec<SnapshotItem>,
@@ -144,7 +158,8 @@ pub(super) enum ApiCall {
         path: Option<PathBuf>,
     },
     /// Measures a local folder.
-    Size {
+    #[serde(rename = "size")]
+    FolderSize {
         path: PathBuf,
     },
     Settings,
@@ -168,81 +183,62 @@ pub(super) enum ApiCall {
 /// Executes an API call for a logged-in session.
 pub(super) async fn handle(ui_session: Arc<UiSession>, call: ApiCall) -> anyhow::Result<Response> {
     let vault = &ui_session.vault;
-    let folder = AgentFolder::of(&ui_session.home);
+    let agent_folder = AgentFolder::of(&ui_session.home);
     let value = match call {
-        ApiCall::PollDialogue { answer, anew } => {
-            dialogue::poll(&mut *ui_session.dialogue.lock().await, (&ui_session.program, vault), answer, anew).await?
+        // The setup and the actions
+        ApiCall::PollDialogue { answer, restart } => {
+            dialogue::poll(&mut *ui_session.dialogue.lock().await, child_target(&ui_session), answer, restart).await?
+        }
+        ApiCall::StartAction { request } => {
+            let mut running_dialogue = ui_session.dialogue.lock().await;
+            json!(dialogue::begin_action(&mut running_dialogue, child_target(&ui_session), &request).await?)
         }
         ApiCall::NodeAddresses => node_addresses(vault)?,
-        ApiCall::Reach { deputy, key } => {
-            let deputy = deputy.map(|id| format!("--deputy={id}"));
-            dialogue::run(
-                (&ui_session.program, vault),
-                &Vec::from_iter(["agent", "reach"].into_iter().chain(deputy.as_deref())),
-                &Zeroizing::new(key),
-            )
-            .await?
+        ApiCall::TestReachability { delegate_id, cluster_key } => {
+            test_reachability(&ui_session, delegate_id, cluster_key.into()).await?
         }
-        ApiCall::StartAction { errand } => {
-            json!(
-                dialogue::begin_action(&mut *ui_session.dialogue.lock().await, (&ui_session.program, vault), &errand)
-                    .await?
-            )
-        }
+
+        // The overview and the storage view
+        ApiCall::Status => status(&ui_session).await?,
+        ApiCall::Activity => json!(AgentReport::of(vault, now_ms())?.map(|report| report.to_json())),
         ApiCall::Dismiss { token } => json!(Dismissals::add(vault, &token, now_ms())?),
-        ApiCall::Disks => {
-            let own = vault.clone();
-            json!(tokio::task::spawn_blocking(move || copies::disks(Some(&own))).await?)
+        ApiCall::BackUp => json!(agent_folder.request_backup(vault)?),
+        ApiCall::Pause { minutes } => pause(&agent_folder, minutes)?,
+        ApiCall::AcceptGap { kind, path } => {
+            json!(UserChoices::change(vault, |choices| _ = choices.accepted.insert((kind, path)))?)
         }
-        ApiCall::Storage { folder } => json!(storage::level(&*ui_session.open(folder.is_none()).await?, folder).await?),
+        ApiCall::IncludePath { path } => include_path(vault, &agent_folder, path).await?,
+        ApiCall::Disks => {
+            let vault = vault.clone();
+            json!(tokio::task::spawn_blocking(move || copies::disks(Some(&vault))).await?)
+        }
+        ApiCall::RegisterCopy { folder, keep } => {
+            let vault = vault.clone();
+            tokio::task::spawn_blocking(move || choose_copy(&vault, &folder, keep)).await??
+        }
+        ApiCall::LargestEntries { folder } => {
+            let is_top_level = folder.is_none();
+            let opened =
+                if is_top_level { ui_session.open_refreshed().await? } else { ui_session.open_cached().await? };
+            json!(storage::list_level(&opened, folder).await?)
+        }
         ApiCall::QuotaUsage => {
-            let opened = ui_session.open(false).await?;
+            let opened = ui_session.open_cached().await?;
             json!(Box::pin(space_breakdown(&opened.session, opened.sources())).await?)
         }
-        ApiCall::Activity => json!(AgentReport::of(vault, now_ms())?.map(|report| report.to_json())),
-        ApiCall::Status => verdict(&ui_session).await?,
-        ApiCall::BackUp => json!(folder.request_backup(vault)?),
-        ApiCall::Pause { minutes } => match folder.pause(Duration::from_secs(60) * minutes.into())? {
-            (_, Some(why)) => {
-                anyhow::bail!(Message::new("The pause holds for backups, but not for repairs.", why.to_string()))
-            }
-            (until_ms, None) => json!(until_ms),
-        },
-        ApiCall::AcceptGap { kind, path } => {
-            json!(UserChoices::change(vault, |it| _ = it.accepted.insert((kind, path)))?)
-        }
-        ApiCall::KeepTargets { path } => {
-            let own = vault.clone();
-            let targets = tokio::task::spawn_blocking(move || add_link_targets(&own, &path)).await??;
-            folder
-                .request_backup(vault)
-                .map(|()| targets.iter().map(|target| potluck_engine::human::path(target)).collect())?
-        }
-        ApiCall::Choose { restores_only, tells_club } => json!(UserChoices::change(vault, |it| {
-            it.restores_only = restores_only.unwrap_or(it.restores_only);
-            it.notifies_members = tells_club.or(it.notifies_members);
-        })?),
-        ApiCall::Copy { folder, keep } => {
-            let own = vault.clone();
-            tokio::task::spawn_blocking(move || choose_copy(&own, &folder, keep)).await??
-        }
-        ApiCall::Sources => browse::sources(&*ui_session.open(true).await?),
+
+        // Browsing and restoring
+        ApiCall::Sources => browse::sources(&*ui_session.open_refreshed().await?),
         ApiCall::List { source, key, after } => {
-            browse::list(ui_session.open(false).await?.source(&source).await?, key, after).await?
+            browse::list(ui_session.open_cached().await?.source(&source).await?, key, after).await?
         }
-        ApiCall::Search { part, below, deleted } => {
-            return Ok(browse::search(ui_session.open(false).await?, ui_session.vault.clone(), part, below, deleted));
+        ApiCall::Search { name_part, below, deleted } => {
+            let query = SearchQuery { part: name_part, below: below.0, deleted };
+            return Ok(browse::search(ui_session.open_cached().await?, vault.clone(), query));
         }
-        ApiCall::Versions { item } => browse::versions(&*ui_session.open(false).await?, &item).await?,
+        ApiCall::Versions { item } => browse::versions(&*ui_session.open_cached().await?, &item).await?,
         ApiCall::Thumbnail { item } => return Ok(thumbnail::of(&ui_session, &item).await?.into_response()),
-        ApiCall::Ticket(ticket) => {
-            // Read the first byte now, because a browser does not show why a download has failed.
-            let opened = ui_session.open(false).await?;
-            let (source, _, entry) =
-                opened.find(ticket.items.first().context(Message::plain("choose a file"))?).await?;
-            source.reader.open(entry).read_at(0, 1).await?;
-            json!(ui_session.issue_ticket(ticket))
-        }
+        ApiCall::IssueDownloadUrl(ticket) => json!(issue_download_url(&ui_session, ticket).await?),
         ApiCall::HasConflict { items } => json!(Box::pin(restore::has_conflict(&ui_session, &items)).await?),
         ApiCall::StartRestore { items, replace, into } => {
             json!(restore::start(ui_session.clone(), items, replace, into)?)
@@ -254,19 +250,26 @@ pub(super) async fn handle(ui_session: Arc<UiSession>, call: ApiCall) -> anyhow:
             }
             json!(restore)
         }
+
+        // Settings and devices
         ApiCall::Folders { path } => {
             tokio::task::spawn_blocking(move || folders::list(path, ui_session.home.path())).await??
         }
-        ApiCall::Size { path } => serde_json::to_value(
+        ApiCall::FolderSize { path } => serde_json::to_value(
             tokio::task::spawn_blocking(move || folders::size(path, ui_session.home.path())).await?,
         )?,
         ApiCall::Settings => settings_json(&ui_session)?,
         ApiCall::Save { settings, selection } => {
             check_desktop_notifications(vault, &settings).await?;
-            save(&ui_session, *settings, selection).and_then(|()| settings_json(&ui_session))?
+            save(&ui_session, *settings, selection)?;
+            settings_json(&ui_session)?
         }
+        ApiCall::SaveUserChoices { restores_only, notifies_members } => json!(UserChoices::change(vault, |choices| {
+            choices.restores_only = restores_only.unwrap_or(choices.restores_only);
+            choices.notifies_members = notifies_members.or(choices.notifies_members);
+        })?),
         ApiCall::TestNotices => json!(test_notices(vault).await?),
-        ApiCall::Devices => devices(&ui_session.open(false).await?.session).await?,
+        ApiCall::Devices => devices(&ui_session.open_cached().await?.session).await?,
         ApiCall::AddDevice { name, words } => change_device(&ui_session, "add-device", &name, words.into()).await?,
         ApiCall::Revoke { name, words } => {
             change_device(&ui_session, "revoke-device", &name, words.into()).await?;
@@ -275,6 +278,49 @@ pub(super) async fn handle(ui_session: Arc<UiSession>, call: ApiCall) -> anyhow:
         }
     };
     Ok(Json(value).into_response())
+}
+
+fn child_target(ui_session: &UiSession) -> ChildTarget<'_> {
+    ChildTarget { program: &ui_session.program, vault: &ui_session.vault }
+}
+
+/// Runs `potluck agent reach` in a child process, so that the agent never uses the cluster key.
+async fn test_reachability(
+    ui_session: &UiSession,
+    delegate_id: Option<String>,
+    cluster_key: Zeroizing<String>,
+) -> anyhow::Result<Value> {
+    let delegate_flag = delegate_id.map(|id| format!("--deputy={id}"));
+    let mut args = vec!["agent", "reach"];
+    args.extend(delegate_flag.as_deref());
+    dialogue::run_to_completion(child_target(ui_session), &args, &cluster_key).await
+}
+
+/// Pauses the agent and the local node's repairs. Returns when the pause ends.
+fn pause(agent_folder: &AgentFolder, minutes: u16) -> anyhow::Result<Value> {
+    let (until_ms, node_error) = agent_folder.pause(Duration::from_secs(60) * minutes.into())?;
+    if let Some(why) = node_error {
+        anyhow::bail!(Message::new("The pause holds for backups, but not for repairs.", why.to_string()));
+    }
+    Ok(json!(until_ms))
+}
+
+/// Adds `path`, or what it links to, to the nightly backup, and starts a backup. Returns the added paths.
+async fn include_path(vault: &VaultFolder, agent_folder: &AgentFolder, path: PathBuf) -> anyhow::Result<Value> {
+    let task_vault = vault.clone();
+    let added_paths = tokio::task::spawn_blocking(move || add_link_targets(&task_vault, &path)).await??;
+    agent_folder.request_backup(vault)?;
+    Ok(added_paths.iter().map(|path| potluck_engine::human::path(path)).collect())
+}
+
+/// Returns the URL for the files of `ticket`. Reads the first byte now, because a browser does not show why a download
+/// has failed.
+async fn issue_download_url(ui_session: &UiSession, ticket: FileTicket) -> anyhow::Result<String> {
+    let opened = ui_session.open_cached().await?;
+    let first_item = ticket.items.first().context(Message::plain("choose a file"))?;
+    let (source, _, entry) = opened.find(first_item).await?;
+    source.reader.open(entry).read_at(0, 1).await?;
+    Ok(ui_session.issue_ticket(ticket))
 }
 
 /// Registers or forgets the copy in `folder`, and returns the status of all copies.
@@ -287,19 +333,22 @@ fn choose_copy(vault: &VaultFolder, folder: &Path, keeps: bool) -> anyhow::Resul
     } else {
         RegisteredCopies::forget(vault, &folder)?;
     }
-    let mut all = copies::objects(vault, now_ms());
-    for chosen in all.as_array_mut().into_iter().flatten().filter(|copy| copy["folder"].as_str() == folder.to_str()) {
+    let mut copy_statuses = copies::objects(vault, now_ms());
+    for chosen in
+        copy_statuses.as_array_mut().into_iter().flatten().filter(|copy| copy["folder"].as_str() == folder.to_str())
+    {
         chosen["beside_originals"] = copies::is_beside_originals(vault, &folder).into();
     }
-    Ok(all)
+    Ok(copy_statuses)
 }
 
 /// Runs the code of `potluck status` in a child process, so that both always agree.
-async fn verdict(ui_session: &UiSession) -> anyhow::Result<Value> {
-    let ran = dialogue::run((&ui_session.program, &ui_session.vault), &["agent", "verdict"], "").await;
-    ran.context(Message::plain("your backups cannot be opened on this computer"))
+async fn status(ui_session: &UiSession) -> anyhow::Result<Value> {
+    let result = dialogue::run_to_completion(child_target(ui_session), &["agent", "verdict"], "").await;
+    result.context(Message::plain("your backups cannot be opened on this computer"))
 }
 
+/// Sends a test notification on each configured channel, and returns a message about each attempt.
 async fn test_notices(vault: &VaultFolder) -> anyhow::Result<Vec<Message>> {
     let targets = settings(vault)?.notify;
     let results = targets.channels().into_iter().zip(potluck_notify::test(&targets).await);
@@ -312,15 +361,14 @@ async fn test_notices(vault: &VaultFolder) -> anyhow::Result<Vec<Message>> {
 /// Lists the nodes with their public addresses and their right to invite, and says whether this computer has a node.
 fn node_addresses(vault: &VaultFolder) -> anyhow::Result<Value> {
     let table = vault.known_members()?;
-    let open = BTreeMap::from_iter(table.routes().public_addresses());
+    let public_addresses = BTreeMap::from_iter(table.routes().public_addresses());
     let machines = table.members().map(|record| record.node()).map(|node| {
-        let address = open.get(&node).map(ToString::to_string);
+        let address = public_addresses.get(&node).map(ToString::to_string);
         let name = table.names().name(&node).or(table.record(&node).map(|record| record.cert.zone()));
         json!({ "id": node.short(), "name": name, "address": address, "invites": table.delegations().delegation(&node).is_some() })
     });
-    Ok(
-        json!({ "machines": Value::from_iter(machines), "has_node": crate::system::has_node(&vault.path().with_file_name("")) }),
-    )
+    let potluck_home = vault.path().with_file_name("");
+    Ok(json!({ "machines": Value::from_iter(machines), "has_node": crate::system::has_node(&potluck_home) }))
 }
 
 /// Returns the agent's settings and the backup selection, with the mail password masked.
@@ -364,9 +412,11 @@ fn save(
     }
     ensure!(!new.notify.smtp.contains(":***@"), Message::plain("type the mail server's password again"));
     potluck_notify::check(&new.notify).map_err(|why| Message::plain(format!("notices cannot go by {why}")))?;
-    if new.thin && !old.thin {
+    let enables_retention = new.thin && !old.thin;
+    if enables_retention {
         require_right_to_prune(vault)?;
     }
+    // The settings would have no effect while a timer of an earlier version starts the backups.
     refuse_timer(vault)?;
     if let Some(selection) = selection {
         selection.write(vault)?;
@@ -376,18 +426,19 @@ fn save(
 
 /// Lists the vault's devices, and says whether this computer may change them.
 async fn devices(session: &Session) -> anyhow::Result<Value> {
-    let all = session.devices().list(&Box::pin(session.state()).await?).await?;
-    let nightly = session.folder().nightly_home().vault(potluck_engine::local::home::DEFAULT_VAULT)?.device().ok();
-    let all = all.iter().map(|device| {
+    let devices = session.devices().list(&Box::pin(session.state()).await?).await?;
+    let nightly_device_id =
+        session.folder().nightly_home().vault(potluck_engine::local::home::DEFAULT_VAULT)?.device().ok();
+    let devices = devices.iter().map(|device| {
         let id = device.cert.device();
         let rights = device.cert.rights();
         json!({
-            "name": device.name, "revoked": device.revoked, "own": id == session.device() || Some(id) == nightly,
+            "name": device.name, "revoked": device.revoked, "own": id == session.device() || Some(id) == nightly_device_id,
             "writes": rights.contains(Rights::WRITE), "deletes": rights.contains(Rights::ALL), "since_ms": device.cert.issued_ms(),
         })
     });
     Ok(
-        json!({ "devices": Value::from_iter(all), "may_change": session.may_remove().is_ok(), "needs_words": !session.is_owner() }),
+        json!({ "devices": Value::from_iter(devices), "may_change": session.may_remove().is_ok(), "needs_words": !session.is_owner() }),
     )
 }
 
@@ -399,5 +450,5 @@ async fn change_device(
     name: &str,
     words: Zeroizing<String>,
 ) -> anyhow::Result<Value> {
-    dialogue::run((&ui_session.program, &ui_session.vault), &["agent", command, "--", name], &words).await
+    dialogue::run_to_completion(child_target(ui_session), &["agent", command, "--", name], &words).await
 }

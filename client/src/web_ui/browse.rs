@@ -6,10 +6,12 @@
 use std::collections::HashSet;
 use std::convert::Infallible;
 use std::ops::ControlFlow;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use axum::body::Body;
 use axum::response::Response;
+use bytes::Bytes;
 use potluck_engine::human;
 use potluck_engine::local::home::VaultFolder;
 use potluck_engine::nightly::Profile;
@@ -48,12 +50,12 @@ fn entry_json(source: &BrowseSource, key: &[u8], entry: &Entry) -> Value {
 
 /// Describes a source as JSON.
 fn source_json(session: &Session, source: &BrowseSource) -> Value {
-    let snapshot = source.snapshot.as_ref().map(|kept| &kept.snapshot);
+    let snapshot = source.snapshot.as_ref().map(|listed| &listed.snapshot);
     json!({
         "id": source.id, "time_ms": source.time_ms, "host": source.host(), "has_places": source.has_local_paths(session),
-        "own": source.is_own(), "history": source.history_index(), "computer": source.origin.as_ref().map(|it| &it.name),
-        "paths": snapshot.map(|it| human::names(&it.paths)),
-        "complete": snapshot.is_none_or(|it| it.complete), "bytes": snapshot.map(|it| it.size()),
+        "own": source.is_own(), "history": source.history(), "computer": source.origin.as_ref().map(|origin| &origin.name),
+        "paths": snapshot.map(|snapshot| human::names(&snapshot.paths)),
+        "complete": snapshot.is_none_or(|snapshot| snapshot.complete), "bytes": snapshot.map(|snapshot| snapshot.size()),
     })
 }
 
@@ -65,11 +67,11 @@ pub(super) fn sources(opened: &OpenVault) -> Value {
 /// top folder. The result's `trail` has the folders from the top down to the listed one.
 pub(super) async fn list(
     source: &BrowseSource,
-    wanted: Option<HexPath>,
+    requested_folder: Option<HexPath>,
     after: Option<HexPath>,
 ) -> anyhow::Result<Value> {
     let top = source.common_folder().await?;
-    let key = match wanted {
+    let key = match requested_folder {
         Some(HexPath(key)) if key.starts_with(&top) && source.reader.lookup(&key).await?.is_some() => key,
         _ => top.clone(),
     };
@@ -79,103 +81,123 @@ pub(super) async fn list(
         listing.resume_after(after);
     }
     while entries.len() <= PAGE_SIZE
-        && let Some(listed) = listing.next().await?
+        && let Some(child) = listing.next().await?
     {
-        let mut entry = listed.entry.unwrap_or_else(Entry::dir);
-        if listed.key.ends_with(b"/") {
+        let mut entry = child.entry.unwrap_or_else(Entry::dir);
+        if child.key.ends_with(b"/") {
             // A folder with unreadable parts is still listed, without a size.
-            entry.size = source.size_of(&listed.key).await.unwrap_or(0);
+            entry.size = source.size_of(&child.key).await.unwrap_or(0);
         }
-        entries.push(entry_json(source, &listed.key, &entry));
+        entries.push(entry_json(source, &child.key, &entry));
     }
-    let more = entries.drain(PAGE_SIZE.min(entries.len())..).count() > 0;
-    let above = std::iter::successors(Some(&key[..]), |key| (key.len() > top.len()).then(|| path::parent(key)));
-    let mut trail = Vec::from_iter(above.map(|key| entry_json(source, key, &Entry::dir())));
+    let has_more = entries.drain(PAGE_SIZE.min(entries.len())..).count() > 0;
+    let ancestors = std::iter::successors(Some(&key[..]), |key| (key.len() > top.len()).then(|| path::parent(key)));
+    let mut trail = Vec::from_iter(ancestors.map(|key| entry_json(source, key, &Entry::dir())));
     trail.reverse();
-    Ok(json!({ "trail": trail, "entries": entries, "more": more }))
+    Ok(json!({ "trail": trail, "entries": entries, "more": has_more }))
 }
 
-/// Searches the current snapshots, and then the forgotten ones. Returns `Ok(Some(error))` if a part of the current ones
-/// is unreadable.
-async fn search_all(
+/// The sending side of a search's response.
+struct HitSender<'a> {
+    opened: &'a OpenVault,
+    lines: &'a mpsc::Sender<Value>,
+    /// The history and the current path of each file that was sent.
+    sent_files: HashSet<(Option<usize>, Bytes)>,
+}
+
+impl HitSender<'_> {
+    /// Sends `hit`, unless the same file was already sent from another snapshot of its history. Breaks if the limit is
+    /// reached or the browser is gone.
+    fn send(&mut self, hit: SearchHit<'_>) -> ControlFlow<()> {
+        let mut line = entry_json(hit.source, &hit.key, &hit.entry);
+        line["deleted"] = hit.is_deleted.into();
+        let is_forgotten = self.opened.sources().iter().all(|source| source.id != hit.source.id);
+        if is_forgotten {
+            line["forgotten"] = source_json(&self.opened.session, hit.source);
+        }
+        let is_new = self.sent_files.insert((hit.source.history(), hit.source.current_key(&hit.key)));
+        let has_failed = is_new && self.lines.try_send(line).is_err();
+        if has_failed || self.is_full() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    }
+
+    fn is_full(&self) -> bool {
+        self.sent_files.len() >= MAX_HITS
+    }
+}
+
+/// Searches the current snapshots, and then the forgotten ones. If a part of the current ones is unreadable, the search
+/// goes on, and returns that error at the end.
+async fn search_snapshots(
     opened: &OpenVault,
     query: &SearchQuery,
-    mut found: impl FnMut(SearchHit<'_>) -> ControlFlow<()>,
-) -> Result<Option<SessionError>, SessionError> {
-    let mut is_enough = false;
-    let listed = |hit: SearchHit<'_>| found(hit).map_break(|()| is_enough = true);
-    let why = browse::search(opened.sources(), query, listed).await?.last_error;
-    if !is_enough && let forgotten @ [_, ..] = opened.forgotten().await? {
-        // Forgotten snapshots come last in their histories, so they only add files that no listed snapshot has.
-        browse::search(&[opened.sources(), forgotten].concat(), query, found).await?;
+    mut on_hit: impl FnMut(SearchHit<'_>) -> ControlFlow<()>,
+) -> Result<(), SessionError> {
+    let mut was_stopped = false;
+    let on_current_hit = |hit: SearchHit<'_>| on_hit(hit).map_break(|()| was_stopped = true);
+    let read_error = browse::search(opened.sources(), query, on_current_hit).await?.last_error;
+    if !was_stopped {
+        let forgotten = opened.forgotten().await?;
+        if !forgotten.is_empty() {
+            // The current snapshots are searched again, since a file counts as deleted only in comparison with them.
+            // The forgotten ones come last, so they only add files that no current snapshot has.
+            browse::search(&[opened.sources(), forgotten].concat(), query, on_hit).await?;
+        }
     }
-    Ok(why)
+    read_error.map_or(Ok(()), Err)
 }
 
-/// Searches the folder `below` for file names that contain `part`; with `deleted`, only for deleted files. Streams one
-/// line of JSON for each hit. A final line says whether the results are incomplete, and why.
-pub(super) fn search(
-    opened: Arc<OpenVault>,
-    vault: VaultFolder,
-    name_substring: String,
-    HexPath(below): HexPath,
-    only_deleted: bool,
-) -> Response {
-    let (sender, mut lines) = mpsc::channel(MAX_HITS + 1);
-    let query = SearchQuery { name_substring, below, only_deleted };
-    let searching = async move {
-        let mut sent = HashSet::new();
-        let mut found = |hit: SearchHit<'_>| {
-            let mut value = entry_json(hit.source, &hit.key, &hit.entry);
-            value["deleted"] = hit.is_deleted.into();
-            if opened.sources().iter().all(|listed| listed.id != hit.source.id) {
-                value["forgotten"] = source_json(&opened.session, hit.source);
-            }
-            // Send each file of a history only once.
-            let is_new = sent.insert((hit.source.history_index(), hit.source.current_key(&hit.key)));
-            if (is_new && sender.try_send(value).is_err()) || sent.len() >= MAX_HITS {
-                ControlFlow::Break(())
-            } else {
-                ControlFlow::Continue(())
-            }
-        };
-        let mut has_more = false;
-        let search = async {
-            if !only_deleted {
-                return search_all(&opened, &query, &mut found).await;
-            }
-            // The nightly backup reports an invalid profile.
-            let nightly = Profile::nightly(&vault).and_then(|profile| profile.folders()).unwrap_or_default();
-            // First find the files deleted since the last backup, then those that only older backups have, unless they
-            // are on the disk again.
-            has_more = deleted::since_last_backup(&opened, &nightly, &query, &mut found).await?;
-            let is_back = deleted::is_back(&opened, &nightly);
-            let mut unless_back =
-                |hit: SearchHit<'_>| if is_back(&hit) { ControlFlow::Continue(()) } else { found(hit) };
-            search_all(&opened, &query, &mut unless_back).await
-        };
-        let why = tokio::select! {
-            () = sender.closed() => return,
-            searched = search => searched.unwrap_or_else(Some),
-        };
-        let more = has_more || sent.len() >= MAX_HITS;
-        let _ =
-            sender.try_send(json!({ "end": true, "more": more, "why": why.map(|why| explain::failure(&why.into())) }));
+/// Returns the folders that the nightly backup covers. An invalid profile gives none; the backup itself reports that.
+fn nightly_folders(vault: &VaultFolder) -> Vec<PathBuf> {
+    Profile::nightly(vault).and_then(|profile| profile.folders()).unwrap_or_default()
+}
+
+/// Sends a line for each hit, and then the final line. Stops early if the browser is gone.
+async fn run_search(opened: &OpenVault, vault: &VaultFolder, query: &SearchQuery, lines: mpsc::Sender<Value>) {
+    let mut hits = HitSender { opened, lines: &lines, sent_files: HashSet::new() };
+    let mut has_more_deleted = false;
+    let find_hits = async {
+        if !query.deleted {
+            return search_snapshots(opened, query, |hit| hits.send(hit)).await;
+        }
+        // First find the files deleted since the last backup, then those that only older backups have, unless they are
+        // on the disk again.
+        let folders = nightly_folders(vault);
+        has_more_deleted = deleted::since_last_backup(opened, &folders, query, |hit| hits.send(hit)).await?;
+        let is_on_disk_again = deleted::restored_file_filter(opened, &folders);
+        let send_if_missing =
+            |hit: SearchHit<'_>| if is_on_disk_again(&hit) { ControlFlow::Continue(()) } else { hits.send(hit) };
+        search_snapshots(opened, query, send_if_missing).await
     };
+    let result = tokio::select! {
+        () = lines.closed() => return,
+        result = find_hits => result,
+    };
+    let has_more = has_more_deleted || hits.is_full();
+    let error = result.err().map(|error| explain::failure(&error.into()));
+    let _ = lines.try_send(json!({ "end": true, "more": has_more, "why": error }));
+}
+
+/// Runs a search for file names. The response streams one line of JSON for each hit. A final line says whether the
+/// results are incomplete, and why.
+pub(super) fn search(opened: Arc<OpenVault>, vault: VaultFolder, query: SearchQuery) -> Response {
+    let (sender, mut receiver) = mpsc::channel(MAX_HITS + 1);
     // A search for deleted files blocks on the local disks.
     let runtime = Handle::current();
-    tokio::task::spawn_blocking(move || runtime.block_on(searching));
+    tokio::task::spawn_blocking(move || runtime.block_on(run_search(&opened, &vault, &query, sender)));
     let lines = futures_util::stream::poll_fn(move |cx| {
-        lines.poll_recv(cx).map(|line| line.map(|line| Ok::<_, Infallible>(format!("{line}\n"))))
+        receiver.poll_recv(cx).map(|line| line.map(|line| Ok::<_, Infallible>(format!("{line}\n"))))
     });
     Response::new(Body::from_stream(lines))
 }
 
-/// Lists the versions of a file across the snapshots.
+/// Lists the versions of a file across the snapshots, and says which of them has the contents of `item`.
 pub(super) async fn versions(opened: &OpenVault, item: &SnapshotItem) -> anyhow::Result<Value> {
-    let (source, key, own) = opened.find(item).await?;
-    let (all, unread) = browse::versions(&opened.session, opened.sources(), source, &key).await;
-    let shown = all.iter().position(|version| opened.session.snapshot_list().same_content(&version.entry, &own));
-    let versions = Value::from_iter(all.iter().map(|version| entry_json(version.source, &version.key, &version.entry)));
-    Ok(json!({ "versions": versions, "shown": shown, "unread": unread }))
+    let (source, key, selected_entry) = opened.find(item).await?;
+    let (versions, unreadable) = browse::versions(&opened.session, opened.sources(), source, &key).await;
+    let selected_index = versions
+        .iter()
+        .position(|version| opened.session.snapshot_list().same_content(&version.entry, &selected_entry));
+    let versions =
+        Value::from_iter(versions.iter().map(|version| entry_json(version.source, &version.key, &version.entry)));
+    Ok(json!({ "versions": versions, "shown": selected_index, "unread": unreadable }))
 }

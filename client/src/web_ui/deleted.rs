@@ -1,10 +1,14 @@
-//! Finds files that are in this computer's last backup but no longer on its disks, for the web UI's search. Calls
-//! block. A *source* is a snapshot, and `nightly` is the list of folders that the scheduled backup covers.
+//! Finds files that are in this computer's last backup but no longer on its disks, for the web UI's search. The
+//! functions block on the local disks.
+//!
+//! A *source* is a snapshot, and a *key* is a path within it. A source's `current_key` gives the path that a file has
+//! today, which differs if a recovery has moved the files. `nightly_folders` are those that the scheduled backup
+//! covers.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::ops::ControlFlow;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use potluck_engine::local::disks;
 use potluck_engine::os::names;
@@ -19,52 +23,64 @@ use super::ui_session::OpenVault;
 /// list.
 const MAX_HITS: usize = 250;
 
-/// Passes each deleted file that matches `query` to `found`, until that breaks. Returns whether there may be more.
+/// Passes each deleted file that matches `query` to `on_hit`, until that breaks. Returns whether there may be more.
 pub(super) async fn since_last_backup(
     opened: &OpenVault,
-    nightly: &[PathBuf],
+    nightly_folders: &[PathBuf],
     query: &SearchQuery,
-    mut found: impl FnMut(SearchHit<'_>) -> ControlFlow<()>,
+    mut on_hit: impl FnMut(SearchHit<'_>) -> ControlFlow<()>,
 ) -> Result<bool, SessionError> {
-    let newest = newest_backups(&opened.session, opened.sources(), nightly);
+    let newest = newest_backups(&opened.session, opened.sources(), nightly_folders);
     let folders = Vec::from_iter(newest.iter().flat_map(folders_of));
-    let out_of_reach = disks::unavailable_paths(opened.session.folder(), &folders);
-    let is_gone = |hit: &SearchHit<'_>| {
-        let local = local_path(hit).filter(|local| !out_of_reach.iter().any(|away| local.starts_with(away)));
-        let failure = local.and_then(|local| local.symlink_metadata().err());
-        failure.is_some_and(|why| matches!(why.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory))
+    let unavailable_paths = disks::unavailable_paths(opened.session.folder(), &folders);
+    let is_missing_on_disk = |hit: &SearchHit<'_>| {
+        let Some(path) = local_path(hit) else { return false };
+        // A file on an unavailable disk cannot be checked, and does not count as deleted.
+        !is_below_any(&path, &unavailable_paths)
+            && path
+                .symlink_metadata()
+                .is_err_and(|why| matches!(why.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory))
     };
+    // The query's flag `deleted` selects files that a later backup lacks. These are the latest backups, so search all
+    // their files, and check the disk instead.
     let mut all_files = query.clone();
     all_files.only_deleted = false;
-    let mut count = 0;
-    let if_gone = |mut hit: SearchHit<'_>| {
-        if is_gone(&hit) {
+    let mut hit_count = 0;
+    let report_if_missing = |mut hit: SearchHit<'_>| {
+        if is_missing_on_disk(&hit) {
             hit.is_deleted = true;
-            count += 1;
-            found(hit)?;
+            hit_count += 1;
+            on_hit(hit)?;
         }
-        if count < MAX_HITS { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        if hit_count < MAX_HITS { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     };
     // Ignore unreadable parts here. The search of all backups follows, and reports them.
-    browse::search(&newest, &all_files, if_gone).await?;
-    Ok(count == MAX_HITS)
+    browse::search(&newest, &all_files, report_if_missing).await?;
+    Ok(hit_count == MAX_HITS)
 }
 
 /// Returns a predicate for files that the last backup lacks, but that are on the disk again, as after a restore.
-pub(super) fn is_back<'a>(opened: &'a OpenVault, nightly: &'a [PathBuf]) -> impl Fn(&SearchHit<'_>) -> bool + 'a {
-    let out_of_reach = disks::unavailable_paths(opened.session.folder(), nightly);
+pub(super) fn restored_file_filter<'a>(
+    opened: &'a OpenVault,
+    nightly_folders: &'a [PathBuf],
+) -> impl Fn(&SearchHit<'_>) -> bool + 'a {
+    let unavailable_paths = disks::unavailable_paths(opened.session.folder(), nightly_folders);
     move |hit| {
         // Never hide a hit from a forgotten (unlisted) snapshot: an erased file may still be on the disk, and the user
         // needs the hit to undo the erase.
         let is_listed = opened.sources().iter().any(|listed| listed.id == hit.source.id);
-        let is_backed_up = |local: &PathBuf| {
-            nightly.iter().any(|folder| local.starts_with(folder))
-                && !out_of_reach.iter().any(|it| local.starts_with(it))
-        };
-        is_listed
-            && hit.source.is_own()
-            && local_path(hit).filter(is_backed_up).is_some_and(|local| local.symlink_metadata().is_ok())
+        if !is_listed || !hit.source.is_own() {
+            return false;
+        }
+        let Some(path) = local_path(hit) else { return false };
+        is_below_any(&path, nightly_folders)
+            && !is_below_any(&path, &unavailable_paths)
+            && path.symlink_metadata().is_ok()
     }
+}
+
+fn is_below_any(path: &Path, folders: &[PathBuf]) -> bool {
+    folders.iter().any(|folder| path.starts_with(folder))
 }
 
 fn local_path(hit: &SearchHit<'_>) -> Option<PathBuf> {
@@ -77,15 +93,18 @@ fn folders_of(source: &BrowseSource) -> Vec<PathBuf> {
     paths.filter_map(|stored| names::local(&source.current_key(&path::file(stored).unwrap_or_default()))).collect()
 }
 
-/// Returns this computer's last backup, and the last backup of each other set of `nightly` folders. Other backups are
-/// skipped, because folders that are no longer backed up may have been deleted on purpose.
-fn newest_backups(session: &Session, sources: &[BrowseSource], nightly: &[PathBuf]) -> Vec<BrowseSource> {
-    let mut seen_paths = BTreeSet::new();
+/// Picks the backups to compare with the disk from `sources`, which are ordered newest first.
+///
+/// These are this computer's last backup, and the last backup of each other set of nightly folders. For example, after
+/// a manual backup of one folder, the nightly backup before it is picked too. Backups of other folders are skipped,
+/// because folders that are no longer backed up may have been deleted on purpose.
+fn newest_backups(session: &Session, sources: &[BrowseSource], nightly_folders: &[PathBuf]) -> Vec<BrowseSource> {
+    let mut seen_folder_sets = BTreeSet::new();
     let mut newest = Vec::new();
-    for source in sources.iter().filter(|it| it.is_own() && it.has_local_paths(session)) {
+    for source in sources.iter().filter(|source| source.is_own() && source.has_local_paths(session)) {
         let folders = folders_of(source);
-        let is_nightly = folders.iter().all(|folder| nightly.contains(folder));
-        if seen_paths.insert(folders) && (newest.is_empty() || is_nightly) {
+        let is_nightly = folders.iter().all(|folder| nightly_folders.contains(folder));
+        if seen_folder_sets.insert(folders) && (newest.is_empty() || is_nightly) {
             newest.push(source.clone());
         }
     }

@@ -1,10 +1,10 @@
-//! Runs the setup wizard or a UI action in a child process, and relays its questions and answers for the browser.
-//! An *action* is a sequence of forms, such as for inviting a friend; `errand` is the request that starts it.
+//! Runs the setup wizard or a UI action in a child process, and relays its questions and answers for the browser. An
+//! *action* is a sequence of forms, such as for inviting a friend. `run_to_completion` runs a child that asks nothing.
 //!
 //! The child waits at each question, and the browser polls for it, so a tab can be closed at any step. If the child
 //! exits, the setup can be repeated and resumes from what exists. `cli/setup/web_prompter.rs` is the child's side.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use potluck_proto::sync::Mutex;
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
-use tokio::process::{Child, ChildStdin, Command};
+use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 use tokio::task::AbortHandle;
 use zeroize::Zeroizing;
 
@@ -24,9 +24,18 @@ use crate::child::{ChildEvent, WITH_MESSAGES, for_each_event};
 use crate::system::agent_folder::AgentFolder;
 use crate::system::{WEB_UI_VARIABLE, agent};
 
-/// The maximum length of a line from the child in bytes, and the maximum number of warnings kept of each kind.
+/// The maximum length of a line from the child, in bytes.
 const LINE_LIMIT: u64 = 4 << 20;
+
+/// The most warnings that are kept. The limit applies separately to log lines and to messages worded for the web UI.
 const MAX_WARNINGS: usize = 20;
+
+/// What the child process does.
+#[derive(Clone, Copy, PartialEq)]
+enum DialogueKind {
+    SetupWizard,
+    Action,
+}
 
 /// The state of a dialogue, as the browser polls it.
 #[derive(Default, Clone, Serialize)]
@@ -64,11 +73,15 @@ impl Drop for ChildDialogue {
     }
 }
 
-/// The path of this program, and the session's vault.
-pub(super) type ChildTarget<'a> = (&'a Path, &'a VaultFolder);
+/// The program that a child process runs, and the vault on which it works.
+#[derive(Clone, Copy)]
+pub(super) struct ChildTarget<'a> {
+    pub(super) program: &'a Path,
+    pub(super) vault: &'a VaultFolder,
+}
 
-/// Builds a command that runs this program on that vault.
-pub(super) fn command((program, vault): ChildTarget<'_>, args: &[&str]) -> Command {
+/// Builds the command for a child process with these `args`.
+pub(super) fn command(ChildTarget { program, vault }: ChildTarget<'_>, args: &[&str]) -> Command {
     let mut command = Command::new(agent::executable_path(program));
     command
         .args(agent::child_options(vault))
@@ -79,24 +92,24 @@ pub(super) fn command((program, vault): ChildTarget<'_>, args: &[&str]) -> Comma
     command
 }
 
-fn piped(mut command: Command) -> std::io::Result<Child> {
+fn spawn_piped(mut command: Command) -> std::io::Result<Child> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()
 }
 
 /// Runs a command to completion with `input` on its standard input, and returns its JSON output.
-pub(super) async fn run(target: ChildTarget<'_>, args: &[&str], input: &str) -> anyhow::Result<Value> {
-    let mut process = piped(command(target, args))?;
+pub(super) async fn run_to_completion(target: ChildTarget<'_>, args: &[&str], input: &str) -> anyhow::Result<Value> {
+    let mut process = spawn_piped(command(target, args))?;
     // If the process exits without reading, its own error is the better one.
     let _ = process.stdin.take().context("no pipe")?.write_all(input.as_bytes()).await;
-    let done = process.wait_with_output().await?;
-    if !done.status.success() {
+    let output = process.wait_with_output().await?;
+    if !output.status.success() {
         let mut state = DialogueState::default();
-        for line in done.stderr.split(|byte| *byte == b'\n') {
+        for line in output.stderr.split(|byte| *byte == b'\n') {
             state.record(ChildEvent::parse(line));
         }
         bail!(state.error.or(state.warnings.pop()).unwrap_or_else(aborted_message));
     }
-    Ok(serde_json::from_slice(&done.stdout)?)
+    Ok(serde_json::from_slice(&output.stdout)?)
 }
 
 fn aborted_message() -> Message {
@@ -110,114 +123,150 @@ impl DialogueState {
             ChildEvent::Failure(error) => self.error = Some(error),
             ChildEvent::Progress(progress) => self.progress = Some(progress),
             ChildEvent::Warning(warning) => {
-                // Count plain log lines separately, so that they cannot crowd out the final messages, which say what to
-                // do.
-                let is_alike = |other: &&Message| other.plain.is_empty() == warning.plain.is_empty();
-                if self.warnings.iter().filter(is_alike).count() < MAX_WARNINGS {
+                // A log line has no wording for the web UI. Such lines are counted separately, so that they cannot
+                // crowd out the final messages, which say what to do.
+                let is_log_line = |message: &Message| message.plain.is_empty();
+                let same_kind_count =
+                    self.warnings.iter().filter(|earlier| is_log_line(earlier) == is_log_line(&warning)).count();
+                if same_kind_count < MAX_WARNINGS {
                     self.warnings.push(warning);
                 }
             }
             ChildEvent::Question(_) | ChildEvent::Other => {}
         }
     }
+
+    /// Records an event from the child's standard output. One that is no question clears the pending question, because
+    /// a command that an action runs may print its result there.
+    fn record_question(&mut self, event: ChildEvent) {
+        self.question_number += 1;
+        self.pending_question = if let ChildEvent::Question(question) = event { Some(question) } else { None };
+        self.progress = None;
+    }
+
+    /// Marks the pending question as answered, if it has this number. Returns whether it had.
+    fn accept_answer(&mut self, question_number: u64) -> bool {
+        if self.question_number != question_number || self.pending_question.take().is_none() {
+            return false;
+        }
+        if self.is_action {
+            self.warnings.clear();
+        }
+        true
+    }
+
+    /// Returns whether a new action may replace this dialogue: it has ended, or is an action that waits for an answer.
+    fn is_replaceable(&self) -> bool {
+        self.ended || (self.is_action && self.pending_question.is_some())
+    }
 }
 
 impl ChildDialogue {
-    /// Starts the child: an action if `is_action` is set, and otherwise the setup wizard.
-    fn start(target @ (_, vault): ChildTarget<'_>, is_action: bool) -> anyhow::Result<Self> {
-        if !is_action {
-            AgentFolder::beside(vault).open(&marker(vault))?;
+    /// Starts the child, and the task that reads its output.
+    fn start(target: ChildTarget<'_>, kind: DialogueKind) -> anyhow::Result<Self> {
+        if kind == DialogueKind::SetupWizard {
+            // Opening the marker creates it.
+            AgentFolder::beside(target.vault).open(&setup_marker_name(target.vault))?;
         }
-        let mut process = piped(command(target, &["agent", if is_action { "errand" } else { "guide" }]))?;
-        let pipes = process.stdin.take().zip(process.stdout.take()).zip(process.stderr.take());
-        let ((answers, questions), stderr) = pipes.context("no pipes")?;
-        let state = Arc::<Mutex<DialogueState>>::default();
-        // Start at a random number, so that an answer from a tab that shows an earlier process never matches.
-        *state.lock() =
-            DialogueState { is_action, question_number: rand::random::<u32>().into(), ..DialogueState::default() };
-        let shared = state.clone();
-        let marker = AgentFolder::beside(vault).path(&marker(vault));
-        let listen = async move {
-            let ask = |event| {
-                // A line that is no question clears the pending one. A command that an action runs may print its result
-                // here.
-                let asked = if let ChildEvent::Question(asked) = event { Some(asked) } else { None };
-                let mut state = shared.lock();
-                state.question_number += 1;
-                state.pending_question = asked;
-                state.progress = None;
-            };
-            let (.., status) = tokio::join!(
-                for_each_event(questions, LINE_LIMIT, ask),
-                for_each_event(stderr, LINE_LIMIT, |event| shared.lock().record(event)),
-                process.wait()
-            );
-            let mut state = shared.lock();
-            state.pending_question = None;
-            state.ended = true;
-            if status.is_ok_and(|status| status.success()) {
-                // A leftover marker is harmless, because it is ignored once the agent is enabled for the vault.
-                let _ = std::fs::remove_file(marker);
-            } else {
-                state.error.get_or_insert_with(aborted_message);
-            }
+        let subcommand = match kind {
+            DialogueKind::SetupWizard => "guide",
+            DialogueKind::Action => "errand",
         };
-        Ok(Self { state, answers, listener: tokio::spawn(listen).abort_handle() })
+        let mut process = spawn_piped(command(target, &["agent", subcommand]))?;
+        let answers = process.stdin.take().context("no pipes")?;
+        let stdout = process.stdout.take().context("no pipes")?;
+        let stderr = process.stderr.take().context("no pipes")?;
+        let state = Arc::new(Mutex::new(DialogueState {
+            is_action: kind == DialogueKind::Action,
+            // Start at a random number, so that an answer from a tab that shows an earlier process never matches.
+            question_number: rand::random::<u32>().into(),
+            ..DialogueState::default()
+        }));
+        let listener = tokio::spawn(listen(process, stdout, stderr, state.clone(), setup_marker_path(target.vault)));
+        Ok(Self { state, answers, listener: listener.abort_handle() })
+    }
+}
+
+/// Records the child's output in `state` until it exits. If it has succeeded, removes the file `setup_marker`.
+async fn listen(
+    mut process: Child,
+    stdout: ChildStdout,
+    stderr: ChildStderr,
+    state: Arc<Mutex<DialogueState>>,
+    setup_marker: PathBuf,
+) {
+    let (.., status) = tokio::join!(
+        for_each_event(stdout, LINE_LIMIT, |event| state.lock().record_question(event)),
+        for_each_event(stderr, LINE_LIMIT, |event| state.lock().record(event)),
+        process.wait()
+    );
+    let mut state = state.lock();
+    state.pending_question = None;
+    state.ended = true;
+    if status.is_ok_and(|status| status.success()) {
+        // A leftover marker is harmless, because it is ignored once the agent is enabled for the vault.
+        let _ = std::fs::remove_file(setup_marker);
+    } else {
+        state.error.get_or_insert_with(aborted_message);
     }
 }
 
 /// Returns the name of the marker file in the agent folder that exists while a setup in the web UI is unfinished.
-fn marker(vault: &VaultFolder) -> String {
+fn setup_marker_name(vault: &VaultFolder) -> String {
     format!("guiding-{}", vault.name())
 }
 
-/// Starts an action, replacing one that is only waiting for an answer. The child validates the request.
+fn setup_marker_path(vault: &VaultFolder) -> PathBuf {
+    AgentFolder::beside(vault).path(&setup_marker_name(vault))
+}
+
+/// Returns whether the setup wizard has yet to be run, or to be finished, for `vault`.
+fn needs_setup(vault: &VaultFolder) -> anyhow::Result<bool> {
+    let has_unfinished_setup = setup_marker_path(vault).exists();
+    if !has_unfinished_setup && vault.is_set_up() {
+        return Ok(false);
+    }
+    let is_agent_enabled = AgentSettings::read(vault)?.is_some_and(|settings| settings.enabled);
+    Ok(!is_agent_enabled)
+}
+
+/// Starts an action, replacing one that is only waiting for an answer. The child validates the `request`.
 pub(super) async fn begin_action(
     dialogue: &mut Option<ChildDialogue>,
     target: ChildTarget<'_>,
-    errand: &Value,
+    request: &Value,
 ) -> anyhow::Result<()> {
-    let state = dialogue.as_ref().map(|it| it.state.lock().clone());
-    ensure!(
-        state.is_none_or(|it| it.ended || (it.is_action && it.pending_question.is_some())),
-        Message::plain("Potluck is busy in another tab")
-    );
-    Ok(dialogue.insert(ChildDialogue::start(target, true)?).answers.write_all(format!("{errand}\n").as_bytes()).await?)
+    let may_start = dialogue.as_ref().is_none_or(|running| running.state.lock().is_replaceable());
+    ensure!(may_start, Message::plain("Potluck is busy in another tab"));
+    let action = dialogue.insert(ChildDialogue::start(target, DialogueKind::Action)?);
+    Ok(action.answers.write_all(format!("{request}\n").as_bytes()).await?)
 }
 
-/// Passes `answer` to the child if it is for the current question, and starts the setup wizard if the computer needs
-/// it. `restart` discards the running dialogue first. Returns the dialogue's state, or null if there is none.
+/// Handles one poll of the browser, and returns the dialogue's state, or null if there is no dialogue.
+///
+/// If none is running, or if `restart` discards it, the setup wizard is started as far as the computer needs it.
+/// `answer` has a question's number, and reaches the child only if that question is still pending.
 pub(super) async fn poll(
     dialogue: &mut Option<ChildDialogue>,
-    target @ (_, vault): ChildTarget<'_>,
+    target: ChildTarget<'_>,
     answer: Option<(u64, Value)>,
     restart: bool,
 ) -> anyhow::Result<Value> {
-    let is_begun = AgentFolder::beside(vault).path(&marker(vault)).exists();
-    let is_due = (is_begun || !vault.is_set_up()) && !AgentSettings::read(vault)?.is_some_and(|it| it.enabled);
+    let is_setup_needed = needs_setup(target.vault)?;
     if restart || dialogue.is_none() {
         // Drop the old child before the new one starts.
         *dialogue = None;
-        if is_due {
-            *dialogue = Some(ChildDialogue::start(target, false)?);
+        if is_setup_needed {
+            *dialogue = Some(ChildDialogue::start(target, DialogueKind::SetupWizard)?);
         }
     }
     let Some(ChildDialogue { state, answers, .. }) = dialogue else { return Ok(Value::Null) };
-    let is_awaited = |turn: u64| {
-        let mut state = state.lock();
-        let is_awaited = state.question_number == turn && state.pending_question.take().is_some();
-        if is_awaited && state.is_action {
-            state.warnings.clear();
+    if let Some((question_number, answer)) = answer {
+        let is_accepted = state.lock().accept_answer(question_number);
+        if is_accepted {
+            let line = Zeroizing::new(format!("{answer}\n"));
+            answers.write_all(line.as_bytes()).await.context(Message::plain("the set-up has ended"))?;
         }
-        is_awaited
-    };
-    if let Some((turn, answer)) = answer
-        && is_awaited(turn)
-    {
-        answers
-            .write_all(Zeroizing::new(format!("{answer}\n")).as_bytes())
-            .await
-            .context(Message::plain("the set-up has ended"))?;
     }
     Ok(json!(*state.lock()))
 }

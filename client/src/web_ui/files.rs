@@ -44,8 +44,8 @@ pub(super) fn media_type(key: &[u8]) -> Option<&'static str> {
     let extension = &key[key.iter().rposition(|byte| *byte == b'.')? + 1..];
     MEDIA_TYPES
         .iter()
-        .find(|(_, all)| all.split(' ').any(|one| one.as_bytes().eq_ignore_ascii_case(extension)))
-        .map(|it| it.0)
+        .find(|(_, extensions)| extensions.split(' ').any(|known| known.as_bytes().eq_ignore_ascii_case(extension)))
+        .map(|(media_type, _)| *media_type)
 }
 
 /// Builds the `Content-Disposition` header, with the file name percent-encoded.
@@ -55,7 +55,7 @@ fn disposition(download: bool, name: &[u8]) -> String {
 }
 
 /// Parses a `Range` header. `None` means the whole file, and an empty range is unsatisfiable.
-fn range(header: &str, size: u64) -> Option<Range<u64>> {
+fn parse_range(header: &str, size: u64) -> Option<Range<u64>> {
     Some(match header.strip_prefix("bytes=")?.split_once('-')? {
         ("", last) => size.saturating_sub(last.parse().ok()?)..size,
         (from, "") => from.parse().ok()?..size,
@@ -63,28 +63,29 @@ fn range(header: &str, size: u64) -> Option<Range<u64>> {
     })
 }
 
-/// Serves the files of `ticket`. `wanted` is the request's `Range` header.
+/// Serves the files of `ticket`. `range_header` is the request's `Range` header.
 pub(super) async fn serve(
     ui_session: Arc<UiSession>,
     ticket: FileTicket,
-    wanted: Option<&str>,
+    range_header: Option<&str>,
 ) -> anyhow::Result<Response> {
-    let opened = ui_session.open(false).await?;
+    let opened = ui_session.open_cached().await?;
     let mut found = Vec::new();
     for item in &ticket.items {
         found.push(opened.find(item).await?);
     }
     let (source, key, entry) = match &found[..] {
-        [one] if one.2.kind == EntryKind::File => one,
+        [(source, key, entry)] if entry.kind == EntryKind::File => (source, key, entry),
         _ => return zip(ui_session, found.into_iter().map(|(source, key, _)| (source.reader.clone(), key)).collect()),
     };
     let size = entry.size;
-    let kind = media_type(key).filter(|_| !ticket.download);
+    let inline_type = if ticket.download { None } else { media_type(key) };
+    let is_download = inline_type.is_none();
     let mut response = Response::builder()
-        .header(header::CONTENT_TYPE, kind.unwrap_or("application/octet-stream"))
-        .header(header::CONTENT_DISPOSITION, disposition(kind.is_none(), path::name(key)))
+        .header(header::CONTENT_TYPE, inline_type.unwrap_or("application/octet-stream"))
+        .header(header::CONTENT_DISPOSITION, disposition(is_download, path::name(key)))
         .header(header::ACCEPT_RANGES, "bytes");
-    let part = wanted.and_then(|header| range(header, size));
+    let part = range_header.and_then(|header| parse_range(header, size));
     if let Some(Range { start, end }) = part {
         if start >= end {
             let refusal = response.status(StatusCode::RANGE_NOT_SATISFIABLE);
@@ -96,7 +97,7 @@ pub(super) async fn serve(
     }
     let part = part.unwrap_or(0..size);
     // A paused video keeps its stream open, so only a download keeps the computer awake.
-    let awake = kind.is_none().then(StayAwake::begin);
+    let awake = is_download.then(StayAwake::begin);
     // The stream holds the session, which keeps it from expiring.
     let file = (source.reader.open(entry.clone()).stream(part.clone()), ui_session, awake);
     let body = stream::unfold(file, async |mut file| Some((file.0.next().await?, file)));

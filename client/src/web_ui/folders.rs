@@ -18,15 +18,16 @@ const FOLDERS_LIMIT: usize = 2000;
 /// How long a folder is measured. After that, its size is reported as a lower bound.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Lists the subfolders of `path`, by default the user's home folder. Skips Potluck's `own` folder, which is never
-/// backed up, and names that are not UTF-8, which a profile cannot hold.
-pub(super) fn list(path: Option<PathBuf>, own: &Path) -> anyhow::Result<Value> {
+/// Lists the subfolders of `path`, by default the user's home folder. Skips Potluck's `potluck_home` folder, which is
+/// never backed up, and names that are not UTF-8, which a profile cannot hold.
+pub(super) fn list(path: Option<PathBuf>, potluck_home: &Path) -> anyhow::Result<Value> {
     let path = path.or_else(std::env::home_dir).filter(|path| path.has_root()).unwrap_or_else(|| "/".into());
     let Some(path) = to_local_path(&path) else { return Ok(json!({ "path": "/", "names": crate::os::roots() })) };
     let entries = fs::read_dir(&path)
         .with_context(|| Message::plain(format!("{} cannot be read", potluck_engine::human::path(&path))))?
         .flatten();
-    let folders = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()) && entry.path() != own);
+    let folders =
+        entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()) && entry.path() != potluck_home);
     let mut names =
         Vec::from_iter(folders.filter_map(|entry| entry.file_name().into_string().ok()).take(FOLDERS_LIMIT));
     names.sort_by_cached_key(|name| (name.starts_with('.'), name.to_lowercase()));
@@ -42,8 +43,8 @@ pub(super) struct FolderSize {
     missing: bool,
 }
 
-/// Measures a folder, without Potluck's `own` folder. This blocks.
-pub(super) fn size(path: PathBuf, own: &Path) -> FolderSize {
+/// Measures a folder, without Potluck's `potluck_home` folder. This blocks.
+pub(super) fn size(path: PathBuf, potluck_home: &Path) -> FolderSize {
     let begun = Instant::now();
     let mut bytes = 0_u64;
     let listing = to_local_path(&path).map(fs::read_dir);
@@ -54,7 +55,7 @@ pub(super) fn size(path: PathBuf, own: &Path) -> FolderSize {
         && let Some(folder) = open.last_mut()
     {
         match folder.next().map(|entry| entry.and_then(|entry| Ok((entry.metadata()?, entry)))) {
-            Some(Ok((_, entry))) if entry.path() == own => {}
+            Some(Ok((_, entry))) if entry.path() == potluck_home => {}
             Some(Ok((metadata, entry))) if metadata.is_dir() => open.extend(fs::read_dir(entry.path())),
             Some(Ok((metadata, _))) => bytes = bytes.saturating_add(metadata.len()),
             Some(Err(_)) => {}

@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use potluck_web::{AccessRefusal, ConnectionInfo, HttpAccess};
 
 /// The Content-Security-Policy of the static files. `SANDBOX` is that of all other responses.
-const OWN_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob:; media-src \
+const STATIC_ASSET_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob:; media-src \
                           'self'; frame-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \
                           frame-ancestors 'none'; require-trusted-types-for 'script'";
 const SANDBOX: &str = "sandbox; default-src 'none'; frame-ancestors 'self'";
@@ -29,7 +29,7 @@ pub(super) enum ListenerScope {
 }
 
 pub(super) async fn middleware(
-    State(reach): State<ListenerScope>,
+    State(scope): State<ListenerScope>,
     ConnectInfo(connection): ConnectInfo<ConnectionInfo>,
     request: Request,
     next: Next,
@@ -37,7 +37,7 @@ pub(super) async fn middleware(
     let caller = connection.caller();
     // The default access has no token, so this only checks the Host and Origin headers. It reports `NoToken` for a
     // remote caller, which is fine on the LAN, because the routes check their own secrets.
-    let mut response = match (reach, HttpAccess::default().admit(&caller, request.headers())) {
+    let mut response = match (scope, HttpAccess::default().admit(&caller, request.headers())) {
         (ListenerScope::Lan, _) if !caller.encrypted => {
             AccessRefusal::Unencrypted.response("begin this page's address with https://".into())
         }
@@ -45,7 +45,7 @@ pub(super) async fn middleware(
         (ListenerScope::Lan, Err(refusal)) => refusal.response("another site may not use this page".into()),
         (ListenerScope::Loopback, Err(refusal)) => refusal.response("this page is only for its own machine".into()),
     };
-    let policy = if response.extensions().get::<StaticAsset>().is_some() { OWN_POLICY } else { SANDBOX };
+    let policy = if response.extensions().get::<StaticAsset>().is_some() { STATIC_ASSET_POLICY } else { SANDBOX };
     let headers = [
         ("content-security-policy", policy),
         ("x-content-type-options", "nosniff"),
@@ -68,6 +68,6 @@ pub(super) fn bearer(headers: &HeaderMap) -> &str {
 }
 
 /// Returns the response to a request without a valid secret.
-pub(super) fn locked() -> Response {
+pub(super) fn unauthorized() -> Response {
     (StatusCode::UNAUTHORIZED, [(header::CONNECTION, "close")], "'potluck open' opens this page").into_response()
 }

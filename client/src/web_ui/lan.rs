@@ -89,7 +89,7 @@ impl LanAccess {
 }
 
 /// Trades the login code from the log for the session's secret.
-pub(super) async fn enter(State(page): State<Arc<WebUiServer>>, headers: HeaderMap) -> Response {
-    let is_valid = page.lan.as_ref().is_some_and(|lan| lan.redeem(guard::bearer(&headers)));
-    if is_valid { page.start_session(DEFAULT_VAULT) } else { guard::locked() }
+pub(super) async fn login(State(server): State<Arc<WebUiServer>>, headers: HeaderMap) -> Response {
+    let is_valid = server.lan.as_ref().is_some_and(|lan| lan.redeem(guard::bearer(&headers)));
+    if is_valid { server.start_session(DEFAULT_VAULT) } else { guard::unauthorized() }
 }

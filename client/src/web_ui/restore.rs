@@ -58,7 +58,7 @@ pub(super) fn start(
 
 /// Returns whether restoring `items` would conflict with different files at their original paths.
 pub(super) async fn has_conflict(ui_session: &UiSession, items: &[SnapshotItem]) -> anyhow::Result<bool> {
-    let opened = ui_session.open(false).await?;
+    let opened = ui_session.open_cached().await?;
     let compare = async {
         for item in items {
             let (source, key, entry) = opened.find(item).await?;
@@ -106,7 +106,7 @@ async fn restore_all(
     items: &[SnapshotItem],
     placement: &RestorePlacement,
 ) -> anyhow::Result<()> {
-    let opened = ui_session.open(false).await?;
+    let opened = ui_session.open_cached().await?;
     let mut targets = Vec::new();
     for item in items {
         // Items that cannot be found are reported in the second pass.

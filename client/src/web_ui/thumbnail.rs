@@ -28,7 +28,7 @@ const DECODE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Returns the thumbnail as a JPEG, or no bytes if none can be made. Results are cached.
 pub(super) async fn of(ui_session: &UiSession, item: &SnapshotItem) -> anyhow::Result<Vec<u8>> {
-    let opened = ui_session.open(false).await?;
+    let opened = ui_session.open_cached().await?;
     let (source, _, entry) = opened.find(item).await?;
     let cache = PreviewSlot::of(&opened.session, &entry);
     if let Some(known) = cache.read() {

@@ -126,8 +126,20 @@ impl UiSession {
         Box::pin(Session::open(&Environment::real()?, unattended_key_folder(&self.vault)?, None)).await
     }
 
+    /// Returns the open vault, with the list of snapshots that was read last.
+    pub(super) async fn open_cached(&self) -> Result<Arc<OpenVault>, SessionError> {
+        let refresh = false;
+        self.open(refresh).await
+    }
+
+    /// Returns the open vault, after reading its list of snapshots again.
+    pub(super) async fn open_refreshed(&self) -> Result<Arc<OpenVault>, SessionError> {
+        let refresh = true;
+        self.open(refresh).await
+    }
+
     /// Returns the open vault. Its list of snapshots is cached, unless `refresh` is set.
-    pub(super) async fn open(&self, refresh: bool) -> Result<Arc<OpenVault>, SessionError> {
+    async fn open(&self, refresh: bool) -> Result<Arc<OpenVault>, SessionError> {
         let mut opened = self.opened.lock().await;
         let session = match opened.take() {
             Some(old) if !refresh => return Ok(opened.insert(old).clone()),

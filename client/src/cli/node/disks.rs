@@ -21,7 +21,7 @@ use super::{DataDirArgs, EXIT_OK};
 #[derive(Debug, Args)]
 pub(crate) struct DisksArgs {
     #[command(flatten)]
-    own: DataDirArgs,
+    data_dir: DataDirArgs,
     /// Keep new shards on the disk of this folder, from the next start on; may be repeated
     #[arg(long, value_name = "DIR", value_parser = path())]
     add: Vec<PathBuf>,
@@ -36,7 +36,9 @@ pub(crate) struct DisksArgs {
     dry_run: bool,
 }
 
-pub(super) fn run(DisksArgs { own: DataDirArgs { data }, add, moves, drop, dry_run }: DisksArgs) -> anyhow::Result<u8> {
+/// Drops or adds the disks that the flags name, and then lists the node's disks.
+pub(super) fn run(args: DisksArgs) -> anyhow::Result<u8> {
+    let DisksArgs { data_dir: DataDirArgs { data }, add, moves, drop, dry_run } = args;
     if !dry_run {
         // Fail unless `data` holds a node.
         identity::read_credentials(&data)?;

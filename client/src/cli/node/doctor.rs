@@ -22,7 +22,7 @@ const EXIT_UNREACHABLE: u8 = 5;
 
 /// Returns a line for bug reports, with the `node`'s summary appended. It is made of fixed words and numbers, and so
 /// has no key, name, path or address.
-fn report(checks: &[DoctorCheck], node: &str) -> String {
+fn support_line(checks: &[DoctorCheck], node: &str) -> String {
     let release = potluck_node::os::release().unwrap_or_default();
     let release = release.split(|sign: char| !sign.is_ascii_digit() && sign != '.').next().unwrap_or_default();
     let checks = checks.iter().map(|(name, check)| format!("{name}={} ", if check.is_ok() { "ok" } else { "FLAW" }));
@@ -33,7 +33,7 @@ const SUPPORT_HINT: &str = "If you ask for help, send this line. It has no key, 
 
 pub(super) async fn doctor(args: StatusArgs) -> anyhow::Result<u8> {
     // Check the system first, as a problem there may be why the node does not answer.
-    let mut checks = potluck_node::os::examine(&args.own.data);
+    let mut checks = potluck_node::os::examine(&args.data_dir.data);
     checks.extend(sleep_warning().map(|warning| ("sleep", Err(warning))));
     for (_, check) in &checks {
         match check {
@@ -43,42 +43,44 @@ pub(super) async fn doctor(args: StatusArgs) -> anyhow::Result<u8> {
         }
     }
 
-    let examined = examine(&args, &checks).await;
-    if examined.is_err() && !args.json {
-        say!("{SUPPORT_HINT}\n  {}\n", report(&checks, "node=silent"));
+    let exit_code = diagnose_reachability(&args, &checks).await;
+    if exit_code.is_err() && !args.json {
+        say!("{SUPPORT_HINT}\n  {}\n", support_line(&checks, "node=silent"));
     }
-    examined
+    exit_code
 }
 
 /// Has other members dial the node, and prints the findings and the suggested steps. Returns the exit code.
-async fn examine(args: &StatusArgs, checks: &[DoctorCheck]) -> anyhow::Result<u8> {
-    let operator = super::connect(&args.own.data)?;
-    let doctor::Diagnosis { reach: found, status, report: examination } = doctor::test_reachability(&operator).await?;
+async fn diagnose_reachability(args: &StatusArgs, checks: &[DoctorCheck]) -> anyhow::Result<u8> {
+    let admin_client = super::connect(&args.data_dir.data)?;
+    let doctor::Diagnosis { reach: reachability, status, report: examination } =
+        doctor::test_reachability(&admin_client).await?;
     let ReachabilityReport { steps, suggested_delegate, public_nodes, .. } = examination;
-    operator.close().await;
-    let up = status.members_up;
-    let report = report(checks, &format!("way={:?} up={up}/{} open={public_nodes}", found.way(), status.members));
+    admin_client.close().await;
+    let members_up = status.members_up;
+    let node_summary = format!("way={:?} up={members_up}/{} open={public_nodes}", reachability.way(), status.members);
+    let support_line = support_line(checks, &node_summary);
 
     if args.json {
-        let mut json_report = reach::json(&found);
+        let mut json_report = reach::json(&reachability);
         json_report["steps"] = steps.into();
         json_report["deputy"] = suggested_delegate.into();
-        json_report["report"] = report.into();
+        json_report["report"] = support_line.into();
         if !checks.is_empty() {
             json_report["flaws"] = checks.iter().filter_map(|(_, check)| check.clone().err()).collect();
         }
         say!("{json_report:#}");
     } else {
-        for finding in &found.findings {
+        for finding in &reachability.findings {
             say!("- {finding}");
         }
-        say!("\nReached: {}.", reach::describe(&found));
-        match found.age_ms.map(|ms| Duration::from_secs(ms / 1000)) {
+        say!("\nReached: {}.", reach::describe(&reachability));
+        match reachability.age_ms.map(|ms| Duration::from_secs(ms / 1000)) {
             Some(age) if age < MAX_FINDINGS_AGE => say!("Other members have tried this just now."),
             Some(age) => say!("No member could try this now: the dialling and the addresses are of {} ago.", Span(age)),
             None => say!("No member has tried this since the node started."),
         }
-        if (status.members > 1 && status.members_up == 1) || found.way() == Reachability::Nobody {
+        if (status.members > 1 && status.members_up == 1) || reachability.way() == Reachability::Nobody {
             say!(
                 "It reaches {} of {} other members. {CUT_OFF_ADVICE}.",
                 status.members_up.saturating_sub(1),
@@ -88,7 +90,7 @@ async fn examine(args: &StatusArgs, checks: &[DoctorCheck]) -> anyhow::Result<u8
         for step in steps {
             say!("\n{step}");
         }
-        say!("\n{SUPPORT_HINT}\n  {report}");
+        say!("\n{SUPPORT_HINT}\n  {support_line}");
     }
-    Ok(if found.way() == Reachability::Nobody { EXIT_UNREACHABLE } else { EXIT_OK })
+    Ok(if reachability.way() == Reachability::Nobody { EXIT_UNREACHABLE } else { EXIT_OK })
 }

@@ -1,6 +1,6 @@
 //! `potluck node invite` and `delegate`: create invite tokens, and let another node create them too.
 //!
-//! A node with that right is a *delegate*. `operator` is the admin connection to the local node.
+//! A node with that right is a *delegate*.
 
 use std::io::{self, IsTerminal};
 
@@ -18,7 +18,7 @@ use super::{DataDirArgs, EXIT_OK, NodeSelector, TargetNodeArgs};
 #[command(group = clap::ArgGroup::new("with_vault").args(["vault", "both"]))]
 pub(crate) struct InviteArgs {
     #[command(flatten)]
-    own: DataDirArgs,
+    data_dir: DataDirArgs,
     /// Invite a vault, not a node
     #[arg(long)]
     vault: bool,
@@ -64,12 +64,12 @@ pub(crate) struct DelegateArgs {
 }
 
 pub(super) async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
-    let operator = super::connect(&args.own.data)?;
+    let admin_client = super::connect(&args.data_dir.data)?;
     if args.list || args.cancel.is_some() {
-        return list(operator, &args).await;
+        return list_or_cancel(admin_client, &args).await;
     }
     let replaces = match &args.replace {
-        Some(which) => Some(super::find_node(&operator, which).await?),
+        Some(selector) => Some(super::find_node(&admin_client, selector).await?),
         None => None,
     };
     let terms = InviteTerms {
@@ -87,14 +87,14 @@ pub(super) async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
         replaces: replaces.map(AsText),
     };
 
-    let reply = invite::create(&operator, &terms).await?;
+    let reply = invite::create(&admin_client, &terms).await?;
     if args.both {
-        match preview::preview_join(&operator, &reply.name, replaces).await {
+        match preview::preview_join(&admin_client, &reply.name, replaces).await {
             Ok(forecast) => eprintln!("{forecast}"),
             Err(why) => eprintln!("warning: the consequences cannot be shown: {why:#}"),
         }
     }
-    operator.close().await;
+    admin_client.close().await;
 
     if args.json {
         say!("{}", json!({ "token": reply.token }));
@@ -109,16 +109,16 @@ pub(super) async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
             eprintln!("\nIt can be redeemed once, within {}: {next} TOKEN", args.valid_for);
         }
     }
-    for remark in &reply.warnings {
-        eprintln!("{remark}");
+    for warning in &reply.warnings {
+        eprintln!("{warning}");
     }
     Ok(EXIT_OK)
 }
 
 /// Lists the open invites, or cancels some.
-async fn list(operator: AdminClient, args: &InviteArgs) -> anyhow::Result<u8> {
-    let open = invite::list_or_cancel(&operator, args.cancel.as_deref()).await?;
-    operator.close().await;
+async fn list_or_cancel(admin_client: AdminClient, args: &InviteArgs) -> anyhow::Result<u8> {
+    let open = invite::list_or_cancel(&admin_client, args.cancel.as_deref()).await?;
+    admin_client.close().await;
     for line in OpenInvite::lines(&open, args.cancel.is_some(), args.json) {
         say!("{line}");
     }
@@ -127,21 +127,21 @@ async fn list(operator: AdminClient, args: &InviteArgs) -> anyhow::Result<u8> {
 
 /// Gives a node the right to invite, or takes it back with `--revoke`.
 pub(super) async fn delegate(args: DelegateArgs) -> anyhow::Result<u8> {
-    let operator = super::connect(&args.member.own.data)?;
-    let node = super::find_node(&operator, &args.member.node).await?;
+    let admin_client = super::connect(&args.member.data_dir.data)?;
+    let node = super::find_node(&admin_client, &args.member.node).await?;
     let state = admin::State { node: node.0.to_vec().into() };
     let id = node.short();
     if args.revoke {
-        operator.admin(admin::Kind::Dismiss(state)).await?;
+        admin_client.admin(admin::Kind::Dismiss(state)).await?;
         say!("Node {id} may not invite any more, and its open invites are void. Those whom it has admitted stay.");
     } else {
-        operator.admin(admin::Kind::Delegate(state)).await?;
+        admin_client.admin(admin::Kind::Delegate(state)).await?;
         say!(
             "Node {id} may invite, as soon as it hears of this. If it has an open port, add its outside address to \
              your recovery sheet.\nIf a computer still runs Potluck 0.1.0, upgrade it: that version does not see the \
              nodes that a deputy admits."
         );
     }
-    operator.close().await;
+    admin_client.close().await;
     Ok(EXIT_OK)
 }

@@ -11,7 +11,7 @@ use super::{DataDirArgs, EXIT_OK, connect};
 #[derive(Debug, Args)]
 pub(crate) struct LeaveArgs {
     #[command(flatten)]
-    own: DataDirArgs,
+    data_dir: DataDirArgs,
     /// Do not wait until the node is empty
     #[arg(long)]
     no_wait: bool,
@@ -24,17 +24,17 @@ pub(crate) struct LeaveArgs {
 }
 
 pub(super) async fn leave(args: LeaveArgs) -> anyhow::Result<u8> {
-    let operator = connect(&args.own.data)?;
+    let admin_client = connect(&args.data_dir.data)?;
     if args.cancel {
-        leave::cancel(&operator).await?;
+        leave::cancel(&admin_client).await?;
         say!("The node stays in the cluster, and gets back the shards that it has given away.");
         return Ok(EXIT_OK);
     }
-    if !operator.status().await?.leaving {
-        print_preview(&operator, "Without this machine", ClusterChange::Leave(operator.peer.key.into())).await;
+    if !admin_client.status().await?.leaving {
+        print_preview(&admin_client, "Without this machine", ClusterChange::Leave(admin_client.peer.key.into())).await;
     }
     if args.dry_run {
-        if let Some(obstacle) = leave::obstacle(&operator).await? {
+        if let Some(obstacle) = leave::obstacle(&admin_client).await? {
             anyhow::bail!(obstacle);
         }
         say!("Enough other nodes remain for the shards of this one, and they have room.");
@@ -42,14 +42,14 @@ pub(super) async fn leave(args: LeaveArgs) -> anyhow::Result<u8> {
     }
 
     let report = |line: &str| eprintln!("{line}");
-    leave::begin(&operator, report).await?;
+    leave::begin(&admin_client, report).await?;
     if args.no_wait {
         say!(
             "The node is leaving. Watch it with 'potluck node status', and keep it running until that says that it has left."
         );
         return Ok(EXIT_OK);
     }
-    leave::watch(&operator, report).await?;
+    leave::watch(&admin_client, report).await?;
     say!("The node is empty and has left, and others know: it may be switched off.");
     Ok(EXIT_OK)
 }

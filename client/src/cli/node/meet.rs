@@ -13,7 +13,7 @@ use super::{DataDirArgs, EXIT_OK};
 #[derive(Debug, Args)]
 pub(crate) struct MeetArgs {
     #[command(flatten)]
-    pub(super) own: DataDirArgs,
+    pub(super) data_dir: DataDirArgs,
     /// The present name or address of a member whose port is open: HOST or HOST:PORT
     #[arg(required = true, value_parser = parse_address)]
     pub(super) address: Vec<Address>,

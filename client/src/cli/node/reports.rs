@@ -10,9 +10,9 @@ use potluck_proto::member::MemberTable;
 #[must_use]
 pub(crate) fn reports(data: &Path) -> LocalBoxFuture<'_, anyhow::Result<(MemberTable, StatusReplies)>> {
     Box::pin(async move {
-        let operator = super::connect(data)?;
-        let gathered = collect_statuses(&operator).await;
-        operator.close().await;
+        let admin_client = super::connect(data)?;
+        let gathered = collect_statuses(&admin_client).await;
+        admin_client.close().await;
         Ok(gathered?)
     })
 }

@@ -1,5 +1,5 @@
 //! `potluck node scheme`, which lists or sets the cluster's erasure-coding scheme, and the preview that other commands
-//! print before they change the cluster. `club` is the model of the cluster's capacity.
+//! print before they change the cluster.
 
 use std::io::{self, IsTerminal};
 
@@ -19,7 +19,7 @@ use super::{DataDirArgs, EXIT_OK};
 #[derive(Debug, Args)]
 pub(crate) struct SchemeArgs {
     #[command(flatten)]
-    own: DataDirArgs,
+    data_dir: DataDirArgs,
     /// The scheme for all members' new data. Default: only list the choices, each with its price
     #[arg(value_name = "K+M")]
     scheme: Option<Scheme>,
@@ -32,48 +32,49 @@ pub(super) fn confirm_on_terminal(question: &str) -> bool {
 }
 
 /// Prints what a change would do. If the preview fails, this only warns.
-pub(super) async fn print_preview(operator: &AdminClient, title: &str, change: ClusterChange) {
-    match cluster_model(operator).await {
-        Ok((_, club)) => eprintln!("{title}:\n{}", club.preview(&[change])),
+pub(super) async fn print_preview(admin_client: &AdminClient, title: &str, change: ClusterChange) {
+    match cluster_model(admin_client).await {
+        Ok((_, model)) => eprintln!("{title}:\n{}", model.preview(&[change])),
         Err(why) => eprintln!("warning: the consequences cannot be shown: {why:#}"),
     }
 }
 
+/// Lists the schemes or, if one is given, previews it and chooses it for the cluster.
 pub(super) async fn scheme(args: SchemeArgs) -> anyhow::Result<u8> {
-    let operator = super::connect(&args.own.data)?;
-    let (table, club) = cluster_model(&operator).await?;
+    let admin_client = super::connect(&args.data_dir.data)?;
+    let (table, model) = cluster_model(&admin_client).await?;
     let Some(scheme) = args.scheme else {
-        operator.close().await;
-        return list(&table, &club);
+        admin_client.close().await;
+        return list(&table, &model);
     };
 
-    club.check_choice(&table, scheme).map_err(|why| anyhow::anyhow!("nothing was changed: {why}"))?;
-    let consequences = club.preview(&[ClusterChange::Choose(scheme)]);
+    model.check_choice(&table, scheme).map_err(|why| anyhow::anyhow!("nothing was changed: {why}"))?;
+    let consequences = model.preview(&[ClusterChange::Choose(scheme)]);
     eprintln!("With {scheme}:\n{consequences}");
     let needs_confirmation = consequences.is_harmful() && io::stdin().is_terminal() && io::stderr().is_terminal();
     ensure!(!needs_confirmation || confirm_on_terminal("Go on?"), "nothing was changed");
 
-    operator.admin(ClusterDecision::Choose(scheme).to_call()).await?;
-    operator.close().await;
+    admin_client.admin(ClusterDecision::Choose(scheme).to_call()).await?;
+    admin_client.close().await;
     say!("The club's scheme is {scheme}. It stays until you choose again, or a machine joins or goes.");
     Ok(EXIT_OK)
 }
 
 /// Prints the current scheme, and a preview of each one that the cluster can choose.
-fn list(table: &MemberTable, club: &CapacityModel) -> anyhow::Result<u8> {
-    say!("The club's scheme is {}.", club.scheme());
-    if let Err(why) = club.check_choice(table, club.scheme()) {
+fn list(table: &MemberTable, model: &CapacityModel) -> anyhow::Result<u8> {
+    say!("The club's scheme is {}.", model.scheme());
+    if let Err(why) = model.check_choice(table, model.scheme()) {
         say!("It follows the machines, as {why}.");
         return Ok(EXIT_OK);
     }
     // With two nodes, new stripes name a third copy, which repair can add later.
-    if club.signed_scheme() != club.scheme() {
+    if model.signed_scheme() != model.scheme() {
         say!("It keeps room for a third copy. Choosing 1+1 below frees that room for your files.");
     }
-    for scheme in club.choices() {
-        say!("\nWith 'potluck node scheme {scheme}':\n{}", club.preview(&[ClusterChange::Choose(scheme)]));
+    for scheme in model.choices() {
+        say!("\nWith 'potluck node scheme {scheme}':\n{}", model.preview(&[ClusterChange::Choose(scheme)]));
     }
-    if let Some(disks) = club.disks_for_more_parity() {
+    if let Some(disks) = model.disks_for_more_parity() {
         say!("\n{disks}");
     }
     Ok(EXIT_OK)

@@ -36,12 +36,12 @@ pub(crate) struct JoinArgs {
     #[arg(long, value_name = "ADDRESS", value_parser = meet::parse_address)]
     node: Vec<Address>,
     #[command(flatten)]
-    start: NodeSetupArgs,
+    setup_args: NodeSetupArgs,
 }
 
 /// Founds a cluster with this node, and shows the cluster key, which signs administrative decisions.
-pub(super) async fn init(start: NodeSetupArgs) -> anyhow::Result<u8> {
-    let mut sources = ConfigSources::from(start.config);
+pub(super) async fn init(setup_args: NodeSetupArgs) -> anyhow::Result<u8> {
+    let mut sources = ConfigSources::from(setup_args.config);
     let config = consent::load(&mut sources).await?;
     let edit = config_file::ConfigFileEdit::plan(&config, &sources, is_on_command_line)?;
     let (cluster_key, cert) = setup::found(&config)?;
@@ -59,14 +59,14 @@ pub(super) async fn init(start: NodeSetupArgs) -> anyhow::Result<u8> {
 
     // In a new cluster, each member may store only in proportion to the space that they offer.
     setup::enable_shares(&config.data, &cluster_key)?;
-    if start.run {
+    if setup_args.run {
         return run_node(config).await;
     }
     say!("Next: potluck node run --data {}", shell_word(&config.data));
     Ok(EXIT_OK)
 }
 
-/// Redeems an invite for this node. A member can join again, to find the others at the token's addresses (`doors`).
+/// Redeems an invite for this node. A member can join again, to find the others at the token's addresses.
 pub(super) async fn join(args: JoinArgs) -> anyhow::Result<u8> {
     // A token that is wrapped or written in groups arrives as several words.
     let mut token: Invitation = match args.token.join(" ").as_str() {
@@ -74,18 +74,18 @@ pub(super) async fn join(args: JoinArgs) -> anyhow::Result<u8> {
         text => text.parse()?,
     };
     setup::add_bootstrap_addresses(&mut token, &args.node).await?;
-    let doors = token.bootstrap_addresses();
+    let inviter_addresses = token.bootstrap_addresses();
 
-    let mut sources = ConfigSources::from(args.start.config);
+    let mut sources = ConfigSources::from(args.setup_args.config);
     let config = consent::load(&mut sources).await?;
     let edit = config_file::ConfigFileEdit::plan(&config, &sources, is_on_command_line)?;
     let is_member = identity::read_certificate(&config.data)?.is_some_and(|cert| cert.cluster() == token.cluster());
-    let needs_only_addresses = is_member && !args.start.run && edit.is_none();
+    let needs_only_addresses = is_member && !args.setup_args.run && edit.is_none();
     let cert = match setup::join(&config, token).await {
         // The data folder is locked because the node is running, so pass the addresses to that process.
         Err(AdminError::Join(JoinError::Identity(IdentityError::Locked(_)))) if needs_only_addresses => {
             eprintln!("note: the node is running, so it takes only the token's addresses, and no new certificate");
-            return meet::meet(&config.data, &doors).await;
+            return meet::meet(&config.data, &inviter_addresses).await;
         }
         cert => cert?,
     };
@@ -93,8 +93,8 @@ pub(super) async fn join(args: JoinArgs) -> anyhow::Result<u8> {
         edit.write()?;
     }
 
-    let has = if is_member { "was a member already, and has updated its addresses for" } else { "has joined" };
-    say!("Node {} {has} cluster {} in zone {:?}.", cert.node().short(), cert.cluster().short(), cert.zone());
+    let outcome = if is_member { "was a member already, and has updated its addresses for" } else { "has joined" };
+    say!("Node {} {outcome} cluster {} in zone {:?}.", cert.node().short(), cert.cluster().short(), cert.zone());
     if let (Some(offered), limit @ 1..) = (config.capacity, cert.capacity_limit())
         && offered > limit
     {
@@ -104,10 +104,11 @@ pub(super) async fn join(args: JoinArgs) -> anyhow::Result<u8> {
             format_size(limit)
         );
     }
-    if let Some(place) = args.node.first() {
-        say!("If the running node finds no other: potluck node meet {place} --data {}", shell_word(&config.data));
+    if let Some(address) = args.node.first() {
+        say!("If the running node finds no other: potluck node meet {address} --data {}", shell_word(&config.data));
     }
-    if args.start.run {
+    if args.setup_args.run {
+        // The certificate has the zone now, and the node would warn of a configured one that differs.
         let config = Config { zone: None, ..config };
         return run_node(config).await;
     }
@@ -115,6 +116,7 @@ pub(super) async fn join(args: JoinArgs) -> anyhow::Result<u8> {
     Ok(EXIT_OK)
 }
 
+/// Saves the settings that were given as flags in `node.toml`.
 pub(super) fn set(sources: &ConfigSources) -> anyhow::Result<u8> {
     if setup::set(sources, is_on_command_line)? {
         say!("The settings are kept. Restart the node to use them.");

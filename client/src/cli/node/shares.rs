@@ -11,18 +11,18 @@ use super::{DataDirArgs, EXIT_OK};
 #[derive(Debug, Args)]
 pub(crate) struct SharesArgs {
     #[command(flatten)]
-    own: DataDirArgs,
+    data_dir: DataDirArgs,
     /// "on" or "off". Default: only say which it is
     switch: Option<Switch>,
 }
 
 pub(super) async fn run(args: SharesArgs) -> anyhow::Result<u8> {
-    let operator = super::connect(&args.own.data)?;
+    let admin_client = super::connect(&args.data_dir.data)?;
     if let Some(switch) = args.switch {
-        operator.admin(admin::Kind::Shares(admin::Shares { on: switch == Switch::On })).await?;
+        admin_client.admin(admin::Kind::Shares(admin::Shares { on: switch == Switch::On })).await?;
     }
-    let table = operator.members().await?;
-    operator.close().await;
+    let table = admin_client.members().await?;
+    admin_client.close().await;
     if !table.admin_records().has_shares() {
         say!("Shares are off: only quotas limit the vaults.");
         return Ok(EXIT_OK);

@@ -24,12 +24,12 @@ impl Rows {
 }
 
 pub(super) async fn status(args: StatusArgs) -> anyhow::Result<u8> {
-    let operator = connect(&args.own.data)?;
-    let status = operator.status().await?;
+    let admin_client = connect(&args.data_dir.data)?;
+    let status = admin_client.status().await?;
     // Ignore a failure: the status matters most when the node is in trouble.
-    let members = operator.members().await.ok();
-    let node = NodeId::from(operator.peer.key);
-    operator.close().await;
+    let members = admin_client.members().await.ok();
+    let node = NodeId::from(admin_client.peer.key);
+    admin_client.close().await;
 
     if args.json {
         let mut json = status_json(&status);
@@ -65,10 +65,11 @@ fn add_membership(rows: &mut Rows, status: &wire::StatusReply, node: NodeId, mem
     }
     rows.add("up for", Span(Duration::from_secs(status.uptime_ms / 1000)).to_string());
     rows.add("members", format!("{} up of {}", status.members_up, status.members));
-    if let Some(found) = &status.reach {
-        rows.add("reached", reach::describe(found));
-        if found.is_on_dht {
-            let unasked = if found.is_dht_undecided { ", by the founder's choice: set dht to on or off" } else { "" };
+    if let Some(reachability) = &status.reach {
+        rows.add("reached", reach::describe(reachability));
+        if reachability.is_on_dht {
+            let unasked =
+                if reachability.is_dht_undecided { ", by the founder's choice: set dht to on or off" } else { "" };
             rows.add("published", format!("its address, on BitTorrent's DHT{unasked}"));
         }
     }
@@ -115,8 +116,8 @@ fn add_storage(rows: &mut Rows, status: &wire::StatusReply) {
 
 fn add_health(rows: &mut Rows, status: &wire::StatusReply) {
     rows.add("looks after", stripe_summary(status));
-    for short in &status.shortfalls {
-        rows.add("short", short.message());
+    for shortfall in &status.shortfalls {
+        rows.add("short", shortfall.message());
     }
     rows.add("repaired", format!("{} shards, {}", status.repaired_shards, format_size(status.repaired_bytes)));
     if status.corrupt_shards > 0 {
@@ -126,14 +127,14 @@ fn add_health(rows: &mut Rows, status: &wire::StatusReply) {
         );
     }
     if !status.key_also_at.is_empty() {
-        let there = status.key_also_at.join(", ");
+        let addresses = status.key_also_at.join(", ");
         rows.add(
             "KEY IN USE",
-            format!("at {there} too, in the last hour: two machines must not run copies of one data folder"),
+            format!("at {addresses} too, in the last hour: two machines must not run copies of one data folder"),
         );
     }
-    if let Some(off) = clocks::describe_skew(status.clock_ahead_ms) {
-        rows.add("CLOCK", format!("{off} of the other nodes' clocks: {}", clocks::WRONG_CLOCK_ADVICE));
+    if let Some(skew) = clocks::describe_skew(status.clock_ahead_ms) {
+        rows.add("CLOCK", format!("{skew} of the other nodes' clocks: {}", clocks::WRONG_CLOCK_ADVICE));
     }
     if status.left {
         rows.add("leaving", "done: it has left, others know, and it may be switched off".into());

@@ -1,10 +1,8 @@
 //! `potluck node store stats`: read-only statistics of a stopped node's store.
 //!
 //! The *store* is a log of *records* in files called *segments*. A *sealed* segment is complete. A record is *live*
-//! while it is needed, and *dead* once it is superseded or deleted. A *fact* is the current record of a vault's heads,
-//! of a member or of a live set (in the output, a "sweep").
+//! while it is needed, and *dead* once it is superseded or deleted. The output calls a live set a "sweep".
 
-use std::fmt::Write as _;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -22,6 +20,20 @@ use super::EXIT_OK;
 
 /// How many of the segments with the most dead bytes are shown.
 const MAX_SHOWN_SEGMENTS: usize = 5;
+
+/// The kinds of records of which only the newest one for each vault or member is current, with their output names.
+const METADATA_KINDS: [(&str, RecordKind); 3] =
+    [("heads", RecordKind::Head), ("members", RecordKind::Member), ("sweeps", RecordKind::LiveSet)];
+
+/// The other kinds of records that are counted, with their output names.
+const OTHER_KINDS: [(&str, RecordKind); 6] = [
+    ("shard", RecordKind::Shard),
+    ("delete", RecordKind::Delete),
+    ("trash", RecordKind::Trash),
+    ("restore", RecordKind::Restore),
+    ("complete", RecordKind::Complete),
+    ("padding", RecordKind::Padding),
+];
 
 /// The subcommands of `store`.
 #[derive(Debug, Subcommand)]
@@ -64,15 +76,16 @@ pub(super) fn open_error(error: io::Error, path: &Path) -> anyhow::Error {
     anyhow::Error::new(error).context(format!("cannot open the store in {}", path.display()))
 }
 
+/// Reads the footers of the store's segments, and prints the statistics.
 pub(super) fn stats(args: &StatsArgs) -> anyhow::Result<u8> {
     let folder = find_store_folder(&args.path)?;
     let disk = FolderDisk::open_to_read(&folder).map_err(|error| open_error(error, &args.path))?;
     let report = check::check_store(&disk, CheckDepth::FootersOnly, &mut |_, _| {})
         .with_context(|| format!("the store in {} cannot be read", folder.display()))?;
     let stats = Stats {
-        index: bytes_below(&folder.join(INDEX_FOLDER)).context("cannot read the index folder")?,
+        index_bytes: bytes_below(&folder.join(INDEX_FOLDER)).context("cannot read the index folder")?,
         space: disk.space().context("cannot query the free disk space")?,
-        written: disk.describe(),
+        write_mode: disk.describe(),
         report,
     };
     if args.json {
@@ -102,145 +115,185 @@ fn bytes_below(folder: &Path) -> io::Result<Option<u64>> {
 struct Stats {
     report: StoreCheckReport,
     /// The size of the index, if there is one.
-    index: Option<u64>,
+    index_bytes: Option<u64>,
     space: StoreSpace,
     /// Whether writes use direct I/O, in words.
-    written: &'static str,
+    write_mode: &'static str,
+}
+
+/// Sizes that are summed over all segments.
+struct LogSize {
+    /// The size of the segment files.
+    file_bytes: u64,
+    /// The size of all records, live or dead.
+    record_bytes: u64,
+    live_bytes: u64,
+}
+
+/// How many of one segment's bytes are dead.
+struct SegmentWaste {
+    segment: u64,
+    dead_bytes: u64,
+    total_bytes: u64,
+}
+
+/// Formats one labelled line of the text output.
+fn row(label: &str, value: &str) -> String {
+    format!("{label:<12} {value}\n")
 }
 
 impl Stats {
-    fn sealed(&self) -> usize {
+    fn sealed_count(&self) -> usize {
         self.report.segments.iter().filter(|segment| segment.state == SegmentState::Sealed).count()
     }
 
-    fn unusable(&self) -> usize {
-        let usable =
+    /// Counts the segments that are unreadable, from another store, or written by a newer version.
+    fn unusable_count(&self) -> usize {
+        let is_usable =
             |state: &SegmentState| matches!(state, SegmentState::Sealed | SegmentState::Open | SegmentState::Empty);
-        self.report.segments.iter().filter(|segment| !usable(&segment.state)).count()
+        self.report.segments.iter().filter(|segment| !is_usable(&segment.state)).count()
     }
 
-    /// Returns the bytes of the segment files, of all records, and of the live records.
-    fn bytes(&self) -> (u64, u64, u64) {
-        let facts = self.report.table.segments().values();
-        let (bytes, live) = facts.fold((0, 0), |(bytes, live), facts| (bytes + facts.bytes, live + facts.live));
-        (self.report.segments.iter().map(|segment| segment.bytes).sum(), bytes, live)
+    fn damaged_part_count(&self) -> usize {
+        self.report.parts().count()
     }
 
-    /// Returns the segments with the most dead bytes, each as its number, dead bytes and total bytes.
-    fn most_dead(&self) -> Vec<(u64, u64, u64)> {
-        let facts = self.report.table.segments().iter();
-        let mut dead: Vec<_> = facts.map(|(segment, facts)| (*segment, facts.dead(), facts.bytes)).collect();
-        dead.retain(|(_, dead, bytes)| percent(*dead, *bytes) > 0);
-        dead.sort_by_key(|(segment, dead, _)| (std::cmp::Reverse(*dead), *segment));
-        dead.truncate(MAX_SHOWN_SEGMENTS);
-        dead
+    fn log_size(&self) -> LogSize {
+        let usage_by_segment = self.report.table.segments();
+        LogSize {
+            file_bytes: self.report.segments.iter().map(|segment| segment.bytes).sum(),
+            record_bytes: usage_by_segment.values().map(|usage| usage.bytes).sum(),
+            live_bytes: usage_by_segment.values().map(|usage| usage.live).sum(),
+        }
+    }
+
+    /// Returns the segments with the most dead bytes, worst first. Those with less than 1 % are left out.
+    fn most_wasteful_segments(&self) -> Vec<SegmentWaste> {
+        let mut segments = Vec::new();
+        for (&segment, usage) in self.report.table.segments() {
+            if percent(usage.dead(), usage.bytes) > 0 {
+                segments.push(SegmentWaste { segment, dead_bytes: usage.dead(), total_bytes: usage.bytes });
+            }
+        }
+        segments.sort_by_key(|waste| (std::cmp::Reverse(waste.dead_bytes), waste.segment));
+        segments.truncate(MAX_SHOWN_SEGMENTS);
+        segments
     }
 
     /// Returns the number of records of this kind, including superseded ones.
-    fn records(&self, kind: RecordKind) -> u64 {
+    fn record_count(&self, kind: RecordKind) -> u64 {
         self.report.kinds.get(&kind).copied().unwrap_or(0)
     }
 
-    /// Returns the number of current records of this kind.
-    fn facts(&self, kind: RecordKind) -> usize {
+    /// Returns the number of current records of one of the `METADATA_KINDS`.
+    fn current_record_count(&self, kind: RecordKind) -> usize {
         self.report.table.fact_keys(kind).len()
     }
 
     fn text(&self) -> String {
-        let mut text = String::new();
-        let mut row = |name: &str, value: String| {
-            // Writing to a string cannot fail.
-            let _ = writeln!(text, "{name:<12} {value}");
-        };
-        let (files, bytes, live) = self.bytes();
+        [self.size_rows(), self.record_rows(), self.waste_rows(), self.disk_rows()].concat()
+    }
+
+    /// Formats the number of segments, and the sizes of the log, the shards and the trash.
+    fn size_rows(&self) -> String {
+        let LogSize { file_bytes, record_bytes, live_bytes } = self.log_size();
+        let live_percent = percent(live_bytes, record_bytes);
         let usage = self.report.table.usage();
-        let unusable = match self.unusable() {
+        let trashed_shards = pluralize(self.report.trashed(), "shard", "shards");
+        let unusable = match self.unusable_count() {
             0 => String::new(),
-            some => format!(", {some} that cannot be used: see 'potluck node fsck'"),
+            count => format!(", {count} that cannot be used: see 'potluck node fsck'"),
         };
-        row("segments", format!("{}, {} sealed{unusable}", self.report.segments.len(), self.sealed()));
-        row("files", format_size(files));
-        row("live", format!("{} of {} written, {} %", format_size(live), format_size(bytes), percent(live, bytes)));
-        row("shards", format!("{} wanted, {}", usage.shards, format_size(usage.live)));
-        row("trash", format!("{}, {}", pluralize(self.report.trashed(), "shard", "shards"), format_size(usage.trash)));
-        for (name, kind) in FACTS {
-            let records = pluralize(self.records(kind), "record", "records");
-            row(name, format!("{}, from {records}", self.facts(kind)));
-        }
-        let kinds = RECORDS.iter().map(|(name, kind)| format!("{} {name}", self.records(*kind)));
-        row("records", kinds.collect::<Vec<_>>().join(", "));
-        let gaps = self.report.parts().count();
-        if gaps > 0 {
-            row("damaged", format!("{gaps} parts, not counting any inside sealed segments: see 'potluck node fsck'"));
-        }
-        for (at, (segment, dead, bytes)) in self.most_dead().into_iter().enumerate() {
-            let name = if at == 0 { "most dead" } else { "" };
+        [
+            row("segments", &format!("{}, {} sealed{unusable}", self.report.segments.len(), self.sealed_count())),
+            row("files", &format_size(file_bytes)),
             row(
-                name,
-                format!(
-                    "segment {segment:016x}: {} of {}, {} %",
-                    format_size(dead),
-                    format_size(bytes),
-                    percent(dead, bytes)
-                ),
-            );
+                "live",
+                &format!("{} of {} written, {live_percent} %", format_size(live_bytes), format_size(record_bytes)),
+            ),
+            row("shards", &format!("{} wanted, {}", usage.shards, format_size(usage.live))),
+            row("trash", &format!("{trashed_shards}, {}", format_size(usage.trash))),
+        ]
+        .concat()
+    }
+
+    /// Formats the number of records of each kind, and of the damaged parts of the log.
+    fn record_rows(&self) -> String {
+        let mut rows = String::new();
+        for (name, kind) in METADATA_KINDS {
+            let records = pluralize(self.record_count(kind), "record", "records");
+            rows += &row(name, &format!("{}, from {records}", self.current_record_count(kind)));
         }
-        row("index", self.index.map_or_else(|| "none: it is made at the next start".into(), format_size));
-        let kept = format_size(reserve(self.space));
-        row(
-            "disk",
-            format!("{} free of {}; {kept} are left free", format_size(self.space.free), format_size(self.space.total)),
-        );
-        row("written", self.written.into());
-        text
+        let other_counts = OTHER_KINDS.map(|(name, kind)| format!("{} {name}", self.record_count(kind)));
+        rows += &row("records", &other_counts.join(", "));
+        let damaged_count = self.damaged_part_count();
+        if damaged_count > 0 {
+            let text =
+                format!("{damaged_count} parts, not counting any inside sealed segments: see 'potluck node fsck'");
+            rows += &row("damaged", &text);
+        }
+        rows
+    }
+
+    /// Formats the segments with the most dead bytes. Only the first row has a label.
+    fn waste_rows(&self) -> String {
+        let mut rows = String::new();
+        for SegmentWaste { segment, dead_bytes, total_bytes } in self.most_wasteful_segments() {
+            let label = if rows.is_empty() { "most dead" } else { "" };
+            let sizes = format!("{} of {}", format_size(dead_bytes), format_size(total_bytes));
+            rows += &row(label, &format!("segment {segment:016x}: {sizes}, {} %", percent(dead_bytes, total_bytes)));
+        }
+        rows
+    }
+
+    /// Formats the size of the index, the disk's free space, and how the disk is written.
+    fn disk_rows(&self) -> String {
+        let index_size = self.index_bytes.map_or_else(|| "none: it is made at the next start".into(), format_size);
+        let free = format_size(self.space.free);
+        let total = format_size(self.space.total);
+        let reserved = format_size(reserve(self.space));
+        [
+            row("index", &index_size),
+            row("disk", &format!("{free} free of {total}; {reserved} are left free")),
+            row("written", self.write_mode),
+        ]
+        .concat()
     }
 
     fn json(&self) -> serde_json::Value {
-        let (files, bytes, live) = self.bytes();
+        let LogSize { file_bytes, record_bytes, live_bytes } = self.log_size();
         let usage = self.report.table.usage();
-        let most_dead = self.most_dead().into_iter().map(|(segment, dead, bytes)| {
-            serde_json::json!({ "segment": format!("{segment:016x}"), "dead": dead, "bytes": bytes })
+        let most_dead = self.most_wasteful_segments().into_iter().map(|waste| {
+            let segment = format!("{:016x}", waste.segment);
+            serde_json::json!({ "segment": segment, "dead": waste.dead_bytes, "bytes": waste.total_bytes })
         });
-        let records =
-            RECORDS.iter().chain(&FACTS).map(|(name, kind)| ((*name).to_string(), self.records(*kind).into()));
-        let facts = FACTS.iter().map(|(name, kind)| ((*name).to_string(), self.facts(*kind).into()));
+        let all_kinds = OTHER_KINDS.into_iter().chain(METADATA_KINDS);
+        let record_counts = all_kinds.map(|(name, kind)| (name.to_string(), self.record_count(kind).into()));
+        let current_counts =
+            METADATA_KINDS.map(|(name, kind)| (name.to_string(), self.current_record_count(kind).into()));
         serde_json::json!({
             "segments": self.report.segments.len(),
-            "sealed": self.sealed(),
-            "unusable": self.unusable(),
-            "file_bytes": files,
-            "record_bytes": bytes,
-            "live_bytes": live,
+            "sealed": self.sealed_count(),
+            "unusable": self.unusable_count(),
+            "file_bytes": file_bytes,
+            "record_bytes": record_bytes,
+            "live_bytes": live_bytes,
             "shards": usage.shards,
             "shard_bytes": usage.live,
             "trash_shards": self.report.trashed(),
             "trash_bytes": usage.trash,
-            "damaged_parts": self.report.parts().count(),
-            "records": serde_json::Map::from_iter(records),
-            "kept": serde_json::Map::from_iter(facts),
+            "damaged_parts": self.damaged_part_count(),
+            "records": serde_json::Map::from_iter(record_counts),
+            "kept": serde_json::Map::from_iter(current_counts),
             "most_dead": most_dead.collect::<Vec<_>>(),
-            "index_bytes": self.index,
+            "index_bytes": self.index_bytes,
             "free_bytes": self.space.free,
             "disk_bytes": self.space.total,
             "reserve_bytes": reserve(self.space),
-            "written": self.written,
+            "written": self.write_mode,
         })
     }
 }
-
-/// The kinds of records that are facts.
-const FACTS: [(&str, RecordKind); 3] =
-    [("heads", RecordKind::Head), ("members", RecordKind::Member), ("sweeps", RecordKind::LiveSet)];
-
-/// The other records.
-const RECORDS: [(&str, RecordKind); 6] = [
-    ("shard", RecordKind::Shard),
-    ("delete", RecordKind::Delete),
-    ("trash", RecordKind::Trash),
-    ("restore", RecordKind::Restore),
-    ("complete", RecordKind::Complete),
-    ("padding", RecordKind::Padding),
-];
 
 fn percent(part: u64, whole: u64) -> u64 {
     part.saturating_mul(100) / whole.max(1)

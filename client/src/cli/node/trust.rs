@@ -25,36 +25,41 @@ use super::{DataDirArgs, EXIT_OK, TargetNodeArgs};
 #[derive(Debug, Args)]
 pub(crate) struct ConfirmArgs {
     #[command(flatten)]
-    own: DataDirArgs,
+    data_dir: DataDirArgs,
     /// The machines' names, or the first digits of their ids. Ask their owners first whether they are theirs
     #[arg(required = true)]
     nodes: Vec<NodeSelector>,
 }
 
 pub(super) async fn confirm(args: ConfirmArgs) -> anyhow::Result<u8> {
-    let operator = super::connect(&args.own.data)?;
+    let admin_client = super::connect(&args.data_dir.data)?;
     let mut nodes = Vec::new();
-    for which in &args.nodes {
-        nodes.push(super::find_node(&operator, which).await?);
+    for selector in &args.nodes {
+        nodes.push(super::find_node(&admin_client, selector).await?);
     }
-    let labels = operator.members().await?.names().labels();
+    let labels = admin_client.members().await?.names().labels();
     for node in nodes {
-        operator.admin(ClusterDecision::Confirm(node).to_call()).await?;
+        admin_client.admin(ClusterDecision::Confirm(node).to_call()).await?;
         let label = labels.get(&node).cloned().unwrap_or_else(|| node.short());
         say!("{label} is confirmed. The others rely on it from now on.");
     }
-    operator.close().await;
+    admin_client.close().await;
     Ok(EXIT_OK)
 }
 
 /// Returns the nodes that `inviter` has admitted, the newest first, each with a line that describes it.
-async fn admitted_nodes(operator: &AdminClient, data: &Path, inviter: NodeId) -> anyhow::Result<Vec<(NodeId, String)>> {
-    let table = operator.members().await?;
+async fn admitted_nodes(
+    admin_client: &AdminClient,
+    data: &Path,
+    inviter: NodeId,
+) -> anyhow::Result<Vec<(NodeId, String)>> {
+    let table = admin_client.members().await?;
     // Ignore an unreadable file of join times: only the dates are then missing.
     let arrivals = identity::read_arrivals(data).unwrap_or_default();
     let labels = table.names().labels();
-    let me = NodeId::from(operator.peer.key);
-    let mut admitted_nodes = Vec::from_iter(table.delegations().admitted_by(inviter).filter(|node| *node != me));
+    let local_node = NodeId::from(admin_client.peer.key);
+    let mut admitted_nodes =
+        Vec::from_iter(table.delegations().admitted_by(inviter).filter(|node| *node != local_node));
     admitted_nodes.sort_by_key(|node| std::cmp::Reverse(arrivals.joined_ms(node)));
     let line = |node: NodeId| {
         let age = arrivals.joined_ms(&node).map(|ms| match system_clock()().saturating_sub(ms) / DAY_MS {
@@ -68,7 +73,7 @@ async fn admitted_nodes(operator: &AdminClient, data: &Path, inviter: NodeId) ->
 }
 
 /// Returns a line for each vault that `inviter` has admitted, the newest first.
-fn vaults(table: &MemberTable, inviter: NodeId) -> Vec<String> {
+fn admitted_vault_lines(table: &MemberTable, inviter: NodeId) -> Vec<String> {
     let mut certs = Vec::from_iter(
         table.vaults().filter(|cert| cert.delegation().is_some_and(|delegation| delegation.node() == inviter)),
     );
@@ -81,13 +86,13 @@ fn vaults(table: &MemberTable, inviter: NodeId) -> Vec<String> {
 
 /// Evicts a node. If it was a delegate, offers to evict the nodes that it has admitted, which may be a thief's.
 pub(super) async fn evict(args: TargetNodeArgs) -> anyhow::Result<u8> {
-    let operator = super::connect(&args.own.data)?;
-    let data = &args.own.data;
-    let node = super::find_node(&operator, &args.node).await?;
-    print_preview(&operator, "Without that machine", ClusterChange::Retire(node)).await;
+    let admin_client = super::connect(&args.data_dir.data)?;
+    let data = &args.data_dir.data;
+    let node = super::find_node(&admin_client, &args.node).await?;
+    print_preview(&admin_client, "Without that machine", ClusterChange::Retire(node)).await;
 
-    let admitted = admitted_nodes(&operator, data, node).await?;
-    let vaults = vaults(&operator.members().await?, node);
+    let admitted = admitted_nodes(&admin_client, data, node).await?;
+    let vault_lines = admitted_vault_lines(&admin_client.members().await?, node);
     if !admitted.is_empty() {
         let list = String::from_iter(admitted.iter().map(|(_, line)| format!("\n  {line}")));
         say!("{} has admitted these machines. If it was stolen, the new ones may be the thief's:{list}", node.short());
@@ -99,42 +104,46 @@ pub(super) async fn evict(args: TargetNodeArgs) -> anyhow::Result<u8> {
     // Evict the admitted nodes before their inviter, whose eviction can fail: a delegate can be dismissed only while
     // most members answer.
     for (admitted_node, _) in chosen {
-        operator.admin(ClusterDecision::Evict(*admitted_node).to_call()).await?;
+        admin_client.admin(ClusterDecision::Evict(*admitted_node).to_call()).await?;
         say!("{} is evicted.", admitted_node.short());
     }
-    let text = operator.admin(ClusterDecision::Evict(node).to_call()).await?.text;
+    let text = admin_client.admin(ClusterDecision::Evict(node).to_call()).await?.text;
     say!(
         "{} is {text}. It no longer gets shards or a vote. The other nodes rebuild its shards: leave it running, if \
          you trust it, until 'potluck cluster status' says that all is safe.",
         node.short()
     );
 
-    let staying = Vec::from_iter(
-        admitted_nodes(&operator, data, node).await?.into_iter().map(|(admitted_node, _)| admitted_node.short()),
+    let remaining_nodes = Vec::from_iter(
+        admitted_nodes(&admin_client, data, node).await?.into_iter().map(|(admitted_node, _)| admitted_node.short()),
     );
-    if !staying.is_empty() {
-        say!("Of those that it has admitted, these stay until 'potluck node evict NAME': {}.", staying.join(", "));
-    }
-    if !vaults.is_empty() {
+    if !remaining_nodes.is_empty() {
         say!(
-            "The vaults that it has admitted stay, newest first. 'potluck node vaults end ID' ends a thief's:{}",
-            vaults.concat()
+            "Of those that it has admitted, these stay until 'potluck node evict NAME': {}.",
+            remaining_nodes.join(", ")
         );
     }
-    operator.close().await;
+    if !vault_lines.is_empty() {
+        say!(
+            "The vaults that it has admitted stay, newest first. 'potluck node vaults end ID' ends a thief's:{}",
+            vault_lines.concat()
+        );
+    }
+    admin_client.close().await;
     Ok(EXIT_OK)
 }
 
+/// Declares a node lost, so that the other nodes take its place on the ring.
 pub(super) async fn declare_lost(args: TargetNodeArgs) -> anyhow::Result<u8> {
-    let mut operator = super::connect(&args.own.data)?;
-    let node = super::find_node(&operator, &args.node).await?;
+    let mut admin_client = super::connect(&args.data_dir.data)?;
+    let node = super::find_node(&admin_client, &args.node).await?;
     // In a cluster of two, the surviving node may declare the other lost without the cluster key.
-    if operator.members().await?.other_of_two(operator.peer.key.into()) == Some(node) {
-        operator.key_prompt = None;
+    if admin_client.members().await?.other_of_two(admin_client.peer.key.into()) == Some(node) {
+        admin_client.key_prompt = None;
     }
 
-    print_preview(&operator, "Without that machine", ClusterChange::Retire(node)).await;
-    let text = operator.admin(ClusterDecision::Lost(node).to_call()).await?.text;
+    print_preview(&admin_client, "Without that machine", ClusterChange::Retire(node)).await;
+    let text = admin_client.admin(ClusterDecision::Lost(node).to_call()).await?.text;
     say!("{} is {text}. The others take its place on the ring; if it comes back, it counts again.", node.short());
     Ok(EXIT_OK)
 }

@@ -60,7 +60,7 @@ time. Until they are over, 'potluck node vaults keep' cancels the end and makes 
 #[derive(Debug, Args)]
 struct VaultArgs {
     #[command(flatten)]
-    own: DataDirArgs,
+    data_dir: DataDirArgs,
     /// The vault's member, or the first digits of its id, as 'potluck node vaults' shows them
     vault: String,
 }
@@ -69,7 +69,7 @@ struct VaultArgs {
 #[derive(Debug, Args)]
 pub(crate) struct QuotaArgs {
     #[command(flatten)]
-    own: DataDirArgs,
+    data_dir: DataDirArgs,
     /// The vault's member, or the first digits of its id, as 'potluck node vaults' shows them
     vault: String,
     /// The quota, in bytes of shards across all nodes; it takes the place of a share, and 0 removes it
@@ -92,14 +92,15 @@ struct Row {
     vault: VaultId,
     quota: u64,
     /// The bytes that it stores on this node.
-    here: u64,
+    local_bytes: u64,
     /// Days until this node deletes it, if it was ended.
     days_left: Option<u64>,
 }
 
+/// Prints each vault with its quota and the bytes that it stores on this node.
 async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
-    let operator = super::connect(data)?;
-    let table = operator.members().await?;
+    let admin_client = super::connect(data)?;
+    let table = admin_client.members().await?;
     let endings = Endings::open(data)?;
     let running_ms = running_ms(data)?;
     let days_left = |vault: &VaultId| {
@@ -111,11 +112,11 @@ async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
     let mut rows = Vec::new();
     for cert in table.vaults() {
         let call = wire::VaultUse { vault: Bytes::copy_from_slice(cert.vault().as_bytes()) };
-        match operator.call(request::Kind::VaultUse(call)).await? {
+        match admin_client.call(request::Kind::VaultUse(call)).await? {
             reply::Kind::VaultUse(reply) => {
                 let vault = cert.vault();
                 let quota = cert.quota();
-                rows.push(Row { vault, quota, here: reply.bytes, days_left: days_left(&vault) });
+                rows.push(Row { vault, quota, local_bytes: reply.bytes, days_left: days_left(&vault) });
             }
             _ => bail!("the node sent an unexpected reply"),
         }
@@ -131,7 +132,7 @@ async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
                 "vault": row.vault.to_string(),
                 "member": table.admin_records().owner_name(&row.vault),
                 "quota": row.quota,
-                "here": row.here,
+                "here": row.local_bytes,
                 "ends": row.days_left.is_some(),
                 "days_left": row.days_left,
             })
@@ -144,10 +145,10 @@ async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
         return Ok(EXIT_OK);
     }
     say!("{:<16}  {:>10}  {:>10}  member", "vault", "quota", "on this node");
-    for Row { vault, quota, here, days_left } in rows {
+    for Row { vault, quota, local_bytes, days_left } in rows {
         let member = table.admin_records().owner_name(&vault).map_or("nobody".into(), |name| format!("{name:?}"));
-        let without = if table.admin_records().has_share(&vault) { "its share" } else { "none" };
-        let quota = if quota == 0 { without.into() } else { format_size(quota) };
+        let no_quota_text = if table.admin_records().has_share(&vault) { "its share" } else { "none" };
+        let quota = if quota == 0 { no_quota_text.into() } else { format_size(quota) };
         let ends = match days_left {
             None => String::new(),
             Some(0) => "  ended: it is being deleted here".into(),
@@ -155,20 +156,21 @@ async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
                 format!("  ends: it can only be read, and is deleted here when this node has run {days} days more")
             }
         };
-        say!("{:<16}  {quota:>10}  {:>12}  {member}{ends}", vault.short(), format_size(here));
+        say!("{:<16}  {quota:>10}  {:>12}  {member}{ends}", vault.short(), format_size(local_bytes));
     }
     Ok(EXIT_OK)
 }
 
+/// Sets a vault's quota, and says what limits the vault from now on.
 pub(super) async fn set_quota(args: QuotaArgs) -> anyhow::Result<u8> {
-    let operator = super::connect(&args.own.data)?;
-    let before = operator.members().await?;
+    let admin_client = super::connect(&args.data_dir.data)?;
+    let before = admin_client.members().await?;
     let vault = find(&before, &bare(&args.vault).to_ascii_lowercase())?;
     let bytes = args.size.0;
     let call = admin::Quota { vault: Bytes::copy_from_slice(vault.as_bytes()), bytes };
-    let reply = operator.admin(admin::Kind::Quota(call)).await?;
+    let reply = admin_client.admin(admin::Kind::Quota(call)).await?;
     match bytes {
-        0 if operator.members().await?.admin_records().has_share(&vault) => {
+        0 if admin_client.members().await?.admin_records().has_share(&vault) => {
             say!("Vault {} may store its member's share.", vault.short())
         }
         0 => say!("Vault {} may store as much as it wants.", vault.short()),
@@ -192,25 +194,26 @@ pub(super) async fn set_quota(args: QuotaArgs) -> anyhow::Result<u8> {
     Ok(EXIT_OK)
 }
 
+/// Makes a vault count in the share of the member who owns the node `machine`.
 async fn assign(args: VaultArgs, machine: &NodeSelector) -> anyhow::Result<u8> {
-    let operator = super::connect(&args.own.data)?;
-    let vault = find(&operator.members().await?, &bare(&args.vault).to_ascii_lowercase())?;
-    let node = super::find_node(&operator, machine).await?;
-    operator.admin(potluck_node::admin::ClusterDecision::Assign(vault, node).to_call()).await?;
+    let admin_client = super::connect(&args.data_dir.data)?;
+    let vault = find(&admin_client.members().await?, &bare(&args.vault).to_ascii_lowercase())?;
+    let node = super::find_node(&admin_client, machine).await?;
+    admin_client.admin(potluck_node::admin::ClusterDecision::Assign(vault, node).to_call()).await?;
     say!(
         "Vault {} belongs to {:?}.",
         vault.short(),
-        operator.members().await?.admin_records().owner_name(&vault).unwrap_or_default()
+        admin_client.members().await?.admin_records().owner_name(&vault).unwrap_or_default()
     );
-    operator.close().await;
+    admin_client.close().await;
     Ok(EXIT_OK)
 }
 
 async fn end(args: VaultArgs) -> anyhow::Result<u8> {
-    let operator = super::connect(&args.own.data)?;
-    let vault = find(&operator.members().await?, &bare(&args.vault).to_ascii_lowercase())?;
-    print_preview(&operator, "Without that vault", ClusterChange::End(vault)).await;
-    operator.admin(admin::Kind::End(admin::Vault { vault: Bytes::copy_from_slice(vault.as_bytes()) })).await?;
+    let admin_client = super::connect(&args.data_dir.data)?;
+    let vault = find(&admin_client.members().await?, &bare(&args.vault).to_ascii_lowercase())?;
+    print_preview(&admin_client, "Without that vault", ClusterChange::End(vault)).await;
+    admin_client.admin(admin::Kind::End(admin::Vault { vault: Bytes::copy_from_slice(vault.as_bytes()) })).await?;
 
     let id = vault.short();
     let days = ENDED_VAULT_RETENTION.as_secs() / 86_400;
@@ -222,10 +225,11 @@ async fn end(args: VaultArgs) -> anyhow::Result<u8> {
     Ok(EXIT_OK)
 }
 
+/// Cancels the end of a vault.
 async fn keep(args: VaultArgs) -> anyhow::Result<u8> {
-    let operator = super::connect(&args.own.data)?;
-    let vault = find(&operator.members().await?, &bare(&args.vault).to_ascii_lowercase())?;
-    operator.admin(admin::Kind::Keep(admin::Vault { vault: Bytes::copy_from_slice(vault.as_bytes()) })).await?;
+    let admin_client = super::connect(&args.data_dir.data)?;
+    let vault = find(&admin_client.members().await?, &bare(&args.vault).to_ascii_lowercase())?;
+    admin_client.admin(admin::Kind::Keep(admin::Vault { vault: Bytes::copy_from_slice(vault.as_bytes()) })).await?;
 
     say!("Vault {} stays. The other nodes hear of it within a minute; then it takes new files again.", vault.short());
     Ok(EXIT_OK)
@@ -240,8 +244,8 @@ pub(super) fn find(table: &MemberTable, name_or_id: &str) -> anyhow::Result<Vaul
         all.map(|cert| cert.vault()).filter(|vault| is_named(vault) || vault.to_string().starts_with(name_or_id));
     match (found.next(), found.next()) {
         (Some(vault), None) if !name_or_id.is_empty() => Ok(vault),
-        (Some(one), Some(other)) => {
-            let ids = Vec::from_iter([one, other].into_iter().chain(found).map(|vault| vault.short())).join(" or ");
+        (Some(first), Some(second)) => {
+            let ids = Vec::from_iter([first, second].into_iter().chain(found).map(|vault| vault.short())).join(" or ");
             bail!("several vaults fit {name_or_id:?}: name one by its id, {ids}")
         }
         _ => {

@@ -21,7 +21,7 @@ const DEFAULT_AFTER_MS: u64 = 3 * DAY_MS;
 #[derive(Debug, Args)]
 pub(crate) struct WatchArgs {
     #[command(flatten)]
-    own: DataDirArgs,
+    data_dir: DataDirArgs,
     /// The vault's member, or the first digits of its id. Without it, the watched vaults are listed
     #[arg(required_if_eq("off", "true"))]
     vault: Option<String>,
@@ -37,8 +37,8 @@ pub(crate) struct WatchArgs {
 
 /// Adds, changes or removes the watch on one vault if it is named, and then lists all watches.
 pub(super) async fn run(args: WatchArgs) -> anyhow::Result<u8> {
-    let table = super::connect(&args.own.data)?.members().await?;
-    let path = args.own.data.join(WATCHES);
+    let table = super::connect(&args.data_dir.data)?.members().await?;
+    let path = args.data_dir.data.join(WATCHES);
     let mut watches = read::<VaultWatch>(&path).with_context(|| format!("delete or correct {}", path.display()))?;
     if let Some(name) = &args.vault {
         let vault = vaults::find(&table, &name.trim().to_ascii_lowercase())?.to_string();
@@ -64,10 +64,11 @@ pub(super) async fn run(args: WatchArgs) -> anyhow::Result<u8> {
 
     for vault in table.vaults().map(|cert| cert.vault()) {
         let Some(VaultWatch { after_ms, notify }) = watches.get(&vault.to_string()) else { continue };
-        let whose = table.admin_records().owner_name(&vault).map(|name| format!(" of {name:?}")).unwrap_or_default();
+        let owner_suffix =
+            table.admin_records().owner_name(&vault).map(|name| format!(" of {name:?}")).unwrap_or_default();
         let channels = Vec::from_iter(notify.channels().into_iter().map(NotificationChannel::name)).join(", ");
         say!(
-            "Vault {}{whose}: a silence of {} is told by {channels}.",
+            "Vault {}{owner_suffix}: a silence of {} is told by {channels}.",
             vault.short(),
             Span(Duration::from_millis(*after_ms))
         );

@@ -82,12 +82,12 @@ enum ActionRequest {
 pub(crate) async fn run_action(context: &CommandContext<'_>) -> anyhow::Result<()> {
     let ui = FormDialogue { context };
     match read_line()? {
-        ActionRequest::Address => node::address(&ui),
-        ActionRequest::Dht => node::dht(&ui),
-        ActionRequest::Space => node::space(&ui),
-        ActionRequest::Start => node::start(&ui),
+        ActionRequest::Address => node::change_address(&ui),
+        ActionRequest::Dht => node::choose_dht(&ui),
+        ActionRequest::Space => node::change_space(&ui),
+        ActionRequest::Start => node::restart_node(&ui),
         ActionRequest::FreeDeleted => Box::pin(backups::free_deleted(&ui)).await,
-        ActionRequest::NewWords => Box::pin(new_phrase::move_to_new_words(&ui)).await,
+        ActionRequest::NewWords => Box::pin(new_phrase::move_to_new_phrase(&ui)).await,
         ActionRequest::Move => node::move_to_disk(&ui),
         ActionRequest::JoinAgain => Box::pin(node::join_again(&ui)).await,
         ActionRequest::Leave => Box::pin(node::leave(&ui)).await,
@@ -96,12 +96,12 @@ pub(crate) async fn run_action(context: &CommandContext<'_>) -> anyhow::Result<(
         ActionRequest::CancelInvite => cluster::cancel_invite(&ui),
         ActionRequest::Confirm { machines } => cluster::confirm(&ui, &machines),
         ActionRequest::Remove { machines, vaults, for_good } => cluster::remove(&ui, &machines, &vaults, for_good),
-        ActionRequest::Scheme => cluster::scheme(&ui),
+        ActionRequest::Scheme => cluster::choose_scheme(&ui),
         ActionRequest::HandOver => cluster::hand_over(&ui),
         ActionRequest::TakeOver => cluster::take_over(&ui),
         ActionRequest::Erase { key } => Box::pin(backups::erase(&ui, &key.0)).await,
         ActionRequest::Give { source, key } => Box::pin(gifts::give(&ui, &source, &key.0)).await,
         ActionRequest::Receive => Box::pin(gifts::receive(&ui)).await,
-        ActionRequest::Remedy { action, subject } => Box::pin(backups::remedy(&ui, &action, &subject)).await,
+        ActionRequest::Remedy { action, subject } => Box::pin(backups::apply_remedy(&ui, &action, &subject)).await,
     }
 }

@@ -3,11 +3,12 @@
 //! The setup wizard plans the recovery, and the agent restores the files. This command then shows the agent's progress.
 //!
 //! With `--from`, files come from a *copy*, a replica of the vault in a local folder. A recovery is *provisional* while
-//! a newer backup of the lost computer may still appear.
+//! a newer backup of the lost computer may still appear. The flags `--sheet` and `--words` both name a file with the
+//! recovery phrase. The common options hold `--words`, and have `--from` as `sources`.
 
 mod from_copy;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -21,7 +22,7 @@ use potluck_engine::{ExitCode, dates, human};
 use potluck_proto::text::same_name;
 
 use super::terminal_prompter::TerminalPrompter;
-use super::{finish_setup, needs_terminal, read_cluster_key, switch};
+use super::{FirstRun, finish_setup, parse_switch, read_cluster_key, require_terminal};
 use crate::cli::context::CommandContext;
 use crate::cli::context::from::SourceFolders;
 use crate::cli::failure::{UncertainError, UsageError};
@@ -31,7 +32,7 @@ use crate::cli::terminal::meter::ProgressMeter;
 use crate::cli::terminal::prompt;
 use crate::cli::{open, signalled};
 use crate::operations::setup;
-use crate::operations::setup::{RecoveryOptions, SetupMode, SetupOptions};
+use crate::operations::setup::{RecoveryOptions, SetupMode, SetupOptions, SetupOutcome};
 use crate::system::agent_folder::AgentFolder;
 use crate::system::agent_report::{AgentReport, recovery_object};
 
@@ -54,7 +55,7 @@ pub(crate) struct Recover {
     at: Option<NodeAddress>,
     /// Search BitTorrent's public DHT if no address answers: on or off. Default: you are asked; off with --yes
     #[arg(long, value_name = "SWITCH", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
-    #[arg(value_parser = switch)]
+    #[arg(value_parser = parse_switch)]
     dht: Option<bool>,
     /// File with the 24 words of the cluster's key, which a founder needs to give space again. Default: you are asked
     #[arg(long, value_name = "FILE")]
@@ -91,41 +92,37 @@ impl Recover {
     /// Returns whether the flags are satisfied by the existing `plan`. A theft or another backup always needs a new
     /// plan.
     fn agrees_with(&self, plan: &RecoveryPlan) -> bool {
-        let is_its_home = |target: &PathBuf| {
-            // The target's disk may be unplugged.
-            let target = expanded(target.clone());
-            let real = potluck_sys::os::canonical(&target).or_else(|_| std::path::absolute(&target));
-            real.is_ok_and(|real| real == plan.locations.home)
-        };
-        let is_its_computer = self.computer.as_ref().is_none_or(|name| same_name(&plan.host, name));
-        !self.stolen && self.backup.is_none() && is_its_computer && self.target.as_ref().is_none_or(is_its_home)
+        let is_same_computer = self.computer.as_ref().is_none_or(|name| same_name(&plan.host, name));
+        let needs_new_plan = self.stolen || self.backup.is_some();
+        !needs_new_plan && is_same_computer && self.target.as_ref().is_none_or(|target| is_target_of(plan, target))
+    }
+
+    /// Returns whether the command only follows an existing recovery with this `plan`, instead of starting a new one.
+    fn follows_existing(&self, plan: &RecoveryPlan, is_unfinished: bool) -> bool {
+        // A script that repeats the command only gets the result of a finished recovery. A user who can be asked, or
+        // who names a computer, wants another recovery.
+        let is_repeated_by_script = self.yes && self.computer.is_none();
+        self.agrees_with(plan) && (is_unfinished || is_repeated_by_script)
     }
 }
 
+/// Returns whether `plan` restores into the folder `target`.
+fn is_target_of(plan: &RecoveryPlan, target: &Path) -> bool {
+    let target = expanded(target.into());
+    // The path cannot be resolved while the target's disk is unplugged.
+    let resolved = potluck_sys::os::canonical(&target).or_else(|_| std::path::absolute(&target));
+    resolved.is_ok_and(|resolved| resolved == plan.locations.home)
+}
+
+/// Runs `potluck recover`. It restores from local copies alone, follows an existing recovery, or starts a new one.
 pub(crate) async fn recover(context: &CommandContext<'_>, args: Recover) -> anyhow::Result<ExitCode> {
-    // With `--from`, either restore from the copies alone, or register them as sources beside the cluster.
     let mut copies = Vec::new();
     if !context.options.sources.is_empty() {
         let folders = SourceFolders::of(context)?;
-        let question = "Is your club still there? Then your newest files and your settings come back too.";
-        needs_terminal(args.yes)?;
-        let has_cluster =
-            context.options.words.is_none() && (args.yes || args.at.is_some() || prompt::ask_yes_no(question, true)?);
-        if !has_cluster {
+        if !should_use_cluster(context, &args)? {
             return Box::pin(recover_without_cluster(context, &folders, &args)).await;
         }
-        context.screen.note("asking the club for what is newer. If it is gone, give the sheet with --words instead");
-        anyhow::ensure!(
-            folders.copies.len() == context.options.sources.len(),
-            UsageError("beside a club, --from takes only copies".into())
-        );
-        for copy in &folders.copies {
-            RegisteredCopies::register(
-                &host_context(context).chosen_vault()?,
-                copy.path(),
-                (context.environment.clock)(),
-            )?;
-        }
+        register_copies(context, &folders)?;
         copies = folders.copies;
     }
 
@@ -134,50 +131,100 @@ pub(crate) async fn recover(context: &CommandContext<'_>, args: Recover) -> anyh
     let context = &context;
     let vault = host_context(context).chosen_vault()?;
     let began_ms = (context.environment.clock)();
-    let known = AgentReport::of(&vault, began_ms)?.and_then(|report| report.recovery);
+    let existing_recovery = AgentReport::of(&vault, began_ms)?.and_then(|report| report.recovery);
     let is_unfinished = Recovery::unfinished(&vault).is_some();
-    // Follow the existing recovery if it matches the flags. Once it has finished, an interactive run or a computer's
-    // name starts a new one.
-    if known.is_some_and(|it| args.agrees_with(&it.plan) && (is_unfinished || (args.yes && args.computer.is_none()))) {
+    if existing_recovery.is_some_and(|recovery| args.follows_existing(&recovery.plan, is_unfinished)) {
         if is_unfinished {
+            // Make sure that the agent runs. Its next run continues the recovery before it backs up.
             AgentFolder::of(&context.home).request_backup(&vault)?;
             open::start(context)?;
         }
-        return watch(context, &vault, began_ms).await;
+        return follow_progress(context, &vault, began_ms).await;
     }
 
-    needs_terminal(args.yes)?;
-    let words = args.sheet.as_deref().or(context.options.words.as_deref());
+    require_terminal(args.yes)?;
+    let setup_options = setup_options(context, &args)?;
+    let outcome = run_wizard(context, &args, &setup_options).await;
+    // Only now is the vault known, so unregister the copies that turn out to belong to another one.
+    for copy in &copies {
+        let is_of_this_vault = vault.profile().is_ok_and(|profile| profile.vault == copy.vault());
+        if !is_of_this_vault {
+            RegisteredCopies::forget(&vault, copy.path())?;
+            if outcome.is_ok() {
+                context
+                    .screen
+                    .warn(format!("{} is a copy of another vault, and is not used", human::path(copy.path())));
+            }
+        }
+    }
+    finish_setup(context, &outcome?, FirstRun::Wait).await
+}
+
+/// Decides whether the cluster is used beside the copies of `--from`. It is not if `--words` is given. Otherwise the
+/// user is asked, unless `--yes` or `--at` implies that it is.
+fn should_use_cluster(context: &CommandContext<'_>, args: &Recover) -> anyhow::Result<bool> {
+    require_terminal(args.yes)?;
+    if context.options.words.is_some() {
+        return Ok(false);
+    }
+    let question = "Is your club still there? Then your newest files and your settings come back too.";
+    Ok(args.yes || args.at.is_some() || prompt::ask_yes_no(question, true)?)
+}
+
+/// Registers the copies in `folders` with the vault, so that the agent reads from them as well as from the cluster.
+fn register_copies(context: &CommandContext<'_>, folders: &SourceFolders) -> anyhow::Result<()> {
+    context.screen.note("asking the club for what is newer. If it is gone, give the sheet with --words instead");
+    let are_all_copies = folders.copies.len() == context.options.sources.len();
+    anyhow::ensure!(are_all_copies, UsageError("beside a club, --from takes only copies".into()));
+    for copy in &folders.copies {
+        let vault = host_context(context).chosen_vault()?;
+        RegisteredCopies::register(&vault, copy.path(), (context.environment.clock)())?;
+    }
+    Ok(())
+}
+
+/// Returns the file with the recovery phrase, if a flag names one.
+fn phrase_file<'a>(context: &'a CommandContext<'_>, args: &'a Recover) -> Option<&'a Path> {
+    args.sheet.as_deref().or(context.options.words.as_deref())
+}
+
+/// Converts the flags into the wizard's options.
+fn setup_options(context: &CommandContext<'_>, args: &Recover) -> anyhow::Result<SetupOptions> {
     let recovery = RecoveryOptions {
-        computer: args.computer,
+        computer: args.computer.clone(),
         is_stolen: args.stolen,
         since_ms: args.since,
-        target: args.target,
-        backup: args.backup,
+        target: args.target.clone(),
+        backup: args.backup.clone(),
         still_works: args.replace,
     };
-    let secret_files = words.map(PathBuf::from).into_iter().chain(context.options.passphrase_file.clone()).collect();
-    let setup_options = SetupOptions {
+    let secret_files = [phrase_file(context, args), context.options.passphrase_file.as_deref()];
+    Ok(SetupOptions {
         is_interactive: !args.yes,
         no_service: args.no_service,
         searches_dht: args.dht,
         cluster_key: read_cluster_key(args.cluster_key.as_deref())?,
-        secret_files,
+        secret_files: secret_files.into_iter().flatten().map(PathBuf::from).collect(),
         recovery,
         ..SetupOptions::default()
+    })
+}
+
+/// Runs the setup wizard, which plans the recovery and hands it to the agent.
+async fn run_wizard<'a>(
+    context: &'a CommandContext<'_>,
+    args: &Recover,
+    options: &SetupOptions,
+) -> anyhow::Result<SetupOutcome<'a>> {
+    let prompter = TerminalPrompter {
+        context,
+        accepts_defaults: args.yes,
+        phrase_file: phrase_file(context, args),
+        sheet_file: None,
+        writes_cluster_key: false,
+        no_passphrase: false,
     };
-    let prompter =
-        TerminalPrompter { context, yes: args.yes, words, sheet: None, writes_key: false, no_passphrase: false };
-    let outcome =
-        Box::pin(setup::set_up(host_context(context), &prompter, SetupMode::RecoverLost, &setup_options)).await;
-    // Unregister the copies that turn out to belong to another vault.
-    for copy in copies.iter().filter(|copy| !vault.settings().is_ok_and(|it| it.vault == copy.vault())) {
-        RegisteredCopies::forget(&vault, copy.path())?;
-        if outcome.is_ok() {
-            context.screen.warn(format!("{} is a copy of another vault, and is not used", human::path(copy.path())));
-        }
-    }
-    finish_setup(context, &outcome?, true).await
+    Box::pin(setup::set_up(host_context(context), &prompter, SetupMode::RecoverLost, options)).await
 }
 
 /// Restores from the copies in `folders` alone, and sets nothing up.
@@ -186,10 +233,14 @@ async fn recover_without_cluster(
     folders: &SourceFolders,
     args: &Recover,
 ) -> anyhow::Result<ExitCode> {
+    // Without an address, `via_node` only copies the context.
     let mut context = context.via_node(None);
-    // Open the copy with the recovery phrase, because this computer's own key would hide its backups.
+    // Open the copy with the recovery phrase, because this computer's own key would hide its backups. Without a file,
+    // the phrase is read from standard input.
     context.options.words = context.options.words.take().or(args.sheet.clone()).or(Some("-".into()));
-    let session = folders.open(&context, None, false).await?;
+    let passphrase = None;
+    let with_cluster = false;
+    let session = folders.open(&context, passphrase, with_cluster).await?;
     let recovery = from_copy::recover(&context, &session, args).await;
     session.close().await;
     print_summary(&context, &recovery?, "Nothing backs this computer up: 'potluck join' sets that up.")
@@ -197,69 +248,43 @@ async fn recover_without_cluster(
 
 /// Shows the agent's progress until the files are restored, or one of its runs has ended without them. `began_ms` is
 /// when this command began.
-pub(super) async fn watch(
+pub(super) async fn follow_progress(
     context: &CommandContext<'_>,
     vault: &VaultFolder,
     began_ms: u64,
 ) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let clock = &context.environment.clock;
-    let read = || AgentReport::of(vault, clock())?.context("the agent no longer looks after this vault");
-    let last_run = |report: &AgentReport| {
-        report.journal.runs.last().filter(|run| run.outcome != RunOutcome::Unfinished).map(|run| run.ended_ms)
-    };
-    let before = read()?;
-    if before.recovery.as_ref().is_some_and(|it| it.ended_ms.is_none()) {
+    let read_report = || AgentReport::of(vault, clock())?.context("the agent no longer looks after this vault");
+    let first_report = read_report()?;
+    if first_report.recovery.as_ref().is_some_and(|recovery| recovery.ended_ms.is_none()) {
         screen.remark("\nYour files are coming back, the small and recent ones first. Ctrl-C does not stop that.")?;
     }
-    // A recovery that ended incomplete before this command began gets one more attempt.
-    let retry_ms = Recovery::unfinished(vault).and_then(|it| it.ended_ms).filter(|ms| *ms < began_ms).map(|_| clock());
-    if retry_ms.is_some() {
-        screen.remark("The agent looks for missing files in its next run. Ctrl-C does not stop that.")?;
-        AgentFolder::of(&context.home).request_backup(vault)?;
-    }
-    let meter = ProgressMeter::bytes(screen, "fetching", before.recovery.as_ref().map_or(0, |it| it.plan.total_bytes));
+    let retry_requested_ms = request_retry_if_incomplete(context, vault, began_ms)?;
+    let total_bytes = first_report.recovery.as_ref().map_or(0, |recovery| recovery.plan.total);
+    let meter = ProgressMeter::bytes(screen, "fetching", total_bytes);
 
     let mut interrupted = std::pin::pin!(signalled());
     loop {
-        let report = read()?;
+        let report = read_report()?;
         let recovery = Recovery::read(vault)?.context("the recovery was called off")?;
-        let has_tried =
-            |ms| report.journal.runs.iter().any(|run| run.begun_ms >= ms && run.outcome != RunOutcome::Unfinished);
         let is_complete = !recovery.is_provisional() && !recovery.has_missing_files(vault);
-        if recovery.ended_ms.is_some() && (is_complete || retry_ms.is_none_or(has_tried)) {
+        let is_retry_pending = retry_requested_ms.is_some_and(|since_ms| !has_finished_run_since(&report, since_ms));
+        if recovery.ended_ms.is_some() && (is_complete || !is_retry_pending) {
             drop(meter);
-            let next = if !recovery.is_provisional() && is_complete {
-                "This computer's own backups have begun."
-            } else if !recovery.is_provisional() {
-                "This computer's own backups have begun, and each of them tries the missing files again."
-            } else if recovery.plan.is_chosen {
-                "The old computer is retired after its next backup."
-            } else if recovery.awaits_last_backup() {
-                "Its last changes follow after its next backup: 'potluck agent now' there makes that at once."
-            } else {
-                "Machines that are off may know a newer backup. Its files follow once they are on."
-            };
-            return print_summary(context, &recovery, next);
+            return print_summary(context, &recovery, next_step_sentence(&recovery, is_complete));
         }
+
         let Some(activity) = &report.activity else {
             anyhow::bail!("the agent has stopped. 'potluck recover' goes on from there");
         };
-        meter.set(activity.progress.as_ref().and_then(|it| it["bytes"].as_u64()).unwrap_or(recovery.tally.bytes));
-        let has_run = !activity.working && last_run(&report).is_some_and(|ms| Some(ms) != last_run(&before));
-        if has_run && recovery.ended_ms.is_none() {
-            let (_, outcome, details) = report.history().next().context("the agent's journal is gone")?;
-            let text = format!(
-                "not all files are back yet: {}. The agent keeps trying, and backs nothing up meanwhile. To give up, run \
-                 'potluck recover --computer none'",
-                details[1..].join("; ")
-            );
-            return Err(if outcome == RunOutcome::Failed {
-                anyhow::Error::msg(text)
-            } else {
-                UncertainError(text).into()
-            });
+        let live_bytes = activity.progress.as_ref().and_then(|progress| progress["bytes"].as_u64());
+        meter.set(live_bytes.unwrap_or(recovery.tally.bytes));
+        let has_new_run_ended = last_run_end_ms(&report).is_some_and(|ms| Some(ms) != last_run_end_ms(&first_report));
+        if !activity.working && has_new_run_ended && recovery.ended_ms.is_none() {
+            return Err(unfinished_recovery_error(&report));
         }
+
         tokio::select! {
             () = tokio::time::sleep(POLL_INTERVAL) => {}
             () = &mut interrupted => {
@@ -271,11 +296,69 @@ pub(super) async fn watch(
     }
 }
 
-/// Prints what was restored and what was not. `next` is a sentence on what happens next.
+/// Asks the agent for one more attempt if the recovery ended incomplete before `began_ms`. Returns the time of that
+/// request, or `None` if none was made.
+fn request_retry_if_incomplete(
+    context: &CommandContext<'_>,
+    vault: &VaultFolder,
+    began_ms: u64,
+) -> anyhow::Result<Option<u64>> {
+    let ended_ms = Recovery::unfinished(vault).and_then(|recovery| recovery.ended_ms);
+    if ended_ms.is_none_or(|ended_ms| ended_ms >= began_ms) {
+        return Ok(None);
+    }
+    let requested_ms = (context.environment.clock)();
+    context.screen.remark("The agent looks for missing files in its next run. Ctrl-C does not stop that.")?;
+    AgentFolder::of(&context.home).request_backup(vault)?;
+    Ok(Some(requested_ms))
+}
+
+/// Returns whether the agent has finished a run that began at `since_ms` or later.
+fn has_finished_run_since(report: &AgentReport, since_ms: u64) -> bool {
+    report.journal.runs.iter().any(|run| run.begun_ms >= since_ms && run.outcome != RunOutcome::Unfinished)
+}
+
+/// Returns when the agent's latest run ended, or `None` if that run is unfinished.
+fn last_run_end_ms(report: &AgentReport) -> Option<u64> {
+    report.journal.runs.last().filter(|run| run.outcome != RunOutcome::Unfinished).map(|run| run.ended_ms)
+}
+
+/// Says what happens after a recovery has ended. `is_complete` means that no file is missing.
+fn next_step_sentence(recovery: &Recovery, is_complete: bool) -> &'static str {
+    // If the user has chosen the backup, no newer one will be fetched, so only the retirement is left.
+    let is_backup_chosen = recovery.plan.is_chosen;
+    if !recovery.is_provisional() && is_complete {
+        "This computer's own backups have begun."
+    } else if !recovery.is_provisional() {
+        "This computer's own backups have begun, and each of them tries the missing files again."
+    } else if is_backup_chosen {
+        "The old computer is retired after its next backup."
+    } else if recovery.awaits_last_backup() {
+        "Its last changes follow after its next backup: 'potluck agent now' there makes that at once."
+    } else {
+        "Machines that are off may know a newer backup. Its files follow once they are on."
+    }
+}
+
+/// Explains why the agent's latest run has not finished the recovery.
+fn unfinished_recovery_error(report: &AgentReport) -> anyhow::Error {
+    let Some((_, outcome, lines)) = report.history().next() else {
+        return anyhow::anyhow!("the agent's journal is gone");
+    };
+    // The first line only names the run's outcome.
+    let reasons = lines[1..].join("; ");
+    let text = format!(
+        "not all files are back yet: {reasons}. The agent keeps trying, and backs nothing up meanwhile. To give up, run \
+         'potluck recover --computer none'"
+    );
+    if outcome == RunOutcome::Failed { anyhow::Error::msg(text) } else { UncertainError(text).into() }
+}
+
+/// Prints what was restored and what was not. `next_step` is a sentence on what happens next.
 fn print_summary(
     CommandContext { screen, .. }: &CommandContext<'_>,
     recovery: &Recovery,
-    next: &str,
+    next_step: &str,
 ) -> anyhow::Result<ExitCode> {
     let Recovery { tally, plan, .. } = recovery;
     if screen.json {
@@ -283,10 +366,10 @@ fn print_summary(
     }
     let files = human::count(tally.files, "file");
     let host = human::name(plan.host.as_bytes());
-    screen.remark(format!("Back from {host}: {files}. {next}"))?;
+    screen.remark(format!("Back from {host}: {files}. {next_step}"))?;
     if tally.put_aside > 0 {
         let files = human::count(tally.put_aside, "file");
-        let aside = human::path(&plan.locations.aside_folder);
+        let aside = human::path(&plan.locations.aside);
         screen.remark(format!("Put aside, so that nothing here is overwritten: {files}, in {aside}."))?;
     }
     for note in &plan.notes {

@@ -1,8 +1,10 @@
 //! The terminal front end of the setup wizard: it words the questions, and shows or writes the recovery sheet.
 //!
 //! The *recovery sheet* is the paper with the vault's 24-word recovery phrase. The *cluster key*, also 24 words, lets
-//! the founder administer the cluster. `Prompter` documents each method.
+//! the founder administer the cluster. The wizard repeats a question if it rejects the answer, and then passes the
+//! reason as `rejection`.
 
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -43,28 +45,30 @@ const MODES: [(ModeChoice, &str); 5] = [
 pub(super) struct TerminalPrompter<'a> {
     pub(super) context: &'a CommandContext<'a>,
     /// `--yes`: ask nothing.
-    pub(super) yes: bool,
-    /// The file with an existing vault's recovery phrase, and the file for a new vault's recovery sheet.
-    pub(super) words: Option<&'a Path>,
-    pub(super) sheet: Option<&'a Path>,
+    pub(super) accepts_defaults: bool,
+    /// The file with an existing vault's recovery phrase.
+    pub(super) phrase_file: Option<&'a Path>,
+    /// The file to which a new vault's recovery sheet is written.
+    pub(super) sheet_file: Option<&'a Path>,
     /// Whether a founder's cluster key is written to a file beside the sheet.
-    pub(super) writes_key: bool,
+    pub(super) writes_cluster_key: bool,
     pub(super) no_passphrase: bool,
 }
 
 /// Reads one line. Returns `default` if the line is empty.
-pub(super) fn line(question: &str, default: &str) -> anyhow::Result<String> {
-    let shown = if default.is_empty() { String::new() } else { format!(" [{default}]") };
-    let answer = prompt::ask(&format!("{question}{shown}: "))?.ok_or(Interrupted)?;
+pub(super) fn ask_line(question: &str, default: &str) -> anyhow::Result<String> {
+    let default_hint = if default.is_empty() { String::new() } else { format!(" [{default}]") };
+    let answer = prompt::ask(&format!("{question}{default_hint}: "))?.ok_or(Interrupted)?;
     Ok(if answer.is_empty() { default.into() } else { answer.to_string() })
 }
 
-/// Asks for a number from `first` to `last`. If `has_default` is set, an empty line means 1.
-fn number(question: &str, (first, last): (usize, usize), has_default: bool) -> anyhow::Result<usize> {
+/// Asks until the answer is a number in `range`. An empty line means `default`, if there is one.
+fn ask_number(question: &str, range: RangeInclusive<usize>, default: Option<usize>) -> anyhow::Result<usize> {
+    let default = default.map(|number| number.to_string()).unwrap_or_default();
     loop {
-        match line(question, if has_default { "1" } else { "" })?.trim_end_matches('.').parse() {
-            Ok(number) if (first..=last).contains(&number) => return Ok(number),
-            _ => eprintln!("Type a number from {first} to {last}."),
+        match ask_line(question, &default)?.trim_end_matches('.').parse() {
+            Ok(number) if range.contains(&number) => return Ok(number),
+            _ => eprintln!("Type a number from {} to {}.", range.start(), range.end()),
         }
     }
 }
@@ -89,59 +93,93 @@ fn choose_computer(
     }
     eprintln!("  0  None: this is another computer of mine.");
     let question = if replaces { "Which one does this computer replace?" } else { "Which one is lost?" };
-    Ok(number(question, (0, computers.len()), computers.len() == 1)?.checked_sub(1))
+    let default = (computers.len() == 1).then_some(1);
+    Ok(ask_number(question, 0..=computers.len(), default)?.checked_sub(1))
 }
 
 /// Offers the backup from before each mass deletion. Returns the chosen id, or `None` for the last backup.
 fn backup_before_loss(plan: &RecoveryPreview) -> anyhow::Result<Option<String>> {
     let offers = Vec::from_iter(plan.backups.iter().filter(|backup| backup.lost_after.is_some()));
     eprintln!("\n  1  The last backup, of {}: those files went on purpose.", human::date(plan.time_ms));
-    for (number, BackupSummary { time_ms, lost_after, .. }) in (2..).zip(&offers) {
-        let files = human::count(lost_after.unwrap_or_default(), "file");
+    for (number, BackupSummary { time_ms, lost_after: deleted_file_count, .. }) in (2..).zip(&offers) {
+        let files = human::count(deleted_file_count.unwrap_or_default(), "file");
         eprintln!("  {number}  The backup of {}, before the loss of {files}.", human::date(*time_ms));
     }
     // Each choice lacks some files that the other has, so there is no default.
-    let chosen = number("Which backup do you want?", (1, offers.len() + 1), false)?;
-    Ok(chosen.checked_sub(2).map(|at| offers[at].id.clone()))
+    let number = ask_number("Which backup do you want?", 1..=offers.len() + 1, None)?;
+    Ok(number.checked_sub(2).map(|index| offers[index].id.clone()))
 }
 
-fn plan_text(RecoveryPreview { name, time_ms, moves, aside, bytes, notes, settings, .. }: &RecoveryPreview) -> String {
+/// Says which backup a recovery restores, where its folders go, and what will be missing.
+fn plan_text(plan: &RecoveryPreview) -> String {
+    let RecoveryPreview { name, time_ms, moves, aside: conflict_folder, bytes, notes, settings, .. } = plan;
     let moves = String::from_iter(moves.iter().map(|(old, new)| format!("\n  {old}  ->  {new}")));
     format!(
         "\n{} come back from {name}, as they were on {}:{moves}\nNothing here is overwritten. If a file's place is taken, it \
-         goes into {aside}.\n{}",
+         goes into {conflict_folder}.\n{}",
         human::size(*bytes),
         human::date(*time_ms),
         Vec::from_iter(notes.iter().chain(settings).map(ToString::to_string)).join("\n")
     )
 }
 
+/// Offers another target folder, asks about the lost computer's commands, and asks for the final consent.
+fn confirm_recovery(plan: &RecoveryPreview, lacks_space: bool) -> anyhow::Result<RecoveryAnswer> {
+    if lacks_space {
+        let folder = ask_line("Type a folder on a larger disk, or press Enter to stay", "")?;
+        if !folder.trim().is_empty() {
+            return Ok(RecoveryAnswer::OtherTarget(folder.trim().into()));
+        }
+    }
+    let allows_commands = !plan.commands.is_empty() && confirm_commands(&plan.commands)?;
+    let question = if plan.is_shut_out || plan.replaces { "Begin?" } else { "Begin, and shut the lost computer out?" };
+    Ok(if prompt::ask_yes_no(question, true)? {
+        RecoveryAnswer::Begin { allows_commands }
+    } else {
+        RecoveryAnswer::Cancel
+    })
+}
+
+/// Shows the dangerous lines of the lost computer's backup profile, and asks whether they may run here.
+fn confirm_commands(commands: &str) -> anyhow::Result<bool> {
+    eprintln!("\nThat computer's nightly backup also had these lines. They can run programs, or delete backups:");
+    for line in commands.lines() {
+        eprintln!("    {line}");
+    }
+    prompt::ask_yes_no("Did you write them, and may they run here?", false)
+}
+
 /// Describes the size of the first backup, and what each suggested offer of space would let the member store.
-fn offers_text(SpaceOffers { need, is_measured, seconds, prospects, premise, .. }: &SpaceOffers) -> String {
-    let [slow, fast] = seconds.map(|seconds| human::span(Duration::from_secs(seconds.max(1))));
-    let mut text = match need {
-        0 => String::new(),
-        _ => format!(
+fn offers_text(offers: &SpaceOffers) -> String {
+    let SpaceOffers {
+        need: backup_bytes,
+        is_measured,
+        seconds: upload_seconds,
+        prospects: estimates,
+        premise: assumptions,
+        ..
+    } = offers;
+    let mut text = String::new();
+    if *backup_bytes > 0 {
+        let [slow, fast] = upload_seconds.map(|seconds| human::span(Duration::from_secs(seconds.max(1))));
+        text = format!(
             "\nYour folders have {}{}. The first backup takes about {slow} on a line that sends 10 Mbit/s, and {fast} at \
              40.\n",
             if *is_measured { "" } else { "more than " },
-            human::size(*need)
-        ),
-    };
-    for prospect in prospects {
-        let given = if prospect.given == 0 { "nothing".into() } else { human::size(prospect.given) };
-        let files = match prospect.files {
-            0 => "only what the others lend you".into(),
-            files => format!(
-                "about {}, safe from the loss of {}",
-                human::size(files),
-                human::count(prospect.losses as u64, "machine")
-            ),
-        };
-        let limit = prospect.limit.as_ref().map(|limit| format!("; {} limit that", human::name(limit.as_bytes())));
-        text += &format!("  Give {given}, and you can keep {files}{}.\n", limit.unwrap_or_default());
+            human::size(*backup_bytes)
+        );
     }
-    if premise.is_empty() { text } else { format!("{text}{premise}\n") }
+    for estimate in estimates {
+        let offer = if estimate.given == 0 { "nothing".into() } else { human::size(estimate.given) };
+        let tolerated_failures = human::count(estimate.losses as u64, "machine");
+        let capacity = match estimate.files {
+            0 => "only what the others lend you".into(),
+            usable_bytes => format!("about {}, safe from the loss of {tolerated_failures}", human::size(usable_bytes)),
+        };
+        let bottleneck = estimate.limit.as_ref().map(|cause| format!("; {} limit that", human::name(cause.as_bytes())));
+        text += &format!("  Give {offer}, and you can keep {capacity}{}.\n", bottleneck.unwrap_or_default());
+    }
+    if assumptions.is_empty() { text } else { format!("{text}{assumptions}\n") }
 }
 
 /// Reads lines until they contain 24 words, or until an empty line.
@@ -163,11 +201,11 @@ fn ask_for_cluster_key() -> anyhow::Result<Zeroizing<String>> {
 
 impl TerminalPrompter<'_> {
     /// Returns the file for the cluster key, or `None` if the key is displayed or stays on this computer.
-    fn key_file(&self) -> Option<PathBuf> {
-        if !self.writes_key {
+    fn cluster_key_file(&self) -> Option<PathBuf> {
+        if !self.writes_cluster_key {
             return None;
         }
-        let mut name = self.sheet?.as_os_str().to_owned();
+        let mut name = self.sheet_file?.as_os_str().to_owned();
         name.push(".cluster");
         Some(name.into())
     }
@@ -211,15 +249,15 @@ impl Prompter for TerminalPrompter<'_> {
         let is_repeated = rejection.is_some();
         let text = match question {
             TextQuestion::ClusterKey => return ask_for_cluster_key(),
-            TextQuestion::MemberAddress if is_repeated => line("Another address, or Enter to try again", "")?,
-            TextQuestion::MemberAddress => line("An address from your sheet (what stands behind the @)", "")?,
+            TextQuestion::MemberAddress if is_repeated => ask_line("Another address, or Enter to try again", "")?,
+            TextQuestion::MemberAddress => ask_line("An address from your sheet (what stands behind the @)", "")?,
             TextQuestion::Space(offers) => {
                 if !is_repeated {
                     eprint!("{}", offers_text(offers));
                 }
                 let none = if offers.may_give_nothing { ", or none" } else { "" };
                 let question = format!("How much space do you give? Up to {}{none}", human::size(offers.free));
-                line(&question, &ByteSize(offers.default).to_string())?
+                ask_line(&question, &ByteSize(offers.default).to_string())?
             }
             TextQuestion::ExternalAddress { forward, has_refused } => {
                 if !is_repeated {
@@ -230,7 +268,7 @@ impl Prompter for TerminalPrompter<'_> {
                         if has_refused { "The router has opened no port. " } else { "" }
                     );
                 }
-                line("Your home's outside name or address [none: only this house]", "")?
+                ask_line("Your home's outside name or address [none: only this house]", "")?
             }
         };
         Ok(text.into())
@@ -241,21 +279,25 @@ impl Prompter for TerminalPrompter<'_> {
         for (number, (_, text)) in (1..).zip(MODES) {
             eprintln!("  {number}  {text}");
         }
-        let (choice, _) = MODES[number("Which is it?", (1, MODES.len()), true)? - 1];
+        let (choice, _) = MODES[ask_number("Which is it?", 1..=MODES.len(), Some(1))? - 1];
         let token = match choice {
-            ModeChoice::Invited => line("Paste the invitation", "")?,
+            ModeChoice::Invited => ask_line("Paste the invitation", "")?,
             ModeChoice::Another => {
-                line("Paste the code from your first computer, or press Enter to type your 24 words", "")?
+                ask_line("Paste the code from your first computer, or press Enter to type your 24 words", "")?
             }
             ModeChoice::Lost | ModeChoice::Replaces | ModeChoice::Found => String::new(),
         };
         Ok(ModeAnswer { choice: Some(choice), token: token.into() })
     }
 
-    fn ask_recovery_phrase(&self, _: bool, rejection: Option<&SystemError>) -> anyhow::Result<RecoveryPhraseAnswer> {
+    fn ask_recovery_phrase(
+        &self,
+        _needs_address: bool,
+        rejection: Option<&SystemError>,
+    ) -> anyhow::Result<RecoveryPhraseAnswer> {
         print_rejection(rejection);
         // Once the file's contents were rejected, the user types the words.
-        let file = if rejection.is_none() { self.words } else { None };
+        let file = if rejection.is_none() { self.phrase_file } else { None };
         Ok(RecoveryPhraseAnswer { text: read_phrase_or_sheet(file)?, address: String::new() })
     }
 
@@ -267,62 +309,43 @@ impl Prompter for TerminalPrompter<'_> {
         print_rejection(rejection);
         let index = if question.asks_which { choose_computer(question)? } else { None };
         let is_lost = !question.replaces && (!question.asks_which || index.is_some());
+        // The wizard leaves this question out if `--stolen` has already answered it.
+        let is_theft_known = !question.asks_theft;
         let was_stolen = is_lost
-            && (!question.asks_theft
+            && (is_theft_known
                 || prompt::ask_yes_no("Was it stolen, or infected? Then it is shut out at once.", false)?);
         let last_safe_at = if was_stolen {
-            line("When was it last safe? Type a time like 2026-12-19 10:30, or Enter if you do not know", "")?
+            ask_line("When was it last safe? Type a time like 2026-12-19 10:30, or Enter if you do not know", "")?
         } else {
             String::new()
         };
         Ok(LostComputerAnswer { index, was_stolen, last_safe_at })
     }
 
+    /// Shows the plan of a recovery, and asks whether to begin it or to change it.
     fn ask_recovery(&self, plan: &RecoveryPreview, rejection: Option<&SystemError>) -> anyhow::Result<RecoveryAnswer> {
         print_rejection(rejection);
         let screen = self.context.screen;
-        if self.yes {
-            screen.remark(plan_text(plan))?;
-        } else {
-            eprintln!("{}", plan_text(plan));
-            if plan.asks_backup
-                && let Some(id) = backup_before_loss(plan)?
-            {
-                return Ok(RecoveryAnswer::OtherBackup(id));
-            }
-        }
-
         let lacks_space = plan.bytes > plan.free;
-        if lacks_space {
-            screen.warn(format!("only {} are free there, so the disk will be full first", human::size(plan.free)));
-        }
-        if self.yes {
+        let warn_about_space = || {
+            if lacks_space {
+                screen.warn(format!("only {} are free there, so the disk will be full first", human::size(plan.free)));
+            }
+        };
+        if self.accepts_defaults {
+            screen.remark(plan_text(plan))?;
+            warn_about_space();
             return Ok(RecoveryAnswer::Begin { allows_commands: false });
         }
-        if lacks_space {
-            let folder = line("Type a folder on a larger disk, or press Enter to stay", "")?;
-            if !folder.trim().is_empty() {
-                return Ok(RecoveryAnswer::OtherTarget(folder.trim().into()));
-            }
-        }
 
-        let mut allows_commands = false;
-        if !plan.commands.is_empty() {
-            eprintln!(
-                "\nThat computer's nightly backup also had these lines. They can run programs, or delete backups:"
-            );
-            for line in plan.commands.lines() {
-                eprintln!("    {line}");
-            }
-            allows_commands = prompt::ask_yes_no("Did you write them, and may they run here?", false)?;
+        eprintln!("{}", plan_text(plan));
+        if plan.asks_backup
+            && let Some(id) = backup_before_loss(plan)?
+        {
+            return Ok(RecoveryAnswer::OtherBackup(id));
         }
-        let question =
-            if plan.is_shut_out || plan.replaces { "Begin?" } else { "Begin, and shut the lost computer out?" };
-        Ok(if prompt::ask_yes_no(question, true)? {
-            RecoveryAnswer::Begin { allows_commands }
-        } else {
-            RecoveryAnswer::Cancel
-        })
+        warn_about_space();
+        confirm_recovery(plan, lacks_space)
     }
 
     fn ask_folders(
@@ -333,13 +356,13 @@ impl Prompter for TerminalPrompter<'_> {
         print_rejection(rejection);
         let mut answer = FoldersAnswer::default();
         if let Some(name) = question.default_name {
-            answer.name = line("What is your name? The other members see it", name)?;
+            answer.name = ask_line("What is your name? The other members see it", name)?;
         }
         if let Some(folders) = question.default_folders {
-            let shown = Vec::from_iter(folders.iter().map(|path| human::path(path))).join(", ");
-            let shown = if shown.is_empty() { "none".into() } else { shown };
-            answer.folders = match line("Which folders do you want to keep? Put commas between them", &shown)? {
-                typed if typed == shown => folders.iter().map(|path| path.to_string_lossy().into()).collect(),
+            let default = Vec::from_iter(folders.iter().map(|path| human::path(path))).join(", ");
+            let default = if default.is_empty() { "none".into() } else { default };
+            answer.folders = match ask_line("Which folders do you want to keep? Put commas between them", &default)? {
+                typed if typed == default => folders.iter().map(|path| path.to_string_lossy().into()).collect(),
                 typed => vec![typed],
             };
         }
@@ -353,33 +376,39 @@ impl Prompter for TerminalPrompter<'_> {
              disk fails, both are gone.\n  1  Back up now all the same. That helps if you delete a file by mistake.\n  \
              2  Wait for the first friend.\n  3  Give space on another disk."
         );
-        Ok(match number("What should happen until then?", (1, 3), true)? {
+        Ok(match ask_number("What should happen until then?", 1..=3, Some(1))? {
             1 => SharedDiskAnswer::BackUpNow,
             2 => SharedDiskAnswer::WaitForFriend,
-            _ => match line("A folder on that disk", "")?.trim() {
+            _ => match ask_line("A folder on that disk", "")?.trim() {
                 "" => SharedDiskAnswer::BackUpNow,
                 folder => SharedDiskAnswer::UseDisk(folder.into()),
             },
         })
     }
 
+    /// Checks, before a new vault is created, that its recovery sheet can be written to a file or shown.
     fn prepare(&self, vault: &VaultFolder) -> anyhow::Result<()> {
-        match self.sheet {
-            _ if vault.is_set_up() => Ok(()),
-            Some(file) => NewSheetFile::at(file).map(drop),
-            None if self.yes => {
-                Err(UsageError("--yes needs --sheet FILE for the recovery sheet. Nothing was changed".into()).into())
-            }
-            None => Ok(()),
+        if vault.is_set_up() {
+            return Ok(());
         }
+        if let Some(file) = self.sheet_file {
+            NewSheetFile::at(file)?;
+        } else if self.accepts_defaults {
+            return Err(
+                UsageError("--yes needs --sheet FILE for the recovery sheet. Nothing was changed".into()).into()
+            );
+        }
+        Ok(())
     }
 
+    /// Obtains the recovery phrase of a local vault, either `for_locking` it or for giving it a new node or key.
     fn words(&self, for_locking: bool) -> anyhow::Result<VaultSecret> {
         if for_locking { sheet::require_phrase(self.context) } else { self.context.recovery_phrase() }
     }
 
-    fn passphrase(&self, need: PassphraseUse, vault: &VaultFolder, may_ask: bool) -> anyhow::Result<Passphrase> {
-        match need {
+    /// Obtains the vault's passphrase. The user is asked to choose a new one only if `may_ask` is set.
+    fn passphrase(&self, purpose: PassphraseUse, vault: &VaultFolder, may_ask: bool) -> anyhow::Result<Passphrase> {
+        match purpose {
             PassphraseUse::Opening => passphrase::ask(&self.context.options, vault).map(Some),
             PassphraseUse::Revoking => super::passphrase_if_any(self.context, vault),
             PassphraseUse::Protecting if !self.no_passphrase => {
@@ -392,17 +421,17 @@ impl Prompter for TerminalPrompter<'_> {
     /// Writes the sheet to its file, or shows it. Returns whether the phrase is now safe outside this computer.
     fn hand_over(&self, sheet: &RecoverySheet, is_new: bool) -> anyhow::Result<bool> {
         let screen = self.context.screen;
-        if !is_new && !self.yes {
+        if !is_new && !self.accepts_defaults {
             screen.remark("\nThe vault's words are the same as before. If you have them, compare your paper.")?;
         }
-        match self.sheet {
+        match self.sheet_file {
             Some(file) if file_holds_sheet(file, sheet) => {}
             Some(file) => {
                 NewSheetFile::at(file)?.write(sheet)?;
                 screen
                     .remark(format!("The recovery sheet is in {}: print it, and delete the file.", file.display()))?;
             }
-            None if self.yes => return Ok(false),
+            None if self.accepts_defaults => return Ok(false),
             None => {
                 screen.line("")?;
                 sheet::show(screen, sheet)?;
@@ -415,8 +444,8 @@ impl Prompter for TerminalPrompter<'_> {
     /// Writes the cluster key to its file, or shows it. Returns its words if they are now safe outside this computer.
     fn deliver_cluster_key(&self, node: &LocalNode<'_>) -> anyhow::Result<Option<Zeroizing<String>>> {
         let screen = self.context.screen;
-        let file = self.key_file();
-        if self.yes && file.is_none() {
+        let file = self.cluster_key_file();
+        if self.accepts_defaults && file.is_none() {
             screen.remark(format!("Write the cluster's key down too: {}", node_command("show-key", node.data())))?;
             return Ok(None);
         }

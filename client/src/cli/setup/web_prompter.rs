@@ -2,6 +2,9 @@
 //!
 //! This runs in a child process of the agent. Each question is one line of JSON on standard output, and each answer is
 //! one line on standard input. A running agent of the previous release may be the parent, so the JSON must not change.
+//!
+//! The wizard repeats a question if it rejects the answer, and then passes the reason as `rejection`. A *paper* is a
+//! document to print: the *recovery sheet* with the vault's recovery phrase, or the founder's *cluster key*.
 
 use std::io::{BufRead, Read};
 use std::path::{Path, PathBuf};
@@ -43,7 +46,9 @@ use crate::system::node::LocalNode;
 const ANSWER_LIMIT: u64 = 1 << 20;
 
 /// Exchanges questions and answers with the web UI.
-pub(super) struct WebPrompter<'a>(pub(super) &'a Screen);
+pub(super) struct WebPrompter<'a> {
+    pub(super) screen: &'a Screen,
+}
 
 /// The JSON form of the questions that have their own method in `Prompter`.
 #[derive(Serialize)]
@@ -63,34 +68,54 @@ enum WireQuestion<'a> {
     SharedDisk,
 }
 
-/// The JSON form of every answer. The question determines which fields are set, and what they mean.
+/// The JSON form of every answer. Each question sets only some of the fields.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct WireAnswer {
-    way: Option<ModeChoice>,
+    /// The kind of setup, for the question `Mode`.
+    #[serde(rename = "way")]
+    mode: Option<ModeChoice>,
+    /// The contents of the question's text field, such as a token, a name, a folder or the recovery phrase.
     #[serde(deserialize_with = "deserialize_secret")]
     pub(super) text: Zeroizing<String>,
+    /// The network address of a member, or this node's external one.
     address: String,
+    /// The folders to back up, for `Folders`.
     folders: Vec<String>,
-    skipped: Vec<PathBuf>,
-    computer: Option<usize>,
+    /// The paths to leave out of the backup, for `Folders`.
+    #[serde(rename = "skipped")]
+    excluded_paths: Vec<PathBuf>,
+    /// The position of the lost computer in the list of `LostComputer`, or `None` if none is lost.
+    #[serde(rename = "computer")]
+    computer_index: Option<usize>,
+    /// The index of the chosen radio button, in the form of an action.
     pub(super) option: usize,
-    backup: Option<String>,
+    /// The id of another backup to restore, for `Recovery`.
+    #[serde(rename = "backup")]
+    backup_id: Option<String>,
+    /// The answer to a yes-or-no question. It also means "it was stolen" for `LostComputer`, "begin" for `Recovery`,
+    /// and "wait for a friend" for `SharedDisk`.
     yes: bool,
-    commands: bool,
+    /// Whether the commands in the lost computer's backup profile may run here, for `Recovery`.
+    #[serde(rename = "commands")]
+    allows_commands: bool,
 }
 
 fn deserialize_secret<'de, D: Deserializer<'de>>(from: D) -> Result<Zeroizing<String>, D::Error> {
     String::deserialize(from).map(Zeroizing::new)
 }
 
-/// Shows a printable document, and asks for the word with this `number` to prove that the user has a copy.
+/// Shows a paper, and asks for one of its words to prove that the user has a copy.
 #[derive(Serialize)]
 struct PaperQuestion<'a> {
-    ask: &'static str,
+    /// Either `sheet` or `key`.
+    #[serde(rename = "ask")]
+    kind: &'static str,
     #[serde(flatten)]
     paper: &'a PrintedPaper,
-    number: usize,
+    /// The position of the word to type, counted from 1.
+    #[serde(rename = "number")]
+    word_number: usize,
     /// The document as a PDF, in Base64. It is rendered here, so that the agent only relays it.
     pdf: &'a str,
 }
@@ -98,10 +123,11 @@ struct PaperQuestion<'a> {
 /// Runs `potluck agent guide`, which sets this computer up and leaves the first backup to the agent.
 pub(crate) async fn run_wizard(context: &CommandContext<'_>) -> anyhow::Result<()> {
     let options = SetupOptions { is_interactive: true, ..SetupOptions::default() };
-    let outcome =
-        Box::pin(setup::set_up(host_context(context), &WebPrompter(context.screen), SetupMode::Ask, &options)).await?;
-    let theft = outcome.locked_out.iter().flat_map(|out| theft_advice(&outcome.join.vault, out));
-    for advice in theft.chain(crate::os::lacks_disk_access().map(Message::plain)) {
+    let prompter = WebPrompter { screen: context.screen };
+    let outcome = Box::pin(setup::set_up(host_context(context), &prompter, SetupMode::Ask, &options)).await?;
+    // If the setup has revoked a stolen computer, say what the user must still do about the theft.
+    let theft_warnings = outcome.locked_out.iter().flat_map(|report| theft_advice(&outcome.join.vault, report));
+    for advice in theft_warnings.chain(crate::os::lacks_disk_access().map(Message::plain)) {
         context.screen.warn_message(advice);
     }
     // A recovery ends with a backup of its own.
@@ -111,18 +137,26 @@ pub(crate) async fn run_wizard(context: &CommandContext<'_>) -> anyhow::Result<(
     Ok(())
 }
 
-/// Runs `potluck agent reach`, which prints whether the node is reachable. If `deputy` names a node, first gives that
-/// node the right to invite. Standard input holds the cluster key, if that is needed.
-pub(crate) fn reach(context: &CommandContext<'_>, deputy: Option<&str>) -> anyhow::Result<()> {
-    let key = prompt::read_bounded(std::io::stdin().lock())?;
+/// Runs `potluck agent reach`, which prints whether the node is reachable. If `delegate_id` names a node, first gives
+/// that node the right to invite. Standard input holds the cluster key, if that is needed.
+pub(crate) fn reach(context: &CommandContext<'_>, delegate_id: Option<&str>) -> anyhow::Result<()> {
+    let cluster_key = prompt::read_bounded(std::io::stdin().lock())?;
     let admin = ClusterAdmin::find(host_context(context))?;
-    if let Some(deputy) = deputy {
-        let decisions =
-            admin.nodes_by_id(&[deputy.into()]).into_iter().map(ClusterDecision::Delegate).collect::<Vec<_>>();
-        anyhow::ensure!(!decisions.is_empty(), Message::plain("that machine is no member any more"));
-        admin.apply(decisions, admin.lacks_key().then_some(&key))?;
+    if let Some(node_id) = delegate_id {
+        grant_right_to_invite(&admin, node_id, &cluster_key)?;
     }
     Ok(context.screen.object(&json!(admin.test_reachability()?))?)
+}
+
+/// Lets the node `node_id` invite. `cluster_key` is used only if the local node does not have the key.
+fn grant_right_to_invite(
+    admin: &ClusterAdmin<'_>,
+    node_id: &str,
+    cluster_key: &Zeroizing<String>,
+) -> anyhow::Result<()> {
+    let decisions = Vec::from_iter(admin.nodes_by_id(&[node_id.into()]).into_iter().map(ClusterDecision::Delegate));
+    anyhow::ensure!(!decisions.is_empty(), Message::plain("that machine is no member any more"));
+    Ok(admin.apply(decisions, admin.lacks_key().then_some(cluster_key))?)
 }
 
 /// Reads one line of JSON from standard input. The end of the input counts as an interruption.
@@ -143,19 +177,20 @@ impl WebPrompter<'_> {
     /// Sends `question` with the rejection of the previous answer, and waits for the next answer.
     pub(super) fn exchange(&self, question: &impl Serialize, rejection: Option<Message>) -> anyhow::Result<WireAnswer> {
         let line = json!({ "question": serde_json::to_value(question)?, "trouble": rejection });
-        self.0.raw(Zeroizing::new(format!("{line}\n")).as_bytes())?;
+        self.screen.raw(Zeroizing::new(format!("{line}\n")).as_bytes())?;
         read_line()
     }
 
+    /// Like `exchange`, but first words the `rejection` for the web UI.
     fn ask(&self, question: &impl Serialize, rejection: Option<&SystemError>) -> anyhow::Result<WireAnswer> {
         self.exchange(question, rejection.map(|why| explain::error(why)))
     }
 
-    /// Shows a document until the user has correctly typed one of its words. `ask` names the kind of document.
-    fn show(&self, ask: &'static str, paper: &PrintedPaper) -> anyhow::Result<()> {
+    /// Shows a paper of this `kind` until the user has correctly typed a randomly chosen word of it.
+    fn show_until_confirmed(&self, kind: &'static str, paper: &PrintedPaper) -> anyhow::Result<()> {
         let index = rand::random_range(0..WORD_COUNT);
         let pdf = Zeroizing::new(base64_simd::STANDARD.encode_to_string(&*pdf::render(paper)));
-        let question = PaperQuestion { ask, paper, number: index + 1, pdf: &pdf };
+        let question = PaperQuestion { kind, paper, word_number: index + 1, pdf: &pdf };
         let validate = |answer: WireAnswer| {
             let is_right = answer.text.trim().eq_ignore_ascii_case(paper.words[index]);
             if is_right { Ok(()) } else { Err(Message::plain("that is not the right word")) }
@@ -185,7 +220,7 @@ impl Prompter for WebPrompter<'_> {
 
     fn ask_mode(&self, rejection: Option<&SystemError>) -> anyhow::Result<ModeAnswer> {
         let answer = self.ask(&WireQuestion::Mode, rejection)?;
-        Ok(ModeAnswer { choice: answer.way, token: answer.text })
+        Ok(ModeAnswer { choice: answer.mode, token: answer.text })
     }
 
     fn ask_recovery_phrase(
@@ -203,17 +238,21 @@ impl Prompter for WebPrompter<'_> {
         rejection: Option<&SystemError>,
     ) -> anyhow::Result<LostComputerAnswer> {
         let answer = self.ask(&WireQuestion::LostComputer(question), rejection)?;
-        Ok(LostComputerAnswer { index: answer.computer, was_stolen: answer.yes, last_safe_at: answer.text.to_string() })
+        Ok(LostComputerAnswer {
+            index: answer.computer_index,
+            was_stolen: answer.yes,
+            last_safe_at: answer.text.to_string(),
+        })
     }
 
     fn ask_recovery(&self, plan: &RecoveryPreview, rejection: Option<&SystemError>) -> anyhow::Result<RecoveryAnswer> {
         let answer = self.ask(&WireQuestion::Recovery(plan), rejection)?;
-        Ok(if let Some(id) = answer.backup {
+        Ok(if let Some(id) = answer.backup_id {
             RecoveryAnswer::OtherBackup(id)
         } else if !answer.text.trim().is_empty() {
             RecoveryAnswer::OtherTarget(to_local(answer.text.as_ref()).display().to_string().trim().into())
         } else if answer.yes {
-            RecoveryAnswer::Begin { allows_commands: answer.commands }
+            RecoveryAnswer::Begin { allows_commands: answer.allows_commands }
         } else {
             RecoveryAnswer::Cancel
         })
@@ -230,7 +269,7 @@ impl Prompter for WebPrompter<'_> {
         Ok(FoldersAnswer {
             name: answer.text.to_string(),
             folders: answer.folders.iter().map(|path| to_local(path.as_ref()).display().to_string()).collect(),
-            excluded: answer.skipped.iter().map(|path| to_local(path)).collect(),
+            excluded: answer.excluded_paths.iter().map(|path| to_local(path)).collect(),
         })
     }
 
@@ -243,20 +282,24 @@ impl Prompter for WebPrompter<'_> {
         })
     }
 
-    fn prepare(&self, _: &VaultFolder) -> anyhow::Result<()> {
+    /// Checks that a new vault's recovery sheet can be delivered. In the web UI it always can.
+    fn prepare(&self, _vault: &VaultFolder) -> anyhow::Result<()> {
         Ok(())
     }
 
-    fn words(&self, _: bool) -> anyhow::Result<VaultSecret> {
+    /// Asks for the recovery phrase of a local vault, until the answer is a well-formed phrase.
+    fn words(&self, _for_locking: bool) -> anyhow::Result<VaultSecret> {
+        let needs_address = false;
         ask_until_valid(
             None,
-            |rejection| self.ask_recovery_phrase(false, rejection.as_ref()),
+            |rejection| self.ask_recovery_phrase(needs_address, rejection.as_ref()),
             |answer| VaultSecret::from_words(&answer.text).map_err(|why| SystemError::Unparsable(Message::plain(why))),
         )
     }
 
-    fn passphrase(&self, need: PassphraseUse, _: &VaultFolder, _: bool) -> anyhow::Result<Passphrase> {
-        match need {
+    /// The web UI never handles passphrases. It cannot open a vault that has one, and sets none on a new vault.
+    fn passphrase(&self, purpose: PassphraseUse, _vault: &VaultFolder, _may_ask: bool) -> anyhow::Result<Passphrase> {
+        match purpose {
             PassphraseUse::Opening => {
                 let text = "this vault has a passphrase: run 'potluck join' at a terminal";
                 let plain = "Your backups have a passphrase, and only a terminal can ask for that.";
@@ -266,12 +309,16 @@ impl Prompter for WebPrompter<'_> {
         }
     }
 
-    fn hand_over(&self, sheet: &RecoverySheet, _: bool) -> anyhow::Result<bool> {
-        self.show("sheet", &PrintedPaper::of_sheet(sheet)).map(|()| true)
+    /// Shows the recovery sheet. Returns `true`, since the user has then proved that the phrase is on paper.
+    fn hand_over(&self, sheet: &RecoverySheet, _is_new: bool) -> anyhow::Result<bool> {
+        self.show_until_confirmed("sheet", &PrintedPaper::of_sheet(sheet))?;
+        Ok(true)
     }
 
+    /// Shows the cluster key until the user has it on paper, and returns its words.
     fn deliver_cluster_key(&self, node: &LocalNode<'_>) -> anyhow::Result<Option<Zeroizing<String>>> {
         let words = Zeroizing::new(node.cluster_key()?);
-        self.show("key", &PrintedPaper::of_cluster_key(&phrase::read(&words)?)).map(|()| Some(words))
+        self.show_until_confirmed("key", &PrintedPaper::of_cluster_key(&phrase::read(&words)?))?;
+        Ok(Some(words))
     }
 }

@@ -1,5 +1,7 @@
 //! The short form of `potluck status`, which is the default at a terminal. It has the same facts as the web UI's
 //! overview. A healthy status fits in 12 lines of 100 columns.
+//!
+//! Texts that may contain other members' input go through `human::name`, which escapes them for the terminal.
 
 use potluck_engine::health::{Effect, HealthStatus, ProblemKind, SpaceUsage};
 use potluck_engine::human;
@@ -11,6 +13,7 @@ use crate::cli::terminal::table::{Cell, Table};
 use crate::system::agent_report::AgentReport;
 use crate::system::copies;
 
+/// Returns the rows below the verdict: the last backup, the agent, copies, space, nodes, problems and pending work.
 pub(super) fn table(status: &HealthStatus, agent: Option<&AgentReport>) -> Table {
     let mut table = Table::new(0, &[]);
     table.labelled_row("last backup", Cell::shrinkable(last_backup(status)));
@@ -24,23 +27,23 @@ pub(super) fn table(status: &HealthStatus, agent: Option<&AgentReport>) -> Table
     for line in status.vault.iter().flat_map(|vault| copies::lines(vault, backup_ms, status.now_ms)) {
         table.labelled_row("copy", line);
     }
+    // These rows name the folders into which a restore has moved local files.
     super::displaced::add_to(status, &mut table);
-    if let Some(room) = status.space_usage() {
-        table.labelled_row("room", self::room(room));
+    if let Some(usage) = status.space_usage() {
+        table.labelled_row("room", format_space(usage));
     }
     if let Some(reports) = &status.reports {
-        let count =
-            |states: &[MemberState]| reports.overview.members.iter().filter(|it| states.contains(&it.state)).count();
-        let on = count(&[MemberState::Up, MemberState::Full, MemberState::Leaving]);
-        table.labelled_row(
-            "machines",
-            format!("{on} of {} are on", on + count(&[MemberState::Away, MemberState::Excluded])),
-        );
+        let count_nodes = |states: &[MemberState]| {
+            reports.overview.members.iter().filter(|node| states.contains(&node.state)).count()
+        };
+        let online_count = count_nodes(&[MemberState::Up, MemberState::Full, MemberState::Leaving]);
+        let total_count = online_count + count_nodes(&[MemberState::Away, MemberState::Excluded]);
+        table.labelled_row("machines", format!("{online_count} of {total_count} are on"));
     }
     super::add_dht(status, &mut table);
     add_problems(status, &mut table);
-    for wait in status.all_pending_work() {
-        table.labelled_row("waiting", human::name(wait.as_bytes()));
+    for work in status.all_pending_work() {
+        table.labelled_row("waiting", human::name(work.as_bytes()));
     }
     table.labelled_row("more", "'potluck status --all'");
     table
@@ -61,7 +64,7 @@ fn last_backup(status: &HealthStatus) -> String {
 }
 
 /// Formats the used space, the guaranteed free space, and what can be borrowed from other members' shares.
-fn room(SpaceUsage { used, guaranteed_free, borrowable, .. }: SpaceUsage) -> String {
+fn format_space(SpaceUsage { used, guaranteed_free, borrowable, .. }: SpaceUsage) -> String {
     let used = used.map(|bytes| format!("{} used, ", human::size(bytes))).unwrap_or_default();
     let loan =
         if borrowable > 0 { format!(", and {} that you can borrow", human::size(borrowable)) } else { String::new() };
@@ -71,9 +74,13 @@ fn room(SpaceUsage { used, guaranteed_free, borrowable, .. }: SpaceUsage) -> Str
 /// Adds a row for each problem except the leading one, which the verdict above the table already states.
 fn add_problems(status: &HealthStatus, table: &mut Table) {
     let problems = status.problems();
-    let leading = status.leading_problem(&problems);
-    for (_, problem) in problems.iter().enumerate().filter(|(at, _)| Some(*at) != leading) {
-        let is_informational = problem.effect == Effect::None && problem.kind.policy().urgency == Urgency::Normal;
+    let leading_index = status.leading_problem(&problems);
+    for (index, problem) in problems.iter().enumerate() {
+        if Some(index) == leading_index {
+            continue;
+        }
+        let affects_verdict = problem.effect != Effect::None;
+        let is_informational = !affects_verdict && problem.kind.policy().urgency == Urgency::Normal;
         let (label, line) = match problem.kind {
             ProblemKind::MassDeletionInVault => ("MUCH IS GONE", problem.terminal_text()),
             _ if is_informational => ("note", problem.headline_with_command()),
@@ -81,8 +88,10 @@ fn add_problems(status: &HealthStatus, table: &mut Table) {
         };
         table.labelled_row(label, human::name(line.as_bytes()));
     }
+    // Mention the other members' data only if it is at risk while this vault's data is safe.
     let cluster_verdict = status.nodes_cluster_verdict();
-    if status.nodes_vault_verdict().answer == SafetyAnswer::Yes && cluster_verdict.answer != SafetyAnswer::Yes {
+    let is_own_data_safe = status.nodes_vault_verdict().answer == SafetyAnswer::Yes;
+    if is_own_data_safe && cluster_verdict.answer != SafetyAnswer::Yes {
         table.labelled_row("others' data", cluster_verdict.text);
     }
 }

@@ -74,6 +74,11 @@ impl<'a> JobReporter<'a> {
         }
     }
 
+    /// Shows a warning that does not count towards the limit `MAX_NAMED`.
+    fn warn_always(&self, text: String) {
+        self.warn(1, text);
+    }
+
     /// Counts a file that could not be stored or restored, and warns about it.
     fn left_out(&self, path: &Path, reason: FileError, nth: u64) {
         self.left_out_count.fetch_add(1, Ordering::Relaxed);
@@ -95,7 +100,7 @@ impl<'a> JobReporter<'a> {
         };
         self.warn(nth, format!("{label}: {what}"));
         if nth == MAX_NAMED + 1 && !matches!(self.job, JobKind::Restore { .. }) {
-            self.warn(1, format!("{label}: more, not named here"));
+            self.warn_always(format!("{label}: more, not named here"));
         }
     }
 }
@@ -112,7 +117,7 @@ impl Reporter for JobReporter<'_> {
             Event::Advanced(bytes) => meter.add(bytes),
             Event::LeftOut { path, reason, nth } => self.left_out(path, reason, nth),
             Event::Lost { nth, .. } if nth == MAX_NAMED + 1 => {
-                self.warn(1, "more files are stored anew, not named here".into())
+                self.warn_always("more files are stored anew, not named here".into())
             }
             Event::Lost { path, nth } => self
                 .warn(nth, format!("{}: the cluster has lost a part of it, which is stored anew", human::path(path))),
@@ -138,7 +143,7 @@ impl Reporter for JobReporter<'_> {
             Event::XattrsMissing { key, nth } => {
                 self.warn(nth, format!("{} had extended attributes that the snapshot lacks", human::key(key)))
             }
-            Event::Protected(why) => self.warn(1, why.to_string()),
+            Event::Protected(why) => self.warn_always(why.to_string()),
             event => meter.suspend(|| screen.report(event)),
         }
     }

@@ -41,7 +41,8 @@ pub(crate) async fn delete_all(
     // Lock the changes that mounts have not uploaded before counting, because a mount that has ended may still be
     // uploading. They are discarded after the deletion.
     let staged = Doomed::take(screen, &session).await?;
-    let deletion = VaultDeletion::plan(&session, &context.state(&session, false).await?).await?;
+    let must_be_newest = false;
+    let deletion = VaultDeletion::plan(&session, &context.state(&session, must_be_newest).await?).await?;
     let VaultDeletion { name, devices, .. } = &deletion;
     let what = format!(
         "{} with {} and {}",

@@ -2,6 +2,9 @@
 //!
 //! A *device* is a key that the vault's owner has certified, with rights and an optional expiry. It is handed over as a
 //! token. Revoking a device can also change the vault's keys; the *epoch* counts those changes, from 0.
+//!
+//! The texts call the recovery phrase "the vault's words". A computer that was set up with the phrase is not in the
+//! list of devices until it is *locked*, which replaces the phrase there by a device key.
 
 use clap::{Args, Subcommand, ValueEnum};
 use owo_colors::Style;
@@ -118,6 +121,7 @@ pub(crate) async fn run(context: &CommandContext<'_>, command: DeviceCommand) ->
     }
 }
 
+/// Adds a device, and prints its token.
 async fn add(context: &CommandContext<'_>, add: AddDeviceArgs) -> anyhow::Result<ExitCode> {
     let session = context.open_as_owner().await?;
     // An expiry of 0 means never.
@@ -130,7 +134,8 @@ async fn add(context: &CommandContext<'_>, add: AddDeviceArgs) -> anyhow::Result
     }
     let text = short.as_ref().map_or_else(|| token.to_string(), ToString::to_string);
     if screen.json {
-        let mut value = object(&Device { name: add.name, cert: token.cert.clone(), revoked: false }, session.now_ms());
+        let mut value =
+            device_json(&Device { name: add.name, cert: token.cert.clone(), revoked: false }, session.now_ms());
         value["token"] = text.into();
         screen.object(&value)?;
     } else {
@@ -145,38 +150,45 @@ async fn add(context: &CommandContext<'_>, add: AddDeviceArgs) -> anyhow::Result
         screen.remark(format!(
             "Anyone with the token can read all files of the vault, until 'potluck device revoke {}'{}.",
             human::shell_word(&add.name),
-            if session.access().lock_status().epoch == 0 { "; and after that too, if they run a node" } else { "" }
+            if has_changed_keys(&session) { "" } else { "; and after that too, if they run a node" }
         ))?;
     }
     session.close().await;
     Ok(ExitCode::Success)
 }
 
-/// Returns the state from which to list the devices. After the first key change, the list is kept outside the vault's
-/// state. An empty state is then returned, so that listing works even if a thief has made the real one unreadable.
-async fn list_state(context: &CommandContext<'_>, session: &Session) -> anyhow::Result<State> {
-    if session.access().lock_status().epoch > 0 {
-        Ok(session.offline().blank_state().await?)
-    } else {
-        context.state(session, false).await
-    }
+fn has_changed_keys(session: &Session) -> bool {
+    session.access().lock_status().epoch > 0
 }
 
+/// Returns the vault state to pass when listing the devices.
+async fn state_for_device_list(context: &CommandContext<'_>, session: &Session) -> anyhow::Result<State> {
+    if has_changed_keys(session) {
+        // Since the first key change, the list is kept outside the vault's state, so an empty state is enough. Listing
+        // then works even if a thief has made the real state unreadable.
+        return Ok(session.offline().blank_state().await?);
+    }
+    let must_be_newest = false;
+    context.state(session, must_be_newest).await
+}
+
+/// Prints the devices, and warns of those whose entries cannot be read.
 async fn list(context: &CommandContext<'_>) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let state = list_state(context, &session).await?;
-    let (devices, unlisted) = session.devices().list_readable(&state).await?;
+    let state = state_for_device_list(context, &session).await?;
+    let (devices, unreadable) = session.devices().list_readable(&state).await?;
     let screen = context.screen;
     let now_ms = session.now_ms();
-    if unlisted.lost_entries > 0 {
+    let is_list_incomplete = unreadable.lost_entries > 0;
+    if is_list_incomplete {
         screen.warn("a part of the list of devices cannot be read: some may be missing here");
     }
-    for name in unlisted.devices() {
+    for name in unreadable.devices() {
         screen.warn(format!("the entry of {name:?} cannot be read: 'potluck device add' and 'revoke' take its name"));
     }
     if screen.json {
         for device in &devices {
-            screen.object(&object(device, now_ms))?;
+            screen.object(&device_json(device, now_ms))?;
         }
     } else if devices.is_empty() {
         screen.remark(
@@ -184,41 +196,50 @@ async fn list(context: &CommandContext<'_>) -> anyhow::Result<ExitCode> {
              listed.",
         )?;
     } else {
-        let mut table = Table::new(0, &[]);
-        table.header(&["device", "may", "since", "until"]);
-        for device in &devices {
-            let until = match (device.revoked, device.cert.expires_ms()) {
-                (true, _) => Cell::styled("revoked", Style::new().yellow()),
-                (_, 0) => "-".into(),
-                (_, ms) if device.cert.is_expired(now_ms) => Cell::styled(human::date(ms), Style::new().yellow()),
-                (_, ms) => human::date(ms).into(),
-            };
-            let since = human::date(device.cert.issued_ms());
-            let suffix = if device.cert.device() == session.device() { " (this one)" } else { "" };
-            table.row([
-                (human::name(device.name.as_bytes()) + suffix).into(),
-                role_name(device.cert.rights()).into(),
-                since.into(),
-                until,
-            ]);
-        }
-        screen.line(table.render(screen))?;
+        screen.line(device_table(&devices, &session, now_ms).render(screen))?;
         screen.remark("Devices set up with the vault's words are not listed until they are locked.")?;
     }
     session.close().await;
     Ok(ExitCode::Success)
 }
 
+/// Returns one row for each device, with its rights and the period in which it has access.
+fn device_table(devices: &[Device], session: &Session, now_ms: u64) -> Table {
+    let mut table = Table::new(0, &[]);
+    table.header(&["device", "may", "since", "until"]);
+    for device in devices {
+        let until = match device.cert.expires_ms() {
+            _ if device.revoked => Cell::styled("revoked", Style::new().yellow()),
+            0 => "-".into(),
+            ms if device.cert.is_expired(now_ms) => Cell::styled(human::date(ms), Style::new().yellow()),
+            ms => human::date(ms).into(),
+        };
+        let since = human::date(device.cert.issued_ms());
+        let suffix = if device.cert.device() == session.device() { " (this one)" } else { "" };
+        let name = human::name(device.name.as_bytes()) + suffix;
+        table.row([name.into(), role_name(device.cert.rights()).into(), since.into(), until]);
+    }
+    table
+}
+
+/// Returns whether a device with these rights can add backups, but cannot remove them.
+fn is_append_only(rights: Rights) -> bool {
+    rights.contains(Rights::WRITE) && !rights.contains(Rights::PRUNE)
+}
+
+/// Revokes a device. An unknown name is refused, unless it could be in an unreadable part of the list.
 async fn revoke(context: &CommandContext<'_>, revoke: RevokeArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let state = list_state(context, &session).await?;
+    let state = state_for_device_list(context, &session).await?;
     let name = &revoke.name;
     let screen = context.screen;
-    let (devices, unlisted) = session.devices().list_readable(&state).await?;
-    let is_guest_that_writes = |rights: Rights| rights.contains(Rights::WRITE) && !rights.contains(Rights::PRUNE);
-    let may_have_own_backups = devices.iter().any(|it| it.name == *name && is_guest_that_writes(it.cert.rights()));
-    let is_known = devices.into_iter().map(|device| device.name).chain(unlisted.devices()).any(|known| known == *name);
-    if !is_known && unlisted.lost_entries > 0 {
+    let (devices, unreadable) = session.devices().list_readable(&state).await?;
+    let may_have_own_backups =
+        devices.iter().any(|device| device.name == *name && is_append_only(device.cert.rights()));
+    let is_known =
+        devices.into_iter().map(|device| device.name).chain(unreadable.devices()).any(|known| known == *name);
+    let is_list_incomplete = unreadable.lost_entries > 0;
+    if !is_known && is_list_incomplete {
         screen.warn(format!("the list of devices cannot be read: check that {name:?} is spelt as when it was let in"));
     } else if !is_known {
         let what = "'potluck device list' shows those that were. One that was set up with the vault's words knows its \
@@ -226,13 +247,14 @@ async fn revoke(context: &CommandContext<'_>, revoke: RevokeArgs) -> anyhow::Res
                     'potluck vault move'";
         return Err(UsageError(format!("no device was let in as {name:?}: {what}")).into());
     }
+    // This asks for the recovery phrase, unless this computer has it.
     context.unlock(&session)?;
     if revoke.new_keys {
         session.devices().revoke_and_rekey(&[name]).await?
     } else {
         session.devices().revoke(name).await?
     }
-    let has_new_keys = session.access().lock_status().epoch > 0;
+    let has_new_keys = has_changed_keys(&session);
     if screen.json {
         screen.object(&json!({ "name": name, "revoked": true, "new_keys": has_new_keys }))?;
     } else {
@@ -254,7 +276,7 @@ async fn revoke(context: &CommandContext<'_>, revoke: RevokeArgs) -> anyhow::Res
     Ok(ExitCode::Success)
 }
 
-fn object(device: &Device, now_ms: u64) -> serde_json::Value {
+fn device_json(device: &Device, now_ms: u64) -> serde_json::Value {
     let expires_ms = device.cert.expires_ms();
     json!({
         "name": device.name,

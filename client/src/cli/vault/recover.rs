@@ -1,13 +1,14 @@
 //! `potluck vault recover`: sets a vault up on this computer from its recovery sheet, the paper with the recovery
 //! phrase ("the words") and some nodes' addresses.
 //!
-//! After a theft it also *locks the thief out*: it revokes the stolen devices, changes the keys, and undoes recent
-//! deletions. `potluck recover`, which restores a whole computer, shares the advice that is printed afterwards.
+//! After a theft it also revokes the stolen devices, changes the keys, and undoes recent deletions. A `LockOutReport`
+//! has the results. `potluck recover`, which restores a whole computer, shares the advice that is printed afterwards.
+//! Each piece of advice is a `Message` with two wordings: first for the web UI, then for a terminal.
 //!
-//! To *lock* this computer is something else: it removes the phrase from it, and leaves a revocable device key.
+//! To *lock* this computer is to remove the phrase from it, which leaves it a revocable device key.
 
 use std::io::IsTerminal;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use clap::Args;
@@ -20,6 +21,7 @@ use potluck_engine::tasks::theft::{LockOutReport, PhraseExposure, TheftResponse}
 use potluck_engine::tasks::waiting;
 use potluck_engine::{ExitCode, dates, human};
 use serde_json::json;
+use zeroize::Zeroizing;
 
 use super::{KeyFileFlags, named_folder, new_folder, print_vault_summary, protection};
 use crate::cli::backups::undelete::print_undo_result;
@@ -56,62 +58,48 @@ pub(crate) struct VaultRecoverArgs {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    keeping: KeyFileFlags,
+    key_file: KeyFileFlags,
     #[command(flatten)]
     pub(super) options: CommonOptions,
 }
 
+/// The vault, opened with its owner's rights.
+struct RecoveredVault {
+    session: Session,
+    /// The passphrase of this computer's key file, if it has one.
+    passphrase: Option<Zeroizing<String>>,
+    /// The vault's contents, if setting it up has already read them.
+    state: Option<State>,
+}
+
+/// Runs `vault recover`.
 pub(super) async fn recover(context: &CommandContext<'_>, args: VaultRecoverArgs) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let is_interactive = !args.yes && std::io::stdin().is_terminal();
     if args.stolen && !args.yes && !is_interactive {
         return Err(UsageError("there is no terminal for the questions: add --yes. Nothing was changed".into()).into());
     }
-    let folder = named_folder(context, &args.keeping)?;
-    let file = args.sheet.as_deref().or(context.options.words.as_deref());
-    // After a theft, a vault that is already set up here is only unlocked. Otherwise set it up from the sheet.
-    let (session, passphrase, found) = if args.stolen && folder.is_set_up() {
-        let own = CommandContext { vault: Some(folder.name().into()), ..context.via_node(None) };
-        let passphrase = own.passphrase()?;
-        let session = own.open_with(passphrase.clone()).await?;
-        session.access().provide_phrase(read_secret(file)?)?;
-        (session, passphrase, None)
+    let folder = named_folder(context, &args.key_file)?;
+    let phrase_file = args.sheet.as_deref().or(context.options.words.as_deref());
+    let RecoveredVault { session, passphrase, state } = if args.stolen && folder.is_set_up() {
+        open_existing_vault(context, &folder, phrase_file).await?
     } else {
-        let folder = new_folder(context, &args.keeping)?;
-        let sheet_input = SheetInput::read(context, file)?;
-        // `choose_optional` asks again after a typo, so that the user need not retype the recovery phrase.
-        let passphrase =
-            if args.keeping.no_passphrase { None } else { passphrase::choose_optional(&context.options, !args.yes)? };
-        let found = sheet_input.recover(context, folder, protection(&passphrase)).await;
-        if matches!(found, Err(SessionError::Join(JoinError::Unreachable { .. }))) {
-            context.screen.warn(
-                "a machine that has moved or was set up anew is found with --at ADDRESS. That needs a member whose \
-                 port is open, or a machine in this house. On a friend's machine, 'potluck cluster status' lists \
-                 them as 'open'",
-            );
-        }
-        let (session, recovered) = found?;
-        staged::rescue_stranded(context, &session).await;
-        (session, passphrase, Some(recovered.state))
+        set_up_from_sheet(context, &args, phrase_file).await?
     };
+
     let is_stolen =
         args.stolen || (is_interactive && prompt::ask_yes_no("Was the old machine stolen, or infected?", false)?);
-    // Lock this computer after a theft, or if the vault's other computers were locked.
-    if is_stolen || session.access().lock_status().was_locked {
-        match waiting(screen, "nodes to list this machine", session.access().lock(protection(&passphrase))).await {
-            Ok(()) => screen.remark("This machine is locked: it does not keep the words.")?,
-            // Go on without a quorum, because the nodes that are up can still accept the revocations.
-            Err(SessionError::NoQuorum(_)) if is_stolen && session.access().lock_status().was_locked => {
-                screen.warn("this machine has the words until this command succeeds")
-            }
-            Err(why) if is_stolen => return Err(anyhow::Error::new(why).context(LOCKOUT_UNFINISHED)),
-            Err(why) => screen.warn(format!("this machine has the words until 'potluck vault lock' succeeds ({why})")),
-        }
+    if is_stolen || has_locked_computer(&session) {
+        lock_this_computer(screen, &session, &passphrase, is_stolen).await?;
     }
-    let lockout = if is_stolen { Some(lock_out(context, &session, &args, is_interactive).await?) } else { None };
-    let state: State = match found {
+    let lockout =
+        if is_stolen { Some(respond_to_theft(context, &session, &args, is_interactive).await?) } else { None };
+
+    // The response to a theft changes the vault, so the state must then be read again.
+    let must_be_newest = false;
+    let state = match state {
         Some(state) if !is_stolen => state,
-        _ => context.state(&session, false).await?,
+        _ => context.state(&session, must_be_newest).await?,
     };
     print_vault_summary(context, &session, &state).await?;
     if !lockout.as_ref().is_some_and(|lockout| lockout.secret_exposed) {
@@ -119,44 +107,116 @@ pub(super) async fn recover(context: &CommandContext<'_>, args: VaultRecoverArgs
             "'potluck recover' puts a lost computer's files and settings here. 'potluck join' only sets up backups.",
         )?;
     }
-    let code = lockout.map_or(Ok(ExitCode::Success), |lockout| print_lockout(screen, session.folder(), &lockout))?;
+    let exit_code = match &lockout {
+        Some(lockout) => print_lockout(screen, session.folder(), lockout)?,
+        None => ExitCode::Success,
+    };
     session.close().await;
-    Ok(code)
+    Ok(exit_code)
+}
+
+/// Opens the vault that is already set up in `folder`, and gains the owner's rights with the recovery phrase.
+async fn open_existing_vault(
+    context: &CommandContext<'_>,
+    folder: &VaultFolder,
+    phrase_file: Option<&Path>,
+) -> anyhow::Result<RecoveredVault> {
+    // Without an address, `via_node` only copies the context.
+    let vault_context = CommandContext { vault: Some(folder.name().into()), ..context.via_node(None) };
+    let passphrase = vault_context.passphrase()?;
+    let session = vault_context.open_with(passphrase.clone()).await?;
+    session.access().unlock(read_secret(phrase_file)?)?;
+    Ok(RecoveredVault { session, passphrase, state: None })
+}
+
+/// Reads the recovery sheet, and sets its vault up in a new folder.
+async fn set_up_from_sheet(
+    context: &CommandContext<'_>,
+    args: &VaultRecoverArgs,
+    phrase_file: Option<&Path>,
+) -> anyhow::Result<RecoveredVault> {
+    let folder = new_folder(context, &args.key_file)?;
+    let sheet_input = SheetInput::read(context, phrase_file)?;
+    // `choose_optional` asks again after a typo, so that the user need not retype the recovery phrase.
+    let may_ask = !args.yes;
+    let passphrase =
+        if args.key_file.no_passphrase { None } else { passphrase::choose_optional(&context.options, may_ask)? };
+    let result = sheet_input.recover(context, folder, protection(&passphrase)).await;
+    if matches!(result, Err(SessionError::Join(JoinError::Unreachable { .. }))) {
+        context.screen.warn(
+            "a machine that has moved or was set up anew is found with --at ADDRESS. That needs a member whose \
+             port is open, or a machine in this house. On a friend's machine, 'potluck cluster status' lists \
+             them as 'open'",
+        );
+    }
+    let (session, recovered) = result?;
+    // Upload, or warn about, the changes that mounts have left in the folders of other vaults on this computer.
+    staged::rescue_stranded(context, &session).await;
+    Ok(RecoveredVault { session, passphrase, state: Some(recovered.state) })
+}
+
+/// Returns whether any computer of the vault has ever been locked.
+fn has_locked_computer(session: &Session) -> bool {
+    session.access().lock_status().was_locked
+}
+
+/// Removes the recovery phrase from this computer. A failure is only a warning, unless a computer `is_stolen`.
+async fn lock_this_computer(
+    screen: &Screen,
+    session: &Session,
+    passphrase: &Option<Zeroizing<String>>,
+    is_stolen: bool,
+) -> anyhow::Result<()> {
+    match waiting(screen, "nodes to list this machine", session.access().lock(protection(passphrase))).await {
+        Ok(()) => screen.remark("This machine is locked: it does not keep the words.")?,
+        // Go on without a quorum, because the nodes that are up can still accept the revocation of a locked computer.
+        Err(SessionError::NoQuorum(_)) if is_stolen && has_locked_computer(session) => {
+            screen.warn("this machine has the words until this command succeeds")
+        }
+        Err(why) if is_stolen => return Err(anyhow::Error::new(why).context(LOCKOUT_UNFINISHED)),
+        Err(why) => screen.warn(format!("this machine has the words until 'potluck vault lock' succeeds ({why})")),
+    }
+    Ok(())
 }
 
 const LOCKOUT_UNFINISHED: &str = "the vault is on this machine, but this is NOT finished. If the stolen node is missed, the \
                        founder runs 'potluck node lost NAME'. Then run 'potluck vault recover --stolen' again";
 
 /// Asks which devices were stolen and when, revokes them, and undoes the deletions since then.
-async fn lock_out(
+async fn respond_to_theft(
     context: &CommandContext<'_>,
     session: &Session,
     args: &VaultRecoverArgs,
     is_interactive: bool,
 ) -> anyhow::Result<LockOutReport> {
     let theft = TheftResponse::survey(session).await?;
-    let mut stolen = args.device.clone();
+    let mut stolen_devices = args.device.clone();
     if args.device.is_empty() {
         for device in theft.devices() {
             let question =
                 format!("Was the device {}, set up {}, on it?", device.name, human::date(device.cert.issued_ms()));
-            let is_likely = TheftResponse::is_likely_owners(device);
-            let was_stolen = if is_interactive { prompt::ask_yes_no(&question, is_likely)? } else { is_likely };
+            let probably_belongs_to_owner = TheftResponse::is_likely_owners(device);
+            let was_stolen = if is_interactive {
+                prompt::ask_yes_no(&question, probably_belongs_to_owner)?
+            } else {
+                probably_belongs_to_owner
+            };
             if was_stolen {
-                stolen.push(device.name.clone());
+                stolen_devices.push(device.name.clone());
             }
         }
     }
     let question = "When was it last safe? Type a time like 2026-12-19 10:30, or Enter if you do not know: ";
-    let since = match args.since {
+    let last_safe_ms = match args.since {
         None if is_interactive => prompt::ask_until_valid(question, None, |answer| dates::parse(answer).map(Some))?,
         given => given,
     };
-    let mut lockout = Box::pin(theft.lock_out(stolen, since, context.screen)).await.context(LOCKOUT_UNFINISHED)?;
-    let found =
+    let mut lockout =
+        Box::pin(theft.lock_out(stolen_devices, last_safe_ms, context.screen)).await.context(LOCKOUT_UNFINISHED)?;
+    let exposure =
         waiting(context.screen, "a search of the vault for its words", Box::pin(PhraseExposure::search(session))).await;
-    lockout.secret_exposed |= found.as_ref().is_ok_and(|found| !found.files.is_empty());
-    warn_after_theft(context.screen, found, since.is_some());
+    lockout.secret_exposed |= exposure.as_ref().is_ok_and(|exposure| !exposure.files.is_empty());
+    warn_after_theft(context.screen, exposure, last_safe_ms.is_some());
     Ok(lockout)
 }
 
@@ -182,39 +242,40 @@ pub(crate) fn print_lockout(screen: &Screen, vault: &VaultFolder, lockout: &Lock
             ExitCode::LeftOut
         }
     };
-    let [evict, words, missing] = theft_advice(vault, lockout);
-    screen.remark(evict)?;
+    let [eviction, new_phrase, missing_data] = theft_advice(vault, lockout);
+    screen.remark(eviction)?;
     if lockout.secret_exposed {
-        screen.warn(words)
+        screen.warn(new_phrase)
     } else {
-        screen.remark(words)?
+        screen.remark(new_phrase)?
     }
-    screen.remark(missing)?;
+    screen.remark(missing_data)?;
     Ok(code)
 }
 
 /// Returns the advice after a theft, in order: evicting the stolen computer's node, changing the recovery phrase, and
 /// what is still missing.
 pub(crate) fn theft_advice(vault: &VaultFolder, lockout: &LockOutReport) -> [Message; 3] {
-    [eviction_advice(vault, lockout), new_phrase_advice(vault, lockout), still_missing(lockout)]
+    [eviction_advice(vault, lockout), new_phrase_advice(vault, lockout), missing_data_advice(lockout)]
 }
 
 /// Explains how to remove the stolen computer's node from the cluster.
 fn eviction_advice(vault: &VaultFolder, lockout: &LockOutReport) -> Message {
+    // If the node is unknown, the text has placeholders. No node has the id "NAME", so the search below then fails.
     let (label, id) = lockout.node.clone().unwrap_or_else(|| ("a node".into(), "NAME".into()));
     let mut text = format!(
         "If {} ran on that machine, the founder now runs 'potluck node evict {id}' on the founder's machine. If that is \
          the stolen one, follow \"A stolen founder\" in the manual's page on theft. It needs the cluster's 24 words.",
         human::name(label.as_bytes())
     );
-    let mut guests = String::new();
+    let mut admitted_nodes_question = String::new();
     if !lockout.admitted.is_empty() {
         let names = human::name(lockout.admitted.join(", ").as_bytes());
-        guests = format!("It has admitted {names}. Is any of them the thief's?");
-        text += &format!("\n{guests}");
+        admitted_nodes_question = format!("It has admitted {names}. Is any of them the thief's?");
+        text += &format!("\n{admitted_nodes_question}");
     }
     let table = vault.known_members().ok();
-    let node = table.iter().flat_map(|table| table.names().labels().into_keys()).find(|it| it.short() == id);
+    let node = table.iter().flat_map(|table| table.names().labels().into_keys()).find(|node| node.short() == id);
     let Some((node, table)) = node.zip(table.as_ref()) else {
         return Message::new(
             "If the stolen computer gave space, ask the founder to remove its machine from the club.",
@@ -230,9 +291,10 @@ fn eviction_advice(vault: &VaultFolder, lockout: &LockOutReport) -> Message {
     } else {
         format!("If your machine {name} was the stolen computer, ask the founder to remove it from the club.")
     };
-    let plain =
-        format!("{step} If you have the founder's paper with the club's key, you can do that here yourself. {guests}");
-    Message::new(plain.trim_end(), text).with_remedy(&Remedy::EvictMachine { node })
+    let ui_text = format!(
+        "{step} If you have the founder's paper with the club's key, you can do that here yourself. {admitted_nodes_question}"
+    );
+    Message::new(ui_text.trim_end(), text).with_remedy(&Remedy::EvictMachine { node })
 }
 
 /// Explains when and how to move to a vault with a new recovery phrase.
@@ -266,21 +328,21 @@ fn new_phrase_advice(vault: &VaultFolder, lockout: &LockOutReport) -> Message {
 }
 
 /// Says which of the deleted data has not come back.
-fn still_missing(lockout: &LockOutReport) -> Message {
-    let (Some(undone), Some(snapshots)) = (&lockout.undone, lockout.still_missing) else {
+fn missing_data_advice(lockout: &LockOutReport) -> Message {
+    let (Some(undone), Some(missing_snapshot_count)) = (&lockout.undone, lockout.still_missing) else {
         let uncertainty = "It is not known whether anything is still missing";
-        let plain = format!("{uncertainty}. Look at the deleted files when more machines are on.");
-        return Message::new(plain, format!("{uncertainty}: run this again when more machines are up."))
+        let ui_text = format!("{uncertainty}. Look at the deleted files when more machines are on.");
+        return Message::new(ui_text, format!("{uncertainty}: run this again when more machines are up."))
             .with_remedy(&Remedy::FindDeleted);
     };
-    let mut missing = Vec::from_iter(lockout.still_lost.iter().map(|large| large.text()));
+    let mut missing = Vec::from_iter(lockout.still_lost.iter().map(|loss| loss.text()));
     if undone.unreadable > 0 {
         missing.push(format!("{} of the history", human::count(undone.unreadable, "part")));
     }
-    if snapshots > 0 {
+    if missing_snapshot_count > 0 {
         missing.push(format!(
             "{} from before that time, which 'potluck undelete' lists",
-            human::count(snapshots, "snapshot")
+            human::count(missing_snapshot_count, "snapshot")
         ));
     }
 

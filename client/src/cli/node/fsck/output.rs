@@ -36,7 +36,7 @@ struct DamageCounts {
     /// Parts whose contents cannot be identified.
     unknown: u64,
     /// Harmless: their contents are also stored elsewhere.
-    repeated: u64,
+    redundant: u64,
     /// Harmless: a newer record supersedes them.
     dead: u64,
     /// The ends of segments, as a crash during a write leaves them.
@@ -64,7 +64,7 @@ impl DamageCounts {
                     }
                 }
                 (DamageImpact::Current | DamageImpact::Unknown, _) => &mut counts.unknown,
-                (DamageImpact::Redundant, _) => &mut counts.repeated,
+                (DamageImpact::Redundant, _) => &mut counts.redundant,
                 (DamageImpact::Dead, _) => &mut counts.dead,
                 (DamageImpact::Torn, _) => &mut counts.torn,
             };
@@ -78,7 +78,7 @@ impl DamageCounts {
 pub(super) fn findings(report: &StoreCheckReport, took: Duration) -> String {
     let bytes: u64 = report.segments.iter().map(|segment| segment.bytes).sum();
     let records: u64 = report.segments.iter().map(|segment| segment.records).sum();
-    let facts = |kind| report.table.fact_keys(kind).len() as u64;
+    let current_count = |kind| report.table.fact_keys(kind).len() as u64;
     let mut lines = vec![format!(
         "Read {}, {}, in {} s: {}; {}, {}, {}.",
         pluralize(report.segments.len() as u64, "segment", "segments"),
@@ -86,8 +86,8 @@ pub(super) fn findings(report: &StoreCheckReport, took: Duration) -> String {
         took.as_secs(),
         pluralize(records, "record", "records"),
         pluralize(report.shards(), "shard", "shards"),
-        pluralize(facts(RecordKind::Head), "vault's heads", "vaults' heads"),
-        pluralize(facts(RecordKind::Member), "member", "members"),
+        pluralize(current_count(RecordKind::Head), "vault's heads", "vaults' heads"),
+        pluralize(current_count(RecordKind::Member), "member", "members"),
     )];
     let mut damaged = damage_lines(report);
     if !damaged.is_empty() {
@@ -132,14 +132,14 @@ fn damage_lines(report: &StoreCheckReport) -> Vec<String> {
         }
         lines.extend(segment.parts.iter().map(|part| {
             let place = format!("{name} at byte {} ({})", part.offset, format_size(part.len));
-            format!("{place}: {}: {}{}", subject(part), part.why, standing(part))
+            format!("{place}: {}: {}{}", describe_part(part), part.why, impact_suffix(part))
         }));
     }
     lines
 }
 
 /// Describes a damaged part.
-fn subject(part: &DamagedPart) -> String {
+fn describe_part(part: &DamagedPart) -> String {
     let PartKind::Record { kind, key, index, .. } = part.kind else {
         return match part.kind {
             PartKind::SegmentHeader => "the segment's first block",
@@ -165,7 +165,7 @@ fn subject(part: &DamagedPart) -> String {
 }
 
 /// Returns a suffix that says how much a damaged part matters.
-fn standing(part: &DamagedPart) -> String {
+fn impact_suffix(part: &DamagedPart) -> String {
     match (part.impact, part.older) {
         (DamageImpact::Current | DamageImpact::Unknown, None) => String::new(),
         (DamageImpact::Current | DamageImpact::Unknown, Some(older)) => {
@@ -221,7 +221,7 @@ fn explanations(report: &StoreCheckReport) -> Vec<String> {
              trash count as live. The damage cannot be repaired here, and goes when its segment is compacted.",
         ),
         line(
-            counts.repeated,
+            counts.redundant,
             ("damaged part is", "damaged parts are"),
             "redundant: nothing is lost. The damage stays until its segment is compacted.",
         ),
@@ -272,20 +272,20 @@ pub(super) fn outcome(report: &StoreCheckReport, done: Option<&FsckRepair>, path
     };
     if let Some(done) = done {
         say("\nWhat was done:");
-        let mended = &done.summary;
+        let summary = &done.summary;
         let of = |count: u64| pluralize(count, "damaged shard", "damaged shards");
         let lines = [
             (
-                mended.marked_damaged,
+                summary.marked_damaged,
                 format!(
                     "{} given up: the other nodes see them as missing. Intact blocks are kept.",
-                    of(mended.marked_damaged)
+                    of(summary.marked_damaged)
                 ),
             ),
-            (mended.failed, format!("{} could not be given up: the write failed.", of(mended.failed))),
-            (mended.sound, format!("{} turned out intact on a second read: left in place.", of(mended.sound))),
-            (mended.unreadable, format!("{} could not be read: left in place.", of(mended.unreadable))),
-            (u64::from(mended.id_file_rewritten), "The file \"store\" was written anew.".into()),
+            (summary.failed, format!("{} could not be given up: the write failed.", of(summary.failed))),
+            (summary.sound, format!("{} turned out intact on a second read: left in place.", of(summary.sound))),
+            (summary.unreadable, format!("{} could not be read: left in place.", of(summary.unreadable))),
+            (u64::from(summary.id_file_rewritten), "The file \"store\" was written anew.".into()),
             (u64::from(done.index_removed), "The index was removed: the next start rebuilds it.".into()),
         ];
         let mut did_nothing = true;
@@ -340,7 +340,7 @@ fn part_json(segment: &SegmentReport, part: &DamagedPart) -> Value {
         }
         _ => (None, None),
     };
-    let standing = match part.impact {
+    let impact = match part.impact {
         DamageImpact::Current => "counts",
         DamageImpact::Unknown => "unknown",
         DamageImpact::Redundant => "repeated",
@@ -362,7 +362,7 @@ fn part_json(segment: &SegmentReport, part: &DamagedPart) -> Value {
         "index": index,
         "why": part.why,
         "unreadable": part.unreadable,
-        "standing": standing,
+        "standing": impact,
         "older_in": part.older.map(|older| format!("{:016x}", older.segment)),
     })
 }

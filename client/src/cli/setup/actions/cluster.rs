@@ -4,18 +4,19 @@
 use anyhow::Context as _;
 use potluck_engine::human;
 use potluck_node::admin::{AsText, ClusterDecision, InviteScope, InviteTerms, OpenInvite};
+use potluck_proto::id::NodeId;
 
 use super::form::{Form, FormDialogue};
-use super::node::{ask_address, survey_local_node};
+use super::node::{ask_address, inspect_local_node};
 use crate::cli::local_system::host_context;
-use crate::operations::governance::ClusterAdmin;
+use crate::operations::governance::{ClusterAdmin, RemovalPlan};
 use crate::operations::invite::Inviter;
 use crate::operations::setup;
 
 const CLUSTER_KEY_LABEL: &str = "The 24 words of the club’s key, from the founder’s second paper";
 
 /// Shows `form`, with a field for the cluster key if the node lacks it, and then applies `decisions`.
-fn decide(
+fn confirm_and_apply(
     ui: &FormDialogue<'_>,
     admin: &ClusterAdmin<'_>,
     form: Form,
@@ -28,43 +29,52 @@ fn decide(
 
 /// Asks for a friend's name, previews the effect of their node, and creates an invite.
 pub(crate) fn invite(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
-    let join = survey_local_node(ui)?;
-    let mut is_reachable = join.about().is_some_and(setup::has_external_address);
+    let local_setup = inspect_local_node(ui)?;
+    let mut is_reachable = local_setup.about().is_some_and(setup::has_external_address);
     if !is_reachable {
-        let form = Form::new("No friend can reach this machine yet", "Continue");
-        is_reachable =
-            ask_address(ui, &join, form.paragraph("Leave the address empty if your friend is in this house."))?;
+        let form = Form::new("No friend can reach this machine yet", "Continue")
+            .paragraph("Leave the address empty if your friend is in this house.");
+        is_reachable = ask_address(ui, &local_setup, form)?;
     }
-    let inviter = Inviter::of(&join.node)?;
+    let inviter = Inviter::of(&local_setup.node)?;
     let name = ask_for_name(ui, &inviter)?;
-    let mut terms = InviteTerms { name: name.clone(), ..InviteTerms::defaults(InviteScope::Both) };
-    if let Some(absent) = inviter.offline_nodes_named(&name).pop() {
-        let form = Form::question(format!("{name} has a machine that is off"))
-            .option("The new one is one more machine", "The other is only switched off.")
-            .option("It replaces that machine, which is gone for good", "Everybody’s room then stays about as it was.");
-        terms.replaces = ui.ask(form, |answer| Ok((answer.option == 1).then_some(AsText(absent.node))))?;
-    }
+    let replaces = ask_for_replaced_node(ui, &inviter, &name)?.map(AsText);
+    // The scope `Both` admits a node and a vault.
+    let terms = InviteTerms { name: name.clone(), replaces, ..InviteTerms::defaults(InviteScope::Both) };
+
     let forecast = inviter.preview(&terms)?;
     let form = Form::new(format!("If {name} gives {}", human::size(forecast.capacity)), "Make the invitation")
         .paragraph(format!(
             "That amount is an example: {name} will choose one. The figures below are for today’s members and {name}."
         ))
         .consequences(&forecast.consequences);
-    let invited = ui.ask(form, |_| Ok(inviter.apply(&terms)?))?;
+    let invite = ui.ask(form, |_| Ok(inviter.apply(&terms)?))?;
+
     let mut form = Form::result(format!("Send this text to {name} alone"))
         .paragraph("Leave this machine on until it is used.")
         .warn_if(!is_reachable, "This invitation works only inside this house.");
     form.text_to_send = format!(
         "Hello {name}, here is your invitation to our Potluck, where we keep each other’s backups.\n\nInstall Potluck, \
          start it, choose “I have an invitation”, and paste this whole text.\n\n{}\n\nIt works once, within a week.",
-        invited.token
+        invite.token
     );
-    form.details = invited.warnings.join("\n");
+    form.details = invite.warnings.join("\n");
     ui.show(form)
+}
+
+/// If the member `name` has an offline node, asks whether the invited node replaces it. Returns the node to replace.
+fn ask_for_replaced_node(ui: &FormDialogue<'_>, inviter: &Inviter<'_>, name: &str) -> anyhow::Result<Option<NodeId>> {
+    const REPLACE_OPTION: usize = 1;
+    let Some(offline) = inviter.offline_nodes_named(name).pop() else { return Ok(None) };
+    let form = Form::question(format!("{name} has a machine that is off"))
+        .option("The new one is one more machine", "The other is only switched off.")
+        .option("It replaces that machine, which is gone for good", "Everybody’s room then stays about as it was.");
+    ui.ask(form, |answer| Ok((answer.option == REPLACE_OPTION).then_some(offline.node)))
 }
 
 /// Asks for a name until it is new, or the user confirms that the existing member is meant.
 fn ask_for_name(ui: &FormDialogue<'_>, inviter: &Inviter<'_>) -> anyhow::Result<String> {
+    const SAME_PERSON_OPTION: usize = 0;
     let mut form = Form::question("Invite a friend");
     loop {
         let name =
@@ -77,8 +87,8 @@ fn ask_for_name(ui: &FormDialogue<'_>, inviter: &Inviter<'_>) -> anyhow::Result<
             )
             .option("The same person", "For another computer, or to give space again.")
             .option("Another person", "You choose another name next.");
-        choice.is_open_choice = true;
-        if ui.ask(choice, |answer| Ok(answer.option == 0))? {
+        choice.has_no_default = true;
+        if ui.ask(choice, |answer| Ok(answer.option == SAME_PERSON_OPTION))? {
             return Ok(name);
         }
         form = Form::question("Choose another name")
@@ -86,102 +96,130 @@ fn ask_for_name(ui: &FormDialogue<'_>, inviter: &Inviter<'_>) -> anyhow::Result<
     }
 }
 
+/// Lists the unused invites, and cancels the one that the user picks.
 pub(crate) fn cancel_invite(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
-    let join = survey_local_node(ui)?;
-    let inviter = Inviter::of(&join.node)?;
-    let open = inviter.pending_invites(None)?;
-    if open.is_empty() {
-        return ui
-            .show(Form::result("No invitation is open").paragraph("Each one was used, was cancelled or has run out."));
+    let local_setup = inspect_local_node(ui)?;
+    let inviter = Inviter::of(&local_setup.node)?;
+    let open_invites = inviter.pending_invites(None)?;
+    if open_invites.is_empty() {
+        let form = Form::result("No invitation is open").paragraph("Each one was used, was cancelled or has run out.");
+        return ui.show(form);
     }
-    let whom = |invite: &OpenInvite| match &invite.name[..] {
-        "" => "anybody".into(),
-        name => human::name(name.as_bytes()),
-    };
-    let mut form = open.iter().fold(Form::new("Which invitation shall stop working?", "Stop it"), |form, invite| {
-        form.option(
-            format!("For {}", whom(invite)),
-            format!("It runs out within {}.", human::count(invite.left_s.div_ceil(86_400), "day")),
-        )
-    });
-    form.is_open_choice = true;
-    let cancelled = ui.ask(form, |answer| {
-        let invite = open.get(answer.option).context("no such invitation is open")?;
-        Ok(inviter.pending_invites(Some(invite.id.clone())).map(|_| invite)?)
+    let mut form = Form::new("Which invitation shall stop working?", "Stop it");
+    for invite in &open_invites {
+        let time_left = human::count(invite.left_s.div_ceil(86_400), "day");
+        form = form.option(format!("For {}", invitee_name(invite)), format!("It runs out within {time_left}."));
+    }
+    form.has_no_default = true;
+    let cancelled_invite = ui.ask(form, |answer| {
+        let invite = open_invites.get(answer.option).context("no such invitation is open")?;
+        let id_to_cancel = Some(invite.id.clone());
+        inviter.pending_invites(id_to_cancel)?;
+        Ok(invite)
     })?;
-    ui.show(Form::result(format!("The invitation for {} is cancelled", whom(cancelled))))
+    ui.show(Form::result(format!("The invitation for {} is cancelled", invitee_name(cancelled_invite))))
+}
+
+fn invitee_name(invite: &OpenInvite) -> String {
+    if invite.name.is_empty() { "anybody".into() } else { human::name(invite.name.as_bytes()) }
 }
 
 /// Confirms that the new nodes with these `ids` are genuine, which ends their vetting period.
 pub(crate) fn confirm(ui: &FormDialogue<'_>, ids: &[String]) -> anyhow::Result<()> {
     let admin = ClusterAdmin::find(host_context(ui.context))?;
-    let machines = admin.nodes_by_id(ids);
-    let line = |node| {
+    let nodes = admin.nodes_by_id(ids);
+    let describe_node = |node| {
         let owner = human::name(admin.table.record(node)?.cert.zone().as_bytes());
         Some(format!("{owner} has the new machine {}.", admin.table.names().plain_label(node)))
     };
     let form = Form::new("Confirm the newcomers", "Confirm")
-        .paragraphs(machines.iter().filter_map(line))
+.paragraphs(nodes.iter().filter_map(describe_node))
         .paragraph("Ask each friend whether that machine is really theirs.")
         .paragraph("New machines store backups already. But in case a thief has added one, the older machines keep extra copies, \
              which take room. That ends when you confirm the new ones, or by itself after a month.");
-    decide(ui, &admin, form, &Vec::from_iter(machines.iter().copied().map(ClusterDecision::Confirm)))?;
+    confirm_and_apply(ui, &admin, form, &Vec::from_iter(nodes.iter().copied().map(ClusterDecision::Confirm)))?;
     ui.show(Form::result("They are confirmed"))
 }
 
-/// Removes nodes and vaults, given by their ids. With `for_good`, the nodes can never rejoin.
+/// Removes nodes and vaults from the cluster. With `is_permanent`, even an offline node is evicted, and can never
+/// rejoin.
 pub(crate) fn remove(
     ui: &FormDialogue<'_>,
-    machines: &[String],
-    vaults: &[String],
-    for_good: bool,
+    node_ids: &[String],
+    vault_ids: &[String],
+    is_permanent: bool,
 ) -> anyhow::Result<()> {
     let admin = ClusterAdmin::find(host_context(ui.context))?;
-    if for_good && admin.nodes_by_id(machines).is_empty() {
+    if is_permanent && admin.nodes_by_id(node_ids).is_empty() {
         return ui.show(Form::result("That machine is shut out already"));
     }
-    let removal = admin.plan_removal(machines, vaults, ui.context.folder()?.settings()?.vault, for_good)?;
-    let owner = removal.vaults.first().and_then(|vault| admin.table.admin_records().owner_name(vault));
-    let labels = || Vec::from_iter(removal.nodes.iter().map(|node| admin.table.names().plain_label(node))).join(", ");
-    let name = owner.map_or_else(labels, |name| human::name(name.as_bytes()));
-    let (title, go, outcome) = if for_good {
-        (format!("Shut {name} out"), "Shut it out", format!("{name} is shut out"))
+    let own_vault = ui.context.folder()?.profile()?.vault;
+    let plan = admin.plan_removal(node_ids, vault_ids, own_vault, is_permanent)?;
+    let name = removed_member_name(&admin, &plan);
+    let form = if is_permanent {
+        Form::new(format!("Shut {name} out"), "Shut it out")
     } else {
-        (format!("Go on without {name}"), "Remove", format!("The club goes on without {name}"))
+        Form::new(format!("Go on without {name}"), "Remove")
     };
-    let mut form = Form::new(title, go)
-        .consequences(&admin.preview(removal.decisions(false))?)
-        .warn_if(removal.is_final, "After this, that machine can never come back.");
-    let ends = format!("{name} can read them for 90 more days. Then they are deleted, and their room is free.");
-    if removal.nodes.is_empty() {
-        form = form.warn(format!("This ends the backups. {ends}"));
-    } else if !removal.vaults.is_empty() {
-        form = form.option("Keep that member’s backups", "").option("End them", ends);
-    }
-    // Ask for the key even if it is on this disk: an open tab alone must not be enough to remove a member.
-    ui.ask(form.long_field_if(removal.needs_key, CLUSTER_KEY_LABEL), |answer| {
-        // Option 1 also ends the member's vaults.
-        Ok(admin.apply(removal.decisions(answer.option == 1), removal.needs_key.then_some(&answer.text))?)
-    })?;
+    confirm_and_remove(ui, &admin, &plan, &name, form)?;
+    let outcome = if is_permanent { format!("{name} is shut out") } else { format!("The club goes on without {name}") };
     ui.show(Form::result(outcome))
 }
 
-pub(crate) fn scheme(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
+/// Returns the name of the member whose vault `plan` removes, or else the labels of the removed nodes.
+fn removed_member_name(admin: &ClusterAdmin<'_>, plan: &RemovalPlan) -> String {
+    match plan.vaults.first().and_then(|vault| admin.table.admin_records().owner_name(vault)) {
+        Some(owner) => human::name(owner.as_bytes()),
+        None => Vec::from_iter(plan.nodes.iter().map(|node| admin.table.names().plain_label(node))).join(", "),
+    }
+}
+
+/// Adds the consequences of `plan` to `form`, asks whether the vaults of the member `name` end too, and applies the
+/// plan.
+fn confirm_and_remove(
+    ui: &FormDialogue<'_>,
+    admin: &ClusterAdmin<'_>,
+    plan: &RemovalPlan,
+    name: &str,
+    form: Form,
+) -> anyhow::Result<()> {
+    const END_VAULTS_OPTION: usize = 1;
+    let ends_vaults_by_default = false;
+    let mut form = form
+        .consequences(&admin.preview(plan.decisions(ends_vaults_by_default))?)
+        .warn_if(plan.is_final, "After this, that machine can never come back.");
+    let ending_text = format!("{name} can read them for 90 more days. Then they are deleted, and their room is free.");
+    if plan.nodes.is_empty() {
+        form = form.warn(format!("This ends the backups. {ending_text}"));
+    } else if !plan.vaults.is_empty() {
+        form = form.option("Keep that member’s backups", "").option("End them", ending_text);
+    }
+    // Ask for the key even if it is on this disk: an open tab alone must not be enough to remove a member.
+    ui.ask(form.long_field_if(plan.needs_key, CLUSTER_KEY_LABEL), |answer| {
+        let ends_vaults = answer.option == END_VAULTS_OPTION;
+        Ok(admin.apply(plan.decisions(ends_vaults), plan.needs_key.then_some(&answer.text))?)
+    })
+}
+
+/// Offers the possible coding schemes, each with the failures that it tolerates and the space that it leaves this
+/// member, and applies the chosen one.
+pub(crate) fn choose_scheme(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let admin = ClusterAdmin::find(host_context(ui.context))?;
     let choices = admin.scheme_choices()?;
-    let own = ui.context.folder()?.settings()?.vault;
+    let own_vault = ui.context.folder()?.profile()?.vault;
+    let own_name = admin.table.admin_records().owner_name(&own_vault);
     let mut form = Form::question("Safety or room");
     for consequences in choices.iter().map(|choice| &choice.consequences) {
-        let name = admin.table.admin_records().owner_name(&own);
-        let room = consequences.members.iter().find(|member| Some(&member.name[..]) == name);
+        let tolerated_failures = consequences.losses as u64;
+        let own_space = consequences.members.iter().find(|member| Some(&member.name[..]) == own_name);
         form = form.option(
-            format!("Survive the loss of {}", human::count(consequences.losses as u64, "machine")),
-            room.map(|room| format!("You have room for {}.", room.describe_change())).unwrap_or_default(),
+            format!("Survive the loss of {}", human::count(tolerated_failures, "machine")),
+            own_space.map(|space| format!("You have room for {}.", space.describe_change())).unwrap_or_default(),
         );
     }
     let chosen = ui.ask(form, |answer| choices.get(answer.option).context("the club has no choice"))?;
     let form = Form::new("With that choice", "Choose it").consequences(&chosen.consequences);
-    decide(ui, &admin, form, &[ClusterDecision::Choose(chosen.scheme)])?;
+    confirm_and_apply(ui, &admin, form, &[ClusterDecision::Choose(chosen.scheme)])?;
     ui.show(Form::result("The choice holds for all members"))
 }
 

@@ -50,9 +50,11 @@ pub(super) struct Form {
     /// The action is complete, so there is nothing to cancel.
     is_last: bool,
     /// The answer changes nothing, so the user may navigate back to this form.
-    is_question: bool,
+    #[serde(rename = "is_question")]
+    allows_back: bool,
     /// No option is preselected, because a mistake could not be undone.
-    pub(super) is_open_choice: bool,
+    #[serde(rename = "is_open_choice")]
+    pub(super) has_no_default: bool,
 }
 
 #[derive(Serialize)]
@@ -63,14 +65,14 @@ struct Field {
 }
 
 impl Form {
-    /// Creates a form whose button is labelled `go`.
-    pub(super) fn new(title: impl Into<String>, go: &str) -> Self {
-        Self { title: title.into(), button: go.into(), ..Self::default() }
+    /// Creates a form whose button is labelled `button`.
+    pub(super) fn new(title: impl Into<String>, button: &str) -> Self {
+        Self { title: title.into(), button: button.into(), ..Self::default() }
     }
 
     /// Creates a form whose answer changes nothing yet.
     pub(super) fn question(title: impl Into<String>) -> Self {
-        Self { is_question: true, ..Self::new(title, "Next") }
+        Self { allows_back: true, ..Self::new(title, "Next") }
     }
 
     /// Creates the form that reports an action's result.
@@ -129,11 +131,12 @@ impl Form {
             _ => format!("New backups will survive the loss of {}{change}.", human::count(*losses as u64, "machine")),
         });
         let fuller = consequences.fuller_scheme.as_ref();
-        self = self
-            .paragraphs(fuller.map(|it| format!("If somewhat more is stored by then, the scheme is {it} instead.")));
+        self = self.paragraphs(
+            fuller.map(|scheme| format!("If somewhat more is stored by then, the scheme is {scheme} instead.")),
+        );
         let later = consequences.later_scheme.as_ref();
-        let eased = "If less is stored, or the machines are on more";
-        self = self.paragraphs(later.map(|later| format!("{eased}, the club moves on to the scheme {later}.")));
+        let condition = "If less is stored, or the machines are on more";
+        self = self.paragraphs(later.map(|later| format!("{condition}, the club moves on to the scheme {later}.")));
         for member in members {
             let name = human::name(member.name.as_bytes());
             self = if member.gives_nothing {
@@ -160,10 +163,10 @@ pub(super) struct FormDialogue<'a> {
 
 impl FormDialogue<'_> {
     pub(super) fn prompter(&self) -> WebPrompter<'_> {
-        WebPrompter(self.context.screen)
+        WebPrompter { screen: self.context.screen }
     }
 
-    /// Shows a form until its button is pressed.
+    /// Shows a form until its button is pressed. Fails if the user cancels the action instead.
     pub(super) fn show(&self, form: Form) -> anyhow::Result<()> {
         self.ask(form, |_| Ok(()))
     }
@@ -186,9 +189,9 @@ impl FormDialogue<'_> {
 
     /// Verifies the recovery phrase, and keeps it in the context for the rest of the action.
     pub(super) fn verify_phrase(&self, typed: &str) -> anyhow::Result<()> {
-        let words = VaultSecret::from_words(typed)?;
-        phrase_check::check_phrase(&self.context.folder()?, &words, now_ms())?;
-        self.context.cached_phrase.get_or_init(|| words);
+        let phrase = VaultSecret::from_words(typed)?;
+        phrase_check::check_phrase(&self.context.folder()?, &phrase, now_ms())?;
+        self.context.cached_phrase.get_or_init(|| phrase);
         Ok(())
     }
 }

@@ -33,9 +33,9 @@ pub(super) async fn give(ui: &FormDialogue<'_>, source: &str, key: &[u8]) -> any
         .paragraph("The gift lasts 30 days, and works while this computer is off.")
         .warn(IRREVOCABLE_NOTE);
     let mut form = members.iter().fold(form, |form, member| form.option(human::name(member.name.as_bytes()), ""));
-    form.is_open_choice = true;
-    let to = ui.ask(form, |answer| Ok(&members[answer.option]))?;
-    let (given, notes) = create_gift(ui.context, &session, Some(source), &OsStr::from_bytes(key), to).await?;
+    form.has_no_default = true;
+    let recipient = ui.ask(form, |answer| Ok(&members[answer.option]))?;
+    let (given, notes) = create_gift(ui.context, &session, Some(source), &OsStr::from_bytes(key), recipient).await?;
     session.close().await;
     let mut form = Form::result("Send this to your friend").paragraphs(notes);
     form.text_to_send = format!(
@@ -62,7 +62,7 @@ pub(super) async fn receive(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
         check_target(&target).map(|()| target)
     })?;
     let awake = StayAwake::begin();
-    let (stats, place) = fetch(ui.context, &session, &gift, &target).await?;
+    let (stats, destination) = fetch(ui.context, &session, &gift, &target).await?;
     drop(awake);
     session.close().await;
     let form = Form::result(if stats.left_out + stats.kept == 0 { "It is here" } else { "A part of it is missing" });
@@ -70,6 +70,6 @@ pub(super) async fn receive(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
         "{}{}: {}",
         human::count(stats.files, "file"),
         existing_file_counts(&stats),
-        human::path(&place)
+        human::path(&destination)
     )))
 }

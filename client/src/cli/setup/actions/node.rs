@@ -1,7 +1,8 @@
 //! The web UI's actions on the local node: its address, its capacity, its disk, and leaving the cluster.
 //!
-//! Each action is a sequence of forms. A `Join` describes this computer's current setup, and its `about` is the node's
-//! state. To *drain* a node is to move its shards to the others. In the texts, "club" means the cluster.
+//! Each action is a sequence of forms. `ui.show` waits for the form's button, and fails if the user cancels, so it also
+//! serves as a confirmation. A `Join` describes how this computer is set up, and can change that. To *drain* a node is
+//! to move its shards to the other nodes. In the texts, "club" means the cluster.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use potluck_engine::local::home::VaultFolder;
 use potluck_engine::message::Message;
 use potluck_engine::nightly::Profile;
 use potluck_engine::session::Session;
-use potluck_node::admin::Setting;
+use potluck_node::admin::{NodeInfo, Setting};
 use potluck_node::network::route::port_forwarding_advice;
 use potluck_proto::human::ByteSize;
 use potluck_proto::invite::ShortToken;
@@ -26,9 +27,9 @@ use crate::cli::terminal::meter::ProgressMeter;
 use crate::cli::terminal::screen::Screen;
 use crate::cli::vault::delete::delete_all;
 use crate::operations::leave::{CheckedLeave, LeaveOperation, StagedChanges};
-use crate::operations::setup;
 use crate::operations::setup::{SetupMode, SetupOptions};
-use crate::operations::space::{self, SpaceChange};
+use crate::operations::space::SpaceChange;
+use crate::operations::{setup, space};
 use crate::system::agent::LocalAgent;
 use crate::system::join::{Admission, Join, JoinOptions};
 use crate::system::{SystemError, copies};
@@ -39,24 +40,33 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_secs(10);
 const NO_FORECAST: &str = "This machine does not answer, so the consequences cannot be shown.";
 
 /// Inspects this computer, and fails unless it has a node.
-pub(crate) fn survey_local_node<'a>(ui: &'a FormDialogue<'_>) -> anyhow::Result<Join<'a>> {
-    let join = Join::survey(host_context(ui.context), Admission::Known, None, false)?;
-    ensure!(join.about().is_some(), Message::plain("this computer gives no space"));
-    Ok(join)
+pub(crate) fn inspect_local_node<'a>(ui: &'a FormDialogue<'_>) -> anyhow::Result<Join<'a>> {
+    // These two options apply only to a new node.
+    let data_dir = None;
+    let no_service = false;
+    let local_setup = Join::survey(host_context(ui.context), Admission::Known, data_dir, no_service)?;
+    let has_node = local_setup.about().is_some();
+    ensure!(has_node, Message::plain("this computer gives no space"));
+    Ok(local_setup)
 }
 
 /// Asks for the external address on `form`, and advertises it. Returns whether one was entered.
-pub(crate) fn ask_address(ui: &FormDialogue<'_>, join: &Join<'_>, form: Form) -> anyhow::Result<bool> {
-    let port = join.about().ok_or(SystemError::NoNode)?.listen.port();
+pub(crate) fn ask_address(ui: &FormDialogue<'_>, local_setup: &Join<'_>, form: Form) -> anyhow::Result<bool> {
+    let node_info = local_setup.about().ok_or(SystemError::NoNode)?;
+    let port = node_info.listen.port();
     let form = form
         .paragraph(format!("First, {}.", port_forwarding_advice(port)))
         .field("Then type your home’s outside name or address. Your router’s page shows it", "");
-    let place = ui.ask(form, |answer| Ok(setup::parse_external_address(&answer.text, port)?))?;
-    Ok(place.map(|place| join.advertise(&place)).transpose()?.is_some())
+    let Some(address) = ui.ask(form, |answer| Ok(setup::parse_external_address(&answer.text, port)?))? else {
+        return Ok(false);
+    };
+    local_setup.advertise(&address)?;
+    Ok(true)
 }
 
-pub(crate) fn address(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
-    let is_set = ask_address(ui, &survey_local_node(ui)?, Form::new("The way in from other houses", "Save"))?;
+/// Sets the address at which other members reach the node from outside its LAN.
+pub(crate) fn change_address(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
+    let is_set = ask_address(ui, &inspect_local_node(ui)?, Form::new("The way in from other houses", "Save"))?;
     ui.show(if is_set {
         Form::result("The address is saved").paragraph("Write it on your recovery sheet too.")
     } else {
@@ -64,70 +74,75 @@ pub(crate) fn address(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     })
 }
 
-pub(crate) fn dht(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
-    let join = survey_local_node(ui)?;
+/// Asks whether the node publishes its address on the DHT, and saves the answer.
+pub(crate) fn choose_dht(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
+    const PUBLISH_OPTION: usize = 1;
+    let local_setup = inspect_local_node(ui)?;
     let form = Form::question("If your address changes")
         .paragraph(setup::DHT_TERMS)
         .option("Keep the address private", "This machine then does not look in that directory either.")
         .option("Publish the address", "");
-    let publishes = ui.ask(form, |answer| Ok(answer.option == 1))?;
-    join.change_setting(Setting::Dht, if publishes { "on" } else { "off" })?;
+    let publishes = ui.ask(form, |answer| Ok(answer.option == PUBLISH_OPTION))?;
+    local_setup.change_setting(Setting::Dht, if publishes { "on" } else { "off" })?;
     ui.show(Form::result(if publishes { "This machine publishes its address" } else { "The address stays private" }))
 }
 
-pub(crate) fn start(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
-    let join = survey_local_node(ui)?;
-    let space = ByteSize(join.current_capacity().context(Message::plain("first choose how much space you give"))?);
-    join.start_node(&JoinOptions { space, ..JoinOptions::default() })?;
+/// Starts a stopped node again, with the space that it has offered before.
+pub(crate) fn restart_node(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
+    let local_setup = inspect_local_node(ui)?;
+    let space = offered_space(&local_setup)?;
+    local_setup.start_node(&JoinOptions { space, ..JoinOptions::default() })?;
     ui.show(Form::result("This machine serves the club again"))
 }
 
-/// Returns the bytes that the node with this id stores, if it answers.
-async fn stored_bytes(session: &Session, node: &str) -> Option<u64> {
-    let all = session.cluster().reports().status().await;
-    Some(all.iter().find(|it| it.node.to_string() == node)?.reply()?.used)
+/// Returns the node's configured capacity. Fails if it has none.
+fn offered_space(local_setup: &Join<'_>) -> anyhow::Result<ByteSize> {
+    local_setup.current_capacity().map(ByteSize).context(Message::plain("first choose how much space you give"))
 }
 
-pub(crate) fn space(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
-    let join = survey_local_node(ui)?;
-    let present = join.current_capacity().unwrap_or(0);
-    let max_offer = space::limit(&join, &[])?;
+/// Asks how much space the node should offer, previews the consequences, and applies the change.
+pub(crate) fn change_space(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
+    let local_setup = inspect_local_node(ui)?;
+    let current_offer = local_setup.current_capacity().unwrap_or(0);
+    let max_offer = space::limit(&local_setup, &[])?;
     let label = format!("How much do you give? The disk has room for {}", human::size(max_offer));
-    let form = Form::question("The space that you give").field(label, human::size(present));
-    let space = ui.ask(form, |answer| {
-        let space = ByteSize::space(&answer.text).ok().context(Message::plain("type an amount, such as 500 GB"))?;
-        Ok(space::check(&join, space, max_offer)?)
+    let form = Form::question("The space that you give").field(label, human::size(current_offer));
+    let new_offer = ui.ask(form, |answer| {
+        let size = ByteSize::space(&answer.text).ok().context(Message::plain("type an amount, such as 500 GB"))?;
+        Ok(space::check(&local_setup, size, max_offer)?)
     })?;
-    let change = SpaceChange { join: &join, space };
-    let amount = human::size(space.0);
-    let form = Form::new(format!("If you give {amount}"), &format!("Give {amount}"));
+
+    let change = SpaceChange { join: &local_setup, space: new_offer };
+    let amount = human::size(new_offer.0);
+    let confirmation = Form::new(format!("If you give {amount}"), &format!("Give {amount}"));
     ui.show(match change.preview() {
-        Some(consequences) => form.consequences(&consequences),
-        None => form.warn(NO_FORECAST),
+        Some(consequences) => confirmation.consequences(&consequences),
+        None => confirmation.warn(NO_FORECAST),
     })?;
     change.apply()?;
     ui.show(Form::result(format!("You give {amount}")))
 }
 
+/// Asks for another disk, and has the node move its shards there in the background.
 pub(crate) fn move_to_disk(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let disks = copies::disks(None);
     ensure!(!disks.is_empty(), Message::plain("this computer shows no other disk. Plug one in, and try again"));
-    let join = survey_local_node(ui)?;
-    let space = ByteSize(join.current_capacity().context(Message::plain("first choose how much space you give"))?);
+    let local_setup = inspect_local_node(ui)?;
+    let space = offered_space(&local_setup)?;
     let mut form = Form::new("Move to another disk", "Move there")
         .paragraph(
             "All that this machine keeps for the club moves to that disk, which must stay plugged in from then on.",
         )
         .paragraph("Nothing is sent over the internet, and no backup stops.");
     for disk in &disks {
-        let is_in_use =
-            join.about().iter().flat_map(|about| &about.disks).any(|it| it.parent() == Some(disk.path.as_ref()));
+        let mut shard_folders = local_setup.about().into_iter().flat_map(|node_info| &node_info.disks);
+        let is_in_use = shard_folders.any(|folder| folder.parent() == Some(disk.path.as_ref()));
         let note = format!("{} of {} are free.", human::size(disk.free), human::size(disk.total));
         form = form.option(&disk.name, note + if is_in_use { " It is in use for the club." } else { "" });
     }
     ui.ask(form, |answer| {
         let disks = vec![disks[answer.option].path.clone().into()];
-        Ok(join.start_node(&JoinOptions { space, disks, moves_shards: true, ..JoinOptions::default() })?)
+        Ok(local_setup.start_node(&JoinOptions { space, disks, moves_shards: true, ..JoinOptions::default() })?)
     })?;
     let form = Form::result("The move has begun")
         .paragraph("It goes on in the background, also after a restart. You can give more space now.")
@@ -141,9 +156,9 @@ pub(crate) fn move_to_disk(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
 pub(crate) async fn join_again(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let vault = ui.context.folder()?;
     let profile = vault.settings()?;
-    let holds_key = vault.known_members()?.losses().may_hold_cluster_key(&profile.vault);
+    let may_be_founder = vault.known_members()?.losses().may_hold_cluster_key(&profile.vault);
     let form = Form::new("Give space on this computer", "Continue");
-    let form = if holds_key {
+    let form = if may_be_founder {
         form.paragraph("With the club’s key, you give space and invite again. This computer will not keep the key.")
             .paragraph("An invitation under your own name also lets you give space. Your backups stay as they are.")
             .long_field("Type the 24 words of the club’s key, or paste the invitation")
@@ -151,20 +166,21 @@ pub(crate) async fn join_again(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
         form.paragraph("Ask the club’s founder for an invitation under your own name. Your backups stay as they are.")
             .long_field("Paste the invitation")
     };
-    let (way, cluster_key) = ui.ask(form, |answer| {
+    let (mode, cluster_key) = ui.ask(form, |answer| {
         // An invite begins with `potluck1`. From a founder, any other text is taken as an attempt at the key.
-        let is_key = phrase::read(&answer.text).is_ok() || (holds_key && !has_token_prefix(&answer.text, "potluck1"));
+        let is_key =
+            phrase::read(&answer.text).is_ok() || (may_be_founder && !has_token_prefix(&answer.text, "potluck1"));
         if !is_key {
-            return Ok((SetupMode::Invited(invitation(&answer.text)?), None));
+            return Ok((SetupMode::Invited(parse_invitation(&answer.text)?), None));
         }
         setup::parse_cluster_key(&answer.text, profile.cluster)?;
         Ok((SetupMode::Auto, Some(answer.text.clone())))
     })?;
-    rerun_setup(ui, way, SetupOptions { cluster_key, ..SetupOptions::default() }).await
+    rerun_setup(ui, mode, SetupOptions { cluster_key, ..SetupOptions::default() }).await
 }
 
 /// Extracts the invite token from a pasted text.
-pub(crate) fn invitation(text: &str) -> anyhow::Result<ShortToken> {
+pub(crate) fn parse_invitation(text: &str) -> anyhow::Result<ShortToken> {
     match SetupMode::of_token(text)? {
         SetupMode::Invited(token) => Ok(token),
         _ => anyhow::bail!(Message::plain("that is the code for another computer, and no invitation")),
@@ -172,20 +188,26 @@ pub(crate) fn invitation(text: &str) -> anyhow::Result<ShortToken> {
 }
 
 /// Runs the setup wizard again. When it only adds a node, the question about the folders is skipped.
-pub(crate) async fn rerun_setup(ui: &FormDialogue<'_>, way: SetupMode, options: SetupOptions) -> anyhow::Result<()> {
+pub(crate) async fn rerun_setup(ui: &FormDialogue<'_>, mode: SetupMode, options: SetupOptions) -> anyhow::Result<()> {
     let folders = Profile::nightly(&ui.context.folder()?)?.folders()?;
-    let only_adds_node = matches!(way, SetupMode::Invited(_)) || options.cluster_key.is_some();
-    let are_known = only_adds_node && !folders.is_empty() && folders.iter().all(|it| it.exists());
-    let options = SetupOptions { is_interactive: true, folders: are_known.then_some(folders), ..options };
-    Box::pin(setup::set_up(host_context(ui.context), &ui.prompter(), way, &options)).await.map(drop)
+    let only_adds_node = matches!(mode, SetupMode::Invited(_)) || options.cluster_key.is_some();
+    let keeps_folders = only_adds_node && !folders.is_empty() && folders.iter().all(|folder| folder.exists());
+    let options = SetupOptions { is_interactive: true, folders: keeps_folders.then_some(folders), ..options };
+    Box::pin(setup::set_up(host_context(ui.context), &ui.prompter(), mode, &options)).await.map(drop)
+}
+
+/// Returns whether the node answers, is still a member, and knows of no other node.
+fn is_only_node(node_info: &NodeInfo) -> bool {
+    let member_count = node_info.members.map(|(_reachable, total)| total);
+    !node_info.is_leaving_or_left && member_count.is_some_and(|count| count <= 1)
 }
 
 /// Checks that leaving is possible, and adds its consequences to `form`.
 fn preview_leave<'a>(leave: &'a LeaveOperation<'_>, form: Form) -> anyhow::Result<(CheckedLeave<'a>, Form)> {
+    let is_alone = leave.about.as_ref().is_some_and(is_only_node);
     // The cluster's only node cannot be drained, so the check is skipped and the node is only stopped.
-    let is_alone =
-        leave.about.as_ref().is_some_and(|about| !about.is_leaving_or_left && matches!(about.members, Some((_, ..=1))));
-    let checked = leave.check(is_alone)?;
+    let force = is_alone;
+    let checked = leave.check(force)?;
     let mut form = form
         .paragraph("This computer makes no more backups.")
         .warn_if(is_alone, "This is the club’s only machine. While it is stopped, no backup can be read.");
@@ -199,61 +221,87 @@ fn preview_leave<'a>(leave: &'a LeaveOperation<'_>, form: Form) -> anyhow::Resul
     Ok((checked, form))
 }
 
-/// Reports how much data the node with this id has handed over. Runs until it is aborted.
-async fn show_drain_progress(session: Session, node: String, screen: Screen) {
-    let mut shown = None;
+/// Returns the bytes that a node stores, if it answers.
+async fn stored_bytes(session: &Session, node_id: &str) -> Option<u64> {
+    let statuses = session.cluster().reports().status().await;
+    let status = statuses.iter().find(|status| status.node.to_string() == node_id)?;
+    Some(status.reply()?.used)
+}
+
+/// Shows how much data a draining node has handed over since its first answer. Runs until it is aborted.
+async fn show_drain_progress(session: Session, node_id: String, screen: Screen) {
+    let mut progress = None;
     loop {
-        if let Some(held) = stored_bytes(&session, &node).await {
-            let (meter, total) = shown.get_or_insert_with(|| (ProgressMeter::bytes(&screen, "leaving", held), held));
-            meter.set(total.saturating_sub(held));
+        if let Some(remaining_bytes) = stored_bytes(&session, &node_id).await {
+            let (meter, initial_bytes) = progress
+                .get_or_insert_with(|| (ProgressMeter::bytes(&screen, "leaving", remaining_bytes), remaining_bytes));
+            meter.set(initial_bytes.saturating_sub(remaining_bytes));
         }
         tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
     }
 }
 
-/// Runs a checked leave. With `deletes`, it also deletes the vault.
+/// What happens to the member's backups when this computer leaves.
+#[derive(Clone, Copy, PartialEq)]
+enum Backups {
+    Keep,
+    Delete,
+}
+
+/// Carries out a checked leave, with a progress bar while the node is drained.
 async fn run_leave(
     ui: &FormDialogue<'_>,
     leave: &LeaveOperation<'_>,
     checked: CheckedLeave<'_>,
-    deletes: bool,
+    backups: Backups,
 ) -> anyhow::Result<()> {
     let context = ui.context;
-    let session = if deletes { Some(Box::pin(context.open_as_owner()).await?) } else { None };
-    let delete = async |session| Box::pin(delete_all(context, session, true)).await;
-    // A replaced computer has no valid key any more, and leaves without a progress bar.
-    let mut bar = JoinSet::new();
+    let vault_to_delete = match backups {
+        Backups::Delete => Some(Box::pin(context.open_as_owner()).await?),
+        Backups::Keep => None,
+    };
+    // Dropping this set aborts the task. A replaced computer cannot open a session, and leaves without a progress bar.
+    let mut progress_task = JoinSet::new();
     if checked.empties()
-        && !deletes
-        && let Some(about) = &leave.about
+        && backups == Backups::Keep
+        && let Some(node_info) = &leave.about
         && let Ok(session) = ui.session().await
     {
-        bar.spawn(show_drain_progress(session, about.node.clone(), context.screen.clone()));
+        progress_task.spawn(show_drain_progress(session, node_info.node.clone(), context.screen.clone()));
     }
-    let settle = async |vault: &VaultFolder, changes| leaving::settle(context, vault, changes).await;
-    Box::pin(checked.run(session, delete, settle, |_| Ok(None), Stdio::null())).await.map(drop)
+
+    let is_confirmed = true;
+    let delete_vault = async |session| Box::pin(delete_all(context, session, is_confirmed)).await;
+    let flush_mounts = async |vault: &VaultFolder, changes| leaving::settle(context, vault, changes).await;
+    let no_passphrase = |_: &VaultFolder| Ok(None);
+    Box::pin(checked.run(vault_to_delete, delete_vault, flush_mounts, no_passphrase, Stdio::null())).await?;
+    Ok(())
 }
 
+/// Returns a reminder to write down the remaining nodes' addresses, as the recovery sheet may name only this node.
 fn address_reminder(leave: &LeaveOperation<'_>) -> Option<String> {
     leave
         .remaining_addresses()
         .map(|addresses| format!("Write these addresses of the club on your sheet: {}.", addresses.join(", ")))
 }
 
+/// Takes this computer out of the cluster, and deletes the member's backups if the user chooses that.
 pub(crate) async fn leave(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
+    const DELETE_OPTION: usize = 1;
     let leave = LeaveOperation::survey(host_context(ui.context), None)?;
     let (checked, form) = preview_leave(&leave, Form::new("Take this computer out of the club", "Take it out"))?;
     let form = form
         .option("Keep my backups", "Choose this if you have another computer.")
         .option("Delete all my backups", "Those of your other computers go too.");
-    let deletes = ui.ask(form, |answer| Ok(answer.option == 1))?;
-    if deletes {
+    let backups =
+        ui.ask(form, |answer| Ok(if answer.option == DELETE_OPTION { Backups::Delete } else { Backups::Keep }))?;
+    if backups == Backups::Delete {
         let form = Form::new("Delete all your backups?", "Delete them").long_field(PHRASE_LABEL);
         ui.ask(form, |answer| ui.verify_phrase(&answer.text))?;
     }
-    run_leave(ui, &leave, checked, deletes).await?;
+    run_leave(ui, &leave, checked, backups).await?;
     let form = Form::result("This computer has left the club");
-    ui.show(if deletes {
+    ui.show(if backups == Backups::Delete {
         form.paragraph("Your backups are deleted. You can now remove Potluck, under Settings.")
     } else {
         form.paragraph("Your backups stay.").paragraphs(address_reminder(&leave))
@@ -271,8 +319,8 @@ pub(crate) async fn uninstall(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
         )
         .long_field(PHRASE_LABEL);
     ui.ask(form, |answer| ui.verify_phrase(&answer.text))?;
-    run_leave(ui, &leave, checked, false).await?;
-    // The leave has only handled the vaults in the node's cluster.
+    run_leave(ui, &leave, checked, Backups::Keep).await?;
+    // The leave has flushed only the mounts of the vaults in the node's cluster, and this vault may be in another.
     leaving::settle(ui.context, &vault, StagedChanges::Upload).await?;
     std::fs::remove_dir_all(vault.path())
         .context(Message::plain("this computer has left, but its keys could not be deleted"))?;

@@ -1,7 +1,8 @@
-//! Estimates how much of an upload has been read but not yet sent, for the progress bar.
+//! Estimates how much of an upload has been read but not yet transmitted, for the progress bar.
 //!
-//! Reading runs a few stripes ahead, which is minutes on a slow link, and the engine counts a stripe as sent only once
-//! it is acknowledged. Progress within those stripes is inferred from the network traffic.
+//! Reading runs a few stripes ahead, which is minutes on a slow link, and the engine learns of a stripe's progress only
+//! when the nodes acknowledge it. So the bytes *in flight*, which are transmitted but not acknowledged, are inferred
+//! from the network traffic.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use super::{KEEP_ALIVE_RATE, MIN_TIME_FOR_ESTIMATE, weight};
 /// The approximate share of network traffic that is shards.
 const PAYLOAD_SHARE: f64 = 0.95;
 
-/// The largest share of the waiting bytes that counts as transmitted before their stripes are acknowledged.
+/// The largest share of the unacknowledged bytes that counts as in flight, so that the bar does not end too early.
 const MAX_UNACKNOWLEDGED_SHARE: f64 = 0.98;
 
 /// One sample of an upload, in bytes of shards.
@@ -27,53 +28,64 @@ pub(super) struct UploadSample {
 /// The running estimate of an upload's unsent bytes.
 #[derive(Debug, Default)]
 pub(super) struct UploadBacklog {
-    last: UploadSample,
-    /// The waiting bytes that have already been transmitted.
-    transmitted: f64,
-    /// Bytes per second while stripes are being uploaded.
-    rate: f64,
+    last_sample: UploadSample,
+    /// The estimated bytes in flight, before the limit `MAX_UNACKNOWLEDGED_SHARE` is applied.
+    in_flight_estimate: f64,
+    /// The moving average of the upload speed while stripes are being uploaded.
+    bytes_per_second: f64,
     /// Total time spent uploading stripes.
-    busy: Duration,
+    upload_time: Duration,
 }
 
 impl UploadBacklog {
-    /// Records a sample. `traffic` bytes crossed the network in the `time` since the last one.
-    pub(super) fn record(&mut self, sample: UploadSample, traffic: u64, time: Duration) {
-        if sample.putting || self.last.putting {
-            let transmitted = traffic as f64 * PAYLOAD_SHARE;
-            self.busy += time;
-            self.rate += (transmitted / time.as_secs_f64().max(1e-3) - self.rate) * weight(time, self.busy);
-            if traffic as f64 > KEEP_ALIVE_RATE * time.as_secs_f64() {
-                self.transmitted += transmitted;
-            }
+    /// Records a sample. `traffic` bytes crossed the network in the time `elapsed` since the last one.
+    pub(super) fn record(&mut self, sample: UploadSample, traffic: u64, elapsed: Duration) {
+        if sample.putting || self.last_sample.putting {
+            self.record_traffic(traffic, elapsed);
         }
-        // Bytes that were acknowledged since the last sample are no longer waiting.
-        self.transmitted = (self.transmitted - sample.sent.saturating_sub(self.last.sent) as f64).max(0.0);
-        // Cap the estimate, which retransmissions inflate over hours: when a new stripe is queued, count at most half
-        // of the waiting bytes as transmitted.
-        if sample.waiting > self.last.waiting {
-            self.transmitted = self.transmitted.min(sample.waiting as f64 / 2.0);
+        let newly_acknowledged = sample.sent.saturating_sub(self.last_sample.sent);
+        self.in_flight_estimate = (self.in_flight_estimate - newly_acknowledged as f64).max(0.0);
+        // Retransmissions inflate the estimate over hours, so correct it whenever a stripe is queued. Nothing of that
+        // stripe is transmitted yet, and as a rough bound, at most half of the unacknowledged bytes are.
+        let has_new_stripe = sample.waiting > self.last_sample.waiting;
+        if has_new_stripe {
+            self.in_flight_estimate = self.in_flight_estimate.min(sample.waiting as f64 / 2.0);
         }
-        self.last = sample;
+        self.last_sample = sample;
     }
 
-    /// Returns the waiting bytes that count as transmitted.
+    /// Updates the average speed, and counts the payload of `traffic` as in flight.
+    fn record_traffic(&mut self, traffic: u64, elapsed: Duration) {
+        let payload = traffic as f64 * PAYLOAD_SHARE;
+        self.upload_time += elapsed;
+        let current_speed = payload / elapsed.as_secs_f64().max(1e-3);
+        self.bytes_per_second += (current_speed - self.bytes_per_second) * weight(elapsed, self.upload_time);
+        // Even an idle connection has some traffic, which must not count as progress.
+        let idle_traffic = KEEP_ALIVE_RATE * elapsed.as_secs_f64();
+        if traffic as f64 > idle_traffic {
+            self.in_flight_estimate += payload;
+        }
+    }
+
+    /// Returns the bytes that count as transmitted, though they are not acknowledged.
     pub(super) fn in_flight(&self) -> u64 {
-        self.transmitted.min(self.last.waiting as f64 * MAX_UNACKNOWLEDGED_SHARE) as u64
+        self.in_flight_estimate.min(self.last_sample.waiting as f64 * MAX_UNACKNOWLEDGED_SHARE) as u64
     }
 
     /// Returns the share of all packed bytes that is still to be transmitted, from 0 to 1.
     pub(super) fn unsent_share(&self) -> f64 {
-        let UploadSample { sent, waiting, .. } = self.last;
-        waiting.saturating_sub(self.in_flight()) as f64 / (sent + waiting).max(1) as f64
+        let UploadSample { sent: acknowledged, waiting: unacknowledged, .. } = self.last_sample;
+        unacknowledged.saturating_sub(self.in_flight()) as f64 / (acknowledged + unacknowledged).max(1) as f64
     }
 
-    /// Returns the seconds of sending left, if the link is busy. `unread` is the ratio of bytes still to read to bytes
-    /// read.
-    pub(super) fn seconds_left(&self, unread: f64) -> Option<f64> {
-        let UploadSample { sent, waiting, putting } = self.last;
-        let bytes = waiting as f64 - self.transmitted + unread * (sent + waiting) as f64;
-        (putting && self.busy >= MIN_TIME_FOR_ESTIMATE && self.rate > KEEP_ALIVE_RATE && bytes > 0.0)
-            .then(|| bytes / self.rate)
+    /// Returns the seconds of uploading left, if the link is busy. `unread_ratio` is the bytes still to read, divided
+    /// by the bytes read.
+    pub(super) fn seconds_left(&self, unread_ratio: f64) -> Option<f64> {
+        let UploadSample { sent: acknowledged, waiting: unacknowledged, putting: is_uploading } = self.last_sample;
+        // Assume that the unread files yield shards in the same proportion as those read so far.
+        let future_bytes = unread_ratio * (acknowledged + unacknowledged) as f64;
+        let bytes_left = unacknowledged as f64 - self.in_flight_estimate + future_bytes;
+        let is_speed_known = self.upload_time >= MIN_TIME_FOR_ESTIMATE && self.bytes_per_second > KEEP_ALIVE_RATE;
+        (is_uploading && is_speed_known && bytes_left > 0.0).then(|| bytes_left / self.bytes_per_second)
     }
 }
