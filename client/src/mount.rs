@@ -1,9 +1,9 @@
 //! The FUSE front end of `potluck mount`, on Linux. The command line in `cli/mount` calls it, and does all printing.
 //!
 //! This file has the life cycle of one mount, from checking the mountpoint to the final upload. The engine's [`Volume`]
-//! implements the file operations. It *stages* changes: it keeps them in a local [`Staging`] folder until they are
-//! committed. Meanwhile a `StagingServer` answers other processes, such as `potluck umount`. However a mount ends, no
-//! change is dropped.
+//! implements the file operations. It *stages* changes: it keeps them in a local *staging folder* until they are
+//! committed. Meanwhile a `StagingServer` holds that folder's lock, and answers other processes such as
+//! `potluck umount`. However a mount ends, no change is dropped.
 
 mod anchor;
 mod cancellation;
@@ -24,6 +24,7 @@ mod translate;
 mod writers;
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use potluck_engine::session::{Session, State};
@@ -44,9 +45,9 @@ use self::events::EVENTS_LIMIT;
 pub use self::events::MountEvent;
 pub(crate) use self::events::describe_amount;
 use self::filesystem::FuseFilesystem;
-use self::kernel::KernelMount;
 pub use self::kernel::MountFlags;
 pub(crate) use self::kernel::{ExistingMount, Mountpoint};
+use self::kernel::{KernelMount, UnmountMode};
 pub(crate) use self::leftovers::{upload, upload_to_successor};
 use self::server::StagingServer;
 pub(crate) use self::staging_folder::Claim;
@@ -77,62 +78,70 @@ pub async fn run(
     mut notify: impl FnMut(MountEvent),
 ) -> Result<(), MountError> {
     let mountpoint = Mountpoint::named(mountpoint)?;
-    let settings = VolumeSettings { owner: mountpoint.prepare(session.folder(), &mut notify).await?, ..settings };
-
-    // No upload is possible if the vault has ended, this device may not change it, or the cluster is unreachable. Then
-    // even a read-only mount shows the staged changes, so that they can be copied out.
-    let is_stranded = session.ended().is_some() || session.may_change().is_err() || state.is_cached();
-    let shows_stranded_changes = is_stranded && settings.content == VolumeContent::Files;
-    let place = StagingFolder::of(session.folder(), mountpoint.path());
-    let uses_staging = !flags.read_only || (shows_stranded_changes && place.folder().exists());
-    let place = uses_staging.then_some(place);
+    let owner = mountpoint.prepare(session.folder(), &mut notify).await?;
+    let settings = VolumeSettings { owner, ..settings };
+    let staging_folder = StagingFolder::of(session.folder(), mountpoint.path());
+    let uses_staging = !flags.read_only || shows_stranded_changes(session, state, &settings, &staging_folder);
     if let Err(error) = session.offline().cache_on_disk(settings.staging_limit) {
         notify(MountEvent::Uncached(error.to_string()));
     }
 
-    let (sender, events) = mpsc::channel(EVENTS_LIMIT);
-    let (volume, keeper) = match &place {
-        Some(place) => {
-            let staging = place.take_over(session.vault_id()).await?;
-            let keeper = StagingServer::start((session, state), settings, place, staging, sender, &mut notify).await?;
-            (keeper.volume(), Some(keeper))
-        }
-        None => (Volume::open(session, state, settings, None, sender).await, None),
+    let (event_sender, events) = mpsc::channel(EVENTS_LIMIT);
+    let (volume, staging_server) = if uses_staging {
+        let staging = staging_folder.lock_for_mount(session.vault_id()).await?;
+        let server =
+            StagingServer::start((session, state), settings, &staging_folder, staging, event_sender, &mut notify)
+                .await?;
+        (server.volume(), Some(server))
+    } else {
+        (Volume::open(session, state, settings, None, event_sender).await, None)
     };
+
     let signals = StopSignals::catch().map_err(MountError::System)?;
-    let (ended, end) = oneshot::channel();
-    let attachment =
-        KernelMount::new(FuseFilesystem::new(volume.clone(), Handle::current(), ended), &mountpoint, flags).await?;
-    if let Some(keeper) = &keeper {
-        keeper.attached(attachment.clone());
+    let (fuse_end_sender, fuse_end) = oneshot::channel();
+    let filesystem = FuseFilesystem::new(volume.clone(), Handle::current(), fuse_end_sender);
+    let kernel_mount = KernelMount::new(filesystem, &mountpoint, flags).await?;
+    if let Some(server) = &staging_server {
+        server.set_mounted(kernel_mount.clone());
     }
     notify(MountEvent::Mounted);
 
-    let (sender, leftover_events) = mpsc::channel(EVENTS_LIMIT);
-    let mut tasks = JoinSet::new();
-    let running = volume.clone();
-    tasks.spawn(async move { running.run().await });
-    tasks.spawn(leftovers::upload_all(session.clone(), sender));
+    let (leftover_sender, leftover_events) = mpsc::channel(EVENTS_LIMIT);
+    let tasks = spawn_background_tasks(session, volume.clone(), leftover_sender);
     let mut event_loop = MountLoop { notify, signals, events, leftover_events, shutdown: Shutdown::None };
-    let served = event_loop.serve(&attachment, end, keeper.as_ref()).await;
+    let mount_result = event_loop.serve(&kernel_mount, fuse_end, staging_server.as_ref()).await;
 
-    if !attachment.may_have_open_files() {
+    if !kernel_mount.may_have_open_files() {
         volume.close_all();
     }
-    let uploaded = match &keeper {
-        Some(keeper) => event_loop.final_upload(keeper).await,
-        None => Ok(()),
-    };
-    // Cache the newest tree for offline use. If that takes too long, the next mount does it, and offline use sees the
-    // previous state until then.
-    if event_loop.shutdown != Shutdown::Immediate {
-        let _ = tokio::time::timeout(FINAL_CACHING_TIMEOUT, volume.cache_tree()).await;
-    }
-    tasks.shutdown().await;
-    match keeper {
-        Some(keeper) => keeper.finish(uploaded).await.and(served),
-        None => served,
-    }
+    let upload_result = event_loop.shut_down(&volume, staging_server, tasks).await;
+    upload_result.and(mount_result)
+}
+
+/// Returns whether even a read-only mount shows the changes in `staging_folder`. It does so if they cannot be uploaded,
+/// so that the user can copy them out.
+fn shows_stranded_changes(
+    session: &Session,
+    state: &State,
+    settings: &VolumeSettings,
+    staging_folder: &StagingFolder,
+) -> bool {
+    // The state comes from the local cache only if the cluster is unreachable.
+    let is_offline = state.is_cached();
+    let cannot_upload = session.ended().is_some() || session.may_change().is_err() || is_offline;
+    cannot_upload && settings.content == VolumeContent::Files && staging_folder.folder().exists()
+}
+
+/// Starts the volume's background work, and the upload of the changes that earlier mounts have left behind.
+fn spawn_background_tasks(
+    session: &Session,
+    volume: Arc<Volume>,
+    leftover_events: mpsc::Sender<MountEvent>,
+) -> JoinSet<()> {
+    let mut tasks = JoinSet::new();
+    tasks.spawn(async move { volume.run().await });
+    tasks.spawn(leftovers::upload_all(session.clone(), leftover_events));
+    tasks
 }
 
 /// How urgently signals have asked the mount to end.
@@ -169,67 +178,89 @@ struct MountLoop<T> {
 }
 
 impl<T: FnMut(MountEvent)> MountLoop<T> {
-    /// Forwards events and handles signals until the folder is unmounted. `end` resolves when the FUSE session ends.
-    /// `keeper` is `None` for a mount without a staging folder.
+    /// Forwards events and handles signals until the mountpoint is unmounted. `fuse_end` resolves when the FUSE session
+    /// ends. `staging_server` is `None` for a mount without a staging folder.
     async fn serve(
         &mut self,
-        attachment: &KernelMount,
-        mut end: oneshot::Receiver<()>,
-        keeper: Option<&StagingServer>,
+        kernel_mount: &KernelMount,
+        mut fuse_end: oneshot::Receiver<()>,
+        staging_server: Option<&StagingServer>,
     ) -> Result<(), MountError> {
-        let mut last_report: Option<Instant> = None;
-        let mut retry = tokio::time::interval(UNMOUNT_RETRY_INTERVAL);
-        retry.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut last_failure_report: Option<Instant> = None;
+        let mut unmount_retry = tokio::time::interval(UNMOUNT_RETRY_INTERVAL);
+        unmount_retry.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                // Nothing is ever sent: the file system drops the sender when the mount ends.
-                _ = &mut end => return attachment.after_end().await,
-                Some(()) = async { keeper?.unmounted().await; Some(()) } => return Ok(()),
-                Some(leftover_event) = self.leftover_events.recv() => (self.notify)(leftover_event),
-                Some(event) = self.events.recv() => {
-                    if matches!(event, VolumeEvent::Failed(_)) {
-                        if last_report.is_some_and(|last_report| last_report.elapsed() < FAILURE_REPORT_INTERVAL) {
-                            continue;
+                            // Nothing is ever sent: the file system drops the sender when the mount ends.
+            _ = &mut fuse_end => return kernel_mount.wait_for_end().await,
+            () = unmounted_by_command(staging_server) => return Ok(()),
+                            Some(leftover_event) = self.leftover_events.recv() => (self.notify)(leftover_event),
+                            Some(event) = self.events.recv() => {
+                                if matches!(event, VolumeEvent::Failed(_)) {
+                                    if last_failure_report.is_some_and(|last_failure_report| last_failure_report.elapsed() < FAILURE_REPORT_INTERVAL) {
+                                        continue;
+                                    }
+                                    last_failure_report = Some(Instant::now());
+                                }
+                                (self.notify)(MountEvent::Event(event));
+                            }
+                            signal = self.signals.next() => {
+                                self.shutdown = self.shutdown.after(signal);
+                                if self.shutdown != Shutdown::WhenIdle {
+            return kernel_mount.unmount(UnmountMode::Detach).await;
+                                }
+            if kernel_mount.unmount(UnmountMode::IfIdle).await.is_ok() {
+                                    return Ok(());
+                                }
+                                (self.notify)(MountEvent::Busy);
+                            }
+                            _ = unmount_retry.tick(), if self.shutdown == Shutdown::WhenIdle => {
+            if kernel_mount.unmount(UnmountMode::IfIdle).await.is_ok() {
+                                    return Ok(());
+                                }
+                            }
                         }
-                        last_report = Some(Instant::now());
-                    }
-                    (self.notify)(MountEvent::Event(event));
-                }
-                signal = self.signals.next() => {
-                    self.shutdown = self.shutdown.after(signal);
-                    if self.shutdown != Shutdown::WhenIdle {
-                        return attachment.unmount(true).await;
-                    }
-                    if attachment.unmount(false).await.is_ok() {
-                        return Ok(());
-                    }
-                    (self.notify)(MountEvent::Busy);
-                }
-                _ = retry.tick(), if self.shutdown == Shutdown::WhenIdle => {
-                    if attachment.unmount(false).await.is_ok() {
-                        return Ok(());
-                    }
-                }
-            }
         }
     }
 
+    /// Makes the final upload, and stops the background `tasks`. Fails if changes remain staged.
+    async fn shut_down(
+        &mut self,
+        volume: &Volume,
+        staging_server: Option<StagingServer>,
+        mut tasks: JoinSet<()>,
+    ) -> Result<(), MountError> {
+        let upload_result = match &staging_server {
+            Some(server) => self.final_upload(server).await,
+            None => Ok(()),
+        };
+        // Cache the newest tree for offline use. If that takes too long, the next mount does it, and offline use sees
+        // the previous state until then.
+        if self.shutdown != Shutdown::Immediate {
+            let _ = tokio::time::timeout(FINAL_CACHING_TIMEOUT, volume.fetch_names()).await;
+        }
+        tasks.shutdown().await;
+        match staging_server {
+            Some(server) => server.finish(upload_result).await,
+            None => Ok(()),
+        }
+    }
     /// Uploads the staged changes, for as long as the signals allow.
-    async fn final_upload(&mut self, keeper: &StagingServer) -> Result<(), MountError> {
-        let waiting = keeper.volume().pending_changes();
-        if waiting.changes > 0 && self.shutdown != Shutdown::Immediate {
-            (self.notify)(MountEvent::Ending(waiting));
+    async fn final_upload(&mut self, staging_server: &StagingServer) -> Result<(), MountError> {
+        let pending = staging_server.volume().pending_changes();
+        if pending.changes > 0 && self.shutdown != Shutdown::Immediate {
+            (self.notify)(MountEvent::Ending(pending));
             // The folder is unmounted, so the next Ctrl-C should stop the upload.
             if self.shutdown == Shutdown::None {
                 self.shutdown = Shutdown::WhenIdle;
             }
         }
         let Self { notify, signals, events, shutdown, .. } = self;
-        let stopped = async {
+        let stopped_by_signal = async {
             loop {
                 let signal = match *shutdown {
                     Shutdown::Immediate => return MountError::Interrupted,
-                    Shutdown::Until(end) => tokio::time::timeout_at(end, signals.next()).await.ok(),
+                    Shutdown::Until(deadline) => tokio::time::timeout_at(deadline, signals.next()).await.ok(),
                     Shutdown::None | Shutdown::WhenIdle => Some(signals.next().await),
                 };
                 let Some(signal) = signal else { return MountError::Terminated };
@@ -238,8 +269,16 @@ impl<T: FnMut(MountEvent)> MountLoop<T> {
         };
         tokio::select! {
             biased;
-            why = stopped => Err(why),
-            done = keeper.drain(UploadScope::All, events, notify) => done,
+            error = stopped_by_signal => Err(error),
+            result = staging_server.drain(UploadScope::All, events, notify) => result,
         }
+    }
+}
+
+/// Returns when a command such as `potluck umount` has unmounted through `staging_server`, and never without one.
+async fn unmounted_by_command(staging_server: Option<&StagingServer>) {
+    match staging_server {
+        Some(server) => server.unmounted().await,
+        None => std::future::pending().await,
     }
 }

@@ -2,8 +2,10 @@
 //!
 //! A *worker* runs one kind of work in a child process. A vault has four: the backup, the health check (which sends
 //! notifications), the update of *copies* (replicas of the vault on local disks), and the gateway. A *tick* is one pass
-//! of the loop. It reads the settings again, so no change needs a restart. To *renew* is to re-execute the agent. A
-//! *hold* is a reason not to back up now, such as a pause or a metered connection. The *journal* records past runs.
+//! of the loop. It reads the settings again, so no change needs a restart.
+//!
+//! A *hold* is a reason not to back up now, such as a pause, a low battery or a metered connection. The *journal* is
+//! the file that records past backup runs, from which the next run is scheduled.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -33,11 +35,11 @@ use crate::web_ui::WebUiServer;
 const TICK: Duration = Duration::from_secs(2);
 const BUSY_TICK: Duration = Duration::from_millis(400);
 
-/// How long the agent waits for a stop signal before it renews itself.
+/// How long the agent waits for a stop signal before it re-executes itself.
 const SIGNAL_WAIT: Duration = Duration::from_millis(1);
 
 /// How often the connection and the battery are checked while work is due.
-const CIRCUMSTANCES_INTERVAL: Duration = Duration::from_secs(10);
+const CONDITIONS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long a worker gets to exit before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -68,51 +70,44 @@ const MEMBER_CHECK_INTERVAL_MS: u64 = 120_000;
 /// Runs until `stop` resolves, or no vault needs the agent any more. Returns false if another agent is running.
 pub(crate) async fn run(home: Home, program: &Path, stop: impl Future<Output = ()>) -> io::Result<bool> {
     let folder = AgentFolder::of(&home);
-    let mut supervisors = BTreeMap::<String, VaultSupervisor>::new();
-    let page = WebUiServer::serve(home.clone(), program.into()).await?;
+    let mut supervisors = Supervisors::default();
+    let web_ui = WebUiServer::serve(home.clone(), program.into()).await?;
     // Poll `stop` once, so that the signal handler is installed before a command can find this process.
     let mut stop = std::pin::pin!(stop);
     if tokio::time::timeout(Duration::ZERO, &mut stop).await.is_ok() {
         return Ok(true);
     }
-    let Some(claim) = folder.lock_agent(page.port).await? else { return Ok(false) };
-    let serves_lan = page.announce();
+    let Some(agent_lock) = folder.lock_agent(web_ui.port).await? else { return Ok(false) };
+    let serves_lan = web_ui.announce();
     // Detect an upgrade by the file's identity, because some systems give every executable the same modification time.
-    let version = || crate::os::identity(program);
-    let own_version = version();
+    let installed_version = || crate::os::identity(program);
+    let running_version = installed_version();
     let mut is_ending = false;
     loop {
-        is_ending |= folder.is_lock_file_gone(&claim);
-        for vault in home.vaults().unwrap_or_default().iter().flat_map(|name| home.vault(name)) {
-            supervisors.entry(vault.name().into()).or_insert_with(|| VaultSupervisor::new(vault));
-        }
-        for supervisor in supervisors.values_mut() {
-            supervisor.tick(&folder, program, is_ending).await;
-        }
+        is_ending |= folder.is_lock_file_gone(&agent_lock);
+        supervisors.tick(&home, &folder, program, is_ending).await;
 
-        // When nothing is running, renew after an upgrade, or to free the memory that the web UI (`page`) has used.
-        let has_workers = supervisors.values().any(|it| it.backup.runs() || it.health_check.runs() || it.copy.runs());
-        let is_busy = page.is_open() || has_workers;
-        let may_renew = !is_busy && version().is_some() && !folder.has_unused_code();
-        let is_outdated = may_renew && version() != own_version;
-        for supervisor in supervisors.values_mut() {
-            supervisor.tick_gateway(program, is_ending || is_outdated).await;
-        }
+        // When nothing is running, re-execute after an upgrade, or to free the memory that the web UI has used.
+        // That changes the web UI's port, so it must wait until the user has opened any login URL.
+        let is_busy = web_ui.is_open() || supervisors.has_running_jobs();
+        let may_reexec = !is_busy && installed_version().is_some() && !folder.has_unused_code();
+        let is_outdated = may_reexec && installed_version() != running_version;
+        supervisors.tick_gateways(program, is_ending || is_outdated).await;
 
-        let serves = supervisors.values().any(|supervisor| supervisor.gateway.runs());
-        let has_duties = supervisors
-            .values()
-            .any(|supervisor| supervisor.settings.is_some() || supervisor.gateway_settings.is_some());
-        let is_unneeded = !is_busy && !serves && page.is_idle() && !has_duties && !serves_lan;
-        if (is_ending && !has_workers && !serves) || is_unneeded {
-            return Ok(true);
-        }
-        if may_renew && !serves && (page.was_used() || is_outdated) {
-            // The new process would miss a stop signal that arrived during this tick.
-            if tokio::time::timeout(SIGNAL_WAIT, &mut stop).await.is_ok() {
+        let is_unneeded = !is_busy && web_ui.is_idle() && !serves_lan && !supervisors.has_configured_work();
+        let should_exit = is_unneeded || (is_ending && !supervisors.has_running_jobs());
+        let should_reexec = may_reexec && (web_ui.was_used() || is_outdated);
+        if !supervisors.has_running_gateway() {
+            if should_exit {
                 return Ok(true);
             }
-            renew(&folder, &home, program);
+            if should_reexec {
+                // The new process would miss a stop signal that arrived during this tick.
+                if tokio::time::timeout(SIGNAL_WAIT, &mut stop).await.is_ok() {
+                    return Ok(true);
+                }
+                reexec(&folder, &home, program);
+            }
         }
         tokio::select! {
             () = &mut stop, if !is_ending => is_ending = true,
@@ -121,8 +116,48 @@ pub(crate) async fn run(home: Home, program: &Path, stop: impl Future<Output = (
     }
 }
 
+/// The supervisors of all local vaults.
+#[derive(Default)]
+struct Supervisors {
+    by_vault_name: BTreeMap<String, VaultSupervisor>,
+}
+
+impl Supervisors {
+    /// Adds a supervisor for each new vault in `home`, and then starts and stops all workers except the gateways.
+    async fn tick(&mut self, home: &Home, folder: &AgentFolder, program: &Path, is_ending: bool) {
+        for vault in home.vaults().unwrap_or_default().iter().flat_map(|name| home.vault(name)) {
+            self.by_vault_name.entry(vault.name().into()).or_insert_with(|| VaultSupervisor::new(vault));
+        }
+        for supervisor in self.by_vault_name.values_mut() {
+            supervisor.tick(folder, program, is_ending).await;
+        }
+    }
+
+    async fn tick_gateways(&mut self, program: &Path, must_end: bool) {
+        for supervisor in self.by_vault_name.values_mut() {
+            supervisor.tick_gateway(program, must_end).await;
+        }
+    }
+
+    /// Returns whether a backup, a health check or the update of a copy is running.
+    fn has_running_jobs(&self) -> bool {
+        self.by_vault_name
+            .values()
+            .any(|vault| vault.backup.is_running() || vault.health_check.is_running() || vault.copy.is_running())
+    }
+
+    fn has_running_gateway(&self) -> bool {
+        self.by_vault_name.values().any(|vault| vault.gateway.is_running())
+    }
+
+    /// Returns whether any vault has scheduled backups or a gateway enabled.
+    fn has_configured_work(&self) -> bool {
+        self.by_vault_name.values().any(|vault| vault.settings.is_some() || vault.gateway_settings.is_some())
+    }
+}
+
 /// Re-executes the agent, which returns all its memory and loads any new version. Returns only if that fails.
-fn renew(folder: &AgentFolder, home: &Home, program: &Path) {
+fn reexec(folder: &AgentFolder, home: &Home, program: &Path) {
     if let Err(error) = folder.begin_renewal() {
         tracing::debug!(%error, "commands may miss the agent while it renews itself");
     }
@@ -132,6 +167,12 @@ fn renew(folder: &AgentFolder, home: &Home, program: &Path) {
     tracing::debug!(%error, "the agent cannot renew itself now");
 }
 
+/// A backup that the user has requested. It overrides every hold, except for a pause that begins after it.
+#[derive(Clone, Copy)]
+struct ManualRun {
+    /// The end of the pause as it was recorded when the backup was requested. Another value means a new pause.
+    paused_until_ms: u64,
+}
 /// Supervises the workers of one vault.
 struct VaultSupervisor {
     vault: VaultFolder,
@@ -143,16 +184,15 @@ struct VaultSupervisor {
     copy: Worker,
     gateway: Worker,
     hung_shares: HungShareDetector,
-    /// Set while a backup runs on the user's request, which overrides any hold. The value is when the pause that was in
-    /// force then ends. Only a different, newer pause stops that backup.
-    requested_during_pause: Option<u64>,
-    /// The search for the copies' disks. It runs on another thread, one at a time, because a share may hang.
+    /// Set while a backup runs on the user's request.
+    manual_run: Option<ManualRun>,
+    /// The search for the copies' disks. It runs on another thread, one at a time, because a network share may hang.
     disk_search: Option<JoinHandle<bool>>,
     disk_search_ms: u64,
     /// When the need to check for new members was last evaluated.
     member_check_ms: u64,
     /// The last readings of the connection and the battery, with their time.
-    cached_circumstances: Option<(Instant, RunConditions)>,
+    cached_conditions: Option<(Instant, RunConditions)>,
     published_activity: Option<AgentActivity>,
     published_metrics: String,
 }
@@ -169,11 +209,11 @@ impl VaultSupervisor {
             copy: Worker::new("copy", COPY_STALL_TIMEOUT, COPY_BACKOFF),
             gateway: Worker::new("serve", Duration::MAX, GATEWAY_BACKOFF),
             hung_shares: HungShareDetector::default(),
-            requested_during_pause: None,
+            manual_run: None,
             disk_search: None,
             disk_search_ms: 0,
             member_check_ms: now_ms(),
-            cached_circumstances: None,
+            cached_conditions: None,
             published_activity: None,
             published_metrics: String::new(),
         }
@@ -181,100 +221,131 @@ impl VaultSupervisor {
 
     /// Reaps finished workers, and starts or stops workers according to the schedule.
     async fn tick(&mut self, folder: &AgentFolder, program: &Path, is_ending: bool) {
+        self.reap_workers().await;
+        self.reload_settings();
+        let settings = match &self.settings {
+            Some(settings) if !is_ending => settings.clone(),
+            _ => return self.stop_jobs(),
+        };
+
+        let journal = AgentJournal::read(&self.vault);
+        let notifications = NotificationState::read(&self.vault);
+        let now_ms = now_ms();
+        let is_recovering = Recovery::is_pending(&self.vault);
+        let selection_changed_ms = SelectionLog::pending_change_ms(&self.vault, &journal);
+        // When new nodes made it possible to add parity to data that has none. That makes a run due.
+        let spreadable_ms = notifications.spreadable_ms;
+        let next_run = |mut conditions: RunConditions| {
+            conditions.is_recovering = is_recovering;
+            conditions.spreadable_ms = spreadable_ms;
+            conditions.selection_changed_ms = selection_changed_ms;
+            NextRun::at(now_ms, &TimeZone::system(), &settings, &journal, conditions)
+        };
+        let is_backup_due = next_run(RunConditions::default()).due_ms <= now_ms && self.backup.has_backoff_elapsed();
+        let is_copy_due = self.is_copy_due(now_ms);
+
+        // Check the connection and the battery only if there is work that they could hold back.
+        let has_work = is_backup_due || is_copy_due || self.backup.is_running() || self.copy.is_running();
+        let mut conditions = if has_work { self.read_conditions().await } else { RunConditions::default() };
+        conditions.paused_until_ms = folder.paused_until_ms();
+        let hold = next_run(conditions).hold;
+
+        self.accept_backup_request(folder, conditions.paused_until_ms);
+        if let Some(timeout) = self.backup_stop_timeout(hold, conditions.paused_until_ms) {
+            self.backup.stop(timeout);
+        } else if is_backup_due || self.manual_run.is_some() {
+            self.backup.start(program, &self.vault);
+        }
+
+        // A backup needs the whole bandwidth, and writes its new data to the copies anyway. The update resumes later.
+        if hold.is_some() || self.backup.is_running() || is_recovering {
+            self.copy.stop(Duration::ZERO);
+        } else if is_copy_due {
+            self.copy.start(program, &self.vault);
+        }
+
+        self.publish_activity(folder, if is_backup_due { hold } else { None });
+        self.publish_metrics(&settings);
+        if self.is_health_check_due(&notifications, &journal, now_ms) {
+            self.health_check.start(program, &self.vault);
+        }
+    }
+
+    /// Collects the workers that have exited, and stops a backup that is blocked on an unresponsive network share.
+    async fn reap_workers(&mut self) {
         self.health_check.reap().await;
         self.copy.reap().await;
         if let Some(exit) = self.backup.reap().await {
             if !exit.was_stopped {
                 self.hung_shares.clear();
             }
-            self.backup.is_backing_off = !self.record_exit(exit);
+            let can_schedule_next_run = self.record_exit(exit);
+            self.backup.is_backing_off = !can_schedule_next_run;
         }
         if self.hung_shares.should_restart_backup(&self.vault, self.backup.stalled_for()) {
             tracing::warn!("a share has stopped answering: the backup starts again without it");
             self.backup.stop(SHORT_BACKUP_STOP_TIMEOUT);
         }
+    }
 
+    /// Reads the settings again. They are `None` while scheduled backups are disabled.
+    fn reload_settings(&mut self) {
         self.settings = match AgentSettings::read(&self.vault) {
-            Ok(settings) => settings.filter(|it| it.enabled),
+            Ok(settings) => settings.filter(|settings| settings.enabled),
             Err(_) => Some(self.settings.take().unwrap_or_default()),
         };
-        let Some(settings) = self.settings.clone().filter(|_| !is_ending) else {
-            self.backup.stop(SHORT_BACKUP_STOP_TIMEOUT);
-            self.health_check.stop(STOP_TIMEOUT);
-            self.copy.stop(STOP_TIMEOUT);
+    }
+
+    /// Stops all workers except the gateway.
+    fn stop_jobs(&mut self) {
+        self.backup.stop(SHORT_BACKUP_STOP_TIMEOUT);
+        self.health_check.stop(STOP_TIMEOUT);
+        self.copy.stop(STOP_TIMEOUT);
+    }
+
+    /// Picks up the user's request to back up now, unless a backup is running. A request ends any backoff.
+    fn accept_backup_request(&mut self, folder: &AgentFolder, paused_until_ms: u64) {
+        if self.backup.is_running() {
             return;
-        };
-
-        let journal = AgentJournal::read(&self.vault);
-        let told = NotificationState::read(&self.vault);
-        let now_ms = now_ms();
-        let is_recovering = Recovery::is_pending(&self.vault);
-        let selection_changed_ms = SelectionLog::pending_change_ms(&self.vault, &journal);
-        let next = |mut circumstances: RunConditions| {
-            circumstances.is_recovering = is_recovering;
-            circumstances.redundancy_possible_since_ms = told.redundancy_possible_since_ms;
-            circumstances.selection_changed_ms = selection_changed_ms;
-            NextRun::at(now_ms, &TimeZone::system(), &settings, &journal, circumstances)
-        };
-        let is_due = next(RunConditions::default()).due_ms <= now_ms && self.backup.has_backoff_elapsed();
-        let is_copy_due = self.is_copy_due(now_ms);
-        let needs_network = is_due || is_copy_due || self.backup.runs() || self.copy.runs();
-        let mut circumstances = if needs_network { self.circumstances().await } else { RunConditions::default() };
-        circumstances.paused_until_ms = folder.paused_until_ms();
-        let hold = next(circumstances).hold_reason;
-
-        if !self.backup.runs() {
-            self.requested_during_pause = folder.take_request(&self.vault).then_some(circumstances.paused_until_ms);
-            self.backup.is_backing_off &= self.requested_during_pause.is_none();
         }
-        // A new pause stops any backup, and other holds stop only a scheduled one. Otherwise start one that is due or
-        // requested.
-        match (hold, self.requested_during_pause) {
-            (Some(HoldReason::Paused), asked) if asked != Some(circumstances.paused_until_ms) => {
-                self.backup.stop(SHORT_BACKUP_STOP_TIMEOUT)
-            }
-            (Some(hold), None) => self.backup.stop(if hold == HoldReason::Metered {
-                SHORT_BACKUP_STOP_TIMEOUT
-            } else {
-                BACKUP_STOP_TIMEOUT
-            }),
-            (_, asked) if is_due || asked.is_some() => self.backup.start(program, &self.vault),
-            _ => {}
+        self.manual_run = None;
+        if folder.take_request(&self.vault) {
+            self.manual_run = Some(ManualRun { paused_until_ms });
+            self.backup.is_backing_off = false;
         }
+    }
 
-        // Stop updating copies during a hold, a recovery or a backup. A backup needs the whole bandwidth, and writes
-        // its new data to the copies anyway. The update resumes later.
-        if hold.is_some() || self.backup.runs() || is_recovering {
-            self.copy.stop(Duration::ZERO);
-        } else if is_copy_due {
-            self.copy.start(program, &self.vault);
+    /// Returns how long the backup gets to exit if `hold` forbids it, or `None` if the backup may run.
+    fn backup_stop_timeout(&self, hold: Option<HoldReason>, paused_until_ms: u64) -> Option<Duration> {
+        let hold = hold?;
+        if let Some(manual_run) = self.manual_run {
+            let is_new_pause = hold == HoldReason::Paused && manual_run.paused_until_ms != paused_until_ms;
+            return is_new_pause.then_some(SHORT_BACKUP_STOP_TIMEOUT);
         }
+        let is_urgent = matches!(hold, HoldReason::Paused | HoldReason::Metered);
+        Some(if is_urgent { SHORT_BACKUP_STOP_TIMEOUT } else { BACKUP_STOP_TIMEOUT })
+    }
 
-        let working = self.backup.runs();
-        let progress = self.backup.progress().filter(|_| working);
-        let activity =
-            AgentActivity { working, begun_ms: self.backup.begun_ms, progress, waits_for: hold.filter(|_| is_due) };
-        self.publish(folder, &settings, activity);
-
-        // Run the health check when it is due, and regularly while some data has no parity, to detect new nodes.
-        let mut is_look_due = told.is_check_due(&journal, now_ms);
+    /// Returns whether the health check is due. While some data has no parity, it also runs every
+    /// `MEMBER_CHECK_INTERVAL_MS`, until it has found new nodes that can take the parity.
+    fn is_health_check_due(&mut self, notifications: &NotificationState, journal: &AgentJournal, now_ms: u64) -> bool {
+        let mut is_due = notifications.is_check_due(journal, now_ms);
         if now_ms.abs_diff(self.member_check_ms) >= MEMBER_CHECK_INTERVAL_MS {
             self.member_check_ms = now_ms;
-            is_look_due |= told.redundancy_possible_since_ms.is_none() && lacks_redundancy(&self.vault);
+            let has_found_new_nodes = notifications.spreadable_ms.is_some();
+            is_due |= !has_found_new_nodes && lacks_redundancy(&self.vault);
         }
-        if is_look_due {
-            self.health_check.start(program, &self.vault);
-        }
+        is_due
     }
 
     /// Keeps the gateway running, and restarts it when its settings change. With `must_end`, only stops it.
     async fn tick_gateway(&mut self, program: &Path, must_end: bool) {
-        let wanted =
+        let new_settings =
             potluck_gateway::GatewaySettings::read(&self.vault).unwrap_or_else(|_| self.gateway_settings.clone());
-        if must_end || wanted != self.gateway_settings {
+        if must_end || new_settings != self.gateway_settings {
             self.gateway.stop(STOP_TIMEOUT);
             self.gateway.is_backing_off = false;
-            self.gateway_settings = wanted;
+            self.gateway_settings = new_settings;
         }
         self.gateway.reap().await;
         if !must_end && self.gateway_settings.is_some() {
@@ -284,69 +355,91 @@ impl VaultSupervisor {
 
     /// Returns whether a search has just found the disk of a copy that is due. Starts the next search when it is time.
     fn is_copy_due(&mut self, now_ms: u64) -> bool {
-        let may_search = self.disk_search.is_none() && !self.copy.runs() && self.copy.has_backoff_elapsed();
+        let may_search = self.disk_search.is_none() && !self.copy.is_running() && self.copy.has_backoff_elapsed();
         if may_search && now_ms.abs_diff(self.disk_search_ms) >= DISK_SEARCH_INTERVAL_MS {
             let vault = self.vault.clone();
             self.disk_search = Some(tokio::task::spawn_blocking(move || !copies::due(&vault, now_ms).is_empty()));
             self.disk_search_ms = now_ms;
         }
-        let ended = self.disk_search.take_if(|search| search.is_finished());
-        matches!(ended.and_then(FutureExt::now_or_never), Some(Ok(true)))
+        let finished_search = self.disk_search.take_if(|search| search.is_finished());
+        matches!(finished_search.and_then(FutureExt::now_or_never), Some(Ok(true)))
     }
 
     /// Returns whether the connection is metered and the battery is low, from a cache if that is recent.
-    async fn circumstances(&mut self) -> RunConditions {
-        if let Some((_, circumstances)) =
-            self.cached_circumstances.filter(|(at, _)| at.elapsed() < CIRCUMSTANCES_INTERVAL)
+    async fn read_conditions(&mut self) -> RunConditions {
+        if let Some((read_at, conditions)) = self.cached_conditions
+            && read_at.elapsed() < CONDITIONS_INTERVAL
         {
-            return circumstances;
+            return conditions;
         }
-        let circumstances = RunConditions {
+        let conditions = RunConditions {
             is_metered: metered::is_metered().await,
             is_battery_low: power::is_battery_low(),
             ..RunConditions::default()
         };
-        self.cached_circumstances.insert((Instant::now(), circumstances)).1
+        self.cached_conditions = Some((Instant::now(), conditions));
+        conditions
     }
 
     /// Completes the journal entry of a backup that has exited. Returns whether the journal can schedule the next run;
     /// if not, the worker must back off, or it would restart at once.
     fn record_exit(&self, WorkerExit { status, was_stopped }: WorkerExit) -> bool {
         let mut journal = AgentJournal::read(&self.vault);
-        // The process has exited before it began a journal entry.
-        if journal.runs.last().is_none_or(|run| run.begun_ms < self.backup.begun_ms) {
+        let has_journal_entry = journal.runs.last().is_some_and(|run| run.begun_ms >= self.backup.begun_ms);
+        if !has_journal_entry {
             return was_stopped;
         }
-        if let Some(progress) = self.backup.progress().filter(|it| it["bytes"].as_u64() > Some(0)) {
-            journal.maintenance.record_progress(progress["progress"].as_str().unwrap_or_default(), now_ms());
+        if let Some(report) = self.backup.progress()
+            && report["bytes"].as_u64() > Some(0)
+        {
+            let step_name = report["progress"].as_str().unwrap_or_default();
+            journal.chores.record_progress(step_name, now_ms());
         }
-        journal.end(if was_stopped { RunOutcome::Postponed } else { RunOutcome::Failed }, 0, now_ms());
-        let signal = status.code().is_none().then(|| format!("It was ended by {status}."));
-        journal.add_details(self.backup.messages.iter().cloned().chain(signal).filter(|_| !was_stopped));
-        let written = journal.write(&self.vault).inspect_err(|error| tracing::error!(%error, "a run cannot be noted"));
+        // `end` has no effect if the process has completed its entry itself.
+        let outcome = if was_stopped { RunOutcome::Postponed } else { RunOutcome::Failed };
+        let omitted_file_count = 0;
+        journal.end(outcome, omitted_file_count, now_ms());
+        let mut details = Vec::new();
+        if !was_stopped {
+            details.extend(self.backup.messages.iter().cloned());
+            details.extend(status.code().is_none().then(|| format!("It was ended by {status}.")));
+        }
+        journal.add_details(details);
+        if let Err(error) = journal.write(&self.vault) {
+            tracing::error!(%error, "a run cannot be noted");
+            return false;
+        }
         // A run that another process has interrupted would be due again immediately.
-        written.is_ok() && (was_stopped || journal.runs.last().is_some_and(|run| run.outcome != RunOutcome::Postponed))
+        was_stopped || journal.runs.last().is_some_and(|run| run.outcome != RunOutcome::Postponed)
     }
 
-    /// Writes the activity file and the metrics file, if their contents have changed.
-    fn publish(&mut self, folder: &AgentFolder, settings: &AgentSettings, activity: AgentActivity) {
-        if self.published_activity.as_ref() != Some(&activity)
-            && folder.write(&AgentActivity::file(&self.vault), &activity).is_ok()
-        {
+    /// Writes the file from which other processes learn what the backup is doing, if that has changed. `waits_for` is
+    /// the hold that delays a due backup.
+    fn publish_activity(&mut self, folder: &AgentFolder, waits_for: Option<HoldReason>) {
+        let working = self.backup.is_running();
+        let progress = if working { self.backup.progress() } else { None };
+        let activity = AgentActivity { working, begun_ms: self.backup.begun_ms, progress, waits_for };
+        let has_changed = self.published_activity.as_ref() != Some(&activity);
+        if has_changed && folder.write(&AgentActivity::file(&self.vault), &activity).is_ok() {
             self.published_activity = Some(activity);
         }
-        if !settings.metrics.as_os_str().is_empty()
-            && let Ok(Some(report)) = AgentReport::of(&self.vault, now_ms())
-        {
-            let text = report.metrics(&self.vault);
-            let is_new = text != self.published_metrics;
-            if (is_new || !settings.metrics.exists())
-                && let Err(error) = durable::replace_public(&settings.metrics, text.as_bytes())
-                && is_new
-            {
+    }
+
+    /// Writes the metrics file that `settings` name, if it is missing or its contents have changed.
+    fn publish_metrics(&mut self, settings: &AgentSettings) {
+        if settings.metrics.as_os_str().is_empty() {
+            return;
+        }
+        let Ok(Some(report)) = AgentReport::of(&self.vault, now_ms()) else { return };
+        let text = report.metrics(&self.vault);
+        let has_changed = text != self.published_metrics;
+        if has_changed || !settings.metrics.exists() {
+            let written = durable::replace_public(&settings.metrics, text.as_bytes());
+            // Warn only once for the same contents, and not on every tick.
+            if has_changed && let Err(error) = written {
                 tracing::warn!(%error, "the metrics cannot be written");
             }
-            self.published_metrics = text;
         }
+        self.published_metrics = text;
     }
 }

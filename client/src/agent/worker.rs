@@ -1,6 +1,8 @@
 //! Runs one kind of the agent's work, such as a backup, in a child process of this program.
 //!
-//! A worker tracks its child's progress, kills it if it stalls, and backs off after a failure.
+//! A worker tracks its child's progress, kills it if it stalls, and backs off after a failure. Timeouts are measured
+//! with `running_time`, and only the backoff with the wall clock. A *hook* is a command that the user has configured to
+//! run before or after a backup.
 
 use std::io;
 use std::path::Path;
@@ -37,7 +39,7 @@ struct ChildOutput {
 /// A running child, with its process group and the task that reads its standard error.
 struct Process {
     group: Group,
-    listener: JoinHandle<()>,
+    output_reader: JoinHandle<()>,
     /// When the process will be killed, once it has been asked to stop.
     kill_at: Option<Instant>,
 }
@@ -71,7 +73,7 @@ impl Worker {
         Self { verb, stall_timeout, backoff, ..Self::default() }
     }
 
-    pub(super) fn runs(&self) -> bool {
+    pub(super) fn is_running(&self) -> bool {
         self.process.is_some()
     }
 
@@ -81,7 +83,7 @@ impl Worker {
 
     /// Starts the process, unless one is running or the worker is backing off.
     pub(super) fn start(&mut self, program: &Path, vault: &VaultFolder) {
-        if self.runs() || !self.has_backoff_elapsed() {
+        if self.is_running() || !self.has_backoff_elapsed() {
             return;
         }
         self.begun_ms = now_ms();
@@ -99,7 +101,7 @@ impl Worker {
             command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
         })?;
         let pipe = group.leader.stderr.take().ok_or(io::ErrorKind::BrokenPipe)?;
-        Ok(Process { group, listener: tokio::spawn(listen(pipe, self.output.clone())), kill_at: None })
+        Ok(Process { group, output_reader: tokio::spawn(read_output(pipe, self.output.clone())), kill_at: None })
     }
 
     pub(super) fn progress(&self) -> Option<Value> {
@@ -109,7 +111,7 @@ impl Worker {
     /// Returns how long the running process has made no progress.
     pub(super) fn stalled_for(&self) -> Duration {
         let output = self.output.lock();
-        output.last_progress_at.filter(|_| self.runs()).map_or(Duration::ZERO, |at| running_time() - at)
+        output.last_progress_at.filter(|_| self.is_running()).map_or(Duration::ZERO, |at| running_time() - at)
     }
 
     /// Asks the process to stop. It gets at most `grace` to store what it has read.
@@ -130,10 +132,10 @@ impl Worker {
         }
         let status = process.group.leader.try_wait().ok()??;
         let was_stopped = process.kill_at.is_some();
-        // One of the user's commands may have left a process behind that keeps the pipe open.
-        let _ = tokio::time::timeout(Duration::from_secs(1), &mut process.listener).await;
-        process.listener.abort();
-        // After a success, let the processes that the user's commands have started live on.
+        // A hook may have left a process behind that keeps the pipe open.
+        let _ = tokio::time::timeout(Duration::from_secs(1), &mut process.output_reader).await;
+        process.output_reader.abort();
+        // After a success, let the processes that hooks have started live on.
         if status.success() {
             process.group.release();
         } else {
@@ -151,19 +153,21 @@ impl Worker {
     }
 }
 
-async fn listen(pipe: ChildStderr, output: Arc<Mutex<ChildOutput>>) {
-    for_each_event(pipe, LINE_LIMIT, |event| output.lock().take(event)).await;
+/// Records the events that a child writes to `pipe`, until the pipe closes.
+async fn read_output(pipe: ChildStderr, output: Arc<Mutex<ChildOutput>>) {
+    for_each_event(pipe, LINE_LIMIT, |event| output.lock().record(event)).await;
 }
 
 impl ChildOutput {
-    fn take(&mut self, event: ChildEvent) {
+    fn record(&mut self, event: ChildEvent) {
         match event {
-            ChildEvent::Progress(now) => {
-                let differs = |old: &Value| ["bytes", "files", "sent_bytes"].iter().any(|key| old[key] != now[key]);
-                if self.progress.as_ref().is_none_or(differs) {
+            ChildEvent::Progress(progress) => {
+                let has_advanced =
+                    |old: &Value| ["bytes", "files", "sent_bytes"].iter().any(|key| old[key] != progress[key]);
+                if self.progress.as_ref().is_none_or(has_advanced) {
                     self.last_progress_at = Some(running_time());
                 }
-                self.progress = Some(now);
+                self.progress = Some(progress);
             }
             ChildEvent::Warning(message) | ChildEvent::Failure(message) => {
                 // Keep the first messages and the last one, which explain the most.

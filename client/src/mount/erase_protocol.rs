@@ -1,5 +1,5 @@
-//! The protocol by which a command that erases a path (`--erase`) makes a running mount drop that path too. `erasing`
-//! is the client, and `serve` here is the mount's side.
+//! The protocol by which a command that erases a path (`--erase`) makes a running mount drop that path too. The module
+//! `erasing` is the client, and `serve` here is the mount's side.
 //!
 //! A mount *stages* its uncommitted changes in a *journal* in its staging folder. The protocol runs over the Unix
 //! socket in that folder.
@@ -44,7 +44,7 @@ pub(super) enum EraseReply {
     Failed(String),
 }
 
-/// The result of removing a path from a staging.
+/// The result of removing a path from a staging folder.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Removal {
     /// Changes were staged, to this path or to others.
@@ -57,9 +57,9 @@ pub(super) struct Removal {
 pub(super) async fn serve(mut connection: ControlConnection, volume: &Volume) -> io::Result<()> {
     let mut pause = None;
     loop {
-        let step = connection.receive_within(MAX_PAUSE).await?;
+        let request = connection.receive_within(MAX_PAUSE).await?;
         let work = async {
-            Ok(match step {
+            Ok(match request {
                 EraseRequest::Find(path) => {
                     EraseReply::Found { has_changes: volume.has_changes_to(&LivePath::new(&path)?) }
                 }
@@ -98,8 +98,8 @@ async fn with_keep_alive<T>(connection: &mut ControlConnection, work: impl Futur
 }
 
 /// Sends a request and waits for its reply.
-pub(super) async fn call(connection: &mut ControlConnection, step: &EraseRequest) -> io::Result<EraseReply> {
-    connection.send(step).await?;
+pub(super) async fn call(connection: &mut ControlConnection, request: &EraseRequest) -> io::Result<EraseReply> {
+    connection.send(request).await?;
     loop {
         match connection.receive().await? {
             EraseReply::Working => {}

@@ -41,36 +41,36 @@ enum Holder {
 }
 
 /// Sends a first request to the process that holds a staging. If there is none, locks the staging.
-async fn reach(place: &StagingFolder, step: &EraseRequest) -> Result<Holder, MountError> {
+async fn reach(staging_folder: &StagingFolder, request: &EraseRequest) -> Result<Holder, MountError> {
     let mut pid = 0;
     for _ in 0..MAX_ATTEMPTS {
-        match place.claim(ControlRequest::Status, |_| {}).await? {
+        match staging_folder.claim(ControlRequest::Status, |_| {}).await? {
             Claim::Held(staging) => return Ok(Holder::ThisProcess(staging)),
             Claim::Answered(report) => pid = report.pid.unwrap_or_default(),
         }
-        if let Ok(mut connection) = ControlConnection::connect(place.folder()).await
+        if let Ok(mut connection) = ControlConnection::connect(staging_folder.folder()).await
             && connection.send(&ControlRequest::Erase).await.is_ok()
-            && let Ok(outcome) = call(&mut connection, step).await
+            && let Ok(reply) = call(&mut connection, request).await
         {
-            return Ok(Holder::Process(connection, outcome));
+            return Ok(Holder::Process(connection, reply));
         }
     }
     // A mount of an earlier version does not support the request.
-    Err(MountError::Served(place.mountpoint().into(), pid))
+    Err(MountError::Served(staging_folder.mountpoint().into(), pid))
 }
 
 /// Lists the staging folders of the session's vault.
-fn places(session: &Session) -> Result<Vec<StagingFolder>, MountError> {
-    let mut places = StagingFolder::all(session.folder())?;
-    places.retain(|place| place.is_for(session.vault_id()));
-    Ok(places)
+fn staging_folders(session: &Session) -> Result<Vec<StagingFolder>, MountError> {
+    let mut staging_folders = StagingFolder::all(session.folder())?;
+    staging_folders.retain(|staging_folder| staging_folder.is_for(session.vault_id()));
+    Ok(staging_folders)
 }
 
 /// Whether any staging has a change to this path.
 pub(crate) async fn is_staged(session: &Session, path: &LivePath) -> Result<bool, MountError> {
-    for place in places(session)? {
-        let has_changes = match reach(&place, &EraseRequest::Find(path.key().into())).await? {
-            Holder::Process(_, outcome) => matches!(outcome, EraseReply::Found { has_changes: true }),
+    for staging_folder in staging_folders(session)? {
+        let has_changes = match reach(&staging_folder, &EraseRequest::Find(path.key().into())).await? {
+            Holder::Process(_, reply) => matches!(reply, EraseReply::Found { has_changes: true }),
             Holder::ThisProcess(staging) => staging.has_changes_to(path),
         };
         if has_changes {
@@ -87,36 +87,38 @@ impl PausedStagings {
     /// Pauses all stagings, and waits for their running uploads to end.
     pub(crate) async fn pause(session: &Session) -> Result<Self, MountError> {
         let mut paused = Vec::new();
-        for place in places(session)? {
-            let holder = reach(&place, &EraseRequest::Pause).await?;
-            paused.push((place, holder));
+        for staging_folder in staging_folders(session)? {
+            let holder = reach(&staging_folder, &EraseRequest::Pause).await?;
+            paused.push((staging_folder, holder));
         }
         Ok(Self(paused))
     }
 
     /// Removes a path that has been erased from the vault. A failure in one staging does not stop the others.
     pub(crate) async fn remove(self, session: &Session, path: &LivePath) -> Result<StagingsErased, MountError> {
-        let remove = async |(place, holder): (StagingFolder, Holder)| {
+        let remove = async |(staging_folder, holder): (StagingFolder, Holder)| {
             let removal = match holder {
                 Holder::Process(connection, _) => {
-                    remove_through(connection, path).await.map_err(MountError::at(place.folder()))
+                    remove_through(connection, path).await.map_err(MountError::at(staging_folder.folder()))
                 }
-                Holder::ThisProcess(staging) => Box::pin(remove_from_leftover(session, &place, *staging, path)).await,
+                Holder::ThisProcess(staging) => {
+                    Box::pin(remove_from_leftover(session, &staging_folder, *staging, path)).await
+                }
             };
-            (place, removal)
+            (staging_folder, removal)
         };
         let mut erased = StagingsErased::default();
-        for (place, removal) in futures_util::future::join_all(self.0.into_iter().map(remove)).await {
+        for (staging_folder, removal) in futures_util::future::join_all(self.0.into_iter().map(remove)).await {
             let removal = removal?;
             erased.had_changes |= removal.had_changes;
             if let Some(why) = removal.upload_failure {
                 erased.warnings.push(format!(
 "Its bytes may stay on this computer's disk until the other changes made in {} are uploaded: {why}.",
-human::path(place.mountpoint())
+human::path(staging_folder.mountpoint())
 ));
             }
-            if place.remains_warning().is_some() {
-                let folder = human::path(place.folder());
+            if staging_folder.remains_warning().is_some() {
+                let folder = human::path(staging_folder.folder());
                 erased.warnings.push(format!("Its bytes may also be in {folder}/*.kept, which only you may remove."));
             }
         }
@@ -135,7 +137,7 @@ async fn remove_through(mut connection: ControlConnection, path: &LivePath) -> i
 /// Removes a path from a staging that a mount has left behind.
 async fn remove_from_leftover(
     session: &Session,
-    place: &StagingFolder,
+    staging_folder: &StagingFolder,
     staging: Staging,
     path: &LivePath,
 ) -> Result<Removal, MountError> {
@@ -148,13 +150,21 @@ async fn remove_from_leftover(
     }
     let state = session.state().await?;
     let (sender, mut events) = mpsc::channel(EVENTS_LIMIT);
-    let keeper =
-        StagingServer::start((session, &state), VolumeSettings::default(), place, staging, sender, &mut drop).await?;
-    let removed = keeper.volume().remove_erased(path).await;
-    removed.map_err(|error| MountError::Io(place.folder().into(), io::Error::other(error)))?;
-    let uploaded = keeper.drain(UploadScope::All, &mut events, &mut drop).await;
+    let mut ignore_event = |_| {};
+    let server = StagingServer::start(
+        (session, &state),
+        VolumeSettings::default(),
+        staging_folder,
+        staging,
+        sender,
+        &mut ignore_event,
+    )
+    .await?;
+    let removed = server.volume().remove_erased(path).await;
+    removed.map_err(|error| MountError::Io(staging_folder.folder().into(), io::Error::other(error)))?;
+    let uploaded = server.drain(UploadScope::All, &mut events, &mut ignore_event).await;
     let upload_failure = uploaded.as_ref().err().map(ToString::to_string);
     // Any remaining changes stay staged, and the caller's warning says so.
-    let _ = keeper.finish(uploaded).await;
+    let _ = server.finish(uploaded).await;
     Ok(Removal { had_changes: true, upload_failure })
 }

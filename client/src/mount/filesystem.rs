@@ -3,8 +3,11 @@
 //! uploaded.
 //!
 //! A request that can be answered immediately is answered on its FUSE thread. One that must wait becomes a Tokio task.
-//! File locks are left to the kernel, which enforces them within one mount. A *stream* is a handle that bypasses the
-//! page cache; the volume chooses that for files which are probably read or written only once.
+//! File locks are left to the kernel, which enforces them within one mount. An operation on the view never waits: it
+//! returns an `Interruption` instead, for example if it needs a tree node that the volume must fetch first.
+//!
+//! A *stream* is an open file that the volume expects to be read or written only once. If the kernel supports it, a
+//! stream uses *direct I/O*, which bypasses the page cache.
 
 use std::ffi::OsStr;
 use std::future::Future;
@@ -34,7 +37,7 @@ use tokio::sync::{Semaphore, oneshot};
 use super::cancellation::CallingThread;
 use super::page_cache::PageCache;
 use super::suspend::SuspendWatch;
-use super::translate::{attributes, file_type, requested};
+use super::translate::{attributes, file_type, to_new_time};
 use super::writers::OpenWriters;
 
 /// The maximum number of requests that wait concurrently.
@@ -56,7 +59,7 @@ const DIRECT_HANDLE: u64 = 1 << 63;
 
 /// From this version on, Linux invalidates the pages that a reader has cached during a direct write. Before it, writers
 /// must not be streams.
-const COHERENT_LINUX: [u32; 2] = [6, 19];
+const MIN_LINUX_FOR_DIRECT_WRITES: [u32; 2] = [6, 19];
 
 /// The FUSE file system for a volume.
 pub(super) struct FuseFilesystem {
@@ -64,27 +67,36 @@ pub(super) struct FuseFilesystem {
     runtime: Handle,
     permits: Arc<Semaphore>,
     /// The number of the next file handle.
-    handles: AtomicU64,
+    next_handle: AtomicU64,
+    /// Tracks the handles that can write, because a new file is committed only after its last writer has closed it.
     writers: Arc<OpenWriters>,
     page_cache: PageCache,
-    suspend: SuspendWatch,
+    /// Fails the waiting requests when the computer is about to suspend, which they would otherwise prevent.
+    suspend_watch: SuspendWatch,
     /// The flags of a stream. They include direct I/O if the kernel can still `mmap` such a file.
     stream_flags: FopenFlags,
     /// Whether a writer may be a stream.
-    streams_writes: bool,
+    may_stream_writes: bool,
     /// Dropped at the end of the mount.
     ended: Mutex<Option<oneshot::Sender<()>>>,
 }
 
-/// Runs `$work` with `$volume` bound to the volume, and cancels it if the calling thread `$waiter` is terminated. On
-/// success it evaluates `$send` with the result in `$value`, and otherwise replies with the error.
+/// Answers a request whose work may have to wait. The two arguments that look like closures only name variables:
+///
+/// ```text
+/// answer!(self, request, reply, |volume| volume.fsync(ino), |()| reply.ok());
+/// ```
+///
+/// This awaits `volume.fsync(ino)`, matches its result against `()`, and then runs `reply.ok()`. If the work fails, or
+/// is cancelled because the program that made `request` is terminated, `reply` gets the error instead.
 macro_rules! answer {
-    ($mounted:ident, $waiter:expr, $reply:ident, |$volume:ident| $work:expr, |$value:pat_param| $send:expr) => {{
-        let ($volume, waiter) = ($mounted.volume.clone(), CallingThread::from($waiter));
-        let suspend = $mounted.suspend.clone();
-        $mounted.dispatch(async move {
-            let done = waiter.run_cancellable(&suspend, $work).await;
-            match done {
+    ($filesystem:ident, $request:expr, $reply:ident, |$volume:ident| $work:expr, |$value:pat_param| $send:expr) => {{
+        let $volume = $filesystem.volume.clone();
+        let calling_thread = CallingThread::from($request);
+        let suspend_watch = $filesystem.suspend_watch.clone();
+        $filesystem.dispatch(async move {
+            let result = calling_thread.run_cancellable(&suspend_watch, $work).await;
+            match result {
                 Ok($value) => $send,
                 Err(errno) => $reply.error(errno),
             }
@@ -93,18 +105,19 @@ macro_rules! answer {
 }
 
 /// Parses the major and minor version from a kernel's release string.
-fn version(release: &str) -> [u32; 2] {
+fn parse_kernel_version(release: &str) -> [u32; 2] {
     let mut numbers = release.split(|letter: char| !letter.is_ascii_digit()).map(|part| part.parse().unwrap_or(0));
     [(); 2].map(|()| numbers.next().unwrap_or(0))
 }
 
-/// Only an ID-mapped mount has callers without IDs, and this mount does not request that.
+/// Returns the user and group that made a request. Only an ID-mapped mount has callers without IDs, and this is not
+/// one.
 fn caller(request: &Request) -> Caller {
     Caller { uid: request.uid().unwrap_or(u32::MAX), gid: request.gid().unwrap_or(u32::MAX) }
 }
 
 /// Builds the request to create `entry` with this name, mode and owner.
-fn new(owner: Owner, parent: INodeNo, name: &OsStr, entry: Entry, mode: Mode) -> NewEntry {
+fn new_entry(owner: Owner, parent: INodeNo, name: &OsStr, entry: Entry, mode: Mode) -> NewEntry {
     let caller = Caller { uid: owner.uid, gid: owner.gid };
     NewEntry {
         parent: parent.0,
@@ -119,15 +132,15 @@ fn tag_handle(handle: FileHandle, flags: FopenFlags) -> FileHandle {
     FileHandle(if flags.contains(FopenFlags::FOPEN_DIRECT_IO) { handle.0 | DIRECT_HANDLE } else { handle.0 })
 }
 
-fn access_of(flags: OpenFlags) -> OpenMode {
+fn open_mode(flags: OpenFlags) -> OpenMode {
     if flags.acc_mode() == OpenAccMode::O_RDONLY { OpenMode::Read } else { OpenMode::Write }
 }
 
-fn owned(name: &OsStr) -> Bytes {
+fn copy_name(name: &OsStr) -> Bytes {
     Bytes::copy_from_slice(name.as_bytes())
 }
 
-/// Runs an operation once the staging has space for `len` bytes.
+/// Runs an operation once the local journal has space for `len` bytes.
 async fn run_with_space<T>(
     volume: &Volume,
     len: usize,
@@ -146,6 +159,7 @@ async fn run_with_memory<T>(
     volume.with_view(operation).await
 }
 
+/// Changes a file's attributes. A truncation to zero usually begins a rewrite, so it first waits for space for that.
 async fn set_stat(volume: &Volume, ino: u64, set: SetStat, caller: Caller) -> Result<Stat, VolumeError> {
     if set.size == Some(0) {
         volume.wait_for_space_to_rewrite(ino).await?;
@@ -167,17 +181,18 @@ impl FuseFilesystem {
     pub(super) fn new(volume: Arc<Volume>, runtime: Handle, ended: oneshot::Sender<()>) -> Self {
         let permits = Arc::new(Semaphore::new(MAX_WAITING_REQUESTS));
         let ended = Mutex::new(Some(ended));
-        let streams_writes = version(&rustix::system::uname().release().to_string_lossy()) >= COHERENT_LINUX;
+        let may_stream_writes =
+            parse_kernel_version(&rustix::system::uname().release().to_string_lossy()) >= MIN_LINUX_FOR_DIRECT_WRITES;
         Self {
-            suspend: SuspendWatch::new(&volume),
+            suspend_watch: SuspendWatch::new(&volume),
             volume,
             runtime,
             permits,
-            handles: 1.into(),
+            next_handle: 1.into(),
             writers: Arc::default(),
             page_cache: PageCache::default(),
             stream_flags: CACHED_OPEN_FLAGS,
-            streams_writes,
+            may_stream_writes,
             ended,
         }
     }
@@ -213,18 +228,18 @@ impl FuseFilesystem {
         }
     }
 
-    fn handle(&self) -> FileHandle {
-        FileHandle(self.handles.fetch_add(1, Ordering::Relaxed))
+    fn allocate_handle(&self) -> FileHandle {
+        FileHandle(self.next_handle.fetch_add(1, Ordering::Relaxed))
     }
 
-    fn create_entry(&self, request: &Request, new: NewEntry, reply: ReplyEntry) {
-        answer!(self, request, reply, |volume| run_with_space(&volume, 0, |view| view.create(&new)), |stat| {
+    fn create_entry(&self, request: &Request, entry: NewEntry, reply: ReplyEntry) {
+        answer!(self, request, reply, |volume| run_with_space(&volume, 0, |view| view.create(&entry)), |stat| {
             reply.entry(&volume.settings.kernel_cache_ttl(), &attributes(stat), Generation(0))
         });
     }
 
     /// Runs an operation that stages no data and has an empty reply.
-    fn change(
+    fn apply_change(
         &self,
         request: &Request,
         reply: ReplyEmpty,
@@ -262,30 +277,39 @@ impl Filesystem for FuseFilesystem {
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let name = owned(name);
+        let name = copy_name(name);
         answer!(self, request, reply, |volume| volume.with_view(|view| view.lookup(parent.0, &name)), |stat| {
             reply.entry(&volume.settings.kernel_cache_ttl(), &attributes(stat), Generation(0))
         });
     }
 
-    fn forget(&self, _: &Request, ino: INodeNo, times: u64) {
-        self.volume.view().forget(ino.0, times);
+    fn forget(&self, _: &Request, ino: INodeNo, lookup_count: u64) {
+        self.volume.view().forget(ino.0, lookup_count);
     }
 
     fn getattr(&self, request: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        let valid = self.volume.settings.kernel_cache_ttl();
-        answer!(self, request, reply, |volume| volume.with_view(|view| view.stat(ino.0)), |stat| reply
-            .attr(&valid, &attributes(stat)));
+        let cache_ttl = self.volume.settings.kernel_cache_ttl();
+        answer!(self, request, reply, |volume| volume.with_view(|view| view.stat(ino.0)), |stat| {
+            reply.attr(&cache_ttl, &attributes(stat))
+        });
     }
 
-    fn setattr(&self, request: &Request, ino: INodeNo, to: SetAttr, _: Option<FileHandle>, _: bool, reply: ReplyAttr) {
+    fn setattr(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        changes: SetAttr,
+        _: Option<FileHandle>,
+        _: bool,
+        reply: ReplyAttr,
+    ) {
         let set = SetStat {
-            mode: to.mode.map(|mode| mode.bits().into()),
-            uid: to.uid,
-            gid: to.gid,
-            size: to.size,
-            atime: to.atime.map(requested),
-            mtime: to.mtime.map(requested),
+            mode: changes.mode.map(|mode| mode.bits().into()),
+            uid: changes.uid,
+            gid: changes.gid,
+            size: changes.size,
+            atime: changes.atime.map(to_new_time),
+            mtime: changes.mtime.map(to_new_time),
         };
         if set.size.is_some() {
             self.writers.truncating(ino.0, request.request_id());
@@ -297,8 +321,8 @@ impl Filesystem for FuseFilesystem {
     }
 
     fn readlink(&self, request: &Request, ino: INodeNo, reply: ReplyData) {
-        answer!(self, request, reply, |volume| volume.read(ino.0, None, 0..TARGET_LIMIT as u64), |target| reply
-            .data(&target));
+        let whole_target = 0..TARGET_LIMIT as u64;
+        answer!(self, request, reply, |volume| volume.read(ino.0, None, whole_target), |target| reply.data(&target));
     }
 
     fn mknod(
@@ -320,7 +344,7 @@ impl Filesystem for FuseFilesystem {
             FileType::Socket => EntryKind::Socket,
             _ => return reply.error(Errno::EPERM),
         };
-        self.create_entry(request, new(owner, parent, name, Entry::inline(kind, ""), mode), reply);
+        self.create_entry(request, new_entry(owner, parent, name, Entry::inline(kind, ""), mode), reply);
     }
 
     fn mkdir(
@@ -334,7 +358,7 @@ impl Filesystem for FuseFilesystem {
         _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        self.create_entry(request, new(owner, parent, name, Entry::dir(), mode), reply);
+        self.create_entry(request, new_entry(owner, parent, name, Entry::dir(), mode), reply);
     }
 
     fn symlink(
@@ -347,8 +371,8 @@ impl Filesystem for FuseFilesystem {
         _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        let link = Entry::symlink(owned(target.as_os_str()));
-        self.create_entry(request, new(owner, parent, name, link, Mode::from_bits_truncate(0o777)), reply);
+        let link = Entry::symlink(copy_name(target.as_os_str()));
+        self.create_entry(request, new_entry(owner, parent, name, link, Mode::from_bits_truncate(0o777)), reply);
     }
 
     fn create(
@@ -358,63 +382,64 @@ impl Filesystem for FuseFilesystem {
         name: &OsStr,
         mode: Mode,
         _: Mode,
-        how: OpenFlags,
+        options: OpenFlags,
         _: bool,
         owner: Owner,
         _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        let new = new(owner, parent, name, Entry::inline(EntryKind::File, ""), mode);
-        let handle = self.handle();
+        let entry = new_entry(owner, parent, name, Entry::inline(EntryKind::File, ""), mode);
+        let handle = self.allocate_handle();
         // Only a write-only file may be a stream. One that is opened for appending, such as a log, may have readers
         // while it grows.
-        let fills = self.streams_writes
-            && OFlags::from_bits_retain(how.0 as _) & (OFlags::RWMODE | OFlags::APPEND) == OFlags::WRONLY;
-        let access = if fills { OpenMode::CreateWriteOnly } else { access_of(how) };
+        let is_write_only =
+            OFlags::from_bits_retain(options.0 as _) & (OFlags::RWMODE | OFlags::APPEND) == OFlags::WRONLY;
+        let access =
+            if self.may_stream_writes && is_write_only { OpenMode::CreateWriteOnly } else { open_mode(options) };
         let stream_flags = self.stream_flags;
-        let create = move |view: &mut View| view.create_open(&new, access);
+        let create = move |view: &mut View| view.create_open(&entry, access);
         let register_writer = self.writer_registration(request, access);
         answer!(self, request, reply, |volume| run_with_space(&volume, 0, create), |(stat, is_stream)| {
             let flags = if is_stream { stream_flags } else { CACHED_OPEN_FLAGS };
-            register_writer(stat.ino, tag_handle(handle, flags));
-            reply.created(
-                &volume.settings.kernel_cache_ttl(),
-                &attributes(stat),
-                Generation(0),
-                tag_handle(handle, flags),
-                flags,
-            )
+            let handle = tag_handle(handle, flags);
+            register_writer(stat.ino, handle);
+            reply.created(&volume.settings.kernel_cache_ttl(), &attributes(stat), Generation(0), handle, flags)
         });
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let name = owned(name);
-        self.change(request, reply, move |view| view.remove(parent.0, &name, false));
+        let name = copy_name(name);
+        let is_folder = false;
+        self.apply_change(request, reply, move |view| view.remove(parent.0, &name, is_folder));
     }
 
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let name = owned(name);
-        self.change(request, reply, move |view| view.remove(parent.0, &name, true));
+        let name = copy_name(name);
+        let is_folder = true;
+        self.apply_change(request, reply, move |view| view.remove(parent.0, &name, is_folder));
     }
 
     fn rename(
         &self,
         request: &Request,
-        from: INodeNo,
-        old: &OsStr,
-        to: INodeNo,
-        new: &OsStr,
-        how: RenameFlags,
+        old_parent: INodeNo,
+        old_name: &OsStr,
+        new_parent: INodeNo,
+        new_name: &OsStr,
+        options: RenameFlags,
         _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         #[cfg(target_os = "linux")]
-        if !RenameFlags::RENAME_NOREPLACE.contains(how) {
+        if !RenameFlags::RENAME_NOREPLACE.contains(options) {
             return reply.error(Errno::EINVAL);
         }
-        let old = owned(old);
-        let new = owned(new);
-        self.change(request, reply, move |view| view.rename((from.0, &old), (to.0, &new), how.is_empty()));
+        let old_name = copy_name(old_name);
+        let new_name = copy_name(new_name);
+        let may_replace = options.is_empty();
+        self.apply_change(request, reply, move |view| {
+            view.rename((old_parent.0, &old_name), (new_parent.0, &new_name), may_replace)
+        });
     }
 
     // Hard links are unsupported, as on FAT: a write would have to search the vault for the file's other names.
@@ -423,8 +448,8 @@ impl Filesystem for FuseFilesystem {
     }
 
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
-        let access = access_of(flags);
-        let handle = self.handle();
+        let access = open_mode(flags);
+        let handle = self.allocate_handle();
         let stream_flags = self.stream_flags;
         let register_writer = self.writer_registration(request, access);
         answer!(self, request, reply, |volume| volume.with_view(|view| view.open(ino.0, access)), |is_stream| {
@@ -446,13 +471,8 @@ impl Filesystem for FuseFilesystem {
         reply: ReplyData,
     ) {
         let range = offset..offset.saturating_add(size.into());
-        answer!(
-            self,
-            CallingThread::of_read(request),
-            reply,
-            |volume| volume.read(ino.0, Some(handle.0), range),
-            |bytes| { reply.data(&bytes) }
-        );
+        let reader = CallingThread::of_read(request);
+        answer!(self, reader, reply, |volume| volume.read(ino.0, Some(handle.0), range), |bytes| reply.data(&bytes));
     }
 
     fn write(
@@ -462,13 +482,13 @@ impl Filesystem for FuseFilesystem {
         handle: FileHandle,
         offset: u64,
         bytes: &[u8],
-        how: WriteFlags,
+        options: WriteFlags,
         flags: OpenFlags,
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
         let write = move |view: &mut View, bytes: &[u8]| {
-            if how.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID) {
+            if options.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID) {
                 view.drop_privileges(ino.0)?;
             }
             view.write(ino.0, offset, bytes)
@@ -476,12 +496,12 @@ impl Filesystem for FuseFilesystem {
         let volume = &self.volume;
         let len = bytes.len();
         // The kernel writes mapped pages back through any handle.
-        let is_direct = handle.0 & DIRECT_HANDLE != 0 && !how.contains(WriteFlags::FUSE_WRITE_CACHE);
+        let is_direct = handle.0 & DIRECT_HANDLE != 0 && !options.contains(WriteFlags::FUSE_WRITE_CACHE);
         // The kernel follows a synchronous write with an fsync only if it went through the page cache. `O_SYNC`
         // includes `O_DSYNC`, and `RWF_SYNC` and `RWF_DSYNC` arrive as those flags.
         let must_sync = is_direct && OFlags::from_bits_retain(flags.0 as _).intersects(OFlags::SYNC);
 
-        // The fast path. Only a write that must wait needs a copy of its bytes.
+        // The fast path fetches no tree nodes and does not wait. Only a write that must wait needs a copy of its bytes.
         if !must_sync
             && volume.has_space(len as u64)
             && volume.try_with_view(&mut TreeNodes::default(), |view| write(view, bytes)).is_ok()
@@ -495,13 +515,14 @@ impl Filesystem for FuseFilesystem {
             run_with_space(&volume, len, |view| write(view, &bytes)).await?;
             if must_sync { volume.fsync(ino.0).await } else { Ok(()) }
         };
-        let waiter = CallingThread::from(request);
-        let suspend = self.suspend.clone();
+        let calling_thread = CallingThread::from(request);
+        let suspend_watch = self.suspend_watch.clone();
         let page_cache = self.page_cache();
         self.dispatch(async move {
-            match waiter.run_cancellable(&suspend, work).await {
+            match calling_thread.run_cancellable(&suspend_watch, work).await {
                 Ok(()) => reply.written(len as u32),
                 Err(errno) if is_direct => reply.error(errno),
+                // The kernel has already cached the refused bytes, and would show them to readers.
                 Err(errno) => page_cache.discard(ino, offset..offset + len as u64, move || reply.error(errno)).await,
             }
         });
@@ -526,8 +547,8 @@ impl Filesystem for FuseFilesystem {
         if !(zeroing | keeping).contains(mode) {
             return reply.error(Errno::EOPNOTSUPP);
         }
-        let how = Allocation { zeroes: mode.intersects(zeroing), keeps_size: mode.contains(keeping) };
-        self.change(request, reply, move |view| view.allocate(ino.0, offset, len, how));
+        let options = Allocation { zeroes: mode.intersects(zeroing), keeps_size: mode.contains(keeping) };
+        self.apply_change(request, reply, move |view| view.allocate(ino.0, offset, len, options));
     }
 
     // Every write is in the journal already, so `close` has nothing to do. After ENOSYS the kernel stops asking.
@@ -546,7 +567,7 @@ impl Filesystem for FuseFilesystem {
         reply: ReplyEmpty,
     ) {
         self.writers.closed(ino.0, handle, request.request_id(), || self.volume.finish(ino.0));
-        self.volume.close(ino.0, handle.0, access_of(flags));
+        self.volume.close(ino.0, handle.0, open_mode(flags));
         reply.ok();
     }
 
@@ -559,15 +580,16 @@ impl Filesystem for FuseFilesystem {
     }
 
     fn opendir(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
-        reply.opened(self.handle(), FopenFlags::empty());
+        reply.opened(self.allocate_handle(), FopenFlags::empty());
     }
 
     fn readdir(&self, request: &Request, ino: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {
-        let listing = ListRequest::new(ino.0, handle.0, offset, false);
+        let with_attributes = false;
+        let listing = ListRequest::new(ino.0, handle.0, offset, with_attributes);
         let add = |reply: &mut ReplyDirectory, DirEntry { offset, name, stat }: DirEntry<'_>| {
             reply.add(INodeNo(stat.ino), offset, file_type(stat.kind), OsStr::from_bytes(name))
         };
-        answer!(self, request, reply, |volume| volume.list(listing, |line| add(&mut reply, line)), |()| reply.ok());
+        answer!(self, request, reply, |volume| volume.list(listing, |entry| add(&mut reply, entry)), |()| reply.ok());
     }
 
     fn readdirplus(
@@ -578,12 +600,13 @@ impl Filesystem for FuseFilesystem {
         offset: u64,
         mut reply: ReplyDirectoryPlus,
     ) {
-        let listing = ListRequest::new(ino.0, handle.0, offset, true);
-        let valid = self.volume.settings.kernel_cache_ttl();
+        let with_attributes = true;
+        let listing = ListRequest::new(ino.0, handle.0, offset, with_attributes);
+        let cache_ttl = self.volume.settings.kernel_cache_ttl();
         let add = move |reply: &mut ReplyDirectoryPlus, DirEntry { offset, name, stat }: DirEntry<'_>| {
-            reply.add(offset, OsStr::from_bytes(name), &valid, &attributes(stat), Generation(0))
+            reply.add(offset, OsStr::from_bytes(name), &cache_ttl, &attributes(stat), Generation(0))
         };
-        answer!(self, request, reply, |volume| volume.list(listing, |line| add(&mut reply, line)), |()| reply.ok());
+        answer!(self, request, reply, |volume| volume.list(listing, |entry| add(&mut reply, entry)), |()| reply.ok());
     }
 
     fn releasedir(&self, _: &Request, _: INodeNo, handle: FileHandle, _: OpenFlags, reply: ReplyEmpty) {
@@ -600,16 +623,16 @@ impl Filesystem for FuseFilesystem {
     }
 
     fn getxattr(&self, request: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
-        let name = owned(name);
-        answer!(self, request, reply, |volume| volume.with_view(|view| view.xattr(ino.0, &name)), |got| send_xattr(
-            reply, size, &got
-        ));
+        let name = copy_name(name);
+        answer!(self, request, reply, |volume| volume.with_view(|view| view.xattr(ino.0, &name)), |value| {
+            send_xattr(reply, size, &value)
+        });
     }
 
     fn listxattr(&self, request: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        answer!(self, request, reply, |volume| volume.with_view(|view| view.xattr_names(ino.0)), |got| send_xattr(
-            reply, size, &got
-        ));
+        answer!(self, request, reply, |volume| volume.with_view(|view| view.xattr_names(ino.0)), |names| {
+            send_xattr(reply, size, &names)
+        });
     }
 
     fn setxattr(
@@ -623,19 +646,19 @@ impl Filesystem for FuseFilesystem {
         _: bool,
         reply: ReplyEmpty,
     ) {
-        let name = owned(name);
+        let name = copy_name(name);
         let value = Bytes::copy_from_slice(value);
         let rule = XattrRule {
             must_be_new: flags.contains(XattrFlags::XATTR_CREATE),
             must_exist: flags.contains(XattrFlags::XATTR_REPLACE),
         };
-        self.change(request, reply, move |view| view.set_xattr(ino.0, &name, Some(&value), rule));
+        self.apply_change(request, reply, move |view| view.set_xattr(ino.0, &name, Some(&value), rule));
     }
 
     fn removexattr(&self, request: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let name = owned(name);
+        let name = copy_name(name);
         let rule = XattrRule { must_be_new: false, must_exist: true };
-        self.change(request, reply, move |view| view.set_xattr(ino.0, &name, None, rule));
+        self.apply_change(request, reply, move |view| view.set_xattr(ino.0, &name, None, rule));
     }
 }
 
@@ -645,6 +668,9 @@ mod tests {
 
     #[test]
     fn releases_are_compared_by_their_numbers() {
-        assert_eq!(["6.8.0-45-generic", "6.19-rc1", "10", ""].map(version), [[6, 8], [6, 19], [10, 0], [0, 0]]);
+        assert_eq!(
+            ["6.8.0-45-generic", "6.19-rc1", "10", ""].map(parse_kernel_version),
+            [[6, 8], [6, 19], [10, 0], [0, 0]]
+        );
     }
 }

@@ -88,10 +88,18 @@ pub(crate) enum ExistingMount {
     Writable,
 }
 
+/// What to do if programs still use a mount that is to be unmounted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum UnmountMode {
+    /// Fail, and stay mounted.
+    IfIdle,
+    /// Unmount anyway. The programs lose the mount when its process exits.
+    Detach,
+}
 /// A mountpoint, both as the user gave it and resolved. The folder need not exist.
 #[derive(Debug, Clone)]
 pub(crate) struct Mountpoint {
-    named: PathBuf,
+    given_path: PathBuf,
     path: PathBuf,
 }
 
@@ -105,7 +113,7 @@ impl Mountpoint {
         let absolute_path: PathBuf = absolute_path.components().collect();
         let by_parent = || Some(absolute_path.parent()?.canonicalize().ok()?.join(absolute_path.file_name()?));
         let path = absolute_path.canonicalize().ok().or_else(by_parent).unwrap_or(absolute_path);
-        Ok(Self { named: named.into(), path })
+        Ok(Self { given_path: named.into(), path })
     }
 
     /// Returns the absolute path, without symlinks.
@@ -129,20 +137,20 @@ impl Mountpoint {
     /// Unmounts. This fails if the mount is in use, unless `detach` is set: its users then lose it when its process
     /// exits.
     pub(crate) async fn unmount(&self, detach: bool) -> Result<(), MountError> {
-        let stays = |why: String| MountError::CannotUnmount(self.named.clone(), why);
+        let cannot_unmount = |why: String| MountError::CannotUnmount(self.given_path.clone(), why);
         // `fusermount3` may be confined to certain folders, and root does not need it.
         #[cfg(target_os = "linux")]
         if rustix::process::geteuid().is_root() {
             use rustix::mount::{UnmountFlags, unmount};
             let path = self.path.clone();
             let how = if detach { UnmountFlags::DETACH } else { UnmountFlags::empty() };
-            let done =
+            let result =
                 timeout(UNMOUNT_TIMEOUT, run_on_new_thread(move || unmount(path, how | UnmountFlags::NOFOLLOW))).await;
-            match done.map_err(|_| stays("the system does not answer".into()))?? {
+            match result.map_err(|_| cannot_unmount("the system does not answer".into()))?? {
                 // In a container, root may lack a permission that `fusermount3` has.
                 Err(Errno::PERM) => {}
-                Err(Errno::BUSY) => return Err(stays(IN_USE.into())),
-                done => return done.map_err(|error| stays(error.to_string())),
+                Err(Errno::BUSY) => return Err(cannot_unmount(IN_USE.into())),
+                result => return result.map_err(|error| cannot_unmount(error.to_string())),
             }
         }
 
@@ -150,13 +158,13 @@ impl Mountpoint {
         helper.arg("-u").args(detach.then_some("-z")).arg("--").arg(&self.path);
         // A second Ctrl-C must not hit the helper.
         helper.stdin(Stdio::null()).env("LC_ALL", "C").process_group(0);
-        let done = timeout(UNMOUNT_TIMEOUT, run_on_new_thread(move || helper.output())).await;
-        let done = done.map_err(|_| stays(format!("{HELPER} hangs")))??;
-        let done = done.map_err(|error| stays(format!("{HELPER} cannot be run: {error}")))?;
-        match String::from_utf8_lossy(&done.stderr).trim() {
-            _ if done.status.success() => Ok(()),
-            message if message.ends_with("busy") => Err(stays(IN_USE.into())),
-            message => Err(stays(message.into())),
+        let result = timeout(UNMOUNT_TIMEOUT, run_on_new_thread(move || helper.output())).await;
+        let result = result.map_err(|_| cannot_unmount(format!("{HELPER} hangs")))??;
+        let result = result.map_err(|error| cannot_unmount(format!("{HELPER} cannot be run: {error}")))?;
+        match String::from_utf8_lossy(&result.stderr).trim() {
+            _ if result.status.success() => Ok(()),
+            message if message.ends_with("busy") => Err(cannot_unmount(IN_USE.into())),
+            message => Err(cannot_unmount(message.into())),
         }
     }
 
@@ -166,11 +174,8 @@ impl Mountpoint {
         vault: &VaultFolder,
         notify: &mut impl FnMut(MountEvent),
     ) -> Result<(u32, u32), MountError> {
-        let unusable = |why: &str| MountError::Mountpoint { path: self.named.clone(), why: why.into() };
-        // The staging folder may be a link to a larger disk.
-        let own = MOUNT_DATA_FOLDERS.map(|name| vault.path().join(name)).into_iter().chain([vault.path().into()]);
-        let mut own = own.filter_map(|folder| folder.canonicalize().ok());
-        if own.any(|own| own.starts_with(&self.path) || self.path.starts_with(own)) {
+        let unusable = |why: &str| MountError::Mountpoint { path: self.given_path.clone(), why: why.into() };
+        if self.overlaps_folders_of(vault) {
             return Err(unusable("a mount there would cover the vault's keys or its staging folder"));
         }
 
@@ -178,7 +183,8 @@ impl Mountpoint {
             if !matches!(occupant, ExistingMount::Dead { .. }) {
                 return Err(unusable("a vault is mounted there already"));
             }
-            self.unmount(true).await?;
+            let detach = true;
+            self.unmount(detach).await?;
             notify(MountEvent::Cleared);
         }
         // With an automount, accessing the folder would wait for this very mount.
@@ -192,8 +198,8 @@ impl Mountpoint {
             io::ErrorKind::NotConnected => unusable(&format!("an earlier mount has died there: run {HELPER} -u on it")),
             _ => unusable(&error.to_string()),
         };
-        let found = fs::metadata(&self.path).map_err(unreadable)?;
-        if !found.is_dir() {
+        let metadata = fs::metadata(&self.path).map_err(unreadable)?;
+        if !metadata.is_dir() {
             return Err(unusable("it is not a folder"));
         }
         if fs::read_dir(&self.path).map_err(unreadable)?.next().is_some() {
@@ -207,7 +213,14 @@ impl Mountpoint {
         if !std::env::split_paths(&folders).any(|folder| folder.join(HELPER).is_file()) {
             return Err(MountError::NoFuse(HELPER));
         }
-        Ok((found.uid(), found.gid()))
+        Ok((metadata.uid(), metadata.gid()))
+    }
+
+    /// Whether this path is inside or above one of the vault's local folders, which may be links to a larger disk.
+    fn overlaps_folders_of(&self, vault: &VaultFolder) -> bool {
+        let folders = MOUNT_DATA_FOLDERS.map(|name| vault.path().join(name)).into_iter().chain([vault.path().into()]);
+        let mut resolved_folders = folders.filter_map(|folder| folder.canonicalize().ok());
+        resolved_folders.any(|folder| folder.starts_with(&self.path) || self.path.starts_with(folder))
     }
 }
 
@@ -223,12 +236,16 @@ pub(super) struct KernelMount {
 }
 
 impl KernelMount {
-    /// Mounts `files`, and serves the kernel's requests on background threads.
-    pub(super) async fn new(files: FuseFilesystem, at: &Mountpoint, flags: MountFlags) -> Result<Self, MountError> {
+    /// Mounts `filesystem`, and serves the kernel's requests on background threads.
+    pub(super) async fn new(
+        filesystem: FuseFilesystem,
+        at: &Mountpoint,
+        flags: MountFlags,
+    ) -> Result<Self, MountError> {
         let path = at.path.clone();
         let mount = move || {
-            let page_cache = files.page_cache();
-            let session = fuser::Session::new(files, &path, &flags.config())?;
+            let page_cache = filesystem.page_cache();
+            let session = fuser::Session::new(filesystem, &path, &flags.config())?;
             page_cache.connect(session.notifier());
             let mount = mount_table::at(&path).ok_or_else(|| io::Error::other("/proc does not list the mount"))?;
             let (ended, end) = watch::channel(None);
@@ -237,7 +254,7 @@ impl KernelMount {
                 .spawn(move || ended.send_replace(Some(background.join().map_err(|error| error.to_string()))))?;
             Ok(Self { identity: mount.identity, end, is_detached: Arc::default() })
         };
-        run_on_new_thread(mount).await?.map_err(|error| MountError::Refused { path: at.named.clone(), error })
+        run_on_new_thread(mount).await?.map_err(|error| MountError::Refused { path: at.given_path.clone(), error })
     }
 
     /// Returns the mount's current path, or `None` once it is unmounted.
@@ -255,22 +272,26 @@ impl KernelMount {
     }
 
     /// Like [`Mountpoint::unmount`], but never unmounts a different mount at the same path.
-    pub(super) async fn unmount(&self, detach: bool) -> Result<(), MountError> {
+    pub(super) async fn unmount(&self, mode: UnmountMode) -> Result<(), MountError> {
         let Some(path) = self.path() else { return Ok(()) };
         if mount_table::at(&path).is_some_and(|top| top.identity != self.identity) {
             return Err(MountError::CannotUnmount(path, "another mount covers it".into()));
         }
+        let detach = mode == UnmountMode::Detach;
         self.is_detached.fetch_or(detach, Ordering::Relaxed);
-        let done = Mountpoint { named: path.clone(), path }.unmount(detach).await;
-        // Another process may have unmounted it first.
-        done.or_else(|error| self.path().map_or(Ok(()), |_| Err(error)))
+        let mountpoint = Mountpoint { given_path: path.clone(), path };
+        match mountpoint.unmount(detach).await {
+            // Another process has unmounted it first.
+            Err(_) if self.path().is_none() => Ok(()),
+            result => result,
+        }
     }
 
     /// Waits for the end of the FUSE session. After an error, it removes the dead mount.
-    pub(super) async fn after_end(&self) -> Result<(), MountError> {
+    pub(super) async fn wait_for_end(&self) -> Result<(), MountError> {
         let end = self.end.clone().wait_for(Option::is_some).await.ok().and_then(|end| end.clone());
         let Some(Err(why)) = end else { return Ok(()) };
-        self.unmount(true).await?;
+        self.unmount(UnmountMode::Detach).await?;
         Err(MountError::System(io::Error::other(why)))
     }
 }

@@ -1,6 +1,8 @@
-//! Uploads the changes that a mount has left in its *staging folder*, the local journal of its uncommitted (*staged*)
-//! changes, because it crashed or was offline when it ended. `potluck mount --flush` calls this, and every running
-//! mount does so in the background.
+//! Uploads the changes that a mount has left behind, because it crashed or was offline when it ended.
+//! `potluck mount --flush` calls this, and every running mount does so in the background.
+//!
+//! A mount *stages* its uncommitted changes in a journal in its *staging folder*. A `StagingFolder` is only the
+//! location of such a folder, whereas a `Staging` is its opened journal, and holds the folder's lock.
 
 use std::time::Duration;
 
@@ -16,17 +18,17 @@ use super::control::ControlRequest;
 use super::error::MountError;
 use super::events::{EVENTS_LIMIT, MountEvent};
 use super::server::StagingServer;
-use super::staging_folder::{Claim, StagingFolder};
+use super::staging_folder::StagingFolder;
 
 /// The first and the longest delay between two attempts in the background.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(10);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
 
-/// Makes one attempt to upload the changes in `scope` from `staging`, the opened and locked folder `place`. A new mount
-/// may take over ([`MountError::Yielded`]).
+/// Makes one attempt to upload the changes in `scope` from `staging`, the opened journal of `staging_folder`. A new
+/// mount may take over ([`MountError::Yielded`]).
 pub(crate) async fn upload(
     session: &Session,
-    place: &StagingFolder,
+    staging_folder: &StagingFolder,
     staging: Staging,
     scope: UploadScope,
     mut notify: impl FnMut(MountEvent),
@@ -36,82 +38,106 @@ pub(crate) async fn upload(
     if let Err(error) = session.offline().reopen_cache() {
         notify(MountEvent::Uncached(error.to_string()));
     }
-    let keeper =
-        StagingServer::start((session, &state), VolumeSettings::default(), place, staging, sender, &mut notify).await?;
-    let uploaded = keeper.drain(scope, &mut events, &mut notify).await;
-    keeper.finish(uploaded).await
+    let server = StagingServer::start(
+        (session, &state),
+        VolumeSettings::default(),
+        staging_folder,
+        staging,
+        sender,
+        &mut notify,
+    )
+    .await?;
+    let upload_result = server.drain(scope, &mut events, &mut notify).await;
+    server.finish(upload_result).await
 }
 
-/// Commits the changes that were staged for the `old` vault to the `new` vault that has replaced it. Then removes the
-/// staging folder. If `request` is `AcceptLoss`, parts of files that only the old vault had become zeros.
+/// Commits the changes that were staged for the `old` vault to the `new` vault, into which the member has since moved
+/// the files. Then removes the staging folder. If `request` is `AcceptLoss`, parts of files that only the old vault had
+/// become zeros; every other request uploads only intact files.
 pub(crate) async fn upload_to_successor(
     old: &Session,
     new: &Session,
-    place: &StagingFolder,
+    staging_folder: &StagingFolder,
     staging: Staging,
     request: ControlRequest,
     mut notify: impl FnMut(MountEvent),
 ) -> Result<(), MountError> {
-    if !place.is_for(old.vault_id()) {
-        return Err(MountError::Foreign(place.folder().into()));
+    if !staging_folder.is_for(old.vault_id()) {
+        return Err(MountError::Foreign(staging_folder.folder().into()));
     }
-    if let Some(remains) = place.remains_warning() {
-        return Err(MountError::Remote(remains, ExitCode::Damaged.number()));
+    if let Some(warning) = staging_folder.remains_warning() {
+        // `Remote` is the only error that carries a free message with an exit code.
+        return Err(MountError::Remote(warning, ExitCode::Damaged.number()));
     }
     if let Err(error) = old.offline().reopen_cache() {
         notify(MountEvent::Uncached(error.to_string()));
     }
     let scope = if request == ControlRequest::AcceptLoss { UploadScope::AcceptLoss } else { UploadScope::All };
-    let takeover = Takeover::open(old, staging).await?;
-    for event in takeover.commit(new, scope).await? {
+    let migration = Takeover::open(old, staging).await?;
+    for event in migration.commit(new, scope).await? {
         notify(MountEvent::Event(event));
     }
-    place.discard(takeover.into_staging()?).await
+    staging_folder.discard(migration.into_staging()?).await
 }
 
 /// Uploads every staging folder that no process holds, and removes the empty ones. Retries until all are done.
-pub(super) async fn upload_all(session: Session, news: mpsc::Sender<MountEvent>) {
-    let mut pause = MIN_RETRY_DELAY;
+pub(super) async fn upload_all(session: Session, event_sender: mpsc::Sender<MountEvent>) {
+    let mut retry_delay = MIN_RETRY_DELAY;
     loop {
+        let is_retry = retry_delay > MIN_RETRY_DELAY;
         let notify = |event| match event {
             MountEvent::Progress(_) => {}
             // Announce each folder only on the first attempt.
-            MountEvent::Resumed(..) if pause > MIN_RETRY_DELAY => {}
+            MountEvent::Resumed(..) if is_retry => {}
             // The channel is only full if nobody reads the mount's output.
-            event => _ = news.try_send(event),
+            event => _ = event_sender.try_send(event),
         };
-        let mut failures = Vec::new();
-        let places = StagingFolder::all(session.folder()).unwrap_or_else(|error| {
-            failures.push(error);
-            Vec::new()
-        });
-        for place in places {
-            let done = match place.claim(ControlRequest::Status, |_| {}).await {
-                Ok(Claim::Held(staging)) if staging.pending_changes().changes == 0 => {
-                    notify(MountEvent::Torn(place.clone(), staging.torn_bytes()));
-                    // Keep the folder of a crashed mount that is still in the mount table, because `potluck umount`
-                    // looks for it. Also keep the remains of a corrupt journal.
-                    let is_mounted = mount_table::all().iter().any(|mount| mount.path == place.mountpoint());
-                    if is_mounted || place.remains_warning().is_some() {
-                        continue;
-                    }
-                    place.discard(*staging).await
-                }
-                Ok(Claim::Held(staging)) => upload(&session, &place, *staging, UploadScope::All, notify).await,
-                other => other.map(drop),
-            };
-            match done {
-                Ok(()) | Err(MountError::Yielded) => {}
-                Err(error) => failures.push(error),
-            }
-        }
+        let failures = upload_each_once(&session, notify).await;
         if failures.is_empty() {
             return;
         }
         for error in &failures {
             notify(MountEvent::Stuck(error.to_string()));
         }
-        session.cluster().back_off(pause).await;
-        pause = MAX_RETRY_DELAY.min(pause * 2);
+        session.cluster().back_off(retry_delay).await;
+        retry_delay = MAX_RETRY_DELAY.min(retry_delay * 2);
     }
+}
+
+/// Makes one attempt for each of the vault's staging folders, and returns the failures.
+async fn upload_each_once(session: &Session, notify: impl Fn(MountEvent) + Copy) -> Vec<MountError> {
+    let staging_folders = match StagingFolder::all(session.folder()) {
+        Ok(staging_folders) => staging_folders,
+        Err(error) => return vec![error],
+    };
+    let mut failures = Vec::new();
+    for staging_folder in staging_folders {
+        match upload_or_remove(session, &staging_folder, notify).await {
+            // After `Yielded`, a new mount has the folder and uploads it.
+            Ok(()) | Err(MountError::Yielded) => {}
+            Err(error) => failures.push(error),
+        }
+    }
+    failures
+}
+
+/// Uploads one staging folder, or removes it if it has no changes. Does nothing if another process holds it.
+async fn upload_or_remove(
+    session: &Session,
+    staging_folder: &StagingFolder,
+    notify: impl Fn(MountEvent),
+) -> Result<(), MountError> {
+    let Some(staging) = staging_folder.try_lock().await? else { return Ok(()) };
+    if staging.pending_changes().changes > 0 {
+        return upload(session, staging_folder, staging, UploadScope::All, notify).await;
+    }
+    // Report any bytes at the journal's end that a crash has left incomplete.
+    notify(MountEvent::Torn(staging_folder.clone(), staging.torn_bytes()));
+    // Keep the folder of a crashed mount that is still in the mount table, because `potluck umount` looks for it.
+    let is_mounted = mount_table::all().iter().any(|mount| mount.path == staging_folder.mountpoint());
+    // Also keep the segments of a corrupt journal, which only the user may remove.
+    if is_mounted || staging_folder.remains_warning().is_some() {
+        return Ok(());
+    }
+    staging_folder.discard(staging).await
 }

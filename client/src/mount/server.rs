@@ -2,7 +2,9 @@
 //! the *volume*, the file system that shows and uploads them. It serves the folder's Unix socket (see `control`),
 //! through which *callers*, commands such as `potluck umount`, send requests.
 //!
-//! A writable mount has one for its whole life. So does a command that uploads the changes which a mount has left.
+//! A writable mount has one server for its whole life. So does a command that uploads the changes which a mount has
+//! left. A server that only uploads *yields* when a new mount asks for its staging folder: it stops and releases the
+//! lock, and the new mount continues the upload.
 
 use std::io;
 use std::pin::pin;
@@ -22,7 +24,7 @@ use super::control::{ControlConnection, ControlReply, ControlRequest, REPORT_INT
 use super::erase_protocol;
 use super::error::MountError;
 use super::events::{MountEvent, describe_amount};
-use super::kernel::KernelMount;
+use super::kernel::{KernelMount, UnmountMode};
 use super::staging_folder::StagingFolder;
 
 /// The maximum number of callers that are served concurrently. Others wait in the listen backlog.
@@ -34,15 +36,33 @@ const FINAL_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a mount may take to notice that it has been unmounted.
 const UNMOUNT_DETECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The result for a caller; a failure has a message and an exit code. With `None` the connection is closed, and the
-/// caller retries with the folder's next holder.
-type CallResult = Option<Result<(), (String, u8)>>;
+/// How a caller's request has ended.
+#[derive(Clone)]
+enum CallResult {
+    Succeeded,
+    Failed {
+        message: String,
+        exit_code: u8,
+    },
+    /// The connection is closed without a reply, and the caller retries with the staging folder's next holder.
+    Retry,
+}
+
+impl From<&Result<(), MountError>> for CallResult {
+    fn from(result: &Result<(), MountError>) -> Self {
+        match result {
+            Ok(()) => Self::Succeeded,
+            Err(MountError::Yielded) => Self::Retry,
+            Err(error) => Self::Failed { message: error.to_string(), exit_code: error.exit_code() },
+        }
+    }
+}
 
 #[derive(Clone)]
 enum ServerPhase {
     Starting,
     Mounted(KernelMount),
-    /// The folder is unmounted, and the final upload is running.
+    /// Nothing is mounted, and the final upload is running.
     Unmounted,
     Finished(CallResult),
 }
@@ -54,38 +74,39 @@ pub(super) struct StagingServer {
 }
 
 struct ServerState {
-    place: StagingFolder,
+    staging_folder: StagingFolder,
     volume: Arc<Volume>,
     phase: watch::Sender<ServerPhase>,
-    /// Signals that a new mount wants the folder.
-    wanted: Notify,
+    /// Signals that a new mount wants the staging folder.
+    yield_requested: Notify,
 }
 
 impl StagingServer {
-    /// Opens a volume that shows `state` with the changes in `staging`, and starts listening on the socket of the
-    /// folder `place`.
+    /// Opens a volume that shows `state` with the changes in `staging`, the opened journal of `staging_folder`, and
+    /// starts listening on that folder's socket.
     pub(super) async fn start(
         (session, state): (&Session, &State),
         settings: VolumeSettings,
-        place: &StagingFolder,
+        staging_folder: &StagingFolder,
         staging: Staging,
         events: mpsc::Sender<VolumeEvent>,
         notify: &mut impl FnMut(MountEvent),
     ) -> Result<Self, MountError> {
-        if !place.is_for(session.vault_id()) {
-            return Err(MountError::Foreign(place.folder().into()));
+        if !staging_folder.is_for(session.vault_id()) {
+            return Err(MountError::Foreign(staging_folder.folder().into()));
         }
-        notify(MountEvent::Torn(place.clone(), staging.torn_bytes()));
+        // Report any bytes at the journal's end that a crash has left incomplete.
+        notify(MountEvent::Torn(staging_folder.clone(), staging.torn_bytes()));
         let waiting = staging.pending_changes();
         if waiting.changes > 0 {
-            notify(MountEvent::Resumed(place.mountpoint().into(), waiting));
+            notify(MountEvent::Resumed(staging_folder.mountpoint().into(), waiting));
         }
         let volume = Volume::open(session, state, settings, Some(staging), events).await;
         let phase = watch::Sender::new(ServerPhase::Starting);
-        let wanted = Notify::new();
-        let shared = Arc::new(ServerState { place: place.clone(), volume, phase, wanted });
+        let yield_requested = Notify::new();
+        let shared = Arc::new(ServerState { staging_folder: staging_folder.clone(), volume, phase, yield_requested });
         let mut server = JoinSet::new();
-        server.spawn(shared.clone().serve(place.listen()?));
+        server.spawn(shared.clone().serve(staging_folder.listen()?));
         Ok(Self { shared, server })
     }
 
@@ -94,109 +115,113 @@ impl StagingServer {
     }
 
     /// Records that the volume is now mounted, and starts to accept callers.
-    pub(super) fn attached(&self, attachment: KernelMount) {
-        self.shared.phase.send_replace(ServerPhase::Mounted(attachment));
+    pub(super) fn set_mounted(&self, kernel_mount: KernelMount) {
+        self.shared.phase.send_replace(ServerPhase::Mounted(kernel_mount));
     }
 
-    /// Returns when a caller has unmounted the folder.
+    /// Returns when a caller has unmounted the volume.
     pub(super) async fn unmounted(&self) {
         self.shared.unmounted().await;
     }
 
-    /// Uploads until nothing is staged, an attempt fails, or a new mount wants the folder.
+    /// Uploads until nothing is staged, an attempt fails, or a new mount wants the staging folder.
     pub(super) async fn drain(
         &self,
         scope: UploadScope,
         events: &mut mpsc::Receiver<VolumeEvent>,
         notify: &mut impl FnMut(MountEvent),
     ) -> Result<(), MountError> {
-        let ServerState { volume, phase, wanted, .. } = &*self.shared;
+        let ServerState { volume, phase, yield_requested, .. } = &*self.shared;
         phase.send_replace(ServerPhase::Unmounted);
-        let mut upload = pin!(async {
-            // The computer may be shutting down, so sync first. `finish` syncs again and reports a failure.
-            let _ = volume.sync().await;
-            // Programs can still write to the open files of a detached mount.
-            volume.await_closes().await;
-            while volume.pending_changes().changes > 0 {
-                volume.resolve_unfinished().await.map_err(|error| MountError::System(io::Error::other(error)))?;
-                volume.flush_scope(scope).await?;
-            }
-            Ok(())
-        });
-        // Events about the upload's failure or recovery are dropped, because the result reports that.
-        let news = |event| {
-            matches!(event, VolumeEvent::Conflict(_) | VolumeEvent::Zeroed(..)).then_some(MountEvent::Event(event))
-        };
-        let done = loop {
+        let mut upload = pin!(upload_until_empty(volume, scope));
+        let result = loop {
             tokio::select! {
-                            done = &mut upload => break done,
-                            () = wanted.notified() => break Err(MountError::Yielded),
-                            () = sleep(REPORT_INTERVAL) => notify(MountEvent::Progress(volume.pending_changes())),
-            Some(event) = events.recv() => {
-            if let Some(news) = news(event) {
-            notify(news);
+                result = &mut upload => break result,
+                () = yield_requested.notified() => break Err(MountError::Yielded),
+                () = sleep(REPORT_INTERVAL) => notify(MountEvent::Progress(volume.pending_changes())),
+                Some(event) = events.recv() => forward_file_event(event, notify),
             }
-            }
-                        }
         };
         while let Ok(event) = events.try_recv() {
-            if let Some(news) = news(event) {
-                notify(news);
-            }
+            forward_file_event(event, notify);
         }
-        done
+        result
     }
 
-    /// Syncs the remaining changes and sends callers the result. `uploaded` is the result of `drain`. Succeeds if no
-    /// changes remain, however the upload ended.
-    pub(super) async fn finish(mut self, uploaded: Result<(), MountError>) -> Result<(), MountError> {
-        let synced = self.shared.volume.sync().await;
+    /// Syncs the remaining changes and sends callers the result. `upload_result` is the result of `drain`. Succeeds if
+    /// no changes remain, however the upload ended.
+    pub(super) async fn finish(mut self, upload_result: Result<(), MountError>) -> Result<(), MountError> {
+        let sync_result = self.shared.volume.sync().await;
+        // Release the commits on which changes were based, if no change needs them any more.
         self.shared.volume.unpin_bases();
-        let done = match (uploaded, synced) {
-            _ if self.shared.volume.pending_changes().changes == 0 => Ok(()),
-            (_, Err(error)) => Err(MountError::Io(self.shared.place.folder().into(), error)),
-            (Err(MountError::Yielded), _) => Err(MountError::Yielded),
-            (uploaded, _) => Err(self.shared.left(uploaded.err().unwrap_or(MountError::Terminated))),
+        let result = if self.shared.volume.pending_changes().changes == 0 {
+            Ok(())
+        } else if let Err(error) = sync_result {
+            Err(MountError::Io(self.shared.staging_folder.folder().into(), error))
+        } else {
+            Err(match upload_result {
+                Err(MountError::Yielded) => MountError::Yielded,
+                Err(error) => self.shared.not_uploaded_error(error),
+                Ok(()) => self.shared.not_uploaded_error(MountError::Terminated),
+            })
         };
-        self.shared.phase.send_replace(ServerPhase::Finished(answer(&done)));
+        self.shared.phase.send_replace(ServerPhase::Finished(CallResult::from(&result)));
         let _ = timeout(FINAL_REPLY_TIMEOUT, self.server.join_next()).await;
-        done
+        result
     }
 }
 
-fn answer(done: &Result<(), MountError>) -> CallResult {
-    match done {
-        Ok(()) => Some(Ok(())),
-        Err(MountError::Yielded) => None,
-        Err(error) => Some(Err((error.to_string(), error.exit_code()))),
+/// Uploads the changes in `scope` until none is staged, or an attempt fails.
+async fn upload_until_empty(volume: &Volume, scope: UploadScope) -> Result<(), MountError> {
+    // The computer may be shutting down, so sync first. `finish` syncs again and reports a failure.
+    let _ = volume.sync().await;
+    // After a forced unmount, programs can still write to the files that they have open.
+    volume.await_closes().await;
+    while volume.pending_changes().changes > 0 {
+        // A file that was never closed becomes a conflict copy, so that it does not replace a complete version.
+        volume.resolve_unfinished().await.map_err(|error| MountError::System(io::Error::other(error)))?;
+        volume.flush_scope(scope).await?;
+    }
+    Ok(())
+}
+
+/// Forwards an event about one file: a conflict, or lost bytes that were replaced by zeros. Events about the upload's
+/// failure or recovery are dropped, because its result reports that.
+fn forward_file_event(event: VolumeEvent, notify: &mut impl FnMut(MountEvent)) {
+    if matches!(event, VolumeEvent::Conflict(_) | VolumeEvent::Zeroed(..)) {
+        notify(MountEvent::Event(event));
     }
 }
 
 impl ServerState {
     /// Wraps an error with a description of the changes that remain staged.
-    fn left(&self, why: MountError) -> MountError {
-        let path = self.place.mountpoint().into();
+    fn not_uploaded_error(&self, why: MountError) -> MountError {
+        let path = self.staging_folder.mountpoint().into();
         let what = describe_amount(&self.volume.pending_changes());
         MountError::NotUploaded { path, what, why: Box::new(why) }
     }
 
-    async fn wait_for_phase(&self, wanted: impl FnMut(&ServerPhase) -> bool) -> ServerPhase {
-        self.phase.subscribe().wait_for(wanted).await.map_or(ServerPhase::Finished(None), |phase| phase.clone())
+    async fn wait_for_phase(&self, is_awaited: impl FnMut(&ServerPhase) -> bool) -> ServerPhase {
+        self.phase
+            .subscribe()
+            .wait_for(is_awaited)
+            .await
+            .map_or(ServerPhase::Finished(CallResult::Retry), |phase| phase.clone())
     }
 
     async fn unmounted(&self) {
         self.wait_for_phase(|phase| matches!(phase, ServerPhase::Unmounted | ServerPhase::Finished(_))).await;
     }
 
+    /// Waits until `StagingServer::finish` has published the result of the final upload.
     async fn finished_result(&self) -> CallResult {
-        let ServerPhase::Finished(answer) =
-            self.wait_for_phase(|phase| matches!(phase, ServerPhase::Finished(_))).await
-        else {
-            return None;
-        };
-        answer
+        match self.wait_for_phase(|phase| matches!(phase, ServerPhase::Finished(_))).await {
+            ServerPhase::Finished(result) => result,
+            _ => CallResult::Retry,
+        }
     }
 
+    /// Accepts callers from the end of the startup until the server has finished.
     async fn serve(self: Arc<Self>, listener: UnixListener) {
         self.wait_for_phase(|phase| !matches!(phase, ServerPhase::Starting)).await;
         let mut callers = JoinSet::new();
@@ -223,9 +248,9 @@ impl ServerState {
         }
         let finished = Notify::new();
         let work = async {
-            let answer = self.execute(request).await;
+            let result = self.execute(request).await;
             finished.notify_one();
-            answer
+            result
         };
         let reports = async {
             while timeout(REPORT_INTERVAL, finished.notified()).await.is_err() {
@@ -234,60 +259,74 @@ impl ServerState {
             connection.send(&self.report()).await
         };
         // A caller that disconnects or stops reading does not block the upload.
-        let (answer, reported) = tokio::join!(work, reports);
+        let (result, reported) = tokio::join!(work, reports);
         reported.ok()?;
-        connection.send(&ControlReply::Done(answer?)).await.ok()
+        let reply = match result {
+            CallResult::Succeeded => Ok(()),
+            CallResult::Failed { message, exit_code } => Err((message, exit_code)),
+            CallResult::Retry => return None,
+        };
+        connection.send(&ControlReply::Done(reply)).await.ok()
     }
 
-    fn attachment(&self) -> Option<KernelMount> {
-        let ServerPhase::Mounted(attachment) = self.phase.borrow().clone() else { return None };
-        Some(attachment)
+    fn kernel_mount(&self) -> Option<KernelMount> {
+        let ServerPhase::Mounted(kernel_mount) = self.phase.borrow().clone() else { return None };
+        Some(kernel_mount)
     }
 
     fn report(&self) -> ControlReply {
-        let mounted = self.attachment().and_then(|attachment| attachment.path()).map(Into::into);
+        let mounted = self.kernel_mount().and_then(|kernel_mount| kernel_mount.path()).map(Into::into);
         let waiting = self.volume.pending_changes();
         let offline = self.volume.offline_reason();
         ControlReply::Report(StagingReport { pid: Some(std::process::id()), mounted, waiting, torn: 0, offline })
     }
 
+    /// Uploads the changes in `scope` for a caller. If the server finishes first, its result is returned.
     async fn flush(&self, scope: UploadScope) -> CallResult {
         self.volume.await_closes().await;
         tokio::select! {
-            done = self.volume.flush_scope(scope) => answer(&done.map_err(|why| self.left(why.into()))),
-            answer = self.finished_result() => answer,
-        }
+        result = self.volume.flush_scope(scope) => CallResult::from(&result.map_err(|why| self.not_uploaded_error(why.into()))),
+                    result = self.finished_result() => result,
+                }
     }
 
     async fn execute(&self, request: ControlRequest) -> CallResult {
-        match (request, self.attachment()) {
-            (ControlRequest::Status | ControlRequest::Erase, _) => Some(Ok(())),
+        match (request, self.kernel_mount()) {
+            (ControlRequest::Status | ControlRequest::Erase, _) => CallResult::Succeeded,
             (ControlRequest::Flush, Some(_)) => self.flush(UploadScope::All).await,
+            // This upload replaces the lost parts of stored files by zeros.
             (ControlRequest::AcceptLoss, _) => self.flush(UploadScope::AcceptLoss).await,
-            (ControlRequest::Unmount, Some(attachment)) => {
-                if let failed @ Err(_) = attachment.unmount(false).await {
-                    return answer(&failed);
-                }
-                // The kernel does not end the FUSE session while a container still has a copy of the mount.
-                self.phase.send_modify(|phase| {
-                    if matches!(phase, ServerPhase::Mounted(_)) {
-                        *phase = ServerPhase::Unmounted;
-                    }
-                });
-                self.finished_result().await
-            }
+            (ControlRequest::Unmount, Some(kernel_mount)) => self.unmount_and_upload(&kernel_mount).await,
             // Without a mount, the final upload is running already.
             (ControlRequest::Flush | ControlRequest::Unmount, None) => self.finished_result().await,
-            (ControlRequest::Yield, attachment) => {
-                let is_mounted = attachment.and_then(|attachment| attachment.path()).is_some();
-                if is_mounted || timeout(UNMOUNT_DETECTION_TIMEOUT, self.unmounted()).await.is_err() {
-                    // Any reply tells the caller that this process keeps the folder.
-                    return Some(Ok(()));
-                }
-                self.wanted.notify_one();
-                self.finished_result().await;
-                None
-            }
+            (ControlRequest::Yield, kernel_mount) => self.yield_unless_mounted(kernel_mount).await,
         }
+    }
+
+    /// Unmounts if no program uses the mount, and waits for the final upload.
+    async fn unmount_and_upload(&self, kernel_mount: &KernelMount) -> CallResult {
+        let result = kernel_mount.unmount(UnmountMode::IfIdle).await;
+        if result.is_err() {
+            return CallResult::from(&result);
+        }
+        // Change the phase here, as the kernel does not end the FUSE session while a container has a copy of the mount.
+        self.phase.send_modify(|phase| {
+            if matches!(phase, ServerPhase::Mounted(_)) {
+                *phase = ServerPhase::Unmounted;
+            }
+        });
+        self.finished_result().await
+    }
+
+    /// Releases the staging folder to the caller, unless the volume is still mounted.
+    async fn yield_unless_mounted(&self, kernel_mount: Option<KernelMount>) -> CallResult {
+        let is_mounted = kernel_mount.and_then(|kernel_mount| kernel_mount.path()).is_some();
+        if is_mounted || timeout(UNMOUNT_DETECTION_TIMEOUT, self.unmounted()).await.is_err() {
+            // The caller takes any reply, even a success, to mean that this process keeps the lock.
+            return CallResult::Succeeded;
+        }
+        self.yield_requested.notify_one();
+        self.finished_result().await;
+        CallResult::Retry
     }
 }

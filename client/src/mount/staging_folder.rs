@@ -1,8 +1,11 @@
-//! Finds, locks and removes a vault's staging folders on this computer. There is one for each mountpoint, and it keeps
-//! the changes made there until they are uploaded.
+//! Finds, locks and removes a vault's staging folders on this computer. There is one for each mountpoint, and its
+//! *journal* keeps the changes made there until they are uploaded. A `StagingFolder` is only the folder's location,
+//! whereas a `Staging` is the opened journal, and holds the folder's lock.
 //!
 //! One process at a time holds a folder's lock, and serves its socket. So a command either sends a request to that
 //! process, or takes the lock itself. Nothing here needs the vault's keys.
+//!
+//! The folders' parent, `VAULT/staging`, may be on another disk. The module `anchor` detects if that disk is unplugged.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -72,13 +75,13 @@ impl StagingFolder {
         };
         let is_hash = |name: &[u8]| name.len() == NAME_LEN && name.iter().all(u8::is_ascii_hexdigit);
         let folders = entries.iter().filter(|entry| is_hash(entry.file_name().as_bytes())).map(fs::DirEntry::path);
-        let place = |folder: PathBuf| Self {
-            mountpoint: read_label(&folder).map_or(folder.clone(), |(_, mountpoint)| mountpoint),
+        let from_path = |folder: PathBuf| Self {
+            mountpoint: read_label(&folder).map_or(folder.clone(), |label| label.mountpoint),
             folder,
         };
-        let mut places: Vec<Self> = folders.map(place).collect();
-        places.sort_by(|left, right| left.mountpoint.cmp(&right.mountpoint));
-        Ok(places)
+        let mut staging_folders: Vec<Self> = folders.map(from_path).collect();
+        staging_folders.sort_by(|left, right| left.mountpoint.cmp(&right.mountpoint));
+        Ok(staging_folders)
     }
 
     /// Returns the path of the staging folder.
@@ -96,21 +99,23 @@ impl StagingFolder {
     /// Whether the changes are for this vault. A folder without a label matches any vault.
     #[must_use]
     pub(crate) fn is_for(&self, vault: VaultId) -> bool {
-        read_label(&self.folder).is_none_or(|(named, _)| named == vault)
+        read_label(&self.folder).is_none_or(|label| label.vault == vault)
     }
 
     /// Locks all staging folders of a vault that is about to be deleted, so that they cannot upload into it again.
     /// Fails if one belongs to a running mount, or has the remains of a corrupt journal.
     pub(crate) async fn take_all(session: &Session) -> Result<Vec<(Self, Staging)>, MountError> {
-        let mut held = Vec::new();
-        for place in Self::all(session.folder())?.into_iter().filter(|place| place.is_for(session.vault_id())) {
-            let staging = place.take().await?;
-            if let Some(remains) = place.remains_warning() {
-                return Err(MountError::Remains(remains));
+        let mut locked_folders = Vec::new();
+        for staging_folder in
+            Self::all(session.folder())?.into_iter().filter(|staging_folder| staging_folder.is_for(session.vault_id()))
+        {
+            let staging = staging_folder.take().await?;
+            if let Some(warning) = staging_folder.remains_warning() {
+                return Err(MountError::Remains(warning));
             }
-            held.push((place, staging));
+            locked_folders.push((staging_folder, staging));
         }
-        Ok(held)
+        Ok(locked_folders)
     }
 
     /// Returns a warning if the folder has preserved segments of a corrupt journal. Only the user may remove them.
@@ -137,20 +142,20 @@ impl StagingFolder {
         })
     }
 
-    /// Sends a request to the process that holds the folder, and passes its reports to `watch`. If there is no such
+    /// Sends a request to the process that holds the folder, and passes its reports to `on_report`. If there is no such
     /// process, or if it dies meanwhile, this takes the lock instead.
     pub(crate) async fn claim(
         &self,
         request: ControlRequest,
-        mut watch: impl FnMut(&StagingReport),
+        mut on_report: impl FnMut(&StagingReport),
     ) -> Result<Claim, MountError> {
         let mut deadline = None;
         loop {
-            if let Some(report) = self.ask(request, &mut watch).await? {
+            if let Some(report) = self.ask(request, &mut on_report).await? {
                 return Ok(Claim::Answered(report));
             }
-            let place = self.clone();
-            match run_on_new_thread(move || place.open()).await? {
+            let staging_folder = self.clone();
+            match run_on_new_thread(move || staging_folder.open()).await? {
                 Err(MountError::Staging(StagingError::Busy(_))) => sleep(LOCK_POLL_INTERVAL).await,
                 opened => return opened.map(|staging| Claim::Held(Box::new(staging))),
             }
@@ -164,29 +169,29 @@ impl StagingFolder {
     pub(crate) async fn ask(
         &self,
         request: ControlRequest,
-        mut watch: impl FnMut(&StagingReport),
+        mut on_report: impl FnMut(&StagingReport),
     ) -> Result<Option<StagingReport>, MountError> {
         let Ok(mut connection) = ControlConnection::connect(&self.folder).await else { return Ok(None) };
-        let call = async {
-            connection.send(&request).await?;
-            let mut last = None;
-            loop {
-                match connection.receive().await? {
-                    ControlReply::Report(report) => watch(last.insert(report)),
-                    ControlReply::Done(done) => return io::Result::Ok(done.map(|()| last)),
-                }
-            }
-        };
-        match call.await {
-            Ok(done) => done.map_err(|(why, code)| MountError::Remote(why, code)),
+        match exchange(&mut connection, request, &mut on_report).await {
+            Ok(Ok(last_report)) => Ok(last_report),
+            Ok(Err(failure)) => Err(failure),
             Err(error) if error.kind() == ErrorKind::TimedOut => Err(MountError::Unresponsive(self.mountpoint.clone())),
             Err(error) if error.kind() == ErrorKind::InvalidData => {
                 Err(MountError::Io(self.folder.join(SOCKET), error))
             }
+            // The process has exited meanwhile.
             Err(_) => Ok(None),
         }
     }
 
+    /// Takes the lock, or returns `None` if another process holds it.
+    pub(super) async fn try_lock(&self) -> Result<Option<Staging>, MountError> {
+        // A status request has no effect on the holder, and only shows that there is one.
+        Ok(match self.claim(ControlRequest::Status, |_| {}).await? {
+            Claim::Held(staging) => Some(*staging),
+            Claim::Answered(_) => None,
+        })
+    }
     /// Takes the lock. A process that is only uploading the folder is asked to release it.
     pub(crate) async fn take(&self) -> Result<Staging, MountError> {
         match self.claim(ControlRequest::Yield, |_| {}).await? {
@@ -196,10 +201,15 @@ impl StagingFolder {
     }
 
     /// Takes the lock for a new mount, and writes the folder's label.
-    pub(super) async fn take_over(&self, vault: VaultId) -> Result<Staging, MountError> {
+    pub(super) async fn lock_for_mount(&self, vault: VaultId) -> Result<Staging, MountError> {
         let staging = self.take().await?;
-        // Only write the label if necessary, so that a full disk does not prevent mounting.
-        if read_label(&self.folder).is_none_or(|(named, _)| named != vault && staging.pending_changes().changes == 0) {
+        // Only write the label if necessary, so that a full disk does not prevent mounting. Changes to another vault
+        // keep their label, so that the mount then refuses them.
+        let needs_label = match read_label(&self.folder) {
+            Some(label) => label.vault != vault && staging.pending_changes().changes == 0,
+            None => true,
+        };
+        if needs_label {
             let text = [format!("{vault}\n").as_bytes(), self.mountpoint.as_os_str().as_bytes()].concat();
             durable::replace(&self.folder.join(LABEL), &text).map_err(MountError::at(&self.folder))?;
         }
@@ -212,25 +222,17 @@ impl StagingFolder {
         // The folder is `VAULT/staging/NAME`.
         let vault = self.folder.ancestors().nth(2).unwrap_or(&self.folder);
         let parent = anchor::staging_root(vault)?;
-        let make = |folder: &Path| {
-            if !folder.exists() {
-                durable::make_folder(folder)?;
-                inherit_owner(folder);
-                durable::sync_folder(&folder.with_file_name("."))?;
-            }
-            File::open(folder)
-        };
-        let parent_lock = make(&parent)
-            .and_then(|parent_lock| anchor::create_if_needed(vault).map(|()| parent_lock))
-            .map_err(MountError::at(&parent))?;
+        let parent_lock = open_or_create_folder(&parent).map_err(MountError::at(&parent))?;
+        anchor::create_if_needed(vault).map_err(MountError::at(&parent))?;
         // The shared lock on the parent keeps `discard` from removing a folder that is about to be locked.
         if let Err(fs::TryLockError::WouldBlock) = parent_lock.try_lock_shared() {
             return Err(StagingError::Busy(self.folder.clone()).into());
         }
-        make(&self.folder).map_err(MountError::at(&self.folder))?;
+        open_or_create_folder(&self.folder).map_err(MountError::at(&self.folder))?;
         Ok(Staging::open(&self.folder)?)
     }
 
+    /// Creates the folder's socket. The caller must hold the lock.
     pub(super) fn listen(&self) -> Result<UnixListener, MountError> {
         let path = self.folder.join(SOCKET);
         control::listen(&self.folder).inspect(|_| inherit_owner(&path)).map_err(MountError::at(&path))
@@ -238,7 +240,8 @@ impl StagingFolder {
 
     /// Removes the folder with all its changes. `_held` proves that the caller holds its lock.
     pub(crate) async fn discard(&self, _held: Staging) -> Result<(), MountError> {
-        let parent_lock = File::open(self.folder.with_file_name("")).map_err(MountError::at(&self.folder))?;
+        let parent = self.folder.with_file_name("");
+        let parent_lock = File::open(parent).map_err(MountError::at(&self.folder))?;
         let deadline = Instant::now() + STARTUP_TIMEOUT;
         while let Err(error) = parent_lock.try_lock() {
             if !matches!(error, fs::TryLockError::WouldBlock) || Instant::now() > deadline {
@@ -254,15 +257,54 @@ impl StagingFolder {
     }
 }
 
-fn read_label(folder: &Path) -> Option<(VaultId, PathBuf)> {
+/// Sends `request`, and passes each report to `on_report` until the result arrives. Returns the last report. The outer
+/// error is a failure of the connection, and the inner one a failure that the other process has replied with.
+async fn exchange(
+    connection: &mut ControlConnection,
+    request: ControlRequest,
+    on_report: &mut impl FnMut(&StagingReport),
+) -> io::Result<Result<Option<StagingReport>, MountError>> {
+    connection.send(&request).await?;
+    let mut last_report = None;
+    loop {
+        match connection.receive().await? {
+            ControlReply::Report(report) => on_report(last_report.insert(report)),
+            ControlReply::Done(Ok(())) => return Ok(Ok(last_report)),
+            ControlReply::Done(Err((message, exit_code))) => return Ok(Err(MountError::Remote(message, exit_code))),
+        }
+    }
+}
+
+/// The contents of a folder's `LABEL` file.
+struct Label {
+    vault: VaultId,
+    mountpoint: PathBuf,
+}
+
+fn read_label(folder: &Path) -> Option<Label> {
     let text = fs::read(folder.join(LABEL)).ok()?;
-    let mut parts = text.splitn(2, |byte| *byte == b'\n');
-    Some((str::from_utf8(parts.next()?).ok()?.parse().ok()?, OsStr::from_bytes(parts.next()?).into()))
+    let mut lines = text.splitn(2, |byte| *byte == b'\n');
+    let vault = str::from_utf8(lines.next()?).ok()?.parse().ok()?;
+    Some(Label { vault, mountpoint: OsStr::from_bytes(lines.next()?).into() })
+}
+
+/// Opens a folder. If it is missing, first creates it durably.
+fn open_or_create_folder(folder: &Path) -> io::Result<File> {
+    if !folder.exists() {
+        durable::make_folder(folder)?;
+        inherit_owner(folder);
+        durable::sync_folder(&parent_of(folder))?;
+    }
+    File::open(folder)
+}
+
+fn parent_of(path: &Path) -> PathBuf {
+    path.with_file_name(".")
 }
 
 /// Gives a new file the owner of its folder. Root may mount a user's vault, who must be able to upload what is left.
 fn inherit_owner(path: &Path) {
-    if let Ok(parent) = fs::metadata(path.with_file_name(".")) {
+    if let Ok(parent) = fs::metadata(parent_of(path)) {
         // This fails for everyone but root, and nobody else needs it.
         let _ = lchown(path, Some(parent.uid()), None);
     }

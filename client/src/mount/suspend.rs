@@ -47,7 +47,8 @@ impl SuspendWatch {
         Self(Arc::new(Shared { state: Mutex::default(), volume: Arc::downgrade(volume) }))
     }
 
-    /// Whether a call that has `waited` this long must fail now. Each waiting call asks several times a second.
+    /// Whether a call that has `waited` this long must fail now. Each waiting call asks several times a second, and the
+    /// first long wait starts the watcher thread.
     pub(super) fn must_end(&self, waited: Duration) -> bool {
         let is_long = waited >= LONG_WAIT;
         let mut state = self.0.state.lock();
@@ -68,22 +69,22 @@ impl SuspendWatch {
     /// The watcher thread. It polls logind, and holds the delay lock until the waiting calls have ended.
     fn run(&self) {
         let mut logind = Logind::connect().inspect_err(|error| tracing::debug!(%error, "no logind")).ok();
-        let mut delay = None;
+        let mut delay_lock = None;
         loop {
-            let answer = logind.as_mut().and_then(|logind| logind.is_preparing_for_sleep().ok());
-            let is_suspending = answer == Some(true);
+            let is_preparing_for_sleep = logind.as_mut().and_then(|logind| logind.is_preparing_for_sleep().ok());
+            let is_suspending = is_preparing_for_sleep == Some(true);
             let mut state = self.0.state.lock();
-            let quiet = state.last_wait.map_or(IDLE_TIMEOUT, |last| last.elapsed());
-            if quiet >= IDLE_TIMEOUT {
+            let quiet_time = state.last_wait.map_or(IDLE_TIMEOUT, |last| last.elapsed());
+            if quiet_time >= IDLE_TIMEOUT {
                 *state = WatchState::default();
                 return;
             }
             state.is_suspending = is_suspending;
             drop(state);
-            if is_suspending && quiet >= QUIET_PERIOD {
-                delay = None;
-            } else if answer == Some(false) {
-                delay.get_or_insert_with(SleepDelay::take);
+            if is_suspending && quiet_time >= QUIET_PERIOD {
+                delay_lock = None;
+            } else if is_preparing_for_sleep == Some(false) {
+                delay_lock.get_or_insert_with(SleepDelay::take);
             }
             thread::sleep(POLL_INTERVAL);
         }

@@ -64,7 +64,8 @@ pub(super) fn attributes(stat: Stat) -> FileAttr {
     }
 }
 
-pub(super) fn requested(time: TimeOrNow) -> NewTime {
+/// Converts a time that `setattr` is asked to set.
+pub(super) fn to_new_time(time: TimeOrNow) -> NewTime {
     match time {
         TimeOrNow::SpecificTime(time) => NewTime::At(nanoseconds(time)),
         TimeOrNow::Now => NewTime::Now,

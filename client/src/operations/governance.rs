@@ -5,6 +5,7 @@
 //!
 //! The *cluster key* signs such decisions; users type it as 24 words. To *retire* a node is either to declare it
 //! *lost*, after which it may rejoin, or to *evict* it, which is permanent. To *end* a vault is to have it deleted.
+//! The *founder's role* lets a node invite others and delegate that right.
 
 use potluck_engine::message::Message;
 use potluck_node::admin::{ClusterDecision, NodeInfo, ReachabilityReport, Reply, Request, SchemeChoice};
@@ -17,10 +18,11 @@ use crate::system::SystemError;
 use crate::system::host::HostContext;
 use crate::system::node::{LocalNode, unexpected_reply};
 
-/// Makes decisions through the local node. The node must be running: a stopped one would store the cluster key on disk.
+/// Makes decisions through the local node. The node must be running, because a stopped node could only be given the
+/// cluster key by writing the key into its data directory.
 pub(crate) struct ClusterAdmin<'a> {
     node: LocalNode<'a>,
-    about: NodeInfo,
+    node_info: NodeInfo,
     pub(crate) table: MemberTable,
 }
 
@@ -28,7 +30,7 @@ pub(crate) struct ClusterAdmin<'a> {
 pub(crate) struct RemovalPlan {
     pub(crate) nodes: Vec<NodeId>,
     pub(crate) vaults: Vec<VaultId>,
-    /// At least one of the nodes can never rejoin.
+    /// At least one of the nodes is online or is removed permanently, so that it can never rejoin.
     pub(crate) is_final: bool,
     /// False only in a cluster of two, where the surviving node may declare the other one lost without the cluster key.
     pub(crate) needs_key: bool,
@@ -52,7 +54,7 @@ fn refusal(why: &str) -> SystemError {
     SystemError::Refused(Message::plain(why))
 }
 
-fn read_key(words: &str) -> Result<[u8; 32], SystemError> {
+fn parse_cluster_key(words: &str) -> Result<[u8; 32], SystemError> {
     phrase::read(words).map(|key| *key).map_err(|why| SystemError::Unparsable(Message::plain(why)))
 }
 
@@ -60,13 +62,13 @@ impl<'a> ClusterAdmin<'a> {
     /// Connects to the local node. Fails if there is none, or if it is not running.
     pub(crate) fn find(host: HostContext<'a>) -> Result<Self, SystemError> {
         let node = LocalNode::find(host, None)?;
-        let about = node.running()?;
-        Ok(Self { table: about.member_table().ok_or(SystemError::NoNode)?, node, about })
+        let node_info = node.running()?;
+        Ok(Self { table: node_info.member_table().ok_or(SystemError::NoNode)?, node, node_info })
     }
 
     /// Returns whether the node lacks the cluster key, so that the user has to type it.
     pub(crate) fn lacks_key(&self) -> bool {
-        !self.about.has_cluster_key
+        !self.node_info.has_cluster_key
     }
 
     /// Returns the nodes with these short ids, except for evicted ones. Lost nodes are included, as they may return.
@@ -76,39 +78,61 @@ impl<'a> ClusterAdmin<'a> {
         self.table.names().labels().into_keys().filter(is_selected).collect()
     }
 
-    /// Plans the removal of the nodes and vaults with these ids. The caller's `own` vault is never included.
+    /// Plans the removal of the nodes and vaults with these ids. The caller's `own_vault` is never included.
     ///
-    /// An offline node is only declared lost and may rejoin, unless it was reported stolen or `for_good` is set. Any
-    /// other node is evicted.
+    /// | case | decision |
+    /// |---|---|
+    /// | `is_permanent` is set, or the node is online | evict it |
+    /// | it is offline | declare it lost |
+    /// | it is offline and reported stolen | evict it, unless the plan needs no cluster key and so cannot evict |
     pub(crate) fn plan_removal(
         &self,
-        nodes: &[String],
-        vaults: &[String],
-        own: VaultId,
-        for_good: bool,
+        node_ids: &[String],
+        vault_ids: &[String],
+        own_vault: VaultId,
+        is_permanent: bool,
     ) -> Result<RemovalPlan, SystemError> {
-        let Self { about, table, .. } = self;
-        let mut nodes = self.nodes_by_id(nodes);
-        nodes.retain(|node| for_good || table.status(node) == Some(MemberStatus::Member));
-        let others = table.vaults().map(|cert| cert.vault()).filter(|vault| *vault != own);
-        let vaults =
-            Vec::from_iter(others.filter(|id| vaults.contains(&id.short()) || vaults.contains(&id.to_string())));
+        let mut nodes = self.nodes_by_id(node_ids);
+        if !is_permanent {
+            // Skip the nodes that are no longer members, such as those already declared lost.
+            nodes.retain(|node| self.table.status(node) == Some(MemberStatus::Member));
+        }
+        let mut vaults = self.vaults_by_id(vault_ids);
+        vaults.retain(|vault| *vault != own_vault);
         if nodes.is_empty() && vaults.is_empty() {
             return Err(refusal("the club has gone on without them already"));
         }
-        if nodes.iter().any(|node| node.to_string() == about.node) {
+        if nodes.iter().any(|node| node.to_string() == self.node_info.node) {
             return Err(refusal("that is this machine"));
         }
 
-        let is_offline = |node: &NodeId| about.absent.contains(&node.to_string());
-        let is_final = for_good || !nodes.iter().all(is_offline);
-        let has_partner = about.node.parse().is_ok_and(|own| table.other_of_two(own).is_some());
-        let needs_key = is_final || !vaults.is_empty() || !has_partner;
-        let may_return =
-            |node: &NodeId| !needs_key || (!for_good && is_offline(node) && !table.losses().is_stolen(node));
-        let retire =
-            |node: &NodeId| if may_return(node) { ClusterDecision::Lost(*node) } else { ClusterDecision::Evict(*node) };
-        Ok(RemovalPlan { retirements: nodes.iter().map(retire).collect(), nodes, vaults, is_final, needs_key })
+        let is_final = is_permanent || nodes.iter().any(|node| !self.is_offline(node));
+        let needs_key = is_final || !vaults.is_empty() || !self.is_cluster_of_two();
+        let mut retirements = Vec::new();
+        for &node in &nodes {
+            let deserves_eviction = is_permanent || !self.is_offline(&node) || self.table.losses().is_stolen(&node);
+            retirements.push(if deserves_eviction && needs_key {
+                ClusterDecision::Evict(node)
+            } else {
+                ClusterDecision::Lost(node)
+            });
+        }
+        Ok(RemovalPlan { nodes, vaults, is_final, needs_key, retirements })
+    }
+
+    /// Returns the vaults with these short or full ids.
+    fn vaults_by_id(&self, ids: &[String]) -> Vec<VaultId> {
+        let vaults = self.table.vaults().map(|cert| cert.vault());
+        vaults.filter(|vault| ids.contains(&vault.short()) || ids.contains(&vault.to_string())).collect()
+    }
+
+    fn is_offline(&self, node: &NodeId) -> bool {
+        self.node_info.absent.contains(&node.to_string())
+    }
+
+    /// Returns whether the local node is one of exactly two members.
+    fn is_cluster_of_two(&self) -> bool {
+        self.node_info.node.parse().is_ok_and(|local_node| self.table.other_of_two(local_node).is_some())
     }
 
     /// Returns the schemes that the cluster can choose from, starting with the current one.
@@ -127,17 +151,17 @@ impl<'a> ClusterAdmin<'a> {
 
     /// Applies `decisions`. If the cluster key's `words` are given, they must be correct. The node does not keep them.
     pub(crate) fn apply(&self, decisions: Vec<ClusterDecision>, words: Option<&str>) -> Result<(), SystemError> {
-        self.node.call(&Request::Decide { decisions, key: words.map(read_key).transpose()? }).map(drop)
+        self.node.call(&Request::Decide { decisions, key: words.map(parse_cluster_key).transpose()? }).map(drop)
     }
 
     /// Uses the cluster key's `words` to give the local node the founder's role.
     pub(crate) fn take_over(&self, words: &str) -> Result<(), SystemError> {
-        self.node.call(&Request::TakeOver { key: read_key(words)? }).map(drop)
+        self.node.call(&Request::TakeOver { key: parse_cluster_key(words)? }).map(drop)
     }
 
     /// Tests whether and how other nodes can reach the local node.
     pub(crate) fn test_reachability(&self) -> Result<ReachabilityReport, SystemError> {
-        let Reply::Examined(found) = self.node.call(&Request::Examine)? else { return unexpected_reply() };
-        Ok(found)
+        let Reply::Examined(report) = self.node.call(&Request::Examine)? else { return unexpected_reply() };
+        Ok(report)
     }
 }

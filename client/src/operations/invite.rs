@@ -14,7 +14,7 @@ use crate::system::node::{LocalNode, unexpected_reply};
 pub(crate) struct Inviter<'a> {
     node: &'a LocalNode<'a>,
     /// The node's state, with its member table.
-    about: NodeInfo,
+    node_info: NodeInfo,
 }
 
 /// A member node that is currently offline.
@@ -26,19 +26,19 @@ pub(crate) struct OfflineNode {
 
 impl<'a> Inviter<'a> {
     pub(crate) fn of(node: &'a LocalNode<'a>) -> Result<Self, SystemError> {
-        Ok(Self { node, about: node.running()? })
+        Ok(Self { node, node_info: node.running()? })
     }
 
     /// Returns the existing member with this name, if any. An invite under that name adds to that member's nodes and
     /// share.
     pub(crate) fn member_named(&self, name: &str) -> Option<String> {
-        let table = self.about.member_table()?;
+        let table = self.node_info.member_table()?;
         let zone = table.admin_records().zone_of(bare(name));
         let vaults = table.vaults().map(|cert| cert.vault()).filter(|vault| !table.vault_states().has_ended(vault));
-        let mut own_vaults =
+        let mut member_vaults =
             vaults.filter(|vault| table.admin_records().owner(vault).is_some_and(|owner| same_name(&owner.zone, zone)));
         let has_node = || table.members().any(|record| record.cert.zone() == zone);
-        match own_vaults.next() {
+        match member_vaults.next() {
             Some(vault) => table.admin_records().owner_name(&vault).map(String::from),
             None => has_node().then(|| zone.into()),
         }
@@ -46,19 +46,19 @@ impl<'a> Inviter<'a> {
 
     /// Returns the offline nodes that have this name, or whose owner has it. The invite may be meant to replace one.
     pub(crate) fn offline_nodes_named(&self, name: &str) -> Vec<OfflineNode> {
-        let Some(table) = self.about.member_table() else { return Vec::new() };
+        let Some(table) = self.node_info.member_table() else { return Vec::new() };
         let mut labels = table.names().labels();
         labels.retain(|node, _| {
             let mut names =
                 table.record(node).map(|record| record.cert.zone()).into_iter().chain(table.names().name(node));
-            names.any(|known| same_name(known, name)) && self.about.absent.contains(&node.to_string())
+            names.any(|known| same_name(known, name)) && self.node_info.absent.contains(&node.to_string())
         });
         labels.into_iter().map(|(node, label)| OfflineNode { node, label }).collect()
     }
 
     /// Finds a node by its name or by a prefix of its id.
     pub(crate) fn find(&self, typed: &str) -> Result<NodeId, SystemError> {
-        let table = self.about.member_table().ok_or(SystemError::NoNode)?;
+        let table = self.node_info.member_table().ok_or(SystemError::NoNode)?;
         admin::find_node(&table, typed).map_err(SystemError::Process)
     }
 

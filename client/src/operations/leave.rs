@@ -4,8 +4,8 @@
 //! the changes. A leave can be interrupted at any point and run again. The node's data is deleted only after the other
 //! nodes have confirmed that it is drained, and never while it holds the cluster key.
 //!
-//! To *drain* (or *empty*) a node is to move all its shards to other nodes. *Staged* changes were written through a
-//! mount, and are not uploaded yet. A *nightly device* is a key without a passphrase that scheduled backups use.
+//! To *drain* a node is to move all its shards to other nodes. *Staged* changes were written through a mount, and are
+//! not uploaded yet. A *nightly device* is a key without a passphrase that scheduled backups use.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -39,7 +39,7 @@ pub(crate) struct LeaveOperation<'a> {
 /// A leave that has passed its checks.
 pub(crate) struct CheckedLeave<'a> {
     leave: &'a LeaveOperation<'a>,
-    empties: bool,
+    drains: bool,
     /// How the cluster would change without the node, if that could be previewed.
     pub(crate) consequences: Option<ChangePreview>,
 }
@@ -74,6 +74,7 @@ impl<'a> LeaveOperation<'a> {
     pub(crate) fn survey(host: HostContext<'a>, data: Option<PathBuf>) -> Result<Self, SystemError> {
         refuse_sudo()?;
         let node = LocalNode::find(host, data)?;
+        // A node that this user has neither named nor set up may belong to another user.
         let about = if node.is_explicit { node.about()? } else { None };
         let vaults = vaults(host, about.as_ref())?;
         if about.is_none() && vaults.is_empty() && !node.is_set_up() {
@@ -84,9 +85,9 @@ impl<'a> LeaveOperation<'a> {
 
     /// Cancels an unfinished leave. Returns whether the node was leaving.
     pub(crate) fn cancel(&self) -> Result<bool, SystemError> {
-        let about = self.about.as_ref().ok_or(SystemError::NoNode)?;
+        let node_info = self.about.as_ref().ok_or(SystemError::NoNode)?;
         self.node.call(&Request::CancelLeave)?;
-        Ok(about.is_leaving_or_left)
+        Ok(node_info.is_leaving_or_left)
     }
 
     /// Fails unless the selected vault belongs to the node's cluster, which is required for deleting it in this leave.
@@ -98,61 +99,89 @@ impl<'a> LeaveOperation<'a> {
     /// Fails unless the node can be drained completely, because a stalled leave reduces the redundancy of other
     /// members' data. With `force`, the check is skipped and the node will only be stopped.
     pub(crate) fn check(&self, force: bool) -> Result<CheckedLeave<'_>, SystemError> {
-        let is_among_others =
-            |about: &&NodeInfo| !about.is_leaving_or_left && about.members.is_some_and(|(_, all)| all > 1);
-        let preview = self.about.as_ref().filter(is_among_others).and_then(|_| self.node.preview_capacity(0));
+        let preview = self.preview();
         if let Some(consequences) = &preview {
             self.host.listener.report(SetupEvent::Preview(format!("Without this machine:\n{consequences}")));
         }
 
-        let about_to_drain = if force { None } else { self.about.as_ref() };
-        if let Some(about) = about_to_drain {
-            if let Some(obstacle) = self.obstacle(about) {
-                return Err(SystemError::CannotLeave(obstacle));
-            }
-            if preview.as_ref().is_some_and(|consequences| consequences.loses_way_in) {
+        let drains = !force && self.about.is_some();
+        if drains {
+            self.check_can_drain()?;
+            let is_only_reachable_node = preview.as_ref().is_some_and(|consequences| consequences.loses_way_in);
+            if is_only_reachable_node {
                 return Err(SystemError::CannotLeave(LeaveObstacle::OnlyReachableNode));
             }
         }
-        Ok(CheckedLeave { leave: self, empties: about_to_drain.is_some(), consequences: preview })
+        Ok(CheckedLeave { leave: self, drains, consequences: preview })
     }
 
-    /// Returns the reason why the node cannot be drained now, if there is one.
-    fn obstacle(&self, about: &NodeInfo) -> Option<LeaveObstacle> {
-        // `members` holds the number of reachable members and of all members, each including this node.
-        Some(match about.members {
-            _ if about.is_leaving_or_left => return None,
-            None => LeaveObstacle::Stopped,
-            Some((_, ..=1)) => LeaveObstacle::Alone,
-            Some((1, _)) => LeaveObstacle::Isolated,
-            Some((up, all)) => {
-                let why = match self.node.call(&Request::CheckLeave) {
-                    Ok(Reply::Obstacle(why)) => why?,
-                    // If the dry run gives no answer, refuse instead of guessing.
-                    other => other.and_then(|_| unexpected_reply::<()>()).err()?.to_string(),
-                };
-                LeaveObstacle::Needed { why, up, all }
-            }
-        })
+    /// Returns how the cluster would change without the node, if that is running and one of several members.
+    fn preview(&self) -> Option<ChangePreview> {
+        let node_info = self.about.as_ref()?;
+        let (_, member_count) = node_info.members?;
+        if node_info.is_leaving_or_left || member_count <= 1 {
+            return None;
+        }
+        // A node that leaves has the same effect as one that offers nothing.
+        self.node.preview_capacity(0)
+    }
+
+    /// Fails with the reason why the node cannot be drained now, if there is one.
+    fn check_can_drain(&self) -> Result<(), SystemError> {
+        match self.about.as_ref().and_then(|node_info| self.obstacle(node_info)) {
+            Some(obstacle) => Err(SystemError::CannotLeave(obstacle)),
+            None => Ok(()),
+        }
+    }
+
+    fn obstacle(&self, node_info: &NodeInfo) -> Option<LeaveObstacle> {
+        if node_info.is_leaving_or_left {
+            return None;
+        }
+        // Both counts include this node. Only a running node reports them.
+        let Some((reachable_count, member_count)) = node_info.members else { return Some(LeaveObstacle::Stopped) };
+        if member_count <= 1 {
+            return Some(LeaveObstacle::Alone);
+        }
+        if reachable_count == 1 {
+            return Some(LeaveObstacle::Isolated);
+        }
+        // If the dry run gives no answer, refuse instead of guessing.
+        let why = self.dry_run().unwrap_or_else(|error| Some(error.to_string()))?;
+        Some(LeaveObstacle::Needed { why, up: reachable_count, all: member_count })
+    }
+
+    /// Asks the node why the others could not take over its shards. Returns `None` if they could.
+    fn dry_run(&self) -> Result<Option<String>, SystemError> {
+        match self.node.call(&Request::CheckLeave)? {
+            Reply::Obstacle(why) => Ok(why),
+            _ => unexpected_reply(),
+        }
     }
 
     /// Returns the best bootstrap addresses of the remaining nodes, for the recovery sheet. Any one may be offline.
     pub(crate) fn remaining_addresses(&self) -> Option<Vec<String>> {
-        let about = self.about.as_ref()?;
-        let addresses = about.member_table()?.routes().bootstrap_addresses(None, |node| node.to_string() != about.node);
+        let node_info = self.about.as_ref()?;
+        let addresses =
+            node_info.member_table()?.routes().bootstrap_addresses(None, |node| node.to_string() != node_info.node);
         (!addresses.is_empty()).then(|| addresses.iter().map(|(_, address)| address.to_string()).collect())
     }
 }
 
+/// A vault's nightly backup, with the passphrase that is needed to revoke its device.
+struct NightlyToEnd {
+    backup: NightlyBackup,
+    passphrase: Passphrase,
+}
 impl CheckedLeave<'_> {
     /// Returns whether the node will hand its shards to the other nodes before it stops.
     pub(crate) fn empties(&self) -> bool {
-        self.empties
+        self.drains
     }
 
-    /// Ends the nightly backups, and removes the node. If `ending` is given, its vault is deleted through `delete`.
+    /// Ends the nightly backups, and removes the node. If `vault_to_delete` is given, it is deleted through `delete`.
     ///
-    /// `ask` is called for each required passphrase before anything changes. The node writes its progress to
+    /// `ask_passphrase` is called for each required passphrase before anything changes. The node writes its progress to
     /// `progress`.
     ///
     /// `settle_mounts` stops a vault's mounts, and uploads or discards their staged changes. It must succeed for each
@@ -160,79 +189,107 @@ impl CheckedLeave<'_> {
     /// staged changes, and the user may delete their folder.
     pub(crate) async fn run<E: From<SystemError>>(
         self,
-        ending: Option<Session>,
+        vault_to_delete: Option<Session>,
         delete: impl AsyncFnOnce(Session) -> Result<ExitCode, E>,
         settle_mounts: impl AsyncFn(&VaultFolder, StagedChanges) -> Result<MountOutcome, E>,
-        ask: impl Fn(&VaultFolder) -> Result<Passphrase, E>,
+        ask_passphrase: impl Fn(&VaultFolder) -> Result<Passphrase, E>,
         progress: Stdio,
     ) -> Result<LeaveOutcome, E> {
-        let LeaveOperation { host, node, about, vaults } = self.leave;
-        let vault_ended = ending.is_some();
-        let ended_vault = ending.as_ref().map(|session| session.folder().clone());
-        let mut nightlies = Vec::new();
-        for vault in vaults {
-            let is_ended = ended_vault.as_ref() == Some(vault);
-            let changes = if is_ended { StagedChanges::Discard } else { StagedChanges::Upload };
-            // Check again after an upload: the new stripes may be wider than the earlier ones, and need this node.
-            if settle_mounts(vault, changes).await? == MountOutcome::Uploaded
-                && self.empties
-                && let Some(obstacle) = about.as_ref().and_then(|about| self.leave.obstacle(about))
-            {
-                return Err(SystemError::CannotLeave(obstacle).into());
-            }
-            // A vault that is being deleted needs no passphrase here, because the deletion revokes all its devices.
-            let nightly = NightlyBackup::of(vault)?;
-            let needs_passphrase = !is_ended
-                && nightly.has_device_to_revoke()
-                && vault.needs_passphrase().map_err(SystemError::from)? == Some(true);
-            nightlies.push((nightly, if needs_passphrase { ask(vault)? } else { None }));
+        let LeaveOperation { host, node, about: node_info, vaults } = self.leave;
+        let deleted_vault = vault_to_delete.as_ref().map(|session| session.folder().clone());
+        let nightlies = self.prepare_vaults(deleted_vault.as_ref(), &settle_mounts, ask_passphrase).await?;
+        self.end_nightly_backups(&nightlies)?;
+        if let Some(session) = vault_to_delete {
+            delete_vault(session, delete).await?;
         }
 
-        LocalAgent::of(host.home)?.release(vaults)?;
-        let members = about.as_ref().and_then(|about| Members::decode_table(&about.table)).unwrap_or_default();
-        for (vault, (nightly, _)) in vaults.iter().zip(&nightlies) {
-            // Save the member table, because the vault may have no other address than this node's.
-            vault.add_members(&members).map_err(SystemError::from)?;
-            nightly.remove(*host)?;
-            ComputerLineage::reset_for_new_key(vault).map_err(SystemError::from)?;
-        }
-        if let Some(session) = ending {
-            let revocations = RevocationQueue::of(session.folder());
-            let code = delete(session).await?;
-            revocations.clear()?;
-            if code != ExitCode::Success {
-                return Err(SystemError::VaultRemains.into());
-            }
-        }
-
-        if self.empties && about.as_ref().is_some_and(|about| about.members.is_some()) {
+        let is_node_running = node_info.as_ref().is_some_and(|node_info| node_info.members.is_some());
+        if self.drains && is_node_running {
             node.drain(progress)?;
         }
         // Revoke the nightly devices only after the drain. Revoking writes new stripes, which might otherwise have more
         // shards than the remaining nodes can hold.
-        for (nightly, passphrase) in &nightlies {
-            nightly.revocations.revoke(*host, passphrase, RevocationCause::Leave).await;
+        for nightly in &nightlies {
+            nightly.backup.revocations.revoke(*host, &nightly.passphrase, RevocationCause::Leave).await;
         }
-        for vault in vaults.iter().filter(|vault| ended_vault.as_ref() != Some(*vault)) {
+        for vault in vaults.iter().filter(|vault| deleted_vault.as_ref() != Some(*vault)) {
             settle_mounts(vault, StagedChanges::Upload).await?;
         }
-        let erased = self.empties && !about.as_ref().is_some_and(|about| about.has_cluster_key);
+
+        let has_cluster_key = node_info.as_ref().is_some_and(|node_info| node_info.has_cluster_key);
+        let erases_data = self.drains && !has_cluster_key;
         if node.is_set_up() {
-            node.remove(erased)?;
+            node.remove(erases_data)?;
         }
-        Ok(LeaveOutcome { emptied: self.empties, erased, vault_ended })
+        Ok(LeaveOutcome { emptied: self.drains, erased: erases_data, vault_ended: deleted_vault.is_some() })
+    }
+
+    /// Stops each vault's mounts, and asks for its passphrase if that is needed. Returns one entry for each vault.
+    async fn prepare_vaults<E: From<SystemError>>(
+        &self,
+        deleted_vault: Option<&VaultFolder>,
+        settle_mounts: &impl AsyncFn(&VaultFolder, StagedChanges) -> Result<MountOutcome, E>,
+        ask_passphrase: impl Fn(&VaultFolder) -> Result<Passphrase, E>,
+    ) -> Result<Vec<NightlyToEnd>, E> {
+        let mut nightlies = Vec::new();
+        for vault in &self.leave.vaults {
+            let is_deleted = deleted_vault == Some(vault);
+            let changes = if is_deleted { StagedChanges::Discard } else { StagedChanges::Upload };
+            // Check again after an upload: the new stripes may be wider than the earlier ones, and need this node.
+            if settle_mounts(vault, changes).await? == MountOutcome::Uploaded && self.drains {
+                self.leave.check_can_drain()?;
+            }
+            // A vault that is being deleted needs no passphrase here, because the deletion revokes all its devices.
+            let backup = NightlyBackup::of(vault)?;
+            let needs_passphrase = !is_deleted
+                && backup.has_device_to_revoke()
+                && vault.needs_passphrase().map_err(SystemError::from)? == Some(true);
+            let passphrase = if needs_passphrase { ask_passphrase(vault)? } else { None };
+            nightlies.push(NightlyToEnd { backup, passphrase });
+        }
+        Ok(nightlies)
+    }
+
+    /// Disables the agent for all vaults, and removes their nightly backups.
+    fn end_nightly_backups(&self, nightlies: &[NightlyToEnd]) -> Result<(), SystemError> {
+        let LeaveOperation { host, about: node_info, vaults, .. } = self.leave;
+        LocalAgent::of(host.home)?.release(vaults)?;
+        let members =
+            node_info.as_ref().and_then(|node_info| Members::decode_table(&node_info.table)).unwrap_or_default();
+        for (vault, nightly) in vaults.iter().zip(nightlies) {
+            // Save the member table, because the vault may have no other address than this node's.
+            vault.add_members(&members)?;
+            nightly.backup.remove(*host)?;
+            // Forget which computers have shared or taken over the key that the backups have used.
+            ComputerLineage::reset_for_new_key(vault)?;
+        }
+        Ok(())
     }
 }
 
+/// Deletes the session's vault through `delete`, and drops its queued revocations. Fails if the vault remains.
+async fn delete_vault<E: From<SystemError>>(
+    session: Session,
+    delete: impl AsyncFnOnce(Session) -> Result<ExitCode, E>,
+) -> Result<(), E> {
+    let revocations = RevocationQueue::of(session.folder());
+    let exit_code = delete(session).await?;
+    revocations.clear()?;
+    if exit_code != ExitCode::Success {
+        return Err(SystemError::VaultRemains.into());
+    }
+    Ok(())
+}
+
 /// Returns the local vaults in the cluster of the node, or only the selected vault if there is no node.
-fn vaults(host: HostContext<'_>, about: Option<&NodeInfo>) -> Result<Vec<VaultFolder>, SessionError> {
+fn vaults(host: HostContext<'_>, node_info: Option<&NodeInfo>) -> Result<Vec<VaultFolder>, SessionError> {
     // A vault that was named explicitly must exist, so that a typo is reported.
     let chosen = if host.vault.is_some() { Some(host.folder()?) } else { host.folder().ok() };
-    let Some(about) = about else { return Ok(chosen.into_iter().collect()) };
+    let Some(node_info) = node_info else { return Ok(chosen.into_iter().collect()) };
     let mut vaults = Vec::new();
     for name in host.home.vaults()? {
         let vault = host.home.vault(&name)?;
-        if vault.settings()?.cluster.to_string() == about.cluster {
+        if vault.settings()?.cluster.to_string() == node_info.cluster {
             vaults.push(vault);
         }
     }

@@ -13,13 +13,14 @@ use potluck_engine::erase::exclusions;
 use potluck_engine::health::LocalFacts;
 use potluck_engine::local::home::VaultFolder;
 use potluck_engine::message::Message;
-use potluck_engine::nightly::{Profile, SelectionLog, speed_limit, unattended_key_folder};
+use potluck_engine::nightly::{Profile, SelectionLog, speed_limit, unattended};
 use serde::{Deserialize, Serialize};
 
 use crate::os::{self, names};
 use crate::system::now_ms;
 
-/// What the nightly backup covers. Paths are in the form in which snapshots store them.
+/// What the nightly backup covers. Paths are in the *snapshot form*, which is the same on all systems: `C:\x` is
+/// `/C/x`.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct BackupSelection {
@@ -41,7 +42,7 @@ pub(crate) fn to_local_path(path: &Path) -> Option<PathBuf> {
 }
 
 /// Converts each path with `to_local_path`, and keeps it unchanged if that fails.
-fn all_on_disk(paths: &[String]) -> Vec<PathBuf> {
+fn to_local_paths(paths: &[String]) -> Vec<PathBuf> {
     paths.iter().map(|path| to_local_path(path.as_ref()).unwrap_or_else(|| path.into())).collect()
 }
 
@@ -53,25 +54,35 @@ pub(crate) fn add_link_targets(vault: &VaultFolder, path: &Path) -> anyhow::Resu
     let folders = Profile::nightly(vault)?.paths("paths")?;
     ensure!(!folders.is_empty(), "this computer has no nightly backup: name the link's target in 'potluck backup'");
     let path = to_local_path(path).unwrap_or_else(|| path.into());
-    if exclusions::end_exclusion_of(vault, &path)? {
+    let was_erased_path = exclusions::end_for(vault, &path)?;
+    if was_erased_path {
+        // Its exclusion is lifted now, so nothing else needs to be added.
         return Ok(vec![path]);
     }
     let source = Source::files(&folders)?.without_kinds(&[PathKind::Mount]);
-    let is_omitted = LocalFacts::of(vault).omitted_folders.contains_key(&*as_stored(&path).to_string_lossy());
-    let targets = if is_omitted || source.omitted_mounts().contains(&path.as_path()) {
-        BTreeSet::from([path.clone()])
-    } else {
-        source.outward_links(&path, usize::MAX).into_iter().map(|(_, target)| target).collect()
-    };
+    let additions = if is_omitted_by_kind(vault, &source, &path) { vec![path] } else { link_targets(&source, &path)? };
+    add_folders(vault, &additions)?;
+    Ok(additions)
+}
+
+/// Returns whether backups omit the folder at `path` because of its kind, such as a cache or a mount point.
+fn is_omitted_by_kind(vault: &VaultFolder, source: &Source, path: &Path) -> bool {
+    let was_omitted = LocalFacts::of(vault).omitted_folders.contains_key(&*as_stored(path).to_string_lossy());
+    was_omitted || source.omitted_mounts().contains(&path)
+}
+
+/// Returns the targets of the symlinks at or below `path` that lead out of `source`. Fails if there is none.
+fn link_targets(source: &Source, path: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let max_depth = usize::MAX;
+    let targets = BTreeSet::from_iter(source.outward_links(path, max_depth).into_iter().map(|(_, target)| target));
     ensure!(
         !targets.is_empty(),
         Message::plain(format!(
             "no link at {} leads out of the folders that are kept",
-            potluck_engine::human::path(&path)
+            potluck_engine::human::path(path)
         ))
     );
-    let targets = Vec::from_iter(targets);
-    add_folders(vault, &targets).map(|()| targets)
+    Ok(Vec::from_iter(targets))
 }
 
 /// Adds `folders`, which must exist, to the nightly backup.
@@ -92,10 +103,11 @@ impl BackupSelection {
     pub(crate) fn read(vault: &VaultFolder) -> anyhow::Result<Self> {
         let profile = Profile::nightly(vault)?;
         let backup = profile.backup()?;
-        let shown = |paths: Vec<PathBuf>| paths.iter().map(|path| as_stored(path).display().to_string()).collect();
+        let to_snapshot_form =
+            |paths: Vec<PathBuf>| paths.iter().map(|path| as_stored(path).display().to_string()).collect();
         Ok(Self {
-            folders: shown(profile.paths("paths")?),
-            skipped: shown(profile.paths("exclude-path")?),
+            folders: to_snapshot_form(profile.paths("paths")?),
+            skipped: to_snapshot_form(profile.paths("exclude-path")?),
             patterns: backup.all("exclude", str::parse)?,
             kinds: Some(backup.all("exclude-kind", |kind| kind.parse().map(PathKind::name).map(String::from))?),
             upload: backup.one("limit-upload", str::parse)?.unwrap_or_default(),
@@ -109,29 +121,54 @@ impl BackupSelection {
         if self == old {
             return Ok(());
         }
-        let added = Vec::from_iter(self.folders.iter().filter(|folder| !old.folders.contains(folder)).cloned());
-        for folder in &added {
+        let added_folders = Vec::from_iter(self.folders.iter().filter(|folder| !old.folders.contains(folder)).cloned());
+        self.validate(&added_folders)?;
+
+        let mut profile = Profile::nightly(vault)?;
+        // A profile that selects nothing yet still needs a device key that works without a passphrase.
+        if !profile.backup()?.has_files() {
+            let nightly_device = unattended(vault)?;
+            profile.use_device(&nightly_device)?;
+        }
+        self.set_paths(&mut profile, vault, &added_folders)?;
+        self.set_filters_and_limits(&mut profile)?;
+        // Record the former selection first, so that the agent detects this change.
+        SelectionLog::ensure_baseline(vault, now_ms())?;
+        Ok(profile.save()?)
+    }
+
+    /// Checks that the newly added folders exist, and that the patterns compile.
+    fn validate(&self, added_folders: &[String]) -> anyhow::Result<()> {
+        for folder in added_folders {
             ensure!(
                 to_local_path(folder.as_ref()).is_some_and(|folder| folder.exists()),
                 Message::plain(format!("there is no folder {}", potluck_engine::human::name(folder.as_bytes())))
             );
         }
-        // Compile the patterns, only to reject invalid ones.
-        Patterns::new(Pattern::arguments(&self.patterns), &[], false)?;
+        let base_folders = &[];
+        let ignores_case = false;
+        Patterns::new(Pattern::arguments(&self.patterns), base_folders, ignores_case)?;
+        Ok(())
+    }
 
-        let mut profile = Profile::nightly(vault)?;
-        // A profile that selects nothing yet still needs a device key that works without a passphrase.
-        if !profile.backup()?.has_files() {
-            profile.use_device(&unattended_key_folder(vault)?)?;
-        }
-        profile.set_paths("paths", &all_on_disk(&self.folders))?;
+    /// Writes the folders and the excluded paths into `profile`. Fails if it would back up nothing.
+    fn set_paths(&self, profile: &mut Profile, vault: &VaultFolder, added_folders: &[String]) -> anyhow::Result<()> {
+        profile.set_paths("paths", &to_local_paths(&self.folders))?;
         ensure!(profile.backup()?.has_files(), Message::plain("tick at least one folder"));
-        profile.set_paths("exclude-path", &all_on_disk(&self.skipped))?;
-        // Exclude Potluck's own caches and keys, if they are inside a newly added folder.
-        profile.exclude(&[os::caches(), vec![vault.path().with_file_name("")]].concat(), &all_on_disk(&added))?;
+        profile.set_paths("exclude-path", &to_local_paths(&self.skipped))?;
+        // Exclude the user's caches and Potluck's keys, if they are inside a newly added folder.
+        let potluck_home = vault.path().with_file_name("");
+        let unwanted_paths = [os::caches(), vec![potluck_home]].concat();
+        profile.exclude(&unwanted_paths, &to_local_paths(added_folders))?;
+        Ok(())
+    }
+
+    /// Writes the patterns, the excluded kinds and the bandwidth limits into `profile`. Fails on an invalid value.
+    fn set_filters_and_limits(self, profile: &mut Profile) -> anyhow::Result<()> {
         profile.set_list("exclude", self.patterns)?;
         if let Some(kinds) = self.kinds {
             profile.set_list("exclude-kind", kinds)?;
+            // Read the kinds back, only to reject unknown ones.
             profile.backup()?.all("exclude-kind", str::parse::<PathKind>)?;
         }
         for (key, speed) in [("limit-upload", self.upload.trim()), ("limit-download", self.download.trim())] {
@@ -140,8 +177,6 @@ impl BackupSelection {
             }
             profile.set_option(key, speed)?;
         }
-        // Record the former selection first, so that the agent detects this change.
-        SelectionLog::ensure_baseline(vault, now_ms())?;
-        Ok(profile.save()?)
+        Ok(())
     }
 }

@@ -2,16 +2,20 @@
 //! lost or old computer.
 //!
 //! `set_up` defines the order of the questions, their defaults and their validation. A `Prompter` (the terminal or the
-//! web UI) only presents them, and `system::join` makes the changes. No node is created before the last question about
-//! space, and an interrupted run can be repeated.
+//! web UI) only presents them. This file decides how the computer gets into a cluster. Then `join_options` asks the
+//! remaining questions, and `execution` makes the changes. No node is created before the last question about space,
+//! and an interrupted run can be repeated.
 //!
 //! The *recovery sheet* is the paper with a vault's recovery phrase and some nodes' addresses. To *lock* a vault is to
-//! remove that phrase from this computer, which keeps only a revocable device key. To *survey* is to inspect the
-//! computer without changing it. Variables named `about` hold the local node's state.
+//! remove that phrase from this computer, which keeps only a revocable device key. A `Join` is the result of inspecting
+//! (*surveying*) the computer, with the methods that will change it. An `Admission` is its way into the cluster. A
+//! `HostContext` has this computer's folders, clock and network, and the listener that shows events to the user.
 
+mod execution;
 mod existing_vault;
 mod folders;
 mod inherited_settings;
+mod join_options;
 mod lost_computer;
 mod printed_paper;
 mod prompter;
@@ -24,9 +28,7 @@ mod succession;
 use std::path::PathBuf;
 
 use potluck_engine::cluster::address::NodeAddress;
-use potluck_engine::local::choices::UserChoices;
 use potluck_engine::message::Message;
-use potluck_engine::recovery::Recovery;
 use potluck_engine::session::{SessionError, setup};
 use potluck_engine::tasks::theft::LockOutReport;
 use potluck_engine::tasks::waiting;
@@ -35,13 +37,11 @@ use potluck_node::admin::{NodeInfo, Setting};
 use potluck_proto::human::ByteSize;
 use potluck_proto::invite::{Invitation, ShortToken, TokenScope};
 use potluck_proto::member::MemberTable;
-use potluck_proto::notification::NotificationTargets;
 use potluck_proto::text::node_name::NodeName;
 use potluck_proto::text::{bare, same_name};
 use zeroize::Zeroizing;
 
-use self::folders::FolderChoice;
-use self::lost_computer::FoundVault;
+use self::lost_computer::OpenedVault;
 pub(crate) use self::lost_computer::{ambiguous_computer_error, find_computer};
 pub(crate) use self::printed_paper::{PaperBlock, PrintedPaper};
 pub(crate) use self::prompter::{
@@ -56,11 +56,9 @@ pub(crate) use self::reachability::{
 pub(crate) use self::recovery_plan::as_of;
 use self::succession::Succession;
 pub(crate) use self::succession::parse_cluster_key;
-use super::governance::ClusterAdmin;
-use crate::system::agent_folder::AgentFolder;
-use crate::system::error::{SystemError, step};
-use crate::system::host::{HostContext, SetupEvent};
-use crate::system::join::{Admission, Join, JoinOptions, JoinOutcome, Locking, PassphraseUse};
+use crate::system::error::SystemError;
+use crate::system::host::HostContext;
+use crate::system::join::{Admission, Join, JoinOptions, JoinOutcome};
 
 /// The kind of setup to run.
 pub(crate) enum SetupMode {
@@ -164,6 +162,7 @@ impl SetupMode {
                 Ok(Self::AddComputer(Some(DeviceCode::Short(short))))
             }
             (_, Ok(Invitation::Short(short))) => Ok(Self::Invited(short)),
+            // This token admits only a node or only a vault, and a setup needs both.
             (_, Ok(Invitation::Single(_))) => Err(SystemError::Unparsable(Message::new(
                 "This invitation is of a kind that only a terminal takes. Ask your friend for one from the page.",
                 "this token admits only a node ('potluck node join') or only a vault ('potluck vault create'): for \
@@ -193,18 +192,18 @@ struct ClusterPreview {
 
 impl ClusterPreview {
     /// Fetches the preview from the node that has issued `token`, without using the token up.
-    async fn preview(host: HostContext<'_>, token: &ShortToken) -> Result<Self, SessionError> {
-        let shown = Box::pin(setup::preview(host.environment, token.clone()));
-        let shown = waiting(host.observer, "the inviter to answer", shown).await?;
+    async fn fetch(host: HostContext<'_>, token: &ShortToken) -> Result<Self, SessionError> {
+        let request = Box::pin(setup::preview(host.environment, token.clone()));
+        let reply = waiting(host.observer, "the inviter to answer", request).await?;
         let mut table = MemberTable::new(token.cluster);
-        table.merge(&shown.table.unwrap_or_default());
-        Ok(Self { table, zone: shown.zone, quota: shown.quota })
+        table.merge(&reply.table.unwrap_or_default());
+        Ok(Self { table, zone: reply.zone, quota: reply.quota })
     }
 
     /// Builds the preview from the local node, which has already joined.
-    fn of_node(about: &NodeInfo) -> Option<Self> {
-        let table = about.member_table()?;
-        let zone = table.record(&about.node.parse().ok()?)?.cert.zone().into();
+    fn of_node(node_info: &NodeInfo) -> Option<Self> {
+        let table = node_info.member_table()?;
+        let zone = table.record(&node_info.node.parse().ok()?)?.cert.zone().into();
         Some(Self { table, zone, quota: 0 })
     }
 
@@ -227,56 +226,106 @@ pub(crate) async fn set_up<'a, P: Prompter>(
 ) -> Result<SetupOutcome<'a>, P::Error> {
     let wizard = &Wizard { prompter, is_interactive: options.is_interactive };
     let began_ms = (host.environment.clock)();
-    let survey = |admission| Join::survey(host, admission, options.data.clone(), options.no_service);
-    // `Auto` becomes a question if the computer has neither a node nor a vault.
-    let mode = match mode {
-        SetupMode::Auto if matches!(survey(Admission::Known), Err(SystemError::NotInvited)) && !host.has_vault() => {
-            choose_mode(wizard, options)?
-        }
-        SetupMode::Ask => choose_mode(wizard, options)?,
-        mode => mode,
+    let mode = resolve_mode(host, wizard, options, mode)?;
+    let (admission, opened_vault) = enter_vault(host, wizard, options, mode).await?;
+    // The cluster key implies a node, except in a recovery, which adds its node only at the end.
+    let wants_node = match options.space {
+        Some(space) => space.0 > 0,
+        None => options.cluster_key.is_some() && opened_vault.is_none(),
     };
-
-    let (admission, found) = enter_vault(host, wizard, options, mode).await?;
-
-    // The cluster key implies a node, except in a recovery (`found`), which adds its node only at the end.
-    let wants_node = options.space.map_or(options.cluster_key.is_some() && found.is_none(), |space| space.0 > 0);
-    let join = match survey(admission.clone()) {
-        Ok(join) if join.may_have_node() || !wants_node => join,
-        // A node is wanted, but there is no invite: try to join as the replacement of the member's lost node. The
-        // survey also succeeds if such an attempt was interrupted, and has left an empty data directory.
-        surveyed @ (Ok(_) | Err(SystemError::NotInvited)) => {
-            match (Succession { host, wizard, options }).survey_recovered().await? {
-                Some(successor) => successor,
-                None => surveyed?,
-            }
-        }
-        Err(why) => return Err(why.into()),
-    };
+    let mut join = prepare_join(host, wizard, options, admission.clone(), wants_node).await?;
     prompter.prepare(&join.vault)?;
 
-    let mut answers = EarlyAnswers { cluster: None, name: None, found, began_ms };
-    // If an invited member already has a vault, offer to recover it instead of creating a second one.
-    let Admission::Invited(token) = &admission else { return finish(host, wizard, options, join, answers).await };
-    if !join.vault.is_set_up() && (options.is_interactive || options.space == Some(ByteSize(0))) {
-        answers.cluster = match join.about() {
-            Some(about) => ClusterPreview::of_node(about),
-            // An earlier run may already have used the token.
-            None if join.vault.needs_passphrase().map_err(SystemError::from)?.is_some() => None,
-            None => Some(ClusterPreview::preview(host, token).await.map_err(SystemError::from)?),
-        };
+    let mut answers = EarlyAnswers { cluster: None, name: None, opened_vault, began_ms };
+    if let Admission::Invited(token) = &admission {
+        answers.cluster = preview_cluster(&join, token, options).await?;
+        // If the invited member already has a vault, offer to recover it instead of creating a second one.
+        if wants_existing_vault(wizard, answers.cluster.as_ref())? {
+            let addresses = Vec::from_iter(token.addresses.iter().map(ToString::to_string)).join(",");
+            let inviter_address = addresses.parse::<NodeAddress>().ok();
+            answers.opened_vault =
+                Some(Box::pin(lost_computer::recover(host, wizard, options, inviter_address)).await?);
+            join = survey(host, options, admission)?;
+        }
     }
-    if options.is_interactive
-        && let Some(cluster) = &answers.cluster
-        && cluster.has_backups()
-        && wizard.confirm(YesNoQuestion::RecoverExistingVault { name: &cluster.zone })?
-    {
-        let addresses = Vec::from_iter(token.addresses.iter().map(ToString::to_string)).join(",");
-        let known_address = addresses.parse::<NodeAddress>().ok();
-        answers.found = Some(Box::pin(lost_computer::recover(host, wizard, options, known_address)).await?);
-        return finish(host, wizard, options, survey(admission)?, answers).await;
+    execution::execute(host, wizard, options, join, answers).await
+}
+
+/// Inspects the computer without changing it.
+fn survey<'a>(host: HostContext<'a>, options: &SetupOptions, admission: Admission) -> Result<Join<'a>, SystemError> {
+    Join::survey(host, admission, options.data.clone(), options.no_service)
+}
+
+/// Asks for the mode if `mode` is `Ask`, or if it is `Auto` and the computer has neither a node nor a vault.
+fn resolve_mode<P: Prompter>(
+    host: HostContext<'_>,
+    wizard: &Wizard<'_, P>,
+    options: &SetupOptions,
+    mode: SetupMode,
+) -> Result<SetupMode, P::Error> {
+    let has_no_cluster = || matches!(survey(host, options, Admission::Known), Err(SystemError::NotInvited));
+    match mode {
+        SetupMode::Auto if has_no_cluster() && !host.has_vault() => choose_mode(wizard, options),
+        SetupMode::Ask => choose_mode(wizard, options),
+        mode => Ok(mode),
     }
-    finish(host, wizard, options, join, answers).await
+}
+
+/// Surveys the computer. If `admission` does not allow a node but one is wanted, tries to join as the replacement of
+/// the member's lost node instead.
+async fn prepare_join<'a, P: Prompter>(
+    host: HostContext<'a>,
+    wizard: &Wizard<'_, P>,
+    options: &SetupOptions,
+    admission: Admission,
+    wants_node: bool,
+) -> Result<Join<'a>, P::Error> {
+    let surveyed = survey(host, options, admission);
+    let lacks_invite = match &surveyed {
+        // The survey also succeeds after an interrupted replacement, which has left an empty data directory.
+        Ok(join) => wants_node && !join.may_have_node(),
+        Err(error) => matches!(error, SystemError::NotInvited),
+    };
+    let succession = Succession { host, wizard, options };
+    if lacks_invite && let Some(join) = succession.prepare_join_after_recovery().await? {
+        return Ok(join);
+    }
+    Ok(surveyed?)
+}
+
+/// Returns what an invited person without a vault may see of the cluster. A non-interactive run needs that only if it
+/// creates no node, because it otherwise learns the same from its node.
+async fn preview_cluster(
+    join: &Join<'_>,
+    token: &ShortToken,
+    options: &SetupOptions,
+) -> Result<Option<ClusterPreview>, SystemError> {
+    let needs_preview = options.is_interactive || options.space == Some(ByteSize(0));
+    if join.vault.is_set_up() || !needs_preview {
+        return Ok(None);
+    }
+    if let Some(node_info) = join.about() {
+        return Ok(ClusterPreview::of_node(node_info));
+    }
+    // A key file means that an earlier run may already have used the token.
+    let has_key_file = join.vault.needs_passphrase()?.is_some();
+    if has_key_file {
+        return Ok(None);
+    }
+    Ok(Some(ClusterPreview::fetch(join.host(), token).await?))
+}
+
+/// Asks an invited member who already has a vault whether to recover that one.
+fn wants_existing_vault<P: Prompter>(
+    wizard: &Wizard<'_, P>,
+    cluster: Option<&ClusterPreview>,
+) -> Result<bool, P::Error> {
+    match cluster {
+        Some(cluster) if wizard.is_interactive && cluster.has_backups() => {
+            wizard.confirm(YesNoQuestion::RecoverExistingVault { name: &cluster.zone })
+        }
+        _ => Ok(false),
+    }
 }
 
 /// Runs the part of the setup that depends on `mode`. Returns how the node will be admitted, and the existing vault if
@@ -286,7 +335,7 @@ async fn enter_vault<P: Prompter>(
     wizard: &Wizard<'_, P>,
     options: &SetupOptions,
     mode: SetupMode,
-) -> Result<(Admission, Option<FoundVault>), P::Error> {
+) -> Result<(Admission, Option<OpenedVault>), P::Error> {
     let is_recovery_begun = lost_computer::recovery_marker(&host.chosen_vault()?).exists();
     let recover = || Box::pin(lost_computer::recover(host, wizard, options, None));
     Ok(match mode {
@@ -312,6 +361,7 @@ async fn enter_vault<P: Prompter>(
         SetupMode::RecoverLost => (Admission::Known, Some(recover().await?)),
     })
 }
+
 /// Asks which kind of setup to run. A recovery phrase in the options implies `AddComputer`.
 fn choose_mode<P: Prompter>(wizard: &Wizard<'_, P>, options: &SetupOptions) -> Result<SetupMode, P::Error> {
     if options.has_phrase {
@@ -336,173 +386,8 @@ struct EarlyAnswers {
     /// The member's name, if the user has typed one.
     name: Option<String>,
     /// The existing vault, if it was opened with its recovery phrase.
-    found: Option<FoundVault>,
+    opened_vault: Option<OpenedVault>,
     began_ms: u64,
-}
-
-/// Runs the steps that all modes share: the remaining questions, the node, the vault and the nightly backup.
-async fn finish<'a, P: Prompter>(
-    host: HostContext<'a>,
-    wizard: &Wizard<'_, P>,
-    options: &SetupOptions,
-    join: Join<'a>,
-    mut answers: EarlyAnswers,
-) -> Result<SetupOutcome<'a>, P::Error> {
-    let mut join_options = complete_options(wizard, options, &join, &mut answers)?;
-    let is_new = !join.vault.is_set_up();
-    let about = start_node(host, wizard, options, &join, &join_options)?;
-    if !options.is_interactive
-        && !join.vault.is_set_up()
-        && let Some(cluster) =
-            about.as_ref().and_then(ClusterPreview::of_node).or(answers.cluster).filter(ClusterPreview::has_backups)
-    {
-        host.listener.report(SetupEvent::SecondVault(&cluster.zone));
-    }
-    if join.has_older_vault() && !join_options.folders.is_empty() {
-        Box::pin(inherited_settings::copy_notification_targets(host, &join.vault, &join_options.passphrase)).await;
-    }
-
-    // Shows the recovery sheet and, to a founder, the cluster key. Once the user has saved the cluster key, it is
-    // removed from the node. Returns whether the recovery phrase is now safe outside this computer.
-    let hand_over = |secrets: crate::system::join::SetupSecrets| {
-        let is_safe = wizard.prompter.hand_over(&secrets.sheet, secrets.is_new)?;
-        if secrets.governs
-            && let Some(words) = wizard.prompter.deliver_cluster_key(&join.node)?
-            && options.lock != Some(false)
-            && let Err(why) = join.node.lock_key(&words)
-        {
-            host.listener.report(SetupEvent::ClusterKeyNotRemoved { data: join.node.data(), why });
-        }
-        Ok::<_, P::Error>(is_safe)
-    };
-    let is_unfinished =
-        Recovery::is_pending(&join.vault) || (answers.found.is_some() && Recovery::unfinished(&join.vault).is_some());
-    // Ask the agent to run the recovery before it starts. A later request would cause a second run and backup.
-    if is_unfinished {
-        AgentFolder::of(host.home).request_backup(&join.vault).map_err(SystemError::from)?;
-    }
-    let mut joined = Box::pin(join.run(about, &join_options, hand_over)).await?;
-
-    let restores_only = join_options.folders.is_empty();
-    UserChoices::change(&join.vault, |it| it.restores_only = restores_only)
-        .map_err(step("the choices are not saved"))?;
-    let began_ms = answers.began_ms;
-    // An agent that was already running may have finished the recovery before the setup got here.
-    let recovers =
-        is_unfinished || Recovery::read(&join.vault).ok().flatten().is_some_and(|it| it.ended_ms >= Some(began_ms));
-    if answers.found.is_some() {
-        joined.former_latest = None;
-    }
-    // If the lost computer had a node, replace it, but leave space for the files that are still to be restored.
-    if !join.may_have_node() && answers.found.as_ref().is_some_and(|found| found.has_reported_node) {
-        let pending_bytes =
-            Recovery::unfinished(&join.vault).map_or(0, |it| it.plan.total_bytes.saturating_sub(it.tally.bytes));
-        joined.about =
-            Box::pin(Succession { host, wizard, options }.create_successor(&join_options.passphrase, pending_bytes))
-                .await?;
-        join_options.space = joined.about.as_ref().and_then(|it| it.capacity).map_or(join_options.space, ByteSize);
-    }
-
-    if joined.about.is_some()
-        && let Some(warning) = potluck_sys::os::sleep_warning()
-    {
-        host.listener.report(SetupEvent::Sleeps(warning));
-    }
-    if (is_new || answers.found.is_some()) && joined.settings.notify.desktop && !test_notifications(wizard).await? {
-        host.listener.report(SetupEvent::NotificationUnseen);
-    }
-    let locked_out = answers.found.and_then(|found| found.locked_out);
-    Ok(SetupOutcome { join, join_options, joined, recovers, began_ms, locked_out })
-}
-
-/// Starts the node if one is wanted, and asks how remote nodes can reach it. Returns the node's state.
-fn start_node<P: Prompter>(
-    host: HostContext<'_>,
-    wizard: &Wizard<'_, P>,
-    options: &SetupOptions,
-    join: &Join<'_>,
-    join_options: &JoinOptions,
-) -> Result<Option<NodeInfo>, P::Error> {
-    let Some(about) = join.start_node(join_options)? else { return Ok(None) };
-    let about = reachability::offer_dht_to_joiner(wizard, join, about, options)?;
-    let about = reachability::ask_external_address(host, wizard, join, about, options)?;
-
-    // Let the node invite others, since an earlier run may have been interrupted right after its admission.
-    if let Some(words) = &options.cluster_key
-        && !about.is_founding_node()
-    {
-        ClusterAdmin::find(host)?.take_over(words)?;
-    }
-    Ok(Some(about))
-}
-/// Sends a test notification and asks whether it appeared, on systems that cannot confirm delivery themselves. Returns
-/// true if no test is needed or nobody can be asked.
-async fn test_notifications<P: Prompter>(wizard: &Wizard<'_, P>) -> Result<bool, P::Error> {
-    if !wizard.is_interactive || !potluck_notify::desktop_needs_confirmation() {
-        return Ok(true);
-    }
-    let desktop = NotificationTargets { desktop: true, ..NotificationTargets::default() };
-    let is_sent = potluck_notify::test(&desktop).await.iter().all(Result::is_ok);
-    Ok(is_sent && wizard.confirm(YesNoQuestion::SawNotification)?)
-}
-
-/// Asks for everything that the options leave open, and returns the complete options for the join.
-fn complete_options<P: Prompter>(
-    wizard: &Wizard<'_, P>,
-    options: &SetupOptions,
-    join: &Join<'_>,
-    answers: &mut EarlyAnswers,
-) -> Result<JoinOptions, P::Error> {
-    let mut disks: Vec<PathBuf> =
-        options.disks.iter().map(|disk| folders::resolve_disk(disk)).collect::<Result<_, _>>()?;
-    let is_nameless = join.founds() || answers.cluster.as_ref().is_some_and(|cluster| cluster.zone.is_empty());
-    let is_named = options.settings.iter().any(|(flag, _)| *flag == Setting::Name);
-    let given = options.folders.as_ref().map(|named| named.iter().map(|path| folders::resolve_folder(path)).collect());
-    let given = given.transpose()?.or_else(|| answers.found.as_mut()?.folders.take());
-    let FolderChoice { name, mut folders, skipped } =
-        folders::choose(wizard, is_nameless && !is_named, given, join.current_folders()?)?;
-    answers.name = name;
-    if folders.is_empty() && options.folders.is_none() {
-        folders::refuse_to_end_custom_backup(&join.vault)?;
-    }
-    let excluded_paths = [&options.secret_files[..], &skipped].concat();
-    if !folders::is_covered_by_manual_profile(&join.vault, &folders, &excluded_paths)? {
-        folders = folders::with_link_targets(join.host(), wizard, folders)?;
-        folders::report_default_exclusions(join.host(), &join.vault, &folders)?;
-    }
-
-    let awaits_friend = space::resolve_shared_disk(wizard, join, &folders, &mut disks)?;
-    let space = match options.space {
-        Some(ByteSize(0)) if join.founds() => return Err(SystemError::FounderGivesNothing.into()),
-        Some(ByteSize(1..)) if !join.may_have_node() => return Err(SystemError::SpaceWithoutInvitation.into()),
-        Some(space) => space::accept_given(join, &disks, space)?,
-        None if !join.may_have_node() => ByteSize(0),
-        None => space::choose(wizard, join, (&disks, &folders, &skipped), answers)?,
-    };
-    space::confirm_change(wizard, join, space)?;
-
-    let locking = locking(wizard, options, join)?;
-    let passphrase = match (join.passphrase_use(&folders, locking)?, &answers.found) {
-        (_, Some(found)) => found.passphrase.clone(),
-        (PassphraseUse::Nothing, _) => None,
-        (need, _) => wizard.prompter.passphrase(need, &join.vault, wizard.is_interactive && locking == Locking::No)?,
-    };
-    let mut settings = options.settings.clone();
-    settings.extend(answers.name.clone().map(|name| (Setting::Zone, name)));
-    settings.extend(reachability::ask_port_mapping(wizard, join, options)?);
-    settings.extend(reachability::ask_founder_about_dht(wizard, join, options)?);
-    Ok(JoinOptions {
-        space,
-        disks,
-        moves_shards: options.moves_shards,
-        settings,
-        folders,
-        time: options.time,
-        passphrase,
-        locking,
-        excluded_paths,
-        awaits_friend,
-    })
 }
 
 /// Validates a member's name, which the other members will see.
@@ -512,22 +397,4 @@ pub(crate) fn parse_member_name(typed: &str) -> Result<String, SystemError> {
         Ok(name) => Ok(name.as_str().into()),
         Err(why) => reject(why),
     }
-}
-
-/// Decides whether to lock the vault. Also obtains the recovery phrase if this run needs it and will not display it.
-fn locking<P: Prompter>(wizard: &Wizard<'_, P>, options: &SetupOptions, join: &Join<'_>) -> Result<Locking, P::Error> {
-    let shows_words = join.shows_sheet()? && (wizard.is_interactive || options.writes_sheet);
-    let locks = options.lock == Some(true);
-    let is_needed = locks && !shows_words && !join.vault.is_locked_without_passphrase().map_err(SystemError::from)?;
-    if join.host().words.get().is_none()
-        && (is_needed || options.has_phrase || (wizard.is_interactive && join.needs_phrase_for_new_node()?))
-    {
-        let words = wizard.prompter.words(is_needed)?;
-        join.host().words.get_or_init(|| words);
-    }
-    Ok(match options.lock {
-        Some(true) => Locking::Yes,
-        None if shows_words && !join.has_older_vault() => Locking::IfNew,
-        _ => Locking::No,
-    })
 }

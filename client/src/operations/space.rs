@@ -1,7 +1,6 @@
 //! Validates and changes the amount of disk space that the local node offers to the cluster.
 //!
-//! A `Join` describes this computer's current setup. Its `about` is the existing node's state, in which `members` is
-//! `None` unless the node is running.
+//! An *offer* is that amount. The parameter `join` describes this computer's current setup, including its node.
 
 use std::path::PathBuf;
 
@@ -28,9 +27,9 @@ pub(crate) fn check_minimum(join: &Join<'_>, space: ByteSize) -> Result<ByteSize
 /// Returns the largest possible offer in bytes, counting the additional `disks`: the free space plus what the node
 /// already stores. The result is never less than the current capacity.
 pub(crate) fn limit(join: &Join<'_>, disks: &[PathBuf]) -> Result<u64, SystemError> {
-    let present = join.current_capacity().unwrap_or(0);
+    let capacity = join.current_capacity().unwrap_or(0);
     // If the node does not report its usage, assume that it is full.
-    Ok(join.free_space(disks)?.saturating_add(join.held_bytes.unwrap_or(present)).max(present))
+    Ok(join.free_space(disks)?.saturating_add(join.held_bytes.unwrap_or(capacity)).max(capacity))
 }
 
 /// Rejects an offer that this computer cannot make. `max_offer` is the result of `limit`.
@@ -59,17 +58,25 @@ pub(crate) struct SpaceChange<'a> {
 impl SpaceChange<'_> {
     /// Returns the consequences for the cluster, or `None` if the node does not answer.
     pub(crate) fn preview(&self) -> Option<ChangePreview> {
-        self.join.about()?.members?;
-        self.join.node.preview_capacity(self.space.0)
+        if is_node_running(self.join) { self.join.node.preview_capacity(self.space.0) } else { None }
     }
 
     /// Applies the new capacity. A running node is restarted only if it cannot be resized live.
     pub(crate) fn apply(&self) -> Result<(), SystemError> {
         let Self { join, space } = *self;
-        let is_running = join.about().is_some_and(|about| about.members.is_some());
-        if is_running && join.node.resize(space.0)? {
-            return Ok(());
+        if is_node_running(join) {
+            let is_applied_live = join.node.resize(space.0)?;
+            if is_applied_live {
+                return Ok(());
+            }
         }
-        join.start_node(&JoinOptions { space, ..JoinOptions::default() }).map(drop)
+        // This saves the capacity, and starts or restarts the node.
+        join.start_node(&JoinOptions { space, ..JoinOptions::default() })?;
+        Ok(())
     }
+}
+
+fn is_node_running(join: &Join<'_>) -> bool {
+    // Only a running node reports the cluster's members.
+    join.about().is_some_and(|node_info| node_info.members.is_some())
 }

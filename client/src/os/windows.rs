@@ -1,4 +1,4 @@
-//! The implementation of `os` for Windows. The counterparts in `unix.rs` document each function.
+//! The implementation of `os` for Windows: the terminal, child processes and files. `unix.rs` has the same items.
 
 pub(crate) mod calls;
 
@@ -15,6 +15,7 @@ use windows_sys::Win32::System::Threading::{BELOW_NORMAL_PRIORITY_CLASS, CREATE_
 
 pub(crate) use self::calls::{columns, shows_colour, try_lock_readable};
 
+/// Whether the system may have systemd timers, with which old releases scheduled their backups.
 pub(crate) const HAS_TIMERS: bool = false;
 pub(crate) const HOME_VARIABLE: &str = "USERPROFILE";
 
@@ -26,6 +27,7 @@ pub(crate) const CACHES: [&str; 6] =
 /// The stack size in bytes. Windows gives the main thread much less than Linux does.
 const STACK_SIZE: usize = 16 << 20;
 
+/// Runs the program's `main` function, after rejecting arguments that Windows has split wrongly.
 pub(crate) fn enter(main: fn() -> ExitCode) -> ExitCode {
     if std::env::args_os().any(|argument| has_swallowed_its_quote(&argument.to_string_lossy())) {
         eprintln!(r#"potluck: Windows misreads \" at a path's end. Nothing was done: drop that backslash"#);
@@ -51,13 +53,14 @@ pub(crate) fn has_terminal() -> bool {
     io::stderr().is_terminal()
 }
 
+/// Returns a file that writes to a standard stream without buffering.
 pub(crate) fn unbuffered(stream: impl AsHandle) -> io::Result<File> {
     Ok(stream.as_handle().try_clone_to_owned()?.into())
 }
 
-/// Always true: no check of the caller is needed, because only administrators can see the login code in the arguments
-/// of another user's browser.
-pub(crate) fn is_own_user(_: SocketAddr, _: u16) -> bool {
+/// Returns whether a connection to the web UI comes from the user who runs it. On Unix, other users can read the web
+/// UI's login URL from the browser's command line. On Windows only administrators can, so no check is needed.
+pub(crate) fn is_own_user(_peer: SocketAddr, _local_port: u16) -> bool {
     true
 }
 
@@ -70,6 +73,7 @@ pub(crate) fn is_root() -> bool {
     false
 }
 
+/// Returns whether the program was started from Explorer, and not from a terminal.
 pub(crate) fn is_double_clicked() -> bool {
     std::env::args_os().len() == 1 && calls::has_own_console()
 }
@@ -78,13 +82,14 @@ pub(crate) fn may_write(folder: &Path) -> bool {
     tempfile::tempfile_in(folder).is_ok()
 }
 
+/// Returns `None`, because only macOS requires a permission before a program may read the user's folders.
 pub(crate) fn lacks_disk_access() -> Option<String> {
     None
 }
 
-/// Returns the system folder that the environment `variable` names, or else `usual` on drive C.
-pub(crate) fn folder(variable: &str, usual: &str) -> PathBuf {
-    std::env::var_os(variable).map_or_else(|| Path::new(r"C:\").join(usual), PathBuf::from)
+/// Returns the system folder that the environment `variable` names, or else `default` on drive C.
+pub(crate) fn folder(variable: &str, default: &str) -> PathBuf {
+    std::env::var_os(variable).map_or_else(|| Path::new(r"C:\").join(default), PathBuf::from)
 }
 
 /// Returns a command for a program in System32. A path search would begin beside this program, among the downloads.
@@ -92,6 +97,7 @@ pub(crate) fn system_program(name: &str) -> Command {
     Command::new(folder("SystemRoot", "Windows").join("System32").join(name))
 }
 
+/// Returns a command that runs `line` in the system's shell.
 pub(crate) fn shell(line: &str) -> Command {
     let mut shell = system_program("cmd.exe");
     shell.raw_arg(format!("/D /S /C \"{line}\""));
@@ -101,14 +107,16 @@ pub(crate) fn shell(line: &str) -> Command {
 /// Quotes `words` as a command line. They must contain no quotes, which no path does.
 pub(crate) fn quoted(words: &[&Path]) -> String {
     // Double any trailing backslashes, which would otherwise escape the closing quote.
-    let one = |word: String| format!("\"{word}{}\"", &word[word.trim_end_matches('\\').len()..]);
-    Vec::from_iter(words.iter().map(|word| one(word.display().to_string()))).join(" ")
+    let quote = |word: String| format!("\"{word}{}\"", &word[word.trim_end_matches('\\').len()..]);
+    Vec::from_iter(words.iter().map(|word| quote(word.display().to_string()))).join(" ")
 }
 
+/// Opens a URL in the user's browser, and returns whether that has worked.
 pub(crate) fn browse(address: &str) -> bool {
     calls::open(address).is_ok()
 }
 
+/// Makes `command` run in the background, without a window, and without keeping the working directory in use.
 pub(crate) fn detach(command: &mut Command) -> &mut Command {
     command.current_dir(folder("SystemRoot", "Windows")).creation_flags(CREATE_NO_WINDOW)
 }
@@ -153,13 +161,17 @@ impl Group {
     }
 }
 
+/// Returns a file's volume and file number, which change when the file is replaced.
 pub(crate) fn identity(path: &Path) -> Option<(u64, u64)> {
     calls::file_number(&File::open(path).ok()?).ok()
 }
 
+/// Returns whether `path` still names the open `file`, judging by the times of creation and modification.
 pub(crate) fn is_same_file(file: &File, path: &Path) -> bool {
-    let marks = |about: io::Result<fs::Metadata>| about.and_then(|it| Ok((it.created()?, it.modified()?))).ok();
-    marks(file.metadata()) == marks(path.metadata())
+    let times = |metadata: io::Result<fs::Metadata>| {
+        metadata.and_then(|metadata| Ok((metadata.created()?, metadata.modified()?))).ok()
+    };
+    times(file.metadata()) == times(path.metadata())
 }
 
 /// Creating a symlink needs a privilege, so this writes a file that contains the path.
@@ -171,6 +183,7 @@ pub(crate) fn read_folder_link(name: &Path) -> Option<PathBuf> {
     fs::read_to_string(name).ok().map(PathBuf::from)
 }
 
+/// Returns the letters of the drives that exist.
 pub(crate) fn roots() -> Vec<String> {
     ('A'..='Z').filter(|letter| Path::new(&format!(r"{letter}:\")).is_dir()).map(String::from).collect()
 }

@@ -2,8 +2,9 @@
 //!
 //! The agent runs under the session's service manager if possible, and otherwise as a background process.
 //!
-//! A *home* is the folder that holds a user's vaults, and has one agent. The setting `thin` says whether the agent
-//! applies retention, which deletes old backups.
+//! A *home* is the folder that holds a user's vaults, and has one agent. *Retention* deletes old backups; the setting
+//! `thin` switches it on. The agent re-executes itself after an upgrade and to free memory, so for a moment it may be
+//! neither running nor absent. `step` adds to an error what has failed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,7 +14,7 @@ use potluck_engine::health::NotificationState;
 use potluck_engine::local::choices::UserChoices;
 use potluck_engine::local::home::{Home, VaultFolder};
 use potluck_engine::message::Message;
-use potluck_engine::nightly::{AgentFile, AgentJournal, AgentSettings, Profile, unattended_key_folder};
+use potluck_engine::nightly::{AgentFile, AgentJournal, AgentSettings, Profile, unattended};
 use potluck_net::dht::BOOTSTRAP_VARIABLE;
 use potluck_sys::os::Termination;
 
@@ -37,7 +38,8 @@ pub(crate) fn executable_path(program: &Path) -> PathBuf {
 
 /// Returns the command-line options for a child process that works on `vault` for the agent.
 pub(crate) fn child_options(vault: &VaultFolder) -> [PathBuf; 4] {
-    ["--json".into(), "--home".into(), vault.path().with_file_name(""), format!("--vault={}", vault.name()).into()]
+    let home = vault.path().with_file_name("");
+    ["--json".into(), "--home".into(), home, format!("--vault={}", vault.name()).into()]
 }
 
 /// Returns the agent's settings for `vault`, or the defaults if it has none yet.
@@ -49,8 +51,10 @@ pub(crate) fn settings(vault: &VaultFolder) -> Result<AgentSettings, SystemError
 pub(crate) fn save_settings(vault: &VaultFolder, settings: &AgentSettings, now_ms: u64) -> Result<(), SystemError> {
     const FAILED: &str = "the agent's settings are not saved";
     let mut journal = AgentJournal::read(vault);
-    if journal.set_up_ms == 0 {
-        journal.set_up_ms = now_ms;
+    // The schedule counts from the time at which settings were first saved.
+    let is_first_save = journal.since_ms == 0;
+    if is_first_save {
+        journal.since_ms = now_ms;
         journal.write(vault).map_err(step(FAILED))?;
     }
     // If retention is switched off here, other computers must not apply it to this computer's backups either.
@@ -58,21 +62,23 @@ pub(crate) fn save_settings(vault: &VaultFolder, settings: &AgentSettings, now_m
         UserChoices::change(vault, |choices| choices.keeps_all = !settings.thin).map_err(step(FAILED))?;
     }
     settings.write(vault).map_err(step(FAILED))?;
-    let mut told = NotificationState::read(vault);
-    told.set_targets(settings.notify.clone());
-    told.write(vault).map_err(step(FAILED))
+    // The health check reads the notification targets from its own state file.
+    let mut notification_state = NotificationState::read(vault);
+    notification_state.set_targets(settings.notify.clone());
+    notification_state.write(vault).map_err(step(FAILED))
 }
 
 /// Moves the nightly backup from the `old` vault to the `new` one.
 pub(crate) fn move_to_vault(old: &VaultFolder, new: &VaultFolder, now_ms: u64) -> Result<(), SystemError> {
     const FAILED: &str = "the agent still backs up into the old vault";
-    let Some(mut settings) = AgentSettings::read(old).map_err(step(FAILED))?.filter(|it| it.enabled) else {
+    let Some(mut settings) = AgentSettings::read(old).map_err(step(FAILED))?.filter(|settings| settings.enabled) else {
         return Ok(());
     };
     if !new.nightly_profile().exists() {
         let mut profile = Profile::nightly(old).map_err(step(FAILED))?;
         profile.path = new.nightly_profile();
-        profile.use_device(&unattended_key_folder(new)?).and_then(|()| profile.save()).map_err(step(FAILED))?;
+        let nightly_device = unattended(new)?;
+        profile.use_device(&nightly_device).and_then(|()| profile.save()).map_err(step(FAILED))?;
         save_settings(new, &settings, now_ms)?;
     }
     settings.enabled = false;
@@ -110,41 +116,54 @@ impl LocalAgent {
     /// Starts the agent unless it is running, and waits for it. Also returns the error, if starting it as a service
     /// failed.
     pub(crate) fn start(&self, program: &Path) -> Result<(RunningAgent, Option<SystemError>), SystemError> {
-        // Yields `Some(Some(_))` if an agent runs, `Some(None)` if none does, and `None` while one is re-executing
-        // itself.
-        let settled = || self.folder.running().map(Some).or_else(|| self.folder.is_absent().then_some(None));
-        if let Some(running) = poll_until(AGENT_TIMEOUT, settled).flatten() {
+        if let Some(running) = self.find_running() {
             return Ok((running, None));
         }
-        let service_result = self.login.start();
-        if !matches!(service_result, Some(Ok(()))) {
-            let log = self.folder.open(LOG)?;
-            let mut agent = Command::new(program);
-            log.set_len(0)?;
-            // Remove Potluck's variables, which a service would not inherit either. Above all, the agent must not keep
-            // a passphrase.
-            for (name, _) in std::env::vars_os() {
-                if name.to_string_lossy().starts_with("POTLUCK_") && name != BOOTSTRAP_VARIABLE {
-                    agent.env_remove(name);
-                }
+        let service_error = match self.login.start() {
+            Some(Ok(())) => None,
+            // There is no service, or it has failed.
+            service_result => {
+                self.spawn_in_background(program)?;
+                service_result.and_then(Result::err)
             }
-            crate::os::detach(&mut agent).args(["agent", "--home"]).arg(&self.home);
-            agent
-                .stdin(Stdio::null())
-                .stdout(Stdio::null())
-                .stderr(log)
-                .spawn()
-                .map_err(step("cannot start the agent"))?;
-        }
-        let running = poll_until(AGENT_TIMEOUT, || self.folder.running()).ok_or_else(|| {
-            let log =
-                fs::read_to_string(self.folder.path(LOG)).ok().and_then(|log| log.lines().last().map(String::from));
-            SystemError::Process(format!(
-                "the agent does not start: {}",
-                log.as_deref().unwrap_or("'potluck agent' says why")
-            ))
+        };
+        let running = poll_until(AGENT_TIMEOUT, || self.folder.running()).ok_or_else(|| self.startup_error())?;
+        Ok((running, service_error))
+    }
+
+    /// Returns the running agent, if there is one. Waits for an agent that is re-executing itself.
+    fn find_running(&self) -> Option<RunningAgent> {
+        let mut running = None;
+        poll_until(AGENT_TIMEOUT, || {
+            running = self.folder.running();
+            (running.is_some() || self.folder.is_absent()).then_some(())
         })?;
-        Ok((running, service_result.and_then(Result::err)))
+        running
+    }
+
+    /// Starts the agent as a detached process, with a fresh log file.
+    fn spawn_in_background(&self, program: &Path) -> Result<(), SystemError> {
+        let log = self.folder.open(LOG)?;
+        log.set_len(0)?;
+        let mut agent = Command::new(program);
+        // Remove Potluck's variables, which a service would not inherit either. Above all, the agent must not keep a
+        // passphrase.
+        for (name, _) in std::env::vars_os() {
+            if name.to_string_lossy().starts_with("POTLUCK_") && name != BOOTSTRAP_VARIABLE {
+                agent.env_remove(name);
+            }
+        }
+        crate::os::detach(&mut agent).args(["agent", "--home"]).arg(&self.home);
+        agent.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+        agent.spawn().map_err(step("cannot start the agent"))?;
+        Ok(())
+    }
+
+    /// Returns the error for an agent that has not come up, with the last line of its log.
+    fn startup_error(&self) -> SystemError {
+        let log = fs::read_to_string(self.folder.path(LOG)).unwrap_or_default();
+        let cause = log.lines().last().unwrap_or("'potluck agent' says why");
+        SystemError::Process(format!("the agent does not start: {cause}"))
     }
 
     /// Asks the agent to stop, and waits until it has.
@@ -181,7 +200,8 @@ impl LocalAgent {
         }
         let home = Home::at(self.home.clone());
         let needs_agent = |vault| {
-            AgentSettings::read(&vault).map_or(true, |settings| settings.is_some_and(|it| it.enabled))
+            // Unreadable settings may still enable backups.
+            AgentSettings::read(&vault).map_or(true, |settings| settings.is_some_and(|settings| settings.enabled))
                 || has_gateway(&vault)
         };
         if home.vaults()?.iter().flat_map(|name| home.vault(name)).any(needs_agent) {

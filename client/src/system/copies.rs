@@ -1,8 +1,7 @@
 //! The agent's side of *copies*, which are complete replicas of a vault in a local folder, usually on an external disk.
 //!
 //! This module registers a copy, finds the copies that are due for an update, and describes their status. The
-//! *originals* are the backed-up files and this computer's keys. Variables named `kept` hold a registered copy's
-//! status.
+//! *originals* are the backed-up files and this computer's keys.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -55,11 +54,17 @@ pub(crate) fn is_beside_originals(vault: &VaultFolder, path: &Path) -> bool {
 pub(crate) fn disks(vault: Option<&VaultFolder>) -> Vec<OfferedDisk> {
     let mounted = MountedDisks::now();
     let originals = vault.map(originals).unwrap_or_default();
-    let offered = |point: PathBuf| {
-        let space = potluck_sys::os::disk_space(&point).ok()?;
-        let name = human::path(point.file_name().map_or(&point, Path::new));
-        let has_originals = mounted.shares_drive(&point, &originals);
-        Some(OfferedDisk { path: point.to_str()?.into(), name, free: space.free, total: space.total, has_originals })
+    let offered = |mount_point: PathBuf| {
+        let space = potluck_sys::os::disk_space(&mount_point).ok()?;
+        let name = human::path(mount_point.file_name().map_or(&mount_point, Path::new));
+        let has_originals = mounted.shares_drive(&mount_point, &originals);
+        Some(OfferedDisk {
+            path: mount_point.to_str()?.into(),
+            name,
+            free: space.free,
+            total: space.total,
+            has_originals,
+        })
     };
     mounted.storage_mounts().into_iter().filter_map(offered).collect()
 }
@@ -67,7 +72,8 @@ pub(crate) fn disks(vault: Option<&VaultFolder>) -> Vec<OfferedDisk> {
 /// Resolves the symlinks in `path`, so that each copy has one name. Its last components need not exist.
 pub(crate) fn real_path(path: &Path) -> std::io::Result<PathBuf> {
     let path = std::path::absolute(expanded(path.into()))?;
-    let real = path.ancestors().find_map(|above| Some(canonical(above).ok()?.join(path.strip_prefix(above).ok()?)));
+    let real =
+        path.ancestors().find_map(|ancestor| Some(canonical(ancestor).ok()?.join(path.strip_prefix(ancestor).ok()?)));
     Ok(real.unwrap_or(path).components().collect())
 }
 
@@ -80,33 +86,42 @@ pub(crate) fn choose(
     let name = human::path(path);
     path.to_str().ok_or_else(|| std::io::Error::other(format!("the name {name} is not UTF-8")))?;
     let copy = match CopyFolder::open_for(path, id) {
-        Err(why @ CopyError::Absent(_))
-            if RegisteredCopies::of(vault).all.get(path).is_some_and(|kept| !kept.has_disk_in_place()) =>
-        {
-            let text = format!(
+        Err(why @ CopyError::Absent(_)) if is_registered_but_unplugged(vault, path) => {
+            let details = format!(
                 "{why} To begin a new copy there, first run 'potluck copy --forget {}'",
                 human::shell_word(path)
             );
-            return Err(step_with(Message::new("To begin a new copy there, first stop the earlier one.", text))(why));
+            let message = Message::new("To begin a new copy there, first stop the earlier one.", details);
+            return Err(error_with_cause(message, why));
         }
         Err(CopyError::Absent(_)) if !path.parent().is_some_and(Path::is_dir) => {
-            let text = format!("the folder above {name} is not there: is its disk plugged in?");
-            return Err(step(&text)(std::io::Error::new(std::io::ErrorKind::NotFound, text.clone())));
+            let problem = format!("the folder above {name} is not there: is its disk plugged in?");
+            let not_found = Err(std::io::Error::new(std::io::ErrorKind::NotFound, problem.clone()));
+            return not_found.map_err(step(problem));
         }
         _ => CopyFolder::open_or_create(path, id)
-            .map_err(|why| step_with(Message::details_only(why.to_string()))(why))?,
+            .map_err(|why| error_with_cause(Message::details_only(why.to_string()), why))?,
     };
     RegisteredCopies::register(vault, path, now_ms).map_err(step("the copy cannot be noted"))?;
     Ok(copy)
 }
 
-/// Returns whether a copy's disk is mounted and responds. The disk with the id `unless` does not count.
-fn is_available(path: &Path, unless: Option<u64>) -> bool {
-    let is_absent = move |path: &Path| {
-        (unless.is_some() && CopyFolder::disk_id(path) == unless)
-            || matches!(CopyFolder::open(path), Err(CopyError::Absent(_)))
+/// Returns whether `path` is a registered copy whose disk is not mounted there now.
+fn is_registered_but_unplugged(vault: &VaultFolder, path: &Path) -> bool {
+    RegisteredCopies::of(vault).all.get(path).is_some_and(|status| !status.has_disk_in_place())
+}
+
+fn error_with_cause(message: Message, cause: CopyError) -> SystemError {
+    step_with(message)(cause)
+}
+
+/// Returns whether a copy's disk is mounted and responds. The disk with the id `ignored_disk` does not count.
+fn is_available(path: &Path, ignored_disk: Option<u64>) -> bool {
+    let is_present = move |path: &Path| {
+        let is_ignored = ignored_disk.is_some() && CopyFolder::disk_id(path) == ignored_disk;
+        !is_ignored && !matches!(CopyFolder::open(path), Err(CopyError::Absent(_)))
     };
-    access_with_timeout(path, DISK_TIMEOUT, is_absent) == Some(false)
+    access_with_timeout(path, DISK_TIMEOUT, is_present).unwrap_or(false)
 }
 
 /// Returns the copies that are due for an update, and whose disks are available. This blocks.
@@ -114,49 +129,59 @@ pub(crate) fn due(vault: &VaultFolder, now_ms: u64) -> Vec<PathBuf> {
     if let Err(error) = RegisteredCopies::follow_disks(vault) {
         tracing::debug!(%error, "cannot note that a copy's disk is mounted elsewhere");
     }
-    let mut all = RegisteredCopies::of(vault).all;
-    let backup_ms = if all.is_empty() { None } else { AgentJournal::read(vault).succeeded_ms };
-    all.retain(|path, kept| {
-        if kept.is_due(backup_ms, now_ms) {
+    let mut copies = RegisteredCopies::of(vault).all;
+    let backup_ms = if copies.is_empty() { None } else { AgentJournal::read(vault).succeeded_ms };
+    copies.retain(|path, status| {
+        if status.is_due(backup_ms, now_ms) {
             return is_available(path, None);
         }
         // Several disks may be rotated through one mount point, and another one may be there now.
-        let is_other_disk_due = kept.other_disks.iter().any(|other| other.is_due(backup_ms, now_ms));
-        is_other_disk_due && kept.failure.is_none() && is_available(path, kept.disk)
+        let is_other_disk_due = status.other_disks.iter().any(|disk| disk.is_due(backup_ms, now_ms));
+        is_other_disk_due && status.failure.is_none() && is_available(path, status.disk)
     });
-    all.into_keys().collect()
+    copies.into_keys().collect()
 }
 
-/// Describes a copy's status. `backup_ms` is the time of the last backup. The cause of a failure is included only if
-/// `shows_cause` is set.
-fn text(kept: &CopyStatus, backup_ms: Option<u64>, now_ms: u64, shows_cause: bool) -> String {
+/// Whether a status includes the technical cause of a failure.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Detail {
+    WithCause,
+    Plain,
+}
+
+/// Describes a copy's status. `backup_ms` is the time of the last backup.
+fn describe_status(status: &CopyStatus, backup_ms: Option<u64>, now_ms: u64, detail: Detail) -> String {
     let age = |ms: u64| match now_ms.saturating_sub(ms) {
         ..60_000 => "updated just now".into(),
         age => format!("updated {} ago", human::span(Duration::from_millis(age))),
     };
-    let advice = match &kept.failure {
-        Some(why) if shows_cause => format!(". The last try failed: {why}"),
+    let advice = match &status.failure {
+        Some(why) if detail == Detail::WithCause => format!(". The last try failed: {why}"),
         Some(_) => ". The last try failed".into(),
-        None if kept.is_old(now_ms) => ". Time to plug its disk in".into(),
-        None if kept.lost_stripe_count > 0 => {
-            format!(". It lacks {}", human::count(kept.lost_stripe_count, "lost block"))
+        None if status.is_old(now_ms) => ". Time to plug its disk in".into(),
+        None if status.lost_stripe_count > 0 => {
+            format!(". It lacks {}", human::count(status.lost_stripe_count, "lost block"))
         }
-        None if kept.damaged_ms.is_some_and(|ms| now_ms.abs_diff(ms) < CopyStatus::OLD_MS) => {
+        None if status.damaged_ms.is_some_and(|ms| now_ms.abs_diff(ms) < CopyStatus::OLD_MS) => {
             ". Damaged blocks had to be replaced: its disk may be failing".into()
         }
-        None if kept.updated_ms.is_some_and(|ms| Some(ms) < backup_ms) => ". It lacks the last backup".into(),
+        None if status.updated_ms.is_some_and(|ms| Some(ms) < backup_ms) => ". It lacks the last backup".into(),
         None => String::new(),
     };
-    let others =
-        kept.other_disks.iter().map(|other| format!(". Another disk: {}", text(other, backup_ms, now_ms, shows_cause)));
-    kept.updated_ms.map_or("not complete yet".into(), age) + &advice + &String::from_iter(others)
+    let mut text = status.updated_ms.map_or("not complete yet".into(), age) + &advice;
+    for other_disk in &status.other_disks {
+        text += ". Another disk: ";
+        text += &describe_status(other_disk, backup_ms, now_ms, detail);
+    }
+    text
 }
 
 /// Returns one line of status for each copy. `backup_ms` is the time of the last backup, which may have been manual.
 pub(crate) fn lines(vault: &VaultFolder, backup_ms: Option<u64>, now_ms: u64) -> Vec<String> {
     let backup_ms = backup_ms.max(AgentJournal::read(vault).succeeded_ms);
-    let line = |(path, kept): (&PathBuf, _)| {
-        format!("{}: {}", human::path(path), human::name(text(kept, backup_ms, now_ms, true).as_bytes()))
+    let line = |(path, status): (&PathBuf, _)| {
+        let text = describe_status(status, backup_ms, now_ms, Detail::WithCause);
+        format!("{}: {}", human::path(path), human::name(text.as_bytes()))
     };
     RegisteredCopies::of(vault).all.iter().map(line).collect()
 }
@@ -164,12 +189,12 @@ pub(crate) fn lines(vault: &VaultFolder, backup_ms: Option<u64>, now_ms: u64) ->
 /// Returns the status of each copy for `--json` and the web UI.
 pub(crate) fn objects(vault: &VaultFolder, now_ms: u64) -> Value {
     let backup_ms = AgentJournal::read(vault).succeeded_ms;
-    let object = |(path, kept): (&PathBuf, &CopyStatus)| {
+    let object = |(path, status): (&PathBuf, &CopyStatus)| {
         json!({
-            "folder": path, "updated_ms": kept.updated_ms, "failure": kept.failure, "old": kept.is_old(now_ms),
-            "lost": kept.lost_stripe_count,
-            "text": text(kept, backup_ms, now_ms, true),
-            "plain": text(kept, backup_ms, now_ms, false),
+            "folder": path, "updated_ms": status.updated_ms, "failure": status.failure, "old": status.is_old(now_ms),
+            "lost": status.lost_stripe_count,
+            "text": describe_status(status, backup_ms, now_ms, Detail::WithCause),
+            "plain": describe_status(status, backup_ms, now_ms, Detail::Plain),
         })
     };
     RegisteredCopies::of(vault).all.iter().map(object).collect()

@@ -4,6 +4,8 @@
 //! has a key without one, which can add and read but not delete. A *locked* computer, from which the recovery phrase
 //! was removed, uses its own key instead if that has no passphrase. A `ProfileRecord` holds the results of a profile's
 //! runs, in the folder of the device that makes them.
+//!
+//! The `SelectionLog` records changes of the backed-up folders, from which the agent learns that a backup is due.
 
 use std::fs;
 use std::path::PathBuf;
@@ -33,17 +35,22 @@ pub(crate) struct NightlyBackup {
     pub(crate) revocations: RevocationQueue,
 }
 
-/// Makes `profile` back up `folders`, and exclude Potluck's caches and the paths in `secrets`.
+/// Makes `profile` back up `folders`, and exclude the user's caches and the paths in `secrets`.
+///
+/// A selected folder is backed up even if it is inside a cache: selecting `~/.cache/mail` ends the exclusion of
+/// `~/.cache`. The secrets are always passed on to be excluded.
 fn set_folders(profile: &mut Profile, folders: &[PathBuf], secrets: &[PathBuf]) -> Result<(), ProfileError> {
     profile.set_paths("paths", folders)?;
-    // A folder that the member has selected is backed up, even if it is inside a cache.
-    let holds_folder = |path: &PathBuf| folders.iter().any(|kept| kept.starts_with(path));
-    let mut unwanted = [&crate::os::caches(), secrets].concat();
-    let mut excluded = profile.paths("exclude-path")?;
-    excluded.retain(|path| !(unwanted.contains(path) && holds_folder(path)));
-    profile.set_paths("exclude-path", &excluded)?;
-    unwanted.retain(|path| secrets.contains(path) || !holds_folder(path));
-    profile.exclude(&unwanted, folders)
+    let contains_selected_folder = |path: &PathBuf| folders.iter().any(|folder| folder.starts_with(path));
+    let mut default_exclusions = [&crate::os::caches(), secrets].concat();
+
+    let is_obsolete = |path: &PathBuf| default_exclusions.contains(path) && contains_selected_folder(path);
+    let mut saved_exclusions = profile.paths("exclude-path")?;
+    saved_exclusions.retain(|path| !is_obsolete(path));
+    profile.set_paths("exclude-path", &saved_exclusions)?;
+
+    default_exclusions.retain(|path| secrets.contains(path) || !contains_selected_folder(path));
+    profile.exclude(&default_exclusions, folders)
 }
 
 impl NightlyBackup {
@@ -62,7 +69,8 @@ impl NightlyBackup {
         self.device.is_set_up()
     }
 
-    /// Returns whether the backup is scheduled with the computer's own key.
+    /// Returns whether the backup is scheduled with the computer's own key. Only then is its record in the vault's
+    /// folder.
     pub(super) fn has_own_key(&self) -> bool {
         ProfileRecord::exists(&self.vault, &self.profile)
     }
@@ -73,66 +81,60 @@ impl NightlyBackup {
         records.into_iter().any(|record| record.profile == self.profile && record.succeeded_ms.is_some())
     }
 
-    /// Writes a profile with these keys and folders, replacing one that has never run.
-    pub(crate) fn initialize_profile(&self, keys: Table, folders: &[PathBuf]) -> Result<(), SystemError> {
-        let mut profile = Profile::new(&self.vault, keys)?;
+    /// Writes a profile with these settings and folders, replacing one that has never run.
+    pub(crate) fn initialize_profile(&self, settings: Table, folders: &[PathBuf]) -> Result<(), SystemError> {
+        let mut profile = Profile::new(&self.vault, settings)?;
         profile.set_paths("paths", folders)?;
         Ok(profile.save()?)
     }
 
     /// Makes the profile, if there is one, use the key in the folder `device`.
-    fn point_at(&self, device: &VaultFolder) -> Result<(), SystemError> {
-        let Some(mut profile) = self.read()? else { return Ok(()) };
+    fn set_profile_device(&self, device: &VaultFolder) -> Result<(), SystemError> {
+        let Some(mut profile) = self.load_profile()? else { return Ok(()) };
         profile.use_device(device)?;
         Ok(profile.save()?)
     }
 
     /// Switches the backup to the computer's own key, and queues any nightly device for revocation.
     pub(super) fn use_own_key(&self, host: HostContext<'_>) -> Result<(), SystemError> {
-        self.point_at(&self.vault)?;
-        ProfileRecord::hand_over(&self.device, &self.vault, &self.profile)
-            .and_then(|()| {
-                ProfileRecord::update(
-                    &self.vault,
-                    &self.profile,
-                    ProfileEvent::Installed,
-                    &[],
-                    (host.environment.clock)(),
-                )
-            })
-            .map_err(step("the nightly backup is not set up yet"))?;
+        self.set_profile_device(&self.vault)?;
+        const FAILED: &str = "the nightly backup is not set up yet";
+        ProfileRecord::hand_over(&self.device, &self.vault, &self.profile).map_err(step(FAILED))?;
+        let now_ms = (host.environment.clock)();
+        ProfileRecord::update(&self.vault, &self.profile, ProfileEvent::Installed, &[], now_ms)
+            .map_err(step(FAILED))?;
         self.remove_device(host)
     }
 
-    /// Returns whether a nightly device must be created, because there is none or `vault` has revoked it.
-    pub(super) fn lacks_device(&self, vault: &VaultFolder) -> Result<bool, SystemError> {
+    /// Returns whether a nightly device must be created, because there is none or it has been revoked.
+    pub(super) fn lacks_device(&self) -> Result<bool, SystemError> {
         if !self.has_device() {
             return Ok(true);
         }
         match self.device.device() {
-            Ok(device) => Ok(vault.is_set_up() && vault.has_revoked(device)?),
+            Ok(device_id) => Ok(self.vault.is_set_up() && self.vault.has_revoked(device_id)?),
             // The next backup reports the damaged folder.
             Err(_) => Ok(false),
         }
     }
 
-    fn read(&self) -> Result<Option<Profile>, SystemError> {
+    fn load_profile(&self) -> Result<Option<Profile>, SystemError> {
         Ok(self.profile.exists().then(|| Profile::load(&self.profile)).transpose()?)
     }
 
     /// Returns the backed-up folders, or `None` if there is no profile yet.
     pub(crate) fn folders(&self) -> Result<Option<Vec<PathBuf>>, SystemError> {
-        Ok(self.read()?.map(|profile| profile.folders()).transpose()?)
+        Ok(self.load_profile()?.map(|profile| profile.folders()).transpose()?)
     }
 
     /// Like `folders`, but fails for a profile with several backups, which must not be replaced.
     pub(crate) fn changeable_folders(&self) -> Result<Option<Vec<PathBuf>>, SystemError> {
-        Ok(self.read()?.map(|profile| profile.paths("paths")).transpose()?)
+        Ok(self.load_profile()?.map(|profile| profile.paths("paths")).transpose()?)
     }
 
     /// Creates the nightly device, authorized by the `owner` session.
     pub(super) async fn add_device(&self, host: HostContext<'_>, owner: &Session) -> Result<(), SystemError> {
-        self.point_at(&self.device)?;
+        self.set_profile_device(&self.device)?;
         if self.has_own_key() {
             ProfileRecord::delete(&self.vault, &self.profile).map_err(step("the nightly backup is not set up yet"))?;
         }
@@ -151,8 +153,8 @@ impl NightlyBackup {
     }
 
     /// Writes the profile, whose folders also become the default of the next join. Caches and `secrets` are excluded,
-    /// because the nightly device can read its snapshots without a passphrase. A profile with several backups keeps its
-    /// folders; the wizard has already rejected any others.
+    /// because the nightly device can read its snapshots without a passphrase. A profile that the user has edited to
+    /// have several backups keeps its folders; the wizard has checked that they equal `folders`.
     ///
     /// The setup decides whether a backup follows, so this change does not make the agent start one.
     pub(crate) fn write_profile(
@@ -172,6 +174,7 @@ impl NightlyBackup {
                 profile.set_option(key, &ByteSize(limit).to_string())?;
             }
         }
+        // Mark the new selection as already handled, so that the agent starts no backup for it.
         SelectionLog::note_started(&self.vault, &profile).map_err(step(FAILED))?;
         Ok(profile.save()?)
     }
@@ -210,6 +213,9 @@ impl NightlyBackup {
             Some(Err(error)) => host.listener.report(SetupEvent::UnknownDevice(error)),
             None => {}
         }
-        if self.home.exists() { fs::remove_dir_all(&self.home).map_err(at(&self.home)) } else { Ok(()) }
+        if self.home.exists() {
+            fs::remove_dir_all(&self.home).map_err(at(&self.home))?;
+        }
+        Ok(())
     }
 }

@@ -3,8 +3,8 @@
 //! The service has its own user, so that the process that faces the network cannot read the vault's keys. Every call is
 //! therefore a typed request to a child process (`potluck service call`), which runs through sudo if necessary.
 //!
-//! The *home* is the folder that holds the user's vaults. Its entry `OWN` is the node's data directory, or a link to
-//! it. A *join* is a run of the setup.
+//! The *home* is the folder that holds the user's vaults. Its entry `NODE_ENTRY` is the node's data directory, or a
+//! link to it. A *join* is a run of the setup.
 
 use std::fs;
 use std::fs::File;
@@ -31,7 +31,7 @@ use super::job::program;
 use super::os::{service, service_data};
 use super::polling::{NODE_TIMEOUT, poll_until};
 use super::service::erase_node;
-use super::{OWN_NODE as OWN, container, elevation};
+use super::{OWN_NODE as NODE_ENTRY, container, elevation};
 use crate::os::{create_folder_link, detach, has_command_line, is_root, may_write, read_folder_link, user_id};
 
 /// The files in the home that hold the log and the process id of a node that runs as a background process.
@@ -49,20 +49,21 @@ pub(crate) struct LocalNode<'a> {
 }
 
 /// Returns the data directory of the node that a join has set up for `home`.
-fn own_node(home: &Path) -> Option<PathBuf> {
-    let own = Some(home.join(OWN)).filter(|own| own.symlink_metadata().is_ok())?;
-    Some(read_folder_link(&own).unwrap_or(own))
+fn configured_data_dir(home: &Path) -> Option<PathBuf> {
+    let entry = home.join(NODE_ENTRY);
+    entry.symlink_metadata().ok()?;
+    Some(read_folder_link(&entry).unwrap_or(entry))
 }
 
 /// Returns the local node's data directory, as the default for commands that are not given one.
 pub(crate) fn default_data_dir() -> Option<PathBuf> {
     let service = || Some(service_data()).filter(|data| data.is_dir());
-    Home::find(None).ok().and_then(|home| own_node(home.path())).or_else(service)
+    Home::find(None).ok().and_then(|home| configured_data_dir(home.path())).or_else(service)
 }
 
 /// Pauses the repairs of the node of `home` until `until_ms`. Does nothing if there is no node.
 pub(crate) fn pause(home: &Path, until_ms: u64, now_ms: u64) -> std::io::Result<()> {
-    let Some(data) = own_node(home) else { return Ok(()) };
+    let Some(data) = configured_data_dir(home) else { return Ok(()) };
     let text = until_ms.min(now_ms + potluck_node::throttle::LONGEST_PAUSE_MS).to_string();
     if data == service_data() {
         // The user owns this file but not its folder, so it has to be overwritten in place.
@@ -84,10 +85,11 @@ pub(crate) fn unexpected_reply<T>() -> Result<T, SystemError> {
 }
 
 impl<'a> LocalNode<'a> {
-    /// Finds the node in the `named` folder, or else the one that a join has set up, or else the system service.
-    pub(crate) fn find(host: HostContext<'a>, named: Option<PathBuf>) -> Result<Self, SystemError> {
+    /// Finds the node in the `named_data_dir` folder, or else the one that a join has set up, or else the system
+    /// service.
+    pub(crate) fn find(host: HostContext<'a>, named_data_dir: Option<PathBuf>) -> Result<Self, SystemError> {
         let home = std::path::absolute(host.home.path())?;
-        let data = named.map(expanded).or_else(|| own_node(&home));
+        let data = named_data_dir.map(expanded).or_else(|| configured_data_dir(&home));
         Ok(Self {
             is_explicit: data.is_some(),
             data: std::path::absolute(data.unwrap_or_else(service_data))?,
@@ -97,24 +99,28 @@ impl<'a> LocalNode<'a> {
     }
 
     /// Like `find`, but chooses the location for a new node. It is a service only if that is wanted and possible.
-    pub(crate) fn choose(host: HostContext<'a>, named: Option<PathBuf>, no_service: bool) -> Result<Self, SystemError> {
-        let known = Self::find(host, None)?;
-        let found = Self::find(host, named)?;
-        if known.is_explicit && known.data != found.data {
-            return Err(SystemError::OtherNode(known.data));
+    pub(crate) fn choose(
+        host: HostContext<'a>,
+        named_data_dir: Option<PathBuf>,
+        no_service: bool,
+    ) -> Result<Self, SystemError> {
+        let configured = Self::find(host, None)?;
+        let requested = Self::find(host, named_data_dir)?;
+        if configured.is_explicit && configured.data != requested.data {
+            return Err(SystemError::OtherNode(configured.data));
         }
-        if !found.is_explicit
+        if !requested.is_explicit
             && let Some(data) = container::offered()
         {
-            return Ok(Self { data, ..found });
+            return Ok(Self { data, ..requested });
         }
-        if !found.is_explicit && (no_service || !service::is_available()) {
-            return Ok(Self { data: found.home.join(OWN), ..found });
+        if !requested.is_explicit && (no_service || !service::is_available()) {
+            return Ok(Self { data: requested.home.join(NODE_ENTRY), ..requested });
         }
-        if needs_sudo(&found.data) && found.data.exists() {
+        if needs_sudo(&requested.data) && requested.data.exists() {
             host.listener.report(SetupEvent::NeedsSudo);
         }
-        Ok(found)
+        Ok(requested)
     }
 
     pub(crate) fn is_service(&self) -> bool {
@@ -132,8 +138,10 @@ impl<'a> LocalNode<'a> {
 
     /// Returns the executable for the agent. Prefers the service's copy, which survives if the download is deleted.
     pub(crate) fn program(&self) -> Result<PathBuf, SystemError> {
-        let copy = service::copy().filter(|copy| self.is_service() && copy.exists());
-        copy.map_or_else(program, Ok)
+        match service::copy() {
+            Some(installed_program) if self.is_service() && installed_program.exists() => Ok(installed_program),
+            _ => program(),
+        }
     }
 
     /// Returns the free bytes on `disks`, or on the disk of the data directory if `disks` is empty.
@@ -143,7 +151,7 @@ impl<'a> LocalNode<'a> {
     }
 
     /// Returns a command that runs this program, through sudo if `as_root` requires that.
-    fn own_command(as_root: bool) -> Result<Command, SystemError> {
+    fn self_command(as_root: bool) -> Result<Command, SystemError> {
         let program = std::env::current_exe().map_err(step("cannot find the path of this program"))?;
         if !as_root || !service::USES_SUDO || is_root() {
             return Ok(Command::new(program));
@@ -154,10 +162,11 @@ impl<'a> LocalNode<'a> {
     }
 
     /// Returns a subcommand of this program with the rights that the data directory requires.
-    fn command(&self, words: [&str; 2]) -> Result<Command, SystemError> {
+    fn command(&self, subcommand: [&str; 2]) -> Result<Command, SystemError> {
         let is_inaccessible = service::USES_SUDO && !may_write(&self.data);
-        let mut command = Self::own_command(self.is_service() && is_inaccessible)?;
-        command.args(words).arg("--data").arg(&self.data);
+        let as_root = self.is_service() && is_inaccessible;
+        let mut command = Self::self_command(as_root)?;
+        command.args(subcommand).arg("--data").arg(&self.data);
         Ok(command)
     }
 
@@ -181,7 +190,8 @@ impl<'a> LocalNode<'a> {
 
     /// Returns the node's state, or `None` if there is no node.
     pub(crate) fn about(&self) -> Result<Option<NodeInfo>, SystemError> {
-        Ok(self.facts(false)?.map(|facts| facts.about))
+        let waits_for_startup = false;
+        Ok(self.facts(waits_for_startup)?.map(|facts| facts.about))
     }
 
     /// Like `about`, but includes the stored bytes. With `wait`, it waits for a node that has just started.
@@ -195,8 +205,9 @@ impl<'a> LocalNode<'a> {
 
     /// Returns the node's state. Fails unless the node is running.
     pub(crate) fn running(&self) -> Result<NodeInfo, SystemError> {
-        let about = self.about()?.ok_or(SystemError::NoNode)?;
-        about.members.ok_or(SystemError::Stopped).map(|_| about)
+        let node_info = self.about()?.ok_or(SystemError::NoNode)?;
+        // Only a running node reports the cluster's members.
+        if node_info.members.is_some() { Ok(node_info) } else { Err(SystemError::Stopped) }
     }
 
     /// Previews a capacity of `bytes`, where 0 means leaving. A failure only causes a warning.
@@ -234,18 +245,19 @@ impl<'a> LocalNode<'a> {
     pub(crate) fn lock_key(&self, words: &str) -> Result<(), SystemError> {
         let key = phrase::read(words).map_err(step("the cluster's key cannot be read"))?;
         self.call(&Request::LockKey { key: *key })?;
-        self.start(true, &[]).map(drop)
+        let needs_restart = true;
+        self.start(needs_restart, &[]).map(drop)
     }
 
     /// Returns whether the node is set up but not running. This never calls sudo.
     pub(crate) fn is_stopped(&self) -> bool {
-        let runs = || if self.is_service() { service::is_active() } else { self.call(&Request::Ping).is_ok() };
-        self.is_set_up() && !runs()
+        let is_running = || if self.is_service() { service::is_active() } else { self.call(&Request::Ping).is_ok() };
+        self.is_set_up() && !is_running()
     }
 
     /// Returns the data directory if it has vanished although the node has not left the cluster.
     pub(crate) fn missing_folder(&self) -> Option<PathBuf> {
-        let folder = if self.is_explicit { self.data.clone() } else { self.home.join(OWN) };
+        let folder = if self.is_explicit { self.data.clone() } else { self.home.join(NODE_ENTRY) };
         let was_set_up = self.is_explicit || self.home.join(PID).exists();
         (was_set_up && matches!(folder.try_exists(), Ok(false))).then_some(folder)
     }
@@ -255,13 +267,15 @@ impl<'a> LocalNode<'a> {
     }
 
     /// Runs `potluck service` with these arguments as root.
-    fn service(&self, words: &[&str]) -> Result<(), SystemError> {
-        let ended = self.run_command(Self::own_command(true)?.arg("service").args(words).stderr(Stdio::piped()), "")?;
-        if ended.code != Some(0) {
+    fn run_service_command(&self, arguments: &[&str]) -> Result<(), SystemError> {
+        let as_root = true;
+        let exit =
+            self.run_command(Self::self_command(as_root)?.arg("service").args(arguments).stderr(Stdio::piped()), "")?;
+        if exit.code != Some(0) {
             // Strip the program's name, which is added again when this error is printed.
-            return Err(SystemError::Process(ended.err.trim().trim_start_matches("potluck: ").into()));
+            return Err(SystemError::Process(exit.err.trim().trim_start_matches("potluck: ").into()));
         }
-        self.listener.report(SetupEvent::Warnings(&ended.err));
+        self.listener.report(SetupEvent::Warnings(&exit.err));
         Ok(())
     }
 
@@ -271,19 +285,32 @@ impl<'a> LocalNode<'a> {
             self.listener.report(SetupEvent::NeedsSudo);
         }
         if self.is_service() {
-            let disks = Vec::from_iter(disks.iter().map(|disk| format!("--disk={}", disk.display())));
-            self.service(&Vec::from_iter(["prepare"].into_iter().chain(disks.iter().map(String::as_str))))?;
+            let disk_flags = Vec::from_iter(disks.iter().map(|disk| format!("--disk={}", disk.display())));
+            let mut arguments = vec!["prepare"];
+            arguments.extend(disk_flags.iter().map(String::as_str));
+            self.run_service_command(&arguments)?;
         }
-        let own = self.home.join(OWN);
-        let mut missing = [&self.home, &self.data].into_iter().filter(|folder| !folder.exists());
-        let made = missing.try_for_each(|folder| durable::make_folder(folder));
-        let apart = Some(&self.data).filter(|data| !data.starts_with(&self.home));
-        for folder in [&self.home].into_iter().chain(apart).chain(disks).filter(|folder| os::lacks_permissions(folder))
-        {
-            self.listener.report(SetupEvent::NoPermissions { folder, has_keys: !disks.contains(folder) });
+        let mut missing_folders = [&self.home, &self.data].into_iter().filter(|folder| !folder.exists());
+        let creation = missing_folders.try_for_each(|folder| durable::make_folder(folder));
+        // Warn even if a folder could not be created.
+        self.warn_about_permissions(disks);
+        creation.and_then(|()| self.link_from_home()).map_err(step(format!("cannot make {}", human::path(&self.data))))
+    }
+
+    /// Warns about each of the node's folders whose file system cannot keep other users out.
+    fn warn_about_permissions(&self, disks: &[PathBuf]) {
+        let separate_data_dir = (!self.data.starts_with(&self.home)).then_some(&self.data);
+        for folder in [&self.home].into_iter().chain(separate_data_dir).chain(disks) {
+            if os::lacks_permissions(folder) {
+                self.listener.report(SetupEvent::NoPermissions { folder, has_keys: !disks.contains(folder) });
+            }
         }
-        let linked = || if own.exists() { Ok(()) } else { create_folder_link(&own, &self.data) };
-        made.and_then(|()| linked()).map_err(step(format!("cannot make {}", human::path(&self.data))))
+    }
+
+    /// Makes the home's `NODE_ENTRY` a link to the data directory, unless that entry exists.
+    fn link_from_home(&self) -> std::io::Result<()> {
+        let entry = self.home.join(NODE_ENTRY);
+        if entry.exists() { Ok(()) } else { create_folder_link(&entry, &self.data) }
     }
 
     /// Adds `disks` to the node. With `moves`, the existing shards move there. A `dry_run` only checks for errors.
@@ -295,32 +322,41 @@ impl<'a> LocalNode<'a> {
         }
     }
 
-    /// Starts the node, and waits until it answers. The node then contacts the addresses in `doors`. `restart` restarts
-    /// a running node; without it, only a service is started.
-    pub(crate) fn start(&self, restart: bool, doors: &[Address]) -> Result<NodeInfo, SystemError> {
+    /// Starts the node, waits until it answers, and has it contact `peer_addresses`.
+    ///
+    /// Clear `needs_restart` only if the node is known to run with its current settings. A service is then still
+    /// enabled and started, which is harmless, and any other node is left alone.
+    pub(crate) fn start(&self, needs_restart: bool, peer_addresses: &[Address]) -> Result<NodeInfo, SystemError> {
         if self.is_service() {
-            let user = format!("--user={}", user_id());
-            self.service(&[&["start", &user][..], if restart { &["--anew"] } else { &[] }].concat())?;
+            let user_flag = format!("--user={}", user_id());
+            let mut arguments = vec!["start", user_flag.as_str()];
+            arguments.extend(needs_restart.then_some("--anew"));
+            self.run_service_command(&arguments)?;
             self.wait_for_answer(|| (!service::is_active()).then_some(SystemError::ServiceDoesNotStart))?;
-        } else if restart && self.is_in_container() {
+        } else if needs_restart && self.is_in_container() {
             self.stop_unless_service()?;
             container::start(&self.data).map_err(step("cannot start the node"))?;
             self.wait_for_answer(|| None).map_err(step("the log of the container 'node' may say more"))?;
-        } else if restart {
+        } else if needs_restart {
             self.stop_unless_service()?;
             self.start_background_process()?;
         }
-        if !doors.is_empty() {
-            let met = self.call(&Request::Meet { doors: doors.iter().map(Address::to_string).collect() });
-            self.listener.report(SetupEvent::MemberContacted(met.and_then(|reply| match reply {
-                Reply::Met(label) => Ok(label),
-                _ => unexpected_reply(),
-            })));
+        if !peer_addresses.is_empty() {
+            self.listener.report(SetupEvent::MemberContacted(self.contact_peer(peer_addresses)));
         }
-        match self.facts(true)?.map(|facts| facts.about) {
-            Some(about) if about.is_leaving_or_left => Err(SystemError::Leaving(self.data.clone())),
-            about => about.ok_or(SystemError::NoNode),
+        let waits_for_startup = true;
+        let node_info = self.facts(waits_for_startup)?.ok_or(SystemError::NoNode)?.about;
+        if node_info.is_leaving_or_left {
+            return Err(SystemError::Leaving(self.data.clone()));
         }
+        Ok(node_info)
+    }
+
+    /// Has the node contact a member at one of `addresses`, and returns that member's name.
+    fn contact_peer(&self, addresses: &[Address]) -> Result<String, SystemError> {
+        let request = Request::Meet { doors: addresses.iter().map(Address::to_string).collect() };
+        let Reply::Met(label) = self.call(&request)? else { return unexpected_reply() };
+        Ok(label)
     }
 
     /// Restarts a node that ran as a background process and has stopped, as after a reboot. A service or a container
@@ -358,25 +394,25 @@ impl<'a> LocalNode<'a> {
         fs::write(self.home.join(PID), node.id().to_string())?;
         let last_log_line = || fs::read_to_string(self.home.join(LOG)).ok()?.lines().last().map(String::from);
         self.wait_for_answer(|| {
-            let ended = node.try_wait().ok()??;
-            Some(SystemError::DoesNotStart(last_log_line().unwrap_or_else(|| ended.to_string())))
+            let exit = node.try_wait().ok()??;
+            Some(SystemError::DoesNotStart(last_log_line().unwrap_or_else(|| exit.to_string())))
         })
     }
 
     /// Stops a node that runs in a container or as a background process, and waits until it has stopped.
     fn stop_unless_service(&self) -> Result<(), SystemError> {
-        let runs = || self.is_folder_locked();
+        let is_running = || self.is_folder_locked();
         if self.is_in_container() {
             container::stop(&self.data).map_err(step("cannot stop the node"))?;
-            let stopped = poll_until(NODE_TIMEOUT, || (!runs()).then_some(()));
+            let stopped = poll_until(NODE_TIMEOUT, || (!is_running()).then_some(()));
             return stopped.ok_or(SystemError::Process("the container 'node' does not stop its node".into()));
         }
-        if !runs() {
+        if !is_running() {
             return Ok(());
         }
         let pid = self.background_pid().ok_or_else(|| SystemError::StartedOtherwise(self.data.clone()))?;
         os::Termination::ask(pid).map_err(step("cannot stop the node"))?;
-        poll_until(NODE_TIMEOUT, || (!runs()).then_some(())).ok_or(SystemError::DoesNotStop(pid))
+        poll_until(NODE_TIMEOUT, || (!is_running()).then_some(())).ok_or(SystemError::DoesNotStop(pid))
     }
 
     /// Returns the id of the background process, after checking that no other process has reused it since a reboot.
@@ -400,10 +436,10 @@ impl<'a> LocalNode<'a> {
 
     /// Stops the node permanently. With `erase`, also deletes its data.
     pub(crate) fn remove(&self, erase: bool) -> Result<(), SystemError> {
-        let own = self.home.join(OWN);
-        let is_linked = self.data == own || read_folder_link(&own).is_some_and(|data| data == self.data);
+        let node_entry = self.home.join(NODE_ENTRY);
+        let is_linked = self.data == node_entry || read_folder_link(&node_entry).is_some_and(|data| data == self.data);
         if self.is_service() {
-            self.service(if erase { &["remove", "--erase"] } else { &["remove"] })?;
+            self.run_service_command(if erase { &["remove", "--erase"] } else { &["remove"] })?;
         } else {
             self.stop_unless_service()?;
             if erase {
@@ -411,7 +447,7 @@ impl<'a> LocalNode<'a> {
             }
         }
         if erase && is_linked {
-            for name in [OWN, LOG, PID] {
+            for name in [NODE_ENTRY, LOG, PID] {
                 let _ = fs::remove_file(self.home.join(name));
             }
         }

@@ -2,9 +2,10 @@
 //!
 //! A *job* is a scheduled run of a *profile*, which is a backup's configuration file. A `ProfileRecord` holds the
 //! results of its runs. The *nightly device* is a separate key without a passphrase that the agent's backup may use.
+//! That device has a vault folder of its own, with its own records.
 
 use std::io::{ErrorKind, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use potluck_engine::local::home::{DEFAULT_VAULT, VaultFolder};
 use potluck_engine::nightly::{AgentSettings, ProfileRecord};
 use potluck_engine::recovery::Recovery;
 use potluck_engine::session::Environment;
+use potluck_proto::id::DeviceId;
 
 use super::agent_folder::AgentFolder;
 use super::job;
@@ -21,75 +23,103 @@ use super::job;
 /// How long systemd may take to answer.
 const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Returns the jobs that back up into `vault`. `flaw` returns the reason why a profile cannot run, if any. Facts that
-/// cannot be determined are described in `warnings`.
+/// A job before it is examined.
+struct KnownJob {
+    profile: PathBuf,
+    /// The device that runs the job, if its folder can be read.
+    device: Option<DeviceId>,
+    record: Option<ProfileRecord>,
+}
+
+/// Returns the jobs that back up into `vault`. `validate_profile` returns the reason why a profile cannot run, if any.
+/// Facts that cannot be determined are described in `warnings`.
 pub(crate) async fn of(
     vault: &VaultFolder,
     environment: &Environment,
-    flaw: fn(&Path) -> Option<String>,
+    validate_profile: fn(&Path) -> Option<String>,
     warnings: &mut Vec<String>,
 ) -> Vec<ScheduledBackup> {
-    let nightly = vault.nightly_home().vault(DEFAULT_VAULT).ok().filter(VaultFolder::is_set_up);
-    // Each job is a profile's path, the device that runs it, and its record.
+    let jobs = known_jobs(vault, warnings);
+    let mut backups = Vec::from_iter(nightly_job_without_profile(vault));
+    // For any other job than the nightly backup, deleting the profile is the way to end it.
+    for job in jobs.into_iter().filter(|job| job.profile.exists()) {
+        let timer = inactive_timer(&job.profile, environment).await.unwrap_or_else(|warning| {
+            warnings.push(warning);
+            None
+        });
+        let profile_error = validate_profile(&job.profile).or_else(|| disk_full_error(vault.path()));
+        let is_nightly = is_same_file(&job.profile, &vault.nightly_profile());
+        backups.push(ScheduledBackup {
+            profile_error,
+            is_nightly,
+            lacks_agent: is_nightly && is_agent_enabled(vault) && AgentFolder::beside(vault).has_died(),
+            awaits_recovery: is_nightly && Recovery::is_pending(vault),
+            is_revoked: is_nightly_device_revoked(vault, job.device, warnings),
+            dead_timer: timer,
+            profile: job.profile,
+            device: job.device,
+            record: job.record,
+        });
+    }
+    backups
+}
+
+/// Lists the jobs that have a record, and the nightly device's job even if it has never run.
+fn known_jobs(vault: &VaultFolder, warnings: &mut Vec<String>) -> Vec<KnownJob> {
+    let nightly_device_folder = vault.nightly_home().vault(DEFAULT_VAULT).ok().filter(VaultFolder::is_set_up);
     let mut jobs = Vec::new();
-    for folder in [vault].into_iter().chain(&nightly) {
+    for folder in [vault].into_iter().chain(&nightly_device_folder) {
         for record in ProfileRecord::all(folder) {
             match record {
-                Ok(record) => jobs.push((record.profile.clone(), folder.device().ok(), Some(record))),
+                Ok(record) => jobs.push(KnownJob {
+                    profile: record.profile.clone(),
+                    device: folder.device().ok(),
+                    record: Some(record),
+                }),
                 Err(error) => warnings.push(format!("how a backup has fared is not known: {error}")),
             }
         }
     }
-    // A nightly backup that has never run has no record yet.
-    if let (Some(nightly), Ok(profile)) = (nightly, std::path::absolute(vault.nightly_profile()))
-        && !jobs.iter().any(|(known, ..)| known.canonicalize().ok() == profile.canonicalize().ok())
+    if let Some(folder) = nightly_device_folder
+        && let Ok(profile) = std::path::absolute(vault.nightly_profile())
+        && !jobs.iter().any(|job| is_same_file(&job.profile, &profile))
     {
-        jobs.push((profile, nightly.device().ok(), None));
+        jobs.push(KnownJob { profile, device: folder.device().ok(), record: None });
     }
+    jobs
+}
 
-    let mut found = Vec::new();
-    // Report a nightly backup that is still enabled, but whose profile was deleted.
-    if !vault.nightly_profile().exists()
-        && had_nightly(vault)
-        && AgentSettings::read(vault).ok().flatten().is_some_and(|it| it.enabled)
-    {
-        let job = ScheduledBackup {
-            profile: vault.nightly_profile(),
-            profile_error: Some("nightly.toml is gone, and 'potluck join' writes a new one".into()),
-            is_nightly: true,
-            ..ScheduledBackup::default()
-        };
-        found.push(job);
-    }
+/// Returns the nightly backup if it is still enabled, but its profile was deleted.
+fn nightly_job_without_profile(vault: &VaultFolder) -> Option<ScheduledBackup> {
+    let is_profile_missing = !vault.nightly_profile().exists() && had_nightly(vault) && is_agent_enabled(vault);
+    is_profile_missing.then(|| ScheduledBackup {
+        profile: vault.nightly_profile(),
+        profile_error: Some("nightly.toml is gone, and 'potluck join' writes a new one".into()),
+        is_nightly: true,
+        ..ScheduledBackup::default()
+    })
+}
 
-    // For any other profile, deleting the file is the way to end its job.
-    for (profile, device, record) in jobs.into_iter().filter(|(profile, ..)| profile.exists()) {
-        let dead_timer = dead_timer(&profile, environment).await.unwrap_or_else(|warning| {
-            warnings.push(warning);
-            None
-        });
-        let mut job = ScheduledBackup {
-            profile_error: flaw(&profile).or_else(|| disk_full_error(vault.path())),
-            ..ScheduledBackup::default()
-        };
-        if profile.canonicalize().ok() == vault.nightly_profile().canonicalize().ok() {
-            let has_agent = AgentSettings::read(vault).ok().flatten().is_some_and(|it| it.enabled);
-            job.is_nightly = true;
-            job.lacks_agent = has_agent && AgentFolder::beside(vault).has_died();
-            job.awaits_recovery = Recovery::is_pending(vault);
-        }
-        job.profile = profile;
-        job.device = device;
-        job.record = record;
-        job.dead_timer = dead_timer;
-        let nightly_device = device.filter(|_| device != vault.device().ok());
-        job.is_revoked = nightly_device.map_or(Ok(false), |device| vault.has_revoked(device)).unwrap_or_else(|error| {
-            warnings.push(format!("whether a backup's device is revoked is not known: {error}"));
-            false
-        });
-        found.push(job);
+/// Returns whether a job's `device` is revoked. The vault's own device is not checked here, as it is not specific to a
+/// job.
+fn is_nightly_device_revoked(vault: &VaultFolder, device: Option<DeviceId>, warnings: &mut Vec<String>) -> bool {
+    let Some(device) = device else { return false };
+    if vault.device().ok() == Some(device) {
+        return false;
     }
-    found
+    vault.has_revoked(device).unwrap_or_else(|error| {
+        warnings.push(format!("whether a backup's device is revoked is not known: {error}"));
+        false
+    })
+}
+
+fn is_agent_enabled(vault: &VaultFolder) -> bool {
+    AgentSettings::read(vault).ok().flatten().is_some_and(|settings| settings.enabled)
+}
+
+/// Compares two paths after resolving them. Two paths that do not exist count as the same.
+fn is_same_file(left: &Path, right: &Path) -> bool {
+    left.canonicalize().ok() == right.canonicalize().ok()
 }
 
 /// Returns whether a nightly backup was set up and has not been ended.
@@ -106,7 +136,7 @@ fn disk_full_error(folder: &Path) -> Option<String> {
 }
 
 /// Returns the name of the profile's systemd timer, if one is installed but inactive.
-async fn dead_timer(profile: &Path, environment: &Environment) -> Result<Option<String>, String> {
+async fn inactive_timer(profile: &Path, environment: &Environment) -> Result<Option<String>, String> {
     let Some(timer) = job::installed_timer(profile) else { return Ok(None) };
     let mut command = job::systemctl();
     command.args(["is-active", &timer]).stdin(Stdio::null());

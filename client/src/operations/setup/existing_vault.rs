@@ -1,8 +1,12 @@
 //! Connects this computer to an existing vault, with its recovery phrase or with a code from another computer.
 //!
 //! The phrase does not say where the cluster is. Its address comes from the user, from the recovery sheet, or from a
-//! search of BitTorrent's public DHT if the user agrees to one. The *recovery sheet* (`paper`) is the printed page with
-//! the phrase and some nodes' addresses. A *passphrase* is something else: it encrypts the key file on this computer.
+//! search of BitTorrent's public DHT if the user agrees to one. A *passphrase* is something else than the phrase: it
+//! encrypts the key file on this computer.
+//!
+//! The *recovery sheet* is the printed page with the phrase and some nodes' addresses. It has two formats: the one that
+//! a terminal shows parses as a `RecoverySheet`, and the one that the web UI prints is prose with a list of addresses.
+//! One `NodeAddress` can hold several addresses, separated by commas.
 
 use std::time::Duration;
 
@@ -41,18 +45,20 @@ const DHT_SEARCH_TIMEOUT: Duration = Duration::from_secs(120);
 /// The parts of a recovery sheet that the user has entered.
 struct EnteredSheet {
     secret: VaultSecret,
-    /// The complete sheet, if it lists at least one node.
+    /// The complete sheet in the terminal's format, if it lists at least one node.
     sheet: Option<RecoverySheet>,
     /// The address that the user has typed.
-    address: Option<NodeAddress>,
+    typed_address: Option<NodeAddress>,
     /// The addresses on a sheet that the web UI has printed. They are used if no other address is known.
-    printed: Option<NodeAddress>,
+    web_sheet_addresses: Option<NodeAddress>,
 }
 
 /// Parses a typed address. Returns `None` for empty input.
-fn address(typed: &str) -> Result<Option<NodeAddress>, SystemError> {
-    let typed = Some(typed.trim()).filter(|typed| !typed.is_empty());
-    typed.map(str::parse).transpose().or_else(reject)
+fn parse_address(typed: &str) -> Result<Option<NodeAddress>, SystemError> {
+    match typed.trim() {
+        "" => Ok(None),
+        typed => typed.parse().map(Some).or_else(reject),
+    }
 }
 
 /// Parses the answer as a whole sheet, or else as the 24 words alone.
@@ -64,96 +70,144 @@ fn parse_sheet(answer: RecoveryPhraseAnswer) -> Result<EnteredSheet, SystemError
             return Err(SystemError::Unparsable(Message::plain(format!("the words cannot be read: {why}"))));
         }
     };
-    Ok(EnteredSheet { secret, sheet, address: address(&answer.address)?, printed: printed_addresses(&answer.text) })
+    Ok(EnteredSheet {
+        secret,
+        sheet,
+        typed_address: parse_address(&answer.address)?,
+        web_sheet_addresses: parse_web_sheet_addresses(&answer.text),
+    })
 }
 
 /// Extracts the addresses from the text of the web UI's sheet, where each is on its own line between two headings.
-fn printed_addresses(text: &str) -> Option<NodeAddress> {
+fn parse_web_sheet_addresses(text: &str) -> Option<NodeAddress> {
     let (_, rest) = text.split_once(ADDRESSES_HEADING)?;
     let lines = rest.lines().take_while(|line| !line.contains(RECOVERY_HEADING));
     let bare = lines.map(|line| line.trim_matches(|sign: char| sign.is_whitespace() || "•*-".contains(sign)));
     Vec::from_iter(bare.filter(|line| line.parse::<NodeAddress>().is_ok())).join(",").parse().ok()
 }
 
-/// Asks for the recovery phrase, and opens its vault. The `known` address is used if the user gives none.
+/// Whether the DHT may be searched for the cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DhtConsent {
+    /// The user has yet to be asked.
+    Undecided,
+    Given,
+    /// The user has said no, and may be asked again if there is no other way.
+    Declined,
+    /// An option or the environment rules the search out.
+    Forbidden,
+}
+
+impl DhtConsent {
+    fn from_options(host: HostContext<'_>, options: &SetupOptions) -> Self {
+        match options.searches_dht {
+            _ if !host.environment.has_dht() => Self::Forbidden,
+            Some(true) => Self::Given,
+            Some(false) => Self::Forbidden,
+            None => Self::Undecided,
+        }
+    }
+}
+/// Asks for the recovery phrase, and opens its vault. `default_address` is used if the user gives none.
 ///
 /// If the vault's newest state is unreadable, this returns an earlier one.
 pub(super) async fn open<P: Prompter>(
     host: HostContext<'_>,
     wizard: &Wizard<'_, P>,
     options: &SetupOptions,
-    known: Option<NodeAddress>,
+    default_address: Option<NodeAddress>,
 ) -> Result<(Session, State, Passphrase), P::Error> {
     refuse_sudo()?;
     let vault = host.chosen_vault()?;
-    let known = host.environment.node.clone().or(known);
-    let need = match vault.needs_passphrase().map_err(SystemError::from)? {
-        Some(true) => Some(PassphraseUse::Opening),
-        _ => (!vault.is_set_up()).then_some(PassphraseUse::Protecting),
+    let default_address = host.environment.node.clone().or(default_address);
+    let passphrase = ask_passphrase(wizard, &vault)?;
+    let ask_phrase = |prompter: &P, rejection: Option<&SystemError>| {
+        let needs_address = default_address.is_none() && !vault.is_set_up();
+        prompter.ask_recovery_phrase(needs_address, rejection)
     };
-    let passphrase = need.map(|need| wizard.prompter.passphrase(need, &vault, false)).transpose()?.flatten();
+    let mut entered = wizard.ask(ask_phrase, parse_sheet)?;
+    let mut dht_consent = DhtConsent::from_options(host, options);
 
-    let needs_address = || known.is_none() && !vault.is_set_up();
-    let ask_phrase =
-        |prompter: &P, rejection: Option<&SystemError>| prompter.ask_recovery_phrase(needs_address(), rejection);
-    let mut paper = wizard.ask(ask_phrase, parse_sheet)?;
-    let mut searches_dht = if host.environment.has_dht() { options.searches_dht } else { Some(false) };
-    let may_ask_for_dht = searches_dht.is_none();
-    // Try to open the vault. After a failure, ask for other words or another address, and try again.
+    // Try to open the vault. After a failure, ask for another phrase or another address, and try again.
     let (session, state) = loop {
-        let node = paper.address.clone().or(known.clone()).or(paper.printed.clone());
-        let environment = Environment { node, ..host.environment.clone() };
-        let at_address = HostContext { environment: &environment, ..host };
-        let mut found = Box::pin(open_vault(at_address, &vault, &paper, &passphrase)).await;
-        if is_cluster_unreachable(&found)
-            && agrees_to_search(host, wizard, &mut searches_dht)?
-            && let Some(by_dht) = Box::pin(open_vault_by_dht(host, &vault, &paper, &passphrase)).await.transpose()
+        let node = entered.typed_address.clone().or(default_address.clone()).or(entered.web_sheet_addresses.clone());
+        let has_address = node.is_some() || entered.sheet.is_some();
+        let environment = &Environment { node, ..host.environment.clone() };
+        let mut result = Box::pin(open_vault(HostContext { environment, ..host }, &vault, &entered, &passphrase)).await;
+        if is_cluster_unreachable(&result)
+            && agrees_to_search(host, wizard, &mut dht_consent)?
+            && let Some(by_dht) = Box::pin(open_vault_by_dht(host, &vault, &entered, &passphrase)).await.transpose()
         {
-            found = by_dht.map(Some);
+            result = by_dht.map(Some);
         }
-        let rejection = match found {
-            Ok(Some(found)) => break found,
+        let rejection = match result {
+            Ok(Some(opened)) => break opened,
+            // There was no address to try.
             Ok(None) => (!wizard.is_interactive).then_some(SystemError::NoAddress),
             Err(why @ (SessionError::WrongPhrase | SessionError::Join(JoinError::UnknownVault))) => {
-                let other = wizard.ask_again(Some(why.into()), ask_phrase, parse_sheet)?;
-                paper = EnteredSheet { address: other.address.or(paper.address), ..other };
+                let corrected = wizard.ask_again(Some(why.into()), ask_phrase, parse_sheet)?;
+                entered =
+                    EnteredSheet { typed_address: corrected.typed_address.or(entered.typed_address), ..corrected };
                 continue;
             }
-            Err(SessionError::Join(JoinError::Unreachable { last, .. })) => {
-                Some(SystemError::Unreachable(Message::new(
-                    format!("No machine of your club answers. {ADDRESS_ADVICE}."),
-                    format!(
-                        "no machine of your club answers ({last}). {ADDRESS_ADVICE}, and 'potluck cluster status' lists it as \"open\""
-                    ),
-                )))
-            }
-            Err(why @ SessionError::Join(JoinError::Unconfirmed | JoinError::ForeignCluster)) => Some(why.into()),
-            Err(why) => return Err(SystemError::from(why).into()),
+            Err(error) => Some(address_rejection(error)?),
         };
-        // An empty answer means "try again", which is only useful if there is an address or the DHT to try.
-        let may_repeat =
-            environment.node.is_some() || paper.sheet.is_some() || may_ask_for_dht || searches_dht == Some(true);
-        let validate = |typed: Zeroizing<String>| match address(&typed)? {
-            None if !may_repeat => reject("without an address, the club cannot be found"),
-            address => Ok(address),
-        };
-        let ask_address =
-            |prompter: &P, rejection: Option<&SystemError>| prompter.ask_text(TextQuestion::MemberAddress, rejection);
-        match wizard.ask_again(rejection, ask_address, validate)? {
-            Some(address) => paper.address = Some(address),
+        let can_retry = has_address || dht_consent != DhtConsent::Forbidden;
+        match ask_address(wizard, rejection, can_retry)? {
+            Some(address) => entered.typed_address = Some(address),
             // A user who has no other address may want the DHT search after all.
-            None if may_ask_for_dht && searches_dht == Some(false) => searches_dht = None,
+            None if dht_consent == DhtConsent::Declined => dht_consent = DhtConsent::Undecided,
             None => {}
         }
     };
-    host.words.get_or_init(|| paper.secret.clone());
-    phrase_check::check_phrase(&vault, &paper.secret, session.now_ms()).map_err(SystemError::from)?;
+    // Keep the phrase for the later steps of the setup, and record that the user has shown to have it.
+    host.words.get_or_init(|| entered.secret.clone());
+    phrase_check::check_phrase(&vault, &entered.secret, session.now_ms()).map_err(SystemError::from)?;
     Ok((session, state, passphrase))
 }
 
+/// Obtains the passphrase that opens an existing key file, or that will protect a new one.
+fn ask_passphrase<P: Prompter>(wizard: &Wizard<'_, P>, vault: &VaultFolder) -> Result<Passphrase, P::Error> {
+    let purpose = match vault.needs_passphrase().map_err(SystemError::from)? {
+        Some(true) => PassphraseUse::Opening,
+        _ if vault.is_set_up() => return Ok(None),
+        _ => PassphraseUse::Protecting,
+    };
+    let may_choose_new = false;
+    wizard.prompter.passphrase(purpose, vault, may_choose_new)
+}
+
+/// Returns what to show when asking for another address after `error`. Fails if another address would not help.
+fn address_rejection(error: SessionError) -> Result<SystemError, SystemError> {
+    match error {
+        SessionError::Join(JoinError::Unreachable { last, .. }) => Ok(SystemError::Unreachable(Message::new(
+            format!("No machine of your club answers. {ADDRESS_ADVICE}."),
+            format!(
+                "no machine of your club answers ({last}). {ADDRESS_ADVICE}, and 'potluck cluster status' lists it as \"open\""
+            ),
+        ))),
+        error @ SessionError::Join(JoinError::Unconfirmed | JoinError::ForeignCluster) => Ok(error.into()),
+        error => Err(error.into()),
+    }
+}
+
+/// Asks for a member's address. An empty answer (`None`) means "try again", and is accepted only if `can_retry` is set.
+fn ask_address<P: Prompter>(
+    wizard: &Wizard<'_, P>,
+    rejection: Option<SystemError>,
+    can_retry: bool,
+) -> Result<Option<NodeAddress>, P::Error> {
+    let ask = |prompter: &P, rejection: Option<&SystemError>| prompter.ask_text(TextQuestion::MemberAddress, rejection);
+    let validate = |typed: Zeroizing<String>| match parse_address(&typed)? {
+        None if !can_retry => reject("without an address, the club cannot be found"),
+        address => Ok(address),
+    };
+    wizard.ask_again(rejection, ask, validate)
+}
+
 /// Returns whether none of the addresses led to the vault's cluster.
-fn is_cluster_unreachable(found: &Result<Option<(Session, State)>, SessionError>) -> bool {
-    matches!(found, Ok(None) | Err(SessionError::Join(JoinError::Unreachable { .. } | JoinError::ForeignCluster)))
+fn is_cluster_unreachable(result: &Result<Option<(Session, State)>, SessionError>) -> bool {
+    matches!(result, Ok(None) | Err(SessionError::Join(JoinError::Unreachable { .. } | JoinError::ForeignCluster)))
 }
 
 /// Asks for `consent` to search the DHT, unless that is already decided. The recovery phrase does not reveal whether
@@ -161,43 +215,44 @@ fn is_cluster_unreachable(found: &Result<Option<(Session, State)>, SessionError>
 fn agrees_to_search<P: Prompter>(
     host: HostContext<'_>,
     wizard: &Wizard<'_, P>,
-    consent: &mut Option<bool>,
+    consent: &mut DhtConsent,
 ) -> Result<bool, P::Error> {
-    let agrees = match *consent {
-        Some(agrees) => agrees,
-        None if wizard.is_interactive => wizard.confirm(YesNoQuestion::SearchDht { terms: SEARCH_TERMS })?,
-        None => {
+    if *consent == DhtConsent::Undecided {
+        let agrees = if wizard.is_interactive {
+            wizard.confirm(YesNoQuestion::SearchDht { terms: SEARCH_TERMS })?
+        } else {
             host.listener.report(SetupEvent::Warning(Message::details_only(DHT_HINT)));
             false
-        }
-    };
-    *consent = Some(agrees);
-    Ok(agrees)
+        };
+        *consent = if agrees { DhtConsent::Given } else { DhtConsent::Declined };
+    }
+    Ok(*consent == DhtConsent::Given)
 }
 
 /// Like `open_vault`, but tries the addresses that the DHT returns. Returns `None` if none of them leads to the vault.
 async fn open_vault_by_dht(
     host: HostContext<'_>,
     vault: &VaultFolder,
-    paper: &EnteredSheet,
+    entered: &EnteredSheet,
     passphrase: &Passphrase,
 ) -> Result<Option<(Session, State)>, SessionError> {
     let deadline = Instant::now() + DHT_SEARCH_TIMEOUT;
     let mut tried = Vec::new();
     while Instant::now() < deadline {
-        let hints = host.environment.dht_addresses(paper.secret.keys().vault().0);
-        let mut hints = waiting(host.observer, "BitTorrent's DHT to say where your club is", hints).await;
-        hints.retain(|hint| !tried.contains(hint));
-        if hints.is_empty() {
+        let dht_addresses = host.environment.dht_addresses(entered.secret.keys().vault().0);
+        let mut dht_addresses =
+            waiting(host.observer, "BitTorrent's DHT to say where your club is", dht_addresses).await;
+        dht_addresses.retain(|address| !tried.contains(address));
+        if dht_addresses.is_empty() {
             break;
         }
         // Try them one at a time, because a stranger's cluster may answer sooner than ours.
-        for hint in hints.into_iter().take_while(|_| Instant::now() < deadline) {
-            tried.push(hint.clone());
-            let environment = &Environment { node: Some(hint.into()), ..host.environment.clone() };
-            match Box::pin(open_vault(HostContext { environment, ..host }, vault, paper, passphrase)).await {
+        for address in dht_addresses.into_iter().take_while(|_| Instant::now() < deadline) {
+            tried.push(address.clone());
+            let environment = &Environment { node: Some(address.into()), ..host.environment.clone() };
+            match Box::pin(open_vault(HostContext { environment, ..host }, vault, entered, passphrase)).await {
                 Err(SessionError::Join(_) | SessionError::Disconnected(_)) => {}
-                found => return found,
+                result => return result,
             }
         }
     }
@@ -218,6 +273,7 @@ async fn open_vault(
         phrase_check::check_phrase(vault, secret, (environment.clock)())?;
         let session = host.open(vault, passphrase).await?;
         session.access().provide_phrase(secret.clone())?;
+        // Let the session fall back on the vault's copies on local disks.
         session.copies().read_from_registered().await;
         let state = match waiting(host.observer, WAIT, session.state()).await {
             // An unreadable head from a thief must not lock the owner out.
@@ -226,20 +282,21 @@ async fn open_vault(
         };
         return Ok(Some((session, state)));
     }
-    let (session, found) = match sheet {
+    let (session, result) = match sheet {
         Some(sheet) => {
             waiting(host.observer, WAIT, Session::recover(environment, vault.clone(), sheet, protection)).await?
         }
         None if environment.node.is_none() => return Ok(None),
         None => {
-            let found = Session::recover_at(environment, vault.clone(), secret.clone(), protection);
-            waiting(host.observer, WAIT, found).await?
+            let result = Session::recover_at(environment, vault.clone(), secret.clone(), protection);
+            waiting(host.observer, WAIT, result).await?
         }
     };
-    Ok(Some((session, found.state)))
+    Ok(Some((session, result.state)))
 }
 
-/// Sets this computer up as the device that `code` describes. Does nothing if it already is that device.
+/// Sets this computer up as the device that `code` describes. Does nothing if it already is that device. A long code
+/// contains the device's keys, and a short one says where to fetch them. The key file gets no passphrase.
 pub(super) async fn use_code(host: HostContext<'_>, code: DeviceCode) -> Result<(), SystemError> {
     refuse_sudo()?;
     let vault = host.chosen_vault()?;
@@ -284,7 +341,7 @@ mod tests {
             });
             let text = Vec::from_iter(texts).join("\n");
             let read = parse_sheet(RecoveryPhraseAnswer { text: text.into(), address: String::new() }).unwrap();
-            assert_eq!(read.printed.unwrap().to_string(), "nas.example.org:4701,203.0.113.7:4702");
+            assert_eq!(read.web_sheet_addresses.unwrap().to_string(), "nas.example.org:4701,203.0.113.7:4702");
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The setup step that chooses the folders to back up and the member's name, with the parsing of typed paths.
 //!
 //! The *profile* is the nightly backup's TOML configuration file, which the user may also edit by hand.
+//! A `PathKind` is a class of well-known paths that a backup can exclude, such as trash, caches or mount points.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -31,22 +32,29 @@ pub(super) struct FolderChoice {
     pub(super) name: Option<String>,
     pub(super) folders: Vec<PathBuf>,
     /// Excluded paths below `folders`.
-    pub(super) skipped: Vec<PathBuf>,
+    pub(super) excluded: Vec<PathBuf>,
 }
 
-/// Asks for the member's name if `asks_name` is set, and for the folders unless they are `given`. The default is the
-/// `present` selection, or else the home folder.
+/// Whether the setup may write the nightly profile.
+#[derive(PartialEq, Eq)]
+pub(super) enum ProfileKind {
+    Editable,
+    /// The user has edited it to have several backups, which cover exactly the chosen folders. It stays as it is.
+    HandEdited,
+}
+/// Asks for the member's name if `asks_name` is set, and for the folders unless there are `preset_folders`. The default
+/// answer is `current_folders`, or else the home folder.
 pub(super) fn choose<P: Prompter>(
     wizard: &Wizard<'_, P>,
     asks_name: bool,
-    given: Option<Vec<PathBuf>>,
-    present: Option<Vec<PathBuf>>,
+    preset_folders: Option<Vec<PathBuf>>,
+    current_folders: Option<Vec<PathBuf>>,
 ) -> Result<FolderChoice, P::Error> {
-    let default = given.clone().or(present).or_else(|| Some(vec![std::env::home_dir()?]));
+    let default = preset_folders.clone().or(current_folders).or_else(|| Some(vec![std::env::home_dir()?]));
     let default = default
         .ok_or(SystemError::Refused(Message::details_only("HOME is not set: name what to keep with --folder")))?;
-    if !wizard.is_interactive || (given.is_some() && !asks_name) {
-        return Ok(FolderChoice { name: None, folders: default, skipped: Vec::new() });
+    if !wizard.is_interactive || (preset_folders.is_some() && !asks_name) {
+        return Ok(FolderChoice { name: None, folders: default, excluded: Vec::new() });
     }
     let login = ["USER", "USERNAME"].iter().find_map(|name| std::env::var(name).ok()).unwrap_or_default();
     // A folder from an earlier selection is accepted unchecked, because its disk may be unplugged.
@@ -56,15 +64,15 @@ pub(super) fn choose<P: Prompter>(
     };
     let validate = |answer: FoldersAnswer| {
         let name = if asks_name { Some(super::parse_member_name(&answer.name)?) } else { None };
-        let folders = match &given {
-            Some(given) => given.clone(),
+        let folders = match &preset_folders {
+            Some(preset_folders) => preset_folders.clone(),
             None => answer.folders.iter().map(resolve).collect::<Result<Vec<_>, _>>()?.concat(),
         };
-        Ok(FolderChoice { name, folders, skipped: answer.excluded })
+        Ok(FolderChoice { name, folders, excluded: answer.excluded })
     };
     let question = FoldersQuestion {
         default_name: asks_name.then_some(&login),
-        default_folders: given.is_none().then_some(&default),
+        default_folders: preset_folders.is_none().then_some(&default),
     };
     wizard.ask(|prompter, rejection| prompter.ask_folders(question, rejection), validate)
 }
@@ -83,21 +91,23 @@ pub(super) fn refuse_to_end_custom_backup(vault: &VaultFolder) -> Result<(), Sys
     Ok(())
 }
 
-/// Returns whether a hand-edited profile with several backups covers exactly `folders`. Such a profile cannot be
-/// changed, so this fails early if the folders differ or contain `unwanted` paths.
-pub(super) fn is_covered_by_manual_profile(
+/// Returns whether the setup can save `folders` in the profile, or need not. Fails early if the profile cannot be
+/// changed, and either has other folders or would back up one of `excluded_paths`.
+pub(super) fn check_profile(
     vault: &VaultFolder,
     folders: &[PathBuf],
-    unwanted: &[PathBuf],
-) -> Result<bool, SystemError> {
+    excluded_paths: &[PathBuf],
+) -> Result<ProfileKind, SystemError> {
     let mut profile = Profile::nightly(vault)?;
-    let are_same = BTreeSet::from_iter(&profile.folders()?) == BTreeSet::from_iter(folders);
-    if profile.needs_manual_editing() && are_same && !folders.is_empty() {
-        profile.exclude(unwanted, folders)?;
-        return Ok(true);
+    let has_same_folders = BTreeSet::from_iter(&profile.folders()?) == BTreeSet::from_iter(folders);
+    if profile.needs_manual_editing() && has_same_folders && !folders.is_empty() {
+        // This is only a trial, which fails if an exclusion would have to be added. The profile is not saved.
+        profile.exclude(excluded_paths, folders)?;
+        return Ok(ProfileKind::HandEdited);
     }
-    // `backup` fails if the profile has several backups.
-    Ok(profile.backup().map(|_| false)?)
+    // This fails if the profile has several backups.
+    profile.backup()?;
+    Ok(ProfileKind::Editable)
 }
 
 /// Offers to add the targets of symlinks near the top of the folders. The first backup reports the deeper ones.
@@ -108,18 +118,18 @@ pub(super) fn with_link_targets<P: Prompter>(
 ) -> Result<Vec<PathBuf>, P::Error> {
     // The backup will report an unreadable folder.
     let Ok(source) = Source::files(&folders) else { return Ok(folders) };
-    let real = folders.iter().flat_map(|folder| potluck_sys::os::canonical(folder));
+    let resolved_folders = folders.iter().flat_map(|folder| potluck_sys::os::canonical(folder));
     let links = Vec::from_iter(
-        real.flat_map(|folder| source.outward_links(&folder, LINK_SEARCH_DEPTH)).take(MAX_LINKS_OFFERED),
+        resolved_folders.flat_map(|folder| source.outward_links(&folder, LINK_SEARCH_DEPTH)).take(MAX_LINKS_OFFERED),
     );
-    for (link, place) in links.into_iter().filter(|(_, target)| target.to_str().is_some()) {
-        let link = &human::path(&link);
-        let target = &human::path(&place);
-        let is_kept = folders.iter().any(|folder| place.starts_with(folder));
+    for (link_path, target_path) in links.into_iter().filter(|(_, target_path)| target_path.to_str().is_some()) {
+        let link = &human::path(&link_path);
+        let target = &human::path(&target_path);
+        let is_backed_up = folders.iter().any(|folder| target_path.starts_with(folder));
         if !wizard.is_interactive {
             host.listener.report(SetupEvent::LinkLeadsOut { link, target });
-        } else if !is_kept && wizard.confirm(YesNoQuestion::KeepLinkTarget { link, target })? {
-            folders.push(place);
+        } else if !is_backed_up && wizard.confirm(YesNoQuestion::KeepLinkTarget { link, target })? {
+            folders.push(target_path);
         }
     }
     Ok(folders)
@@ -142,8 +152,10 @@ pub(super) fn report_default_exclusions(
     for mount_point in source.omitted_mounts() {
         host.listener.report(SetupEvent::MountLeftOut(mount_point));
     }
-    if !profile.path.exists() {
-        if let bytes @ MIN_REPORTED_BYTES.. = source.excluded_size_within(MEASURE_TIMEOUT) {
+    let is_new_profile = !profile.path.exists();
+    if is_new_profile {
+        let bytes = source.excluded_size_within(MEASURE_TIMEOUT);
+        if bytes >= MIN_REPORTED_BYTES {
             host.listener.report(SetupEvent::TrashLeftOut { bytes });
         }
     } else if kinds.is_empty() {
@@ -153,51 +165,69 @@ pub(super) fn report_default_exclusions(
 }
 
 /// Resolves an existing folder on an additional disk for the node.
-pub(super) fn resolve_disk(named: &Path) -> Result<PathBuf, SystemError> {
-    let found = potluck_sys::os::canonical(&expanded(named.into())).ok().filter(|found| found.is_dir());
-    found.map_or_else(|| reject(format!("there is no folder {}. Nothing was changed", human::path(named))), Ok)
+pub(super) fn resolve_disk(typed_path: &Path) -> Result<PathBuf, SystemError> {
+    match potluck_sys::os::canonical(&expanded(typed_path.into())) {
+        Ok(folder) if folder.is_dir() => Ok(folder),
+        _ => reject(format!("there is no folder {}. Nothing was changed", human::path(typed_path))),
+    }
 }
 
 /// Resolves the folder that receives a lost computer's files, and creates it if its parent exists.
-pub(super) fn resolve_target(named: &Path) -> Result<PathBuf, SystemError> {
-    let place = std::path::absolute(expanded(named.into()))?;
-    match std::fs::create_dir(&place) {
-        Err(error) if !place.is_dir() => {
-            let fact = format!("{} cannot be made", human::path(&place));
+pub(super) fn resolve_target(typed_path: &Path) -> Result<PathBuf, SystemError> {
+    let path = std::path::absolute(expanded(typed_path.into()))?;
+    match std::fs::create_dir(&path) {
+        Err(error) if !path.is_dir() => {
+            let problem = format!("{} cannot be made", human::path(&path));
             Err(SystemError::Refused(Message::new(
-                format!("{fact}. Choose another folder."),
-                format!("{fact}: {error}"),
+                format!("{problem}. Choose another folder."),
+                format!("{problem}: {error}"),
             )))
         }
-        _ if !crate::os::may_write(&place) => reject(format!("you may not write in {}", human::path(&place))),
-        _ => resolve_folder(&potluck_sys::os::canonical(&place)?),
+        _ if !crate::os::may_write(&path) => reject(format!("you may not write in {}", human::path(&path))),
+        _ => resolve_folder(&potluck_sys::os::canonical(&path)?),
     }
 }
 
-/// Parses a list of folders separated by commas or spaces. An existing path is never split.
+/// Parses a typed list of folders. It tries these readings in order, and takes the first in which all paths exist: one
+/// path; a list with commas or semicolons; a list with commas and escaped spaces; a list with spaces.
 fn parse_folder_list(answer: &str) -> Result<Vec<PathBuf>, SystemError> {
-    let each = |parts: &mut dyn Iterator<Item = &str>| -> Result<Vec<PathBuf>, SystemError> {
-        parts.map(bare).filter(|part| !part.is_empty()).map(|part| resolve_folder(Path::new(part))).collect()
-    };
     if answer.eq_ignore_ascii_case("none") {
         return Ok(Vec::new());
     }
-    each(&mut [answer].into_iter()).or_else(|_| each(&mut answer.split([',', ';']))).or_else(|why| {
-        // A terminal escapes the spaces in the path of a folder that is dropped on it.
-        let unescaped = answer.replace("\\ ", " ");
-        each(&mut unescaped.split(',')).or_else(|_| each(&mut answer.split(' '))).map_err(|_| why)
-    })
+    if let Ok(folders) = resolve_folders([answer]) {
+        return Ok(folders);
+    }
+    // This is the most likely reading, so its error is the one to report.
+    let error = match resolve_folders(answer.split([',', ';'])) {
+        Ok(folders) => return Ok(folders),
+        Err(error) => error,
+    };
+    // A terminal escapes the spaces in the path of a folder that is dropped on it.
+    if let Ok(folders) = resolve_folders(answer.replace("\\ ", " ").split(',')) {
+        return Ok(folders);
+    }
+    resolve_folders(answer.split(' ')).map_err(|_| error)
+}
+
+/// Resolves typed paths, ignoring empty ones and surrounding quotes.
+fn resolve_folders<'a>(typed_paths: impl IntoIterator<Item = &'a str>) -> Result<Vec<PathBuf>, SystemError> {
+    typed_paths
+        .into_iter()
+        .map(bare)
+        .filter(|path| !path.is_empty())
+        .map(|path| resolve_folder(Path::new(path)))
+        .collect()
 }
 
 /// Resolves a path to back up. A relative path is looked up in the working directory, and then in the home folder.
-pub(super) fn resolve_folder(named: &Path) -> Result<PathBuf, SystemError> {
-    let places = [Some(expanded(named.into())), std::env::home_dir().map(|home| home.join(named))];
-    let found =
-        places.into_iter().flatten().find(|place| place.exists()).and_then(|place| std::path::absolute(place).ok());
-    match found {
+pub(super) fn resolve_folder(typed_path: &Path) -> Result<PathBuf, SystemError> {
+    let candidates = [Some(expanded(typed_path.into())), std::env::home_dir().map(|home| home.join(typed_path))];
+    let existing_path =
+        candidates.into_iter().flatten().find(|path| path.exists()).and_then(|path| std::path::absolute(path).ok());
+    match existing_path {
         Some(path) if path.to_str().is_some() => Ok(path.components().collect()),
         Some(path) => reject(format!("the name {} is not UTF-8: name a folder above it", human::path(&path))),
-        None => reject(format!("there is no folder {}", human::path(named))),
+        None => reject(format!("there is no folder {}", human::path(typed_path))),
     }
 }
 

@@ -1,9 +1,11 @@
 //! Copies a lost or replaced computer's settings to this one, from the record in its last backup.
 //!
 //! The *profile* is the nightly backup's TOML configuration file. A thief can make a stolen computer record anything.
-//! Only the profile's *harmless* keys, which select files and limit bandwidth, are therefore applied without asking.
-//! The other keys can run commands or delete backups; the code calls them *commands*. A *copy* is a replica of the
-//! vault in a local folder, usually on an external disk.
+//! So the profile is split in two. Its *harmless* keys select files and limit bandwidth, and are applied without
+//! asking. All others *need consent*, because they can run commands or delete backups.
+//!
+//! A *copy* is a replica of the vault in a local folder, usually on an external disk. A *gap* is a file that a backup
+//! lacks, and the user can accept that. The *snapshot form* of a path is the same on all systems: `C:\x` is `/C/x`.
 
 use std::path::{Path, PathBuf};
 
@@ -58,7 +60,7 @@ pub(super) struct InheritedSettings {
     choices: Option<UserChoices>,
     /// The copies that continue here, and those that the member has to set up again.
     copies: Vec<RecordedCopy>,
-    ended_copies: Vec<RecordedCopy>,
+    copies_to_set_up_again: Vec<RecordedCopy>,
     /// The text of the profile, its harmless keys, and its other keys.
     profile: Option<String>,
     harmless: Table,
@@ -69,40 +71,77 @@ pub(super) struct InheritedSettings {
     erased: Vec<String>,
 }
 
-/// Splits a profile into its harmless keys and the others, and drops the backed-up paths and the device. Exclusions are
-/// translated to local paths, except below the `awaited` folders, whose disks are expected to return.
-fn split(profile: Table, places: &RecoveryLocations, awaited: &[PathBuf]) -> (Table, Table) {
-    let (mut plain, mut rest): (Table, Table) =
+/// A profile's keys, divided by whether they may be applied without asking.
+#[derive(Default)]
+struct SplitProfile {
+    harmless: Table,
+    needs_consent: Table,
+}
+
+/// Splits a profile, drops its backed-up paths and its device, and translates its exclusions to local paths.
+fn split(profile: Table, translator: &PathTranslator<'_>) -> SplitProfile {
+    let (mut harmless, mut needs_consent): (Table, Table) =
         profile.into_iter().partition(|(key, _)| BANDWIDTH_KEYS.contains(&key.as_str()));
-    rest.retain(|key, _| !["home", "vault", "paths"].contains(&key));
-    if let Some(Value::Table(backup)) = rest.get("backup").cloned() {
-        let (mut filters, mut others): (Table, Table) =
+    needs_consent.retain(|key, _| !["home", "vault", "paths"].contains(&key));
+    if let Some(Value::Table(backup)) = needs_consent.get("backup").cloned() {
+        let (mut harmless_backup, mut backup_needing_consent): (Table, Table) =
             backup.into_iter().partition(|(key, _)| FILTER_KEYS.contains(&key.as_str()));
-        others.remove("paths");
-        for key in ["exclude", "exclude-path"] {
-            let Some(value) = filters.get_mut(key) else { continue };
-            // Translates one exclusion. A pattern (`exclude`) keeps the snapshot form of paths, and its trailing slash.
-            let moved = |value: &Value| {
-                let is_in = |text: &str, it: &Path| {
-                    Path::new(text).starts_with(it) || Path::new(text).starts_with(as_stored(it))
-                };
-                let text = value.as_str().filter(|text| !awaited.iter().any(|folder| is_in(text, folder)));
-                let place = text.and_then(|text| Some((places.local_path_of_setting(text)?, text.ends_with('/'))));
-                place.map_or(value.clone(), |(place, is_folder)| match key {
-                    "exclude" => format!("{}{}", as_stored(&place).display(), if is_folder { "/" } else { "" }).into(),
-                    _ => place.display().to_string().into(),
-                })
-            };
-            *value = Value::Array(value.as_array().map_or(vec![moved(value)], |all| all.iter().map(moved).collect()));
-        }
-        plain.insert("backup".into(), filters.into());
-        if others.is_empty() {
-            rest.remove("backup")
+        backup_needing_consent.remove("paths");
+        translator.translate_exclusions(&mut harmless_backup);
+        harmless.insert("backup".into(), harmless_backup.into());
+        if backup_needing_consent.is_empty() {
+            needs_consent.remove("backup");
         } else {
-            rest.insert("backup".into(), others.into())
-        };
+            needs_consent.insert("backup".into(), backup_needing_consent.into());
+        }
     }
-    (plain, rest)
+    SplitProfile { harmless, needs_consent }
+}
+
+/// Translates the lost computer's exclusions to the paths at which its files are restored here.
+struct PathTranslator<'a> {
+    locations: &'a RecoveryLocations,
+    /// Folders whose disks are expected to return. Paths below them stay as they are.
+    absent_folders: &'a [PathBuf],
+}
+
+impl PathTranslator<'_> {
+    /// Translates the exclusions in a profile's `backup` table. A single value becomes a list.
+    fn translate_exclusions(&self, backup: &mut Table) {
+        for key in ["exclude", "exclude-path"] {
+            let Some(value) = backup.get_mut(key) else { continue };
+            let exclusions = value.as_array().cloned().unwrap_or_else(|| vec![value.clone()]);
+            let translated =
+                exclusions.into_iter().map(|exclusion| self.translate(key, &exclusion).unwrap_or(exclusion));
+            *value = Value::Array(translated.collect());
+        }
+    }
+
+    /// Translates one value of the profile's `key`. Returns `None` if the value stays as it is.
+    fn translate(&self, key: &str, exclusion: &Value) -> Option<Value> {
+        let text = exclusion.as_str()?;
+        let is_below =
+            |folder: &PathBuf| Path::new(text).starts_with(folder) || Path::new(text).starts_with(as_stored(folder));
+        if self.absent_folders.iter().any(is_below) {
+            return None;
+        }
+        let local_path = self.locations.local_path_of_setting(text)?;
+        if key == "exclude-path" {
+            return Some(local_path.display().to_string().into());
+        }
+        // A pattern keeps the snapshot form of paths, and its trailing slash.
+        let slash = if text.ends_with('/') { "/" } else { "" };
+        Some(format!("{}{slash}", as_stored(&local_path).display()).into())
+    }
+}
+
+/// Translates the paths in the user's decisions to this computer, and drops those that have no counterpart here.
+fn translate_choices(choices: &mut UserChoices, locations: &RecoveryLocations) {
+    let translate = |path: &str| Some(as_stored(&locations.local_path_of_setting(path)?).display().to_string());
+    choices.accepted = choices.accepted.iter().filter_map(|(kind, path)| Some((*kind, translate(path)?))).collect();
+    for paths in choices.erased.iter_mut().flat_map(|erased| [&mut erased.dropped, &mut erased.excluded]) {
+        *paths = paths.iter().filter_map(|path| locations.local_path_of_setting(path.to_str()?)).collect();
+    }
 }
 
 /// Returns the exclusions that every new setup has as well. A thief gains nothing from them.
@@ -115,26 +154,29 @@ fn default_exclusions(profile: &Table) -> Table {
     Table::from_iter([("backup".to_owned(), backup.into())])
 }
 
-/// Returns whether a profile has only its `usual` exclusions, and those of Potluck's `own` folders.
-fn has_only_defaults(profile: &Table, usual: &Table, own: &[PathBuf]) -> bool {
-    let is_own = |path: &Value| path.as_str().is_some_and(|path| own.iter().any(|own| own == Path::new(path)));
+/// Returns whether a profile has only the exclusions in `defaults`, and those of `potluck_folders`.
+fn has_only_defaults(profile: &Table, defaults: &Table, potluck_folders: &[PathBuf]) -> bool {
+    let is_potluck_folder =
+        |path: &Value| path.as_str().is_some_and(|path| potluck_folders.iter().any(|folder| folder == Path::new(path)));
     let is_default = |(key, value): (&String, &Value)| match &key[..] {
         "exclude-caches" => value.as_bool() == Some(true),
-        "exclude-path" => value.as_array().is_some_and(|paths| paths.iter().all(is_own)),
-        _ => usual.get("backup").and_then(|backup| backup.get(key)) == Some(value),
+        "exclude-path" => value.as_array().is_some_and(|paths| paths.iter().all(is_potluck_folder)),
+        _ => defaults.get("backup").and_then(|backup| backup.get(key)) == Some(value),
     };
-    profile.iter().all(|(key, value)| key == "backup" && value.as_table().is_some_and(|it| it.iter().all(is_default)))
+    profile
+        .iter()
+        .all(|(key, value)| key == "backup" && value.as_table().is_some_and(|backup| backup.iter().all(is_default)))
 }
 
-/// Reverses `split`: adds the keys of `rest` to `plain`, and merges the tables that both have.
-fn merged(mut plain: Table, rest: Table) -> Table {
-    for (key, value) in rest {
-        match (plain.get_mut(&key), value) {
-            (Some(Value::Table(filters)), Value::Table(others)) => filters.extend(others),
-            (_, value) => _ = plain.insert(key, value),
+/// Reverses `split`: combines the keys of both parts, and merges the tables that both have.
+fn merged(mut harmless: Table, needs_consent: Table) -> Table {
+    for (key, value) in needs_consent {
+        match (harmless.get_mut(&key), value) {
+            (Some(Value::Table(table)), Value::Table(more_keys)) => table.extend(more_keys),
+            (_, value) => _ = harmless.insert(key, value),
         }
     }
-    plain
+    harmless
 }
 
 /// Describes where notifications are sent, without revealing any password.
@@ -143,150 +185,141 @@ fn describe_targets(AgentSettings { notify, .. }: &AgentSettings) -> String {
         let authority = address.split_once("://").map_or(address, |(_, rest)| rest).split(['/', '?']).next();
         authority.and_then(|authority| authority.rsplit('@').next()).unwrap_or_default().to_owned()
     };
-    let mut all = Vec::new();
+    let mut targets = Vec::new();
     if notify.desktop {
-        all.push("this desktop".to_owned());
+        targets.push("this desktop".to_owned());
     }
     if !notify.mail.is_empty() {
         // The record in a backup has `***` in place of the SMTP password.
-        let lacks =
+        let password_note =
             if notify.smtp.contains(":***@") { " (once you have typed its password again on your page)" } else { "" };
-        all.push(format!("{} by {}{lacks}", notify.mail, host(&notify.smtp)));
+        targets.push(format!("{} by {}{password_note}", notify.mail, host(&notify.smtp)));
     }
     for (kind, address) in [("ntfy", &notify.ntfy), ("a webhook", &notify.webhook), ("a ping", &notify.ping)] {
         if !address.is_empty() {
-            all.push(format!("{kind} at {}", host(address)));
+            targets.push(format!("{kind} at {}", host(address)));
         }
     }
-    human::name(if all.is_empty() { "nobody".into() } else { all.join(", ") }.as_bytes())
+    human::name(if targets.is_empty() { "nobody".into() } else { targets.join(", ") }.as_bytes())
 }
 
+/// Describes when backups run, and where notifications are sent.
+fn describe_schedule(settings: &AgentSettings) -> String {
+    let AgentSettings { every, time: (hour, minute), hours, .. } = settings;
+    let hours = if *hours == Default::default() { String::new() } else { format!(", within {hours}") };
+    let rhythm = match every.as_secs() {
+        86_400 => "every day at".into(),
+        3600 => "every hour, counted from".into(),
+        seconds if seconds % 3600 == 0 => format!("every {} hours, counted from", seconds / 3600),
+        _ => format!("every {}, counted from", Span(*every)),
+    };
+    format!("Potluck backs up {rhythm} {hour:02}:{minute:02}{hours}. Notices go to {}.", describe_targets(settings))
+}
 impl InheritedSettings {
-    /// Reads the settings of `lost`. If a thief may have written them, retention keeps at least the default backups,
-    /// and everything in the profile but the default exclusions needs the user's consent.
+    /// Reads the settings of `lost`, and translates their paths according to `plan`.
     pub(super) fn of(lost: &LostComputer, plan: &RecoveryPlan) -> Self {
-        let places = &plan.locations;
-        let awaited = Vec::from_iter(plan.absent_folders().into_iter().map(|folder| folder.local_path));
-        let fetched = lost.main_backup().snapshot.paths.iter().filter(|path| !plan.is_on_surviving_disk(path));
-        let folders = fetched.map(|path| places.local_path(path)).chain(awaited.clone()).collect();
-        let Some((setup, _)) = &lost.setup else { return Self { folders, ..Self::default() } };
-        let mut settings = setup.agent_toml.as_ref().and_then(|text| text.parse::<AgentSettings>().ok());
-        let mut choices = setup.choices_json.as_ref().and_then(|text| serde_json::from_str::<UserChoices>(text).ok());
-        let read = |text: &str| Profile::parse(FORMER_PROFILE.as_ref(), text).ok().map(Profile::into_table);
-        let profile = setup.profile_toml.as_ref().and_then(|text| Some((text.clone(), read(text)?)));
-        let (mut harmless, mut needs_consent) =
-            profile.clone().map(|(_, table)| split(table, places, &awaited)).unwrap_or_default();
+        let locations = &plan.locations;
+        let absent_folders = Vec::from_iter(plan.absent_folders().into_iter().map(|folder| folder.place));
+        let restored_paths = lost.main_backup().snapshot.paths.iter().filter(|path| !plan.is_on_surviving_disk(path));
+        let folders = restored_paths.map(|path| locations.local_path(path)).chain(absent_folders.clone()).collect();
+        let mut inherited = Self { folders, ..Self::default() };
+        let Some((setup, _)) = &lost.setup else { return inherited };
+        inherited.settings = setup.agent.as_ref().and_then(|text| text.parse().ok());
+        inherited.choices = setup.choices.as_ref().and_then(|text| serde_json::from_str(text).ok());
 
-        let mut erased = Vec::new();
-        if places.is_untrusted {
-            erased.extend(choices.iter().flat_map(|it| &it.erased).map(|it| it.path.clone()));
-            if let Some(settings) = &mut settings {
-                settings.keep = settings.keep.longer(Default::default());
-            }
-            needs_consent = merged(std::mem::take(&mut harmless), needs_consent);
-            choices = None;
-            harmless = default_exclusions(&needs_consent);
-            let former_keys =
-                profile.as_ref().and_then(|(_, table)| places.local_path_of_setting(table.get("home")?.as_str()?));
-            if has_only_defaults(
-                &needs_consent,
-                &harmless,
-                &Vec::from_iter(os::caches().into_iter().chain(former_keys)),
-            ) {
-                needs_consent.clear();
-            }
+        let mut old_potluck_home = None;
+        if let Some(text) = &setup.profile
+            && let Ok(profile) = Profile::parse(FORMER_PROFILE.as_ref(), text)
+        {
+            let table = profile.into_table();
+            old_potluck_home = table.get("home").and_then(|home| locations.local_path_of_setting(home.as_str()?));
+            let parts = split(table, &PathTranslator { locations, absent_folders: &absent_folders });
+            inherited.harmless = parts.harmless;
+            inherited.needs_consent = parts.needs_consent;
+            inherited.profile = Some(text.clone());
         }
-        if let Some(UserChoices { accepted, erased, .. }) = &mut choices {
-            let moved = |path: &str| Some(as_stored(&places.local_path_of_setting(path)?).display().to_string());
-            *accepted = accepted.iter().filter_map(|(kind, path)| Some((*kind, moved(path)?))).collect();
-            for paths in erased.iter_mut().flat_map(|it| [&mut it.dropped, &mut it.excluded]) {
-                *paths = paths.iter().filter_map(|path| places.local_path_of_setting(path.to_str()?)).collect();
-            }
+        if locations.is_untrusted {
+            inherited.distrust(old_potluck_home);
         }
-
+        if let Some(choices) = &mut inherited.choices {
+            translate_choices(choices, locations);
+        }
         // Do not inherit the copies of an untrusted computer: merely probing a path that a thief has chosen can contact
         // the thief's server.
-        let continues = |copy: &RecordedCopy| !places.is_untrusted && Path::new(&copy.path).is_absolute();
-        let (copies, ended_copies) = lost.copies().into_iter().partition(continues);
-        let profile = profile.map(|(text, _)| text);
-        let is_untrusted = places.is_untrusted;
-        Self {
-            folders,
-            settings,
-            choices,
-            copies,
-            ended_copies,
-            profile,
-            harmless,
-            needs_consent,
-            is_untrusted,
-            erased,
+        let continues = |copy: &RecordedCopy| !locations.is_untrusted && Path::new(&copy.path).is_absolute();
+        (inherited.copies, inherited.copies_to_set_up_again) = lost.copies().into_iter().partition(continues);
+        inherited
+    }
+
+    /// Defuses settings that a thief may have written: drops the user's decisions, makes retention keep at least the
+    /// default backups, and requires consent for everything in the profile but the default exclusions.
+    fn distrust(&mut self, old_potluck_home: Option<PathBuf>) {
+        self.is_untrusted = true;
+        if let Some(choices) = self.choices.take() {
+            self.erased.extend(choices.erased.iter().map(|erased| erased.path.clone()));
+        }
+        if let Some(settings) = &mut self.settings {
+            settings.keep = settings.keep.longer(Default::default());
+        }
+        let whole_profile = merged(std::mem::take(&mut self.harmless), std::mem::take(&mut self.needs_consent));
+        self.harmless = default_exclusions(&whole_profile);
+        let potluck_folders = Vec::from_iter(os::caches().into_iter().chain(old_potluck_home));
+        if !has_only_defaults(&whole_profile, &self.harmless, &potluck_folders) {
+            self.needs_consent = whole_profile;
         }
     }
 
     /// Describes which settings are restored, and which are not.
     pub(super) fn describe(&self) -> Vec<Message> {
-        let schedule =
-            self.settings.as_ref().map(|it @ AgentSettings { every, time: (hour, minute), hours, .. }| {
-                let hours = if *hours == Default::default() { String::new() } else { format!(", within {hours}") };
-                let rhythm = match every.as_secs() {
-                    86_400 => "every day at".into(),
-                    3600 => "every hour, counted from".into(),
-                    seconds if seconds % 3600 == 0 => format!("every {} hours, counted from", seconds / 3600),
-                    _ => format!("every {}, counted from", Span(*every)),
-                };
-                format!(
-                    "Potluck backs up {rhythm} {hour:02}:{minute:02}{hours}. Notices go to {}.",
-                    describe_targets(it)
-                )
-            });
+        let schedule = match &self.settings {
+            Some(settings) => describe_schedule(settings),
+            None => "That backup has no hours and no notices in it: set them again on your page.".into(),
+        };
+        let mut messages = vec![Message::plain(schedule)];
+        messages.extend(self.describe_harmless_keys());
+        for path in &self.erased {
+            let path = human::name(path.as_bytes());
+            messages.push(Message::plain(format!(
+"Somebody had removed {path} from your backups, so it does not come back now. In case that was the \
+                 thief, it is kept. To get it back or to remove it for good, tick “Only deleted files” under “Find files”."
+)));
+        }
+        let name = |copy: &RecordedCopy| human::name(copy.path.as_bytes());
+        for copy in &self.copies {
+            messages.push(Message::plain(format!("The copy in {} goes on whenever its disk is there.", name(copy))));
+        }
+        for copy in &self.copies_to_set_up_again {
+            let fact = format!("The copy in {} ends, until you name it again", name(copy));
+            messages.push(Message::new(format!("{fact}."), format!("{fact} with 'potluck copy DIR'.")));
+        }
+        messages
+    }
+
+    /// Describes the inherited exclusions and bandwidth limits. Returns `None` if the profile has none.
+    fn describe_harmless_keys(&self) -> Option<Message> {
+        if self.profile.is_none() {
+            return Some(Message::plain("It does not say what was left out of the backups either."));
+        }
         let keys = self.harmless.iter().flat_map(|(key, value)| match value {
-            Value::Table(filters) => Vec::from_iter(filters),
+            Value::Table(table) => Vec::from_iter(table),
             value => vec![(key, value)],
         });
         let rules = Vec::from_iter(keys.map(|(key, value)| human::name(format!("{key} = {value}").as_bytes())));
-        let rules = match &self.profile {
-            None => Some(Message::plain("It does not say what was left out of the backups either.")),
-            Some(_) => (!rules.is_empty()).then(|| {
-                let text = format!("These exclusions and speed limits are taken over: {}.", rules.join("; "));
-                if self.is_untrusted {
-                    Message::new("The trash and the usual caches stay out of your backups.", text)
-                } else {
-                    Message::new(
-                        "This computer leaves out the same files as the old one, and keeps to the same speed limits.",
-                        text,
-                    )
-                }
-            }),
+        if rules.is_empty() {
+            return None;
+        }
+        let summary = if self.is_untrusted {
+            "The trash and the usual caches stay out of your backups."
+        } else {
+            "This computer leaves out the same files as the old one, and keeps to the same speed limits."
         };
-        let schedule =
-            schedule.unwrap_or("That backup has no hours and no notices in it: set them again on your page.".into());
-        let name = |copy: &RecordedCopy| human::name(copy.path.as_bytes());
-        let erased = self.erased.iter().map(|path| {
-            let path = human::name(path.as_bytes());
-            Message::plain(format!(
-                "Somebody had removed {path} from your backups, so it does not come back now. In case that was the \
-                 thief, it is kept. To get it back or to remove it for good, tick “Only deleted files” under “Find files”."
-            ))
-        });
-        let copies =
-            self.copies.iter().map(|it| format!("The copy in {} goes on whenever its disk is there.", name(it)));
-        let ended = self.ended_copies.iter().map(|copy| {
-            let fact = format!("The copy in {} ends, until you name it again", name(copy));
-            Message::new(format!("{fact}."), format!("{fact} with 'potluck copy DIR'."))
-        });
-        [Message::plain(schedule)]
-            .into_iter()
-            .chain(rules)
-            .chain(erased)
-            .chain(copies.map(Message::plain))
-            .chain(ended)
-            .collect()
+        Some(Message::new(summary, format!("These exclusions and speed limits are taken over: {}.", rules.join("; "))))
     }
 
     /// Returns the settings that need the member's consent, as they would appear in the files.
     pub(super) fn commands(&self) -> String {
-        let metrics = self.settings.iter().map(|it| &it.metrics).filter(|path| !path.as_os_str().is_empty());
+        let metrics =
+            self.settings.iter().map(|settings| &settings.metrics).filter(|path| !path.as_os_str().is_empty());
         let metrics = metrics.map(|path| format!("# The agent writes its metrics to {}\n", path.display()));
         let text = metrics.collect::<String>() + &self.needs_consent.to_string();
         Vec::from_iter(text.lines().map(|line| human::name(line.as_bytes()))).join("\n")
@@ -294,20 +327,20 @@ impl InheritedSettings {
 
     /// Saves the settings, unless this computer has already made backups with its own. Returns the folders to back up.
     ///
-    /// `takes_commands` is the user's consent to the settings that `commands` returns. Without it, they are only saved
+    /// `has_consent` is the user's consent to the settings that `commands` returns. Without it, they are only saved
     /// in `FORMER_PROFILE`.
     pub(super) fn apply(
         mut self,
         host: HostContext<'_>,
         vault: &VaultFolder,
-        takes_commands: bool,
+        has_consent: bool,
     ) -> Result<Vec<PathBuf>, SystemError> {
         let nightly = NightlyBackup::of(vault)?;
-        let has_commands = !self.commands().is_empty();
-        let own = nightly.changeable_folders()?.unwrap_or_default();
+        let needs_any_consent = !self.commands().is_empty();
+        let mut current_folders = nightly.changeable_folders()?.unwrap_or_default();
         // Drop the folders of a recovery that was started with another target, as they have no files yet.
-        let own = Vec::from_iter(own.into_iter().filter(|folder| !self.folders.contains(folder) && nightly.has_run()));
-        self.folders.extend(own);
+        current_folders.retain(|folder| !self.folders.contains(folder) && nightly.has_run());
+        self.folders.extend(current_folders);
         for RecordedCopy { path, updated_ms } in &self.copies {
             RegisteredCopies::inherit(vault, path.as_ref(), *updated_ms, (host.environment.clock)())
                 .map_err(step("the list of copies is not saved"))?;
@@ -318,24 +351,24 @@ impl InheritedSettings {
 
         if let Some(mut settings) = self.settings {
             settings.enabled = false;
-            if !takes_commands {
+            if !has_consent {
                 settings.metrics = PathBuf::new();
             }
             agent::save_settings(vault, &settings, (host.environment.clock)())?;
         }
         if let Some(choices) = self.choices {
-            UserChoices::change(vault, |own| *own = choices).map_err(step("the choices are not saved"))?;
+            UserChoices::change(vault, |saved| *saved = choices).map_err(step("the choices are not saved"))?;
         }
         let text = self.profile.unwrap_or_default();
         let is_one_backup = self.needs_consent.get("backup").is_none_or(Value::is_table);
-        if has_commands && !(takes_commands && is_one_backup) {
+        if needs_any_consent && !(has_consent && is_one_backup) {
             let file = vault.path().join(FORMER_PROFILE);
             durable::replace(&file, text.as_bytes()).map_err(write_error(&file))?;
             host.listener.report(SetupEvent::CommandsLeftOut(&file));
             self.needs_consent.clear();
         }
         // Create the folders that will contain Potluck's caches, because only an existing folder can have an exclusion.
-        for folder in self.folders.iter().filter(|folder| os::caches().iter().any(|own| own.starts_with(folder))) {
+        for folder in self.folders.iter().filter(|folder| os::caches().iter().any(|cache| cache.starts_with(folder))) {
             durable::make_plain_folder(folder).map_err(write_error(folder))?;
         }
         nightly.initialize_profile(merged(self.harmless, self.needs_consent), &self.folders).map(|()| self.folders)
@@ -344,7 +377,7 @@ impl InheritedSettings {
 
 /// Copies the notification targets from the member's most recent other computer. A failure only causes a warning.
 pub(super) async fn copy_notification_targets(host: HostContext<'_>, vault: &VaultFolder, passphrase: &Passphrase) {
-    let taken = Box::pin(async {
+    let copying = Box::pin(async {
         if AgentSettings::read(vault).map_err(step("the agent's settings cannot be read"))?.is_some() {
             return Ok(None);
         }
@@ -355,20 +388,23 @@ pub(super) async fn copy_notification_targets(host: HostContext<'_>, vault: &Vau
         };
         let computers = computers.await;
         session.close().await;
-        let settings =
-            |it: &LostComputer| Some((it.host().to_owned(), it.setup.as_ref()?.0.agent_toml.as_ref()?.parse().ok()?));
-        let mut computers = computers?.into_iter().filter(|it| it.belongs_to_owner && !it.is_revoked);
-        let Some((name, AgentSettings { notify, .. })) = computers.find_map(|it| settings(&it)) else {
+        let name_and_settings = |computer: &LostComputer| {
+            Some((computer.host().to_owned(), computer.setup.as_ref()?.0.agent.as_ref()?.parse().ok()?))
+        };
+        let mut computers = computers?.into_iter().filter(|computer| computer.is_owners && !computer.is_revoked);
+        let Some((name, AgentSettings { notify, .. })) = computers.find_map(|computer| name_and_settings(&computer))
+        else {
             return Ok(None);
         };
-        let mut own = AgentSettings { enabled: false, notify, ..AgentSettings::default() };
+        let mut new_settings = AgentSettings { enabled: false, notify, ..AgentSettings::default() };
         // Pings from this computer would hide that the other one has stopped.
-        own.notify.ping.clear();
-        agent::save_settings(vault, &own, (host.environment.clock)())?;
-        Ok::<_, SystemError>(Some((name, describe_targets(&own))))
+        new_settings.notify.ping.clear();
+        agent::save_settings(vault, &new_settings, (host.environment.clock)())?;
+        Ok::<_, SystemError>(Some((name, describe_targets(&new_settings))))
     });
-    host.listener
-        .report(SetupEvent::NotificationsCopied(waiting(host.observer, "your other computers' settings", taken).await));
+    host.listener.report(SetupEvent::NotificationsCopied(
+        waiting(host.observer, "your other computers' settings", copying).await,
+    ));
 }
 
 #[cfg(unix)]
@@ -406,11 +442,12 @@ mod tests {
             keep-last = 1
         "#;
         let profile = Profile::parse(FORMER_PROFILE.as_ref(), profile).unwrap().into_table();
-        let (plain, rest) = split(profile, &serde_json::from_str(places).unwrap(), &[]);
+        let locations = serde_json::from_str(places).unwrap();
+        let parts = split(profile, &PathTranslator { locations: &locations, absent_folders: &[] });
         let filters = "exclude = ['*.tmp', '/all/anna/*/cache/']\nexclude-path = ['/all/anna/Films']";
-        assert_eq!(plain, format!("limit-upload = '2MB'\n[backup]\n{filters}").parse().unwrap());
+        assert_eq!(parts.harmless, format!("limit-upload = '2MB'\n[backup]\n{filters}").parse().unwrap());
         let commands =
             "before = 'evil'\npassphrase-command = 'evil'\nbackup.stdin-command = 'evil'\nforget.keep-last = 1";
-        assert_eq!(rest, commands.parse().unwrap());
+        assert_eq!(parts.needs_consent, commands.parse().unwrap());
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! A node behind a home router needs an *external address* before remote friends can join. The wizard offers port
 //! mapping (the node asks the router to forward a port), publishing on BitTorrent's public DHT, and an address that the
-//! user types. `doors` are the bootstrap addresses that an invite would contain.
+//! user types. The *bootstrap addresses* are those that an invite contains. The parameter `join` describes this
+//! computer as it was before the setup.
 
 use std::net::SocketAddr;
 
@@ -20,39 +21,40 @@ use crate::system::host::{HostContext, SetupEvent};
 use crate::system::join::Join;
 
 /// Returns whether the options already set one of these settings.
-fn has_setting(options: &SetupOptions, flags: &[Setting]) -> bool {
-    options.settings.iter().any(|(flag, _)| flags.contains(flag))
+fn has_setting(options: &SetupOptions, settings: &[Setting]) -> bool {
+    options.settings.iter().any(|(setting, _)| settings.contains(setting))
 }
 
 fn is_behind_router() -> bool {
     own_address(IpFamily::V4).is_some_and(|ip| !is_global(ip))
 }
 
-/// Returns the address at which other computers on the LAN reach a local program that listens on `listens`.
-pub(crate) fn lan_address(listens: SocketAddr) -> SocketAddr {
-    let own = own_address(IpFamily::V4).filter(|_| listens.ip().is_unspecified());
-    SocketAddr::new(own.unwrap_or(listens.ip()), listens.port())
+/// Returns the address at which other computers on the LAN reach a local program that listens on `listen_address`.
+pub(crate) fn lan_address(listen_address: SocketAddr) -> SocketAddr {
+    let lan_ip = own_address(IpFamily::V4).filter(|_| listen_address.ip().is_unspecified());
+    SocketAddr::new(lan_ip.unwrap_or(listen_address.ip()), listen_address.port())
 }
 
 /// Returns whether the address works from outside the LAN, at least within a private network such as a VPN.
 fn is_external(address: &Address) -> bool {
-    !address.is_lan_only() || matches!(address, Address::Numeric(at) if is_in_private_network(at.ip()))
+    !address.is_lan_only() || matches!(address, Address::Numeric(address) if is_in_private_network(address.ip()))
 }
 
 /// Like `is_external`, but excludes numeric IPv6 addresses, which not every friend can reach.
 fn is_widely_reachable(address: &Address) -> bool {
     is_external(address) && !matches!(address, Address::Numeric(SocketAddr::V6(_)))
 }
+
 /// Asks a founder behind a router whether to enable port mapping. Returns the node's setting if the answer is yes.
 pub(super) fn ask_port_mapping<P: Prompter>(
     wizard: &Wizard<'_, P>,
     join: &Join<'_>,
     options: &SetupOptions,
 ) -> Result<Option<(Setting, String)>, P::Error> {
-    let is_open = join.founds()
+    let should_ask = join.founds()
         && !has_setting(options, &[Setting::Advertise, Setting::PortMapping, Setting::Listen])
         && is_behind_router();
-    let agrees = is_open && wizard.is_interactive && wizard.confirm(YesNoQuestion::MapPort)?;
+    let agrees = should_ask && wizard.is_interactive && wizard.confirm(YesNoQuestion::MapPort)?;
     Ok(agrees.then(|| (Setting::PortMapping, "on".into())))
 }
 
@@ -65,31 +67,32 @@ pub(crate) const DHT_TERMS: &str = "Many homes get a new address now and then. T
 
 /// Returns whether the DHT is usable: it is allowed, there is an IPv4 address, and the node is not on loopback only.
 fn could_publish(options: &SetupOptions) -> bool {
-    let is_local = |(flag, at): &(Setting, String)| {
-        *flag == Setting::Listen && at.parse().is_ok_and(|at: SocketAddr| at.ip().is_loopback())
+    let listens_on_loopback = |(setting, address): &(Setting, String)| {
+        *setting == Setting::Listen && address.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback())
     };
-    Dht::is_allowed() && own_address(IpFamily::V4).is_some() && !options.settings.iter().any(is_local)
+    Dht::is_allowed() && own_address(IpFamily::V4).is_some() && !options.settings.iter().any(listens_on_loopback)
 }
 
 /// Asks whether to publish on the DHT. Returns false without asking if that is impossible or set by an option.
 fn agrees_to_dht<P: Prompter>(wizard: &Wizard<'_, P>, options: &SetupOptions) -> Result<bool, P::Error> {
-    let is_open = wizard.is_interactive && could_publish(options) && !has_setting(options, &[Setting::Dht]);
-    Ok(is_open && wizard.confirm(YesNoQuestion::PublishOnDht { terms: DHT_TERMS })?)
+    let should_ask = wizard.is_interactive && could_publish(options) && !has_setting(options, &[Setting::Dht]);
+    Ok(should_ask && wizard.confirm(YesNoQuestion::PublishOnDht { terms: DHT_TERMS })?)
 }
 
 /// Offers the DHT to a node that has just joined a cluster whose founder uses it. Returns the node's updated state.
 pub(super) fn offer_dht_to_joiner<P: Prompter>(
     wizard: &Wizard<'_, P>,
     join: &Join<'_>,
-    about: NodeInfo,
+    node_info: NodeInfo,
     options: &SetupOptions,
 ) -> Result<NodeInfo, P::Error> {
-    let is_used =
-        !about.is_founding_node() && about.member_table().is_some_and(|table| table.routes().has_founder_chosen_dht());
-    if is_used && join.about().is_none() && agrees_to_dht(wizard, options)? {
+    let cluster_uses_dht = !node_info.is_founding_node()
+        && node_info.member_table().is_some_and(|table| table.routes().has_founder_chosen_dht());
+    let is_new_node = join.about().is_none();
+    if cluster_uses_dht && is_new_node && agrees_to_dht(wizard, options)? {
         Ok(join.change_setting(Setting::Dht, "on")?)
     } else {
-        Ok(about)
+        Ok(node_info)
     }
 }
 
@@ -108,25 +111,29 @@ pub(super) fn ask_external_address<P: Prompter>(
     host: HostContext<'_>,
     wizard: &Wizard<'_, P>,
     join: &Join<'_>,
-    about: NodeInfo,
+    node_info: NodeInfo,
     options: &SetupOptions,
 ) -> Result<NodeInfo, P::Error> {
-    let Some(table) = about.member_table().filter(|table| table.members().count() == 1) else { return Ok(about) };
-    let mut doors =
-        table.routes().bootstrap_addresses(about.node.parse().ok(), |_| false).into_iter().map(|(_, address)| address);
-    if let Some(address) = doors.find(is_widely_reachable) {
+    let Some(table) = node_info.member_table().filter(|table| table.members().count() == 1) else {
+        return Ok(node_info);
+    };
+    // A lone node has no other members that could be online.
+    let is_online = |_: &_| false;
+    let bootstrap_addresses = table.routes().bootstrap_addresses(node_info.node.parse().ok(), is_online);
+    if let Some(address) = bootstrap_addresses.into_iter().map(|(_, address)| address).find(is_widely_reachable) {
         host.listener.report(SetupEvent::ExternalAddress(&address));
-        return Ok(about);
+        return Ok(node_info);
     }
-    if !wizard.is_interactive || has_setting(options, &[Setting::Advertise]) || about.listen.ip().is_loopback() {
-        return Ok(about);
+    if !wizard.is_interactive || has_setting(options, &[Setting::Advertise]) || node_info.listen.ip().is_loopback() {
+        return Ok(node_info);
     }
-    let port = about.listen.port();
-    let question =
-        TextQuestion::ExternalAddress { forward: &port_forwarding_advice(port), has_refused: about.maps_port };
+    let port = node_info.listen.port();
+    // If port mapping is on and there is still no external address, the router has refused it.
+    let has_refused = node_info.maps_port;
+    let question = TextQuestion::ExternalAddress { forward: &port_forwarding_advice(port), has_refused };
     match wizard.ask_text(question, |typed| parse_external_address(&typed, port))? {
         Some(address) => Ok(join.advertise(&address)?),
-        None => Ok(about),
+        None => Ok(node_info),
     }
 }
 
@@ -145,21 +152,22 @@ pub(crate) fn parse_external_address(typed: &str, port: u16) -> Result<Option<Ad
 }
 
 /// Returns whether an invite from this node would contain an address that works from outside the LAN.
-pub(crate) fn has_external_address(about: &NodeInfo) -> bool {
-    let doors = about
-        .member_table()
-        .map(|table| table.routes().bootstrap_addresses(about.node.parse().ok(), |_| true))
-        .unwrap_or_default();
-    doors.iter().any(|(_, address)| is_widely_reachable(address))
+pub(crate) fn has_external_address(node_info: &NodeInfo) -> bool {
+    let Some(table) = node_info.member_table() else { return false };
+    // Count all members as online, since one that is offline now will return.
+    let is_online = |_: &_| true;
+    let bootstrap_addresses = table.routes().bootstrap_addresses(node_info.node.parse().ok(), is_online);
+    bootstrap_addresses.iter().any(|(_, address)| is_widely_reachable(address))
 }
 
 /// Returns whether the cluster depends on one publicly reachable node, and this node could become a second one.
-pub(crate) fn could_add_second_entry(about: &NodeInfo) -> bool {
-    let Some((table, own)) = about.member_table().zip(about.node.parse().ok()) else { return false };
-    let is_on_home_network = is_behind_router() && about.listen.ip().is_unspecified();
+pub(crate) fn could_add_second_entry(node_info: &NodeInfo) -> bool {
+    let Some((table, local_node)) = node_info.member_table().zip(node_info.node.parse().ok()) else { return false };
+    let is_on_home_network = is_behind_router() && node_info.listen.ip().is_unspecified();
     // A cluster within one LAN or private network needs no forwarded port.
-    let spans_lans =
-        table.routes().bootstrap_addresses(None, |node| *node != own).iter().any(|(_, address)| !address.is_lan_only());
-    let is_closed = !about.is_founding_node() && !about.maps_port && !table.routes().reachability(&own).is_public();
-    is_on_home_network && spans_lans && is_closed && table.routes().public_addresses().len() < 2
+    let peer_addresses = table.routes().bootstrap_addresses(None, |node| *node != local_node);
+    let spans_lans = peer_addresses.iter().any(|(_, address)| !address.is_lan_only());
+    let is_port_closed =
+        !node_info.is_founding_node() && !node_info.maps_port && !table.routes().reachability(&local_node).is_public();
+    is_on_home_network && spans_lans && is_port_closed && table.routes().public_addresses().len() < 2
 }

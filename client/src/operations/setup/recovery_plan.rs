@@ -4,12 +4,14 @@
 //!
 //! A *recovery* restores a lost computer's files on this one; its *plan* says which backup goes to which folders.
 //! Files that cannot go to their own paths are put *aside*, into a separate folder. *Commands* are the lost computer's
-//! settings that could run programs or delete backups. A *twin* is another computer with the same device key.
+//! settings that could run programs or delete backups. A *twin* is another computer with the same device key. A *mass
+//! deletion* (one of a plan's `losses`) is a point in the backups' history at which many files vanished.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use potluck_engine::human;
+use potluck_engine::local::home::VaultFolder;
 use potluck_engine::message::Message;
 use potluck_engine::recovery::{self, LostComputer, Recovery};
 use potluck_engine::session::{ListedSnapshot, Session, State};
@@ -33,9 +35,11 @@ const ALREADY_BEGUN: &str = "This recovery has begun already, and goes on. Your 
 const SETTINGS_UNTRUSTED: &str = "The time of the theft is not certain, so your programs' settings are put aside too. A thief may \
                      have changed them.";
 
-const TWIN: &str = "Another computer has the same key, and loses it too. If you still use that one";
+/// The beginning of the warning about a twin, which each front end completes with its own advice.
+const TWIN_WARNING: &str = "Another computer has the same key, and loses it too. If you still use that one";
 
-const HANDOVER: &str = "The old computer makes one more backup, and then stops. If it gives space, it goes on with \
+/// The beginning of the note on replacing a computer that still works.
+const REPLACEMENT_NOTE: &str = "The old computer makes one more backup, and then stops. If it gives space, it goes on with \
                         that until it leaves the club: on its page";
 
 const LATER_CHANGES_FOLLOW: &str = "What has changed there follows by itself, if it is switched on within 30 days.";
@@ -49,15 +53,15 @@ pub(super) enum ApprovedRecovery {
         recovery: Box<Recovery>,
         inherited: Box<InheritedSettings>,
         /// Whether the user consents to the lost computer's commands.
-        takes_commands: bool,
+        allows_commands: bool,
     },
 }
 
-/// The user's validated answer to a plan. `OtherHome` names another target folder.
+/// The user's validated answer to a plan.
 enum PlanDecision {
-    OtherHome(PathBuf),
+    OtherTarget(PathBuf),
     OtherBackup(String),
-    Begin { takes_commands: bool },
+    Begin { allows_commands: bool },
     Stop,
 }
 
@@ -70,7 +74,7 @@ pub(crate) async fn as_of(
 ) -> Result<LostComputer, SystemError> {
     let Some(typed) = backup else { return Ok(computer.clone()) };
     let line = |ListedSnapshot { id, snapshot, .. }: &ListedSnapshot| {
-        format!("\n  {}  {}, {}", human::short_id(id), human::date(snapshot.time_ms), human::size(snapshot.size()))
+        format!("\n  {}  {}, {}", human::short(id), human::date(snapshot.time_ms), human::size(snapshot.size()))
     };
     let unknown = || SystemError::WhichBackup(computer.backups.iter().map(line).collect());
     Ok(Box::pin(computer.as_of(session, state, computer.backup(bare(typed)).ok_or_else(unknown)?)).await?)
@@ -84,23 +88,52 @@ fn ask_for_disks<P: Prompter>(
     answers: &mut BTreeMap<PathBuf, bool>,
 ) -> Result<(), P::Error> {
     for absent in plan.absent_folders() {
-        if wizard.is_interactive && !answers.contains_key(&absent.local_path) {
-            let folder = &human::path(&absent.local_path);
+        if wizard.is_interactive && !answers.contains_key(&absent.place) {
+            let folder = &human::path(&absent.place);
             let question = YesNoQuestion::DiskSurvived { folder, bytes: absent.bytes, is_likely: absent.is_external() };
-            answers.insert(absent.local_path.clone(), wizard.confirm(question)?);
+            answers.insert(absent.place.clone(), wizard.confirm(question)?);
         }
-        plan.decide_on_disk(&absent, answers.get(&absent.local_path).copied());
+        plan.decide_on_disk(&absent, answers.get(&absent.place).copied());
     }
     Ok(())
 }
 
+/// The recoveries that this computer has begun before.
+struct PreviousRecoveries {
+    /// The unfinished recovery of any computer.
+    unfinished: Option<Recovery>,
+    /// The last recovery, finished or not, if it is of the same lost computer.
+    of_same_computer: Option<Recovery>,
+}
+
+impl PreviousRecoveries {
+    fn read(vault: &VaultFolder, lost: &LostComputer) -> Self {
+        let unfinished = Recovery::unfinished(vault);
+        let of_same_computer = Recovery::read(vault).ok().flatten().filter(|recovery| recovery.plan.is_for(lost));
+        Self { unfinished, of_same_computer }
+    }
+
+    /// Returns the recovery to build on: the last one if it is unfinished, or if the user has chosen a backup. That
+    /// backup then replaces the files that the last recovery has restored.
+    fn to_continue(&self, chosen_backup: Option<&str>) -> Option<Recovery> {
+        if self.unfinished.is_some() || chosen_backup.is_some() { self.of_same_computer.clone() } else { None }
+    }
+
+    /// Returns the warning that a new plan gives up the unfinished recovery, if there is one.
+    fn abandon_note(&self) -> Option<Message> {
+        let plan = &self.unfinished.as_ref()?.plan;
+        let name = human::name(plan.host.as_bytes());
+        let target = human::path(&plan.locations.home);
+        Some(Message::plain(format!("This gives up the unfinished recovery of {name} into {target}.")))
+    }
+}
 /// The inputs for planning the recovery of one computer.
 pub(super) struct RecoveryPlanner<'a> {
     pub(super) session: &'a Session,
     pub(super) state: &'a State,
     pub(super) lost: &'a LostComputer,
     /// What the user has said about the loss, such as whether and when the computer was stolen.
-    pub(super) loss: &'a RecoveryOptions,
+    pub(super) options: &'a RecoveryOptions,
     /// Whether a thief may have made the computer's last backups.
     pub(super) is_untrusted: bool,
 }
@@ -108,82 +141,101 @@ pub(super) struct RecoveryPlanner<'a> {
 impl RecoveryPlanner<'_> {
     /// Shows plans until the user approves one. Resumes an unfinished recovery of the same computer and target.
     pub(super) async fn get_approval<P: Prompter>(&self, wizard: &Wizard<'_, P>) -> Result<ApprovedRecovery, P::Error> {
-        let Self { session, state, lost, loss, .. } = *self;
-        let vault = session.folder();
-        let unfinished = Recovery::unfinished(vault);
-        // Build on this computer's last recovery if it is unfinished, or if the user has chosen a backup. That backup
-        // then replaces the files that the last recovery has restored.
-        let last = Recovery::read(vault).ok().flatten().filter(|it| it.plan.is_for(lost));
-        let to_continue = |backup: &Option<String>| last.clone().filter(|_| unfinished.is_some() || backup.is_some());
-        let mut backup = loss.backup.clone();
-        let own = std::env::home_dir().map(|home| potluck_sys::os::canonical(&home).unwrap_or(home));
-        let mut home = match &loss.target {
-            Some(target) => folders::resolve_target(target)?,
-            None => to_continue(&backup).map(|it| it.plan.locations.home).or(own).ok_or(SystemError::NoHome)?,
-        };
+        let vault = self.session.folder();
+        let previous = PreviousRecoveries::read(vault, self.lost);
+        let mut chosen_backup = self.options.backup.clone();
+        let mut target = self.initial_target(previous.to_continue(chosen_backup.as_deref()))?;
         let mut disk_answers = BTreeMap::new();
         loop {
-            let earlier = to_continue(&backup).filter(|it| it.plan.locations.home == home);
-            let abandon_note = unfinished.as_ref().filter(|_| earlier.is_none()).map(|Recovery { plan, .. }| {
-                let name = human::name(plan.host.as_bytes());
-                format!("This gives up the unfinished recovery of {name} into {}.", human::path(&plan.locations.home))
-            });
-            let then = as_of(session, state, lost, backup.as_deref()).await?;
+            let earlier = previous
+                .to_continue(chosen_backup.as_deref())
+                .filter(|recovery| recovery.plan.locations.home == target);
+            let abandon_note = if earlier.is_none() { previous.abandon_note() } else { None };
+            let computer = as_of(self.session, self.state, self.lost, chosen_backup.as_deref()).await?;
 
-            // The earlier plan is reused unless the user has chosen a backup or reported a theft since.
-            let covers_theft = |it: &Recovery| !loss.is_stolen || (it.plan.is_stolen && loss.since_ms.is_none());
-            // Surviving disks are saved with the nightly profile. If that was never written, plan and ask again.
-            let has_disks = |it: &Recovery| vault.nightly_profile().exists() || !it.plan.has_surviving_disks();
             let reuses_earlier =
-                backup.is_none() && earlier.as_ref().is_some_and(|it| covers_theft(it) && has_disks(it));
+                chosen_backup.is_none() && earlier.as_ref().is_some_and(|earlier| self.can_reuse(earlier));
             let mut recovery = match earlier {
                 Some(earlier) if reuses_earlier => earlier,
                 earlier => {
-                    let mut plan = self.new_plan(earlier.as_ref(), &then, &home, wizard.is_interactive).await?;
+                    let mut plan = self.new_plan(earlier.as_ref(), &computer, &target, wizard.is_interactive).await?;
                     ask_for_disks(wizard, &mut plan, &mut disk_answers)?;
                     Recovery::continuing(earlier, plan)
                 }
             };
-
             // An interrupted setup may have saved the plan, but not the settings.
-            let inherited = (!reuses_earlier || !vault.nightly_profile().exists())
-                .then(|| InheritedSettings::of(&then, &recovery.plan));
-            let mut plan = self.summarize(&recovery, inherited.as_ref())?;
-            plan.notes.extend(abandon_note.map(Message::plain));
-            // In a non-interactive run, the prompter only displays the plan.
-            match wizard
-                .ask(|prompter, rejection| prompter.ask_recovery(&plan, rejection), |answer| self.validate(answer))?
-            {
-                PlanDecision::OtherHome(other) => home = other,
-                PlanDecision::OtherBackup(id) => backup = Some(id),
-                PlanDecision::Begin { takes_commands } => {
-                    if wizard.is_interactive && plan.asks_backup {
+            let has_settings = reuses_earlier && vault.nightly_profile().exists();
+            let inherited = if has_settings { None } else { Some(InheritedSettings::of(&computer, &recovery.plan)) };
+
+            let mut preview = self.summarize(&recovery, inherited.as_ref())?;
+            preview.notes.extend(abandon_note);
+            match self.ask_for_decision(wizard, &preview)? {
+                PlanDecision::OtherTarget(folder) => target = folder,
+                PlanDecision::OtherBackup(id) => chosen_backup = Some(id),
+                PlanDecision::Begin { allows_commands } => {
+                    // The user has now decided about the mass deletions, and needs no further reminder of them.
+                    if wizard.is_interactive && preview.asks_backup {
                         recovery.plan.drop_loss_notes();
                     }
                     let Some(inherited) = inherited.map(Box::new) else { return Ok(ApprovedRecovery::Unchanged) };
-                    return Ok(ApprovedRecovery::Plan { recovery: recovery.into(), inherited, takes_commands });
+                    return Ok(ApprovedRecovery::Plan { recovery: recovery.into(), inherited, allows_commands });
                 }
                 PlanDecision::Stop => return Err(SystemError::NotBegun.into()),
             }
         }
     }
 
-    /// Plans the recovery of `computer` into the folder `home`. `earlier` is a previous recovery into that folder.
+    /// Returns the folder to restore into: the one in the options, that of the `earlier` recovery, or the home folder.
+    fn initial_target(&self, earlier: Option<Recovery>) -> Result<PathBuf, SystemError> {
+        if let Some(target) = &self.options.target {
+            return folders::resolve_target(target);
+        }
+        if let Some(earlier) = earlier {
+            return Ok(earlier.plan.locations.home);
+        }
+        let home = std::env::home_dir().ok_or(SystemError::NoHome)?;
+        Ok(potluck_sys::os::canonical(&home).unwrap_or(home))
+    }
+
+    /// Returns whether the plan of an `earlier` recovery is still valid.
+    fn can_reuse(&self, earlier: &Recovery) -> bool {
+        let has_new_theft_report =
+            self.options.is_stolen && (!earlier.plan.is_stolen || self.options.since_ms.is_some());
+        // Surviving disks are saved with the nightly profile. If that was never written, plan and ask again.
+        let has_unsaved_disks = earlier.plan.has_surviving_disks() && !self.session.folder().nightly_profile().exists();
+        !has_new_theft_report && !has_unsaved_disks
+    }
+
+    /// Shows a plan, and asks what to do. In a non-interactive run, the prompter only displays the plan.
+    fn ask_for_decision<P: Prompter>(
+        &self,
+        wizard: &Wizard<'_, P>,
+        preview: &RecoveryPreview,
+    ) -> Result<PlanDecision, P::Error> {
+        wizard.ask(|prompter, rejection| prompter.ask_recovery(preview, rejection), |answer| self.validate(answer))
+    }
+
+    /// Plans the recovery of `computer` into the folder `target`. `earlier` is a previous recovery into that folder.
     async fn new_plan(
         &self,
         earlier: Option<&Recovery>,
         computer: &LostComputer,
-        home: &Path,
+        target: &Path,
         is_interactive: bool,
     ) -> Result<recovery::RecoveryPlan, SystemError> {
         // Choosing another backup does not make a stolen computer trustworthy again.
-        let was_stolen = earlier.is_some_and(|it| it.plan.is_stolen) && !self.loss.is_stolen;
-        let target = (home, self.is_untrusted || was_stolen);
-        let plan =
-            recovery::RecoveryPlan::for_computer((self.session, self.state), computer, target, crate::os::may_write);
-        let mut plan = Box::pin(plan).await?;
-        plan.is_stolen = self.loss.is_stolen || was_stolen;
+        let was_stolen = earlier.is_some_and(|earlier| earlier.plan.is_stolen) && !self.options.is_stolen;
+        let is_untrusted = self.is_untrusted || was_stolen;
+        let planning = recovery::RecoveryPlan::of(
+            (self.session, self.state),
+            computer,
+            (target, is_untrusted),
+            crate::os::may_write,
+        );
+        let mut plan = Box::pin(planning).await?;
+        plan.is_stolen = self.options.is_stolen || was_stolen;
         if !is_interactive {
+            // Nobody can choose a backup from before a mass deletion, so those files count as not restored.
             plan.accept_losses_unasked();
         }
         Ok(plan)
@@ -195,58 +247,80 @@ impl RecoveryPlanner<'_> {
         recovery: &Recovery,
         inherited: Option<&InheritedSettings>,
     ) -> Result<RecoveryPreview, SystemError> {
-        let Recovery { plan, tally, .. } = recovery;
-        let is_shut_out = self.loss.is_stolen || self.lost.is_revoked;
-        let replaces = !is_shut_out && (self.loss.still_works || recovery.awaits_last_backup());
-        let mut notes = plan.messages();
+        let plan = &recovery.plan;
+        let is_revoked = self.options.is_stolen || self.lost.is_revoked;
+        let is_replacement = !is_revoked && (self.options.still_works || recovery.awaits_last_backup());
+        let mut settings = inherited.map_or_else(|| vec![Message::plain(ALREADY_BEGUN)], InheritedSettings::describe);
+        settings.extend(self.node_note());
+        // If the user has chosen a backup, later ones are not followed, and mass deletions need no decision.
+        let is_backup_chosen = plan.is_chosen;
+        if is_replacement {
+            settings.push(Message::new(
+                format!("{REPLACEMENT_NOTE}."),
+                format!("{REPLACEMENT_NOTE}, or with 'potluck leave'."),
+            ));
+            if !is_backup_chosen {
+                settings.push(Message::plain(LATER_CHANGES_FOLLOW));
+            }
+        }
+        let mass_deletions = &plan.losses;
+        let summarize_backup = |backup: &ListedSnapshot| BackupSummary {
+            id: backup.id.clone(),
+            time_ms: backup.snapshot.time_ms,
+            bytes: backup.snapshot.size(),
+            lost_after: mass_deletions
+                .iter()
+                .find(|deletion| deletion.before.as_ref() == Some(&backup.id))
+                .map(|deletion| deletion.files),
+        };
+        // The total includes the files that are already restored, so their space counts as available.
+        let restored_bytes = recovery.tally.bytes;
+        Ok(RecoveryPreview {
+            name: human::name(self.lost.host().as_bytes()),
+            time_ms: plan.backup_ms,
+            is_shut_out: is_revoked,
+            replaces: is_replacement,
+            backups: self.lost.backups.iter().rev().map(summarize_backup).collect(),
+            asks_backup: !is_backup_chosen && !mass_deletions.is_empty(),
+            moves: plan.path_mappings().into_iter().map(|(old, new)| (old, human::path(&new))).collect(),
+            aside: human::path(&plan.locations.aside),
+            notes: self.warnings(plan),
+            bytes: plan.total,
+            free: free_in(&plan.locations.home)?.saturating_add(restored_bytes),
+            settings,
+            commands: inherited.map(InheritedSettings::commands).unwrap_or_default(),
+        })
+    }
+
+    /// Returns the plan's own warnings, and those about a thief and a twin.
+    fn warnings(&self, plan: &recovery::RecoveryPlan) -> Vec<Message> {
+        let mut warnings = plan.messages();
         if plan.locations.is_untrusted {
-            let aside = human::path(&plan.locations.aside_folder);
+            let aside = human::path(&plan.locations.aside);
             let plain = format!(
                 "The thief may have changed the settings of your programs. So those settings are not used here: they \
                  go into {aside}."
             );
-            notes.push(Message::new(plain, SETTINGS_UNTRUSTED));
+            warnings.push(Message::new(plain, SETTINGS_UNTRUSTED));
         }
         if self.lost.has_twin {
-            notes.push(Message::new(
-                format!("{TWIN}, give it a key of its own, on its page."),
-                format!("{TWIN}, run 'potluck join --new-key' there."),
+            warnings.push(Message::new(
+                format!("{TWIN_WARNING}, give it a key of its own, on its page."),
+                format!("{TWIN_WARNING}, run 'potluck join --new-key' there."),
             ));
         }
-        let mut settings = inherited.map_or_else(|| vec![Message::plain(ALREADY_BEGUN)], InheritedSettings::describe);
+        warnings
+    }
+
+    /// Explains that this computer will replace the lost computer's node, if that had one.
+    fn node_note(&self) -> Option<Message> {
         let had_node = self.lost.setup.as_ref().is_some_and(|(setup, _)| setup.has_node == Some(true));
-        if had_node && !self.loss.still_works {
-            let holds_key =
-                self.session.cluster().members().view().table.losses().may_hold_cluster_key(&self.session.vault_id());
-            settings.push(Message::plain(if holds_key { NEEDS_CLUSTER_KEY } else { GIVES_SPACE }));
+        if !had_node || self.options.still_works {
+            return None;
         }
-        if replaces {
-            settings.push(Message::new(format!("{HANDOVER}."), format!("{HANDOVER}, or with 'potluck leave'.")));
-            if !plan.is_chosen {
-                settings.push(Message::plain(LATER_CHANGES_FOLLOW));
-            }
-        }
-        let listed = |kept: &ListedSnapshot| BackupSummary {
-            id: kept.id.clone(),
-            time_ms: kept.snapshot.time_ms,
-            bytes: kept.snapshot.size(),
-            lost_after: plan.losses.iter().find(|loss| loss.before.as_ref() == Some(&kept.id)).map(|loss| loss.files),
-        };
-        Ok(RecoveryPreview {
-            name: human::name(self.lost.host().as_bytes()),
-            time_ms: plan.backup_ms,
-            is_shut_out,
-            replaces,
-            backups: self.lost.backups.iter().rev().map(listed).collect(),
-            asks_backup: !plan.is_chosen && !plan.losses.is_empty(),
-            moves: plan.path_mappings().into_iter().map(|(old, new)| (old, human::path(&new))).collect(),
-            aside: human::path(&plan.locations.aside_folder),
-            notes,
-            bytes: plan.total_bytes,
-            free: free_in(&plan.locations.home)?.saturating_add(tally.bytes),
-            settings,
-            commands: inherited.map(InheritedSettings::commands).unwrap_or_default(),
-        })
+        let may_need_cluster_key =
+            self.session.cluster().members().view().table.losses().may_hold_cluster_key(&self.session.vault_id());
+        Some(Message::plain(if may_need_cluster_key { NEEDS_CLUSTER_KEY } else { GIVES_SPACE }))
     }
 
     fn validate(&self, answer: RecoveryAnswer) -> Result<PlanDecision, SystemError> {
@@ -255,8 +329,10 @@ impl RecoveryPlanner<'_> {
                 return reject("choose one of the backups");
             }
             RecoveryAnswer::OtherBackup(id) => PlanDecision::OtherBackup(id),
-            RecoveryAnswer::OtherTarget(typed) => PlanDecision::OtherHome(folders::resolve_target(Path::new(&typed))?),
-            RecoveryAnswer::Begin { allows_commands } => PlanDecision::Begin { takes_commands: allows_commands },
+            RecoveryAnswer::OtherTarget(typed) => {
+                PlanDecision::OtherTarget(folders::resolve_target(Path::new(&typed))?)
+            }
+            RecoveryAnswer::Begin { allows_commands } => PlanDecision::Begin { allows_commands },
             RecoveryAnswer::Cancel => PlanDecision::Stop,
         })
     }

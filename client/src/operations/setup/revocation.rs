@@ -1,14 +1,16 @@
 //! Revokes the devices of a lost or stolen computer during a recovery, and locks the vault on the new computer.
 //!
-//! To *lock* a computer is to remove the recovery phrase from it, which leaves only its own revocable device key. To
-//! *lock out* a thief is to revoke the stolen devices and rotate the vault's keys. A `PendingRevocation` is a file that
-//! records an unfinished revocation, so that the agent can complete it.
+//! To *lock* a computer is to remove the recovery phrase from it, which leaves only its own revocable device key. A
+//! `PendingRevocation` is a file that records an unfinished revocation, so that the agent can complete it.
+//!
+//! `step` adds what has failed to an error, and `waiting` shows the user what a slow call is waiting for.
 
 use potluck_engine::message::Message;
 use potluck_engine::recovery::{LostComputer, PendingRevocation};
 use potluck_engine::session::{Session, SessionError};
 use potluck_engine::tasks::theft::{LockOutReport, PhraseExposure, TheftResponse};
 use potluck_engine::tasks::waiting;
+use potluck_proto::member::LossKind;
 
 use crate::system::error::{SystemError, step, step_with};
 use crate::system::host::{HostContext, Passphrase, SetupEvent};
@@ -23,52 +25,80 @@ fn thief_not_locked_out() -> Message {
     )
 }
 
-const UNSAVED: &str = "the note to shut the lost computer out cannot be kept";
+const CANNOT_SAVE_PENDING: &str = "the note to shut the lost computer out cannot be kept";
 
-/// Revokes a computer that was lost but not stolen, and then locks this one if `locks` is set. The agent retries
+/// Revokes a computer that was lost but not stolen, and then locks this one if `should_lock` is set. The agent retries
 /// failures.
 pub(super) async fn revoke_lost_computer(
     host: HostContext<'_>,
     session: &Session,
     lost: Option<&LostComputer>,
-    (locks, passphrase): (bool, &Passphrase),
+    should_lock: bool,
+    passphrase: &Passphrase,
 ) -> Result<(), SystemError> {
     let vault = session.folder();
-    let earlier = PendingRevocation::read(vault).map_err(step(UNSAVED))?;
-    if lost.is_none() && earlier.is_none() {
-        return if locks { lock(host, session, passphrase, false).await } else { Ok(()) };
+    let earlier_revocation = PendingRevocation::read(vault).map_err(step(CANNOT_SAVE_PENDING))?;
+    if lost.is_none() && earlier_revocation.is_none() {
+        return if should_lock {
+            remove_recovery_phrase(host, session, passphrase, LossKind::Lost).await
+        } else {
+            Ok(())
+        };
     }
-    let mut task = earlier.unwrap_or_default();
+    let mut pending = earlier_revocation.unwrap_or_default();
     if let Some(lost) = lost {
-        task.add(lost);
+        pending.add(lost);
     }
-    task.lock_afterwards = locks;
-    task.write(vault).map_err(step(UNSAVED))?;
+    pending.lock_afterwards = should_lock;
+    pending.write(vault).map_err(step(CANNOT_SAVE_PENDING))?;
 
     let name = lost.map_or("the lost computer", LostComputer::host);
-    let names = waiting(host.observer, "the machines to shut the lost computer out", Box::pin(task.revoke(session)));
-    let names = names.await.map_err(SystemError::from).and_then(|names| names.ok_or(SystemError::UnreadBackup));
-    let is_revoked = names.is_ok();
+    let revoked_devices = revoke_pending(host, session, &pending).await;
+    let is_revoked = revoked_devices.is_ok();
     // The agent can retry only while the recovery phrase is on this computer, and no passphrase protects it.
-    let agent_has_words = || passphrase.is_none() && session.access().lock_status().has_secret;
-    match names {
-        Err(why) if agent_has_words() => {
+    let agent_can_use_phrase = || passphrase.is_none() && session.access().lock_status().has_secret;
+    match revoked_devices {
+        Err(why) if agent_can_use_phrase() => {
             host.listener.report(SetupEvent::RevocationDeferred { name, why });
             return Ok(());
         }
-        names => host.listener.report(SetupEvent::Revoked { name, names }),
+        result => host.listener.report(SetupEvent::Revoked { name, names: result }),
     }
-    if locks {
-        lock(host, session, passphrase, false).await?;
+    if should_lock {
+        remove_recovery_phrase(host, session, passphrase, LossKind::Lost).await?;
     }
-    let agent_must_lock = locks && agent_has_words();
-    if is_revoked && !agent_must_lock { PendingRevocation::clear(vault).map_err(step(UNSAVED)) } else { Ok(()) }
+    let agent_must_lock = should_lock && agent_can_use_phrase();
+    if is_revoked && !agent_must_lock {
+        PendingRevocation::clear(vault).map_err(step(CANNOT_SAVE_PENDING))?;
+    }
+    Ok(())
+}
+
+/// Carries out a pending revocation, and returns the names of the revoked devices.
+async fn revoke_pending(
+    host: HostContext<'_>,
+    session: &Session,
+    pending: &PendingRevocation,
+) -> Result<Vec<String>, SystemError> {
+    let revocation = Box::pin(pending.revoke(session));
+    let device_names = waiting(host.observer, "the machines to shut the lost computer out", revocation).await?;
+    // Nothing is revoked while the lost computer may have a backup that this one has not read.
+    device_names.ok_or(SystemError::UnreadBackup)
+}
+
+/// Old backups do not record whether the computer had a node, so only an explicit "no" rules that out.
+fn may_have_had_node(computer: &LostComputer) -> bool {
+    computer.setup.as_ref().is_none_or(|(setup, _)| setup.has_node != Some(false))
 }
 
 /// Removes the lost computer's node from the ring of a two-node cluster, which could not accept writes otherwise.
-pub(super) async fn retire_lost_node(host: HostContext<'_>, session: &Session, lost: Option<&LostComputer>) {
-    // Old backups do not record whether the computer had a node. A node that was only offline rejoins when it starts.
-    if lost.is_some_and(|lost| lost.setup.as_ref().is_none_or(|(setup, _)| setup.has_node != Some(false))) {
+pub(super) async fn retire_node_in_cluster_of_two(
+    host: HostContext<'_>,
+    session: &Session,
+    lost: Option<&LostComputer>,
+) {
+    // This is harmless if the guess is wrong: a node that was only offline rejoins when it starts.
+    if lost.is_some_and(may_have_had_node) {
         let retired = Box::pin(session.own_node().retire_in_cluster_of_two(host.environment));
         let retired = waiting(host.observer, "your friend's machine to go on alone", retired).await;
         if let Some(result) = retired.transpose() {
@@ -77,50 +107,55 @@ pub(super) async fn retire_lost_node(host: HostContext<'_>, session: &Session, l
     }
 }
 
-/// Removes the recovery phrase from this computer. After a theft, this must happen before the keys are rotated.
-pub(super) async fn lock(
+/// Locks this computer. After a theft, this must happen before the keys are rotated, so a failure is an error.
+/// Otherwise a failure only causes a warning.
+pub(super) async fn remove_recovery_phrase(
     host: HostContext<'_>,
     session: &Session,
     passphrase: &Passphrase,
-    is_stolen: bool,
+    loss_kind: LossKind,
 ) -> Result<(), SystemError> {
-    let locked = Box::pin(session.access().lock(protection(passphrase)));
-    match waiting(host.observer, "the machines to list this computer", locked).await {
-        Ok(()) => {}
-        // Only warn if there was no theft, or if just the quorum is missing and the vault was locked before: the nodes
-        // that are online can still accept the revocations.
-        Err(why)
-            if !is_stolen
-                || (matches!(why, SessionError::NoQuorum(_)) && session.access().lock_status().was_locked) =>
-        {
-            host.listener.report(SetupEvent::NotLocked(why));
+    let locking = Box::pin(session.access().lock(protection(passphrase)));
+    let Err(error) = waiting(host.observer, "the machines to list this computer", locking).await else { return Ok(()) };
+    if loss_kind == LossKind::Stolen {
+        // If just the quorum is missing and the vault was locked before, the online nodes can still accept revocations.
+        let can_still_revoke = matches!(error, SessionError::NoQuorum(_)) && session.access().lock_status().was_locked;
+        if !can_still_revoke {
+            return Err(step_with(thief_not_locked_out())(error));
         }
-        Err(why) => return Err(step_with(thief_not_locked_out())(why)),
     }
+    host.listener.report(SetupEvent::NotLocked(error));
     Ok(())
 }
 
-/// Revokes the `stolen` computer's devices. If it is `None` because it has no backup, revokes each of the owner's
-/// devices that belongs to none of `computers`. `since_ms` is when the stolen computer was last safe.
-pub(super) async fn lock_out(
+/// Revokes the `stolen` computer's devices and rotates the vault's keys. Then searches the vault's files for the
+/// recovery phrase, which the thief could have read there. `since_ms` is when the stolen computer was last safe.
+///
+/// `stolen` is `None` if that computer has no backup. Then each of the owner's devices that belongs to none of
+/// `computers` is revoked.
+pub(super) async fn revoke_stolen_devices(
     host: HostContext<'_>,
     session: &Session,
-    (computers, stolen): (&[LostComputer], Option<&LostComputer>),
+    computers: &[LostComputer],
+    stolen: Option<&LostComputer>,
     since_ms: Option<u64>,
 ) -> Result<LockOutReport, SystemError> {
-    let out = Box::pin(async {
-        let theft = TheftResponse::survey(session).await?;
-        let names = theft.devices().filter(|device| {
-            let has = |computer: &LostComputer| computer.devices.contains(&device.cert.device());
-            stolen.map_or(TheftResponse::is_likely_owners(device) && !computers.iter().any(has), has)
+    let revocation = Box::pin(async {
+        let response = TheftResponse::survey(session).await?;
+        let stolen_devices = response.devices().filter(|device| {
+            let has_device = |computer: &LostComputer| computer.devices.contains(&device.cert.device());
+            match stolen {
+                Some(stolen) => has_device(stolen),
+                None => TheftResponse::is_likely_owners(device) && !computers.iter().any(has_device),
+            }
         });
-        let names = names.map(|device| device.name.clone()).collect();
-        theft.lock_out(names, since_ms, host.observer).await
+        let device_names = stolen_devices.map(|device| device.name.clone()).collect();
+        response.lock_out(device_names, since_ms, host.observer).await
     });
-    let mut out = out.await.map_err(step_with(thief_not_locked_out()))?;
-    let exposure =
-        waiting(host.observer, "a search of the vault for its words", Box::pin(PhraseExposure::search(session))).await;
-    out.secret_exposed |= exposure.as_ref().is_ok_and(|found| !found.files.is_empty());
+    let mut report = revocation.await.map_err(step_with(thief_not_locked_out()))?;
+    let search = Box::pin(PhraseExposure::search(session));
+    let exposure = waiting(host.observer, "a search of the vault for its words", search).await;
+    report.secret_exposed |= exposure.as_ref().is_ok_and(|exposure| !exposure.files.is_empty());
     host.listener.report(SetupEvent::ExposureSearched { exposure, knows_time: since_ms.is_some() });
-    Ok(out)
+    Ok(report)
 }

@@ -1,7 +1,8 @@
 //! The setup step that chooses how much disk space the member offers.
 //!
-//! It suggests several offers. For each one, an `OfferEstimate` holds the offered bytes (`given`), the bytes that the
-//! member could then store (`files`), and the number of node failures that the cluster would tolerate (`losses`).
+//! It suggests several *offers*, each an amount of bytes. An `OfferEstimate` predicts an offer's effect: how much the
+//! member could then store, and how many node failures the cluster would tolerate. The parameter `join` describes this
+//! computer as it was before the setup, such as whether it has a node.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -24,6 +25,11 @@ use crate::system::join::Join;
 
 const GB: u64 = 1_000_000_000;
 
+/// A default offer is raised if that lets the cluster tolerate this many node failures.
+const WANTED_FAILURE_TOLERANCE: usize = 2;
+
+/// The powers of ten of the round sizes that are suggested: from gigabytes to hundreds of terabytes.
+const ROUND_SIZE_POWERS: std::ops::Range<u32> = 9..16;
 /// How long the folders are measured. After that, their size is reported as a lower bound.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -36,116 +42,144 @@ fn quarters(count: u64, free: u64) -> u64 {
     (free / 4 * count / unit).max(1) * unit
 }
 
-/// Returns the size of `folders` without caches and `skipped` paths, and whether the measurement finished in time.
-fn measure_folders(folders: &[PathBuf], skipped: &[PathBuf]) -> (u64, bool) {
-    let caches =
-        crate::os::caches().iter().chain(skipped).filter_map(|path| path.to_str()).map(Pattern::path).collect();
+/// The measured size of the folders to back up.
+struct FolderSize {
+    bytes: u64,
+    /// If false, the measurement has timed out or failed, and `bytes` is a lower bound.
+    is_complete: bool,
+}
+
+/// Measures `folders` without caches and `excluded` paths.
+fn measure_folders(folders: &[PathBuf], excluded: &[PathBuf]) -> FolderSize {
+    let patterns =
+        crate::os::caches().iter().chain(excluded).filter_map(|path| path.to_str()).map(Pattern::path).collect();
     let excludes = Excludes { caches: true, ..Excludes::default() };
     // The backup will report an unreadable folder.
     let source = Source::files(folders)
         .ok()
-        .and_then(|source| source.without_kinds(&PathKind::LEFT_OUT_BY_DEFAULT).excluding(caches, excludes).ok());
-    source.map_or((0, folders.is_empty()), |source| source.size_within(MEASURE_TIMEOUT))
+        .and_then(|source| source.without_kinds(&PathKind::LEFT_OUT_BY_DEFAULT).excluding(patterns, excludes).ok());
+    let Some(source) = source else { return FolderSize { bytes: 0, is_complete: folders.is_empty() } };
+    let (bytes, is_complete) = source.size_within(MEASURE_TIMEOUT);
+    FolderSize { bytes, is_complete }
 }
 
 /// Returns the round sizes (1, 2, 5, 10 GB and so on) up to `max_offer` bytes.
 fn round_sizes(max_offer: u64) -> impl Iterator<Item = u64> {
-    (9..16)
+    ROUND_SIZE_POWERS
         .flat_map(|power| [1, 2, 5].map(|digit| digit * 10_u64.pow(power)))
-        .take_while(move |given| *given <= max_offer)
+        .take_while(move |size| *size <= max_offer)
 }
 
-/// Returns the smallest offer, from `usual` upwards, with which the cluster tolerates two failures. Returns `usual` if
-/// no offer within three quarters of `free` achieves that. `of` estimates the result of an offer.
-fn default_offer(of: impl Fn(u64) -> OfferEstimate, usual: u64, free: u64) -> u64 {
+/// Returns the smallest offer, from `base_offer` upwards, with which the cluster tolerates two failures. Returns
+/// `base_offer` if no offer within three quarters of `free` achieves that.
+fn default_offer(estimate: impl Fn(u64) -> OfferEstimate, base_offer: u64, free: u64) -> u64 {
     let max_offer = quarters(3, free);
-    let larger = round_sizes(max_offer).chain([max_offer]).filter(|given| *given > usual);
-    [usual].into_iter().chain(larger).find(|given| of(*given).losses >= 2).unwrap_or(usual)
+    let larger_offers = round_sizes(max_offer).chain([max_offer]).filter(|offer| *offer > base_offer);
+    let mut offers = [base_offer].into_iter().chain(larger_offers);
+    offers.find(|offer| estimate(*offer).losses >= WANTED_FAILURE_TOLERANCE).unwrap_or(base_offer)
 }
 
-/// Returns the offers to suggest, up to `max_offer` bytes. They include the default, and the smallest that lets the
-/// member store `need` bytes. `of` estimates the result of an offer.
+/// Returns the offers to suggest, from zero up to `max_offer` bytes. They include the `default`, and the smallest that
+/// lets the member store `needed_bytes`.
 fn suggested_offers(
-    of: impl Fn(u64) -> OfferEstimate,
-    (default, max_offer): (u64, u64),
-    need: u64,
+    estimate: impl Fn(u64) -> OfferEstimate,
+    default: u64,
+    max_offer: u64,
+    needed_bytes: u64,
 ) -> Vec<OfferEstimate> {
-    let enough = round_sizes(max_offer).find(|given| of(*given).files >= need);
-    let offers =
-        BTreeSet::from_iter([0, default, quarters(2, max_offer), quarters(3, max_offer)].into_iter().chain(enough));
-    let is_allowed = |given: &u64| *given == default || !(1..MIN_OFFER).contains(given);
-    let mut all = Vec::from_iter(offers.into_iter().filter(is_allowed).map(of));
-    // Drop a larger offer that does not let the member store more.
-    all.dedup_by(|larger, smaller| larger.files <= smaller.files && larger.given != default && smaller.given > 0);
+    let mut offers = BTreeSet::from([0, default, quarters(2, max_offer), quarters(3, max_offer)]);
+    offers.extend(round_sizes(max_offer).find(|offer| estimate(*offer).files >= needed_bytes));
+    offers.retain(|offer| *offer == 0 || *offer >= MIN_OFFER || *offer == default);
+    let mut suggestions = Vec::from_iter(offers.into_iter().map(estimate));
+    // Drop a larger offer that does not let the member store more. The default and the first real offer always stay.
+    suggestions.dedup_by(|larger, smaller| {
+        let must_stay = larger.given == default || smaller.given == 0;
+        !must_stay && larger.files <= smaller.files
+    });
     // Also drop a larger offer with which the cluster would tolerate fewer failures than with the default.
-    let losses = all.iter().find(|it| it.given == default).map_or(0, |it| it.losses);
-    all.retain(|it| it.given <= default || it.losses >= losses);
-    all
+    let default_tolerance = suggestions.iter().find(|offer| offer.given == default).map_or(0, |offer| offer.losses);
+    suggestions.retain(|offer| offer.given <= default || offer.losses >= default_tolerance);
+    suggestions
 }
 
-/// Asks how much space to offer. The default is the capacity of the current or the former node, or else a quarter of
-/// the free space. A newcomer gets a larger default if that lets the cluster tolerate two failures.
+/// Returns the capacity of the current or the former node, or else a quarter of the `free` space.
+fn base_offer(join: &Join<'_>, free: u64) -> u64 {
+    let inherited_offer = join.former_capacity.and_then(|bytes| successor_offer(bytes, free)).map(|size| size.0);
+    join.current_capacity().or(inherited_offer).unwrap_or(quarters(1, free).max(MIN_OFFER.min(free)))
+}
+
+/// Returns the sentence that states the assumptions behind the suggested offers, or an empty string.
+fn estimate_premise(join: &Join<'_>, cluster: Option<&ClusterPreview>) -> &'static str {
+    match cluster {
+        Some(cluster) if cluster.table.members().count() == 1 => "These figures change as more friends join.",
+        None if join.founds() => {
+            "These figures assume two friends who give as much as you. They change as friends join."
+        }
+        _ => "",
+    }
+}
+
+/// Parses the user's answer. An empty one means `default`.
+fn parse_offer(typed: &str, default: u64) -> Result<ByteSize, SystemError> {
+    match &typed.trim().to_lowercase()[..] {
+        "" => Ok(ByteSize(default)),
+        "none" | "nothing" | "no" | "0" => Ok(ByteSize(0)),
+        _ => ByteSize::space(typed).or_else(reject),
+    }
+}
+
+/// Asks how much space to offer on the node's disk and on the additional `disks`. `folders` and `excluded` are what the
+/// member will back up. A newcomer gets a larger default if that lets the cluster tolerate two failures.
 pub(super) fn choose<P: Prompter>(
     wizard: &Wizard<'_, P>,
     join: &Join<'_>,
-    (disks, folders, skipped): (&[PathBuf], &[PathBuf], &[PathBuf]),
-    EarlyAnswers { cluster, name, found, .. }: &EarlyAnswers,
+    disks: &[PathBuf],
+    folders: &[PathBuf],
+    excluded: &[PathBuf],
+    answers: &EarlyAnswers,
 ) -> Result<ByteSize, P::Error> {
     let free = join.free_space(disks)?;
-    let present = join.current_capacity();
-    let former = join.former_capacity.and_then(|bytes| successor_offer(bytes, free)).map(|size| size.0);
-    let mut default = present.or(former).unwrap_or(quarters(1, free).max(MIN_OFFER.min(free)));
+    let mut default = base_offer(join, free);
     let max_offer = space::limit(join, disks)?;
     if !wizard.is_interactive {
         return Ok(ByteSize(default));
     }
 
     // Measure only in a first setup. A later run just changes the amount, and recovered files are already stored.
-    let is_first = join.about().is_none() && found.is_none();
-    let (need, is_measured) = if is_first { measure_folders(folders, skipped) } else { (0, true) };
-    let cluster = cluster.as_ref().filter(|_| join.about().is_none());
-    let prospects = match cluster {
+    let has_node = join.about().is_some();
+    let is_first_setup = !has_node && answers.opened_vault.is_none();
+    let size =
+        if is_first_setup { measure_folders(folders, excluded) } else { FolderSize { bytes: 0, is_complete: true } };
+    let cluster = if has_node { None } else { answers.cluster.as_ref() };
+    let suggestions = match cluster {
         Some(ClusterPreview { table, zone, quota }) => {
-            let of = |given| OfferEstimate::of(table, name.as_ref().unwrap_or(zone), *quota, given);
-            default = default_offer(of, default, free);
-            suggested_offers(of, (default, max_offer), need)
+            let member_name = answers.name.as_ref().unwrap_or(zone);
+            let estimate = |offer| OfferEstimate::of(table, member_name, *quota, offer);
+            default = default_offer(estimate, default, free);
+            suggested_offers(estimate, default, max_offer, size.bytes)
         }
         // A founder must offer space, so the first suggestion, which is zero, is dropped.
-        None if join.founds() => suggested_offers(OfferEstimate::of_founder, (default, max_offer), need).split_off(1),
+        None if join.founds() => {
+            suggested_offers(OfferEstimate::of_founder, default, max_offer, size.bytes).split_off(1)
+        }
         None => Vec::new(),
     };
-    let premise = match cluster {
-        Some(cluster) if cluster.table.members().count() == 1 => "These figures change as more friends join.",
-        None if join.founds() => {
-            "These figures assume two friends who give as much as you. They change as friends join."
-        }
-        _ => "",
-    };
     let offers = SpaceOffers {
-        need,
-        is_measured,
-        seconds: TYPICAL_UPLINKS.map(|speed| need / speed),
+        need: size.bytes,
+        is_measured: size.is_complete,
+        seconds: TYPICAL_UPLINKS.map(|speed| size.bytes / speed),
         free: max_offer,
         default,
-        may_give_nothing: join.about().is_none() && !join.founds(),
-        prospects,
-        premise,
+        may_give_nothing: !has_node && !join.founds(),
+        prospects: suggestions,
+        premise: estimate_premise(join, cluster),
     };
-
-    let validate = |typed: Zeroizing<String>| {
-        let text = typed.trim().to_lowercase();
-        let size = match &text[..] {
-            "" => ByteSize(default),
-            "none" | "nothing" | "no" | "0" => ByteSize(0),
-            _ => ByteSize::space(&typed).or_else(reject)?,
-        };
-        space::check(join, size, max_offer)
-    };
+    let validate = |typed: Zeroizing<String>| space::check(join, parse_offer(&typed, default)?, max_offer);
     wizard.ask_text(TextQuestion::Space(&offers), validate)
 }
 
 /// Accepts an amount from the command line. It may exceed the free space, which can grow later.
-pub(super) fn accept_given(join: &Join<'_>, disks: &[PathBuf], space: ByteSize) -> Result<ByteSize, SystemError> {
+pub(super) fn accept_from_flag(join: &Join<'_>, disks: &[PathBuf], space: ByteSize) -> Result<ByteSize, SystemError> {
     space::check_minimum(join, space)?;
     // An unreadable disk is reported when the node starts.
     if let Some(max_offer) = space::limit(join, disks).ok().filter(|max_offer| space.0 > *max_offer) {
@@ -157,35 +191,42 @@ pub(super) fn accept_given(join: &Join<'_>, disks: &[PathBuf], space: ByteSize) 
 /// Returns the offer of a node that replaces a lost one: the `former` capacity, so that the cluster's scheme and shares
 /// stay the same, but at most three quarters of `free`. Returns `None` if that is less than a tenth of `former`.
 pub(super) fn successor_offer(former: u64, free: u64) -> Option<ByteSize> {
-    Some(former.min(quarters(3, free))).filter(|bytes| *bytes >= former / 10).map(ByteSize)
+    let offer = former.min(quarters(3, free));
+    (offer >= former / 10).then_some(ByteSize(offer))
 }
 
-/// Asks a founder what to do if the only node would share a disk with the backed-up folders (`kept`). May add a disk to
+/// Asks a founder what to do if the only node would share a disk with the `backed_up_folders`. May add a disk to
 /// `disks`. Returns whether backups should wait until a second node has joined.
 pub(super) fn resolve_shared_disk<P: Prompter>(
     wizard: &Wizard<'_, P>,
     join: &Join<'_>,
-    kept: &[PathBuf],
+    backed_up_folders: &[PathBuf],
     disks: &mut Vec<PathBuf>,
 ) -> Result<bool, P::Error> {
-    let real = |path: &Path| real_path(path).unwrap_or_else(|_| path.into());
-    let is_beside_files =
-        |place: &Path| MountedDisks::now().shares_drive(&real(place), &Vec::from_iter(kept.iter().map(|it| real(it))));
-    let has_disks = !disks.is_empty() || join.about().is_some_and(|about| !about.disks.is_empty());
+    let resolve = |path: &Path| real_path(path).unwrap_or_else(|_| path.into());
+    let shares_disk_with_files = |path: &Path| {
+        let resolved_folders = Vec::from_iter(backed_up_folders.iter().map(|folder| resolve(folder)));
+        MountedDisks::now().shares_drive(&resolve(path), &resolved_folders)
+    };
+    let has_disks = !disks.is_empty() || join.about().is_some_and(|node_info| !node_info.disks.is_empty());
     // The answer is saved with the vault, so a run that failed before creating the vault asks again.
-    if !wizard.is_interactive || !join.is_founding_unfinished() || has_disks || !is_beside_files(join.node.data()) {
+    if !wizard.is_interactive
+        || !join.is_founding_unfinished()
+        || has_disks
+        || !shares_disk_with_files(join.node.data())
+    {
         return Ok(false);
     }
-    let (disk, waits) = wizard.ask(P::ask_shared_disk, |answer| match answer {
+    let (disk, awaits_second_node) = wizard.ask(P::ask_shared_disk, |answer| match answer {
         SharedDiskAnswer::BackUpNow => Ok((None, false)),
         SharedDiskAnswer::WaitForFriend => Ok((None, true)),
         SharedDiskAnswer::UseDisk(typed) => match folders::resolve_disk(typed.as_ref())? {
-            disk if is_beside_files(&disk) => reject("that folder is on the same disk as your files"),
+            disk if shares_disk_with_files(&disk) => reject("that folder is on the same disk as your files"),
             disk => Ok((Some(disk), false)),
         },
     })?;
     disks.extend(disk);
-    Ok(waits)
+    Ok(awaits_second_node)
 }
 
 /// Shows how a new capacity would affect the cluster, and asks for confirmation if it would harm a member.
@@ -224,7 +265,7 @@ mod tests {
             prospect.losses = if given > 500 * GB { 1 } else { 2 };
             prospect
         };
-        let suggested = suggested_offers(of, (250 * GB, 1000 * GB), 0).into_iter().map(|it| it.given / GB);
+        let suggested = suggested_offers(of, 250 * GB, 1000 * GB, 0).into_iter().map(|offer| offer.given / GB);
         assert_eq!(suggested.max(), Some(500));
     }
 

@@ -1,8 +1,8 @@
 //! Replaces a lost computer's node: reports the old node to the cluster, and creates a successor on this computer.
 //!
 //! The successor is admitted by an invite that another node issues automatically, or else by the *cluster key*, the
-//! founder's 24 words that administer the cluster. The `survey` methods obtain such an admission and return a `Join`,
-//! which has not changed the computer yet.
+//! founder's 24 words that administer the cluster. To *prepare a join* is to obtain such an admission and inspect the
+//! computer. The resulting `Join` has not changed anything yet.
 
 use potluck_engine::message::Message;
 use potluck_engine::recovery::LostComputer;
@@ -17,7 +17,7 @@ use potluck_proto::text::phrase::Key;
 use zeroize::Zeroizing;
 
 use super::prompter::{Prompter, TextQuestion, Wizard};
-use super::{SetupOptions, space};
+use super::{SetupOptions, space, survey};
 use crate::system::error::SystemError;
 use crate::system::host::{HostContext, Passphrase, SetupEvent};
 use crate::system::join::{Admission, Join, JoinOptions, PassphraseUse};
@@ -37,28 +37,29 @@ pub(super) async fn report_lost_node(
     }
     let labels = session.cluster().members().view().table.names().labels();
     let label = |node| labels.get(&node).cloned().unwrap_or_default();
-    // A twin (a clone with the same key) may have copied that record from the computer that runs the node.
-    let is_certain = has_node.is_some() && !lost.has_twin;
-    let node = match session.own_node().node_of_computer(lost.host(), lost.last_backup().snapshot.time_ms, is_certain) {
-        NodeOfComputer::Known(node) => node,
-        NodeOfComputer::Among(nodes) => {
-            if !nodes.is_empty() {
-                host.listener
-                    .report(SetupEvent::NodeAmbiguous { labels: nodes.into_iter().map(label).collect(), fate });
+    // A twin (a clone with the same key) may have copied `has_node` from the computer that runs the node.
+    let certainly_has_node = has_node.is_some() && !lost.has_twin;
+    let node =
+        match session.own_node().node_of_computer(lost.host(), lost.last_backup().snapshot.time_ms, certainly_has_node)
+        {
+            NodeOfComputer::Known(node) => node,
+            NodeOfComputer::Among(nodes) => {
+                if !nodes.is_empty() {
+                    host.listener
+                        .report(SetupEvent::NodeAmbiguous { labels: nodes.into_iter().map(label).collect(), fate });
+                }
+                return false;
             }
-            return false;
-        }
+        };
+    let report = Box::pin(session.own_node().report_node(node, fate));
+    let failure = match waiting(host.observer, "the club to hear of the lost machine", report).await {
+        // There is nothing to report: the node has left the cluster already, or it still answers.
+        Ok(false) => return false,
+        Ok(true) => None,
+        Err(error) => Some(error),
     };
-    let reported = waiting(
-        host.observer,
-        "the club to hear of the lost machine",
-        Box::pin(session.own_node().report_node(node, fate)),
-    );
-    let reported = reported.await;
-    let is_reported = matches!(reported, Ok(true));
-    if !matches!(reported, Ok(false)) {
-        host.listener.report(SetupEvent::NodeReported { label: label(node), fate, failure: reported.err() });
-    }
+    let is_reported = failure.is_none();
+    host.listener.report(SetupEvent::NodeReported { label: label(node), fate, failure });
     is_reported
 }
 
@@ -72,6 +73,9 @@ pub(crate) fn parse_cluster_key(words: &str, cluster: ClusterId) -> Result<Key, 
     Ok(key)
 }
 
+/// A prepared join, or the reason why this computer is not admitted. Unlike an error of the prompter, such a reason
+/// need not end the setup. `SpaceWithoutInvitation` means that the member needs an ordinary invite from a friend.
+type AdmissionResult<'a> = Result<Join<'a>, SystemError>;
 /// Creates a node on this computer that replaces the member's former one.
 pub(super) struct Succession<'a, 'b, P> {
     pub(super) host: HostContext<'a>,
@@ -80,46 +84,42 @@ pub(super) struct Succession<'a, 'b, P> {
 }
 
 impl<'a, P: Prompter> Succession<'a, '_, P> {
-    /// Prepares a join with an automatic invite. Returns `None` if the member is not entitled to one.
-    async fn survey_invited(&self, session: &Session) -> Result<Option<Join<'a>>, SystemError> {
-        let Some((lost, bytes)) = session.own_node().replaceable_node() else { return Ok(None) };
-        let token =
-            waiting(self.host.observer, "a machine that can invite", Box::pin(session.own_node().invite_replacement()))
-                .await?;
-        let mut join = self.survey_with(Admission::Invited(token))?;
+    /// Prepares a join with an automatic invite, if the member has a node that may be replaced.
+    async fn prepare_join_by_invite(&self, session: &Session) -> AdmissionResult<'a> {
+        let (lost_node, capacity) = session.own_node().replaceable_node().ok_or(SystemError::SpaceWithoutInvitation)?;
+        let request = Box::pin(session.own_node().invite_replacement());
+        let token = waiting(self.host.observer, "a machine that can invite", request).await?;
+        let mut join = survey(self.host, self.options, Admission::Invited(token))?;
         let table = session.cluster().members().view().table;
+        // If the vault is assigned to another of the member's nodes, the new node must not take that one's place.
         join.is_additional_node =
-            table.admin_records().owner(&session.vault_id()).is_some_and(|owner| owner.node != Some(lost));
-        join.former_capacity = Some(bytes);
-        Ok(Some(join))
-    }
-
-    /// Prepares a join that is admitted by the cluster key's `words`. Fails unless the member has had a node.
-    fn survey_by_key(&self, session: &Session, words: &str) -> Result<Join<'a>, SystemError> {
-        let key = parse_cluster_key(words, session.cluster_id())?;
-        let table = session.cluster().members().view().table;
-        let former = table.losses().former_node(&session.vault_id()).ok_or(SystemError::SpaceWithoutInvitation)?;
-        let mut join = self.survey_with(Admission::ByClusterKey(Readmission::new(&key, session.vault_id(), &table)))?;
-        join.former_capacity = Some(former.weight());
+            table.admin_records().owner(&session.vault_id()).is_some_and(|owner| owner.node != Some(lost_node));
+        join.former_capacity = Some(capacity);
         Ok(join)
     }
 
-    fn survey_with(&self, admission: Admission) -> Result<Join<'a>, SystemError> {
-        Join::survey(self.host, admission, self.options.data.clone(), self.options.no_service)
+    /// Prepares a join that is admitted by the cluster key's `words`. Fails unless the member has had a node.
+    fn prepare_join_by_cluster_key(&self, session: &Session, words: &str) -> AdmissionResult<'a> {
+        let key = parse_cluster_key(words, session.cluster_id())?;
+        let table = session.cluster().members().view().table;
+        let former_node = table.losses().former_node(&session.vault_id()).ok_or(SystemError::SpaceWithoutInvitation)?;
+        let readmission = Readmission::new(&key, session.vault_id(), &table);
+        let mut join = survey(self.host, self.options, Admission::ByClusterKey(readmission))?;
+        join.former_capacity = Some(former_node.weight());
+        Ok(join)
     }
 
-    /// Prepares a join by invite or by cluster key. The inner error explains why the computer is not admitted. The
-    /// outer error comes from the prompter, and ends the setup.
-    async fn survey_in(&self, session: &Session) -> Result<Result<Join<'a>, SystemError>, P::Error> {
+    /// Prepares a join by the cluster key if the options have it, and otherwise by an automatic invite. If that fails
+    /// for a member who may have the cluster key, asks for the key.
+    async fn prepare_join(&self, session: &Session) -> Result<AdmissionResult<'a>, P::Error> {
         if let Some(words) = &self.options.cluster_key {
-            return Ok(self.survey_by_key(session, words));
+            return Ok(self.prepare_join_by_cluster_key(session, words));
         }
-        let invited =
-            self.survey_invited(session).await.and_then(|join| join.ok_or(SystemError::SpaceWithoutInvitation));
-        if invited.is_ok()
-            || !session.cluster().members().view().table.losses().may_hold_cluster_key(&session.vault_id())
-        {
-            return Ok(invited);
+        let by_invite = self.prepare_join_by_invite(session).await;
+        let may_have_key =
+            || session.cluster().members().view().table.losses().may_hold_cluster_key(&session.vault_id());
+        if by_invite.is_ok() || !may_have_key() {
+            return Ok(by_invite);
         }
         if !self.wizard.is_interactive {
             return Ok(Err(SystemError::SpaceWithoutClusterKey));
@@ -132,24 +132,23 @@ impl<'a, P: Prompter> Succession<'a, '_, P> {
             Ok(Some(typed))
         };
         Ok(match self.wizard.ask_text(TextQuestion::ClusterKey, validate)? {
-            Some(words) => self.survey_by_key(session, &words),
+            Some(words) => self.prepare_join_by_cluster_key(session, &words),
             None => Err(SystemError::SpaceWithoutClusterKey),
         })
     }
 
-    /// Opens the vault, and calls `survey_in`.
-    async fn survey(&self, passphrase: &Passphrase) -> Result<Result<Join<'a>, SystemError>, P::Error> {
+    async fn open_vault_and_prepare_join(&self, passphrase: &Passphrase) -> Result<AdmissionResult<'a>, P::Error> {
         let session = match self.host.open(&self.host.chosen_vault()?, passphrase).await {
             Ok(session) => session,
             Err(why) => return Ok(Err(why.into())),
         };
-        let surveyed = Box::pin(self.survey_in(&session)).await;
+        let admission = Box::pin(self.prepare_join(&session)).await;
         session.close().await;
-        surveyed
+        admission
     }
 
     /// Prepares a join for a computer that was recovered in an earlier run. Returns `None` if it needs a manual invite.
-    pub(super) async fn survey_recovered(&self) -> Result<Option<Join<'a>>, P::Error> {
+    pub(super) async fn prepare_join_after_recovery(&self) -> Result<Option<Join<'a>>, P::Error> {
         let vault = self.host.chosen_vault()?;
         if !vault.is_set_up() {
             return Ok(None);
@@ -157,13 +156,14 @@ impl<'a, P: Prompter> Succession<'a, '_, P> {
         let passphrase = match vault.needs_passphrase().map_err(SystemError::from)? {
             Some(false) => None,
             _ if self.options.cluster_key.is_some() => {
-                self.wizard.prompter.passphrase(PassphraseUse::Opening, &vault, false)?
+                let may_choose_new = false;
+                self.wizard.prompter.passphrase(PassphraseUse::Opening, &vault, may_choose_new)?
             }
             _ => return Ok(None),
         };
-        match Box::pin(self.survey(&passphrase)).await? {
+        match Box::pin(self.open_vault_and_prepare_join(&passphrase)).await? {
             Err(SystemError::SpaceWithoutInvitation) => Ok(None),
-            surveyed => Ok(Some(surveyed?)),
+            admission => Ok(Some(admission?)),
         }
     }
 
@@ -176,9 +176,9 @@ impl<'a, P: Prompter> Succession<'a, '_, P> {
         passphrase: &Passphrase,
         pending_bytes: u64,
     ) -> Result<Option<NodeInfo>, P::Error> {
-        let surveyed = Box::pin(self.survey(passphrase)).await?;
-        let added = async {
-            let join = surveyed?;
+        let admission = Box::pin(self.open_vault_and_prepare_join(passphrase)).await?;
+        let add_node = async {
+            let join = admission?;
             let free = join.free_space(&[])?.saturating_sub(pending_bytes);
             let space = join.former_capacity.and_then(|bytes| space::successor_offer(bytes, free));
             let space = space.ok_or_else(|| {
@@ -187,7 +187,7 @@ impl<'a, P: Prompter> Succession<'a, '_, P> {
             Box::pin(join.add_node(&JoinOptions { space, passphrase: passphrase.clone(), ..JoinOptions::default() }))
                 .await
         };
-        Ok(added.await.unwrap_or_else(|why| {
+        Ok(add_node.await.unwrap_or_else(|why| {
             self.host.listener.report(SetupEvent::NoSuccessor(why));
             None
         }))

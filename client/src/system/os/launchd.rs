@@ -1,5 +1,6 @@
-//! Starts the agent in a macOS session, as a launchd job. `AgentAutostart` and the `service_` functions mirror those in
-//! `freedesktop.rs`.
+//! Starts the agent at a macOS login, as a launchd job, and says where the node's service keeps its files.
+//!
+//! `freedesktop.rs` and `windows_logon.rs` have the same items for other systems.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,24 +17,27 @@ pub(super) fn user_home() -> PathBuf {
     std::env::home_dir().unwrap_or_default()
 }
 
+/// Returns the data directory of the node that runs as a service.
 pub(crate) fn service_data() -> PathBuf {
     user_home().join("Library/Application Support/Potluck/node")
 }
 
+/// Returns where that node's log is, for display to the user.
 pub(crate) fn service_log() -> String {
     "~/Library/Logs/potluck-node*.log".into()
 }
 
+/// Runs `launchctl`, and returns its standard output.
 pub(super) fn launchctl(args: &[&str]) -> Result<String, SystemError> {
-    let done = Command::new("/bin/launchctl")
+    let output = Command::new("/bin/launchctl")
         .args(args)
         .stdin(Stdio::null())
         .output()
         .map_err(step("cannot call launchctl"))?;
-    if done.status.success() {
-        Ok(String::from_utf8_lossy(&done.stdout).into())
+    if output.status.success() {
+        Ok(String::from_utf8_lossy(&output.stdout).into())
     } else {
-        Err(SystemError::Process(format!("launchctl: {}", String::from_utf8_lossy(&done.stderr).trim())))
+        Err(SystemError::Process(format!("launchctl: {}", String::from_utf8_lossy(&output.stderr).trim())))
     }
 }
 
@@ -45,10 +49,12 @@ impl LoginJob {
         user_home().join(format!("Library/LaunchAgents/{}.plist", self.0))
     }
 
+    /// Returns the name by which `launchctl` addresses the job.
     fn target(&self) -> String {
         format!("gui/{}/{}", crate::os::user_id(), self.0)
     }
 
+    /// Writes the job's plist, with `args` as its command line. This does not start the job.
     pub(super) fn install(&self, args: &[&Path]) -> Result<(), SystemError> {
         let args = args.iter().map(|word| word.display().to_string());
         let file = self.file();
@@ -62,14 +68,16 @@ impl LoginJob {
             .is_ok_and(|output| output.contains("pid = ") || output.contains("never exited"))
     }
 
+    /// Loads the job if necessary, and starts it. With `restart`, a running job is killed first.
     pub(super) fn start(&self, restart: bool) -> Result<(), SystemError> {
         let target = self.target();
-        let started = match launchctl(&["print", &target]) {
-            Err(_) => {
-                launchctl(&["bootstrap", &format!("gui/{}", crate::os::user_id()), &self.file().to_string_lossy()])
-            }
-            Ok(_) if restart => launchctl(&["kickstart", "-k", &target]),
-            Ok(_) => launchctl(&["kickstart", &target]),
+        let is_loaded = launchctl(&["print", &target]).is_ok();
+        let started = if !is_loaded {
+            launchctl(&["bootstrap", &format!("gui/{}", crate::os::user_id()), &self.file().to_string_lossy()])
+        } else if restart {
+            launchctl(&["kickstart", "-k", &target])
+        } else {
+            launchctl(&["kickstart", &target])
         };
         started.map(drop)
     }
@@ -88,16 +96,21 @@ pub(crate) struct AgentAutostart {
 }
 
 impl AgentAutostart {
+    /// Names the job after a hash of `home`, because each home has its own agent.
     pub(crate) fn of(home: &Path) -> Self {
         let hash = blake3::hash(home.as_os_str().as_encoded_bytes()).to_hex();
         Self { home: home.into(), job: LoginJob(format!("potluck-agent-{}", &hash[..6])) }
     }
 
+    /// Starts the agent through launchd, unless it is running. Returns `None` if its job is not installed.
     pub(crate) fn start(&self) -> Option<Result<(), SystemError>> {
-        self.job.file().exists().then(|| self.job.start(false))
+        let restart = false;
+        self.job.file().exists().then(|| self.job.start(restart))
     }
 
-    pub(crate) fn install(&self, program: &Path, at_login: bool, _: bool) -> Result<(), SystemError> {
+    /// Installs the job if `at_login` is set. On macOS the job is also the agent's service, so `_as_service` is
+    /// ignored.
+    pub(crate) fn install(&self, program: &Path, at_login: bool, _as_service: bool) -> Result<(), SystemError> {
         if at_login { self.job.install(&[program, "agent".as_ref(), "--home".as_ref(), &self.home]) } else { Ok(()) }
     }
 

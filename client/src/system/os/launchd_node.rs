@@ -1,7 +1,8 @@
 //! Runs the node on macOS, as a launchd daemon under the user's account. The public functions mirror `systemd.rs`.
 //!
-//! A login job would be blocked from the LAN by macOS's local network privacy. Only installing and removing the daemon
-//! need an administrator, and launchd restarts it whenever it exits.
+//! A *daemon* runs from boot, whereas a *login job* runs only in a user's session, and would be blocked from the LAN by
+//! macOS's local network privacy. Only installing and removing the daemon need an administrator, and launchd restarts
+//! it whenever it exits.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -20,6 +21,7 @@ use crate::system::job::launchd_job;
 use crate::system::polling::{NODE_TIMEOUT, poll_until};
 use crate::system::service::{ServiceNotice, erase_node, run, update_for};
 
+/// Whether calls to the node need sudo. They do not, because the daemon runs as the user who makes them.
 pub(crate) const USES_SUDO: bool = false;
 
 const PROMPT: &str = "Potluck sets its node up as a daemon. The Mac's password of %u: ";
@@ -48,6 +50,7 @@ pub(crate) fn copy() -> Option<PathBuf> {
     Some(program()).filter(|program| program.exists())
 }
 
+/// Returns the file through which the user pauses the node's repairs.
 pub(crate) fn pause_file() -> PathBuf {
     service_data().join(potluck_node::throttle::PAUSE)
 }
@@ -57,113 +60,124 @@ fn label() -> String {
     format!("potluck-node-{}", crate::os::user_id())
 }
 
-fn file() -> String {
+fn plist_path() -> String {
     format!("/Library/LaunchDaemons/{}.plist", label())
 }
 
 /// Returns the node as a login job. That is the fallback without an administrator, and what 0.3 installed.
-fn at_login() -> LoginJob {
+fn login_job() -> LoginJob {
     LoginJob("potluck-node".into())
 }
 
+/// Returns the path of the daemon's copy of this program.
 pub(crate) fn program() -> PathBuf {
     service_data().with_file_name("potluck")
 }
 
 /// Returns launchd's description of the daemon, if it is loaded.
-fn state() -> Option<String> {
+fn daemon_description() -> Option<String> {
     launchctl(&["print", &format!("system/{}", label())]).ok()
 }
 
 fn pid() -> Option<u32> {
-    state()?.lines().find_map(|line| line.strip_prefix("\tpid = ")?.parse().ok())
+    daemon_description()?.lines().find_map(|line| line.strip_prefix("\tpid = ")?.parse().ok())
 }
 
 pub(crate) fn is_active() -> bool {
-    pid().is_some() || at_login().is_active()
+    pid().is_some() || login_job().is_active()
 }
 
-/// Ends the daemon's process and waits for that. launchd then starts a new one, so this is a restart.
-fn stop() -> Result<(), SystemError> {
-    let Some(old) = pid() else { return Ok(()) };
-    Termination::ask(old).map_err(step("cannot stop the node"))?;
-    poll_until(NODE_TIMEOUT, || (pid() != Some(old)).then_some(())).ok_or(SystemError::DoesNotStop(old))
+/// Restarts the daemon: ends its process and waits for that. launchd then starts a new one.
+fn restart_daemon() -> Result<(), SystemError> {
+    let Some(old_pid) = pid() else { return Ok(()) };
+    Termination::ask(old_pid).map_err(step("cannot stop the node"))?;
+    poll_until(NODE_TIMEOUT, || (pid() != Some(old_pid)).then_some(())).ok_or(SystemError::DoesNotStop(old_pid))
 }
 
 /// Runs `script` as root, with the plist's `text`. The web UI asks for the password in a dialog, a terminal by sudo.
 fn as_administrator(script: &str, text: &str) -> Result<(), SystemError> {
-    let (program, first) = if std::env::var_os(WEB_UI_VARIABLE).is_some() {
+    let (program, prompt_arguments) = if std::env::var_os(WEB_UI_VARIABLE).is_some() {
         ("/usr/bin/osascript", ["-e", AS_ADMINISTRATOR])
     } else {
         ("/usr/bin/sudo", ["-p", PROMPT])
     };
-    let words = ["/bin/sh", "-c", script, "sh", &file(), &label(), text];
-    output(Command::new(program).args(first).args(words)).map(drop)
+    let script_command = ["/bin/sh", "-c", script, "sh", &plist_path(), &label(), text];
+    output(Command::new(program).args(prompt_arguments).args(script_command)).map(drop)
 }
 
 fn output(command: &mut Command) -> Result<String, SystemError> {
-    let done = command.output()?;
-    let [out, err] = [done.stdout, done.stderr].map(|bytes| String::from_utf8_lossy(&bytes).trim().to_owned());
-    if done.status.success() { Ok(out) } else { Err(SystemError::Process(err)) }
+    let result = command.output()?;
+    let [out, err] = [result.stdout, result.stderr].map(|bytes| String::from_utf8_lossy(&bytes).trim().to_owned());
+    if result.status.success() { Ok(out) } else { Err(SystemError::Process(err)) }
 }
 
 /// Returns the daemon's command line.
-fn words() -> [PathBuf; 5] {
+fn command_line() -> [PathBuf; 5] {
     [program(), "node".into(), "run".into(), "--data".into(), service_data()]
 }
 
 fn daemon_plist() -> Result<String, SystemError> {
     let user = output(Command::new("/usr/bin/id").arg("-un"))?;
     let keys = format!("<key>UserName</key>\n  <string>{user}</string>\n  <key>KeepAlive</key>\n  <true/>");
-    let words = words().map(|word| word.display().to_string());
-    Ok(launchd_job(&label(), words.into_iter(), &keys, &user_home().to_string_lossy()))
+    let arguments = command_line().map(|argument| argument.display().to_string());
+    Ok(launchd_job(&label(), arguments.into_iter(), &keys, &user_home().to_string_lossy()))
 }
 
 /// Runs `potluck service system`, which only Windows uses.
-pub(crate) fn for_system(_: &[String]) -> Result<(), SystemError> {
+pub(crate) fn for_system(_arguments: &[String]) -> Result<(), SystemError> {
     Err(SystemError::Process("launchd runs 'potluck node run' itself".into()))
 }
 
 /// Creates the data directory, and installs or updates the copy of this program. An update restarts the node.
-pub(crate) fn prepare(_: &[PathBuf], report: impl Fn(ServiceNotice)) -> Result<(), SystemError> {
+pub(crate) fn prepare(_disks: &[PathBuf], report: impl Fn(ServiceNotice)) -> Result<(), SystemError> {
     let data = service_data();
     let copy = program();
     durable::make_folder(&data).map_err(write_error(&data))?;
     if let Some(bytes) = update_for(&copy, &report)? {
         replace_with_mode(&copy, &bytes, 0o755).map_err(write_error(&copy))?;
-        if at_login().is_active() { at_login().start(true)? } else { stop()? }
+        if login_job().is_active() {
+            let restart = true;
+            login_job().start(restart)?;
+        } else {
+            restart_daemon()?;
+        }
     }
     Ok(())
 }
 
 /// Installs the daemon if necessary and waits until it runs. Falls back to a login job if it cannot be installed.
-pub(crate) fn start(_: u32, restart: bool, report: impl Fn(ServiceNotice)) -> Result<(), SystemError> {
+pub(crate) fn start(_user_id: u32, restart: bool, report: impl Fn(ServiceNotice)) -> Result<(), SystemError> {
     let text = daemon_plist()?;
-    if state().is_none() || !fs::read_to_string(file()).is_ok_and(|installed| installed == text) {
+    let is_installed =
+        daemon_description().is_some() && fs::read_to_string(plist_path()).is_ok_and(|installed| installed == text);
+    if !is_installed {
         // Create the log now, because launchd would create it as root.
         run(Command::new("/usr/bin/touch").arg(user_home().join(format!("Library/Logs/{}.log", label()))), "")?;
         if let Err(why) = as_administrator(INSTALL, &text) {
+            // The text continues the notice that backups run only while the user is logged in.
             report(ServiceNotice::NoLinger(SystemError::Process(format!(
                 "so does the node, and macOS may cut it off from this house. 'potluck join' tries again to make it a \
                  daemon ({why})"
             ))));
-            at_login().install(&words().each_ref().map(PathBuf::as_path))?;
-            return at_login().start(restart);
+            login_job().install(&command_line().each_ref().map(PathBuf::as_path))?;
+            return login_job().start(restart);
         }
-        at_login().remove()?;
+        login_job().remove()?;
     } else if restart {
-        stop()?;
+        restart_daemon()?;
     }
     poll_until(START_TIMEOUT, pid).map(drop).ok_or(SystemError::ServiceDoesNotStart)
 }
 
 /// Stops and uninstalls the node. With `erase`, also deletes its data.
 pub(crate) fn remove(erase: bool) -> Result<(), SystemError> {
-    at_login().remove()?;
-    if Path::new(&file()).exists() {
+    login_job().remove()?;
+    if Path::new(&plist_path()).exists() {
         as_administrator(REMOVE, "").map_err(step("the node's daemon is not removed"))?;
     }
-    let has_ended = || (!matches!(Identity::open(&service_data()), Err(IdentityError::Locked(_)))).then_some(());
-    poll_until(NODE_TIMEOUT, has_ended).ok_or(SystemError::Process("the node does not stop".into()))?;
+    // A running node holds the lock on its data directory.
+    let is_running = || matches!(Identity::open(&service_data()), Err(IdentityError::Locked(_)));
+    poll_until(NODE_TIMEOUT, || (!is_running()).then_some(()))
+        .ok_or(SystemError::Process("the node does not stop".into()))?;
     if erase { erase_node(&service_data()) } else { Ok(()) }
 }

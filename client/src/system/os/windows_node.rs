@@ -1,4 +1,4 @@
-//! Runs the node as a Windows service under its own account. `systemd.rs` documents the shared functions.
+//! Runs the node as a Windows service under its own account. `systemd.rs` has the same items for Linux.
 //!
 //! One elevated step installs the service, and grants the user access to its data directory and the right to start and
 //! stop it. The rest of a join therefore needs no administrator.
@@ -30,8 +30,10 @@ use crate::system::service::{ServiceNotice, erase_node, run, update_for};
 const ELEVATION_TIMEOUT: Duration = Duration::from_secs(300);
 const RESTART_DELAY: Duration = Duration::from_secs(30);
 
+/// Whether calls to the node need sudo. They do not, because the user is granted access to its data directory.
 pub(crate) const USES_SUDO: bool = false;
 
+/// Returns whether this system can run the node as a service.
 pub(crate) fn is_available() -> bool {
     true
 }
@@ -41,22 +43,24 @@ pub(crate) fn copy() -> Option<PathBuf> {
     Some(program()).filter(|program| program.exists())
 }
 
+/// Returns the file through which the user pauses the node's repairs.
 pub(crate) fn pause_file() -> PathBuf {
     service_data().join(potluck_node::throttle::PAUSE)
 }
 
+/// Returns the path of the service's copy of this program.
 pub(crate) fn program() -> PathBuf {
     folder("ProgramFiles", "Program Files").join(r"Potluck\potluck.exe")
 }
 
-fn open(access: ServiceAccess) -> windows_service::Result<Service> {
+fn open_node_service(access: ServiceAccess) -> windows_service::Result<Service> {
     ServiceManager::local_computer(None::<&str>, ServiceManagerAccess::CONNECT)?.open_service(SERVICE, access)
 }
 
 pub(crate) fn is_active() -> bool {
-    open(ServiceAccess::QUERY_STATUS)
-        .and_then(|it| it.query_status())
-        .is_ok_and(|it| it.current_state != ServiceState::Stopped)
+    open_node_service(ServiceAccess::QUERY_STATUS)
+        .and_then(|service| service.query_status())
+        .is_ok_and(|service| service.current_state != ServiceState::Stopped)
 }
 
 /// Runs `netsh` with `verb` on the service's firewall rules. `rest` is appended to the command line.
@@ -66,34 +70,46 @@ fn firewall(verb: &str, rest: &str) -> Result<(), SystemError> {
 
 /// Installs or updates the service as an administrator, unless everything is already in place.
 pub(crate) fn prepare(disks: &[PathBuf], report: impl Fn(ServiceNotice)) -> Result<(), SystemError> {
-    let config = open(ServiceAccess::QUERY_CONFIG | ServiceAccess::START).and_then(|it| it.query_config());
-    if update_for(&program(), &report)?.is_none()
-        && config.is_ok_and(|it| it.start_type == ServiceStartType::AutoStart)
+    let config = open_node_service(ServiceAccess::QUERY_CONFIG | ServiceAccess::START)
+        .and_then(|service| service.query_config());
+    // `update_for` returns this program's bytes if the installed copy has to be replaced.
+    let is_up_to_date = update_for(&program(), &report)?.is_none()
+        && config.is_ok_and(|config| config.start_type == ServiceStartType::AutoStart)
         && disks.is_empty()
         && crate::os::may_write(&service_data())
-        && firewall("show", "").is_ok()
-    {
+        && firewall("show", "").is_ok();
+    if is_up_to_date {
         return Ok(());
     }
-    elevated("install", &[&[access::user()?.into()], disks].concat())
+    run_elevated("install", &[&[access::user()?.into()], disks].concat())
         .map_err(step("the node's service is not installed ('--no-service' does without)"))
 }
 
 /// Starts the service. `restart` stops a running one first.
-pub(crate) fn start(_: u32, restart: bool, _: impl Fn(ServiceNotice)) -> Result<(), SystemError> {
+pub(crate) fn start(_user_id: u32, restart: bool, _report: impl Fn(ServiceNotice)) -> Result<(), SystemError> {
     if restart {
         stop()?;
     }
-    let begin = || open(ServiceAccess::START)?.start::<&str>(&[]);
+    start_unless_active()
+}
+
+fn start_unless_active() -> Result<(), SystemError> {
+    let begin = || open_node_service(ServiceAccess::START)?.start::<&str>(&[]);
     if is_active() { Ok(()) } else { begin().map_err(step("cannot start the node's service")) }
 }
 
 fn stop() -> Result<(), SystemError> {
     // A service that is starting or stopping refuses the request.
-    let ask = || if is_active() { open(ServiceAccess::STOP).and_then(|it| it.stop()).map(drop) } else { Ok(()) };
-    match poll_until(NODE_TIMEOUT, || ask().ok().filter(|()| !is_active())) {
+    let request_stop = || {
+        if is_active() {
+            open_node_service(ServiceAccess::STOP).and_then(|service| service.stop()).map(drop)
+        } else {
+            Ok(())
+        }
+    };
+    match poll_until(NODE_TIMEOUT, || request_stop().ok().filter(|()| !is_active())) {
         Some(()) => Ok(()),
-        None => Err(ask().map_or_else(step("cannot stop the node's service"), |()| {
+        None => Err(request_stop().map_or_else(step("cannot stop the node's service"), |()| {
             SystemError::Process("the node's service does not stop".into())
         })),
     }
@@ -101,8 +117,8 @@ fn stop() -> Result<(), SystemError> {
 
 /// Uninstalls the service. With `erase`, also deletes the node's data.
 pub(crate) fn remove(erase: bool) -> Result<(), SystemError> {
-    if open(ServiceAccess::QUERY_STATUS).is_ok() {
-        elevated("uninstall", &[]).map_err(step("the node's service is not removed"))?;
+    if open_node_service(ServiceAccess::QUERY_STATUS).is_ok() {
+        run_elevated("uninstall", &[]).map_err(step("the node's service is not removed"))?;
     }
     if !erase {
         return Ok(());
@@ -114,43 +130,47 @@ pub(crate) fn remove(erase: bool) -> Result<(), SystemError> {
 }
 
 /// Runs a step of `for_system` as an administrator. That process shares no pipe, so it writes its error to a file.
-fn elevated(verb: &str, args: &[PathBuf]) -> Result<(), SystemError> {
+fn run_elevated(verb: &str, args: &[PathBuf]) -> Result<(), SystemError> {
     let folder = tempfile::tempdir()?;
-    let report = folder.path().join("error");
-    let args = Vec::from_iter([&report].into_iter().chain(args).map(PathBuf::as_path));
+    let error_file = folder.path().join("error");
+    let args = Vec::from_iter([&error_file].into_iter().chain(args).map(PathBuf::as_path));
     match calls::elevate(
         &std::env::current_exe()?,
         &format!("service system {verb} {}", quoted(&args)),
         ELEVATION_TIMEOUT,
     )? {
         0 => Ok(()),
-        code => {
-            Err(SystemError::Process(fs::read_to_string(report).unwrap_or(format!("the step has ended with {code}"))))
-        }
+        code => Err(SystemError::Process(
+            fs::read_to_string(error_file).unwrap_or(format!("the step has ended with {code}")),
+        )),
     }
 }
 
-/// Runs `potluck service system`: the service's own process (`run`), or a step that `elevated` has started.
+/// Runs `potluck service system`: the service's own process (`run`), or a step that `run_elevated` has started.
 pub(crate) fn for_system(args: &[String]) -> Result<(), SystemError> {
-    let (report, done) = match &Vec::from_iter(args.iter().map(String::as_str))[..] {
+    let (error_file, result) = match &Vec::from_iter(args.iter().map(String::as_str))[..] {
         ["run", data] => return windows_host::run(data.into()).map_err(step("only Windows itself starts the service")),
-        ["install", report, user, disks @ ..] => (*report, install(user, disks)),
-        ["uninstall", report] => (*report, uninstall()),
+        ["install", error_file, user, disks @ ..] => (*error_file, install(user, disks)),
+        ["uninstall", error_file] => (*error_file, uninstall()),
         _ => return Err(SystemError::Process("there is no such step".into())),
     };
-    if let Err(error) = &done {
-        let causes = std::iter::successors(Some(error as &dyn std::error::Error), |it| it.source());
-        File::create_new(report)?.write_all(Vec::from_iter(causes.map(ToString::to_string)).join(": ").as_bytes())?;
+    if let Err(error) = &result {
+        let causes = std::iter::successors(Some(error as &dyn std::error::Error), |cause| cause.source());
+        File::create_new(error_file)?
+            .write_all(Vec::from_iter(causes.map(ToString::to_string)).join(": ").as_bytes())?;
     }
-    done
+    result
 }
 
 /// Creates the node's folders, copies the program, registers the service and opens the firewall. Runs elevated.
 fn install(user: &str, disks: &[&str]) -> Result<(), SystemError> {
     for folder in disks.iter().map(|disk| Path::new(disk).join(DATA_DIR_NAME)).chain([service_data()]) {
+        // Only the service's account and the user get access.
         access::reserve_folder(&folder, &[access::ACCOUNT, user]).map_err(write_error(&folder))?;
     }
-    let (program, update) = (program(), update_for(&program(), &drop)?);
+    let program = program();
+    // An elevated process has nobody to show a notice to.
+    let update = update_for(&program, &drop)?;
     if let Some(bytes) = &update {
         replace_program(&program, bytes).map_err(write_error(&program))?;
     }
@@ -162,7 +182,11 @@ fn install(user: &str, disks: &[&str]) -> Result<(), SystemError> {
     for protocol in ["UDP", "TCP"] {
         firewall("add", &format!(" dir=in action=allow protocol={protocol} program={}", quoted(&[&program])))?;
     }
-    if update.is_some() && is_active() { start(0, true, drop) } else { Ok(()) }
+    if update.is_some() && is_active() {
+        stop()?;
+        start_unless_active()?;
+    }
+    Ok(())
 }
 
 /// Replaces an executable that may be running. Windows allows renaming it, but not overwriting or deleting it.
@@ -178,15 +202,16 @@ fn replace_program(program: &Path, bytes: &[u8]) -> io::Result<()> {
     }
     retry_while_locked(|| fs::rename(&draft, program))?;
     durable::sync_name(program)?;
-    let old = folder
+    let old_programs = folder
         .read_dir()?
         .flatten()
         .map(|entry| entry.path())
-        .filter(|path| path.extension().is_some_and(|it| it == "old"));
-    old.for_each(|path| _ = fs::remove_file(path));
+        .filter(|path| path.extension().is_some_and(|extension| extension == "old"));
+    old_programs.for_each(|path| _ = fs::remove_file(path));
     Ok(())
 }
 
+/// Creates or updates the service's entry in the service manager, so that it starts at boot and after a failure.
 fn register(program: &Path) -> windows_service::Result<()> {
     let info = ServiceInfo {
         name: SERVICE.into(),
@@ -201,7 +226,7 @@ fn register(program: &Path) -> windows_service::Result<()> {
         account_password: None,
     };
     let rights = ServiceAccess::CHANGE_CONFIG | ServiceAccess::START;
-    let service = match open(rights) {
+    let service = match open_node_service(rights) {
         Ok(service) => service.change_config(&info).map(|()| service)?,
         Err(_) => ServiceManager::local_computer(None::<&str>, ServiceManagerAccess::CREATE_SERVICE)?
             .create_service(&info, rights)?,
@@ -219,5 +244,7 @@ fn uninstall() -> Result<(), SystemError> {
     if firewall("show", "").is_ok() {
         firewall("delete", "")?;
     }
-    open(ServiceAccess::DELETE).and_then(|it| it.delete()).map_err(step("cannot delete the service"))
+    open_node_service(ServiceAccess::DELETE)
+        .and_then(|service| service.delete())
+        .map_err(step("cannot delete the service"))
 }

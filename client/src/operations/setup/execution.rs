@@ -1,0 +1,167 @@
+//! The last phase of the setup wizard, which all its modes share: it completes the options, starts the node, sets up
+//! the vault and the nightly backup, and replaces a lost computer's node.
+//!
+//! A `Join` describes the computer before the setup, and has the methods that change it. The *opened vault* is an
+//! existing one that the user has opened with its recovery phrase, usually for a *recovery* of a lost computer's files.
+//! The *recovery sheet* is the paper with that phrase. The *cluster key* lets the founder administer the cluster.
+
+use potluck_engine::local::choices::UserChoices;
+use potluck_engine::recovery::Recovery;
+use potluck_node::admin::NodeInfo;
+use potluck_proto::human::ByteSize;
+use potluck_proto::notification::NotificationTargets;
+
+use super::join_options::complete_options;
+use super::lost_computer::OpenedVault;
+use super::prompter::{Prompter, Wizard, YesNoQuestion};
+use super::succession::Succession;
+use super::{ClusterPreview, EarlyAnswers, SetupOptions, SetupOutcome, inherited_settings, reachability};
+use crate::operations::governance::ClusterAdmin;
+use crate::system::agent_folder::AgentFolder;
+use crate::system::error::{SystemError, step};
+use crate::system::host::{HostContext, SetupEvent};
+use crate::system::join::{Join, JoinOptions, SetupSecrets};
+
+/// Runs the steps that all modes share: the remaining questions, the node, the vault and the nightly backup.
+pub(super) async fn execute<'a, P: Prompter>(
+    host: HostContext<'a>,
+    wizard: &Wizard<'_, P>,
+    options: &SetupOptions,
+    join: Join<'a>,
+    mut answers: EarlyAnswers,
+) -> Result<SetupOutcome<'a>, P::Error> {
+    let mut join_options = complete_options(wizard, options, &join, &mut answers)?;
+    let EarlyAnswers { cluster, opened_vault, began_ms, .. } = answers;
+    let is_new_vault = !join.vault.is_set_up();
+    let node_info = start_node(host, wizard, options, &join, &join_options)?;
+    if !options.is_interactive && !join.vault.is_set_up() {
+        warn_about_second_vault(host, node_info.as_ref(), cluster);
+    }
+    // A vault that was not set up by a join may have other computers, whose notification targets suit this one too.
+    if join.has_older_vault() && !join_options.folders.is_empty() {
+        Box::pin(inherited_settings::copy_notification_targets(host, &join.vault, &join_options.passphrase)).await;
+    }
+
+    let is_recovery_requested = request_recovery(&join, opened_vault.as_ref())?;
+    let deliver = |secrets| deliver_secrets(wizard, options, &join, secrets);
+    let mut outcome = Box::pin(join.run(node_info, &join_options, deliver)).await?;
+    let restores_only = join_options.folders.is_empty();
+    UserChoices::change(&join.vault, |choices| choices.restores_only = restores_only)
+        .map_err(step("the choices are not saved"))?;
+    // An agent that was already running may have finished the recovery before the setup got here.
+    let recovers = is_recovery_requested || has_recovery_ended_since(&join, began_ms);
+
+    if let Some(opened_vault) = &opened_vault {
+        // The user has just been asked about the earlier backups, and needs no warning on how to restore them.
+        outcome.former_latest = None;
+        if opened_vault.has_reported_node && !join.may_have_node() {
+            outcome.about = replace_lost_node(wizard, options, &join, &mut join_options).await?;
+        }
+    }
+    if outcome.about.is_some()
+        && let Some(warning) = potluck_sys::os::sleep_warning()
+    {
+        host.listener.report(SetupEvent::Sleeps(warning));
+    }
+    let is_first_setup = is_new_vault || opened_vault.is_some();
+    if is_first_setup && outcome.settings.notify.desktop && !test_notifications(wizard).await? {
+        host.listener.report(SetupEvent::NotificationUnseen);
+    }
+    let locked_out = opened_vault.and_then(|vault| vault.locked_out);
+    Ok(SetupOutcome { join, join_options, joined: outcome, recovers, began_ms, locked_out })
+}
+
+/// Warns if the invited member already has a vault, according to the new node or else the invite's `preview`.
+fn warn_about_second_vault(host: HostContext<'_>, node_info: Option<&NodeInfo>, preview: Option<ClusterPreview>) {
+    if let Some(cluster) = node_info.and_then(ClusterPreview::of_node).or(preview)
+        && cluster.has_backups()
+    {
+        host.listener.report(SetupEvent::SecondVault(&cluster.zone));
+    }
+}
+
+/// Asks the agent to run a recovery that is waiting, or an incomplete one that the user has just taken up again with
+/// the recovery phrase. Returns whether there is one.
+///
+/// Call this before the agent is started, because a later request would cause a second run and backup.
+fn request_recovery(join: &Join<'_>, opened_vault: Option<&OpenedVault>) -> Result<bool, SystemError> {
+    let has_recovery =
+        Recovery::is_pending(&join.vault) || (opened_vault.is_some() && Recovery::unfinished(&join.vault).is_some());
+    if has_recovery {
+        AgentFolder::of(join.host().home).request_backup(&join.vault)?;
+    }
+    Ok(has_recovery)
+}
+
+fn has_recovery_ended_since(join: &Join<'_>, since_ms: u64) -> bool {
+    Recovery::read(&join.vault).ok().flatten().is_some_and(|recovery| recovery.ended_ms >= Some(since_ms))
+}
+
+/// Shows the recovery sheet and, to a founder, the cluster key. Once the user has saved the cluster key, it is removed
+/// from the node. Returns whether the recovery phrase is now safe outside this computer.
+fn deliver_secrets<P: Prompter>(
+    wizard: &Wizard<'_, P>,
+    options: &SetupOptions,
+    join: &Join<'_>,
+    secrets: SetupSecrets,
+) -> Result<bool, P::Error> {
+    let is_phrase_safe = wizard.prompter.hand_over(&secrets.sheet, secrets.is_new)?;
+    if secrets.governs
+        && let Some(key_words) = wizard.prompter.deliver_cluster_key(&join.node)?
+        && options.lock != Some(false)
+        && let Err(why) = join.node.lock_key(&key_words)
+    {
+        join.host().listener.report(SetupEvent::ClusterKeyNotRemoved { data: join.node.data(), why });
+    }
+    Ok(is_phrase_safe)
+}
+
+/// Creates a node in place of the lost computer's, leaving space for the files that are still to be restored. Records
+/// its capacity in `join_options`, and returns its state.
+async fn replace_lost_node<P: Prompter>(
+    wizard: &Wizard<'_, P>,
+    options: &SetupOptions,
+    join: &Join<'_>,
+    join_options: &mut JoinOptions,
+) -> Result<Option<NodeInfo>, P::Error> {
+    let pending_bytes = Recovery::unfinished(&join.vault)
+        .map_or(0, |recovery| recovery.plan.total.saturating_sub(recovery.tally.bytes));
+    let succession = Succession { host: join.host(), wizard, options };
+    let node_info = Box::pin(succession.create_successor(&join_options.passphrase, pending_bytes)).await?;
+    if let Some(capacity) = node_info.as_ref().and_then(|node_info| node_info.capacity) {
+        join_options.space = ByteSize(capacity);
+    }
+    Ok(node_info)
+}
+
+/// Starts the node if one is wanted, and asks how remote nodes can reach it. Returns the node's state.
+fn start_node<P: Prompter>(
+    host: HostContext<'_>,
+    wizard: &Wizard<'_, P>,
+    options: &SetupOptions,
+    join: &Join<'_>,
+    join_options: &JoinOptions,
+) -> Result<Option<NodeInfo>, P::Error> {
+    let Some(node_info) = join.start_node(join_options)? else { return Ok(None) };
+    let node_info = reachability::offer_dht_to_joiner(wizard, join, node_info, options)?;
+    let node_info = reachability::ask_external_address(host, wizard, join, node_info, options)?;
+
+    // Let the node invite others, since an earlier run may have been interrupted right after its admission.
+    if let Some(words) = &options.cluster_key
+        && !node_info.is_founding_node()
+    {
+        ClusterAdmin::find(host)?.take_over(words)?;
+    }
+    Ok(Some(node_info))
+}
+
+/// Sends a test notification and asks whether it appeared, on systems that cannot confirm delivery themselves. Returns
+/// true if no test is needed or nobody can be asked.
+async fn test_notifications<P: Prompter>(wizard: &Wizard<'_, P>) -> Result<bool, P::Error> {
+    if !wizard.is_interactive || !potluck_notify::desktop_needs_confirmation() {
+        return Ok(true);
+    }
+    let desktop = NotificationTargets { desktop: true, ..NotificationTargets::default() };
+    let is_sent = potluck_notify::test(&desktop).await.iter().all(Result::is_ok);
+    Ok(is_sent && wizard.confirm(YesNoQuestion::SawNotification)?)
+}

@@ -1,0 +1,134 @@
+//! Asks the setup wizard's remaining questions, in this order: name and folders, space, recovery phrase, passphrase and
+//! reachability. A question is skipped if a flag has answered it. The computer is not changed yet.
+//!
+//! A `Join` describes the computer before the setup. The *opened vault* is an existing one that the user has opened
+//! with its recovery phrase. To *lock* a vault is to remove that phrase from this computer. A *passphrase* is something
+//! else: it encrypts the local key file. The *profile* is the nightly backup's configuration file.
+
+use std::path::PathBuf;
+
+use potluck_node::admin::Setting;
+use potluck_proto::human::ByteSize;
+
+use super::folders::{FolderChoice, ProfileKind};
+use super::prompter::{Prompter, Wizard};
+use super::{EarlyAnswers, SetupOptions, folders, reachability, space};
+use crate::system::error::SystemError;
+use crate::system::join::{Join, JoinOptions, Locking, PassphraseUse};
+
+/// Asks for everything that the options leave open, and returns the complete options for the join.
+pub(super) fn complete_options<P: Prompter>(
+    wizard: &Wizard<'_, P>,
+    options: &SetupOptions,
+    join: &Join<'_>,
+    answers: &mut EarlyAnswers,
+) -> Result<JoinOptions, P::Error> {
+    let mut disks: Vec<PathBuf> =
+        options.disks.iter().map(|disk| folders::resolve_disk(disk)).collect::<Result<_, _>>()?;
+    let FolderChoice { name, folders, excluded } = choose_name_and_folders(wizard, options, join, answers)?;
+    answers.name = name;
+    let excluded_paths = [&options.secret_files[..], &excluded].concat();
+    let folders = review_folders(wizard, options, join, folders, &excluded_paths)?;
+
+    let awaits_friend = space::resolve_shared_disk(wizard, join, &folders, &mut disks)?;
+    let space = match options.space {
+        Some(ByteSize(0)) if join.founds() => return Err(SystemError::FounderGivesNothing.into()),
+        Some(ByteSize(1..)) if !join.may_have_node() => return Err(SystemError::SpaceWithoutInvitation.into()),
+        Some(space) => space::accept_from_flag(join, &disks, space)?,
+        None if !join.may_have_node() => ByteSize(0),
+        None => space::choose(wizard, join, &disks, &folders, &excluded, answers)?,
+    };
+    space::confirm_change(wizard, join, space)?;
+
+    let shows_phrase = join.shows_sheet()? && (wizard.is_interactive || options.writes_sheet);
+    obtain_recovery_phrase(wizard, options, join, shows_phrase)?;
+    let locking = match options.lock {
+        Some(true) => Locking::Yes,
+        // Locking a vault that no join has set up could shut out other programs that use it.
+        None if shows_phrase && !join.has_older_vault() => Locking::IfNew,
+        _ => Locking::No,
+    };
+    let may_choose_passphrase = wizard.is_interactive && locking == Locking::No;
+    let passphrase = match (join.passphrase_use(&folders, locking)?, &answers.opened_vault) {
+        (_, Some(opened_vault)) => opened_vault.passphrase.clone(),
+        (PassphraseUse::Nothing, None) => None,
+        (purpose, None) => wizard.prompter.passphrase(purpose, &join.vault, may_choose_passphrase)?,
+    };
+
+    let mut settings = options.settings.clone();
+    settings.extend(answers.name.clone().map(|name| (Setting::Zone, name)));
+    settings.extend(reachability::ask_port_mapping(wizard, join, options)?);
+    settings.extend(reachability::ask_founder_about_dht(wizard, join, options)?);
+    let SetupOptions { moves_shards, time, .. } = *options;
+    Ok(JoinOptions {
+        space,
+        disks,
+        moves_shards,
+        settings,
+        folders,
+        time,
+        passphrase,
+        locking,
+        excluded_paths,
+        awaits_friend,
+    })
+}
+
+/// Asks for the member's name unless an invite or a flag has it, and for the folders unless a flag or a recovered
+/// computer names them.
+fn choose_name_and_folders<P: Prompter>(
+    wizard: &Wizard<'_, P>,
+    options: &SetupOptions,
+    join: &Join<'_>,
+    answers: &mut EarlyAnswers,
+) -> Result<FolderChoice, P::Error> {
+    let is_invite_anonymous = answers.cluster.as_ref().is_some_and(|cluster| cluster.zone.is_empty());
+    let has_name_flag = options.settings.iter().any(|(setting, _)| *setting == Setting::Name);
+    let asks_name = (join.founds() || is_invite_anonymous) && !has_name_flag;
+    let preset_folders = match &options.folders {
+        Some(paths) => Some(paths.iter().map(|path| folders::resolve_folder(path)).collect::<Result<Vec<_>, _>>()?),
+        None => answers.opened_vault.as_mut().and_then(|vault| vault.folders.take()),
+    };
+    folders::choose(wizard, asks_name, preset_folders, join.current_folders()?)
+}
+
+/// Checks that the chosen `folders` can be saved, and offers to add the targets of their symlinks. Returns all folders.
+fn review_folders<P: Prompter>(
+    wizard: &Wizard<'_, P>,
+    options: &SetupOptions,
+    join: &Join<'_>,
+    folders: Vec<PathBuf>,
+    excluded_paths: &[PathBuf],
+) -> Result<Vec<PathBuf>, P::Error> {
+    if folders.is_empty() && options.folders.is_none() {
+        folders::refuse_to_end_custom_backup(&join.vault)?;
+    }
+    if folders::check_profile(&join.vault, &folders, excluded_paths)? == ProfileKind::HandEdited {
+        return Ok(folders);
+    }
+    let folders = folders::with_link_targets(join.host(), wizard, folders)?;
+    folders::report_default_exclusions(join.host(), &join.vault, &folders)?;
+    Ok(folders)
+}
+
+/// Obtains the recovery phrase if this run needs it, and stores it in the host context. `shows_phrase` is set if this
+/// run will display the phrase, so that locking does not need the user to enter it.
+fn obtain_recovery_phrase<P: Prompter>(
+    wizard: &Wizard<'_, P>,
+    options: &SetupOptions,
+    join: &Join<'_>,
+    shows_phrase: bool,
+) -> Result<(), P::Error> {
+    let is_needed_for_locking = options.lock == Some(true)
+        && !shows_phrase
+        && !join.vault.is_locked_without_passphrase().map_err(SystemError::from)?;
+    let entered_phrase = join.host().words;
+    if entered_phrase.get().is_some() {
+        return Ok(());
+    }
+    if is_needed_for_locking || options.has_phrase || (wizard.is_interactive && join.needs_phrase_for_new_node()?) {
+        let phrase = wizard.prompter.words(is_needed_for_locking)?;
+        entered_phrase.get_or_init(|| phrase);
+    }
+    Ok(())
+}

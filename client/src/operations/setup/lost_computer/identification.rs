@@ -1,0 +1,203 @@
+//! Determines which of a vault's computers is the lost one, and whether it was stolen.
+//!
+//! A `LostComputer` is any computer that has backed up into the vault, since each is a candidate. The answer comes from
+//! the options, from the user, or from the only possibility. A *twin* is another computer with the same device key,
+//! such as one whose disk was cloned.
+
+use potluck_engine::archive::readable_snapshots;
+use potluck_engine::local::home::VaultFolder;
+use potluck_engine::recovery::{LostComputer, Recovery};
+use potluck_engine::session::{ListedSnapshot, Session, State};
+use potluck_engine::tasks::waiting;
+use potluck_engine::{dates, human};
+use potluck_proto::text::{bare, same_name};
+
+use super::NO_COMPUTER;
+use crate::operations::setup::RecoveryOptions;
+use crate::operations::setup::prompter::{
+    ComputerSummary, LostComputerAnswer, LostComputerQuestion, Prompter, Wizard, reject,
+};
+use crate::system::error::SystemError;
+use crate::system::host::HostContext;
+
+/// Lists the vault's other computers, including those whose snapshots a thief has deleted.
+pub(super) async fn list_computers(
+    host: HostContext<'_>,
+    session: &Session,
+    state: &State,
+) -> Result<Vec<LostComputer>, SystemError> {
+    let listing = Box::pin(async {
+        let existing = readable_snapshots(session, state, host.observer).await?;
+        let signer = |listed: &ListedSnapshot| listed.by.or(listed.snapshot.device);
+        // Add the deleted snapshots of those devices that have no snapshot left.
+        // An unreadable history must not block the recovery of the snapshots that still exist.
+        let mut snapshots = session.history().past().await.forgotten(state).await.unwrap_or_default();
+        snapshots.retain(|deleted| existing.iter().all(|listed| signer(listed) != signer(deleted)));
+        snapshots.extend(existing);
+        LostComputer::all(session, state, &snapshots).await
+    });
+    Ok(waiting(host.observer, "the list of your backups", listing).await?)
+}
+
+/// Returns the stolen computer as it was at `since_ms`, and whether its backups can be trusted.
+///
+/// A thief can backdate a snapshot, so this relies on the vault's history if that reaches back far enough.
+pub(super) async fn before_theft(
+    host: HostContext<'_>,
+    session: &Session,
+    state: &State,
+    stolen: &LostComputer,
+    since_ms: Option<u64>,
+) -> Result<(LostComputer, bool), SystemError> {
+    let mut snapshots = readable_snapshots(session, state, host.observer).await?;
+    let mut is_trusted = false;
+    if let Some(since_ms) = since_ms {
+        snapshots.retain(|listed| listed.snapshot.time_ms <= since_ms);
+        let past_listing =
+            Box::pin(async { session.snapshots(&session.history().past().await.at(since_ms).await?).await });
+        if let Ok(past_snapshots) = past_listing.await {
+            snapshots.retain(|listed| past_snapshots.iter().any(|past| past.id == listed.id));
+            is_trusted = true;
+        }
+    }
+    let is_stolen_computer = |computer: &LostComputer| {
+        let has_stolen_key = !computer.devices.is_disjoint(&stolen.devices) && !computer.has_twin;
+        has_stolen_key || stolen.backups.iter().any(|backup| backup.id == computer.last_backup().id)
+    };
+    let computer = LostComputer::all(session, state, &snapshots).await?.into_iter().find(is_stolen_computer);
+    Ok((computer.ok_or(SystemError::NoBackupBefore)?, is_trusted))
+}
+
+fn summarize(computer: &LostComputer) -> ComputerSummary {
+    ComputerSummary {
+        name: human::name(computer.host().as_bytes()),
+        snapshot: human::short(&computer.last_backup().id).into(),
+        time_ms: computer.last_backup().snapshot.time_ms,
+        bytes: computer.main_backup().snapshot.size(),
+        folders: computer.main_backup().snapshot.paths.iter().map(|path| human::name(path)).collect(),
+        remark: match computer {
+            LostComputer { is_revoked: true, .. } => Some("shut out already"),
+            LostComputer { has_twin: true, .. } => Some("shares its key with another one"),
+            LostComputer { is_owners: false, .. } => Some("added with a code, perhaps for somebody else"),
+            _ => None,
+        },
+    }
+}
+
+/// Returns the error that asks the user to name one of `computers`.
+pub(crate) fn ambiguous_computer_error(computers: &[LostComputer]) -> SystemError {
+    let line = |summary: ComputerSummary| {
+        let remark = summary.remark.map(|remark| format!(" ({remark})")).unwrap_or_default();
+        format!(
+            "\n  {}  {}, of {}, {}{remark}",
+            summary.snapshot,
+            summary.name,
+            human::date(summary.time_ms),
+            human::size(summary.bytes)
+        )
+    };
+    SystemError::WhichComputer(computers.iter().map(summarize).map(line).collect())
+}
+
+/// Returns the index of the only computer that has this name, or a backup with this id prefix.
+pub(crate) fn find_computer(computers: &[LostComputer], name: &str) -> Option<usize> {
+    let is_match =
+        |index: &usize| computers[*index].backup(name).is_some() || same_name(computers[*index].host(), name);
+    let [only] = Vec::from_iter((0..computers.len()).filter(is_match))[..] else { return None };
+    Some(only)
+}
+
+/// What the options say about which computer is lost.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ComputerChoice {
+    Undecided,
+    NoComputer,
+    /// The computer with this index.
+    Computer(usize),
+}
+
+impl ComputerChoice {
+    /// Finds the computer that the options name, directly or through one of its backups.
+    fn from_options(computers: &[LostComputer], options: &RecoveryOptions) -> Result<Self, SystemError> {
+        match options.computer.as_deref().map(bare) {
+            Some(name) if name.eq_ignore_ascii_case(NO_COMPUTER) => Ok(Self::NoComputer),
+            Some(name) => {
+                find_computer(computers, name).map(Self::Computer).ok_or_else(|| ambiguous_computer_error(computers))
+            }
+            None if computers.is_empty() => Ok(Self::NoComputer),
+            None => {
+                let index = options.backup.as_ref().and_then(|id| find_computer(computers, bare(id)));
+                Ok(index.map_or(Self::Undecided, Self::Computer))
+            }
+        }
+    }
+}
+
+/// Determines which computer is lost, if any, and completes `options` with the user's answers about a theft.
+pub(super) fn identify_lost_computer<P: Prompter>(
+    wizard: &Wizard<'_, P>,
+    computers: &[LostComputer],
+    options: &RecoveryOptions,
+    vault: &VaultFolder,
+) -> Result<(Option<LostComputer>, RecoveryOptions), P::Error> {
+    let choice = ComputerChoice::from_options(computers, options)?;
+    let asks_which = choice == ComputerChoice::Undecided;
+    let may_be_stolen = !options.is_stolen && choice != ComputerChoice::NoComputer;
+    let has_no_candidates = computers.is_empty() && options.computer.is_none();
+    let asks_theft = (may_be_stolen || has_no_candidates) && !options.still_works;
+    if wizard.is_interactive && (asks_which || asks_theft) {
+        let summaries = Vec::from_iter(computers.iter().map(summarize));
+        let question =
+            LostComputerQuestion { computers: &summaries, asks_which, asks_theft, replaces: options.still_works };
+        let validate = |answer| validate_answer(answer, choice, computers, options);
+        return wizard.ask(|prompter, rejection| prompter.ask_lost_computer(question, rejection), validate);
+    }
+    let lost = match choice {
+        ComputerChoice::NoComputer => None,
+        ComputerChoice::Computer(index) => Some(&computers[index]),
+        ComputerChoice::Undecided => Some(infer_lost_computer(computers, vault)?),
+    };
+    Ok((lost.cloned(), options.clone()))
+}
+
+/// Returns the lost computer and the completed `options`. A `choice` in the options overrides the user's answer.
+fn validate_answer(
+    answer: LostComputerAnswer,
+    choice: ComputerChoice,
+    computers: &[LostComputer],
+    options: &RecoveryOptions,
+) -> Result<(Option<LostComputer>, RecoveryOptions), SystemError> {
+    let typed_time = answer.last_safe_at.trim();
+    let has_time = answer.was_stolen && !typed_time.is_empty();
+    let typed_ms = if has_time { Some(dates::parse(typed_time).or_else(reject)?) } else { None };
+    let index = match choice {
+        ComputerChoice::Undecided => answer.index,
+        ComputerChoice::NoComputer => None,
+        ComputerChoice::Computer(index) => Some(index),
+    };
+    if index.is_some_and(|index| index >= computers.len()) {
+        return reject("choose one of the computers");
+    }
+    let is_stolen = options.is_stolen || answer.was_stolen;
+    let completed = RecoveryOptions { is_stolen, since_ms: options.since_ms.or(typed_ms), ..options.clone() };
+    Ok((index.map(|index| computers[index].clone()), completed))
+}
+
+/// Picks the lost computer when nobody can be asked: the one of an unfinished recovery, or else the only one.
+fn infer_lost_computer<'a>(
+    computers: &'a [LostComputer],
+    vault: &VaultFolder,
+) -> Result<&'a LostComputer, SystemError> {
+    if let Some(recovery) = Recovery::unfinished(vault)
+        && let Some(computer) = computers.iter().find(|computer| recovery.plan.is_for(computer))
+    {
+        return Ok(computer);
+    }
+    // If this computer already has backups of its own, the other one may still be in use. One that was added with a
+    // device code may be a friend's.
+    let is_new_computer = !vault.nightly_profile().exists() || Recovery::is_pending(vault);
+    match computers {
+        [only] if is_new_computer && (only.is_owners || only.is_revoked) => Ok(only),
+        _ => Err(ambiguous_computer_error(computers)),
+    }
+}
