@@ -237,7 +237,7 @@ impl<T: FnMut(MountEvent)> MountLoop<T> {
         // Cache the newest tree for offline use. If that takes too long, the next mount does it, and offline use sees
         // the previous state until then.
         if self.shutdown != Shutdown::Immediate {
-            let _ = tokio::time::timeout(FINAL_CACHING_TIMEOUT, volume.fetch_names()).await;
+            let _ = tokio::time::timeout(FINAL_CACHING_TIMEOUT, volume.cache_tree()).await;
         }
         tasks.shutdown().await;
         match staging_server {

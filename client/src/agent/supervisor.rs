@@ -234,10 +234,10 @@ impl VaultSupervisor {
         let is_recovering = Recovery::is_pending(&self.vault);
         let selection_changed_ms = SelectionLog::pending_change_ms(&self.vault, &journal);
         // When new nodes made it possible to add parity to data that has none. That makes a run due.
-        let spreadable_ms = notifications.spreadable_ms;
+        let spreadable_ms = notifications.redundancy_possible_since_ms;
         let next_run = |mut conditions: RunConditions| {
             conditions.is_recovering = is_recovering;
-            conditions.spreadable_ms = spreadable_ms;
+            conditions.redundancy_possible_since_ms = spreadable_ms;
             conditions.selection_changed_ms = selection_changed_ms;
             NextRun::at(now_ms, &TimeZone::system(), &settings, &journal, conditions)
         };
@@ -248,7 +248,7 @@ impl VaultSupervisor {
         let has_work = is_backup_due || is_copy_due || self.backup.is_running() || self.copy.is_running();
         let mut conditions = if has_work { self.read_conditions().await } else { RunConditions::default() };
         conditions.paused_until_ms = folder.paused_until_ms();
-        let hold = next_run(conditions).hold;
+        let hold = next_run(conditions).hold_reason;
 
         self.accept_backup_request(folder, conditions.paused_until_ms);
         if let Some(timeout) = self.backup_stop_timeout(hold, conditions.paused_until_ms) {
@@ -332,7 +332,7 @@ impl VaultSupervisor {
         let mut is_due = notifications.is_check_due(journal, now_ms);
         if now_ms.abs_diff(self.member_check_ms) >= MEMBER_CHECK_INTERVAL_MS {
             self.member_check_ms = now_ms;
-            let has_found_new_nodes = notifications.spreadable_ms.is_some();
+            let has_found_new_nodes = notifications.redundancy_possible_since_ms.is_some();
             is_due |= !has_found_new_nodes && lacks_redundancy(&self.vault);
         }
         is_due
@@ -393,7 +393,7 @@ impl VaultSupervisor {
             && report["bytes"].as_u64() > Some(0)
         {
             let step_name = report["progress"].as_str().unwrap_or_default();
-            journal.chores.record_progress(step_name, now_ms());
+            journal.maintenance.record_progress(step_name, now_ms());
         }
         // `end` has no effect if the process has completed its entry itself.
         let outcome = if was_stopped { RunOutcome::Postponed } else { RunOutcome::Failed };

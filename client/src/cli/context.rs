@@ -14,13 +14,13 @@ use potluck_engine::archive::readable_snapshots;
 use potluck_engine::cluster::address::NodeAddress;
 use potluck_engine::health::staleness_warnings;
 use potluck_engine::human;
-use potluck_engine::human::short;
+use potluck_engine::human::short_id;
 use potluck_engine::local::home::{Home, VaultFolder};
 use potluck_engine::message::Message;
 use potluck_engine::session::{
     CommitResult, Environment, ListedSnapshot, RateLimits, Session, SessionError, State, Writer, latest,
 };
-use potluck_engine::tasks::selection::pick_for;
+use potluck_engine::tasks::selection::pick_for_paths;
 use potluck_engine::tasks::{Notice, Observer, waiting};
 use potluck_engine::vault::keys::VaultSecret;
 use potluck_engine::vault::merge::Conflict;
@@ -110,7 +110,7 @@ impl<'a> CommandContext<'a> {
 
     /// Gives an open session the owner's rights, asking for the recovery phrase if necessary.
     pub(super) fn unlock(&self, session: &Session) -> anyhow::Result<()> {
-        if session.is_owner() { Ok(()) } else { Ok(session.access().unlock(self.recovery_phrase()?)?) }
+        if session.is_owner() { Ok(()) } else { Ok(session.access().provide_phrase(self.recovery_phrase()?)?) }
     }
 
     /// Returns the recovery phrase, read from `--words` or from the terminal.
@@ -227,7 +227,7 @@ impl<'a> CommandContext<'a> {
         must_be_newest: bool,
     ) -> anyhow::Result<State> {
         let Some(time_ms) = time_ms else { return self.state(session, must_be_newest).await };
-        let read_past_state = async { session.history().past().await.at(time_ms).await };
+        let read_past_state = async { session.history().past().await.state_at(time_ms).await };
         let state = waiting(self.screen, "the vault's history", read_past_state).await?;
         self.screen.note(format!("this is the vault's state of {}", human::date(state.committed_ms)));
         if state.lacks_commits() {
@@ -264,17 +264,18 @@ impl<'a> CommandContext<'a> {
         state: &State,
         selector: &StateSelector,
     ) -> anyhow::Result<()> {
-        if selector.snapshot.is_some() || state.files > 0 {
+        if selector.snapshot.is_some() || state.file_count > 0 {
             return Ok(());
         }
         let snapshots = self.snapshots(session, state).await?;
-        if let Some(newest) = latest(&snapshots, |snapshots| session.snapshot_list().owns(snapshots), session.now_ms())
+        if let Some(newest) =
+            latest(&snapshots, |snapshots| session.snapshot_list().counts_as_own(snapshots), session.now_ms())
         {
             self.screen.note(format!(
                 "the vault's files are in {}; the newest is {} of {}. 'potluck ls --snapshot latest' lists it, \
                  'potluck restore latest --target FOLDER' brings it back",
                 human::count(snapshots.len() as u64, "snapshot"),
-                short(&newest.id),
+                short_id(&newest.id),
                 human::date(newest.snapshot.time_ms)
             ));
         }
@@ -294,7 +295,7 @@ impl<'a> CommandContext<'a> {
             None => Ok(state),
             Some(name) => {
                 let snapshots = self.snapshots(session, &state).await?;
-                let selected = pick_for(self.screen, session, &snapshots, name, paths)?;
+                let selected = pick_for_paths(self.screen, session, &snapshots, name, paths)?;
                 Ok(state.at(&selected.snapshot))
             }
         }

@@ -156,7 +156,7 @@ async fn serve(
     }
 
     let info = daemon::MountInfo {
-        files: state.files,
+        files: state.file_count,
         read_only: flags.read_only,
         offline: state.is_cached(),
         pid: std::process::id(),
@@ -192,7 +192,7 @@ fn why_session_cannot_write(session: &Session) -> Option<&'static str> {
 /// Returns whether the vault has snapshots but no live files, so that the mount looks empty.
 async fn has_only_snapshots(session: &Session, state: &State) -> bool {
     // The tree of snapshots also holds other records, so it may exist without any snapshot.
-    state.files == 0
+    state.file_count == 0
         && state.snapshots.is_some()
         && session.snapshots(state).await.is_ok_and(|snapshots| !snapshots.is_empty())
 }

@@ -22,8 +22,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use potluck_engine::dates::time_of_day;
-use potluck_engine::human::short;
+use potluck_engine::dates::parse_time_of_day;
+use potluck_engine::human::short_id;
 use potluck_engine::local::home::{VaultFolder, expanded};
 use potluck_engine::nightly::{AgentSettings, waits_for_first_friend};
 use potluck_engine::{ExitCode, human};
@@ -92,7 +92,7 @@ pub(super) struct SetupArgs {
     #[arg(long, conflicts_with_all = ["folder", "time"])]
     no_folders: bool,
     /// When the nightly backup starts. Default: 03:00
-    #[arg(long, value_name = "HH:MM", value_parser = time_of_day)]
+    #[arg(long, value_name = "HH:MM", value_parser = parse_time_of_day)]
     time: Option<(u8, u8)>,
     /// Do not protect the vault's key on this machine with a passphrase
     #[arg(long, conflicts_with_all = ["passphrase_file", "passphrase_command"])]
@@ -317,7 +317,7 @@ fn print_advice(screen: &Screen, join_outcome: &JoinOutcome) {
         screen.warn(format!(
 "from this machine's first backup on, 'latest' means that. To get the files from before back: potluck restore {} \
              --target restored",
-short(&previous_snapshot.id)
+short_id(&previous_snapshot.id)
 ));
     }
 }
@@ -405,7 +405,7 @@ impl SetupSummary<'_> {
     fn to_json(&self) -> anyhow::Result<serde_json::Value> {
         let options = &self.outcome.join_options;
         Ok(json!({
-            "cluster": self.vault.profile()?.cluster.to_string(),
+            "cluster": self.vault.settings()?.cluster.to_string(),
             "name": self.vault.name(),
             "space": options.space.0,
             "service": self.node_info.is_some() && self.outcome.join.node.is_service(),

@@ -56,7 +56,7 @@ pub(super) async fn status(context: &CommandContext<'_>, args: &StatusArgs) -> a
         through_node(screen, &data).await.map(|reports| status.reports = Some(reports))
     } else {
         status = local_status(context, &context.folder()?).await;
-        status.local.has_asked = true;
+        status.local.has_queried_cluster = true;
         query_cluster(context, context.open(), &mut status).await
     };
     status.now_ms = (context.environment.clock)();
@@ -67,14 +67,14 @@ pub(super) async fn status(context: &CommandContext<'_>, args: &StatusArgs) -> a
     if screen.json {
         screen.object(&status_json(&status, agent.as_ref(), error.as_deref()))?;
     } else if screen.is_interactive() && !args.all && status.vault.is_some() {
-        verdict::print(screen, &status.answer(), &[brief::table(&status, agent.as_ref())])?;
+        verdict::print(screen, &status.vault_verdict(), &[brief::table(&status, agent.as_ref())])?;
     } else {
         let mut tables = vec![full_table(&status, agent.as_ref())];
         tables.extend(shares_table(&status));
-        verdict::print(screen, &status.answer(), &tables)?;
+        verdict::print(screen, &status.vault_verdict(), &tables)?;
     }
 
-    let code = status.exit(query_result.as_ref().err().map(failure::exit_code));
+    let code = status.exit_code(query_result.as_ref().err().map(failure::exit_code));
     if let Some(error) = error {
         screen.error(&error, code);
     }
@@ -97,15 +97,16 @@ pub(super) async fn local_status(context: &CommandContext<'_>, vault: &VaultFold
     let mut status = HealthStatus::from_local_facts(LocalFacts::of(vault), now_ms);
     status.local.first_seen_ms = NotificationState::read(vault).first_seen_ms();
     let activity = AgentReport::of(vault, now_ms).ok().flatten().and_then(|report| report.activity).unwrap_or_default();
-    status.local.hold = activity.waits_for;
+    status.local.hold_reason = activity.waits_for;
     status.local.is_working = activity.working;
     let pending_uploads = super::mount::staged::waits(context.screen, vault).await;
     status.is_staging_stuck = pending_uploads.iter().any(|(_, is_stuck)| *is_stuck);
-    status.pending_work = pending_uploads.into_iter().map(|(description, _)| description).collect();
+    status.pending_vault_work = pending_uploads.into_iter().map(|(description, _)| description).collect();
     status.is_gateway_down = GatewayStatus::of(vault).is_some_and(|gateway| gateway.is_down());
     status.applies_retention = agent_applies_retention(vault);
     status.scheduled =
-        scheduled::of(vault, &context.environment, super::profile::validation_error, &mut status.pending_work).await;
+        scheduled::of(vault, &context.environment, super::profile::validation_error, &mut status.pending_vault_work)
+            .await;
     status.vault = Some(vault.clone());
     status
 }
@@ -138,8 +139,8 @@ pub(super) async fn unattended(
     let vault = context.folder()?;
     let mut status = local_status(context, &vault).await;
     status.theft_search_timeout = theft_search_timeout;
-    status.local.has_asked = !nightly::lacks_key(&vault);
-    let open = async { Ok(Session::open(&context.environment, nightly::unattended(&vault)?, None).await?) };
+    status.local.has_queried_cluster = !nightly::lacks_key(&vault);
+    let open = async { Ok(Session::open(&context.environment, nightly::unattended_key_folder(&vault)?, None).await?) };
     if let Err(why) = query_cluster(context, open, &mut status).await {
         context.screen.warn(failure::text(&why));
     }
@@ -178,7 +179,7 @@ fn full_table(status: &HealthStatus, agent: Option<&AgentReport>) -> Table {
         add_free_space(status, &mut table, reports);
         add_durability(&mut table, reports);
     }
-    for work in status.unfinished_work() {
+    for work in status.all_pending_work() {
         table.labelled_row("waiting", human::name(work.as_bytes()));
     }
     table
@@ -201,7 +202,7 @@ fn add_last_backup(status: &HealthStatus, table: &mut Table) {
 
 /// Adds the gaps in this computer's backups: first the open ones, then those that the user has accepted.
 fn add_gaps(status: &HealthStatus, table: &mut Table) {
-    let Some(computer) = &status.computer else { return };
+    let Some(computer) = &status.own_backups else { return };
     let open_gaps = Vec::from_iter(computer.gaps.open());
     for gap in open_gaps.iter().take(MAX_SHOWN_GAPS) {
         table.labelled_row("gap", super::backups::gaps::format_gap(gap));
@@ -209,7 +210,7 @@ fn add_gaps(status: &HealthStatus, table: &mut Table) {
     if open_gaps.len() > MAX_SHOWN_GAPS {
         table.labelled_row("", format!("and {} more: 'potluck gaps' lists all", open_gaps.len() - MAX_SHOWN_GAPS));
     }
-    let accepted_gaps = status.computer.iter().flat_map(|computer| computer.gaps.all()).filter(|gap| gap.accepted);
+    let accepted_gaps = status.own_backups.iter().flat_map(|computer| computer.gaps.all()).filter(|gap| gap.accepted);
     for gap in accepted_gaps.take(MAX_SHOWN_GAPS) {
         table.labelled_row("accepted gap", super::backups::gaps::format_gap(gap));
     }
@@ -227,9 +228,9 @@ fn add_agent(agent: &AgentReport, table: &mut Table) {
 
 /// Adds the rows on theft protection and on recently forgotten snapshots.
 fn add_history(status: &HealthStatus, table: &mut Table) {
-    if let Some(protection) = &status.guard {
+    if let Some(protection) = &status.theft_protection {
         table.labelled_row("theft", human::name(protection.text().as_bytes()));
-        if !protection.searched && protection.delay_seconds > 0 && status.backups.is_some() {
+        if !protection.is_search_complete && protection.grace_period_seconds > 0 && status.backups.is_some() {
             let what = if protection.unchecked.is_empty() {
                 "large deletions".into()
             } else {
@@ -238,7 +239,7 @@ fn add_history(status: &HealthStatus, table: &mut Table) {
             table.labelled_row("history", format!("not searched for {what} in time: 'potluck check' does that"));
         }
     }
-    match status.forgotten {
+    match status.forgotten_count {
         Some(0) => {}
         Some(count) => {
             let snapshots = human::count(count, "snapshot");
@@ -264,17 +265,17 @@ fn add_problems(status: &HealthStatus, table: &mut Table) {
         }
         let label = match problem.kind {
             // These kinds are the nodes' answers to "Is the data safe?", which the row "stored data" shows.
-            ProblemKind::No | ProblemKind::Careful | ProblemKind::Unknown => continue,
-            ProblemKind::Deleted => "MUCH IS GONE",
-            ProblemKind::Shrunk => "files gone",
-            ProblemKind::Joined => "new machines",
+            ProblemKind::VerdictNo | ProblemKind::VerdictCareful | ProblemKind::VerdictUnknown => continue,
+            ProblemKind::MassDeletionInVault => "MUCH IS GONE",
+            ProblemKind::MassDeletionOnComputer => "files gone",
+            ProblemKind::NodeJoined => "new machines",
             _ if problem.effect == Effect::None => "note",
             _ => "careful",
         };
-        table.labelled_row(label, human::name(problem.line().as_bytes()));
+        table.labelled_row(label, human::name(problem.terminal_text().as_bytes()));
     }
-    if problems.iter().all(|problem| problem.kind != ProblemKind::Joined)
-        && let Some(text) = status.new_machines()
+    if problems.iter().all(|problem| problem.kind != ProblemKind::NodeJoined)
+        && let Some(text) = status.unvetted_nodes_line()
     {
         table.labelled_row("new machines", text);
     }
@@ -284,11 +285,11 @@ fn add_problems(status: &HealthStatus, table: &mut Table) {
 /// Adds the nodes' verdicts on this vault's data and on the whole cluster, where they differ from what is shown above
 /// them. The overall verdict can differ from the nodes', because it includes local problems.
 fn add_differing_verdicts(status: &HealthStatus, table: &mut Table) {
-    let overall_verdict = status.answer();
-    let vault_verdict = status.answer_on_stored();
-    let cluster_verdict = status.verdict_on_stored();
+    let overall_verdict = status.vault_verdict();
+    let vault_verdict = status.nodes_vault_verdict();
+    let cluster_verdict = status.nodes_cluster_verdict();
     if overall_verdict != vault_verdict {
-        table.labelled_row("stored data", status.line_on_stored());
+        table.labelled_row("stored data", status.verdict_line());
     }
     if cluster_verdict.answer != vault_verdict.answer {
         let sentences = Vec::from_iter([cluster_verdict.text].into_iter().chain(cluster_verdict.advice));
@@ -298,7 +299,7 @@ fn add_differing_verdicts(status: &HealthStatus, table: &mut Table) {
 
 /// Names the nodes that publish their address on the DHT.
 fn add_dht(status: &HealthStatus, table: &mut Table) {
-    let machines = Vec::from_iter(status.machines_on_dht()).join(", ");
+    let machines = Vec::from_iter(status.nodes_on_dht()).join(", ");
     if !machines.is_empty() {
         table.labelled_row("published", format!("the address of {machines}, on BitTorrent's DHT"));
     }
@@ -306,7 +307,8 @@ fn add_dht(status: &HealthStatus, table: &mut Table) {
 
 /// Adds the number of nodes in each state, a warning if only one node can invite, and the nodes on the DHT.
 fn add_nodes(status: &HealthStatus, table: &mut Table, reports: &NodeReports) {
-    let states = reports.machines().filter(|(_, count)| *count > 0).map(|(state, count)| format!("{count} {state}"));
+    let states =
+        reports.count_by_state().filter(|(_, count)| *count > 0).map(|(state, count)| format!("{count} {state}"));
     table.labelled_row(
         "machines",
         format!("{} ('potluck cluster status' lists them)", states.collect::<Vec<_>>().join(", ")),
@@ -325,13 +327,13 @@ fn add_nodes(status: &HealthStatus, table: &mut Table, reports: &NodeReports) {
 fn add_free_space(status: &HealthStatus, table: &mut Table, reports: &NodeReports) {
     let has_share = status.account().is_some_and(|account| account.share_bytes.is_some());
     let may_borrow = has_share && status.account().is_some_and(|account| account.allowed_bytes > account.share_bytes);
-    let cluster_free_bytes = reports.room();
+    let cluster_free_bytes = reports.free_capacity();
     let (free_bytes, limit) = match status.free_quota().filter(|free_bytes| *free_bytes <= cluster_free_bytes) {
         Some(free_bytes) if may_borrow => (free_bytes, ", by your share and what you can borrow now".into()),
         Some(free_bytes) if has_share => (free_bytes, ", by your share".into()),
         Some(free_bytes) => (free_bytes, ", by this vault's quota".into()),
         None => {
-            let bottleneck = reports.room_limit().map(|cause| format!("; {}", human::name(cause.as_bytes())));
+            let bottleneck = reports.capacity_limit().map(|cause| format!("; {}", human::name(cause.as_bytes())));
             (cluster_free_bytes, format!(" on the cluster{}", bottleneck.unwrap_or_default()))
         }
     };
@@ -343,7 +345,7 @@ fn add_free_space(status: &HealthStatus, table: &mut Table, reports: &NodeReport
 
 /// Adds the estimated availability and durability, and the assumptions behind them.
 fn add_durability(table: &mut Table, reports: &NodeReports) {
-    let estimate = &reports.odds;
+    let estimate = &reports.durability;
     // The cap keeps an estimate from being rounded up to 100 %.
     let availability = human::percent(estimate.readable.min(0.9999));
     let loss_chance = human::chance(estimate.yearly_loss);

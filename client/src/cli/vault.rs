@@ -452,7 +452,7 @@ async fn open(context: &CommandContext<'_>) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let name = session.folder().name().to_string();
     if screen.json {
-        screen.object(&json!({ "name": name, "vault": session.vault_id().to_string(), "files": state.files }))?;
+        screen.object(&json!({ "name": name, "vault": session.vault_id().to_string(), "files": state.file_count }))?;
     } else {
         screen.remark(format!(
             "Vault {} opens, and its newest state (of {}) can be read.",
@@ -501,7 +501,7 @@ fn committed_text(state: &State) -> String {
 
 fn state_object(state: &State) -> serde_json::Value {
     json!({
-        "files": state.files,
+        "files": state.file_count,
         "bytes": state.bytes,
         "committed_ms": state.committed_ms,
         "host": state.host,

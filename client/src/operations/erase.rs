@@ -51,7 +51,7 @@ pub(crate) struct EraseOperation<'a> {
 impl<'a> EraseOperation<'a> {
     /// Finds out what erasing `path` would remove. Changes nothing.
     pub(crate) async fn plan(session: &'a Session, path: &[u8], host: Option<String>) -> anyhow::Result<Self> {
-        let erasure = Erasure::of(path, host.clone())?;
+        let erasure = Erasure::new(path, host.clone())?;
         let state = session.state().await?;
         let erasure = Box::pin(erasure.following_links(session, &state)).await?;
         let preview = Box::pin(erasure.preview(session, &state)).await?;
@@ -66,7 +66,7 @@ impl<'a> EraseOperation<'a> {
         let other_places = if preview.is_empty() {
             DuplicatePaths::default()
         } else {
-            Box::pin(erasure.other_places(&preview, session, &state)).await?
+            Box::pin(erasure.find_duplicates(&preview, session, &state)).await?
         };
         Ok(Self { session, path: path.into(), erasure, host, preview, other_places })
     }
@@ -97,8 +97,13 @@ impl<'a> EraseOperation<'a> {
 
     /// Describes what `run` would do, for the user to confirm.
     pub(crate) fn describe(&self) -> anyhow::Result<Vec<String>> {
-        let ErasePreview { emptied: emptied_backup_count, companions: journal_suffixes, in_live_files, bytes, .. } =
-            &self.preview;
+        let ErasePreview {
+            emptied_count: emptied_backup_count,
+            journal_suffixes: journal_suffixes,
+            in_live_files,
+            bytes,
+            ..
+        } = &self.preview;
         let name = human::name(&self.path);
         let mut sentences = Vec::from_iter(self.describe_affected_backups());
         for alias in self.preview.paths.iter().filter(|path| **path != self.path) {
@@ -218,7 +223,7 @@ impl<'a> EraseOperation<'a> {
             messages.push(Message::plain("If a computer still backs it up, leave it out there too, or it comes back."));
         }
         // Some stripes still contain erased bytes if there was no space to repack them.
-        let has_stripes_to_repack = erased.blocks_left > 0;
+        let has_stripes_to_repack = erased.stripes_left > 0;
         messages.push(Message::plain(match erased.kept_until_ms {
             Some(ms) => format!("{GRACE_PERIOD_NOTE} {}. Its room returns then.", human::date(ms)),
             None if has_stripes_to_repack => "A part of its room is free.".into(),
@@ -257,7 +262,7 @@ impl<'a> EraseOperation<'a> {
     fn edited_profile(&self) -> anyhow::Result<Option<Profile>> {
         let mut profile = Profile::nightly(self.session.folder())?;
         let is_this_computer = self.host.as_ref().is_none_or(|host| same_name(host, self.session.host()));
-        let is_editable = is_this_computer && profile.path.exists() && !profile.is_changed_by_hand();
+        let is_editable = is_this_computer && profile.path.exists() && !profile.needs_manual_editing();
         if !is_editable {
             return Ok(None);
         }
@@ -275,7 +280,7 @@ impl<'a> EraseOperation<'a> {
             profile.set_paths("paths", &folders)?;
         }
         // Drop the path itself (the empty suffix), and the journal files if it is a database.
-        for suffix in [""].iter().chain(self.preview.companions) {
+        for suffix in [""].iter().chain(self.preview.journal_suffixes) {
             profile.drop_path(format!("{local_path}{suffix}").as_ref())?;
         }
         let refusal =

@@ -13,7 +13,7 @@ use potluck_engine::erase::exclusions;
 use potluck_engine::health::LocalFacts;
 use potluck_engine::local::home::VaultFolder;
 use potluck_engine::message::Message;
-use potluck_engine::nightly::{Profile, SelectionLog, speed_limit, unattended};
+use potluck_engine::nightly::{Profile, SelectionLog, speed_limit, unattended_key_folder};
 use serde::{Deserialize, Serialize};
 
 use crate::os::{self, names};
@@ -54,7 +54,7 @@ pub(crate) fn add_link_targets(vault: &VaultFolder, path: &Path) -> anyhow::Resu
     let folders = Profile::nightly(vault)?.paths("paths")?;
     ensure!(!folders.is_empty(), "this computer has no nightly backup: name the link's target in 'potluck backup'");
     let path = to_local_path(path).unwrap_or_else(|| path.into());
-    let was_erased_path = exclusions::end_for(vault, &path)?;
+    let was_erased_path = exclusions::end_exclusion_of(vault, &path)?;
     if was_erased_path {
         // Its exclusion is lifted now, so nothing else needs to be added.
         return Ok(vec![path]);
@@ -127,7 +127,7 @@ impl BackupSelection {
         let mut profile = Profile::nightly(vault)?;
         // A profile that selects nothing yet still needs a device key that works without a passphrase.
         if !profile.backup()?.has_files() {
-            let nightly_device = unattended(vault)?;
+            let nightly_device = unattended_key_folder(vault)?;
             profile.use_device(&nightly_device)?;
         }
         self.set_paths(&mut profile, vault, &added_folders)?;

@@ -14,7 +14,7 @@ use potluck_engine::health::NotificationState;
 use potluck_engine::local::choices::UserChoices;
 use potluck_engine::local::home::{Home, VaultFolder};
 use potluck_engine::message::Message;
-use potluck_engine::nightly::{AgentFile, AgentJournal, AgentSettings, Profile, unattended};
+use potluck_engine::nightly::{AgentFile, AgentJournal, AgentSettings, Profile, unattended_key_folder};
 use potluck_net::dht::BOOTSTRAP_VARIABLE;
 use potluck_sys::os::Termination;
 
@@ -52,9 +52,9 @@ pub(crate) fn save_settings(vault: &VaultFolder, settings: &AgentSettings, now_m
     const FAILED: &str = "the agent's settings are not saved";
     let mut journal = AgentJournal::read(vault);
     // The schedule counts from the time at which settings were first saved.
-    let is_first_save = journal.since_ms == 0;
+    let is_first_save = journal.set_up_ms == 0;
     if is_first_save {
-        journal.since_ms = now_ms;
+        journal.set_up_ms = now_ms;
         journal.write(vault).map_err(step(FAILED))?;
     }
     // If retention is switched off here, other computers must not apply it to this computer's backups either.
@@ -77,7 +77,7 @@ pub(crate) fn move_to_vault(old: &VaultFolder, new: &VaultFolder, now_ms: u64) -
     if !new.nightly_profile().exists() {
         let mut profile = Profile::nightly(old).map_err(step(FAILED))?;
         profile.path = new.nightly_profile();
-        let nightly_device = unattended(new)?;
+        let nightly_device = unattended_key_folder(new)?;
         profile.use_device(&nightly_device).and_then(|()| profile.save()).map_err(step(FAILED))?;
         save_settings(new, &settings, now_ms)?;
     }

@@ -298,7 +298,7 @@ fn check_cluster(
     vault: &VaultFolder,
 ) -> Result<(), SystemError> {
     let vault_cluster =
-        vault.is_set_up().then(|| vault.profile()).transpose()?.map(|profile| profile.cluster.to_string());
+        vault.is_set_up().then(|| vault.settings()).transpose()?.map(|profile| profile.cluster.to_string());
     let cluster = match (admission, node_info) {
         (Admission::Invited(token), Some(node_info)) if node_info.cluster != token.cluster.to_string() => {
             return Err(SystemError::NodeOfOtherCluster);

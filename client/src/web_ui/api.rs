@@ -233,7 +233,7 @@ pub(super) async fn handle(ui_session: Arc<UiSession>, call: ApiCall) -> anyhow:
             browse::list(ui_session.open_cached().await?.source(&source).await?, key, after).await?
         }
         ApiCall::Search { name_part, below, deleted } => {
-            let query = SearchQuery { part: name_part, below: below.0, deleted };
+            let query = SearchQuery { name_substring: name_part, below: below.0, only_deleted: deleted };
             return Ok(browse::search(ui_session.open_cached().await?, vault.clone(), query));
         }
         ApiCall::Versions { item } => browse::versions(&*ui_session.open_cached().await?, &item).await?,

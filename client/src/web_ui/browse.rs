@@ -53,7 +53,7 @@ fn source_json(session: &Session, source: &BrowseSource) -> Value {
     let snapshot = source.snapshot.as_ref().map(|listed| &listed.snapshot);
     json!({
         "id": source.id, "time_ms": source.time_ms, "host": source.host(), "has_places": source.has_local_paths(session),
-        "own": source.is_own(), "history": source.history(), "computer": source.origin.as_ref().map(|origin| &origin.name),
+        "own": source.is_own(), "history": source.history_index(), "computer": source.origin.as_ref().map(|origin| &origin.name),
         "paths": snapshot.map(|snapshot| human::names(&snapshot.paths)),
         "complete": snapshot.is_none_or(|snapshot| snapshot.complete), "bytes": snapshot.map(|snapshot| snapshot.size()),
     })
@@ -115,7 +115,7 @@ impl HitSender<'_> {
         if is_forgotten {
             line["forgotten"] = source_json(&self.opened.session, hit.source);
         }
-        let is_new = self.sent_files.insert((hit.source.history(), hit.source.current_key(&hit.key)));
+        let is_new = self.sent_files.insert((hit.source.history_index(), hit.source.current_key(&hit.key)));
         let has_failed = is_new && self.lines.try_send(line).is_err();
         if has_failed || self.is_full() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
@@ -156,7 +156,7 @@ async fn run_search(opened: &OpenVault, vault: &VaultFolder, query: &SearchQuery
     let mut hits = HitSender { opened, lines: &lines, sent_files: HashSet::new() };
     let mut has_more_deleted = false;
     let find_hits = async {
-        if !query.deleted {
+        if !query.only_deleted {
             return search_snapshots(opened, query, |hit| hits.send(hit)).await;
         }
         // First find the files deleted since the last backup, then those that only older backups have, unless they are

@@ -5,7 +5,7 @@
 use std::cmp::Reverse;
 
 use potluck_engine::human::{hex, name};
-use potluck_engine::tasks::storage::{LargestChildren, SizedPath, computer_of, computers};
+use potluck_engine::tasks::storage::{LargestChildren, SizedPath, last_backups_by_computer, last_backups_of_computer};
 use potluck_engine::vault::path;
 use serde::Serialize;
 
@@ -66,8 +66,10 @@ pub(super) async fn list_level(opened: &OpenVault, folder: Option<SnapshotItem>)
 
 async fn list_folder(opened: &OpenVault, folder: &SnapshotItem) -> anyhow::Result<StorageLevel> {
     let source = opened.source(&folder.source).await?;
-    let Some(computer) = computer_of(opened.sources(), source).await? else { return Ok(StorageLevel::default()) };
-    let LargestChildren { named: largest, rest: other_bytes } = computer.largest_in(&folder.key.0).await?;
+    let Some(computer) = last_backups_of_computer(opened.sources(), source).await? else {
+        return Ok(StorageLevel::default());
+    };
+    let LargestChildren { largest: largest, other_bytes: other_bytes } = computer.largest_in(&folder.key.0).await?;
     let entries = largest.iter().map(|child| StorageEntry::new(child, path::name(&child.key))).collect();
     Ok(StorageLevel { entries, other_bytes })
 }
@@ -75,7 +77,7 @@ async fn list_folder(opened: &OpenVault, folder: &SnapshotItem) -> anyhow::Resul
 /// Returns one entry for each computer, which stands for the deepest folder that contains all of its files.
 async fn list_computers(opened: &OpenVault) -> anyhow::Result<StorageLevel> {
     let mut entries = Vec::new();
-    for computer in computers(opened.sources()).await? {
+    for computer in last_backups_by_computer(opened.sources()).await? {
         let top_folder = computer.common_folder().await?;
         let computer_name = top_folder.source.origin.as_ref().map_or("Files in the vault", |origin| &origin.name);
         entries.push(StorageEntry::new(&top_folder, computer_name.as_bytes()));

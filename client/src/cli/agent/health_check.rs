@@ -50,9 +50,9 @@ pub(super) async fn run_health_check(context: &CommandContext<'_>) -> anyhow::Re
     }
     // Record since when redundancy can be added. The agent then schedules a run that adds it.
     if can_add_redundancy(context, &vault).await {
-        notifications.spreadable_ms.get_or_insert(now_ms);
+        notifications.redundancy_possible_since_ms.get_or_insert(now_ms);
     } else {
-        notifications.spreadable_ms = None;
+        notifications.redundancy_possible_since_ms = None;
     }
 
     notifications.process_check(findings, &notifications.targets.channels(), &sender_name(&vault), now_ms);
@@ -90,7 +90,9 @@ async fn send_outbox(notifications: &mut NotificationState) {
         let has_channel_failed = channel_errors.contains_key(&channel);
         if !has_channel_failed {
             let urgency = pending.urgency.unwrap_or(Urgency::High);
-            match potluck_notify::send_with_urgency(&notifications.targets, channel, &pending.notice, urgency).await {
+            match potluck_notify::send_with_urgency(&notifications.targets, channel, &pending.notification, urgency)
+                .await
+            {
                 Ok(_) => continue,
                 Err(error) => _ = channel_errors.insert(channel, error.to_string()),
             }

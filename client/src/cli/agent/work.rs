@@ -12,7 +12,7 @@ use potluck_engine::local::home::VaultFolder;
 use potluck_engine::local::lineage::ComputerLineage;
 use potluck_engine::nightly::{
     AgentFile, AgentJournal, AgentSettings, NotificationCause, Profile, RunOutcome, RunReport, StepFacts, StepKind,
-    lacks_key, unattended,
+    lacks_key, unattended_key_folder,
 };
 use potluck_engine::recovery::Recovery;
 use potluck_engine::session::{Environment, Session, SessionError};
@@ -58,7 +58,7 @@ pub(super) async fn run_scheduled_work(context: &CommandContext<'_>) -> anyhow::
     }
 
     record_delivered_warnings(&vault, &mut journal, started_ms);
-    journal.chores.begin(started_ms);
+    journal.maintenance.begin(started_ms);
     journal.write(&vault)?;
     let result = tokio::select! {
         biased;
@@ -67,7 +67,7 @@ pub(super) async fn run_scheduled_work(context: &CommandContext<'_>) -> anyhow::
     };
     if let Err(why) = &result {
         let has_succeeded = false;
-        journal.chores.record_result(has_succeeded, started_ms);
+        journal.maintenance.record_result(has_succeeded, started_ms);
         journal.add_details([format!("Old backups were not looked after: {why}.")]);
     }
     RunReport::save_maintenance(&vault, journal, result.unwrap_or_else(|why| why.exit()), clock())?;
@@ -90,8 +90,8 @@ fn plan_maintenance(vault: &VaultFolder, report: &mut RunReport) -> bool {
     // Ending the backups leaves no folders and no key.
     let has_ended_backups = report.is_idle && lacks_key;
     let has_work = !was_replaced && !has_ended_backups;
-    let facts = StepFacts { has_work, lacks_key, awaits_files: Recovery::is_pending(vault) };
-    report.plan(StepKind::Housekeeping, facts).is_ok()
+    let facts = StepFacts { has_work, lacks_key, is_recovering: Recovery::is_pending(vault) };
+    report.try_begin(StepKind::Maintenance, facts).is_ok()
 }
 
 /// Adds the backup's hints for the user to the journal: links whose targets are not backed up, and what to do about a
@@ -109,11 +109,11 @@ fn add_backup_details(journal: &mut AgentJournal, report: &RunReport, profile_pa
 /// another computer's backups, or forgets deleted files early because space is short.
 fn record_delivered_warnings(vault: &VaultFolder, journal: &mut AgentJournal, now_ms: u64) {
     let notifications = NotificationState::read(vault);
-    if let Some(event_ms) = notifications.notified_event(NotificationCause::Adopted) {
-        journal.chores.record_retention_notification(event_ms, now_ms);
+    if let Some(event_ms) = notifications.notified_event(NotificationCause::RetentionAnnounced) {
+        journal.maintenance.record_retention_notification(event_ms, now_ms);
     }
-    if notifications.has_notified(NotificationCause::Thinning) {
-        journal.chores.record_space_warning(now_ms);
+    if notifications.has_notified(NotificationCause::RetentionShortened) {
+        journal.maintenance.record_space_warning(now_ms);
     }
 }
 
@@ -148,16 +148,17 @@ async fn run_maintenance(
     // The backup has already reported an unreadable profile.
     let speed = Profile::nightly(&vault).and_then(|profile| profile.speed()).unwrap_or_default();
     let session =
-        Session::open(&Environment { speed, ..context.environment.clone() }, unattended(&vault)?, None).await?;
+        Session::open(&Environment { speed, ..context.environment.clone() }, unattended_key_folder(&vault)?, None)
+            .await?;
     let retention = settings.thin.then_some(settings.keep);
     let maintenance = AutoMaintenance {
         session: &session,
-        new_snapshots: &report.made,
+        new_snapshots: &report.snapshot_ids,
         started_ms,
         retention,
         observer: context.screen,
     };
-    let messages = maintenance.run_after(report.outcome().is_good(), &mut journal.chores).await;
+    let messages = maintenance.run_after(report.outcome().is_good(), &mut journal.maintenance).await;
     journal.add_details(messages);
     session.close().await;
     Ok(ExitCode::Success)

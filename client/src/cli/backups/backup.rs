@@ -245,7 +245,7 @@ impl BackupArgs {
                 Err(UsageError("standard input is a backup of its own: leave out the other paths".into()).into())
             }
             all => {
-                let mut source = Source::files(all)?.without_disks(&self.disk_gone);
+                let mut source = Source::files(all)?.with_disks_gone(&self.disk_gone);
                 for (folder, file_system_snapshot) in &self.read_from {
                     source = source.reading_from(folder, file_system_snapshot)?;
                 }
@@ -388,7 +388,7 @@ async fn run_dry(
     drop(console);
     print_dry_run(context, &stats)?;
     let mut step_result = StepResult::of(ExitCode::of_left_out(stats.left_out));
-    step_result.lacks_root = stats.lacks_root;
+    step_result.missed_whole_source = stats.lacks_named_path_or_disk;
     Ok(step_result)
 }
 

@@ -17,7 +17,7 @@ use potluck_engine::local::home::expanded;
 use potluck_engine::session::{Reader, Session};
 use potluck_engine::tasks::dump::{ArchiveFormat, DumpReport};
 use potluck_engine::tasks::lookup::find_local_path;
-use potluck_engine::tasks::selection::pick_for;
+use potluck_engine::tasks::selection::pick_for_paths;
 use potluck_engine::tasks::{TaskError, dump as task};
 use potluck_engine::vault::entry::{Entry, EntryKind};
 use potluck_engine::{ExitCode, human};
@@ -106,7 +106,7 @@ async fn find_source(context: &CommandContext<'_>, session: &Session, args: &Dum
     let state = context.read_state(session).await?;
     let snapshots = args.filter.filter().apply(&context.snapshots(session, &state).await?)?;
     let paths = std::slice::from_ref(&args.source);
-    let selected = pick_for(context.screen, session, &snapshots, &args.snapshot, paths)?;
+    let selected = pick_for_paths(context.screen, session, &snapshots, &args.snapshot, paths)?;
     let reader = session.reader(&state.at(&selected.snapshot));
     let (key, entry) = find_local_path(&reader, &args.source).await?;
     if args.snapshot == "latest" {
@@ -125,10 +125,10 @@ async fn restore_to_file(
     console: JobReporter<'_>,
 ) -> anyhow::Result<ExitCode> {
     // Clear the mode, the time and all other attributes, so that the new file is private and has the current time.
-    let contents = Entry { kind: EntryKind::File, mode: 0, mtime_ns: 0, other: Vec::new(), ..source.entry };
+    let contents = Entry { kind: EntryKind::File, mode: 0, mtime_ns: 0, other_attributes: Vec::new(), ..source.entry };
     let restore =
         Restore { session: &session, reader: &source.reader, home: &context.home, options, reporter: &console };
-    let stats = restore.get(source.key, contents, target).await.map_err(restore_error)?;
+    let stats = restore.restore_entry(source.key, contents, target).await.map_err(restore_error)?;
     drop(console);
     report_displaced(&stats.displaced, "moved", context.screen)?;
     session.close().await;
@@ -162,7 +162,7 @@ async fn stream(
 
     // An archive may lack entries that its format cannot hold, files whose data cannot be read, and parts of the folder
     // that cannot even be listed.
-    let DumpReport { left_out: unsupported_count, lost: unreadable_count, unlisted, .. } = report;
+    let DumpReport { unsupported_count: unsupported_count, lost_count: unreadable_count, unlisted, .. } = report;
     if unreadable_count > 0 {
         let files = human::count(unreadable_count, "file");
         context.screen.warn(format!("the archive is incomplete: {files} cannot be read"));

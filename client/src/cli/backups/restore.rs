@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use clap::Args;
 use potluck_engine::archive::{Pattern, Patterns, Restore, RestoreOptions, RestoreStats, Selection};
-use potluck_engine::human::short;
+use potluck_engine::human::short_id;
 use potluck_engine::local::home::expanded;
 use potluck_engine::session::{ListedSnapshot, Reader, Session, SessionError, State};
 use potluck_engine::tasks::lookup::find_local_path;
-use potluck_engine::tasks::selection::{last_stable_version, narrow_latest_to_paths, pick, pick_for};
+use potluck_engine::tasks::selection::{last_stable_version, narrow_latest_to_paths, pick, pick_for_paths};
 use potluck_engine::tasks::{TaskError, Unobserved};
 use potluck_engine::vault::entry::{Entry, EntryKind};
 use potluck_engine::vault::gaps::{Gap, GapKind};
@@ -187,7 +187,7 @@ pub(crate) async fn restore(context: &CommandContext<'_>, mut args: RestoreArgs)
     let has_whole_paths = !args.flat && stripped_prefix.is_empty();
     let options = args.restore_options();
     let restore = Restore { session: &session, reader, home: &context.home, options, reporter: &console };
-    let stats = restore.below(stripped_prefix, &selection, &folder).await.map_err(restore_error)?;
+    let stats = restore.restore_relative_to(stripped_prefix, &selection, &folder).await.map_err(restore_error)?;
     drop(console);
 
     warn_of_patterns(screen, &selection.patterns().warnings());
@@ -198,7 +198,7 @@ pub(crate) async fn restore(context: &CommandContext<'_>, mut args: RestoreArgs)
     let has_matched_nothing = !stats.any_wanted && stats.left_out == 0 && !selection.patterns().is_empty();
     if has_matched_nothing {
         let text =
-            format!("nothing was restored: 'potluck ls -R --snapshot {}' shows what there is", short(&chosen.id));
+            format!("nothing was restored: 'potluck ls -R --snapshot {}' shows what there is", short_id(&chosen.id));
         return Err(NotFoundError(text).into());
     }
     let summary = RestoreSummary { stats, gaps, folder, has_whole_paths, elapsed: start_time.elapsed() };
@@ -225,9 +225,9 @@ async fn select_snapshot<'a>(
     }
     // An unknown id may be that of a forgotten snapshot.
     if matches!(pick(&Unobserved, session, &candidates, &args.snapshot), Err(TaskError::UnknownId(_))) {
-        candidates.extend(session.history().past().await.forgotten(&state).await?);
+        candidates.extend(session.history().past().await.forgotten_snapshots(&state).await?);
     }
-    let chosen = pick_for(context.screen, session, &candidates, &args.snapshot, &args.paths)?.clone();
+    let chosen = pick_for_paths(context.screen, session, &candidates, &args.snapshot, &args.paths)?.clone();
     narrow_latest_to_paths(&mut candidates, &args.snapshot, &args.paths);
     let reader = session.reader(&state.at(&chosen.snapshot));
     Ok(RestoreSource { session, state, candidates, chosen, reader })
@@ -328,7 +328,7 @@ async fn print_summary(
         report_displaced(&stats.displaced, "would move", screen)?;
         return Ok(());
     }
-    let pace = human::pace(stats.bytes, summary.elapsed);
+    let pace = human::duration_and_speed(stats.bytes, summary.elapsed);
     let folder = human::path(&summary.folder);
     let placement = if summary.has_whole_paths { "with their whole paths below" } else { "into" };
     screen.remark(format!("restored {files}{existing_counts}, {size} in {pace}, {placement} {folder}"))?;
@@ -380,7 +380,7 @@ async fn suggest_flat_restore(
             "This computer has no /{}. To put its contents into the folder that takes its place: \
              potluck restore {} --flat --target FOLDER{}",
             human::name(&key),
-            short(&chosen.id),
+            short_id(&chosen.id),
             if context.options.sources.is_empty() { "" } else { ", with the same --from and --words" }
         ))?;
     }
@@ -390,10 +390,10 @@ async fn suggest_flat_restore(
 /// Returns the error for a path that the chosen snapshot lacks. It names the newest recent snapshot that has the path.
 async fn missing_path_error(source: &RestoreSource<'_>, path: &OsStr) -> anyhow::Error {
     let RestoreSource { session, state, candidates, chosen, .. } = source;
-    let lacking = format!("{} is not in the backup {}", human::path(path.as_ref()), short(&chosen.id));
+    let lacking = format!("{} is not in the backup {}", human::path(path.as_ref()), short_id(&chosen.id));
     for candidate in candidates.iter().rev().take(MAX_SEARCHED_SNAPSHOTS) {
         if find_local_path(&session.reader(&state.at(&candidate.snapshot)), path).await.is_ok() {
-            let id = short(&candidate.id);
+            let id = short_id(&candidate.id);
             let date = human::date(candidate.snapshot.time_ms);
             return NotFoundError(format!("{lacking}. The backup of {date} has it: give {id} as the snapshot")).into();
         }
@@ -417,8 +417,9 @@ async fn warn_of_gaps(context: &CommandContext<'_>, source: &RestoreSource<'_>, 
             }
             _ => None,
         };
-        let offer = stable_version
-            .map(|older| format!(": restore it from {}, of {}", short(&older.id), human::date(older.snapshot.time_ms)));
+        let offer = stable_version.map(|older| {
+            format!(": restore it from {}, of {}", short_id(&older.id), human::date(older.snapshot.time_ms))
+        });
         context.screen.warn(format!("this backup has a gap at {}{}", gaps::format_gap(gap), offer.unwrap_or_default()));
     }
     gaps

@@ -83,7 +83,7 @@ impl SourceFolders {
             candidates.extend(names.into_iter().flat_map(|name| context.home.vault(&name)));
         }
         candidates.into_iter().find(|folder| {
-            self.copies.first().is_none_or(|copy| folder.profile().is_ok_and(|profile| profile.vault == copy.vault()))
+            self.copies.first().is_none_or(|copy| folder.settings().is_ok_and(|profile| profile.vault == copy.vault()))
         })
     }
 
@@ -123,13 +123,13 @@ impl SourceFolders {
     ) -> anyhow::Result<Session> {
         let passphrase = passphrase.as_ref().map(|text| text.as_str());
         let Some(folder) = self.local_vault(context) else { return self.open_with_phrase(context).await };
-        let vault = folder.profile()?.vault;
+        let vault = folder.settings()?.vault;
         if with_cluster {
             let open = Session::open_allowing_offline(&context.environment, folder.clone(), passphrase);
             let (session, connect_error) = waiting(context.screen, "any node of the cluster to answer", open).await?;
             let why = match connect_error {
                 Some(why) => why.to_string(),
-                None => match session.copies().read_beside(self.sources(context, vault).await?).await {
+                None => match session.copies().read_from_if_not_ahead(self.sources(context, vault).await?).await {
                     Ok(Freshness::PossiblyStale(_)) => {
                         context
                             .screen

@@ -13,7 +13,7 @@ use clap::Args;
 use potluck_engine::health::TheftProtection;
 use potluck_engine::nightly::{ProfileError, ProfileSection};
 use potluck_engine::session::{
-    CheckReport, DegradedStripe, Progress, Session, SessionError, State, StripeSample, UnavailableNodes, UnreadablePart,
+    CheckReport, DegradedStripe, Progress, Session, SessionError, State, StripeSample, UnavailableNodes, UnreadableItem,
 };
 use potluck_engine::tasks::check::severity;
 use potluck_engine::tasks::waiting;
@@ -130,7 +130,7 @@ pub(crate) async fn check(context: &CommandContext<'_>, args: CheckArgs) -> anyh
         screen.remark(summary_line(&session, &report, start_time.elapsed()))?;
         print_findings(screen, &session, &report, &args)?;
     }
-    if args.read_data_subset.is_some() && report.bytes_read == 0 && report.broken.is_empty() {
+    if args.read_data_subset.is_some() && report.bytes_read == 0 && report.unreadable_parts.is_empty() {
         screen.note("this sample holds no file contents, so none were read: choose a larger part, or --read-data");
     }
 
@@ -211,12 +211,12 @@ absent nodes",
         let why = if session.copies().has_only_folders() {
             NOT_IN_FOLDERS
         } else {
-            why_unreadable(UnavailableNodes::of(session, report.unavailable_nodes))
+            why_unreadable(UnavailableNodes::classify(session, report.unavailable_nodes))
         };
         screen.warn(format!("{} {why}", human::count(counts.unreadable, "block")));
     }
     warn_of_losses(screen, &report.losses);
-    let damaged_file_count = warn_of_damaged_files(screen, &report.broken);
+    let damaged_file_count = warn_of_damaged_files(screen, &report.unreadable_parts);
     if counts.unreadable > 0 && damaged_file_count > 0 && !args.read_data {
         screen.note("some of these files may still be readable: 'potluck check --read-data' tries each of them");
     }
@@ -224,17 +224,17 @@ absent nodes",
 }
 
 /// Names the files that have unreadable parts, each once. Returns how many there are.
-fn warn_of_damaged_files(screen: &Screen, faults: &[UnreadablePart]) -> usize {
+fn warn_of_damaged_files(screen: &Screen, faults: &[UnreadableItem]) -> usize {
     // For each path, its first fault and the number of its faults. Lost tree nodes are skipped, as `warn_of_losses`
     // names them.
-    let mut files: BTreeMap<&Bytes, (&UnreadablePart, u64)> = BTreeMap::new();
-    for fault in faults.iter().filter(|fault| !fault.is_node()) {
+    let mut files: BTreeMap<&Bytes, (&UnreadableItem, u64)> = BTreeMap::new();
+    for fault in faults.iter().filter(|fault| !fault.is_lost_metadata()) {
         let path = &fault.near;
         let (_, count) = files.entry(path).or_insert((fault, 0));
         *count += 1;
     }
 
-    for (path, (UnreadablePart { tree, error, .. }, count)) in files.iter().take(MAX_NAMED_FILES) {
+    for (path, (UnreadableItem { tree, error, .. }, count)) in files.iter().take(MAX_NAMED_FILES) {
         let name = format!("{} (in {tree})", human::name(path));
         let error = match error {
             SessionError::Read(error) => error.to_string(),
@@ -257,7 +257,7 @@ async fn check_for_theft(context: &CommandContext<'_>, session: &Session, state:
     if session.copies().has_only_folders() {
         return ExitCode::Success;
     }
-    if protection.delay_seconds > 0 {
+    if protection.grace_period_seconds > 0 {
         // A check can take hours, and compared with its old state, files added since would look deleted. So use the
         // newest state, unless a thief has made that unreadable.
         let newest = session.state().await;
@@ -266,7 +266,7 @@ async fn check_for_theft(context: &CommandContext<'_>, session: &Session, state:
         for deletion in &protection.large_deletions {
             screen.warn(deletion.text());
         }
-        if !protection.searched {
+        if !protection.is_search_complete {
             screen
                 .warn(format!("the vault's history could not be searched for {}", protection.unchecked.join(" and ")));
         }
@@ -281,7 +281,8 @@ async fn read_state_or_advise(context: &CommandContext<'_>, session: &Session) -
     let state = context.read_state(session).await;
     let is_complete = state.as_ref().is_ok_and(|state| !state.lacks_commits());
     if !is_complete && let Ok(Some(lost)) = session.history().lost_state().await {
-        let advice = lost_state_advice(UnavailableNodes::of(session, lost.absent_nodes), lost.is_partial());
+        let advice =
+            lost_state_advice(UnavailableNodes::classify(session, lost.absent_nodes), lost.only_blocks_merge());
         let when = human::date(lost.committed_ms);
         context.screen.warn(format!("the vault's newest state, of {when}, cannot be read. {advice}"));
     }

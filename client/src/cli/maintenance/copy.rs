@@ -14,7 +14,7 @@ use std::time::Instant;
 use clap::Args;
 use potluck_engine::copy::{CopyError, CopyFolder};
 use potluck_engine::local::copies::RegisteredCopies;
-use potluck_engine::nightly::{Profile, unattended};
+use potluck_engine::nightly::{Profile, unattended_key_folder};
 use potluck_engine::session::{CopyUpdateOptions, CopyUpdateReport, Progress, Session};
 use potluck_engine::{ExitCode, human};
 use serde_json::json;
@@ -117,7 +117,7 @@ fn open_and_register(screen: &Screen, session: &Session, path: &Path) -> anyhow:
 
 /// Prints what an update has done to the copy with this `name`, and to the cluster.
 fn print_report(screen: &Screen, name: &str, report: &CopyUpdateReport) -> std::io::Result<()> {
-    let mut counts = human::count(report.blocks, "block");
+    let mut counts = human::count(report.needed_stripes, "block");
     for (count, label) in
         [(report.verified, "read back"), (report.deleted, "deleted"), (report.leftovers, "kept for earlier states")]
     {
@@ -219,7 +219,7 @@ pub(crate) async fn update_due_copies(context: &CommandContext<'_>) -> anyhow::R
     let speed = potluck_engine::session::RateLimits { download, ..context.environment.speed };
     let environment = potluck_engine::session::Environment { speed, ..context.environment.clone() };
     for path in copies::due(&vault, clock()) {
-        match Session::open(&environment, unattended(&vault)?, None).await {
+        match Session::open(&environment, unattended_key_folder(&vault)?, None).await {
             Ok(session) => {
                 let copy = CopyFolder::open_for(&path, session.vault_id()).map_err(Into::into);
                 let updated = update(context, &session, &path, copy, CopyUpdateOptions::default()).await;

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use clap::Args;
 use potluck_engine::nightly::{ProfileError, ProfileSection};
 use potluck_engine::session::{Progress, PrunePlan, Session, TreeLoss, UnavailableNodes, VaultLosses};
-use potluck_engine::tasks::prune::{COMMITS, MAX_UNUSED, PruneOptions, PruneOutcome};
+use potluck_engine::tasks::prune::{DEFAULT_MAX_UNUSED_PERCENT, LOSS_OF_COMMITS, PruneOptions, PruneOutcome};
 use potluck_engine::tasks::{Notice, Observer, TaskError, prune as task};
 use potluck_engine::{ExitCode, human};
 use serde_json::json;
@@ -37,13 +37,13 @@ If part of a snapshot's file list cannot be read, nothing is pruned. If that par
 '--accept-loss ID': the snapshot keeps all other files.")]
 pub(crate) struct PruneArgs {
     /// Repack a block of data if more than this percentage of it is unused
-    #[arg(long, value_name = "PERCENT", default_value_t = MAX_UNUSED, value_parser = potluck_proto::human::Percent::whole)]
+    #[arg(long, value_name = "PERCENT", default_value_t = DEFAULT_MAX_UNUSED_PERCENT, value_parser = potluck_proto::human::Percent::whole)]
     max_unused: u8,
     /// Prune even if too many nodes were lost at once and unknown commits may come back; this also ends the warnings
     /// about that loss. With a snapshot's ID, 'files' or 'snapshots': give up the unreadable parts of that. With
     /// 'state': give up ALL files and snapshots, if the newest state cannot be read at all; if a loss only blocks a
     /// merge, all that can be read stays
-    #[arg(long, value_name = "ID", num_args = 0..=1, default_missing_value = COMMITS, value_delimiter = ',')]
+    #[arg(long, value_name = "ID", num_args = 0..=1, default_missing_value = LOSS_OF_COMMITS, value_delimiter = ',')]
     accept_loss: Vec<String>,
     /// In a locked vault: do not wait for the delay, and give up the history. It needs the vault's words
     #[arg(long)]
@@ -59,7 +59,9 @@ impl PruneArgs {
     /// Reads the options from a section of a profile.
     pub(crate) fn read(section: &ProfileSection<'_>) -> Result<Self, ProfileError> {
         Ok(Self {
-            max_unused: section.one("max-unused", potluck_proto::human::Percent::whole)?.unwrap_or(MAX_UNUSED),
+            max_unused: section
+                .one("max-unused", potluck_proto::human::Percent::whole)?
+                .unwrap_or(DEFAULT_MAX_UNUSED_PERCENT),
             accept_loss: accepted_losses(section)?,
             now: section.switch("now")?,
             dry_run: section.switch("dry-run")?,
@@ -72,7 +74,7 @@ impl PruneArgs {
 /// without ids.
 pub(crate) fn accepted_losses(section: &ProfileSection<'_>) -> Result<Vec<String>, ProfileError> {
     if matches!(section.switch("accept-loss"), Ok(true)) {
-        return Ok(vec![COMMITS.into()]);
+        return Ok(vec![LOSS_OF_COMMITS.into()]);
     }
     let lists: Vec<String> = section.all("accept-loss", str::parse)?;
     Ok(lists.iter().flat_map(|list| list.split(',')).map(String::from).collect())
@@ -92,7 +94,7 @@ fn has_grace_period(session: &Session) -> bool {
 /// Returns how many bytes the nodes hold for this vault beyond those that `plan` needs, if the nodes report their
 /// usage.
 async fn unneeded_bytes(session: &Session, plan: &PrunePlan) -> Option<u64> {
-    session.capacity().used_on_nodes().await.map(|used_bytes| used_bytes.saturating_sub(plan.on_nodes))
+    session.capacity().used_on_nodes().await.map(|used_bytes| used_bytes.saturating_sub(plan.bytes_on_nodes))
 }
 
 /// Runs `potluck stats`.
@@ -107,13 +109,13 @@ pub(crate) async fn stats(context: &CommandContext<'_>) -> anyhow::Result<ExitCo
     let in_snapshots: u64 = snapshots.iter().filter_map(|listed| Some(listed.snapshot.files.as_ref()?.size)).sum();
     if screen.json {
         screen.object(&json!({
-            "files": state.files,
+            "files": state.file_count,
             "bytes": state.bytes,
             "snapshots": snapshots.len(),
             "snapshot_bytes": in_snapshots,
-            "stored_bytes": plan.needed,
-            "stripes": plan.stripes,
-            "node_bytes": plan.on_nodes,
+            "stored_bytes": plan.needed_bytes,
+            "stripes": plan.stripe_count,
+            "node_bytes": plan.bytes_on_nodes,
             "leftover_bytes": leftover,
             "lost": plan.losses.all,
         }))?;
@@ -121,7 +123,7 @@ pub(crate) async fn stats(context: &CommandContext<'_>) -> anyhow::Result<ExitCo
         let mut table = Table::new(0, &[]);
         table.labelled_row(
             "present files",
-            format!("{}, {}", human::count(state.files, "file"), human::size(state.bytes)),
+            format!("{}, {}", human::count(state.file_count, "file"), human::size(state.bytes)),
         );
         table.labelled_row(
             "snapshots",
@@ -129,9 +131,9 @@ pub(crate) async fn stats(context: &CommandContext<'_>) -> anyhow::Result<ExitCo
         );
         table.labelled_row(
             "stored",
-            format!("{}, compressed; what snapshots share counts once", human::size(plan.needed)),
+            format!("{}, compressed; what snapshots share counts once", human::size(plan.needed_bytes)),
         );
-        table.labelled_row("on nodes", format!("{}, parity included", human::size(plan.on_nodes)));
+        table.labelled_row("on nodes", format!("{}, parity included", human::size(plan.bytes_on_nodes)));
         if let Some(bytes @ 1..) = leftover {
             let when = if has_grace_period(&session) { " after the vault's delay" } else { "" };
             let what = format!("of failed uploads and older states: 'potluck prune' frees them{when}");
@@ -146,7 +148,8 @@ pub(crate) async fn stats(context: &CommandContext<'_>) -> anyhow::Result<ExitCo
 /// Runs `potluck prune`.
 pub(crate) async fn prune(context: &CommandContext<'_>, args: PruneArgs) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let options = PruneOptions { max_unused: args.max_unused, accept_loss: args.accept_loss, now: args.now };
+    let options =
+        PruneOptions { max_unused: args.max_unused, accept_loss: args.accept_loss, ends_grace_period: args.now };
     if args.now && !args.dry_run && has_grace_period(&session) {
         context.unlock(&session)?;
     }
@@ -172,7 +175,7 @@ pub(crate) async fn run(
     // `accept` fails unless `--accept-loss` covers every loss.
     let prune = match planned.accept().await {
         // All nodes answer, so the loss is permanent: warn, and end without pruning.
-        Err(why @ TaskError::Losses { absent: UnavailableNodes::AllAvailable, .. }) => {
+        Err(why @ TaskError::LossesNotAccepted { absent: UnavailableNodes::NoneUnavailable, .. }) => {
             let code = why.exit();
             screen.warn(failure::text(&why.into()));
             return Ok(code);
@@ -210,7 +213,7 @@ pub(crate) async fn run(
 
 /// Describes when the pruned data's space becomes free: after the grace period, or else when the trash is emptied.
 fn describe_outcome(session: &Session, options: &PruneOptions, outcome: &PruneOutcome) -> String {
-    let skips_grace_period = options.now;
+    let skips_grace_period = options.ends_grace_period;
     if has_grace_period(session) && !skips_grace_period {
         let grace_period = session.access().lock_status().grace_period;
         return format!(
@@ -230,10 +233,10 @@ over, or after a day if they need the space",
 }
 
 fn warn_of_postponed_data(screen: &Screen, plan: &PrunePlan) {
-    if plan.postponed > 0 {
+    if plan.postponed_bytes > 0 {
         screen.warn(format!(
             "{} are left for the next prune: there is not enough space to move the live data stored with them",
-            human::size(plan.postponed)
+            human::size(plan.postponed_bytes)
         ));
     }
 }
@@ -242,9 +245,9 @@ fn warn_of_postponed_data(screen: &Screen, plan: &PrunePlan) {
 fn describe_plan(plan: &PrunePlan) -> String {
     let repacking = match plan.bytes_to_move {
         0 => String::new(),
-        bytes => format!("; {} of them move, which frees {}", human::size(bytes), human::size(plan.freed)),
+        bytes => format!("; {} of them move, which frees {}", human::size(bytes), human::size(plan.freed_bytes)),
     };
-    format!("files and snapshots need {}{repacking}", human::size(plan.needed))
+    format!("files and snapshots need {}{repacking}", human::size(plan.needed_bytes))
 }
 
 async fn print_dry_run(screen: &Screen, session: &Session, plan: &PrunePlan) -> anyhow::Result<ExitCode> {
@@ -272,7 +275,7 @@ pub(crate) fn warn_of_losses(screen: &Screen, losses: &VaultLosses) {
     for loss in &commits {
         screen.warn(&loss.why);
     }
-    for TreeLoss { whose: tree_name, entries, bytes, why, .. } in parts {
+    for TreeLoss { tree: tree_name, entries, bytes, why, .. } in parts {
         let what = if *entries == 1 { "1 entry".into() } else { format!("{entries} entries") };
         screen.warn(format!("{tree_name}: {what} ({}) cannot be read: {why}", human::size(*bytes)));
     }
@@ -300,9 +303,9 @@ mod tests {
     #[test]
     fn a_loss_is_accepted_with_and_without_a_name() {
         for (words, accepted) in [
-            (&["--accept-loss"][..], &[COMMITS][..]),
-            (&["--accept-loss", "--dry-run"], &[COMMITS]),
-            (&["--accept-loss", "3f2a91bc,files", "--accept-loss"], &["3f2a91bc", "files", COMMITS]),
+            (&["--accept-loss"][..], &[LOSS_OF_COMMITS][..]),
+            (&["--accept-loss", "--dry-run"], &[LOSS_OF_COMMITS]),
+            (&["--accept-loss", "3f2a91bc,files", "--accept-loss"], &["3f2a91bc", "files", LOSS_OF_COMMITS]),
             (&[], &[]),
         ] {
             let read = TestParser::try_parse_from([&["prune"], words].concat()).map(|words| words.prune.accept_loss);

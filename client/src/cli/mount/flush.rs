@@ -195,7 +195,7 @@ pub(super) async fn upload(
         let pending = staging.pending_changes();
         // Warn if a crash has cut off the journal's last write, unless the upload follows at once under this lock.
         if session.is_none() || pending.changes == 0 {
-            reporter.report(MountEvent::Torn(folder.clone(), staging.torn()));
+            reporter.report(MountEvent::Torn(folder.clone(), staging.torn_bytes()));
         }
         if pending.changes == 0 {
             return Ok(Vec::new());

@@ -61,7 +61,7 @@ pub(super) async fn open_folder(context: &CommandContext<'_>, vault: &VaultFolde
 
 /// Returns whether the error says that the nodes refuse this device, because it was revoked.
 pub(super) fn is_revocation(error: &SessionError) -> bool {
-    matches!(error, SessionError::Disconnected(disconnection) if disconnection.revoked)
+    matches!(error, SessionError::Disconnected(disconnection) if disconnection.is_revoked)
 }
 
 /// Reads the state that `selector` names from the cluster, or else falls back to what this computer has.

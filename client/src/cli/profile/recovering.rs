@@ -15,7 +15,9 @@ use bytes::Bytes;
 use potluck_engine::ExitCode;
 use potluck_engine::archive::{FileError, RestoreError};
 use potluck_engine::local::home::{Home, VaultFolder};
-use potluck_engine::nightly::{FinishedStep, RunReport, StepFacts, StepKind, StepResult, nightly_vault, unattended};
+use potluck_engine::nightly::{
+    FinishedStep, RunReport, StepFacts, StepKind, StepResult, nightly_vault, unattended_key_folder,
+};
 use potluck_engine::recovery::{PendingRevocation, Recovery, local_setup_record};
 use potluck_engine::session::{Session, SessionError};
 use potluck_engine::vault::keyfile::Protection;
@@ -37,7 +39,7 @@ pub(super) fn setup_record(profile: &Path, completes_clean_run: bool, screen: &S
     let (home, vault) = nightly_vault(profile)?;
     let mut setup = local_setup_record(&vault);
     setup.has_node = Some(home.path().join(OWN_NODE).symlink_metadata().is_ok());
-    setup.is_last = completes_clean_run;
+    setup.is_final_backup = completes_clean_run;
     let (record, has_all_settings) = setup.encode();
     if !has_all_settings {
         screen
@@ -73,7 +75,7 @@ pub(super) async fn continue_recovery(
     let Some((home, vault)) = nightly_vault(profile) else { return };
     let has_work = has_unfinished_recovery(&vault) || has_unfinished_revocation(&vault);
     // `plan` returns an error if the step is to be skipped.
-    let Ok(step) = report.plan(StepKind::Recover, StepFacts { has_work, ..StepFacts::default() }) else { return };
+    let Ok(step) = report.try_begin(StepKind::Recover, StepFacts { has_work, ..StepFacts::default() }) else { return };
     // Use the profile's own options if it can be parsed. An error in it stops the backup, but not the recovery.
     let options = match super::steps(profile, options) {
         Ok(steps) => steps[0].options.clone(),
@@ -94,9 +96,9 @@ pub(super) async fn continue_recovery(
             report.record_step_health(step.kind, failure::exit_code(error));
         }
         _ => {
-            report.cause = Some(failure_summary(result.as_ref().err()));
+            report.failure_reason = Some(failure_summary(result.as_ref().err()));
             let ending = StepResult::of_error(exit_code(result, screen));
-            report.end(FinishedStep { step, ending, took: start_time.elapsed() });
+            report.end(FinishedStep { step, result: ending, took: start_time.elapsed() });
         }
     }
 }
@@ -141,7 +143,8 @@ async fn open_and_recover(
     let _work_lock =
         if is_agent_run { None } else { Some(AgentFolder::of(home).try_lock_work(vault).map_err(busy_error)?) };
     let mut recovery = Recovery::read(vault)?;
-    let session = Session::open(&CommandContext::new(options, screen)?.environment, unattended(vault)?, None).await?;
+    let session =
+        Session::open(&CommandContext::new(options, screen)?.environment, unattended_key_folder(vault)?, None).await?;
     // From here on, the session also reads from this computer's local copies of the vault.
     session.copies().read_from_registered().await;
     let run = RecoveryRun { session: &session, home, vault, screen };
@@ -187,12 +190,12 @@ impl RecoveryRun<'_> {
 
     /// Revokes the lost computer's device, if that is still to be done.
     async fn revoke_lost_computer(&self) -> anyhow::Result<()> {
-        let Some(revocation) = PendingRevocation::of(self.session, self.vault)? else { return Ok(()) };
+        let Some(revocation) = PendingRevocation::load_or_resume(self.session, self.vault)? else { return Ok(()) };
         // `revoke` returns `None` if it must wait, because the lost computer's last backup cannot be read now.
         revocation.revoke(self.session).await?.ok_or(SystemError::UnreadBackup)?;
         // If requested, lock the vault, which removes the recovery phrase from this computer. The new key file gets no
         // passphrase, because it is used at night.
-        if revocation.locks && self.session.access().lock_status().has_secret {
+        if revocation.lock_afterwards && self.session.access().lock_status().has_secret {
             self.session.access().lock(Protection::Bare).await?;
         }
         Ok(PendingRevocation::clear(self.vault)?)
@@ -201,7 +204,7 @@ impl RecoveryRun<'_> {
     /// Restores the files that are still missing, and adds the folders that have arrived to the nightly backup.
     async fn restore_files(&self, recovery: &mut Recovery) -> anyhow::Result<()> {
         if recovery.has_missing_files(self.vault) {
-            let console = JobReporter::new(self.screen, JobKind::Restore { dry_run: false }, recovery.plan.total);
+            let console = JobReporter::new(self.screen, JobKind::Restore { dry_run: false }, recovery.plan.total_bytes);
             recovery.resume(self.session, (self.home, self.vault), &console).await?;
             anyhow::ensure!(
                 !recovery.waits_for_nodes(),

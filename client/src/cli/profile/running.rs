@@ -17,7 +17,7 @@ use potluck_engine::local::home::VaultFolder;
 use potluck_engine::local::lineage::ComputerLineage;
 use potluck_engine::nightly::{
     AgentFile, AgentJournal, FinishedStep, Profile, RunOutcome, RunReport, SelectionLog, SkipReason, StepFacts, StepId,
-    StepKind, StepResult, nightly_vault, unattended, vault_to_recode, waits_for_first_friend,
+    StepKind, StepResult, nightly_vault, unattended_key_folder, vault_to_recode, waits_for_first_friend,
 };
 use potluck_engine::session::Session;
 use potluck_engine::{ExitCode, human};
@@ -137,14 +137,19 @@ impl ProfileRun<'_> {
         report: &mut RunReport,
     ) {
         let CommandContext { screen, environment, .. } = self.context;
-        let has_begun = report.done().iter().any(|done| done.step.kind != StepKind::Recover);
+        let has_begun = report.finished_steps().iter().any(|done| done.step.kind != StepKind::Recover);
         let is_postponed = self.is_agent_run && report.exit() == ExitCode::Interrupted;
         if !has_begun || is_postponed {
             return;
         }
         // The jobs that `schedule` and `join` define all have `--retry`, which identifies a scheduled run.
         let is_scheduled = !self.retry.is_zero() || nightly.is_some();
-        let failures = report.write(profile, &backup_vaults(steps, screen), is_scheduled, (environment.clock)());
+        let failures = report.write_metrics_and_records(
+            profile,
+            &backup_vaults(steps, screen),
+            is_scheduled,
+            (environment.clock)(),
+        );
         for why in &failures {
             screen.warn(why);
         }
@@ -177,7 +182,7 @@ impl ProfileRun<'_> {
     /// Stops excluding paths whose erase another computer has undone. If the vault does not open, the backup will
     /// report that.
     async fn include_unerased_paths(&self, vault: &VaultFolder) {
-        if let Ok(device) = unattended(vault)
+        if let Ok(device) = unattended_key_folder(vault)
             && let Ok(session) = Session::open(&self.context.environment, device, None).await
         {
             resume_backup_of_unerased_paths(self.context.screen, &session).await;
@@ -189,11 +194,11 @@ impl ProfileRun<'_> {
     /// up.
     fn include_deleted_erased_paths(&self, vault: &VaultFolder, report: &RunReport) {
         let screen = self.context.screen;
-        let backups = Vec::from_iter(report.done().iter().filter(|done| done.step.kind == StepKind::Backup));
-        if backups.is_empty() || backups.iter().any(|done| !done.ending.is_finished) {
+        let backups = Vec::from_iter(report.finished_steps().iter().filter(|done| done.step.kind == StepKind::Backup));
+        if backups.is_empty() || backups.iter().any(|done| !done.result.is_finished) {
             return;
         }
-        match exclusions::end_deleted(vault, &report.gaps) {
+        match exclusions::end_exclusions_of_deleted(vault, &report.gaps) {
             Ok(paths) => {
                 for path in paths {
                     let name = human::name(path.as_bytes());
@@ -266,7 +271,7 @@ impl ProfileRun<'_> {
         let screen = self.context.screen;
         let step_count = steps.len();
         for mut step in steps {
-            let Ok(id) = report.begin(step.kind) else { return };
+            let Ok(id) = report.try_begin_with_work(step.kind) else { return };
             if let StepCommand::Backup(backup) = &mut step.task {
                 backup.disk_gone.extend_from_slice(self.disk_gone);
                 // A nightly snapshot carries this computer's settings, for the recovery onto a replacement. That
@@ -279,7 +284,7 @@ impl ProfileRun<'_> {
             let _ = screen.remark(format!("== {id}"));
             let start_time = Instant::now();
             let result = self.run_with_retries(&step, id, report).await;
-            report.end(FinishedStep { step: id, ending: result, took: start_time.elapsed() });
+            report.end(FinishedStep { step: id, result: result, took: start_time.elapsed() });
         }
     }
 
@@ -292,12 +297,12 @@ impl ProfileRun<'_> {
                 Err(error) => {
                     report.errors.push((id, failure::text(&error)));
                     if id.kind == StepKind::Backup {
-                        report.cause = Some(failure_summary(&error));
+                        report.failure_reason = Some(failure_summary(&error));
                     }
                     StepResult::of_error(exit_code(Err(error), screen))
                 }
             };
-            let Some(pause) = report.retry(&result) else { return result };
+            let Some(pause) = report.retry_delay(&result) else { return result };
             screen.warn(format!("trying again in {}", human::span(pause)));
             let is_interrupted = tokio::time::timeout(pause, signalled()).await.is_ok();
             if is_interrupted {
@@ -323,9 +328,9 @@ impl ProfileRun<'_> {
     fn abort_run(&self, error: anyhow::Error, took: Duration, report: &mut RunReport) {
         let ending = StepResult::of_error(exit_code(Err(error), self.context.screen));
         if ending.code != ExitCode::Interrupted {
-            report.cause.get_or_insert(CANNOT_START);
+            report.failure_reason.get_or_insert(CANNOT_START);
         }
-        report.end(FinishedStep { step: StepId { kind: StepKind::Before, number: 1 }, ending, took });
+        report.end(FinishedStep { step: StepId { kind: StepKind::Before, number: 1 }, result: ending, took });
     }
 
     /// Runs the `after` command.
@@ -343,7 +348,7 @@ impl ProfileRun<'_> {
 /// Begins the step of this `kind`, or returns why it is skipped. In an idle run, no step has work.
 fn plan_step(report: &mut RunReport, kind: StepKind, has_work: bool) -> Result<StepId, SkipReason> {
     let facts = StepFacts { has_work: has_work && !report.is_idle, ..StepFacts::default() };
-    report.plan(kind, facts)
+    report.try_begin(kind, facts)
 }
 
 /// Returns the profile's `before` or `after` command if it has one, and if that step is due.

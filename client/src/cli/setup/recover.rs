@@ -147,7 +147,7 @@ pub(crate) async fn recover(context: &CommandContext<'_>, args: Recover) -> anyh
     let outcome = run_wizard(context, &args, &setup_options).await;
     // Only now is the vault known, so unregister the copies that turn out to belong to another one.
     for copy in &copies {
-        let is_of_this_vault = vault.profile().is_ok_and(|profile| profile.vault == copy.vault());
+        let is_of_this_vault = vault.settings().is_ok_and(|profile| profile.vault == copy.vault());
         if !is_of_this_vault {
             RegisteredCopies::forget(&vault, copy.path())?;
             if outcome.is_ok() {
@@ -261,7 +261,7 @@ pub(super) async fn follow_progress(
         screen.remark("\nYour files are coming back, the small and recent ones first. Ctrl-C does not stop that.")?;
     }
     let retry_requested_ms = request_retry_if_incomplete(context, vault, began_ms)?;
-    let total_bytes = first_report.recovery.as_ref().map_or(0, |recovery| recovery.plan.total);
+    let total_bytes = first_report.recovery.as_ref().map_or(0, |recovery| recovery.plan.total_bytes);
     let meter = ProgressMeter::bytes(screen, "fetching", total_bytes);
 
     let mut interrupted = std::pin::pin!(signalled());
@@ -369,7 +369,7 @@ fn print_summary(
     screen.remark(format!("Back from {host}: {files}. {next_step}"))?;
     if tally.put_aside > 0 {
         let files = human::count(tally.put_aside, "file");
-        let aside = human::path(&plan.locations.aside);
+        let aside = human::path(&plan.locations.aside_folder);
         screen.remark(format!("Put aside, so that nothing here is overwritten: {files}, in {aside}."))?;
     }
     for note in &plan.notes {

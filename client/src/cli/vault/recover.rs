@@ -125,7 +125,7 @@ async fn open_existing_vault(
     let vault_context = CommandContext { vault: Some(folder.name().into()), ..context.via_node(None) };
     let passphrase = vault_context.passphrase()?;
     let session = vault_context.open_with(passphrase.clone()).await?;
-    session.access().unlock(read_secret(phrase_file)?)?;
+    session.access().provide_phrase(read_secret(phrase_file)?)?;
     Ok(RecoveredVault { session, passphrase, state: None })
 }
 

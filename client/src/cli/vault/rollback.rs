@@ -38,7 +38,7 @@ pub(super) async fn run(context: &CommandContext<'_>, args: AcceptRollbackArgs) 
                 committed_text(state)
             ))?;
         }
-        let has_lost_head_replicas = state.behind;
+        let has_lost_head_replicas = state.may_have_lost_commits;
         if has_lost_head_replicas {
             screen.warn(
                 "too many nodes were lost at once: commits of other devices may be missing. This device can write; \

@@ -76,7 +76,7 @@ async fn publish_choice(screen: &Screen, session: &Session) {
 
 /// Adopts a scheme that another device has chosen. A failure is only a warning.
 async fn adopt_published_choice(screen: &Screen, session: &Session) {
-    let adopt = async { session.scheme_choice().follow(&session.state().await?).await };
+    let adopt = async { session.scheme_choice().adopt_recorded(&session.state().await?).await };
     if let Err(error) = waiting(screen, "the vault's newest state", adopt).await {
         screen.warn(format!("another device may have chosen another scheme since: {error}"));
     }

@@ -23,7 +23,7 @@ pub(super) async fn run(context: &CommandContext<'_>) -> anyhow::Result<ExitCode
     let session = context.open().await?;
     let state = waiting(screen, "the vault's newest state", session.state()).await?;
     // Adopt a scheme that another device has chosen.
-    session.scheme_choice().follow(&state).await?;
+    session.scheme_choice().adopt_recorded(&state).await?;
     let scheme = session.scheme();
     let members = session.cluster().members().view();
     let up_count = members.up.len();
@@ -109,7 +109,7 @@ fn add_scheme(
     }
     // Only a vault with data has advice on fetching it. The profile has the data's weakest scheme, if that is known.
     let has_data = contents.advice().is_some();
-    if has_data && session.folder().profile()?.coded.is_none() {
+    if has_data && session.folder().settings()?.weakest_scheme_in_use.is_none() {
         table.labelled_row("older files", "may have a weaker scheme: 'potluck vault recode' looks, and converts them");
     }
     Ok(())

@@ -125,7 +125,7 @@ async fn replace_lost_node<P: Prompter>(
     join_options: &mut JoinOptions,
 ) -> Result<Option<NodeInfo>, P::Error> {
     let pending_bytes = Recovery::unfinished(&join.vault)
-        .map_or(0, |recovery| recovery.plan.total.saturating_sub(recovery.tally.bytes));
+        .map_or(0, |recovery| recovery.plan.total_bytes.saturating_sub(recovery.tally.bytes));
     let succession = Succession { host: join.host(), wizard, options };
     let node_info = Box::pin(succession.create_successor(&join_options.passphrase, pending_bytes)).await?;
     if let Some(capacity) = node_info.as_ref().and_then(|node_info| node_info.capacity) {

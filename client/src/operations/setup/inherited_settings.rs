@@ -219,16 +219,16 @@ impl InheritedSettings {
     /// Reads the settings of `lost`, and translates their paths according to `plan`.
     pub(super) fn of(lost: &LostComputer, plan: &RecoveryPlan) -> Self {
         let locations = &plan.locations;
-        let absent_folders = Vec::from_iter(plan.absent_folders().into_iter().map(|folder| folder.place));
+        let absent_folders = Vec::from_iter(plan.absent_folders().into_iter().map(|folder| folder.local_path));
         let restored_paths = lost.main_backup().snapshot.paths.iter().filter(|path| !plan.is_on_surviving_disk(path));
         let folders = restored_paths.map(|path| locations.local_path(path)).chain(absent_folders.clone()).collect();
         let mut inherited = Self { folders, ..Self::default() };
         let Some((setup, _)) = &lost.setup else { return inherited };
-        inherited.settings = setup.agent.as_ref().and_then(|text| text.parse().ok());
-        inherited.choices = setup.choices.as_ref().and_then(|text| serde_json::from_str(text).ok());
+        inherited.settings = setup.agent_toml.as_ref().and_then(|text| text.parse().ok());
+        inherited.choices = setup.choices_json.as_ref().and_then(|text| serde_json::from_str(text).ok());
 
         let mut old_potluck_home = None;
-        if let Some(text) = &setup.profile
+        if let Some(text) = &setup.profile_toml
             && let Ok(profile) = Profile::parse(FORMER_PROFILE.as_ref(), text)
         {
             let table = profile.into_table();
@@ -389,9 +389,9 @@ pub(super) async fn copy_notification_targets(host: HostContext<'_>, vault: &Vau
         let computers = computers.await;
         session.close().await;
         let name_and_settings = |computer: &LostComputer| {
-            Some((computer.host().to_owned(), computer.setup.as_ref()?.0.agent.as_ref()?.parse().ok()?))
+            Some((computer.host().to_owned(), computer.setup.as_ref()?.0.agent_toml.as_ref()?.parse().ok()?))
         };
-        let mut computers = computers?.into_iter().filter(|computer| computer.is_owners && !computer.is_revoked);
+        let mut computers = computers?.into_iter().filter(|computer| computer.belongs_to_owner && !computer.is_revoked);
         let Some((name, AgentSettings { notify, .. })) = computers.find_map(|computer| name_and_settings(&computer))
         else {
             return Ok(None);

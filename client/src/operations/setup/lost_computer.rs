@@ -99,7 +99,7 @@ pub(super) async fn renew_key<P: Prompter>(
         }
         let work_lock = AgentFolder::of(host.home).lock_work(vault).await;
         let _work_lock = work_lock.map_err(step("a backup is running: try again after it"))?;
-        potluck_engine::session::setup::device_replacement::renew_device(
+        potluck_engine::session::setup::device_replacement::replace_device_with_phrase(
             host.environment,
             vault,
             words.clone(),

@@ -74,7 +74,7 @@ pub(crate) async fn as_of(
 ) -> Result<LostComputer, SystemError> {
     let Some(typed) = backup else { return Ok(computer.clone()) };
     let line = |ListedSnapshot { id, snapshot, .. }: &ListedSnapshot| {
-        format!("\n  {}  {}, {}", human::short(id), human::date(snapshot.time_ms), human::size(snapshot.size()))
+        format!("\n  {}  {}, {}", human::short_id(id), human::date(snapshot.time_ms), human::size(snapshot.size()))
     };
     let unknown = || SystemError::WhichBackup(computer.backups.iter().map(line).collect());
     Ok(Box::pin(computer.as_of(session, state, computer.backup(bare(typed)).ok_or_else(unknown)?)).await?)
@@ -88,12 +88,12 @@ fn ask_for_disks<P: Prompter>(
     answers: &mut BTreeMap<PathBuf, bool>,
 ) -> Result<(), P::Error> {
     for absent in plan.absent_folders() {
-        if wizard.is_interactive && !answers.contains_key(&absent.place) {
-            let folder = &human::path(&absent.place);
+        if wizard.is_interactive && !answers.contains_key(&absent.local_path) {
+            let folder = &human::path(&absent.local_path);
             let question = YesNoQuestion::DiskSurvived { folder, bytes: absent.bytes, is_likely: absent.is_external() };
-            answers.insert(absent.place.clone(), wizard.confirm(question)?);
+            answers.insert(absent.local_path.clone(), wizard.confirm(question)?);
         }
-        plan.decide_on_disk(&absent, answers.get(&absent.place).copied());
+        plan.decide_on_disk(&absent, answers.get(&absent.local_path).copied());
     }
     Ok(())
 }
@@ -226,7 +226,7 @@ impl RecoveryPlanner<'_> {
         // Choosing another backup does not make a stolen computer trustworthy again.
         let was_stolen = earlier.is_some_and(|earlier| earlier.plan.is_stolen) && !self.options.is_stolen;
         let is_untrusted = self.is_untrusted || was_stolen;
-        let planning = recovery::RecoveryPlan::of(
+        let planning = recovery::RecoveryPlan::for_computer(
             (self.session, self.state),
             computer,
             (target, is_untrusted),
@@ -283,9 +283,9 @@ impl RecoveryPlanner<'_> {
             backups: self.lost.backups.iter().rev().map(summarize_backup).collect(),
             asks_backup: !is_backup_chosen && !mass_deletions.is_empty(),
             moves: plan.path_mappings().into_iter().map(|(old, new)| (old, human::path(&new))).collect(),
-            aside: human::path(&plan.locations.aside),
+            aside: human::path(&plan.locations.aside_folder),
             notes: self.warnings(plan),
-            bytes: plan.total,
+            bytes: plan.total_bytes,
             free: free_in(&plan.locations.home)?.saturating_add(restored_bytes),
             settings,
             commands: inherited.map(InheritedSettings::commands).unwrap_or_default(),
@@ -296,7 +296,7 @@ impl RecoveryPlanner<'_> {
     fn warnings(&self, plan: &recovery::RecoveryPlan) -> Vec<Message> {
         let mut warnings = plan.messages();
         if plan.locations.is_untrusted {
-            let aside = human::path(&plan.locations.aside);
+            let aside = human::path(&plan.locations.aside_folder);
             let plain = format!(
                 "The thief may have changed the settings of your programs. So those settings are not used here: they \
                  go into {aside}."

@@ -58,7 +58,7 @@ impl Join<'_> {
 
     /// Returns the addresses of other nodes that this one should contact when it starts.
     fn peer_addresses(&self) -> Vec<Address> {
-        let mut addresses = Vec::from_iter(self.host.environment.node.iter().flat_map(NodeAddress::places).cloned());
+        let mut addresses = Vec::from_iter(self.host.environment.node.iter().flat_map(NodeAddress::hosts).cloned());
         // A member that has lost contact with the others can use the addresses in a new invite.
         if let Some(node_info) = &self.node_before
             && let Admission::Invited(token) = &self.admission

@@ -209,7 +209,8 @@ impl Join<'_> {
     async fn provide_nightly_key(&self, session: &Session, passphrase: &Passphrase) -> Result<(), SystemError> {
         let Self { host, nightly, vault, .. } = self;
         // A computer that the agent is about to lock needs no nightly device.
-        if passphrase.is_none() && PendingRevocation::read(vault)?.is_some_and(|revocation| revocation.locks) {
+        if passphrase.is_none() && PendingRevocation::read(vault)?.is_some_and(|revocation| revocation.lock_afterwards)
+        {
             return nightly.use_own_key(*host);
         }
         if vault.is_locked_without_passphrase()? {
@@ -271,7 +272,7 @@ impl Join<'_> {
 
     /// Assigns a founder's vault to the founder's node. Other vaults get their owner from their invite.
     fn claim_vault(&self, node_info: &NodeInfo) -> Result<(), SystemError> {
-        let vault = self.vault.profile()?.vault;
+        let vault = self.vault.settings()?.vault;
         let needs_owner = node_info.has_cluster_key
             && node_info.member_table().is_some_and(|table| {
                 table.admin_records().has_shares() && table.admin_records().owner(&vault).is_none()
@@ -325,7 +326,7 @@ impl Join<'_> {
     /// Returns the snapshot that the name `latest` refers to now.
     async fn latest_snapshot(&self, session: &Session) -> Result<Option<ListedSnapshot>, SystemError> {
         let snapshots = readable_snapshots(session, &session.state().await?, self.host.observer).await?;
-        Ok(latest(&snapshots, |snapshot| session.snapshot_list().owns(snapshot), session.now_ms()).cloned())
+        Ok(latest(&snapshots, |snapshot| session.snapshot_list().counts_as_own(snapshot), session.now_ms()).cloned())
     }
 }
 

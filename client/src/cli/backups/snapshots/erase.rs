@@ -78,7 +78,7 @@ pub(super) async fn erase(context: &CommandContext<'_>, args: EraseArgs<'_>) -> 
         for sentence in &sentences {
             screen.remark(sentence)?;
         }
-        code = ExitCode::of_left_out(result.blocks_left);
+        code = ExitCode::of_left_out(result.stripes_left);
         object["erased"] = json!(result);
     }
 

@@ -10,7 +10,7 @@ use owo_colors::Style;
 use potluck_engine::dates::CalendarDuration;
 use potluck_engine::nightly::{ProfileError, ProfileSection};
 use potluck_engine::tasks::forget::{ForgetDecision, ForgetOptions, ForgetOutcome, GroupBy};
-use potluck_engine::tasks::prune::{COMMITS, PruneOptions};
+use potluck_engine::tasks::prune::{LOSS_OF_COMMITS, PruneOptions};
 use potluck_engine::tasks::{self, Notice, Observer};
 use potluck_engine::{ExitCode, human};
 use serde_json::json;
@@ -91,7 +91,7 @@ pub(crate) struct ForgetArgs {
     /// With --prune: continue despite a loss, as 'potluck prune --accept-loss' does
     // A loss is an unreadable part of the vault, which blocks a prune. Without an id, the flag accepts lost commits.
     #[arg(
-        long, value_name = "ID", num_args = 0..=1, require_equals = true, default_missing_value = COMMITS, value_delimiter = ',',
+        long, value_name = "ID", num_args = 0..=1, require_equals = true, default_missing_value = LOSS_OF_COMMITS, value_delimiter = ',',
         requires = "prune"
     )]
     accept_loss: Vec<String>,
@@ -208,7 +208,7 @@ pub(crate) async fn forget(context: &CommandContext<'_>, args: ForgetArgs) -> an
     // `BuildsOn` warns if the vault's state, as read from the nodes, may not be the newest. A prune that follows gives
     // the same warning, so it is dropped here.
     let observer = NoticeHandler::new(screen, |notice| match notice {
-        Notice::BuildsOn(_) if args.prune => {}
+        Notice::BaseState(_) if args.prune => {}
         notice => screen.notice(notice),
     });
     let outcome = tasks::forget::forget(&session, &options, &observer).await?;
@@ -250,7 +250,7 @@ fn print_decisions(screen: &Screen, outcome: &ForgetOutcome, dry_run: bool) -> s
     }
     if let Some(last) = last_of_paths {
         let paths = human::key(human::names(&last.snapshot.paths).as_bytes());
-        let id = human::short(&last.id);
+        let id = human::short_id(&last.id);
         screen.warn(format!(
             "that was the last snapshot of {paths}: for some days 'potluck undelete {id}' brings it back"
         ));

@@ -153,7 +153,7 @@ pub(crate) fn remove(
     if is_permanent && admin.nodes_by_id(node_ids).is_empty() {
         return ui.show(Form::result("That machine is shut out already"));
     }
-    let own_vault = ui.context.folder()?.profile()?.vault;
+    let own_vault = ui.context.folder()?.settings()?.vault;
     let plan = admin.plan_removal(node_ids, vault_ids, own_vault, is_permanent)?;
     let name = removed_member_name(&admin, &plan);
     let form = if is_permanent {
@@ -206,7 +206,7 @@ fn confirm_and_remove(
 pub(crate) fn choose_scheme(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let admin = ClusterAdmin::find(host_context(ui.context))?;
     let choices = admin.scheme_choices()?;
-    let own_vault = ui.context.folder()?.profile()?.vault;
+    let own_vault = ui.context.folder()?.settings()?.vault;
     let own_name = admin.table.admin_records().owner_name(&own_vault);
     let mut form = Form::question("Safety or room");
     for consequences in choices.iter().map(|choice| &choice.consequences) {

@@ -51,9 +51,13 @@ pub(super) async fn recover(
     let computer = as_of(session, &state, choose_computer(&computers, args)?, args.backup.as_deref()).await?;
     let target = create_target(args)?;
     let may_be_stolen = false;
-    let mut plan =
-        Box::pin(RecoveryPlan::of((session, &state), &computer, (&target, may_be_stolen), crate::os::may_write))
-            .await?;
+    let mut plan = Box::pin(RecoveryPlan::for_computer(
+        (session, &state),
+        &computer,
+        (&target, may_be_stolen),
+        crate::os::may_write,
+    ))
+    .await?;
     // If files were deleted en masse before this backup, do not offer an earlier backup, but report them as missing.
     plan.accept_losses_unasked();
 
@@ -67,7 +71,7 @@ pub(super) async fn recover(
         confirm(&description)?
     }
 
-    let reporter = JobReporter::new(context.screen, JobKind::Restore { dry_run: false }, recovery.plan.total);
+    let reporter = JobReporter::new(context.screen, JobKind::Restore { dry_run: false }, recovery.plan.total_bytes);
     potluck_sys::durable::make_plain_folder(state_folder.path())?;
     recovery.resume(session, (&context.home, &state_folder), &reporter).await?;
     if !recovery.has_missing_files(&state_folder) {
@@ -106,7 +110,7 @@ fn describe_plan(plan: &RecoveryPlan) -> String {
     for (original_path, local_path) in &plan.path_mappings() {
         mappings += &format!("\n  {original_path}  ->  {}", human::path(local_path));
     }
-    let size = human::size(plan.total);
+    let size = human::size(plan.total_bytes);
     let host = human::name(plan.host.as_bytes());
     let date = human::date(plan.backup_ms);
     let mut text =

@@ -28,10 +28,10 @@ pub(super) async fn list_computers(
 ) -> Result<Vec<LostComputer>, SystemError> {
     let listing = Box::pin(async {
         let existing = readable_snapshots(session, state, host.observer).await?;
-        let signer = |listed: &ListedSnapshot| listed.by.or(listed.snapshot.device);
+        let signer = |listed: &ListedSnapshot| listed.guest.or(listed.snapshot.device);
         // Add the deleted snapshots of those devices that have no snapshot left.
         // An unreadable history must not block the recovery of the snapshots that still exist.
-        let mut snapshots = session.history().past().await.forgotten(state).await.unwrap_or_default();
+        let mut snapshots = session.history().past().await.forgotten_snapshots(state).await.unwrap_or_default();
         snapshots.retain(|deleted| existing.iter().all(|listed| signer(listed) != signer(deleted)));
         snapshots.extend(existing);
         LostComputer::all(session, state, &snapshots).await
@@ -54,7 +54,7 @@ pub(super) async fn before_theft(
     if let Some(since_ms) = since_ms {
         snapshots.retain(|listed| listed.snapshot.time_ms <= since_ms);
         let past_listing =
-            Box::pin(async { session.snapshots(&session.history().past().await.at(since_ms).await?).await });
+            Box::pin(async { session.snapshots(&session.history().past().await.state_at(since_ms).await?).await });
         if let Ok(past_snapshots) = past_listing.await {
             snapshots.retain(|listed| past_snapshots.iter().any(|past| past.id == listed.id));
             is_trusted = true;
@@ -71,14 +71,14 @@ pub(super) async fn before_theft(
 fn summarize(computer: &LostComputer) -> ComputerSummary {
     ComputerSummary {
         name: human::name(computer.host().as_bytes()),
-        snapshot: human::short(&computer.last_backup().id).into(),
+        snapshot: human::short_id(&computer.last_backup().id).into(),
         time_ms: computer.last_backup().snapshot.time_ms,
         bytes: computer.main_backup().snapshot.size(),
         folders: computer.main_backup().snapshot.paths.iter().map(|path| human::name(path)).collect(),
         remark: match computer {
             LostComputer { is_revoked: true, .. } => Some("shut out already"),
             LostComputer { has_twin: true, .. } => Some("shares its key with another one"),
-            LostComputer { is_owners: false, .. } => Some("added with a code, perhaps for somebody else"),
+            LostComputer { belongs_to_owner: false, .. } => Some("added with a code, perhaps for somebody else"),
             _ => None,
         },
     }
@@ -197,7 +197,7 @@ fn infer_lost_computer<'a>(
     // device code may be a friend's.
     let is_new_computer = !vault.nightly_profile().exists() || Recovery::is_pending(vault);
     match computers {
-        [only] if is_new_computer && (only.is_owners || only.is_revoked) => Ok(only),
+        [only] if is_new_computer && (only.belongs_to_owner || only.is_revoked) => Ok(only),
         _ => Err(ambiguous_computer_error(computers)),
     }
 }
