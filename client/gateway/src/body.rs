@@ -53,6 +53,8 @@ const MAX_BUFFERED_RESPONSE: usize = 64 << 20;
 /// Bytes of a listing that are buffered before its response begins.
 pub(crate) const LISTING_BUFFER_LEN: usize = 1 << 20;
 
+/// Bytes of a download that are buffered before its response begins. One is enough to show that the file can be read.
+pub(crate) const FIRST_BYTE: usize = 1;
 pub(crate) type ByteStream = BoxStream<'static, GatewayResult<Bytes>>;
 
 /// The gateway-wide memory budget for read-ahead, with one permit per step.
@@ -82,14 +84,14 @@ struct BodyReader {
 impl BodyReader {
     /// Reads the next buffer from the client. Fails if the client is below the minimum rate.
     async fn read(&mut self) -> io::Result<Option<Bytes>> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         self.is_sending = true;
         let buffer = timeout(self.time_left, self.buffers.try_next()).await?.map_err(io::Error::other)?;
 
         let len = buffer.as_ref().map_or(0, Bytes::len);
         if len <= self.bytes_due {
             self.bytes_due -= len;
-            self.time_left = self.time_left.saturating_sub(begun.elapsed());
+            self.time_left = self.time_left.saturating_sub(started_at.elapsed());
         } else {
             self.bytes_due = MIN_PROGRESS_BYTES;
             self.time_left = PROGRESS_TIMEOUT;
@@ -103,14 +105,14 @@ impl BodyReader {
     async fn read_ahead(&mut self, memory: &ReadAhead) {
         // An error counts as a full buffer, so that nothing is read after it.
         let len = |buffer: &io::Result<Bytes>| buffer.as_ref().map_or(READ_AHEAD_LIMIT, Bytes::len);
-        let mut held: usize = self.ahead.iter().map(|(buffer, _)| len(buffer)).sum();
-        let end = (held + READ_AHEAD_STEP).min(READ_AHEAD_LIMIT);
+        let mut buffered_len: usize = self.ahead.iter().map(|(buffer, _)| len(buffer)).sum();
+        let end = (buffered_len + READ_AHEAD_STEP).min(READ_AHEAD_LIMIT);
         let mut permit = memory.0.clone().try_acquire_owned().ok();
         while permit.is_some()
-            && held < end
+            && buffered_len < end
             && let Some(buffer) = self.read().await.transpose()
         {
-            held += len(&buffer);
+            buffered_len += len(&buffer);
             // Copy it, because a slice would keep all of the connection's buffer alive.
             self.ahead.push_back((buffer.map(|buffer| Bytes::copy_from_slice(&buffer)), None));
         }
@@ -127,7 +129,7 @@ pub(crate) struct RequestBody(Arc<Mutex<BodyReader>>);
 
 impl RequestBody {
     pub(crate) fn new(body: Body, headers: &HeaderMap, counter: IntCounter) -> Self {
-        let length = text(headers, "content-length").and_then(|len| len.parse::<u64>().ok());
+        let length = header_text(headers, "content-length").and_then(|len| len.parse::<u64>().ok());
         let is_small = length.is_some_and(|len| len < EARLY_REFUSAL_MIN_LEN);
         Self(Arc::new(Mutex::new(BodyReader {
             buffers: body.into_data_stream().fuse(),
@@ -173,10 +175,11 @@ impl RequestBody {
         }))
     }
 
-    /// Reads and discards the rest of the body, so that the client sees the response. `after` is how long the response
-    /// took. This is skipped if the response came so early that the client is still waiting for `100 Continue`.
-    pub(crate) async fn drain(self, after: Duration) {
-        if after > EARLY_REFUSAL_TIME || self.0.lock().await.is_sending {
+    /// Reads and discards the rest of the body, so that the client sees the response. `response_time` is how long the
+    /// response took. This is skipped if the response came so early that the client is still waiting for `100
+    /// Continue`.
+    pub(crate) async fn drain(self, response_time: Duration) {
+        if response_time > EARLY_REFUSAL_TIME || self.0.lock().await.is_sending {
             let _ = timeout(DRAIN_TIMEOUT, async { while let Ok(Some(_)) = self.next().await {} }).await;
         }
     }
@@ -192,7 +195,7 @@ pub(crate) fn incomplete_body(why: impl std::fmt::Display) -> GatewayError {
 
 /// Buffers the first `min_len` bytes of a response, so that an early failure can still become an error status. A later
 /// failure aborts the connection.
-pub(crate) async fn buffer_head(buffers: ByteStream, min_len: usize) -> GatewayResult<Body> {
+pub(crate) async fn buffer_start(buffers: ByteStream, min_len: usize) -> GatewayResult<Body> {
     let mut buffers = buffers.fuse();
     let mut head = Vec::new();
     while head.len() < min_len {
@@ -212,22 +215,24 @@ pub(crate) async fn with_length(response: Response) -> GatewayResult<Response> {
     }
     let (head, body) = response.into_parts();
     let body =
-        buffer_head(body.into_data_stream().map_err(GatewayError::unavailable).boxed(), MAX_BUFFERED_RESPONSE).await?;
+        buffer_start(body.into_data_stream().map_err(GatewayError::unavailable).boxed(), MAX_BUFFERED_RESPONSE).await?;
     let why = "this answer is too long for HTTP/1.0. With nginx, set 'proxy_http_version 1.1'";
     body.size_hint().exact().ok_or_else(|| GatewayError::new(StatusCode::HTTP_VERSION_NOT_SUPPORTED, why))?;
     Ok(Response::from_parts(head, body))
 }
 
 /// Returns a header's value, if it is UTF-8.
-pub(crate) fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+pub(crate) fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     str::from_utf8(headers.get(name)?.as_bytes()).ok()
 }
 
 /// Returns the byte range that a request asks for. Several ranges count as none, as HTTP allows.
 pub(crate) fn range(headers: &HeaderMap, size: u64) -> GatewayResult<Option<Range<u64>>> {
-    let asked = text(headers, "range").and_then(|text| s3s::dto::Range::parse(text).ok());
+    let requested = header_text(headers, "range").and_then(|text| s3s::dto::Range::parse(text).ok());
     let outside = || GatewayError::s3(S3ErrorCode::InvalidRange, format!("the file has {size} bytes"));
-    asked.map(|asked| asked.check(size).ok().filter(|range| !range.is_empty()).ok_or_else(outside)).transpose()
+    requested
+        .map(|requested| requested.check(size).ok().filter(|range| !range.is_empty()).ok_or_else(outside))
+        .transpose()
 }
 
 /// Formats the value of `Content-Range`.
@@ -260,7 +265,7 @@ mod tests {
     #[tokio::test]
     async fn a_failed_listing_never_looks_complete() {
         let buffers = || stream::iter([Ok(Bytes::from("first")), Err(GatewayError::unavailable("gone"))]).boxed();
-        assert_eq!(buffer_head(buffers(), LISTING_BUFFER_LEN).await.unwrap_err().status, 503);
-        assert!(axum::body::to_bytes(buffer_head(buffers(), 1).await.unwrap(), usize::MAX).await.is_err());
+        assert_eq!(buffer_start(buffers(), LISTING_BUFFER_LEN).await.unwrap_err().status, 503);
+        assert!(axum::body::to_bytes(buffer_start(buffers(), 1).await.unwrap(), usize::MAX).await.is_err());
     }
 }

@@ -29,10 +29,10 @@ impl GatewayError {
     }
 
     pub(crate) fn new(status: StatusCode, why: impl ToString) -> Self {
-        Self { status, ..Self::bad(why) }
+        Self { status, ..Self::bad_request(why) }
     }
 
-    pub(crate) fn bad(why: impl ToString) -> Self {
+    pub(crate) fn bad_request(why: impl ToString) -> Self {
         Self::s3(S3ErrorCode::InvalidRequest, why)
     }
 
@@ -40,7 +40,7 @@ impl GatewayError {
         Self::s3(S3ErrorCode::AccessDenied, why)
     }
 
-    pub(crate) fn missing() -> Self {
+    pub(crate) fn not_found() -> Self {
         Self::s3(S3ErrorCode::NoSuchKey, "there is no such file")
     }
 
@@ -84,12 +84,12 @@ impl From<ObjectError> for GatewayError {
                 SessionError::WrongKind { .. } => {
                     Self::new(StatusCode::CONFLICT, "a name cannot be a file and a folder")
                 }
-                SessionError::Path(why) => Self::bad(why),
+                SessionError::Path(why) => Self::bad_request(why),
                 _ => Self::unavailable(&error),
             },
             ObjectError::NoRoom { .. } => full(),
             ObjectError::Busy => Self::s3(S3ErrorCode::SlowDown, &error),
-            ObjectError::LimitExceeded(_) => Self::bad(&error),
+            ObjectError::LimitExceeded(_) => Self::bad_request(&error),
             _ => Self::unavailable(&error),
         };
         if converted.status.is_server_error() {

@@ -13,7 +13,7 @@ use axum::http::request::Parts;
 use axum::http::{Version, header};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::body::text;
+use crate::body::header_text;
 
 const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 
@@ -31,7 +31,8 @@ impl InterimSignal {
     ///
     /// Call it from the request's handler, after which hyper flushes.
     pub(crate) fn sender(self, head: &Parts) -> impl FnMut() + use<> {
-        let is_python = text(&head.headers, "user-agent").is_some_and(|name| name.to_lowercase().contains("python"));
+        let is_python =
+            header_text(&head.headers, "user-agent").is_some_and(|name| name.to_lowercase().contains("python"));
         let expects_continue = head.version == Version::HTTP_11 && head.headers.contains_key(header::EXPECT);
         let limit = if !expects_continue {
             0
@@ -46,27 +47,27 @@ impl InterimSignal {
     }
 
     /// Wraps a connection, so that it sends the interim responses that this flag asks for.
-    pub(crate) fn on<T>(&self, stream: T) -> InterimStream<T> {
-        InterimStream { stream, due: self.clone(), rest: b"" }
+    pub(crate) fn wrap<T>(&self, stream: T) -> InterimStream<T> {
+        InterimStream { stream, signal: self.clone(), unwritten: b"" }
     }
 }
 
 /// A connection that inserts interim responses between hyper's writes.
 pub(crate) struct InterimStream<T> {
     stream: T,
-    due: InterimSignal,
+    signal: InterimSignal,
     /// The unwritten rest of an interim response.
-    rest: &'static [u8],
+    unwritten: &'static [u8],
 }
 
 impl<T: AsyncWrite + Unpin> InterimStream<T> {
     /// Finishes an interim response that is partly written, and cancels one that has not begun.
-    fn poll_rest(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Pin<&mut T>>> {
-        self.due.0.store(false, Ordering::Relaxed);
-        while !self.rest.is_empty() {
-            match ready!(Pin::new(&mut self.stream).poll_write(cx, self.rest))? {
+    fn poll_finish_interim(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Pin<&mut T>>> {
+        self.signal.0.store(false, Ordering::Relaxed);
+        while !self.unwritten.is_empty() {
+            match ready!(Pin::new(&mut self.stream).poll_write(cx, self.unwritten))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                written => self.rest = &self.rest[written..],
+                written => self.unwritten = &self.unwritten[written..],
             }
         }
         Poll::Ready(Ok(Pin::new(&mut self.stream)))
@@ -75,7 +76,7 @@ impl<T: AsyncWrite + Unpin> InterimStream<T> {
 
 impl<T: AsyncWrite + Unpin> AsyncWrite for InterimStream<T> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        ready!(self.poll_rest(cx))?.poll_write(cx, bytes)
+        ready!(self.poll_finish_interim(cx))?.poll_write(cx, bytes)
     }
 
     fn poll_write_vectored(
@@ -83,7 +84,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for InterimStream<T> {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        ready!(self.poll_rest(cx))?.poll_write_vectored(cx, slices)
+        ready!(self.poll_finish_interim(cx))?.poll_write_vectored(cx, slices)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -92,10 +93,10 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for InterimStream<T> {
 
     /// hyper flushes only after writing all that it has buffered, so this never splits another response.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.rest.is_empty() && self.due.0.load(Ordering::Relaxed) {
-            self.rest = CONTINUE;
+        if self.unwritten.is_empty() && self.signal.0.load(Ordering::Relaxed) {
+            self.unwritten = CONTINUE;
         }
-        ready!(self.poll_rest(cx))?.poll_flush(cx)
+        ready!(self.poll_finish_interim(cx))?.poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -132,7 +133,7 @@ mod tests {
         let (mut client, server) = tokio::io::duplex(1 << 20);
         let interim = InterimSignal::default();
         let client_timeout = Duration::from_secs(60);
-        let stream = TokioIo::new(interim.on(server));
+        let stream = TokioIo::new(interim.wrap(server));
         let answer = move |request: Request<_>| {
             let (head, body) = request.into_parts();
             let interim = interim.clone();

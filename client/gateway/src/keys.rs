@@ -17,7 +17,7 @@ use crate::settings::{self, GatewaySetupError, file_error};
 
 /// The name of the folder in which the gateway stores its own data, such as multipart uploads. Clients cannot access
 /// it.
-pub(crate) const RESERVED: &str = ".potluck-gateway";
+pub(crate) const RESERVED_FOLDER: &str = ".potluck-gateway";
 
 /// The number of characters in a secret. No Base64 text has this length, which matters because rclone would mistake a
 /// secret that is valid Base64 for one that it has obscured.
@@ -67,13 +67,13 @@ impl AccessKey {
     }
 }
 
-/// Compares in constant time.
-pub(crate) fn is_same(one: &str, other: &str) -> bool {
-    blake3::hash(one.as_bytes()) == blake3::hash(other.as_bytes())
+/// Compares two strings in constant time, so that the timing does not reveal a secret.
+pub(crate) fn constant_time_eq(first: &str, second: &str) -> bool {
+    blake3::hash(first.as_bytes()) == blake3::hash(second.as_bytes())
 }
 
 /// Returns `len` random bytes as hexadecimal digits.
-pub(crate) fn random(len: usize) -> std::io::Result<String> {
+pub(crate) fn random_hex(len: usize) -> std::io::Result<String> {
     let mut bytes = vec![0; len];
     rand::rngs::SysRng.try_fill_bytes(&mut bytes).map_err(std::io::Error::other)?;
     Ok(hex(&bytes))
@@ -107,7 +107,7 @@ impl AccessKeyStore {
     }
 
     pub(crate) fn find(&self, id: &str) -> Result<Option<AccessKey>, GatewaySetupError> {
-        Ok(self.list()?.into_iter().find(|key| is_same(&key.id, id)))
+        Ok(self.list()?.into_iter().find(|key| constant_time_eq(&key.id, id)))
     }
 
     /// Creates a key that is confined to the folder `path`.
@@ -141,8 +141,8 @@ impl AccessKeyStore {
         if all.len() >= MAX_KEYS {
             return refuse(format!("there are {MAX_KEYS} keys already: remove one"));
         }
-        let id = format!("PL{}", random(9).map_err(file_error(&self.0))?.to_uppercase());
-        let secret = random(20).map_err(file_error(&self.0))?[..SECRET_LEN].into();
+        let id = format!("PL{}", random_hex(9).map_err(file_error(&self.0))?.to_uppercase());
+        let secret = random_hex(20).map_err(file_error(&self.0))?[..SECRET_LEN].into();
         let key = AccessKey { name: name.into(), id, secret, rights, folder, snapshots };
         all.push(key.clone());
         settings::write(&self.0, &KeyFile { all }).map(|()| key)
@@ -174,9 +174,9 @@ impl AccessKeyStore {
 /// Normalises and validates the folder of an access key.
 fn folder(path: &str) -> Result<String, GatewaySetupError> {
     let key = path::dir(path).map_err(|why| GatewaySetupError::Usage(why.to_string()))?;
-    if key.len() > FOLDER_LIMIT || key.starts_with(RESERVED.as_bytes()) {
+    if key.len() > FOLDER_LIMIT || key.starts_with(RESERVED_FOLDER.as_bytes()) {
         return Err(GatewaySetupError::Usage(format!(
-            "a key's folder has at most {FOLDER_LIMIT} bytes, and is not {RESERVED}"
+            "a key's folder has at most {FOLDER_LIMIT} bytes, and is not {RESERVED_FOLDER}"
         )));
     }
     Ok(String::from_utf8_lossy(&key).into())

@@ -1,8 +1,8 @@
 //! Serves restic's REST protocol. A repository is stored in the same layout as on a disk, so restic can also read it
 //! from a mount.
 //!
-//! A `key` here is a path in the vault's tree, a `view` reads one committed state of that tree, and a `change` is a
-//! transaction on it. The `Caller` limits all of them to the client's folder and rights.
+//! A `key` here is a path in the vault's tree, and a `view` reads one committed state of that tree. The `Caller` limits
+//! all access to the client's folder and rights.
 
 use aws_lc_rs::digest::{Context, SHA256};
 use axum::body::Body;
@@ -17,7 +17,7 @@ use potluck_engine::vault::path;
 use potluck_engine::{EntryKind, Reader};
 
 use crate::body;
-use crate::body::{LISTING_BUFFER_LEN, buffer_head, incomplete_body};
+use crate::body::{LISTING_BUFFER_LEN, buffer_start, incomplete_body};
 use crate::caller::{Caller, is_hash};
 use crate::error::{GatewayError, GatewayResult};
 
@@ -30,7 +30,7 @@ const V2: &str = "application/vnd.x.restic.rest.v2";
 const SIZE_LIMIT: u64 = 5 << 30;
 
 /// A listing is streamed in buffers of about this many bytes.
-const LIST_BUFFER_LEN: usize = 64 << 10;
+const LISTING_PAGE_LEN: usize = 64 << 10;
 
 /// What a request's path refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,19 +42,31 @@ enum ResticTarget<'a> {
     Blob(&'a str, &'a str),
 }
 
-/// Splits a path into its repository, which is empty or ends in a slash, and the target within it. `creates` is whether
-/// the query is `create=true`.
-fn parse(path: &str, creates: bool) -> Option<(&str, ResticTarget<'_>)> {
+/// Splits a path into its repository, which is empty or ends in a slash, and the target within it. For example,
+/// `/laptop/index/` lists the kind `index` in the repository `laptop/`, and `/laptop/index/HASH` is a file there.
+/// `is_create` is whether the query is `create=true`.
+fn parse(path: &str, is_create: bool) -> Option<(&str, ResticTarget<'_>)> {
     let path = path.strip_prefix('/')?;
-    let (above, last) = path.split_at(path.rfind('/').map_or(0, |slash| slash + 1));
-    let kind = above.strip_suffix('/').and_then(|above| above.rsplit('/').next()).filter(|it| KINDS.contains(it));
-    Some(match (kind.map(|kind| (&above[..above.len() - kind.len() - 1], kind)), last) {
-        (_, "") if creates => (above, ResticTarget::Repository),
-        (_, "config") => (above, ResticTarget::Config),
-        (Some((repository, kind)), "") => (repository, ResticTarget::List(kind)),
-        (Some((repository, kind)), name) if is_hash(name.as_bytes()) => (repository, ResticTarget::Blob(kind, name)),
-        _ => return None,
-    })
+    let (parent, name) = split_last_name(path);
+    if name.is_empty() && is_create {
+        return Some((parent, ResticTarget::Repository));
+    }
+    if name == "config" {
+        return Some((parent, ResticTarget::Config));
+    }
+    let (repository, kind) = split_last_name(parent.strip_suffix('/')?);
+    if !KINDS.contains(&kind) {
+        return None;
+    }
+    if name.is_empty() {
+        return Some((repository, ResticTarget::List(kind)));
+    }
+    is_hash(name.as_bytes()).then_some((repository, ResticTarget::Blob(kind, name)))
+}
+
+/// Splits a path just after its last slash.
+fn split_last_name(path: &str) -> (&str, &str) {
+    path.split_at(path.rfind('/').map_or(0, |slash| slash + 1))
 }
 
 /// For the fuzzer: panics if `parse` violates its invariants.
@@ -72,15 +84,16 @@ pub(crate) async fn answer(caller: Caller, request: Request) -> GatewayResult<Re
         return Err(GatewayError::denied("web pages may not call this port"));
     }
 
-    let path = percent_decode_str(head.uri.path()).decode_utf8().map_err(GatewayError::bad)?;
+    let path = percent_decode_str(head.uri.path()).decode_utf8().map_err(GatewayError::bad_request)?;
     let parsed = parse(&path, head.uri.query() == Some("create=true"));
-    let (repository, target) = parsed.ok_or_else(|| GatewayError::bad("this is no path of a restic repository"))?;
-    let within = |rest: &str| caller.file(format!("{repository}{rest}").as_bytes());
+    let (repository, target) =
+        parsed.ok_or_else(|| GatewayError::bad_request("this is no path of a restic repository"))?;
+    let resolve = |rest: &str| caller.resolve_path(format!("{repository}{rest}").as_bytes());
     let key = match target {
-        ResticTarget::Repository | ResticTarget::Config => within("config")?,
-        ResticTarget::List(kind) => path::dir_of(&within(kind)?),
-        ResticTarget::Blob("data", name) => within(&format!("data/{}/{name}", &name[..2]))?,
-        ResticTarget::Blob(kind, name) => within(&format!("{kind}/{name}"))?,
+        ResticTarget::Repository | ResticTarget::Config => resolve("config")?,
+        ResticTarget::List(kind) => path::dir_of(&resolve(kind)?),
+        ResticTarget::Blob("data", name) => resolve(&format!("data/{}/{name}", &name[..2]))?,
+        ResticTarget::Blob(kind, name) => resolve(&format!("{kind}/{name}"))?,
     };
 
     match (head.method, target) {
@@ -92,9 +105,9 @@ pub(crate) async fn answer(caller: Caller, request: Request) -> GatewayResult<Re
         (method @ (Method::GET | Method::HEAD), _) => return load(&caller, &key, &method, &head.headers).await,
         (Method::POST, _) => save(&caller, key, target, &head.headers, body).await?,
         (Method::DELETE, _) => {
-            let mut change = caller.change().await?;
-            let removed = caller.remove(&mut change, key);
-            change.end(removed).await?;
+            let mut transaction = caller.begin_transaction().await?;
+            let removed = caller.remove(&mut transaction, key);
+            transaction.end(removed).await?;
         }
         _ => return Ok(StatusCode::METHOD_NOT_ALLOWED.into_response()),
     }
@@ -103,18 +116,18 @@ pub(crate) async fn answer(caller: Caller, request: Request) -> GatewayResult<Re
 
 /// Creates a repository's folders.
 async fn create(caller: &Caller, repository: &[u8]) -> GatewayResult {
-    let mut change = caller.change().await?;
+    let mut transaction = caller.begin_transaction().await?;
     for kind in KINDS {
-        caller.ensure_folder(&mut change, &[repository, kind.as_bytes(), b"/"].concat()).await?;
+        caller.ensure_folder(&mut transaction, &[repository, kind.as_bytes(), b"/"].concat()).await?;
     }
-    change.end(Ok(())).await
+    transaction.end(Ok(())).await
 }
 
 /// Stores an uploaded file. It refuses a file whose name is not the hash of its bytes, and a `config` that would
 /// replace a different one.
 async fn save(caller: &Caller, key: Bytes, target: ResticTarget<'_>, headers: &HeaderMap, body: Body) -> GatewayResult {
-    let size = body::text(headers, "content-length").and_then(|size| size.parse().ok());
-    let mut file = caller.upload(&key, size).await?;
+    let size = body::header_text(headers, "content-length").and_then(|size| size.parse().ok());
+    let mut file = caller.begin_upload(&key, size).await?;
     let mut buffers = body.into_data_stream();
     let mut hash = Context::new(&SHA256);
     let mut size = 0;
@@ -127,27 +140,28 @@ async fn save(caller: &Caller, key: Bytes, target: ResticTarget<'_>, headers: &H
         file.write(&buffer).await?;
     }
     if matches!(target, ResticTarget::Blob(_, name) if name != hex(hash.finish().as_ref())) {
-        return Err(GatewayError::bad("the name is not the SHA-256 of the bytes. Nothing was stored"));
+        return Err(GatewayError::bad_request("the name is not the SHA-256 of the bytes. Nothing was stored"));
     }
     let file = file.finish().await?;
 
-    let mut change = caller.change().await?;
+    let mut transaction = caller.begin_transaction().await?;
     let saved = async {
-        let entry = caller.store.with_current_time(caller.take(&mut change, &key, file).await?);
-        let differs = |old| !caller.objects().session().snapshot_list().same_content(&old, &entry);
-        if target == ResticTarget::Config && change.get(&key).await?.is_some_and(differs) {
+        let entry = caller.store.with_fresh_metadata(caller.store_upload(&mut transaction, &key, file).await?);
+        let differs = |old_entry| !caller.has_same_content(&old_entry, &entry);
+        if target == ResticTarget::Config && transaction.get(&key).await?.is_some_and(differs) {
             return Err(GatewayError::denied("there is a repository here already"));
         }
-        caller.put(&mut change, key, entry).await
+        caller.put(&mut transaction, key, entry).await
     }
     .await;
-    change.end(saved).await
+    transaction.end(saved).await
 }
 
 /// Answers a GET or HEAD request for a file, or for a range of it.
 async fn load(caller: &Caller, key: &[u8], method: &Method, headers: &HeaderMap) -> GatewayResult<Response> {
     let view = caller.objects().view().await?;
-    let entry = view.get(key).await?.filter(|entry| entry.kind == EntryKind::File).ok_or_else(GatewayError::missing)?;
+    let entry =
+        view.get(key).await?.filter(|entry| entry.kind == EntryKind::File).ok_or_else(GatewayError::not_found)?;
     let part = body::range(headers, entry.size)?;
     let mut response = Response::builder();
     if let Some(part) = &part {
@@ -156,7 +170,7 @@ async fn load(caller: &Caller, key: &[u8], method: &Method, headers: &HeaderMap)
     let range = part.unwrap_or(0..entry.size);
     response = response.header(header::CONTENT_LENGTH, range.end - range.start).header(header::ACCEPT_RANGES, "bytes");
     let body = if method == Method::GET {
-        buffer_head(caller.store.read(&view, entry, range), 1).await?
+        buffer_start(caller.store.read(&view, entry, range), body::FIRST_BYTE).await?
     } else {
         Body::empty()
     };
@@ -173,7 +187,7 @@ enum ListCursor {
 
 /// Streams the names of the files in `folder` as JSON, with their sizes if the client speaks version 2.
 async fn list(view: Reader, folder: Bytes, headers: &HeaderMap) -> GatewayResult<Response> {
-    let has_sizes = body::text(headers, "accept").is_some_and(|types| types.contains(V2));
+    let has_sizes = body::header_text(headers, "accept").is_some_and(|types| types.contains(V2));
     // A name has 64 digits. Below `data`, it is preceded by a subfolder of two digits and a slash.
     let path_len = if path::name(&folder) == b"data" { 67 } else { 64 };
     let buffers = stream::try_unfold(ListCursor::Start, move |cursor| {
@@ -193,7 +207,7 @@ async fn list(view: Reader, folder: Bytes, headers: &HeaderMap) -> GatewayResult
                 if entry.kind != EntryKind::File || !is_hash(name) || key.len() - folder.len() != path_len {
                     continue;
                 }
-                if text.len() >= LIST_BUFFER_LEN {
+                if text.len() >= LISTING_PAGE_LEN {
                     return Ok(Some((text.into(), ListCursor::At(key))));
                 }
                 let comma = if text == "[" { "" } else { "," };
@@ -207,7 +221,7 @@ async fn list(view: Reader, folder: Bytes, headers: &HeaderMap) -> GatewayResult
             Ok(Some(((text + "]").into(), ListCursor::Done)))
         }
     });
-    let body = buffer_head(buffers.boxed(), LISTING_BUFFER_LEN).await?;
+    let body = buffer_start(buffers.boxed(), LISTING_BUFFER_LEN).await?;
     Ok(([(header::CONTENT_TYPE, if has_sizes { V2 } else { V1 })], body).into_response())
 }
 

@@ -28,7 +28,7 @@ use s3s::service::{S3Service, S3ServiceBuilder};
 use s3s::{S3Error, S3ErrorCode, S3Result};
 
 use self::checksums::UnsizedBody;
-pub(crate) use self::multipart::clear_abandoned;
+pub(crate) use self::multipart::clear_abandoned_uploads;
 use crate::caller::Caller;
 use crate::error::{GatewayError, GatewayResult};
 use crate::keys::{AccessKey, AccessKeyStore};
@@ -70,7 +70,7 @@ impl Service {
             Method::POST if !body.is_end_stream() => {
                 s3s::Body::http_body_unsync(validation::without_cdata(body, body_error.clone()))
             }
-            Method::PUT if UnsizedBody::fits(&head) => {
+            Method::PUT if UnsizedBody::is_needed_for(&head) => {
                 head.extensions.insert(UnsizedBody::new(body));
                 s3s::Body::empty()
             }
@@ -81,7 +81,7 @@ impl Service {
         if let Some(error) = body_error.get() {
             return refuse(error.clone());
         }
-        let mut response = response.map_err(|error| GatewayError::bad(s3s::StdError::from(error)))?;
+        let mut response = response.map_err(|error| GatewayError::bad_request(s3s::StdError::from(error)))?;
         // The operations return 200 even for a range of an object, which HTTP requires to be 206.
         if response.status() == StatusCode::OK && response.headers().contains_key(header::CONTENT_RANGE) {
             *response.status_mut() = StatusCode::PARTIAL_CONTENT;

@@ -1,5 +1,9 @@
 //! The gateway's HTTP server: binds a port for each protocol, limits connections, and wraps every request in what the
 //! protocols share: authentication, keep-alive for stalled uploads, security headers and metrics.
+//!
+//! An upload *stalls* while the uplink is busy with other requests. To keep its client from timing out, the server
+//! then sends `100 Continue` and buffers a little more of the body. A request is *admitted* once the protocol's handler
+//! has verified its access key.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -23,6 +27,7 @@ use potluck_engine::Session;
 use potluck_engine::local::home::VaultFolder;
 use potluck_engine::session::objects::ObjectStore;
 use potluck_web::{BoundedListener, ConnectionInfo, ListenerLimits};
+use prometheus::IntCounter;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
@@ -30,7 +35,7 @@ use crate::body::{self, ReadAhead, RequestBody};
 use crate::caller::{Caller, VaultStore};
 use crate::error::{GatewayError, GatewayResult};
 use crate::interim::InterimSignal;
-use crate::keys::{AccessKey, AccessKeyStore, AccessRights, is_same};
+use crate::keys::{AccessKey, AccessKeyStore, AccessRights, constant_time_eq};
 use crate::metrics::Metrics;
 use crate::settings::{GatewayProtocol, GatewaySettings, GatewaySetupError, url};
 use crate::tls::{self, SelfIssuedCertificate};
@@ -65,7 +70,7 @@ struct Port {
 
 /// The bound ports of a gateway that does not serve yet.
 pub struct Listeners {
-    open: Vec<(Port, BoundedListener)>,
+    ports: Vec<(Port, BoundedListener)>,
     /// The rights of every access key are capped at this.
     max_rights: AccessRights,
     /// The gateway's self-issued certificate, if it uses one.
@@ -82,18 +87,24 @@ impl Listeners {
             let address = listener.local_addr().map_err(failed)?;
             bound.push((Port { protocol, address, has_tls: settings.needs_tls(address) }, listener));
         }
-        let tls = bound.iter().any(|(port, _)| port.has_tls).then(|| tls::acceptor(vault, settings, host));
-        let (tls, certificate) = tls.transpose()?.unzip();
-        let open =
-            bound.into_iter().map(|(port, listener)| (port, BoundedListener::new(listener, tls.clone(), LIMITS)));
+        let mut tls_acceptor = None;
+        let mut certificate = None;
+        if bound.iter().any(|(port, _)| port.has_tls) {
+            let (acceptor, self_issued) = tls::acceptor(vault, settings, host)?;
+            tls_acceptor = Some(acceptor);
+            certificate = self_issued;
+        }
+        let ports = bound
+            .into_iter()
+            .map(|(port, listener)| (port, BoundedListener::new(listener, tls_acceptor.clone(), LIMITS)));
         let max_rights = if settings.append_only { AccessRights::AppendOnly } else { AccessRights::ReadWrite };
-        Ok(Self { open: open.collect(), max_rights, certificate: certificate.flatten() })
+        Ok(Self { ports: ports.collect(), max_rights, certificate })
     }
 
     /// Returns each protocol's URL, for clients.
     #[must_use]
     pub fn urls(&self) -> Vec<(GatewayProtocol, String)> {
-        self.open.iter().map(|(port, _)| (port.protocol, url(port.has_tls, port.address))).collect()
+        self.ports.iter().map(|(port, _)| (port.protocol, url(port.has_tls, port.address))).collect()
     }
 }
 
@@ -105,6 +116,7 @@ struct Gateway {
     metrics: Metrics,
     s3: s3::Service,
     webdav: Arc<webdav::WebdavState>,
+    /// The memory that all stalled uploads may use to buffer their bodies.
     read_ahead: ReadAhead,
 }
 
@@ -112,7 +124,7 @@ struct Gateway {
 pub async fn serve(session: Session, listeners: Listeners) -> Result<Infallible, prometheus::Error> {
     let keys = AccessKeyStore::of(session.folder());
     let store = VaultStore::new(ObjectStore::new(session));
-    let metrics = Metrics::new(listeners.open.iter().map(|(port, _)| port.protocol))?;
+    let metrics = Metrics::new(listeners.ports.iter().map(|(port, _)| port.protocol))?;
     let s3 = s3::Service::new(keys.clone());
     let gateway = Arc::new(Gateway {
         store,
@@ -123,102 +135,109 @@ pub async fn serve(session: Session, listeners: Listeners) -> Result<Infallible,
         webdav: Arc::default(),
         read_ahead: ReadAhead::default(),
     });
-    let listening = join_all(listeners.open.into_iter().map(|(port, listener)| gateway.listen(port, listener)));
-    Ok(tokio::join!(listening, Box::pin(s3::clear_abandoned(&gateway.store))).1)
+    let accept_loops = join_all(listeners.ports.into_iter().map(|(port, listener)| gateway.listen(port, listener)));
+    let multipart_cleanup = Box::pin(s3::clear_abandoned_uploads(&gateway.store));
+    // Both run forever.
+    let (_, never) = tokio::join!(accept_loops, multipart_cleanup);
+    Ok(never)
 }
 
 impl Gateway {
+    /// Accepts connections on one port, and serves each in a task. Dropping the future ends those tasks.
     async fn listen(self: &Arc<Self>, port: Port, mut listener: BoundedListener) {
         let mut http = http1::Builder::new();
-        let mut connections = JoinSet::new();
         http.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(BUFFER_LIMIT);
+        let mut tasks = JoinSet::new();
         loop {
-            let (connection, address) = listener.accept().await;
+            let (stream, address) = listener.accept().await;
             let gateway = self.clone();
-            let line = connection.info(address);
-            let interim = InterimSignal::default();
-            let stream = TokioIo::new(interim.on(connection.with_write_timeout(WRITE_TIMEOUT)));
+            let connection = stream.info(address);
+            let continue_signal = InterimSignal::default();
+            let stream = TokioIo::new(continue_signal.wrap(stream.with_write_timeout(WRITE_TIMEOUT)));
             let service = service_fn(move |request: Request<_>| {
-                Box::pin(gateway.clone().answer(port, line.clone(), interim.clone(), request.map(Body::new)))
+                Box::pin(gateway.clone().answer(
+                    port,
+                    connection.clone(),
+                    continue_signal.clone(),
+                    request.map(Body::new),
+                ))
             });
-            connections.spawn(http.serve_connection(stream, service));
-            while connections.try_join_next().is_some() {}
+            tasks.spawn(http.serve_connection(stream, service));
+            // Free the tasks of connections that have ended.
+            while tasks.try_join_next().is_some() {}
         }
     }
 
-    /// Serves one request. `line` is its connection, and `interim` makes that connection send `100 Continue` while an
-    /// upload is stalled.
+    /// Serves one request. `continue_signal` makes its connection send `100 Continue`.
     async fn answer(
         self: Arc<Self>,
         port: Port,
-        line: ConnectionInfo,
-        interim: InterimSignal,
+        connection: ConnectionInfo,
+        continue_signal: InterimSignal,
         request: Request,
     ) -> Result<Response, Infallible> {
-        let begun = Instant::now();
-        let work = line.mark_busy();
+        let started_at = Instant::now();
+        let busy_guard = connection.mark_busy();
+        let received_bytes = self.metrics.bytes.with_label_values(&[port.protocol.name(), "in"]);
+        let sent_bytes = self.metrics.bytes.with_label_values(&[port.protocol.name(), "out"]);
+
+        // Share the body between the protocol's handler and the keep-alive.
         let (head, body) = request.into_parts();
-        let [received, sent] =
-            ["in", "out"].map(|direction| self.metrics.bytes.with_label_values(&[port.protocol.name(), direction]));
-        let is_empty = body.is_end_stream();
-        let request_body = RequestBody::new(body, &head.headers, received);
-        let version = head.version;
-        let send_continue = interim.sender(&head);
-        let request = Request::from_parts(head, if is_empty { Body::empty() } else { request_body.body() });
+        let is_body_empty = body.is_end_stream();
+        let shared_body = RequestBody::new(body, &head.headers, received_bytes);
+        let send_continue = continue_signal.sender(&head);
+        let request = Request::from_parts(head, if is_body_empty { Body::empty() } else { shared_body.body() });
 
-        // The protocol handler calls `admit` once it has verified an access key.
         let is_admitted = Arc::new(AtomicBool::new(false));
-        let is_encrypted = line.caller().encrypted;
-        let admitted = is_admitted.clone();
-        let store = self.store.clone();
-        let max_rights = self.max_rights;
-        let admit = Arc::new(move |key: AccessKey| {
-            line.extend_deadline();
-            admitted.store(true, Ordering::Relaxed);
-            Caller { store: store.clone(), key: AccessKey { rights: key.rights.min(max_rights), ..key } }
-        });
-
-        let answering = async {
-            if port.has_tls && !is_encrypted {
-                return Err(GatewayError::bad("this port speaks only https://"));
-            }
-            let response = self.route(port.protocol, request, admit).await?;
-            if version == Version::HTTP_10 { body::with_length(response).await } else { Ok(response) }
-        };
-        let waiting = request_body.keep_alive(&self.read_ahead, send_continue, || is_admitted.load(Ordering::Relaxed));
+        let handler = self.handle(port, connection, request, is_admitted.clone());
+        let keep_alive =
+            shared_body.keep_alive(&self.read_ahead, send_continue, || is_admitted.load(Ordering::Relaxed));
         let mut response = tokio::select! {
             biased;
-            response = answering => response.into_response(),
-            never = waiting => match never {},
+            response = handler => response.into_response(),
+            never = keep_alive => match never {},
         };
 
-        let status = response.status();
-        let headers = response.headers_mut();
-        let mut set = |name, value| _ = headers.insert(name, HeaderValue::from_static(value));
-        set(header::CONTENT_SECURITY_POLICY, SANDBOX);
-        set(header::X_CONTENT_TYPE_OPTIONS, "nosniff");
-        match status {
-            StatusCode::SERVICE_UNAVAILABLE => set(header::RETRY_AFTER, "5"),
-            StatusCode::UNAUTHORIZED => set(header::WWW_AUTHENTICATE, "Basic realm=\"Potluck\""),
-            _ => {}
-        }
+        add_common_headers(&mut response);
         // Read the rest of an authenticated client's body, so that it sees the response. Anybody else is disconnected.
         if is_admitted.load(Ordering::Relaxed) {
-            request_body.drain(begun.elapsed()).await;
+            shared_body.drain(started_at.elapsed()).await;
         } else {
-            set(header::CONNECTION, "close");
+            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
-        self.metrics.count(port.protocol, status.as_u16(), begun.elapsed().as_secs_f64());
-        if let Some(len) = response.body().size_hint().exact() {
-            sent.inc_by(len);
-            return Ok(response);
+        self.metrics.count(port.protocol, response.status().as_u16(), started_at.elapsed().as_secs_f64());
+        Ok(count_sent_bytes(response, sent_bytes, busy_guard))
+    }
+
+    /// Produces the response to a request, and sets `is_admitted` as soon as its access key is verified.
+    async fn handle(
+        &self,
+        port: Port,
+        connection: ConnectionInfo,
+        request: Request,
+        is_admitted: Arc<AtomicBool>,
+    ) -> GatewayResult<Response> {
+        if port.has_tls && !connection.caller().encrypted {
+            return Err(GatewayError::bad_request("this port speaks only https://"));
         }
-        let count = move |buffer: &bytes::Bytes| {
-            // Keep the connection marked as busy until the body has been sent.
-            let _busy = &work;
-            sent.inc_by(buffer.len() as u64);
-        };
-        Ok(response.map(|body| Body::from_stream(body.into_data_stream().inspect_ok(count))))
+        let version = request.version();
+        let response = self.route(port.protocol, request, self.admit_callback(connection, is_admitted)).await?;
+        // HTTP/1.0 has no chunked encoding, so only a length shows its clients that a response is complete.
+        if version == Version::HTTP_10 { body::with_length(response).await } else { Ok(response) }
+    }
+
+    /// Returns the function that a protocol's handler calls with the verified access key, to get the request's
+    /// `Caller`.
+    fn admit_callback(&self, connection: ConnectionInfo, is_admitted: Arc<AtomicBool>) -> s3::Admit {
+        let store = self.store.clone();
+        let max_rights = self.max_rights;
+        Arc::new(move |access_key: AccessKey| {
+            // An unknown client has only seconds to send its request, but an authenticated one may upload for days.
+            connection.extend_deadline();
+            is_admitted.store(true, Ordering::Relaxed);
+            let rights = access_key.rights.min(max_rights);
+            Caller { store: store.clone(), access_key: AccessKey { rights, ..access_key } }
+        })
     }
 
     /// Passes a request to its protocol's handler. S3 verifies its own signatures; everything else uses HTTP basic
@@ -228,16 +247,55 @@ impl Gateway {
         if protocol == GatewayProtocol::S3 && !wants_metrics {
             return Box::pin(self.s3.answer(request, admit)).await;
         }
-        let unknown =
-            |why| move || GatewayError::new(StatusCode::UNAUTHORIZED, format!("{why}: see 'potluck serve key'"));
-        let Authorization::<Basic>(credentials) =
-            request.headers().typed_get().ok_or_else(unknown("give a key's id and secret"))?;
-        let key = self.keys.find(credentials.username())?.filter(|key| is_same(&key.secret, credentials.password()));
-        let caller = admit(key.ok_or_else(unknown("no key has this id and secret"))?);
-        match protocol {
-            _ if wants_metrics => Ok(self.metrics.text().map_err(GatewayError::unavailable)?.into_response()),
-            GatewayProtocol::Restic => Box::pin(restic::answer(caller, request)).await,
-            _ => Box::pin(webdav::answer(self.webdav.clone(), caller, request)).await,
+        let caller = admit(self.authenticate_basic(&request)?);
+        if wants_metrics {
+            Ok(self.metrics.text().map_err(GatewayError::unavailable)?.into_response())
+        } else if protocol == GatewayProtocol::Restic {
+            Box::pin(restic::answer(caller, request)).await
+        } else {
+            Box::pin(webdav::answer(self.webdav.clone(), caller, request)).await
         }
     }
+
+    /// Returns the access key whose id and secret the request gives as its user name and password.
+    fn authenticate_basic(&self, request: &Request) -> GatewayResult<AccessKey> {
+        let Some(Authorization::<Basic>(credentials)) = request.headers().typed_get() else {
+            return Err(unauthorized("give a key's id and secret"));
+        };
+        match self.keys.find(credentials.username())? {
+            Some(access_key) if constant_time_eq(&access_key.secret, credentials.password()) => Ok(access_key),
+            _ => Err(unauthorized("no key has this id and secret")),
+        }
+    }
+}
+
+fn unauthorized(reason: &str) -> GatewayError {
+    GatewayError::new(StatusCode::UNAUTHORIZED, format!("{reason}: see 'potluck serve key'"))
+}
+
+/// Adds the security headers, and those that the response's status calls for.
+fn add_common_headers(response: &mut Response) {
+    let status = response.status();
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(SANDBOX));
+    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    if status == StatusCode::SERVICE_UNAVAILABLE {
+        headers.insert(header::RETRY_AFTER, HeaderValue::from_static("5"));
+    } else if status == StatusCode::UNAUTHORIZED {
+        headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"Potluck\""));
+    }
+}
+
+/// Adds the length of a response's body to `counter`. A streamed body is counted as it is sent. It holds `busy_guard`
+/// meanwhile, so that the listener does not take its connection for an idle one.
+fn count_sent_bytes(response: Response, counter: IntCounter, busy_guard: impl Send + 'static) -> Response {
+    if let Some(len) = response.body().size_hint().exact() {
+        counter.inc_by(len);
+        return response;
+    }
+    let count_buffer = move |buffer: &bytes::Bytes| {
+        let _moved_into_closure = &busy_guard;
+        counter.inc_by(buffer.len() as u64);
+    };
+    response.map(|body| Body::from_stream(body.into_data_stream().inspect_ok(count_buffer)))
 }

@@ -103,7 +103,7 @@ pub struct GatewaySettings {
 impl GatewaySettings {
     /// Reads the saved settings of a vault; `None` if the agent has nothing to serve for it.
     pub fn read(vault: &VaultFolder) -> Result<Option<Self>, GatewaySetupError> {
-        Ok(read::<Self>(&vault.path().join(FILE))?.filter(|it| !it.listen.is_empty()))
+        Ok(read::<Self>(&vault.path().join(FILE))?.filter(|settings| !settings.listen.is_empty()))
     }
 
     /// Saves the settings for the agent.
@@ -121,17 +121,22 @@ impl GatewaySettings {
                     .into(),
             ));
         }
-        let mut others = earlier.listen.clone();
-        others.retain(|(other, _)| self.listen.iter().all(|(protocol, _)| protocol != other));
-        let terms = |of: &Self, address| (of.append_only, of.needs_tls(address), of.certificate.clone());
-        if let Some((other, _)) = others.iter().find(|(_, at)| terms(self, *at) != terms(earlier, *at)) {
+        let mut retained = earlier.listen.clone();
+        retained.retain(|(earlier_protocol, _)| self.listen.iter().all(|(protocol, _)| protocol != earlier_protocol));
+        let security_settings = |settings: &Self, address| {
+            (settings.append_only, settings.needs_tls(address), settings.certificate.clone())
+        };
+        if let Some((earlier_protocol, _)) = retained
+            .iter()
+            .find(|(_, address)| security_settings(self, *address) != security_settings(earlier, *address))
+        {
             return Err(GatewaySetupError::Usage(format!(
                 "the agent also serves {}, with another --append-only or TLS. Nothing was changed: give the same \
                  flags, name all protocols, or run 'potluck serve stop' first",
-                other.name()
+                earlier_protocol.name()
             )));
         }
-        self.listen.splice(..0, others);
+        self.listen.splice(..0, retained);
         Ok(())
     }
 

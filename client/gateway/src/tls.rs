@@ -50,18 +50,18 @@ pub(crate) fn acceptor(
         )));
     }
     let addresses = settings.listen.iter().map(|(_, address)| address.ip()).filter(|ip| !ip.is_unspecified());
-    let wanted = addresses.map(|ip| ip.to_string()).chain(settings.names.iter().cloned()).collect();
+    let required_names = addresses.map(|ip| ip.to_string()).chain(settings.names.iter().cloned()).collect();
     let machine_names = ["localhost", "127.0.0.1", "::1", host, &format!("{host}.local")].map(String::from);
     let authority =
-        CertificateAuthority::new(vault.path(), wanted, machine_names.into_iter().filter(is_name).collect());
+        CertificateAuthority::new(vault.path(), required_names, machine_names.into_iter().filter(is_name).collect());
     let issued = authority.issue()?;
-    let file = authority.trusted();
+    let file = authority.root_certificate_path();
     let certificate = SelfIssuedCertificate {
         fingerprint: fingerprint(&issued.chain)?,
         authority: (issued.chain != file).then(|| fingerprint(&file)).transpose()?,
         file,
         names: issued.names.clone(),
-        is_replaced: issued.is_trust_new,
+        is_replaced: issued.root_was_replaced,
     };
     let mut config = config(&issued.chain, &issued.key)?;
     let current = CurrentCertificate { issued, resolver: config.cert_resolver };
@@ -102,7 +102,7 @@ impl RenewingResolver {
 impl ResolvesServerCert for RenewingResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let mut current = self.current.lock();
-        if current.issued.is_due() {
+        if current.issued.needs_renewal() {
             match self.renew() {
                 Ok(renewed) => *current = renewed,
                 Err(error) => tracing::warn!("the gateway's certificate cannot be renewed: {error}"),

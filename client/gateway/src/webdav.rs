@@ -4,61 +4,55 @@
 //! requests atomic, each one gets its own file system (`filesystem`), which records the first error and only *plans*
 //! changes. The plan is committed at the end, if the whole request has succeeded.
 //!
-//! A `key` of bytes is a path in the vault's tree, whereas `caller.key` is the client's access key. A *view* is a
-//! reader of one committed state of that tree. The virtual folder `.snapshots` shows the backups.
+//! A `path_key` is a path in the vault's tree. The virtual, read-only folder `.snapshots` shows the backups.
 
 mod checksums;
 mod filesystem;
 mod locks;
 mod overwrites;
 mod plan;
+mod request;
 mod snapshots;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use axum::extract::Request;
-use axum::http::request::Parts;
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use dav_server::DavHandler;
 use dav_server::davpath::DavPath;
 use futures_util::StreamExt;
-use potluck_engine::Reader;
+use potluck_engine::{Entry, Reader};
 use potluck_proto::sync::Mutex;
-use xmltree::Element;
 
-use self::filesystem::{QuotaCache, RequestFileSystem, RequestPurpose, etag, key_of};
+use self::filesystem::{QuotaCache, RequestFileSystem, RequestPurpose, etag, path_key_of};
 use self::locks::{LockTable, RequestLocks};
 use self::overwrites::{OverwriteGuard, OverwriteTracker};
-use self::plan::{ChangePlan, PlanStep};
-use self::snapshots::SnapshotCache;
-use crate::body::{self, LISTING_BUFFER_LEN, buffer_head};
+use self::plan::{ChangePlan, PlanStep, Precondition};
+pub(crate) use self::request::check_parser;
+use self::request::{MTIME_HEADER, PreparedBody};
+use self::snapshots::{SnapshotCache, SnapshotFolders};
+use crate::body::{self, FIRST_BYTE, LISTING_BUFFER_LEN, buffer_start};
 use crate::caller::Caller;
 use crate::error::{GatewayError, GatewayResult};
 use crate::keys::AccessRights;
-
-/// Most bytes and tags in a request's XML. The parser recurses for each level of nesting.
-const MAX_XML_LEN: usize = 64 << 10;
-const MAX_XML_TAGS: usize = 400;
 
 /// Finder looks for a `._` file beside every other file. "Not found" for such a name may be answered from a cached view
 /// up to this old.
 const MAX_CACHED_MISS_AGE: Duration = Duration::from_secs(1);
 
-/// Headers that make a change depend on what is there.
-const CONDITIONS: [&str; 4] = ["if", "if-match", "if-none-match", "if-unmodified-since"];
+/// The headers that make a request conditional on the file's current state.
+const CONDITIONAL_HEADERS: [&str; 4] = ["if", "if-match", "if-none-match", "if-unmodified-since"];
 
-/// The PROPFIND body that replaces Windows Explorer's. Explorer asks for all properties, but reads only a megabyte of
-/// the response.
-const EXPLORER_PROPFIND: &str = r#"<D:propfind xmlns:D="DAV:" xmlns:Z="urn:schemas-microsoft-com:"><D:prop><D:resourcetype/>
-    <D:getcontentlength/><D:getlastmodified/><Z:Win32FileAttributes/></D:prop></D:propfind>"#;
+/// The most bytes that `dav-server` reads from a file at a time.
+const READ_BUFFER_LEN: usize = 2 << 20;
 
-/// The latest view of the vault's files.
+/// The latest view of the live files, which is a reader of one committed state of the vault.
 #[derive(Clone, Default)]
 struct ViewCache {
-    /// The view, with the time just before it was requested.
+    /// The time just before the view was requested, and the view.
     view: Option<(Instant, Reader)>,
     /// When this gateway last committed a WebDAV change.
     changed_at: Option<Instant>,
@@ -68,170 +62,243 @@ struct ViewCache {
 #[derive(Default)]
 pub(crate) struct WebdavState {
     locks: Arc<LockTable>,
-    /// The vault's used and free space.
-    room: Arc<QuotaCache>,
+    quota_cache: Arc<QuotaCache>,
     /// The running and recently failed overwrites, whose files must not be deleted.
-    updates: OverwriteTracker,
-    snapshots: SnapshotCache,
-    recent: Mutex<ViewCache>,
+    overwrites: OverwriteTracker,
+    snapshot_cache: SnapshotCache,
+    view_cache: Mutex<ViewCache>,
 }
 
 impl WebdavState {
-    /// Returns a view of the vault's files for a request about `key`. It is up to date, except for reads of missing
-    /// `._` files.
-    async fn files(&self, caller: &Caller, key: &[u8], rights: AccessRights) -> GatewayResult<Reader> {
-        let ViewCache { view, changed_at: changed } = self.recent.lock().clone();
+    /// Returns a view of the live files for a request about `path_key` that needs `rights`. The view is up to date,
+    /// except for reads of missing `._` files.
+    async fn live_files(&self, caller: &Caller, path_key: &[u8], rights: AccessRights) -> GatewayResult<Reader> {
+        let ViewCache { view, changed_at } = self.view_cache.lock().clone();
         let is_finder_probe =
-            rights == AccessRights::ReadOnly && potluck_engine::vault::path::name(key).starts_with(b"._");
-        if is_finder_probe
-            && let Some((at, files)) = view
-            && at.elapsed() < MAX_CACHED_MISS_AGE
-            && Some(at) > changed
-            && matches!(files.lookup(key).await, Ok(None))
-        {
-            return Ok(files);
+            rights == AccessRights::ReadOnly && potluck_engine::vault::path::name(path_key).starts_with(b"._");
+        if is_finder_probe && let Some((requested_at, files)) = view {
+            let is_fresh = requested_at.elapsed() < MAX_CACHED_MISS_AGE && Some(requested_at) > changed_at;
+            if is_fresh && matches!(files.lookup(path_key).await, Ok(None)) {
+                return Ok(files);
+            }
         }
-        let at = Instant::now();
+        let requested_at = Instant::now();
         let files = caller.objects().view().await?;
-        self.recent.lock().view = Some((at, files.clone()));
+        self.view_cache.lock().view = Some((requested_at, files.clone()));
         Ok(files)
     }
 }
 
-/// Serves one request of an authenticated client.
-pub(crate) async fn answer(shared: Arc<WebdavState>, caller: Caller, request: Request) -> GatewayResult<Response> {
+/// Serves one request of an authenticated client: authorizes it, and then executes it.
+pub(crate) async fn answer(state: Arc<WebdavState>, caller: Caller, request: Request) -> GatewayResult<Response> {
     let method = request.method().clone();
     let rights = rights_for(&request)?;
     caller.require(rights)?;
-    let key = key_of(&caller, &DavPath::new(request.uri().path()).map_err(GatewayError::bad)?)?;
-    if rights > AccessRights::ReadOnly && snapshots::holds(&caller, &key) {
+    let path_key = path_key_of(&caller, &DavPath::new(request.uri().path()).map_err(GatewayError::bad_request)?)?;
+    if rights > AccessRights::ReadOnly && snapshots::is_snapshot_path(&caller, &path_key) {
         return Err(GatewayError::denied("backups cannot be changed"));
     }
     if method == "DELETE" {
-        caller.may_remove(&key)?;
-        shared.updates.may_delete(&caller.key.id, &key)?;
+        caller.may_remove(&path_key)?;
+        state.overwrites.may_delete(&caller.access_key.id, &path_key)?;
     }
 
-    // If this guard is dropped without `forget`, the PUT counts as failed, and the old file is protected from deletion.
-    let mut update = (method == "PUT").then(|| shared.updates.begin(&caller.key.id, &key));
-    let mut response = handle(&shared, caller, key, rights, request, &mut update).await.into_response();
-    // A client that uses conditions or locks knows that the old file is intact after 412 or 423.
-    let is_harmless = response.status().is_success() || matches!(response.status().as_u16(), 412 | 423);
-    if is_harmless && let Some(update) = update.take() {
-        update.forget();
+    // After a failed PUT, rclone deletes the file, because it expects a partial one. That would lose the intact old
+    // version. So this guard blocks the deletion for a while, unless it is released.
+    let mut overwrite_guard = (method == "PUT").then(|| state.overwrites.begin(&caller.access_key.id, &path_key));
+    let operation = Operation { state: &state, caller, method, path_key, rights };
+    let mut response = operation.execute(request, &mut overwrite_guard).await.into_response();
+
+    // A client that uses conditions or locks knows that the old file is intact after such a refusal.
+    let is_clean_refusal = matches!(response.status(), StatusCode::PRECONDITION_FAILED | StatusCode::LOCKED);
+    if (response.status().is_success() || is_clean_refusal)
+        && let Some(guard) = overwrite_guard.take()
+    {
+        guard.release();
     }
-    fix_response(&mut response, method == "PROPFIND");
+    fix_response(&mut response, &operation.method);
     Ok(response)
 }
 
-/// Corrects `dav-server`'s response: it advertises partial updates, which are unsupported here.
-fn fix_response(response: &mut Response, is_listing: bool) {
-    // dav-server answers 501 to a PROPFIND of infinite depth, for which RFC 4918 specifies 403.
-    if is_listing && response.status() == StatusCode::NOT_IMPLEMENTED {
+/// Corrects two mistakes in `dav-server`'s responses.
+fn fix_response(response: &mut Response, method: &Method) {
+    // It answers 501 to a PROPFIND of infinite depth, for which RFC 4918 specifies 403.
+    if method == "PROPFIND" && response.status() == StatusCode::NOT_IMPLEMENTED {
         *response.status_mut() = StatusCode::FORBIDDEN;
     }
+    // It advertises partial updates, which are unsupported here.
     let headers = response.headers_mut();
     for (name, unsupported) in [("dav", ",sabredav-partialupdate"), ("allow", "PATCH,")] {
-        if let Some(value) = body::text(headers, name).and_then(|value| value.replace(unsupported, "").parse().ok()) {
+        if let Some(value) =
+            body::header_text(headers, name).and_then(|value| value.replace(unsupported, "").parse().ok())
+        {
             headers.insert(name, value);
         }
     }
 }
 
-/// Runs `dav-server` on a request for `key` that needs `rights`, and commits the changes that it plans. `update` is a
-/// PUT's guard against the deletion of the old file. It is released here if there is no old file to protect.
-async fn handle(
-    shared: &WebdavState,
+/// What an authorized request asks for.
+struct Operation<'a> {
+    state: &'a WebdavState,
     caller: Caller,
-    key: Bytes,
+    method: Method,
+    path_key: Bytes,
+    /// The rights that the method needs.
     rights: AccessRights,
-    request: Request,
-    update: &mut Option<OverwriteGuard<'_>>,
-) -> GatewayResult<Response> {
-    let (mut head, body) = request.into_parts();
-    let method = head.method.clone();
-    let (body, mtime_ns) = match method.as_str() {
-        "PUT" => (body, body::text(&head.headers, "x-oc-mtime").and_then(parse_mtime)),
-        _ => {
-            let xml = axum::body::to_bytes(body, MAX_XML_LEN).await.map_err(body::incomplete_body)?;
-            let time = windows_time(&xml)?;
-            // "MiniRedir" is the WebDAV client of Windows Explorer.
-            let is_explorer = body::text(&head.headers, "user-agent").is_some_and(|name| name.contains("MiniRedir"));
-            let lists_all = method == "PROPFIND" && xml.is_empty() && body::text(&head.headers, "depth") != Some("0");
-            (
-                if is_explorer && lists_all { EXPLORER_PROPFIND.into() } else { xml.into() },
-                time.filter(|_| method == "PROPPATCH"),
-            )
+}
+
+/// The tree that a request's path lies in: the live files, or one snapshot's.
+struct RequestTree {
+    files: Reader,
+    /// The request's path within `files`.
+    key_in_tree: Bytes,
+    /// All snapshots, if the path is in `.snapshots`.
+    snapshots: Option<Arc<SnapshotFolders>>,
+}
+
+impl Operation<'_> {
+    /// Runs `dav-server` on the request, and commits the changes that it plans. A PUT's `overwrite_guard` is released
+    /// early if there are no old contents to protect.
+    async fn execute(
+        &self,
+        request: Request,
+        overwrite_guard: &mut Option<OverwriteGuard<'_>>,
+    ) -> GatewayResult<Response> {
+        let (mut head, body) = request.into_parts();
+        let PreparedBody { body, mtime_ns } = request::prepare_body(&head, body).await?;
+        let tree = self.find_tree().await?;
+        let old_entry = tree.files.get(&tree.key_in_tree).await?;
+        let file_size = old_entry.as_ref().map(|entry| entry.size);
+        if matches!(file_size, None | Some(0))
+            && let Some(guard) = overwrite_guard.take()
+        {
+            guard.release();
         }
-    };
+        if self.method == "HEAD" && old_entry.is_none() && self.is_folder(&tree).await? {
+            return Ok([(header::CONTENT_TYPE, "httpd/unix-directory")].into_response());
+        }
 
-    // Find the tree that the request is about, a snapshot's or the live files, and the path `inner` within that tree.
-    let backups = if snapshots::holds(&caller, &key) {
-        Some(shared.snapshots.get(caller.objects().session()).await?)
-    } else {
-        None
-    };
-    let (files, inner) = match &backups {
-        Some(backups) => backups.locate(&key).unwrap_or_else(|| (backups.live_files(), Bytes::new())),
-        None => (shared.files(&caller, &key, rights).await?, key.clone()),
-    };
-    let before = files.get(&inner).await?;
-    let is_top = key == caller.key.root() || backups.as_ref().is_some_and(|it| it.above(&key).is_some());
-    let has_old_contents = before.as_ref().is_some_and(|old| old.size > 0);
-    if !has_old_contents && let Some(update) = update.take() {
-        update.forget();
-    }
-    // Answer a HEAD request for a folder directly.
-    if method == "HEAD" && before.is_none() && (is_top || (!inner.is_empty() && files.lookup(&inner).await?.is_some()))
-    {
-        return Ok([(header::CONTENT_TYPE, "httpd/unix-directory")].into_response());
-    }
+        let range_end = request::sanitize_range(&mut head, file_size)?;
+        request::sanitize_depth(&mut head, file_size)?;
+        let plan = self.empty_plan(&head.headers, old_entry, mtime_ns);
+        let file_system = RequestFileSystem::new(
+            self.caller.clone(),
+            tree.files,
+            tree.snapshots,
+            self.state.quota_cache.clone(),
+            plan,
+            self.purpose(range_end),
+        );
+        let locks = RequestLocks::new(&self.state.locks, &self.caller.access_key)?;
 
-    let end = sanitize_headers(&mut head, before.as_ref().map(|entry| entry.size))?;
-    let purpose = match rights {
-        AccessRights::ReadOnly => RequestPurpose::Read(end),
-        _ if method == "COPY" => RequestPurpose::Copy(key.clone()),
-        _ => RequestPurpose::Change,
-    };
-    let is_conditional = CONDITIONS.iter().any(|name| head.headers.contains_key(*name));
-    let plan =
-        ChangePlan { expected: is_conditional.then(|| (key.clone(), before)), mtime_ns, ..ChangePlan::default() };
-    let view = RequestFileSystem::new(caller.clone(), files, backups, shared.room.clone(), plan, purpose);
-    let locks = RequestLocks::new(&shared.locks, &caller.key)?;
-    let handler = DavHandler::builder().filesystem(Box::new(view.clone())).locksystem(Box::new(locks.clone()));
-    let handler = handler.principal(&caller.key.id).read_buf_size(2 << 20).build_handler();
-    let (mut head, body) = Box::pin(handler.handle(Request::from_parts(head, body))).await.into_parts();
-
-    // dav-server skips entries that fail, so any recorded error must fail the whole response.
-    let watched = view.clone();
-    let buffers =
-        body.map(move |buffer| watched.first_error().and_then(|()| buffer.map_err(GatewayError::unavailable)));
-    let body = buffer_head(buffers.boxed(), if method == "GET" { 1 } else { LISTING_BUFFER_LEN }).await?;
-    view.first_error()?;
-    if head.status == StatusCode::MULTI_STATUS && !method.as_str().starts_with("PROP") {
-        return Err(GatewayError::new(StatusCode::CONFLICT, "that cannot be done for all files. Nothing was changed"));
-    }
-    if head.status == StatusCode::METHOD_NOT_ALLOWED && method == "GET" {
-        return Err(GatewayError::new(head.status, "this is a WebDAV folder: open its address in a file manager"));
+        let mut response = self.run_dav_server(Request::from_parts(head, body), &file_system, &locks).await?;
+        if response.status().is_success() {
+            self.commit(file_system.take_plan(), response.headers_mut()).await?;
+        }
+        // Only now does a lock that this request has taken outlive the request.
+        locks.confirm();
+        Ok(response)
     }
 
-    let mut plan = view.take_plan();
-    // `dav-server` drops the modification time that Explorer sets. An empty change of properties applies it.
-    if method == "PROPPATCH" && mtime_ns.is_some() && caller.require(AccessRights::ReadWrite).is_ok() {
-        plan.steps.push(PlanStep::SetProperties(key, Vec::new()));
+    async fn find_tree(&self) -> GatewayResult<RequestTree> {
+        let Self { state, caller, path_key, .. } = self;
+        if !snapshots::is_snapshot_path(caller, path_key) {
+            let files = state.live_files(caller, path_key, self.rights).await?;
+            return Ok(RequestTree { files, key_in_tree: path_key.clone(), snapshots: None });
+        }
+        let snapshots = state.snapshot_cache.get(caller.objects().session()).await?;
+        // A path such as `.snapshots` itself lies in no snapshot. The live files then serve as a placeholder.
+        let (files, key_in_tree) = snapshots.locate(path_key).unwrap_or_else(|| (snapshots.live_files(), Bytes::new()));
+        Ok(RequestTree { files, key_in_tree, snapshots: Some(snapshots) })
     }
-    if head.status.is_success() && !plan.steps.is_empty() {
-        let written = Box::pin(plan.commit(&caller)).await;
-        shared.recent.lock().changed_at = Some(Instant::now());
-        if let Some(entry) = written? {
-            head.headers.extend(format!("\"{}\"", etag(&caller, &entry)).parse().map(|tag| (header::ETAG, tag)));
-            if mtime_ns.is_some() {
-                head.headers.insert("x-oc-mtime", HeaderValue::from_static("accepted"));
-            }
+
+    /// Returns whether the request's path, at which there is no file, is a folder.
+    async fn is_folder(&self, tree: &RequestTree) -> GatewayResult<bool> {
+        let is_root = self.path_key == self.caller.access_key.root();
+        let is_virtual =
+            tree.snapshots.as_ref().is_some_and(|snapshots| snapshots.virtual_folder(&self.path_key).is_some());
+        if is_root || is_virtual {
+            return Ok(true);
+        }
+        Ok(!tree.key_in_tree.is_empty() && tree.files.lookup(&tree.key_in_tree).await?.is_some())
+    }
+
+    /// Starts a plan. That of a conditional request can be committed only while the file is still `old_entry`.
+    fn empty_plan(&self, headers: &HeaderMap, old_entry: Option<Entry>, mtime_ns: Option<i64>) -> ChangePlan {
+        let is_conditional = CONDITIONAL_HEADERS.iter().any(|name| headers.contains_key(*name));
+        let precondition = is_conditional.then(|| Precondition { path_key: self.path_key.clone(), entry: old_entry });
+        ChangePlan { steps: Vec::new(), precondition, mtime_ns }
+    }
+
+    fn purpose(&self, range_end: Option<u64>) -> RequestPurpose {
+        match self.rights {
+            AccessRights::ReadOnly => RequestPurpose::Read { range_end },
+            _ if self.method == "COPY" => RequestPurpose::Copy { source: self.path_key.clone() },
+            _ => RequestPurpose::Change,
         }
     }
-    locks.confirm();
-    Ok(Response::from_parts(head, body))
+
+    /// Lets `dav-server` handle the request, and turns a partial success into an error.
+    async fn run_dav_server(
+        &self,
+        request: Request,
+        file_system: &RequestFileSystem,
+        locks: &RequestLocks,
+    ) -> GatewayResult<Response> {
+        let handler = DavHandler::builder()
+            .filesystem(Box::new(file_system.clone()))
+            .locksystem(Box::new(locks.clone()))
+            .principal(&self.caller.access_key.id)
+            .read_buf_size(READ_BUFFER_LEN)
+            .build_handler();
+        let (head, body) = Box::pin(handler.handle(request)).await.into_parts();
+
+        // `dav-server` skips entries that fail, so any recorded error must fail the whole response, even in mid-stream.
+        let error_source = file_system.clone();
+        let buffers = body.map(move |buffer| {
+            error_source.first_error()?;
+            buffer.map_err(GatewayError::unavailable)
+        });
+        let buffered_len = if self.method == "GET" { FIRST_BYTE } else { LISTING_BUFFER_LEN };
+        let body = buffer_start(buffers.boxed(), buffered_len).await?;
+        file_system.first_error()?;
+
+        // Multi-Status is the normal answer to PROPFIND and PROPPATCH. For other methods it means that some files
+        // failed.
+        if head.status == StatusCode::MULTI_STATUS && !self.method.as_str().starts_with("PROP") {
+            return Err(GatewayError::new(
+                StatusCode::CONFLICT,
+                "that cannot be done for all files. Nothing was changed",
+            ));
+        }
+        if head.status == StatusCode::METHOD_NOT_ALLOWED && self.method == "GET" {
+            return Err(GatewayError::new(head.status, "this is a WebDAV folder: open its address in a file manager"));
+        }
+        Ok(Response::from_parts(head, body))
+    }
+
+    /// Commits the plan, unless it is empty. If it writes a file, that file's ETag is added to `response_headers`.
+    async fn commit(&self, mut plan: ChangePlan, response_headers: &mut HeaderMap) -> GatewayResult {
+        let sets_mtime = plan.mtime_ns.is_some();
+        // `dav-server` drops the modification time that Explorer sets. An empty change of properties applies it.
+        if self.method == "PROPPATCH" && sets_mtime && self.caller.require(AccessRights::ReadWrite).is_ok() {
+            plan.steps.push(PlanStep::SetProperties { path_key: self.path_key.clone(), edits: Vec::new() });
+        }
+        if plan.steps.is_empty() {
+            return Ok(());
+        }
+
+        let result = Box::pin(plan.commit(&self.caller)).await;
+        self.state.view_cache.lock().changed_at = Some(Instant::now());
+        let Some(written_entry) = result? else { return Ok(()) };
+        if let Ok(quoted_etag) = format!("\"{}\"", etag(&self.caller, &written_entry)).parse() {
+            response_headers.insert(header::ETAG, quoted_etag);
+        }
+        if sets_mtime {
+            response_headers.insert(MTIME_HEADER, HeaderValue::from_static("accepted"));
+        }
+        Ok(())
+    }
 }
 
 /// Returns the rights that a request's method needs at least. Overwriting and removing are checked again later.
@@ -239,60 +306,10 @@ fn rights_for(request: &Request) -> GatewayResult<AccessRights> {
     Ok(match request.method().as_str() {
         "GET" | "HEAD" | "OPTIONS" | "PROPFIND" => AccessRights::ReadOnly,
         "PUT" if request.headers().contains_key(header::CONTENT_RANGE) => {
-            return Err(GatewayError::bad("send the whole file"));
+            return Err(GatewayError::bad_request("send the whole file"));
         }
         "PUT" | "MKCOL" | "COPY" | "LOCK" | "UNLOCK" | "PROPPATCH" | "DELETE" => AccessRights::AppendOnly,
         "MOVE" => AccessRights::ReadWrite,
         _ => return Err(GatewayError::unsupported("such method")),
     })
-}
-
-/// Rewrites the `Range` and `Depth` headers so that `dav-server` does only bounded work. `size` is that of the
-/// requested file, if it is one. Returns the end of the requested range.
-fn sanitize_headers(head: &mut Parts, size: Option<u64>) -> GatewayResult<Option<u64>> {
-    let headers = &mut head.headers;
-    let reads = head.method == "GET" || head.method == "HEAD";
-    let range = match size.filter(|size| reads && *size > 0).map(|size| body::range(headers, size)).transpose() {
-        Err(_) if headers.contains_key(header::IF_RANGE) => None,
-        range => range?.flatten(),
-    };
-    headers.remove(header::RANGE);
-    let text = range.as_ref().and_then(|range| format!("bytes={}-{}", range.start, range.end - 1).parse().ok());
-    headers.extend(text.map(|text| (header::RANGE, text)));
-    // With this header dav-server would walk any depth.
-    headers.remove("x-litmus");
-    match head.method.as_str() {
-        "PROPFIND" => _ = headers.entry("depth").or_insert(HeaderValue::from_static("1")),
-        "DELETE" if size.is_none() && headers.get("depth").is_some_and(|depth| depth == "0") => {
-            return Err(GatewayError::bad("a folder is deleted with all that it has, or not at all"));
-        }
-        _ => {}
-    }
-    Ok(range.map(|range| range.end))
-}
-
-/// Parses seconds since 1970, and returns nanoseconds.
-fn parse_mtime(text: &str) -> Option<i64> {
-    text.split('.').next()?.parse::<i64>().ok()?.checked_mul(1_000_000_000)
-}
-
-/// Refuses XML that is not safe to parse. Returns the modification time that Explorer sets in it, which `dav-server`
-/// drops.
-fn windows_time(xml: &[u8]) -> GatewayResult<Option<i64>> {
-    let has = |part: &[u8]| xml.windows(part.len()).any(|window| window == part);
-    if xml.iter().filter(|byte| **byte == b'<').count() > MAX_XML_TAGS || has(b"\0") || has(b"<!DOCTYPE") {
-        return Err(GatewayError::bad("send short XML in UTF-8, without a DOCTYPE"));
-    }
-    const NAME: &str = "Win32LastModifiedTime";
-    let time = || {
-        let update = Element::parse(xml).ok()?;
-        let text = update.get_child("set")?.get_child("prop")?.get_child(NAME)?.get_text()?;
-        httpdate::parse_http_date(&text).ok()?.duration_since(UNIX_EPOCH).ok()?.as_nanos().try_into().ok()
-    };
-    Ok(has(NAME.as_bytes()).then(time).flatten())
-}
-
-/// For the fuzzer: runs the parsers of the WebDAV front end.
-pub(crate) fn check_parser(bytes: &[u8]) {
-    let _ = (windows_time(bytes), parse_mtime(&String::from_utf8_lossy(bytes)));
 }

@@ -4,6 +4,10 @@
 //! A *link* is a connection whose peer the `Gate` has admitted, after both sides have shown their certificates in the
 //! *Hello*. A *stranger* is a peer without a certificate. A *knock* is a small packet that opens a NAT or tests a port,
 //! and a *circuit* is a connection through a relay.
+//!
+//! A *call* is an outgoing RPC, and a *request* is an incoming one, which occupies a *slot* while it is served. A
+//! *budget* limits slots or bytes for the whole endpoint. One peer may use only its *share* of each budget, so that it
+//! cannot starve the others.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -46,19 +50,22 @@ pub(crate) type KnockSender = Arc<dyn Fn(SocketAddr, &[u8]) + Send + Sync>;
 pub(crate) struct EndpointContext {
     pub(crate) quinn: quinn::Endpoint,
     pub(crate) key: PublicKey,
+    /// Decides by a peer's certificate whether to admit it.
     pub(crate) gate: Arc<dyn Gate>,
     pub(crate) limits: EndpointLimits,
+    /// Handles requests. Incoming connections are refused until it is set.
     pub(crate) service: OnceLock<Arc<dyn Service>>,
     pub(crate) stats: Mutex<EndpointStats>,
+    /// Separates knocks and relayed packets from the socket's QUIC packets.
     pub(crate) demux: Arc<Demux>,
     /// Looks up a peer's host names and rendezvous nodes.
-    pub(crate) directions_source: OnceLock<Box<dyn Fn(PublicKey) -> RouteHints + Send + Sync>>,
+    pub(crate) route_hints_source: OnceLock<Box<dyn Fn(PublicKey) -> RouteHints + Send + Sync>>,
     pub(crate) knock_sender: OnceLock<KnockSender>,
     /// The rate limit of each node and vault on the calls for NAT traversal.
     pub(crate) rendezvous_limits: Mutex<BTreeMap<[u8; 32], TokenBucket>>,
     pub(crate) state: watch::Sender<Lifecycle>,
-    /// Calls and requests under way.
-    running: watch::Sender<usize>,
+    /// The number of calls and requests under way.
+    running_count: watch::Sender<usize>,
     /// Called with each new link, with no lock held.
     on_link: fn(&Arc<EndpointContext>, &Arc<Link>),
     pool: Mutex<Pool>,
@@ -70,16 +77,16 @@ pub(crate) struct EndpointContext {
     /// Limits the bytes of requests in memory.
     pub(crate) request_budget: Budget,
     /// Limits the bytes of responses in memory.
-    pub(crate) answer_budget: Budget,
+    pub(crate) response_budget: Budget,
     /// Limits the outgoing connections.
-    outgoing: Arc<Semaphore>,
+    connection_permits: Arc<Semaphore>,
     /// Limits the dials at once.
-    pub(crate) dials: Semaphore,
+    pub(crate) dial_permits: Semaphore,
     /// Limits dials to peers behind NAT. They wait for dials to rendezvous nodes, so they must not take those dials'
-    /// permits.
-    pub(crate) rendezvous_dials: Semaphore,
+    /// permits, or all could wait for each other.
+    pub(crate) nat_dial_permits: Semaphore,
     /// Limits the datagrams that wait for a connection.
-    pub(crate) waiting: Arc<Semaphore>,
+    pub(crate) waiting_datagram_permits: Arc<Semaphore>,
 }
 
 impl EndpointContext {
@@ -100,22 +107,23 @@ impl EndpointContext {
             service: OnceLock::new(),
             stats: Mutex::default(),
             demux,
-            directions_source: OnceLock::new(),
+            route_hints_source: OnceLock::new(),
             knock_sender: OnceLock::new(),
             rendezvous_limits: Mutex::default(),
             state: watch::Sender::new(Lifecycle::Open),
-            running: watch::Sender::new(0),
+            running_count: watch::Sender::new(0),
             on_link,
             pool: Mutex::new(Pool::new(key)),
             rng: Mutex::new(StdRng::from_seed(seed)),
+            // `in_thirds` gives each peer a share of one third, and `in_quarters` a share of three quarters.
             request_slots: Budget::in_thirds(limits.requests),
             stranger_slots: Budget::in_thirds(limits.requests / STRANGERS_ONE_IN),
             request_budget: Budget::in_thirds(limits.request_budget),
-            answer_budget: Budget::in_quarters(limits.response_budget),
-            outgoing: Arc::new(semaphore(limits.connections)),
-            dials: semaphore(limits.dials),
-            rendezvous_dials: semaphore(limits.dials),
-            waiting: Arc::new(semaphore(MAX_WAITING_DATAGRAMS)),
+            response_budget: Budget::in_quarters(limits.response_budget),
+            connection_permits: Arc::new(semaphore(limits.connections)),
+            dial_permits: semaphore(limits.dials),
+            nat_dial_permits: semaphore(limits.dials),
+            waiting_datagram_permits: Arc::new(semaphore(MAX_WAITING_DATAGRAMS)),
             limits,
         }
     }
@@ -124,8 +132,8 @@ impl EndpointContext {
         self.pool.lock()
     }
 
-    /// The error for new calls, unless the endpoint is open.
-    pub(crate) fn stopped(&self) -> Option<CallError> {
+    /// Returns the error with which new calls fail; `None` while the endpoint is open.
+    pub(crate) fn stop_error(&self) -> Option<CallError> {
         match *self.state.borrow() {
             Lifecycle::Open => None,
             Lifecycle::Stopping => Some(CallError::Stopped("it is closing")),
@@ -134,43 +142,46 @@ impl EndpointContext {
         }
     }
 
-    /// Waits for a request slot.
-    pub(crate) async fn slot(&self, link: &Link) -> Option<Vec<OwnedSemaphorePermit>> {
+    /// Waits for a slot for a request on `link`; `None` if none becomes free in time.
+    pub(crate) async fn acquire_request_slot(&self, link: &Link) -> Option<Vec<OwnedSemaphorePermit>> {
         if link.is_stranger() {
-            return self.stranger_slots.take(&Shares::new(), 1).await;
+            let no_shares = Shares::new();
+            return self.stranger_slots.take(&no_shares, 1).await;
         }
         self.request_slots.take(&link.slot_shares, 1).await
     }
 
     /// Counts a call or request as running until the guard is dropped.
-    pub(crate) fn running(self: &Arc<Self>) -> RunningGuard {
-        self.running.send_modify(|count| *count += 1);
+    pub(crate) fn count_as_running(self: &Arc<Self>) -> RunningGuard {
+        self.running_count.send_modify(|count| *count += 1);
         RunningGuard(self.clone())
     }
 
-    /// Waits until no call or request is running, for at most `time`.
-    pub(crate) async fn wait_until_idle(&self, time: Duration) {
-        let mut running = self.running.subscribe();
+    /// Waits until no call or request is running, for at most `max_wait`.
+    pub(crate) async fn wait_until_idle(&self, max_wait: Duration) {
+        let mut running_count = self.running_count.subscribe();
         // The endpoint closes next, whether or not this times out.
-        let _ = timeout(time, running.wait_for(|count| *count == 0)).await;
+        let _ = timeout(max_wait, running_count.wait_for(|count| *count == 0)).await;
     }
 
     /// Turns a connection that passed its Hello into a link, adds it to the pool and passes it to `on_link`.
     pub(crate) fn admit(
         self: &Arc<Self>,
-        greeted: AdmittedConnection,
+        admitted: AdmittedConnection,
         direction: Direction,
         permits: ConnectionPermits,
     ) -> Arc<Link> {
         let now = Instant::now();
-        let budgets = [&self.request_slots, &self.request_budget, &self.answer_budget];
-        let shares = budgets.map(|budget| budget.shares_of(&greeted.caller));
-        let link = Arc::new(Link::new(greeted, direction, now, shares, permits));
+        let budgets = [&self.request_slots, &self.request_budget, &self.response_budget];
+        let shares = budgets.map(|budget| budget.shares_of(&admitted.caller));
+        let link = Arc::new(Link::new(admitted, direction, now, shares, permits));
+        // Until the Hello has passed, QUIC's limits on streams and bytes are kept low.
         if link.is_stranger() {
             quic::raise_limits_for_stranger(&link.connection);
         } else {
             quic::raise_limits(&link.connection, self.limits.requests_per_connection);
         }
+        // The peer's congestion control needs the path's delay from before any transfer has built a queue.
         link.send_idle_timestamp();
         self.pool().add(&link);
         (self.on_link)(self, &link);
@@ -178,51 +189,49 @@ impl EndpointContext {
     }
 
     /// Returns the further routes to a peer: its host names and rendezvous nodes.
-    pub(crate) fn directions(&self, key: PublicKey) -> RouteHints {
-        self.directions_source.get().map(|source| source(key)).unwrap_or_default()
+    pub(crate) fn route_hints(&self, key: PublicKey) -> RouteHints {
+        self.route_hints_source.get().map(|source| source(key)).unwrap_or_default()
     }
 
-    /// Closes the connections that were relayed by the peer at `gone`, which has stopped.
-    pub(crate) fn close_relayed_by(&self, gone: SocketAddr) {
+    /// Closes the connections that were relayed by the peer at `relay_address`, which has stopped.
+    pub(crate) fn close_relayed_by(&self, relay_address: SocketAddr) {
         let relayed: Vec<Arc<Link>> =
             self.pool().open_links().filter(|link| link.caller.is_relayed()).cloned().collect();
         for link in relayed {
             let route = self.demux.routes.lock().route_of(link.caller.address);
-            if route.is_some_and(|(relay, _)| relay.address == gone) {
+            if route.is_some_and(|(relay, _)| relay.address == relay_address) {
                 link.connection.close(quic::close_code::UNUSED, b"its relay has stopped");
             }
         }
     }
 
     /// Returns an unpredictable non-zero number, for a knock's token or a circuit.
-    pub(crate) fn token(&self) -> u64 {
+    pub(crate) fn random_token(&self) -> u64 {
         self.rng.lock().random_range(1..=u64::MAX)
     }
 
     /// Runs `dial` once a permit from `dial_permits` and one for an outgoing connection are available, and adds the
-    /// result to the pool.
+    /// result to the pool. The first permit is held during the dial, and the second for the life of the link.
     pub(crate) async fn dial_with_permits(
         self: &Arc<Self>,
         peer: PublicKey,
         dial_permits: &Semaphore,
         dial: impl Future<Output = Result<AdmittedConnection, CallError>>,
     ) -> Result<Arc<Link>, CallError> {
-        let busy = |what: &str| CallError::Unreachable { peer, reason: format!("too many {what}") };
-        let time = self.limits.dial_timeout;
-        let _dial = match timeout(time, dial_permits.acquire()).await {
-            Ok(Ok(permit)) => permit,
-            _ => return Err(busy("dials at once")),
+        let too_many = |what: &str| CallError::Unreachable { peer, reason: format!("too many {what}") };
+        let max_wait = self.limits.dial_timeout;
+        let Ok(Ok(_dial_permit)) = timeout(max_wait, dial_permits.acquire()).await else {
+            return Err(too_many("dials at once"));
         };
-        if self.outgoing.available_permits() == 0 {
+        if self.connection_permits.available_permits() == 0 {
             self.pool().close_unused(Instant::now());
         }
-        let permits = match timeout(time, self.outgoing.clone().acquire_owned()).await {
-            Ok(Ok(permit)) => permit,
-            _ => return Err(busy("connections")),
+        let Ok(Ok(connection_permit)) = timeout(max_wait, self.connection_permits.clone().acquire_owned()).await else {
+            return Err(too_many("connections"));
         };
-        let greeted = dial.await?;
+        let admitted = dial.await?;
         self.stats.lock().dialled += 1;
-        Ok(self.admit(greeted, Direction::Outgoing, Box::new(permits)))
+        Ok(self.admit(admitted, Direction::Outgoing, Box::new(connection_permit)))
     }
 
     /// Returns how long to wait after this many failed dials in a row.
@@ -234,29 +243,33 @@ impl EndpointContext {
     /// Removes idle links, expired circuits and rate limits that have refilled.
     pub(crate) fn remove_expired(&self, now: Instant) {
         self.pool().remove_expired(&self.limits, now);
-        let unused = self.limits.idle_timeout + self.limits.dial_timeout;
-        self.demux.routes.lock().remove_expired(unused, now);
-        self.demux.relay.lock().remove_expired(unused, |end| self.gate.still_admitted(end).is_ok(), now);
-        self.rendezvous_limits.lock().retain(|_, allowance| !allowance.is_full(now));
+        let max_unused_time = self.limits.idle_timeout + self.limits.dial_timeout;
+        self.demux.routes.lock().remove_expired(max_unused_time, now);
+        self.demux.relay.lock().remove_expired(
+            max_unused_time,
+            |circuit_end| self.gate.still_admitted(circuit_end).is_ok(),
+            now,
+        );
+        self.rendezvous_limits.lock().retain(|_, bucket| !bucket.is_full(now));
     }
 
     /// Closes all connections and releases the socket. A lost close frame is not resent; that peer times out instead.
     /// Waiting for quinn to become idle would take three probe timeouts.
     pub(crate) async fn shut_down(&self, code: quinn::VarInt, reason: &[u8]) {
-        let open: Vec<Arc<Link>> = self.pool().open_links().cloned().collect();
-        let closing = open.into_iter().map(|link| {
+        let open_links: Vec<Arc<Link>> = self.pool().open_links().cloned().collect();
+        let mut closing_links = Vec::new();
+        for link in open_links {
             // Read the count first: the close frame may be sent before `close` returns.
-            let sent = link.datagrams_sent();
+            let datagrams_before_close = link.datagrams_sent();
             link.connection.close(code, reason);
-            (link, sent)
-        });
-        let mut closing: Vec<(Arc<Link>, u64)> = closing.collect();
+            closing_links.push(ClosingLink { link, datagrams_before_close });
+        }
         self.quinn.close(code, reason);
         let all_sent = async {
+            // quinn has no event for a sent close frame, so poll.
             loop {
-                // The first packet after closing is the close frame. quinn has no event for it, so poll.
-                closing.retain(|(link, sent)| link.closed_here() && link.datagrams_sent() == *sent);
-                if closing.is_empty() {
+                closing_links.retain(ClosingLink::is_close_frame_unsent);
+                if closing_links.is_empty() {
                     return;
                 }
                 sleep(CLOSE_POLL_INTERVAL).await;
@@ -278,11 +291,23 @@ impl EndpointContext {
     }
 }
 
+/// A link that `shut_down` has closed.
+struct ClosingLink {
+    link: Arc<Link>,
+    datagrams_before_close: u64,
+}
+
+impl ClosingLink {
+    /// The first datagram after closing is the close frame. None is due if the link had already ended otherwise.
+    fn is_close_frame_unsent(&self) -> bool {
+        self.link.closed_here() && self.link.datagrams_sent() == self.datagrams_before_close
+    }
+}
 /// Counts a call or request as running until dropped.
 pub(crate) struct RunningGuard(Arc<EndpointContext>);
 
 impl Drop for RunningGuard {
     fn drop(&mut self) {
-        self.0.running.send_modify(|count| *count -= 1);
+        self.0.running_count.send_modify(|count| *count -= 1);
     }
 }

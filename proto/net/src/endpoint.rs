@@ -95,7 +95,7 @@ impl Endpoint {
     /// Sets the function that looks up a peer's host names and rendezvous nodes before each dial. It must be quick and
     /// must not hold this endpoint. Only the first call has an effect.
     pub fn set_directions_source(&self, source: impl Fn(PublicKey) -> RouteHints + Send + Sync + 'static) {
-        let _ = self.context.directions_source.set(Box::new(source));
+        let _ = self.context.route_hints_source.set(Box::new(source));
     }
 
     /// Asks a member to test whether this process is publicly reachable at one of these external ports.
@@ -185,7 +185,7 @@ impl Endpoint {
 
     /// Starts dialling a peer that will be called soon, unless it is connected or in back-off.
     pub fn preconnect(&self, peer: &Peer) {
-        if self.context.stopped().is_some() {
+        if self.context.stop_error().is_some() {
             return;
         }
         let next = self.context.pool().decide(peer, Instant::now());
@@ -198,7 +198,7 @@ impl Endpoint {
     /// this only with gates that require a certificate.
     pub fn connect_to_address(&self, address: SocketAddr) -> BoxFuture<'_, Result<PublicKey, CallError>> {
         Box::pin(async move {
-            match self.context.stopped() {
+            match self.context.stop_error() {
                 Some(error) => Err(error),
                 None => Ok(dial::connect_to_address(&self.context, address).await?.caller.key),
             }
@@ -210,7 +210,7 @@ impl Endpoint {
     pub fn send_datagram(&self, peer: &Peer, data: Bytes) {
         let context = &self.context;
         let dropped = || context.stats.lock().datagrams_dropped += 1;
-        if context.stopped().is_some() {
+        if context.stop_error().is_some() {
             return dropped();
         }
         let next = context.pool().decide(peer, Instant::now());
@@ -221,7 +221,7 @@ impl Endpoint {
             PoolDecision::Dial(_) => dial::start(context, peer.clone()),
         }
 
-        let Ok(permit) = context.waiting.clone().try_acquire_owned() else { return dropped() };
+        let Ok(permit) = context.waiting_datagram_permits.clone().try_acquire_owned() else { return dropped() };
         let endpoint = self.context.clone();
         let peer = peer.clone();
         tokio::spawn(async move {
@@ -233,7 +233,7 @@ impl Endpoint {
     /// Like [`Endpoint::send_datagram`], but waits until the datagram is sent or dropped, which may take as long as a
     /// dial. Use it just before closing the endpoint.
     pub async fn send_last_datagram(&self, peer: &Peer, data: Bytes) {
-        if self.context.stopped().is_some() {
+        if self.context.stop_error().is_some() {
             self.context.stats.lock().datagrams_dropped += 1;
             return;
         }
@@ -311,7 +311,7 @@ impl Endpoint {
     #[must_use]
     #[cfg(test)]
     pub(crate) fn is_stopping(&self) -> bool {
-        self.context.stopped().is_some()
+        self.context.stop_error().is_some()
     }
 
     /// Stops gracefully. It refuses new calls, answers new requests with STOPPING, and cancels calls that are still
@@ -371,7 +371,7 @@ async fn maintain(context: Arc<EndpointContext>) {
 async fn send_when_connected(context: &Arc<EndpointContext>, peer: &Peer, data: Bytes) {
     let end = Instant::now() + context.limits.dial_timeout;
     match dial::connect(context, peer, end).await {
-        Ok((link, _)) => send(context, &link, data),
+        Ok(connected) => send(context, &connected.link, data),
         Err(_) => context.stats.lock().datagrams_dropped += 1,
     }
 }

@@ -87,6 +87,11 @@ impl CallError {
         }
     }
 
+    /// Whether one side refused the other, as opposed to a failure of the network.
+    pub(crate) fn has_refusal_code(&self) -> bool {
+        self.code().is_some()
+    }
+
     /// Whether the peer was not reached at all, as opposed to answering badly, late or never.
     #[must_use]
     pub fn is_unreachable(&self) -> bool {

@@ -15,9 +15,11 @@ use crate::server::split_login;
 /// Most characters of a chat message: Discord's limit, minus space for escapes. Slack allows more.
 const CHAT_LIMIT: usize = 1500;
 
+/// Most characters that Discord accepts, including escapes.
+const DISCORD_LIMIT: usize = 2000;
 /// A URL without its login, and the `Authorization` header for that login.
 pub(crate) struct TargetUrl {
-    plain: String,
+    without_login: String,
     authorization: Option<String>,
 }
 
@@ -42,9 +44,9 @@ pub(crate) fn address(targets: &NotificationTargets, channel: NotificationChanne
     let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
     let (login, host) = split_login(authority);
     let encoded = login.map(|(user, password)| base64_simd::STANDARD.encode_to_string(format!("{user}:{password}")));
-    let plain = format!("{scheme}://{host}{path}");
+    let without_login = format!("{scheme}://{host}{path}");
     let authorization = encoded.map(|login| format!("Basic {login}"));
-    match plain.parse::<Uri>().ok().filter(|uri| matches!(uri.scheme_str(), Some("http" | "https"))) {
+    match without_login.parse::<Uri>().ok().filter(|uri| matches!(uri.scheme_str(), Some("http" | "https"))) {
         None => Err("write an address that begins with https:// or http://".into()),
         Some(uri) if uri.port().is_none() && uri.host() != Some(host) => {
             Err("its port is no number. In a password, write / ? # as %2F %3F %23".into())
@@ -52,14 +54,15 @@ pub(crate) fn address(targets: &NotificationTargets, channel: NotificationChanne
         Some(uri) if channel == NotificationChannel::Ntfy && uri.path() == "/" => {
             Err("the address must end in the topic".into())
         }
-        Some(_) => Ok(TargetUrl { plain, authorization }),
+        Some(_) => Ok(TargetUrl { without_login, authorization }),
     }
 }
 
+/// Sends one notification over an HTTP channel. The error is a message for the user.
 pub(crate) fn send(
     targets: &NotificationTargets,
     channel: NotificationChannel,
-    notice: &Notification,
+    notification: &Notification,
     urgency: Urgency,
 ) -> Result<(), String> {
     // Gotify's app makes a sound from 4 on, and shows a banner from 8 on.
@@ -69,17 +72,19 @@ pub(crate) fn send(
         _ => ("high", 8),
     };
     let address = address(targets, channel)?;
-    let post = || address.authorize(client().post(&address.plain));
+    let post = || address.authorize(client().post(&address.without_login));
     let response = match channel {
         NotificationChannel::Ntfy => {
-            post().query("title", &notice.title).query("priority", ntfy_priority).send(&notice.text)
+            post().query("title", &notification.title).query("priority", ntfy_priority).send(&notification.text)
         }
         NotificationChannel::Webhook => {
-            post().content_type("application/json").send(as_json(notice, gotify_priority).to_string())
+            post().content_type("application/json").send(as_json(notification, gotify_priority).to_string())
         }
-        _ if notice.is_good => address.authorize(client().get(&address.plain)).call(),
+        // The remaining channel is a ping: a GET of the URL reports success, and one of `URL/fail` reports failure.
+        _ if notification.is_good => address.authorize(client().get(&address.without_login)).call(),
         _ => {
-            let (path, query) = address.plain.split_at(address.plain.find('?').unwrap_or(address.plain.len()));
+            let (path, query) =
+                address.without_login.split_at(address.without_login.find('?').unwrap_or(address.without_login.len()));
             address.authorize(client().get(format!("{}/fail{query}", path.trim_end_matches('/')))).call()
         }
     };
@@ -102,9 +107,9 @@ pub(crate) fn send(
 /// Builds a webhook's payload: Potluck's own fields, then those of Gotify, Discord and Slack. Each service ignores the
 /// others' fields.
 fn as_json(Notification { cause, title, text, is_good }: &Notification, priority: u8) -> Value {
-    let whole = String::from_iter(format!("{title}\n{text}").chars().take(CHAT_LIMIT));
+    let chat_text = String::from_iter(format!("{title}\n{text}").chars().take(CHAT_LIMIT));
     let mut escaped = Vec::new();
-    for character in whole.chars() {
+    for character in chat_text.chars() {
         if "\\*_~`|[<#".contains(character) {
             escaped.push('\\');
         }
@@ -113,8 +118,8 @@ fn as_json(Notification { cause, title, text, is_good }: &Notification, priority
     json!({
         "cause": cause, "good": is_good, "title": title, "text": text,
         "message": text, "priority": priority,
-    "content": String::from_iter(escaped.into_iter().take(2000)), "allowed_mentions": { "parse": [] },
-        "blocks": [{ "type": "section", "text": { "type": "plain_text", "text": whole } }], "mrkdwn": false,
+        "content": String::from_iter(escaped.into_iter().take(DISCORD_LIMIT)), "allowed_mentions": { "parse": [] },
+        "blocks": [{ "type": "section", "text": { "type": "plain_text", "text": chat_text } }], "mrkdwn": false,
     })
 }
 

@@ -6,7 +6,8 @@ mod unix;
 mod windows;
 
 pub(crate) use self::system::{
-    Listener, caught, forward_ctrl_c, is_hung_up, raise, run_with_lasting_output, spawn_with_lasting_errors,
+    Listener, exit_by_signal, first_signal, forward_ctrl_c, is_hung_up, run_with_protected_output,
+    spawn_with_protected_stderr,
 };
 #[cfg(unix)]
 use self::unix as system;

@@ -47,7 +47,7 @@ pub fn is_closed_pipe(error: &io::Error) -> bool {
 /// # Errors
 /// Fails if the command cannot be started.
 pub fn run(command: Command) -> io::Result<ExitStatus> {
-    os::run_with_lasting_output(command)
+    os::run_with_protected_output(command)
 }
 
 /// Starts a user's command whose output this process reads. Its standard error is shared as in [`run`].
@@ -56,7 +56,7 @@ pub fn run(command: Command) -> io::Result<ExitStatus> {
 /// Fails if the command cannot be started.
 pub fn spawn_piped(mut command: Command) -> io::Result<Child> {
     command.stdout(Stdio::piped());
-    os::spawn_with_lasting_errors(command)
+    os::spawn_with_protected_stderr(command)
 }
 
 /// Replaces the standard macro, which panics if standard error is closed. Errors are ignored, since they cannot be

@@ -15,7 +15,7 @@ impl StopSignal {
     /// Returns the first signal that has arrived since the first [`StopSignals::catch`].
     #[must_use]
     pub fn caught() -> Option<Self> {
-        os::caught().map(Self)
+        os::first_signal().map(Self)
     }
 
     /// Whether it is Ctrl-C.
@@ -26,7 +26,7 @@ impl StopSignal {
 
     /// Ends the process as if the signal had not been caught. It runs no destructors.
     pub fn die(self) -> ! {
-        os::raise(self.0)
+        os::exit_by_signal(self.0)
     }
 }
 

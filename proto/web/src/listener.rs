@@ -1,8 +1,12 @@
 //! A TCP listener for axum and hyper that limits the number of connections and their duration, so that slow or idle
 //! clients cannot lock others out.
 //!
-//! A connection has a short deadline until its first request has arrived, including the TLS handshake, and a longer one
-//! afterwards.
+//! A connection starts with a short deadline, by which its first request must have arrived, including the TLS
+//! handshake. The listener does not parse HTTP. So it switches to the long deadline when the server first writes to the
+//! connection, or when a request's handler calls `extend_deadline`.
+//!
+//! At the limit on connections, a new one *evicts* an old one. A connection is *busy* while a handler holds the guard
+//! from `mark_busy`, and busy connections are evicted last.
 
 use std::collections::VecDeque;
 use std::io;
@@ -10,7 +14,7 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::extract::connect_info::Connected;
@@ -41,33 +45,48 @@ pub struct BoundedListener {
     tls: Option<TlsAcceptor>,
     limits: ListenerLimits,
     /// The connections, oldest first; some may have ended.
-    open: VecDeque<ConnectionHandle>,
+    handles: VecDeque<ConnectionHandle>,
 }
 
-/// The listener's handle on a connection. Dropping it closes the connection.
+/// The listener's handle on a connection. Dropping it evicts the connection.
 struct ConnectionHandle {
-    close_on_drop: oneshot::Sender<()>,
-    /// Has further references while a request is being served.
-    work: Arc<()>,
-    /// Whether a request has arrived, so that the longer deadline applies.
-    answered: Arc<AtomicBool>,
+    /// Nothing is ever sent. The `Connection` has the receiver, so each side notices when the other is dropped.
+    evict_on_drop: oneshot::Sender<()>,
+    /// Each busy guard is a further strong reference to this token.
+    busy_token: Arc<()>,
+    has_long_deadline: Arc<AtomicBool>,
+}
+
+impl ConnectionHandle {
+    fn has_ended(&self) -> bool {
+        self.evict_on_drop.is_closed()
+    }
+
+    fn awaits_first_request(&self) -> bool {
+        !self.has_long_deadline.load(Ordering::Relaxed)
+    }
+
+    fn is_idle(&self) -> bool {
+        Arc::strong_count(&self.busy_token) == 1
+    }
 }
 
 impl BoundedListener {
     /// Wraps a listener. With `tls`, the port serves both plain and encrypted clients.
     #[must_use]
     pub fn new(listener: TcpListener, tls: Option<TlsAcceptor>, limits: ListenerLimits) -> Self {
-        Self { listener, tls, limits, open: VecDeque::new() }
+        Self { listener, tls, limits, handles: VecDeque::new() }
     }
 
     /// At the limit, closes the oldest connection that has sent no request, else the oldest idle one, else the oldest.
     fn evict_if_full(&mut self) {
-        self.open.retain(|open| !open.close_on_drop.is_closed());
-        if self.open.len() >= self.limits.connections {
-            let without_request = self.open.iter().position(|open| !open.answered.load(Ordering::Relaxed));
-            let idle = || self.open.iter().position(|open| Arc::strong_count(&open.work) == 1);
-            self.open.remove(without_request.or_else(idle).unwrap_or(0));
+        self.handles.retain(|handle| !handle.has_ended());
+        if self.handles.len() < self.limits.connections {
+            return;
         }
+        let without_request = self.handles.iter().position(ConnectionHandle::awaits_first_request);
+        let victim = without_request.or_else(|| self.handles.iter().position(ConnectionHandle::is_idle));
+        self.handles.remove(victim.unwrap_or(0));
     }
 }
 
@@ -83,26 +102,21 @@ impl Listener for BoundedListener {
         let stream = MaybeTlsStream::new(stream, self.tls.clone());
         self.evict_if_full();
 
-        let (close_on_drop, evicted) = oneshot::channel();
-        let answered = Arc::new(AtomicBool::new(false));
-        let open = ConnectionHandle { close_on_drop, work: Arc::default(), answered: answered.clone() };
-        let work = Arc::downgrade(&open.work);
-        self.open.push_back(open);
+        let (evict_on_drop, eviction) = oneshot::channel();
+        let handle = ConnectionHandle { evict_on_drop, busy_token: Arc::default(), has_long_deadline: Arc::default() };
         let now = Instant::now();
-        let deadline = Box::pin(sleep_until(now + self.limits.request_timeout));
-        (
-            Connection {
-                stream,
-                deadline,
-                end: now + self.limits.connection_timeout,
-                write_timeout: None,
-                write_deadline: None,
-                work,
-                evicted,
-                answered,
-            },
-            address,
-        )
+        let connection = Connection {
+            stream,
+            timer: Box::pin(sleep_until(now + self.limits.request_timeout)),
+            long_deadline: now + self.limits.connection_timeout,
+            has_long_deadline: handle.has_long_deadline.clone(),
+            write_timeout: None,
+            write_timer: None,
+            busy_token: Arc::downgrade(&handle.busy_token),
+            eviction,
+        };
+        self.handles.push_back(handle);
+        (connection, address)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -110,19 +124,20 @@ impl Listener for BoundedListener {
     }
 }
 
-/// A connection whose reads and writes fail after its deadline, and once the listener has dropped its end.
+/// A connection whose reads and writes fail instead of waiting, once its deadline has passed or it has been evicted.
 pub struct Connection {
     stream: MaybeTlsStream,
-    /// The request's deadline at first, then the whole connection's.
-    deadline: Pin<Box<Sleep>>,
-    end: Instant,
-    work: Weak<()>,
+    /// Fires at the short deadline, until it is reset to `long_deadline`.
+    timer: Pin<Box<Sleep>>,
+    long_deadline: Instant,
+    has_long_deadline: Arc<AtomicBool>,
     /// How long a write may be blocked, if that is limited.
     write_timeout: Option<Duration>,
-    /// The deadline of the blocked write.
-    write_deadline: Option<Pin<Box<Sleep>>>,
-    evicted: oneshot::Receiver<()>,
-    answered: Arc<AtomicBool>,
+    /// Runs while a write is blocked.
+    write_timer: Option<Pin<Box<Sleep>>>,
+    busy_token: Weak<()>,
+    /// Completes when the listener drops its `ConnectionHandle`.
+    eviction: oneshot::Receiver<()>,
 }
 
 impl Connection {
@@ -131,9 +146,9 @@ impl Connection {
     pub fn info(&self, address: SocketAddr) -> ConnectionInfo {
         ConnectionInfo {
             address,
-            mark_busy: self.work.clone(),
+            busy_token: self.busy_token.clone(),
             encrypted: self.stream.encrypted.clone(),
-            answered: self.answered.clone(),
+            has_long_deadline: self.has_long_deadline.clone(),
         }
     }
 
@@ -143,46 +158,50 @@ impl Connection {
         Self { write_timeout: Some(write_timeout), ..self }
     }
 
-    /// Like `bounded`, but also applies the write timeout.
-    fn bounded_write<T>(&mut self, polled: Poll<io::Result<T>>, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
+    /// Like `fail_if_expired`, but also fails a write that has been blocked for the write timeout.
+    fn fail_if_write_expired<T>(&mut self, polled: Poll<io::Result<T>>, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
         if polled.is_ready() {
-            self.write_deadline = None;
+            self.write_timer = None;
+            return polled;
         }
-        if let (Poll::Pending, Some(write_timeout)) = (&polled, self.write_timeout)
-            && self.write_deadline.get_or_insert_with(|| Box::pin(sleep(write_timeout))).as_mut().poll(cx).is_ready()
-        {
-            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        if let Some(write_timeout) = self.write_timeout {
+            let write_timer = self.write_timer.get_or_insert_with(|| Box::pin(sleep(write_timeout)));
+            if write_timer.as_mut().poll(cx).is_ready() {
+                return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+            }
         }
-        self.bounded(polled, cx)
+        self.fail_if_expired(polled, cx)
     }
 
-    /// Turns a pending poll into an error once the connection has timed out or been evicted.
-    fn bounded<T>(&mut self, polled: Poll<io::Result<T>>, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
+    /// Turns a pending poll into an error once the connection has timed out or been evicted. Otherwise it arranges for
+    /// the task to be woken when either happens.
+    fn fail_if_expired<T>(&mut self, polled: Poll<io::Result<T>>, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
         if polled.is_ready() {
             return polled;
         }
-        if self.answered.load(Ordering::Relaxed) && self.deadline.deadline() != self.end {
-            self.deadline.as_mut().reset(self.end);
+        if self.has_long_deadline.load(Ordering::Relaxed) && self.timer.deadline() != self.long_deadline {
+            self.timer.as_mut().reset(self.long_deadline);
         }
-        if !self.evicted.is_terminated() && Pin::new(&mut self.evicted).poll(cx).is_pending() {
-            ready!(self.deadline.as_mut().poll(cx));
+        let is_evicted = self.eviction.is_terminated() || Pin::new(&mut self.eviction).poll(cx).is_ready();
+        if is_evicted || self.timer.as_mut().poll(cx).is_ready() {
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
-        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
+        Poll::Pending
     }
 }
 
 impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let polled = self.stream.poll(cx, |stream, cx| stream.poll_read(cx, buf));
-        self.bounded(polled, cx)
+        self.fail_if_expired(polled, cx)
     }
 }
 
 impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.answered.store(true, Ordering::Relaxed);
+        self.has_long_deadline.store(true, Ordering::Relaxed);
         let polled = self.stream.poll(cx, |stream, cx| stream.poll_write(cx, bytes));
-        self.bounded_write(polled, cx)
+        self.fail_if_write_expired(polled, cx)
     }
 
     fn poll_write_vectored(
@@ -190,9 +209,9 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.answered.store(true, Ordering::Relaxed);
+        self.has_long_deadline.store(true, Ordering::Relaxed);
         let polled = self.stream.poll(cx, |stream, cx| stream.poll_write_vectored(cx, slices));
-        self.bounded_write(polled, cx)
+        self.fail_if_write_expired(polled, cx)
     }
 
     /// Otherwise hyper copies each body into a buffer of its own.
@@ -202,12 +221,13 @@ impl AsyncWrite for Connection {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let polled = self.stream.poll(cx, |stream, cx| stream.poll_flush(cx));
-        if polled.is_ready() { polled } else { self.bounded_write(polled, cx) }
+        // A flush can succeed while a write is still blocked, so it must not reset the write timer.
+        if polled.is_ready() { polled } else { self.fail_if_write_expired(polled, cx) }
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let polled = self.stream.poll(cx, |stream, cx| stream.poll_shutdown(cx));
-        self.bounded_write(polled, cx)
+        self.fail_if_write_expired(polled, cx)
     }
 }
 
@@ -215,9 +235,9 @@ impl AsyncWrite for Connection {
 #[derive(Clone)]
 pub struct ConnectionInfo {
     address: SocketAddr,
-    mark_busy: Weak<()>,
+    busy_token: Weak<()>,
     encrypted: Arc<AtomicBool>,
-    answered: Arc<AtomicBool>,
+    has_long_deadline: Arc<AtomicBool>,
 }
 
 impl ConnectionInfo {
@@ -233,17 +253,17 @@ impl ConnectionInfo {
         self.address
     }
 
-    /// Marks the connection as busy for as long as the result lives. At the connection limit, idle connections are
-    /// closed first.
+    /// Marks the connection as busy for as long as the returned guard lives. At the connection limit, idle connections
+    /// are evicted first.
     #[must_use]
     pub fn mark_busy(&self) -> Option<Arc<()>> {
-        self.mark_busy.upgrade()
+        self.busy_token.upgrade()
     }
 
     /// Switches from the short request deadline to the connection's longer one. Call it before a response that takes a
     /// while.
     pub fn extend_deadline(&self) {
-        self.answered.store(true, Ordering::Relaxed);
+        self.has_long_deadline.store(true, Ordering::Relaxed);
     }
 }
 

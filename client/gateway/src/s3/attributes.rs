@@ -4,13 +4,13 @@
 use s3s::{S3ErrorCode, dto};
 
 use super::bucket::Object;
-use super::checksums::{CHECKSUM, FULL, TYPE};
-use super::listing::{self, PAGE};
-use super::object::{PARTS, part_count, part_range};
+use super::checksums::{CHECKSUM_PREFIX, CHECKSUM_TYPE_HEADER, FULL_OBJECT};
+use super::listing::{self, MAX_PAGE_LEN};
+use super::object::{PART_SIZES_NOTE, part_count, part_range};
 use crate::error::{GatewayError, GatewayResult};
 
 /// Returns the requested attributes. Parts are listed with their sizes, but without checksums.
-pub(super) fn of(
+pub(super) fn build_response(
     object: &Object,
     input: &dto::GetObjectAttributesInput,
 ) -> GatewayResult<dto::GetObjectAttributesOutput> {
@@ -23,8 +23,8 @@ pub(super) fn of(
             "Checksum" => output.checksum = checksum(object),
             "ObjectParts" => {
                 let after = input.part_number_marker.unwrap_or(0);
-                let most = listing::most(input.max_parts)?;
-                output.object_parts = parts(object, after.max(0), most.try_into().unwrap_or(PAGE));
+                let max_parts = listing::page_len(input.max_parts)?;
+                output.object_parts = parts(object, after.max(0), max_parts.try_into().unwrap_or(MAX_PAGE_LEN));
             }
             _ => return Err(GatewayError::s3(S3ErrorCode::InvalidArgument, "an object has no such attribute")),
         }
@@ -34,32 +34,32 @@ pub(super) fn of(
 
 fn checksum(object: &Object) -> Option<dto::Checksum> {
     // In this response, a composite checksum omits its `-N` suffix with the number of parts.
-    let sum = |name| Some(object.note(&format!("{CHECKSUM}{name}"))?.split('-').next()?.to_owned());
+    let stored_checksum = |name| Some(object.note(&format!("{CHECKSUM_PREFIX}{name}"))?.split('-').next()?.to_owned());
     let sums = dto::Checksum {
-        checksum_crc32: sum("crc32"),
-        checksum_crc32c: sum("crc32c"),
-        checksum_crc64nvme: sum("crc64nvme"),
-        checksum_sha1: sum("sha1"),
-        checksum_sha256: sum("sha256"),
+        checksum_crc32: stored_checksum("crc32"),
+        checksum_crc32c: stored_checksum("crc32c"),
+        checksum_crc64nvme: stored_checksum("crc64nvme"),
+        checksum_sha1: stored_checksum("sha1"),
+        checksum_sha256: stored_checksum("sha256"),
         checksum_type: None,
     };
-    let checksum_type = Some(object.note(TYPE).unwrap_or(FULL).to_owned().into());
+    let checksum_type = Some(object.note(CHECKSUM_TYPE_HEADER).unwrap_or(FULL_OBJECT).to_owned().into());
     (sums != dto::Checksum::default()).then_some(dto::Checksum { checksum_type, ..sums })
 }
 
-/// Lists at most `most` parts whose numbers are above `after`; `None` unless the object was a multipart upload.
-fn parts(object: &Object, after: i32, most: i32) -> Option<dto::GetObjectAttributesParts> {
-    let sizes = object.note(PARTS)?;
+/// Lists at most `max_parts` parts whose numbers are above `after`; `None` unless the object was a multipart upload.
+fn parts(object: &Object, after: i32, max_parts: i32) -> Option<dto::GetObjectAttributesParts> {
+    let sizes = object.note(PART_SIZES_NOTE)?;
     let count: i32 = part_count(object)?.parse().ok()?;
-    let last = count.min(after.saturating_add(most));
-    let part = |before: i32| {
-        let range = part_range(sizes, u64::try_from(before).ok()? + 1)?;
+    let last = count.min(after.saturating_add(max_parts));
+    let part = |index: i32| {
+        let range = part_range(sizes, u64::try_from(index).ok()? + 1)?;
         let size = (range.end - range.start).try_into().ok();
-        Some(dto::ObjectPart { part_number: Some(before + 1), size, ..Default::default() })
+        Some(dto::ObjectPart { part_number: Some(index + 1), size, ..Default::default() })
     };
     Some(dto::GetObjectAttributesParts {
         is_truncated: Some(last < count),
-        max_parts: Some(most),
+        max_parts: Some(max_parts),
         next_part_number_marker: Some(last),
         part_number_marker: Some(after),
         parts: Some((after..last).filter_map(part).collect()),

@@ -9,7 +9,7 @@ use axum::http::HeaderMap;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 
-use crate::body::{incomplete_body, text};
+use crate::body::{header_text, incomplete_body};
 use crate::error::{GatewayError, GatewayResult};
 
 /// Most bytes in a signed chunk, and in the line before a chunk.
@@ -44,33 +44,32 @@ impl Rechunker {
         let mut rest = &buffer[..];
         let mut output = Vec::new();
         while let Some(&byte) = rest.first() {
-            let mut taken = 1;
+            let mut consumed_len = 1;
             match &mut self.state {
                 ParserState::Line(line) if byte != b'\n' && line.len() < LINE_LIMIT => line.push(byte),
                 ParserState::Line(line) => {
-                    self.state = match length(line)
-                        .filter(|_| byte == b'\n')
-                        .ok_or_else(|| incomplete_body("a chunk has no length"))?
-                    {
-                        0 => {
-                            output.extend_from_slice(b"0\r\n");
-                            ParserState::Trailers
-                        }
-                        len if self.is_signed && len > SIGNED_LIMIT => {
-                            return Err(GatewayError::bad("a signed chunk is over 1 MiB"));
-                        }
-                        len => ParserState::Data(len),
+                    // A line that reaches the limit without a line break is refused.
+                    let len = if byte == b'\n' { parse_chunk_len(line) } else { None };
+                    let len = len.ok_or_else(|| incomplete_body("a chunk has no length"))?;
+                    if self.is_signed && len > SIGNED_LIMIT {
+                        return Err(GatewayError::bad_request("a signed chunk is over 1 MiB"));
+                    }
+                    if len == 0 {
+                        output.extend_from_slice(b"0\r\n");
+                        self.state = ParserState::Trailers;
+                    } else {
+                        self.state = ParserState::Data(len);
                     }
                 }
-                ParserState::Data(left) => {
-                    taken = (*left).min(rest.len() as u64) as usize;
+                ParserState::Data(remaining_len) => {
+                    consumed_len = (*remaining_len).min(rest.len() as u64) as usize;
                     if !self.is_signed {
-                        output.extend_from_slice(format!("{taken:x}\r\n").as_bytes());
-                        output.extend_from_slice(&rest[..taken]);
+                        output.extend_from_slice(format!("{consumed_len:x}\r\n").as_bytes());
+                        output.extend_from_slice(&rest[..consumed_len]);
                         output.extend_from_slice(b"\r\n");
                     }
-                    *left -= taken as u64;
-                    if *left == 0 {
+                    *remaining_len -= consumed_len as u64;
+                    if *remaining_len == 0 {
                         self.state = ParserState::Break(b"\r\n");
                     }
                 }
@@ -83,7 +82,7 @@ impl Rechunker {
                 }
                 ParserState::Trailers => output.push(byte),
             }
-            rest = &rest[taken..];
+            rest = &rest[consumed_len..];
         }
         Ok(if self.is_signed { buffer } else { output.into() })
     }
@@ -97,7 +96,7 @@ impl Rechunker {
 }
 
 /// Parses a chunk's length from its header line: hexadecimal digits, perhaps followed by `;` and a signature.
-fn length(line: &[u8]) -> Option<u64> {
+fn parse_chunk_len(line: &[u8]) -> Option<u64> {
     let mut parts = str::from_utf8(line).ok()?.strip_suffix('\r')?.split(';');
     let digits = parts.next().filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()))?;
     // s3s reads only eight digits of a signed chunk's length.
@@ -106,7 +105,8 @@ fn length(line: &[u8]) -> Option<u64> {
 
 /// Wraps an `aws-chunked` body so that its chunks are short. Other bodies are returned unchanged.
 pub(super) fn bounded(headers: &HeaderMap, body: Body) -> Body {
-    let Some(kind) = text(headers, "x-amz-content-sha256").and_then(|it| it.strip_prefix("STREAMING-")) else {
+    let Some(kind) = header_text(headers, "x-amz-content-sha256").and_then(|value| value.strip_prefix("STREAMING-"))
+    else {
         return body;
     };
     let mut rechunker = Rechunker::new(!kind.starts_with("UNSIGNED"));
@@ -139,7 +139,7 @@ mod tests {
             let output = Vec::from_iter(body.chunks(step).flat_map(|buffer| rechunker.feed(buffer.to_vec().into()).unwrap()));
             let (mut rest, mut data) = (&output[..], Vec::new());
             while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
-                let len = length(&rest[..end]).unwrap() as usize;
+                let len = parse_chunk_len(&rest[..end]).unwrap() as usize;
                 prop_assert!((1..=step).contains(&len));
                 data.extend_from_slice(&rest[end + 1..][..len]);
                 rest = &rest[end + len + 3..];

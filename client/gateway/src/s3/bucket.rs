@@ -16,7 +16,7 @@ use s3s::dto::{ETag, Timestamp};
 use super::names;
 use crate::caller::{Caller, modified};
 use crate::error::{GatewayError, GatewayResult};
-use crate::keys::{AccessRights, RESERVED};
+use crate::keys::{AccessRights, RESERVED_FOLDER};
 
 /// The name of the note with the ETag, which every object written through S3 has.
 pub(super) const ETAG: &str = "etag";
@@ -32,7 +32,7 @@ impl FileSource<'_> {
     pub(super) async fn get(self, key: &[u8]) -> GatewayResult<Option<Entry>> {
         Ok(match self {
             Self::Committed(view) => Box::pin(view.get(key)).await?,
-            Self::Pending(change) => change.get(key).await?,
+            Self::Pending(transaction) => transaction.get(key).await?,
         })
     }
 
@@ -42,7 +42,7 @@ impl FileSource<'_> {
         }
         Ok(match self {
             Self::Committed(view) => Box::pin(view.scan(key.clone()).next()).await?.is_some(),
-            Self::Pending(change) => !change.list(key, 1).await?.is_empty(),
+            Self::Pending(transaction) => !transaction.list(key, 1).await?.is_empty(),
         })
     }
 }
@@ -80,21 +80,21 @@ pub(super) struct Bucket {
 
 impl Bucket {
     pub(super) fn new(caller: Caller, name: &str) -> GatewayResult<Self> {
-        Ok(Self { folder: path::dir_of(&caller.file(name.as_bytes())?), caller })
+        Ok(Self { folder: path::dir_of(&caller.resolve_path(name.as_bytes())?), caller })
     }
 
     /// Returns the full path in the vault for a path within the bucket.
-    pub(super) fn at(&self, location: impl AsRef<[u8]>) -> Bytes {
+    pub(super) fn path_of(&self, location: impl AsRef<[u8]>) -> Bytes {
         [&self.folder, location.as_ref()].concat().into()
     }
 
     /// Returns the folder that holds the bucket's multipart uploads.
-    pub(super) fn uploads(&self) -> String {
-        format!("{RESERVED}/{}/", hex(&blake3::hash(&self.folder).as_bytes()[..16]))
+    pub(super) fn uploads_folder(&self) -> String {
+        format!("{RESERVED_FOLDER}/{}/", hex(&blake3::hash(&self.folder).as_bytes()[..16]))
     }
 
     /// Fails with `NoSuchBucket` unless the bucket exists.
-    pub(super) async fn exists(&self, files: FileSource<'_>) -> GatewayResult {
+    pub(super) async fn require_exists(&self, files: FileSource<'_>) -> GatewayResult {
         if files.has_folder(&self.folder).await? {
             Ok(())
         } else {
@@ -105,7 +105,7 @@ impl Bucket {
     /// Returns a view of the vault's latest files. Fails unless the bucket exists.
     pub(super) async fn view(&self) -> GatewayResult<Reader> {
         let view = self.caller.objects().view().await?;
-        self.exists(FileSource::Committed(&view)).await.map(|()| view)
+        self.require_exists(FileSource::Committed(&view)).await.map(|()| view)
     }
 
     /// Interprets an entry as an object; `None` for a folder that was not created through S3. A file that was not
@@ -121,81 +121,81 @@ impl Bucket {
 
     /// Returns the object with this S3 key, and its path in the vault. Fails if the bucket does not exist.
     pub(super) async fn find(&self, files: FileSource<'_>, key: &str) -> GatewayResult<Option<(Bytes, Object)>> {
-        let plain = names::is_path(key).then(|| self.at(key));
-        let escaped = self.at(names::escaped_path(key));
+        let plain = names::is_path(key).then(|| self.path_of(key));
+        let escaped = self.path_of(names::escaped_path(key));
         for location in plain.into_iter().chain([escaped]) {
             if let Some(object) = files.get(&location).await?.and_then(|entry| self.object(entry)) {
                 return Ok(Some((location, object)));
             }
         }
-        self.exists(files).await.map(|()| None)
+        self.require_exists(files).await.map(|()| None)
     }
 
     pub(super) async fn get(&self, files: FileSource<'_>, key: &str) -> GatewayResult<Object> {
-        Ok(self.find(files, key).await?.ok_or_else(GatewayError::missing)?.1)
+        Ok(self.find(files, key).await?.ok_or_else(GatewayError::not_found)?.1)
     }
 
     /// Writes an object. `precondition` is given the existing object, and checks the request's preconditions.
     pub(super) async fn put(
         &self,
-        change: &mut ObjectTransaction,
+        transaction: &mut ObjectTransaction,
         key: &str,
         Object { entry, notes }: Object,
         precondition: impl FnOnce(Option<&Object>) -> GatewayResult,
     ) -> GatewayResult<Object> {
-        let (old_location, old) = self.find(FileSource::Pending(change), key).await?.unzip();
+        let (old_location, old) = self.find(FileSource::Pending(transaction), key).await?.unzip();
         precondition(old.as_ref())?;
 
-        let plain_path = self.at(key);
+        let plain_path = self.path_of(key);
         let is_folder = key.ends_with('/');
         // A client with an append-only access key can neither move an object to its plain path nor add notes to an
         // existing folder. Its object goes to the escaped path in those cases.
         let must_escape = self.caller.require(AccessRights::ReadWrite).is_err()
             && old_location.as_ref() != Some(&plain_path)
-            && (old.is_some() || (is_folder && change.get(&plain_path).await?.is_some()));
+            && (old.is_some() || (is_folder && transaction.get(&plain_path).await?.is_some()));
         let uses_plain_path = names::is_path(key)
             && (names::fits_file_systems(key) || old_location.as_ref() == Some(&plain_path))
             && !(is_folder && entry.size > 0)
             && !must_escape
-            && change.can_put(&plain_path).await?;
-        let location = if uses_plain_path { plain_path } else { self.at(names::escaped_path(key)) };
+            && transaction.can_put(&plain_path).await?;
+        let location = if uses_plain_path { plain_path } else { self.path_of(names::escaped_path(key)) };
 
         if let Some(old_location) = old_location.filter(|old| *old != location) {
-            self.caller.remove(change, old_location)?;
+            self.caller.remove(transaction, old_location)?;
         }
         let entry = if uses_plain_path && is_folder { Entry::dir() } else { Entry { kind: EntryKind::File, ..entry } };
-        let entry = self.caller.objects().with_notes(self.caller.store.with_current_time(entry), &notes);
-        self.caller.put(change, location, entry.clone()).await.map(|()| Object { entry, notes })
+        let entry = self.caller.objects().with_notes(self.caller.store.with_fresh_metadata(entry), &notes);
+        self.caller.put(transaction, location, entry.clone()).await.map(|()| Object { entry, notes })
     }
 
     /// Removes an object if `precondition` accepts it. Both paths are cleared, because another front end may have
     /// created a file at the plain path of an escaped object.
     pub(super) async fn delete(
         &self,
-        change: &mut ObjectTransaction,
+        transaction: &mut ObjectTransaction,
         key: &str,
         precondition: impl FnOnce(&Object) -> GatewayResult,
     ) -> GatewayResult {
         let mut precondition = Some(precondition);
         self.caller.may_remove(key.as_bytes())?;
-        while let Some((location, object)) = self.find(FileSource::Pending(change), key).await? {
+        while let Some((location, object)) = self.find(FileSource::Pending(transaction), key).await? {
             if let Some(precondition) = precondition.take() {
                 precondition(&object)?;
             }
             // Give the bucket an entry of its own, so that it still exists without its last object.
-            self.caller.ensure_folder(change, &self.folder).await?;
-            self.caller.remove(change, location)?;
+            self.caller.ensure_folder(transaction, &self.folder).await?;
+            self.caller.remove(transaction, location)?;
         }
         Ok(())
     }
 
     /// Removes the bucket with its empty folders and its unfinished uploads.
-    pub(super) async fn remove(&self, change: &mut ObjectTransaction) -> GatewayResult {
+    pub(super) async fn remove(&self, transaction: &mut ObjectTransaction) -> GatewayResult {
         self.caller.require(AccessRights::ReadWrite)?;
-        self.exists(FileSource::Pending(change)).await?;
-        for folder in [self.folder.clone(), self.uploads().into()] {
+        self.require_exists(FileSource::Pending(transaction)).await?;
+        for folder in [self.folder.clone(), self.uploads_folder().into()] {
             loop {
-                let batch = change.list(&folder, 1000).await?;
+                let batch = transaction.list(&folder, 1000).await?;
                 if batch.is_empty() {
                     break;
                 }
@@ -206,7 +206,7 @@ impl Bucket {
                             "the bucket's folder still has files",
                         ));
                     }
-                    self.caller.remove(change, key)?;
+                    self.caller.remove(transaction, key)?;
                 }
             }
         }

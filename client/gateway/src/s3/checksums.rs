@@ -22,34 +22,62 @@ use s3s::{S3ErrorCode, TrailingHeaders};
 
 use super::bucket::{ETAG, Object};
 use super::names::unhex;
-use crate::body::{incomplete_body, text};
+use crate::body::{header_text, incomplete_body};
 use crate::caller::Caller;
 use crate::error::{GatewayError, GatewayResult};
 
 /// The prefix of the headers and notes that hold checksums.
-pub(super) const CHECKSUM: &str = "x-amz-checksum-";
-/// The header that says whether a multipart checksum covers all bytes (`FULL`), or the parts' checksums.
-pub(super) const TYPE: &str = "x-amz-checksum-type";
-pub(super) const FULL: &str = "FULL_OBJECT";
+pub(super) const CHECKSUM_PREFIX: &str = "x-amz-checksum-";
+/// The header with a multipart upload's `ChecksumType`.
+pub(super) const CHECKSUM_TYPE_HEADER: &str = "x-amz-checksum-type";
+pub(super) const FULL_OBJECT: &str = "FULL_OBJECT";
 
 /// The header with the signed SHA-256 of the body, or with a word such as `STREAMING-…` instead.
-const PAYLOAD: &str = "x-amz-content-sha256";
+const CONTENT_SHA256_HEADER: &str = "x-amz-content-sha256";
 
 /// Most bytes in one request, as in S3.
 const SIZE_LIMIT: u64 = 5 << 30;
 
+const MD5_LEN: usize = 16;
+
+/// How the checksum of a multipart object is derived from its parts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ChecksumType {
+    /// The checksum of all the object's bytes. Only a CRC can be computed from those of the parts.
+    FullObject,
+    /// The checksum of the parts' checksums, followed by `-` and the number of parts.
+    Composite,
+}
+
+impl ChecksumType {
+    pub(super) fn from_header(value: &str) -> Self {
+        if value == FULL_OBJECT { Self::FullObject } else { Self::Composite }
+    }
+
+    pub(super) fn header_value(self) -> &'static str {
+        match self {
+            Self::FullObject => FULL_OBJECT,
+            Self::Composite => "COMPOSITE",
+        }
+    }
+}
 /// A running checksum of one algorithm.
 enum Checksum {
-    /// A CRC, with the length of its result in bytes.
-    Crc(CrcAlgorithm, usize, Box<crc_fast::Digest>),
+    /// A CRC, whose result has `byte_len` bytes.
+    Crc {
+        algorithm: CrcAlgorithm,
+        byte_len: usize,
+        digest: Box<crc_fast::Digest>,
+    },
     Sha(Context),
 }
 
 impl Checksum {
     /// Starts the checksum that belongs to the header `name`.
     fn new(name: &str) -> GatewayResult<Self> {
-        let crc = |kind, len| Self::Crc(kind, len, Box::new(crc_fast::Digest::new(kind)));
-        Ok(match name.strip_prefix(CHECKSUM).unwrap_or_default() {
+        let crc =
+            |algorithm, byte_len| Self::Crc { algorithm, byte_len, digest: Box::new(crc_fast::Digest::new(algorithm)) };
+        Ok(match name.strip_prefix(CHECKSUM_PREFIX).unwrap_or_default() {
             "crc32" => crc(CrcAlgorithm::Crc32IsoHdlc, 4),
             "crc32c" => crc(CrcAlgorithm::Crc32Iscsi, 4),
             "crc64nvme" => crc(CrcAlgorithm::Crc64Nvme, 8),
@@ -61,34 +89,42 @@ impl Checksum {
 
     fn update(&mut self, bytes: &[u8]) {
         match self {
-            Self::Crc(_, _, crc) => crc_fast::Digest::update(crc, bytes),
+            Self::Crc { digest, .. } => crc_fast::Digest::update(digest, bytes),
             Self::Sha(hash) => hash.update(bytes),
         }
     }
 
+    /// Returns the checksum in Base64, as it appears in a header.
     fn finish(self) -> String {
         match self {
-            Self::Crc(_, len, crc) => {
-                BASE64.encode_to_string(&crc_fast::Digest::finalize(&crc).to_be_bytes()[8 - len..])
-            }
+            Self::Crc { byte_len, digest, .. } => encode_crc(crc_fast::Digest::finalize(&digest), byte_len),
             Self::Sha(hash) => BASE64.encode_to_string(hash.finish()),
         }
     }
 }
 
+/// Encodes the low `byte_len` bytes of a CRC in Base64.
+fn encode_crc(crc: u64, byte_len: usize) -> String {
+    BASE64.encode_to_string(&crc.to_be_bytes()[8 - byte_len..])
+}
 /// Returns the header name for a checksum algorithm. Fails if the algorithm is unsupported.
 pub(super) fn header_for_algorithm(algorithm: &str) -> GatewayResult<String> {
-    let name = format!("{CHECKSUM}{}", algorithm.to_lowercase());
+    let name = format!("{CHECKSUM_PREFIX}{}", algorithm.to_lowercase());
     Checksum::new(&name).map(|_| name)
 }
 
 /// Returns the header names of the checksums that a request supplies, as headers or trailers.
-pub(super) fn named(headers: &HeaderMap) -> Vec<String> {
-    let trailers = text(headers, "x-amz-trailer").into_iter().flat_map(|list| list.split(',')).map(str::trim);
-    let names = headers.keys().map(|name| name.as_str()).chain(trailers).map(str::to_lowercase);
-    names.filter(|name| !matches!(name.strip_prefix(CHECKSUM), None | Some("algorithm" | "type" | "mode"))).collect()
+pub(super) fn supplied_names(headers: &HeaderMap) -> Vec<String> {
+    let trailer_names =
+        header_text(headers, "x-amz-trailer").into_iter().flat_map(|list| list.split(',')).map(str::trim);
+    let names = headers.keys().map(|name| name.as_str()).chain(trailer_names).map(str::to_lowercase);
+    // Three headers have the prefix, but are options and not checksums.
+    names
+        .filter(|name| !matches!(name.strip_prefix(CHECKSUM_PREFIX), None | Some("algorithm" | "type" | "mode")))
+        .collect()
 }
 
+/// Returns the error for a body that does not have the checksum `name` that the client has sent.
 pub(super) fn mismatch(name: &str) -> GatewayError {
     GatewayError::s3(S3ErrorCode::BadDigest, format!("the bytes do not have this {name}. Nothing was stored"))
 }
@@ -96,41 +132,50 @@ pub(super) fn mismatch(name: &str) -> GatewayError {
 /// The running MD5 and other checksums of one body.
 pub(super) struct BodyChecksums {
     md5: Md5,
-    others: std::collections::BTreeMap<String, Checksum>,
+    by_header: std::collections::BTreeMap<String, Checksum>,
 }
 
 impl BodyChecksums {
     pub(super) fn new(names: impl IntoIterator<Item = String>) -> GatewayResult<Self> {
-        let others =
-            names.into_iter().map(|name| Checksum::new(&name).map(|sum| (name, sum))).collect::<GatewayResult<_>>()?;
-        Ok(Self { md5: Md5::new(), others })
+        let by_header = names
+            .into_iter()
+            .map(|name| Checksum::new(&name).map(|checksum| (name, checksum)))
+            .collect::<GatewayResult<_>>()?;
+        Ok(Self { md5: Md5::new(), by_header })
     }
 
     pub(super) fn update(&mut self, bytes: &[u8]) {
         self.md5.update(bytes);
-        for sum in self.others.values_mut() {
-            sum.update(bytes);
+        for checksum in self.by_header.values_mut() {
+            checksum.update(bytes);
         }
     }
 
+    /// Returns the checksums as notes. The MD5 becomes the ETag.
     pub(super) fn finish(self) -> ObjectNotes {
-        let others = self.others.into_iter().map(|(name, sum)| (name, sum.finish()));
-        others.chain([(ETAG.into(), hex(&self.md5.finalize()))]).collect()
+        let by_header = self.by_header.into_iter().map(|(name, checksum)| (name, checksum.finish()));
+        by_header.chain([(ETAG.into(), hex(&self.md5.finalize()))]).collect()
     }
 }
 
-/// The body of an upload without a length. The S3 library `s3s` would refuse it, so it is passed around that library in
-/// a request extension.
+/// The body of an upload without a length. The S3 library `s3s` would refuse such a body, so the body bypasses that
+/// library in a request extension.
 #[derive(Clone)]
 pub(super) struct UnsizedBody(Arc<Mutex<Body>>);
 
 impl UnsizedBody {
-    /// Whether a PUT has such a body. That excludes `aws-chunked` bodies and XML, which `s3s` must parse itself.
-    pub(super) fn fits(Parts { headers, uri, .. }: &Parts) -> bool {
-        let is_xml = |pair: &str| matches!(pair.split('=').next(), Some("acl" | "tagging"));
-        headers.contains_key("transfer-encoding")
-            && !text(headers, PAYLOAD).is_some_and(|kind| kind.starts_with("STREAMING-"))
-            && !uri.query().unwrap_or_default().split('&').any(is_xml)
+    /// Returns whether a PUT has such a body. That excludes `aws-chunked` bodies and XML, which `s3s` must parse
+    /// itself.
+    pub(super) fn is_needed_for(Parts { headers, uri, .. }: &Parts) -> bool {
+        let is_aws_chunked =
+            header_text(headers, CONTENT_SHA256_HEADER).is_some_and(|value| value.starts_with("STREAMING-"));
+        let mut parameters = uri.query().unwrap_or_default().split('&');
+        let is_xml = parameters.any(|parameter| matches!(parameter.split('=').next(), Some("acl" | "tagging")));
+        headers.contains_key("transfer-encoding") && !is_aws_chunked && !is_xml
+    }
+
+    fn take_stream(&self) -> StreamingBlob {
+        s3s::Body::http_body_unsync(std::mem::take(&mut *self.0.lock())).into()
     }
 
     pub(super) fn new(body: Body) -> Self {
@@ -144,94 +189,159 @@ pub(super) struct UploadBody<'a> {
     pub(super) headers: &'a HeaderMap,
     pub(super) trailers: Option<TrailingHeaders>,
     /// Replaces `stream` if the request has no length.
-    pub(super) bypassed: Option<&'a UnsizedBody>,
+    pub(super) unsized_body: Option<&'a UnsizedBody>,
 }
 
-/// Uploads a body and verifies it. Returns the file, and its ETag and checksums as notes. The checksum `wanted` is
-/// computed even if the request does not supply it.
+/// Uploads a body and verifies it. Returns the file, and its ETag and checksums as notes. `extra_checksum` names a
+/// checksum that is computed even if the request does not supply it.
 pub(super) async fn receive(
     caller: &Caller,
     key: &str,
     upload: UploadBody<'_>,
-    wanted: Option<String>,
+    extra_checksum: Option<String>,
 ) -> GatewayResult<(UploadedObject, ObjectNotes)> {
-    let UploadBody { stream: body, headers, trailers, bypassed } = upload;
-    let length = text(headers, "x-amz-decoded-content-length").or(text(headers, "content-length"));
-    let too_large = || GatewayError::s3(S3ErrorCode::EntityTooLarge, "send more than 5 GiB in parts");
-    let (length, mut left) = match length.map(|length| length.parse::<u64>()) {
-        // HTTP's chunked encoding still distinguishes a complete body from a truncated one.
-        None if bypassed.is_some() => (None, SIZE_LIMIT),
-        None | Some(Err(_)) => {
-            return Err(GatewayError::s3(S3ErrorCode::MissingContentLength, "say how long the body is"));
-        }
-        Some(Ok(length @ ..=SIZE_LIMIT)) => (Some(length), length),
-        Some(Ok(_)) => return Err(too_large()),
-    };
-    let md5 = headers.get("content-md5").map(|it| BASE64.decode_to_vec(it).ok().filter(|sum| sum.len() == 16));
-    let md5 =
-        md5.map(|sum| sum.ok_or_else(|| GatewayError::s3(S3ErrorCode::InvalidDigest, "that is no MD5"))).transpose()?;
+    let UploadBody { stream: sized_stream, headers, trailers, unsized_body } = upload;
+    let mut length_check = LengthCheck::new(headers, unsized_body)?;
+    let declared_md5 = declared_md5(headers)?;
+    let mut file = caller.begin_upload(key.as_bytes(), length_check.declared_len).await?;
+    let mut checksums = BodyChecksums::new(supplied_names(headers).into_iter().chain(extra_checksum))?;
+    // `s3s` verifies the signed hash of every body but an unsized one, which it never sees.
+    let mut signed_hash_check = if unsized_body.is_some() { SignedHashCheck::new(headers) } else { None };
 
-    let mut file = caller.upload(key.as_bytes(), length).await?;
-    let mut sums = BodyChecksums::new(named(headers).into_iter().chain(wanted))?;
-    let bypassed = bypassed.map(|it| s3s::Body::http_body_unsync(std::mem::take(&mut *it.0.lock())).into());
-    // s3s has not seen these bytes, so their signed hash is checked here.
-    let signed = text(headers, PAYLOAD).filter(|_| bypassed.is_some()).and_then(unhex);
-    let mut hash = signed.as_ref().map(|_| Context::new(&SHA256));
-    let mut buffers = futures_util::StreamExt::flatten(stream::iter(bypassed.or(body)));
+    let body = unsized_body.map(UnsizedBody::take_stream).or(sized_stream);
+    let mut buffers = futures_util::StreamExt::flatten(stream::iter(body));
     while let Some(buffer) = buffers.try_next().await.map_err(incomplete_body)? {
-        left = left
-            .checked_sub(buffer.len() as u64)
-            .ok_or_else(|| length.map_or_else(too_large, |_| incomplete_body("it is too long")))?;
-        sums.update(&buffer);
-        if let Some(hash) = &mut hash {
-            hash.update(&buffer);
+        length_check.update(&buffer)?;
+        checksums.update(&buffer);
+        if let Some(check) = &mut signed_hash_check {
+            check.hash.update(&buffer);
         }
         file.write(&buffer).await?;
     }
 
-    let sums = sums.finish();
-    let trailers = trailers.and_then(|it| it.take()).unwrap_or_default();
-    let is_wrong = |name: &String| text(headers, name).or(text(&trailers, name)) != sums.get(name).map(String::as_str);
-    if length.is_some() && left > 0 {
-        return Err(incomplete_body("it is too short"));
+    let notes = checksums.finish();
+    let trailers = trailers.and_then(|trailers| trailers.take()).unwrap_or_default();
+    length_check.finish()?;
+    if let Some(check) = signed_hash_check {
+        check.finish()?;
     }
-    if hash.map(|hash| hash.finish().as_ref().to_vec()) != signed {
-        return Err(mismatch(PAYLOAD));
-    }
-    if md5.is_some_and(|md5| sums.get(ETAG) != Some(&hex(&md5))) {
+    if declared_md5.is_some_and(|md5| notes.get(ETAG) != Some(&hex(&md5))) {
         return Err(mismatch("MD5"));
     }
-    if let Some(name) = named(headers).into_iter().find(is_wrong) {
-        return Err(mismatch(&name));
-    }
-    Ok((file.finish().await?, sums))
+    verify_supplied_checksums(&notes, headers, &trailers)?;
+    Ok((file.finish().await?, notes))
 }
 
-/// Returns the ETag of an object that is made of these parts.
+/// Checks that a body has the length that the request declares, and is within `SIZE_LIMIT`.
+struct LengthCheck {
+    /// `None` for an unsized body. HTTP's chunked encoding still detects if that is truncated.
+    declared_len: Option<u64>,
+    received_len: u64,
+}
+
+impl LengthCheck {
+    fn new(headers: &HeaderMap, unsized_body: Option<&UnsizedBody>) -> GatewayResult<Self> {
+        let header = header_text(headers, "x-amz-decoded-content-length").or(header_text(headers, "content-length"));
+        let declared_len = match header.map(str::parse::<u64>) {
+            Some(Ok(len)) if len <= SIZE_LIMIT => Some(len),
+            Some(Ok(_)) => return Err(too_large()),
+            None if unsized_body.is_some() => None,
+            None | Some(Err(_)) => {
+                return Err(GatewayError::s3(S3ErrorCode::MissingContentLength, "say how long the body is"));
+            }
+        };
+        Ok(Self { declared_len, received_len: 0 })
+    }
+
+    fn update(&mut self, bytes: &[u8]) -> GatewayResult {
+        self.received_len += bytes.len() as u64;
+        match self.declared_len {
+            Some(declared_len) if self.received_len > declared_len => Err(incomplete_body("it is too long")),
+            None if self.received_len > SIZE_LIMIT => Err(too_large()),
+            _ => Ok(()),
+        }
+    }
+
+    fn finish(self) -> GatewayResult {
+        if self.declared_len.is_some_and(|declared_len| self.received_len < declared_len) {
+            return Err(incomplete_body("it is too short"));
+        }
+        Ok(())
+    }
+}
+
+fn too_large() -> GatewayError {
+    GatewayError::s3(S3ErrorCode::EntityTooLarge, "send more than 5 GiB in parts")
+}
+
+/// Checks that a body has the SHA-256 that the client has signed.
+struct SignedHashCheck {
+    expected: Vec<u8>,
+    hash: Context,
+}
+
+impl SignedHashCheck {
+    /// Returns `None` if the client has signed no hash.
+    fn new(headers: &HeaderMap) -> Option<Self> {
+        let expected = unhex(header_text(headers, CONTENT_SHA256_HEADER)?)?;
+        Some(Self { expected, hash: Context::new(&SHA256) })
+    }
+
+    fn finish(self) -> GatewayResult {
+        if self.hash.finish().as_ref() == self.expected { Ok(()) } else { Err(mismatch(CONTENT_SHA256_HEADER)) }
+    }
+}
+
+/// Decodes the header `Content-MD5`, if the request has it.
+fn declared_md5(headers: &HeaderMap) -> GatewayResult<Option<Vec<u8>>> {
+    let Some(value) = headers.get("content-md5") else { return Ok(None) };
+    match BASE64.decode_to_vec(value) {
+        Ok(md5) if md5.len() == MD5_LEN => Ok(Some(md5)),
+        _ => Err(GatewayError::s3(S3ErrorCode::InvalidDigest, "that is no MD5")),
+    }
+}
+
+/// Fails if a checksum in the request's headers or trailers differs from the `computed` one.
+fn verify_supplied_checksums(computed: &ObjectNotes, headers: &HeaderMap, trailers: &HeaderMap) -> GatewayResult {
+    for name in supplied_names(headers) {
+        let supplied = header_text(headers, &name).or(header_text(trailers, &name));
+        if supplied != computed.get(&name).map(String::as_str) {
+            return Err(mismatch(&name));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the ETag of an object that is made of these parts: the MD5 of their MD5s, and the number of parts.
 pub(super) fn multipart_etag(parts: &[Object]) -> String {
-    let tags = Vec::from_iter(parts.iter().filter_map(|part| unhex(part.note(ETAG)?)).flatten());
-    format!("{}-{}", hex(&Md5::digest(tags)), parts.len())
+    let part_md5s = Vec::from_iter(parts.iter().filter_map(|part| unhex(part.note(ETAG)?)).flatten());
+    format!("{}-{}", hex(&Md5::digest(part_md5s)), parts.len())
 }
 
-/// Returns the checksum `name` of an object that is made of these parts: over all its bytes if `is_full`, otherwise
-/// over the parts' checksums.
-pub(super) fn joined(parts: &[Object], name: &str, is_full: bool) -> GatewayResult<String> {
-    let sums: Option<Vec<_>> = parts.iter().map(|part| BASE64.decode_to_vec(part.note(name)?).ok()).collect();
-    let sums = sums.ok_or_else(|| GatewayError::bad(format!("a part has no {name}")))?;
-    match Checksum::new(name)? {
-        Checksum::Crc(kind, len, _) if is_full => {
-            let numbers = sums.iter().map(|sum| sum.iter().fold(0u64, |number, byte| number << 8 | u64::from(*byte)));
-            let all = numbers
-                .zip(parts)
-                .fold(0, |all, (sum, part)| crc_fast::checksum_combine(kind, all, sum, part.entry.size));
-            Ok(BASE64.encode_to_string(&all.to_be_bytes()[8 - len..]))
-        }
-        _ if is_full => Err(GatewayError::bad("only a CRC can cover a whole object of several parts")),
-        mut sum => {
-            sum.update(&sums.concat());
-            Ok(format!("{}-{}", sum.finish(), parts.len()))
-        }
+/// Fails if the checksum `name` cannot have this type.
+pub(super) fn check_type_is_supported(name: &str, checksum_type: ChecksumType) -> GatewayResult {
+    multipart_checksum(&[], name, checksum_type).map(drop)
+}
+
+/// Returns the checksum `name` of an object that is made of these parts.
+pub(super) fn multipart_checksum(parts: &[Object], name: &str, checksum_type: ChecksumType) -> GatewayResult<String> {
+    let part_checksums: Option<Vec<_>> = parts.iter().map(|part| BASE64.decode_to_vec(part.note(name)?).ok()).collect();
+    let part_checksums = part_checksums.ok_or_else(|| GatewayError::bad_request(format!("a part has no {name}")))?;
+    let mut checksum = Checksum::new(name)?;
+    if checksum_type == ChecksumType::Composite {
+        checksum.update(&part_checksums.concat());
+        return Ok(format!("{}-{}", checksum.finish(), parts.len()));
     }
+
+    let Checksum::Crc { algorithm, byte_len, .. } = checksum else {
+        return Err(GatewayError::bad_request("only a CRC can cover a whole object of several parts"));
+    };
+    let mut object_crc = 0;
+    for (part, big_endian_crc) in parts.iter().zip(&part_checksums) {
+        let part_crc = big_endian_crc.iter().fold(0u64, |number, byte| number << 8 | u64::from(*byte));
+        object_crc = crc_fast::checksum_combine(algorithm, object_crc, part_crc, part.entry.size);
+    }
+    Ok(encode_crc(object_crc, byte_len))
 }
 
 #[cfg(test)]
@@ -249,7 +359,8 @@ mod tests {
                 sums.update(bytes.as_bytes());
                 Object { entry: Entry::inline(EntryKind::File, bytes), notes: sums.finish() }
             });
-            assert_eq!(hex(&BASE64.decode_to_vec(joined(&parts, &name, true).unwrap()).unwrap()), check);
+            let crc = multipart_checksum(&parts, &name, ChecksumType::FullObject).unwrap();
+            assert_eq!(hex(&BASE64.decode_to_vec(crc).unwrap()), check);
         }
     }
 }

@@ -15,15 +15,15 @@ use super::names;
 use crate::error::{GatewayError, GatewayResult};
 
 /// Most items on a page.
-pub(super) const PAGE: i32 = 1000;
+pub(super) const MAX_PAGE_LEN: i32 = 1000;
 
 const URL_ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~').remove(b'/');
 
-/// Returns the page size for a request: what it asks for, up to `PAGE`.
-pub(super) fn most(asked: Option<i32>) -> GatewayResult<usize> {
-    asked
-        .unwrap_or(PAGE)
-        .min(PAGE)
+/// Returns the page size for a request: what it asks for, up to `MAX_PAGE_LEN`.
+pub(super) fn page_len(requested_len: Option<i32>) -> GatewayResult<usize> {
+    requested_len
+        .unwrap_or(MAX_PAGE_LEN)
+        .min(MAX_PAGE_LEN)
         .try_into()
         .map_err(|_| GatewayError::s3(S3ErrorCode::InvalidArgument, "a count is negative"))
 }
@@ -32,7 +32,7 @@ pub(super) fn most(asked: Option<i32>) -> GatewayResult<usize> {
 pub(super) struct ListQuery {
     pub(super) prefix: String,
     delimiter: Option<String>,
-    pub(super) most: usize,
+    pub(super) page_len: usize,
     is_encoded: bool,
 }
 
@@ -54,29 +54,30 @@ impl ListQuery {
         encoding: Option<&EncodingType>,
     ) -> GatewayResult<Self> {
         let prefix = prefix.unwrap_or_default();
-        let delimiter = delimiter.filter(|it| !it.is_empty());
-        Ok(Self { prefix, delimiter, most: most(count)?, is_encoded: encoding.is_some() })
+        let delimiter = delimiter.filter(|delimiter| !delimiter.is_empty());
+        Ok(Self { prefix, delimiter, page_len: page_len(count)?, is_encoded: encoding.is_some() })
     }
 
     /// Encodes a key for the response, as the request's `encoding-type` demands.
-    pub(super) fn shown(&self, key: &str) -> Option<String> {
+    pub(super) fn encode_key(&self, key: &str) -> Option<String> {
         Some(if self.is_encoded { utf8_percent_encode(key, URL_ENCODED).to_string() } else { key.into() })
     }
 
     pub(super) fn delimiter(&self) -> Option<String> {
-        self.shown(self.delimiter.as_ref()?)
+        self.encode_key(self.delimiter.as_ref()?)
     }
 
     /// Returns the common prefix into which a key is rolled up, if the delimiter occurs after the query's prefix.
-    pub(super) fn group<'a>(&self, key: &'a str) -> Option<&'a str> {
+    pub(super) fn common_prefix<'a>(&self, key: &'a str) -> Option<&'a str> {
         let delimiter = self.delimiter.as_ref()?;
         Some(&key[..self.prefix.len() + key.strip_prefix(&self.prefix)?.find(delimiter)? + delimiter.len()])
     }
 
     /// Returns the lowest key that may follow this key or common prefix.
-    fn after(&self, last: &str) -> Vec<u8> {
-        let after_group = self.group(last).and_then(|group| after_prefix(group.as_bytes()));
-        after_group.map_or_else(|| [last.as_bytes(), &[0]].concat(), Vec::from)
+    fn successor(&self, last: &str) -> Vec<u8> {
+        let after_common_prefix =
+            self.common_prefix(last).and_then(|common_prefix| after_prefix(common_prefix.as_bytes()));
+        after_common_prefix.map_or_else(|| [last.as_bytes(), &[0]].concat(), Vec::from)
     }
 
     /// Returns the page that starts after `marker`.
@@ -89,25 +90,27 @@ impl ListQuery {
             is_exhausted: false,
         });
         let mut page = ListPage::default();
-        let mut last = marker.filter(|it| !it.is_empty()).map(String::from);
-        if self.most == 0 {
+        let mut last = marker.filter(|marker| !marker.is_empty()).map(String::from);
+        if self.page_len == 0 {
             return Ok(page);
         }
         // One item more than the page holds is fetched, to learn whether the listing is truncated.
-        for count in 0..=self.most {
-            let from = last.as_ref().map(|last| self.after(last)).unwrap_or_default();
+        for count in 0..=self.page_len {
+            let from = last.as_ref().map(|last| self.successor(last)).unwrap_or_default();
             for cursor in &mut cursors {
                 cursor.advance(bucket, &from).await?;
             }
-            let firsts = cursors.iter_mut().map(|cursor| &mut cursor.first).filter(|first| first.is_some());
-            let lowest = firsts.min_by(|one, other| one.as_ref().map(|it| &it.0).cmp(&other.as_ref().map(|it| &it.0)));
-            let Some((key, object)) = lowest.and_then(Option::take) else { break };
-            match self.group(&key) {
-                _ if count == self.most => page.next = last,
-                Some(group) => page.prefixes.push(CommonPrefix { prefix: self.shown(group) }),
-                None => page.objects.push((self.shown(&key), object)),
+            let lowest_cursor = cursors
+                .iter_mut()
+                .filter(|cursor| cursor.first.is_some())
+                .min_by(|a, b| a.first_key().cmp(&b.first_key()));
+            let Some((key, object)) = lowest_cursor.and_then(|cursor| cursor.first.take()) else { break };
+            match self.common_prefix(&key) {
+                _ if count == self.page_len => page.next = last,
+                Some(common_prefix) => page.prefixes.push(CommonPrefix { prefix: self.encode_key(common_prefix) }),
+                None => page.objects.push((self.encode_key(&key), object)),
             }
-            last = Some(self.group(&key).unwrap_or(&key).into());
+            last = Some(self.common_prefix(&key).unwrap_or(&key).into());
         }
         Ok(page)
     }
@@ -125,9 +128,12 @@ struct ObjectCursor<'a> {
 impl ObjectCursor<'_> {
     /// Returns the path in the vault at which the plain or the escaped keys that begin with `start` lie.
     fn location(bucket: &Bucket, is_escaped: bool, start: &[u8]) -> bytes::Bytes {
-        if is_escaped { bucket.at(names::escaped_prefix(start)) } else { bucket.at(start) }
+        if is_escaped { bucket.path_of(names::escaped_prefix(start)) } else { bucket.path_of(start) }
     }
 
+    fn first_key(&self) -> Option<&str> {
+        self.first.as_ref().map(|(key, _)| key.as_str())
+    }
     /// Finds the first object whose key is at least `from`.
     async fn advance(&mut self, bucket: &Bucket, from: &[u8]) -> GatewayResult {
         self.first.take_if(|(key, _)| key.as_bytes() < from);

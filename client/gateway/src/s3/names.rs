@@ -6,7 +6,7 @@
 
 use potluck_engine::human::hex;
 
-use crate::keys::RESERVED;
+use crate::keys::RESERVED_FOLDER;
 
 /// Bytes of a key per component of an escaped path. In hexadecimal they stay below the limit of 255 bytes for a name.
 const BYTES_PER_COMPONENT: usize = 120;
@@ -17,7 +17,7 @@ const END: char = '-';
 /// Whether a key can be a file's path or, with its last slash, a folder's.
 pub(super) fn is_path(key: &str) -> bool {
     let is_name = |name: &str| !matches!(name, "" | "." | "..") && !name.contains('\0');
-    key.strip_suffix('/').unwrap_or(key).split('/').all(is_name) && key.split('/').next() != Some(RESERVED)
+    key.strip_suffix('/').unwrap_or(key).split('/').all(is_name) && key.split('/').next() != Some(RESERVED_FOLDER)
 }
 
 /// Returns whether all of a key's components are short enough for a restore or a mount.
@@ -27,7 +27,7 @@ pub(super) fn fits_file_systems(key: &str) -> bool {
 
 /// Returns the common prefix of the escaped paths of all keys that begin with `start`.
 pub(super) fn escaped_prefix(start: &[u8]) -> String {
-    format!("{RESERVED}/{}", Vec::from_iter(start.chunks(BYTES_PER_COMPONENT).map(hex)).join("/"))
+    format!("{RESERVED_FOLDER}/{}", Vec::from_iter(start.chunks(BYTES_PER_COMPONENT).map(hex)).join("/"))
 }
 
 pub(super) fn escaped_path(key: &str) -> String {
@@ -36,7 +36,7 @@ pub(super) fn escaped_path(key: &str) -> String {
 
 /// Decodes an escaped path to its key; `None` if it is not one.
 pub(super) fn unescape(path: &[u8]) -> Option<String> {
-    let digits = str::from_utf8(path).ok()?.strip_prefix(RESERVED)?.strip_suffix(END)?.replace('/', "");
+    let digits = str::from_utf8(path).ok()?.strip_prefix(RESERVED_FOLDER)?.strip_suffix(END)?.replace('/', "");
     String::from_utf8(unhex(&digits)?).ok().filter(|key| escaped_path(key).as_bytes() == path)
 }
 

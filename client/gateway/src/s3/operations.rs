@@ -2,8 +2,8 @@
 //!
 //! A bucket is a folder of the vault, and an object is a file, whose *notes* (string attributes) hold its ETag,
 //! checksums and headers. An operation that reads takes a `view` of the committed files, which fails if the bucket does
-//! not exist. An operation that writes opens a transaction with `change`, applies the changes, and passes their result
-//! to `ObjectTransaction::end`, which commits only on success.
+//! not exist. An operation that writes begins a transaction, applies its changes, and passes their result to
+//! `ObjectTransaction::end`, which commits only on success.
 
 use std::collections::BTreeMap;
 
@@ -16,14 +16,14 @@ use potluck_engine::vault::path;
 use s3s::{S3, S3ErrorCode, S3Request, S3Response, S3Result, dto};
 
 use super::bucket::{Bucket, FileSource, Object};
-use super::checksums::{BodyChecksums, CHECKSUM};
-use super::listing::{ListQuery, PAGE};
-use super::multipart::{MultipartUpload, part_name};
+use super::checksums::{BodyChecksums, CHECKSUM_PREFIX};
+use super::listing::{ListQuery, MAX_PAGE_LEN};
+use super::multipart::{ListPosition, MultipartUpload, part_name};
 use super::names::unhex;
-use super::object::{TAGS, headers_of};
+use super::object::{TAGS_HEADER, headers_of};
 use super::validation::no_version;
 use super::{attributes, checksums, listing, multipart, object};
-use crate::body::{buffer_head, text};
+use crate::body::{FIRST_BYTE, buffer_start, header_text};
 use crate::caller::{Caller, modified};
 use crate::error::{GatewayError, GatewayResult};
 use crate::keys::AccessRights;
@@ -43,7 +43,7 @@ type OperationResult<T> = S3Result<S3Response<T>>;
 /// An output with these fields, and with an object's ETag and checksums.
 macro_rules! with_checksums {
     ($object:ident, $output:ident { $($field:ident: $value:expr),* }) => {{
-        let sum = |name| $object.note(&format!("{CHECKSUM}{name}")).map(String::from);
+        let sum = |name| $object.note(&format!("{CHECKSUM_PREFIX}{name}")).map(String::from);
         #[allow(clippy::needless_update, reason = "only some outputs have further fields")]
         dto::$output {
             $($field: $value,)*
@@ -66,22 +66,22 @@ impl S3 for Operations {
         let caller = caller(&request)?;
         let input = request.input;
         let view = caller.objects().view().await.map_err(GatewayError::from)?;
-        let mut listing = view.list(&caller.key.folder).map_err(GatewayError::from)?;
+        let mut listing = view.list(&caller.access_key.folder).map_err(GatewayError::from)?;
         let mut found = BTreeMap::new();
-        let most = input.max_buckets.unwrap_or(MAX_BUCKETS_PER_PAGE).clamp(1, MAX_BUCKETS_PER_PAGE) as usize;
+        let page_len = input.max_buckets.unwrap_or(MAX_BUCKETS_PER_PAGE).clamp(1, MAX_BUCKETS_PER_PAGE) as usize;
         while let Some(child) = Box::pin(listing.next()).await.map_err(GatewayError::from)? {
             let name = String::from_utf8_lossy(path::name(&child.key)).into_owned();
-            let is_asked = name.starts_with(input.prefix.as_deref().unwrap_or_default())
+            let is_requested = name.starts_with(input.prefix.as_deref().unwrap_or_default())
                 && Some(&name) > input.continuation_token.as_ref();
-            if is_asked && child.key.ends_with(b"/") && s3s::path::check_bucket_name(&name) {
+            if is_requested && child.key.ends_with(b"/") && s3s::path::check_bucket_name(&name) {
                 found.insert(name, modified(&child.entry.unwrap_or_else(Entry::dir)));
             }
-            if found.len() > most + 1 {
+            if found.len() > page_len + 1 {
                 found.pop_last();
             }
         }
-        let continuation_token = found.keys().nth(most - 1).filter(|_| found.len() > most).cloned();
-        let buckets = found.into_iter().take(most).map(|(name, time)| dto::Bucket {
+        let continuation_token = found.keys().nth(page_len - 1).filter(|_| found.len() > page_len).cloned();
+        let buckets = found.into_iter().take(page_len).map(|(name, time)| dto::Bucket {
             name: Some(name),
             creation_date: Some(time.into()),
             ..Default::default()
@@ -106,9 +106,9 @@ impl S3 for Operations {
         if input.object_lock_enabled_for_bucket == Some(true) {
             return Err(GatewayError::unsupported("object locks").into());
         }
-        let mut change = bucket.caller.change().await?;
-        let made = bucket.caller.ensure_folder(&mut change, &bucket.folder).await;
-        change.end(made).await?;
+        let mut transaction = bucket.caller.begin_transaction().await?;
+        let made = bucket.caller.ensure_folder(&mut transaction, &bucket.folder).await;
+        transaction.end(made).await?;
         respond(dto::CreateBucketOutput { location: Some(format!("/{}", input.bucket)) })
     }
 
@@ -117,9 +117,9 @@ impl S3 for Operations {
         request: S3Request<dto::DeleteBucketInput>,
     ) -> OperationResult<dto::DeleteBucketOutput> {
         let bucket = bucket(&request, &request.input.bucket)?;
-        let mut change = bucket.caller.change().await?;
-        let removed = bucket.remove(&mut change).await;
-        change.end(removed).await?;
+        let mut transaction = bucket.caller.begin_transaction().await?;
+        let removed = bucket.remove(&mut transaction).await;
+        transaction.end(removed).await?;
         empty()
     }
 
@@ -170,8 +170,8 @@ impl S3 for Operations {
         let input = request.input;
         bucket.get(FileSource::Committed(&bucket.view().await?), &input.key).await?;
         // Access lists are not stored. Only a list that grants nothing to others is accepted, as it changes nothing.
-        let mut grants = input.access_control_policy.and_then(|it| it.grants).into_iter().flatten();
-        if grants.all(|grant| grant.grantee.is_some_and(|it| it.id.as_deref() == Some(OWNER))) {
+        let mut grants = input.access_control_policy.and_then(|policy| policy.grants).into_iter().flatten();
+        if grants.all(|grant| grant.grantee.is_some_and(|grantee| grantee.id.as_deref() == Some(OWNER))) {
             empty()
         } else {
             Err(GatewayError::unsupported("access lists").into())
@@ -185,14 +185,14 @@ impl S3 for Operations {
         let page = query.page(&bucket, input.marker.as_deref()).await?;
         respond(dto::ListObjectsOutput {
             name: Some(input.bucket),
-            prefix: query.shown(&query.prefix),
+            prefix: query.encode_key(&query.prefix),
             delimiter: query.delimiter(),
             encoding_type: input.encoding_type,
-            max_keys: input.max_keys.or(Some(PAGE)),
+            max_keys: input.max_keys.or(Some(MAX_PAGE_LEN)),
             is_truncated: Some(page.next.is_some()),
             common_prefixes: Some(page.prefixes),
-            marker: query.shown(&input.marker.unwrap_or_default()),
-            next_marker: page.next.and_then(|key| query.shown(&key)),
+            marker: query.encode_key(&input.marker.unwrap_or_default()),
+            next_marker: page.next.and_then(|key| query.encode_key(&key)),
             contents: contents(page.objects, true),
             ..Default::default()
         })
@@ -206,21 +206,25 @@ impl S3 for Operations {
         let input = request.input;
         let query = ListQuery::new(input.prefix, input.delimiter, input.max_keys, input.encoding_type.as_ref())?;
         // A continuation token is the last key of the previous page, in hexadecimal.
-        let token = input.continuation_token.as_deref().filter(|token| !token.is_empty());
-        let last =
-            token.map(|it| unhex(it).and_then(|it| String::from_utf8(it).ok()).ok_or(S3ErrorCode::InvalidArgument));
-        let page = query.page(&bucket, last.transpose()?.or(input.start_after.clone()).as_deref()).await?;
+        let marker = match input.continuation_token.as_deref() {
+            None | Some("") => input.start_after.clone(),
+            Some(token) => {
+                let last_key = unhex(token).and_then(|bytes| String::from_utf8(bytes).ok());
+                Some(last_key.ok_or(S3ErrorCode::InvalidArgument)?)
+            }
+        };
+        let page = query.page(&bucket, marker.as_deref()).await?;
         respond(dto::ListObjectsV2Output {
             key_count: (page.objects.len() + page.prefixes.len()).try_into().ok(),
             name: Some(input.bucket),
-            prefix: query.shown(&query.prefix),
+            prefix: query.encode_key(&query.prefix),
             delimiter: query.delimiter(),
             encoding_type: input.encoding_type,
-            max_keys: input.max_keys.or(Some(PAGE)),
+            max_keys: input.max_keys.or(Some(MAX_PAGE_LEN)),
             is_truncated: Some(page.next.is_some()),
             common_prefixes: Some(page.prefixes),
             continuation_token: input.continuation_token,
-            start_after: input.start_after.and_then(|key| query.shown(&key)),
+            start_after: input.start_after.and_then(|key| query.encode_key(&key)),
             next_continuation_token: page.next.map(|key| hex(key.as_bytes())),
             contents: contents(page.objects, input.fetch_owner == Some(true)),
             ..Default::default()
@@ -247,15 +251,15 @@ impl S3 for Operations {
         };
         respond(dto::ListObjectVersionsOutput {
             name: Some(input.bucket),
-            prefix: query.shown(&query.prefix),
+            prefix: query.encode_key(&query.prefix),
             delimiter: query.delimiter(),
             encoding_type: input.encoding_type,
-            max_keys: input.max_keys.or(Some(PAGE)),
+            max_keys: input.max_keys.or(Some(MAX_PAGE_LEN)),
             is_truncated: Some(page.next.is_some()),
             common_prefixes: Some(page.prefixes),
-            key_marker: query.shown(&input.key_marker.unwrap_or_default()),
+            key_marker: query.encode_key(&input.key_marker.unwrap_or_default()),
             next_version_id_marker: page.next.as_ref().map(|_| "null".into()),
-            next_key_marker: page.next.and_then(|key| query.shown(&key)),
+            next_key_marker: page.next.and_then(|key| query.encode_key(&key)),
             versions: Some(page.objects.into_iter().map(version).collect()),
             ..Default::default()
         })
@@ -272,7 +276,8 @@ impl S3 for Operations {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
         let opened = object::open(&bucket, &input.key, input.part_number, &request.uri, &request.headers).await?;
-        let body = buffer_head(bucket.caller.store.read(&opened.view, opened.object.entry, opened.range), 1).await?;
+        let body =
+            buffer_start(bucket.caller.store.read(&opened.view, opened.object.entry, opened.range), FIRST_BYTE).await?;
         let body = Some(s3s::Body::http_body_unsync(body).into());
         Ok(S3Response::with_headers(dto::GetObjectOutput { body, ..Default::default() }, opened.headers))
     }
@@ -284,7 +289,7 @@ impl S3 for Operations {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
         let object = bucket.get(FileSource::Committed(&bucket.view().await?), &input.key).await?;
-        respond(attributes::of(&object, &input)?)
+        respond(attributes::build_response(&object, &input)?)
     }
 
     async fn put_object(&self, request: S3Request<dto::PutObjectInput>) -> OperationResult<dto::PutObjectOutput> {
@@ -300,17 +305,20 @@ impl S3 for Operations {
             stream: input.body,
             headers,
             trailers: request.trailing_headers,
-            bypassed: request.extensions.get(),
+            unsized_body: request.extensions.get(),
         };
         let (file, sums) = checksums::receive(&bucket.caller, &input.key, body, None).await?;
         notes.extend(sums.clone());
-        let mut change = bucket.caller.change().await?;
+        let mut transaction = bucket.caller.begin_transaction().await?;
         let put = async {
-            let object = Object { entry: bucket.caller.take(&mut change, input.key.as_bytes(), file).await?, notes };
-            bucket.put(&mut change, &input.key, object, |old| object::may_replace(headers, old)).await
+            let object = Object {
+                entry: bucket.caller.store_upload(&mut transaction, input.key.as_bytes(), file).await?,
+                notes,
+            };
+            bucket.put(&mut transaction, &input.key, object, |old| object::may_replace(headers, old)).await
         }
         .await;
-        change.end(put).await?;
+        transaction.end(put).await?;
         Ok(S3Response::with_headers(Default::default(), headers_of(&sums, |_| true)))
     }
 
@@ -318,27 +326,27 @@ impl S3 for Operations {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
         let headers = &request.headers;
-        let (from, key) = source(&bucket, &input.copy_source)?;
+        let (from, key) = parse_copy_source(&bucket, &input.copy_source)?;
         // By default a copy keeps the source's metadata and tags. Each can be replaced by those of the request.
-        let [new_metadata, new_tags] =
-            ["metadata", "tagging"].map(|what| text(headers, &format!("x-amz-{what}-directive")) == Some("REPLACE"));
+        let [new_metadata, new_tags] = ["metadata", "tagging"]
+            .map(|what| header_text(headers, &format!("x-amz-{what}-directive")) == Some("REPLACE"));
         if (&from.folder, key) == (&bucket.folder, &input.key) {
             bucket.caller.require(AccessRights::ReadWrite)?;
             if !new_metadata && !new_tags && input.storage_class.is_none() {
-                return Err(GatewayError::bad("a copy onto itself must change the metadata").into());
+                return Err(GatewayError::bad_request("a copy onto itself must change the metadata").into());
             }
         }
-        let is_new = |name: &str| (new_metadata && object::is_metadata(name)) || (new_tags && name == TAGS);
+        let is_new = |name: &str| (new_metadata && object::is_metadata(name)) || (new_tags && name == TAGS_HEADER);
         let given = object::metadata(headers)?.into_iter().filter(|(name, _)| is_new(name));
-        let mut change = bucket.caller.change().await?;
-        let copied = async {
-            let mut object = copied(&from, FileSource::Pending(&change), key, headers).await?;
+        let mut transaction = bucket.caller.begin_transaction().await?;
+        let result = async {
+            let mut object = load_copy_source(&from, FileSource::Pending(&transaction), key, headers).await?;
             object.notes.retain(|name, _| !is_new(name));
             object.notes.extend(given);
-            bucket.put(&mut change, &input.key, object, |old| object::may_replace(headers, old)).await
+            bucket.put(&mut transaction, &input.key, object, |old| object::may_replace(headers, old)).await
         }
         .await;
-        let object = change.end(copied).await?;
+        let object = transaction.end(result).await?;
         let result = dto::CopyObjectResult { e_tag: object.etag(), last_modified: object.time(), ..Default::default() };
         respond(dto::CopyObjectOutput { copy_object_result: Some(result), ..Default::default() })
     }
@@ -349,10 +357,10 @@ impl S3 for Operations {
     ) -> OperationResult<dto::DeleteObjectOutput> {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
-        let mut change = bucket.caller.change().await?;
+        let mut transaction = bucket.caller.begin_transaction().await?;
         let deleted =
-            bucket.delete(&mut change, &input.key, |old| object::may_replace(&request.headers, Some(old))).await;
-        change.end(deleted).await?;
+            bucket.delete(&mut transaction, &input.key, |old| object::may_replace(&request.headers, Some(old))).await;
+        transaction.end(deleted).await?;
         empty()
     }
 
@@ -362,10 +370,10 @@ impl S3 for Operations {
     ) -> OperationResult<dto::DeleteObjectsOutput> {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
-        if input.delete.objects.len() > PAGE as usize {
+        if input.delete.objects.len() > MAX_PAGE_LEN as usize {
             return Err(GatewayError::s3(S3ErrorCode::MalformedXML, "name at most 1,000 keys").into());
         }
-        let mut change = bucket.caller.change().await?;
+        let mut transaction = bucket.caller.begin_transaction().await?;
         let mut deleted = Vec::new();
         let mut errors = Vec::new();
         let done = async {
@@ -378,7 +386,7 @@ impl S3 for Operations {
                     let is_null_version = version_id.as_deref().is_none_or(|id| matches!(id, "" | "null"));
                     if is_same && is_null_version { Ok(()) } else { Err(GatewayError::precondition_failed()) }
                 };
-                match (bucket.delete(&mut change, &key, precondition).await, Some(key)) {
+                match (bucket.delete(&mut transaction, &key, precondition).await, Some(key)) {
                     (Ok(()), key) => deleted.push(dto::DeletedObject { key, version_id, ..Default::default() }),
                     (Err(error), key) if error.code == S3ErrorCode::PreconditionFailed => {
                         errors.push(dto::Error {
@@ -394,7 +402,7 @@ impl S3 for Operations {
             Ok(())
         }
         .await;
-        change.end(done).await?;
+        transaction.end(done).await?;
         respond(dto::DeleteObjectsOutput {
             deleted: (input.delete.quiet != Some(true)).then_some(deleted),
             errors: Some(errors),
@@ -409,7 +417,7 @@ impl S3 for Operations {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
         let object = bucket.get(FileSource::Committed(&bucket.view().await?), &input.key).await?;
-        let tags = object::parse_tags(object.note(TAGS).unwrap_or_default())?.into_iter();
+        let tags = object::parse_tags(object.note(TAGS_HEADER).unwrap_or_default())?.into_iter();
         let tag_set = tags.map(|(key, value)| dto::Tag { key: Some(key), value: Some(value) }).collect();
         respond(dto::GetObjectTaggingOutput { tag_set, version_id: None })
     }
@@ -450,7 +458,7 @@ impl S3 for Operations {
             upload_id: Some(id),
             ..Default::default()
         };
-        Ok(S3Response::with_headers(output, headers_of(&notes, |name| name.starts_with(CHECKSUM))))
+        Ok(S3Response::with_headers(output, headers_of(&notes, |name| name.starts_with(CHECKSUM_PREFIX))))
     }
 
     async fn upload_part(&self, request: S3Request<dto::UploadPartInput>) -> OperationResult<dto::UploadPartOutput> {
@@ -458,21 +466,21 @@ impl S3 for Operations {
         let input = request.input;
         let upload = MultipartUpload { bucket: &bucket, key: &input.key, id: &input.upload_id };
         let name = part_name(input.part_number)?;
-        let wanted = upload.checksum(&bucket.view().await?).await?;
+        let required_checksum = upload.required_checksum(&bucket.view().await?).await?;
         let body = checksums::UploadBody {
             stream: input.body,
             headers: &request.headers,
             trailers: request.trailing_headers,
-            bypassed: request.extensions.get(),
+            unsized_body: request.extensions.get(),
         };
-        let (file, sums) = checksums::receive(&bucket.caller, &name, body, wanted).await?;
-        let mut change = bucket.caller.change().await?;
+        let (file, sums) = checksums::receive(&bucket.caller, &name, body, required_checksum).await?;
+        let mut transaction = bucket.caller.begin_transaction().await?;
         let added = async {
-            let entry = change.store_file(file).await?;
-            upload.add(&mut change, &name, entry, &sums).await
+            let entry = transaction.store_file(file).await?;
+            upload.add_part(&mut transaction, &name, entry, &sums).await
         }
         .await;
-        change.end(added).await?;
+        transaction.end(added).await?;
         Ok(S3Response::with_headers(Default::default(), headers_of(&sums, |_| true)))
     }
 
@@ -485,14 +493,14 @@ impl S3 for Operations {
         let upload = MultipartUpload { bucket: &bucket, key: &input.key, id: &input.upload_id };
         let caller = &bucket.caller;
         let name = part_name(input.part_number)?;
-        let (from, key) = source(&bucket, &input.copy_source)?;
+        let (from, key) = parse_copy_source(&bucket, &input.copy_source)?;
         caller.require(AccessRights::AppendOnly)?;
         let view = bucket.view().await?;
-        let mut sums = BodyChecksums::new(upload.checksum(&view).await?)?;
-        let seen = copied(&from, FileSource::Committed(&view), key, &request.headers).await?.entry;
+        let mut sums = BodyChecksums::new(upload.required_checksum(&view).await?)?;
+        let source_entry = load_copy_source(&from, FileSource::Committed(&view), key, &request.headers).await?.entry;
         let range = match input.copy_source_range.as_deref().map(dto::Range::parse) {
-            None => 0..seen.size,
-            Some(Ok(dto::Range::Int { first, last: Some(last) })) if last < seen.size => first..last + 1,
+            None => 0..source_entry.size,
+            Some(Ok(dto::Range::Int { first, last: Some(last) })) if last < source_entry.size => first..last + 1,
             Some(Ok(dto::Range::Int { last: Some(_), .. })) => {
                 return Err(GatewayError::s3(S3ErrorCode::InvalidRange, "the range ends beyond the source").into());
             }
@@ -503,22 +511,22 @@ impl S3 for Operations {
             }
         };
         // The bytes are read to compute their checksums, but not stored again.
-        let mut buffers = caller.store.read(&view, seen.clone(), range.clone());
+        let mut buffers = caller.store.read(&view, source_entry.clone(), range.clone());
         while let Some(buffer) = buffers.try_next().await? {
             sums.update(&buffer);
         }
         let notes = sums.finish();
-        let mut change = caller.change().await?;
+        let mut transaction = caller.begin_transaction().await?;
         let added = async {
-            let now = from.get(FileSource::Pending(&change), key).await?.entry;
-            if !caller.objects().session().snapshot_list().same_content(&now, &seen) {
+            let current_entry = from.get(FileSource::Pending(&transaction), key).await?.entry;
+            if !caller.has_same_content(&current_entry, &source_entry) {
                 return Err(GatewayError::unavailable("the source has changed meanwhile"));
             }
-            let entry = caller.store.with_current_time(change.concatenate(&[(now, range)]).await?);
-            upload.add(&mut change, &name, entry.clone(), &notes).await.map(|()| Object { entry, notes })
+            let entry = caller.store.with_fresh_metadata(transaction.concatenate(&[(current_entry, range)]).await?);
+            upload.add_part(&mut transaction, &name, entry.clone(), &notes).await.map(|()| Object { entry, notes })
         }
         .await;
-        let part = change.end(added).await?;
+        let part = transaction.end(added).await?;
         let result = with_checksums!(part, CopyPartResult { last_modified: part.time() });
         respond(dto::UploadPartCopyOutput { copy_part_result: Some(result), ..Default::default() })
     }
@@ -530,12 +538,12 @@ impl S3 for Operations {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
         let upload = MultipartUpload { bucket: &bucket, key: &input.key, id: &input.upload_id };
-        let parts = input.multipart_upload.and_then(|it| it.parts).unwrap_or_default();
-        let mut change = bucket.caller.change().await?;
-        let completed = upload.complete(&mut change, &parts, &request.headers).await;
-        let object = change.end(completed).await?;
+        let parts = input.multipart_upload.and_then(|listing| listing.parts).unwrap_or_default();
+        let mut transaction = bucket.caller.begin_transaction().await?;
+        let completed = upload.complete(&mut transaction, &parts, &request.headers).await;
+        let object = transaction.end(completed).await?;
         let location = request.uri.path().to_owned();
-        let kind = object.note(checksums::TYPE).map(|it| it.to_owned().into());
+        let kind = object.note(checksums::CHECKSUM_TYPE_HEADER).map(|value| value.to_owned().into());
         respond(with_checksums!(
             object,
             CompleteMultipartUploadOutput {
@@ -554,9 +562,9 @@ impl S3 for Operations {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
         let upload = MultipartUpload { bucket: &bucket, key: &input.key, id: &input.upload_id };
-        let mut change = bucket.caller.change().await?;
-        let aborted = upload.abort(&mut change).await;
-        change.end(aborted).await?;
+        let mut transaction = bucket.caller.begin_transaction().await?;
+        let aborted = upload.abort(&mut transaction).await;
+        transaction.end(aborted).await?;
         empty()
     }
 
@@ -564,11 +572,11 @@ impl S3 for Operations {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
         let upload = MultipartUpload { bucket: &bucket, key: &input.key, id: &input.upload_id };
-        let most = listing::most(input.max_parts)?;
-        let mut parts = upload.parts(input.part_number_marker.unwrap_or(0), most + 1).await?;
-        let has_more = parts.len() > most;
-        parts.truncate(most);
-        let is_truncated = Some(has_more && most > 0);
+        let page_len = listing::page_len(input.max_parts)?;
+        let mut parts = upload.list_parts(input.part_number_marker.unwrap_or(0), page_len + 1).await?;
+        let has_more = parts.len() > page_len;
+        parts.truncate(page_len);
+        let is_truncated = Some(has_more && page_len > 0);
         let part = |(number, part): &(i32, Object)| {
             with_checksums!(part, Part { part_number: Some(*number), size: part.size(), last_modified: part.time() })
         };
@@ -576,7 +584,7 @@ impl S3 for Operations {
             bucket: Some(input.bucket),
             key: Some(input.key),
             upload_id: Some(input.upload_id),
-            max_parts: input.max_parts.or(Some(PAGE)),
+            max_parts: input.max_parts.or(Some(MAX_PAGE_LEN)),
             part_number_marker: input.part_number_marker,
             next_part_number_marker: parts.last().map(|(number, _)| *number),
             is_truncated,
@@ -593,20 +601,20 @@ impl S3 for Operations {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
         let query = ListQuery::new(input.prefix, input.delimiter, input.max_uploads, input.encoding_type.as_ref())?;
-        let after = (
-            input.key_marker.as_deref().unwrap_or_default(),
-            input.upload_id_marker.as_deref().filter(|id| !id.is_empty()),
-        );
-        let mut found = multipart::list(&bucket, &query, after).await?;
-        let has_more = found.len() > query.most;
+        let marker = ListPosition {
+            key: input.key_marker.unwrap_or_default(),
+            upload_id: input.upload_id_marker.clone().filter(|id| !id.is_empty()),
+        };
+        let mut found = multipart::list(&bucket, &query, &marker).await?;
+        let has_more = found.len() > query.page_len;
         if has_more {
             found.pop_last();
         }
-        let (next_key, next_id) = found.keys().next_back().filter(|_| has_more).cloned().unzip();
+        let next_marker = if has_more { found.keys().next_back().cloned() } else { None };
         let mut uploads = Vec::new();
         let mut prefixes = Vec::new();
-        for ((key, upload_id), entry) in found {
-            let key = query.shown(&key);
+        for (ListPosition { key, upload_id }, entry) in found {
+            let key = query.encode_key(&key);
             let initiated = Some(modified(&entry).into());
             match upload_id {
                 Some(_) => uploads.push(dto::MultipartUpload {
@@ -621,15 +629,15 @@ impl S3 for Operations {
         }
         respond(dto::ListMultipartUploadsOutput {
             bucket: Some(input.bucket),
-            prefix: query.shown(&query.prefix),
+            prefix: query.encode_key(&query.prefix),
             delimiter: query.delimiter(),
             encoding_type: input.encoding_type,
-            key_marker: query.shown(after.0),
+            key_marker: query.encode_key(&marker.key),
             upload_id_marker: input.upload_id_marker,
-            max_uploads: input.max_uploads.or(Some(PAGE)),
-            is_truncated: Some(next_key.is_some()),
-            next_key_marker: next_key.and_then(|key| query.shown(&key)),
-            next_upload_id_marker: next_id.flatten(),
+            max_uploads: input.max_uploads.or(Some(MAX_PAGE_LEN)),
+            is_truncated: Some(next_marker.is_some()),
+            next_key_marker: next_marker.as_ref().and_then(|marker| query.encode_key(&marker.key)),
+            next_upload_id_marker: next_marker.and_then(|marker| marker.upload_id),
             uploads: Some(uploads),
             common_prefixes: Some(prefixes),
             ..Default::default()
@@ -678,22 +686,24 @@ fn contents(objects: Vec<(Option<String>, Object)>, with_owner: bool) -> Option<
 }
 
 /// Returns the source bucket and key of a copy.
-fn source<'a>(target: &Bucket, source: &'a dto::CopySource) -> GatewayResult<(Bucket, &'a str)> {
-    match source {
+fn parse_copy_source<'a>(target: &Bucket, copy_source: &'a dto::CopySource) -> GatewayResult<(Bucket, &'a str)> {
+    match copy_source {
         dto::CopySource::Bucket { version_id: Some(id), .. } if &**id != "null" => Err(no_version()),
         dto::CopySource::Bucket { bucket, key, .. } => Ok((Bucket::new(target.caller.clone(), bucket)?, key)),
         _ => Err(GatewayError::unsupported("access points")),
     }
 }
 
-/// Returns the source object of a copy, if it meets the `x-amz-copy-source-if-*` conditions.
-async fn copied(from: &Bucket, files: FileSource<'_>, key: &str, headers: &HeaderMap) -> GatewayResult<Object> {
+/// Returns the source object of a copy, if it meets the `x-amz-copy-copy_source-if-*` conditions.
+async fn load_copy_source(
+    from: &Bucket,
+    files: FileSource<'_>,
+    key: &str,
+    headers: &HeaderMap,
+) -> GatewayResult<Object> {
     let object = from.get(files, key).await?;
-    if object::check_conditions(headers, "x-amz-copy-source-", &object)? {
-        Ok(object)
-    } else {
-        Err(GatewayError::precondition_failed())
-    }
+    object::Conditions::on_copy_source(headers).require_all(&object)?;
+    Ok(object)
 }
 
 /// Replaces an object's tags, which are given in URL query form.
@@ -701,16 +711,16 @@ async fn retag(bucket: &Bucket, key: &str, tags: String) -> GatewayResult {
     let caller = &bucket.caller;
     let has_tags = !object::parse_tags(&tags)?.is_empty();
     caller.require(AccessRights::ReadWrite)?;
-    let mut change = caller.change().await?;
+    let mut transaction = caller.begin_transaction().await?;
     let tagged = async {
         let (location, mut object) =
-            bucket.find(FileSource::Pending(&change), key).await?.ok_or_else(GatewayError::missing)?;
-        object.notes.remove(TAGS);
+            bucket.find(FileSource::Pending(&transaction), key).await?.ok_or_else(GatewayError::not_found)?;
+        object.notes.remove(TAGS_HEADER);
         if has_tags {
-            object.notes.insert(TAGS.into(), tags);
+            object.notes.insert(TAGS_HEADER.into(), tags);
         }
-        caller.put(&mut change, location, caller.objects().with_notes(object.entry, &object.notes)).await
+        caller.put(&mut transaction, location, caller.objects().with_notes(object.entry, &object.notes)).await
     }
     .await;
-    change.end(tagged).await
+    transaction.end(tagged).await
 }

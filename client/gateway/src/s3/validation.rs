@@ -10,7 +10,7 @@ use axum::http::{Method, Request, header};
 use futures_util::StreamExt;
 use s3s::S3ErrorCode;
 
-use crate::body::{incomplete_body, text};
+use crate::body::{header_text, incomplete_body};
 use crate::error::{GatewayError, GatewayResult};
 
 /// The longest validity of a presigned URL, in seconds: a week.
@@ -76,14 +76,14 @@ fn signed_header_names<'a>(
     query: &'a QueryParameters<'_>,
 ) -> GatewayResult<HashSet<&'a str>> {
     let signed = match (
-        text(headers, "authorization"),
+        header_text(headers, "authorization"),
         query.values("X-Amz-Signature").len(),
         &query.values("X-Amz-SignedHeaders")[..],
     ) {
         _ if !query.values("Signature").is_empty() => None,
-        (Some(value), 0, _) => signed_headers(value),
+        (Some(value), 0, _) => parse_signed_header_list(value),
         (None, 1, [signed]) => {
-            if !matches!(query.values("X-Amz-Expires")[..], [life] if life.parse().is_ok_and(|life: u64| life <= MAX_PRESIGNED_SECS))
+            if !matches!(query.values("X-Amz-Expires")[..], [lifetime_secs] if lifetime_secs.parse().is_ok_and(|lifetime_secs: u64| lifetime_secs <= MAX_PRESIGNED_SECS))
             {
                 return Err(GatewayError::s3(
                     S3ErrorCode::AuthorizationQueryParametersError,
@@ -109,9 +109,9 @@ fn signed_header_names<'a>(
 
 /// Refuses dates with a character below `0`, at which `s3s` panics.
 fn check_dates(headers: &header::HeaderMap, query: &QueryParameters<'_>) -> GatewayResult {
-    let scopes = query.values("X-Amz-Credential").into_iter().chain(text(headers, "authorization"));
+    let scopes = query.values("X-Amz-Credential").into_iter().chain(header_text(headers, "authorization"));
     let dates = scopes.flat_map(|scope| scope.split('/').nth(1)).chain(query.values("X-Amz-Date"));
-    if dates.chain(text(headers, "x-amz-date")).any(|date| date.bytes().any(|byte| byte < b'0')) {
+    if dates.chain(header_text(headers, "x-amz-date")).any(|date| date.bytes().any(|byte| byte < b'0')) {
         return Err(GatewayError::denied("write dates like 20270131T120000Z"));
     }
     Ok(())
@@ -128,17 +128,17 @@ fn check_headers(headers: &header::HeaderMap, names: &HashSet<&str>) -> GatewayR
         }
         // s3s panics at this malformed RFC 2047 word.
         if String::from_utf8_lossy(value.as_bytes()).split_whitespace().any(|word| word == "=?=") {
-            return Err(GatewayError::bad(format!("the header {name} has a broken encoded word")));
+            return Err(GatewayError::bad_request(format!("the header {name} has a broken encoded word")));
         }
         let is_list = name.as_str().starts_with("x-amz-meta-") || name == "x-amz-object-attributes";
         if !is_list && headers.get_all(name).iter().count() > 1 {
-            return Err(GatewayError::bad(format!("the header {name} is given twice")));
+            return Err(GatewayError::bad_request(format!("the header {name} is given twice")));
         }
         if let Some((_, what)) = UNSUPPORTED.iter().find(|(start, _)| name.as_str().starts_with(start)) {
             return Err(GatewayError::unsupported(what));
         }
     }
-    if text(headers, "x-amz-acl")
+    if header_text(headers, "x-amz-acl")
         .is_some_and(|acl| !acl.is_empty() && acl != "private" && !acl.starts_with("bucket-owner-"))
     {
         return Err(GatewayError::unsupported("access without a key"));
@@ -168,7 +168,7 @@ pub(super) fn no_version() -> GatewayError {
 
 /// Extracts the `SignedHeaders` list from an `Authorization` header. A second list is refused, since `s3s` might read
 /// the other one.
-fn signed_headers(authorization: &str) -> Option<&str> {
+fn parse_signed_header_list(authorization: &str) -> Option<&str> {
     let mut parts = authorization.strip_prefix("AWS4-HMAC-SHA256 ")?.split("SignedHeaders=").skip(1);
     parts.next().filter(|_| parts.next().is_none())?.split(',').next()
 }
@@ -180,10 +180,11 @@ fn check_text(text: &str) -> Option<GatewayResult> {
     let request = lines
         .filter_map(|line| line.split_once(": "))
         .take(100)
-        .fold(request, |it, (name, value)| it.header(name, value));
+        .fold(request, |builder, (name, value)| builder.header(name, value));
     Some(check(&request.body(()).ok()?.into_parts().0))
 }
 
+/// For the fuzzer: validates the request that `text` describes.
 pub(super) fn check_parser(text: &str) {
     check_text(text);
 }

@@ -1,9 +1,19 @@
-//! The gateway's own certificate authority (CA). Name constraints limit it to the gateway's names and to private
-//! addresses. Its files are described in FORMAT.md, "Gateways".
+//! The gateway's own certificate authority (CA), which issues the server certificate. Name constraints limit the CA to
+//! the gateway's names and to private addresses.
 //!
 //! A new CA must be installed on every client, so the existing one is reused for as long as it covers the requested
 //! names. Java ignores the name constraints of a trusted root. So only the key of a constrained intermediate is stored,
 //! and the root's key is discarded.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `gateway.crt` | the root certificate, which clients trust |
+//! | `gateway-authority.key` | the intermediate's key and certificate |
+//! | `gateway-shown.crt` | the chain that the server presents: its own certificate and the intermediate |
+//! | `gateway.key` | the server's key |
+//!
+//! Version 0.3 had no CA. Its `gateway.crt` is a self-signed server certificate, which stays in use while it covers the
+//! names.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -25,11 +35,16 @@ const NAMES_PREFIX: &str = potluck_engine::archive::SecretKind::GATEWAY_MARKER;
 /// Begins the second line, which has the start of the certificate's validity in seconds since 1970.
 const SINCE_PREFIX: &str = "since ";
 
-/// Times in seconds. Apple's systems refuse a certificate that is valid for more than 825 days. It is renewed a month
-/// before it expires.
-const DAY: u64 = 86_400;
-const VALIDITY: u64 = 820 * DAY;
-const RENEWED_AFTER: u64 = VALIDITY - 30 * DAY;
+const SECS_PER_DAY: u64 = 86_400;
+
+/// Apple's systems refuse a certificate that is valid for more than 825 days.
+const VALIDITY_SECS: u64 = 820 * SECS_PER_DAY;
+
+/// A certificate is renewed a month before it expires.
+const RENEWAL_AGE_SECS: u64 = VALIDITY_SECS - 30 * SECS_PER_DAY;
+
+/// A new certificate is backdated by this much, since a client's clock may be behind.
+const BACKDATING_SECS: u64 = 2 * SECS_PER_DAY;
 
 /// The private address ranges. The CA covers all of them, since a gateway's LAN address may change.
 const PRIVATE_RANGES: [&str; 8] = [
@@ -51,7 +66,7 @@ type Names = BTreeSet<String>;
 pub(super) struct CertificateAuthority {
     folder: PathBuf,
     /// The names that the certificate must cover.
-    wanted: Names,
+    required_names: Names,
     /// The machine's own names. A new CA includes them, but their absence does not force a new one.
     machine_names: Names,
 }
@@ -62,24 +77,31 @@ pub(super) struct IssuedCertificate {
     pub(super) chain: PathBuf,
     pub(super) key: PathBuf,
     pub(super) names: Names,
-    /// The start of its validity. `None` for a self-signed certificate from version 0.3, which never expires.
-    since: Option<u64>,
-    /// Whether the file that clients trust has just been replaced.
-    pub(super) is_trust_new: bool,
+    /// The start of its validity. `None` for a self-signed certificate, which never expires.
+    valid_from_secs: Option<u64>,
+    /// Whether the root certificate has just been replaced, so that clients must trust the new one.
+    pub(super) root_was_replaced: bool,
 }
 
 impl IssuedCertificate {
     /// Returns whether the certificate must be renewed. That includes one whose validity starts in the future because
     /// the clock was wrong.
-    pub(super) fn is_due(&self) -> bool {
-        self.since.is_some_and(|since| !(since..since.saturating_add(RENEWED_AFTER)).contains(&now()))
+    pub(super) fn needs_renewal(&self) -> bool {
+        let Some(valid_from_secs) = self.valid_from_secs else { return false };
+        let renew_at_secs = valid_from_secs.saturating_add(RENEWAL_AGE_SECS);
+        !(valid_from_secs..renew_at_secs).contains(&now_secs())
+    }
+
+    fn is_self_signed(&self) -> bool {
+        self.valid_from_secs.is_none()
     }
 }
 
 /// The contents of a key file, of either the CA or the server.
 struct KeyFile {
     names: Names,
-    since: Option<u64>,
+    /// The start of the certificate's validity. Only the key of a server certificate that the CA has issued has one.
+    valid_from_secs: Option<u64>,
     key: KeyPair,
     /// The CA's intermediate certificate, in PEM. It is empty for the server, and for a CA from version 0.4, which is a
     /// root itself.
@@ -87,117 +109,167 @@ struct KeyFile {
 }
 
 impl KeyFile {
-    /// Returns `None` unless the file is complete and its `certificate` exists.
-    fn read(file: &Path, certificate: &Path) -> Result<Option<Self>, GatewaySetupError> {
-        let text = durable::read(file).map_err(file_error(file))?.filter(|_| certificate.exists());
-        Ok(text.and_then(|text| {
-            let text = String::from_utf8(text).ok()?;
-            let names = text.lines().next()?.strip_prefix(NAMES_PREFIX)?.split_whitespace().map(String::from).collect();
-            let since = text.lines().nth(1)?.strip_prefix(SINCE_PREFIX).and_then(|time| time.parse().ok());
-            let (key, intermediate) = text.split_at(text.find("-----BEGIN CERTIFICATE").unwrap_or(text.len()));
-            Some(Self { names, since, key: KeyPair::from_pem(key).ok()?, intermediate: intermediate.into() })
-        }))
+    /// Returns `None` unless the key file is complete and the root certificate exists.
+    fn read(key_path: &Path, root_path: &Path) -> Result<Option<Self>, GatewaySetupError> {
+        match durable::read(key_path).map_err(file_error(key_path))? {
+            Some(bytes) if root_path.exists() => Ok(Self::parse(&bytes)),
+            _ => Ok(None),
+        }
+    }
+
+    fn parse(bytes: &[u8]) -> Option<Self> {
+        let text = str::from_utf8(bytes).ok()?;
+        let mut lines = text.lines();
+        let names = lines.next()?.strip_prefix(NAMES_PREFIX)?.split_whitespace().map(String::from).collect();
+        let valid_from_secs = lines.next()?.strip_prefix(SINCE_PREFIX).and_then(|secs| secs.parse().ok());
+        let (key_pem, intermediate) = text.split_at(text.find("-----BEGIN CERTIFICATE").unwrap_or(text.len()));
+        Some(Self { names, valid_from_secs, key: KeyPair::from_pem(key_pem).ok()?, intermediate: intermediate.into() })
     }
 
     /// Writes the certificate and the key file. The key is written last, so that an interrupted write is redone at the
     /// next start.
-    fn write(&self, file: &Path, certificate: &Path, pem: &str) -> Result<(), GatewaySetupError> {
+    fn write(&self, key_path: &Path, certificate_path: &Path, certificate_pem: &str) -> Result<(), GatewaySetupError> {
         // Empty the old key file first, so that it is never paired with the new certificate.
-        durable::replace(file, b"").map_err(file_error(file))?;
-        durable::replace_public(certificate, pem.as_bytes()).map_err(file_error(certificate))?;
+        durable::replace(key_path, b"").map_err(file_error(key_path))?;
+        durable::replace_public(certificate_path, certificate_pem.as_bytes()).map_err(file_error(certificate_path))?;
         let names = Vec::from_iter(self.names.iter().cloned()).join(" ");
-        let since = self.since.map(|since| format!("{SINCE_PREFIX}{since}\n")).unwrap_or_default();
-        let text = format!("{NAMES_PREFIX} {names}\n{since}{}{}", self.key.serialize_pem(), self.intermediate);
-        durable::replace(file, text.as_bytes()).map_err(file_error(file))
+        let since_line = self.valid_from_secs.map(|secs| format!("{SINCE_PREFIX}{secs}\n")).unwrap_or_default();
+        let text = format!("{NAMES_PREFIX} {names}\n{since_line}{}{}", self.key.serialize_pem(), self.intermediate);
+        durable::replace(key_path, text.as_bytes()).map_err(file_error(key_path))
     }
 }
 
 impl CertificateAuthority {
-    pub(super) fn new(folder: &Path, wanted: Names, machine_names: Names) -> Self {
-        Self { folder: folder.into(), wanted, machine_names }
+    pub(super) fn new(folder: &Path, required_names: Names, machine_names: Names) -> Self {
+        Self { folder: folder.into(), required_names, machine_names }
     }
 
-    /// The file that clients trust.
-    pub(super) fn trusted(&self) -> PathBuf {
+    /// Returns the file that clients trust.
+    pub(super) fn root_certificate_path(&self) -> PathBuf {
         self.folder.join("gateway.crt")
     }
 
-    /// Returns the existing server certificate, or issues one if that lacks a name or is due. Creates a new CA if
-    /// necessary.
-    pub(super) fn issue(&self) -> Result<IssuedCertificate, GatewaySetupError> {
-        let [key, chain, ca_key] =
-            ["gateway.key", "gateway-shown.crt", "gateway-authority.key"].map(|name| self.folder.join(name));
-        let trusted = self.trusted();
-        let mut names = self.wanted.clone();
-        let ca = KeyFile::read(&ca_key, &trusted)?;
+    fn ca_key_path(&self) -> PathBuf {
+        self.folder.join("gateway-authority.key")
+    }
 
-        if let Some(old) = KeyFile::read(&key, &trusted)? {
-            // A certificate with a start date (`since`) was issued by a CA, and is useless without it. One without a
-            // date is self-signed, and is obsolete once a CA exists.
-            let is_consistent = old.since.is_some() == ca.is_some() && (ca.is_none() || chain.exists());
-            let chain = if ca.is_some() { chain.clone() } else { trusted.clone() };
-            let old =
-                IssuedCertificate { chain, key: key.clone(), names: old.names, since: old.since, is_trust_new: false };
-            if is_consistent && names.is_subset(&old.names) && !old.is_due() {
-                return Ok(old);
+    fn chain_path(&self) -> PathBuf {
+        self.folder.join("gateway-shown.crt")
+    }
+
+    fn server_key_path(&self) -> PathBuf {
+        self.folder.join("gateway.key")
+    }
+
+    /// Returns the existing server certificate, or issues one if that lacks a name or needs renewal. Creates a new CA
+    /// if necessary.
+    pub(super) fn issue(&self) -> Result<IssuedCertificate, GatewaySetupError> {
+        let root_path = self.root_certificate_path();
+        let existing_ca = KeyFile::read(&self.ca_key_path(), &root_path)?;
+        let mut names = self.required_names.clone();
+        if let Some(existing) = self.read_server_certificate(existing_ca.as_ref())? {
+            if self.is_reusable(&existing, existing_ca.as_ref()) {
+                return Ok(existing);
             }
-            names.extend(old.names);
+            // Clients may still use the old certificate's names.
+            names.extend(existing.names);
         }
 
         // Keep the CA only if its name constraints allow all names.
-        let ca = ca.filter(|ca| names.iter().all(|name| ca.names.contains(name) || is_private(name)));
-        let is_trust_new = ca.is_none() && trusted.exists();
-        let ca = match ca {
+        let usable_ca = existing_ca.filter(|ca| names.iter().all(|name| ca.names.contains(name) || is_private(name)));
+        let root_was_replaced = usable_ca.is_none() && root_path.exists();
+        let ca = match usable_ca {
             Some(ca) => ca,
-            None => {
-                names.extend(self.machine_names.iter().cloned());
-                let (ca, root) = new_authority(&names).map_err(file_error(&trusted))?;
-                // The old certificate must not outlive its authority.
-                durable::replace(&key, b"").map_err(file_error(&key))?;
-                ca.write(&ca_key, &trusted, &root.pem())?;
-                ca
-            }
+            None => self.create_ca(&names)?,
         };
 
+        // The certificate also covers all of the CA's names, which include the machine's own.
         names.extend(ca.names.iter().cloned());
-        // Backdate the certificate, since a client's clock may be behind.
-        let since = now().saturating_sub(2 * DAY);
-        let new = KeyFile {
-            names,
-            since: Some(since),
-            key: KeyPair::generate().map_err(file_error(&key))?,
-            intermediate: String::new(),
-        };
+        let certificate = self.sign_server_certificate(&ca, names)?;
+        Ok(IssuedCertificate { root_was_replaced, ..certificate })
+    }
+
+    /// Reads the stored server certificate. Without a CA, that is the self-signed file which clients trust directly.
+    fn read_server_certificate(&self, ca: Option<&KeyFile>) -> Result<Option<IssuedCertificate>, GatewaySetupError> {
+        let key_path = self.server_key_path();
+        let root_path = self.root_certificate_path();
+        let Some(key_file) = KeyFile::read(&key_path, &root_path)? else { return Ok(None) };
+        Ok(Some(IssuedCertificate {
+            chain: if ca.is_some() { self.chain_path() } else { root_path },
+            key: key_path,
+            names: key_file.names,
+            valid_from_secs: key_file.valid_from_secs,
+            root_was_replaced: false,
+        }))
+    }
+
+    /// Returns whether a stored server certificate can stay in use.
+    fn is_reusable(&self, certificate: &IssuedCertificate, ca: Option<&KeyFile>) -> bool {
+        // A self-signed certificate is obsolete once a CA exists. Any other is useless without its CA and its chain.
+        let matches_ca =
+            if certificate.is_self_signed() { ca.is_none() } else { ca.is_some() && certificate.chain.exists() };
+        matches_ca && self.required_names.is_subset(&certificate.names) && !certificate.needs_renewal()
+    }
+
+    /// Creates and stores a CA for `names` and the machine's own names, in place of any old one.
+    fn create_ca(&self, names: &Names) -> Result<KeyFile, GatewaySetupError> {
+        let root_path = self.root_certificate_path();
+        let ca_names = names.union(&self.machine_names).cloned().collect();
+        let (ca, root) = generate_ca(&ca_names).map_err(file_error(&root_path))?;
+        // Empty the server's key, because the old certificate must not outlive its CA.
+        let server_key_path = self.server_key_path();
+        durable::replace(&server_key_path, b"").map_err(file_error(&server_key_path))?;
+        ca.write(&self.ca_key_path(), &root_path, &root.pem())?;
+        Ok(ca)
+    }
+
+    /// Generates a server key, signs a certificate for `names` with it, and stores both.
+    fn sign_server_certificate(&self, ca: &KeyFile, names: Names) -> Result<IssuedCertificate, GatewaySetupError> {
+        let key_path = self.server_key_path();
+        let chain_path = self.chain_path();
+        let valid_from_secs = now_secs().saturating_sub(BACKDATING_SECS);
+        let key = KeyPair::generate().map_err(file_error(&key_path))?;
+
         let mut params =
-            CertificateParams::new(Vec::from_iter(new.names.iter().cloned())).map_err(file_error(&chain))?;
+            CertificateParams::new(Vec::from_iter(names.iter().cloned())).map_err(file_error(&chain_path))?;
         params.distinguished_name.push(DnType::CommonName, "Potluck gateway");
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         params.use_authority_key_identifier_extension = true;
-        params.not_before = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(since);
-        params.not_after = params.not_before + Duration::from_secs(VALIDITY);
-        let signed = params
-            .signed_by(&new.key, &Issuer::new(ca_params(&ca.names, &ca.key), &ca.key))
-            .map_err(file_error(&chain))?;
-        new.write(&key, &chain, &(signed.pem() + &ca.intermediate))?;
-        Ok(IssuedCertificate { chain, key, names: new.names, since: new.since, is_trust_new })
+        params.not_before = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(valid_from_secs);
+        params.not_after = params.not_before + Duration::from_secs(VALIDITY_SECS);
+        let issuer = Issuer::new(ca_params(&ca.names, &ca.key), &ca.key);
+        let certificate = params.signed_by(&key, &issuer).map_err(file_error(&chain_path))?;
+
+        let key_file = KeyFile { names, valid_from_secs: Some(valid_from_secs), key, intermediate: String::new() };
+        key_file.write(&key_path, &chain_path, &(certificate.pem() + &ca.intermediate))?;
+        Ok(IssuedCertificate {
+            chain: chain_path,
+            key: key_path,
+            names: key_file.names,
+            valid_from_secs: key_file.valid_from_secs,
+            root_was_replaced: false,
+        })
     }
 }
 
-fn now() -> u64 {
+fn now_secs() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 
+/// Returns whether a name is an IP address in one of the `PRIVATE_RANGES`.
 fn is_private(name: &str) -> bool {
-    let is_in = |ca: &[u8], net: &[u8], mask: &[u8]| (0..ca.len()).all(|at| ca[at] & mask[at] == net[at]);
+    let is_in_subnet = |address: &[u8], network: &[u8], mask: &[u8]| {
+        (0..address.len()).all(|index| address[index] & mask[index] == network[index])
+    };
     PRIVATE_RANGES.iter().any(|range| match (name.parse(), range.parse()) {
-        (Ok(IpAddr::V4(ip)), Ok(CidrSubnet::V4(net, mask))) => is_in(&ip.octets(), &net, &mask),
-        (Ok(IpAddr::V6(ip)), Ok(CidrSubnet::V6(net, mask))) => is_in(&ip.octets(), &net, &mask),
+        (Ok(IpAddr::V4(ip)), Ok(CidrSubnet::V4(network, mask))) => is_in_subnet(&ip.octets(), &network, &mask),
+        (Ok(IpAddr::V6(ip)), Ok(CidrSubnet::V6(network, mask))) => is_in_subnet(&ip.octets(), &network, &mask),
         _ => false,
     })
 }
 
-/// Creates a CA. Returns the intermediate's key file and the root certificate.
-fn new_authority(names: &Names) -> Result<(KeyFile, rcgen::Certificate), rcgen::Error> {
+/// Generates a root and an intermediate. Returns the intermediate's key file and the root certificate.
+fn generate_ca(names: &Names) -> Result<(KeyFile, rcgen::Certificate), rcgen::Error> {
     let root_key = KeyPair::generate()?;
     let mut root = ca_params(names, &root_key);
     root.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
@@ -205,7 +277,7 @@ fn new_authority(names: &Names) -> Result<(KeyFile, rcgen::Certificate), rcgen::
     let mut ca = ca_params(names, &key);
     ca.use_authority_key_identifier_extension = true;
     let intermediate = ca.signed_by(&key, &Issuer::from_params(&root, &root_key))?.pem();
-    Ok((KeyFile { names: names.clone(), since: None, key, intermediate }, root.self_signed(&root_key)?))
+    Ok((KeyFile { names: names.clone(), valid_from_secs: None, key, intermediate }, root.self_signed(&root_key)?))
 }
 
 /// Returns the parameters of a CA certificate that is constrained to `names` and the private addresses.
@@ -227,9 +299,11 @@ fn ca_params(names: &Names, key: &KeyPair) -> CertificateParams {
         });
         // A permitted name includes its subdomains. Exclude those of a bare host name, which may equal a top-level
         // domain such as "dev".
-        let below = format!(".{}", name.to_lowercase());
-        if !name.contains(['.', ':']) && !names.iter().any(|other| other.to_lowercase().ends_with(&below)) {
-            constraints.excluded_subtrees.push(GeneralSubtree::DnsName(below));
+        let subdomain_suffix = format!(".{}", name.to_lowercase());
+        let is_bare_host_name = !name.contains(['.', ':']);
+        let needs_subdomain = names.iter().any(|needed| needed.to_lowercase().ends_with(&subdomain_suffix));
+        if is_bare_host_name && !needs_subdomain {
+            constraints.excluded_subtrees.push(GeneralSubtree::DnsName(subdomain_suffix));
         }
     }
     ca_params.name_constraints = Some(constraints);

@@ -35,7 +35,7 @@ impl Checksums {
         let sums = [("SHA1", hex(self.sha1.finish().as_ref())), ("MD5", hex(&self.md5.finalize()))];
         for (kind, given) in self.given.iter().flat_map(|all| all.split(' ')).filter_map(|one| one.split_once(':')) {
             if sums.iter().any(|(own, sum)| own.eq_ignore_ascii_case(kind) && !sum.eq_ignore_ascii_case(given)) {
-                return Err(GatewayError::bad("the bytes do not have this OC-Checksum. Nothing was stored"));
+                return Err(GatewayError::bad_request("the bytes do not have this OC-Checksum. Nothing was stored"));
             }
         }
         Ok(sums.map(|(kind, sum)| format!("{kind}:{sum}")).join(" "))

@@ -1,19 +1,20 @@
 //! The file system that the WebDAV library `dav-server` operates on during one request.
 //!
-//! Reads come from one fixed state of the vault, or from a backup in the virtual folder `.snapshots`. Writes change
+//! Reads come from one fixed state of the vault, or from a snapshot in the virtual folder `.snapshots`. Writes change
 //! nothing yet: each adds a *step* to a plan, which `webdav` commits afterwards in one transaction. The first error is
 //! recorded, because `dav-server` ignores some errors.
 //!
-//! A `key` of bytes is a path in the vault's tree, whereas `caller.key` is the client's access key.
+//! A `path` is the client's, and is relative to the folder of its access key. A `path_key` is the corresponding path in
+//! the vault's tree. WebDAV properties are stored as *notes*, the string attributes of a file.
 
-use std::fmt;
+mod open_file;
+
 use std::future::ready;
-use std::io::SeekFrom;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use axum::http::StatusCode;
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use dav_server::davpath::DavPath;
 use dav_server::fs::{
     DavDirEntry, DavFile, DavFileSystem, DavMetaData, DavProp, FsError, FsFuture, FsResult, FsStream, OpenOptions,
@@ -22,18 +23,18 @@ use dav_server::fs::{
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use potluck_engine::human::hex;
-use potluck_engine::session::objects::{ObjectTransaction, ObjectUpload};
+use potluck_engine::session::objects::ObjectTransaction;
 use potluck_engine::vault::path;
 use potluck_engine::{Entry, EntryKind, Reader};
 use potluck_proto::sync::Mutex;
 
+use self::open_file::{Download, FileState, OpenFile, Upload};
 use super::checksums::{self, Checksums};
-use super::plan::{ChangePlan, PlanStep};
+use super::plan::{ChangePlan, NoteEdit, PlanStep};
 use super::snapshots::{self, SnapshotFolders};
-use crate::body::ByteStream;
 use crate::caller::{Caller, modified};
 use crate::error::{GatewayError, GatewayResult};
-use crate::keys::RESERVED;
+use crate::keys::RESERVED_FOLDER;
 
 /// Entries that are listed at a time.
 const PAGE_LEN: usize = 512;
@@ -44,28 +45,34 @@ const MAX_COPY_DEPTH: usize = 100;
 /// How long the vault's quota is cached.
 const QUOTA_CACHE_TIME: Duration = Duration::from_secs(10);
 
-/// The cached quota: when it was fetched, and the bytes used and free.
-pub(super) type QuotaCache = Mutex<Option<(Instant, (u64, u64))>>;
+/// The vault's used and free space, as last fetched.
+pub(super) type QuotaCache = Mutex<Option<CachedQuota>>;
 
-/// Returns the vault key for a path, without a trailing slash. Only the key of the caller's root folder has one, unless
-/// it is empty.
-pub(super) fn key_of(caller: &Caller, path: &DavPath) -> GatewayResult<Bytes> {
-    match path.as_bytes().get(1..).unwrap_or_default() {
-        b"" => Ok(caller.key.root()),
-        path => caller.file(path),
-    }
+#[derive(Clone, Copy)]
+pub(super) struct CachedQuota {
+    fetched_at: Instant,
+    used_bytes: u64,
+    free_bytes: u64,
 }
 
+/// Resolves a client's path to a path key. If the access key's folder is `photos/`, then `/2024/` becomes
+/// `photos/2024`, without a trailing slash. The exception is `/`, which becomes `photos/`.
+pub(super) fn path_key_of(caller: &Caller, path: &DavPath) -> GatewayResult<Bytes> {
+    let relative_path = path.as_bytes().get(1..).unwrap_or_default();
+    if relative_path.is_empty() { Ok(caller.access_key.root()) } else { caller.resolve_path(relative_path) }
+}
+
+/// Returns a file's ETag, which depends only on its contents.
 pub(super) fn etag(caller: &Caller, entry: &Entry) -> String {
     hex(&caller.objects().content_id(entry).0[..16])
 }
 
 /// What the request is for.
 pub(super) enum RequestPurpose {
-    /// A read, with the end of the requested range.
-    Read(Option<u64>),
-    /// A copy from this source.
-    Copy(Bytes),
+    /// A read. `range_end` is the end of the requested byte range, if there is one.
+    Read { range_end: Option<u64> },
+    /// A copy of the file or folder with the path key `source`.
+    Copy { source: Bytes },
     /// Any other change. Folders then appear empty, so that `dav-server` does not walk them: one step moves or removes
     /// a whole folder.
     Change,
@@ -79,9 +86,9 @@ struct FileSystemState {
     caller: Caller,
     /// The live files, or those of the snapshot that the request is for.
     files: Reader,
-    /// The backups, if the request is for a path in `.snapshots`.
-    backups: Option<Arc<SnapshotFolders>>,
-    room: Arc<QuotaCache>,
+    /// All snapshots, if the request is for a path in `.snapshots`.
+    snapshots: Option<Arc<SnapshotFolders>>,
+    quota_cache: Arc<QuotaCache>,
     purpose: RequestPurpose,
     plan: Mutex<ChangePlan>,
     /// The first error, which becomes the response.
@@ -92,16 +99,16 @@ impl RequestFileSystem {
     pub(super) fn new(
         caller: Caller,
         files: Reader,
-        backups: Option<Arc<SnapshotFolders>>,
-        room: Arc<QuotaCache>,
+        snapshots: Option<Arc<SnapshotFolders>>,
+        quota_cache: Arc<QuotaCache>,
         plan: ChangePlan,
         purpose: RequestPurpose,
     ) -> Self {
         Self(Arc::new(FileSystemState {
             caller,
             files,
-            backups,
-            room,
+            snapshots,
+            quota_cache,
             purpose,
             plan: Mutex::new(plan),
             first_error: Mutex::default(),
@@ -117,7 +124,7 @@ impl RequestFileSystem {
         std::mem::take(&mut self.0.plan.lock())
     }
 
-    /// Records an error, and converts it to `dav-server`'s type, which has no room for a message.
+    /// Records an error, and converts it to `dav-server`'s type, which cannot carry a message.
     fn record_error<T>(&self, result: Result<T, impl Into<GatewayError>>) -> FsResult<T> {
         result.map_err(|error| {
             self.0.first_error.lock().get_or_insert(error.into());
@@ -125,33 +132,30 @@ impl RequestFileSystem {
         })
     }
 
-    /// Returns the key for a path that is to be changed. Fails for snapshots and for the root folder.
-    fn target(&self, path: &DavPath) -> FsResult<Bytes> {
-        let key = self.record_error(key_of(&self.0.caller, path))?;
-        if snapshots::holds(&self.0.caller, &key) {
+    /// Returns the path key for a path that is to be changed. Fails for snapshots and for the root folder.
+    fn writable_key(&self, path: &DavPath) -> FsResult<Bytes> {
+        let path_key = self.record_error(path_key_of(&self.0.caller, path))?;
+        if snapshots::is_snapshot_path(&self.0.caller, &path_key) {
             return self.record_error(Err(GatewayError::denied("backups cannot be changed")));
         }
-        if key == self.0.caller.key.root() {
+        if path_key == self.0.caller.access_key.root() {
             return self.record_error(Err(GatewayError::denied("the top folder stays")));
         }
-        Ok(key)
+        Ok(path_key)
     }
 
-    /// Adds a step to the plan.
-    fn plan(&self, step: PlanStep) -> FsResult<()> {
-        if let (RequestPurpose::Copy(source), PlanStep::Remove(key) | PlanStep::MakeFolder(key)) =
-            (&self.0.purpose, &step)
+    /// Validates a step, and adds it to the plan.
+    fn add_step(&self, step: PlanStep) -> FsResult<()> {
+        // A copy prepares its destination by removing and creating it. That must not touch the source.
+        if let RequestPurpose::Copy { source } = &self.0.purpose
+            && let PlanStep::Remove(destination) | PlanStep::MakeFolder(destination) = &step
+            && are_nested(source, destination)
         {
-            let [source, key] = [source, key].map(|key| path::dir(key).unwrap_or_default());
-            if source.starts_with(&key) || key.starts_with(&source) {
-                return self.record_error(Err(GatewayError::new(StatusCode::CONFLICT, "one path is in the other")));
-            }
+            return self.record_error(Err(GatewayError::new(StatusCode::CONFLICT, "one path is in the other")));
         }
         let steps = &mut self.0.plan.lock().steps;
         if let PlanStep::Remove(folder) = &step {
-            // dav-server has just removed the folder's files one by one. This step replaces those steps.
-            let folder = path::dir_of(folder);
-            while steps.pop_if(|last| matches!(last, PlanStep::Remove(key) if key.starts_with(&folder))).is_some() {}
+            drop_removals_below(steps, folder);
         }
         if steps.len() >= ObjectTransaction::MAX_CHANGED_KEYS {
             return self.record_error(Err(ObjectTransaction::TOO_MANY_KEYS));
@@ -160,87 +164,146 @@ impl RequestFileSystem {
         Ok(())
     }
 
-    /// Returns the tree that contains `key`, and the key within that tree.
-    fn locate(&self, key: &Bytes) -> Option<(Reader, Bytes)> {
-        self.0.backups.as_ref().map_or_else(|| Some((self.0.files.clone(), key.clone())), |it| it.locate(key))
+    /// Returns the tree that contains `path_key`, and the key within that tree.
+    fn locate(&self, path_key: &Bytes) -> Option<(Reader, Bytes)> {
+        match &self.0.snapshots {
+            Some(snapshots) => snapshots.locate(path_key),
+            None => Some((self.0.files.clone(), path_key.clone())),
+        }
     }
 
-    /// Returns a synthetic entry if `key` is a snapshot's root or a virtual folder above the snapshots.
-    fn virtual_folder(&self, key: &[u8]) -> Option<Entry> {
-        let Some(backups) = &self.0.backups else { return snapshots::holds(&self.0.caller, key).then(Entry::dir) };
-        let (_, time_ms) = backups.above(key)?;
+    /// Returns a synthetic entry if `path_key` is a virtual folder: `.snapshots`, or a folder in it down to a
+    /// snapshot's root.
+    fn virtual_entry(&self, path_key: &[u8]) -> Option<Entry> {
+        let Some(snapshots) = &self.0.snapshots else {
+            return snapshots::is_snapshot_path(&self.0.caller, path_key).then(Entry::dir);
+        };
+        let time_ms = snapshots.virtual_folder(path_key)?.newest_time_ms;
         Some(Entry { mtime_ns: i64::try_from(time_ms).unwrap_or(0).saturating_mul(1_000_000), ..Entry::dir() })
     }
 
-    /// Returns the virtual snapshot folders in `folder`.
-    fn virtual_folders_in(&self, folder: &Bytes) -> Vec<FileInfo> {
-        if folder.is_empty() && self.0.caller.key.snapshots {
-            return vec![self.info(path::name(snapshots::FOLDER), &Entry::dir())];
+    /// Returns the virtual folders that lie directly in `folder`.
+    fn virtual_children(&self, folder: &Bytes) -> Vec<FileInfo> {
+        let is_vault_root = folder.is_empty();
+        if is_vault_root && self.0.caller.access_key.snapshots {
+            return vec![self.file_info(path::name(snapshots::FOLDER), &Entry::dir())];
         }
-        let names = self.0.backups.iter().filter_map(|backups| backups.above(folder)).flat_map(|(names, _)| names);
-        names
-            .filter_map(|name| Some(self.info(name, &self.virtual_folder(&[folder, &b"/"[..], name].concat())?)))
-            .collect()
+        let Some(parent) = self.0.snapshots.as_ref().and_then(|snapshots| snapshots.virtual_folder(folder)) else {
+            return Vec::new();
+        };
+        let mut children = Vec::new();
+        for name in parent.child_names {
+            if let Some(entry) = self.virtual_entry(&[folder, &b"/"[..], name].concat()) {
+                children.push(self.file_info(name, &entry));
+            }
+        }
+        children
     }
 
     /// Looks up a file or folder. Symbolic links and devices count as missing.
     async fn entry(&self, path: &DavPath) -> FsResult<Entry> {
-        let key = self.record_error(key_of(&self.0.caller, path))?;
-        if let Some(folder) = self.virtual_folder(&key) {
+        let path_key = self.record_error(path_key_of(&self.0.caller, path))?;
+        if let Some(folder) = self.virtual_entry(&path_key) {
             return Ok(folder);
         }
-        let (files, inner) = self.locate(&key).ok_or(FsError::NotFound)?;
-        let found = self.record_error(Box::pin(files.lookup(&inner)).await)?.map(|(_, entry)| entry);
-        let found = found.or_else(|| (key == self.0.caller.key.root()).then(Entry::dir));
+        let (files, key_in_tree) = self.locate(&path_key).ok_or(FsError::NotFound)?;
+        let found = self.record_error(Box::pin(files.lookup(&key_in_tree)).await)?.map(|(_, entry)| entry);
+        let found = found.or_else(|| (path_key == self.0.caller.access_key.root()).then(Entry::dir));
         found.filter(|entry| matches!(entry.kind, EntryKind::File | EntryKind::Dir)).ok_or(FsError::NotFound)
     }
 
+    /// Fails unless the folder that is to contain `path` exists.
     async fn require_parent(&self, path: &DavPath) -> FsResult<()> {
         if self.entry(&path.parent()).await?.kind == EntryKind::Dir { Ok(()) } else { Err(FsError::NotFound) }
     }
 
-    fn info(&self, name: &[u8], entry: &Entry) -> FileInfo {
+    fn file_info(&self, name: &[u8], entry: &Entry) -> FileInfo {
         // A folder has no ETag, since a client would take an unchanged one to mean that nothing below it has changed.
         let etag = (entry.kind == EntryKind::File).then(|| etag(&self.0.caller, entry));
         FileInfo { name: name.into(), len: entry.size, modified: modified(entry), etag }
     }
 
-    /// Returns the next children of a folder after `last`, and the key of the last one; `None` at the end.
-    async fn page(
-        &self,
-        folder: &Bytes,
-        mut last: Option<Bytes>,
-    ) -> GatewayResult<Option<(Vec<FileInfo>, Option<Bytes>)>> {
+    /// Returns the next page of a folder's children, and advances the cursor. The page is empty at the end.
+    async fn next_page(&self, cursor: &mut ListCursor) -> GatewayResult<Vec<FileInfo>> {
+        let ListCursor { folder, last_key } = cursor;
         match self.0.purpose {
-            RequestPurpose::Change => return Ok(None),
-            RequestPurpose::Copy(_) if folder.split(|byte| *byte == b'/').count() > MAX_COPY_DEPTH => {
-                return Err(GatewayError::bad("these folders are too deep to copy"));
+            RequestPurpose::Change => return Ok(Vec::new()),
+            RequestPurpose::Copy { .. } if folder.split(|byte| *byte == b'/').count() > MAX_COPY_DEPTH => {
+                return Err(GatewayError::bad_request("these folders are too deep to copy"));
             }
             _ => {}
         }
-        let Some((files, inner)) = self.locate(folder) else { return Ok(None) };
-        let mut listing = files.list(&inner)?;
-        let mut page = Vec::new();
-        if let Some(last) = &last {
-            listing.resume_after(last);
+        let Some((files, key_in_tree)) = self.locate(folder) else { return Ok(Vec::new()) };
+        let mut listing = files.list(&key_in_tree)?;
+        if let Some(last_key) = &*last_key {
+            listing.resume_after(last_key);
         }
+        let mut page = Vec::new();
         while page.len() < PAGE_LEN
             && let Some(child) = listing.next().await?
         {
             let entry = child.entry.unwrap_or_else(Entry::dir);
-            let key = last.insert(child.key);
-            let is_shown = matches!(entry.kind, EntryKind::File | EntryKind::Dir)
-                && !(inner.is_empty() && path::name(key) == RESERVED.as_bytes())
-                && !(folder.is_empty() && snapshots::holds(&self.0.caller, key));
-            if is_shown {
-                page.push(self.info(path::name(key), &entry));
+            let child_key = last_key.insert(child.key);
+            let name = path::name(child_key);
+            let is_gateway_data = key_in_tree.is_empty() && name == RESERVED_FOLDER.as_bytes();
+            // The virtual folder `.snapshots` hides a real one of that name.
+            let is_shadowed = folder.is_empty() && snapshots::is_snapshot_path(&self.0.caller, child_key);
+            if matches!(entry.kind, EntryKind::File | EntryKind::Dir) && !is_gateway_data && !is_shadowed {
+                page.push(self.file_info(name, &entry));
             }
         }
-        Ok((!page.is_empty()).then_some((page, last)))
+        Ok(page)
+    }
+
+    /// Starts an upload to `path` or, if `options` do not truncate the file, only plans to create it if it is missing.
+    async fn open_for_writing(&self, path: &DavPath, options: OpenOptions) -> FsResult<FileState> {
+        match self.entry(path).await {
+            Ok(old_entry) if old_entry.kind == EntryKind::Dir || options.create_new => return Err(FsError::Exists),
+            Ok(_) => {}
+            Err(FsError::NotFound) if options.create => {}
+            Err(error) => return Err(error),
+        }
+        self.require_parent(path).await?;
+        let path_key = self.writable_key(path)?;
+        if !options.truncate {
+            self.add_step(PlanStep::Touch(path_key))?;
+            return Ok(FileState::Done);
+        }
+        let file = self.record_error(self.0.caller.begin_upload(&path_key, options.size).await)?;
+        Ok(FileState::Writing(Box::new(Upload { path_key, file, checksums: Checksums::new(options.checksum) })))
     }
 }
 
-/// Returns the name of the note (a file's string attribute) that stores a WebDAV property.
+/// How far the listing of a folder has got.
+struct ListCursor {
+    folder: Bytes,
+    /// The last child that was read; `None` at the start.
+    last_key: Option<Bytes>,
+}
+
+/// Returns whether two path keys are equal, or one lies below the other.
+fn are_nested(first: &[u8], second: &[u8]) -> bool {
+    // As folder keys they end in a slash, so that `a` does not contain `ab`.
+    let first = path::dir(first).unwrap_or_default();
+    let second = path::dir(second).unwrap_or_default();
+    first.starts_with(&second) || second.starts_with(&first)
+}
+
+/// Drops the last steps if they remove something in `folder`. `dav-server` removes a folder's files one by one before
+/// the folder, but the folder's own step covers them.
+fn drop_removals_below(steps: &mut Vec<PlanStep>, folder: &[u8]) {
+    let prefix = path::dir_of(folder);
+    while matches!(steps.last(), Some(PlanStep::Remove(path_key)) if path_key.starts_with(&prefix)) {
+        steps.pop();
+    }
+}
+
+/// Converts children to the stream that `dav-server` expects.
+fn entry_stream(children: Vec<FileInfo>) -> FsStream<Box<dyn DavDirEntry>> {
+    Box::pin(stream::iter(children).map(|child| Ok(Box::new(child) as Box<dyn DavDirEntry>)))
+}
+
+/// Returns the name of the note that stores a WebDAV property: `{namespace}name`.
 fn note_name(property: &DavProp) -> String {
     format!("{{{}}}{}", property.namespace.as_deref().unwrap_or_default(), property.name)
 }
@@ -248,52 +311,39 @@ fn note_name(property: &DavProp) -> String {
 impl DavFileSystem for RequestFileSystem {
     fn open<'a>(&'a self, path: &'a DavPath, options: OpenOptions) -> FsFuture<'a, Box<dyn DavFile>> {
         Box::pin(async move {
-            let view = self.clone();
-            let old = self.entry(path).await;
-            let state = match old {
-                old if !options.write => FileState::Reading { entry: old?, at: 0, buffers: None, rest: Bytes::new() },
-                Ok(old) if old.kind == EntryKind::Dir || options.create_new => return Err(FsError::Exists),
-                Err(error) if error != FsError::NotFound || !options.create => return Err(error),
-                _ => {
-                    self.require_parent(path).await?;
-                    if options.truncate {
-                        let key = self.target(path)?;
-                        let file = self.record_error(self.0.caller.upload(&key, options.size).await)?;
-                        FileState::Writing(key, Box::new((file, Checksums::new(options.checksum))))
-                    } else {
-                        // Opening without truncation creates an empty file if there is none.
-                        self.plan(PlanStep::Touch(self.target(path)?))?;
-                        FileState::Done
-                    }
-                }
+            let state = if options.write {
+                self.open_for_writing(path, options).await?
+            } else {
+                FileState::Reading(Download::new(self.entry(path).await?))
             };
-            Ok(Box::new(OpenFile { view, state: state.into() }) as _)
+            Ok(Box::new(OpenFile::new(self.clone(), state)) as _)
         })
     }
 
+    /// Lists the virtual folders in a folder, and then its real children, page by page.
     fn read_dir<'a>(&'a self, path: &'a DavPath, _: ReadDirMeta) -> FsFuture<'a, FsStream<Box<dyn DavDirEntry>>> {
         Box::pin(async move {
-            let start = (self.clone(), self.record_error(key_of(&self.0.caller, path))?, None);
-            let backups =
-                self.virtual_folders_in(&start.1).into_iter().map(|info| Ok(Box::new(info) as Box<dyn DavDirEntry>));
-            let pages = stream::try_unfold(start, |(view, folder, last)| async {
-                let page = view.record_error(view.page(&folder, last).await)?;
-                let boxed = |info| Ok(Box::new(info) as Box<dyn DavDirEntry>);
-                FsResult::Ok(page.map(|(page, last)| {
-                    (stream::iter(Vec::from_iter(page.into_iter().map(boxed))), (view, folder, last))
-                }))
+            let folder = self.record_error(path_key_of(&self.0.caller, path))?;
+            let virtual_children = entry_stream(self.virtual_children(&folder));
+            let cursor = ListCursor { folder, last_key: None };
+            let pages = stream::try_unfold((self.clone(), cursor), |(file_system, mut cursor)| async move {
+                let page = file_system.record_error(file_system.next_page(&mut cursor).await)?;
+                if page.is_empty() {
+                    return FsResult::Ok(None);
+                }
+                Ok(Some((entry_stream(page), (file_system, cursor))))
             });
-            Ok(Box::pin(stream::iter(Vec::from_iter(backups)).chain(pages.try_flatten())) as _)
+            Ok(Box::pin(virtual_children.chain(pages.try_flatten())) as _)
         })
     }
 
     fn metadata<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, Box<dyn DavMetaData>> {
-        Box::pin(async { Ok(Box::new(self.info(b"", &self.entry(path).await?)) as _) })
+        Box::pin(async { Ok(Box::new(self.file_info(b"", &self.entry(path).await?)) as _) })
     }
 
     fn create_dir<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, ()> {
         Box::pin(async {
-            // Check only the first step: the view does not reflect what earlier steps of a copy have removed and
+            // Check only the first step, because lookups do not see what earlier steps of a copy have removed and
             // created.
             if self.0.plan.lock().steps.is_empty() {
                 if self.entry(path).await.is_ok() {
@@ -301,7 +351,7 @@ impl DavFileSystem for RequestFileSystem {
                 }
                 self.require_parent(path).await?;
             }
-            self.plan(PlanStep::MakeFolder(self.target(path)?))
+            self.add_step(PlanStep::MakeFolder(self.writable_key(path)?))
         })
     }
 
@@ -310,15 +360,15 @@ impl DavFileSystem for RequestFileSystem {
     }
 
     fn remove_file<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, ()> {
-        Box::pin(async { self.plan(PlanStep::Remove(self.target(path)?)) })
+        Box::pin(async { self.add_step(PlanStep::Remove(self.writable_key(path)?)) })
     }
 
     fn rename<'a>(&'a self, from: &'a DavPath, to: &'a DavPath) -> FsFuture<'a, ()> {
-        Box::pin(async { self.plan(PlanStep::Move(self.target(from)?, self.target(to)?)) })
+        Box::pin(async { self.add_step(PlanStep::Move { from: self.writable_key(from)?, to: self.writable_key(to)? }) })
     }
 
     fn copy<'a>(&'a self, from: &'a DavPath, to: &'a DavPath) -> FsFuture<'a, ()> {
-        Box::pin(async { self.plan(PlanStep::Copy(self.target(from)?, self.target(to)?)) })
+        Box::pin(async { self.add_step(PlanStep::Copy { from: self.writable_key(from)?, to: self.writable_key(to)? }) })
     }
 
     fn have_props<'a>(&'a self, _: &'a DavPath) -> BoxFuture<'a, bool> {
@@ -331,10 +381,13 @@ impl DavFileSystem for RequestFileSystem {
         patch: Vec<(bool, DavProp)>,
     ) -> FsFuture<'a, Vec<(StatusCode, DavProp)>> {
         Box::pin(async move {
-            let xml = |it: &DavProp| String::from_utf8_lossy(it.xml.as_deref().unwrap_or_default()).into_owned();
-            let changes = patch.iter().map(|(is_set, it)| (note_name(it), is_set.then(|| xml(it))));
-            self.plan(PlanStep::SetProperties(self.target(path)?, changes.collect()))?;
-            Ok(patch.into_iter().map(|(_, it)| (StatusCode::OK, DavProp { xml: None, ..it })).collect())
+            let mut edits = Vec::new();
+            for (is_set, property) in &patch {
+                let xml = String::from_utf8_lossy(property.xml.as_deref().unwrap_or_default());
+                edits.push(NoteEdit { name: note_name(property), value: is_set.then(|| xml.into_owned()) });
+            }
+            self.add_step(PlanStep::SetProperties { path_key: self.writable_key(path)?, edits })?;
+            Ok(patch.into_iter().map(|(_, property)| (StatusCode::OK, DavProp { xml: None, ..property })).collect())
         })
     }
 
@@ -342,7 +395,7 @@ impl DavFileSystem for RequestFileSystem {
         Box::pin(async move {
             let property = |(name, xml): (String, String)| {
                 let (namespace, name) = name.strip_prefix('{')?.rsplit_once('}')?;
-                let namespace = Some(namespace.to_owned()).filter(|it| !it.is_empty());
+                let namespace = (!namespace.is_empty()).then(|| namespace.to_owned());
                 Some(DavProp { name: name.into(), prefix: None, namespace, xml: with_values.then(|| xml.into()) })
             };
             Ok(self.0.caller.objects().notes(&self.entry(path).await?).into_iter().filter_map(property).collect())
@@ -358,15 +411,21 @@ impl DavFileSystem for RequestFileSystem {
         })
     }
 
+    /// Returns the used bytes, and the total that the vault may use.
     fn get_quota(&self) -> FsFuture<'_, (u64, Option<u64>)> {
         Box::pin(async {
-            let known = self.0.room.lock().filter(|(at, _)| at.elapsed() < QUOTA_CACHE_TIME);
-            let (at, (used, left)) = match known {
-                Some(known) => known,
-                None => (Instant::now(), self.0.caller.objects().used_and_free().await.ok_or(FsError::GeneralFailure)?),
+            let cached = self.0.quota_cache.lock().filter(|quota| quota.fetched_at.elapsed() < QUOTA_CACHE_TIME);
+            let quota = match cached {
+                Some(quota) => quota,
+                None => {
+                    let fetched_at = Instant::now();
+                    let (used_bytes, free_bytes) =
+                        self.0.caller.objects().used_and_free().await.ok_or(FsError::GeneralFailure)?;
+                    CachedQuota { fetched_at, used_bytes, free_bytes }
+                }
             };
-            *self.0.room.lock() = Some((at, (used, left)));
-            Ok((used, Some(used.saturating_add(left))))
+            *self.0.quota_cache.lock() = Some(quota);
+            Ok((quota.used_bytes, Some(quota.used_bytes.saturating_add(quota.free_bytes))))
         })
     }
 }
@@ -406,94 +465,5 @@ impl DavDirEntry for FileInfo {
 
     fn metadata(&self) -> FsFuture<'_, Box<dyn DavMetaData>> {
         Box::pin(ready(Ok(Box::new(self.clone()) as _)))
-    }
-}
-
-/// What an open file is being used for.
-enum FileState {
-    /// `at` is the offset of the next bytes to fetch from `buffers`, and `rest` has fetched bytes that were not read
-    /// yet.
-    Reading { entry: Entry, at: u64, buffers: Option<ByteStream>, rest: Bytes },
-    /// An upload to this path.
-    Writing(Bytes, Box<(ObjectUpload, Checksums)>),
-    /// Nothing more can be read or written.
-    Done,
-}
-
-struct OpenFile {
-    view: RequestFileSystem,
-    /// Never locked. It only makes the file `Sync`.
-    state: tokio::sync::Mutex<FileState>,
-}
-
-impl fmt::Debug for OpenFile {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("File").finish_non_exhaustive()
-    }
-}
-
-impl DavFile for OpenFile {
-    fn metadata(&mut self) -> FsFuture<'_, Box<dyn DavMetaData>> {
-        Box::pin(ready(match self.state.get_mut() {
-            FileState::Reading { entry, .. } => Ok(Box::new(self.view.info(b"", entry)) as _),
-            _ => Err(FsError::NotImplemented),
-        }))
-    }
-
-    fn write_buf(&mut self, mut bytes: Box<dyn Buf + Send>) -> FsFuture<'_, ()> {
-        self.write_bytes(bytes.copy_to_bytes(bytes.remaining()))
-    }
-
-    fn write_bytes(&mut self, bytes: Bytes) -> FsFuture<'_, ()> {
-        Box::pin(async move {
-            let FileState::Writing(_, upload) = self.state.get_mut() else { return Err(FsError::Forbidden) };
-            let (file, sums) = &mut **upload;
-            sums.update(&bytes);
-            self.view.record_error(file.write(&bytes).await)
-        })
-    }
-
-    fn read_bytes(&mut self, most: usize) -> FsFuture<'_, Bytes> {
-        Box::pin(async move {
-            let FileState::Reading { entry, at, buffers, rest } = self.state.get_mut() else {
-                return Err(FsError::Forbidden);
-            };
-            let FileSystemState { caller, files, purpose: RequestPurpose::Read(end), .. } = &*self.view.0 else {
-                return Err(FsError::Forbidden);
-            };
-            if rest.is_empty() {
-                // If `If-Range` is outdated, `dav-server` reads on past the requested range. So drop the stream at the
-                // range's end, and open another for the rest of the file.
-                buffers.take_if(|_| Some(*at) == *end);
-                let range = *at..end.filter(|end| end > at).unwrap_or(entry.size);
-                let buffer =
-                    buffers.get_or_insert_with(|| caller.store.read(files, entry.clone(), range)).try_next().await;
-                // A short file must be an error, because dav-server would pad it with zeros.
-                *rest = self.view.record_error(buffer)?.ok_or(FsError::GeneralFailure)?;
-                *at += rest.len() as u64;
-            }
-            Ok(rest.split_to(most.min(rest.len())))
-        })
-    }
-
-    fn seek(&mut self, to: SeekFrom) -> FsFuture<'_, u64> {
-        Box::pin(ready(match (self.state.get_mut(), to) {
-            (FileState::Reading { at, buffers: None, .. }, SeekFrom::Start(to)) => {
-                *at = to;
-                Ok(to)
-            }
-            _ => Err(FsError::NotImplemented),
-        }))
-    }
-
-    fn flush(&mut self) -> FsFuture<'_, ()> {
-        Box::pin(async {
-            let FileState::Writing(key, upload) = std::mem::replace(self.state.get_mut(), FileState::Done) else {
-                return Ok(());
-            };
-            let (file, sums) = *upload;
-            let sums = self.view.record_error(sums.finish())?;
-            self.view.plan(PlanStep::Write(key, Box::new(self.view.record_error(file.finish().await)?), sums))
-        })
     }
 }

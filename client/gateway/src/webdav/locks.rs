@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use xmltree::Element;
 
 use crate::error::{GatewayError, GatewayResult};
-use crate::keys::{AccessKey, random};
+use crate::keys::{AccessKey, random_hex};
 
 /// Most locks per access key, and the longest time for which a lock lasts without a refresh.
 const MAX_LOCKS_PER_KEY: usize = 512;
@@ -36,12 +36,12 @@ impl HeldLock {
             || (deep && self.vault_path.starts_with(vault_path))
     }
 
-    /// Restarts the lock's timeout with the requested `life`, up to the limit, and returns the lock.
-    fn renew(&mut self, life: Option<Duration>) -> DavLock {
-        let life = life.unwrap_or(MAX_LOCK_TIME).min(MAX_LOCK_TIME);
-        self.expires_at = Instant::now() + life;
-        self.lock.timeout = Some(life);
-        self.lock.timeout_at = Some(SystemTime::now() + life);
+    /// Restarts the lock's timeout with the requested `timeout`, up to the limit, and returns the lock.
+    fn renew(&mut self, timeout: Option<Duration>) -> DavLock {
+        let timeout = timeout.unwrap_or(MAX_LOCK_TIME).min(MAX_LOCK_TIME);
+        self.expires_at = Instant::now() + timeout;
+        self.lock.timeout = Some(timeout);
+        self.lock.timeout_at = Some(SystemTime::now() + timeout);
         self.lock.clone()
     }
 }
@@ -75,9 +75,9 @@ impl Drop for LockTransaction {
 impl RequestLocks {
     pub(super) fn new(table: &Arc<LockTable>, key: &AccessKey) -> GatewayResult<Self> {
         // The token is formatted like a UUID.
-        let mut token = random(16).map_err(GatewayError::unavailable)?;
-        for at in [20, 16, 12, 8] {
-            token.insert(at, '-');
+        let mut token = random_hex(16).map_err(GatewayError::unavailable)?;
+        for position in [20, 16, 12, 8] {
+            token.insert(position, '-');
         }
         let token = format!("opaquelocktoken:{token}");
         let removed = Mutex::new(Some(Vec::new()));
@@ -91,7 +91,7 @@ impl RequestLocks {
     }
 
     /// Returns the table without expired locks, and the vault path for `path`.
-    fn at(&self, path: &DavPath) -> (MutexGuard<'_, Vec<HeldLock>>, Vec<u8>) {
+    fn table_and_path(&self, path: &DavPath) -> (MutexGuard<'_, Vec<HeldLock>>, Vec<u8>) {
         let mut vault_path = [b"/", self.0.folder.as_bytes(), path.as_bytes().get(1..).unwrap_or_default()].concat();
         if !vault_path.ends_with(b"/") {
             vault_path.push(b'/');
@@ -113,7 +113,7 @@ impl DavLockSystem for RequestLocks {
         shared: bool,
         deep: bool,
     ) -> LsFuture<'_, Result<DavLock, DavLock>> {
-        let (mut table, vault_path) = self.at(path);
+        let (mut table, vault_path) = self.table_and_path(path);
         let conflict = table.iter().find(|held| held.covers(&vault_path, deep) && !(shared && held.lock.shared));
         let over_limit =
             || table.iter().filter(|held| held.lock.principal.as_deref() == principal).nth(MAX_LOCKS_PER_KEY - 1);
@@ -140,13 +140,13 @@ impl DavLockSystem for RequestLocks {
     }
 
     fn unlock(&self, path: &DavPath, token: &str) -> LsFuture<'_, Result<(), ()>> {
-        let (mut table, vault_path) = self.at(path);
-        let gone = table.extract_if(.., |held| held.lock.token == token && held.covers(&vault_path, false)).next();
-        Box::pin(ready(gone.map(drop).ok_or(())))
+        let (mut table, vault_path) = self.table_and_path(path);
+        let released = table.extract_if(.., |held| held.lock.token == token && held.covers(&vault_path, false)).next();
+        Box::pin(ready(released.map(drop).ok_or(())))
     }
 
     fn refresh(&self, path: &DavPath, token: &str, timeout: Option<Duration>) -> LsFuture<'_, Result<DavLock, ()>> {
-        let (mut table, vault_path) = self.at(path);
+        let (mut table, vault_path) = self.table_and_path(path);
         let held = table.iter_mut().find(|held| held.lock.token == token && held.covers(&vault_path, false));
         Box::pin(ready(held.map(|held| held.renew(timeout)).ok_or(())))
     }
@@ -159,27 +159,28 @@ impl DavLockSystem for RequestLocks {
         deep: bool,
         tokens: &[String],
     ) -> LsFuture<'_, Result<(), DavLock>> {
-        let (table, vault_path) = self.at(path);
-        let is_own = |held: &&HeldLock| {
+        let (table, vault_path) = self.table_and_path(path);
+        let is_held_by_client = |held: &&HeldLock| {
             tokens.contains(&held.lock.token) && (ignore_principal || held.lock.principal.as_deref() == principal)
         };
-        let (own, others): (Vec<_>, Vec<_>) =
-            table.iter().filter(|held| held.covers(&vault_path, deep)).partition(is_own);
+        let (client_locks, other_locks): (Vec<_>, Vec<_>) =
+            table.iter().filter(|held| held.covers(&vault_path, deep)).partition(is_held_by_client);
         // Another lock is a conflict, unless it is shared and the client holds a lock on an overlapping path.
-        let conflict =
-            others.iter().find(|held| !held.lock.shared || !own.iter().any(|own| own.covers(&held.vault_path, true)));
+        let conflict = other_locks.iter().find(|held| {
+            !held.lock.shared || !client_locks.iter().any(|client_locks| client_locks.covers(&held.vault_path, true))
+        });
         Box::pin(ready(conflict.map(|held| held.lock.clone()).map_or(Ok(()), Err)))
     }
 
     fn discover(&self, path: &DavPath) -> LsFuture<'_, Vec<DavLock>> {
-        let (table, vault_path) = self.at(path);
+        let (table, vault_path) = self.table_and_path(path);
         Box::pin(ready(
             table.iter().filter(|held| held.covers(&vault_path, false)).map(|held| held.lock.clone()).collect(),
         ))
     }
 
     fn delete(&self, path: &DavPath) -> LsFuture<'_, Result<(), ()>> {
-        let vault_path = self.at(path).1;
+        let vault_path = self.table_and_path(path).1;
         self.0.removed.lock().get_or_insert_default().push(vault_path);
         Box::pin(ready(Ok(())))
     }

@@ -26,30 +26,30 @@ pub(super) struct OverwriteTracker(Mutex<HashMap<(String, Bytes), OverwriteRecor
 #[derive(Default)]
 struct OverwriteRecord {
     running: usize,
-    failed: Option<Instant>,
+    failed_at: Option<Instant>,
 }
 
 impl OverwriteRecord {
     fn blocks_deletion(&self) -> bool {
-        self.running > 0 || self.failed.is_some_and(|at| at.elapsed() < FAILURE_MEMORY)
+        self.running > 0 || self.failed_at.is_some_and(|at| at.elapsed() < FAILURE_MEMORY)
     }
 }
 
 impl OverwriteTracker {
-    /// Records that the access key `id` begins to overwrite `file`.
-    pub(super) fn begin(&self, id: &str, file: &Bytes) -> OverwriteGuard<'_> {
-        let name = (id.to_owned(), file.clone());
+    /// Records that an access key begins to overwrite `file`.
+    pub(super) fn begin(&self, access_key_id: &str, file: &Bytes) -> OverwriteGuard<'_> {
+        let record_key = (access_key_id.to_owned(), file.clone());
         let mut records = self.0.lock();
         let is_below_limit = records.len() < MAX_RECORDS;
         records.retain(|_, record| record.running > 0 || (is_below_limit && record.blocks_deletion()));
-        records.entry(name.clone()).or_default().running += 1;
-        OverwriteGuard { updates: self, name, is_harmless: false }
+        records.entry(record_key.clone()).or_default().running += 1;
+        OverwriteGuard { tracker: self, record_key, is_harmless: false }
     }
 
-    /// Fails if the access key `id` is overwriting `file`, or has just failed to.
-    pub(super) fn may_delete(&self, id: &str, file: &Bytes) -> GatewayResult {
+    /// Fails if the access key is overwriting `file`, or has just failed to.
+    pub(super) fn may_delete(&self, access_key_id: &str, file: &Bytes) -> GatewayResult {
         let why = "this file is whole, although its update has failed. To delete it all the same, wait a minute";
-        if self.0.lock().get(&(id.to_owned(), file.clone())).is_some_and(OverwriteRecord::blocks_deletion) {
+        if self.0.lock().get(&(access_key_id.to_owned(), file.clone())).is_some_and(OverwriteRecord::blocks_deletion) {
             return Err(GatewayError::new(StatusCode::CONFLICT, why));
         }
         Ok(())
@@ -58,22 +58,23 @@ impl OverwriteTracker {
 
 /// A running overwrite. Dropping it records a failure, so that a client that disconnects counts too.
 pub(super) struct OverwriteGuard<'a> {
-    updates: &'a OverwriteTracker,
-    name: (String, Bytes),
+    tracker: &'a OverwriteTracker,
+    record_key: (String, Bytes),
     is_harmless: bool,
 }
 
 impl OverwriteGuard<'_> {
     /// Ends the overwrite without recording a failure: it has succeeded, or there is no old file to lose.
-    pub(super) fn forget(mut self) {
+    pub(super) fn release(mut self) {
         self.is_harmless = true;
     }
 }
 
 impl Drop for OverwriteGuard<'_> {
     fn drop(&mut self) {
-        if let Some(record) = self.updates.0.lock().get_mut(&self.name) {
-            *record = OverwriteRecord { running: record.running - 1, failed: (!self.is_harmless).then(Instant::now) };
+        if let Some(record) = self.tracker.0.lock().get_mut(&self.record_key) {
+            *record =
+                OverwriteRecord { running: record.running - 1, failed_at: (!self.is_harmless).then(Instant::now) };
         }
     }
 }

@@ -1,5 +1,9 @@
-//! The virtual, read-only folder `.snapshots`, in which WebDAV shows all backups to access keys that may see them. The
-//! folder names are the same as in the mount. A `key` of bytes is a path, whereas `caller.key` is the access key.
+//! The virtual, read-only folder `.snapshots`, in which WebDAV shows all backups to access keys that may see them.
+//!
+//! As in the mount, a snapshot's files appear below its *root*, such as `.snapshots/HOST/DATE/`. The roots and the
+//! folders that lead to them, such as `.snapshots/HOST`, are *virtual folders*: no tree has an entry for them.
+//!
+//! A `path_key` is a path from the vault's top. The functions here take it without a trailing slash.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,55 +21,83 @@ pub(super) const FOLDER: &[u8] = b".snapshots/";
 /// How long the list of snapshots is cached. A file manager sends dozens of requests for one window.
 const CACHE_TIME: Duration = Duration::from_secs(5);
 
-/// Returns whether `key` is the folder `.snapshots` or lies in it, for this caller. `key` has no trailing slash.
-pub(super) fn holds(caller: &Caller, key: &[u8]) -> bool {
-    caller.key.snapshots && [key, b"/"].concat().starts_with(FOLDER)
+/// Returns whether `path_key` is the folder `.snapshots` or lies in it, and the caller may see that folder.
+pub(super) fn is_snapshot_path(caller: &Caller, path_key: &[u8]) -> bool {
+    caller.access_key.snapshots && with_slash(path_key).starts_with(FOLDER)
 }
 
-/// The vault's snapshots, by their folders below `.snapshots`.
+fn with_slash(path_key: &[u8]) -> Bytes {
+    [path_key, b"/"].concat().into()
+}
+
+/// The vault's snapshots at one time.
 pub(super) struct SnapshotFolders {
     session: Session,
     state: State,
-    folders: BTreeMap<Bytes, Snapshot>,
+    /// Each root ends in a slash.
+    by_root: BTreeMap<Bytes, Snapshot>,
     loaded_at: Instant,
 }
 
+/// The contents of a virtual folder.
+pub(super) struct VirtualFolder<'a> {
+    /// The names of the virtual folders in it. A snapshot's root has only the empty name.
+    pub(super) child_names: BTreeSet<&'a [u8]>,
+    /// The time of the newest snapshot at or below it.
+    pub(super) newest_time_ms: u64,
+}
+
+/// The most recently loaded snapshots.
 #[derive(Default)]
 pub(super) struct SnapshotCache(tokio::sync::Mutex<Option<Arc<SnapshotFolders>>>);
 
 impl SnapshotCache {
+    /// Returns the snapshots, and reloads them if they are older than `CACHE_TIME`.
     pub(super) async fn get(&self, session: &Session) -> GatewayResult<Arc<SnapshotFolders>> {
-        let mut last = self.0.lock().await;
-        if let Some(fresh) = last.as_ref().filter(|last| last.loaded_at.elapsed() < CACHE_TIME) {
-            return Ok(fresh.clone());
+        let mut cached = self.0.lock().await;
+        if let Some(snapshots) = &*cached
+            && snapshots.loaded_at.elapsed() < CACHE_TIME
+        {
+            return Ok(snapshots.clone());
         }
         let state = Box::pin(session.state()).await?;
-        let folders = snapshot_folders(session, &Box::pin(session.snapshots(&state)).await?, FOLDER);
-        Ok(last
-            .insert(Arc::new(SnapshotFolders { session: session.clone(), state, folders, loaded_at: Instant::now() }))
-            .clone())
+        let by_root = snapshot_folders(session, &Box::pin(session.snapshots(&state)).await?, FOLDER);
+        let snapshots =
+            Arc::new(SnapshotFolders { session: session.clone(), state, by_root, loaded_at: Instant::now() });
+        *cached = Some(snapshots.clone());
+        Ok(snapshots)
     }
 }
 
 impl SnapshotFolders {
-    /// Returns the files of the snapshot that contains `key`, and the key within that snapshot.
-    pub(super) fn locate(&self, key: &Bytes) -> Option<(Reader, Bytes)> {
-        let slashed = Bytes::from([key, &b"/"[..]].concat());
-        let (top, snapshot) =
-            self.folders.range(..=slashed.clone()).next_back().filter(|(top, _)| slashed.starts_with(top))?;
-        Some((self.session.reader(&self.state.at(snapshot)), key.slice(top.len().min(key.len())..)))
+    /// Returns the files of the snapshot that contains `path_key`, and the rest of the path within that snapshot.
+    pub(super) fn locate(&self, path_key: &Bytes) -> Option<(Reader, Bytes)> {
+        let folder_key = with_slash(path_key);
+        // A root sorts just before the paths that it contains. So only the last root up to this path can contain it.
+        let (root, snapshot) = self.by_root.range(..=folder_key.clone()).next_back()?;
+        if !folder_key.starts_with(root) {
+            return None;
+        }
+        let key_in_snapshot = if folder_key == *root { Bytes::new() } else { path_key.slice(root.len()..) };
+        Some((self.session.reader(&self.state.at(snapshot)), key_in_snapshot))
     }
 
-    /// For a virtual folder above the snapshots, returns the names of its subfolders and the time of the newest
-    /// snapshot below it.
-    pub(super) fn above(&self, key: &[u8]) -> Option<(BTreeSet<&[u8]>, u64)> {
-        let slashed = [key, b"/"].concat();
-        let below = self.folders.iter().filter(|(top, _)| top.starts_with(&slashed));
-        let time_ms = below.clone().map(|(_, snapshot)| snapshot.time_ms).max().or((slashed == FOLDER).then_some(0))?;
-        let names = below.filter_map(|(top, _)| top[slashed.len()..].split(|byte| *byte == b'/').next());
-        Some((names.collect(), time_ms))
+    /// Returns the virtual folder at `path_key`, if there is one.
+    pub(super) fn virtual_folder(&self, path_key: &[u8]) -> Option<VirtualFolder<'_>> {
+        let folder_key = with_slash(path_key);
+        let mut folder = VirtualFolder { child_names: BTreeSet::new(), newest_time_ms: 0 };
+        for (root, snapshot) in &self.by_root {
+            let Some(relative_path) = root.strip_prefix(&folder_key[..]) else { continue };
+            let first_component = relative_path.split(|byte| *byte == b'/').next().unwrap_or_default();
+            folder.child_names.insert(first_component);
+            folder.newest_time_ms = folder.newest_time_ms.max(snapshot.time_ms);
+        }
+        // `.snapshots` itself exists even if there is no snapshot.
+        let exists = !folder.child_names.is_empty() || folder_key == FOLDER;
+        exists.then_some(folder)
     }
 
+    /// Returns the vault's live files, as they were when the snapshots were loaded.
     pub(super) fn live_files(&self) -> Reader {
         self.session.reader(&self.state)
     }

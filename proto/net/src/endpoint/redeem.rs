@@ -1,4 +1,8 @@
 //! Redeems an invitation token. This is the first call of a new node or device, made before it has a certificate.
+//!
+//! A token has one of two forms. A *single* token admits either a node or a vault. It names its inviter's key, and is
+//! redeemed with the RPC `Redeem`. A *short* token admits a node and a vault. It names only some members' addresses,
+//! and is redeemed with the RPC `Claim` at whichever of them answers.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -16,81 +20,102 @@ use potluck_proto::wire::{reply, request};
 use crate::endpoint::Endpoint;
 use crate::{CallError, look_up};
 
+/// Placeholder in errors for a peer whose key is unknown.
+const UNKNOWN_KEY: PublicKey = PublicKey([0; 32]);
+
 fn unreachable(reason: String) -> CallError {
-    CallError::Unreachable { peer: PublicKey([0; 32]), reason }
+    CallError::Unreachable { peer: UNKNOWN_KEY, reason }
+}
+
+/// Replaces `failure` by a later error, unless it is a refusal. A refusal explains more than a network error does.
+fn record_failure(failure: &mut CallError, later_error: CallError) {
+    if !failure.has_refusal_code() {
+        *failure = later_error;
+    }
 }
 
 impl Endpoint {
-    /// Redeems a token for this endpoint's key. `claimed` says what the caller wants, such as a node's or a vault's
+    /// Redeems a token for this endpoint's key. `claim_kind` says what the caller wants, such as a node's or a vault's
     /// certificate. A node may ask for a `zone`. The call is idempotent.
     pub fn redeem<'a>(
         &'a self,
-        token: &'a Invitation,
-        claimed: ClaimKind,
+        invitation: &'a Invitation,
+        claim_kind: ClaimKind,
         zone: &'a str,
-        deadline: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'a, Result<reply::Kind, CallError>> {
         Box::pin(async move {
-            match token {
-                // A long token names its inviter's key. A short one has only some members' addresses.
+            match invitation {
                 Invitation::Single(token) => {
                     let inviter = Peer { key: token.inviter.into(), addresses: token.addresses.clone() };
-                    let call = wire::Redeem {
+                    let request = wire::Redeem {
                         secret: Bytes::copy_from_slice(&token.secret),
                         cluster: Bytes::copy_from_slice(token.cluster.as_bytes()),
-                        vault: claimed == ClaimKind::Vault,
+                        vault: claim_kind == ClaimKind::Vault,
                         zone: zone.into(),
                         inviter: Bytes::copy_from_slice(token.inviter.as_bytes()),
+                        // Always set, because inviters of version 0.6 still check this flag.
                         reads_delegations: true,
                         ..wire::Redeem::default()
                     };
-                    Ok(self.call(&inviter, request::Kind::Redeem(call), Vec::new(), deadline).await?.0)
+                    self.call_without_payload(&inviter, request::Kind::Redeem(request), timeout).await
                 }
                 Invitation::Short(token) => {
-                    let call = request::Kind::Claim(token.claim(claimed, self.public_key(), zone));
-                    self.call_first_available(&token.addresses, &call, deadline).await
+                    let request = request::Kind::Claim(token.claim(claim_kind, self.public_key(), zone));
+                    self.call_first_available(&token.addresses, &request, timeout).await
                 }
             }
         })
     }
 
-    /// Sends a request to all the addresses in `doors` at once, and returns the first reply. The peers' keys are
-    /// unknown, so only their certificates are checked. If all fail, a refusal is reported in preference to a network
-    /// error.
+    /// Sends a request to all `addresses`, each as soon as its DNS lookup has finished, and returns the first reply.
     async fn call_first_available(
         &self,
-        doors: &[Address],
+        addresses: &[Address],
         request: &request::Kind,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<reply::Kind, CallError> {
-        let mut lookups: FuturesUnordered<_> = doors.iter().map(look_up).collect();
+        let mut lookups: FuturesUnordered<_> = addresses.iter().map(look_up).collect();
         let mut calls = FuturesUnordered::new();
         let mut failure = unreachable("no address is known".into());
         loop {
             tokio::select! {
-                            biased;
-                            Some(answer) = calls.next() => match answer {
-                                Ok(reply) => return Ok(reply),
-                                Err(error) if failure.code().is_none() => failure = error,
-                                Err(_) => {}
-                            },
-                            Some(found) = lookups.next() => match found {
-            Ok(found) => { for address in found { calls.push(self.call_at(address, request, deadline)); } }
-                                Err(why) if failure.code().is_none() => failure = unreachable(why),
-                                Err(_) => {}
-                            },
-                            else => return Err(failure),
+                biased;
+                Some(result) = calls.next() => match result {
+                    Ok(reply) => return Ok(reply),
+                    Err(error) => record_failure(&mut failure, error),
+                },
+                Some(result) = lookups.next() => match result {
+                    Ok(resolved_addresses) => {
+                        for address in resolved_addresses {
+                            calls.push(self.call_address(address, request, timeout));
                         }
+                    }
+                    Err(reason) => record_failure(&mut failure, unreachable(reason)),
+                },
+                else => return Err(failure),
+            }
         }
     }
 
-    async fn call_at(
+    /// Calls whichever peer answers at `address`. Its key is unknown, so only its certificate is checked.
+    async fn call_address(
         &self,
         address: SocketAddr,
         request: &request::Kind,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<reply::Kind, CallError> {
         let peer = Peer { key: self.connect_to_address(address).await?, addresses: vec![address] };
-        Ok(self.call(&peer, request.clone(), Vec::new(), deadline).await?.0)
+        self.call_without_payload(&peer, request.clone(), timeout).await
+    }
+
+    async fn call_without_payload(
+        &self,
+        peer: &Peer,
+        request: request::Kind,
+        timeout: Duration,
+    ) -> Result<reply::Kind, CallError> {
+        let (reply, _payload) = self.call(peer, request, Vec::new(), timeout).await?;
+        Ok(reply)
     }
 }

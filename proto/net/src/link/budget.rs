@@ -1,6 +1,7 @@
 //! Admission control for incoming requests: limits the requests or bytes in flight, in total and per caller.
 //!
-//! A *budget* is the endpoint-wide limit. A *share* is the part of it that one key, or one vault, may hold at a time.
+//! A *budget* is the endpoint-wide limit. A *share* is the part of it that one caller may hold at a time. A caller is
+//! identified by its public *key*, and a device also by its vault.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -40,7 +41,8 @@ impl Budget {
         Self::new(size, size / 3, 2 * (size / 3))
     }
 
-    /// Each key and each vault may use three quarters: few callers fetch at once, and their answers are large.
+    /// Each key and each vault may use three quarters. This suits the budget for responses, because few callers
+    /// download at once, and each needs much memory.
     pub(crate) fn in_quarters(size: usize) -> Self {
         Self::new(size, 3 * (size / 4), 3 * (size / 4))
     }
@@ -81,15 +83,15 @@ impl Budget {
     /// Takes `count` from the caller's shares and then from the budget, always in this order. An oversized request
     /// takes everything. Returns `None` after waiting for [`ADMISSION_TIMEOUT`].
     pub(crate) async fn take(&self, shares: &Shares, count: usize) -> Option<Vec<OwnedSemaphorePermit>> {
-        let taking = async {
-            let mut taken = Vec::with_capacity(shares.len() + 1);
+        let acquisition = async {
+            let mut permits = Vec::with_capacity(shares.len() + 1);
             for share in shares {
-                taken.push(take(&share.free, count, share.size).await?);
+                permits.push(take(&share.free, count, share.size).await?);
             }
-            taken.push(take(&self.free, count, self.size).await?);
-            Some(taken)
+            permits.push(take(&self.free, count, self.size).await?);
+            Some(permits)
         };
-        timeout(ADMISSION_TIMEOUT, taking).await.ok()?
+        timeout(ADMISSION_TIMEOUT, acquisition).await.ok()?
     }
 }
 

@@ -10,7 +10,7 @@ use potluck_proto::wire::{reply, request};
 use tokio::time::Instant;
 
 use crate::CallError;
-use crate::connection::dial::connect;
+use crate::connection::dial::{Connected, connect};
 use crate::context::EndpointContext;
 use crate::exchange::{exchange, reply_limit};
 use crate::limits::{MAX_DEADLINE, MAX_LINKS_PER_PEER};
@@ -26,10 +26,10 @@ pub(crate) async fn call(
     deadline: Duration,
 ) -> Result<(reply::Kind, Bytes), CallError> {
     let end = Instant::now() + deadline.min(MAX_DEADLINE);
-    if let Some(error) = context.stopped() {
+    if let Some(error) = context.stop_error() {
         return Err(error);
     }
-    let _running = context.running();
+    let _running = context.count_as_running();
     let limit = reply_limit(&request);
     let message = wire::Request { kind: Some(request) };
     let (head, frame) = frame::encode(&message, payload).map_err(CallError::BadRequest)?;
@@ -38,7 +38,7 @@ pub(crate) async fn call(
     // Retry if a pooled connection turns out to be closed: it may be long dead, or the peer may have closed it while it
     // was idle.
     for _ in 0..MAX_LINKS_PER_PEER {
-        let (link, was_pooled) = connect(context, peer, end).await?;
+        let Connected { link, was_pooled } = connect(context, peer, end).await?;
         match exchange(link).await {
             Err(CallError::Closed(reason)) if was_pooled => {
                 tracing::debug!(peer = ?peer.key, reason, "the connection was lost; trying another");
@@ -46,5 +46,5 @@ pub(crate) async fn call(
             result => return result,
         }
     }
-    exchange(connect(context, peer, end).await?.0).await
+    exchange(connect(context, peer, end).await?.link).await
 }

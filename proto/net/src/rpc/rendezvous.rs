@@ -98,7 +98,7 @@ pub(crate) async fn introduce(
     let target = target.ok_or_else(|| wire::Error::new(Code::NotFound, "it has no connection to that node"))?;
 
     let ends = [link, &target].map(|end| (end.caller(), end.hop()));
-    let new_circuit = context.token();
+    let new_circuit = context.random_token();
     let [dialler_address, target_address] = ends.each_ref().map(|(_, hop)| hop.address.to_string());
     let opened = context.demux.relay.lock().open(ends, new_circuit, Instant::now());
     // Circuit 0 means that no relay is offered.
@@ -170,8 +170,8 @@ pub(crate) async fn test_reachability(
     peer: &Peer,
     ports: &[u16],
 ) -> Result<ReachabilityTest, CallError> {
-    let (link, _) = dial::connect(context, peer, Instant::now() + CALL_TIMEOUT).await?;
-    let token = context.token();
+    let link = dial::connect(context, peer, Instant::now() + CALL_TIMEOUT).await?.link;
+    let token = context.random_token();
     let tester_address = link.hop().address;
     let knock = context.demux.expect_knock(token);
     let request = request::Kind::Knock(wire::Knock { token, ports: ports.iter().copied().map(u32::from).collect() });

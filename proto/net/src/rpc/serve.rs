@@ -41,8 +41,8 @@ async fn requests(context: Arc<EndpointContext>, link: Arc<Link>) {
             Err(error) => break error,
         };
         // Accept no further stream while this one waits for a slot. QUIC's limits then hold the peer back.
-        let slot = context.slot(&link).await;
-        tokio::spawn(answer(context.clone(), link.clone(), send, recv, slot, context.running()));
+        let slot = context.acquire_request_slot(&link).await;
+        tokio::spawn(answer(context.clone(), link.clone(), send, recv, slot, context.count_as_running()));
     };
     tracing::debug!(peer = ?link.caller.key, %reason, "connection ended");
     context.pool().remove(&link);
@@ -228,7 +228,7 @@ async fn serve(
             if matches!(link.caller.role, PeerRole::Device(_)) && !link.caller.is_relayed() {
                 congestion::set_foreground(&link.connection);
             }
-            let taken = context.answer_budget.take(&link.answer_shares, bytes).await;
+            let taken = context.response_budget.take(&link.answer_shares, bytes).await;
             Some(taken.ok_or_else(|| overloaded("bytes of answers"))?)
         }
     };

@@ -142,7 +142,7 @@ impl Controller for CompoundController {
 
     fn on_end_acks(&mut self, now: Instant, in_flight: u64, app_limited: bool, largest_packet_num_acked: Option<u64>) {
         let mut ack = std::mem::take(&mut self.ack);
-        if let Some(newest) = ack.newest {
+        if let Some(newest) = ack.newest_sent_at {
             ack.return_delay = self.shared.stamps.lock().on_ack(now);
             let was_slow_start = self.delay_window.in_slow_start();
             let busy_connections = self.uplink_handle.count(now, !app_limited);
@@ -164,7 +164,7 @@ impl Controller for CompoundController {
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent_congestion: bool, lost_bytes: u64) {
         self.cubic.on_congestion_event(now, sent, is_persistent_congestion, lost_bytes);
-        self.delay_window.lost(now, sent, lost_bytes, is_persistent_congestion);
+        self.delay_window.on_congestion_event(now, sent, lost_bytes, is_persistent_congestion);
     }
 
     fn on_mtu_update(&mut self, new_mtu: u16) {

@@ -3,5 +3,5 @@
 mod signals;
 mod streams;
 
-pub(crate) use self::signals::{Listener, caught, forward_ctrl_c, raise};
-pub(crate) use self::streams::{is_hung_up, run_with_lasting_output, spawn_with_lasting_errors};
+pub(crate) use self::signals::{Listener, exit_by_signal, first_signal, forward_ctrl_c};
+pub(crate) use self::streams::{is_hung_up, run_with_protected_output, spawn_with_protected_stderr};

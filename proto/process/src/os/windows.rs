@@ -1,5 +1,7 @@
-//! The implementation of signal handling and of child processes' output for Windows. Ctrl-C counts as SIGINT, and all
-//! other requests to stop as SIGTERM.
+//! The Windows side of this crate's platform interface: catching requests to stop, and starting child processes.
+//!
+//! Windows has no signals. So Ctrl-C is reported as SIGINT, and all other requests to stop as SIGTERM. The other
+//! functions work around problems that only Unix has, and do nothing special here.
 
 use std::io;
 use std::process::{Child, Command, ExitStatus};
@@ -10,11 +12,13 @@ use tokio::signal::windows::{CtrlC, ctrl_c};
 
 use super::{INTERRUPT, SignalNumber, TERMINATE};
 
-/// No process dies by a signal here, so it exits with the code for an interruption.
-const INTERRUPTED: i32 = 130;
+/// The exit code that Unix shells show for a process that Ctrl-C has ended.
+const INTERRUPTED_EXIT_CODE: i32 = 130;
 
-static CAUGHT: OnceLock<SignalNumber> = OnceLock::new();
+/// The first request to stop that any `Listener` has received.
+static FIRST_SIGNAL: OnceLock<SignalNumber> = OnceLock::new();
 
+/// Receives the requests to stop asynchronously.
 pub(crate) struct Listener {
     ctrl_c: CtrlC,
     termination: Termination,
@@ -22,48 +26,59 @@ pub(crate) struct Listener {
 
 impl Listener {
     pub(crate) fn new() -> io::Result<Self> {
-        static RECORDER: OnceLock<()> = OnceLock::new();
-        let open = || Ok::<_, io::Error>(Self { ctrl_c: ctrl_c()?, termination: Termination::listen()? });
-        if RECORDER.set(()).is_ok() {
-            // A request counts even if it arrives while nobody else listens.
-            let mut recorder = open()?;
+        static RECORDER_STARTED: OnceLock<()> = OnceLock::new();
+        let is_first_listener = RECORDER_STARTED.set(()).is_ok();
+        if is_first_listener {
+            // An extra listener in the background records the first signal, even if no other is being awaited then.
+            let mut recorder = Self::subscribe()?;
             tokio::spawn(async move { recorder.next().await });
         }
-        open()
+        Self::subscribe()
     }
 
+    fn subscribe() -> io::Result<Self> {
+        Ok(Self { ctrl_c: ctrl_c()?, termination: Termination::listen()? })
+    }
+
+    /// Waits for the next request to stop, and returns the signal that it counts as.
     pub(crate) async fn next(&mut self) -> SignalNumber {
         let number = tokio::select! {
             _ = self.ctrl_c.recv() => INTERRUPT,
             () = self.termination.asked() => TERMINATE,
         };
-        CAUGHT.get_or_init(|| number);
+        FIRST_SIGNAL.get_or_init(|| number);
         number
     }
 }
 
-pub(crate) fn caught() -> Option<SignalNumber> {
-    CAUGHT.get().copied()
+/// Returns the first request to stop that this process has received, if any.
+pub(crate) fn first_signal() -> Option<SignalNumber> {
+    FIRST_SIGNAL.get().copied()
 }
 
-/// The prompt itself sends Ctrl-C to all processes of the console.
+/// Runs a terminal prompt, such as one for a password. On Unix, Ctrl-C at such a prompt must be forwarded to the
+/// calling script. Here the prompt already sends it to all processes of the console.
 pub(crate) fn forward_ctrl_c<T>(prompt: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     prompt()
 }
 
-pub(crate) fn raise(_: SignalNumber) -> ! {
-    std::process::exit(INTERRUPTED)
+/// Ends the process after it has cleaned up for a signal. No process can die by a signal here, so it exits with a code.
+pub(crate) fn exit_by_signal(_: SignalNumber) -> ! {
+    std::process::exit(INTERRUPTED_EXIT_CODE)
 }
 
-pub(crate) fn is_hung_up<T>(_: &T) -> bool {
+/// Returns whether a stream goes to a terminal that has hung up, which happens only on Unix.
+pub(crate) fn is_hung_up<T>(_stream: &T) -> bool {
     false
 }
 
-/// A write to a closed pipe kills no process here.
-pub(crate) fn run_with_lasting_output(mut command: Command) -> io::Result<ExitStatus> {
+/// Runs a command that shares this process's standard output and error. On Unix, the command must be protected from
+/// being killed if those are a pipe that is closed. Here a write to a closed pipe kills no process.
+pub(crate) fn run_with_protected_output(mut command: Command) -> io::Result<ExitStatus> {
     command.status()
 }
 
-pub(crate) fn spawn_with_lasting_errors(mut command: Command) -> io::Result<Child> {
+/// Starts a command that shares this process's standard error, which needs no protection here either.
+pub(crate) fn spawn_with_protected_stderr(mut command: Command) -> io::Result<Child> {
     command.spawn()
 }

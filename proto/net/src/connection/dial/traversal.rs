@@ -3,7 +3,10 @@
 //!
 //! The rendezvous node reports each side's external address to the other. The peer then sends a *knock*, a small packet
 //! that opens its NAT for the dialler. If hole punching fails, the rendezvous node relays the connection over a
-//! numbered *circuit*. A *link* is an established connection.
+//! numbered *circuit*.
+//!
+//! A *link* is an established connection, and a *neighbour* is any node to which this endpoint has a direct link. A
+//! peer's `RouteHints` name its host names and rendezvous nodes, and say whether it is online and behind NAT.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +26,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{AttemptResult, Relaying, attempt, connect, preconnect_rendezvous_node};
 use crate::context::EndpointContext;
 use crate::limits::ATTEMPT_STAGGER;
+use crate::link::Link;
 use crate::nat::routes::{may_redirect, parse_address};
 use crate::{CallError, exchange, look_up};
 
@@ -33,10 +37,13 @@ const RENDEZVOUS_DELAY: Duration = Duration::from_secs(1);
 /// Delay before each further rendezvous node is asked.
 const RENDEZVOUS_STAGGER: Duration = Duration::from_millis(500);
 
-/// A *neighbour* is any node to which there is a direct link. A dial checks for neighbours this many times, at this
-/// interval, and asks at most this many of them.
+/// How often a dial to a peer behind NAT checks for neighbours, whose links may still be coming up.
 const NEIGHBOUR_CHECKS: usize = 10;
+
+/// The wait before each of those checks.
 const NEIGHBOUR_CHECK_INTERVAL: Duration = Duration::from_millis(300);
+
+/// Most neighbours that one dial asks.
 const MAX_NEIGHBOURS: usize = 12;
 
 /// Hole punching gets this many round trips to the rendezvous node, within these bounds, before the relay is tried too.
@@ -44,20 +51,26 @@ const PUNCH_ROUND_TRIPS: u32 = 4;
 const MIN_PUNCH_TIME: Duration = Duration::from_millis(150);
 const MAX_PUNCH_TIME: Duration = Duration::from_secs(1);
 
-/// The attempts through rendezvous nodes. Each starts after its own delay.
+/// Returns an attempt through each of the peer's rendezvous nodes. Each starts after its own delay.
 pub(super) fn through_rendezvous_nodes<'a>(
     context: &'a Arc<EndpointContext>,
-    key: PublicKey,
-    directions: &'a RouteHints,
+    peer_key: PublicKey,
+    hints: &'a RouteHints,
     relaying: Relaying,
-) -> impl Iterator<Item = BoxFuture<'a, AttemptResult>> {
-    let is_usable = move |rendezvous: &&Peer| {
-        rendezvous.key != context.key && key != context.key && (directions.is_behind_nat || directions.is_up)
-    };
-    let first = if directions.is_behind_nat { Duration::ZERO } else { RENDEZVOUS_DELAY };
-    directions.rendezvous_nodes.iter().filter(is_usable).zip(0..).map(move |(rendezvous, number)| {
-        sleep(first + RENDEZVOUS_STAGGER * number).then(move |()| through(context, key, rendezvous, relaying)).boxed()
-    })
+) -> Vec<BoxFuture<'a, AttemptResult>> {
+    // An endpoint needs no help to reach itself, and no help reaches a public peer that is offline.
+    let is_public_and_offline = !hints.is_behind_nat && !hints.is_up;
+    if peer_key == context.key || is_public_and_offline {
+        return Vec::new();
+    }
+    let first_delay = if hints.is_behind_nat { Duration::ZERO } else { RENDEZVOUS_DELAY };
+    let other_nodes = hints.rendezvous_nodes.iter().filter(|rendezvous| rendezvous.key != context.key);
+    let mut attempts = Vec::new();
+    for (rendezvous, index) in other_nodes.zip(0u32..) {
+        let delay = sleep(first_delay + RENDEZVOUS_STAGGER * index);
+        attempts.push(delay.then(move |()| connect_via_rendezvous(context, peer_key, rendezvous, relaying)).boxed());
+    }
+    attempts
 }
 
 /// Uses neighbours as rendezvous nodes, if none of the peer's own is connected. A neighbour may still have a link to
@@ -66,106 +79,149 @@ pub(super) fn through_rendezvous_nodes<'a>(
 /// Never completes if there is no neighbour to ask.
 pub(super) fn through_neighbours<'a>(
     context: &'a Arc<EndpointContext>,
-    key: PublicKey,
-    directions: &'a RouteHints,
+    peer_key: PublicKey,
+    hints: &'a RouteHints,
     relaying: Relaying,
 ) -> BoxFuture<'a, AttemptResult> {
     Box::pin(async move {
-        let (checks, interval) =
-            if directions.is_behind_nat { (NEIGHBOUR_CHECKS, NEIGHBOUR_CHECK_INTERVAL) } else { (1, RENDEZVOUS_DELAY) };
-        for _ in 0..checks {
+        let (check_count, interval) =
+            if hints.is_behind_nat { (NEIGHBOUR_CHECKS, NEIGHBOUR_CHECK_INTERVAL) } else { (1, RENDEZVOUS_DELAY) };
+        for _ in 0..check_count {
             sleep(interval).await;
-            if directions.rendezvous_nodes.iter().any(|rendezvous| context.pool().direct_link(rendezvous.key).is_some())
-            {
+            let is_connected = |rendezvous: &Peer| context.pool().direct_link(rendezvous.key).is_some();
+            if hints.rendezvous_nodes.iter().any(is_connected) {
                 continue;
             }
             let mut neighbours = context.pool().direct_nodes();
-            neighbours.retain(|other| ![key, context.key].contains(other));
-            let attempts = neighbours.into_iter().take(MAX_NEIGHBOURS).zip(0..).map(|(other, number)| {
-                Box::pin(async move {
-                    sleep(ATTEMPT_STAGGER * number).await;
-                    through(context, key, &Peer { key: other, addresses: Vec::new() }, relaying).await
-                })
-            });
-            let attempts: Vec<_> = attempts.collect();
+            neighbours.retain(|neighbour| *neighbour != peer_key && *neighbour != context.key);
+            let mut attempts = Vec::new();
+            for (neighbour, index) in neighbours.into_iter().take(MAX_NEIGHBOURS).zip(0u32..) {
+                attempts.push(Box::pin(async move {
+                    sleep(ATTEMPT_STAGGER * index).await;
+                    let rendezvous = Peer { key: neighbour, addresses: Vec::new() };
+                    connect_via_rendezvous(context, peer_key, &rendezvous, relaying).await
+                }));
+            }
             if !attempts.is_empty() {
-                return Ok(select_ok(attempts).await?.0);
+                let (connection, _unfinished) = select_ok(attempts).await?;
+                return Ok(connection);
             }
         }
         std::future::pending().await
     })
 }
 
-/// Connects to `key` with the help of one rendezvous node: by hole punching if possible, otherwise through its relay.
-async fn through(
+/// Connects to a peer with the help of one rendezvous node: by hole punching if possible, otherwise through its relay.
+async fn connect_via_rendezvous(
     context: &Arc<EndpointContext>,
-    key: PublicKey,
+    peer_key: PublicKey,
     rendezvous: &Peer,
     relaying: Relaying,
 ) -> AttemptResult {
-    // A rendezvous node's error must not be mistaken for a refusal by the peer.
-    let failed = |why: String| {
-        let reason = format!("its go-between {}: {}", NodeId::from(rendezvous.key).short(), excerpt(&why));
-        CallError::Unreachable { peer: key, reason }
-    };
-    let dial_timeout = context.limits.dial_timeout;
-    let token = context.token();
+    let route = RendezvousRoute { context, peer_key, rendezvous_key: rendezvous.key };
+    // The peer repeats this random number in its knock, which matches the knock to this dial.
+    let token = context.random_token();
     preconnect_rendezvous_node(context, rendezvous);
-    let (link, _) =
-        connect(context, rendezvous, Instant::now() + dial_timeout).await.map_err(|error| failed(error.to_string()))?;
+    let deadline = Instant::now() + context.limits.dial_timeout;
+    let link = connect(context, rendezvous, deadline).await.map_err(|error| route.error(&error.to_string()))?.link;
 
     let knock = context.demux.expect_knock(token);
-    let introduce = request::Kind::Introduce(wire::Introduce { to: Bytes::copy_from_slice(&key.0), token });
-    let introduced = match exchange::call_over_link(context, link.clone(), introduce, dial_timeout).await {
-        Ok(reply::Kind::Introduced(introduced)) => introduced,
-        Ok(_) => return Err(failed("it sent an unexpected reply".into())),
-        Err(error) => return Err(failed(error.to_string())),
-    };
-    let address = parse_address(&introduced.address).ok_or_else(|| failed("it names no address".into()))?;
+    let introduction = route.request_introduction(&link, token).await?;
+    let reported_address = parse_address(&introduction.address).ok_or_else(|| route.error("it names no address"))?;
 
-    let mut direct_attempts = Vec::new();
-    if may_redirect(link.hop().address, address) {
-        direct_attempts.push(attempt(context, Some(key), address).boxed());
+    let mut punch_attempts = Vec::new();
+    // A rendezvous node on the Internet must not make this endpoint send packets into its LAN.
+    if may_redirect(link.hop().address, reported_address) {
+        punch_attempts.push(attempt(context, Some(peer_key), reported_address).boxed());
     }
     // If the peer's router uses a different port for each destination, the knock reveals the right one.
-    direct_attempts.push(Box::pin(async {
-        let from = knock.await.ok().filter(|from| *from != address);
-        attempt(context, Some(key), from.ok_or_else(|| failed("no other port".into()))?).await
+    punch_attempts.push(Box::pin(async {
+        match knock.await.ok() {
+            Some(knock_address) if knock_address != reported_address => {
+                attempt(context, Some(peer_key), knock_address).await
+            }
+            _ => Err(route.error("no other port")),
+        }
     }));
 
-    let relayed = async {
-        // Circuit 0 means that the rendezvous node offers no relay.
-        if relaying == Relaying::Forbidden || introduced.circuit == 0 {
-            // Give hole punching time, but report the reason before the dial times out.
-            sleep(dial_timeout / 2).await;
-            return Err(failed(introduced.refusal.map_or_else(|| "no hole".into(), |refusal| refusal.message)));
-        }
-        sleep((link.connection.rtt() * PUNCH_ROUND_TRIPS).clamp(MIN_PUNCH_TIME, MAX_PUNCH_TIME)).await;
-        let relay = link.hop();
-        let address = context.demux.routes.lock().add(relay, introduced.circuit, Instant::now());
-        attempt(context, Some(key), address.ok_or_else(|| failed("too many relayed connections".into()))?).await
-    };
     tokio::select! {
         biased;
-        Ok((established, _)) = select_ok(direct_attempts) => Ok(established),
-        established = relayed => established,
+        Ok((connection, _unfinished)) = select_ok(punch_attempts) => Ok(connection),
+        result = route.fall_back_to_relay(&link, introduction, relaying) => result,
+    }
+}
+
+/// The route to one peer through one rendezvous node.
+struct RendezvousRoute<'a> {
+    context: &'a Arc<EndpointContext>,
+    peer_key: PublicKey,
+    rendezvous_key: PublicKey,
+}
+
+impl RendezvousRoute<'_> {
+    /// Reports the peer as unreachable. A rendezvous node's error must not be mistaken for a refusal by the peer.
+    fn error(&self, cause: &str) -> CallError {
+        let reason = format!("its go-between {}: {}", NodeId::from(self.rendezvous_key).short(), excerpt(cause));
+        CallError::Unreachable { peer: self.peer_key, reason }
+    }
+
+    /// Asks the rendezvous node for the peer's external address, and to make the peer knock with `token`.
+    async fn request_introduction(
+        &self,
+        rendezvous_link: &Arc<Link>,
+        token: u64,
+    ) -> Result<wire::Introduced, CallError> {
+        let request = request::Kind::Introduce(wire::Introduce { to: Bytes::copy_from_slice(&self.peer_key.0), token });
+        let dial_timeout = self.context.limits.dial_timeout;
+        match exchange::call_over_link(self.context, rendezvous_link.clone(), request, dial_timeout).await {
+            Ok(reply::Kind::Introduced(introduction)) => Ok(introduction),
+            Ok(_) => Err(self.error("it sent an unexpected reply")),
+            Err(error) => Err(self.error(&error.to_string())),
+        }
+    }
+
+    /// Gives hole punching a head start, and then connects through the rendezvous node's relay.
+    async fn fall_back_to_relay(
+        &self,
+        rendezvous_link: &Link,
+        introduction: wire::Introduced,
+        relaying: Relaying,
+    ) -> AttemptResult {
+        let is_relay_offered = introduction.circuit != 0;
+        if relaying == Relaying::Forbidden || !is_relay_offered {
+            // Give hole punching time, but report the reason before the dial times out.
+            sleep(self.context.limits.dial_timeout / 2).await;
+            return Err(self.error(introduction.refusal.as_ref().map_or("no hole", |refusal| &refusal.message)));
+        }
+        sleep((rendezvous_link.connection.rtt() * PUNCH_ROUND_TRIPS).clamp(MIN_PUNCH_TIME, MAX_PUNCH_TIME)).await;
+
+        // The circuit gets a virtual address, which QUIC dials like any other. The socket sends its packets to the
+        // relay.
+        let relay = rendezvous_link.hop();
+        let virtual_address = self.context.demux.routes.lock().add(relay, introduction.circuit, Instant::now());
+        let virtual_address = virtual_address.ok_or_else(|| self.error("too many relayed connections"))?;
+        attempt(self.context, Some(self.peer_key), virtual_address).await
     }
 }
 
 /// Returns an attempt for each of the peer's host names. The dial timeout starts after the DNS lookup, however long
 /// that takes.
-pub(super) fn by_names<'a>(
+pub(super) fn by_host_names<'a>(
     context: &'a EndpointContext,
-    key: PublicKey,
-    directions: &'a RouteHints,
+    peer_key: PublicKey,
+    hints: &'a RouteHints,
 ) -> impl Iterator<Item = BoxFuture<'a, AttemptResult>> {
-    let named = move |(host, port): &'a (String, u16)| async move {
-        let failed = |reason| CallError::Unreachable { peer: key, reason };
-        sleep(ATTEMPT_STAGGER).await;
-        let addresses = look_up(&Address::Named(host.clone(), *port)).await.map_err(failed)?;
-        let dials = select_ok(addresses.into_iter().map(|address| attempt(context, Some(key), address).boxed()));
-        let established = timeout(context.limits.dial_timeout, dials).await;
-        Ok(established.map_err(|_| failed(format!("no answer from {}", excerpt(host))))??.0)
-    };
-    directions.names.iter().map(named).map(FutureExt::boxed)
+    hints.names.iter().map(move |(host, port)| connect_to_host(context, peer_key, host, *port).boxed())
+}
+
+/// Looks up a host name, and races all its addresses.
+async fn connect_to_host(context: &EndpointContext, peer_key: PublicKey, host: &str, port: u16) -> AttemptResult {
+    let unreachable = |reason| CallError::Unreachable { peer: peer_key, reason };
+    sleep(ATTEMPT_STAGGER).await;
+    let addresses = look_up(&Address::Named(host.to_owned(), port)).await.map_err(unreachable)?;
+    let race = select_ok(addresses.into_iter().map(|address| attempt(context, Some(peer_key), address).boxed()));
+    match timeout(context.limits.dial_timeout, race).await {
+        Ok(result) => result.map(|(connection, _unfinished)| connection),
+        Err(_timed_out) => Err(unreachable(format!("no answer from {}", excerpt(host)))),
+    }
 }

@@ -18,7 +18,7 @@ fn new(now: Instant, window: u64) -> DelayWindow {
 
 /// Acknowledges `packets` packets, all sent at `sent`.
 fn ack(delay_window: &mut DelayWindow, now: Instant, sent: Instant, packets: u32) {
-    let ack = Ack { newest: Some(sent), packets, bytes: u64::from(packets) * PACKET, ..Ack::default() };
+    let ack = Ack { newest_sent_at: Some(sent), packets, bytes: u64::from(packets) * PACKET, ..Ack::default() };
     delay_window.on_ack(now, sent, ack, ConnectionLoad { is_idle: false, competing_window: 0, busy_connections: 1 });
 }
 
@@ -68,7 +68,7 @@ fn only_heavy_loss_shrinks_the_window() {
         let sent = begun + ms(1);
         for number in 0..10_000 {
             match number % one_in {
-                0 => delay_window.lost(begun + ms(RTT), sent, PACKET, false),
+                0 => delay_window.on_congestion_event(begun + ms(RTT), sent, PACKET, false),
                 _ => ack(&mut delay_window, begun + ms(RTT), sent, 1),
             }
         }
@@ -100,7 +100,7 @@ fn the_window_recovers_from_its_minimum() {
         for _ in 0..60 {
             let sent = now + ms(1);
             now += ms(RTT);
-            delay_window.lost(now, sent, 100 * PACKET, persistent);
+            delay_window.on_congestion_event(now, sent, 100 * PACKET, persistent);
         }
         assert_eq!(delay_window.window(), 2 * PACKET + 1);
         let rounds = if persistent { 10 } else { 60 };
@@ -138,7 +138,7 @@ fn queues_of_eight() -> Vec<u64> {
         queues.push(round_trip - 20);
         for controller in &mut all {
             for _ in 0..controller.window() / PACKET / 2 {
-                controller.ack = Ack { newest: Some(sent), packets: 2, bytes: 2 * PACKET, ..Ack::default() };
+                controller.ack = Ack { newest_sent_at: Some(sent), packets: 2, bytes: 2 * PACKET, ..Ack::default() };
                 controller.on_end_acks(now, 0, false, None);
             }
         }
@@ -201,7 +201,7 @@ fn used_beside(out: u64, return_delay: u64, drift: f64) -> f64 {
         });
         bytes += controller.window();
         for _ in 0..controller.window() / PACKET / 2 {
-            controller.ack = Ack { newest: Some(sent), packets: 2, bytes: 2 * PACKET, ..Ack::default() };
+            controller.ack = Ack { newest_sent_at: Some(sent), packets: 2, bytes: 2 * PACKET, ..Ack::default() };
             controller.on_end_acks(now, 0, false, None);
         }
     }
@@ -223,7 +223,7 @@ fn no_timestamp_lowers_the_rtt_below_its_minimum() {
     let mut controller = CongestionFactory::default().controller(now, PACKET as u16);
     for (step, micros) in (1..).zip([u64::MAX, u64::MAX, 0, 0, u64::MAX, 1]) {
         controller.shared.stamps.lock().add(now + ms(step * 100), Duration::from_micros(micros));
-        controller.ack = Ack { newest: Some(now), packets: 2, bytes: 2 * PACKET, ..Ack::default() };
+        controller.ack = Ack { newest_sent_at: Some(now), packets: 2, bytes: 2 * PACKET, ..Ack::default() };
         controller.on_end_acks(now + ms(step * 100), 0, false, None);
         assert!((ms(100)..=ms(step * 100)).contains(&controller.delay_window.unloaded_rtt()));
     }

@@ -1,5 +1,5 @@
 //! Coordinates the congestion controllers of one endpoint, whose connections all share one uplink. It counts the busy
-//! connections, and makes all of them pause at the same time.
+//! connections, among which `delay_window` divides the allowed queue, and makes all of them pause at the same time.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -34,12 +34,12 @@ struct BusyCount {
 pub(crate) struct UplinkHandle {
     uplink: Arc<Uplink>,
     /// The second in which it was last counted.
-    counted_in: Option<u64>,
+    counted_in_second: Option<u64>,
 }
 
 impl UplinkHandle {
     pub(crate) fn new(uplink: Arc<Uplink>) -> Self {
-        Self { uplink, counted_in: None }
+        Self { uplink, counted_in_second: None }
     }
 
     fn age(&self, now: Instant) -> Duration {
@@ -51,11 +51,11 @@ impl UplinkHandle {
         let second = self.age(now).as_secs();
         let mut count = self.uplink.count.lock();
         if second > count.second {
-            *count =
-                BusyCount { second, busy: 0, previously_busy: if second == count.second + 1 { count.busy } else { 0 } };
+            let previously_busy = if second == count.second + 1 { count.busy } else { 0 };
+            *count = BusyCount { second, busy: 0, previously_busy };
         }
-        if is_busy && self.counted_in != Some(count.second) {
-            self.counted_in = Some(count.second);
+        if is_busy && self.counted_in_second != Some(count.second) {
+            self.counted_in_second = Some(count.second);
             count.busy += 1;
         }
         count.busy.max(count.previously_busy).max(1)

@@ -49,12 +49,14 @@ fn protected_stream(stream: &impl AsFd, relays: &mut Vec<Child>) -> io::Result<O
     Ok(writer.into())
 }
 
-pub(crate) fn spawn_with_lasting_errors(mut command: Command) -> io::Result<Child> {
+/// Starts a command that shares this process's standard error, and survives if that goes away.
+pub(crate) fn spawn_with_protected_stderr(mut command: Command) -> io::Result<Child> {
     // The relay ends with the child, and nothing needs to wait for it.
     command.stderr(protected_stream(&io::stderr(), &mut Vec::new())?).spawn()
 }
 
-pub(crate) fn run_with_lasting_output(mut command: Command) -> io::Result<ExitStatus> {
+/// Runs a command that shares this process's standard output and error, and survives if they go away.
+pub(crate) fn run_with_protected_output(mut command: Command) -> io::Result<ExitStatus> {
     let mut relays = Vec::new();
     let out = protected_stream(&io::stdout(), &mut relays)?;
     let identity = |(_, metadata): (File, Metadata)| (metadata.dev(), metadata.ino());
